@@ -4,7 +4,7 @@
 //!
 //! | Layer | Modules |
 //! |---|---|
-//! | Entry points | [`cli`], [`daemon`] |
+//! | Entry points | [`cli`], `daemon` |
 //! | Interfaces | `control`, `status`, `proxy`, `reconcile`, `attach`, `plugin`, `docker` |
 //! | Features | [`dns`], [`ipam`], [`policy`], `services`, `multicast`, [`transport`], [`network`] |
 //! | Mechanisms | [`firewall`], [`datapath`], [`tunnel`], [`mesh`] |
@@ -21,7 +21,7 @@ pub mod cli;
 pub mod common;
 pub mod config;
 mod control;
-pub mod daemon;
+mod daemon;
 pub mod datapath;
 pub mod dns;
 mod docker;
@@ -33,7 +33,7 @@ pub mod linux;
 pub mod mesh;
 mod multicast;
 pub mod network;
-pub mod plugin;
+mod plugin;
 pub mod policy;
 mod proxy;
 mod reconcile;

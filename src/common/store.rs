@@ -114,10 +114,13 @@ impl Store {
 
     fn replace(&self, path: &Path, text: &[u8]) -> Result<(), StoreError> {
         let _guard = self.saving.lock();
-        if !fs::read(path).is_ok_and(|before| before == text) {
+
+        let is_unchanged = fs::read(path).is_ok_and(|before| before == text);
+        if !is_unchanged {
             self.create_dir()?;
             replace(path, text).map_err(io_error("write", path))?;
         }
+
         // Sync the directory to make the rename durable. Do so even if the document is unchanged,
         // because an earlier save may have failed at this step.
         File::open(&self.dir)
@@ -150,25 +153,31 @@ impl Store {
 /// # Errors
 /// Returns any I/O error. The original file is then unchanged.
 pub fn replace(path: &Path, text: &[u8]) -> io::Result<File> {
-    let new = path.with_extension("new");
-    let write = || {
-        let mut file = fs::OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&new)?;
-        // A leftover temporary file may have a different mode.
-        file.set_permissions(Permissions::from_mode(0o600))?;
-        file.write_all(text)?;
-        file.sync_all()?;
-        fs::rename(&new, path)?;
-        Ok(file)
-    };
-    write().inspect_err(|_| {
+    let temporary = path.with_extension("new");
+
+    let result = write_and_rename(&temporary, path, text);
+    if result.is_err() {
         // Free the space, in case the disk is full.
-        let _ = fs::remove_file(&new);
-    })
+        let _ = fs::remove_file(&temporary);
+    }
+    result
+}
+
+fn write_and_rename(temporary: &Path, path: &Path, text: &[u8]) -> io::Result<File> {
+    let mut file = fs::OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(temporary)?;
+    // A leftover temporary file may have a different mode.
+    file.set_permissions(Permissions::from_mode(0o600))?;
+
+    // Sync first, or a power failure could leave an empty file under the final name.
+    file.write_all(text)?;
+    file.sync_all()?;
+    fs::rename(temporary, path)?;
+    Ok(file)
 }
 
 fn io_error(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {

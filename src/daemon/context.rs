@@ -29,7 +29,10 @@ pub(super) struct DaemonContext {
     /// The ID of the managed plugin, if the daemon runs as one.
     pub(super) plugin: Option<String>,
     pub(super) started: Instant,
+    /// The store for state that survives a reboot.
     pub(super) store: Store,
+    /// The store for state that lasts as long as the kernel's devices do.
+    pub(super) runtime_store: Store,
     pub(super) engine: Engine,
     pub(super) docker: Mirror,
     pub(super) warnings: Warnings,
@@ -39,13 +42,14 @@ pub(super) struct DaemonContext {
     pub(super) sockets: Arc<Sockets>,
     pub(super) toggles: Arc<Toggles>,
     /// Keeps the managed plugin's socket enabled. Dropping the sender would close it.
-    _always: watch::Sender<bool>,
+    managed_socket_enabled: watch::Sender<bool>,
 }
 
 impl DaemonContext {
     /// Creates the context and serves the plugin sockets until `stopped` fires.
     pub(super) fn open(
-        (settings, rejected): (Settings, Vec<Rejected>),
+        settings: Settings,
+        rejected: Vec<Rejected>,
         paths: Paths,
         plugin: Option<String>,
         membership: Membership,
@@ -53,75 +57,85 @@ impl DaemonContext {
         tasks: &mut JoinSet<()>,
     ) -> Self {
         let store = Store::at(paths.state());
+        let runtime_store = Store::at(paths.run().join("weave"));
         let engine = Engine::new(paths.docker_socket());
         let docker = Mirror::start(engine.clone(), tasks);
         let warnings = Warnings::default();
         let scope = ScopeSelector::new(settings.scope, store.clone(), docker.swarm.clone());
-        let (drivers, drivers_ready) = watch::channel(None);
-        let sockets = Arc::new(Sockets::default());
         let toggles = load_toggles(&settings, &store, &warnings);
-        let (always, is_wanted) = watch::channel(true);
-        let mut listen = |path: PathBuf, calls, wanted| {
-            let sockets = Arc::clone(&sockets);
-            tasks.spawn(sockets::serve(
-                path,
-                calls,
-                sockets,
-                wanted,
-                stopped.clone(),
-            ));
-        };
-        if let Some(plugin) = &plugin {
-            let calls = Calls::managed(scope.clone(), drivers_ready.clone());
-            listen(paths.managed_socket(plugin), calls, is_wanted);
-        }
-        for legacy in toggles.sockets() {
-            let local = watch::channel(Some(Scope::Local)).1;
-            let calls = Calls::new(local, drivers_ready.clone());
-            listen(legacy_socket(&paths, *legacy), calls, toggles.plugin());
-        }
-        let deciding = scope.clone();
-        tasks.spawn(async move { deciding.decide(membership).await });
-        Self {
+
+        let context = Self {
             settings,
             rejected,
             paths,
             plugin,
             started: Instant::now(),
             store,
+            runtime_store,
             engine,
             docker,
             warnings,
             scope,
-            drivers,
-            sockets,
+            drivers: watch::Sender::new(None),
+            sockets: Arc::default(),
             toggles: Arc::new(toggles),
-            _always: always,
+            managed_socket_enabled: watch::Sender::new(true),
+        };
+        context.serve_sockets(stopped, tasks);
+
+        // The decision may have to wait for Docker, so it must not hold up the rest of startup.
+        let scope = context.scope.clone();
+        tasks.spawn(async move { scope.decide(membership).await });
+
+        context
+    }
+
+    /// Spawns a server for the managed plugin's socket and for each legacy socket.
+    fn serve_sockets(&self, stopped: &watch::Receiver<()>, tasks: &mut JoinSet<()>) {
+        if let Some(plugin) = &self.plugin {
+            tasks.spawn(sockets::serve(
+                self.paths.managed_socket(plugin),
+                Calls::managed(self.scope.clone(), self.drivers.subscribe()),
+                Arc::clone(&self.sockets),
+                self.managed_socket_enabled.subscribe(),
+                stopped.clone(),
+            ));
+        }
+
+        for legacy in self.toggles.sockets() {
+            tasks.spawn(sockets::serve(
+                legacy_socket(&self.paths, *legacy),
+                Calls::with_scope(Scope::Local, self.drivers.subscribe()),
+                Arc::clone(&self.sockets),
+                self.toggles.plugin(),
+                stopped.clone(),
+            ));
         }
     }
 
     /// Notifies the service manager once every enabled socket is bound or has failed to bind.
     pub(super) fn notify_when_ready(&self) -> impl Future<Output = ()> + Send + use<> {
-        let legacy = if *self.toggles.plugin().borrow() {
-            self.toggles.sockets().len()
-        } else {
-            0
-        };
-        let wanted = legacy + usize::from(self.plugin.is_some());
+        let mut enabled = usize::from(self.plugin.is_some());
+        if *self.toggles.plugin().borrow() {
+            enabled += self.toggles.sockets().len();
+        }
+
         let sockets = Arc::clone(&self.sockets);
         async move {
-            sockets.known(wanted).await;
+            sockets.wait_for_binds(enabled).await;
             readiness::notify_ready();
         }
     }
 }
 
+/// Loads the components' switches. If they are unreadable, sets a warning and uses the defaults.
 fn load_toggles(settings: &Settings, store: &Store, warnings: &Warnings) -> Toggles {
     let mut sockets = settings.legacy_sockets.clone();
     if settings.default_network && !sockets.contains(&LegacySocket::Weavemesh) {
         // The default network uses the `weavemesh` driver.
         sockets.push(LegacySocket::Weavemesh);
     }
+
     let (toggles, load_error) = Toggles::load(store.clone(), &sockets);
     if let Some(error) = load_error {
         let remedy = "remove the file and repeat `weave launch-plugin` or `weave stop-plugin`";

@@ -7,9 +7,13 @@ use crate::dns::{Dns, DnsConfig};
 use crate::mesh::{Kind, Mesh};
 use crate::resolver::Resolver;
 
-/// Starts the weaveDNS server.
-pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()>) -> Dns {
+/// Starts the weaveDNS server, unless the settings disable it.
+pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()>) -> Option<Dns> {
     let settings = &context.settings;
+    if !settings.dns || settings.no_dns {
+        return None;
+    }
+
     let config = DnsConfig {
         id: mesh.id(),
         domain: settings.dns_domain.clone(),
@@ -18,7 +22,8 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()
         resolver: Resolver::new(context.paths.clone()),
     };
     let dns = Dns::start(&config, context.store.clone(), mesh.publisher());
+
     tasks.spawn(dns.clone().follow(mesh.subscribe_to(&[Kind::NAME])));
     tasks.spawn(dns.clone().serve(config));
-    dns
+    Some(dns)
 }

@@ -48,6 +48,7 @@ pub(super) fn clear(socket_dir: &Path) {
 /// `socket_dir` is a handle, because the directory's path depends on the mount namespace in which
 /// the start failed.
 pub(super) fn report(cause: &str, socket_dir: &File) -> io::Result<()> {
+    // Block the signals before spawning a thread, which inherits the mask.
     let signals: SigSet = [Signal::SIGTERM, Signal::SIGINT].into_iter().collect();
     signals.thread_block()?;
 

@@ -3,7 +3,6 @@
 use ipnet::IpNet;
 
 use super::context::DaemonContext;
-use crate::common::store::Store;
 use crate::common::warnings::Warning;
 use crate::ipam::watermark::Watermark;
 use crate::ipam::{Config, Init, Ipam, MeshCommand};
@@ -26,40 +25,44 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh) -> Ipam {
         takeover_after: settings.ipalloc_takeover_after,
     };
 
+    // A journal from a backup has forgotten which ranges this host has given away since.
     let directory = context.paths.state().join(DIRECTORY);
-    let watermark = Watermark::new(Store::at(context.paths.run().join("weave")));
+    let watermark = Watermark::new(context.runtime_store.clone());
     if let Err(error) = watermark.discard_outdated_journal(&directory) {
         // The allocator reports the same problem to the operator.
         tracing::debug!(%error, "failed to check whether the IPAM journal is outdated");
     }
 
-    let handle = mesh.clone();
+    let sender = mesh.clone();
     let execute = move |command| {
         watermark.observe(&command);
-        execute_mesh_command(&handle, command);
+        execute_mesh_command(&sender, command);
     };
     let events = mesh.subscribe_to(&[Kind::RING]);
-    Ipam::start(config, &directory, execute, events).unwrap_or_else(|error| {
-        let remedy = "repair or remove the directory, then restart the daemon; until then \
-                      `--ipam-driver` with this plugin does not work";
-        let warning = Warning::new(error.to_string(), remedy);
-        context.warnings.set("ipam", warning);
-        Ipam::unavailable(error.to_string())
-    })
+
+    match Ipam::start(config, &directory, execute, events) {
+        Ok(ipam) => ipam,
+        Err(error) => {
+            let remedy = "repair or remove the directory, then restart the daemon; until then \
+                          `--ipam-driver` with this plugin does not work";
+            let warning = Warning::new(error.to_string(), remedy);
+            context.warnings.set("ipam", warning);
+            Ipam::unavailable(error.to_string())
+        }
+    }
 }
 
 fn execute_mesh_command(mesh: &Mesh, command: MeshCommand) {
-    let refused = match command {
+    match command {
         MeshCommand::Publish { key, value } => {
-            let published = mesh.publish(Key::new(Kind::RING, key), value);
-            published.err().map(|e| e.to_string())
+            if let Err(error) = mesh.publish(Key::new(Kind::RING, key), value) {
+                tracing::error!(%error, "failed to send an IPAM update to the mesh");
+            }
         }
         MeshCommand::Send { to, payload } => {
-            let sent = mesh.send(to, Kind::RING, payload);
-            sent.err().map(|e| e.to_string())
+            if let Err(error) = mesh.send(to, Kind::RING, payload) {
+                tracing::error!(%error, %to, "failed to send an IPAM update to the mesh");
+            }
         }
-    };
-    if let Some(error) = refused {
-        tracing::error!(error, "failed to send an IPAM update to the mesh");
     }
 }

@@ -38,6 +38,7 @@ impl LogWriter {
             if_exists(fs::rename(&self.path, rotated(&self.path)))?;
             *self = Self::open(&self.path)?;
         }
+
         let time = format!("{} ", humantime::format_rfc3339_millis(SystemTime::now()));
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         self.file
@@ -71,10 +72,16 @@ impl LogReader {
         let previous = if_exists(File::open(rotated(&self.path)))?;
         let mut files: Vec<File> = previous.into_iter().chain(current).collect();
         files.dedup_by(|one, other| is_same(one, other));
+
+        // Resume with the handle from the previous call, which has the position. It works even if
+        // its file has been deleted since, in which case all the others are newer.
         if let Some(last) = self.last.take() {
-            let known = files.iter().position(|file| is_same(file, &last));
-            files.splice(..known.map_or(0, |index| index + 1), [last]);
+            if let Some(index) = files.iter().position(|file| is_same(file, &last)) {
+                files.drain(..=index);
+            }
+            files.insert(0, last);
         }
+
         let mut bytes = Vec::new();
         for file in &mut files {
             file.read_to_end(&mut bytes)?;
@@ -87,7 +94,8 @@ impl LogReader {
 /// Returns the last `count` lines of `text`.
 pub(crate) fn tail(text: &str, count: usize) -> &str {
     let lines = text.split_inclusive('\n').rev().take(count);
-    &text[text.len() - lines.map(str::len).sum::<usize>()..]
+    let length: usize = lines.map(str::len).sum();
+    &text[text.len() - length..]
 }
 
 fn rotated(path: &Path) -> PathBuf {
@@ -95,11 +103,10 @@ fn rotated(path: &Path) -> PathBuf {
 }
 
 fn is_same(one: &File, other: &File) -> bool {
-    let id = |file: &File| {
-        file.metadata()
-            .map(|metadata| (metadata.dev(), metadata.ino()))
+    let (Ok(one), Ok(other)) = (one.metadata(), other.metadata()) else {
+        return false;
     };
-    matches!((id(one), id(other)), (Ok(one), Ok(other)) if one == other)
+    one.dev() == other.dev() && one.ino() == other.ino()
 }
 
 fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {

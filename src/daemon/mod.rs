@@ -17,10 +17,11 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tracing::{debug, info, warn};
 
 use self::context::DaemonContext;
 use crate::attach::{self, Attachments};
@@ -83,80 +84,88 @@ struct Daemon {
 ///
 /// Fails if the signal handlers cannot be installed, or if another machine has the same peer
 /// identity. In the latter case the daemon must be restarted to use a new identity.
-pub async fn run(
+pub(crate) async fn run(
     settings: Settings,
     rejected: Vec<Rejected>,
     paths: Paths,
     plugin: Option<String>,
 ) -> io::Result<()> {
     open_files::raise_limit();
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let (stop, stopped) = watch::channel(());
+
+    // Install the handlers first, so that a signal during startup leads to a graceful shutdown.
+    let terminate = signal(SignalKind::terminate())?;
+    let interrupt = signal(SignalKind::interrupt())?;
+
+    let (close_sockets, sockets_closed) = watch::channel(());
     let mut tasks = JoinSet::new();
     let certificates = Certificates::start(paths.clone(), Store::at(paths.state())).await;
-    let membership = certificates.membership();
-    let settings = (settings, rejected);
-    let context = DaemonContext::open(settings, paths, plugin, membership, &stopped, &mut tasks);
+    let context = DaemonContext::open(
+        settings,
+        rejected,
+        paths,
+        plugin,
+        certificates.membership(),
+        &sockets_closed,
+        &mut tasks,
+    );
+
     let (daemon, transport) = build(context, certificates, &mut tasks).await;
     serve_status(&daemon, &mut tasks);
     reconcile::start(reconcile_context(&daemon), &mut tasks);
-    tasks.spawn(transport::run(
-        transport,
-        daemon.mesh.clone(),
-        daemon.networks.clone(),
-        Arc::clone(&daemon.datapath),
-        daemon.context.warnings.clone(),
-    ));
-    tasks.spawn(multicast::run(
-        Arc::clone(&daemon.datapath),
-        daemon.networks.clone(),
-    ));
-    tasks.spawn(path_mtu::watch(
-        Arc::clone(&daemon.path_mtus),
-        daemon.mesh.clone(),
-        Arc::clone(&daemon.datapath),
-        daemon.networks.clone(),
-    ));
+    start_forwarding(&daemon, transport, &mut tasks);
 
-    let outdated = async {
-        match daemon.context.plugin {
-            Some(_) => daemon.context.scope.outdated().await,
-            None => std::future::pending().await,
-        }
-    };
-    let mut result = Ok(());
+    let result = wait_for_exit(&daemon, terminate, interrupt).await;
+
+    info!("the daemon is shutting down");
+    drop(close_sockets);
+    daemon.services.stop();
+    let stopped = timeout(SHUTDOWN_TIMEOUT, shut_down(&daemon, &mut tasks)).await;
+    if stopped.is_err() {
+        warn!("shutdown timed out waiting for the kernel or the disk; exiting anyway");
+    }
+    result
+}
+
+/// Waits for a reason to exit. Returns an error if the supervisor must restart the daemon.
+async fn wait_for_exit(
+    daemon: &Daemon,
+    mut terminate: Signal,
+    mut interrupt: Signal,
+) -> io::Result<()> {
+    // Only a managed plugin can change its scope, because Docker restarts nothing else.
+    let is_managed = daemon.context.plugin.is_some();
+
     tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-        () = outdated => tracing::warn!(
+        _ = terminate.recv() => debug!("received SIGTERM"),
+        _ = interrupt.recv() => debug!("received SIGINT"),
+        () = daemon.context.scope.outdated(), if is_managed => warn!(
             "the engine joined or left a swarm; exiting so that Docker restarts the plugin and \
              queries its scope again"
         ),
         () = daemon.mesh.replaced() => {
-            let reason = "another machine has the same peer identity, probably a clone; \
-                          restarting with a new identity";
-            result = Err(io::Error::other(reason));
+            return Err(io::Error::other(
+                "another machine has the same peer identity, probably a clone; restarting with a \
+                 new identity",
+            ));
         }
     }
-    tracing::info!("the daemon is shutting down");
-    drop(stop);
-    daemon.services.stop();
-    let end = async {
-        if daemon.datapath.is_available() {
-            // The namespace may have been deleted since the last periodic check.
-            let _ = daemon.datapath.pin_namespace().await;
-            if let Err(error) = daemon.datapath.stop_pruning().await {
-                tracing::warn!(%error, "new multicast listeners may be missed until the next start");
-            }
+    Ok(())
+}
+
+/// Prepares the kernel to keep forwarding without the daemon, and stops the mesh and all tasks.
+async fn shut_down(daemon: &Daemon, tasks: &mut JoinSet<()>) {
+    if daemon.datapath.is_available() {
+        // The namespace may have been deleted since the last periodic check.
+        if let Err(error) = daemon.datapath.pin_namespace().await {
+            debug!(%error, "failed to pin the network namespace");
         }
-        daemon.mesh.stop().await;
-        tasks.shutdown().await;
-    };
-    if timeout(SHUTDOWN_TIMEOUT, end).await.is_err() {
-        tracing::warn!("shutdown timed out waiting for the kernel or the disk; exiting anyway");
+        if let Err(error) = daemon.datapath.stop_pruning().await {
+            warn!(%error, "new multicast listeners may be missed until the next start");
+        }
     }
-    result
+
+    daemon.mesh.stop().await;
+    tasks.shutdown().await;
 }
 
 /// Constructs the subsystems, starting from the datapath. Docker's requests are served as soon as
@@ -166,8 +175,10 @@ async fn build(
     certificates: Certificates,
     tasks: &mut JoinSet<()>,
 ) -> (Daemon, transport::Config) {
-    let (settings, warnings) = (&context.settings, &context.warnings);
+    let settings = &context.settings;
+    let warnings = &context.warnings;
     let datapath = Arc::new(open_datapath(&context).await);
+
     // Block containers from the mesh's ports before opening them.
     let firewall = Firewall::start(settings, warnings.clone()).await;
     tasks.spawn(firewall.run());
@@ -178,56 +189,33 @@ async fn build(
         mesh.clone(),
         settings.host.is_none(),
     ));
+
     // Restrict VXLAN senders before any VXLAN device exists.
-    let mut encryption = EncryptionSettings {
-        encrypt: settings.password.is_some(),
-        trusted: match settings.password {
-            Some(_) => settings.trusted_subnets.clone(),
-            None => Vec::new(),
-        },
-    };
     let stores = Stores {
         durable: context.store.clone(),
-        runtime: Store::at(context.paths.run().join("weave")),
+        runtime: context.runtime_store.clone(),
     };
-    let port = settings.port.vxlan();
-    let former_senders =
-        vxlan_senders::restore_filter(&mut encryption, port, stores.last_addresses(), warnings)
-            .await;
+    let transport = prepare_transport(&context, &stores).await;
     tasks.spawn(namespace_pin::keep_namespace_pinned(
         Arc::clone(&datapath),
         warnings.clone(),
     ));
-    let transport = transport::Config {
-        address: settings.host,
-        port: settings.port.control(),
-        vxlan_port: settings.port.vxlan(),
-        tunnel_workers: settings
-            .tunnel_workers
-            .and_then(|count| NonZeroUsize::new(count.into())),
-        encryption: encryption.clone(),
-        former_senders,
-    };
-    let runtime_store = stores.runtime.clone();
+
+    let encryption = transport.encryption.clone();
     let networks = start_networks(&context, encryption, stores, &mesh, &datapath).await;
-    let policy = start_policy(runtime_store, &mesh, &networks, &datapath);
+    let policy = start_policy(context.runtime_store.clone(), &mesh, &networks, &datapath);
     let workloads = Workloads::new(
         context.engine.clone(),
         context.docker.is_connected.clone(),
         context.paths.clone(),
         context.store.clone(),
     );
-    let services = Services::start(
-        mesh.id(),
-        mesh.instance(),
-        context.paths.run(),
-        networks.joined(),
-        mesh.subscribe_to(&[Kind::PEER, Kind::SERVICE, Kind::BACKEND]),
-        mesh.publisher(),
-    );
+    let services = start_services(&context, &mesh, &networks);
     let ipam = ipam::start(&context, &mesh)
         .with_networks(networks.clone())
         .with_mesh(mesh.clone());
+
+    // Release the requests that Docker has made so far. They need nothing that follows.
     context.drivers.send_replace(Some(Drivers {
         networks: networks.clone(),
         ipam: ipam.clone(),
@@ -251,17 +239,9 @@ async fn build(
         },
         &context.paths,
     );
-    let has_dns = settings.dns && !settings.no_dns;
-    let dns = has_dns.then(|| dns::start(&context, &mesh, tasks));
-    let proxy = Proxy::new(settings.clone(), context.paths.clone(), dns.clone());
-    tasks.spawn(proxy.clone().serve(context.toggles.proxy()));
-    tasks.spawn(bind_mounts::refresh(
-        settings.proxy_addresses(),
-        context.paths.clone(),
-        context.engine.clone(),
-        context.docker.containers.clone(),
-        warnings.clone(),
-    ));
+    let dns = dns::start(&context, &mesh, tasks);
+    let proxy = start_proxy(&context, dns.clone(), tasks);
+
     let daemon = Daemon {
         context,
         mesh,
@@ -277,6 +257,84 @@ async fn build(
         attachments,
     };
     (daemon, transport)
+}
+
+/// Restores the filter for VXLAN senders, and returns the configuration of the transports.
+async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> transport::Config {
+    let settings = &context.settings;
+
+    // Trusted subnets are exceptions from the encryption that a password turns on.
+    let mut encryption = EncryptionSettings {
+        encrypt: settings.password.is_some(),
+        trusted: match settings.password {
+            Some(_) => settings.trusted_subnets.clone(),
+            None => Vec::new(),
+        },
+    };
+    let former_senders = vxlan_senders::restore_filter(
+        &mut encryption,
+        settings.port.vxlan(),
+        stores.last_addresses(),
+        &context.warnings,
+    )
+    .await;
+
+    transport::Config {
+        address: settings.host,
+        port: settings.port.control(),
+        vxlan_port: settings.port.vxlan(),
+        tunnel_workers: settings
+            .tunnel_workers
+            .and_then(|count| NonZeroUsize::new(count.into())),
+        encryption,
+        former_senders,
+    }
+}
+
+/// Spawns the tasks that select transports, track multicast listeners and discover path MTUs.
+fn start_forwarding(daemon: &Daemon, transport: transport::Config, tasks: &mut JoinSet<()>) {
+    tasks.spawn(transport::run(
+        transport,
+        daemon.mesh.clone(),
+        daemon.networks.clone(),
+        Arc::clone(&daemon.datapath),
+        daemon.context.warnings.clone(),
+    ));
+    tasks.spawn(multicast::run(
+        Arc::clone(&daemon.datapath),
+        daemon.networks.clone(),
+    ));
+    tasks.spawn(path_mtu::watch(
+        Arc::clone(&daemon.path_mtus),
+        daemon.mesh.clone(),
+        Arc::clone(&daemon.datapath),
+        daemon.networks.clone(),
+    ));
+}
+
+fn start_services(context: &DaemonContext, mesh: &Mesh, networks: &Networks) -> Services {
+    Services::start(
+        mesh.id(),
+        mesh.instance(),
+        context.paths.run(),
+        networks.joined(),
+        mesh.subscribe_to(&[Kind::PEER, Kind::SERVICE, Kind::BACKEND]),
+        mesh.publisher(),
+    )
+}
+
+/// Starts the Docker API proxy, which listens only while it is enabled.
+fn start_proxy(context: &DaemonContext, dns: Option<Dns>, tasks: &mut JoinSet<()>) -> Proxy {
+    let proxy = Proxy::new(context.settings.clone(), context.paths.clone(), dns);
+    tasks.spawn(proxy.clone().serve(context.toggles.proxy()));
+    tasks.spawn(bind_mounts::refresh(
+        context.settings.proxy_addresses(),
+        context.paths.clone(),
+        context.engine.clone(),
+        context.docker.containers.clone(),
+        context.warnings.clone(),
+    ));
+    proxy
 }
 
 fn reconcile_context(daemon: &Daemon) -> reconcile::Context {
@@ -330,15 +388,16 @@ fn status_collector(daemon: &Daemon) -> Collector {
 
 /// Starts the control socket and the HTTP status server.
 fn serve_status(daemon: &Daemon, tasks: &mut JoinSet<()>) {
-    let warnings = || daemon.context.warnings.clone();
-    let path = daemon.context.paths.control_socket();
+    let context = &daemon.context;
+    let warnings = &context.warnings;
     let status = Arc::new(status_collector(daemon));
+
     let executor = Executor {
         status: Arc::clone(&status),
-        configured_peers: daemon.context.settings.peers.clone(),
-        warnings: warnings(),
-        store: daemon.context.store.clone(),
-        toggles: daemon.context.toggles.clone(),
+        configured_peers: context.settings.peers.clone(),
+        warnings: warnings.clone(),
+        store: context.store.clone(),
+        toggles: context.toggles.clone(),
         policy: daemon.policy.clone(),
         mesh: daemon.mesh.clone(),
         ipam: daemon.ipam.clone(),
@@ -346,56 +405,73 @@ fn serve_status(daemon: &Daemon, tasks: &mut JoinSet<()>) {
         attachments: daemon.attachments.clone(),
         targets: Default::default(),
     };
-    let control = socket::serve(path, Arc::new(executor), warnings());
-    let reachability = daemon.dns.clone().map(|dns| DnsReachability {
-        dns,
-        engine: daemon.context.engine.clone(),
-        paths: daemon.context.paths.clone(),
-        warnings: warnings(),
-    });
-    tasks.spawn(async move {
-        let Some(reachability) = reachability else {
-            return control.await;
+    let path = context.paths.control_socket();
+    let control = socket::serve(path, Arc::new(executor), warnings.clone());
+
+    if let Some(dns) = &daemon.dns {
+        let reachability = DnsReachability {
+            dns: dns.clone(),
+            engine: context.engine.clone(),
+            paths: context.paths.clone(),
+            warnings: warnings.clone(),
         };
-        // `weave launch` prints the warnings as soon as the control socket answers.
-        reachability.first_check().await;
-        tokio::join!(control, reachability.run());
-    });
-    if let Some(address) = daemon.context.settings.status_addr {
-        tasks.spawn(http::serve(address, status, warnings()));
+        tasks.spawn(async move {
+            // `weave launch` prints the warnings as soon as the control socket answers.
+            reachability.first_check().await;
+            tokio::join!(control, reachability.run());
+        });
+    } else {
+        tasks.spawn(control);
+    }
+
+    if let Some(address) = context.settings.status_addr {
+        tasks.spawn(http::serve(address, status, warnings.clone()));
     }
 }
 
+/// Opens the datapath. On failure, sets a warning and returns one that rejects all changes.
 async fn open_datapath(context: &DaemonContext) -> HostDatapath {
     let config = DatapathConfig {
         run_dir: context.paths.run(),
         vxlan_port: context.settings.port.vxlan(),
     };
-    let opened = blocking(move || HostDatapath::open(&config)).await;
-    opened.unwrap_or_else(|error| {
-        let message = format!("{}{error}", datapath::WARNING_PREFIX);
-        let remedy = "use a kernel with network namespaces and packet sockets, and if Docker runs \
-                      in a container, make that container privileged";
-        context
-            .warnings
-            .set("datapath", Warning::new(message, remedy));
-        HostDatapath::unavailable(error)
-    })
+
+    match blocking(move || HostDatapath::open(&config)).await {
+        Ok(datapath) => datapath,
+        Err(error) => {
+            let warning = Warning::new(
+                format!("{}{error}", datapath::WARNING_PREFIX),
+                "use a kernel with network namespaces and packet sockets, and if Docker runs in a \
+                 container, make that container privileged",
+            );
+            context.warnings.set("datapath", warning);
+            HostDatapath::unavailable(error)
+        }
+    }
 }
 
 fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
-    let (settings, paths) = (&context.settings, &context.paths);
+    let settings = &context.settings;
+    let paths = &context.paths;
+
     let overrides = Targets::load(&context.store).unwrap_or_else(|error| {
         let remedy = "repair or remove the file, then repeat `weave connect` and `weave forget`";
         let warning = Warning::new(error.to_string(), remedy);
         context.warnings.set("targets", warning);
         Targets::default()
     });
+
+    // An explicit address takes precedence over the swarm's data path address.
+    let data_path = match settings.host {
+        Some(_) => None,
+        None => certificates.data_path(),
+    };
+
     let config = MeshConfig {
         nickname: settings.nickname.clone(),
         bind: settings.host,
         advertise: settings.host.into_iter().collect(),
-        data_path: certificates.data_path().filter(|_| settings.host.is_none()),
+        data_path,
         port: settings.port.control(),
         password: settings.password.clone(),
         old_password: settings.password_old.clone(),
@@ -425,10 +501,11 @@ async fn start_networks(
         mtu: settings.mtu,
         multicast: settings.multicast,
     };
-    let mtu = path_mtu::underlay_mtu(datapath, Vec::new()).await;
+    let underlay_mtu = path_mtu::underlay_mtu(datapath, Vec::new()).await;
+
     Networks::start(
         config,
-        mtu.unwrap_or(DEFAULT_MTU),
+        underlay_mtu.unwrap_or(DEFAULT_MTU),
         Arc::clone(datapath),
         stores,
         mesh.subscribe_to(&[
@@ -458,7 +535,7 @@ fn start_policy(
         publish: mesh.publisher(),
         send: move |to, payload| {
             if let Err(error) = sender.send(to, Kind::POLICY, payload) {
-                tracing::warn!(%error, "failed to send a message about network policy");
+                warn!(%error, "failed to send a message about network policy");
             }
         },
     })

@@ -15,6 +15,7 @@ pub(super) fn notify_ready() {
     let Some(socket) = std::env::var_os(SOCKET) else {
         return;
     };
+
     match send(&socket) {
         Ok(()) => tracing::debug!("notified the service manager of readiness"),
         Err(error) => {
@@ -30,9 +31,9 @@ fn send(socket: &OsStr) -> io::Result<()> {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(socket)?,
     };
-    UnixDatagram::unbound()?
-        .send_to_addr(b"READY=1", &address)
-        .map(drop)
+
+    UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address)?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -83,9 +83,11 @@ pub(crate) fn supervise(log: &Path) -> Result<(), SupervisorError> {
     }
 }
 
+/// Runs the daemon in Docker's mount namespace, and restarts it whenever it crashes.
 fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), SupervisorError> {
     mount_namespace::enter_parent()?;
 
+    // `wait` receives these synchronously. The threads that copy the output inherit the mask.
     let signals: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD]
         .into_iter()
         .collect();
@@ -103,13 +105,7 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
     loop {
         let started = Instant::now();
         let program = program_on_host(plugin_mounts).unwrap_or_else(|| OWN_EXECUTABLE.into());
-        let spawned = Command::new(&program)
-            .arg0(PROGRAM)
-            .args(["plugin", id])
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn();
-        let mut daemon = match spawned {
+        let mut daemon = match spawn_daemon(&program, id) {
             Ok(daemon) => daemon,
             // The cause is then temporary, such as a lack of memory, and Docker restarts us.
             Err(error) if has_started => return Err(error.into()),
@@ -124,14 +120,12 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
         };
         has_started = true;
 
-        // Keep the streams separate, because dockerd derives the log level from the stream.
-        let streams = [
-            copy(daemon.stdout.take(), io::stdout(), &log),
-            copy(daemon.stderr.take(), io::stderr(), &log),
-        ];
+        let copiers = copy_output(&mut daemon, &log);
         let (status, shutdown_requested) = wait(&mut daemon, &signals)?;
-        for stream in streams.into_iter().flatten() {
-            let _ = stream.join();
+
+        // Let the daemon's last lines, such as a panic message, reach the log before ours.
+        for copier in copiers {
+            let _ = copier.join();
         }
 
         // The daemon exits successfully when it needs Docker to query the plugin's scope again.
@@ -139,12 +133,26 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
             return Ok(());
         }
 
-        let line = format!("{CRASH_MESSAGE} ({status}); restarting it\n");
-        // Neither a closed pipe nor a full disk may prevent the restart.
-        let _ = io::stderr().write_all(line.as_bytes());
-        let _ = log.lock().append(line.as_bytes());
+        log_crash(status, &log);
         thread::sleep(RESTART_INTERVAL.saturating_sub(started.elapsed()));
     }
+}
+
+fn spawn_daemon(program: &Path, plugin_id: &str) -> io::Result<Child> {
+    Command::new(program)
+        .arg0(PROGRAM)
+        .args(["plugin", plugin_id])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+}
+
+fn log_crash(status: ExitStatus, log: &Mutex<LogWriter>) {
+    let line = format!("{CRASH_MESSAGE} ({status}); restarting it\n");
+
+    // Neither a closed pipe nor a full disk may prevent the restart.
+    let _ = io::stderr().write_all(line.as_bytes());
+    let _ = log.lock().append(line.as_bytes());
 }
 
 /// A line of `/proc/PID/mountinfo` (proc(5), fields 3 to 5).
@@ -178,21 +186,40 @@ fn plugin_id(mountinfo: &str) -> Option<&str> {
 /// [`PROGRAM`] does not exist on the host.
 fn program_on_host(plugin_mounts: &str) -> Option<PathBuf> {
     let host_mounts = fs::read_to_string(MOUNTINFO).ok()?;
-    let id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-    let own = id(Path::new(OWN_EXECUTABLE))?;
-    roots_on_host(plugin_mounts, &host_mounts)
-        .map(|root| root.join(PROGRAM.trim_start_matches('/')))
-        .find(|path| id(path) == Some(own) && access(path, AccessFlags::X_OK).is_ok())
+    let own = file_id(Path::new(OWN_EXECUTABLE))?;
+
+    for root in roots_on_host(plugin_mounts, &host_mounts) {
+        let path = root.join(PROGRAM.trim_start_matches('/'));
+
+        // Another mount may hide the file, or forbid executing it.
+        if file_id(&path) == Some(own) && access(&path, AccessFlags::X_OK).is_ok() {
+            return Some(path);
+        }
+    }
+    None
+}
+
+/// Returns the device and inode numbers of a file.
+fn file_id(path: &Path) -> Option<(u64, u64)> {
+    let metadata = fs::metadata(path).ok()?;
+    Some((metadata.dev(), metadata.ino()))
 }
 
 /// Returns the paths at which the host has mounted the plugin's root directory.
-fn roots_on_host(plugin_mounts: &str, host_mounts: &str) -> impl Iterator<Item = PathBuf> {
-    let root = mounts(plugin_mounts).find(|mount| mount.target == "/");
-    mounts(host_mounts).filter_map(move |mount| {
-        let root = root.as_ref().filter(|root| root.device == mount.device)?;
-        let below = Path::new(root.source).strip_prefix(mount.source).ok()?;
-        Some(Path::new(mount.target).join(below))
-    })
+fn roots_on_host(plugin_mounts: &str, host_mounts: &str) -> Vec<PathBuf> {
+    let Some(root) = mounts(plugin_mounts).find(|mount| mount.target == "/") else {
+        return Vec::new();
+    };
+
+    let mut paths = Vec::new();
+    for mount in mounts(host_mounts) {
+        if mount.device == root.device
+            && let Ok(below) = Path::new(root.source).strip_prefix(mount.source)
+        {
+            paths.push(Path::new(mount.target).join(below));
+        }
+    }
+    paths
 }
 
 /// Waits for the daemon to exit, forwarding SIGTERM and SIGINT to it as SIGTERM. Returns its exit
@@ -209,22 +236,32 @@ fn wait(daemon: &mut Child, signals: &SigSet) -> io::Result<(ExitStatus, bool)> 
     }
 }
 
-/// Spawns a thread that copies one of the daemon's output streams to `to` and the log, until EOF.
-fn copy(
-    from: Option<impl Read + Send + 'static>,
-    mut to: impl Write + Send + 'static,
-    log: &Arc<Mutex<LogWriter>>,
-) -> Option<JoinHandle<()>> {
-    let (mut from, log) = (BufReader::new(from?), Arc::clone(log));
-    Some(thread::spawn(move || {
-        let mut line = Vec::new();
-        while from.read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
-            // Ignore write errors: the pipe has no reader while dockerd is down.
-            let _ = to.write_all(&line);
-            let _ = log.lock().append(&line);
-            line.clear();
-        }
-    }))
+/// Spawns the threads that copy the daemon's output to ours and to the log.
+fn copy_output(daemon: &mut Child, log: &Arc<Mutex<LogWriter>>) -> Vec<JoinHandle<()>> {
+    // Keep the streams separate, because dockerd derives the log level from the stream.
+    let mut copiers = Vec::new();
+    if let Some(stdout) = daemon.stdout.take() {
+        let log = Arc::clone(log);
+        copiers.push(thread::spawn(move || copy(stdout, io::stdout(), &log)));
+    }
+    if let Some(stderr) = daemon.stderr.take() {
+        let log = Arc::clone(log);
+        copiers.push(thread::spawn(move || copy(stderr, io::stderr(), &log)));
+    }
+    copiers
+}
+
+/// Copies lines from one of the daemon's output streams to `to` and the log, until EOF.
+fn copy(from: impl Read, mut to: impl Write, log: &Mutex<LogWriter>) {
+    let mut from = BufReader::new(from);
+    let mut line = Vec::new();
+
+    while from.read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
+        // Ignore write errors: the pipe has no reader while dockerd is down.
+        let _ = to.write_all(&line);
+        let _ = log.lock().append(&line);
+        line.clear();
+    }
 }
 
 #[cfg(test)]
@@ -252,6 +289,6 @@ mod tests {
                     2 1 8:2 /@home /home rw - btrfs /dev/vdb rw\n\
                     3 1 8:2 /@var /var rw - btrfs /dev/vdb rw\n";
         let expected = Path::new("/var/lib/docker/plugins/3f2a/rootfs");
-        assert_eq!(Vec::from_iter(roots_on_host(plugin, host)), [expected]);
+        assert_eq!(roots_on_host(plugin, host), [expected]);
     }
 }

@@ -26,7 +26,7 @@ use crate::policy::Enforcer;
 ///
 /// After a restart, Docker waits indefinitely for the plugin while holding locks. Otherwise its
 /// default timeout is 30 s, and the plugin must respond well before that.
-pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much of [`CALL_TIMEOUT`] a call may spend waiting for the daemon to finish starting.
 const READY_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long `GetCapabilities` waits for the scope, which is decided within two seconds.
@@ -37,17 +37,17 @@ const IPAM_INTERFACE: &str = "IpamDriver";
 
 /// The network and IPAM drivers, available once the daemon has started.
 #[derive(Debug, Clone)]
-pub struct Drivers {
+pub(crate) struct Drivers {
     /// The networks behind the network driver.
-    pub networks: Networks,
+    pub(crate) networks: Networks,
     /// The allocator behind the IPAM driver.
-    pub ipam: Ipam,
+    pub(crate) ipam: Ipam,
     /// The Docker client, used to fetch the definitions of unknown networks.
-    pub engine: Engine,
+    pub(crate) engine: Engine,
     /// Network policy, which admits each endpoint.
-    pub policy: Enforcer,
+    pub(crate) policy: Enforcer,
     /// The source of the containers' names and labels.
-    pub workloads: Workloads,
+    pub(crate) workloads: Workloads,
 }
 
 /// The request handler for one plugin socket. Clones share the same state.
@@ -55,7 +55,7 @@ pub struct Drivers {
 /// The handshake calls that Docker makes when it starts the plugin do not need the drivers. All
 /// other calls wait for them, with a timeout.
 #[derive(Debug, Clone)]
-pub struct Calls {
+pub(crate) struct Calls {
     scope: watch::Receiver<Option<Scope>>,
     drivers: watch::Receiver<Option<Drivers>>,
     /// Set for the managed plugin's socket, whose scope can change.
@@ -65,13 +65,10 @@ pub struct Calls {
 }
 
 impl Calls {
-    /// Creates a handler that uses `scope` and `drivers` as soon as they are available.
-    pub fn new(
-        scope: watch::Receiver<Option<Scope>>,
-        drivers: watch::Receiver<Option<Drivers>>,
-    ) -> Self {
+    /// Creates a handler with a fixed scope, which uses `drivers` as soon as they are available.
+    pub(crate) fn with_scope(scope: Scope, drivers: watch::Receiver<Option<Drivers>>) -> Self {
         Self {
-            scope,
+            scope: watch::channel(Some(scope)).1,
             drivers,
             selector: None,
             failure: None,
@@ -79,15 +76,18 @@ impl Calls {
     }
 
     /// Creates a handler that completes Docker's handshake, and fails all other calls with `cause`.
-    pub fn failed(cause: &str) -> Self {
+    pub(crate) fn failed(cause: &str) -> Self {
         Self {
             failure: Some(cause.to_owned()),
-            ..Self::new(watch::channel(Some(Scope::Local)).1, watch::channel(None).1)
+            ..Self::with_scope(Scope::Local, watch::channel(None).1)
         }
     }
 
     /// Creates the handler for the managed plugin's socket, whose scope `selector` decides.
-    pub fn managed(selector: ScopeSelector, drivers: watch::Receiver<Option<Drivers>>) -> Self {
+    pub(crate) fn managed(
+        selector: ScopeSelector,
+        drivers: watch::Receiver<Option<Drivers>>,
+    ) -> Self {
         Self {
             scope: selector.subscribe(),
             drivers,
@@ -99,13 +99,16 @@ impl Calls {
     /// Handles the call at `path`, which has the form `/Interface.Method`.
     ///
     /// The call keeps running if the returned future is dropped.
-    pub async fn handle(&self, path: &str, body: Bytes) -> (StatusCode, Value) {
-        let call = path.trim_start_matches('/').to_owned();
-        let (this, name) = (self.clone(), call.clone());
+    pub(crate) async fn handle(&self, path: &str, body: Bytes) -> (StatusCode, Value) {
+        let call = path.trim_start_matches('/');
         let begin = Instant::now();
         let span = span(&body);
-        let dispatch = async move { this.dispatch(&name, &body).await };
+
+        let handler = self.clone();
+        let owned_call = call.to_owned();
+        let dispatch = async move { handler.dispatch(&owned_call, &body).await };
         let result = run_detached(dispatch.instrument(span.clone())).await;
+
         let _entered = span.enter();
         match result {
             Ok(response) => {
@@ -114,7 +117,7 @@ impl Calls {
             }
             Err(error) => {
                 tracing::warn!(call, took = ?begin.elapsed(), %error, "plugin call failed");
-                error_response(&call, &error)
+                error_response(call, &error)
             }
         }
     }
@@ -132,17 +135,7 @@ impl Calls {
 
     async fn network(&mut self, method: &str, body: &[u8]) -> Result<Value, CallError> {
         match method {
-            "GetCapabilities" => {
-                let scope = wait_for_value(&mut self.scope, SCOPE_TIMEOUT).await?;
-                if let Some(selector) = &self.selector {
-                    selector.set_announced();
-                }
-                Ok(json!({
-                    "Scope": scope,
-                    "ConnectivityScope": Scope::Global,
-                    "GwAllocChecker": true,
-                }))
-            }
+            "GetCapabilities" => self.network_capabilities().await,
             // The driver installs no default route, so it needs no gateway address.
             "GwAllocCheck" => Ok(json!({ "SkipIPv4": true, "SkipIPv6": true })),
             // Docker announces each swarm node only once, so these are ignored. Managers query
@@ -177,9 +170,26 @@ impl Calls {
         }
     }
 
+    /// Handles `NetworkDriver.GetCapabilities`, which Docker calls once per start of the plugin.
+    async fn network_capabilities(&mut self) -> Result<Value, CallError> {
+        let scope = wait_for_value(&mut self.scope, SCOPE_TIMEOUT).await?;
+        if let Some(selector) = &self.selector {
+            selector.set_announced();
+        }
+
+        // Even the networks that each host defines locally connect containers across hosts.
+        Ok(json!({
+            "Scope": scope,
+            "ConnectivityScope": Scope::Global,
+            "GwAllocChecker": true,
+        }))
+    }
+
+    /// Handles `NetworkDriver.CreateNetwork`, unless the network would get an outdated scope.
     async fn create_network(&mut self, body: &[u8]) -> Result<Value, CallError> {
         let drivers = self.wait_for_drivers().await?;
         let request = parse(body)?;
+
         // A network with a VNI was allocated by a swarm manager, so its scope is already fixed.
         if let Some(selector) = &self.selector
             && network_spec::from_request(&request)?.options.vni.is_none()
@@ -187,9 +197,11 @@ impl Calls {
         {
             return Err(CallError::ScopeChanging);
         }
+
         drivers.create_network(request).await
     }
 
+    /// Waits for the drivers, and calls `method` with the parsed request.
     async fn invoke<Q: DeserializeOwned + Default>(
         &mut self,
         body: &[u8],
@@ -212,6 +224,7 @@ impl Calls {
 fn span(body: &[u8]) -> Span {
     let subject: wire::Subject = wire::parse(body).unwrap_or_default();
     let network = subject.network_id.parse::<NetworkId>();
+
     match (network, subject.endpoint_id.parse::<EndpointId>()) {
         (Ok(network), Ok(endpoint)) => spans::endpoint(network.short(), endpoint.short()),
         (Ok(network), Err(_)) => spans::network(network.short()),
@@ -278,7 +291,7 @@ mod tests {
     use super::*;
     use crate::common::store::Store;
     use crate::config::Paths;
-    use crate::plugin::tests::twins::{IpamTwin, NetworksTwin};
+    use crate::plugin::tests::doubles::{IpamGuard, NetworksGuard};
 
     const METHODS: [&str; 19] = [
         "Plugin.Activate",
@@ -302,10 +315,6 @@ mod tests {
         "IpamDriver.ReleaseAddress",
     ];
 
-    fn known(scope: Scope) -> watch::Receiver<Option<Scope>> {
-        watch::channel(Some(scope)).1
-    }
-
     fn calls(networks: Networks, ipam: Ipam) -> Calls {
         let engine = Engine::new("/nonexistent/docker.sock");
         let (paths, store) = (Paths::below("/nonexistent"), Store::at("/nonexistent"));
@@ -317,7 +326,7 @@ mod tests {
             engine,
         };
         let drivers = watch::channel(Some(drivers)).1;
-        Calls::new(known(Scope::Local), drivers)
+        Calls::with_scope(Scope::Local, drivers)
     }
 
     async fn invoke(calls: &Calls, call: &str, body: &str) -> (u16, Value) {
@@ -329,7 +338,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn handshake_does_not_wait_for_the_drivers() {
         let (_later, drivers) = watch::channel(None);
-        let calls = Calls::new(known(Scope::Global), drivers);
+        let calls = Calls::with_scope(Scope::Global, drivers);
         let begin = Instant::now();
         for (call, key, value) in [
             ("NetworkDriver.GetCapabilities", "Scope", "global".into()),
@@ -364,7 +373,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn early_calls_wait_for_the_drivers() {
         let (later, drivers) = watch::channel(None);
-        let calls = Calls::new(known(Scope::Local), drivers);
+        let calls = Calls::with_scope(Scope::Local, drivers);
         let begin = Instant::now();
         let (status, reply) = invoke(&calls, "NetworkDriver.CreateNetwork", "{}").await;
         assert_eq!((status, begin.elapsed()), (200, READY_TIMEOUT));
@@ -373,8 +382,8 @@ mod tests {
             "{reply}"
         );
 
-        let (networks, _networks) = NetworksTwin::start();
-        let (ipam, _ipam) = IpamTwin::start();
+        let (networks, _networks) = NetworksGuard::start();
+        let (ipam, _ipam) = IpamGuard::start();
         let ready = self::calls(networks, ipam).drivers.borrow().clone();
         let call = invoke(
             &calls,
@@ -390,7 +399,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timeout_error_names_the_call() {
-        let (networks, _networks) = NetworksTwin::start();
+        let (networks, _networks) = NetworksGuard::start();
         let ipam = Ipam::silent();
         let calls = calls(networks, ipam);
         let begin = Instant::now();
@@ -403,8 +412,8 @@ mod tests {
 
     #[tokio::test]
     async fn call_with_empty_body_is_rejected() {
-        let (networks, _networks) = NetworksTwin::start();
-        let (ipam, _ipam) = IpamTwin::start();
+        let (networks, _networks) = NetworksGuard::start();
+        let (ipam, _ipam) = IpamGuard::start();
         let calls = calls(networks, ipam);
         let have_none = ["Activate", "GetCapabilities", "GetDefaultAddressSpaces"];
         for call in METHODS {
@@ -420,8 +429,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_unimplemented_methods_return_404() {
-        let (networks, _networks) = NetworksTwin::start();
-        let (ipam, _ipam) = IpamTwin::start();
+        let (networks, _networks) = NetworksGuard::start();
+        let (ipam, _ipam) = IpamGuard::start();
         let calls = calls(networks, ipam);
         for call in [
             "NetworkDriver.ProgramExternalConnectivity",
@@ -502,8 +511,8 @@ mod tests {
                 .build()
                 .unwrap();
             runtime.block_on(async {
-                let (networks, _networks) = NetworksTwin::start();
-                let (ipam, _ipam) = IpamTwin::start();
+                let (networks, _networks) = NetworksGuard::start();
+                let (ipam, _ipam) = IpamGuard::start();
                 let calls = calls(networks, ipam);
                 for call in METHODS {
                     let body = Bytes::from(body.clone());

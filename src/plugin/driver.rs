@@ -19,7 +19,7 @@ use super::sharing::SharingResolver;
 use super::wire;
 use crate::common::types::{EndpointId, Mac, NetworkId};
 use crate::docker::keys::MULTICAST_OPTION;
-use crate::network::{EndpointSpec, NetworkError};
+use crate::network::{Attachment, EndpointSpec, NetworkError};
 
 /// Default prefix of interface names in containers.
 ///
@@ -46,6 +46,7 @@ impl Drivers {
     ) -> Result<Value, CallError> {
         let id = network_spec::network_id(&request.network_id)?;
         let mut options = string_options(&request.options);
+
         // Nodes receive only the options in this response, so it must include the user's.
         options.extend(self.networks.allocate(id, options.clone()).await?);
         Ok(json!({ "Options": options }))
@@ -67,9 +68,10 @@ impl Drivers {
         &self,
         request: wire::NetworkRequest,
     ) -> Result<Value, CallError> {
+        // Malformed pools are skipped here, and reported by `from_request`.
         let pools = request.ipv4_data.iter().chain(&request.ipv6_data);
-        let subnets = pools.filter_map(|data| data.pool.parse().ok());
-        let origins = self.ipam.network_created(&subnets.collect::<Vec<_>>());
+        let subnets: Vec<_> = pools.filter_map(|data| data.pool.parse().ok()).collect();
+        let origins = self.ipam.network_created(&subnets);
 
         network_spec::check_keys(&request)?;
         let mut spec = network_spec::from_request(&request)?;
@@ -137,34 +139,31 @@ impl Drivers {
     /// `docker_gwbridge` unless the network is internal.
     pub(super) async fn join(&self, request: wire::EndpointRequest) -> Result<Value, CallError> {
         let (network, endpoint) = ids(&request)?;
-        let sandbox = Some(request.sandbox_key)
-            .filter(|key| !key.is_empty())
-            .map(PathBuf::from);
+        let sandbox = match request.sandbox_key.as_str() {
+            "" => None,
+            key => Some(PathBuf::from(key)),
+        };
+
+        // Identify the container while its interface is being created.
         let join = || {
-            let (network, endpoint) = (network.clone(), endpoint.clone());
-            self.networks.join(network, endpoint, sandbox.clone())
+            self.networks
+                .join(network.clone(), endpoint.clone(), sandbox.clone())
         };
         let needs_identity = self.policy.needs_identity(&network);
-        let workload = self
+        let identify = self
             .workloads
             .of_endpoint(&network, &endpoint, needs_identity);
-        // The port stays down until Docker has received the response.
-        let (attachment, workload) = tokio::join!(self.with_definition(join), workload);
-        let attachment = attachment?;
+        let (joined, workload) = tokio::join!(self.with_definition(join), identify);
+        let attachment = joined?;
+
+        // The port stays down until Docker has received the response, so no packet can get ahead of
+        // network policy.
         if let Err(error) = self.policy.admit(&endpoint, workload).await {
             self.networks.leave(endpoint).await;
             return Err(error.into());
         }
-        let routes = attachment.connected_routes.iter().map(|destination| {
-            json!({ "Destination": destination.to_string(), "RouteType": CONNECTED, "NextHop": "" })
-        });
-        Ok(json!({
-            "InterfaceName": {
-                "SrcName": attachment.interface,
-                "DstPrefix": attachment.prefix.as_deref().unwrap_or(INTERFACE_PREFIX),
-            },
-            "StaticRoutes": routes.collect::<Value>(),
-        }))
+
+        Ok(join_response(&attachment))
     }
 
     /// Handles `NetworkDriver.Leave`.
@@ -184,11 +183,13 @@ impl Drivers {
             Err(NetworkError::UnknownNetwork(network)) => network,
             result => return Ok(result?),
         };
+
         let engine = self.engine.clone().with_timeout(DEFINITION_TIMEOUT);
         let definition = match engine.network(network.as_str()).await {
             Ok(definition) => definition,
             Err(source) => return Err(CallError::Definition { network, source }),
         };
+
         self.sharing().restore(&definition).await?;
         Ok(call().await?)
     }
@@ -202,19 +203,43 @@ impl Drivers {
     }
 }
 
+/// Tells Docker which interface to move into the container, and which routes to add.
+fn join_response(attachment: &Attachment) -> Value {
+    let mut routes = Vec::new();
+    for destination in &attachment.connected_routes {
+        routes.push(json!({
+            "Destination": destination.to_string(),
+            "RouteType": CONNECTED,
+            "NextHop": "",
+        }));
+    }
+
+    json!({
+        "InterfaceName": {
+            "SrcName": attachment.interface,
+            "DstPrefix": attachment.prefix.as_deref().unwrap_or(INTERFACE_PREFIX),
+        },
+        "StaticRoutes": routes,
+    })
+}
+
 fn endpoint_spec(request: &wire::EndpointRequest) -> Result<EndpointSpec, CallError> {
     let (network, endpoint) = ids(request)?;
     let interface = &request.interface;
     let ipv4 = address("Address", &interface.address, |ip| ip.is_ipv4())?;
     let ipv6 = address("AddressIPv6", &interface.address_ipv6, |ip| ip.is_ipv6())?;
+
     let mac = match interface.mac_address.as_str() {
         "" => mac_option(request.options.get(MAC_OPTION))?,
         text => Some(text.parse().map_err(in_field("MacAddress"))?),
     };
-    if let Some(mac) = mac.filter(|mac| !mac.is_unicast()) {
+    if let Some(mac) = mac
+        && !mac.is_unicast()
+    {
         let expected = "a unicast Ethernet address";
         return Err(invalid("MacAddress", expected, mac.to_string()));
     }
+
     Ok(EndpointSpec {
         network,
         endpoint,
@@ -227,34 +252,42 @@ fn endpoint_spec(request: &wire::EndpointRequest) -> Result<EndpointSpec, CallEr
 
 fn ids(request: &wire::EndpointRequest) -> Result<(NetworkId, EndpointId), CallError> {
     let network = request.network_id.parse().map_err(in_field("NetworkID"))?;
-    let endpoint = request.endpoint_id.parse();
-    Ok((network, endpoint.map_err(in_field("EndpointID"))?))
+    let endpoint = request
+        .endpoint_id
+        .parse()
+        .map_err(in_field("EndpointID"))?;
+    Ok((network, endpoint))
 }
 
+/// Parses an address with a prefix length. Returns `None` for an empty string.
 fn address(
     field: &'static str,
     text: &str,
-    family: impl Fn(IpAddr) -> bool,
+    has_family: impl Fn(IpAddr) -> bool,
 ) -> Result<Option<IpNet>, CallError> {
     if text.is_empty() {
         return Ok(None);
     }
-    let address = text.parse::<IpNet>().ok();
-    match address.filter(|net| family(net.addr())) {
-        None => Err(invalid(field, "an address like 10.32.0.5/16", text)),
-        address => Ok(address),
+
+    match text.parse::<IpNet>() {
+        Ok(address) if has_family(address.addr()) => Ok(Some(address)),
+        _ => Err(invalid(field, "an address like 10.32.0.5/16", text)),
     }
 }
 
+/// Parses the value of [`MAC_OPTION`].
 fn mac_option(option: Option<&Value>) -> Result<Option<Mac>, CallError> {
-    let Some(text) = option.and_then(Value::as_str).filter(|t| !t.is_empty()) else {
+    let text = option.and_then(Value::as_str).unwrap_or_default();
+    if text.is_empty() {
         return Ok(None);
-    };
-    let bytes = base64::prelude::BASE64_STANDARD.decode(text).ok();
-    match bytes.and_then(|bytes| bytes.try_into().ok()) {
-        None => Err(invalid(MAC_OPTION, "six bytes in base64", text)),
-        Some(bytes) => Ok(Some(Mac::new(bytes))),
     }
+
+    if let Ok(bytes) = base64::prelude::BASE64_STANDARD.decode(text)
+        && let Ok(octets) = <[u8; 6]>::try_from(bytes)
+    {
+        return Ok(Some(Mac::new(octets)));
+    }
+    Err(invalid(MAC_OPTION, "six bytes in base64", text))
 }
 
 #[cfg(test)]
@@ -262,7 +295,7 @@ mod tests {
     use super::*;
     use crate::docker::engine::Engine;
     use crate::docker::engine::tests::FakeEngine;
-    use crate::plugin::tests::twins::drivers;
+    use crate::plugin::tests::doubles::drivers;
 
     fn no_engine() -> Engine {
         Engine::new("/nonexistent/docker.sock")
@@ -298,7 +331,7 @@ mod tests {
 
     #[tokio::test]
     async fn response_has_a_mac_address_only_if_the_request_has_none() {
-        let (driver, _twins) = drivers(no_engine());
+        let (driver, _guards) = drivers(no_engine());
         create_network(&driver).await;
         let given = endpoint("02:aa:bb:cc:dd:ee", Value::Null);
         assert_eq!(driver.create_endpoint(given).await.unwrap(), json!({}));
@@ -309,7 +342,7 @@ mod tests {
 
     #[tokio::test]
     async fn base64_mac_address_option_is_used() {
-        let (driver, _twins) = drivers(no_engine());
+        let (driver, _guards) = drivers(no_engine());
         create_network(&driver).await;
         let request = endpoint("", json!({ MAC_OPTION: "Aqq7zN3u" }));
         let reply = driver.create_endpoint(request).await.unwrap();
@@ -329,7 +362,7 @@ mod tests {
                 r#"{"Id":"n1","IPAM":{"Config":[{"Subnet":"10.5.0.0/16"}]}}"#,
             )],
         );
-        let (driver, _twins) = drivers(fake.engine());
+        let (driver, _guards) = drivers(fake.engine());
         driver
             .create_endpoint(endpoint("", Value::Null))
             .await
@@ -372,7 +405,7 @@ mod tests {
 
             // A network that the daemon has lost must return to the same segment.
             for is_lost in [false, true] {
-                let (driver, _twins) = drivers(fake.engine());
+                let (driver, _guards) = drivers(fake.engine());
                 if !is_lost {
                     let request = parse(json!({"NetworkID": "n1", "IPv4Data": [pool]}));
                     driver.create_network(request).await.unwrap();
@@ -390,7 +423,7 @@ mod tests {
 
     #[tokio::test]
     async fn no_segment_is_guessed_while_docker_is_unreachable() {
-        let (driver, _twins) = drivers(no_engine());
+        let (driver, _guards) = drivers(no_engine());
         let pool = json!({"AddressSpace": "LocalDefault", "Pool": "10.5.0.0/16"});
         let request = parse(json!({"NetworkID": "n1", "IPv4Data": [pool]}));
         driver.create_network(request).await.unwrap();
@@ -404,7 +437,7 @@ mod tests {
 
     #[tokio::test]
     async fn join_applies_interface_prefix_and_multicast_route() {
-        let (driver, _twins) = drivers(no_engine());
+        let (driver, _guards) = drivers(no_engine());
         let options = json!({
             "com.docker.network.container_iface_prefix": "ethwe", MULTICAST_OPTION: "true",
         });
@@ -426,7 +459,7 @@ mod tests {
 
     #[tokio::test]
     async fn failure_to_restore_a_network_names_network_and_cause() {
-        let (driver, _twins) = drivers(no_engine());
+        let (driver, _guards) = drivers(no_engine());
         let error = driver
             .create_endpoint(endpoint("", Value::Null))
             .await
@@ -438,7 +471,7 @@ mod tests {
 
     #[tokio::test]
     async fn removing_unknown_objects_succeeds() {
-        let (driver, _twins) = drivers(no_engine());
+        let (driver, _guards) = drivers(no_engine());
         let request: wire::EndpointRequest = parse(json!({"NetworkID": "n1", "EndpointID": "e1"}));
         driver.leave(request.clone()).await.unwrap();
         driver.delete_endpoint(request.clone()).await.unwrap();
@@ -450,7 +483,7 @@ mod tests {
 
     #[tokio::test]
     async fn allocation_returns_user_options_and_vni() {
-        let (driver, _twins) = drivers(no_engine());
+        let (driver, _guards) = drivers(no_engine());
         let request = |options: Value| parse(json!({"NetworkID": "s1", "Options": options}));
         let first = driver
             .allocate_network(request(json!({"foo": "bar"})))
@@ -465,7 +498,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_bad_option_is_refused_where_the_user_sees_the_error() {
-        let (driver, _twins) = drivers(no_engine());
+        let (driver, _guards) = drivers(no_engine());
         for (key, expected) in [
             ("works.weave.multicast", "expected true or false"),
             ("works.weave.alow", "did you mean works.weave.allow?"),

@@ -47,45 +47,53 @@ impl Drivers {
             GLOBAL_SPACE => AddressSpace::Global,
             other => return Err(invalid("AddressSpace", "weavelocal or weaveglobal", other)),
         };
-        let given = subnet("Pool", &request.pool)?;
-        let subnet = given.filter(|subnet| !subnet.addr().is_unspecified());
-        let any = given.filter(|_| subnet.is_none());
-        if let Some(any) = any {
-            self.check_unspecified_subnet(any).await?;
+
+        // An all-zero subnet, such as 0.0.0.0/24, only specifies the size and the address family.
+        let mut subnet = None;
+        let mut size = None;
+        let mut v6 = request.v6;
+        match parse_subnet("Pool", &request.pool)? {
+            Some(any) if any.addr().is_unspecified() => {
+                self.check_unspecified_subnet(any).await?;
+                v6 |= any.addr().is_ipv6();
+                // A prefix length of 0 requests the default size.
+                if any.prefix_len() > 0 {
+                    size = Some(any.prefix_len());
+                }
+            }
+            given => subnet = given,
         }
-        let range = self::subnet("SubPool", &request.sub_pool)?;
-        if let (None, Some(range)) = (subnet, range) {
+
+        let range = parse_subnet("SubPool", &request.sub_pool)?;
+        if let Some(range) = range
+            && subnet.is_none()
+        {
             let expected = "a subnet that contains the range (--ip-range requires --subnet)";
             return Err(invalid("Pool", expected, range.to_string()));
         }
-        // A swarm would not show the error to the user, who gets a warning in the status instead.
+
         if space == AddressSpace::Local {
-            keys::check(Place::IpamOption, request.options.keys())?;
+            check_local_pool(subnet, &request.options)?;
         }
-        // Only local pools are checked. For a global pool, the bridges of other hosts matter, and
-        // those are unknown.
-        if let Some(subnet) = subnet.filter(|_| space == AddressSpace::Local)
-            && let Some(bridge) = overlapping_bridge(subnet, interfaces::addresses())
-        {
-            return Err(CallError::BridgeOverlap { subnet, bridge });
-        }
-        let pool = self
-            .ipam
-            .request_pool(PoolRequest {
-                space,
-                subnet,
-                // A prefix length of 0 requests the default size.
-                size: any.map(|any| any.prefix_len()).filter(|size| *size > 0),
-                range,
-                options: string_options(&request.options),
-                v6: request.v6 || any.is_some_and(|any| matches!(any, IpNet::V6(_))),
-                continues: request.options.contains_key(REQUEST_TYPE),
-            })
-            .await?;
+
+        let request = PoolRequest {
+            space,
+            subnet,
+            size,
+            range,
+            options: string_options(&request.options),
+            v6,
+            continues: request.options.contains_key(REQUEST_TYPE),
+        };
+        let pool = self.ipam.request_pool(request).await?;
+
         // Report the subnet's network address as the gateway. It uses up no assignable address, and
         // it lies inside the subnet as newer Docker versions require.
-        let data = json!({ GATEWAY: pool.subnet.to_string() });
-        Ok(json!({ "PoolID": pool.to_string(), "Pool": pool.subnet.to_string(), "Data": data }))
+        Ok(json!({
+            "PoolID": pool.to_string(),
+            "Pool": pool.subnet.to_string(),
+            "Data": { GATEWAY: pool.subnet.to_string() },
+        }))
     }
 
     /// Rejects an unspecified subnet, which requests any free subnet of that size, if Docker is too
@@ -119,21 +127,24 @@ impl Drivers {
         &self,
         request: wire::PoolRequest,
     ) -> Result<Value, CallError> {
-        let option = |name| request.options.get(name).and_then(Value::as_str);
-        let gateway = option(REQUEST_TYPE) == Some(GATEWAY);
-        let address = address(&request.address)?;
-        if let Some(none) = address.filter(|address| gateway && address.is_unspecified()) {
+        let request_type = request.options.get(REQUEST_TYPE).and_then(Value::as_str);
+        let is_gateway = request_type == Some(GATEWAY);
+
+        let address = match parse_address(&request.address)? {
             // A node is repeating the manager's all-zero gateway, which means no gateway.
-            return Ok(json!({ "Address": format!("{none}/0") }));
-        }
-        let granted = self
-            .ipam
-            .request_address(AddressRequest {
-                pool: request.pool_id.parse()?,
-                address: address.filter(|address| !address.is_unspecified()),
-                gateway,
-            })
-            .await?;
+            Some(zero) if zero.is_unspecified() && is_gateway => {
+                return Ok(json!({ "Address": format!("{zero}/0") }));
+            }
+            Some(zero) if zero.is_unspecified() => None,
+            given => given,
+        };
+
+        let request = AddressRequest {
+            pool: request.pool_id.parse()?,
+            address,
+            gateway: is_gateway,
+        };
+        let granted = self.ipam.request_address(request).await?;
         Ok(json!({ "Address": granted.to_string() }))
     }
 
@@ -142,20 +153,38 @@ impl Drivers {
         &self,
         request: wire::PoolRequest,
     ) -> Result<Value, CallError> {
-        let Some(address) = address(&request.address)?.filter(|a| !a.is_unspecified()) else {
-            return Ok(json!({}));
-        };
-        if let Ok(pool) = request.pool_id.parse::<Pool>() {
+        // Neither an all-zero gateway nor an address of an unrecognised pool was ever allocated.
+        if let Some(address) = parse_address(&request.address)?
+            && !address.is_unspecified()
+            && let Ok(pool) = request.pool_id.parse::<Pool>()
+        {
             self.ipam.release_address(pool, address).await?;
         }
         Ok(json!({}))
     }
 }
 
-fn subnet(field: &'static str, text: &str) -> Result<Option<IpNet>, CallError> {
+/// Rejects unknown options, and a subnet that a Docker bridge on this host uses.
+///
+/// Global pools are not checked. A swarm would not show the error to the user, who gets a warning
+/// about unknown options in the status instead. And the bridges of the other hosts are unknown.
+fn check_local_pool(subnet: Option<IpNet>, options: &wire::Options) -> Result<(), CallError> {
+    keys::check(Place::IpamOption, options.keys())?;
+
+    if let Some(subnet) = subnet
+        && let Some(bridge) = overlapping_bridge(subnet, interfaces::addresses())
+    {
+        return Err(CallError::BridgeOverlap { subnet, bridge });
+    }
+    Ok(())
+}
+
+/// Parses a subnet and clears its host bits. Returns `None` for an empty string.
+fn parse_subnet(field: &'static str, text: &str) -> Result<Option<IpNet>, CallError> {
     if text.is_empty() {
         return Ok(None);
     }
+
     text.parse::<IpNet>()
         .map(|subnet| Some(subnet.trunc()))
         .map_err(|_| invalid(field, "a subnet like 10.32.0.0/16", text))
@@ -173,10 +202,11 @@ fn overlapping_bridge(
 }
 
 /// Parses an address with an optional prefix length. Returns `None` for an empty string.
-fn address(text: &str) -> Result<Option<IpAddr>, CallError> {
+fn parse_address(text: &str) -> Result<Option<IpAddr>, CallError> {
     if text.is_empty() {
         return Ok(None);
     }
+
     let (address, _) = text.split_once('/').unwrap_or((text, ""));
     address
         .parse()
@@ -189,7 +219,7 @@ mod tests {
     use super::*;
     use crate::docker::engine::Engine;
     use crate::docker::engine::tests::FakeEngine;
-    use crate::plugin::tests::twins::drivers;
+    use crate::plugin::tests::doubles::drivers;
 
     fn pool(space: &str, pool: &str, sub_pool: &str) -> wire::RequestPoolRequest {
         wire::RequestPoolRequest {
@@ -216,7 +246,7 @@ mod tests {
 
     #[tokio::test]
     async fn pools_and_addresses_include_the_prefix_length() {
-        let (driver, _twins) = drivers(Engine::new("/nonexistent/docker.sock"));
+        let (driver, _guards) = drivers(Engine::new("/nonexistent/docker.sock"));
         let pool = driver
             .request_pool(pool("weavelocal", "10.6.1.0/16", "10.6.2.0/24"))
             .await
@@ -242,7 +272,7 @@ mod tests {
     /// return makes it try the next one.
     #[tokio::test]
     async fn any_pool_of_a_swarm_network_allocates_from_all_of_them() {
-        let (driver, _twins) = drivers(Engine::new("/nonexistent/docker.sock"));
+        let (driver, _guards) = drivers(Engine::new("/nonexistent/docker.sock"));
         let mut pools = Vec::new();
         for (subnet, options) in [
             ("10.60.0.0/30", Value::Null),
@@ -286,7 +316,7 @@ mod tests {
 
     #[tokio::test]
     async fn allocation_moves_to_the_second_subnet_when_the_first_is_full() {
-        let (driver, _twins) = drivers(Engine::new("/nonexistent/docker.sock"));
+        let (driver, _guards) = drivers(Engine::new("/nonexistent/docker.sock"));
         let mut pools = Vec::new();
         for subnet in ["10.60.0.0/30", "10.61.0.0/16"] {
             let pool = driver.request_pool(pool("weavelocal", subnet, "")).await;
@@ -310,7 +340,7 @@ mod tests {
 
     #[tokio::test]
     async fn all_zero_gateway_means_no_gateway() {
-        let (driver, _twins) = drivers(Engine::new("/nonexistent/docker.sock"));
+        let (driver, _guards) = drivers(Engine::new("/nonexistent/docker.sock"));
         let request = address_request("unknown", "0.0.0.0", json!({REQUEST_TYPE: GATEWAY}));
         let granted = driver.request_address(request).await.unwrap();
         assert_eq!(granted["Address"], "0.0.0.0/0");
@@ -323,7 +353,7 @@ mod tests {
     #[tokio::test]
     async fn unspecified_subnet_allocates_a_free_subnet_of_that_size() {
         let newer = FakeEngine::start(Some("1.51"), [("/version", r#"{"Version":"29.1.3"}"#)]);
-        let (driver, _twins) = drivers(newer.engine());
+        let (driver, _guards) = drivers(newer.engine());
         let range: IpNet = "10.48.0.0/12".parse().unwrap();
         let mut subnets: Vec<IpNet> = Vec::new();
         for size in [24, 24, 16, 28, 20] {
@@ -358,7 +388,7 @@ mod tests {
 
         // This version would permanently report the subnet as 0.0.0.0/24.
         let older = FakeEngine::start(Some("1.51"), [("/version", r#"{"Version":"28.5.2"}"#)]);
-        let (driver, _twins) = drivers(older.engine());
+        let (driver, _guards) = drivers(older.engine());
         let refused = driver
             .request_pool(pool("weavelocal", "0.0.0.0/24", ""))
             .await;
@@ -384,7 +414,7 @@ mod tests {
 
     #[tokio::test]
     async fn errors_name_the_invalid_field() {
-        let (driver, _twins) = drivers(Engine::new("/nonexistent/docker.sock"));
+        let (driver, _guards) = drivers(Engine::new("/nonexistent/docker.sock"));
         for (request, field) in [
             (pool("LocalDefault", "", ""), "AddressSpace"),
             (pool("weavelocal", "10.0.0.0", ""), "Pool"),

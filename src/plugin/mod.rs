@@ -4,15 +4,15 @@
 //! `ipam_driver` translate them into calls to the network and IPAM subsystems. [`scope`] selects
 //! local or global (swarm) scope.
 
-pub mod calls;
+pub(crate) mod calls;
 pub(crate) mod driver;
 mod error;
 mod ipam_driver;
 pub(crate) mod network_spec;
-pub mod plugin_socket;
-pub mod scope;
+pub(crate) mod plugin_socket;
+pub(crate) mod scope;
 pub(crate) mod sharing;
-pub mod sockets;
+pub(crate) mod sockets;
 #[cfg(test)]
 mod tests;
-pub mod wire;
+mod wire;

@@ -1,6 +1,7 @@
 //! Converts Docker's description of a network into a [`NetworkSpec`].
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::Value;
@@ -36,8 +37,9 @@ const MAX_PREFIX_LEN: usize = 12;
 const MAX_SEGMENT_NAME_LEN: usize = 128;
 
 /// Builds a network's spec from a `CreateNetwork` request.
-pub(crate) fn from_request(request: &wire::NetworkRequest) -> Result<NetworkSpec, NetworkError> {
+pub(super) fn from_request(request: &wire::NetworkRequest) -> Result<NetworkSpec, NetworkError> {
     let id = network_id(&request.network_id)?;
+
     let mut options = match request.options.get(GENERIC) {
         None | Some(Value::Null) => NetworkOptions::default(),
         Some(Value::Object(generic)) => parse_options(&string_options(generic))?,
@@ -47,16 +49,13 @@ pub(crate) fn from_request(request: &wire::NetworkRequest) -> Result<NetworkSpec
         None | Some(Value::Null) => false,
         Some(value) => parse_bool(INTERNAL, &text(value))?,
     };
-    let pools = request
-        .ipv4_data
-        .iter()
-        .chain(&request.ipv6_data)
-        .map(|data| pool(&data.pool, &data.gateway));
-    Ok(NetworkSpec {
-        id,
-        pools: pools.collect::<Result<_, _>>()?,
-        options,
-    })
+
+    let mut pools = Vec::new();
+    for data in request.ipv4_data.iter().chain(&request.ipv6_data) {
+        pools.push(parse_pool(&data.pool, &data.gateway)?);
+    }
+
+    Ok(NetworkSpec { id, pools, options })
 }
 
 /// Checks a `CreateNetwork` request for options that are meant for this driver, but unknown to it.
@@ -71,13 +70,14 @@ pub(super) fn check_keys(request: &wire::NetworkRequest) -> Result<(), UnknownKe
 pub(crate) fn from_definition(network: &engine::Network) -> Result<NetworkSpec, NetworkError> {
     let mut options = parse_options(&network.options)?;
     options.internal = network.internal;
-    let mut pools = network
-        .ipam
-        .config
-        .iter()
-        .map(|config| pool(&config.subnet, &config.gateway))
-        .collect::<Result<Vec<_>, _>>()?;
-    pools.sort_by_key(|pool| matches!(pool.subnet, IpNet::V6(_)));
+
+    let mut pools = Vec::new();
+    for config in &network.ipam.config {
+        pools.push(parse_pool(&config.subnet, &config.gateway)?);
+    }
+    // Put IPv4 first, as in a request, so that both yield the same spec.
+    pools.sort_by_key(|pool| pool.subnet.addr().is_ipv6());
+
     Ok(NetworkSpec {
         id: network_id(&network.id)?,
         pools,
@@ -89,29 +89,45 @@ pub(crate) fn from_definition(network: &engine::Network) -> Result<NetworkSpec, 
 pub(crate) fn parse_options(
     options: &BTreeMap<String, String>,
 ) -> Result<NetworkOptions, NetworkError> {
+    let vni = option(options, VNI_OPTION, |text| {
+        text.parse().map_err(in_option(VNI_OPTION))
+    })?;
+    let segment = option(options, NAME_OPTION, parse_segment)?;
+    let mtu = option(options, MTU_OPTION, parse_mtu)?;
+    let multicast = option(options, MULTICAST_OPTION, parse_multicast)?;
+    let prune = option(options, PRUNE_OPTION, |text| parse_bool(PRUNE_OPTION, text))?;
+    let interface_prefix = option(options, PREFIX_OPTION, parse_prefix)?;
+
     Ok(NetworkOptions {
+        vni,
+        segment,
+        mtu,
+        multicast,
+        flood: prune == Some(false),
+        encrypted: options.contains_key(ENCRYPTED_OPTION),
+        interface_prefix,
+        access: parse_access(options)?,
+        // No driver option sets these.
         for_attachments: false,
         sharing: Sharing::default(),
-        vni: option(options, VNI_OPTION, |text| {
-            text.parse().map_err(in_option(VNI_OPTION))
-        })?,
-        segment: option(options, NAME_OPTION, parse_segment)?,
-        mtu: option(options, MTU_OPTION, parse_mtu)?,
-        multicast: option(options, MULTICAST_OPTION, parse_multicast)?,
-        flood: option(options, PRUNE_OPTION, |text| parse_bool(PRUNE_OPTION, text))? == Some(false),
         internal: false,
-        encrypted: options.contains_key(ENCRYPTED_OPTION),
-        interface_prefix: option(options, PREFIX_OPTION, parse_prefix)?,
-        access: AccessOptions {
-            allow: option(options, ALLOW, |text| {
-                let rules: Rules = text.parse().map_err(in_option(ALLOW))?;
-                Ok(rules.to_string().into())
-            })?,
-            audit: option(options, AUDIT, |text| parse_bool(AUDIT, text))? == Some(true),
-        },
     })
 }
 
+/// Parses the options of network policy. The rules are kept as text, in their canonical form.
+fn parse_access(options: &BTreeMap<String, String>) -> Result<AccessOptions, NetworkError> {
+    let rules = option(options, ALLOW, |text| {
+        text.parse::<Rules>().map_err(in_option(ALLOW))
+    })?;
+    let audit = option(options, AUDIT, |text| parse_bool(AUDIT, text))?;
+
+    Ok(AccessOptions {
+        allow: rules.map(|rules| rules.to_string().into()),
+        audit: audit == Some(true),
+    })
+}
+
+/// Parses the option `name`, if it is set.
 fn option<T>(
     options: &BTreeMap<String, String>,
     name: &str,
@@ -121,15 +137,15 @@ fn option<T>(
 }
 
 /// Parses an endpoint's multicast option.
-pub(crate) fn multicast(option: Option<&Value>) -> Result<Option<bool>, NetworkError> {
+pub(super) fn multicast(option: Option<&Value>) -> Result<Option<bool>, NetworkError> {
     option
         .map(|value| parse_multicast(&text(value)))
         .transpose()
 }
 
 fn parse_prefix(text: &str) -> Result<String, NetworkError> {
-    let dots = text.chars().all(|c| c == '.');
-    if dots || text.len() > MAX_PREFIX_LEN || !text.chars().all(is_name_character) {
+    let is_empty_or_dots = text.chars().all(|c| c == '.');
+    if is_empty_or_dots || text.len() > MAX_PREFIX_LEN || !text.chars().all(is_name_character) {
         let expected = "up to 12 letters, digits, '_', '.' and '-'";
         return Err(invalid(PREFIX_OPTION, expected, text));
     }
@@ -145,7 +161,7 @@ fn parse_multicast(text: &str) -> Result<bool, NetworkError> {
 }
 
 /// Converts all option values to strings, which is the form that driver options have.
-pub(crate) fn string_options(options: &wire::Options) -> BTreeMap<String, String> {
+pub(super) fn string_options(options: &wire::Options) -> BTreeMap<String, String> {
     options
         .iter()
         .map(|(name, value)| (name.clone(), text(value)))
@@ -164,29 +180,34 @@ fn text(value: &Value) -> String {
     }
 }
 
-fn pool(subnet: &str, gateway: &str) -> Result<Pool, NetworkError> {
-    let parsed = subnet.parse::<IpNet>();
-    let net = parsed.map_err(|_| invalid("Pool", "a subnet like 10.32.0.0/16", subnet))?;
+fn parse_pool(subnet: &str, gateway: &str) -> Result<Pool, NetworkError> {
+    let Ok(parsed) = subnet.parse::<IpNet>() else {
+        return Err(invalid("Pool", "a subnet like 10.32.0.0/16", subnet));
+    };
+
     Ok(Pool {
-        subnet: net.trunc(),
-        gateway: self::gateway(gateway, &net)?,
+        subnet: parsed.trunc(),
+        gateway: parse_gateway(gateway, &parsed)?,
     })
 }
 
 /// Parses a gateway address. Some Docker versions omit the prefix length. An all-zero address means
 /// no gateway.
-fn gateway(text: &str, subnet: &IpNet) -> Result<Option<IpNet>, NetworkError> {
+fn parse_gateway(text: &str, subnet: &IpNet) -> Result<Option<IpNet>, NetworkError> {
     if text.is_empty() {
         return Ok(None);
     }
-    let gateway = text
-        .parse()
-        .or_else(|_| {
-            let address = text.parse().map_err(|_| ())?;
-            IpNet::new(address, subnet.prefix_len()).map_err(|_| ())
-        })
-        .map_err(|()| invalid("Gateway", "an address like 10.32.0.1/16", text))?;
-    Ok(Some(gateway).filter(|gateway| !gateway.addr().is_unspecified()))
+
+    let parsed = match text.parse::<IpAddr>() {
+        Ok(address) => IpNet::new(address, subnet.prefix_len()).ok(),
+        Err(_) => text.parse::<IpNet>().ok(),
+    };
+
+    match parsed {
+        None => Err(invalid("Gateway", "an address like 10.32.0.1/16", text)),
+        Some(gateway) if gateway.addr().is_unspecified() => Ok(None),
+        Some(gateway) => Ok(Some(gateway)),
+    }
 }
 
 /// Turns a network's name in Docker, which can be any text, into a valid segment name.
@@ -212,10 +233,14 @@ pub(super) fn parse_segment(text: &str) -> Result<String, NetworkError> {
 }
 
 fn parse_mtu(text: &str) -> Result<u16, NetworkError> {
-    text.parse()
-        .ok()
-        .filter(|mtu| *mtu >= MIN_MTU)
-        .ok_or_else(|| invalid(MTU_OPTION, "a number of bytes from 68 to 65535", text))
+    match text.parse::<u16>() {
+        Ok(mtu) if mtu >= MIN_MTU => Ok(mtu),
+        _ => Err(invalid(
+            MTU_OPTION,
+            "a number of bytes from 68 to 65535",
+            text,
+        )),
+    }
 }
 
 fn parse_bool(option: &str, text: &str) -> Result<bool, NetworkError> {

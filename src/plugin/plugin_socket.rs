@@ -8,6 +8,7 @@ use futures_util::{Stream, StreamExt};
 use hyper::{StatusCode, header};
 use hyper_util::server::graceful::GracefulShutdown;
 use serde_json::json;
+use thiserror::Error;
 use tokio::net::UnixListener;
 use tokio::time::timeout;
 use warp::Filter;
@@ -17,8 +18,7 @@ use warp::reply::{self, Reply, Response};
 use super::calls::Calls;
 use super::wire::CONTENT_TYPE;
 use crate::common::http_server;
-pub use crate::common::socket_file::SocketError;
-use crate::common::socket_file::SocketFile;
+use crate::common::socket_file::{SocketError, SocketFile};
 
 /// Maximum size of a request body, in bytes. Docker's requests are a few kilobytes, or more with
 /// many published ports.
@@ -28,7 +28,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A listening plugin socket. The socket file is removed on drop.
 #[derive(Debug)]
-pub struct PluginSocket {
+pub(crate) struct PluginSocket {
     listener: UnixListener,
     file: SocketFile,
 }
@@ -37,14 +37,14 @@ impl PluginSocket {
     /// Binds a socket that only root can access, replacing a stale socket file at `path`.
     ///
     /// Docker can connect immediately. Its requests are handled once [`serve`](Self::serve) runs.
-    pub fn bind(path: impl Into<PathBuf>) -> Result<Self, SocketError> {
+    pub(crate) fn bind(path: impl Into<PathBuf>) -> Result<Self, SocketError> {
         let keep_root_only = |_: &Path| Ok(());
         let (listener, file) = SocketFile::bind(path.into(), keep_root_only)?;
         Ok(Self { listener, file })
     }
 
     /// Serves requests until `shutdown` completes, then waits briefly for those in flight.
-    pub async fn serve(self, calls: Calls, shutdown: impl Future<Output = ()> + Send) {
+    pub(crate) async fn serve(self, calls: Calls, shutdown: impl Future<Output = ()> + Send) {
         let Self { listener, file } = self;
         let routes = warp::post()
             .and(warp::path::full())
@@ -53,15 +53,27 @@ impl PluginSocket {
                 let calls = calls.clone();
                 async move { handle(&calls, path.as_str(), body).await }
             });
-        let in_flight = GracefulShutdown::new();
+
         // No connection limit: Docker is the only client, and its calls must not block each other.
+        let in_flight = GracefulShutdown::new();
         tokio::select! {
             never = http_server::serve(listener, routes.boxed(), None, &in_flight) => never,
             () = shutdown => {}
         }
+
+        // Free the path before waiting, so that a successor can bind it.
         drop(file);
         let _ = timeout(DRAIN_TIMEOUT, in_flight.shutdown()).await;
     }
+}
+
+/// An error from reading a request body.
+#[derive(Debug, Error)]
+enum BodyError {
+    #[error("failed to read the request body: {0}")]
+    Read(#[from] warp::Error),
+    #[error("request body exceeds {} bytes", MAX_REQUEST_SIZE)]
+    TooLarge,
 }
 
 async fn handle(
@@ -71,25 +83,29 @@ async fn handle(
 ) -> Response {
     let (status, body) = match read(body).await {
         Ok(body) => calls.handle(path, body).await,
-        Err(error) => (StatusCode::PAYLOAD_TOO_LARGE, json!({ "Err": error })),
+        Err(error) => (
+            StatusCode::PAYLOAD_TOO_LARGE,
+            json!({ "Err": error.to_string() }),
+        ),
     };
+
     let response = reply::with_status(reply::json(&body), status);
     reply::with_header(response, header::CONTENT_TYPE, CONTENT_TYPE).into_response()
 }
 
-async fn read(body: impl Stream<Item = Result<impl Buf, warp::Error>>) -> Result<Bytes, String> {
+async fn read(body: impl Stream<Item = Result<impl Buf, warp::Error>>) -> Result<Bytes, BodyError> {
     let mut body = std::pin::pin!(body);
-    let mut read = BytesMut::new();
+    let mut buffer = BytesMut::new();
+
     while let Some(chunk) = body.next().await {
-        let mut chunk =
-            chunk.map_err(|error| format!("failed to read the request body: {error}"))?;
+        let mut chunk = chunk?;
         let size = chunk.remaining();
-        if read.len() + size > MAX_REQUEST_SIZE {
-            return Err(format!("request body exceeds {MAX_REQUEST_SIZE} bytes"));
+        if buffer.len() + size > MAX_REQUEST_SIZE {
+            return Err(BodyError::TooLarge);
         }
-        read.extend_from_slice(&chunk.copy_to_bytes(size));
+        buffer.extend_from_slice(&chunk.copy_to_bytes(size));
     }
-    Ok(read.freeze())
+    Ok(buffer.freeze())
 }
 
 #[cfg(test)]
@@ -106,7 +122,7 @@ mod tests {
 
     fn calls() -> Calls {
         let drivers = watch::channel(None).1;
-        Calls::new(watch::channel(Some(Scope::Local)).1, drivers)
+        Calls::with_scope(Scope::Local, drivers)
     }
 
     async fn exchange(path: &Path, message: &[u8]) -> String {

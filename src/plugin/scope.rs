@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
+use tracing::{debug, info};
 
 use crate::common::store::Store;
 use crate::config::Scope;
@@ -40,17 +41,17 @@ const RESTART_LIMIT_WINDOW: Duration = Duration::from_secs(600);
 
 /// Swarm membership according to Docker's files on disk.
 #[derive(Debug, Clone, Copy)]
-pub struct Membership {
+pub(crate) struct Membership {
     /// Whether the host is in a swarm.
-    pub is_member: bool,
+    pub(crate) is_member: bool,
     /// Whether the files are known to belong to the running Docker daemon.
-    pub is_certain: bool,
+    pub(crate) is_certain: bool,
 }
 
 /// Selects the scope once, then detects when it no longer matches the swarm state. Clones share the
 /// same state.
 #[derive(Debug, Clone)]
-pub struct ScopeSelector {
+pub(crate) struct ScopeSelector {
     setting: Scope,
     store: Store,
     decided: watch::Sender<Option<Scope>>,
@@ -62,18 +63,23 @@ pub struct ScopeSelector {
 
 impl ScopeSelector {
     /// Creates a selector. Any `setting` other than [`Scope::Auto`] fixes the scope immediately.
-    pub fn new(setting: Scope, store: Store, swarm: watch::Receiver<Option<Swarm>>) -> Self {
+    pub(crate) fn new(setting: Scope, store: Store, swarm: watch::Receiver<Option<Swarm>>) -> Self {
+        let decided = match setting {
+            Scope::Auto => None,
+            fixed => Some(fixed),
+        };
+
         Self {
             setting,
             store,
-            decided: watch::Sender::new((setting != Scope::Auto).then_some(setting)),
+            decided: watch::Sender::new(decided),
             swarm,
             announced: Arc::default(),
         }
     }
 
     /// Returns a receiver for the selected scope, which is `None` until it is local or global.
-    pub fn subscribe(&self) -> watch::Receiver<Option<Scope>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Scope>> {
         self.decided.subscribe()
     }
 
@@ -81,24 +87,32 @@ impl ScopeSelector {
     ///
     /// If the files on disk are unreliable, as they are right after a restart for a scope change,
     /// this waits briefly for Docker to report its swarm state.
-    pub async fn decide(&self, membership: Membership) {
+    pub(crate) async fn decide(&self, membership: Membership) {
         if self.setting != Scope::Auto {
             return;
         }
+
         let on_disk = scope_for_membership(membership.is_member);
         let scope = if membership.is_certain && !self.has_just_restarted() {
             on_disk
         } else {
-            let mut swarm = self.swarm.clone();
-            let reported = swarm.wait_for(|now| required_scope(now).is_some());
-            timeout(SWARM_STATE_TIMEOUT, reported)
-                .await
-                .ok()
-                .and_then(|reported| required_scope(&*reported.ok()?))
-                .unwrap_or(on_disk)
+            debug!(%on_disk, "the swarm files may be outdated; waiting for Docker's swarm state");
+            self.wait_for_reported_scope().await.unwrap_or(on_disk)
         };
+
         self.decided.send_replace(Some(scope));
-        tracing::info!(%scope, "selected the network scope");
+        info!(%scope, "selected the network scope");
+    }
+
+    /// Returns the scope that Docker's swarm state requires, if Docker reports it in time.
+    async fn wait_for_reported_scope(&self) -> Option<Scope> {
+        let mut swarm = self.swarm.clone();
+        let reported = swarm.wait_for(|now| required_scope(now).is_some());
+
+        let Ok(Ok(state)) = timeout(SWARM_STATE_TIMEOUT, reported).await else {
+            return None;
+        };
+        required_scope(&state)
     }
 
     /// Records that the Engine has requested the scope.
@@ -112,6 +126,7 @@ impl ScopeSelector {
         if self.setting != Scope::Auto {
             return false;
         }
+
         // Requests that began before the Engine read the new scope still use the old one. With
         // global scope, a request for an unallocated network can only be one of those.
         let is_global = *self.decided.borrow() == Some(Scope::Global);
@@ -121,6 +136,7 @@ impl ScopeSelector {
         if may_be_stale && self.has_just_restarted() {
             return true;
         }
+
         // Installers create a network before the event of their `docker swarm init` has reached us.
         let swarm = match engine.info().await {
             Ok(info) => Some(Swarm {
@@ -133,7 +149,7 @@ impl ScopeSelector {
     }
 
     /// Returns a warning for the operator if the scope no longer matches the swarm state.
-    pub fn warning(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<String> {
         let change = match self.pending_scope(&self.swarm.borrow())? {
             Scope::Global => "has joined a swarm; its networks are still local",
             _ => "has left its swarm; its networks are still global",
@@ -146,37 +162,54 @@ impl ScopeSelector {
 
     /// Waits until the plugin must exit to change its scope. Docker restarts a managed plugin that
     /// exits, and only then requests the scope again.
-    pub async fn outdated(&self) {
+    pub(crate) async fn outdated(&self) {
         let mut swarm = self.swarm.clone();
         loop {
             // Both waits fail only at shutdown.
             let _ = swarm
                 .wait_for(|now| self.pending_scope(now).is_some())
                 .await;
-            let fits = swarm.wait_for(|now| self.pending_scope(now).is_none());
-            if timeout(RESTART_DEBOUNCE, fits).await.is_err() {
-                if self.try_record_restart() {
-                    return;
-                }
-                // No restart is allowed. The operator is notified by `warning`.
-                let _ = swarm
-                    .wait_for(|now| self.pending_scope(now).is_none())
-                    .await;
+
+            let reverted = swarm.wait_for(|now| self.pending_scope(now).is_none());
+            if timeout(RESTART_DEBOUNCE, reverted).await.is_ok() {
+                debug!("the swarm state matches the scope again; not restarting");
+                continue;
             }
+
+            if self.try_record_restart() {
+                return;
+            }
+
+            // No restart is allowed. The operator is notified by `warning`.
+            let _ = swarm
+                .wait_for(|now| self.pending_scope(now).is_none())
+                .await;
         }
     }
 
     /// Returns the scope that `swarm` requires, if it differs from the selected one.
     fn pending_scope(&self, swarm: &Option<Swarm>) -> Option<Scope> {
         let decided = (*self.decided.borrow())?;
-        let wanted = required_scope(swarm)?;
-        (self.setting == Scope::Auto && decided != wanted).then_some(wanted)
+        let required = required_scope(swarm)?;
+        if self.setting != Scope::Auto || required == decided {
+            return None;
+        }
+        Some(required)
     }
 
     /// Records a restart. Returns `false` if the limit is reached or the record cannot be saved.
     fn try_record_restart(&self) -> bool {
-        let restarts = with_restart(self.restarts(), now());
-        restarts.is_some_and(|restarts| self.store.save(RESTARTS_DOCUMENT, &restarts).is_ok())
+        let Some(restarts) = with_restart(self.restarts(), now()) else {
+            debug!("too many recent restarts to change the scope");
+            return false;
+        };
+
+        // Without the record, nothing would stop a restart loop.
+        if let Err(error) = self.store.save(RESTARTS_DOCUMENT, &restarts) {
+            debug!(%error, "failed to record a restart; not changing the scope");
+            return false;
+        }
+        true
     }
 
     fn has_just_restarted(&self) -> bool {
@@ -205,10 +238,12 @@ const fn scope_for_membership(is_member: bool) -> Scope {
 /// Returns the recent restarts with `now` appended, or `None` if the limit is reached.
 fn with_restart(mut restarts: Vec<u64>, now: u64) -> Option<Vec<u64>> {
     restarts.retain(|restart| restart.abs_diff(now) < RESTART_LIMIT_WINDOW.as_secs());
-    (restarts.len() < MAX_RESTARTS).then(|| {
-        restarts.push(now);
-        restarts
-    })
+    if restarts.len() >= MAX_RESTARTS {
+        return None;
+    }
+
+    restarts.push(now);
+    Some(restarts)
 }
 
 /// Returns the current Unix time in seconds.

@@ -52,33 +52,31 @@ impl SharingResolver<'_> {
             return Ok(Sharing::ByName(network_spec::parse_segment(name)?));
         }
 
-        let mut pools = request.ipv4_data.iter().chain(&request.ipv6_data);
-        let mut subnets = only_of_their_family(spec.pools.iter().map(|pool| pool.subnet).collect());
-        let undecided = |choosable| Sharing::Undecided {
-            network: spec.id.clone(),
-            choosable,
-        };
-
-        if pools.any(|pool| pool.address_space == BUILTIN_ADDRESS_SPACE) {
+        // Narrow the subnets down to those that an IPAM driver may have chosen.
+        let subnets = spec.pools.iter().map(|pool| pool.subnet).collect();
+        let mut choosable = only_of_their_family(subnets);
+        if uses_builtin_ipam(request) {
             match self.engine().info().await {
-                Ok(info) => subnets.retain(|subnet| address_pools::could_choose(&info, subnet)),
+                Ok(info) => choosable.retain(|subnet| address_pools::could_choose(&info, subnet)),
                 Err(error) => {
                     tracing::debug!(%error, "failed to query Docker's address pools");
-                    return Ok(undecided(None));
+                    return Ok(Sharing::Undecided {
+                        network: spec.id.clone(),
+                        choosable: None,
+                    });
                 }
             }
-        } else if !origins.contains(&SubnetOrigin::Chosen) {
-            // There are no origins if the daemon has restarted since Docker requested the pools.
-            if !origins.is_empty() || !self.could_choose_any(&subnets) {
-                subnets.clear();
-            }
+        } else if !self.may_have_chosen(&choosable, origins) {
+            choosable.clear();
         }
 
-        if subnets.is_empty() {
-            Ok(Sharing::BySubnets)
-        } else {
-            Ok(undecided(Some(subnets)))
+        if choosable.is_empty() {
+            return Ok(Sharing::BySubnets);
         }
+        Ok(Sharing::Undecided {
+            network: spec.id.clone(),
+            choosable: Some(choosable),
+        })
     }
 
     /// Decides the sharing of a network that is about to get an endpoint, if that is still open.
@@ -99,6 +97,7 @@ impl SharingResolver<'_> {
         let engine = self.engine();
         let network = engine.network(id.as_str()).await.map_err(failed)?;
 
+        // Prefer the address pools as they were when the network was created, if they are known.
         let mut candidates = possibly_chosen(&network);
         if let Some(choosable) = choosable {
             candidates.retain(|subnet| choosable.contains(&subnet.trunc()));
@@ -108,6 +107,7 @@ impl SharingResolver<'_> {
         }
         let sharing = of_definition(&network, id, !candidates.is_empty());
 
+        // Equal names suggest that the user expects one network, which this would silently split.
         if matches!(sharing, Sharing::HostOnly(_))
             && let Some(other) = self.networks.directory().find(&network.name, |_| true)
         {
@@ -166,19 +166,12 @@ impl SharingResolver<'_> {
         let driver = &network.driver;
         let name = network_spec::to_segment_name(&network.name);
 
-        let mut subnets = Vec::new();
-        if let Ok(pool) = self.ipam.subnet_pool() {
-            let mut candidates = pool.subnets_for(&name);
-            subnets.extend(candidates.find(|subnet| !self.is_used_by_another(subnet, network)));
+        let mut flags = Vec::new();
+        let mut config = Vec::new();
+        for subnet in self.suggest_subnets(&name, network) {
+            flags.push(format!("--subnet {subnet}"));
+            config.push(format!("{{subnet: '{subnet}'}}"));
         }
-        if network.subnets().any(|subnet| subnet.addr().is_ipv6()) {
-            subnets.push(subnet_v6(&name));
-        }
-        let flags: Vec<_> = subnets.iter().map(|s| format!("--subnet {s}")).collect();
-        let config: Vec<_> = subnets
-            .iter()
-            .map(|s| format!("{{subnet: '{s}'}}"))
-            .collect();
 
         format!(
             "if the networks are unrelated, give them different names; to make them one network, \
@@ -189,6 +182,23 @@ impl SharingResolver<'_> {
             flags.join(" "),
             config.join(", "),
         )
+    }
+
+    /// Returns the subnets that every host derives from the segment name `name`.
+    fn suggest_subnets(self, name: &str, network: &Network) -> Vec<IpNet> {
+        let mut subnets = Vec::new();
+        if let Ok(pool) = self.ipam.subnet_pool() {
+            let mut candidates = pool.subnets_for(name);
+            if let Some(free) = candidates.find(|subnet| !self.is_used_by_another(subnet, network))
+            {
+                subnets.push(free);
+            }
+        }
+
+        if network.subnets().any(|subnet| subnet.addr().is_ipv6()) {
+            subnets.push(subnet_v6(name));
+        }
+        subnets
     }
 
     fn is_undecided(self, id: &NetworkId) -> bool {
@@ -222,6 +232,15 @@ impl SharingResolver<'_> {
         false
     }
 
+    /// Returns whether our IPAM driver chose one of a new network's subnets, as far as is known.
+    fn may_have_chosen(self, subnets: &[IpNet], origins: &[SubnetOrigin]) -> bool {
+        // There are no origins if the daemon has restarted since Docker requested the pools.
+        if origins.is_empty() {
+            return self.could_choose_any(subnets);
+        }
+        origins.contains(&SubnetOrigin::Chosen)
+    }
+
     /// Returns whether our IPAM driver could have chosen one of these subnets.
     fn could_choose_any(self, subnets: &[IpNet]) -> bool {
         let pool = self.ipam.subnet_pool();
@@ -231,6 +250,11 @@ impl SharingResolver<'_> {
     fn engine(self) -> Engine {
         self.engine.clone().with_timeout(QUERY_TIMEOUT)
     }
+}
+
+fn uses_builtin_ipam(request: &wire::NetworkRequest) -> bool {
+    let mut pools = request.ipv4_data.iter().chain(&request.ipv6_data);
+    pools.any(|pool| pool.address_space == BUILTIN_ADDRESS_SPACE)
 }
 
 fn has_explicit_segment(spec: &NetworkSpec) -> bool {
@@ -261,9 +285,9 @@ fn possibly_chosen(network: &Network) -> Vec<IpNet> {
 
     // Docker accepts these settings only together with `--subnet`.
     for config in &network.ipam.config {
-        if !config.ip_range.is_empty() || !config.auxiliary_addresses.is_empty() {
-            let given = config.subnet.parse::<IpNet>().map(|subnet| subnet.trunc());
-            subnets.retain(|subnet| given.as_ref() != Ok(&subnet.trunc()));
+        let is_given = !config.ip_range.is_empty() || !config.auxiliary_addresses.is_empty();
+        if is_given && let Ok(given) = config.subnet.parse::<IpNet>() {
+            subnets.retain(|subnet| subnet.trunc() != given.trunc());
         }
     }
     subnets

@@ -26,54 +26,62 @@ pub struct SocketStatus {
 
 /// The bind result of each enabled plugin socket.
 #[derive(Debug, Default)]
-pub struct Sockets {
+pub(crate) struct Sockets {
     states: watch::Sender<BTreeMap<PathBuf, Option<String>>>,
 }
 
 impl Sockets {
     /// Waits until at least `count` sockets are bound or have failed to bind.
-    pub async fn known(&self, count: usize) {
+    pub(crate) async fn wait_for_binds(&self, count: usize) {
         let mut states = self.states.subscribe();
         // Cannot fail, because `self` holds the sender.
         let _ = states.wait_for(|states| states.len() >= count).await;
     }
 
     /// Records the result of a bind, and logs it if it has changed.
-    fn note(&self, path: &Path, error: Option<String>) {
+    fn record_bind(&self, path: &Path, error: Option<String>) {
         if self.states.borrow().get(path) == Some(&error) {
             return;
         }
+
         match &error {
             Some(error) => {
                 tracing::error!(error, path = %path.display(), "failed to bind plugin socket");
             }
             None => tracing::info!(path = %path.display(), "plugin socket listening"),
         }
-        let note = |states: &mut BTreeMap<_, _>| drop(states.insert(path.to_owned(), error));
-        self.states.send_modify(note);
+        self.states.send_modify(|states| {
+            states.insert(path.to_owned(), error);
+        });
     }
 
     /// Removes a socket that has been disabled.
     fn forget(&self, path: &Path) {
-        let forget = |states: &mut BTreeMap<PathBuf, _>| states.remove(path).is_some();
-        if self.states.send_if_modified(forget) {
+        let was_open = self
+            .states
+            .send_if_modified(|states| states.remove(path).is_some());
+        if was_open {
             tracing::info!(path = %path.display(), "plugin socket closed");
         }
     }
 
     /// Returns the state of each enabled socket.
-    pub fn report(&self) -> Vec<SocketStatus> {
-        let states = self.states.borrow();
-        let report = |(path, error): (&PathBuf, &Option<String>)| SocketStatus {
-            path: path.display().to_string(),
-            error: error.clone(),
-        };
-        states.iter().map(report).collect()
+    pub(crate) fn report(&self) -> Vec<SocketStatus> {
+        let mut statuses = Vec::new();
+        for (path, error) in self.states.borrow().iter() {
+            statuses.push(SocketStatus {
+                path: path.display().to_string(),
+                error: error.clone(),
+            });
+        }
+        statuses
     }
 }
 
 /// Serves a plugin socket whenever `wanted` is true, retrying failed binds.
-pub async fn serve(
+///
+/// Dropping the sender of `stopped` closes the socket for good.
+pub(crate) async fn serve(
     path: PathBuf,
     calls: Calls,
     sockets: Arc<Sockets>,
@@ -88,24 +96,32 @@ pub async fn serve(
             }
             continue;
         }
-        let bound = PluginSocket::bind(&path);
-        sockets.note(&path, bound.as_ref().err().map(ToString::to_string));
-        match bound {
-            Ok(socket) => {
-                let (mut unwanted, mut end) = (wanted.clone(), stopped.clone());
-                let shutdown = async move {
-                    tokio::select! {
-                        // Both return an error at shutdown, which should also close the socket.
-                        _ = unwanted.wait_for(|wanted| !wanted) => {}
-                        _ = end.changed() => {}
-                    }
-                };
-                socket.serve(calls.clone(), shutdown).await;
-                if stopped.has_changed().is_err() {
-                    return;
-                }
+
+        let socket = match PluginSocket::bind(&path) {
+            Ok(socket) => socket,
+            Err(error) => {
+                sockets.record_bind(&path, Some(error.to_string()));
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
             }
-            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+        };
+        sockets.record_bind(&path, None);
+
+        let shutdown = wait_for_close(wanted.clone(), stopped.clone());
+        socket.serve(calls.clone(), shutdown).await;
+
+        let is_stopping = stopped.has_changed().is_err();
+        if is_stopping {
+            return;
         }
+    }
+}
+
+/// Waits until a socket is disabled or the daemon stops.
+async fn wait_for_close(mut wanted: watch::Receiver<bool>, mut stopped: watch::Receiver<()>) {
+    // Both return an error at shutdown, which should also close the socket.
+    tokio::select! {
+        _ = wanted.wait_for(|wanted| !wanted) => {}
+        _ = stopped.changed() => {}
     }
 }

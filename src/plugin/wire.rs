@@ -10,19 +10,19 @@ use serde_json::{Map, Value};
 use crate::docker::json::read_from_docker;
 
 /// The content type of replies (moby `pkg/plugins/transport`).
-pub const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
+pub(super) const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
 /// Options with arbitrary JSON values. By Docker's convention, keys are dotted names.
-pub type Options = Map<String, Value>;
+pub(super) type Options = Map<String, Value>;
 
 /// Parses a request body, treating `null` as an empty request.
-pub fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, serde_json::Error> {
+pub(super) fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, serde_json::Error> {
     serde_json::from_slice::<Option<T>>(body).map(Option::unwrap_or_default)
 }
 
 read_from_docker! {
 /// The fields of any request that identify the object that it concerns. Unset IDs are empty.
-pub struct Subject {
+pub(super) struct Subject {
     /// The network's ID.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
@@ -35,7 +35,7 @@ pub struct Subject {
 }
 
 /// The body of `AllocateNetwork`, `FreeNetwork`, `CreateNetwork` and `DeleteNetwork`.
-pub struct NetworkRequest {
+pub(super) struct NetworkRequest {
     /// The network's ID.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
@@ -51,7 +51,7 @@ pub struct NetworkRequest {
 }
 
 /// An address pool of a network.
-pub struct IpamData {
+pub(super) struct IpamData {
     /// The IPAM driver's address space that the pool belongs to.
     pub address_space: String,
     /// The pool's subnet.
@@ -61,7 +61,7 @@ pub struct IpamData {
 }
 
 /// The body of `CreateEndpoint`, `EndpointOperInfo`, `DeleteEndpoint`, `Join` and `Leave`.
-pub struct EndpointRequest {
+pub(super) struct EndpointRequest {
     /// The network's ID.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
@@ -77,7 +77,7 @@ pub struct EndpointRequest {
 }
 
 /// The addresses of an endpoint. Unset addresses are empty.
-pub struct Interface {
+pub(super) struct Interface {
     /// The IPv4 address in CIDR notation.
     pub address: String,
     /// The IPv6 address in CIDR notation.
@@ -88,7 +88,7 @@ pub struct Interface {
 }
 
 /// The body of `IpamDriver.RequestPool`.
-pub struct RequestPoolRequest {
+pub(super) struct RequestPoolRequest {
     /// One of the address spaces returned by `GetDefaultAddressSpaces`.
     pub address_space: String,
     /// The value of `--subnet`, or empty.
@@ -102,7 +102,7 @@ pub struct RequestPoolRequest {
 }
 
 /// The body of `ReleasePool`, `RequestAddress` and `ReleaseAddress`.
-pub struct PoolRequest {
+pub(super) struct PoolRequest {
     /// The pool's identifier.
     #[serde(rename = "PoolID")]
     pub pool_id: String,

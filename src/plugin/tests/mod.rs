@@ -20,7 +20,7 @@ use super::plugin_socket::PluginSocket;
 use crate::config::Scope;
 use crate::docker::engine::tests::FakeEngine;
 
-pub(super) mod twins;
+pub(super) mod doubles;
 
 /// Transcripts that use a network created before recording began. They verify that the plugin
 /// recovers an unknown network from the Engine.
@@ -138,7 +138,7 @@ struct Plugin {
     /// Maps recorded pool IDs to ours.
     pools: BTreeMap<String, String>,
     server: JoinHandle<()>,
-    _twins: (twins::NetworksTwin, twins::IpamTwin),
+    _guards: (doubles::NetworksGuard, doubles::IpamGuard),
     _engine: FakeEngine,
     _dir: tempfile::TempDir,
 }
@@ -156,9 +156,9 @@ impl Plugin {
         let info = json!({"DefaultAddressPools": [{"Base": "198.51.100.0/24", "Size": 28}]});
         let info = ("/info".to_owned(), info.to_string());
         let engine = FakeEngine::start(Some("1.41"), definitions.chain([info]));
-        let (drivers, twins) = twins::drivers(engine.engine());
+        let (drivers, doubles) = doubles::drivers(engine.engine());
         let drivers = watch::channel(Some(drivers)).1;
-        let calls = Calls::new(watch::channel(Some(scope)).1, drivers);
+        let calls = Calls::with_scope(scope, drivers);
         let socket = PluginSocket::bind(&path).unwrap();
         let server = tokio::spawn(socket.serve(calls, std::future::pending()));
         Self {
@@ -167,7 +167,7 @@ impl Plugin {
             scope,
             pools: BTreeMap::new(),
             server,
-            _twins: twins,
+            _guards: doubles,
             _engine: engine,
             _dir: dir,
         }

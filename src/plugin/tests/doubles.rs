@@ -12,9 +12,9 @@ use crate::plugin::calls::Drivers;
 use crate::policy::Enforcer;
 
 /// Returns drivers that use both doubles and `engine`, and the guards that keep them alive.
-pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksTwin, IpamTwin)) {
-    let (networks, networks_guard) = NetworksTwin::start();
-    let (ipam, ipam_guard) = IpamTwin::start();
+pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksGuard, IpamGuard)) {
+    let (networks, networks_guard) = NetworksGuard::start();
+    let (ipam, ipam_guard) = IpamGuard::start();
     let drivers = Drivers {
         policy: Enforcer::in_memory(networks.clone()),
         workloads: Workloads::of_empty_host(engine.clone(), networks_guard.dir.path()),
@@ -26,11 +26,11 @@ pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksTwin, Ipa
 }
 
 /// Owns the state directory of a [`Networks`] with in-memory devices.
-pub(in crate::plugin) struct NetworksTwin {
+pub(in crate::plugin) struct NetworksGuard {
     dir: tempfile::TempDir,
 }
 
-impl NetworksTwin {
+impl NetworksGuard {
     pub(in crate::plugin) fn start() -> (Networks, Self) {
         let dir = tempfile::tempdir().unwrap();
         (Networks::in_memory(dir.path()), Self { dir })
@@ -38,12 +38,12 @@ impl NetworksTwin {
 }
 
 /// Owns the state directory and event channel of an [`Ipam`] without other peers.
-pub(in crate::plugin) struct IpamTwin {
+pub(in crate::plugin) struct IpamGuard {
     _dir: tempfile::TempDir,
     _events: mpsc::Sender<MeshEvent>,
 }
 
-impl IpamTwin {
+impl IpamGuard {
     pub(in crate::plugin) fn start() -> (Ipam, Self) {
         let dir = tempfile::tempdir().unwrap();
         let config = ipam::Config {
@@ -56,10 +56,10 @@ impl IpamTwin {
         };
         let (events, mesh_events) = mpsc::channel(1);
         let ipam = Ipam::start(config, dir.path(), drop, mesh_events).unwrap();
-        let twin = Self {
+        let guard = Self {
             _dir: dir,
             _events: events,
         };
-        (ipam, twin)
+        (ipam, guard)
     }
 }
