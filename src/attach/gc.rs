@@ -15,14 +15,14 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::record::{Attachment, is_attachment_network};
 use super::{Attachments, Shared};
-use crate::common::store::Store;
+use crate::common::store::{Discard, Document, Store};
 use crate::datapath::host_name;
 use crate::ipam::IpamError;
 use crate::linux::interfaces;
 use crate::network::AddressSpec;
 
-/// The name of the document that stores the [`Intents`].
-const DOCUMENT: &str = "attachment-intents";
+/// The [`Intents`]. Without them, the addresses of an interrupted command may leak.
+const DOCUMENT: Document<BTreeSet<Intent>, Discard> = Document::new("attachment-intents");
 
 /// Time between periodic collections.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -184,13 +184,10 @@ impl Shared {
 impl Intents {
     /// Loads the intents that the previous daemon left.
     pub(super) fn load(store: Store) -> Self {
-        let entries = store.load(DOCUMENT).unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to load interrupted attachments; addresses may leak");
-            None
-        });
+        let entries = DOCUMENT.load(&store);
         Self {
             store,
-            entries: watch::Sender::new(entries.unwrap_or_default()),
+            entries: watch::Sender::new(entries),
         }
     }
 
@@ -209,7 +206,7 @@ impl Intents {
         self.entries.send_modify(|entries| {
             change(entries);
             // A full disk must not block a detach, and it fails an allocation anyway.
-            if let Err(error) = self.store.save(DOCUMENT, entries) {
+            if let Err(error) = DOCUMENT.save(&self.store, entries) {
                 tracing::debug!(%error, "failed to save the intents of attachments");
             }
         });

@@ -36,7 +36,7 @@ pub(super) use self::record::is_attachment_network;
 use self::record::{Attachment, HOST, Naming, attached_endpoints};
 pub(crate) use self::status::AttachmentReport;
 use crate::common::lookup;
-use crate::common::store::Store;
+use crate::common::store::{Discard, Document, Report, Store};
 use crate::common::task::blocking;
 use crate::common::warnings::{Warning, Warnings};
 use crate::config::Paths;
@@ -47,8 +47,11 @@ use crate::ipam::Ipam;
 use crate::network::{AddressSpec, Networks};
 use crate::policy::Enforcer;
 
-/// Name of the stored document that lists the attachments.
-const DOCUMENT: &str = "attachments";
+/// The attachments, in the durable store.
+const DOCUMENT: Document<Vec<Attachment>, Report> = Document::new("attachments");
+
+/// The copy of the attachments in the runtime store.
+const RUNTIME_COPY: Document<Vec<Attachment>, Discard> = Document::new("attachments");
 
 /// Warning topics for failures to load the attachments and to commit them.
 const LOAD_TOPIC: &str = "stored attachments";
@@ -98,10 +101,10 @@ pub(super) struct Dependencies {
 impl Attachments {
     /// Loads the attachments stored by a previous run of the daemon.
     pub(super) fn load(deps: Dependencies, paths: &Paths) -> Self {
-        let stored = deps.store.load(DOCUMENT);
+        let stored = DOCUMENT.load(&deps.store);
         let is_incomplete = stored.is_err();
         let stored: Vec<Attachment> = match stored {
-            Ok(all) => all.unwrap_or_default(),
+            Ok(all) => all,
             Err(error) => {
                 let remedy = "remove the file and repeat `weave attach` and `weave expose`";
                 deps.warnings
@@ -112,10 +115,7 @@ impl Attachments {
 
         // The durable store is out of date if it was lost, or restored from an older backup.
         let runtime_store = Store::at(paths.run().join("weave"));
-        let current = runtime_store.load(DOCUMENT).unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to read the runtime copy of the attachments");
-            None
-        });
+        let current = RUNTIME_COPY.load_if_present(&runtime_store);
         let needs_commit = current.is_some();
         let all = current.unwrap_or(stored);
 
@@ -335,12 +335,13 @@ impl Shared {
 
     fn save(&self, all: &[Attachment]) -> Result<(), AttachError> {
         self.endpoints.send_replace(attached_endpoints(all));
-        self.saved.send_replace(all.to_vec());
+        let all = all.to_vec();
+        self.saved.send_replace(all.clone());
 
         // The runtime copy wins after a restart, so a command counts as done once that is written.
         // It must follow the interfaces even if the disk is full.
-        let durable = self.deps.store.save(DOCUMENT, all);
-        let runtime = self.runtime_store.save(DOCUMENT, all);
+        let durable = DOCUMENT.save(&self.deps.store, &all);
+        let runtime = RUNTIME_COPY.save(&self.runtime_store, &all);
         durable
             .and(runtime)
             .map_err(|error| AttachError::Store(error.to_string()))

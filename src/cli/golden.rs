@@ -2,8 +2,11 @@
 
 use std::fs;
 
-use super::saved_settings::SavedSettings;
-use crate::common::store::Store;
+use super::saved_settings::{DOCUMENT, SavedSettings};
+use crate::common::store::{Document, Report, Store};
+
+/// The record as it is in the file, including any fields that [`SavedSettings`] would drop.
+const WRITTEN: Document<serde_json::Value, Report> = Document::new(DOCUMENT.name());
 
 #[test]
 fn saved_settings_of_each_release_are_loaded() {
@@ -11,7 +14,7 @@ fn saved_settings_of_each_release_are_loaded() {
     for capture in fs::read_dir(captures).unwrap() {
         let dir = capture.unwrap().path().join("var/lib/weave");
         let saved = SavedSettings::load(&Store::at(&dir)).unwrap();
-        let written: serde_json::Value = Store::at(&dir).load("launch").unwrap().unwrap();
+        let written = WRITTEN.load(&Store::at(&dir)).unwrap();
         let loaded = serde_json::to_value(saved).unwrap();
         for (field, value) in written.as_object().unwrap() {
             assert_eq!(loaded[field], *value, "{field} in {}", dir.display());

@@ -364,7 +364,7 @@ impl<'a> Launcher<'a> {
     async fn snapshot(&self) -> Result<Snapshot<'a>, CommandError> {
         let mut files = vec![
             self.paths.resolve(Path::new(PASSWORD_FILE)),
-            self.store.path(saved_settings::DOCUMENT),
+            self.store.path(saved_settings::DOCUMENT.name()),
         ];
         files.extend(OVERRIDE_DOCUMENTS.map(|name| self.store.path(name)));
 

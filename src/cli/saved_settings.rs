@@ -10,12 +10,12 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use super::bundle::{self, Variables};
-use crate::common::store::{Store, StoreError};
+use crate::common::store::{Document, Report, Store, StoreError};
 use crate::config::RawSettings;
 use crate::docker::engine::Plugin;
 
-/// Name of the record in the store.
-pub(super) const DOCUMENT: &str = "launch";
+/// The record of the last launch. Continuing without it could drop the password.
+pub(super) const DOCUMENT: Document<SavedSettings, Report> = Document::new("launch");
 
 /// The record of the last launch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,11 +58,11 @@ impl SavedSettings {
 
     /// Loads the record, which is empty if this host has never been launched.
     pub(super) fn load(store: &Store) -> Result<Self, StoreError> {
-        Ok(store.load(DOCUMENT)?.unwrap_or_default())
+        DOCUMENT.load(store)
     }
 
     pub(super) fn save(&self, store: &Store) -> Result<(), StoreError> {
-        store.save(DOCUMENT, self)
+        DOCUMENT.save(store, self)
     }
 
     /// Makes the stored record refer to `copy` instead of the plugin that it replaces exactly.

@@ -1,10 +1,22 @@
 //! Durable state, stored as small JSON documents.
 //!
-//! A document is written to a temporary file, synced and renamed into place. It is on disk before
-//! [`Store::save`] returns, so callers can then acknowledge the change.
+//! Each file is declared once, as a `Document` constant. A document is written to a temporary
+//! file, synced and renamed into place. It is on disk before `Document::save` returns, so callers
+//! can then acknowledge the change.
+//!
+//! # Missing and unreadable files
+//!
+//! A missing file is never an error: the document is empty, as on a new host. For a file that is
+//! corrupt or cannot be read, the document's declaration names one of two treatments:
+//!
+//! - `Discard` logs a warning and continues as if the file were missing.
+//! - `Report` returns the error, which must reach the operator together with a remedy.
+//!
+//! Loading never modifies a file. The next save replaces it.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
+use std::marker::PhantomData;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,6 +50,85 @@ pub enum StoreError {
         /// The parser's error.
         source: serde_json::Error,
     },
+}
+
+/// The declaration of a state file: its name, the type `T` of its content, and whether to
+/// [`Discard`] or [`Report`] it if it is unreadable.
+#[derive(Debug)]
+pub(crate) struct Document<T, IfUnreadable> {
+    name: &'static str,
+    marker: PhantomData<fn(IfUnreadable) -> T>,
+}
+
+/// Marks a [`Document`] that the daemon can rebuild or do without.
+#[derive(Debug)]
+pub(crate) enum Discard {}
+
+/// Marks a [`Document`] whose loss the operator must know about.
+#[derive(Debug)]
+pub(crate) enum Report {}
+
+impl<T, IfUnreadable> Document<T, IfUnreadable> {
+    /// Declares the file `NAME.json`.
+    pub(crate) const fn new(name: &'static str) -> Self {
+        Self {
+            name,
+            marker: PhantomData,
+        }
+    }
+
+    pub(crate) const fn name(&self) -> &'static str {
+        self.name
+    }
+
+    /// Saves the content and waits until it is on disk. An unchanged file is not rewritten.
+    pub(crate) fn save(&self, store: &Store, content: &T) -> Result<(), StoreError>
+    where
+        T: Serialize,
+    {
+        store.save(self.name, content)
+    }
+
+    /// Removes the file. Succeeds if it does not exist.
+    pub(crate) fn remove(&self, store: &Store) -> Result<(), StoreError> {
+        store.remove(self.name)
+    }
+}
+
+impl<T: DeserializeOwned> Document<T, Discard> {
+    /// Returns the content, which is empty if the file is missing or unreadable.
+    pub(crate) fn load(&self, store: &Store) -> T
+    where
+        T: Default,
+    {
+        self.load_if_present(store).unwrap_or_default()
+    }
+
+    /// Returns the content, or `None` if the file is missing or unreadable.
+    pub(crate) fn load_if_present(&self, store: &Store) -> Option<T> {
+        match store.load(self.name) {
+            Ok(content) => content,
+            Err(error) => {
+                tracing::warn!(%error, "ignoring an unreadable state file");
+                None
+            }
+        }
+    }
+}
+
+impl<T: DeserializeOwned> Document<T, Report> {
+    /// Returns the content, which is empty if the file is missing.
+    pub(crate) fn load(&self, store: &Store) -> Result<T, StoreError>
+    where
+        T: Default,
+    {
+        Ok(self.load_if_present(store)?.unwrap_or_default())
+    }
+
+    /// Returns the content, or `None` if the file is missing.
+    pub(crate) fn load_if_present(&self, store: &Store) -> Result<Option<T>, StoreError> {
+        store.load(self.name)
+    }
 }
 
 /// A directory with one file per document. Clones refer to the same directory.
@@ -78,32 +169,20 @@ impl Store {
         self.dir.join(format!("{name}.json"))
     }
 
-    /// Loads a document, or returns `None` if it does not exist.
-    pub fn load<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, StoreError> {
+    fn load<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, StoreError> {
         let path = self.path(name);
         let text = match fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(io_error("read", &path)(error)),
         };
+
         serde_json::from_slice(&text)
             .map(Some)
             .map_err(|source| StoreError::Malformed { path, source })
     }
 
-    /// Loads a document that can be rebuilt. An unreadable one is logged and counts as empty.
-    pub fn load_or_default<T: DeserializeOwned + Default>(&self, name: &str) -> T {
-        match self.load(name) {
-            Ok(document) => document.unwrap_or_default(),
-            Err(error) => {
-                tracing::warn!(%error, "ignoring an unreadable state file");
-                T::default()
-            }
-        }
-    }
-
-    /// Saves a document and waits until it is on disk. An unchanged document is not rewritten.
-    pub fn save<T: Serialize + ?Sized>(&self, name: &str, document: &T) -> Result<(), StoreError> {
+    fn save<T: Serialize + ?Sized>(&self, name: &str, document: &T) -> Result<(), StoreError> {
         let path = self.path(name);
         let text = serde_json::to_vec_pretty(document).map_err(|source| StoreError::Malformed {
             path: path.clone(),
@@ -128,8 +207,7 @@ impl Store {
             .map_err(io_error("sync", &self.dir))
     }
 
-    /// Removes a document. Succeeds if it does not exist.
-    pub fn remove(&self, name: &str) -> Result<(), StoreError> {
+    fn remove(&self, name: &str) -> Result<(), StoreError> {
         let path = self.path(name);
         match run_blocking(|| fs::remove_file(&path)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -190,6 +268,9 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
+
+    const DISCARDED: Document<u32, Discard> = Document::new("number");
+    const REPORTED: Document<u32, Report> = Document::new("number");
 
     #[test]
     fn documents_persist_across_reopening() {
@@ -257,11 +338,24 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_document_is_reported_and_kept() {
+    fn a_missing_document_is_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::at(dir.path().join("absent"));
+
+        assert_eq!(DISCARDED.load(&store), 0);
+        assert_eq!(DISCARDED.load_if_present(&store), None);
+        assert_eq!(REPORTED.load(&store).unwrap(), 0);
+        assert_eq!(REPORTED.load_if_present(&store).unwrap(), None);
+    }
+
+    #[test]
+    fn a_malformed_document_is_discarded_or_reported_but_kept() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         store.save("number", "text").unwrap();
-        let error = store.load::<u32>("number").unwrap_err();
+
+        assert_eq!(DISCARDED.load(&store), 0);
+        let error = REPORTED.load(&store).unwrap_err();
         assert!(matches!(error, StoreError::Malformed { .. }), "{error}");
         assert_eq!(store.load("number").unwrap(), Some("text".to_owned()));
     }

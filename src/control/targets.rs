@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::common::store::{Store, StoreError};
+use crate::common::store::{Document, Report, Store, StoreError};
 use crate::config::PeerAddress;
 
-/// Name of the document in the store.
-pub(super) const DOCUMENT: &str = "targets";
+/// The overrides, which only the operator can repeat.
+pub(super) const DOCUMENT: Document<Targets, Report> = Document::new("targets");
 
 /// Overrides of the peers that the settings configure.
 ///
@@ -29,7 +29,7 @@ impl Targets {
 
     /// Loads the overrides from the store. A missing document counts as empty.
     pub(crate) fn load(store: &Store) -> Result<Self, StoreError> {
-        Ok(store.load(DOCUMENT)?.unwrap_or_default())
+        DOCUMENT.load(store)
     }
 
     /// Returns whether there are no overrides.
@@ -39,12 +39,12 @@ impl Targets {
 
     /// Deletes the stored overrides.
     pub(crate) fn forget_all(store: &Store) -> Result<(), StoreError> {
-        store.remove(DOCUMENT)
+        DOCUMENT.remove(store)
     }
 
     /// Saves the overrides to the store.
     pub(crate) fn save(&self, store: &Store) -> Result<(), StoreError> {
-        store.save(DOCUMENT, self)
+        DOCUMENT.save(store, self)
     }
 
     /// Adds targets. With `replace`, first removes all others, including the configured ones.

@@ -5,18 +5,18 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::common::store::{Store, StoreError};
+use crate::common::store::{Document, Report, Store, StoreError};
 use crate::common::task::run_blocking;
 use crate::config::LegacySocket;
 use crate::control::{Component, ControlError};
 
-/// Name of the document in the store.
-pub(super) const DOCUMENT: &str = "parts";
+/// The switches, which only the operator can set again.
+pub(super) const DOCUMENT: Document<StoredToggles, Report> = Document::new("parts");
 
 /// The persisted switches. `None` means that the component has never been switched.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct StoredToggles {
+pub(super) struct StoredToggles {
     plugin: Option<bool>,
     proxy: Option<bool>,
 }
@@ -41,8 +41,8 @@ impl Toggles {
     ///
     /// If the document is unreadable, returns the defaults together with the error.
     pub(crate) fn load(store: Store, configured: &[LegacySocket]) -> (Self, Option<StoreError>) {
-        let (stored, error) = match store.load::<StoredToggles>(DOCUMENT) {
-            Ok(stored) => (stored.unwrap_or_default(), None),
+        let (stored, error) = match DOCUMENT.load(&store) {
+            Ok(stored) => (stored, None),
             Err(error) => (StoredToggles::default(), Some(error)),
         };
 
@@ -117,8 +117,8 @@ impl Toggles {
         };
         let on = on.or(*last).unwrap_or(true);
         *last = Some(on);
-        self.store
-            .save(DOCUMENT, &stored)
+        DOCUMENT
+            .save(&self.store, &stored)
             .map_err(|error| ControlError::Store(error.to_string()))?;
         *current = stored;
 

@@ -44,7 +44,7 @@ pub use self::status::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry, Dns
 use self::table::{Table, tree_key};
 use self::upstream::Upstreams;
 use crate::common::lookup::Ambiguous;
-use crate::common::store::{Store, StoreError};
+use crate::common::store::{Discard, Document, Store, StoreError};
 use crate::common::task::run_blocking;
 use crate::common::types::{DnsName, PeerId};
 use crate::mesh::{Key, MeshEvents};
@@ -56,8 +56,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay before retrying after the server fails to bind or stops.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Name of the stored document that holds the added names.
-const DOCUMENT: &str = "names";
+/// The names that were added with `weave dns-add`.
+const DOCUMENT: Document<Vec<AddedName>, Discard> = Document::new("names");
 
 /// Maximum number of UDP queries held until their client is identified. Excess ones are dropped.
 const MAX_WAITING: usize = 1024;
@@ -246,10 +246,7 @@ impl Dns {
         store: Store,
         publish: impl Fn(Key, Option<Bytes>) + Send + 'static,
     ) -> Self {
-        let added = store.load(DOCUMENT).unwrap_or_else(|error| {
-            warn!(%error, "failed to read added DNS names; starting without them");
-            None
-        });
+        let added = DOCUMENT.load(&store);
 
         let table = Table::new(config.id, &config.domain);
         let shared = Shared {
@@ -269,7 +266,7 @@ impl Dns {
             shared: Arc::new(shared),
         };
 
-        dns.change(|zone| zone.handle_added(added.unwrap_or_default()));
+        dns.change(|zone| zone.handle_added(added));
         dns
     }
 
@@ -462,7 +459,7 @@ impl Dns {
         run_blocking(|| {
             let store = self.shared.store.lock();
             let added = self.shared.read(|zone| plan(&zone.local, &zone.domain))?;
-            store.save(DOCUMENT, &added)?;
+            DOCUMENT.save(&store, &added)?;
             self.change(|zone| zone.handle_added(added));
             Ok(())
         })

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::common::store::{Store, StoreError};
+use crate::common::store::{Discard, Document, Store, StoreError};
 use crate::config::Paths;
 use crate::linux::dockerd_mounts;
 
-/// The name of the stored document that records the data root.
-const DOCUMENT: &str = "swarm";
+/// The data root, which the Engine reports again once it is up.
+const DOCUMENT: Document<DataRoot, Discard> = Document::new("swarm");
 
 /// The data root that the Engine last reported. The default is Docker's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub(crate) struct DataRoot {
 impl DataRoot {
     /// Returns the stored data root, or `None` if the Engine has never reported one.
     pub(crate) fn load(store: &Store) -> Option<Self> {
-        store.load_or_default(DOCUMENT)
+        DOCUMENT.load_if_present(store)
     }
 
     /// Stores the data root.
@@ -29,7 +29,7 @@ impl DataRoot {
     /// # Errors
     /// Fails if the document cannot be written.
     pub(crate) fn save(&self, store: &Store) -> Result<(), StoreError> {
-        store.save(DOCUMENT, self)
+        DOCUMENT.save(store, self)
     }
 
     /// Returns a path to the data root that this process can open.

@@ -14,12 +14,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tracing::{debug, warn};
 
 use super::engine::{Engine, EngineError, found};
-use crate::common::store::Store;
+use crate::common::store::{Discard, Document, Store};
 use crate::common::task::blocking;
 use crate::policy::{LabelMap, Workload};
 
-/// Name of the stored document with the labels by image ID.
-const DOCUMENT: &str = "images";
+/// The labels by image ID. Docker reports them again for the images that still exist.
+const DOCUMENT: Document<BTreeMap<String, LabelMap>, Discard> = Document::new("images");
 
 /// Interval for forgetting unused images, and for retrying a failed save.
 const GC_INTERVAL: Duration = Duration::from_secs(300);
@@ -45,7 +45,7 @@ struct State {
 impl Images {
     pub(super) fn load(engine: Engine, store: Store) -> Self {
         let state = State {
-            labels: store.load_or_default(DOCUMENT),
+            labels: DOCUMENT.load(&store),
             idle: BTreeSet::new(),
             is_dirty: false,
         };
@@ -136,7 +136,7 @@ impl Images {
         };
 
         let store = self.store.clone();
-        if let Err(error) = blocking(move || store.save(DOCUMENT, &labels)).await {
+        if let Err(error) = blocking(move || DOCUMENT.save(&store, &labels)).await {
             warn!(%error, "failed to store the labels of images for network policy; retrying later");
             self.state.lock().is_dirty = true;
         }

@@ -15,10 +15,10 @@ use tracing::{debug, warn};
 use super::journal::Journal;
 use super::ring::PeerRingState;
 use super::{MeshCommand, wire};
-use crate::common::store::Store;
+use crate::common::store::{Discard, Document, Store};
 
-/// Name of the document in the store.
-const DOCUMENT: &str = "ipam-revision";
+/// The watermark. Without it, any journal counts as current, as after a reboot.
+const DOCUMENT: Document<Revision, Discard> = Document::new("ipam-revision");
 
 /// The latest revision of its ring state that this peer has published since the host booted.
 #[derive(Debug, Clone)]
@@ -56,7 +56,7 @@ impl Watermark {
     /// # Errors
     /// Fails if the journal cannot be read or deleted.
     pub(crate) fn discard_outdated_journal(&self, dir: &Path) -> io::Result<()> {
-        let published: Revision = self.store.load_or_default(DOCUMENT);
+        let published = DOCUMENT.load(&self.store);
         let Some(state) = Journal::read(dir)? else {
             return Ok(());
         };
@@ -83,7 +83,7 @@ impl Watermark {
             revision,
         };
         // A watermark that lags behind never discards a current journal.
-        if let Err(error) = self.store.save(DOCUMENT, &revision) {
+        if let Err(error) = DOCUMENT.save(&self.store, &revision) {
             debug!(%error, "failed to save the IPAM watermark");
         }
     }

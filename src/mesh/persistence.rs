@@ -8,13 +8,15 @@ use tokio::time::timeout;
 
 use super::dial::KnownPeer;
 use super::session::membership::{Proof, Removed};
-use crate::common::store::{Store, StoreError};
+use crate::common::store::{Document, Report, Store, StoreError};
 use crate::common::warnings::{Warning, Warnings};
 use crate::mesh::session::identity::Identity;
 
-/// Names of the documents in the store.
-const PEERS: &str = "peers";
-const MEMBERSHIP: &str = "membership";
+/// The known peers, through which a restarted host finds the mesh again.
+const PEERS: Document<Vec<KnownPeer>, Report> = Document::new("peers");
+
+/// The swarm membership state. Without it, removed nodes are admitted again.
+const MEMBERSHIP: Document<StoredMembership, Report> = Document::new("membership");
 
 /// Delay before retrying a failed write, for example on a full disk.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -46,13 +48,13 @@ impl PersistentState {
             return Self::default();
         };
 
-        let peers = store.load(PEERS).unwrap_or_else(|error| {
+        let peers = PEERS.load(store).unwrap_or_else(|error| {
             let what = format!("failed to load the list of known peers: {error}");
             warnings.set("known peers", Warning::new(what, ""));
-            None
+            Vec::new()
         });
 
-        let membership = store.load(MEMBERSHIP).unwrap_or_else(|error| {
+        let membership = MEMBERSHIP.load(store).unwrap_or_else(|error| {
             let what = format!(
                 "failed to load the nodes that were removed from the swarm: {error}; this host \
                  admits them until a manager reports their removal again"
@@ -60,12 +62,12 @@ impl PersistentState {
             let remedy = "to invalidate their certificates, run `docker swarm ca --rotate` on a \
                           manager; restarting the daemon clears this warning";
             warnings.set("membership", Warning::new(what, remedy));
-            None
+            StoredMembership::default()
         });
 
         Self {
-            peers: peers.unwrap_or_default(),
-            membership: membership.unwrap_or_default(),
+            peers,
+            membership,
             ..Self::default()
         }
     }
@@ -74,9 +76,9 @@ impl PersistentState {
         if self.is_cloned {
             return Identity::replace(store);
         }
-        store.save(PEERS, &self.peers)?;
+        PEERS.save(store, &self.peers)?;
         identity.save(self.epoch, store)?;
-        store.save(MEMBERSHIP, &self.membership)
+        MEMBERSHIP.save(store, &self.membership)
     }
 }
 

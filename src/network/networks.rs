@@ -29,14 +29,20 @@ use super::{
     JoinedEndpoints, Listeners, ListenersUnknown, MulticastStatus, NetworkDirectory, NetworkError,
     NetworkSpec, NetworkStatus, Ports, PrunedPorts, SelectedTransport, SharedPeers, Sharing,
 };
-use crate::common::store::{Store, StoreError};
+use crate::common::store::{Discard, Document, Store, StoreError};
 use crate::common::task::run_blocking;
 use crate::common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId};
 use crate::datapath::{Datapath, host_name};
 use crate::mesh::{Key, MeshEvents};
 
-/// Name of the stored [`SavedPaths`] document.
-const PATHS_DOCUMENT: &str = "ways";
+/// The networks, in the durable store. Lost ones are restored from Docker's definitions.
+const DEFINITIONS: Document<Definitions, Discard> = Document::new("networks");
+
+/// The endpoints and their networks, in the runtime store.
+const ENDPOINTS: Document<Attachments, Discard> = Document::new("endpoints");
+
+/// The transport to each peer, in the runtime store. Lost ones are probed again.
+const PATHS: Document<SavedPaths, Discard> = Document::new("ways");
 
 /// How long a new endpoint on a swarm network waits for another host to release its address.
 ///
@@ -94,9 +100,8 @@ pub struct Stores {
 impl Stores {
     /// Returns the peers' addresses from the previous run of the daemon. Empty after a reboot.
     pub fn last_addresses(&self) -> BTreeSet<IpAddr> {
-        let paths: Option<SavedPaths> = self.runtime.load_or_default(PATHS_DOCUMENT);
-        paths
-            .unwrap_or_default()
+        PATHS
+            .load(&self.runtime)
             .into_values()
             .filter_map(|path| path.address)
             .collect()
@@ -116,11 +121,11 @@ struct Inner {
     devices: DeviceWorker,
     directory: NetworkDirectory,
     /// State that survives a reboot.
-    definitions: Document<Definitions>,
+    definitions: Writer<Definitions>,
     /// This host's endpoints.
-    attachments: Document<Attachments>,
+    attachments: Writer<Attachments>,
     /// The last known path to each peer.
-    saved_paths: Document<SavedPaths>,
+    saved_paths: Writer<SavedPaths>,
     joined: watch::Sender<JoinedEndpoints>,
     ports: watch::Sender<Ports>,
     pruned_ports: watch::Sender<PrunedPorts>,
@@ -136,9 +141,9 @@ struct Locked {
 }
 
 /// A stored document and its last written value.
-struct Document<T> {
+struct Writer<T> {
     store: Store,
-    name: &'static str,
+    document: Document<T, Discard>,
     /// Held during a write, so that an older value never overwrites a newer one.
     written: Mutex<T>,
 }
@@ -155,9 +160,9 @@ impl Networks {
         mesh_events: MeshEvents,
         publish: impl Fn(Key, Option<Bytes>) + Send + Sync + 'static,
     ) -> Self {
-        let definitions = Document::<Definitions>::load(&stores.durable, "networks");
-        let attachments = Document::<Attachments>::load(&stores.runtime, "endpoints");
-        let saved_paths = Document::<SavedPaths>::load(&stores.runtime, PATHS_DOCUMENT);
+        let definitions = Writer::load(&stores.durable, DEFINITIONS);
+        let attachments = Writer::load(&stores.runtime, ENDPOINTS);
+        let saved_paths = Writer::load(&stores.runtime, PATHS);
         let mut state = NetworkState::new(
             config,
             underlay_mtu,
@@ -606,13 +611,13 @@ impl Networks {
     /// Persists the current value of a document and waits for the write to finish.
     async fn save<T: Serialize + PartialEq + 'static>(
         &self,
-        document: fn(&Inner) -> &Document<T>,
+        writer: fn(&Inner) -> &Writer<T>,
         snapshot: fn(&mut NetworkState) -> T,
     ) -> Result<(), NetworkError> {
         let inner = Arc::clone(&self.inner);
         let write = tokio::task::spawn_blocking(move || {
             // The state is only locked for the snapshot, not while waiting for the disk.
-            document(&inner).write(|| snapshot(&mut inner.locked.lock().state))
+            writer(&inner).write(|| snapshot(&mut inner.locked.lock().state))
         });
 
         match write.await {
@@ -642,28 +647,24 @@ impl Locked {
     }
 }
 
-impl<T: Serialize + DeserializeOwned + Default + PartialEq> Document<T> {
-    fn load(store: &Store, name: &'static str) -> Self {
-        let stored = store.load(name).unwrap_or_else(|error| {
-            warn!(%error, "failed to read stored network state; starting without it");
-            None
-        });
+impl<T: Serialize + DeserializeOwned + Default + PartialEq> Writer<T> {
+    fn load(store: &Store, document: Document<T, Discard>) -> Self {
         Self {
             store: store.clone(),
-            name,
-            written: Mutex::new(stored.unwrap_or_default()),
+            written: Mutex::new(document.load(store)),
+            document,
         }
     }
 }
 
-impl<T: Serialize + PartialEq> Document<T> {
+impl<T: Serialize + PartialEq> Writer<T> {
     /// Writes the value that `snapshot` returns once earlier writes have finished, if it is new.
     fn write(&self, snapshot: impl FnOnce() -> T) -> Result<(), StoreError> {
         let mut written = self.written.lock();
         let value = snapshot();
 
         if *written != value {
-            self.store.save(self.name, &value)?;
+            self.document.save(&self.store, &value)?;
             *written = value;
         }
         Ok(())

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info};
 
-use crate::common::store::Store;
+use crate::common::store::{Discard, Document, Store};
 use crate::config::Scope;
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Swarm;
@@ -23,8 +23,8 @@ const SWARM_STATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// progress may still fail.
 const RESTART_DEBOUNCE: Duration = Duration::from_secs(2);
 
-/// Name of the stored document that lists recent restarts, as Unix timestamps in seconds.
-const RESTARTS_DOCUMENT: &str = "scope-ends";
+/// The recent restarts for a change of scope, as Unix timestamps in seconds.
+const RESTARTS_DOCUMENT: Document<Vec<u64>, Discard> = Document::new("scope-ends");
 
 /// How long after a restart the swarm files on disk are distrusted. When Docker leaves a swarm, it
 /// reports the change first and removes the files last.
@@ -205,7 +205,7 @@ impl ScopeSelector {
         };
 
         // Without the record, nothing would stop a restart loop.
-        if let Err(error) = self.store.save(RESTARTS_DOCUMENT, &restarts) {
+        if let Err(error) = RESTARTS_DOCUMENT.save(&self.store, &restarts) {
             debug!(%error, "failed to record a restart; not changing the scope");
             return false;
         }
@@ -218,7 +218,7 @@ impl ScopeSelector {
     }
 
     fn restarts(&self) -> Vec<u64> {
-        self.store.load_or_default(RESTARTS_DOCUMENT)
+        RESTARTS_DOCUMENT.load(&self.store)
     }
 }
 

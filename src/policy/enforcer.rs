@@ -26,7 +26,7 @@ use super::status::{Flow, Gap, PolicyStatus};
 use super::survey::{BlindSpot, Cause, Findings, Observation, Survey};
 use super::table::{CounterReader, Table};
 use super::workload::{Identity, Labels, Workload};
-use crate::common::store::Store;
+use crate::common::store::{Discard, Document, Store};
 use crate::common::task::{blocking, run_blocking};
 use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId, PeerId, SegmentId};
@@ -37,8 +37,8 @@ use crate::linux::nftables::NftError;
 use crate::mesh::{Key, MeshEvent, MeshEvents};
 use crate::network::{AccessOptions, Networks, Ports};
 
-/// Name of the stored document with the local workloads.
-const DOCUMENT: &str = "workloads";
+/// The local workloads. Without them, ports stay closed until Docker reports their labels.
+const DOCUMENT: Document<StoredWorkloads, Discard> = Document::new("workloads");
 
 /// How long a starting container waits for other hosts to update their rules. After that, its first
 /// packets may be dropped, and TCP retransmits them.
@@ -156,12 +156,9 @@ impl Enforcer {
 
         let mut table = namespace.clone().map(Table::new);
         let has_table = run_blocking(|| table.as_mut().is_some_and(Table::exists));
-        let stored = store.load::<StoredWorkloads>(DOCUMENT).unwrap_or_else(|error| {
-            warn!(%error, "failed to read the stored labels; ports stay closed until Docker reports them");
-            None
-        });
+        let stored = DOCUMENT.load(&store);
         let ports = networks.ports();
-        let state = PolicyState::new(me, &ports.borrow(), stored.unwrap_or_default(), has_table);
+        let state = PolicyState::new(me, &ports.borrow(), stored, has_table);
 
         // The flows that the previous daemon had seen are gone, except for the recent ones.
         let mut flows = FlowLog::default();
@@ -646,7 +643,7 @@ impl Inner {
         });
 
         if let Some(workloads) = workloads
-            && let Err(error) = self.store.save(DOCUMENT, &workloads)
+            && let Err(error) = DOCUMENT.save(&self.store, &workloads)
         {
             warn!(%error, "failed to store the labels; a restart closes ports until Docker reports them");
         }

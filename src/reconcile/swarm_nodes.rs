@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::common::store::Store;
+use crate::common::store::{Discard, Document, Store};
 use crate::docker::mirror::Swarm;
 
-/// The document with the current nodes.
-const NODES: &str = "swarm-nodes";
+/// The current nodes.
+const NODES: Document<Nodes, Discard> = Document::new("swarm-nodes");
 
-/// The document with the addresses of removed nodes.
-const REMOVED: &str = "removed-swarm-nodes";
+/// The addresses of removed nodes.
+const REMOVED: Document<BTreeSet<IpAddr>, Discard> = Document::new("removed-swarm-nodes");
 
 /// The addresses of each node, by node ID.
 type Nodes = BTreeMap<String, BTreeSet<IpAddr>>;
@@ -29,8 +29,8 @@ impl SwarmNodes {
     /// Loads the stored nodes. A document that is missing or unreadable counts as empty.
     pub(super) fn load(store: Store) -> Self {
         Self {
-            nodes: store.load_or_default(NODES),
-            removed: store.load_or_default(REMOVED),
+            nodes: NODES.load(&store),
+            removed: REMOVED.load(&store),
             is_dirty: false,
             store,
         }
@@ -91,10 +91,9 @@ impl SwarmNodes {
 
     fn save(&mut self) {
         // In this order, a removed node is always in at least one of the documents.
-        let saved = self
-            .store
-            .save(REMOVED, &self.removed)
-            .and_then(|()| self.store.save(NODES, &self.nodes));
+        let saved = REMOVED
+            .save(&self.store, &self.removed)
+            .and_then(|()| NODES.save(&self.store, &self.nodes));
         if let Err(error) = &saved
             && !self.is_dirty
         {

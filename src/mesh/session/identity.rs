@@ -11,7 +11,7 @@ use thiserror::Error;
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
-use crate::common::store::{Store, StoreError};
+use crate::common::store::{Document, Report, Store, StoreError};
 use crate::common::types::{ParseError, PeerId};
 use crate::common::warnings::{Warning, Warnings};
 use crate::linux::clock;
@@ -20,8 +20,8 @@ use crate::mesh::signature::{Signer, x25519_key};
 /// Minimum time between two regenerations of the identity.
 pub(crate) const MIN_IDENTITY_LIFETIME: Duration = Duration::from_secs(3600);
 
-/// Name of the identity document in the store.
-const DOCUMENT: &str = "identity";
+/// The identity. The host's addresses and records belong to its key.
+const DOCUMENT: Document<StoredIdentity, Report> = Document::new("identity");
 
 /// A peer's key, and the numbers that distinguish this instance from all others.
 #[derive(Clone)]
@@ -44,7 +44,7 @@ pub struct Identity {
 struct SecretKey([u8; 32]);
 
 #[derive(Serialize, Deserialize, ZeroizeOnDrop)]
-struct Document {
+struct StoredIdentity {
     secret_key: String,
     epoch: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -99,7 +99,7 @@ impl Identity {
 
     /// Returns the stored identity, if there is one, with its start counter incremented.
     fn read(store: &Store) -> Result<Option<Self>, LoadError> {
-        match store.load::<Document>(DOCUMENT)? {
+        match DOCUMENT.load_if_present(store)? {
             Some(document) => Ok(Some(Self::from_document(&document)?)),
             None => Ok(None),
         }
@@ -129,12 +129,12 @@ impl Identity {
         if self.is_temporary {
             return Ok(());
         }
-        let document = Document {
+        let document = StoredIdentity {
             secret_key: BASE64_STANDARD.encode(self.seed.0),
             epoch: epoch.max(self.epoch),
             renewed: self.renewed,
         };
-        store.save(DOCUMENT, &document)
+        DOCUMENT.save(store, &document)
     }
 
     /// Generates a random identity without storing it.
@@ -204,7 +204,7 @@ impl Identity {
         }
     }
 
-    fn from_document(document: &Document) -> Result<Self, ParseError> {
+    fn from_document(document: &StoredIdentity) -> Result<Self, ParseError> {
         // Invalid base64 yields no bytes, and so fails like a key of the wrong length.
         let mut decoded = BASE64_STANDARD
             .decode(&document.secret_key)

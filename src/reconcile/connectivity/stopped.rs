@@ -13,14 +13,14 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::{Context, arguments, endpoint, is_own};
-use crate::common::store::Store;
+use crate::common::store::{Discard, Document, Store};
 use crate::common::warnings::Warning;
 use crate::docker::engine::{Container, Engine, EngineError, Network, found};
 use crate::ipam::pools::DEFAULT_NETWORK;
 use crate::reconcile::default_network::{self, LEGACY_DRIVER};
 
-/// The name of the stored document.
-const DOCUMENT: &str = "network-drivers";
+/// The remembered [`Drivers`]. Those of existing networks are learned again from Docker.
+const DOCUMENT: Document<Drivers, Discard> = Document::new("network-drivers");
 
 /// The interval between checks while a container cannot be repaired.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -50,7 +50,7 @@ pub(in crate::reconcile) async fn run(
     repaired: watch::Sender<Option<Vec<Network>>>,
 ) {
     let mut networks = context.docker.networks.clone();
-    let mut drivers: Drivers = store.load_or_default(DOCUMENT);
+    let mut drivers: Drivers = DOCUMENT.load(&store);
     // The networks as of the last pass that left nothing to retry.
     let mut settled = None;
 
@@ -73,7 +73,7 @@ pub(in crate::reconcile) async fn run(
             };
 
             if drivers != before
-                && let Err(error) = store.save(DOCUMENT, &drivers)
+                && let Err(error) = DOCUMENT.save(&store, &drivers)
             {
                 tracing::warn!(%error, "failed to save the drivers of networks");
             }

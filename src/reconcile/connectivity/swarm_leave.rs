@@ -16,14 +16,14 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::{Context, arguments, endpoint};
-use crate::common::store::Store;
+use crate::common::store::{Discard, Document, Store};
 use crate::common::warnings::Warning;
 use crate::docker::engine::{Engine, EngineError, SwarmInfo, found};
 use crate::docker::mirror::Containers;
 use crate::reconcile::service_tasks::SERVICE_LABEL;
 
-/// The name of the stored document.
-const DOCUMENT: &str = "attachable-endpoints";
+/// The [`Records`]. Those of existing endpoints are learned again from Docker.
+const DOCUMENT: Document<Records, Discard> = Document::new("attachable-endpoints");
 
 /// The delay before a failed request is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -59,7 +59,7 @@ enum Outcome {
 /// Tracks endpoints on attachable networks and restores them after a swarm leave, until shutdown.
 pub(in crate::reconcile) async fn run(context: Context, store: Store) {
     let mut docker = context.docker.clone();
-    let mut records: Records = store.load_or_default(DOCUMENT);
+    let mut records: Records = DOCUMENT.load(&store);
 
     // Until the containers are known, every recorded endpoint would look missing.
     let _ = docker.containers.wait_for(Containers::is_known).await;
@@ -73,7 +73,7 @@ pub(in crate::reconcile) async fn run(context: Context, store: Store) {
         }
 
         if records != before
-            && let Err(error) = store.save(DOCUMENT, &records)
+            && let Err(error) = DOCUMENT.save(&store, &records)
         {
             tracing::warn!(%error, "failed to save the endpoints on attachable networks");
         }
