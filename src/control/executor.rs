@@ -230,7 +230,7 @@ impl Executor {
         let is_on = self.toggles.switch(component, on)?;
 
         // Saving has replaced the document if it was unreadable.
-        self.warnings.clear("parts");
+        self.warnings.clear("components");
         Ok(is_on)
     }
 

@@ -8,7 +8,7 @@ use crate::common::store::{Document, Report, Store, StoreError};
 use crate::config::PeerAddress;
 
 /// The overrides, which only the operator can repeat.
-pub(super) const DOCUMENT: Document<Targets, Report> = Document::new("targets");
+pub(super) const DOCUMENT: Document<Targets, Report> = Document::new("peer-overrides");
 
 /// Overrides of the peers that the settings configure.
 ///

@@ -11,7 +11,7 @@ use crate::config::LegacySocket;
 use crate::control::{Component, ControlError};
 
 /// The switches, which only the operator can set again.
-pub(super) const DOCUMENT: Document<StoredToggles, Report> = Document::new("parts");
+pub(super) const DOCUMENT: Document<StoredToggles, Report> = Document::new("enabled-components");
 
 /// The persisted switches. `None` means that the component has never been switched.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -139,7 +139,7 @@ fn load_toggles(settings: &Settings, store: &Store, warnings: &Warnings) -> Togg
     let (toggles, load_error) = Toggles::load(store.clone(), &sockets);
     if let Some(error) = load_error {
         let remedy = "remove the file and repeat `weave launch-plugin` or `weave stop-plugin`";
-        warnings.set("parts", Warning::new(error.to_string(), remedy));
+        warnings.set("components", Warning::new(error.to_string(), remedy));
     }
     toggles
 }

@@ -480,7 +480,7 @@ fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
         conn_limit: settings.conn_limit.unwrap_or(usize::MAX),
         targets: overrides.by_source(&settings.peers),
         resolver: Resolver::new(paths.clone()),
-        cache: Some(paths.run().join("weave/peers")),
+        cache: Some(paths.run().join("weave/peer-records")),
         ..MeshConfig::default()
     };
     Mesh::start(config, Some(context.store.clone()))

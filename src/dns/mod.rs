@@ -57,7 +57,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The names that were added with `weave dns-add`.
-const DOCUMENT: Document<Vec<AddedName>, Discard> = Document::new("names");
+const DOCUMENT: Document<Vec<AddedName>, Discard> = Document::new("dns-names");
 
 /// Maximum number of UDP queries held until their client is identified. Excess ones are dropped.
 const MAX_WAITING: usize = 1024;

@@ -9,7 +9,7 @@ use crate::config::Paths;
 use crate::linux::dockerd_mounts;
 
 /// The data root, which the Engine reports again once it is up.
-const DOCUMENT: Document<DataRoot, Discard> = Document::new("swarm");
+const DOCUMENT: Document<DataRoot, Discard> = Document::new("docker-data-root");
 
 /// The data root that the Engine last reported. The default is Docker's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

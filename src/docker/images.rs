@@ -19,7 +19,7 @@ use crate::common::task::blocking;
 use crate::policy::{LabelMap, Workload};
 
 /// The labels by image ID. Docker reports them again for the images that still exist.
-const DOCUMENT: Document<BTreeMap<String, LabelMap>, Discard> = Document::new("images");
+const DOCUMENT: Document<BTreeMap<String, LabelMap>, Discard> = Document::new("image-labels");
 
 /// Interval for forgetting unused images, and for retrying a failed save.
 const GC_INTERVAL: Duration = Duration::from_secs(300);

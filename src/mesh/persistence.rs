@@ -13,10 +13,10 @@ use crate::common::warnings::{Warning, Warnings};
 use crate::mesh::session::identity::Identity;
 
 /// The known peers, through which a restarted host finds the mesh again.
-const PEERS: Document<Vec<KnownPeer>, Report> = Document::new("peers");
+const PEERS: Document<Vec<KnownPeer>, Report> = Document::new("known-peers");
 
 /// The swarm membership state. Without it, removed nodes are admitted again.
-const MEMBERSHIP: Document<StoredMembership, Report> = Document::new("membership");
+const MEMBERSHIP: Document<StoredMembership, Report> = Document::new("swarm-membership");
 
 /// Delay before retrying a failed write, for example on a full disk.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -202,10 +202,10 @@ mod tests {
     fn an_unreadable_membership_raises_a_warning() {
         let dir = tempfile::tempdir().unwrap();
         let warnings = Warnings::default();
-        std::fs::write(dir.path().join("membership.json"), "{").unwrap();
+        std::fs::write(dir.path().join("swarm-membership.json"), "{").unwrap();
 
         PersistentState::load(Some(&Store::at(dir.path())), &warnings);
-        assert!(warnings.all()[0].message.contains("membership.json"));
+        assert!(warnings.all()[0].message.contains("swarm-membership.json"));
     }
 
     #[tokio::test]

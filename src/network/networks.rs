@@ -42,7 +42,7 @@ const DEFINITIONS: Document<Definitions, Discard> = Document::new("networks");
 const ENDPOINTS: Document<Attachments, Discard> = Document::new("endpoints");
 
 /// The transport to each peer, in the runtime store. Lost ones are probed again.
-const PATHS: Document<SavedPaths, Discard> = Document::new("ways");
+const PATHS: Document<SavedPaths, Discard> = Document::new("peer-transports");
 
 /// How long a new endpoint on a swarm network waits for another host to release its address.
 ///

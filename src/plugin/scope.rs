@@ -24,7 +24,7 @@ const SWARM_STATE_TIMEOUT: Duration = Duration::from_secs(2);
 const RESTART_DEBOUNCE: Duration = Duration::from_secs(2);
 
 /// The recent restarts for a change of scope, as Unix timestamps in seconds.
-const RESTARTS_DOCUMENT: Document<Vec<u64>, Discard> = Document::new("scope-ends");
+const RESTARTS_DOCUMENT: Document<Vec<u64>, Discard> = Document::new("scope-restarts");
 
 /// How long after a restart the swarm files on disk are distrusted. When Docker leaves a swarm, it
 /// reports the change first and removes the files last.

@@ -38,7 +38,7 @@ use crate::mesh::{Key, MeshEvent, MeshEvents};
 use crate::network::{AccessOptions, Networks, Ports};
 
 /// The local workloads. Without them, ports stay closed until Docker reports their labels.
-const DOCUMENT: Document<StoredWorkloads, Discard> = Document::new("workloads");
+const DOCUMENT: Document<StoredWorkloads, Discard> = Document::new("workload-labels");
 
 /// How long a starting container waits for other hosts to update their rules. After that, its first
 /// packets may be dropped, and TCP retransmits them.

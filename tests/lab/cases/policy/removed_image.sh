@@ -15,7 +15,7 @@ for name in seen unseen; do
 done
 d 1 start seen >/dev/null
 assert_allowed 1 seen tcp 10.40.0.10 80
-wait_for 10 on 1 grep -q "$(d 1 inspect -f '{{.Image}}' seen)" /var/lib/weave/images.json
+wait_for 10 on 1 grep -q "$(d 1 inspect -f '{{.Image}}' seen)" /var/lib/weave/image-labels.json
 d 1 stop seen >/dev/null
 d 1 rmi -f seen unseen >/dev/null
 
