@@ -892,7 +892,9 @@ fn a_refused_host_is_reported_until_it_stops_retrying() {
     state.handle_dial_failed(conn, stranger, &Refusal::PasswordMismatch, sim.now);
     let named = |after| {
         let warnings = state.status(sim.now + after).warnings;
-        warnings.iter().any(|w| w.contains("192.0.2.9 was refused"))
+        warnings
+            .iter()
+            .any(|w| w.message.contains("192.0.2.9 was refused"))
     };
     assert!(named(ms(30_000)));
     assert!(!named(ms(61_000)));

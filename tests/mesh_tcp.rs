@@ -184,7 +184,7 @@ async fn wrong_passwords_are_refused_with_a_reason_on_both_sides() {
                 let mut connections = status.connections.iter();
                 let in_connections = connections
                     .any(|c| c.state == ConnectionState::Refused && c.reason.contains(reason));
-                in_connections || status.warnings.iter().any(|w| w.contains(reason))
+                in_connections || status.warnings.iter().any(|w| w.message.contains(reason))
             };
             let status = until_status(mesh, refused).await;
             assert_eq!(status.peers.len(), 1, "{status:#?}");
@@ -260,7 +260,7 @@ async fn a_cloned_host_has_a_new_identity_after_a_restart() {
     let renamed = Mesh::start(config("renamed", Some(address)), Some(store.clone()));
     assert_ne!(renamed.id(), former);
     let warnings = renamed.status().warnings;
-    assert!(warnings.iter().any(|w| w.contains("same identity")));
+    assert!(warnings.iter().any(|w| w.message.contains("same identity")));
     publish(&renamed, "mine", Some("renamed"));
     publish(&other, "mine", Some("other"));
     let mut at_one = one.subscribe();

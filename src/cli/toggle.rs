@@ -34,12 +34,7 @@ impl Enable {
         }
 
         let on = Some(true);
-        client
-            .command(&Command::Toggle {
-                component,
-                on,
-            })
-            .await?;
+        client.command(&Command::Toggle { component, on }).await?;
 
         let text = match component {
             Component::Plugin => {
@@ -72,12 +67,7 @@ pub(super) async fn disable(
     };
 
     let on = Some(false);
-    client
-        .command(&Command::Toggle {
-            component,
-            on,
-        })
-        .await?;
+    client.command(&Command::Toggle { component, on }).await?;
     if let Some(docker) = docker {
         docker.warn_proxy_stopped();
     }

@@ -1,4 +1,8 @@
 //! Warnings for the operator, which stay active until their cause is resolved.
+//!
+//! Every problem reaches `weave status` as a [`Warning`], built by the code that knows its remedy.
+//! A task that runs into a problem puts it into [`Warnings`], which also logs it. A problem that
+//! follows from a subsystem's current state is computed along with that subsystem's status.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +17,7 @@ use serde::{Deserialize, Serialize};
 pub struct Warning {
     /// A description of the problem.
     pub message: String,
-    /// How to resolve the problem. May be empty.
+    /// How to resolve the problem. Empty only if the message already says so.
     pub remedy: String,
 }
 

@@ -14,4 +14,5 @@ pub(crate) use self::executor::Executor;
 pub(crate) use self::targets::Targets;
 
 /// The stored documents in which commands override the daemon's settings.
-pub(crate) const OVERRIDE_DOCUMENTS: [&str; 2] = [targets::DOCUMENT.name(), toggles::DOCUMENT.name()];
+pub(crate) const OVERRIDE_DOCUMENTS: [&str; 2] =
+    [targets::DOCUMENT.name(), toggles::DOCUMENT.name()];

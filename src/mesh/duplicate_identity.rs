@@ -11,9 +11,10 @@ use super::gossip::message::{Delta, Goodbye, Message};
 use super::gossip::records::PeerInfo;
 use super::problems::Problems;
 use super::rate_limit::RateLimit;
-use super::session::identity::MIN_IDENTITY_LIFETIME;
+use super::session::identity::{CLONE_REMEDY, MIN_IDENTITY_LIFETIME};
 use super::session::table::Sessions;
 use super::session::{ConnId, Session};
+use crate::common::warnings::Warning;
 
 /// The reason for closing a session because of a duplicate identity.
 pub(super) const CLOSE_REASON: &str = "duplicate peer identity";
@@ -82,7 +83,7 @@ impl DuplicateDetector {
             "generating a new one"
         };
 
-        problems.warn(format!("{evidence}; {outcome}"));
+        problems.warn(Warning::new(format!("{evidence}; {outcome}"), CLONE_REMEDY));
         evidence
     }
 }
@@ -110,11 +111,12 @@ pub(super) fn arbitrate(
 
     // Tell both hosts, because a NAT or a firewall may let only one of them dial the other.
     actions.send(winner_conn, Message::DuplicateAt(vec![loser.address()]));
-    problems.warn(format!(
+    let message = format!(
         "two hosts share the identity of peer {}; the host at {} must generate a new one",
         loser.peer().short(),
         loser.session().remote
-    ));
+    );
+    problems.warn(Warning::new(message, CLONE_REMEDY));
 
     let mut losing_conns = Vec::new();
     for (conn, link) in sessions.iter() {

@@ -47,6 +47,7 @@ pub use self::router::SendError;
 pub use self::state::PublishError;
 use crate::common::nicknames::Nicknames;
 use crate::common::types::PeerId;
+use crate::common::warnings::Warning;
 pub use crate::mesh::session::credentials::TunnelKeys;
 pub use crate::mesh::session::membership::{Member, Membership, Proof, Removed, Swarm, SwarmNode};
 pub use crate::mesh::session::refusal::Refusal;
@@ -303,7 +304,7 @@ pub struct MeshStatus {
     pub name_tombstones: usize,
     /// Problems that need an operator's attention, such as duplicate identities, rejected passwords
     /// and targets that do not resolve.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
 }
 
 impl MeshStatus {

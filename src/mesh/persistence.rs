@@ -50,7 +50,9 @@ impl PersistentState {
 
         let peers = PEERS.load(store).unwrap_or_else(|error| {
             let what = format!("failed to load the list of known peers: {error}");
-            warnings.set("known peers", Warning::new(what, ""));
+            let remedy = "if this host does not find its peers, name one with `weave connect`; \
+                          restarting the daemon clears this warning";
+            warnings.set("known peers", Warning::new(what, remedy));
             Vec::new()
         });
 
@@ -129,7 +131,10 @@ fn unwritable(state: &PersistentState, error: &StoreError) -> Warning {
         Warning::new(what, remedy)
     } else {
         let what = format!("failed to store the list of known peers: {error}");
-        Warning::new(what, "")
+        Warning::new(
+            what,
+            "free up disk space, or make the directory writable; the daemon keeps retrying",
+        )
     }
 }
 

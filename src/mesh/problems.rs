@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::session::refusal::Refusal;
+use crate::common::warnings::Warning;
 
 /// How long a rejected host is listed in the status. A host that keeps retrying does so within half
 /// this time.
@@ -16,14 +17,14 @@ const MAX_WARNINGS: usize = 20;
 /// The most recent warnings, and the hosts that recently failed to authenticate.
 #[derive(Debug, Default)]
 pub(super) struct Problems {
-    warnings: VecDeque<String>,
+    warnings: VecDeque<Warning>,
     /// The time and the reason of each host's last rejection.
     refused: BTreeMap<IpAddr, (Instant, String)>,
 }
 
 impl Problems {
     /// Adds a warning, unless it is already listed.
-    pub(super) fn warn(&mut self, warning: String) {
+    pub(super) fn warn(&mut self, warning: Warning) {
         if self.warnings.contains(&warning) {
             return;
         }
@@ -49,12 +50,18 @@ impl Problems {
     }
 
     /// Returns the current warnings.
-    pub(super) fn list(&self, now: Instant) -> impl Iterator<Item = String> {
-        let refusals = self
-            .refused
-            .iter()
-            .filter(move |(_, (at, _))| *at + REFUSAL_RETENTION > now)
-            .map(|(host, (_, reason))| format!("connection from {host} was refused: {reason}"));
-        self.warnings.iter().cloned().chain(refusals)
+    pub(super) fn list(&self, now: Instant) -> Vec<Warning> {
+        let mut warnings: Vec<_> = self.warnings.iter().cloned().collect();
+
+        for (host, (at, reason)) in &self.refused {
+            if *at + REFUSAL_RETENTION > now {
+                warnings.push(Warning::new(
+                    format!("connection from {host} was refused: {reason}"),
+                    "if that host should be a peer, run `weave status` on it and compare its \
+                     settings with this host's",
+                ));
+            }
+        }
+        warnings
     }
 }

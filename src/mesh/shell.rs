@@ -245,12 +245,7 @@ impl Shell {
         status.password = self.config.password.is_some();
         status.counters = *self.counters.lock();
 
-        for warning in self.warnings.all() {
-            status.warnings.push(warning.to_string());
-        }
-        if let Err(reason) = &self.listening {
-            status.warnings.push(format!("{reason}; retrying"));
-        }
+        status.warnings.extend(self.warnings.all());
         status
     }
 
@@ -464,7 +459,9 @@ impl Shell {
                 let what = format!(
                     "cannot prove this host's swarm membership, so all peers are rejected: {reason}"
                 );
-                self.warnings.set("swarm", Warning::new(what, ""));
+                let remedy =
+                    "check this node's state with `docker info`; the daemon keeps retrying";
+                self.warnings.set("swarm", Warning::new(what, remedy));
             }
             _ => self.warnings.clear("swarm"),
         }
@@ -598,7 +595,8 @@ fn stretch_passwords(config: &MeshConfig, warnings: &Warnings) -> Vec<StretchedP
                 let what = format!(
                     "failed to derive a key from the password: {error}; rejecting all peers"
                 );
-                warnings.set("password", Warning::new(what, ""));
+                let remedy = "check the password and the free memory, and restart the daemon";
+                warnings.set("password", Warning::new(what, remedy));
                 // Leaving the key out could turn authentication off.
                 keys.push(StretchedPassword::unknown());
             }

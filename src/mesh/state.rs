@@ -43,6 +43,7 @@ pub use super::session::{ConnId, Session};
 use super::status::StatusView;
 use super::{Key, Kind, MeshEvent, MeshStatus, Refusal, TargetStatus};
 use crate::common::types::PeerId;
+use crate::common::warnings::Warning;
 
 /// Minimum lifetime of a stable session. If a stable session fails, the peer is redialled without
 /// backoff.
@@ -896,8 +897,10 @@ impl MeshState {
         match applied {
             Applied::Own(theirs) => self.bump_epoch(theirs, now),
             Applied::Refused(error) => {
-                let warning = format!("rejected gossip update from {remote}: {error}");
-                self.problems.warn(warning);
+                self.problems.warn(Warning::new(
+                    format!("rejected gossip update from {remote}: {error}"),
+                    "if this repeats, check that host's version and `weave logs`",
+                ));
             }
             Applied::Updated { .. } | Applied::Known | Applied::Gap => {}
         }

@@ -16,6 +16,7 @@ use super::{
     ConnectionState, ConnectionStatus, Kind, MeshCounters, MeshStatus, PeerStatus, TargetStatus,
 };
 use crate::common::types::PeerId;
+use crate::common::warnings::Warning;
 
 /// A read-only view of the parts of the state machine that the status covers.
 pub(super) struct StatusView<'a> {
@@ -67,8 +68,8 @@ impl StatusView<'_> {
             .collect()
     }
 
-    fn warnings(&self, now: Instant) -> Vec<String> {
-        let mut warnings: Vec<_> = self.problems.list(now).collect();
+    fn warnings(&self, now: Instant) -> Vec<Warning> {
+        let mut warnings = self.problems.list(now);
         for TargetStatus {
             target,
             source,
@@ -77,7 +78,10 @@ impl StatusView<'_> {
         } in self.dialer.targets()
         {
             if let Some(error) = error {
-                warnings.push(format!("{target} (from {source}): {error}"));
+                warnings.push(Warning::new(
+                    format!("{target} (from {source}): {error}"),
+                    "check the name, or remove the target with `weave forget`",
+                ));
             }
         }
         warnings

@@ -459,7 +459,7 @@ impl Networks {
     /// Returns the status of segments, endpoints and transports to peers.
     pub fn status(&self) -> NetworkStatus {
         let mut status = self.with_state(|state| state.view().status());
-        status.warnings.extend(self.inner.devices.problems());
+        status.warnings.extend(self.inner.devices.warnings());
         status
     }
 

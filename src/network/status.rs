@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::SelectedTransport;
 use crate::common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId, Vni};
+use crate::common::warnings::Warning;
 
 /// The status of segments, endpoints and transports to peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -23,7 +24,7 @@ pub struct NetworkStatus {
     /// The transport to each known peer.
     pub transports: Vec<TransportStatus>,
     /// Problems that need an operator's attention.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
 }
 
 /// The state of one segment.

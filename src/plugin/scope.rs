@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use tracing::{debug, info};
 
 use crate::common::store::{Discard, Document, Store};
+use crate::common::warnings::Warning;
 use crate::config::Scope;
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Swarm;
@@ -149,14 +150,15 @@ impl ScopeSelector {
     }
 
     /// Returns a warning for the operator if the scope no longer matches the swarm state.
-    pub(crate) fn warning(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<Warning> {
         let change = match self.pending_scope(&self.swarm.borrow())? {
             Scope::Global => "has joined a swarm; its networks are still local",
             _ => "has left its swarm; its networks are still global",
         };
-        Some(format!(
-            "this engine {change} (WEAVE_SCOPE=auto): disable and enable the plugin to change the \
-             scope"
+
+        Some(Warning::new(
+            format!("this engine {change} (WEAVE_SCOPE=auto)"),
+            "disable and enable the plugin to change the scope",
         ))
     }
 
@@ -343,7 +345,7 @@ mod tests {
             engine.send_replace(swarm(state));
             let warning = selector.warning().unwrap();
             assert!(
-                warning.contains("disable and enable the plugin"),
+                warning.remedy.contains("disable and enable the plugin"),
                 "{warning}"
             );
             selector.outdated().await;

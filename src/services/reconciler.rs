@@ -24,6 +24,7 @@ use super::support::{self, Support};
 use crate::common::task::blocking;
 use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId, PeerId};
+use crate::common::warnings::Warning;
 use crate::linux::conntrack;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::{Checkpoint, Connection, NftError};
@@ -558,7 +559,7 @@ impl State {
         }
     }
 
-    fn problems(&self) -> Vec<String> {
+    fn problems(&self) -> Vec<Warning> {
         // Without kernel support, every namespace would report the same error.
         if self.support.unsupported.is_some() {
             return Vec::new();
@@ -568,8 +569,9 @@ impl State {
         for (path, client) in &self.clients {
             if let Some(problem) = &client.problem {
                 let path = path.display();
-                problems.push(format!(
-                    "failed to update service VIPs in namespace {path}: {problem}"
+                problems.push(Warning::new(
+                    format!("failed to update service VIPs in namespace {path}: {problem}"),
+                    "the daemon keeps retrying; if this persists, restart the container",
                 ));
             }
         }
@@ -794,7 +796,7 @@ mod tests {
             .await;
         // The container that left the network loses its rules.
         two.until(|rules| !rules.contains("10.0.2.2")).await;
-        assert_eq!(services.status().await.problems, [""; 0]);
+        assert_eq!(services.status().await.problems, []);
         services.stop();
     }
 

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::record::TaskState;
 use crate::common::types::{NetworkId, PeerId};
+use crate::common::warnings::Warning;
 
 /// The status of all services, and any problems that affect them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,7 +18,7 @@ pub(crate) struct ServicesStatus {
     /// Why conntrack entries cannot be listed, in which case UDP flows stick to removed tasks.
     pub(crate) no_flows: Option<String>,
     /// Failed rule changes that are being retried.
-    pub(crate) problems: Vec<String>,
+    pub(crate) problems: Vec<Warning>,
 }
 
 /// A service on one network.

@@ -415,11 +415,9 @@ impl Collector {
             warnings.push(no_password(self.settings.port.control()));
         }
 
-        // These messages include their remedies, if there are any.
-        let plain = |text: &String| Warning::new(text, "");
-        warnings.extend(self.scope.warning().iter().map(plain));
-        warnings.extend(network.warnings.iter().map(plain));
-        warnings.extend(services.problems.iter().map(plain));
+        warnings.extend(self.scope.warning());
+        warnings.extend_from_slice(&network.warnings);
+        warnings.extend_from_slice(&services.problems);
         warnings.extend(vip_conflicts::find(&network.endpoints, &services.services));
 
         if let Some(reason) = &services.unsupported {

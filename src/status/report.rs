@@ -193,11 +193,14 @@ impl Report {
         problems.extend(self.plugin_sockets.iter().filter_map(socket_problem));
 
         for rejected in &self.rejected {
-            problems.push(Warning::new(rejected.to_string(), ""));
+            problems.push(Warning::new(
+                rejected.to_string(),
+                "correct or remove the setting",
+            ));
         }
         for feature in &self.missing_features {
             let message = format!("this host lacks {}: {}", feature.name, feature.detail);
-            problems.push(Warning::new(message, ""));
+            problems.push(Warning::new(message, "use a kernel that has this feature"));
         }
         problems
     }
@@ -213,7 +216,7 @@ fn mesh_problems(mesh: &MeshStatus) -> Vec<Warning> {
     }
 
     problems.extend(isolation_warning(&mesh.connections));
-    problems.extend(mesh.warnings.iter().map(|text| Warning::new(text, "")));
+    problems.extend_from_slice(&mesh.warnings);
     problems
 }
 
@@ -694,7 +697,7 @@ pub(crate) mod examples {
             },
             tombstones: 5,
             name_tombstones: 0,
-            warnings: vec!["192.0.2.9 has another password".into()],
+            warnings: vec![Warning::new("192.0.2.9 has another password", "")],
         }
     }
 

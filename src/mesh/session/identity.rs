@@ -20,6 +20,10 @@ use crate::mesh::signature::{Signer, x25519_key};
 /// Minimum time between two regenerations of the identity.
 pub(crate) const MIN_IDENTITY_LIFETIME: Duration = Duration::from_secs(3600);
 
+/// The remedy of the warnings about a duplicate identity, which the mesh resolves by itself.
+pub(crate) const CLONE_REMEDY: &str =
+    "to prevent this, run `weave reset` on a host before copying its disk";
+
 /// The identity. The host's addresses and records belong to its key.
 const DOCUMENT: Document<StoredIdentity, Report> = Document::new("identity");
 
@@ -87,7 +91,7 @@ impl Identity {
         if identity.renewed().is_some() {
             let what = "generated a new identity because another host had the same identity, \
                         probably a clone";
-            warnings.set("clone", Warning::new(what, ""));
+            warnings.set("clone", Warning::new(what, CLONE_REMEDY));
         }
 
         // Store the start counter before it is used, so that a crash cannot make it repeat.

@@ -14,6 +14,7 @@ use tracing::{Instrument, Span, debug, info, info_span, warn};
 
 use self::work::{Job, Outcome, Subject, Work};
 use crate::common::types::SegmentId;
+use crate::common::warnings::Warning;
 use crate::datapath::{Datapath, DatapathError, DesiredState, PortSpec, port_name};
 
 /// A type-erased [`Datapath::apply`].
@@ -126,9 +127,14 @@ impl DeviceWorker {
         self.0.until(all_attempted).await;
     }
 
-    /// Describes the failed changes that are being retried.
-    pub(super) fn problems(&self) -> Vec<String> {
-        self.0.state().work.problems()
+    /// Returns a warning for each failed change that is being retried.
+    pub(super) fn warnings(&self) -> Vec<Warning> {
+        let remedy = "remove the cause that the message names; the daemon keeps retrying";
+        let problems = self.0.state().work.problems();
+        problems
+            .into_iter()
+            .map(|problem| Warning::new(problem, remedy))
+            .collect()
     }
 }
 

@@ -12,6 +12,7 @@ use super::local::LocalHost;
 use super::peers::Peers;
 use super::remote::Address;
 use crate::common::types::SegmentId;
+use crate::common::warnings::Warning;
 use crate::network::{EndpointSpec, NetworkError, NetworkSpec, RELOAD_SWARM_ALLOCATOR};
 
 /// Refuses a new endpoint on a local-scope network if another endpoint has one of its addresses.
@@ -85,7 +86,7 @@ pub(super) fn is_used(local: &LocalHost, peers: &Peers, address: IpNet) -> bool 
 }
 
 /// Returns a warning for each IP or MAC address conflict that involves a local endpoint.
-pub(super) fn warnings(local: &LocalHost, peers: &Peers) -> Vec<String> {
+pub(super) fn warnings(local: &LocalHost, peers: &Peers) -> Vec<Warning> {
     let mut warnings = Vec::new();
     let mut local_macs = BTreeMap::new();
 
@@ -101,13 +102,13 @@ pub(super) fn warnings(local: &LocalHost, peers: &Peers) -> Vec<String> {
 
         for address in endpoint.spec.addresses() {
             for other in peers.holders(&segment, Address::Ip(address)) {
-                warnings.push(format!(
-                    "address {address} of {} is also used by {} on host {}: {}",
+                let conflict = format!(
+                    "address {address} of {} is also used by {} on host {}",
                     endpoint.description(),
                     other.description(),
                     other.host,
-                    duplicate_ip_remedy(&segment),
-                ));
+                );
+                warnings.push(duplicate_ip(conflict, &segment));
             }
         }
 
@@ -122,25 +123,35 @@ pub(super) fn warnings(local: &LocalHost, peers: &Peers) -> Vec<String> {
     warnings
 }
 
-fn duplicate_mac(endpoint: &Endpoint, other: &str, host: &str) -> String {
-    format!(
+fn duplicate_mac(endpoint: &Endpoint, other: &str, host: &str) -> Warning {
+    let message = format!(
         "MAC address {} of {} is also used by {other} on host {host}, so frames reach only one of \
-         them: give each container its own, or let the plugin assign them",
+         them",
         endpoint.assigned_mac,
         endpoint.description(),
+    );
+    Warning::new(
+        message,
+        "give each container its own, or let the plugin assign them",
     )
 }
 
-fn duplicate_ip_remedy(segment: &SegmentId) -> String {
+/// Adds the likely cause and the remedy to the description of an IP address conflict.
+fn duplicate_ip(conflict: String, segment: &SegmentId) -> Warning {
     if segment.is_swarm() {
-        format!(
-            "swarm has allocated it twice; restart one of them (for a task, use `docker service \
-             update --force`), and then {RELOAD_SWARM_ALLOCATOR}"
+        Warning::new(
+            format!("{conflict}: swarm has allocated it twice"),
+            format!(
+                "restart one of them (for a task, use `docker service update --force`), and then \
+                 {RELOAD_SWARM_ALLOCATOR}"
+            ),
         )
     } else {
-        "if their networks are unrelated, recreate one with another --subnet or \
-         works.weave.network; otherwise, restart one of them, and give each host its own part of \
-         the subnet (`--ip-range`)"
-            .into()
+        Warning::new(
+            conflict,
+            "if their networks are unrelated, recreate one with another --subnet or \
+             works.weave.network; otherwise, restart one of them, and give each host its own part \
+             of the subnet (`--ip-range`)",
+        )
     }
 }

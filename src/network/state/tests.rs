@@ -190,13 +190,17 @@ fn a_mac_address_that_two_containers_have_is_warned_of() {
         };
         host.state.handle_create_endpoint(spec).unwrap();
     }
-    assert_eq!(one.state.view().status().warnings, Vec::<String>::new());
+    assert_eq!(one.state.view().status().warnings, []);
     exchange(&mut one, &mut two);
     for (host, other) in [(&one, "host2"), (&two, "host1")] {
         let warnings = host.state.view().status().warnings;
         assert_eq!(warnings.len(), 1);
-        assert!(warnings[0].starts_with("MAC address 02:00:00:00:00:07"));
-        assert!(warnings[0].contains(other));
+        assert!(
+            warnings[0]
+                .message
+                .starts_with("MAC address 02:00:00:00:00:07")
+        );
+        assert!(warnings[0].message.contains(other));
     }
     let spec = EndpointSpec {
         mac: Some(mac),
@@ -219,7 +223,7 @@ fn a_duplicate_address_on_a_swarm_network_has_the_remedy_for_swarm() {
     exchange(&mut one, &mut two);
     let refusal = one.endpoint("swarm0", "e4", "10.9.0.4/16").unwrap_err();
     let [warning] = one.state.view().status().warnings.try_into().unwrap();
-    for text in [refusal.to_string(), warning] {
+    for text in [refusal.to_string(), warning.to_string()] {
         assert!(text.contains("on host host2"), "{text}");
         assert!(
             text.contains("restart Docker on the swarm leader"),

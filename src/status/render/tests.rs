@@ -59,6 +59,7 @@ Warnings
     wait, or restart Docker
   ! 192.0.2.9 has another password
   ! WEAVE_MTU=\"99\" is ignored: expected a number of bytes from 576 to 65535; effective value: auto-detected
+    correct or remove the setting
 
       Version:  3.0.0, up 1d 2h
          Peer:  node1 (0101010101)
