@@ -96,11 +96,11 @@ impl Container {
         let names = options.names.then(|| self.names());
         names
             .into_iter()
-            .chain(options.policy.then(|| self.member()))
+            .chain(options.policy.then(|| self.party()))
     }
 
     /// Returns the record for network policy.
-    fn member(self) -> (Key, Bytes) {
+    fn party(self) -> (Key, Bytes) {
         let identity = Some((self.name(), Some("crowd"), Some("client")));
         let addresses = vec![IpAddr::from(self.address())];
         let guard = None::<()>;
@@ -115,7 +115,7 @@ impl Container {
             has_ranges,
             siblings,
         );
-        let key = Key::new(Kind::MEMBER, format!("{:012x}", self.0));
+        let key = Key::new(Kind::PARTY, format!("{:012x}", self.0));
         (key, codec::encode(RECORD_VERSION, &record))
     }
 

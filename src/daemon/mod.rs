@@ -531,7 +531,7 @@ fn start_policy(
         networks: networks.clone(),
         namespace: datapath.namespace().ok().cloned(),
         store,
-        mesh_events: mesh.subscribe_to(&[Kind::POLICY, Kind::MEMBER]),
+        mesh_events: mesh.subscribe_to(&[Kind::POLICY, Kind::PARTY]),
         publish: mesh.publisher(),
         send: move |to, payload| {
             if let Err(error) = sender.send(to, Kind::POLICY, payload) {

@@ -96,7 +96,7 @@ impl Kind {
     /// Whether the peer supports network policy, and the segments on which it uses it.
     pub const POLICY: Self = Self(16);
     /// The identity and access rules of an endpoint on a segment that uses network policy.
-    pub const MEMBER: Self = Self(17);
+    pub const PARTY: Self = Self(17);
 }
 
 /// Identifies a record among the records of its owner.

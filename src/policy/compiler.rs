@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 
-use super::member::{Member, Mode};
+use super::party::{Mode, Party};
 use super::rule::{Name, PortRange, Source};
 use crate::common::types::{Mac, PeerId};
 
 /// A host and the short ID of one of its endpoints.
-pub(super) type MemberId = (PeerId, Arc<str>);
+pub(super) type PartyId = (PeerId, Arc<str>);
 
 /// The number that stands for a [`Selector`] in the kernel. It is unique across segments.
 pub(super) type SelectorId = u32;
@@ -23,7 +23,7 @@ pub(super) type SelectorId = u32;
 /// An element of one of the kernel's sets. `tag` identifies the segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SetElement {
-    /// An endpoint has this MAC address. See [`Member::is_pinned`].
+    /// An endpoint has this MAC address. See [`Party::is_pinned`].
     Mac { tag: u32, mac: Mac, is_pinned: bool },
     /// An endpoint has this IP address.
     Address {
@@ -118,7 +118,7 @@ pub(super) struct Callees {
 #[derive(Debug)]
 pub(super) struct Compiler {
     tag: u32,
-    members: BTreeMap<Mac, Vec<(MemberId, Arc<Member>)>>,
+    parties: BTreeMap<Mac, Vec<(PartyId, Arc<Party>)>>,
     /// The number of pinned and of other endpoints that have each address.
     holders: BTreeMap<(IpAddr, bool), u32>,
     /// The number of endpoints that have each [grant for datagrams](datagram_grants).
@@ -134,13 +134,13 @@ type Selectors = BTreeMap<Selector, SelectorId>;
 
 /// The endpoints that share a MAC address. There are several only if the address was chosen by the
 /// user, or if the record of a failed host has not been removed yet.
-type Group = [(MemberId, Arc<Member>)];
+type Group = [(PartyId, Arc<Party>)];
 
 impl Compiler {
     pub(super) fn new(tag: u32) -> Self {
         Self {
             tag,
-            members: BTreeMap::new(),
+            parties: BTreeMap::new(),
             holders: BTreeMap::new(),
             datagram_grants: BTreeMap::new(),
             selectors: None,
@@ -149,7 +149,7 @@ impl Compiler {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.members.is_empty() && self.selectors.is_none()
+        self.parties.is_empty() && self.selectors.is_none()
     }
 
     /// Returns whether an endpoint has changed the selectors that local ports may need.
@@ -157,33 +157,28 @@ impl Compiler {
         self.is_selection_stale
     }
 
-    pub(super) fn members(&self) -> impl Iterator<Item = &(MemberId, Arc<Member>)> {
-        self.members.values().flatten()
+    pub(super) fn parties(&self) -> impl Iterator<Item = &(PartyId, Arc<Party>)> {
+        self.parties.values().flatten()
     }
 
     pub(super) fn with_mac(&self, mac: Mac) -> &Group {
-        self.members.get(&mac).map_or(&[], Vec::as_slice)
+        self.parties.get(&mac).map_or(&[], Vec::as_slice)
     }
 
     /// Adds an endpoint, which must not be present.
-    pub(super) fn insert(
-        &mut self,
-        id: MemberId,
-        member: Arc<Member>,
-        changes: &mut ElementChanges,
-    ) {
-        self.count(&member, true, changes);
-        self.change_group(member.mac, changes, |group| {
+    pub(super) fn insert(&mut self, id: PartyId, party: Arc<Party>, changes: &mut ElementChanges) {
+        self.count(&party, true, changes);
+        self.change_group(party.mac, changes, |group| {
             // Nearly every group has one endpoint, and the default growth would reserve four.
             group.reserve_exact(1);
-            group.push((id, member));
+            group.push((id, party));
         });
     }
 
     /// Removes an endpoint that was inserted before.
-    pub(super) fn remove(&mut self, id: &MemberId, member: &Member, changes: &mut ElementChanges) {
-        self.count(member, false, changes);
-        self.change_group(member.mac, changes, |group| {
+    pub(super) fn remove(&mut self, id: &PartyId, party: &Party, changes: &mut ElementChanges) {
+        self.count(party, false, changes);
+        self.change_group(party.mac, changes, |group| {
             group.retain(|(other, _)| other != id);
         });
     }
@@ -234,19 +229,19 @@ impl Compiler {
     }
 
     /// Returns the selectors that the rules of a local endpoint need.
-    pub(super) fn selectors_of(&self, member: &Member) -> BTreeSet<Selector> {
+    pub(super) fn selectors_of(&self, party: &Party) -> BTreeSet<Selector> {
         let mut selectors = BTreeSet::new();
-        if member.guard.is_none() {
+        if party.guard.is_none() {
             return selectors;
         }
 
-        for entry in member.entries() {
-            selectors.extend(member.resolve(&entry.source).map(Selector::Client));
+        for entry in party.entries() {
+            selectors.extend(party.resolve(&entry.source).map(Selector::Client));
         }
 
         // The grants of others that can apply to the endpoint: those for its names, for any subnet
         // and for everyone.
-        for name in member.names() {
+        for name in party.names() {
             let source = Source::Named(name);
             let from_source = self.datagram_grants.range((source.clone(), None)..);
             for ((_, ports), _) in from_source.take_while(|((other, _), _)| *other == source) {
@@ -267,8 +262,8 @@ impl Compiler {
 
     /// Returns the filter of a local endpoint, whose selectors must have been passed to
     /// [`select`](Self::select), or `None` if it accepts all connections.
-    pub(super) fn filter(&self, member: &Member) -> Option<Filter> {
-        let guard = member.guard.as_ref()?;
+    pub(super) fn filter(&self, party: &Party) -> Option<Filter> {
+        let guard = party.guard.as_ref()?;
         let id = |selector: &Selector| {
             let id = self.selectors.as_ref()?.get(selector).copied();
             debug_assert!(id.is_some(), "{selector:?} was not selected");
@@ -276,8 +271,8 @@ impl Compiler {
         };
 
         let mut grants = Vec::new();
-        for entry in member.entries() {
-            for source in resolve(member, &entry.source) {
+        for entry in party.entries() {
+            for source in resolve(party, &entry.source) {
                 let clients = match source {
                     Source::Named(name) => id(&Selector::Client(name)).map(Clients::Selected),
                     Source::Subnet(subnet) => Some(Clients::Subnet(subnet)),
@@ -291,7 +286,7 @@ impl Compiler {
         }
 
         let mut callees = Vec::new();
-        for selector in self.selectors_of(member) {
+        for selector in self.selectors_of(party) {
             if let Selector::Callee(source, ports) = &selector
                 && let Some(id) = id(&selector)
             {
@@ -315,9 +310,9 @@ impl Compiler {
     }
 
     /// Counts the addresses and grants of an endpoint that is added or removed.
-    fn count(&mut self, member: &Member, is_added: bool, changes: &mut ElementChanges) {
-        let is_pinned = member.is_pinned();
-        for address in member.all_addresses() {
+    fn count(&mut self, party: &Party, is_added: bool, changes: &mut ElementChanges) {
+        let is_pinned = party.is_pinned();
+        for address in party.all_addresses() {
             let is_changed = count_reference(&mut self.holders, (address, is_pinned), is_added);
             if is_changed && self.is_loaded() {
                 let element = SetElement::Address {
@@ -329,7 +324,7 @@ impl Compiler {
             }
         }
 
-        for grant in datagram_grants(member) {
+        for grant in datagram_grants(party) {
             self.is_selection_stale |= count_reference(&mut self.datagram_grants, grant, is_added);
         }
     }
@@ -338,9 +333,9 @@ impl Compiler {
         &mut self,
         mac: Mac,
         changes: &mut ElementChanges,
-        change: impl FnOnce(&mut Vec<(MemberId, Arc<Member>)>),
+        change: impl FnOnce(&mut Vec<(PartyId, Arc<Party>)>),
     ) {
-        let mut group = self.members.remove(&mac).unwrap_or_default();
+        let mut group = self.parties.remove(&mac).unwrap_or_default();
 
         // The elements that the change does not affect cancel out.
         changes.extend(self.group_elements(mac, &group), false);
@@ -348,7 +343,7 @@ impl Compiler {
         changes.extend(self.group_elements(mac, &group), true);
 
         if !group.is_empty() {
-            self.members.insert(mac, group);
+            self.parties.insert(mac, group);
         }
     }
 
@@ -366,7 +361,7 @@ impl Compiler {
     fn address_elements(&self) -> impl Iterator<Item = SetElement> {
         let tag = self.tag;
         let macs = self
-            .members
+            .parties
             .iter()
             .flat_map(move |(mac, group)| mac_elements(tag, *mac, group));
         let addresses = self
@@ -381,7 +376,7 @@ impl Compiler {
     }
 
     fn selected_elements(&self, selectors: &Selectors) -> impl Iterator<Item = SetElement> {
-        self.members
+        self.parties
             .iter()
             .flat_map(|(mac, group)| selected(*mac, group, selectors))
     }
@@ -416,19 +411,19 @@ fn count_reference<K: Ord>(counts: &mut BTreeMap<K, u32>, key: K, is_added: bool
 
 fn mac_elements(tag: u32, mac: Mac, group: &Group) -> BTreeSet<SetElement> {
     let mut elements = BTreeSet::new();
-    for (_, member) in group {
-        let is_pinned = member.is_pinned();
+    for (_, party) in group {
+        let is_pinned = party.is_pinned();
         elements.insert(SetElement::Mac {
             tag,
             mac,
             is_pinned,
         });
-        for address in member.all_addresses() {
+        for address in party.all_addresses() {
             elements.insert(SetElement::Owner { tag, mac, address });
         }
     }
 
-    if !group.is_empty() && group.iter().all(|(_, member)| is_closed(member)) {
+    if !group.is_empty() && group.iter().all(|(_, party)| is_closed(party)) {
         elements.insert(SetElement::Closed { tag, mac });
     }
     elements
@@ -438,12 +433,12 @@ fn mac_elements(tag: u32, mac: Mac, group: &Group) -> BTreeSet<SetElement> {
 fn selected(mac: Mac, group: &Group, selectors: &Selectors) -> BTreeSet<SetElement> {
     let mut elements = BTreeSet::new();
 
-    for (_, member) in group {
-        for name in member.names() {
+    for (_, party) in group {
+        for name in party.names() {
             let Some(&selector) = selectors.get(&Selector::Client(name.clone())) else {
                 continue;
             };
-            for address in member.source_addresses() {
+            for address in party.source_addresses() {
                 // The kernel cannot distinguish endpoints with the same addresses, so they get only
                 // the names that all of them have.
                 let is_unambiguous = group.iter().all(|(_, other)| {
@@ -460,7 +455,7 @@ fn selected(mac: Mac, group: &Group, selectors: &Selectors) -> BTreeSet<SetEleme
             }
         }
 
-        for (source, ports) in datagram_grants(member) {
+        for (source, ports) in datagram_grants(party) {
             if let Some(&selector) = selectors.get(&Selector::Callee(source, ports)) {
                 elements.insert(SetElement::Callee { selector, mac });
             }
@@ -470,21 +465,21 @@ fn selected(mac: Mac, group: &Group, selectors: &Selectors) -> BTreeSet<SetEleme
 }
 
 /// Returns whether an endpoint drops what its rules do not allow.
-fn is_closed(member: &Member) -> bool {
-    let guard = member.guard.as_ref();
+fn is_closed(party: &Party) -> bool {
+    let guard = party.guard.as_ref();
     guard.is_some_and(|guard| guard.mode != Mode::Audit)
 }
 
 /// Returns the grants that let a closed endpoint receive anything other than TCP and pings.
-fn datagram_grants(member: &Member) -> BTreeSet<(Source, Option<PortRange>)> {
+fn datagram_grants(party: &Party) -> BTreeSet<(Source, Option<PortRange>)> {
     let mut grants = BTreeSet::new();
-    if !is_closed(member) {
+    if !is_closed(party) {
         return grants;
     }
 
-    for entry in member.entries() {
+    for entry in party.entries() {
         if PortRange::has_udp(entry.ports) {
-            for source in resolve(member, &entry.source) {
+            for source in resolve(party, &entry.source) {
                 grants.insert((source, entry.ports));
             }
         }
@@ -492,10 +487,10 @@ fn datagram_grants(member: &Member) -> BTreeSet<(Source, Option<PortRange>)> {
     grants
 }
 
-/// Returns what `source` stands for in the rules of `member`.
-fn resolve(member: &Member, source: &Source) -> Vec<Source> {
+/// Returns what `source` stands for in the rules of `party`.
+fn resolve(party: &Party, source: &Source) -> Vec<Source> {
     match source {
-        Source::Named(_) => member.resolve(source).map(Source::Named).collect(),
+        Source::Named(_) => party.resolve(source).map(Source::Named).collect(),
         Source::Subnet(_) | Source::Any => vec![source.clone()],
     }
 }
@@ -507,13 +502,13 @@ mod tests {
     use proptest::sample::select;
 
     use super::*;
-    use crate::policy::member::tests::member;
+    use crate::policy::party::tests::party;
 
-    fn id(number: u8) -> MemberId {
+    fn id(number: u8) -> PartyId {
         (PeerId::from_bytes([number; 16]), "e".into())
     }
 
-    fn serving(server: &Member) -> Compiler {
+    fn serving(server: &Party) -> Compiler {
         let mut compiler = Compiler::new(7);
         let selectors = compiler.selectors_of(server);
         compiler.select(Some(selectors), &mut 0, &mut ElementChanges::default());
@@ -529,24 +524,24 @@ mod tests {
 
     #[test]
     fn endpoints_with_the_same_addresses_get_only_their_common_names() {
-        let mut compiler = serving(&member(1, "shop/db", Some("api")));
+        let mut compiler = serving(&party(1, "shop/db", Some("api")));
         let changes = &mut ElementChanges::default();
-        compiler.insert(id(1), member(2, "shop/api", None).into(), changes);
-        compiler.insert(id(2), member(2, "shop/api", None).into(), changes);
+        compiler.insert(id(1), party(2, "shop/api", None).into(), changes);
+        compiler.insert(id(2), party(2, "shop/api", None).into(), changes);
         assert_eq!(clients(&compiler), 3);
-        compiler.insert(id(3), member(2, "intruder", None).into(), changes);
+        compiler.insert(id(3), party(2, "intruder", None).into(), changes);
         assert_eq!(clients(&compiler), 0);
     }
 
     #[test]
     fn a_new_endpoint_changes_only_its_own_elements() {
-        let mut compiler = serving(&member(1, "shop/db", Some("api:80")));
+        let mut compiler = serving(&party(1, "shop/db", Some("api:80")));
         let mut changes = ElementChanges::default();
         for number in 2..200 {
             changes = ElementChanges::default();
             compiler.insert(
                 id(number),
-                member(number, "shop/api", None).into(),
+                party(number, "shop/api", None).into(),
                 &mut changes,
             );
         }
@@ -554,7 +549,7 @@ mod tests {
         assert_eq!(changes.0.len(), 10);
     }
 
-    fn any_member() -> impl Strategy<Value = Member> {
+    fn any_party() -> impl Strategy<Value = Party> {
         let name = select(vec!["a", "p/a", "p/b", "q/a"]);
         let allow = select(vec![
             None,
@@ -564,30 +559,30 @@ mod tests {
             Some("10.40.0.0/31:53/udp"),
         ]);
         let parts = (0_u8..3, 0_u8..3, name, allow, any::<bool>());
-        parts.prop_map(|(number, other, name, allow, has_ranges)| Member {
+        parts.prop_map(|(number, other, name, allow, has_ranges)| Party {
             has_ranges,
-            mac: member(other, name, None).mac,
-            ..member(number, name, allow)
+            mac: party(other, name, None).mac,
+            ..party(number, name, allow)
         })
     }
 
     proptest! {
         #[test]
         fn incremental_changes_equal_a_full_compilation(
-            steps in vec((0_u8..5, proptest::option::of(any_member()), any::<bool>()), 1..30),
+            steps in vec((0_u8..5, proptest::option::of(any_party()), any::<bool>()), 1..30),
         ) {
             let (mut compiler, mut last_id) = (Compiler::new(7), 0);
-            let mut present = BTreeMap::<u8, Arc<Member>>::new();
+            let mut present = BTreeMap::<u8, Arc<Party>>::new();
             let (mut kernel, mut changes) = (BTreeSet::new(), ElementChanges::default());
-            for (number, member, is_applied) in steps {
+            for (number, party, is_applied) in steps {
                 if number == 0 {
-                    let wanted = member.map(|member| compiler.selectors_of(&member));
+                    let wanted = party.map(|party| compiler.selectors_of(&party));
                     compiler.select(wanted, &mut last_id, &mut changes);
                 } else {
                     if let Some(old) = present.remove(&number) {
                         compiler.remove(&id(number), &old, &mut changes);
                     }
-                    if let Some(new) = member.map(Arc::new) {
+                    if let Some(new) = party.map(Arc::new) {
                         present.insert(number, Arc::clone(&new));
                         compiler.insert(id(number), new, &mut changes);
                     }

@@ -17,7 +17,7 @@ use tracing::{debug, warn};
 
 use super::counters::CounterSet;
 use super::flows::FlowLog;
-use super::member::Decision;
+use super::party::Decision;
 use super::record::{Body, MAX_FINDINGS_LEN, Message, decode};
 use super::requests::Requests;
 use super::rule::Traffic;
@@ -102,7 +102,7 @@ pub struct Dependencies<P, S> {
     pub namespace: Option<NetNs>,
     /// A store that is cleared on reboot.
     pub store: Store,
-    /// The records and messages of the kinds `POLICY` and `MEMBER`.
+    /// The records and messages of the kinds `POLICY` and `PARTY`.
     pub mesh_events: MeshEvents,
     /// Publishes or withdraws a record.
     pub publish: P,
@@ -478,9 +478,9 @@ impl Enforcer {
     /// Responds once the kernel's table includes another host's endpoint. The request may have
     /// overtaken the endpoint's record.
     async fn confirm(self, host: PeerId, id: u64, endpoint: String) {
-        let member = (host, endpoint.into());
+        let party = (host, endpoint.into());
         let arrival = async {
-            while !self.0.state.lock().has_member(&member) {
+            while !self.0.state.lock().has_party(&party) {
                 sleep(CONFIRM_POLL_INTERVAL).await;
             }
         };
@@ -703,9 +703,9 @@ impl Inner {
 
         let state = self.state.lock();
         if flows.has_flows() {
-            let parties = state.parties();
+            let replicas = state.replicas();
             for sighting in flows.sightings_mut() {
-                parties.review(sighting);
+                replicas.review(sighting);
             }
         }
 

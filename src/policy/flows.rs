@@ -12,7 +12,7 @@ use tracing::debug;
 
 use super::counters::{CounterSet, FLOW_SET_SIZE, Reason, Subject};
 use super::losses::{Losses, Servers};
-use super::member::{Member, Verdict};
+use super::party::{Party, Verdict};
 use super::rule::Traffic;
 use super::status::{Flow, FlowKey, Violations};
 use super::survey::{BlindSpot, Cause, Findings, Observation};
@@ -53,7 +53,7 @@ pub(super) enum Attribution {
 pub(super) struct Sighting {
     pub key: FlowKey,
     /// `None` if the client is known only by its address.
-    pub client: Option<Arc<Member>>,
+    pub client: Option<Arc<Party>>,
     pub client_address: IpAddr,
     pub server_address: IpAddr,
     /// The server's bridge port, if the flow was counted there.
@@ -92,7 +92,7 @@ struct Reading {
 impl Sighting {
     /// Adopts the decision of `server` if it differs from the last one. Otherwise the verdict stays
     /// as the kernel has reported it, which may be for a reason that the rules do not show.
-    pub(super) fn update_verdict(&mut self, server: &Member) {
+    pub(super) fn update_verdict(&mut self, server: &Party) {
         let mut decision = None;
         if server.guard.is_some() {
             let client = self.client.as_deref();

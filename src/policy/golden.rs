@@ -5,8 +5,8 @@ use std::fmt::Debug;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::member::Member;
-use super::member::tests::port;
+use super::party::Party;
+use super::party::tests::port;
 use super::record::{Body, Interest, Message, Support, decode, encode};
 use super::survey::{BlindSpot, Cause, Findings, Observation};
 use super::workload::tests::workload;
@@ -20,7 +20,7 @@ fn assert_record<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str
 
 #[test]
 fn records_and_messages() {
-    assert_bytes("policy/kinds", [Kind::POLICY.0, Kind::MEMBER.0]);
+    assert_bytes("policy/kinds", [Kind::POLICY.0, Kind::PARTY.0]);
     assert_record(
         "policy/support",
         &Support {
@@ -29,7 +29,7 @@ fn records_and_messages() {
     );
     assert_record("policy/interest", &Interest { is_enforcing: true });
     let db = workload("shop/db", &[(ALLOW, "api:5432"), (AUDIT, "true")]);
-    assert_record("policy/member", &Member::new(&port(1, Some("edge/*")), &db));
+    assert_record("policy/party", &Party::new(&port(1, Some("edge/*")), &db));
     let db = db.identity.unwrap();
     let observed = Body::Observed(Findings {
         observations: [Observation::new(

@@ -13,7 +13,7 @@ mod flows;
 #[cfg(test)]
 mod golden;
 mod losses;
-mod member;
+mod party;
 mod port_ranges;
 mod record;
 mod requests;
@@ -31,7 +31,7 @@ mod workload;
 pub use self::address_ranges::AddressRanges;
 pub use self::counters::Reason;
 pub use self::enforcer::{AdmitError, Dependencies, Enforcer, MonitorError};
-pub use self::member::{Decision, Guard, Mode, Verdict};
+pub use self::party::{Decision, Guard, Mode, Verdict};
 pub use self::rule::{Entry, Name, PortRange, Protocol, Rules, Source, Traffic};
 pub use self::state::NetworkView;
 pub use self::status::{Flow, FlowKey, Gap, PolicyStatus, Protected, Violations};

@@ -24,7 +24,7 @@ pub(super) struct Support {
     pub failure: Option<String>,
 }
 
-/// Asks all hosts to publish their [members](super::member::Member) on a segment. Segments without
+/// Asks all hosts to publish their [parties](super::party::Party) on a segment. Segments without
 /// any such record cost nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Serialize, Deserialize)]
 pub(super) struct Interest {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::counters::Reason;
-use super::member::{Guard, Verdict};
+use super::party::{Guard, Verdict};
 use super::rule::Traffic;
 use super::workload::Identity;
 use crate::common::types::SegmentId;

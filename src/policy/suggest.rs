@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::member::Verdict;
+use super::party::Verdict;
 use super::port_ranges::{EPHEMERAL, Guess};
 use super::rule::{Entry, MAX_ENTRIES, Name, PortRange, Protocol, Rules, Source, Traffic};
 use super::survey::{Observation, Survey};

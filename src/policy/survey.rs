@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::member::Verdict;
+use super::party::Verdict;
 use super::rule::Traffic;
 use super::workload::Identity;
 use crate::mesh::codec;

@@ -1,6 +1,6 @@
 //! The sets that describe the endpoints of all segments, and the matches that use them.
 //!
-//! Most endpoints are [pinned](crate::policy::member::Member::is_pinned): their MAC and IP address
+//! Most endpoints are [pinned](crate::policy::party::Party::is_pinned): their MAC and IP address
 //! identify them together, and [`super::source`] drops a frame that has only one of the two. An IP
 //! address stands alone only for routers, virtual IPs and endpoints whose records have not arrived.
 

@@ -9,7 +9,7 @@ use crate::common::types::{Mac, SegmentId};
 use crate::datapath::port_name;
 use crate::policy::counters::{FlowSet, Subject};
 use crate::policy::flows::{Attribution, Sighting};
-use crate::policy::member::{Member, Verdict};
+use crate::policy::party::{Party, Verdict};
 use crate::policy::rule::Traffic;
 use crate::policy::status::FlowKey;
 use crate::policy::workload::Identity;
@@ -17,7 +17,7 @@ use crate::policy::workload::Identity;
 /// One side of a flow.
 struct Side<'a> {
     /// `None` if the address belongs to no endpoint.
-    member: Option<&'a Arc<Member>>,
+    party: Option<&'a Arc<Party>>,
     address: IpAddr,
     /// Whether this host counts the flows of its port.
     is_counted: bool,
@@ -35,7 +35,7 @@ impl PolicyState {
                 traffic,
             } => self.attribute_flow(set, port, (mac, address), traffic),
             Subject::Total { ref port, reason } => {
-                let owner = violation_owner(self.member_at(port)?);
+                let owner = violation_owner(self.party_at(port)?);
                 Some(Attribution::Violation(owner, reason))
             }
             Subject::Spoofed { .. } => Some(Attribution::None),
@@ -44,9 +44,9 @@ impl PolicyState {
 
     /// Returns the segments and services for which violations are counted.
     pub(in crate::policy) fn violation_owners(&self) -> BTreeSet<(SegmentId, String)> {
-        let members = self.local.values().map(|local| &*local.member);
-        members
-            .filter(|member| self.has_policy(&member.segment))
+        let parties = self.local.values().map(|local| &*local.party);
+        parties
+            .filter(|party| self.has_policy(&party.segment))
             .map(violation_owner)
             .collect()
     }
@@ -59,25 +59,25 @@ impl PolicyState {
         traffic: Traffic,
     ) -> Option<Attribution> {
         // The key has only the peer's address, so assume the container's of the same IP version.
-        let member = self.member_at(port)?;
-        let mut addresses = member.addresses.iter();
+        let party = self.party_at(port)?;
+        let mut addresses = party.addresses.iter();
         let same_version = addresses.find(|own| own.is_ipv4() == address.is_ipv4());
         let own = Side {
-            member: Some(member),
-            address: *same_version.or(member.addresses.first())?,
+            party: Some(party),
+            address: *same_version.or(party.addresses.first())?,
             is_counted: true,
         };
-        let peer = self.find_peer(&member.segment, mac, address);
+        let peer = self.find_peer(&party.segment, mac, address);
 
         // Between two local containers, both ports count the flow. The server's knows the verdict.
         if set == FlowSet::Outbound && peer.is_counted {
             return Some(Attribution::None);
         }
         let mut sighting = match set {
-            FlowSet::Outbound => sighting(&member.segment, &own, &peer, traffic),
+            FlowSet::Outbound => sighting(&party.segment, &own, &peer, traffic),
             _ => Sighting {
                 server_port: Some(port.to_owned()),
-                ..sighting(&member.segment, &peer, &own, traffic)
+                ..sighting(&party.segment, &peer, &own, traffic)
             },
         };
 
@@ -92,39 +92,39 @@ impl PolicyState {
     }
 
     /// Returns the local endpoint that has or recently had a port.
-    fn member_at(&self, port: &str) -> Option<&Arc<Member>> {
+    fn party_at(&self, port: &str) -> Option<&Arc<Party>> {
         if let Some(local) = self.local.get(port) {
-            return Some(&local.member);
+            return Some(&local.party);
         }
 
         let mut departed = self.departed.iter();
         let found = departed.find(|old| old.port.as_ref().is_some_and(|(name, _)| name == port))?;
-        Some(&found.member)
+        Some(&found.party)
     }
 
     /// Looks for the endpoint that has or recently had both addresses.
     fn find_peer(&self, segment: &SegmentId, mac: Mac, address: IpAddr) -> Side<'_> {
-        let matches = |member: &Member| {
-            member.mac == mac
-                && member.segment == *segment
-                && member.all_addresses().any(|own| own == address)
+        let matches = |party: &Party| {
+            party.mac == mac
+                && party.segment == *segment
+                && party.all_addresses().any(|own| own == address)
         };
         let mut side = Side {
-            member: None,
+            party: None,
             address,
             is_counted: false,
         };
 
         let compiler = self.segments.get(segment).map(|segment| &segment.compiler);
         let current = compiler.map_or(&[][..], |compiler| compiler.with_mac(mac));
-        if let Some(((host, id), member)) = current.iter().find(|(_, member)| matches(member)) {
-            side.member = Some(member);
+        if let Some(((host, id), party)) = current.iter().find(|(_, party)| matches(party)) {
+            side.party = Some(party);
             side.is_counted = *host == self.me
                 && id
                     .parse()
                     .is_ok_and(|id| self.counts_flows(&port_name(&id)));
-        } else if let Some(old) = self.departed.iter().find(|old| matches(&old.member)) {
-            side.member = Some(&old.member);
+        } else if let Some(old) = self.departed.iter().find(|old| matches(&old.party)) {
+            side.party = Some(&old.party);
             side.is_counted = matches!(old.port, Some((_, true)));
         }
         side
@@ -133,7 +133,7 @@ impl PolicyState {
 
 impl Side<'_> {
     fn identity(&self) -> Identity {
-        let identity = self.member.and_then(|member| member.identity.clone());
+        let identity = self.party.and_then(|party| party.identity.clone());
         identity.unwrap_or_else(|| Identity::of_address(self.address))
     }
 }
@@ -148,14 +148,14 @@ fn sighting(segment: &SegmentId, client: &Side<'_>, server: &Side<'_>, port: Tra
             verdict: Verdict::Allowed,
             segment: segment.clone(),
         },
-        client: client.member.cloned(),
+        client: client.party.cloned(),
         client_address: client.address,
         server_address: server.address,
         server_port: None,
         decision: None,
     };
 
-    if let Some(server) = server.member {
+    if let Some(server) = server.party {
         sighting.update_verdict(server);
     }
     sighting
@@ -163,10 +163,10 @@ fn sighting(segment: &SegmentId, client: &Side<'_>, server: &Side<'_>, port: Tra
 
 /// Returns the segment and the service of an endpoint. Other containers often have random names,
 /// which would create a metric series each, so they share the empty name.
-fn violation_owner(member: &Member) -> (SegmentId, String) {
-    let service = match &member.identity {
+fn violation_owner(party: &Party) -> (SegmentId, String) {
+    let service = match &party.identity {
         Some(identity) if identity.service.is_some() => identity.to_string(),
         _ => String::new(),
     };
-    (member.segment.clone(), service)
+    (party.segment.clone(), service)
 }

@@ -5,7 +5,7 @@
 //! [`PolicyState::refresh`].
 
 mod attribution;
-mod parties;
+mod replicas;
 mod report;
 mod view;
 mod violations;
@@ -18,8 +18,8 @@ use bytes::Bytes;
 use tracing::debug;
 
 pub use self::report::NetworkView;
-use super::compiler::{Compiler, ElementChanges, MemberId, PortRules, SelectorId, SetElement};
-use super::member::{Member, address_ranges};
+use super::compiler::{Compiler, ElementChanges, PartyId, PortRules, SelectorId, SetElement};
+use super::party::{Party, address_ranges};
 use super::record::{Interest, Support, decode, encode};
 use super::table::PortTable;
 use super::workload::Workload;
@@ -29,7 +29,7 @@ use crate::mesh::{Key, Kind, MeshEvent};
 use crate::network::{Port, Ports};
 
 /// How long this host keeps its interest in a segment after it has ceased to need it. Otherwise a
-/// restarting container would make all hosts withdraw their members and reload their tables.
+/// restarting container would make all hosts withdraw their parties and reload their tables.
 const INTEREST_LINGER: Duration = Duration::from_secs(15);
 
 /// How long, and how many, removed endpoints are remembered in order to name their last flows.
@@ -48,15 +48,15 @@ pub(super) struct PolicyState {
     /// The ports of removed endpoints. They are deleted asynchronously, and must not be open until
     /// then.
     blocked: BTreeSet<String>,
-    /// The local and remote members.
-    members: BTreeMap<MemberId, Arc<Member>>,
+    /// The local and remote parties.
+    parties: BTreeMap<PartyId, Arc<Party>>,
     departed: VecDeque<Departed>,
     segments: BTreeMap<SegmentId, Segment>,
     hosts: BTreeMap<PeerId, Host>,
     support: Support,
     /// Until when the flows of all local ports are counted.
     monitored_until: Option<Instant>,
-    /// Whether anything but a remote member has changed since the last refresh.
+    /// Whether anything but a remote party has changed since the last refresh.
     is_dirty: bool,
     published: BTreeMap<Key, Bytes>,
     ports: PortTable,
@@ -71,13 +71,13 @@ struct Local {
     endpoint: EndpointId,
     port: Port,
     workload: Workload,
-    member: Arc<Member>,
+    party: Arc<Party>,
 }
 
 #[derive(Debug)]
 struct Departed {
     at: Instant,
-    member: Arc<Member>,
+    party: Arc<Party>,
     /// The port, if the endpoint was local, and whether its flows were counted.
     port: Option<(String, bool)>,
 }
@@ -113,7 +113,7 @@ impl PolicyState {
             me,
             local: BTreeMap::new(),
             blocked: BTreeSet::new(),
-            members: BTreeMap::new(),
+            parties: BTreeMap::new(),
             departed: VecDeque::new(),
             segments: BTreeMap::new(),
             hosts: BTreeMap::new(),
@@ -146,17 +146,14 @@ impl PolicyState {
 
     /// Adds or updates a local endpoint.
     pub(super) fn handle_admit(&mut self, endpoint: &EndpointId, port: &Port, workload: Workload) {
-        let member = Arc::new(Member::new(port, &workload));
-        self.set_member(
-            (self.me, endpoint.short().into()),
-            Some(Arc::clone(&member)),
-        );
+        let party = Arc::new(Party::new(port, &workload));
+        self.set_party((self.me, endpoint.short().into()), Some(Arc::clone(&party)));
 
         let local = Local {
             endpoint: endpoint.clone(),
             port: port.clone(),
             workload,
-            member,
+            party,
         };
         self.blocked.remove(&port_name(endpoint));
         self.local.insert(port_name(endpoint), local);
@@ -184,11 +181,11 @@ impl PolicyState {
                 continue;
             }
 
-            self.set_member((self.me, local.endpoint.short().into()), None);
+            self.set_party((self.me, local.endpoint.short().into()), None);
             if self.ports.contains_key(&name) {
                 debug!(port = name, "blocking the port of a removed endpoint");
                 let port = (name.clone(), self.counts_flows(&name));
-                self.depart(local.member, Some(port), now);
+                self.depart(local.party, Some(port), now);
                 self.blocked.insert(name);
             }
             self.is_dirty = true;
@@ -313,24 +310,24 @@ impl PolicyState {
             let mut sibling_addresses = Vec::new();
             for other in &interfaces[&(&local.port.segment, &local.port.sandbox)] {
                 if other.endpoint != local.endpoint {
-                    sibling_addresses.extend(other.member.all_addresses());
+                    sibling_addresses.extend(other.party.all_addresses());
                 }
             }
 
-            if sibling_addresses != local.member.sibling_addresses {
-                let member = Member {
+            if sibling_addresses != local.party.sibling_addresses {
+                let party = Party {
                     sibling_addresses,
-                    ..Member::clone(&local.member)
+                    ..Party::clone(&local.party)
                 };
-                changed.push((name.clone(), Arc::new(member)));
+                changed.push((name.clone(), Arc::new(party)));
             }
         }
 
-        for (name, member) in changed {
+        for (name, party) in changed {
             if let Some(local) = self.local.get_mut(&name) {
-                local.member = Arc::clone(&member);
+                local.party = Arc::clone(&party);
                 let id = (self.me, local.endpoint.short().into());
-                self.set_member(id, Some(member));
+                self.set_party(id, Some(party));
             }
         }
     }
@@ -352,7 +349,7 @@ impl PolicyState {
         }
         for (id, segment) in &mut self.segments {
             let locals = by_segment.remove(id).unwrap_or_default();
-            let is_enforcing = locals.iter().any(|local| local.member.guard.is_some());
+            let is_enforcing = locals.iter().any(|local| local.party.guard.is_some());
             segment.update_interest(is_enforcing, is_monitored && !locals.is_empty(), now);
             segment.select(&locals, &mut self.last_selector, &mut self.elements);
 
@@ -384,8 +381,8 @@ impl PolicyState {
         for local in self.local.values() {
             let segment = self.segments.get(&local.port.segment);
             if segment.is_some_and(Segment::has_interest) {
-                let key = Key::new(Kind::MEMBER, local.endpoint.short().to_owned());
-                records.insert(key, encode(&local.member));
+                let key = Key::new(Kind::PARTY, local.endpoint.short().to_owned());
+                records.insert(key, encode(&local.party));
             }
         }
 
@@ -414,10 +411,10 @@ impl PolicyState {
         now: Instant,
     ) {
         match kind {
-            Kind::MEMBER => {
-                let member = value.and_then(decode).map(Arc::new);
-                let is_removed = member.is_none();
-                let old = self.set_member((owner, id.into()), member);
+            Kind::PARTY => {
+                let party = value.and_then(decode).map(Arc::new);
+                let is_removed = party.is_none();
+                let old = self.set_party((owner, id.into()), party);
                 if is_removed && let Some(old) = old {
                     self.depart(old, None, now);
                 }
@@ -440,22 +437,22 @@ impl PolicyState {
         }
     }
 
-    /// Replaces or removes a member, and returns the previous one.
-    fn set_member(&mut self, id: MemberId, member: Option<Arc<Member>>) -> Option<Arc<Member>> {
-        let old = self.members.remove(&id);
+    /// Replaces or removes a party, and returns the previous one.
+    fn set_party(&mut self, id: PartyId, party: Option<Arc<Party>>) -> Option<Arc<Party>> {
+        let old = self.parties.remove(&id);
         if let Some(old) = &old {
             let segment = Self::segment(&mut self.segments, &old.segment);
             segment.compiler.remove(&id, old, &mut self.elements);
             self.is_dirty |= segment.compiler.is_empty() || segment.compiler.is_selection_stale();
         }
 
-        if let Some(member) = member {
-            let segment = Self::segment(&mut self.segments, &member.segment);
+        if let Some(party) = party {
+            let segment = Self::segment(&mut self.segments, &party.segment);
             segment
                 .compiler
-                .insert(id.clone(), Arc::clone(&member), &mut self.elements);
+                .insert(id.clone(), Arc::clone(&party), &mut self.elements);
             self.is_dirty |= segment.compiler.is_selection_stale();
-            self.members.insert(id, member);
+            self.parties.insert(id, party);
         }
         old
     }
@@ -472,14 +469,14 @@ impl PolicyState {
         })
     }
 
-    fn depart(&mut self, member: Arc<Member>, port: Option<(String, bool)>, now: Instant) {
+    fn depart(&mut self, party: Arc<Party>, port: Option<(String, bool)>, now: Instant) {
         self.departed
             .retain(|departed| now.duration_since(departed.at) < DEPARTED_LIFETIME);
         self.departed.truncate(MAX_DEPARTED - 1);
         if !self.ports.is_empty() {
             self.departed.push_front(Departed {
                 at: now,
-                member,
+                party,
                 port,
             });
         }
@@ -499,7 +496,7 @@ impl Segment {
             .any(|interest| interest.is_enforcing)
     }
 
-    /// Returns whether any host needs the segment's members.
+    /// Returns whether any host needs the segment's parties.
     fn has_interest(&self) -> bool {
         self.own_interest.is_some() || !self.interests.is_empty()
     }
@@ -531,7 +528,7 @@ impl Segment {
         if self.has_policy() && !locals.is_empty() {
             let mut selectors = BTreeSet::new();
             for local in locals {
-                selectors.extend(self.compiler.selectors_of(&local.member));
+                selectors.extend(self.compiler.selectors_of(&local.party));
             }
             wanted = Some(selectors);
         }
@@ -543,11 +540,11 @@ impl Segment {
         let mut ports = Vec::new();
         for local in locals {
             let port = &local.port;
-            let filter = self.compiler.filter(&local.member);
+            let filter = self.compiler.filter(&local.party);
             let rules = PortRules {
                 tag: port.segment.tag(),
                 mac: port.mac,
-                addresses: local.member.source_addresses().collect(),
+                addresses: local.party.source_addresses().collect(),
                 subnets: port.subnets.clone(),
                 ranges: address_ranges(port, &local.workload),
                 is_host: port.is_host(),

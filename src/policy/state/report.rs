@@ -35,7 +35,7 @@ impl PolicyState {
         for segment in self.segments.keys().filter(|id| self.has_policy(id)) {
             let mut guarded = Vec::new();
             for local in self.local.values() {
-                if local.port.segment == *segment && local.member.guard.is_some() {
+                if local.port.segment == *segment && local.party.guard.is_some() {
                     status.warnings.extend(label_warning(local));
                     guarded.push(local);
                 }
@@ -63,18 +63,18 @@ impl PolicyState {
     /// Returns the names in the rules of local endpoints that no endpoint on the segment has.
     fn missing_names(&self, segment: &SegmentId, guarded: &[&Local]) -> BTreeSet<Name> {
         let mut missing = BTreeSet::new();
-        for Local { member, .. } in guarded {
-            for entry in member.entries() {
-                missing.extend(member.resolve(&entry.source));
+        for Local { party, .. } in guarded {
+            for entry in party.entries() {
+                missing.extend(party.resolve(&entry.source));
             }
         }
 
-        for (_, member) in self.members_of(segment) {
+        for (_, party) in self.parties_of(segment) {
             // A segment can have 100,000 endpoints.
             if missing.is_empty() {
                 break;
             }
-            for name in member.names() {
+            for name in party.names() {
                 missing.remove(&name);
             }
         }
@@ -111,10 +111,10 @@ impl PolicyState {
     fn option_warning(&self, network: &NetworkView) -> Option<Warning> {
         // The host's own endpoints have no identity, and the option does not apply to them.
         let containers = self
-            .members_of(&network.segment)
-            .filter(|(_, member)| member.identity.is_some());
-        let mut options = containers.map(|((host, _), member)| {
-            let guard = member.guard.as_ref();
+            .parties_of(&network.segment)
+            .filter(|(_, party)| party.identity.is_some());
+        let mut options = containers.map(|((host, _), party)| {
+            let guard = party.guard.as_ref();
             (host, guard.and_then(|guard| guard.option.as_ref()))
         });
 
@@ -145,13 +145,13 @@ impl PolicyState {
 
 /// Describes a local endpoint, or returns `None` if it has no policy.
 fn protected(local: &Local, missing: &BTreeSet<Name>) -> Option<Protected> {
-    let member = &local.member;
+    let party = &local.party;
 
     // A source can stand for several names, and one container with any of them is enough.
     let mut missing_sources = BTreeSet::new();
-    for entry in member.entries() {
+    for entry in party.entries() {
         if let Source::Named(name) = &entry.source
-            && member
+            && party
                 .resolve(&entry.source)
                 .all(|name| missing.contains(&name))
         {
@@ -162,7 +162,7 @@ fn protected(local: &Local, missing: &BTreeSet<Name>) -> Option<Protected> {
     Some(Protected {
         container: local.name(),
         segment: local.port.segment.clone(),
-        guard: member.guard.clone()?,
+        guard: party.guard.clone()?,
         missing_sources: missing_sources.into_iter().collect(),
         has_gaps: false,
     })

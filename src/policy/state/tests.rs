@@ -1,6 +1,6 @@
 use super::*;
-use crate::policy::member::Verdict;
-use crate::policy::member::tests::port;
+use crate::policy::party::Verdict;
+use crate::policy::party::tests::port;
 use crate::policy::workload::ALLOW;
 use crate::policy::workload::tests::workload;
 
@@ -113,7 +113,7 @@ fn all_hosts_validate_sources_while_any_has_a_protected_endpoint() {
     server.now = server.state.poll_timeout().unwrap();
     exchange(&mut server, &mut client);
     assert!(!client.state.has_ports());
-    assert!(server.state.members.is_empty() && server.state.segments.is_empty());
+    assert!(server.state.parties.is_empty() && server.state.segments.is_empty());
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn a_container_may_send_from_the_addresses_of_all_its_endpoints() {
     // The other hosts must not expect a particular MAC address with them.
     let is_pinned = |server: &TestHost, number| {
         let id = (PeerId::from_bytes([2; 16]), format!("e{number}").into());
-        server.state.members[&id].is_pinned()
+        server.state.parties[&id].is_pinned()
     };
     assert_eq!(
         [2, 3, 4].map(|number| is_pinned(&server, number)),
@@ -211,8 +211,8 @@ fn after_a_restart_a_port_without_a_stored_workload_is_closed_if_there_is_a_tabl
         |stored, has_table| PolicyState::new(server.state.me, &server.ports, stored, has_table);
     let restored = restart(stored, true);
     assert_eq!(
-        restored.local["vpe1"].member,
-        server.state.local["vpe1"].member
+        restored.local["vpe1"].party,
+        server.state.local["vpe1"].party
     );
     assert!(restart(StoredWorkloads::new(), true).is_protected(&endpoint(1)));
     assert!(!restart(StoredWorkloads::new(), false).is_protected(&endpoint(1)));
@@ -227,7 +227,7 @@ fn monitoring_counts_flows_without_filtering_and_expires() {
     exchange(&mut host, &mut other);
     let rules = host.state.ports["vpe1"].as_ref().unwrap();
     assert!(rules.counts_flows && !rules.checks_source && rules.filter.is_none());
-    assert!(host.state.members.len() == 2 && !other.state.has_ports());
+    assert!(host.state.parties.len() == 2 && !other.state.has_ports());
     host.now = host.state.poll_timeout().unwrap();
     exchange(&mut host, &mut other);
     assert!(!host.state.has_ports());

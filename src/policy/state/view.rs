@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use super::{Local, PolicyState, Segment};
 use crate::common::types::{EndpointId, PeerId, SegmentId};
 use crate::datapath::port_name;
-use crate::policy::compiler::MemberId;
-use crate::policy::member::{Decision, Member, Mode, Verdict};
+use crate::policy::compiler::PartyId;
+use crate::policy::party::{Decision, Mode, Party, Verdict};
 use crate::policy::rule::Traffic;
 
 impl PolicyState {
@@ -26,8 +26,8 @@ impl PolicyState {
         self.support.failure.as_ref()
     }
 
-    pub(in crate::policy) fn has_member(&self, id: &MemberId) -> bool {
-        self.members.contains_key(id)
+    pub(in crate::policy) fn has_party(&self, id: &PartyId) -> bool {
+        self.parties.contains_key(id)
     }
 
     /// Returns whether a local endpoint relies on the table to drop connections.
@@ -35,7 +35,7 @@ impl PolicyState {
         let guard = self
             .local
             .get(&port_name(endpoint))
-            .and_then(|local| local.member.guard.as_ref());
+            .and_then(|local| local.party.guard.as_ref());
         guard.is_some_and(|guard| guard.mode != Mode::Audit)
     }
 
@@ -89,11 +89,11 @@ impl PolicyState {
     /// Returns the other hosts whose rules name a local endpoint.
     pub(in crate::policy) fn hosts_allowing(&self, endpoint: &EndpointId) -> BTreeSet<PeerId> {
         let mut hosts = BTreeSet::new();
-        let Some(Local { member: client, .. }) = self.local.get(&port_name(endpoint)) else {
+        let Some(Local { party: client, .. }) = self.local.get(&port_name(endpoint)) else {
             return hosts;
         };
 
-        for ((host, _), server) in self.members_of(&client.segment) {
+        for ((host, _), server) in self.parties_of(&client.segment) {
             if *host == self.me || hosts.contains(host) {
                 continue;
             }
@@ -128,33 +128,33 @@ impl PolicyState {
         }
     }
 
-    pub(super) fn members_of(
+    pub(super) fn parties_of(
         &self,
         segment: &SegmentId,
-    ) -> impl Iterator<Item = (&MemberId, &Member)> + use<'_> {
+    ) -> impl Iterator<Item = (&PartyId, &Party)> + use<'_> {
         let segment = self.segments.get(segment).into_iter();
-        let members = segment.flat_map(|segment| segment.compiler.members());
-        members.map(|(id, member)| (id, &**member))
+        let parties = segment.flat_map(|segment| segment.compiler.parties());
+        parties.map(|(id, party)| (id, &**party))
     }
 
     /// Returns the endpoint that has an address.
-    fn holder(&self, segment: &SegmentId, address: IpAddr) -> Option<&Member> {
+    fn holder(&self, segment: &SegmentId, address: IpAddr) -> Option<&Party> {
         let holders = self
-            .members_of(segment)
-            .filter(|(_, member)| member.addresses.contains(&address));
+            .parties_of(segment)
+            .filter(|(_, party)| party.addresses.contains(&address));
 
         // The records of a failed host may still claim an address that has been reused.
         let is_reachable =
             |host: &PeerId| self.hosts.get(host).is_none_or(|host| host.is_reachable);
-        let (_, member) = holders.max_by_key(|((host, _), _)| is_reachable(host))?;
-        Some(member)
+        let (_, party) = holders.max_by_key(|((host, _), _)| is_reachable(host))?;
+        Some(party)
     }
 }
 
 impl Local {
     /// Returns the container's name, or the ID of its endpoint until the name is known.
     pub(super) fn name(&self) -> String {
-        match &self.member.identity {
+        match &self.party.identity {
             Some(identity) => identity.name.to_string(),
             None => self.endpoint.short().to_owned(),
         }

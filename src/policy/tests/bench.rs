@@ -13,13 +13,13 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use socket2::SockRef;
 
-use super::packet::{Packet, Party, arp};
+use super::packet::{Addresses, Packet, arp};
 use crate::common::types::Mac;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::tests::nft;
 use crate::linux::packet::PacketSocket;
 use crate::network::Port;
-use crate::policy::member::tests::port;
+use crate::policy::party::tests::port;
 use crate::policy::state::tests::{TestHost, exchange};
 use crate::policy::table::Table;
 use crate::policy::workload::tests::workload;
@@ -144,14 +144,14 @@ impl Bench {
         &self.ends[usize::from(number)].namespace
     }
 
-    pub(super) fn party(&self, number: u8, is_ipv6: bool) -> Party {
+    pub(super) fn addresses(&self, number: u8, is_ipv6: bool) -> Addresses {
         let port = self.port(number, None);
         (port.mac, port.addresses[usize::from(is_ipv6)])
     }
 
     /// Returns the first packet of a flow from port 40000.
     pub(super) fn packet(&self, from: u8, to: u8, is_ipv6: bool, traffic: &str) -> Packet {
-        let [from, to] = [from, to].map(|number| self.party(number, is_ipv6));
+        let [from, to] = [from, to].map(|number| self.addresses(number, is_ipv6));
         Packet::new(from, to, traffic.parse().unwrap(), 40000)
     }
 
@@ -175,7 +175,7 @@ impl Bench {
     /// those that have arrived at `to`.
     pub(super) fn flush(&mut self, from: u8, to: u8) -> BTreeSet<Vec<u8>> {
         self.markers += 1;
-        let (mac, _) = self.party(from, false);
+        let (mac, _) = self.addresses(from, false);
         let mut marker = arp(mac, (mac, Ipv4Addr::UNSPECIFIED.into()));
         marker.extend(self.markers.to_be_bytes());
 

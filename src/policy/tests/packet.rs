@@ -19,13 +19,13 @@ const IPV6_FRAGMENT: u8 = 44;
 const IPV6_DESTINATION_OPTIONS: u8 = 60;
 
 /// The MAC and IP address of a sender or receiver.
-pub(super) type Party = (Mac, IpAddr);
+pub(super) type Addresses = (Mac, IpAddr);
 
 /// An IP packet.
 #[derive(Debug, Clone)]
 pub(super) struct Packet {
-    pub from: Party,
-    pub to: Party,
+    pub from: Addresses,
+    pub to: Addresses,
     pub protocol: u8,
     /// The transport header and payload. The checksum is filled in when the packet is encoded.
     pub transport: Vec<u8>,
@@ -49,7 +49,7 @@ pub(super) struct Shape {
 
 impl Packet {
     /// Returns the first packet of a flow.
-    pub(super) fn new(from: Party, to: Party, traffic: Traffic, client_port: u16) -> Self {
+    pub(super) fn new(from: Addresses, to: Addresses, traffic: Traffic, client_port: u16) -> Self {
         let client = client_port.to_be_bytes();
         let (protocol, transport) = match traffic {
             Traffic::Port(Protocol::Tcp, port) => {
@@ -74,7 +74,7 @@ impl Packet {
     }
 
     /// Returns an ICMP message of the packet's IP version.
-    pub(super) fn icmp(from: Party, to: Party, transport: Vec<u8>) -> Self {
+    pub(super) fn icmp(from: Addresses, to: Addresses, transport: Vec<u8>) -> Self {
         let protocol = if to.1.is_ipv6() { ICMPV6 } else { ICMP };
         Self {
             from,
@@ -99,7 +99,7 @@ impl Packet {
     }
 
     /// Returns the ICMP error with which `reporter` rejects this packet as too big.
-    pub(super) fn too_big(&self, reporter: Party) -> Self {
+    pub(super) fn too_big(&self, reporter: Addresses) -> Self {
         let header = match self.to.1 {
             IpAddr::V4(_) => [3, 4, 0, 0, 0, 0, 5, 0],
             IpAddr::V6(_) => [2, 0, 0, 0, 0, 0, 5, 0],
@@ -259,7 +259,7 @@ fn destination_options(next: u8, units: u8) -> Vec<u8> {
 }
 
 /// Returns an ARP request from the MAC address `source`, in which `sender` asks for itself.
-pub(super) fn arp(source: Mac, (mac, address): Party) -> Vec<u8> {
+pub(super) fn arp(source: Mac, (mac, address): Addresses) -> Vec<u8> {
     let header = ethernet(Mac::new([0xff; 6]), source, 0x0806);
     let fixed = [0, 1, 8, 0, 6, 4, 0, 1];
     let address = octets(address);
@@ -275,7 +275,7 @@ pub(super) fn arp(source: Mac, (mac, address): Party) -> Vec<u8> {
 }
 
 /// Returns a neighbour advertisement that maps an IP address to a MAC address.
-pub(super) fn advertisement(from: Party, to: Party, (mac, target): Party) -> Packet {
+pub(super) fn advertisement(from: Addresses, to: Addresses, (mac, target): Addresses) -> Packet {
     let header = [136, 0, 0, 0, 0x20, 0, 0, 0];
     let message = [&header[..], &octets(target), &[2, 1], &mac.octets()].concat();
     Packet::icmp(from, to, message)

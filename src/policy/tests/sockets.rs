@@ -18,7 +18,7 @@ use proptest::test_runner::TestRunner;
 use socket2::{Domain, Socket, Type};
 
 use super::bench::{Bench, Entries, LOCAL, NAMES, STRANGER, any_entries, config, ip, model, text};
-use super::packet::{ACK, Packet, Party, SYN, Shape};
+use super::packet::{ACK, Addresses, Packet, SYN, Shape};
 use crate::common::types::Mac;
 use crate::datapath::frames::multicast_mac;
 use crate::policy::{ALLOW, Protocol, Traffic};
@@ -87,7 +87,7 @@ struct World {
     entries: Entries,
     names: [&'static str; NAMES.len()],
     /// The peers to which the server has sent a datagram, with the port that it came from.
-    requests: BTreeSet<(Party, u16)>,
+    requests: BTreeSet<(Addresses, u16)>,
     attempts: u16,
 }
 
@@ -111,8 +111,8 @@ impl World {
             }
         };
         sandbox.run(configure).unwrap();
-        let (mac, ipv4) = bench.party(SERVER, false);
-        let (_, ipv6) = bench.party(SERVER, true);
+        let (mac, ipv4) = bench.addresses(SERVER, false);
+        let (_, ipv6) = bench.addresses(SERVER, true);
         let [other_ipv4, other_ipv6] = OTHER_ADDRESSES;
         // With a prefix length, the kernel would claim the addresses of container 0 for itself.
         let script = format!(
@@ -182,12 +182,12 @@ impl World {
                 from,
                 to,
             } => {
-                let party = self.bench.party(peer, is_ipv6);
-                let address = SocketAddr::new(party.1, to).into();
+                let peer_addresses = self.bench.addresses(peer, is_ipv6);
+                let address = SocketAddr::new(peer_addresses.1, to).into();
                 if protocol == Protocol::Udp {
                     let socket = &self.sockets[&(is_ipv6, protocol, from)];
                     socket.send_to(b"request", &address).unwrap();
-                    self.requests.insert((party, from));
+                    self.requests.insert((peer_addresses, from));
                 } else {
                     // This sends the SYN and reports `EINPROGRESS`.
                     let _ = self.bind(is_ipv6, protocol, from).connect(&address);
@@ -207,7 +207,7 @@ impl World {
     fn check(&mut self, attempt: &Attempt) -> Result<(), TestCaseError> {
         let received = self.send(attempt);
 
-        let sender = self.bench.party(attempt.sender, attempt.is_ipv6);
+        let sender = self.bench.addresses(attempt.sender, attempt.is_ipv6);
         let name = self.names[usize::from(attempt.sender)];
         let traffic = Traffic::Port(attempt.protocol, attempt.to);
         let is_granted = model(
@@ -244,7 +244,7 @@ impl World {
 
     fn is_granted_to_anyone(&self, traffic: Traffic) -> bool {
         let anyone = self.entries.iter().map(|(_, ports)| ("*", *ports));
-        let (_, address) = self.bench.party(STRANGER, false);
+        let (_, address) = self.bench.addresses(STRANGER, false);
         model(&anyone.collect(), "", "", address, traffic)
     }
 
@@ -303,7 +303,7 @@ impl World {
     /// Gives the server the MAC address of a container, which has no stack that could respond.
     fn resolve(&self, number: u8) {
         let entries = [false, true].map(|is_ipv6| {
-            let (mac, address) = self.bench.party(number, is_ipv6);
+            let (mac, address) = self.bench.addresses(number, is_ipv6);
             format!("neighbour replace {address} lladdr {mac} dev eth0 nud permanent")
         });
         ip(self.bench.sandbox(SERVER), &entries.join("\n"));
@@ -328,20 +328,20 @@ impl Attempt {
     }
 
     fn packet(&self, bench: &Bench) -> Packet {
-        let party = |number| bench.party(number, self.is_ipv6);
+        let addresses = |number| bench.addresses(number, self.is_ipv6);
         let of_version =
             |addresses: [&str; 2]| addresses[usize::from(self.is_ipv6)].parse().unwrap();
 
         let from = (
-            party(self.source_mac.unwrap_or(self.sender)).0,
-            party(self.source_address.unwrap_or(self.sender)).1,
+            addresses(self.source_mac.unwrap_or(self.sender)).0,
+            addresses(self.source_address.unwrap_or(self.sender)).1,
         );
-        let mut to = party(SERVER);
+        let mut to = addresses(SERVER);
         match self.destination {
             Destination::Server => {}
             Destination::Group => to = (multicast_mac(of_version(GROUPS)), of_version(GROUPS)),
             Destination::OtherNetwork => to.1 = of_version(OTHER_ADDRESSES),
-            Destination::Container(number) => to.1 = party(number).1,
+            Destination::Container(number) => to.1 = addresses(number).1,
         }
         if self.is_broadcast {
             to.0 = Mac::new([0xff; 6]);

@@ -11,7 +11,7 @@ use proptest::sample::select;
 use proptest::test_runner::TestRunner;
 
 use super::bench::{Bench, LOCAL, NAMES, STRANGER, any_entries, config, ip, model, text};
-use super::packet::{ACK, FIN, Packet, Party, SYN, Shape, advertisement, arp};
+use super::packet::{ACK, Addresses, FIN, Packet, SYN, Shape, advertisement, arp};
 use crate::common::types::{Mac, SegmentId};
 use crate::datapath::frames::multicast_mac;
 use crate::policy::counters::{CounterSet, Subject};
@@ -115,7 +115,7 @@ fn the_kernel_agrees_with_the_reference_model() {
                 if from.min(LOCAL) == to.min(LOCAL) || is_repeated {
                     continue;
                 }
-                let [client, server] = [from, to].map(|number| bench.party(number, is_ipv6));
+                let [client, server] = [from, to].map(|number| bench.addresses(number, is_ipv6));
                 let client_port = client_ports.borrow_mut().next().unwrap();
                 let packet = Packet::new(client, server, traffic, client_port);
 
@@ -208,7 +208,7 @@ fn only_a_virtual_router_may_reply_from_another_mac_address() {
     for traffic in ["80", "53/udp"] {
         for (server, mac, expected) in [
             (3, VIRTUAL_MAC, false),
-            (STRANGER, bench.party(4, false).0, false),
+            (STRANGER, bench.addresses(4, false).0, false),
             (STRANGER, VIRTUAL_MAC, true),
         ] {
             let request = bench.packet(1, server, false, traffic);
@@ -353,7 +353,7 @@ fn protected_containers_do_not_connect_by_sending_to_each_other() {
 fn errors_pass_only_from_where_the_quoted_packet_went() {
     let mut bench = Bench::with_labels(&[(1, "web:80")]);
     for is_ipv6 in VERSIONS {
-        let party = |bench: &Bench, number| bench.party(number, is_ipv6);
+        let addresses = |bench: &Bench, number| bench.addresses(number, is_ipv6);
         let response = bench.packet(3, 1, is_ipv6, "80").reply();
         let mut packets = vec![(3, response)];
         for traffic in ["443", "53/udp", "ping"] {
@@ -363,7 +363,7 @@ fn errors_pass_only_from_where_the_quoted_packet_went() {
         for (peer, packet) in packets {
             assert!(bench.passes(1, peer, &packet));
             for reporter in [0, 3, 4, 5] {
-                let error = packet.too_big(party(&bench, reporter));
+                let error = packet.too_big(addresses(&bench, reporter));
                 assert_eq!(
                     bench.passes(reporter, 1, &error),
                     reporter == peer,
@@ -374,8 +374,8 @@ fn errors_pass_only_from_where_the_quoted_packet_went() {
 
         // Nor can a container report about the other direction, to a client without policy.
         let request = bench.packet(2, 1, is_ipv6, "80");
-        assert!(!bench.passes(0, 2, &request.too_big(party(&bench, 0))));
-        assert!(bench.passes(1, 2, &request.too_big(party(&bench, 1))));
+        assert!(!bench.passes(0, 2, &request.too_big(addresses(&bench, 0))));
+        assert!(bench.passes(1, 2, &request.too_big(addresses(&bench, 1))));
     }
 }
 
@@ -415,9 +415,9 @@ fn later_fragments_pass_only_from_clients_and_peers_and_have_no_ports() {
 #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
 fn discovery_passes_and_multicast_needs_a_rule() {
     let mut bench = Bench::with_labels(&[(1, "web:5353/udp")]);
-    let [ipv4, ipv6] = VERSIONS.map(|is_ipv6| bench.party(4, is_ipv6));
+    let [ipv4, ipv6] = VERSIONS.map(|is_ipv6| bench.addresses(4, is_ipv6));
     assert!(bench.delivers(4, 1, &arp(ipv4.0, ipv4)));
-    assert!(bench.passes(4, 1, &advertisement(ipv6, bench.party(1, true), ipv6)));
+    assert!(bench.passes(4, 1, &advertisement(ipv6, bench.addresses(1, true), ipv6)));
 
     for group in ["224.0.0.251", "10.40.255.255", "ff02::fb"] {
         let group: IpAddr = group.parse().unwrap();
@@ -435,11 +435,11 @@ fn discovery_passes_and_multicast_needs_a_rule() {
 /// Returns frames from container 0 to container 2 that claim an address of `owner`, in each place
 /// where one can appear.
 fn claims(bench: &Bench, owner: u8) -> Vec<Vec<u8>> {
-    let mixed = |is_ipv6| -> [Party; 2] {
-        let [own, other] = [0, owner].map(|number| bench.party(number, is_ipv6));
+    let mixed = |is_ipv6| -> [Addresses; 2] {
+        let [own, other] = [0, owner].map(|number| bench.addresses(number, is_ipv6));
         [(own.0, other.1), (other.0, own.1)]
     };
-    let [own, peer] = [0, 2].map(|number| bench.party(number, true));
+    let [own, peer] = [0, 2].map(|number| bench.addresses(number, true));
 
     let mut frames = Vec::new();
     frames.extend(mixed(false).map(|sender| arp(own.0, sender)));
@@ -485,7 +485,7 @@ fn a_container_sends_only_from_its_own_addresses_and_those_in_its_label() {
             }
         }
 
-        let [own, peer] = [0, 2].map(|number| bench.party(number, true));
+        let [own, peer] = [0, 2].map(|number| bench.addresses(number, true));
         let router_advertisement = Packet::icmp(own, peer, [&[134][..], &[0; 15]].concat());
         assert_eq!(
             bench.passes(0, 2, &router_advertisement),
@@ -505,8 +505,8 @@ fn a_container_sends_only_from_its_own_addresses_and_those_in_its_label() {
 fn the_receivers_host_checks_the_claims_of_other_hosts_containers() {
     let mut bench = Bench::with_labels(&[(5, "none")]);
     for is_ipv6 in VERSIONS {
-        let [own, other, peer] = [3, 4, 2].map(|number| bench.party(number, is_ipv6));
-        let free = bench.party(STRANGER, is_ipv6);
+        let [own, other, peer] = [3, 4, 2].map(|number| bench.addresses(number, is_ipv6));
+        let free = bench.addresses(STRANGER, is_ipv6);
 
         for (address, expected) in [(own.1, true), (other.1, false), (free.1, false)] {
             let claim = (own.0, address);

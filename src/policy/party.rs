@@ -17,10 +17,10 @@ use crate::network::{AccessOptions, Port};
 /// Names and addresses are gossiped in one record, so that an address never has the name of its
 /// previous holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Member {
+pub(super) struct Party {
     pub segment: SegmentId,
     pub mac: Mac,
-    /// The addresses that Docker assigned. See also [`Member::all_addresses`].
+    /// The addresses that Docker assigned. See also [`Party::all_addresses`].
     pub addresses: Vec<IpAddr>,
     /// `None` for the host's own endpoints, and until Docker has reported the container.
     pub identity: Option<Identity>,
@@ -80,7 +80,7 @@ pub struct Decision {
     pub reason: String,
 }
 
-impl Member {
+impl Party {
     pub(super) fn new(port: &Port, workload: &Workload) -> Self {
         Self {
             segment: port.segment.clone(),
@@ -295,20 +295,20 @@ pub(super) mod tests {
         }
     }
 
-    pub(in crate::policy) fn member(number: u8, name: &str, allow: Option<&str>) -> Member {
+    pub(in crate::policy) fn party(number: u8, name: &str, allow: Option<&str>) -> Party {
         let labels: Vec<_> = allow.map(|allow| (ALLOW, allow)).into_iter().collect();
-        Member::new(&port(number, None), &workload(name, &labels))
+        Party::new(&port(number, None), &workload(name, &labels))
     }
 
-    fn decide(server: &Member, client: &str, traffic: &str) -> Decision {
-        let client = member(9, client, None);
+    fn decide(server: &Party, client: &str, traffic: &str) -> Decision {
+        let client = party(9, client, None);
         server.decide(Some(&client), client.addresses[0], traffic.parse().unwrap())
     }
 
     #[test]
     fn the_label_adds_to_the_network_option() {
         let db = workload("shop/db", &[(ALLOW, "api:5432")]);
-        let db = Member::new(&port(1, Some("edge/*")), &db);
+        let db = Party::new(&port(1, Some("edge/*")), &db);
         assert_eq!(
             decide(&db, "shop/api", "5432").reason,
             "`api:5432` in the label matches"
@@ -334,7 +334,7 @@ pub(super) mod tests {
             ("shop/db", "./api", "api", Verdict::Denied),
             ("db", "./*, ./api", "api", Verdict::Denied),
         ] {
-            let server = Member::new(&port(1, Some(option)), &workload(server, &[]));
+            let server = Party::new(&port(1, Some(option)), &workload(server, &[]));
             let verdict = decide(&server, client, "80").verdict;
             assert_eq!(verdict, expected, "{option} from {client}");
         }
@@ -345,7 +345,7 @@ pub(super) mod tests {
         let labels = [(ALLOW.to_owned(), "api".to_owned())].into();
         let inherited = Workload::new("db", &labels, &labels);
         let verdict = |option, client| {
-            decide(&Member::new(&port(1, option), &inherited), client, "80").verdict
+            decide(&Party::new(&port(1, option), &inherited), client, "80").verdict
         };
         assert_eq!(verdict(Some("none"), "api"), Verdict::Denied);
         assert_eq!(verdict(None, "other"), Verdict::Denied);
@@ -353,7 +353,7 @@ pub(super) mod tests {
 
     #[test]
     fn audit_alone_records_everything_and_unknown_labels_close() {
-        let verdict = |workload| decide(&Member::new(&port(1, None), &workload), "c", "80").verdict;
+        let verdict = |workload| decide(&Party::new(&port(1, None), &workload), "c", "80").verdict;
         assert_eq!(
             verdict(workload("db", &[(AUDIT, "true")])),
             Verdict::Audited

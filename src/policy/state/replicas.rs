@@ -8,32 +8,32 @@ use super::PolicyState;
 use crate::common::types::SegmentId;
 use crate::policy::flows::Sighting;
 use crate::policy::losses::Servers;
-use crate::policy::member::Member;
+use crate::policy::party::Party;
 use crate::policy::rule::Name;
 use crate::policy::workload::Identity;
 
 /// The running containers of all hosts by segment and service, and whether their host is reachable.
 #[derive(Debug)]
-pub(in crate::policy) struct Parties<'a>(BTreeMap<(SegmentId, Name), Vec<(&'a Arc<Member>, bool)>>);
+pub(in crate::policy) struct Replicas<'a>(BTreeMap<(SegmentId, Name), Vec<(&'a Arc<Party>, bool)>>);
 
 impl PolicyState {
-    pub(in crate::policy) fn parties(&self) -> Parties<'_> {
-        let mut parties = BTreeMap::<_, Vec<_>>::new();
-        for ((host, _), member) in &self.members {
-            if let Some(identity) = &member.identity {
+    pub(in crate::policy) fn replicas(&self) -> Replicas<'_> {
+        let mut replicas = BTreeMap::<_, Vec<_>>::new();
+        for ((host, _), party) in &self.parties {
+            if let Some(identity) = &party.identity {
                 let is_reachable = self.hosts.get(host).is_none_or(|host| host.is_reachable);
-                let key = (member.segment.clone(), identity.group());
-                parties.entry(key).or_default().push((member, is_reachable));
+                let key = (party.segment.clone(), identity.group());
+                replicas.entry(key).or_default().push((party, is_reachable));
             }
         }
-        Parties(parties)
+        Replicas(replicas)
     }
 
     pub(in crate::policy) fn servers(&self) -> Servers {
         let mut servers = Servers::new();
         for (port, local) in &self.local {
-            let identity = match local.member.guard {
-                Some(_) => local.member.identity.clone(),
+            let identity = match local.party.guard {
+                Some(_) => local.party.identity.clone(),
                 None => None,
             };
             servers.insert(port.clone(), identity);
@@ -45,9 +45,9 @@ impl PolicyState {
     pub(in crate::policy) fn open_services(&self) -> Vec<Identity> {
         let mut services = Vec::new();
         for local in self.local.values() {
-            if let Some(identity) = &local.member.identity
+            if let Some(identity) = &local.party.identity
                 && identity.project.is_some()
-                && local.member.guard.is_none()
+                && local.party.guard.is_none()
             {
                 services.push(identity.clone());
             }
@@ -59,7 +59,7 @@ impl PolicyState {
     pub(in crate::policy) fn locate(&self, service: &str) -> BTreeMap<String, Identity> {
         let mut containers = BTreeMap::new();
         for local in self.local.values() {
-            if let Some(identity) = &local.member.identity
+            if let Some(identity) = &local.party.identity
                 && identity.is_of_service(service)
             {
                 containers.insert(local.endpoint.short().to_owned(), identity.clone());
@@ -69,7 +69,7 @@ impl PolicyState {
     }
 }
 
-impl Parties<'_> {
+impl Replicas<'_> {
     /// Updates the verdict of a flow if the policy now decides differently. It keeps its last
     /// verdict while the server is not running.
     pub(in crate::policy) fn review(&self, sighting: &mut Sighting) {
@@ -99,13 +99,13 @@ impl Parties<'_> {
         segment: &SegmentId,
         identity: &Identity,
         address: IpAddr,
-    ) -> Option<&Arc<Member>> {
+    ) -> Option<&Arc<Party>> {
         let replicas = self.0.get(&(segment.clone(), identity.group()))?;
-        let (member, _) = replicas.iter().max_by_key(|(member, is_reachable)| {
-            let has_name = member.identity.as_ref() == Some(identity);
-            (*is_reachable, has_name, member.addresses.contains(&address))
+        let (party, _) = replicas.iter().max_by_key(|(party, is_reachable)| {
+            let has_name = party.identity.as_ref() == Some(identity);
+            (*is_reachable, has_name, party.addresses.contains(&address))
         })?;
-        Some(member)
+        Some(party)
     }
 }
 
@@ -113,8 +113,8 @@ impl Parties<'_> {
 mod tests {
     use crate::policy::counters::{FlowSet, Subject};
     use crate::policy::flows::Attribution;
-    use crate::policy::member::Verdict;
-    use crate::policy::member::tests::port;
+    use crate::policy::party::Verdict;
+    use crate::policy::party::tests::port;
     use crate::policy::state::tests::TestHost;
     use crate::policy::workload::tests::workload;
     use crate::policy::{ALLOW, AUDIT};
@@ -146,11 +146,11 @@ mod tests {
             let mut db = workload("shop/db", &[(ALLOW, allow)]);
             db.identity.as_mut().unwrap().name = format!("task{number}").into();
             host.admit(number, None, db);
-            host.state.parties().review(&mut sighting);
+            host.state.replicas().review(&mut sighting);
             assert_eq!(sighting.key.verdict, expected, "{allow}");
 
             host.remove(number);
-            host.state.parties().review(&mut sighting);
+            host.state.replicas().review(&mut sighting);
             assert_eq!(sighting.key.verdict, expected, "{allow}, stopped");
         }
     }
