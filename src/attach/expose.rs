@@ -59,14 +59,14 @@ fn fill(batch: &mut Batch, subnets: &[Ipv4Net]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::firewall::tables::tests::{restored, serialize_tests};
+    use crate::firewall::tables::tests::{restored, serialise_tests};
     use crate::linux::netns::NetNs;
     use crate::linux::nftables::tests::{nft, reload_ruleset};
 
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn subnets_are_masqueraded_in_both_directions() {
-        let _running = serialize_tests();
+        let _running = serialise_tests();
         let rules = |subnets: &[&str]| {
             masquerade(&subnets.iter().map(|s| s.parse().unwrap()).collect()).unwrap();
             nft(&["list ruleset"])

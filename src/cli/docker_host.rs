@@ -15,7 +15,7 @@ use super::error::CommandError;
 use super::install;
 use super::saved_settings::SavedSettings;
 use crate::common::store::{Store, StoreError};
-use crate::config::{DEDICATED_PROXY_SOCKET, DockerSocket, Paths, ProxyAddress, Settings};
+use crate::config::{DEDICATED_PROXY_SOCKET, DockerSocket, Paths, Settings};
 use crate::docker::engine::{Engine, found};
 use crate::status::render::Section;
 

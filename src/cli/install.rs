@@ -50,7 +50,7 @@ type Configured<'a> = &'a dyn Fn(&Plugin) -> Result<(), StoreError>;
 
 /// Acquires the launch lock, which is held until the returned file is dropped.
 ///
-/// Launches are serialized because each one starts from the settings of the previous one.
+/// Launches are serialised because each one starts from the settings of the previous one.
 pub(super) fn lock_launch(store: &Store) -> io::Result<File> {
     let directory = File::open(store.dir())?;
     // Proceed without the lock if the filesystem does not support locking.

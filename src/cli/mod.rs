@@ -247,7 +247,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 }
 
 fn parse(args: Vec<OsString>) -> Result<Cli, clap::Error> {
-    let matches = command().try_get_matches_from(normalize(args))?;
+    let matches = command().try_get_matches_from(normalise(args))?;
     let mut cli = Cli::from_arg_matches(&matches)?;
 
     if let Some((name, flags)) = matches.subcommand() {
@@ -257,13 +257,13 @@ fn parse(args: Vec<OsString>) -> Result<Cli, clap::Error> {
 }
 
 /// Rewrites the forms of arguments that clap would misread.
-fn normalize(mut args: Vec<OsString>) -> Vec<OsString> {
+fn normalise(mut args: Vec<OsString>) -> Vec<OsString> {
     let Some(command) = args.get(1).and_then(|name| name.to_str()) else {
         return args;
     };
 
     if WITH_SETTINGS.contains(&command) {
-        return args.into_iter().map(SettingArgs::normalize).collect();
+        return args.into_iter().map(SettingArgs::normalise).collect();
     }
 
     if matches!(command, "attach" | "detach") {

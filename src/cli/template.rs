@@ -232,11 +232,11 @@ fn operand(token: &Token<'_>, dot: Option<&Value>) -> Result<Value, ParseError> 
         Token::Field(path) => path.split('.').filter(|name| !name.is_empty()),
     };
 
-    let normalize = |name: &str| name.replace('_', "").to_lowercase();
+    let normalise = |name: &str| name.replace('_', "").to_lowercase();
     let mut value = dot.unwrap_or(&Value::Null);
     for name in path {
         let mut fields = value.as_object().into_iter().flatten();
-        match fields.find(|(known, _)| normalize(known) == normalize(name)) {
+        match fields.find(|(known, _)| normalise(known) == normalise(name)) {
             Some((_, field)) => value = field,
             None => return Ok(Value::Null),
         }

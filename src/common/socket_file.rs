@@ -10,7 +10,7 @@ use tokio::net::UnixListener;
 /// An error creating a Unix socket.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-pub enum SocketError {
+pub(crate) enum SocketError {
     /// Another process, such as a second daemon, is listening on the path.
     #[error("another process is already listening on {path}", path = .0.display())]
     InUse(PathBuf),

@@ -99,7 +99,7 @@ impl SettingArgs {
 
     /// Rewrites Go-style long flags (`-port`), which Weave Net 2.x accepted, to use two dashes.
     /// Otherwise clap would parse `-host` as `-h`.
-    pub(crate) fn normalize(argument: OsString) -> OsString {
+    pub(crate) fn normalise(argument: OsString) -> OsString {
         let Some(text) = argument.to_str() else {
             return argument;
         };
@@ -358,7 +358,7 @@ fn parse(arguments: Vec<String>) -> Result<SettingArgs, clap::Error> {
         .no_binary_name(true)
         .disable_help_flag(true)
         .disable_version_flag(true)
-        .try_get_matches_from(arguments.map(SettingArgs::normalize))?;
+        .try_get_matches_from(arguments.map(SettingArgs::normalise))?;
     SettingArgs::from_arg_matches(&matches)
 }
 

@@ -7,8 +7,7 @@ mod targets;
 pub(crate) mod toggles;
 
 pub(crate) use self::command::{
-    AddressCommand, COMMAND_TIMEOUT, Command, Component, Control, ControlError, DnsEntryArgs,
-    PolicyCommand,
+    COMMAND_TIMEOUT, Command, Component, Control, ControlError, PolicyCommand,
 };
 pub(crate) use self::executor::Executor;
 pub(crate) use self::targets::Targets;

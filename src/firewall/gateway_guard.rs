@@ -242,7 +242,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::firewall::tables::tests::{restored, serialize_tests};
+    use crate::firewall::tables::tests::{restored, serialise_tests};
     use crate::linux::netns::tests::in_namespace;
     use crate::linux::nftables::tests::{nft, reload_ruleset};
     use crate::linux::packet::PacketSocket;
@@ -372,7 +372,7 @@ mod tests {
 
     /// Runs a test on a host that has lost Docker's rules, and does not use `br_netfilter`.
     fn on_host(test: impl FnOnce(&GatewayGuard) + Send) {
-        let _running = serialize_tests();
+        let _running = serialise_tests();
         in_namespace(|| {
             sh("cd /proc/sys/net
                 for file in ipv4/ip_forward ipv6/conf/all/forwarding; do echo 1 >$file; done

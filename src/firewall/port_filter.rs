@@ -205,7 +205,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::firewall::tables::tests::{restored, serialize_tests};
+    use crate::firewall::tables::tests::{restored, serialise_tests};
     use crate::linux::netlink::Netlink;
     use crate::linux::netns::NetNs;
     use crate::linux::netns::tests::in_namespace;
@@ -324,7 +324,7 @@ mod tests {
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn containers_cannot_reach_host_loopback_addresses() {
-        let _running = serialize_tests();
+        let _running = serialise_tests();
         in_namespace(|| {
             let host = host();
             let container = Machine::plug("veth0123abc", "10.9.0.4");
@@ -357,7 +357,7 @@ mod tests {
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn blocks_containers_but_not_other_machines_on_their_bridge() {
-        let _running = serialize_tests();
+        let _running = serialise_tests();
         in_namespace(|| {
             let host = host();
             // The host's NIC and a virtual machine share the bridge with two containers.
@@ -402,7 +402,7 @@ mod tests {
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn priority_tags_do_not_hide_the_port() {
-        let _running = serialize_tests();
+        let _running = serialise_tests();
         in_namespace(|| {
             let host = host();
             let container = Machine::plug("veth0123abc", "10.9.0.4");

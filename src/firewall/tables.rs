@@ -166,7 +166,7 @@ pub(crate) mod tests {
 
     /// Serialises tests that install rules, and resets the desired state for each. The tests use
     /// separate namespaces but share the process-wide `TABLES`.
-    pub(crate) fn serialize_tests() -> MutexGuard<'static, ()> {
+    pub(crate) fn serialise_tests() -> MutexGuard<'static, ()> {
         static RUNNING: Mutex<()> = Mutex::new(());
         let running = RUNNING.lock();
         forget();
@@ -193,7 +193,7 @@ pub(crate) mod tests {
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn rejected_table_is_retried_and_others_are_still_restored() {
-        let _running = serialize_tests();
+        let _running = serialise_tests();
         let in_namespace = || {
             let mut refused = Rules::new(PORTS);
             refused.begin(Family::Ipv4);

@@ -209,7 +209,7 @@ mod tests {
     use nix::unistd::{Uid, setfsuid};
 
     use super::*;
-    use crate::firewall::tables::tests::{restored, serialize_tests};
+    use crate::firewall::tables::tests::{restored, serialise_tests};
     use crate::linux::netlink::Netlink;
     use crate::linux::netns::NetNs;
     use crate::linux::netns::tests::in_namespace;
@@ -276,7 +276,7 @@ mod tests {
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn used_reports_recent_destinations_but_not_probes_or_broadcasts() {
-        let _running = serialize_tests();
+        let _running = serialise_tests();
         in_namespace(|| {
             let _others = underlay();
             assert!(used().is_err());
@@ -300,7 +300,7 @@ mod tests {
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn devices_send_only_to_peers() {
-        let _running = serialize_tests();
+        let _running = serialise_tests();
         in_namespace(|| {
             let others = underlay();
             allow_hosts(&[2]);
@@ -319,7 +319,7 @@ mod tests {
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn sockets_send_no_vxlan_and_users_nothing_to_peers() {
-        let _running = serialize_tests();
+        let _running = serialise_tests();
         in_namespace(|| {
             let _others = underlay();
             allow_hosts(&[2]);
@@ -353,7 +353,7 @@ mod tests {
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn datagrams_from_this_host_and_broadcasts_are_dropped() {
-        let _running = serialize_tests();
+        let _running = serialise_tests();
         in_namespace(|| {
             let others = underlay();
             // A peer advertises an address that this host has too.
@@ -380,7 +380,7 @@ mod tests {
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn resume_keeps_the_previous_allowlist_minus_untrusted_peers() {
-        let _running = serialize_tests();
+        let _running = serialise_tests();
         in_namespace(|| {
             let resume = |is_allowed: fn(IpAddr) -> bool| resume(6784, BTreeSet::new(), is_allowed);
             assert_eq!(resume(|_| true).unwrap(), BTreeSet::new());
@@ -398,7 +398,7 @@ mod tests {
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn resume_falls_back_to_known_peers_without_the_original_filter() {
-        let _running = serialize_tests();
+        let _running = serialise_tests();
         in_namespace(|| {
             let known = BTreeSet::from([[192, 0, 2, 1].into(), [192, 0, 2, 2].into()]);
             let is_allowed = |address| address != IpAddr::from([192, 0, 2, 2]);
@@ -420,7 +420,7 @@ mod tests {
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn only_allowed_hosts_get_through() {
-        let _running = serialize_tests();
+        let _running = serialise_tests();
         in_namespace(|| {
             let others = underlay();
             let expect = |host: u8, expected: bool| {

@@ -17,7 +17,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A plugin socket that Docker connects to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct SocketStatus {
+pub(crate) struct SocketStatus {
     /// The path of the socket on the host.
     pub path: String,
     /// The error that prevents the daemon from listening, if any.

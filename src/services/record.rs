@@ -9,11 +9,11 @@ use crate::mesh::{Key, Kind};
 
 /// Swarm's identifier of a service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct ServiceId(pub String);
+pub(crate) struct ServiceId(pub String);
 
 /// A service and its VIPs, as advertised by a manager. Keyed by service ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Service {
+pub(crate) struct Service {
     /// The name that the user gave the service.
     pub name: String,
     /// The service's virtual address on each network.
@@ -41,7 +41,7 @@ pub(crate) struct Backend {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
-pub enum TaskState {
+pub(crate) enum TaskState {
     /// The task accepts connections.
     Ready,
     /// The task's health check has not succeeded yet.

@@ -58,7 +58,7 @@ pub(crate) struct Component {
 
 /// The plugins that an Engine uses.
 pub(crate) struct UsedPlugins {
-    /// The authorization plugins, which control access to the API.
+    /// The authorisation plugins, which control access to the API.
     pub authorization: Vec<String>,
 }
 

@@ -77,7 +77,7 @@ pub(crate) struct Mirror {
 impl Mirror {
     /// Starts mirroring an Engine, which does not have to be running yet.
     pub(crate) fn start(engine: Engine, tasks: &mut JoinSet<()>) -> Self {
-        let synchronizer = Synchronizer {
+        let synchroniser = Synchroniser {
             engine,
             queries: WorkQueue::default(),
             responses: JoinSet::new(),
@@ -92,18 +92,18 @@ impl Mirror {
         };
 
         let mirror = Self {
-            containers: synchronizer.containers.subscribe(),
-            networks: synchronizer.networks.subscribe(),
-            swarm: synchronizer.swarm.subscribe(),
-            services: synchronizer.services.subscribe(),
-            service_keys: synchronizer.service_keys.subscribe(),
-            is_connected: synchronizer.is_connected.subscribe(),
-            gateway: synchronizer.gateway.subscribe(),
-            changes: synchronizer.containers.clone(),
-            low_priority: synchronizer.low_priority.clone(),
+            containers: synchroniser.containers.subscribe(),
+            networks: synchroniser.networks.subscribe(),
+            swarm: synchroniser.swarm.subscribe(),
+            services: synchroniser.services.subscribe(),
+            service_keys: synchroniser.service_keys.subscribe(),
+            is_connected: synchroniser.is_connected.subscribe(),
+            gateway: synchroniser.gateway.subscribe(),
+            changes: synchroniser.containers.clone(),
+            low_priority: synchroniser.low_priority.clone(),
         };
 
-        tasks.spawn(synchronizer.run());
+        tasks.spawn(synchroniser.run());
         mirror
     }
 
@@ -164,7 +164,7 @@ async fn execute(engine: &Engine, query: &Query) -> Result<QueryResult, EngineEr
 }
 
 /// The task that keeps the cache up to date.
-struct Synchronizer {
+struct Synchroniser {
     engine: Engine,
     queries: WorkQueue,
     responses: JoinSet<(Query, Result<QueryResult, EngineError>)>,
@@ -178,7 +178,7 @@ struct Synchronizer {
     gateway: watch::Sender<Gateway>,
 }
 
-impl Synchronizer {
+impl Synchroniser {
     async fn run(mut self) {
         loop {
             match self.sync().await {

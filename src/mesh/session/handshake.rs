@@ -908,7 +908,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_peer_of_weave_net_is_recognized() {
+    fn a_peer_of_weave_net_is_recognised() {
         let mut responder = begin(Role::Responder, credentials(None));
         let refusal = responder.handle_bytes(b"weave\x01\x02").unwrap_err();
         assert!(

@@ -6,14 +6,11 @@ use super::packet::{ACK, Direction, FIRST_EPHEMERAL_PORT, Ip, SYN, TCP, UDP, VER
 use crate::linux::nftables::{Batch, Field, KeyType, Rule, Verdict};
 use crate::policy::counters::{CounterSet, FlowSet, Reason, TOTALS};
 
-const SOURCE_PORT: Field = Field::transport(0, KeyType::Port);
-const DESTINATION_PORT: Field = Field::transport(2, KeyType::Port);
-
 pub(super) fn add_sets(batch: &mut Batch) {
     batch.add_counter_set(TOTALS, KeyType::concat([KeyType::Interface, KeyType::Mark]));
 
     for ip in VERSIONS {
-        let flow = flow_key(ip, Direction::Sent, SOURCE_PORT);
+        let flow = flow_key(ip, Direction::Sent, Field::SOURCE_PORT);
         for set in FlowSet::ALL {
             batch.add_counter_set(&set.name(ip.version), Field::key_type(&flow));
         }
@@ -37,7 +34,7 @@ pub(super) fn add_chains(chains: &mut Chains) {
     for set in [FlowSet::Denied, FlowSet::Audited] {
         let mut rules = skip_later_fragments();
         for ip in VERSIONS {
-            let flow = flow_key(ip, Direction::Received, DESTINATION_PORT);
+            let flow = flow_key(ip, Direction::Received, Field::DESTINATION_PORT);
             for protocol in [TCP, UDP] {
                 rules.push(
                     ip.rule()
@@ -96,8 +93,8 @@ fn count_with_ports(ip: &Ip, direction: Direction) -> Vec<Rule> {
     let (requests, replies) = flow_sets(direction);
     let requests = requests.name(ip.version);
     let replies = replies.name(ip.version);
-    let request = flow_key(ip, direction, DESTINATION_PORT);
-    let reply = flow_key(ip, direction, SOURCE_PORT);
+    let request = flow_key(ip, direction, Field::DESTINATION_PORT);
+    let reply = flow_key(ip, direction, Field::SOURCE_PORT);
 
     // A lookup also updates the element's counter.
     let mut rules = vec![
@@ -115,10 +112,10 @@ fn count_with_ports(ip: &Ip, direction: Direction) -> Vec<Rule> {
     let to_client = ip
         .rule()
         .within(
-            &SOURCE_PORT,
+            &Field::SOURCE_PORT,
             [0; 2]..=(FIRST_EPHEMERAL_PORT - 1).to_be_bytes(),
         )
-        .at_least(&DESTINATION_PORT, FIRST_EPHEMERAL_PORT.to_be_bytes());
+        .at_least(&Field::DESTINATION_PORT, FIRST_EPHEMERAL_PORT.to_be_bytes());
     rules.push(to_client.count(&reply, &replies));
     rules.push(ip.rule().count(&request, &requests));
     rules

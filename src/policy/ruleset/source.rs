@@ -28,9 +28,8 @@ use crate::policy::counters::{CounterSet, Reason};
 const SPOOFED: &str = "spoofed";
 const UNVERIFIED: &str = "unverified";
 
-/// The sender's addresses in an ARP packet (RFC 826).
+/// The sender's MAC address in an ARP packet (RFC 826).
 const ARP_SENDER_MAC: Field = Field::network(8, KeyType::Mac);
-const ARP_SENDER_ADDRESS: Field = Field::network(14, KeyType::Ipv4);
 
 /// RFC 4861, sections 4.2 to 4.4 and 4.6.1.
 const ROUTER_ADVERTISEMENT: u8 = 134;
@@ -106,7 +105,7 @@ pub(super) fn validate(port: &PortRules, direction: Direction, next: &str) -> Ve
 pub(super) fn add_shared_chains(chains: &mut Chains) {
     let claims = [
         (IPV4, IPV4.rule(), IPV4.source()),
-        (IPV4, arp(), ARP_SENDER_ADDRESS),
+        (IPV4, arp(), Field::ARP_SENDER_ADDRESS),
         (IPV6, IPV6.rule(), IPV6.source()),
     ];
     let mut rules = vec![count::total(Direction::Sent, Reason::Spoofed)];
@@ -153,9 +152,9 @@ impl Check<'_> {
 
         // An interface without an address sends ARP probes (RFC 5227) and IGMP (RFC 3376).
         let unspecified = Ipv4Addr::UNSPECIFIED.octets();
-        let announcing = arp().differs(&ARP_SENDER_ADDRESS, unspecified);
+        let announcing = arp().differs(&Field::ARP_SENDER_ADDRESS, unspecified);
         rules.extend(self.foreign_mac(&arp(), &ARP_SENDER_MAC));
-        rules.extend(self.foreign_address(IPV4, &announcing, &ARP_SENDER_ADDRESS));
+        rules.extend(self.foreign_address(IPV4, &announcing, &Field::ARP_SENDER_ADDRESS));
 
         let specified = IPV4.rule().differs(&IPV4.source(), unspecified);
         let not_igmp = IPV4
@@ -198,8 +197,7 @@ impl Check<'_> {
 
         let mut needs_source = without_source();
         for icmp_type in TYPES_WITHOUT_SOURCE {
-            needs_source =
-                needs_source.differs(&Field::transport(0, KeyType::Integer(1)), [icmp_type]);
+            needs_source = needs_source.differs(&Field::ICMP_TYPE, [icmp_type]);
         }
         rules.push(needs_source);
 
