@@ -31,7 +31,7 @@ const MAX_PACKED_FRAME: usize = 700;
 /// A batch of sealed packets waiting to be sent.
 pub(super) struct Outbox {
     shared: Arc<Shared>,
-    /// The datagrams. Only [`seal`](Self::seal) writes to it, so it never holds plaintext.
+    /// The datagrams. Only [`seal`](Self::seal) writes to it, and leaves no plaintext behind.
     arena: Vec<u8>,
     /// Number of bytes of `arena` that are in use.
     used: usize,
