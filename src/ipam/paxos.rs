@@ -31,7 +31,7 @@ pub struct Ballot {
 /// The Paxos state that one peer publishes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PaxosRecord {
-    /// The generation number of the peer's incarnation. A initial peer that loses its state also
+    /// The generation number of the peer's incarnation. An initial peer that loses its state also
     /// loses its slot.
     pub generation: u64,
     /// The peer's main range. Votes for a different range are ignored.
@@ -175,7 +175,7 @@ impl PaxosState {
         None
     }
 
-    /// Starts a proposal with a ballot above all known ones. Returns `None` if this peer is not an
+    /// Starts a proposal with a ballot above all known ones. Returns `None` if this peer is not a
     /// voter or knows too few voters for a quorum.
     pub(super) fn propose(&self) -> Option<PaxosRecord> {
         if !self.own.is_voter || self.voters().len() < self.quorum() {

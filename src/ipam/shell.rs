@@ -80,7 +80,8 @@ impl Ipam {
         let store_error =
             |error: io::Error| IpamError::Store(format!("{}: {error}", dir.display()));
 
-        // The time exceeds the generation number of any incarnation whose journal was lost.
+        // The time usually exceeds the generation number of an incarnation whose journal was lost.
+        // If not, the allocator starts another incarnation once it learns of that one.
         let initial_state = || State::new(config.me, config.range, unix_time().as_millis() as u64);
         let (journal, state) = Journal::open(dir, initial_state).map_err(store_error)?;
         let (shared, wake_ups) = Shared::new(config, state);

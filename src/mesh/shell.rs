@@ -51,8 +51,7 @@ struct Connection {
     /// Whether this is an established session with another peer.
     is_session: bool,
     /// Carries the remote address and, after the handshake, the peer's name. Events name it as
-    /// their
-    /// parent, because one connection's task often acts on other connections.
+    /// their parent, because one connection's task often acts on other connections.
     span: Span,
 }
 
