@@ -83,6 +83,7 @@ impl Attachment {
         naming.names.extend(self.naming.names.iter().cloned());
         Self {
             naming,
+            segment: self.segment.clone(),
             attached: self.attached,
             interface: self.interface.clone(),
             routes: self.routes.clone(),
@@ -195,6 +196,23 @@ mod tests {
         assert_ne!(one.endpoint(), two.endpoint());
         assert_ne!(one.endpoint(), attachment("c2", "10.2.1.5/24").endpoint());
         assert_eq!(one.endpoint(), attachment("c1", "10.2.1.5/24").endpoint());
+    }
+
+    #[test]
+    fn a_repeated_request_keeps_the_segment() {
+        let request = Attachment {
+            container: "c1".to_owned(),
+            address: "10.2.1.5/24".parse().unwrap(),
+            ..Attachment::default()
+        };
+        let known = Attachment {
+            segment: Some(SegmentId::of_name("web")),
+            attached: true,
+            ..request.clone()
+        };
+
+        let updated = known.updated(&request);
+        assert_eq!(updated.to_attached().segment, SegmentId::of_name("web"));
     }
 
     #[test]
