@@ -765,18 +765,18 @@ impl Enforcer {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mesh::Kind;
     use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool};
     use crate::policy::ALLOW;
+    use crate::policy::party::Party;
+    use crate::policy::party::tests::party;
+    use crate::policy::record::{Interest, Support, encode};
     use crate::policy::workload::tests::workload;
 
-    #[tokio::test]
-    async fn only_protected_containers_are_rejected_if_rules_cannot_be_installed() {
-        let dir = tempfile::tempdir().unwrap();
-        let networks = Networks::in_memory(dir.path());
-        let enforcer = Enforcer::in_memory(networks.clone());
-        let network: NetworkId = "n1".parse().unwrap();
+    async fn create_network(dir: &std::path::Path) -> Networks {
+        let networks = Networks::in_memory(dir);
         let spec = NetworkSpec {
-            id: network.clone(),
+            id: "n1".parse().unwrap(),
             pools: vec![Pool {
                 subnet: "10.5.0.0/16".parse().unwrap(),
                 gateway: None,
@@ -784,28 +784,88 @@ mod tests {
             options: NetworkOptions::default(),
         };
         networks.create(spec).await.unwrap();
-        let start = async |number: u8, workload| {
-            let endpoint: EndpointId = format!("e{number}").parse().unwrap();
-            let spec = EndpointSpec {
-                network: network.clone(),
-                endpoint: endpoint.clone(),
-                ipv4: Some(format!("10.5.0.{number}/16").parse().unwrap()),
-                ipv6: None,
-                mac: None,
-                wants_multicast: None,
-            };
-            networks.create_endpoint(spec).await.unwrap();
-            let sandbox = Some(format!("/ns/{number}").into());
-            let joined = networks.join(network.clone(), endpoint.clone(), sandbox);
-            joined.await.unwrap();
-            enforcer.admit(&endpoint, workload).await
-        };
+        networks
+    }
 
-        let protected = start(2, workload("db", &[(ALLOW, "api")])).await;
+    async fn join(networks: &Networks, number: u8) -> EndpointId {
+        let network: NetworkId = "n1".parse().unwrap();
+        let endpoint: EndpointId = format!("e{number}").parse().unwrap();
+        let spec = EndpointSpec {
+            network: network.clone(),
+            endpoint: endpoint.clone(),
+            ipv4: Some(format!("10.5.0.{number}/16").parse().unwrap()),
+            ipv6: None,
+            mac: None,
+            wants_multicast: None,
+        };
+        networks.create_endpoint(spec).await.unwrap();
+
+        let sandbox = Some(format!("/ns/{number}").into());
+        networks
+            .join(network, endpoint.clone(), sandbox)
+            .await
+            .unwrap();
+        endpoint
+    }
+
+    #[tokio::test]
+    async fn only_protected_containers_are_rejected_if_rules_cannot_be_installed() {
+        let dir = tempfile::tempdir().unwrap();
+        let networks = create_network(dir.path()).await;
+        let enforcer = Enforcer::in_memory(networks.clone());
+
+        let db = join(&networks, 2).await;
+        let protected = enforcer.admit(&db, workload("db", &[(ALLOW, "api")])).await;
         assert!(
             matches!(protected, Err(AdmitError::Kernel(_))),
             "{protected:?}"
         );
-        start(3, workload("api", &[])).await.unwrap();
+
+        let api = join(&networks, 3).await;
+        enforcer.admit(&api, workload("api", &[])).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_client_waits_only_for_the_hosts_whose_rules_name_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let networks = create_network(dir.path()).await;
+        let [api, other] = [join(&networks, 2).await, join(&networks, 3).await];
+        let enforcer = Enforcer::in_memory(networks.clone());
+
+        // Another host, which never responds, has a server that allows `api`.
+        let owner = PeerId::from_bytes([2; 16]);
+        let (segment, _) = networks.access(&"n1".parse().unwrap()).unwrap();
+        let server = Party {
+            segment: segment.clone(),
+            ..party(9, "db", Some("api"))
+        };
+        let records = [
+            (Support::key(), encode(&Support::default())),
+            (
+                Interest::key(&segment),
+                encode(&Interest { is_enforcing: true }),
+            ),
+            (Key::new(Kind::PARTY, "e9"), encode(&server)),
+        ];
+        let mut events = vec![MeshEvent::Reachable {
+            peer: owner,
+            address: None,
+        }];
+        for (key, value) in records {
+            let value = Some(value);
+            events.push(MeshEvent::Record { owner, key, value });
+        }
+        enforcer.handle_mesh_events(events);
+
+        // The clock now advances only to the deadline of a timer that is being awaited.
+        tokio::time::pause();
+        for (endpoint, name, must_wait) in [(other, "other", false), (api, "api", true)] {
+            let start = tokio::time::Instant::now();
+            enforcer
+                .admit(&endpoint, workload(name, &[]))
+                .await
+                .unwrap();
+            assert_eq!(start.elapsed() >= CONFIRM_TIMEOUT, must_wait, "{name}");
+        }
     }
 }

@@ -10,7 +10,7 @@
 
 use super::chains::Chains;
 use super::count;
-use super::packet::{Direction, IPV4, IPV4_WITHOUT_OPTIONS, IPV6, Ip, TCP_FLAGS, VERSIONS};
+use super::packet::{Direction, IPV4, IPV4_WITHOUT_OPTIONS, IPV6, Ip, VERSIONS};
 use crate::linux::nftables::{Field, KeyType, Rule, Verdict};
 
 /// The chains that copy the headers of any IP packet, and that check what follows an IPv6 header.
@@ -56,10 +56,12 @@ pub(super) fn check_tags(direction: Direction) -> Vec<Rule> {
 /// fails. This is much cheaper than [`copy`], because a packet of the kernel's own needs no copy.
 pub(super) fn copy_plain(ip: &Ip) -> Rule {
     if ip.version == IPV4.version {
-        return ip.rule().store_back(&TCP_FLAGS);
+        return ip.rule().store_back(&Field::TCP_FLAGS);
     }
     // The packet must be long enough for `prepare_plain` to have had an effect.
-    ip.rule().has(&END_OF_IPV6_FLAGS).store_back(&TCP_FLAGS)
+    ip.rule()
+        .has(&END_OF_IPV6_FLAGS)
+        .store_back(&Field::TCP_FLAGS)
 }
 
 /// Returns the rule that must precede [`copy_plain`] for IPv6.

@@ -11,7 +11,6 @@ pub(super) const TCP: u8 = Protocol::Tcp as u8;
 pub(super) const UDP: u8 = Protocol::Udp as u8;
 
 /// The TCP flags (RFC 9293, section 3.1).
-pub(super) const TCP_FLAGS: Field = Field::TCP_FLAGS;
 pub(super) const FIN: u8 = 0x01;
 pub(super) const SYN: u8 = 0x02;
 pub(super) const RST: u8 = 0x04;
@@ -142,10 +141,9 @@ impl Ip {
 
     /// Matches ICMP messages of these types.
     pub(super) fn icmp(&self, types: &RangeInclusive<u8>) -> Rule {
-        let icmp_type = Field::transport(0, KeyType::Integer(1));
         self.rule()
             .protocol(self.icmp)
-            .within(&icmp_type, [*types.start()]..=[*types.end()])
+            .within(&Field::ICMP_TYPE, [*types.start()]..=[*types.end()])
     }
 
     /// Matches ICMP messages of one type.
@@ -168,17 +166,15 @@ impl Ip {
 
     /// Returns the fields of a packet that the container sends or receives.
     pub(super) fn view(&self, direction: Direction) -> View {
-        let source_port = Field::transport(0, KeyType::Port);
-        let destination_port = Field::transport(2, KeyType::Port);
         let echo_id = Field::transport(4, KeyType::Port);
 
         match direction {
             Direction::Sent => View {
                 peer_mac: Field::DESTINATION_MAC,
                 peer_address: self.destination(),
-                peer_port: destination_port,
+                peer_port: Field::DESTINATION_PORT,
                 own_address: self.source(),
-                own_port: source_port,
+                own_port: Field::SOURCE_PORT,
                 protocol: Field::PROTOCOL,
                 echo_id,
                 own_ping: self.icmp_type(self.echo_request),
@@ -186,9 +182,9 @@ impl Ip {
             Direction::Received => View {
                 peer_mac: Field::SOURCE_MAC,
                 peer_address: self.source(),
-                peer_port: source_port,
+                peer_port: Field::SOURCE_PORT,
                 own_address: self.destination(),
-                own_port: destination_port,
+                own_port: Field::DESTINATION_PORT,
                 protocol: Field::PROTOCOL,
                 echo_id,
                 own_ping: self.icmp_type(self.echo_reply),
@@ -283,7 +279,7 @@ pub(super) fn in_range(protocol: &Field, port: &Field, range: PortRange) -> Rule
 pub(super) fn tcp_flags(mask: u8, flags: u8) -> Rule {
     Rule::new()
         .protocol(TCP)
-        .bits_equal(&TCP_FLAGS, &[mask], &[flags])
+        .bits_equal(&Field::TCP_FLAGS, &[mask], &[flags])
 }
 
 /// Matches multicast and broadcast frames.

@@ -14,8 +14,8 @@ use std::time::Duration;
 use super::chains::Chains;
 use super::count;
 use super::packet::{
-    ACK, Direction, FIN, FIRST_EPHEMERAL_PORT, Ip, RST, SYN, TCP, TCP_FLAGS, UDP, VERSIONS, View,
-    in_range, tcp_flags,
+    ACK, Direction, FIN, FIRST_EPHEMERAL_PORT, Ip, RST, SYN, TCP, UDP, VERSIONS, View, in_range,
+    tcp_flags,
 };
 use super::peers::Peers;
 use crate::linux::nftables::{Batch, Element, Field, KeyType, Rule};
@@ -220,7 +220,9 @@ impl<'a> Replies<'a> {
     /// Returns the rules that shorten the timeout of a connection that the peer closes or resets.
     pub(super) fn record_close(&self) -> Vec<Rule> {
         let received = self.ip.view(Direction::Received);
-        let closes = Rule::new().protocol(TCP).any_bit(&TCP_FLAGS, &[FIN | RST]);
+        let closes = Rule::new()
+            .protocol(TCP)
+            .any_bit(&Field::TCP_FLAGS, &[FIN | RST]);
 
         let mut rules = Vec::new();
         for binding in Binding::BOTH {
@@ -270,9 +272,10 @@ impl<'a> Replies<'a> {
     /// connection in the other direction.
     pub(super) fn tcp_replies(&self) -> Vec<Rule> {
         let received = self.ip.view(Direction::Received);
-        let continues = Rule::new()
-            .protocol(TCP)
-            .bits_differ(&TCP_FLAGS, &[SYN | ACK], &[SYN]);
+        let continues =
+            Rule::new()
+                .protocol(TCP)
+                .bits_differ(&Field::TCP_FLAGS, &[SYN | ACK], &[SYN]);
 
         let mut rules = Vec::new();
         for binding in Binding::BOTH {

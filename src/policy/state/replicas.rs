@@ -12,9 +12,12 @@ use crate::policy::party::Party;
 use crate::policy::rule::Name;
 use crate::policy::workload::Identity;
 
-/// The running containers of all hosts by segment and service, and whether their host is reachable.
+/// The running containers of all hosts, by segment and service.
 #[derive(Debug)]
-pub(in crate::policy) struct Replicas<'a>(BTreeMap<(SegmentId, Name), Vec<(&'a Arc<Party>, bool)>>);
+pub(in crate::policy) struct Replicas<'a>(BTreeMap<(SegmentId, Name), Vec<Replica<'a>>>);
+
+/// A container, and whether its host is reachable.
+type Replica<'a> = (&'a Arc<Party>, bool);
 
 impl PolicyState {
     pub(in crate::policy) fn replicas(&self) -> Replicas<'_> {

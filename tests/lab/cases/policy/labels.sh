@@ -53,13 +53,9 @@ wait_for 5 mentions_missing_source
 wait_for 5 has_flow 1 'blog/api shop/db 80/tcp denied'
 wait_for 5 has_violations 1 denied
 
-# The very first datagram of a new client arrives. On a busy machine, host 1 may miss the deadline
-# for confirming its rules, so another new client may try.
-first_datagram_arrives() {
-  d 2 run --rm --name late --network web $(at 20) lab sh -c \
-    'echo first | /usr/bin/socat -t 3 - UDP:10.40.0.10:80,readbytes=6' | matches first
-}
-wait_for 5 first_datagram_arrives
+# A client that starts after the server is allowed too.
+run 2 late web $(at 20)
+assert_allowed 2 late udp 10.40.0.10 80
 
 # A free address needs a label and then matches only subnets. That of an endpoint cannot be used.
 ADDRESSES=works.weave.addresses
