@@ -231,6 +231,24 @@ impl Version {
 /// Reserves the addresses of protected containers for their own ports.
 fn filter_sources_on_bridge(batch: &mut Batch) {
     batch.add_chain(SOURCES_CHAIN);
+    for rule in Rule::tagged_twice() {
+        batch.add_rule(SOURCES_CHAIN, &rule.count_and_drop());
+    }
+
+    // A frame can refer to memory that its sender still writes to, so copy the addresses first.
+    for (ether_type, last_field) in [
+        (IPV4.ether_type, Field::IPV4_DESTINATION),
+        (libc::ETH_P_ARP, Field::ARP_TARGET_ADDRESS),
+        (IPV6.ether_type, Field::IPV6_DESTINATION),
+    ] {
+        batch.add_rule(
+            SOURCES_CHAIN,
+            &Rule::new().ether_type(ether_type).store_back(&last_field),
+        );
+    }
+    let is_icmp = Rule::new().ether_type(IPV6.ether_type).protocol(ICMP6);
+    batch.add_rule(SOURCES_CHAIN, &is_icmp.store_back(&TARGET));
+
     for (ether_type, field, version) in [
         (IPV4.ether_type, IPV4.source, IPV4),
         (libc::ETH_P_ARP, Field::ARP_SENDER_ADDRESS, IPV4),
@@ -251,11 +269,6 @@ fn filter_sources_on_bridge(batch: &mut Batch) {
     for unwanted in [hidden_target, stolen_target] {
         let forged = advertisement.clone().and(&unwanted);
         batch.add_rule(SOURCES_CHAIN, &forged.count_and_drop());
-    }
-
-    // The rules see through one VLAN tag, but a receiver removes any number with the ID 0.
-    for tag in [libc::ETH_P_8021Q, libc::ETH_P_8021AD] {
-        batch.add_rule(SOURCES_CHAIN, &Rule::new().ether_type(tag).count_and_drop());
     }
 
     // Newer ports are exempt. If the daemon is stopped, they may have inherited an address.

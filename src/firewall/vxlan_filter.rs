@@ -16,6 +16,7 @@ use std::net::IpAddr;
 use std::slice;
 use std::time::Duration;
 
+use super::port_filter::EXPOSED_INTERFACE;
 use super::tables::{self, Rules, VXLAN};
 use crate::datapath::probe_io::PROBE_VNI;
 use crate::linux::nftables::{
@@ -28,6 +29,9 @@ const PEERS_SET: &str = "peers";
 const INPUT_CHAIN: &str = "input";
 const USED_SET: &str = "used";
 const OUTPUT_CHAIN: &str = "output";
+const FORWARD_CHAIN: &str = "forward";
+const TO_PEERS_CHAIN: &str = "to-peers";
+const CONTAINERS_CHAIN: &str = "from-containers";
 const DEVICES_CHAIN: &str = "from-devices";
 const SOCKETS_CHAIN: &str = "from-sockets";
 
@@ -125,6 +129,7 @@ fn filter(rules: &mut Rules, family: Family, port: u16, addresses: &BTreeSet<IpA
     filter_devices(batch, &destination);
     filter_sockets(batch, &destination);
     filter_output(batch, &to_port);
+    filter_forward(batch, port, &source, &destination);
 }
 
 /// Accepts only unicast datagrams from peers.
@@ -160,6 +165,53 @@ fn filter_output(batch: &mut Batch, to_port: &Rule) {
     );
     batch.add_rule(OUTPUT_CHAIN, &encapsulated.goto(DEVICES_CHAIN));
     batch.add_rule(OUTPUT_CHAIN, &to_port.clone().goto(SOCKETS_CHAIN));
+}
+
+/// Keeps containers from sending VXLAN to a peer, to whatever port.
+///
+/// The host masquerades their packets, so the peer would accept them. The port filter is not enough,
+/// because checksum offload can still overwrite one 16-bit field after the last rule. These rules
+/// would have to be misled about two.
+fn filter_forward(batch: &mut Batch, port: u16, source: &Field, destination: &Field) {
+    // A virtual machine on the same bridge may be a peer itself.
+    let to_port = Rule::new()
+        .equals(&Field::DESTINATION_PORT, port.to_be_bytes())
+        .not_in_set(slice::from_ref(source), PEERS_SET);
+    let to_other_port = Rule::new()
+        .differs(&Field::DESTINATION_PORT, port.to_be_bytes())
+        .equals(&FIRST_WORD, VXLAN_FLAGS);
+
+    batch.add_chain(CONTAINERS_CHAIN);
+    batch.add_rules(
+        CONTAINERS_CHAIN,
+        [
+            // The sender may still be able to write to the packet's memory.
+            Rule::new().store_back(&FIRST_WORD),
+            to_port.count_and_drop(),
+            to_other_port.count_and_drop(),
+        ],
+    );
+
+    // Docker's bridges are called `docker0`, `docker_gwbridge`, or `br-` and a hexadecimal ID.
+    // Others, such as `br-lan`, may carry the traffic of real hosts.
+    let mut prefixes = vec!["docker".to_owned(), EXPOSED_INTERFACE.to_owned()];
+    prefixes.extend((0..16).map(|digit| format!("br-{digit:x}")));
+    batch.add_chain(TO_PEERS_CHAIN);
+    for prefix in prefixes {
+        let from_container = Rule::new().name_starts_with(&Field::INPUT_INTERFACE, &prefix);
+        batch.add_rule(TO_PEERS_CHAIN, &from_container.goto(CONTAINERS_CHAIN));
+    }
+
+    let to_peer = Rule::new()
+        .protocol(UDP)
+        .in_set(slice::from_ref(destination), PEERS_SET);
+    batch.add_base_chain(
+        FORWARD_CHAIN,
+        ChainKind::Filter,
+        Hook::Forward,
+        PRIORITY_FILTER,
+    );
+    batch.add_rule(FORWARD_CHAIN, &to_peer.goto(TO_PEERS_CHAIN));
 }
 
 /// Keeps sockets from sending VXLAN, or anything else to a peer.
@@ -347,6 +399,47 @@ mod tests {
 
             reload_ruleset();
             assert!(!sends(&user, b"", addresses(2)[0]));
+        });
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    fn containers_send_no_vxlan_to_any_port_of_a_peer() {
+        let _running = serialise_tests();
+        in_namespace(|| {
+            let others = underlay();
+            allow_hosts(&[2]);
+
+            let container = NetNs::anonymous().unwrap();
+            sh("ip link add docker0 up type veth peer name inside
+                ip addr add 172.17.0.1/16 dev docker0
+                echo 1 >/proc/sys/net/ipv4/ip_forward");
+            let mut netlink = Netlink::open(&NetNs::current().unwrap()).unwrap();
+            netlink.move_link("inside", &container, "eth0").unwrap();
+            let script = "ip addr add 172.17.0.2/16 dev eth0
+                ip link set eth0 up
+                ip route add default via 172.17.0.1";
+            container.run(|| sh(script)).unwrap();
+            others
+                .run(|| sh("ip route add default via 192.0.2.1"))
+                .unwrap();
+            let sender = container
+                .run(|| UdpSocket::bind("0.0.0.0:0").unwrap())
+                .unwrap();
+
+            for (host, port, payload, expected) in [
+                (2, 4789, *b"else", true),
+                (3, 4789, VXLAN_FLAGS, true),
+                (2, 4790, VXLAN_FLAGS, false),
+                (2, 6784, *b"else", false),
+            ] {
+                let to = (addresses(host)[0], port);
+                let receiver = others.run(|| UdpSocket::bind(to).unwrap()).unwrap();
+                let send = || {
+                    sender.send_to(&payload, to).unwrap();
+                };
+                assert_eq!(receives(&receiver, expected, send), expected, "{to:?}");
+            }
         });
     }
 

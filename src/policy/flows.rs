@@ -71,8 +71,9 @@ pub(super) struct FlowLog {
     losses: Losses,
 }
 
-/// The segment, client, server and port of a flow. Its verdict may change.
-type FlowId = (SegmentId, Identity, Identity, Traffic);
+/// The segment, client, server and port of a flow, and whether it uses IPv6. Its verdict may change,
+/// and a rule for a subnet decides differently for each IP version.
+type FlowId = (SegmentId, Identity, Identity, Traffic, bool);
 
 #[derive(Debug)]
 struct Record {
@@ -210,20 +211,27 @@ impl FlowLog {
 
     /// Returns the flows that have been active recently.
     pub(super) fn flows(&self, now: Instant) -> Vec<Flow> {
-        let mut flows = Vec::new();
+        let mut flows = BTreeMap::new();
         for record in self.flows.values() {
             let idle = now.duration_since(record.seen);
-            if idle < FLOW_LIFETIME {
-                flows.push(Flow {
-                    key: record.sighting.key.clone(),
-                    network: String::new(),
-                    packets: record.total.packets,
-                    bytes: record.total.bytes,
-                    idle_seconds: idle.as_secs(),
-                });
+            if idle >= FLOW_LIFETIME {
+                continue;
             }
+
+            // Both IP versions share a row if they have the same verdict.
+            let key = &record.sighting.key;
+            let flow = flows.entry(key).or_insert_with(|| Flow {
+                key: key.clone(),
+                network: String::new(),
+                packets: 0,
+                bytes: 0,
+                idle_seconds: u64::MAX,
+            });
+            flow.packets += record.total.packets;
+            flow.bytes += record.total.bytes;
+            flow.idle_seconds = flow.idle_seconds.min(idle.as_secs());
         }
-        flows
+        flows.into_values().collect()
     }
 
     /// Returns the flows to named servers, and the servers whose flows are known to be incomplete.
@@ -326,7 +334,8 @@ impl FlowLog {
 
     fn add_flow(&mut self, sighting: &Sighting, increase: Counter, now: Instant) {
         let key = sighting.key.clone();
-        let id = (key.segment, key.client, key.server, key.port);
+        let is_ipv6 = sighting.client_address.is_ipv6();
+        let id = (key.segment, key.client, key.server, key.port, is_ipv6);
         let record = self.flows.entry(id).or_insert_with(|| Record {
             sighting: sighting.clone(),
             total: Counter::default(),

@@ -30,6 +30,8 @@ impl Field {
     pub const IPV6_FRAGMENT: Self = Self::new(Expr::FragmentHeader, KeyType::Integer(2));
     /// The sender's IPv4 address in an ARP packet (RFC 826).
     pub const ARP_SENDER_ADDRESS: Self = Self::network(14, KeyType::Ipv4);
+    /// The target's IP address, which ends an ARP packet.
+    pub const ARP_TARGET_ADDRESS: Self = Self::network(24, KeyType::Ipv4);
 
     /// The layer 4 protocol number.
     pub const PROTOCOL: Self = Self::new(Expr::Protocol, KeyType::Protocol);

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use super::constants::{NFT_REG_1, NFTA_LIST_ELEM};
 use super::expr::{Expr, Verdict};
 use super::field::Field;
-use super::key_type::interface_name;
+use super::key_type::{KeyType, interface_name};
 use crate::linux::nfnetlink::{Attributes, octets};
 
 /// A sequence of matches and actions. The kernel evaluates them in order, and continues with the
@@ -41,6 +41,27 @@ impl Rule {
     pub fn ether_type(self, value: i32) -> Self {
         let value = (value as u16).to_be_bytes();
         self.with(Expr::EtherType).with(Expr::Equals(value.into()))
+    }
+
+    /// Returns the rules of which one matches a frame with two VLAN tags (IEEE 802.1Q).
+    ///
+    /// Whether the other fields are read behind the first tag or the second depends on the kernel's
+    /// version, whereas a receiver ignores any number of tags with the ID 0.
+    pub fn tagged_twice() -> Vec<Self> {
+        let tags = [libc::ETH_P_8021Q, libc::ETH_P_8021AD].map(|tag| (tag as u16).to_be_bytes());
+        let ether_type = |offset| Field::link(offset, KeyType::Integer(2));
+
+        let mut rules = Vec::new();
+        for outer in tags {
+            for inner in tags {
+                rules.push(
+                    Self::new()
+                        .equals(&ether_type(12), outer)
+                        .equals(&ether_type(16), inner),
+                );
+            }
+        }
+        rules
     }
 
     /// Matches packets of a layer 4 protocol.

@@ -7,6 +7,7 @@ use ipnet::IpNet;
 
 use super::chains::Chains;
 use super::count;
+use super::headers::IPV6_FRAGMENT;
 use super::packet::{
     Direction, IPV6, Ip, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, TCP, VERSIONS, View,
     to_group,
@@ -172,7 +173,10 @@ impl IpFilter<'_> {
     /// Returns the rules for later fragments. They have no ports, so they pass if their sender may
     /// send any first fragment. Others could fill the container's reassembly queue.
     fn later_fragments(&self) -> Vec<Rule> {
-        let senders = self.possible_senders(&self.ip.view(Direction::Received));
+        let received = self.ip.view(Direction::Received);
+        let mut senders = self.listed_sources(&received);
+        senders.extend(self.replies.is_reassembling(&received));
+
         let mut rules: Vec<_> = senders.into_iter().map(Rule::accept).collect();
         rules.push(Rule::new().goto(self.denied));
         rules
@@ -181,26 +185,28 @@ impl IpFilter<'_> {
     /// Returns the rules that accept an ICMP error if the packet that it quotes belongs to a grant
     /// or a request, and the error comes from where that packet was sent.
     fn errors(&self) -> Vec<Rule> {
-        let ip = self.ip;
-        let quoted = ip.quoted();
-        let mut rules = self.grants(&quoted);
-        rules.extend(self.replies.errors());
+        let quoted = self.ip.quoted();
+        let mut rules = self.quoted_flows(&quoted);
 
-        // The reply to a ping has no port, and a quoted fragment header hides it.
-        let mut portless = vec![ip.icmp];
-        if ip.version == IPV6.version {
-            portless.push(libc::IPPROTO_FRAGMENT as u8);
-        }
-        for protocol in portless {
-            for sender in self.possible_senders(&quoted) {
-                rules.push(
-                    Rule::new()
-                        .equals(&quoted.protocol, [protocol])
-                        .and(&sender),
-                );
+        if self.ip.version == IPV6.version {
+            let is_fragment = Rule::new().equals(&quoted.protocol, [IPV6_FRAGMENT]);
+            for rule in self.quoted_flows(&self.ip.quoted_fragment()) {
+                rules.push(is_fragment.clone().and(&rule));
             }
         }
         rules.into_iter().map(Rule::accept).collect()
+    }
+
+    fn quoted_flows(&self, quoted: &View) -> Vec<Rule> {
+        let mut rules = self.grants(quoted);
+        rules.extend(self.replies.errors(quoted));
+
+        // The container's reply to a ping has no port.
+        let is_icmp = Rule::new().equals(&quoted.protocol, [self.ip.icmp]);
+        for client in self.listed_sources(quoted) {
+            rules.push(is_icmp.clone().and(&client));
+        }
+        rules
     }
 
     fn grants(&self, view: &View) -> Vec<Rule> {
@@ -218,13 +224,6 @@ impl IpFilter<'_> {
             .into_iter()
             .filter_map(|clients| self.peers.is_one_of(view, clients))
             .collect()
-    }
-
-    /// Matches the peers that have a grant, or from which fragmented replies are expected.
-    fn possible_senders(&self, view: &View) -> Vec<Rule> {
-        let mut rules = self.listed_sources(view);
-        rules.extend(self.replies.is_reassembling(view));
-        rules
     }
 }
 

@@ -7,22 +7,21 @@
 use super::chains::Chains;
 use super::count;
 use super::headers::{IPV6_FRAGMENT, IPV6_OPTIONS};
-use super::packet::{Direction, IPV4, IPV4_WITHOUT_OPTIONS, IPV6, Ip, TCP, UDP, VERSIONS};
+use super::packet::{
+    Direction, IPV4, IPV4_WITHOUT_OPTIONS, IPV6, IPV6_FRAGMENT_HEADER_LEN, Ip, TCP, UDP, VERSIONS,
+};
 use crate::linux::nftables::{Field, KeyType, Rule, Verdict};
 
 /// The bytes of the transport layer that a first fragment must contain. Fragments are multiples of
 /// 8 bytes long, so the 20 bytes of a TCP header take 24.
 const UDP_LEN: u16 = 8;
 const TCP_LEN: u16 = 24;
-/// For all other protocols. It covers an ICMPv6 error with the quoted addresses and ports.
-const OTHER_LEN: u16 = 56;
+/// For all other protocols. It covers an ICMPv6 error up to the ports of a quoted fragment.
+const OTHER_LEN: u16 = 64;
 
 /// Lengths of the IPv4 header without options and with the most (RFC 791).
 const IPV4_MIN_HEADER_LEN: u16 = 20;
 const IPV4_MAX_HEADER_LEN: u16 = 60;
-
-/// Length of the IPv6 fragment header (RFC 8200, section 4.5).
-const IPV6_FRAGMENT_HEADER_LEN: u16 = 8;
 
 /// Returns the rule that drops a malformed fragment, and lets all other packets continue.
 pub(super) fn check(ip: &Ip, direction: Direction) -> Rule {

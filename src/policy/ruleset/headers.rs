@@ -18,8 +18,8 @@ const COPY: &str = "copy-headers";
 const EXTENSIONS: &str = "extensions";
 
 /// The most bytes that the rules read: an IPv6 header (40), an extension header (64), and an ICMP
-/// error up to the quoted ports (56).
-const MAX_READ_LEN: u32 = 160;
+/// error up to the quoted ports (64).
+const MAX_READ_LEN: u32 = 168;
 
 /// The "Hdr Ext Len" of an extension header of 64 bytes (RFC 8200, section 4.3).
 const MAX_EXTENSION_LEN: u8 = 7;
@@ -32,24 +32,17 @@ pub(super) const IPV6_OPTIONS: [u8; 3] = [
 ];
 pub(super) const IPV6_FRAGMENT: u8 = libc::IPPROTO_FRAGMENT as u8;
 
-/// The protocol identifiers of VLAN tags (IEEE 802.1Q).
-const TAGS: [i32; 2] = [libc::ETH_P_8021Q, libc::ETH_P_8021AD];
-
-/// The last bytes of an ARP packet, of an IPv6 fragment header, and of the TCP flags in IPv6.
-const END_OF_ARP: Field = Field::network(27, KeyType::Integer(1));
+/// The last bytes of an IPv6 fragment header, and of the TCP flags in IPv6.
 const END_OF_FRAGMENT_HEADER: Field = Field::network(47, KeyType::Integer(1));
 const END_OF_IPV6_FLAGS: Field = Field::network(53, KeyType::Integer(1));
 
-/// Returns the rules that drop frames with two VLAN tags, in which the kernel finds the headers at
-/// offsets that depend on its version.
-pub(super) fn check_tags(direction: Direction) -> Vec<Rule> {
-    let ether_type = |offset| Field::link(offset, KeyType::Integer(2));
-    let mut rules = Vec::new();
-    for outer in TAGS {
-        let tagged = Rule::new().equals(&ether_type(12), (outer as u16).to_be_bytes());
-        rules.push(tagged.jump(&tags_chain(direction)));
-    }
-    rules
+/// Returns the rule that drops frames with two VLAN tags, and lets all others continue.
+pub(super) fn check_tags(direction: Direction) -> Rule {
+    // Bit 15 is set in the EtherTypes of both tags, but not in those of IPv4 and ARP.
+    let ether_type = Field::link(12, KeyType::Integer(2));
+    Rule::new()
+        .any_bit(&ether_type, &[0x80, 0])
+        .jump(&tags_chain(direction))
 }
 
 /// Copies a packet up to where its TCP flags would be if it has no options. Does not match if that
@@ -111,18 +104,18 @@ pub(super) fn copy() -> Vec<Rule> {
 
 pub(super) fn add_chains(chains: &mut Chains) {
     for direction in Direction::BOTH {
-        let inner = Field::link(16, KeyType::Integer(2));
         let mut rules = Vec::new();
-        for tag in TAGS {
-            let tagged_twice = Rule::new().equals(&inner, (tag as u16).to_be_bytes());
-            rules.push(tagged_twice.goto(&count::malformed_chain(direction)));
+        for rule in Rule::tagged_twice() {
+            rules.push(rule.goto(&count::malformed_chain(direction)));
         }
         chains.add(tags_chain(direction), rules);
     }
 
     let malformed = count::malformed_chain(Direction::Sent);
     let rules = vec![
-        Rule::new().store_back(&END_OF_ARP).then(Verdict::Return),
+        Rule::new()
+            .store_back(&Field::ARP_TARGET_ADDRESS)
+            .then(Verdict::Return),
         Rule::new().goto(&malformed),
     ];
     chains.add(format!("{COPY}-arp"), rules);

@@ -26,6 +26,9 @@ pub(super) const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 /// The first byte of an IPv4 header without options.
 pub(super) const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
 
+/// Length of the IPv6 fragment header (RFC 8200, section 4.5).
+pub(super) const IPV6_FRAGMENT_HEADER_LEN: u16 = 8;
+
 /// Length of the header that precedes the quoted packet in an ICMP error (RFC 792 and RFC 4443).
 pub(super) const ICMP_HEADER_LEN: u32 = 8;
 
@@ -197,10 +200,23 @@ impl Ip {
     /// The peer's MAC address is that of the error's sender. The ports are in the right place only
     /// if the quoted packet has no options or extension headers.
     pub(super) fn quoted(&self) -> View {
-        let network = |offset, kind| Field::transport(ICMP_HEADER_LEN + offset, kind);
-        let transport = |offset, kind| network(self.header_len + offset, kind);
+        self.quoted_at(self.protocol_offset, self.header_len)
+    }
 
-        let protocol = network(self.protocol_offset, KeyType::Protocol);
+    /// Like [`quoted`](Self::quoted), for an IPv6 packet with a fragment header.
+    pub(super) fn quoted_fragment(&self) -> View {
+        debug_assert_eq!(self.version, 6);
+        self.quoted_at(
+            self.header_len,
+            self.header_len + u32::from(IPV6_FRAGMENT_HEADER_LEN),
+        )
+    }
+
+    fn quoted_at(&self, protocol_offset: u32, transport_offset: u32) -> View {
+        let network = |offset, kind| Field::transport(ICMP_HEADER_LEN + offset, kind);
+        let transport = |offset, kind| network(transport_offset + offset, kind);
+
+        let protocol = network(protocol_offset, KeyType::Protocol);
         let own_ping = Rule::new()
             .equals(&protocol, [self.icmp])
             .equals(&transport(0, KeyType::Integer(1)), [self.echo_request]);

@@ -302,17 +302,16 @@ impl<'a> Replies<'a> {
     }
 
     /// Matches the ICMP errors that quote a recorded request.
-    pub(super) fn errors(&self) -> Vec<Rule> {
-        let quoted = self.ip.quoted();
+    pub(super) fn errors(&self, quoted: &View) -> Vec<Rule> {
         let mut rules = Vec::new();
         for binding in Binding::BOTH {
-            let key = connection_key(&quoted, binding);
-            let recorded = self.is_recorded(&quoted, binding, &key, Set::Connections);
+            let key = connection_key(quoted, binding);
+            let recorded = self.is_recorded(quoted, binding, &key, Set::Connections);
             rules.push(Rule::new().equals(&quoted.protocol, [TCP]).and(&recorded));
 
-            for kind in self.datagrams(&quoted) {
-                let key = datagram_key(&quoted, binding, &kind.port);
-                let recorded = self.is_recorded(&quoted, binding, &key, Set::Datagrams);
+            for kind in self.datagrams(quoted) {
+                let key = datagram_key(quoted, binding, &kind.port);
+                let recorded = self.is_recorded(quoted, binding, &key, Set::Datagrams);
                 rules.push(kind.matches.and(&recorded));
             }
         }

@@ -16,8 +16,8 @@ use ipnet::IpNet;
 use super::chains::Chains;
 use super::headers::{IPV6_FRAGMENT, IPV6_OPTIONS};
 use super::packet::{
-    Direction, ICMP_HEADER_LEN, IPV4, IPV6, Ip, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION,
-    VERSIONS,
+    Direction, ICMP_HEADER_LEN, IPV4, IPV4_WITHOUT_OPTIONS, IPV6, Ip, NEIGHBOUR_ADVERTISEMENT,
+    NEIGHBOUR_SOLICITATION, VERSIONS,
 };
 use super::{count, fragments, headers, peers};
 use crate::linux::nftables::{Field, KeyType, Rule, Verdict, octets};
@@ -67,7 +67,7 @@ pub(super) fn validate(port: &PortRules, direction: Direction, next: &str) -> Ve
     };
 
     // Most traffic leaves the chain here.
-    let mut rules = headers::check_tags(direction);
+    let mut rules = vec![headers::check_tags(direction)];
     if direction == Direction::Sent && IPV6.is_used_by(port) {
         rules.push(headers::prepare_plain());
     }
@@ -332,9 +332,18 @@ impl Check<'_> {
 fn unverifiable_messages() -> Vec<Rule> {
     let mut rules = Vec::from(VERSIONS.map(|ip| ip.icmp_type(ip.redirect)));
 
+    // Options would move the ports of a quoted packet.
+    let quoted_first_byte = Field::transport(ICMP_HEADER_LEN, KeyType::Integer(1));
+    for types in IPV4.errors {
+        rules.push(
+            IPV4.icmp(types)
+                .differs(&quoted_first_byte, [IPV4_WITHOUT_OPTIONS]),
+        );
+    }
+
     // An extension header of a quoted packet can name its real destination.
     let quoted_header = IPV6.quoted().protocol;
-    let after_fragment_header = Field::transport(ICMP_HEADER_LEN + 40, KeyType::Protocol);
+    let after_fragment_header = IPV6.quoted_fragment().protocol;
     let extensions = IPV6_OPTIONS.into_iter().chain([libc::IPPROTO_AH as u8]);
     for types in IPV6.errors {
         let quotes_fragment = IPV6.icmp(types).equals(&quoted_header, [IPV6_FRAGMENT]);

@@ -107,7 +107,7 @@ impl PolicyState {
         let matches = |party: &Party| {
             party.mac == mac
                 && party.segment == *segment
-                && party.all_addresses().any(|own| own == address)
+                && party.source_addresses().any(|own| own == address)
         };
         let mut side = Side {
             party: None,

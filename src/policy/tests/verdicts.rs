@@ -372,6 +372,22 @@ fn errors_pass_only_from_where_the_quoted_packet_went() {
             }
         }
 
+        // An allowed client cannot report about another port, wherever the quoted header puts it.
+        let response = bench.packet(3, 1, is_ipv6, "80").reply();
+        let denied = bench.packet(3, 1, is_ipv6, "81").reply();
+        for (packet, expected) in [(response, true), (denied, false)] {
+            let mut error = packet.too_big(addresses(&bench, 3));
+            error
+                .transport
+                .splice(8.., fragments(&packet)[0][14..].to_vec());
+            assert_eq!(bench.passes(3, 1, &error), expected, "{error:?}");
+
+            if !is_ipv6 {
+                error.transport[8] += 1;
+                assert!(!bench.passes(3, 1, &error));
+            }
+        }
+
         // Nor can a container report about the other direction, to a client without policy.
         let request = bench.packet(2, 1, is_ipv6, "80");
         assert!(!bench.passes(0, 2, &request.too_big(addresses(&bench, 0))));
@@ -597,6 +613,19 @@ fn the_bridge_does_not_learn_a_spoofed_mac_address() {
     let mut packet = bench.packet(3, 2, false, "80");
     packet.to.0 = VIRTUAL_MAC;
     assert!(bench.passes(3, 2, &packet));
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_flow_has_a_verdict_for_each_ip_version() {
+    let mut bench = Bench::with_labels(&[(1, "10.40.0.3:80")]);
+    for is_ipv6 in VERSIONS {
+        bench.passes(3, 1, &bench.packet(3, 1, is_ipv6, "80"));
+    }
+
+    let expected =
+        ["allowed", "denied"].map(|verdict| format!("shop/web shop/db 80/tcp {verdict}"));
+    assert_eq!(Vec::from_iter(flows(&bench).into_keys()), expected);
 }
 
 #[test]
