@@ -8,7 +8,7 @@
 mesh_up 3 WEAVE_PASSWORD=correct-horse
 # Capture all traffic of hosts 1 and 3. That includes everything the relay sees.
 for number in 1 3; do
-  on $number tcpdump -Uni eth0 -s 0 -B 65536 -w "$WORK/wire$number.pcap" >/dev/null 2>"$WORK/dump$number" &
+  on $number tcpdump -Uni eth0 -s 0 -B 262144 -w "$WORK/wire$number.pcap" >/dev/null 2>"$WORK/dump$number" &
   dumps[number]=$!
   wait_for 5 grep -q listening "$WORK/dump$number"
 done
