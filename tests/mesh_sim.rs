@@ -1102,8 +1102,8 @@ fn exactly_one_of_two_clones_regenerates_its_identity() {
         let key = sim.nodes[1].seed;
         let clone = sim.add(&setup, Some(key));
         sim.target(clone, &[(seed % 5) as usize]);
-        let given_up = |sim: &Sim| sim.nodes[1].cloned || sim.nodes[clone].cloned;
-        sim.run_until("detecting the duplicate", ms(10_000), given_up);
+        let has_noticed = |sim: &Sim| sim.nodes[1].cloned || sim.nodes[clone].cloned;
+        sim.run_until("detecting the duplicate", ms(10_000), has_noticed);
         let loser = if sim.nodes[1].cloned { 1 } else { clone };
         let winner = if loser == 1 { clone } else { 1 };
         let new = sim.rng.random();

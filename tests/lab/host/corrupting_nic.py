@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Forwards frames between two interfaces, emulating a NIC with broken checksum offload.
 
-usage: damaging_card.py IF1 IF2
+usage: corrupting_nic.py IF1 IF2
 
 The kernel offloads the checksums of container traffic to the NIC. Many NICs and drivers get them
 wrong inside VXLAN (VMware's vmxnet3, Intel's ice, some virtio hosts), so ping works but TCP does

@@ -7,7 +7,7 @@ two_hosts
 for host in a b; do
   inside $host ethtool -K eth0 tso off gso off tx-udp-segmentation off tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off >/dev/null
 done
-background middle python3 "$LIB/../host/damaging_card.py" a b
+background middle python3 "$LIB/../host/corrupting_nic.py" a b
 daemons 'a b' '100.64.0.1 100.64.0.2'
 expose a 10.40.0.1/16
 expose b 10.40.0.2/16
