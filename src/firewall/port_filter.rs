@@ -103,6 +103,20 @@ impl Ports {
 
         let from_container = container_port(&Field::INPUT_INTERFACE);
         let loopback = to_loopback().and(&from_container);
+
+        // A frame can refer to memory that its sender still writes to, so copy what the rules read.
+        // The kernel locates the ports anew in each hook, so the IP header is copied a hook earlier.
+        for (ether_type, destination) in [
+            (libc::ETH_P_IP, Field::IPV4_DESTINATION),
+            (libc::ETH_P_IPV6, Field::IPV6_DESTINATION),
+        ] {
+            let packet = from_container.clone().ether_type(ether_type);
+            batch.add_rule("prerouting", &packet.store_back(&destination));
+        }
+        let copy_ports = from_container.clone().store_back(&Field::DESTINATION_PORT);
+        for chain in ["input", "forward"] {
+            batch.add_rule(chain, &copy_ports);
+        }
         batch.add_rule("prerouting", &loopback.count_and_drop());
 
         // Containers may still use these port numbers with each other.

@@ -29,3 +29,4 @@ pub(crate) mod sysctl;
 pub mod tap;
 pub(crate) mod tcp;
 pub(crate) mod udp;
+pub(crate) mod user_namespace;

@@ -34,6 +34,7 @@ use crate::common::warnings::Warning;
 use crate::firewall::gateway_guard::GatewayGuard;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::NftError;
+use crate::linux::user_namespace;
 use crate::mesh::{Key, MeshEvent, MeshEvents};
 use crate::network::{AccessOptions, Networks, Ports};
 
@@ -311,6 +312,13 @@ impl Enforcer {
 
             let recent = flows.recent_violations(Instant::now());
             status.warnings.extend(state.violation_warnings(&recent));
+            if !status.protected.is_empty() && !user_namespace::is_initial() {
+                status.warnings.push(Warning::new(
+                    "network policy may not hold against containers with NET_ADMIN, because this \
+                     host runs in a user namespace",
+                    "do not give untrusted containers that capability",
+                ));
+            }
 
             match inner.gaps.lock().clone() {
                 Some(gaps) => status.add_gaps(gaps),

@@ -11,6 +11,7 @@ use super::expr::{Expr, Verdict};
 use super::field::Field;
 use super::key_type::{KeyType, interface_name};
 use crate::linux::nfnetlink::{Attributes, octets};
+use crate::linux::user_namespace;
 
 /// A sequence of matches and actions. The kernel evaluates them in order, and continues with the
 /// next rule at the first one that does not match or fails.
@@ -191,7 +192,12 @@ impl Rule {
 
     /// Stores a field of the network or transport header back into the packet, which makes the
     /// kernel copy the packet up to there if it is shared. Fails if the kernel refuses the store.
+    ///
+    /// In a user namespace, newer kernels reject every rule with a store, so it is left out there.
     pub fn store_back(self, field: &Field) -> Self {
+        if !user_namespace::is_initial() {
+            return self.has(field);
+        }
         self.load(field)
             .with(Expr::Store(Box::new(field.load.clone())))
     }
