@@ -18,8 +18,8 @@ for_tests=(
 # Tools that Debian does not package are installed here.
 tools=/opt/weave-net-tools
 from_conda_forge=(actionlint=1.7.12 cargo-deny=0.19.0)
-# Stays out of PATH, where Debian's Compose 1.29 serves the oldest engine.
-compose=docker-compose=5.5.1
+# These stay out of PATH, where Debian's Compose 1.29 serves the oldest engine.
+for_cases=(docker-compose=5.5.1 etcd=3.4.16)
 case ${1:-} in
   '') ;;
   demo) packages+=("${for_lab[@]}") ;;
@@ -28,6 +28,16 @@ case ${1:-} in
   tests) packages+=("${for_lab[@]}" "${for_tests[@]}") ;;
   *) echo "deps: expected 'demo', 'kernels', 'release', 'tests' or nothing, got '$1'" >&2; exit 1 ;;
 esac
+
+unpack() { # PACKAGE: into a directory of its name below $tools
+  local downloads
+  downloads=$(mktemp -d)
+  apt-get -qq update
+  (cd "$downloads" && apt-get -qq -o APT::Sandbox::User=root download "$1")
+  mkdir -p $tools
+  dpkg -x "$downloads/$1"_*.deb "$tools/$1"
+  rm -r "$downloads"
+}
 
 if ! command -v apt-get >/dev/null; then
   echo "deps: this system has no apt, so nothing is installed. You need Rust 1.95 and the equivalents of: ${packages[*]}" >&2
@@ -82,13 +92,13 @@ if [[ ${1:-} == release || ${1:-} == tests ]] && ! cmp -s "$requirements" $tools
   cp "$requirements" $tools/python/
 fi
 
-# Only `make check` and one lab case need these, so the rest must remain usable without them.
-if [[ ${1:-} == tests && $(cat $tools/conda/installed 2>/dev/null) != "${from_conda_forge[*]} $compose" ]]; then
+# Only `make check` and a few lab cases need these, so the rest must remain usable without them.
+if [[ ${1:-} == tests && $(cat $tools/conda/installed 2>/dev/null) != "${from_conda_forge[*]} ${for_cases[*]}" ]]; then
   if command -v micromamba >/dev/null; then
     rm -rf $tools/conda
-    micromamba create --quiet --yes --prefix $tools/conda --override-channels --channel conda-forge "${from_conda_forge[@]}" $compose
+    micromamba create --quiet --yes --prefix $tools/conda --override-channels --channel conda-forge "${from_conda_forge[@]}" "${for_cases[@]}"
     for tool in "${from_conda_forge[@]}"; do ln -sf "$tools/conda/bin/${tool%=*}" /usr/local/bin/; done
-    echo "${from_conda_forge[*]} $compose" >$tools/conda/installed
+    echo "${from_conda_forge[*]} ${for_cases[*]}" >$tools/conda/installed
   elif ! hash "${from_conda_forge[@]%=*}" 2>/dev/null; then
     echo "deps: 'make check' needs ${from_conda_forge[*]}, which Debian does not package." >&2
     echo "deps: install micromamba and repeat this command, or put the tools' own release binaries in /usr/local/bin" >&2
@@ -99,15 +109,12 @@ if [[ ${1:-} == tests ]]; then
   if command -v rustup >/dev/null && ! { cargo clippy --version && cargo fmt --version; } >/dev/null 2>&1; then
     rustup component add clippy rustfmt
   fi
-  # Install only the binary: the package would start a registry on port 5000 at every boot.
+  # These packages are only unpacked, because they would start a server at every boot.
   if ! command -v docker-registry >/dev/null; then
-    unpacked=$(mktemp -d)
-    trap 'rm -rf "$unpacked"' EXIT
-    apt-get -qq update
-    (cd "$unpacked" && apt-get -qq -o APT::Sandbox::User=root download docker-registry)
-    dpkg -x "$unpacked"/docker-registry_*.deb "$unpacked"
-    install -m 755 "$unpacked/usr/bin/docker-registry" /usr/local/bin/
+    unpack docker-registry
+    install -m 755 $tools/docker-registry/usr/bin/docker-registry /usr/local/bin/
   fi
+  [[ -x $tools/nginx/usr/sbin/nginx ]] || unpack nginx
 fi
 
 # Install the target's standard library from the same source as the toolchain.

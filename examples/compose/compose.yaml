@@ -10,10 +10,6 @@ services:
   client:
     image: ${IMAGE:-busybox:stable}
     command: wget -q -O - http://web
-    # Docker resolves only the services on this host, and weaveDNS resolves the others.
-    # `weave dns-args` prints the values for your host.
-    dns: ${DNS_SERVER:-172.17.0.1}
-    dns_search: weave.local
 
 networks:
   # `weave launch` creates this network, which spans all hosts.

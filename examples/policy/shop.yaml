@@ -7,9 +7,6 @@ x-tier: &tier
   labels:
     # With "true", the flows of the container are recorded and none is denied.
     works.weave.audit: ${AUDIT:-false}
-  # On standalone hosts, weaveDNS resolves the services on other hosts.
-  dns: ${DNS_SERVER:-172.17.0.1}
-  dns_search: weave.local
   # As PID 1, the shell ignores SIGTERM.
   stop_signal: SIGKILL
 

@@ -16,7 +16,6 @@ mod interface;
 mod pool_conflict;
 mod reconciler;
 mod record;
-mod runtime;
 mod status;
 mod wrong_subnet;
 
@@ -42,6 +41,7 @@ use crate::common::warnings::{Warning, Warnings};
 use crate::config::Paths;
 use crate::datapath::HostDatapath;
 use crate::docker::engine::{ContainerDetail, Engine};
+use crate::docker::runtime;
 use crate::docker::workloads::Workloads;
 use crate::ipam::Ipam;
 use crate::network::{AddressSpec, Networks};
@@ -361,7 +361,7 @@ fn check_attachable(name: &str, container: &ContainerDetail) -> Result<(), Attac
         return Err(refused(reason));
     }
 
-    if runtime::is_gvisor(container) {
+    if runtime::is_gvisor(&container.host_config.runtime, container.state.pid) {
         return Err(refused(format!(
             "cannot attach container {name}: it runs under gVisor, which ignores interfaces added \
              after the start; start it with `--network` instead"

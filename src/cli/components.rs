@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::client::Client;
 use super::error::CommandError;
 use crate::datapath;
-use crate::dns::{self, DnsStatus};
+use crate::dns::DnsStatus;
 use crate::docker::engine::Engine;
 use crate::ipam::pools::DEFAULT_NETWORK;
 use crate::proxy::ListenerStatus;
@@ -162,13 +162,14 @@ fn datapath_failure(report: &Report) -> Option<Failure> {
 }
 
 fn dns_failure(report: &Report) -> Option<Failure> {
-    let cause = report.dns.as_ref()?.listening.as_ref().err()?;
-    // With `dockerd --bridge=none`, there is no bridge to listen on until a container starts.
-    if *cause == dns::no_bridge_reason() {
+    let dns = report.dns.as_ref()?;
+    let cause = dns.listening.as_ref().err()?;
+    // Most containers do not need the server, so another one may keep the default address.
+    if !dns.server_required && cause != DnsStatus::STARTING {
         return None;
     }
 
-    let remedy = "free the address, change --dns-listen-address, or launch with --no-dns";
+    let remedy = "free the address, or change --dns-listen-address";
     Some(Failure::listener(
         "weaveDNS",
         cause,

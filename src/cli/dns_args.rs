@@ -1,4 +1,6 @@
-//! `weave dns-args`: prints the `docker run` flags that configure a container to use weaveDNS.
+//! `weave dns-args`: prints the `docker run` flags that make a container query the weaveDNS server.
+//!
+//! Only containers whose queries cannot be intercepted need them.
 
 use clap::Args;
 

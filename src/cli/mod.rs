@@ -192,7 +192,7 @@ enum Command {
     Purge,
     /// List the containers on this host and their IP addresses
     Ps(ps::Ps),
-    /// Print the `docker run` flags that configure a container to use weaveDNS
+    /// Print the `docker run` flags for a container that must query the weaveDNS server
     DnsArgs(dns_args::DnsArgs),
     /// Show the CLI and daemon versions
     Version(status::Version),

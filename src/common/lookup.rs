@@ -92,6 +92,11 @@ pub(crate) fn short_id(id: &str) -> &str {
     id.get(..SHORT_ID_LEN).unwrap_or(id)
 }
 
+/// Returns whether `text` has the form of a [`short_id`], in any case.
+pub(crate) fn is_short_id(text: &str) -> bool {
+    text.len() == SHORT_ID_LEN && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

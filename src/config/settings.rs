@@ -208,9 +208,9 @@ settings! {
     "WEAVE_DEFAULT_NETWORK", "--default-network" => Switch default_network: bool = false;
         switch,
 
-    /// Resolve container names across hosts (weaveDNS)
-    "WEAVE_DNS", "--dns" => Switch dns: bool = false;
-        switch,
+    /// Also serve container names on port 53 (true), or do not resolve them across hosts (false)
+    "WEAVE_DNS", "--dns" => Switch dns: Option<bool> = None, "only inside containers";
+        some(switch),
 
     /// Disable weaveDNS
     "--no-dns", "--without-dns" => Switch no_dns: bool = false;
@@ -429,6 +429,16 @@ impl Settings {
             PASSWORD => self.password_state.to_string(),
             _ => (setting.show)(self),
         }
+    }
+
+    /// Returns whether weaveDNS is enabled, which it is by default.
+    pub(crate) fn resolves_names(&self) -> bool {
+        self.dns != Some(false) && !self.no_dns
+    }
+
+    /// Returns whether weaveDNS also runs its server, which takes a port of the host.
+    pub(crate) fn serves_names(&self) -> bool {
+        self.dns == Some(true) && !self.no_dns
     }
 
     /// Returns the subnet for networks that do not specify one.

@@ -38,7 +38,7 @@ pub(crate) struct Executor {
     pub(crate) mesh: Mesh,
     pub(crate) ipam: Ipam,
     pub(crate) policy: Enforcer,
-    /// The weaveDNS server, if enabled.
+    /// weaveDNS, if enabled.
     pub(crate) dns: Option<Dns>,
     pub(crate) attachments: Attachments,
     /// Serialises updates to the stored targets.

@@ -3,14 +3,15 @@
 use tokio::task::JoinSet;
 
 use super::context::DaemonContext;
-use crate::dns::{Dns, DnsConfig};
+use crate::common::warnings::Warning;
+use crate::dns::{Dns, DnsConfig, Interceptor};
 use crate::mesh::{Kind, Mesh};
 use crate::resolver::Resolver;
 
-/// Starts the weaveDNS server, unless the settings disable it.
+/// Starts weaveDNS, unless the settings disable it.
 pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()>) -> Option<Dns> {
     let settings = &context.settings;
-    if !settings.dns || settings.no_dns {
+    if !settings.resolves_names() {
         return None;
     }
 
@@ -18,12 +19,30 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()
         id: mesh.id(),
         domain: settings.dns_domain.clone(),
         ttl: settings.dns_ttl,
+        has_server: settings.serves_names(),
         listen: settings.dns_listen_address,
         resolver: Resolver::new(context.paths.clone()),
     };
     let dns = Dns::start(&config, context.store.clone(), mesh.publisher());
 
     tasks.spawn(dns.clone().follow(mesh.subscribe_to(&[Kind::NAME])));
-    tasks.spawn(dns.clone().serve(config));
+    if config.has_server {
+        tasks.spawn(dns.clone().serve(config));
+    }
     Some(dns)
+}
+
+/// Starts intercepting the queries of containers. Sets a warning if that fails.
+pub(super) fn start_interceptor(context: &DaemonContext, dns: &Dns) -> Option<Interceptor> {
+    match Interceptor::start(dns, context.paths.run()) {
+        Ok(interceptor) => Some(interceptor),
+        Err(error) => {
+            let warning = Warning::new(
+                format!("containers cannot resolve names on other hosts: no thread: {error}"),
+                "raise the daemon's limits on threads and open files, and restart it",
+            );
+            context.warnings.set("dns thread", warning);
+            None
+        }
+    }
 }

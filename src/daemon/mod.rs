@@ -31,7 +31,7 @@ use crate::common::warnings::Warning;
 use crate::config::{Paths, Rejected, Settings};
 use crate::control::{Executor, Targets, socket};
 use crate::datapath::{self, DatapathConfig, HostDatapath, namespace_pin};
-use crate::dns::Dns;
+use crate::dns::{Dns, Interceptor};
 use crate::docker::workloads::Workloads;
 use crate::firewall::reconciler::Firewall;
 use crate::ipam::Ipam;
@@ -44,7 +44,6 @@ use crate::policy::{self, Enforcer};
 use crate::proxy::{Proxy, bind_mounts};
 use crate::reconcile;
 use crate::reconcile::certificate::Certificates;
-use crate::reconcile::dns_reachability::DnsReachability;
 use crate::resolver::Resolver;
 use crate::services::Services;
 use crate::status::{Collector, http};
@@ -67,8 +66,9 @@ struct Daemon {
     workloads: Workloads,
     ipam: Ipam,
     services: Services,
-    /// The weaveDNS server, if enabled.
+    /// weaveDNS, if enabled.
     dns: Option<Dns>,
+    interceptor: Option<Interceptor>,
     proxy: Proxy,
     datapath: Arc<HostDatapath>,
     path_mtus: Arc<Mutex<PathMtus>>,
@@ -214,6 +214,10 @@ async fn build(
     let ipam = ipam::start(&context, &mesh)
         .with_networks(networks.clone())
         .with_mesh(mesh.clone());
+    let dns = dns::start(&context, &mesh, tasks);
+    let interceptor = dns
+        .as_ref()
+        .and_then(|dns| dns::start_interceptor(&context, dns));
 
     // Release the requests that Docker has made so far. They need nothing that follows.
     context.drivers.send_replace(Some(Drivers {
@@ -222,6 +226,7 @@ async fn build(
         engine: context.engine.clone(),
         policy: policy.clone(),
         workloads: workloads.clone(),
+        interceptor: interceptor.clone(),
     }));
     tasks.spawn(context.notify_when_ready());
 
@@ -239,8 +244,7 @@ async fn build(
         },
         &context.paths,
     );
-    let dns = dns::start(&context, &mesh, tasks);
-    let proxy = start_proxy(&context, dns.clone(), tasks);
+    let proxy = start_proxy(&context, tasks);
 
     let daemon = Daemon {
         context,
@@ -251,6 +255,7 @@ async fn build(
         ipam,
         services,
         dns,
+        interceptor,
         proxy,
         datapath,
         path_mtus: Arc::default(),
@@ -324,8 +329,8 @@ fn start_services(context: &DaemonContext, mesh: &Mesh, networks: &Networks) -> 
 }
 
 /// Starts the Docker API proxy, which listens only while it is enabled.
-fn start_proxy(context: &DaemonContext, dns: Option<Dns>, tasks: &mut JoinSet<()>) -> Proxy {
-    let proxy = Proxy::new(context.settings.clone(), context.paths.clone(), dns);
+fn start_proxy(context: &DaemonContext, tasks: &mut JoinSet<()>) -> Proxy {
+    let proxy = Proxy::new(context.settings.clone(), context.paths.clone());
     tasks.spawn(proxy.clone().serve(context.toggles.proxy()));
     tasks.spawn(bind_mounts::refresh(
         context.settings.proxy_addresses(),
@@ -358,6 +363,7 @@ fn reconcile_context(daemon: &Daemon) -> reconcile::Context {
         services: daemon.services.clone(),
         ipam: daemon.ipam.clone(),
         dns: daemon.dns.clone(),
+        interceptor: daemon.interceptor.clone(),
         attachments: daemon.attachments.clone(),
     }
 }
@@ -406,23 +412,7 @@ fn serve_status(daemon: &Daemon, tasks: &mut JoinSet<()>) {
         targets: Default::default(),
     };
     let path = context.paths.control_socket();
-    let control = socket::serve(path, Arc::new(executor), warnings.clone());
-
-    if let Some(dns) = &daemon.dns {
-        let reachability = DnsReachability {
-            dns: dns.clone(),
-            engine: context.engine.clone(),
-            paths: context.paths.clone(),
-            warnings: warnings.clone(),
-        };
-        tasks.spawn(async move {
-            // `weave launch` prints the warnings as soon as the control socket answers.
-            reachability.first_check().await;
-            tokio::join!(control, reachability.run());
-        });
-    } else {
-        tasks.spawn(control);
-    }
+    tasks.spawn(socket::serve(path, Arc::new(executor), warnings.clone()));
 
     if let Some(address) = context.settings.status_addr {
         tasks.spawn(http::serve(address, status, warnings.clone()));

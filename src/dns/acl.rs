@@ -10,6 +10,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 
 use super::local::LocalContainer;
+use super::sandbox::Sandbox;
 
 /// An identified client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,6 +19,8 @@ pub(super) enum Client<'a> {
     Host,
     /// A container, or several containers that share the source address.
     Container(&'a [Arc<LocalContainer>]),
+    /// A container whose query was intercepted in its network namespace.
+    Sandbox(&'a Sandbox),
 }
 
 /// The classification of a query's source address.
@@ -64,12 +67,15 @@ impl Acl {
         }
     }
 
-    /// Returns the source addresses of the containers that are on one of our networks.
-    pub(super) fn attached_addresses(&self) -> BTreeSet<IpAddr> {
-        let is_attached = |container: &Arc<LocalContainer>| !container.segments.is_empty();
+    /// Returns the source addresses of the containers that are on one of our networks, and have
+    /// `server` among their DNS servers.
+    pub(super) fn clients_of(&self, server: IpAddr) -> BTreeSet<IpAddr> {
+        let is_client = |container: &Arc<LocalContainer>| {
+            !container.segments.is_empty() && container.nameservers.contains(&server)
+        };
         self.containers
             .iter()
-            .filter(|(_, containers)| containers.iter().any(is_attached))
+            .filter(|(_, containers)| containers.iter().any(is_client))
             .map(|(address, _)| *address)
             .collect()
     }

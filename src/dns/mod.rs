@@ -1,8 +1,11 @@
 //! weaveDNS: service discovery for containers across hosts.
 //!
 //! Each peer registers the names of its own containers, and the mesh replicates them to all peers.
-//! The server answers queries from containers and the host out of its local replica, and forwards
-//! all other names to the host's DNS servers.
+//! Queries are answered from the local replica, and arrive in two ways:
+//!
+//! - Those that containers send to Docker's embedded DNS server are intercepted (`intercept/`).
+//! - The host, and containers that were started with `weave dns-args`, query the server
+//!   (`server/`). It forwards external names to the host's DNS servers.
 
 mod acl;
 mod answer;
@@ -13,8 +16,10 @@ pub mod fuzz;
 #[cfg(test)]
 mod golden;
 mod host;
+mod intercept;
 mod local;
 mod record;
+mod sandbox;
 mod server;
 mod status;
 mod table;
@@ -29,16 +34,18 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use thiserror::Error;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Semaphore, watch};
 use tracing::{debug, info, warn};
 
 use self::acl::Client;
 use self::answer::Zone;
 use self::counters::Counters;
 pub(crate) use self::host::no_bridge_reason;
+pub(crate) use self::intercept::{Interceptor, Outcomes};
 use self::local::{AddedName, Local};
 pub use self::local::{LocalChanges, LocalContainer};
 pub use self::record::Binding;
+pub(crate) use self::sandbox::{OtherNames, Sandbox, SandboxNetwork, Sandboxes};
 use self::server::Server;
 pub use self::status::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry, DnsStatus};
 use self::table::{Table, tree_key};
@@ -106,7 +113,9 @@ pub struct DnsConfig {
     pub domain: DnsName,
     /// The TTL of answers in seconds.
     pub ttl: u32,
-    /// The listen address. Defaults to port 53 on Docker's bridge.
+    /// Whether to run the server, besides intercepting queries.
+    pub has_server: bool,
+    /// The server's address. Defaults to port 53 on Docker's bridge.
     pub listen: Option<SocketAddr>,
     /// Reads the host's resolver configuration.
     pub resolver: Resolver,
@@ -129,6 +138,7 @@ impl DnsConfig {
             id: PeerId::from_bytes([1; 16]),
             domain: "weave.local".parse().unwrap(),
             ttl: 1,
+            has_server: true,
             listen: None,
             resolver: Resolver::new(crate::config::Paths::below(dir)),
         }
@@ -174,6 +184,9 @@ pub enum DnsError {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum ListenError {
+    /// The settings do not ask for the server.
+    #[error("WEAVE_DNS is not set to true")]
+    Disabled,
     /// The server has not tried to bind its address yet.
     #[error("{}", DnsStatus::STARTING)]
     Starting,
@@ -227,7 +240,10 @@ struct Shared {
     forwarded: Arc<Semaphore>,
     counters: Counters,
     listening: Mutex<Result<SocketAddr, ListenError>>,
-    listening_changed: Notify,
+    /// Whether the settings name the server's address.
+    has_explicit_address: bool,
+    /// The sandboxes in which the [`Interceptor`] has tried to divert queries.
+    outcomes: watch::Sender<Outcomes>,
     fallbacks: Mutex<Vec<IpAddr>>,
     /// Wakes the held queries whenever names or containers change.
     changes: watch::Sender<()>,
@@ -240,7 +256,7 @@ impl std::fmt::Debug for Shared {
 }
 
 impl Dns {
-    /// Loads the added names from `store`. Call [`serve`](Self::serve) to start answering queries.
+    /// Loads the added names from `store`. Call [`serve`](Self::serve) to start the server.
     pub fn start(
         config: &DnsConfig,
         store: Store,
@@ -248,6 +264,11 @@ impl Dns {
     ) -> Self {
         let added = DOCUMENT.load(&store);
 
+        let not_listening = if config.has_server {
+            ListenError::Starting
+        } else {
+            ListenError::Disabled
+        };
         let table = Table::new(config.id, &config.domain);
         let shared = Shared {
             zone: RwLock::new(Zone::new(config.domain.clone(), config.ttl, table)),
@@ -257,8 +278,9 @@ impl Dns {
             waiting: Arc::new(Semaphore::new(MAX_WAITING)),
             forwarded: Arc::new(Semaphore::new(MAX_FORWARDED)),
             counters: Counters::default(),
-            listening: Mutex::new(Err(ListenError::Starting)),
-            listening_changed: Notify::new(),
+            listening: Mutex::new(Err(not_listening)),
+            has_explicit_address: config.has_server && config.listen.is_some(),
+            outcomes: watch::Sender::default(),
             fallbacks: Mutex::default(),
             changes: watch::channel(()).0,
         };
@@ -390,20 +412,9 @@ impl Dns {
         self.shared.listening.lock().clone()
     }
 
-    /// Waits until [`listening`](Self::listening) has changed since the previous call. Supports a
-    /// single waiter.
-    pub(crate) async fn listening_changed(&self) {
-        self.shared.listening_changed.notified().await;
-    }
-
-    /// The name servers, at most two, that containers should use when weaveDNS does not respond.
-    pub(crate) fn fallbacks(&self) -> Vec<IpAddr> {
-        self.shared.fallbacks.lock().clone()
-    }
-
-    /// The source addresses of the local containers that are on one of our networks.
-    pub(crate) fn client_addresses(&self) -> BTreeSet<IpAddr> {
-        self.shared.read(|zone| zone.acl.attached_addresses())
+    /// Returns the source addresses of the local containers that query the server at `server`.
+    pub(crate) fn clients_of(&self, server: IpAddr) -> BTreeSet<IpAddr> {
+        self.shared.read(|zone| zone.acl.clients_of(server))
     }
 
     /// Returns all entries, sorted by their labels from right to left.
@@ -429,16 +440,26 @@ impl Dns {
     /// because only the mesh knows it.
     pub fn status(&self) -> DnsStatus {
         let shared = &self.shared;
-        let listening = self.listening().map_err(|error| error.to_string());
+        let listening = self.listening();
+        let has_clients = match &listening {
+            Ok(address)
+            | Err(ListenError::Bind { address, .. } | ListenError::Stopped(address)) => {
+                !self.clients_of(address.ip()).is_empty()
+            }
+            Err(_) => false,
+        };
+        let outcomes = shared.outcomes.borrow().clone();
         let (domain, ttl, (known, unreachable)) =
             shared.read(|zone| (zone.domain.clone(), zone.ttl, zone.table.count()));
 
         DnsStatus {
             domain,
             ttl,
-            listening,
+            listening: listening.map_err(|error| error.to_string()),
+            server_required: shared.has_explicit_address || has_clients,
+            intercepted: outcomes.values().filter(|outcome| outcome.is_ok()).count(),
             upstreams: shared.upstreams.get(),
-            fallbacks: self.fallbacks(),
+            fallbacks: shared.fallbacks.lock().clone(),
             counters: DnsCounters {
                 upstream_failures: shared.upstreams.failures(),
                 ..shared.counters.read()
@@ -516,7 +537,6 @@ impl Dns {
             Err(error) => warn!(error = error.to_string(), "DNS server not listening"),
         }
         *current = state;
-        self.shared.listening_changed.notify_one();
     }
 }
 

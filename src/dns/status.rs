@@ -22,6 +22,13 @@ pub struct DnsStatus {
     #[serde(flatten, with = "crate::common::json::listening")]
     #[cfg_attr(test, schemars(with = "crate::common::json::listening::Fields"))]
     pub listening: Result<SocketAddr, String>,
+    /// Whether it is a problem if the server is not listening: its address was set explicitly, or a
+    /// running container was started with it.
+    #[serde(default)]
+    pub server_required: bool,
+    /// Number of local containers whose queries to Docker's embedded DNS server are intercepted.
+    #[serde(default, rename = "intercepted_containers")]
+    pub intercepted: usize,
     /// The servers to which external names are forwarded.
     pub upstreams: Vec<SocketAddr>,
     /// The name servers that containers use when weaveDNS does not respond.

@@ -11,6 +11,8 @@ use crate::ipam::pools::NAME_OPTION;
 use crate::network::VNI_OPTION;
 use crate::policy::{ADDRESSES, ALLOW, AUDIT};
 
+/// The option that, if false, leaves the DNS queries of a network's containers to Docker.
+pub(crate) const DNS_OPTION: &str = "works.weave.dns";
 /// The option that enables or disables multicast for a network or a single endpoint.
 pub(crate) const MULTICAST_OPTION: &str = "works.weave.multicast";
 /// The option that, if false, sends multicast and ARP requests to all hosts.
@@ -28,10 +30,11 @@ const ROLE_LABEL: &str = "works.weave.role";
 const MAX_EDITS: usize = 2;
 
 /// Every key, with the places in which it has an effect.
-const KEYS: [(&str, &[Place]); 7] = [
+const KEYS: [(&str, &[Place]); 8] = [
     (ADDRESSES, &[Place::ContainerLabel]),
     (ALLOW, &[Place::ContainerLabel, Place::NetworkOption]),
     (AUDIT, &[Place::ContainerLabel, Place::NetworkOption]),
+    (DNS_OPTION, &[Place::NetworkOption]),
     (
         MULTICAST_OPTION,
         &[Place::NetworkOption, Place::EndpointOption],

@@ -8,4 +8,5 @@ mod images;
 pub(crate) mod json;
 pub(crate) mod keys;
 pub(crate) mod mirror;
+pub(crate) mod runtime;
 pub(crate) mod workloads;

@@ -28,5 +28,6 @@ pub mod route;
 pub(crate) mod sysctl;
 pub mod tap;
 pub(crate) mod tcp;
+pub(crate) mod transparent;
 pub(crate) mod udp;
 pub(crate) mod user_namespace;

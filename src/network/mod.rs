@@ -172,6 +172,9 @@ pub struct NetworkOptions {
     /// `works.weave.prune=false`: multicast and ARP requests are sent to all hosts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub flood: bool,
+    /// `works.weave.dns=false`: the containers' queries are left to Docker.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub without_dns: bool,
     /// The options for network policy.
     #[serde(flatten)]
     pub access: AccessOptions,
@@ -235,6 +238,9 @@ pub struct Joined {
     /// Path of the container's network namespace, as reported by Docker. The namespace is only
     /// mounted there once the container starts.
     pub sandbox: PathBuf,
+    /// Whether weaveDNS resolves the network's names in the container. Docker does so on swarm
+    /// networks.
+    pub resolves_names: bool,
 }
 
 /// The local endpoints that are joined to a container.

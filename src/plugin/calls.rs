@@ -16,6 +16,7 @@ use super::{network_spec, wire};
 use crate::common::spans;
 use crate::common::types::{EndpointId, NetworkId};
 use crate::config::Scope;
+use crate::dns::Interceptor;
 use crate::docker::engine::Engine;
 use crate::docker::workloads::Workloads;
 use crate::ipam::{Ipam, Pool};
@@ -48,6 +49,8 @@ pub(crate) struct Drivers {
     pub(crate) policy: Enforcer,
     /// The source of the containers' names and labels.
     pub(crate) workloads: Workloads,
+    /// Resolves names in the containers, unless weaveDNS is disabled.
+    pub(crate) interceptor: Option<Interceptor>,
 }
 
 /// The request handler for one plugin socket. Clones share the same state.
@@ -324,6 +327,7 @@ mod tests {
             networks,
             ipam,
             engine,
+            interceptor: None,
         };
         let drivers = watch::channel(Some(drivers)).1;
         Calls::with_scope(Scope::Local, drivers)

@@ -163,6 +163,7 @@ impl Drivers {
             return Err(error.into());
         }
 
+        self.wait_for_names(&endpoint).await;
         Ok(join_response(&attachment))
     }
 
@@ -171,6 +172,20 @@ impl Drivers {
         let (_, endpoint) = ids(&request)?;
         self.networks.leave(endpoint).await;
         Ok(json!({}))
+    }
+
+    /// Waits until the container can resolve the names on the network of `endpoint`, so that the
+    /// first query of its entry point succeeds.
+    async fn wait_for_names(&self, endpoint: &EndpointId) {
+        let joined = self.networks.joined().borrow().get(endpoint).cloned();
+        if let Some(interceptor) = &self.interceptor
+            && let Some(joined) = joined
+            && joined.resolves_names
+        {
+            interceptor
+                .wait_until_ready(&joined.sandbox, endpoint)
+                .await;
+        }
     }
 
     /// Runs `call`. If it fails because the network is unknown, restores the network from Docker's

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::wire;
 use crate::common::types::{self, NetworkId, ParseError};
 use crate::docker::engine;
-use crate::docker::keys::{self, MULTICAST_OPTION, PRUNE_OPTION, Place, UnknownKey};
+use crate::docker::keys::{self, DNS_OPTION, MULTICAST_OPTION, PRUNE_OPTION, Place, UnknownKey};
 use crate::ipam::pools::NAME_OPTION;
 use crate::network::{
     AccessOptions, NetworkError, NetworkOptions, NetworkSpec, Pool, Sharing, VNI_OPTION,
@@ -96,6 +96,7 @@ pub(crate) fn parse_options(
     let mtu = option(options, MTU_OPTION, parse_mtu)?;
     let multicast = option(options, MULTICAST_OPTION, parse_multicast)?;
     let prune = option(options, PRUNE_OPTION, |text| parse_bool(PRUNE_OPTION, text))?;
+    let dns = option(options, DNS_OPTION, |text| parse_bool(DNS_OPTION, text))?;
     let interface_prefix = option(options, PREFIX_OPTION, parse_prefix)?;
 
     Ok(NetworkOptions {
@@ -104,6 +105,7 @@ pub(crate) fn parse_options(
         mtu,
         multicast,
         flood: prune == Some(false),
+        without_dns: dns == Some(false),
         encrypted: options.contains_key(ENCRYPTED_OPTION),
         interface_prefix,
         access: parse_access(options)?,

@@ -2,7 +2,7 @@
 //!
 //! Field names are matched case-insensitively, as in Docker. Unrelated fields are preserved.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 
 use serde_json::{Map, Value, json};
 
@@ -52,30 +52,28 @@ impl Placement {
     }
 }
 
-/// Puts a container on the first network in `placements` and sets its hostname, DNS and links.
+/// Puts a container on the first network in `placements` and sets its hostname and links.
 ///
 /// Returns the networks to connect after the container is created, because Docker before version 25
 /// accepts only one in `create`.
 ///
 /// A container stays on the default bridge if the client has configured its endpoint there, or if
 /// it links to a container that is only reachable there. All of `placements` is then returned.
-///
-/// `nameservers` is weaveDNS followed by its fallbacks, or empty if weaveDNS is off.
 pub(super) fn place(
     body: &mut Map<String, Value>,
     name: Option<&str>,
     mut placements: Vec<Placement>,
     links: &[Link],
-    nameservers: &[IpAddr],
     settings: &Settings,
 ) -> Vec<Placement> {
-    if let Some((weave_dns, fallbacks)) = nameservers.split_first() {
+    if settings.resolves_names() {
         set_hostname(body, name, settings);
-        let search = search_domains(full_hostname(body).as_deref(), &settings.dns_domain);
 
-        let host_config = object_mut(body, "HostConfig");
-        add_nameservers(host_config, *weave_dns, fallbacks);
-        set_search_domains(host_config, &search);
+        // Short names in the domain itself resolve without a search list.
+        let search = search_domains(full_hostname(body).as_deref(), &settings.dns_domain);
+        if search.len() > 1 {
+            set_search_domains(object_mut(body, "HostConfig"), &search);
+        }
     }
 
     // On a user-defined network, links belong to the endpoint. Only those that need the default
@@ -103,18 +101,6 @@ pub(super) fn place(
         replace_default_network(body, placements.remove(0));
     }
     placements
-}
-
-fn add_nameservers(host_config: &mut Map<String, Value>, weave_dns: IpAddr, fallbacks: &[IpAddr]) {
-    // A container with servers of its own does not depend on weaveDNS for external names.
-    let needs_fallbacks = list_field(host_config, "Dns").is_empty();
-
-    append(host_config, "Dns", weave_dns.to_string());
-    if needs_fallbacks {
-        for fallback in fallbacks {
-            append(host_config, "Dns", fallback.to_string());
-        }
-    }
 }
 
 /// Makes short names resolve in `domains`, unless the container has search domains of its own.
@@ -237,8 +223,6 @@ mod tests {
     }
 
     fn placed(body: &Value, name: Option<&str>, address: Option<Ipv4Addr>, dns: bool) -> Value {
-        let servers = [[172, 17, 0, 1], [192, 0, 2, 53]].map(IpAddr::from);
-        let servers = if dns { &servers[..] } else { &[] };
         let placement = Placement {
             network: "weave".to_owned(),
             address,
@@ -246,9 +230,10 @@ mod tests {
             ..Placement::default()
         };
         let mut body = map(body);
-        let settings = Settings::default();
+        let mut settings = Settings::default();
+        settings.dns = Some(dns);
         let links = Link::all(&body);
-        let remaining = place(&mut body, name, vec![placement], &links, servers, &settings);
+        let remaining = place(&mut body, name, vec![placement], &links, &settings);
         assert_eq!(remaining, []);
         Value::Object(body)
     }
@@ -273,9 +258,6 @@ mod tests {
                     "NetworkMode": "weave",
                     "Links": null,
                     "Memory": 7,
-                    "Dns": ["172.17.0.1", "192.0.2.53"],
-                    "DnsSearch": ["weave.local"],
-                    "DnsOptions": ["ndots:1"],
                 },
                 "NetworkingConfig": {"EndpointsConfig": {"weave": {
                     "Aliases": ["www"],
@@ -321,7 +303,6 @@ mod tests {
                 None,
                 vec![placement],
                 links,
-                &[],
                 &Settings::default(),
             );
             let remaining = remaining
@@ -359,7 +340,7 @@ mod tests {
         assert_eq!(rewritten["Hostname"], "www.shop.weave.local");
         assert_eq!(rewritten.get("Domainname"), None);
         let host = &rewritten["HostConfig"];
-        assert_eq!(host["Dns"], json!(["192.0.2.1", "172.17.0.1"]));
+        assert_eq!(host["Dns"], json!(["192.0.2.1"]));
         assert_eq!(
             host["DnsSearch"],
             json!(["shop.weave.local", "weave.local"])
@@ -383,7 +364,6 @@ mod tests {
         assert_eq!(rewritten["Domainname"], "shop.example");
         let without = placed(&json!({}), Some("web"), None, false);
         assert_eq!(without.get("Hostname"), None);
-        assert_eq!(without["HostConfig"].get("Dns"), None);
     }
 
     fn json_value() -> impl Strategy<Value = Value> {

@@ -28,7 +28,6 @@ use crate::common::socket_file::{SocketError, SocketFile};
 use crate::config::{
     DEDICATED_PROXY_SOCKET, MissingTlsFile, Paths, ProxyAddress, Settings, TlsSource,
 };
-use crate::dns::Dns;
 use crate::docker::engine::{Engine, EngineError, daemon_tls};
 
 /// Maximum number of concurrent clients. Further clients wait to be accepted.
@@ -97,10 +96,10 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// Creates a proxy without starting it. If `dns` is given, new containers use weaveDNS.
-    pub(crate) fn new(settings: Settings, paths: Paths, dns: Option<Dns>) -> Self {
+    /// Creates a proxy without starting it.
+    pub(crate) fn new(settings: Settings, paths: Paths) -> Self {
         Self {
-            rewriter: Arc::new(Rewriter::new(settings, paths, dns)),
+            rewriter: Arc::new(Rewriter::new(settings, paths)),
             permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             handshakes: Arc::new(Semaphore::new(MAX_HANDSHAKES)),
             states: Arc::default(),

@@ -7,7 +7,7 @@
 //!
 //! A few requests are parsed and rewritten:
 //!
-//! - `create` gets a network, an address, DNS servers and a hostname.
+//! - `create` gets a network, an address and a hostname.
 //! - `start` preserves those settings when a legacy client sends a `HostConfig`.
 //! - `inspect` reports the address in the legacy top-level fields. Both `inspect` and the container
 //!   list report a gateway.

@@ -1,6 +1,5 @@
 //! Identifies the requests to intercept and handles them, querying Docker as needed.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,10 +17,8 @@ use super::create::Placement;
 use super::links::{Link, without_link};
 use super::{ApiError, create, inspect, networks, selection, start};
 use crate::config::{Paths, Settings};
-use crate::dns::Dns;
 use crate::docker::engine::{Engine, EngineError, found, parse_version};
 use crate::reconcile::default_network;
-use crate::resolver::DNS_PORT;
 
 /// First API version in which `start` has no body.
 const START_WITHOUT_BODY: (u16, u16) = (1, 24);
@@ -97,7 +94,6 @@ pub(super) struct Counts {
 pub(super) struct Rewriter {
     pub(super) settings: Settings,
     pub(super) paths: Paths,
-    dns: Option<Dns>,
     engine: Engine,
     /// Whether Docker uses user namespaces. Cached, as it changes only when Docker restarts.
     has_userns: OnceCell<bool>,
@@ -105,12 +101,11 @@ pub(super) struct Rewriter {
 }
 
 impl Rewriter {
-    pub(super) fn new(settings: Settings, paths: Paths, dns: Option<Dns>) -> Self {
+    pub(super) fn new(settings: Settings, paths: Paths) -> Self {
         Self {
             engine: Engine::new(paths.docker_socket()).with_timeout(DOCKER_TIMEOUT),
             settings,
             paths,
-            dns,
             has_userns: OnceCell::new(),
             counts: Mutex::default(),
         }
@@ -226,30 +221,11 @@ impl Rewriter {
             link.container = found(self.engine.container(&link.target).await)?;
         }
 
-        let nameservers = self.nameservers();
-        let remaining = create::place(body, name, placements, &links, &nameservers, settings);
+        let remaining = create::place(body, name, placements, &links, settings);
         if self.has_userns().await {
             create::join_hostname(body);
         }
         Ok(Some(remaining))
-    }
-
-    /// Returns the address of weaveDNS, if containers can use it.
-    fn nameserver(&self) -> Option<IpAddr> {
-        let address = self.dns.as_ref()?.listening().ok()?;
-        // Docker only queries name servers on port 53.
-        if address.port() != DNS_PORT {
-            return None;
-        }
-        Some(address.ip())
-    }
-
-    /// The name servers for a new container: weaveDNS followed by its fallbacks.
-    fn nameservers(&self) -> Vec<IpAddr> {
-        match (self.nameserver(), &self.dns) {
-            (Some(weave_dns), Some(dns)) => [vec![weave_dns], dns.fallbacks()].concat(),
-            _ => Vec::new(),
-        }
     }
 
     async fn has_userns(&self) -> bool {
@@ -314,8 +290,7 @@ impl Rewriter {
             return Ok(payload);
         }
 
-        start::preserve_network(requested, current, self.nameserver())
-            .map_err(|error| ApiError::new(400, error))?;
+        start::preserve_network(requested, current).map_err(|error| ApiError::new(400, error))?;
         Ok(Value::Object(body).to_string().into())
     }
 

@@ -4,9 +4,7 @@
 //! the `HostConfig` from `create`, and disconnects the container from its networks if the network
 //! mode string differs (moby 20.10, `daemon/start.go`).
 
-use std::net::IpAddr;
-
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use thiserror::Error;
 
 use super::create::DEFAULT_NETWORK_MODES;
@@ -25,8 +23,8 @@ const OMITTED_IF_EMPTY: [&str; 9] = [
     "Tmpfs",
 ];
 
-/// `HostConfig` fields that the proxy sets in `create`, besides the network mode.
-const DNS_FIELDS: [&str; 3] = ["Dns", "DnsSearch", "DnsOptions"];
+/// `HostConfig` fields that the proxy may set in `create`, besides the network mode.
+const DNS_FIELDS: [&str; 2] = ["DnsSearch", "DnsOptions"];
 
 /// A `start` request has links. They belong to the endpoint, which `start` cannot change.
 #[derive(Debug, Error)]
@@ -59,7 +57,6 @@ pub(super) fn replacement<'a>(
 pub(super) fn preserve_network(
     requested: &mut Map<String, Value>,
     current: &Map<String, Value>,
-    nameserver: Option<IpAddr>,
 ) -> Result<(), LinksAtStart> {
     let current_mode = field(current, "NetworkMode").cloned().unwrap_or_default();
     let keeps_network = match field(requested, "NetworkMode") {
@@ -78,31 +75,18 @@ pub(super) fn preserve_network(
     }
 
     *field_mut(requested, "NetworkMode") = current_mode;
-    preserve_dns(requested, current, nameserver);
+    preserve_dns(requested, current);
     Ok(())
 }
 
-/// Restores the DNS fields that `requested` leaves empty, and keeps weaveDNS among its servers.
-fn preserve_dns(
-    requested: &mut Map<String, Value>,
-    current: &Map<String, Value>,
-    nameserver: Option<IpAddr>,
-) {
-    let nameserver = nameserver.map(|address| json!(address));
+/// Restores the DNS fields that `requested` leaves empty.
+fn preserve_dns(requested: &mut Map<String, Value>, current: &Map<String, Value>) {
     for name in DNS_FIELDS {
-        let Some(Value::Array(current_list)) = field(current, name) else {
-            continue;
-        };
-
-        let value = field_mut(requested, name);
-        if is_empty(value) {
-            *value = json!(current_list);
-        } else if let Value::Array(list) = value
-            && let Some(nameserver) = &nameserver
-            && current_list.contains(nameserver)
-            && !list.contains(nameserver)
+        if let Some(list) = field(current, name)
+            && !is_empty(list)
+            && field(requested, name).is_none_or(is_empty)
         {
-            list.push(nameserver.clone());
+            *field_mut(requested, name) = list.clone();
         }
     }
 }
@@ -113,32 +97,33 @@ fn is_empty(list: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn started(body: &Value) -> (Value, bool) {
         let current = json!({
-            "Binds": null, "Dns": ["192.0.2.9", "172.17.0.1"], "DnsSearch": ["weave.local"],
+            "Binds": null, "DnsSearch": ["weave.local"],
             "DnsOptions": ["ndots:1"], "Links": null, "NetworkMode": "weave",
         });
         let current = current.as_object().unwrap();
-        let nameserver = Some([172, 17, 0, 1].into());
         let mut body = body.as_object().unwrap().clone();
         let done = replacement(&mut body, current)
-            .is_none_or(|host| preserve_network(host, current, nameserver).is_ok());
+            .is_none_or(|host| preserve_network(host, current).is_ok());
         (Value::Object(body), done)
     }
 
     #[test]
     fn unset_fields_are_restored_from_create() {
         let kept = json!({
-            "Dns": ["192.0.2.9", "172.17.0.1"], "DnsSearch": ["weave.local"], "DnsOptions": ["ndots:1"],
+            "DnsSearch": ["weave.local"], "DnsOptions": ["ndots:1"],
             "NetworkMode": "weave",
         });
         for nothing in [
             json!({}),
             json!({"NetworkMode": ""}),
             json!({"NetworkMode": "default", "DnsSearch": []}),
-            json!({"NetworkMode": "bridge", "Dns": null}),
+            json!({"NetworkMode": "bridge", "DnsOptions": null}),
             json!({"NetworkMode": "weave"}),
         ] {
             let (body, done) = started(&json!({"HostConfig": nothing}));
@@ -151,7 +136,7 @@ mod tests {
         }
         let (body, _) = started(&json!({"networkmode": "bridge", "dns": ["192.0.2.1"]}));
         let expected = json!({
-            "networkmode": "weave", "dns": ["192.0.2.1", "172.17.0.1"], "DnsSearch": ["weave.local"],
+            "networkmode": "weave", "dns": ["192.0.2.1"], "DnsSearch": ["weave.local"],
             "DnsOptions": ["ndots:1"],
         });
         assert_eq!(body, expected);

@@ -50,7 +50,7 @@ impl Fixture {
 
     fn proxy_with(&self, mut settings: Settings) -> Proxy {
         settings.no_multicast_route = true;
-        Proxy::new(settings, Paths::below(self.dir.path()), None)
+        Proxy::new(settings, Paths::below(self.dir.path()))
     }
 
     /// Connects to the proxy as a client.
@@ -142,7 +142,7 @@ async fn serve_fake(mut client: UnixStream, requests: Arc<Mutex<Vec<String>>>, p
             "/containers/create" => json(201, r#"{"Id":"c1","Warnings":[]}"#),
             "/containers/c1/json" => json(
                 200,
-                r#"{"HostConfig":{"Binds":null,"Dns":["192.0.2.1"],"Links":null,"NetworkMode":"weave"},
+                r#"{"HostConfig":{"Binds":null,"DnsSearch":["x.y"],"Links":null,"NetworkMode":"weave"},
                     "NetworkSettings":{"IPAddress":"","IPPrefixLen":0,"MacAddress":"","Networks":{"weave":
                     {"IPAddress":"10.32.0.1","IPPrefixLen":12,"MacAddress":"02:00","Links":["db:sql"]}}}}"#,
             ),
@@ -262,7 +262,7 @@ async fn legacy_start_body_keeps_the_container_on_its_network() {
         (
             "v1.23",
             binds,
-            r#"{"Binds":["/a:/b"],"Dns":["192.0.2.1"],"NetworkMode":"weave"}"#,
+            r#"{"Binds":["/a:/b"],"DnsSearch":["x.y"],"NetworkMode":"weave"}"#,
         ),
         ("v1.24", binds, binds),
         ("v1.20", "{nonsense", "{nonsense"),

@@ -11,7 +11,7 @@ use crate::common::store::Store;
 use crate::common::warnings::Warnings;
 use crate::config::{LegacySocket, Paths, Settings};
 use crate::datapath::HostDatapath;
-use crate::dns::Dns;
+use crate::dns::{Dns, Interceptor};
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Mirror;
 use crate::docker::workloads::Workloads;
@@ -48,8 +48,9 @@ pub(crate) struct Context {
     pub(crate) workloads: Workloads,
     pub(crate) services: Services,
     pub(crate) ipam: Ipam,
-    /// The weaveDNS server, if enabled.
+    /// weaveDNS, if enabled.
     pub(crate) dns: Option<Dns>,
+    pub(crate) interceptor: Option<Interceptor>,
     pub(crate) attachments: Attachments,
 }
 

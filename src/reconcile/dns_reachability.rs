@@ -1,6 +1,7 @@
-//! Warns when the host's firewall or routes keep containers from using weaveDNS.
+//! Warns when the host's firewall or routes keep containers from reaching the weaveDNS server.
 //!
-//! Queries reach the server through one of Docker's bridges, so they pass the host's input rules.
+//! This concerns only the containers that were started with `weave dns-args`. Their queries reach
+//! the server through one of Docker's bridges, so they pass the host's input rules.
 //! ufw and most hand-written rule sets drop them. The responses follow the host's routes, which a
 //! VPN may have taken over.
 
@@ -9,17 +10,15 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use serde_json::json;
-use tokio::time::timeout;
 
 use crate::common::task::blocking;
+use crate::common::tick;
 use crate::common::warnings::{Warning, Warnings};
 use crate::config::Paths;
 use crate::dns::Dns;
-use crate::docker::engine::Engine;
 use crate::firewall::host_commands::HostFirewall;
 use crate::linux::input_probe::{self, Outcome};
-use crate::linux::interfaces::{self, DEFAULT_BRIDGE, GATEWAY_BRIDGE, InterfaceAddress};
+use crate::linux::interfaces::{self, InterfaceAddress};
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::Hook;
@@ -31,22 +30,39 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// from their zone, and Docker took up to 14 seconds to add them again in tests.
 const FIREWALLD_GRACE: Duration = Duration::from_secs(30);
 
-/// How long the first check waits for Docker, which does not answer while it is starting plugins.
-const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A source address that no rule is likely to allow (TEST-NET-1, RFC 5737).
-const UNKNOWN_SOURCE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
-
 const FIREWALL_TOPIC: &str = "dns firewall";
 const ROUTE_TOPIC: &str = "dns route";
 
-/// Probes the path from Docker's bridges to weaveDNS and maintains the warning.
-#[derive(Debug)]
-pub(crate) struct DnsReachability {
-    pub(crate) dns: Dns,
-    pub(crate) engine: Engine,
-    pub(crate) paths: Paths,
-    pub(crate) warnings: Warnings,
+/// Probes the path from Docker's bridges to the server and maintains the warnings, until shutdown.
+pub(super) async fn watch(dns: Dns, paths: Paths, warnings: Warnings) {
+    let mut blocked_since = None;
+    loop {
+        tick::sleep(CHECK_INTERVAL).await;
+
+        let (mut detour, mut blocked) = (None, None);
+        if let Some((server, clients)) = server_with_clients(&dns) {
+            let paths = paths.clone();
+            let check = move || {
+                (
+                    diagnose_routes(&clients),
+                    diagnose(server, &clients, &paths),
+                )
+            };
+            (detour, blocked) = blocking(check).await;
+        }
+        warnings.note(ROUTE_TOPIC, detour);
+
+        let Some(blocked) = blocked else {
+            blocked_since = None;
+            warnings.clear(FIREWALL_TOPIC);
+            continue;
+        };
+        if blocked_since.get_or_insert_with(Instant::now).elapsed() >= blocked.grace {
+            warnings.set(FIREWALL_TOPIC, blocked.warning);
+        } else {
+            tracing::debug!("queries are blocked; waiting in case firewalld is reloading");
+        }
+    }
 }
 
 /// A firewall that blocks queries.
@@ -56,73 +72,18 @@ struct Blocked {
     grace: Duration,
 }
 
-impl DnsReachability {
-    /// Runs the first check, as soon as the server has tried to bind its address.
-    ///
-    /// Docker creates `docker_gwbridge` for the first container that needs it, but rules that name
-    /// an interface can only be tested once it exists. On a host that filters input, the bridge is
-    /// therefore created in advance.
-    pub(crate) async fn first_check(&self) {
-        self.dns.listening_changed().await;
-        if let Some(server) = self.server()
-            && !interfaces::names().contains(GATEWAY_BRIDGE)
-            && blocking(move || filters_input(server)).await
-        {
-            create_gateway_bridge(&self.engine).await;
-        }
+/// Returns the server's IPv4 address and the source addresses of its clients, if it has any.
+fn server_with_clients(dns: &Dns) -> Option<(SocketAddrV4, BTreeSet<IpAddr>)> {
+    let Ok(SocketAddr::V4(server)) = dns.listening() else {
+        return None;
+    };
 
-        // `weave launch` prints the result, so there is no time for a grace period.
-        let blocked = self.check_firewall().await;
-        let warning = blocked.map(|blocked| blocked.warning);
-        self.warnings.note(FIREWALL_TOPIC, warning);
+    // In a container, a loopback address is not the host's.
+    let clients = dns.clients_of((*server.ip()).into());
+    if clients.is_empty() || server.ip().is_loopback() {
+        return None;
     }
-
-    /// Repeats the checks until shutdown.
-    pub(crate) async fn run(self) {
-        let mut blocked_since = None;
-        loop {
-            let _ = timeout(CHECK_INTERVAL, self.dns.listening_changed()).await;
-            self.warnings.note(ROUTE_TOPIC, self.check_routes().await);
-
-            let Some(blocked) = self.check_firewall().await else {
-                blocked_since = None;
-                self.warnings.clear(FIREWALL_TOPIC);
-                continue;
-            };
-            if blocked_since.get_or_insert_with(Instant::now).elapsed() >= blocked.grace {
-                self.warnings.set(FIREWALL_TOPIC, blocked.warning);
-            } else {
-                tracing::debug!("queries are blocked; waiting in case firewalld is reloading");
-            }
-        }
-    }
-
-    async fn check_firewall(&self) -> Option<Blocked> {
-        let server = self.server()?;
-        let clients = self.dns.client_addresses();
-        let paths = self.paths.clone();
-        blocking(move || diagnose(server, &clients, &paths)).await
-    }
-
-    async fn check_routes(&self) -> Option<Warning> {
-        self.server()?;
-        let clients = self.dns.client_addresses();
-        if clients.is_empty() {
-            return None;
-        }
-        blocking(move || diagnose_routes(&clients)).await
-    }
-
-    /// The server's address, if it is an IPv4 address to which containers can send queries.
-    fn server(&self) -> Option<SocketAddrV4> {
-        let Ok(SocketAddr::V4(server)) = self.dns.listening() else {
-            return None;
-        };
-        if server.ip().is_loopback() || server.ip().is_unspecified() {
-            return None;
-        }
-        Some(server)
-    }
+    Some((server, clients))
 }
 
 /// Describes the firewall that keeps `clients` from reaching `server`, if there is one.
@@ -134,8 +95,8 @@ fn diagnose(server: SocketAddrV4, clients: &BTreeSet<IpAddr>, paths: &Paths) -> 
     let (message, commands) = if outcome == Outcome::Dropped {
         (
             format!(
-                "containers cannot resolve names through weaveDNS: the host's firewall blocks \
-                 queries from {bridge} to {server}"
+                "containers that use `weave dns-args` cannot reach weaveDNS: the host's firewall \
+                 blocks queries from {bridge} to {server}"
             ),
             input.allow(server),
         )
@@ -203,8 +164,8 @@ fn diagnose_routes(clients: &BTreeSet<IpAddr>) -> Option<Warning> {
 
         let subnet = bridge.net.trunc();
         let message = format!(
-            "containers cannot resolve names through weaveDNS: the host routes its responses for \
-             {subnet} {detour} instead of to {}",
+            "containers that use `weave dns-args` cannot reach weaveDNS: the host routes its \
+             responses for {subnet} {detour} instead of to {}",
             bridge.interface
         );
 
@@ -223,20 +184,13 @@ fn diagnose_routes(clients: &BTreeSet<IpAddr>) -> Option<Warning> {
     None
 }
 
-/// Selects the bridges through which queries arrive: `docker_gwbridge`, or `docker0` as a stand-in
-/// while that does not exist, and any other bridge with one of the `clients` on it.
+/// Selects the bridges of Docker that have one of the `clients` on them.
 fn bridges_in_use<'a>(
     addresses: &'a [InterfaceAddress],
     clients: &BTreeSet<IpAddr>,
 ) -> impl Iterator<Item = &'a InterfaceAddress> {
-    let main = if addresses.iter().any(|a| a.interface == GATEWAY_BRIDGE) {
-        GATEWAY_BRIDGE
-    } else {
-        DEFAULT_BRIDGE
-    };
-    addresses.iter().filter(move |address| {
-        let has_client = || clients.iter().any(|client| address.net.contains(client));
-        address.interface == main || address.is_of_docker() && has_client()
+    addresses.iter().filter(|address| {
+        address.is_of_docker() && clients.iter().any(|client| address.net.contains(client))
     })
 }
 
@@ -247,36 +201,6 @@ fn container_address(bridge: IpNet) -> Option<Ipv4Addr> {
         return None;
     };
     bridge.hosts().rev().find(|host| *host != bridge.addr())
-}
-
-/// Whether the firewall blocks queries that arrive on an interface unrelated to Docker.
-fn filters_input(server: SocketAddrV4) -> bool {
-    interfaces::addresses()
-        .iter()
-        .filter(|address| !address.is_of_docker() && !address.net.addr().is_loopback())
-        .find_map(|address| input_probe::probe(&address.interface, UNKNOWN_SOURCE, server).ok())
-        .is_some_and(|outcome| outcome != Outcome::Accepted)
-}
-
-/// Creates `docker_gwbridge` with the options that Docker would use
-/// (moby, `libnetwork/default_gateway_linux.go`).
-async fn create_gateway_bridge(engine: &Engine) {
-    let definition = json!({
-        "Name": GATEWAY_BRIDGE,
-        "CheckDuplicate": true,
-        "Driver": "bridge",
-        "EnableIPv6": false,
-        "Options": {
-            "com.docker.network.bridge.name": GATEWAY_BRIDGE,
-            "com.docker.network.bridge.enable_icc": "false",
-            "com.docker.network.bridge.enable_ip_masquerade": "true",
-        },
-    });
-    let engine = engine.clone().with_timeout(DOCKER_TIMEOUT);
-    match engine.create_network(&definition).await {
-        Ok(()) => tracing::info!("created {GATEWAY_BRIDGE} to test the host's firewall"),
-        Err(error) => tracing::debug!(%error, "failed to create {GATEWAY_BRIDGE}"),
-    }
 }
 
 #[cfg(test)]
@@ -301,11 +225,9 @@ mod tests {
                 .map(|bridge| bridge.interface.as_str())
                 .collect::<Vec<_>>()
         };
-        assert_eq!(probed(&addresses[..3], &[]), ["docker0"]);
-        assert_eq!(probed(&addresses, &[]), ["docker_gwbridge"]);
         assert_eq!(
             probed(&addresses, &[[10, 32, 0, 2], [172, 19, 0, 2]]),
-            ["br-0123456789ab", "docker_gwbridge"]
+            ["br-0123456789ab"]
         );
     }
 }

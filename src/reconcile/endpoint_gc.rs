@@ -180,6 +180,7 @@ mod tests {
                 segment: SegmentId::of_name("n1"),
                 subnets: Vec::new(),
                 sandbox: sandbox.into(),
+                resolves_names: true,
             };
             (id.parse().unwrap(), joined)
         };

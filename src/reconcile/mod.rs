@@ -12,7 +12,8 @@ mod context;
 pub(crate) mod default_network;
 mod dns_gc;
 mod dns_names;
-pub(crate) mod dns_reachability;
+mod dns_reachability;
+mod dns_sandboxes;
 mod endpoint_gc;
 mod gateway_ports;
 mod lost_networks;
@@ -45,6 +46,7 @@ pub(crate) fn start(context: Context, tasks: &mut JoinSet<()>) {
     let context = Arc::new(context);
     follow_swarm(&context, tasks);
     follow_containers(&context, tasks);
+    follow_names(&context, tasks);
     maintain_networks(&context, tasks);
     watch_configuration(&context, tasks);
 }
@@ -58,7 +60,7 @@ fn follow_swarm(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
     tasks.spawn(peers_file::watch(Arc::clone(context)));
 }
 
-/// Spawns the tasks that make addresses, interfaces and DNS entries follow the containers.
+/// Spawns the tasks that make addresses and interfaces follow the containers.
 fn follow_containers(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
     let containers = &context.docker.containers;
 
@@ -87,18 +89,36 @@ fn follow_containers(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
         context.warnings.clone(),
     ));
     tasks.spawn(context.attachments.clone().reconcile(containers.clone()));
+}
 
-    if let Some(dns) = &context.dns {
-        tasks.spawn(dns_gc::forget_containers(
+/// Spawns the tasks that publish the containers' names, and that let containers resolve them.
+fn follow_names(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
+    let Some(dns) = &context.dns else {
+        return;
+    };
+    let has_server = context.settings.serves_names();
+
+    tasks.spawn(dns_gc::forget_containers(
+        dns.clone(),
+        context.engine.clone(),
+    ));
+    tasks.spawn(dns_names::watch(
+        context.docker.clone(),
+        context.networks.joined(),
+        context.attachments.endpoints(),
+        dns_names::Names::new(context.settings.dns_domain.clone(), has_server),
+        dns.clone(),
+    ));
+
+    if let Some(interceptor) = context.interceptor.clone() {
+        let context = Arc::clone(context);
+        tasks.spawn(dns_sandboxes::watch(context, dns.clone(), interceptor));
+    }
+    if has_server {
+        tasks.spawn(dns_reachability::watch(
             dns.clone(),
-            context.engine.clone(),
-        ));
-        tasks.spawn(dns_names::watch(
-            context.docker.clone(),
-            context.networks.joined(),
-            context.attachments.endpoints(),
-            context.settings.dns_domain.clone(),
-            dns.clone(),
+            context.paths.clone(),
+            context.warnings.clone(),
         ));
     }
 }

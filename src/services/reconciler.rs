@@ -826,6 +826,7 @@ mod tests {
             segment: SegmentId::of_name(network),
             subnets: vec!["10.0.0.0/8".parse().unwrap()],
             sandbox: sandbox.to_owned(),
+            resolves_names: true,
         };
         (id.parse().unwrap(), joined)
     }

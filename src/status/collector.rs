@@ -55,7 +55,7 @@ pub(crate) struct Collector {
     pub(crate) policy: Enforcer,
     pub(crate) services: Services,
     pub(crate) ipam: Ipam,
-    /// The weaveDNS server, if enabled.
+    /// weaveDNS, if enabled.
     pub(crate) dns: Option<Dns>,
     pub(crate) proxy: Proxy,
     pub(crate) attachments: Attachments,

@@ -272,8 +272,10 @@ fn dns_problem(dns: &DnsStatus) -> Option<Warning> {
     let remedy = if *reason == no_bridge_reason() {
         "restart dockerd to restore the addresses of its bridges; if it runs with --bridge=none, \
          set WEAVE_DNS_LISTEN_ADDRESS instead"
-    } else {
+    } else if dns.server_required {
         "free the address or set WEAVE_DNS_LISTEN_ADDRESS; the daemon keeps retrying"
+    } else {
+        return None;
     };
     let message = format!("weaveDNS is not listening: {reason}");
     Some(Warning::new(message, remedy))
@@ -567,6 +569,8 @@ pub(crate) mod examples {
             domain: "weave.local".parse().unwrap(),
             ttl: 1,
             listening: Ok("172.17.0.1:53".parse().unwrap()),
+            server_required: true,
+            intercepted: 1,
             upstreams: vec!["192.0.2.53:53".parse().unwrap()],
             fallbacks: vec![[192, 0, 2, 53].into()],
             counters: DnsCounters {

@@ -54,6 +54,7 @@ def run_rounds(lab, arguments):
     runner = Runner(lab, cluster)
     lab.background(runner.monitor.record_trend)
     runner.intruder.start()
+    runner.local_names.start()
     start = time.monotonic()
     try:
         for steps in rounds:

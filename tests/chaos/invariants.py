@@ -292,6 +292,27 @@ def names(context):
 
 
 @invariant
+def names_without_flags(context):
+    """A name resolves to the container's addresses on one network that it shares with the client."""
+    containers = [c for c in context.snapshot.containers if c.name in CONTAINERS and c.interfaces]
+    left_to_docker = set(USER_NETWORKS if context.cluster.swarm else ())
+
+    def probe(source):
+        client = source.container
+        networks = {interface.network for interface in client.interfaces}
+        answers = probes.resolve(probes.DOCKER_DNS, [c.name for c in containers])
+        for container in containers:
+            shared = [i for i in container.interfaces if i.network in networks]
+            if shared and all(interface.network in left_to_docker for interface in shared):
+                continue
+            answer = set(answers.get(container.name, []))
+            if answer not in ([set(interface.addresses) for interface in shared] or [set()]):
+                yield Finding(f"{container.name} as resolved by {client.name}", _listing(answer))
+
+    return _probe_from([container.interfaces[0] for container in containers], probe)
+
+
+@invariant
 def proxy_serves(context):
     """The API proxy forwards requests to Docker."""
     for state in context.snapshot.hosts:
@@ -316,27 +337,6 @@ def proxy_addresses(context):
             if not any(address in acceptable for address in container.addresses):
                 detail = f"has {_listing(container.addresses)}"
                 yield Finding(f"{request} of {container.name}", detail)
-
-
-@invariant
-def proxy_names(context):
-    """A container of the proxy uses weaveDNS, which shows it the addresses on its own networks."""
-
-    def probe(source):
-        client = source.container
-        config, servers = client.details["Config"], client.details["HostConfig"]["Dns"]
-        hostname = f"{config['Hostname']}.{config['Domainname']}".rstrip(".")
-        if hostname != f"{client.name}.{DOMAIN}" or not servers:
-            yield Finding(client.name, f"host name {hostname}, DNS servers {servers}")
-            return
-        networks = {interface.network for interface in client.interfaces}
-        expected = {name: [] for name in CONTAINERS}
-        for interface in context.snapshot.interfaces:
-            if interface.container.name in expected and interface.network in networks:
-                expected[interface.container.name] += interface.addresses
-        yield from _check_names(client.name, servers[0], expected)
-
-    return _probe_from([c.interfaces[0] for c in _proxy_containers(context) if c.interfaces], probe)
 
 
 # Leaked endpoints and devices

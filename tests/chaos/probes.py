@@ -15,6 +15,7 @@ ANSWER_PORT = 80
 ETH_P_ARP = 0x0806
 TCP_ESTABLISHED = 1
 ICMPV6_ECHO_REQUEST, ICMPV6_ECHO_REPLY = 128, 129
+DOCKER_DNS = "127.0.0.11"
 DNS_TYPES = {4: 1, 6: 28}  # A and AAAA, by IP version
 
 
@@ -86,7 +87,7 @@ def tcp_listeners(addresses, port):
         }
 
 
-def resolve(server, names):
+def resolve(server, names, ttl=64):
     """Queries A and AAAA records. Returns the addresses of each name that got both responses."""
     questions = [(name, version) for name in names for version in DNS_TYPES]
     requests = {
@@ -94,6 +95,7 @@ def resolve(server, names):
         for number, (name, version) in enumerate(questions)
     }
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        client.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, ttl)
         responses = _exchange(client, requests, lambda data, _sender: _dns_response(data))
     answers = {questions[number]: addresses for number, addresses in responses.items()}
     complete = [name for name in names if (name, 4) in answers and (name, 6) in answers]

@@ -10,6 +10,7 @@ from .convergence import converge
 from .faults import Fault, FaultInjector
 from .forgotten_addresses import ForgottenAddresses
 from .intruder import Intruder
+from .local_names import LocalNames
 from .resources import ResourceMonitor
 from .workload import Workload
 
@@ -43,6 +44,7 @@ class Runner:
         self.rounds = []
         self.monitor = ResourceMonitor(lab)
         self.intruder = Intruder(lab)
+        self.local_names = LocalNames(lab)
         self._lab = lab
         self._cluster = cluster
         self._workload = Workload(lab)
@@ -83,7 +85,7 @@ class Runner:
             lasting = lasting | startup.lasting | (resources - self._known)
             remaining = remaining | startup.remaining | resources
             self._workload.start_stopped_containers()
-        lasting = lasting | self.intruder.take_violations()
+        lasting = lasting | self.intruder.take_violations() | self.local_names.take_violations()
         self._known = remaining
 
         result = Round(

@@ -7,7 +7,7 @@ import socket
 import time
 from dataclasses import replace
 
-from . import intruder, invariants, resources, snapshot
+from . import invariants, resources, snapshot
 from .cluster import (
     ATTACH_NETWORK,
     DEFAULT_NETWORK,
@@ -21,7 +21,9 @@ from .cluster import (
     ipv4_subnet,
 )
 from .convergence import converge
+from .intruder import Intruder
 from .lab import LabError, Process
+from .local_names import DIRECT_TTL, LocalNames
 from .workload import Operation, Workload, create_service, run_container, run_via_proxy
 
 # Seconds for which a violation has to persist here, in place of the invariant's own limit.
@@ -51,11 +53,12 @@ class Target:
         self.cluster = Cluster(swarm=True, hardened=False)
         self.workload = Workload(lab)
         self.monitor = resources.ResourceMonitor(lab, MAX_MEMORY_GROWTH_KB)
-        self.intruder = intruder.Intruder(lab)
+        self.watchers = {kind.INVARIANT: kind(lab) for kind in (Intruder, LocalNames)}
 
     def set_up(self):
         self.cluster.set_up(self.lab)
-        self.intruder.start()
+        for watcher in self.watchers.values():
+            watcher.start()
         for operation in FIXTURE:
             if not self.workload.perform(operation):
                 raise LabError(f"`{operation.command}` failed: see {self.lab.logs}/events.log")
@@ -67,8 +70,8 @@ class Target:
         """Returns the violations of one invariant, from the same functions that a round calls."""
         if name in resources.INVARIANTS:
             violations = self.monitor.check()
-        elif name == intruder.INVARIANT:
-            violations = self.intruder.take_violations()
+        elif name in self.watchers:
+            violations = self.watchers[name].take_violations()
         elif name == invariants.STARTUP:
             violations = invariants.check_startup(self.lab)
         else:
@@ -109,7 +112,7 @@ class Target:
 def run(lab):
     """Tries all sabotages and prints a line for each. Returns whether all were detected."""
     names = [function.__name__ for function in invariants.STATE_INVARIANTS]
-    names += [invariants.AVAILABILITY, invariants.STARTUP, intruder.INVARIANT]
+    names += [invariants.AVAILABILITY, invariants.STARTUP, Intruder.INVARIANT, LocalNames.INVARIANT]
     names += resources.INVARIANTS
     if missing := set(names) - SABOTAGES.keys():
         raise LabError(f"invariants without a sabotage: {sorted(missing)}")
@@ -261,8 +264,13 @@ def proxy_addresses(target):
 
 
 @sabotage
-def proxy_names(target):
+def names_without_flags(target):
     return target.dropping("h2p", "udp dport 53")
+
+
+@sabotage
+def local_names(target):
+    return target.dropping("h3a", f"ip ttl != {DIRECT_TTL} udp dport 53")
 
 
 @sabotage

@@ -47,6 +47,7 @@ impl Peer {
             id: mesh.id(),
             domain: "weave.local".parse().unwrap(),
             ttl: 1,
+            has_server: true,
             listen: Some(server),
             resolver: Resolver::new(Paths::below(dir.path())),
         };

@@ -3,6 +3,7 @@
 //! [`Zone::answer`] takes a query and its source address, and either writes a response or decides
 //! that the query must be forwarded, held or dropped.
 
+pub(super) mod intercepted;
 mod reply;
 mod request;
 
@@ -68,7 +69,7 @@ pub(super) enum Outcome {
     Refused,
     /// Dropped, because the client is unknown or the message is not a query.
     Ignored,
-    /// Answered by an upstream server.
+    /// Passed to Docker, or answered by an upstream server.
     Forwarded,
     /// No upstream server responded.
     Failed,
@@ -263,12 +264,7 @@ impl Zone {
             }
         }
 
-        addresses.retain(|(address, _)| match question.query_type {
-            RecordType::A => address.is_ipv4(),
-            RecordType::AAAA => address.is_ipv6(),
-            RecordType::ANY => true,
-            _ => false,
-        });
+        keep_family(addresses, question.query_type);
         Some(LookupResult::Addresses)
     }
 
@@ -338,6 +334,16 @@ enum LookupResult<'a> {
     Addresses,
     /// The result of a reverse lookup.
     Names(Vec<&'a DnsName>),
+}
+
+/// Removes the addresses that a query of this type does not ask for.
+fn keep_family(addresses: &mut Vec<(IpAddr, bool)>, query_type: RecordType) {
+    addresses.retain(|(address, _)| match query_type {
+        RecordType::A => address.is_ipv4(),
+        RecordType::AAAA => address.is_ipv6(),
+        RecordType::ANY => true,
+        _ => false,
+    });
 }
 
 /// Returns the size in bytes of the largest response that the client accepts.

@@ -107,6 +107,11 @@ impl<'a> Reply<'a> {
         true
     }
 
+    /// Clears the AA bit.
+    pub(super) fn clear_authoritative(&mut self) {
+        self.out[self.start + FLAGS] &= !AUTHORITATIVE;
+    }
+
     /// Sets the TC bit, which makes the client retry over TCP.
     pub(super) fn set_truncated(&mut self) {
         self.out[self.start + FLAGS] |= TRUNCATED;

@@ -23,6 +23,8 @@ pub struct LocalContainer {
     pub bindings: Vec<Binding>,
     /// The source addresses of the container's queries: its addresses on all networks.
     pub source_addresses: BTreeSet<IpAddr>,
+    /// The DNS servers that the container was given with `--dns`.
+    pub nameservers: Vec<IpAddr>,
     /// The segments that the container is attached to.
     pub segments: BTreeSet<SegmentId>,
 }

@@ -151,7 +151,7 @@ impl Table {
             // Several registrations can give a name the same address.
             let mut found = addresses[start..].iter();
             if !found.any(|(address, _)| *address == entry.address) {
-                addresses.push((entry.address, entry.owner == self.own));
+                addresses.push((entry.address, self.is_local(entry)));
             }
         }
 
@@ -174,6 +174,44 @@ impl Table {
         names.sort_unstable();
         names.dedup();
         Some(names)
+    }
+
+    /// Returns the entries of reachable peers for a [`tree_key`].
+    pub(super) fn named(&self, key: &str) -> impl Iterator<Item = &Entry> + use<'_> {
+        self.live(self.entries_named(key))
+    }
+
+    /// Returns the entries of reachable peers for an address.
+    pub(super) fn with_address(&self, address: IpAddr) -> impl Iterator<Item = &Entry> {
+        self.live(self.addresses.get(&address).map_or(&[], Vec::as_slice))
+    }
+
+    /// Returns the addresses on `segment` of the container with this short ID.
+    ///
+    /// The ID is the key of the container's record. Such queries are rare, so they visit every peer
+    /// instead of having an index.
+    pub(super) fn addresses_of_container(&self, id: &str, segment: &SegmentId) -> Vec<IpAddr> {
+        let mut addresses = Vec::new();
+        for (owner, peer) in &self.peers {
+            if peer.reachable
+                && let Some(record) = peer.records.get(id.as_bytes())
+            {
+                let mut entries = entries(*owner, record);
+                entries.retain(|entry| entry.segment.as_ref() == Some(segment));
+                addresses.extend(entries.iter().map(|entry| entry.address));
+            }
+        }
+        addresses
+    }
+
+    /// Returns whether an entry was registered on this host.
+    pub(super) fn is_local(&self, entry: &Entry) -> bool {
+        entry.owner == self.own
+    }
+
+    /// Returns whether the local containers have been registered since the daemon started.
+    pub(super) fn is_complete(&self) -> bool {
+        self.complete
     }
 
     /// Returns all entries, each with whether its owner is reachable.
@@ -239,6 +277,11 @@ impl Table {
         self.names.get(key).map_or(&[], Vec::as_slice)
     }
 
+    fn live<'a>(&'a self, entries: &'a [Arc<Entry>]) -> impl Iterator<Item = &'a Entry> {
+        let entries = entries.iter().map(Arc::as_ref);
+        entries.filter(|entry| self.is_live(entry))
+    }
+
     fn is_reachable(&self, peer: &PeerId) -> bool {
         self.peers.get(peer).is_some_and(|peer| peer.reachable)
     }
@@ -253,6 +296,7 @@ impl Table {
             (Some(segment), Client::Container(containers)) => containers
                 .iter()
                 .any(|container| container.segments.contains(segment)),
+            (Some(segment), Client::Sandbox(sandbox)) => sandbox.is_on(segment),
         };
         allowed && self.is_live(entry)
     }

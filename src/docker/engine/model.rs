@@ -371,6 +371,8 @@ pub(crate) struct HostConfig {
     pub network_mode: String,
     /// The name of the OCI runtime, such as `runc`.
     pub runtime: String,
+    /// The values of `--dns`.
+    pub dns: Vec<String>,
 }
 
 /// The endpoints of a container.
@@ -398,6 +400,10 @@ pub(crate) struct EndpointSettings {
     pub global_ipv6_address: String,
     /// The container's aliases on this network.
     pub aliases: Vec<String>,
+    /// The values of `--link`, as `CONTAINER[:ALIAS]`.
+    pub links: Vec<String>,
+    /// The value of `--gw-priority`, since Engine 28.
+    pub gw_priority: i64,
     /// The endpoint's options. Only reported when a single container is inspected.
     pub driver_opts: BTreeMap<String, String>,
 }

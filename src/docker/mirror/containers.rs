@@ -6,6 +6,7 @@
 //! inspected.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use nix::sys::signal::Signal;
@@ -38,16 +39,35 @@ pub(crate) struct Container {
 }
 
 /// The fields that the Engine reports only when a container is inspected.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Detail {
-    /// The container's hostname, including its domain if it has one.
+    /// The value of `--hostname`; defaults to the short container ID.
     pub hostname: String,
-    /// The container's network aliases, by endpoint ID.
-    pub aliases: BTreeMap<String, Vec<String>>,
+    /// The value of `--domainname`, or empty.
+    pub domain: String,
+    /// The values of `--dns`.
+    pub nameservers: Vec<IpAddr>,
+    /// The name of the OCI runtime, such as `runc`.
+    pub runtime: String,
+    /// The host PID of the container's first process.
+    pub pid: u32,
+    /// The settings of each endpoint, by its ID.
+    pub endpoints: BTreeMap<String, EndpointDetail>,
     /// The keys of the options of all endpoints.
     pub endpoint_options: BTreeSet<String>,
     /// The number of the container's custom stop signal, if any.
     pub stop_signal: Option<i32>,
+}
+
+/// The settings of an endpoint that the Engine reports only when its container is inspected.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct EndpointDetail {
+    /// The container's aliases on the network.
+    pub aliases: Vec<String>,
+    /// The targets of `--link`, by alias.
+    pub links: BTreeMap<String, String>,
+    /// The value of `--gw-priority`.
+    pub gateway_priority: i64,
 }
 
 impl Container {
@@ -122,23 +142,42 @@ impl Container {
 impl Detail {
     fn of(container: &ContainerDetail) -> Self {
         let config = &container.config;
-        let hostname = match config.domainname.as_str() {
-            "" => config.hostname.clone(),
-            domain => format!("{}.{domain}", config.hostname),
-        };
+        let nameservers = container.host_config.dns.iter();
 
-        let mut aliases = BTreeMap::new();
+        let mut endpoints = BTreeMap::new();
         let mut endpoint_options = BTreeSet::new();
         for endpoint in container.network_settings.networks.values() {
-            aliases.insert(endpoint.endpoint_id.clone(), endpoint.aliases.clone());
+            endpoints.insert(endpoint.endpoint_id.clone(), EndpointDetail::of(endpoint));
             endpoint_options.extend(endpoint.driver_opts.keys().cloned());
         }
 
         Self {
-            hostname,
-            aliases,
+            hostname: config.hostname.clone(),
+            domain: config.domainname.clone(),
+            nameservers: nameservers.filter_map(|text| text.parse().ok()).collect(),
+            runtime: container.host_config.runtime.clone(),
+            pid: container.state.pid,
+            endpoints,
             endpoint_options,
             stop_signal: signal::number(&config.stop_signal),
+        }
+    }
+}
+
+impl EndpointDetail {
+    fn of(endpoint: &EndpointSettings) -> Self {
+        let mut links = BTreeMap::new();
+        for link in &endpoint.links {
+            // Older clients write `/TARGET:/CONTAINER/ALIAS` (moby, `opts.ParseLink`).
+            let (target, alias) = link.split_once(':').unwrap_or((link, link));
+            let alias = alias.rsplit_once('/').map_or(alias, |(_, alias)| alias);
+            links.insert(alias.to_owned(), target.trim_start_matches('/').to_owned());
+        }
+
+        Self {
+            aliases: endpoint.aliases.clone(),
+            links,
+            gateway_priority: endpoint.gw_priority,
         }
     }
 }
@@ -147,6 +186,8 @@ impl Detail {
 fn attachments(settings: engine::NetworkSettings) -> Vec<EndpointSettings> {
     let plain = |attachment| EndpointSettings {
         aliases: Vec::new(),
+        links: Vec::new(),
+        gw_priority: 0,
         driver_opts: BTreeMap::new(),
         ..attachment
     };
@@ -381,6 +422,16 @@ pub(in super::super) mod tests {
         pub(crate) fn of_list(json: &str) -> Self {
             let mut containers = Self::default();
             containers.handle_list(serde_json::from_str(json).unwrap());
+            containers
+        }
+
+        /// Builds the cache from responses to `GET /containers/ID/json`.
+        pub(crate) fn of_inspected(all: &[serde_json::Value]) -> Self {
+            let mut containers = Self::of_list("[]");
+            for json in all {
+                let container: ContainerDetail = serde_json::from_value(json.clone()).unwrap();
+                containers.handle_inspected(&container.id.clone(), Some(container));
+            }
             containers
         }
 

@@ -18,7 +18,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-pub(crate) use self::containers::{Container, ContainerChanges, Containers, Detail};
+pub(crate) use self::containers::{
+    Container, ContainerChanges, Containers, Detail, EndpointDetail,
+};
 pub(crate) use self::services::{KnownServices, ServiceKeys};
 pub(crate) use self::swarm::Swarm;
 use self::work_queue::{Outcome, WorkQueue};

@@ -41,6 +41,7 @@ from_libc! {
     NFT_CMP_LTE,
     NFT_CMP_NEQ,
     NFT_CT_DIRECTION,
+    NFT_CT_PROTO_DST,
     NFT_CT_STATUS,
     NFT_DYNSET_OP_ADD,
     NFT_DYNSET_OP_UPDATE,
@@ -60,6 +61,7 @@ from_libc! {
     NFT_REG32_00,
     NFT_REG32_SIZE,
     NFT_REG_1,
+    NFT_REG_2,
     NFT_REG_SIZE,
     NFT_REG_VERDICT,
     NFT_SET_ANONYMOUS,
@@ -91,6 +93,7 @@ pub(super) const NFTA_COUNTER_PACKETS: u16 = 2;
 
 pub(super) const NFTA_CT_DREG: u16 = 1;
 pub(super) const NFTA_CT_KEY: u16 = 2;
+pub(super) const NFTA_CT_DIRECTION: u16 = 3;
 
 pub(super) const NFTA_DATA_VALUE: u16 = 1;
 pub(super) const NFTA_DATA_VERDICT: u16 = 2;
@@ -155,6 +158,7 @@ pub(super) const NFTA_SET_DATA_LEN: u16 = 7;
 pub(super) const NFTA_SET_DESC: u16 = 9;
 pub(super) const NFTA_SET_ID: u16 = 10;
 pub(super) const NFTA_SET_TIMEOUT: u16 = 11;
+pub(super) const NFTA_SET_GC_INTERVAL: u16 = 12;
 pub(super) const NFTA_SET_USERDATA: u16 = 13;
 
 pub(super) const NFTA_SET_DESC_SIZE: u16 = 1;
@@ -170,6 +174,10 @@ pub(super) const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
 
 pub(super) const NFTA_TABLE_NAME: u16 = 1;
 pub(super) const NFTA_TABLE_FLAGS: u16 = 2;
+
+pub(super) const NFTA_TPROXY_FAMILY: u16 = 1;
+pub(super) const NFTA_TPROXY_REG_ADDR: u16 = 2;
+pub(super) const NFTA_TPROXY_REG_PORT: u16 = 3;
 
 pub(super) const NFTA_VERDICT_CODE: u16 = 1;
 pub(super) const NFTA_VERDICT_CHAIN: u16 = 2;

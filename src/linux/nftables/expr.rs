@@ -71,6 +71,8 @@ pub(super) enum Expr {
     ConntrackDirection,
     /// Loads the status bits of the packet's conntrack entry, in host byte order.
     ConntrackStatus,
+    /// Loads the destination port that the connection had before any translation.
+    OriginalDestinationPort,
     /// Loads the packet's mark.
     Mark,
     /// Evaluates a load at a byte offset into the register, to form a part of a concatenation.
@@ -113,6 +115,9 @@ pub(super) enum Expr {
     SetMark,
     /// Rewrites the source address to that of the output interface.
     Masquerade,
+    /// Assigns the packet to the transparent socket with the IPv4 address in the register and the
+    /// port in the next one. Does not match if there is no such socket.
+    Tproxy,
     /// Counts packets and bytes.
     Counter,
     /// Applies a verdict.
@@ -161,6 +166,7 @@ impl Expr {
             Self::Mark => meta(NFT_META_MARK, into),
             Self::ConntrackDirection => conntrack(NFT_CT_DIRECTION, into),
             Self::ConntrackStatus => conntrack(NFT_CT_STATUS, into),
+            Self::OriginalDestinationPort => original_destination_port(into),
             Self::Numgen(modulus) => random(*modulus, into),
 
             // The 32-bit registers overlay the 128-bit ones, so `NFT_REG_1` starts with the first.
@@ -185,6 +191,7 @@ impl Expr {
             Self::Store(field) => store_header(field),
             Self::DestinationNat => destination_nat(),
             Self::Masquerade => expression("masq", &Attributes::new()),
+            Self::Tproxy => tproxy(),
             Self::Counter => counter(),
 
             // A verdict is a constant that is loaded into a register of its own.
@@ -241,6 +248,15 @@ fn conntrack(key: u32, register: u32) -> Attributes {
     let body = Attributes::new()
         .number(NFTA_CT_DREG, register)
         .number(NFTA_CT_KEY, key);
+    expression("ct", &body)
+}
+
+fn original_destination_port(register: u32) -> Attributes {
+    // `IP_CT_DIR_ORIGINAL` is zero.
+    let body = Attributes::new()
+        .number(NFTA_CT_DREG, register)
+        .number(NFTA_CT_KEY, NFT_CT_PROTO_DST)
+        .bytes(NFTA_CT_DIRECTION, &[0]);
     expression("ct", &body)
 }
 
@@ -330,6 +346,14 @@ fn destination_nat() -> Attributes {
         .number(NFTA_NAT_FAMILY, Family::Ipv4 as u32)
         .number(NFTA_NAT_REG_ADDR_MIN, NFT_REG_1);
     expression("nat", &body)
+}
+
+fn tproxy() -> Attributes {
+    let body = Attributes::new()
+        .number(NFTA_TPROXY_FAMILY, Family::Ipv4 as u32)
+        .number(NFTA_TPROXY_REG_ADDR, NFT_REG_1)
+        .number(NFTA_TPROXY_REG_PORT, NFT_REG_2);
+    expression("tproxy", &body)
 }
 
 fn counter() -> Attributes {

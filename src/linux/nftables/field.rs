@@ -20,6 +20,8 @@ impl Field {
     pub const IPV4_SOURCE: Self = Self::network(12, KeyType::Ipv4);
     /// The destination address of an IPv4 packet.
     pub const IPV4_DESTINATION: Self = Self::network(16, KeyType::Ipv4);
+    /// The time to live of an IPv4 packet.
+    pub const IPV4_TTL: Self = Self::network(8, KeyType::Integer(1));
     /// The source address of an IPv6 packet (RFC 8200, section 3).
     pub const IPV6_SOURCE: Self = Self::network(8, KeyType::Ipv6);
     /// The destination address of an IPv6 packet.
@@ -58,6 +60,9 @@ impl Field {
     pub const CONNTRACK_DIRECTION: Self = Self::new(Expr::ConntrackDirection, KeyType::Integer(1));
     /// The status bits of the packet's conntrack entry, in host byte order.
     pub const CONNTRACK_STATUS: Self = Self::new(Expr::ConntrackStatus, KeyType::Integer(4));
+    /// The destination port that the packet's connection had before any translation.
+    pub const ORIGINAL_DESTINATION_PORT: Self =
+        Self::new(Expr::OriginalDestinationPort, KeyType::Port);
 
     const fn new(load: Expr, kind: KeyType) -> Self {
         Self { load, kind }

@@ -99,6 +99,8 @@ pub enum Hook {
 pub const PRIORITY_RAW: i32 = -300;
 /// Priority of filtering on bridges (`NF_BR_PRI_FILTER_BRIDGED`).
 pub const PRIORITY_BRIDGE_FILTER: i32 = -200;
+/// Priority between connection tracking and destination NAT (`NF_IP_PRI_MANGLE`).
+pub const PRIORITY_MANGLE: i32 = -150;
 /// Priority of destination NAT (`NF_IP_PRI_NAT_DST`).
 pub const PRIORITY_DESTINATION_NAT: i32 = -100;
 /// Priority of filtering (`NF_IP_PRI_FILTER`).
@@ -165,6 +167,12 @@ pub struct Connection {
 
 /// Maximum number of elements per message. They share one attribute, whose length has 16 bits.
 const ELEMENTS_PER_MESSAGE: usize = 500;
+
+/// The garbage collection interval of [`Batch::add_lease_set`].
+const LEASE_GC_INTERVAL_MILLIS: u32 = 600_000;
+
+/// The size of such a set, which includes expired elements. See [`Batch::add_dynamic_set`].
+const LEASE_SET_SIZE: u32 = 65_536;
 
 const FLAG_CREATE: u16 = libc::NLM_F_CREATE as u16;
 const FLAG_APPEND: u16 = libc::NLM_F_APPEND as u16;
@@ -384,6 +392,20 @@ impl Batch {
             let description = Attributes::new().number(NFTA_SET_DESC_SIZE, size);
             body = body.nested(NFTA_SET_DESC, &description);
         }
+        self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("set {set}"));
+    }
+
+    /// Creates a dynamic set unless it exists, for a few elements that [`Rule::update`] keeps from
+    /// expiring. The kernel collects its garbage every ten minutes, instead of every second.
+    pub fn add_lease_set(&mut self, set: &str, key: impl Into<Key>) {
+        let body = self
+            .set(set, key, None)
+            .number(NFTA_SET_FLAGS, NFT_SET_TIMEOUT | NFT_SET_EVAL)
+            .number(NFTA_SET_GC_INTERVAL, LEASE_GC_INTERVAL_MILLIS)
+            .nested(
+                NFTA_SET_DESC,
+                &Attributes::new().number(NFTA_SET_DESC_SIZE, LEASE_SET_SIZE),
+            );
         self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("set {set}"));
     }
 

@@ -1,12 +1,12 @@
 //! The builder with which all rules are written.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::constants::{NFT_REG_1, NFTA_LIST_ELEM};
+use super::constants::{NFT_REG_1, NFT_REG_SIZE, NFTA_LIST_ELEM};
 use super::expr::{Expr, Verdict};
 use super::field::Field;
 use super::key_type::{KeyType, interface_name};
@@ -234,6 +234,15 @@ impl Rule {
     /// Translates the connection's source to the output interface's address, and accepts it.
     pub fn masquerade(self) -> Self {
         self.with(Expr::Masquerade)
+    }
+
+    /// Delivers the packet unchanged to the transparent socket at `address`. Fails if there is
+    /// none. Only valid before routing.
+    pub fn tproxy(self, address: SocketAddrV4) -> Self {
+        let port = Expr::Immediate(address.port().to_be_bytes().into());
+        self.with(Expr::Immediate(address.ip().octets().into()))
+            .with(Expr::Append(NFT_REG_SIZE, Box::new(port)))
+            .with(Expr::Tproxy)
     }
 
     /// Applies the verdict that `map` has for `key`. Does not match if there is none.

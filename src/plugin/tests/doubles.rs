@@ -21,6 +21,7 @@ pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksGuard, Ip
         networks,
         ipam,
         engine,
+        interceptor: None,
     };
     (drivers, (networks_guard, ipam_guard))
 }

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 
 use crate::attach::{Attached, AttachedEndpoints};
 use crate::common::lookup::short_id;
@@ -15,6 +17,10 @@ use crate::docker::mirror::{
 };
 use crate::network::JoinedEndpoints;
 
+/// How long the first update waits for the containers' aliases. Until that update, other hosts keep
+/// the names from the daemon's previous run, and Docker is asked about local ones.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Publishes the names of local containers and of the host to weaveDNS, until shutdown.
 ///
 /// The first update contains all containers, and later ones only those that have changed. `joined`
@@ -23,10 +29,9 @@ pub(super) async fn watch(
     mut docker: Mirror,
     mut joined: watch::Receiver<JoinedEndpoints>,
     mut attached: watch::Receiver<AttachedEndpoints>,
-    domain: DnsName,
+    mut names: Names,
     dns: Dns,
 ) {
-    let mut names = Names::new(domain);
     if docker
         .containers
         .wait_for(Containers::is_known)
@@ -38,14 +43,19 @@ pub(super) async fn watch(
     names.handle_joined(&joined.borrow_and_update());
     names.handle_attached(&attached.borrow_and_update());
 
+    let deadline = Instant::now() + INSPECTION_TIMEOUT;
+    let mut is_publishing = false;
     loop {
         names.handle_containers(docker.take_changes());
 
-        // Publish what is already known without waiting for the Engine.
-        dns.update_containers(names.poll_changes());
+        is_publishing = is_publishing || Instant::now() >= deadline || names.has_all_details();
+        if is_publishing {
+            dns.update_containers(names.poll_changes());
+        }
         docker.request(names.poll_queries());
 
         let changed = tokio::select! {
+            () = sleep_until(deadline), if !is_publishing => Ok(()),
             changed = docker.containers.changed() => changed,
             changed = docker.gateway.changed() => {
                 names.handle_gateway(&docker.gateway.borrow_and_update());
@@ -70,8 +80,11 @@ pub(super) async fn watch(
 ///
 /// The cost of an update is proportional to the size of the change.
 #[derive(Debug)]
-struct Names {
+pub(super) struct Names {
     domain: DnsName,
+    /// Whether the server runs. Only its clients have source addresses, and only they can resolve
+    /// the names on swarm networks.
+    has_server: bool,
     containers: BTreeMap<String, Arc<Container>>,
     /// The segments of our networks, by network ID. A network never changes its segment.
     segments: BTreeMap<String, SegmentId>,
@@ -83,9 +96,10 @@ struct Names {
 }
 
 impl Names {
-    fn new(domain: DnsName) -> Self {
+    pub(super) fn new(domain: DnsName, has_server: bool) -> Self {
         Self {
             domain,
+            has_server,
             containers: BTreeMap::new(),
             segments: BTreeMap::new(),
             attached: AttachedEndpoints::new(),
@@ -111,7 +125,9 @@ impl Names {
         let known = self.segments.len();
         for endpoint in joined.values() {
             let network = endpoint.network.as_str();
-            if self.segments.contains_key(network) {
+            if self.segments.contains_key(network)
+                || endpoint.segment.is_swarm() && !self.has_server
+            {
                 continue;
             }
             self.segments
@@ -172,6 +188,12 @@ impl Names {
         self.gateway.clone_from(gateway);
     }
 
+    /// Returns whether all containers on our networks have been inspected.
+    fn has_all_details(&self) -> bool {
+        let mut containers = self.containers.iter();
+        containers.all(|(id, container)| container.detail.is_some() || !self.is_ours(id, container))
+    }
+
     /// Takes the pending Engine queries.
     fn poll_queries(&mut self) -> BTreeSet<Query> {
         std::mem::take(&mut self.queries)
@@ -192,7 +214,9 @@ impl Names {
         if let Some(container) = self.containers.get(&id)
             && self.is_ours(&id, container)
         {
-            self.queries.insert(Query::Gateway);
+            if self.has_server {
+                self.queries.insert(Query::Gateway);
+            }
             if container.detail.is_none() {
                 self.queries.insert(Query::Container(id.clone()));
             }
@@ -217,11 +241,15 @@ impl Names {
 
     /// Computes the DNS state of a running container.
     fn of_container(&self, id: &str, container: &Container) -> LocalContainer {
-        let own_names = self.own_names(container);
+        let own_names = self.own_names(id, container);
         let mut local = LocalContainer {
             name: container.name.clone(),
             ..LocalContainer::default()
         };
+
+        if let Some(detail) = &container.detail {
+            local.nameservers.clone_from(&detail.nameservers);
+        }
 
         // A query can come from any of the container's addresses, also those on other drivers'
         // networks and on the gateway bridge.
@@ -255,6 +283,10 @@ impl Names {
             }
             bind(&mut local, &attached.segment, vec![attached.address], names);
         }
+
+        if !self.has_server {
+            local.source_addresses.clear();
+        }
         local
     }
 
@@ -278,24 +310,30 @@ impl Names {
     }
 
     /// Returns the names that a container has on all networks: its name and its hostname.
-    fn own_names(&self, container: &Container) -> Vec<DnsName> {
+    fn own_names(&self, id: &str, container: &Container) -> Vec<DnsName> {
         let mut names = Vec::from_iter(qualify(&container.name, &self.domain));
-        if let Some(detail) = &container.detail
-            && let Some(hostname) = hostname_in(detail, &self.domain)
-        {
-            names.push(hostname);
+        let Some(detail) = &container.detail else {
+            return names;
+        };
+
+        // Docker resolves the hostname without its domain. The default is the short ID, which is
+        // the key of the record anyway.
+        if detail.hostname != short_id(id) {
+            names.extend(qualify(&detail.hostname, &self.domain));
         }
+        names.extend(hostname_in(detail, &self.domain));
         names
     }
 
     /// Returns the aliases of one endpoint, which are unknown until the container is inspected.
     fn aliases(&self, id: &str, container: &Container, endpoint: &str) -> Vec<DnsName> {
         let detail = container.detail.as_ref();
-        let Some(aliases) = detail.and_then(|detail| detail.aliases.get(endpoint)) else {
+        let Some(endpoint) = detail.and_then(|detail| detail.endpoints.get(endpoint)) else {
             return Vec::new();
         };
 
-        aliases
+        endpoint
+            .aliases
             .iter()
             // Docker adds the short container ID as an alias.
             .filter(|alias| alias.as_str() != short_id(id))
@@ -320,13 +358,13 @@ fn changed_keys<K: Ord + Clone, V: Ord>(
     changed_keys.map(|(key, _)| (*key).clone()).collect()
 }
 
-/// Returns the container's hostname if it is a subdomain of `domain`.
+/// Returns the container's hostname with its `--domainname`, if that is within `domain`.
 fn hostname_in(detail: &Detail, domain: &DnsName) -> Option<DnsName> {
-    let hostname: DnsName = detail.hostname.parse().ok()?;
-    if !hostname.is_within(domain) || hostname == *domain {
+    let own_domain: DnsName = detail.domain.parse().ok()?;
+    if !own_domain.is_within(domain) {
         return None;
     }
-    Some(hostname)
+    detail.hostname.parse::<DnsName>().ok()?.below(&own_domain)
 }
 
 /// Binds `names` to `addresses` on a segment, unless either is empty.

@@ -3,7 +3,7 @@ use std::path::PathBuf;
 use super::*;
 use crate::common::store::Store;
 use crate::dns::{Dns, DnsConfig};
-use crate::docker::mirror::Containers;
+use crate::docker::mirror::{Containers, EndpointDetail};
 use crate::network::Joined;
 
 const LIST: &str = r#"[
@@ -19,6 +19,7 @@ fn joined() -> JoinedEndpoints {
         segment: SegmentId::of_name("web"),
         subnets: Vec::new(),
         sandbox: PathBuf::new(),
+        resolves_names: true,
     };
     [("e1".parse().unwrap(), endpoint)].into()
 }
@@ -30,7 +31,7 @@ fn all() -> ContainerChanges {
 }
 
 fn names_of(joined: &JoinedEndpoints, attached: &AttachedEndpoints) -> Names {
-    let mut names = Names::new("weave.local".parse().unwrap());
+    let mut names = Names::new("weave.local".parse().unwrap(), true);
     names.handle_joined(joined);
     names.handle_attached(attached);
     names.handle_containers(all());
@@ -48,17 +49,21 @@ fn answer_queries(names: &mut Names) {
         if id == "c1c1c1" {
             let aliases = |endpoint: &str, of: &[&str]| {
                 let aliases = of.iter().map(ToString::to_string);
-                (endpoint.to_owned(), aliases.collect())
+                let detail = EndpointDetail {
+                    aliases: aliases.collect(),
+                    ..EndpointDetail::default()
+                };
+                (endpoint.to_owned(), detail)
             };
             container.detail = Some(Detail {
-                endpoint_options: Default::default(),
-                hostname: "foo.weave.local".to_owned(),
-                aliases: [
+                hostname: "foo".to_owned(),
+                domain: "weave.local".to_owned(),
+                endpoints: [
                     aliases("e1", &["c1c1c1", "c1", "Store", "x.weave.local"]),
                     aliases("e9", &["other"]),
                 ]
                 .into(),
-                stop_signal: None,
+                ..Detail::default()
             });
         }
         names.handle_containers([(id, Some(Arc::new(container)))].into());
@@ -176,7 +181,7 @@ fn incremental_updates_converge_in_any_order() {
         [2, 0, 1],
         [2, 1, 0],
     ] {
-        let mut names = Names::new("weave.local".parse().unwrap());
+        let mut names = Names::new("weave.local".parse().unwrap(), true);
         let mut known = BTreeMap::new();
         for updates in order {
             match updates {
@@ -229,6 +234,7 @@ fn one_change_among_fifty_thousand_containers() {
                 segment: SegmentId::of_name("web"),
                 subnets: Vec::new(),
                 sandbox: PathBuf::new(),
+                resolves_names: true,
             };
             (format!("{number:064x}").parse().unwrap(), joined)
         })
@@ -236,7 +242,7 @@ fn one_change_among_fifty_thousand_containers() {
     let dir = tempfile::tempdir().unwrap();
     let config = DnsConfig::for_test(dir.path());
     let dns = Dns::start(&config, Store::at(dir.path()), |_, _| ());
-    let mut names = Names::new(config.domain);
+    let mut names = Names::new(config.domain, true);
     let timed = |what: &str, step: &mut dyn FnMut()| {
         let begin = std::time::Instant::now();
         step();

@@ -522,10 +522,17 @@ fn dns(metrics: &mut Snapshot, report: &Report) {
     );
 
     metrics.gauge(
-        "weave_dns_serving",
-        "Whether weaveDNS is listening",
-        u32::from(dns.listening.is_ok()),
+        "weave_dns_intercepted_containers",
+        "Local containers in which weaveDNS resolves names",
+        dns.intercepted,
     );
+    if dns.listening.is_ok() || dns.server_required {
+        metrics.gauge(
+            "weave_dns_serving",
+            "Whether the weaveDNS server is listening",
+            u32::from(dns.listening.is_ok()),
+        );
+    }
     dns_queries(metrics, &dns.counters);
 }
 

@@ -32,9 +32,17 @@ pub(super) fn dns(report: &Report, text: &mut Text) {
 }
 
 fn server(dns: &DnsStatus, text: &mut Text) {
+    text.add_line(format!(
+        "containers that resolve names: {}",
+        dns.intercepted
+    ));
+
     match &dns.listening {
         Ok(address) => text.add_line(format!("serving {} on {address}", dns.domain)),
-        Err(reason) => text.add_line(format!("not serving {}: {reason}", dns.domain)),
+        Err(reason) => {
+            text.add_line(format!("no server for `weave dns-args`: {reason}"));
+            return;
+        }
     }
 
     if dns.upstreams.is_empty() {

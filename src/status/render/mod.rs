@@ -143,12 +143,16 @@ fn network_fields(report: &Report, text: &mut Text) {
 /// Adds the overview's lines about the sockets of weaveDNS, the proxy and the plugin.
 fn listener_fields(report: &Report, text: &mut Text) {
     if let Some(dns) = &report.dns {
+        let names = format!("{} in {}", dns.known, dns.domain);
         match &dns.listening {
             Ok(address) => {
-                let value = format!("listening on {address}, {} in {}", dns.known, dns.domain);
+                let value = format!("listening on {address}, {names}");
                 text.add_field("DNS", value, State::Plain);
             }
-            Err(reason) => text.add_field("DNS", format!("not listening: {reason}"), State::Bad),
+            Err(reason) if dns.server_required => {
+                text.add_field("DNS", format!("not listening: {reason}"), State::Bad);
+            }
+            Err(_) => text.add_field("DNS", format!("inside containers, {names}"), State::Plain),
         }
     }
 

@@ -86,6 +86,7 @@ fn dns_section_shows_statistics_and_entries() {
     assert_eq!(
         shown(Section::Dns),
         "\
+containers that resolve names: 1
 serving weave.local on 172.17.0.1:53
 upstream servers: 192.0.2.53:53
 queries: 3 found, 0 empty, 1 unknown, 0 refused, 0 ignored, 2 forwarded, 0 failed

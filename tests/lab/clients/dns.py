@@ -5,6 +5,8 @@ dns.py ask SERVER NAME [TYPE] [tcp|udp] [EDNS-SIZE]   prints the code, `tc` if t
                                                       gives up after TIMEOUT (5) seconds
 dns.py ttl SERVER NAME                                prints the TTLs of the answers
 dns.py nonsense SERVER COUNT                          sends malformed queries
+dns.py flood SERVER FILE                              creates FILE, and until it is removed, sends queries
+                                                      and leaves TCP connections idle
 dns.py watch SERVER NAME RATE SECONDS                 prints `MILLISECONDS CODE ANSWERS...` for each query
 dns.py serve ADDRESS                                  answers every query, for testing forwarding
 """
@@ -72,7 +74,10 @@ def read(message):
 
 
 def ask(server, name, kind="A", over="udp", edns=0):
-    asked = query(name, kind, int(edns))
+    return read(exchange(server, query(name, kind, int(edns)), over))
+
+
+def exchange(server, asked, over):
     if over == "tcp":
         with socket.create_connection((server, 53), TIMEOUT) as stream:
             stream.sendall(struct.pack(">H", len(asked)) + asked)
@@ -85,7 +90,7 @@ def ask(server, name, kind="A", over="udp", edns=0):
             sock.send(asked)
             answer = sock.recv(65535)
     assert answer[:2] == asked[:2]
-    return read(answer)
+    return answer
 
 
 def watch(server, name, rate, seconds):
@@ -103,6 +108,19 @@ def watch(server, name, rate, seconds):
             for _ in selector.select(left):
                 code, data, _ = read(sock.recv(65535))
                 print(int(time.time() * 1000), code, *sorted(data), flush=True)
+
+
+def flood(server, path):
+    """Sends about 10,000 queries per second without reading the responses."""
+    idle = [socket.create_connection((server, 53)) for _ in range(200)]
+    open(path, "w").close()
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        while os.path.exists(path):
+            for _ in range(1000):
+                sock.sendto(query("noisy", "A"), (server, 53))
+            time.sleep(0.1)
+    for stream in idle:
+        stream.close()
 
 
 def nonsense(server, count):
@@ -124,6 +142,7 @@ def answer(asked):
     end = read_name(asked, 12)[1] + 4
     name, kind = asked[12:end - 4], struct.unpack(">H", asked[end - 4:end - 2])[0]
     data = {1: bytes([203, 0, 113, 7]), 15: b"\0\x05" + encode("Mail.Example.org")}.get(kind, b"\x04test")
+    data = {12: encode("external.example.org"), 28: b"\x20\x01\x0d\xb8" + bytes(12)}.get(kind, data)
     record = name + struct.pack(">HHIH", kind, 1, 300, len(data)) + data
     extra = b"\0" + struct.pack(">HHIH", 65280, 1, 7, 3) + b"xyz"
     header = asked[:2] + struct.pack(">5H", 0x8580, 1, 1, 0, 1)
@@ -158,4 +177,4 @@ if __name__ == "__main__":
     elif command == "ttl":
         print(*sorted(ask(*words)[2]))
     else:
-        {"watch": watch, "serve": serve, "nonsense": nonsense}[command](*words)
+        {"watch": watch, "serve": serve, "nonsense": nonsense, "flood": flood}[command](*words)

@@ -2,17 +2,32 @@
 # shellcheck shell=bash
 . "$(dirname "${BASH_SOURCE[0]}")/hosts.sh"
 
+TOOLS=/opt/weave-net-tools
+NGINX=$TOOLS/nginx/usr/sbin/nginx
+# The address that serve_external_names gives every name.
+EXTERNAL=203.0.113.7
+
+# Runs the DNS server in the hosts' resolv.conf, until the case ends.
+serve_external_names() {
+  ip netns exec "weave-lab-$LAB" python3 "$CLIENTS/dns.py" serve $UNDERLAY.254 2>"$WORK/dns-upstream" &
+  upstream=$!
+  trap 'kill $upstream 2>/dev/null || true' EXIT
+  wait_for 5 on 1 python3 -S "$CLIENTS/dns.py" ask $UNDERLAY.254 example.org A tcp
+}
+
+in_container() { on "$1" nsenter -t "$(container_pid "$1" "$2")" -n "${@:3}"; } # N CONTAINER CMD...
+
 # Prints the listen address of host N's DNS server.
 dns_server() { report "$1" | jq -r '.dns.listening // empty' | cut -d: -f1; }
 dns_serves() { [[ -n $(dns_server "$1") ]]; }
 
-dns_up() { # N [K=V...]: hosts with weaveDNS
+dns_up() { # N [K=V...]: hosts with the weaveDNS server
   mesh_up "$1" WEAVE_DNS=true "${@:2}"
   local number
   for ((number = 1; number <= $1; number++)); do wait_for 10 dns_serves "$number"; done
 }
 
-dns_run() { # N NAME NETWORK [ARGS...]: a container that uses weaveDNS
+dns_run() { # N NAME NETWORK [ARGS...]: a container that queries the server
   local arguments
   arguments=$(weave "$1" dns-args) || return 1
   run "$1" "$2" "$3" $arguments "${@:4}"
@@ -23,7 +38,7 @@ dns_query() { # N NAME [TYPE...]: as host N itself
 }
 
 dns_query_in() { # N CONTAINER NAME [TYPE...]: from the container, bypassing Docker's DNS
-  on "$1" nsenter -t "$(container_pid "$1" "$2")" -n timeout 60 python3 -S "$CLIENTS/dns.py" ask "$(dns_server "$1")" "${@:3}"
+  in_container "$1" "$2" timeout 60 python3 -S "$CLIENTS/dns.py" ask "$(dns_server "$1")" "${@:3}"
 }
 
 prints() { # EXPECTED CMD...

@@ -43,12 +43,12 @@ for number in 1 2; do
 done
 
 echo "-- weaveDNS"
-for number in 1 2; do has_warning $number 'firewall blocks' || fail "host$number does not warn"; done
+for number in 1 2; do wait_for 35 has_warning $number 'firewall blocks'; done
 administer 1 "$(weave 1 status | sed -n '/firewall blocks/ {n; s/^ *run: //p}')"
 paste_section 2 names.md 'Allow DNS through the host firewall'
 for number in 1 2; do
   wait_for 5 has_no_warning $number 'firewall blocks'
-  wait_for 5 prints "$(address 1 web1 weave)" resolves $number "web$number" web1.weave.local
+  wait_for 5 prints "NOERROR $(address 1 web1 weave)" dns_query_in $number "web$number" web1.weave.local
 done
 
 echo "-- forwarding to an exposed network"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Behind a firewall that drops input, `weave status` prints a command that makes names resolve.
-# It does the same if a VPN captures the responses.
-# Containers keep resolving external names while the daemon is stopped.
+# A firewall that drops input affects only the containers that were started with `weave dns-args`.
+# `weave status` then prints a command that lets them reach the server. It does the same if a VPN
+# captures the responses. Containers keep resolving external names while the daemon is stopped.
 . "$(dirname "$0")/../../lib/names.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
@@ -14,22 +14,24 @@ apply_remedy() {
 }
 
 lab_up 1
-ip netns exec "weave-lab-$LAB" python3 "$CLIENTS/dns.py" serve $UNDERLAY.254 2>"$WORK/dns-upstream" &
-upstream=$!
-trap 'kill $upstream 2>/dev/null || true' EXIT
+serve_external_names
+asks_server() { prints "NOERROR $(address 1 proxied weave)" dns_query_in 1 plain proxied.weave.local; }
 
-echo "-- iptables, before any container runs; a rule for docker0 is not enough"
+echo "-- iptables; a rule for docker0 is not enough"
 on 1 sh -ec 'iptables -A INPUT -i lo -j ACCEPT
   iptables -A INPUT -i docker0 -j ACCEPT
   iptables -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT
   iptables -P INPUT DROP'
 launch 1 >/dev/null
+p 1 run -d --name proxied lab >/dev/null
+wait_for 5 names 1 proxied example.org $EXTERNAL
+stays 4 is_quiet
+dns_run 1 plain weave
+wait_for 5 names 1 proxied plain.weave.local "$(address 1 plain weave)"
 wait_for 5 warns 'iptables -I INPUT -d 172.17.0.1 -p udp --dport 53 -j ACCEPT'
 assert_contains "$(weave 1 status)" 'queries from docker_gwbridge'
 apply_remedy
-p 1 run -d --name proxied lab >/dev/null
-dns_run 1 plain weave
-wait_for 5 names 1 proxied plain.weave.local "$(address 1 plain weave)"
+wait_for 5 asks_server
 
 echo "-- nftables, enabled while the daemon runs"
 on 1 nft 'add table inet site
@@ -39,7 +41,7 @@ on 1 nft 'add table inet site
   add rule inet site incoming reject'
 wait_for 5 warns 'nft insert rule inet site incoming'
 apply_remedy
-wait_for 5 names 1 plain proxied.weave.local "$(address 1 proxied weave)"
+wait_for 5 asks_server
 
 echo "-- a VPN routes everything to its exit node"
 on 1 sh -ec 'ip link add vpn0 up type veth peer name vpn1
@@ -49,15 +51,19 @@ on 1 sh -ec 'ip link add vpn0 up type veth peer name vpn1
 wait_for 5 warns 'ip rule add'
 has_warning 1 'to vpn0 instead of to docker_gwbridge' || fail 'the VPN is not named'
 apply_remedy
-wait_for 5 names 1 plain proxied.weave.local "$(address 1 proxied weave)"
+wait_for 5 asks_server
 on 1 ip link delete vpn0
 
 echo "-- the daemon is stopped"
 weave 1 stop
-for container in proxied plain; do wait_for 5 names 1 $container example.org 203.0.113.7; done
+for container in proxied plain; do wait_for 5 names 1 $container example.org $EXTERNAL; done
 
-echo "-- the warning exists when weave launch returns"
-on 1 nft 'flush chain inet site incoming; add rule inet site incoming iifname docker_gwbridge drop'
+echo "-- another server has the default address"
+on 1 python3 "$CLIENTS/dns.py" serve 172.17.0.1 2>/dev/null &
+wait_for 5 on 1 python3 -S "$CLIENTS/dns.py" ask 172.17.0.1 example.org A tcp
+d 1 kill plain >/dev/null
 launch 1 >/dev/null
-warns 'nft insert rule' || fail 'no warning'
+wait_for 5 names 1 proxied proxied.weave "$(address 1 proxied weave)"
+is_quiet || fail "unexpected warning: $(warning_lines 1)"
+assert_refused 'Address already in use' weave 1 dns-args
 launch_down

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# In a swarm, weaveDNS is disabled by default. Once enabled, it works alongside Docker's embedded
+# Swarm networks are left to Docker. Once the weaveDNS server is enabled, it works alongside Docker's embedded
 # DNS, and both resolve tasks and attached containers on all hosts.
 . "$(dirname "$0")/../../lib/names.sh"
 
 swarm_up 2
-assert_eq "$(weave 1 dns-args)" ''
-assert_contains "$(weave 1 status dns)" 'WEAVE_DNS is off'
+assert_refused 'WEAVE_DNS is not set to true' weave 1 dns-args
 assert_eq "$(on 1 ss -lunH 'sport = :53' | grep -c . || true)" 0 'sockets on port 53'
 network 1 web --attachable
 run 1 c1 web
 run 2 c2 web
 wait_for 5 prints "$(address 1 c1 web)" resolves 2 c2 c1
+assert_eq "$(value 2 '{{.dns.intercepted_containers}} {{.dns.known_entries}}')" '0 0' 'containers and names'
 
 for number in 1 2; do
   lab plugin $number disable -f

@@ -19,10 +19,13 @@ wait_for 5 reaches 1 c1 "$two"
 wait_for 5 reaches 2 c2 "$one"
 for name in c2 c2.weave.local; do wait_for 3 names 1 c1 $name "$two"; done
 assert_eq "$(d 2 exec c2 hostname -f)" c2.weave.local
-# A name used on both hosts. Each engine's embedded DNS only knows the local container.
+# A name used on both hosts. The local container wins, but the name in the domain has both.
 for number in 1 2; do p $number run -d --name same lab >/dev/null; done
 both=$(printf '%s\n' "$(address 1 same weave)" "$(address 2 same weave)" | sort)
-for number in 1 2; do wait_for 3 names $number c$number same "$both"; done
+for number in 1 2; do
+  wait_for 3 names $number c$number same.weave.local "$both"
+  wait_for 3 names $number c$number same "$(address $number same weave)"
+done
 for number in 1 2; do d $number rm -f same >/dev/null; done
 
 # Networking is ready when the first process starts.

@@ -1,0 +1,537 @@
+//! Answers the queries that a container sends to Docker's embedded DNS server.
+//!
+//! The responses are those that Docker would give if all containers were on one host (moby,
+//! `daemon/libnetwork/resolver.go` and `sandbox.go`), but with the zone's short TTL. Only names
+//! that exist are answered. Every other query is left to Docker, including malformed ones.
+
+use std::iter;
+use std::net::IpAddr;
+
+use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::{Name, RecordType};
+use rand::seq::SliceRandom;
+
+use super::reply::{Data, Reply};
+use super::request::{ClientEdns, QueryError, Request};
+use super::{Lookup, MAX_UDP_SIZE, Outcome, QueryKind, Scratch, Zone, keep_family, size_limit};
+use crate::common::lookup::is_short_id;
+use crate::common::types::{DnsName, SegmentId};
+use crate::dns::acl::Client;
+use crate::dns::sandbox::{Sandbox, SandboxNetwork};
+use crate::dns::table::{Entry, tree_key};
+use crate::resolver::client::{HEADER, Transport, question_of};
+
+/// The TTL in seconds of Docker's own answers, which tells them from forwarded ones (`respTTL`).
+const DOCKER_TTL: u32 = 600;
+
+/// How to handle an intercepted query.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::dns) enum Interception {
+    /// Send the response that was written to the output buffer.
+    Reply(QueryKind, Outcome),
+    /// Pass the query to Docker.
+    Pass(QueryKind),
+    /// The name may also exist on another network of the container. Send [`probe`] to Docker, and
+    /// handle the query again with the [`addresses_from_docker`].
+    Probe,
+    /// Drop the message, which is not a query.
+    Ignore,
+}
+
+/// An intercepted query.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::dns) struct Intercepted<'a> {
+    pub(in crate::dns) query: &'a [u8],
+    pub(in crate::dns) transport: Transport,
+    /// Docker's own addresses for the name, after an [`Interception::Probe`].
+    pub(in crate::dns) from_docker: Option<&'a [IpAddr]>,
+}
+
+/// Returns an A query for the name in `query`.
+pub(in crate::dns) fn probe(query: &[u8]) -> Option<Vec<u8>> {
+    let question = question_of(query)?;
+    // The question ends with its type and class.
+    let name = &question[..question.len() - 4];
+
+    // The ID and the flags are followed by the four counts, of which only the first is not zero.
+    let mut probe = query[..4].to_vec();
+    probe.extend([0, 1, 0, 0, 0, 0, 0, 0]);
+    probe.extend_from_slice(name);
+    probe.extend([0, 1, 0, 1]);
+    Some(probe)
+}
+
+/// Returns the addresses in Docker's response to a [`probe`], unless Docker has forwarded it.
+pub(in crate::dns) fn addresses_from_docker(response: &[u8]) -> Vec<IpAddr> {
+    let Ok(message) = Message::from_vec(response) else {
+        return Vec::new();
+    };
+    let own = message.answers.iter().filter(|a| a.ttl == DOCKER_TTL);
+    own.filter_map(|answer| answer.data.ip_addr()).collect()
+}
+
+impl Zone {
+    /// Handles a query from inside `sandbox`. Any response is appended to `scratch.out`.
+    pub(in crate::dns) fn intercept(
+        &self,
+        intercepted: Intercepted<'_>,
+        sandbox: &Sandbox,
+        scratch: &mut Scratch,
+    ) -> Interception {
+        let Intercepted {
+            query, transport, ..
+        } = intercepted;
+        if query.len() < HEADER {
+            return Interception::Ignore;
+        }
+
+        let request = match Request::read(query) {
+            Ok(request) => request,
+            Err(QueryError::NotAQuery) => return Interception::Ignore,
+            Err(QueryError::Refused(_)) => return Interception::Pass(QueryKind::Other),
+        };
+        let question = &request.question;
+        let kind = QueryKind::of(question.query_type);
+        let Ok(edns) = request.read_rest() else {
+            return Interception::Pass(kind);
+        };
+
+        let lookup = self.classify(question, &mut scratch.key);
+        if let Some(Lookup::Address(address)) = lookup {
+            let Some(name) = self.reverse_name(address, sandbox) else {
+                return Interception::Pass(kind);
+            };
+            self.write_like_docker(&request, edns, transport, Some(&name), scratch);
+            return Interception::Reply(kind, Outcome::Found);
+        }
+
+        // A name in the domain gets the same response as from the server.
+        scratch.addresses.clear();
+        let client = Client::Sandbox(sandbox);
+        if lookup == Some(Lookup::Name)
+            && self
+                .table
+                .find(&scratch.key, client, &mut scratch.addresses)
+        {
+            keep_family(&mut scratch.addresses, question.query_type);
+            let result = super::LookupResult::Addresses;
+            let outcome = self.write_reply(&request, edns, transport, result, scratch);
+            return Interception::Reply(kind, outcome);
+        }
+
+        self.intercept_name(intercepted, &request, edns, sandbox, scratch)
+    }
+
+    /// Handles a query for a name that is not in the domain.
+    fn intercept_name(
+        &self,
+        intercepted: Intercepted<'_>,
+        request: &Request<'_>,
+        edns: Option<ClientEdns>,
+        sandbox: &Sandbox,
+        scratch: &mut Scratch,
+    ) -> Interception {
+        let question = &request.question;
+        let kind = QueryKind::of(question.query_type);
+
+        // Docker forwards all other types. It answers MX without records, which directs mail to
+        // the container's address (RFC 5321, section 5.1).
+        let types = [RecordType::A, RecordType::AAAA, RecordType::MX];
+        if !types.contains(&question.query_type) {
+            return Interception::Pass(kind);
+        }
+        let Some(name) = text_of(&question.name) else {
+            return Interception::Pass(kind);
+        };
+        let addresses = self.search(&name, sandbox);
+        if addresses.is_empty() {
+            return Interception::Pass(kind);
+        }
+
+        // If Docker has an address that we lack, it prefers another network, or knows of a local
+        // container that we have not seen yet.
+        if !self.table.is_complete() || sandbox.other_names.may_contain(&name) {
+            let Some(from_docker) = intercepted.from_docker else {
+                return Interception::Probe;
+            };
+            if from_docker.iter().any(|ip| !addresses.contains(ip)) {
+                return Interception::Pass(kind);
+            }
+        }
+
+        // Docker shuffles all addresses, so those of this host get no preference.
+        scratch.addresses.clear();
+        let addresses = addresses.into_iter().map(|address| (address, false));
+        scratch.addresses.extend(addresses);
+        keep_family(&mut scratch.addresses, question.query_type);
+        scratch.addresses.shuffle(&mut scratch.random);
+
+        self.write_like_docker(request, edns, intercepted.transport, None, scratch);
+        if scratch.addresses.is_empty() {
+            return Interception::Reply(kind, Outcome::Empty);
+        }
+        Interception::Reply(kind, Outcome::Found)
+    }
+
+    /// Returns the addresses of `name` on the first network that has it.
+    fn search(&self, name: &str, sandbox: &Sandbox) -> Vec<IpAddr> {
+        // Both parts of NAME.NETWORK can contain dots. The longest NAME is tried first.
+        let splits = name
+            .rmatch_indices('.')
+            .map(|(dot, _)| (&name[..dot], Some(&name[dot + 1..])));
+
+        for (name, network_name) in iter::once((name, None)).chain(splits) {
+            let is_searched = |network: &&SandboxNetwork| {
+                network_name.is_none() || network.name.as_deref() == network_name
+            };
+            let networks = sandbox.networks.iter().filter(is_searched);
+
+            // The links of all networks come first, and a link hides a container of its name.
+            let linked = networks
+                .clone()
+                .filter_map(|network| Some((network.links.get(name)?.as_str(), network)));
+            let direct = networks
+                .filter(|network| !network.links.contains_key(name))
+                .map(|network| (name, network));
+
+            for (name, network) in linked.chain(direct) {
+                let addresses = self.addresses_on(name, Some(&network.segment));
+                if !addresses.is_empty() {
+                    return addresses;
+                }
+            }
+        }
+
+        // The names of `weave dns-add` are on no segment. They must not hide external ones.
+        if name.contains('.') {
+            return Vec::new();
+        }
+        self.addresses_on(name, None)
+    }
+
+    /// Returns the addresses that have `name` as a container name, an alias, a hostname or an ID.
+    fn addresses_on(&self, name: &str, segment: Option<&SegmentId>) -> Vec<IpAddr> {
+        let Some(qualified) = self.qualify(name) else {
+            return Vec::new();
+        };
+        let mut entries: Vec<_> = self.table.named(&tree_key(&qualified)).collect();
+        entries.retain(|entry| entry.segment.as_ref() == segment);
+
+        // Container names are unique only on each host, so a local container hides its namesakes.
+        let is_named = |entry: &Entry| {
+            let container = entry.container.as_deref();
+            container.is_some_and(|container| container.eq_ignore_ascii_case(name))
+        };
+        if entries
+            .iter()
+            .any(|e| self.table.is_local(e) && is_named(e))
+        {
+            entries.retain(|entry| self.table.is_local(entry) || !is_named(entry));
+        }
+
+        let mut addresses: Vec<_> = entries.iter().map(|entry| entry.address).collect();
+        if let Some(segment) = segment
+            && is_short_id(name)
+        {
+            let id = name.to_ascii_lowercase();
+            addresses.extend(self.table.addresses_of_container(&id, segment));
+        }
+
+        addresses.sort_unstable();
+        addresses.dedup();
+        addresses
+    }
+
+    /// Returns `CONTAINER.NETWORK` for an address, or else one of its names in the domain.
+    fn reverse_name(&self, address: IpAddr, sandbox: &Sandbox) -> Option<DnsName> {
+        for network in &sandbox.networks {
+            let mut entries = self.table.with_address(address);
+            let Some(entry) = entries.find(|e| e.segment.as_ref() == Some(&network.segment)) else {
+                continue;
+            };
+
+            let suffix = network.name.as_deref().unwrap_or(self.domain.as_str());
+            if let Some(container) = &entry.container
+                && let Ok(name) = format!("{container}.{suffix}").parse()
+            {
+                return Some(name);
+            }
+        }
+
+        let names = self.table.names_of(address, Client::Sandbox(sandbox))?;
+        names.first().copied().cloned()
+    }
+
+    /// Returns the name in the domain under which `name` is registered.
+    fn qualify(&self, name: &str) -> Option<DnsName> {
+        let name: DnsName = name.parse().ok()?;
+        if name.is_within(&self.domain) {
+            return Some(name);
+        }
+        name.below(&self.domain)
+    }
+
+    /// Appends a response with `pointer`, or else with the addresses in `scratch`. Like those of
+    /// Docker, it is not authoritative and has no OPT record.
+    fn write_like_docker(
+        &self,
+        request: &Request<'_>,
+        edns: Option<ClientEdns>,
+        transport: Transport,
+        pointer: Option<&DnsName>,
+        scratch: &mut Scratch,
+    ) {
+        let limit = size_limit(transport, edns);
+        let mut reply = Reply::begin(&mut scratch.out, request, limit, None);
+        reply.clear_authoritative();
+
+        let all_fit = if let Some(name) = pointer {
+            reply.push_all(self.ttl, iter::once(Data::Name(name)))
+        } else {
+            let records = scratch.addresses.iter().map(|(ip, _)| Data::Address(*ip));
+            reply.push_all(self.ttl, records)
+        };
+        if !all_fit && transport == Transport::Udp {
+            reply.set_truncated();
+        }
+        reply.finish(ResponseCode::NoError, MAX_UDP_SIZE);
+    }
+}
+
+/// Returns a name as text in its original case, unless no container could have it.
+fn text_of(name: &Name) -> Option<String> {
+    let mut labels = Vec::new();
+    for label in name {
+        if label.contains(&b'.') {
+            return None;
+        }
+        labels.push(str::from_utf8(label).ok()?);
+    }
+    Some(labels.join("."))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+    use std::sync::Arc;
+
+    use hickory_proto::op::{MessageType, OpCode, Query};
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::common::types::PeerId;
+    use crate::dns::record::{Binding, Registration};
+    use crate::dns::sandbox::OtherNames;
+    use crate::dns::table::Table;
+    use crate::mesh::MeshEvent;
+
+    const LOCAL: u8 = 1;
+    const REMOTE: u8 = 2;
+
+    /// The containers as host, ID, segment, names and addresses. The first name is the container's.
+    const CONTAINERS: [(u8, &str, &str, &str, &str); 7] = [
+        (LOCAL, "0000000000a1", "web", "shop-1 shop", "10.1.0.1"),
+        (REMOTE, "0000000000b1", "web", "shop-1 shop", "10.1.0.2"),
+        (REMOTE, "0000000000b2", "web", "db a.b", "10.1.0.3 fd00::3"),
+        (REMOTE, "0000000000b3", "my.data", "store db", "10.2.0.1"),
+        (REMOTE, "0000000000b4", "secret", "vault", "10.3.0.1"),
+        (REMOTE, "+printer", "", "printer", "192.0.2.1"),
+        (REMOTE, "+example.org", "", "example.org", "192.0.2.2"),
+    ];
+
+    fn zone() -> Zone {
+        let domain: DnsName = "weave.local".parse().unwrap();
+        let mut table = Table::new(PeerId::from_bytes([LOCAL; 16]), &domain);
+        let peer = PeerId::from_bytes([REMOTE; 16]);
+        table.handle_mesh_event(MeshEvent::Reachable {
+            peer,
+            address: None,
+        });
+
+        for (host, id, segment, names, addresses) in CONTAINERS {
+            let qualify = |name: &str| format!("{name}.weave.local").parse().unwrap();
+            let mut registration = Registration {
+                container: None,
+                bindings: vec![Binding {
+                    segment: None,
+                    addresses: addresses.split(' ').map(|a| a.parse().unwrap()).collect(),
+                    names: names.split(' ').map(qualify).collect(),
+                }],
+            };
+            if !segment.is_empty() {
+                registration.container = names.split(' ').next().map(str::to_owned);
+                registration.bindings[0].segment = Some(SegmentId::of_name(segment));
+            }
+
+            if host == LOCAL {
+                table.handle_registrations([(id.to_owned(), Some(registration))].into());
+            } else {
+                table.handle_mesh_event(MeshEvent::Record {
+                    owner: peer,
+                    key: Registration::key(id),
+                    value: Some(registration.encode()),
+                });
+            }
+        }
+        Zone::new(domain, 1, table)
+    }
+
+    fn complete_zone() -> Zone {
+        let mut zone = zone();
+        zone.table.handle_complete();
+        zone
+    }
+
+    fn sandbox(networks: &[&str]) -> Sandbox {
+        let network = |name: &&str| SandboxNetwork {
+            endpoint: "e1".parse().unwrap(),
+            segment: SegmentId::of_name(name),
+            name: Some((*name).to_owned()),
+            links: BTreeMap::new(),
+        };
+        Sandbox {
+            networks: networks.iter().map(network).collect(),
+            other_names: OtherNames::Within(Vec::new()),
+        }
+    }
+
+    fn query(question: &str) -> Vec<u8> {
+        let (name, kind) = question.split_once(' ').unwrap_or((question, "A"));
+        let name = Name::from_ascii(format!("{name}.")).unwrap();
+        let mut query = Message::new(7, MessageType::Query, OpCode::Query);
+        query.add_query(Query::query(name, kind.parse().unwrap()));
+        query.to_vec().unwrap()
+    }
+
+    /// Returns the sorted answers to `NAME [TYPE]`, or what happens instead.
+    fn ask(zone: &Zone, sandbox: &Sandbox, question: &str, docker: Option<&[IpAddr]>) -> String {
+        let intercepted = Intercepted {
+            query: &query(question),
+            transport: Transport::Udp,
+            from_docker: docker,
+        };
+        let mut scratch = Scratch::new([1; 32]);
+        match zone.intercept(intercepted, sandbox, &mut scratch) {
+            Interception::Reply(..) => {
+                let answers = Message::from_vec(&scratch.out).unwrap().answers;
+                let mut data: Vec<_> = answers.iter().map(|a| a.data.to_string()).collect();
+                data.sort();
+                data.join(" ")
+            }
+            Interception::Pass(_) => "pass".to_owned(),
+            Interception::Probe => "probe".to_owned(),
+            Interception::Ignore => "ignore".to_owned(),
+        }
+    }
+
+    #[test]
+    fn names_resolve_as_on_one_host() {
+        let (zone, sandbox) = (complete_zone(), sandbox(&["web", "my.data"]));
+        for (question, expected) in [
+            ("db", "10.1.0.3"),
+            ("DB AAAA", "fd00::3"),
+            ("db MX", ""),
+            ("db TXT", "pass"),
+            ("store AAAA", ""),
+            ("db.my.data", "10.2.0.1"),
+            ("db.data", "pass"),
+            ("a.b", "10.1.0.3"),
+            ("a.b.web", "10.1.0.3"),
+            ("b", "pass"),
+            ("0000000000B2", "10.1.0.3"),
+            ("0000000000b3.my.data", "10.2.0.1"),
+            ("0000000000b3.web", "pass"),
+            ("3.0.1.10.in-addr.arpa PTR", "db.web."),
+            ("db.weave.local", "10.1.0.3 10.2.0.1"),
+            ("nobody.weave.local", "pass"),
+            ("printer", "192.0.2.1"),
+            ("1.2.0.192.in-addr.arpa PTR", "printer.weave.local."),
+            ("example.org", "pass"),
+        ] {
+            assert_eq!(ask(&zone, &sandbox, question, None), expected, "{question}");
+        }
+    }
+
+    #[test]
+    fn other_segments_are_invisible() {
+        let (zone, sandbox) = (complete_zone(), sandbox(&["web"]));
+        for question in [
+            "vault",
+            "vault.secret",
+            "vault.weave.local",
+            "0000000000b4",
+            "1.0.3.10.in-addr.arpa PTR",
+        ] {
+            assert_eq!(ask(&zone, &sandbox, question, None), "pass", "{question}");
+        }
+    }
+
+    #[test]
+    fn a_local_container_hides_its_namesake_but_not_its_replicas() {
+        let (zone, sandbox) = (complete_zone(), sandbox(&["web"]));
+        assert_eq!(ask(&zone, &sandbox, "shop-1", None), "10.1.0.1");
+        assert_eq!(ask(&zone, &sandbox, "shop", None), "10.1.0.1 10.1.0.2");
+    }
+
+    #[test]
+    fn a_link_replaces_the_name() {
+        let (zone, mut sandbox) = (complete_zone(), sandbox(&["web"]));
+        for (alias, target) in [("db", "shop-1"), ("sql", "db"), ("shop", "gone")] {
+            let links = &mut sandbox.networks[0].links;
+            links.insert(alias.to_owned(), target.to_owned());
+        }
+
+        assert_eq!(ask(&zone, &sandbox, "db", None), "10.1.0.1");
+        assert_eq!(ask(&zone, &sandbox, "sql.web", None), "10.1.0.3");
+        assert_eq!(ask(&zone, &sandbox, "shop", None), "pass");
+    }
+
+    #[test]
+    fn docker_decides_on_a_name_that_another_network_may_have() {
+        let mut contested = sandbox(&["web"]);
+        let names = Arc::new(BTreeSet::from(["shop".to_owned()]));
+        contested.other_names = OtherNames::Within(vec![names]);
+        assert_eq!(ask(&complete_zone(), &contested, "db", None), "10.1.0.3");
+
+        for (zone, sandbox) in [(complete_zone(), contested), (zone(), sandbox(&["web"]))] {
+            let given = |docker: &[IpAddr]| ask(&zone, &sandbox, "Shop", Some(docker));
+            assert_eq!(ask(&zone, &sandbox, "Shop", None), "probe");
+            assert_eq!(given(&[]), "10.1.0.1 10.1.0.2");
+            assert_eq!(given(&[[10, 1, 0, 1].into()]), "10.1.0.1 10.1.0.2");
+            assert_eq!(given(&[[172, 19, 0, 2].into()]), "pass");
+        }
+    }
+
+    #[test]
+    fn a_probe_asks_for_the_ipv4_addresses() {
+        assert_eq!(probe(&query("db.web AAAA")), Some(query("db.web A")));
+    }
+
+    proptest! {
+        #[test]
+        fn corrupted_queries_are_passed_or_get_well_formed_responses(
+            question in "(db|a\\.b\\.web|0000000000b2|3\\.0\\.1\\.10\\.in-addr\\.arpa PTR)",
+            damage in proptest::collection::vec((0_usize..40, any::<u8>()), 0..4),
+            length in 0_usize..80,
+        ) {
+            let mut bytes = query(&question);
+            for (at, value) in damage {
+                let at = at.min(bytes.len() - 1);
+                bytes[at] = value;
+            }
+            bytes.truncate(length);
+
+            let intercepted = Intercepted {
+                query: &bytes,
+                transport: Transport::Udp,
+                from_docker: None,
+            };
+            let mut scratch = Scratch::new([1; 32]);
+            match zone().intercept(intercepted, &sandbox(&["web"]), &mut scratch) {
+                Interception::Reply(..) => prop_assert!(Message::from_vec(&scratch.out).is_ok()),
+                Interception::Probe => prop_assert!(probe(&bytes).is_some()),
+                _ => prop_assert!(scratch.out.is_empty()),
+            }
+        }
+    }
+}

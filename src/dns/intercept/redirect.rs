@@ -1,0 +1,254 @@
+//! The sockets and the nftables table that divert a container's queries to the daemon.
+//!
+//! Docker's own rules translate port 53 of its server to the port that it listens on. Ours run
+//! after them, and hand the packet to another socket without changing it. This fails open:
+//!
+//! - A `tproxy` rule does not match if its socket is gone, so Docker answers from the moment that
+//!   the daemon exits. The conntrack entries are Docker's, so even a client with a fixed source
+//!   port recovers at once, and a table that is left behind has no effect.
+//! - The rules need a lease, which expires if the daemon hangs. A packet renews it, because a
+//!   netlink transaction for each container would cost ten times as much.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::time::Duration;
+
+use socket2::{Domain, Socket, Type};
+use thiserror::Error;
+use tokio::io::Interest;
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+
+use crate::common::task::blocking;
+use crate::linux::netns::NetNs;
+use crate::linux::nftables::table::Table;
+use crate::linux::nftables::{
+    Batch, ChainKind, Family, Field, Hook, KeyType, NftError, PRIORITY_MANGLE, PRIORITY_RAW, Rule,
+    Verdict,
+};
+use crate::linux::transparent::{self, Addresses, IP_HEADER_LEN, RawSender};
+use crate::resolver::DNS_PORT;
+use crate::resolver::client::{read_message, write_message};
+
+/// Interval at which [`Redirect::renew`] must be called.
+pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long queries are diverted after a renewal, and so how long a hung daemon can hold them up.
+const LEASE: Duration = Duration::from_secs(5);
+
+/// The address of Docker's embedded DNS server (moby, `libnetwork`, `resolverIPSandbox`).
+const DOCKER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), DNS_PORT);
+
+/// The TTL of the daemon's own packets, which the rules let through to Docker. Unlike a mark, it
+/// does not interfere with the firewall and the routing rules of a container that runs a VPN.
+const OWN_TTL: u8 = 1;
+
+/// The TTL of responses, which is Linux's default (`ip_default_ttl`).
+const RESPONSE_TTL: u8 = 64;
+
+/// The IP protocol of renewals, which is reserved for experiments (RFC 3692).
+const RENEWAL_PROTOCOL: u8 = 253;
+
+const TCP: u8 = libc::IPPROTO_TCP as u8;
+const UDP: u8 = libc::IPPROTO_UDP as u8;
+
+const TABLE: &str = "weave-dns";
+const LEASE_SET: &str = "lease";
+
+/// Why the queries in a sandbox cannot be diverted.
+#[derive(Debug, Error)]
+pub(super) enum RedirectError {
+    #[error("cannot enter the network namespace: {0}")]
+    Namespace(#[source] io::Error),
+    #[error("cannot open the sockets: {0}")]
+    Sockets(#[source] io::Error),
+    #[error("the kernel needs CONFIG_NFT_TPROXY and CONFIG_NFT_CT: {0}")]
+    Unsupported(#[source] NftError),
+    #[error(transparent)]
+    Rules(NftError),
+}
+
+/// Diverts the queries in one sandbox until it is dropped. It keeps the namespace alive.
+#[derive(Debug)]
+pub(super) struct Redirect {
+    namespace: NetNs,
+    udp: UdpSocket,
+    tcp: TcpListener,
+    raw: RawSender,
+    ports: Ports,
+}
+
+/// The ports of the daemon's sockets in a sandbox.
+#[derive(Debug, Clone, Copy)]
+struct Ports {
+    udp: u16,
+    tcp: u16,
+}
+
+impl Redirect {
+    /// Opens the sockets in `namespace` and installs the rules. This blocks, and must be called
+    /// within the runtime that is to use the sockets.
+    pub(super) fn install(namespace: NetNs) -> Result<Self, RedirectError> {
+        let runtime = tokio::runtime::Handle::current();
+        let install = || {
+            let _guard = runtime.enter();
+            let redirect = Self::open(namespace.clone()).map_err(RedirectError::Sockets)?;
+
+            match table().replace(&contents(redirect.ports)) {
+                Ok(()) => Ok(redirect),
+                Err(error) if error.is_unsupported() => Err(RedirectError::Unsupported(error)),
+                Err(error) => Err(RedirectError::Rules(error)),
+            }
+        };
+        let redirect = namespace.run(install).map_err(RedirectError::Namespace)??;
+
+        redirect.renew();
+        Ok(redirect)
+    }
+
+    /// Removes the table from `namespace`, if it is there. This blocks.
+    pub(super) fn remove(namespace: &NetNs) -> Result<(), RedirectError> {
+        let removed = namespace.run(|| table().remove());
+        removed
+            .map_err(RedirectError::Namespace)?
+            .map_err(RedirectError::Rules)
+    }
+
+    /// Renews the lease. Returns `false` if the container has removed or replaced the table.
+    pub(super) fn renew(&self) -> bool {
+        // Our rule drops the packet, so it is sent only if that rule is missing.
+        let (address, payload) = (*DOCKER.ip(), self.ports.to_bytes());
+        let sent = self
+            .raw
+            .send(address, address, RENEWAL_PROTOCOL, OWN_TTL, &payload);
+        sent.is_err()
+    }
+
+    /// Receives a datagram, and returns its length and addresses.
+    pub(super) async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, Addresses)> {
+        let receive = || transparent::receive(&self.udp, buffer);
+        self.udp.async_io(Interest::READABLE, receive).await
+    }
+
+    /// Sends the response to a datagram with these addresses.
+    pub(super) fn respond(&self, query: Addresses, response: &[u8]) -> io::Result<()> {
+        let addresses = Addresses {
+            source: query.destination,
+            destination: query.source,
+        };
+        self.raw.send_udp(addresses, RESPONSE_TTL, response)
+    }
+
+    /// Sends a datagram to Docker in the name of its client. Docker responds to the client
+    /// directly, so the daemon needs no state and no timeout.
+    pub(super) fn pass(&self, addresses: Addresses, query: &[u8]) -> io::Result<()> {
+        let addresses = Addresses {
+            source: addresses.source,
+            destination: DOCKER,
+        };
+        self.raw.send_udp(addresses, OWN_TTL, query)
+    }
+
+    /// Accepts a TCP connection.
+    pub(super) async fn accept(&self) -> io::Result<TcpStream> {
+        let (stream, _) = self.tcp.accept().await?;
+        Ok(stream)
+    }
+
+    /// Sends a query to Docker over TCP, and returns its response. There is no timeout.
+    pub(super) async fn query_over_tcp(&self, query: &[u8]) -> io::Result<Vec<u8>> {
+        let socket = self.client_socket(Type::STREAM).await?;
+        let socket = TcpSocket::from_std_stream(socket.into());
+
+        let mut stream = socket.connect(SocketAddr::V4(DOCKER)).await?;
+        write_message(&mut stream, query).await?;
+        read_message(&mut stream).await
+    }
+
+    /// Sends a query without EDNS to Docker over UDP, and returns its response. There is no
+    /// timeout.
+    pub(super) async fn query_over_udp(&self, query: &[u8]) -> io::Result<Vec<u8>> {
+        let socket = UdpSocket::from_std(self.client_socket(Type::DGRAM).await?.into())?;
+        socket.connect(DOCKER).await?;
+        socket.send(query).await?;
+
+        // The maximum size without EDNS (RFC 1035, section 4.2.1).
+        let mut response = Vec::with_capacity(512);
+        socket.recv_buf(&mut response).await?;
+        Ok(response)
+    }
+
+    /// Opens the sockets in the calling thread's namespace.
+    fn open(namespace: NetNs) -> io::Result<Self> {
+        let udp = UdpSocket::from_std(transparent::bind_udp(*DOCKER.ip())?)?;
+        let tcp = TcpListener::from_std(transparent::bind_tcp(*DOCKER.ip())?)?;
+        let ports = Ports {
+            udp: udp.local_addr()?.port(),
+            tcp: tcp.local_addr()?.port(),
+        };
+
+        Ok(Self {
+            namespace,
+            udp,
+            tcp,
+            raw: RawSender::open()?,
+            ports,
+        })
+    }
+
+    /// Opens a socket in the sandbox, whose packets are not diverted.
+    async fn client_socket(&self, kind: Type) -> io::Result<Socket> {
+        let namespace = self.namespace.clone();
+        let open = move || Socket::new(Domain::IPV4, kind.nonblocking(), None);
+
+        let socket = blocking(move || namespace.run(open)).await??;
+        socket.set_ttl_v4(OWN_TTL.into())?;
+        Ok(socket)
+    }
+}
+
+impl Ports {
+    /// Returns the payload of a renewal. A copy of an earlier table, which the container may have
+    /// saved and loaded, does not match it.
+    fn to_bytes(self) -> Vec<u8> {
+        [self.udp.to_be_bytes(), self.tcp.to_be_bytes()].concat()
+    }
+}
+
+fn table() -> Table {
+    Table::new(TABLE, &[Family::Ipv4])
+}
+
+fn contents(ports: Ports) -> Batch {
+    let key = [Field::IPV4_DESTINATION];
+    let to_docker = Rule::new().equals(&Field::IPV4_DESTINATION, DOCKER.ip().octets());
+
+    let mut batch = table().batch();
+    batch.add_table();
+    batch.add_lease_set(LEASE_SET, KeyType::Ipv4);
+
+    let payload = Field::network(IP_HEADER_LEN as u32, KeyType::Integer(4));
+    let renewal = to_docker
+        .clone()
+        .protocol(RENEWAL_PROTOCOL)
+        .equals(&payload, ports.to_bytes())
+        .update(&key, LEASE_SET, LEASE)
+        .then(Verdict::Drop);
+    batch.add_base_chain("renew", ChainKind::Filter, Hook::Output, PRIORITY_RAW);
+    batch.add_rule("renew", &renewal);
+
+    let (kind, hook) = (ChainKind::Filter, Hook::Prerouting);
+    batch.add_base_chain("divert", kind, hook, PRIORITY_MANGLE);
+    for (protocol, port) in [(UDP, ports.udp), (TCP, ports.tcp)] {
+        let divert = to_docker
+            .clone()
+            .named(&Field::INPUT_INTERFACE, "lo")
+            .differs(&Field::IPV4_TTL, [OWN_TTL])
+            .protocol(protocol)
+            .equals(&Field::CONNTRACK_DIRECTION, [0])
+            .equals(&Field::ORIGINAL_DESTINATION_PORT, DNS_PORT.to_be_bytes())
+            .in_set(&key, LEASE_SET)
+            .tproxy(SocketAddrV4::new(*DOCKER.ip(), port));
+        batch.add_rule("divert", &divert);
+    }
+    batch
+}

@@ -1,0 +1,213 @@
+//! Serves the queries of one sandbox.
+//!
+//! All work for a sandbox happens in one task with limits of its own, so a container that floods or
+//! stalls its queries delays only itself.
+
+use std::io;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::task::yield_now;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, trace};
+
+use super::redirect::Redirect;
+use crate::dns::Shared;
+use crate::dns::answer::intercepted::{self, Intercepted, Interception};
+use crate::dns::answer::{Outcome, QueryKind, Scratch};
+use crate::dns::counters::IGNORED;
+use crate::dns::sandbox::Sandboxes;
+use crate::linux::transparent::Addresses;
+use crate::resolver::client::{Transport, read_message, write_message};
+
+/// Size of the receive buffer in bytes. Docker reads only 512.
+const MAX_QUERY_SIZE: usize = 1024;
+
+/// Maximum number of UDP queries that wait for a probe. Further ones stay in the socket's buffer.
+const MAX_PROBES: usize = 64;
+
+/// Maximum number of TCP connections. Further ones wait in the listen backlog.
+const MAX_CONNECTIONS: usize = 64;
+
+/// Timeout for a probe. Docker answers its own names within milliseconds, and forwards the others.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Timeout for a query to Docker over TCP. Docker gives each of up to three servers 4 s.
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Timeout for reading a query or writing a response over TCP.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Delay after a socket has failed, such as for lack of file descriptors.
+const ERROR_DELAY: Duration = Duration::from_millis(100);
+
+/// Responds to the queries that `redirect` diverts.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Responder<'a> {
+    pub(super) shared: &'a Shared,
+    pub(super) sandboxes: &'a watch::Receiver<Sandboxes>,
+    /// The sandbox's key in `sandboxes`.
+    pub(super) path: &'a Path,
+    pub(super) redirect: &'a Redirect,
+}
+
+impl Responder<'_> {
+    /// Serves UDP and TCP. Never returns.
+    pub(super) async fn run(self) {
+        tokio::join!(self.serve_datagrams(), self.serve_connections());
+    }
+
+    async fn serve_datagrams(self) {
+        let mut buffer = [0; MAX_QUERY_SIZE];
+        let mut scratch = Scratch::new(rand::random());
+        let mut probes = FuturesUnordered::new();
+
+        loop {
+            let received = tokio::select! {
+                received = self.redirect.receive(&mut buffer), if probes.len() < MAX_PROBES => {
+                    received
+                }
+                Some(()) = probes.next() => continue,
+            };
+            let (length, addresses) = match received {
+                Ok(received) => received,
+                Err(error) => {
+                    debug!(%error, "failed to receive a query");
+                    sleep(ERROR_DELAY).await;
+                    continue;
+                }
+            };
+
+            let query = &buffer[..length];
+            match self.decide(query, Transport::Udp, None, &mut scratch) {
+                Interception::Probe => probes.push(self.probe_datagram(query.to_vec(), addresses)),
+                decision => self.send(decision, query, addresses, &scratch),
+            }
+
+            // Containers take turns after every query.
+            yield_now().await;
+        }
+    }
+
+    /// Handles a datagram that needs a probe.
+    async fn probe_datagram(self, query: Vec<u8>, addresses: Addresses) {
+        let from_docker = self.probe(&query).await;
+
+        let mut scratch = Scratch::new(rand::random());
+        let decision = self.decide(&query, Transport::Udp, Some(&from_docker), &mut scratch);
+        self.send(decision, &query, addresses, &scratch);
+    }
+
+    /// Carries out the decision on a datagram. A failure counts as packet loss.
+    fn send(self, decision: Interception, query: &[u8], addresses: Addresses, scratch: &Scratch) {
+        let sent = match decision {
+            Interception::Reply(..) => self.redirect.respond(addresses, &scratch.out),
+            Interception::Pass(_) => self.redirect.pass(addresses, query),
+            Interception::Probe | Interception::Ignore => return,
+        };
+        if let Err(error) = sent {
+            trace!(%error, ?decision, "failed to send a DNS message");
+        }
+    }
+
+    async fn serve_connections(self) {
+        let mut connections = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                accepted = self.redirect.accept(), if connections.len() < MAX_CONNECTIONS => {
+                    match accepted {
+                        Ok(stream) => connections.push(self.serve_connection(stream)),
+                        Err(error) => {
+                            debug!(%error, "cannot accept a DNS connection");
+                            sleep(ERROR_DELAY).await;
+                        }
+                    }
+                }
+                Some(result) = connections.next() => {
+                    trace!(?result, "a DNS connection ended");
+                }
+            }
+        }
+    }
+
+    async fn serve_connection(self, mut stream: TcpStream) -> io::Result<()> {
+        // The responses to pipelined queries must not wait for each other's acknowledgements.
+        stream.set_nodelay(true)?;
+        let mut scratch = Scratch::new(rand::random());
+
+        loop {
+            let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
+
+            let mut decision = self.decide(&query, Transport::Tcp, None, &mut scratch);
+            if decision == Interception::Probe {
+                let from_docker = self.probe(&query).await;
+                decision = self.decide(&query, Transport::Tcp, Some(&from_docker), &mut scratch);
+            }
+
+            match decision {
+                Interception::Reply(..) => {}
+                Interception::Pass(_) => {
+                    let response = self.redirect.query_over_tcp(&query);
+                    scratch.out = timeout(DOCKER_TIMEOUT, response).await??;
+                }
+                Interception::Probe | Interception::Ignore => return Ok(()),
+            }
+            timeout(IDLE_TIMEOUT, write_message(&mut stream, &scratch.out)).await??;
+            yield_now().await;
+        }
+    }
+
+    /// Decides on a query and counts it. Leaves any response in `scratch.out`.
+    fn decide(
+        self,
+        query: &[u8],
+        transport: Transport,
+        from_docker: Option<&[IpAddr]>,
+        scratch: &mut Scratch,
+    ) -> Interception {
+        let started = Instant::now();
+        let intercepted = Intercepted {
+            query,
+            transport,
+            from_docker,
+        };
+
+        scratch.out.clear();
+        let decision = match self.sandboxes.borrow().get(self.path) {
+            Some(sandbox) => self
+                .shared
+                .read(|zone| zone.intercept(intercepted, sandbox, scratch)),
+            // The container has just left its last network.
+            None => Interception::Pass(QueryKind::Other),
+        };
+
+        let sample = match decision {
+            Interception::Reply(kind, outcome) => (kind, outcome, Some(started.elapsed())),
+            Interception::Pass(kind) => (kind, Outcome::Forwarded, None),
+            Interception::Ignore => IGNORED,
+            Interception::Probe => return decision,
+        };
+        self.shared.counters.add(&[sample]);
+        decision
+    }
+
+    /// Returns the addresses that Docker itself has for the name in `query`.
+    async fn probe(self, query: &[u8]) -> Vec<IpAddr> {
+        let Some(probe) = intercepted::probe(query) else {
+            return Vec::new();
+        };
+
+        match timeout(PROBE_TIMEOUT, self.redirect.query_over_udp(&probe)).await {
+            Ok(Ok(response)) => intercepted::addresses_from_docker(&response),
+            failure => {
+                trace!(?failure, "Docker has not answered a probe");
+                Vec::new()
+            }
+        }
+    }
+}

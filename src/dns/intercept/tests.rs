@@ -1,0 +1,250 @@
+//! Tests of the rules and sockets, in a namespace with a stand-in for Docker's embedded DNS server.
+
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::os::fd::AsRawFd;
+use std::process::Command;
+use std::thread;
+
+use hickory_proto::op::{Message, MessageType, OpCode, Query};
+use hickory_proto::rr::{Name, RData, Record, RecordType};
+
+use super::*;
+use crate::common::store::Store;
+use crate::common::types::SegmentId;
+use crate::dns::{
+    Binding, DnsConfig, LocalContainer, OtherNames, Sandbox, SandboxNetwork, Sandboxes,
+};
+use crate::linux::nftables::tests::{nft, reload_ruleset};
+
+/// Generous, to tolerate a heavily loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+const SERVER: &str = "127.0.0.11:53";
+
+/// The address that weaveDNS has for `db`, and the one that Docker has for every name.
+const OURS: &str = "10.1.0.2";
+const DOCKERS: &str = "172.19.0.2";
+
+struct Fixture {
+    dns: Dns,
+    interceptor: Interceptor,
+    path: PathBuf,
+    _namespace: NetNs,
+    _dir: tempfile::TempDir,
+}
+
+impl Fixture {
+    /// Runs `test` in a new namespace whose queries are intercepted.
+    fn run(test: impl FnOnce(&Self) + Send) {
+        let namespace = NetNs::anonymous().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let config = DnsConfig::for_test(dir.path());
+        let dns = Dns::start(&config, Store::at(dir.path()), |_, _| ());
+
+        let db = LocalContainer {
+            name: "db".to_owned(),
+            bindings: vec![Binding {
+                segment: Some(SegmentId::of_name("web")),
+                addresses: vec![OURS.parse().unwrap()],
+                names: vec!["db.weave.local".parse().unwrap()],
+            }],
+            ..LocalContainer::default()
+        };
+        dns.update_containers([("d1".to_owned(), Some(db))].into());
+
+        let fixture = Self {
+            interceptor: Interceptor::start(&dns, dir.path().to_owned()).unwrap(),
+            dns,
+            path: format!("/proc/self/fd/{}", namespace.as_raw_fd()).into(),
+            _namespace: namespace.clone(),
+            _dir: dir,
+        };
+        let inside = || {
+            start_docker();
+            fixture.intercept(OtherNames::Within(Vec::new()));
+            wait_for(|| over_udp(&client(), "db") == OURS);
+            test(&fixture);
+        };
+        namespace.run(inside).unwrap();
+    }
+
+    fn intercept(&self, other_names: OtherNames) {
+        let network = SandboxNetwork {
+            endpoint: "e1".parse().unwrap(),
+            segment: SegmentId::of_name("web"),
+            name: Some("web".to_owned()),
+            links: BTreeMap::new(),
+        };
+        let sandbox = Sandbox {
+            networks: vec![network],
+            other_names,
+        };
+        let sandboxes = [(self.path.clone(), sandbox)].into();
+        self.interceptor.set_sandboxes(sandboxes);
+    }
+}
+
+/// Starts a server on another port, and translates port 53 to it as Docker does.
+fn start_docker() {
+    let status = Command::new("ip")
+        .args(["link", "set", "lo", "up"])
+        .status();
+    assert!(status.unwrap().success());
+    nft(&["add table ip docker
+           add chain ip docker out { type nat hook output priority -100; }
+           add rule ip docker out udp dport 53 dnat to 127.0.0.11:4000
+           add rule ip docker out tcp dport 53 dnat to 127.0.0.11:4000"]);
+
+    let udp = UdpSocket::bind("127.0.0.11:4000").unwrap();
+    thread::spawn(move || {
+        let mut buffer = [0; 512];
+        while let Ok((length, client)) = udp.recv_from(&mut buffer) {
+            let _ = udp.send_to(&docker_response(&buffer[..length]), client);
+        }
+    });
+
+    let tcp = TcpListener::bind("127.0.0.11:4000").unwrap();
+    thread::spawn(move || {
+        for mut stream in tcp.incoming().flatten() {
+            if let Ok(query) = read_framed(&mut stream) {
+                let _ = write_framed(&mut stream, &docker_response(&query));
+            }
+        }
+    });
+}
+
+fn docker_response(query: &[u8]) -> Vec<u8> {
+    let query = Message::from_vec(query).unwrap();
+    let name = query.queries[0].name.clone();
+    let data = RData::A(DOCKERS.parse().unwrap());
+
+    let mut response = Message::new(query.metadata.id, MessageType::Response, OpCode::Query);
+    response.add_query(query.queries[0].clone());
+    response.add_answer(Record::from_rdata(name, 600, data));
+    response.to_vec().unwrap()
+}
+
+fn read_framed(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut length = [0; 2];
+    stream.read_exact(&mut length)?;
+    let mut message = vec![0; u16::from_be_bytes(length).into()];
+    stream.read_exact(&mut message)?;
+    Ok(message)
+}
+
+fn write_framed(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+    stream.write_all(&[&(message.len() as u16).to_be_bytes(), message].concat())
+}
+
+fn query(name: &str) -> Vec<u8> {
+    let mut query = Message::new(rand::random(), MessageType::Query, OpCode::Query);
+    query.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
+    query.to_vec().unwrap()
+}
+
+fn address_in(response: &[u8]) -> String {
+    let response = Message::from_vec(response).unwrap();
+    response.answers[0].data.to_string()
+}
+
+/// Returns a client with a fixed source port, like that of nginx.
+fn client() -> UdpSocket {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.connect(SERVER).unwrap();
+    let patience = Duration::from_millis(500);
+    socket.set_read_timeout(Some(patience)).unwrap();
+    socket
+}
+
+/// Returns the address of `name`, or nothing if there is no timely response.
+fn over_udp(socket: &UdpSocket, name: &str) -> String {
+    let query = query(name);
+    socket.send(&query).unwrap();
+
+    let mut buffer = [0; 512];
+    while let Ok(length) = socket.recv(&mut buffer) {
+        if buffer[..2] == query[..2] {
+            return address_in(&buffer[..length]);
+        }
+    }
+    String::new()
+}
+
+fn over_tcp(name: &str) -> String {
+    let mut stream = TcpStream::connect(SERVER).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let response = write_framed(&mut stream, &query(name)).and_then(|()| read_framed(&mut stream));
+    response.map_or_else(|_| String::new(), |response| address_in(&response))
+}
+
+#[track_caller]
+fn wait_for(mut condition: impl FnMut() -> bool) {
+    let started = std::time::Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "timed out");
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn known_names_are_answered_and_the_others_reach_docker() {
+    Fixture::run(|fixture| {
+        // The container's own server can still use the port.
+        let _own_server = UdpSocket::bind("0.0.0.0:53").unwrap();
+
+        let socket = client();
+        for (name, expected) in [("db.web", OURS), ("other", DOCKERS)] {
+            wait_for(|| over_udp(&socket, name) == expected);
+            wait_for(|| over_tcp(name) == expected);
+        }
+        assert_eq!(fixture.dns.status().intercepted, 1);
+
+        fixture.intercept(OtherNames::Unknown);
+        wait_for(|| over_udp(&socket, "db") == DOCKERS);
+        wait_for(|| over_tcp("db") == DOCKERS);
+    });
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn docker_answers_once_the_sockets_are_closed() {
+    Fixture::run(|fixture| {
+        let socket = client();
+        wait_for(|| over_udp(&socket, "db") == OURS);
+
+        fixture.interceptor.set_sandboxes(Sandboxes::new());
+        wait_for(|| over_udp(&socket, "db") == DOCKERS);
+        wait_for(|| over_tcp("db") == DOCKERS);
+        wait_for(|| !nft(&["list tables"]).contains("weave-dns"));
+        assert_eq!(fixture.dns.status().intercepted, 0);
+    });
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn docker_answers_while_the_daemon_hangs() {
+    Fixture::run(|fixture| {
+        let socket = client();
+        fixture.dns.shared.write(|_| {
+            wait_for(|| over_udp(&socket, "db") == DOCKERS);
+            assert_eq!(over_tcp("db"), DOCKERS);
+        });
+        wait_for(|| over_udp(&socket, "db") == OURS);
+    });
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn rules_survive_the_firewall_tools_of_the_container() {
+    Fixture::run(|_| {
+        let socket = client();
+        reload_ruleset();
+        wait_for(|| over_udp(&socket, "db") == OURS);
+
+        nft(&["flush table ip weave-dns"]);
+        wait_for(|| over_udp(&socket, "db") == OURS);
+    });
+}

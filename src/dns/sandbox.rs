@@ -1,0 +1,66 @@
+//! What a container can resolve from inside its network namespace.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use crate::common::types::{EndpointId, SegmentId};
+
+/// The sandboxes whose queries are intercepted, by the path of their network namespace.
+pub(crate) type Sandboxes = BTreeMap<PathBuf, Sandbox>;
+
+/// A network namespace, with the networks on which weaveDNS resolves names for it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Sandbox {
+    /// The networks, in the order in which Docker would search them.
+    pub(crate) networks: Vec<SandboxNetwork>,
+    /// The names that Docker may resolve on the container's other networks.
+    pub(crate) other_names: OtherNames,
+}
+
+/// One of the networks of a [`Sandbox`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SandboxNetwork {
+    /// The container's endpoint on the network.
+    pub(crate) endpoint: EndpointId,
+    pub(crate) segment: SegmentId,
+    /// The network's name in Docker. The networks of `weave attach` have none.
+    pub(crate) name: Option<String>,
+    /// The targets of `--link`, by alias.
+    pub(crate) links: BTreeMap<String, String>,
+}
+
+/// The names on networks that are left to Docker.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum OtherNames {
+    /// Any name may exist there. Only Docker knows the names on a swarm network, for example.
+    #[default]
+    Unknown,
+    /// At most the names in these sets exist there. They are in lower case.
+    Within(Vec<Arc<BTreeSet<String>>>),
+}
+
+impl Sandbox {
+    /// Returns whether one of the networks belongs to `segment`.
+    pub(super) fn is_on(&self, segment: &SegmentId) -> bool {
+        let mut networks = self.networks.iter();
+        networks.any(|network| network.segment == *segment)
+    }
+
+    /// Returns whether `endpoint` is on one of the networks.
+    pub(super) fn has_endpoint(&self, endpoint: &EndpointId) -> bool {
+        let mut networks = self.networks.iter();
+        networks.any(|network| network.endpoint == *endpoint)
+    }
+}
+
+impl OtherNames {
+    /// Returns whether `name` may be among the names, in any case.
+    pub(crate) fn may_contain(&self, name: &str) -> bool {
+        let Self::Within(sets) = self else {
+            return true;
+        };
+        let name = name.to_ascii_lowercase();
+        sets.iter().any(|names| names.contains(&name))
+    }
+}

@@ -1,0 +1,35 @@
+"""Checks that no fault of the daemon keeps containers from resolving local names."""
+
+import time
+
+from . import probes
+from .cluster import CONTAINERS
+from .watcher import ContainerWatcher
+
+# Seconds for which a name may fail although Docker has it: twice the lease of a paused daemon.
+LIMIT = 10
+# The daemon does not intercept queries with this IP TTL.
+DIRECT_TTL = 1
+
+
+class LocalNames(ContainerWatcher):
+    """Resolves each container's own name, and compares that with asking Docker directly."""
+
+    INVARIANT = "local_names"
+
+    def check(self, name, state):
+        if name not in CONTAINERS:
+            return []
+        with self._lock:
+            self.attempts += 1
+
+        def resolves(**options):
+            return bool(probes.resolve(probes.DOCKER_DNS, [name], **options).get(name))
+
+        if resolves() or not resolves(ttl=DIRECT_TTL):
+            state.clear()
+            return []
+        if time.monotonic() - state.setdefault("failing since", time.monotonic()) < LIMIT:
+            return []
+        state.clear()
+        return [(name, f"has not resolved its own name for {LIMIT} s, although Docker does")]
