@@ -4,6 +4,7 @@
 dns.py ask SERVER NAME [TYPE] [tcp|udp] [EDNS-SIZE]   prints the code, `tc` if truncated, and the answers;
                                                       gives up after TIMEOUT (5) seconds
 dns.py ttl SERVER NAME                                prints the TTLs of the answers
+dns.py time SERVER NAME tcp|udp                       prints the median response time in microseconds
 dns.py nonsense SERVER COUNT                          sends malformed queries
 dns.py flood SERVER FILE                              creates FILE, and until it is removed, sends queries
                                                       and leaves TCP connections idle
@@ -93,6 +94,18 @@ def exchange(server, asked, over):
     return answer
 
 
+def measure(server, name, over):
+    times = []
+    for _ in range(200):
+        asked = query(name, "A")
+        begin = time.perf_counter_ns()
+        exchange(server, asked, over)
+        times.append(time.perf_counter_ns() - begin)
+        # Real queries find the server asleep.
+        time.sleep(0.001)
+    print(sorted(times)[len(times) // 2] // 1000)
+
+
 def watch(server, name, rate, seconds):
     """Sends queries at a constant rate, regardless of responses."""
     sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -177,4 +190,5 @@ if __name__ == "__main__":
     elif command == "ttl":
         print(*sorted(ask(*words)[2]))
     else:
-        {"watch": watch, "serve": serve, "nonsense": nonsense, "flood": flood}[command](*words)
+        others = {"watch": watch, "serve": serve, "nonsense": nonsense, "flood": flood, "time": measure}
+        others[command](*words)

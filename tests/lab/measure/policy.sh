@@ -12,20 +12,12 @@ export LAB=${LAB:-policy}
 . tests/lab/lib/hosts.sh
 . tests/lab/lib/policy.sh
 . tests/lab/lib/crowd.sh
-export BUNDLE=$WORK/bundle
+. tests/lab/lib/measure.sh
 trap 'crowd_stop; lab down >/dev/null 2>&1; rm -rf "$WORK"' EXIT
 
 # One program has all the names. Debian's redis-server package would also start a service.
 mkdir -p "$WORK/bin"
 ln -sf "$(command -v redis-check-rdb)" "$WORK/bin/redis-server"
-
-select_binary() { install -D "$1" "$BUNDLE/rootfs/weave"; cp config.json "$BUNDLE"; }
-
-# Prints the medians of two files, and the median ratio of their lines.
-compare() { # WHAT UNIT FILE BASELINE
-  printf '%s: %s %s against %s, ratio %.2f\n' "$1" "$(median <"$WORK/$3")" "$2" "$(median <"$WORK/$4")" \
-    "$(paste "$WORK/$3" "$WORK/$4" | awk '{print $1 / $2}' | median)"
-}
 
 # Host 1 never has policy, host 2 runs the other build, and host 3 starts protected containers.
 container_starts() {

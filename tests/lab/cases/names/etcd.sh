@@ -4,10 +4,10 @@
 . "$(dirname "$0")/../../lib/names.sh"
 
 compose() { # N ARGS...
-  local program=$TOOLS/conda/bin/docker-compose
+  local name=${project:-store} program=$TOOLS/conda/bin/docker-compose
   # The current Compose does not support Engine 20.10, and Compose 1 does not set the variable.
-  [[ $(d "$1" version -f '{{.Server.Version}}') != 20.* ]] || program='env COMPOSE_PROJECT_NAME=store docker-compose'
-  on "$1" $program -p store -f "$WORK/compose.yaml" "${@:2}"
+  [[ $(d "$1" version -f '{{.Server.Version}}') != 20.* ]] || program="env COMPOSE_PROJECT_NAME=$name docker-compose"
+  on "$1" $program -p "$name" -f "$WORK/compose.yaml" "${@:2}"
 }
 etcdctl() { compose "$1" exec -T "etcd$1" /etcd/etcdctl --command-timeout 10s "${@:2}"; } # N ARGS...
 
@@ -42,4 +42,13 @@ for number in 1 2 3; do compose $number up -d "etcd$number"; done
 wait_for 30 etcdctl 1 put greeting hello
 wait_for 10 prints hello etcdctl 3 get --print-value-only greeting
 wait_for 10 etcdctl 2 endpoint health --cluster
-for number in 1 2 3; do has_no_warning $number DNS || fail "host$number: $(warning_lines $number)"; done
+
+echo "-- another project with the same snippet is a separate network"
+for number in 1 2; do project=other compose $number run -d --name "other$number" --entrypoint idle "etcd$number" true; done
+wait_for 5 prints "$(address 2 other2 other_default)" resolves 1 other1 other2
+wait_for 5 reaches 1 other1 "$(address 2 other2 other_default)"
+member=$(d 3 ps -q)
+assert_isolated 1 other1 3 "$member" "$(address 3 "$member" store_default)"
+for number in 1 2 3; do
+  if warning_lines $number | grep -v password | grep .; then fail "host$number has a warning"; fi
+done

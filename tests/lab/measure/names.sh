@@ -1,0 +1,75 @@
+#!/usr/bin/env bash
+# Measures the cost of resolving names inside containers, as medians of alternating rounds.
+# usage: names.sh BINARY [OTHER]    static `weave` binaries
+# Host 1 runs BINARY. Host 2 runs OTHER, or else BINARY without weaveDNS.
+#   ROUNDS=9 STARTS=40 CONTAINERS=500
+set -euo pipefail
+(($# > 0)) || { sed -n '2,5s/^# //p' "$0" >&2; exit 2; }
+binaries=("$(realpath "$1")" "$(realpath "${2:-$1}")")
+cd "$(dirname "$0")/../../.."
+export LAB=${LAB:-names}
+. tests/lab/lib/names.sh
+. tests/lab/lib/measure.sh
+
+# Prints the median response time in microseconds.
+latency() { in_container "$1" client python3 -S "$CLIENTS/dns.py" time 127.0.0.11 "${@:2}"; } # N NAME TRANSPORT
+
+queries() {
+  local round over
+  for ((round = 0; round < ${ROUNDS:-9}; round++)); do
+    for over in udp tcp; do
+      latency 1 remote $over >>"$WORK/remote-$over"
+      latency 2 client $over >>"$WORK/local-$over"
+      latency 1 example.org $over >>"$WORK/passed-$over"
+      latency 2 example.org $over >>"$WORK/direct-$over"
+    done
+  done
+  for over in udp tcp; do
+    compare "$over: a name on another host / a local name from Docker" µs remote-$over local-$over
+    compare "$over: an external name / the same from Docker alone" µs passed-$over direct-$over
+  done
+}
+
+container_starts() {
+  local round number
+  for ((round = 0; round < ${STARTS:-40}; round++)); do
+    for number in $(shuf -i 1-2); do run_milliseconds "$number" web >>"$WORK/start$number"; done
+  done
+  compare 'docker run' ms start1 start2
+}
+
+cpu_nanoseconds() { on 1 sh -c "cat /proc/$(daemon_pid 1)/task/*/schedstat" | awk '{sum += $1} END {printf "%.0f\n", sum}'; }
+
+# The containers are on an internal network, where they start faster.
+idle() {
+  local count=${CONTAINERS:-500} before seconds=30
+  ((count > 0)) || return 0
+  network 1 crowd --internal --subnet 10.41.0.0/16
+  on 1 sh -c "seq $count | xargs -P 4 -I{} docker run -d --network crowd --entrypoint sleep lab infinity" >/dev/null
+  wait_for 30 prints $((count + 1)) value 1 '{{.dns.intercepted_containers}}'
+
+  # Wait for the announcements of the new addresses to end, and for idle threads to exit.
+  pause 45
+  before=$(cpu_nanoseconds)
+  pause $seconds
+  awk -v used=$(($(cpu_nanoseconds) - before)) "BEGIN {printf \"idle with $count containers: %.2f %% of a core\n\", used / ${seconds}e7}"
+  echo "descriptors: $(on 1 ls "/proc/$(daemon_pid 1)/fd" | wc -l), limit $(on 1 prlimit -p "$(daemon_pid 1)" -n -o SOFT --noheadings)"
+}
+
+lab_up 3
+serve_external_names
+trap 'kill $upstream; lab down >/dev/null 2>&1; rm -rf "$WORK"' EXIT
+for number in 1 3; do
+  select_binary "${binaries[0]}"
+  lab plugin $number install "WEAVE_PEERS=$UNDERLAY.1"
+done
+select_binary "${binaries[1]}"
+lab plugin 2 install "WEAVE_PEERS=$UNDERLAY.1" WEAVE_DNS=false
+local_network 3 web 10.40
+for number in 1 2; do run $number client web; done
+run 3 remote web
+wait_for 10 prints "$(address 3 remote web)" resolves 1 client remote
+
+queries
+container_starts
+idle
