@@ -1,5 +1,5 @@
 """Compares container networks side by side. Run it with `make bench`.
 
-`scenarios` lists what is measured, `lab` and `networks` set it up, `load` measures it, and `report`
-and `chart` present the results.
+`suites` lists what is measured, and `runner` schedules it. `lab`, `engines` and `networks` set it
+up, `load` and `traffic` measure it, `results` stores it, and `report` and `chart` present it.
 """

@@ -1,90 +1,118 @@
 """Compares container networks between two simulated hosts, and writes benches/RESULTS.md.
 
-Needs root. Every round measures all networks in sequence, so that background load affects them
-equally. Finally, the start time of containers is measured on real Docker Engines.
+Needs root and an idle machine. The raw results are saved in RESULTS.json after each suite. A suite
+replaces its own earlier results and keeps those of the others, so you can repeat part of a run.
 """
 
 import argparse
-import contextlib
 import os
 import signal
 import sys
-import time
 from pathlib import Path
 
-from . import chart, networks, report, scenarios
-from .lab import BenchError, Lab, sh
-from .load import Load
-from .networks import REPOSITORY
-
-# Seconds for the daemons to finish probing their paths.
-SETTLE_TIME = 5
+from . import chart, networks, report, results, runner, suites
+from .lab import REPOSITORY, BenchError
+from .suites import SUITES
 
 
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="python3 -m benches.datapath", description=__doc__)
     add = parser.add_argument
-    add("binary", type=Path, help="the build to measure")
+    add("binary", type=Path, nargs="?", help="the build to measure; omit it to only render")
     add("--other", type=Path, metavar="BINARY", help="another build to compare with")
     add("--other-name", default="other build", metavar="NAME", help="such as its commit")
-    add("--rounds", type=int, default=3, help="default: %(default)s")
-    add("--seconds", type=int, default=2, help="of each measurement (default: %(default)s)")
-    add("--starts", type=int, default=10, help="containers per network (default: %(default)s)")
-    add("--only", default="", metavar="TEXT", help="only networks with this name; writes no files")
-    return parser.parse_args()
+    add("--suite", action="append", choices=SUITES, help="run only this suite; repeatable")
+    add(
+        "--network",
+        action="append",
+        metavar="TEXT",
+        help="measure only rows whose name contains this; repeatable; needs --output",
+    )
+    add("--rounds", type=int, help="of every suite, instead of its own number")
+    add("--output", type=Path, metavar="DIR", help="for RESULTS.* (default: benches)")
+
+    arguments = parser.parse_args()
+    if arguments.network and not arguments.output:
+        parser.error("--network would replace complete results with partial ones: add --output")
+    if arguments.rounds is not None and arguments.rounds < 1:
+        parser.error("--rounds must be at least 1")
+    for binary in filter(None, [arguments.binary, arguments.other]):
+        if not binary.is_file() or not os.access(binary, os.X_OK):
+            parser.error(f"{binary} is not an executable file")
+    return arguments
 
 
-def measure(selected, rounds, seconds):
-    results = report.Results()
-    with contextlib.ExitStack() as labs:
-        loads = {}
-        for scenario in selected:
-            lab = labs.enter_context(Lab())
-            lab.add_hosts(scenario.hosts, scenario.link)
-            loads[scenario] = Load(lab, scenario.start(lab), seconds)
-        time.sleep(SETTLE_TIME)
-        for scenario, load in loads.items():
-            if scenario.variant == scenarios.PLAIN:
-                results.add(scenario, load.idle_memory())
-        for number in range(1, rounds + 1):
-            for scenario, load in loads.items():
-                print(f"round {number}: {scenario.network} ({scenario.variant})", file=sys.stderr)
-                for measurement in scenario.measurements:
-                    results.add(scenario, measurement(load))
-    return results
+def plan(arguments, peers):
+    """Returns the selected scenarios by suite and row."""
+    other = arguments.other and arguments.other.resolve()
+    everything = suites.scenarios(arguments.binary.resolve(), other, peers)
+
+    def is_selected(row):
+        label = row.replace("{other}", arguments.other_name)
+        return not arguments.network or any(text in label for text in arguments.network)
+
+    selected = {}
+    for name in SUITES:
+        rows = {row: each for row, each in everything.get(name, {}).items() if is_selected(row)}
+        if name in (arguments.suite or SUITES) and (rows or not arguments.network):
+            selected[name] = rows
+    if not selected:
+        raise BenchError("--network matches no row of the selected suites")
+    return selected
 
 
-def measure_start_times(starts):
-    """Returns the duration of `docker run --rm` in milliseconds, by network."""
-    print("starting containers", file=sys.stderr)
-    output = sh(f"RUNS={starts} tests/lab/measure/attach_figures.sh", cwd=REPOSITORY)
-    rows = (line.split("\t") for line in output.splitlines())
-    return {network: float(milliseconds) for network, milliseconds in rows}
-
-
-def run(arguments):
+def measure(arguments, publish):
+    """Runs the suites, and calls `publish` with the name and the results of each."""
     if os.geteuid() != 0:
         raise BenchError("creating network namespaces needs root")
     peers = networks.fetch_peers()
-    other = arguments.other and arguments.other.resolve()
-    other_name = f"Weave Net {arguments.other_name}, encrypted"
-    everything = scenarios.scenarios(arguments.binary.resolve(), other, other_name, peers)
-    selected = [scenario for scenario in everything if arguments.only in scenario.network]
-    results = measure(selected, arguments.rounds, arguments.seconds)
+    facts = report.facts(peers, arguments.other_name)
+    remaining = plan(arguments, peers)
 
-    def publish(start_times):
-        method = f"medians of {arguments.rounds} × {arguments.seconds} s, interleaved"
-        text = report.markdown(results, scenarios.goals(other_name), start_times, peers, method)
-        if not arguments.only:
-            (REPOSITORY / "benches/RESULTS.md").write_text(text)
-            (REPOSITORY / "benches/RESULTS.svg").write_text(chart.svg(results, peers))
-        return text
+    labs = runner.Runner()
+    try:
+        for name in list(remaining):
+            suite, scenarios = SUITES[name], remaining.pop(name)
+            runner.log(f"suite {name}")
+            measured = results.Results(facts, arguments.rounds or suite.rounds)
+            if name == "starts":
+                runner.measure_starts(arguments.binary.resolve(), measured)
+            else:
+                labs.measure(scenarios, measured, suite.concurrent)
+            publish(name, measured)
+            labs.keep_only([each.testbed for rows in remaining.values() for each in rows.values()])
+    finally:
+        labs.keep_only([])
+    runner.log("finished")
 
-    # Publishing twice keeps these results if the Docker lab fails.
-    text = publish({})
-    if arguments.starts and not arguments.only:
-        text = publish(measure_start_times(arguments.starts))
-    print(text)
+
+def run(arguments):
+    directory = arguments.output or REPOSITORY / "benches"
+    directory.mkdir(parents=True, exist_ok=True)
+    raw = directory / "RESULTS.json"
+    saved, failed = results.read(raw), []
+
+    def render():
+        (directory / "RESULTS.md").write_text(report.markdown(saved))
+        (directory / "RESULTS.svg").write_text(chart.svg(saved))
+
+    def publish(name, measured):
+        saved[name] = measured
+        results.write(raw, saved)
+        render()
+        if measured.failures:
+            failed.append(name)
+
+    if arguments.binary:
+        measure(arguments, publish)
+    elif saved:
+        render()
+    else:
+        raise BenchError(f"{raw} has no results to render: name a binary to measure")
+
+    print(report.markdown(saved))
+    if failed:
+        raise BenchError(f"some measurements failed: repeat --suite {' --suite '.join(failed)}")
 
 
 def main():

@@ -4,47 +4,70 @@ from html import escape
 
 from .load import Metric
 from .report import number
-from .scenarios import ENCRYPTED, PLAIN
+from .suites import ENCRYPTED
 
-PANELS = {
-    Metric.TCP: ("One TCP stream, Gb/s", "higher is better"),
-    Metric.BUSY_RTT: ("Latency beside a stream, µs", "lower is better"),
-    Metric.REDIS: ("Redis GET/s", "higher is better"),
-}
+HIGHER, LOWER = "higher is better", "lower is better"
+# Rows of panels. Each has a suite, a metric, a title and a subtitle.
+PANELS = (
+    (
+        ("applications", Metric.TCP, "One TCP stream, Gb/s", f"idle host; {HIGHER}"),
+        ("applications", Metric.LOADED_RTT, "Latency beside a stream, µs", f"idle host; {LOWER}"),
+        ("applications", Metric.REDIS, "Redis GET/s", f"idle host; {HIGHER}"),
+    ),
+    (
+        ("busy", Metric.TCP, "One TCP stream, Gb/s", f"busy host; {HIGHER}"),
+        ("busy", Metric.LOADED_RTT, "Latency beside a stream, µs", f"busy host; {LOWER}"),
+        ("slow-20", Metric.STREAM_PING, "Latency beside a stream, ms", f"20 Mb/s link; {LOWER}"),
+    ),
+)
 # All in pixels.
-MARGIN, LABEL_WIDTH, PANEL_WIDTH, LONGEST_BAR = 16, 200, 215, 140
-HEADING_HEIGHT, ROW_HEIGHT, BAR_HEIGHT = 60, 28, 18
+MARGIN, LABEL_WIDTH, PANEL_WIDTH, LONGEST_BAR = 16, 190, 220, 140
+HEADING_HEIGHT, ROW_HEIGHT, BAR_HEIGHT, BASELINE = 60, 28, 18, 14
 TEXT, MUTED, ACCENT, NEUTRAL = "#212529", "#6c757d", "#d9480f", "#adb5bd"
 
 
-def svg(results, peers):
-    """Compares our encrypted network with `peers`, which has each peer's version."""
-    # Without the suffixes of Debian's packaging.
-    releases = {peer: version.split("+")[0].split("-")[0] for peer, version in peers.items()}
-    labels = {ENCRYPTED: ENCRYPTED} | {peer: f"{peer} {releases[peer]}" for peer in peers}
-    tops = {network: HEADING_HEIGHT + row * ROW_HEIGHT for row, network in enumerate(labels)}
-    baseline = BAR_HEIGHT - 4
-    elements = [_text(MARGIN, top + baseline, labels[network]) for network, top in tops.items()]
-    for column, (metric, (title, hint)) in enumerate(PANELS.items()):
-        left = MARGIN + LABEL_WIDTH + column * PANEL_WIDTH
-        values = {network: results.median(network, PLAIN, metric) for network in labels}
-        elements += [_text(left, 28, title, weight="bold"), _text(left, 46, hint, MUTED)]
-        for network, value in values.items():
-            top, length = tops[network], value / max(values.values()) * LONGEST_BAR
-            colour = ACCENT if network == ENCRYPTED else NEUTRAL
-            elements += [
-                f'<rect x="{left}" y="{top}" width="{length:.1f}" height="{BAR_HEIGHT}" '
-                f'fill="{colour}"/>',
-                _text(left + length + 6, top + baseline, number(value)),
-            ]
-    width = MARGIN + LABEL_WIDTH + len(PANELS) * PANEL_WIDTH
-    height = HEADING_HEIGHT + len(labels) * ROW_HEIGHT + MARGIN // 2
+def svg(measured):
+    """Compares our encrypted network with the peers. `measured` has the results by suite."""
+    labels = {ENCRYPTED: ENCRYPTED}
+    for results in measured.values():
+        for peer, version in results.facts["peers"].items():
+            # Without the suffixes of Debian's packaging.
+            labels[peer] = f"{peer} {version.split('+')[0].split('-')[0]}"
+
+    panel_height = HEADING_HEIGHT + len(labels) * ROW_HEIGHT
+    elements = []
+    for row, panels in enumerate(PANELS):
+        top = row * panel_height
+        bars = {name: top + HEADING_HEIGHT + n * ROW_HEIGHT for n, name in enumerate(labels)}
+        elements += [_text(MARGIN, y + BASELINE, labels[name]) for name, y in bars.items()]
+        for column, (suite, metric, title, subtitle) in enumerate(panels):
+            left = MARGIN + LABEL_WIDTH + column * PANEL_WIDTH
+            elements.append(_text(left, top + 28, title, weight="bold"))
+            elements.append(_text(left, top + 46, subtitle, MUTED))
+            elements += _bars(left, bars, measured.get(suite), metric)
+
+    width = MARGIN + LABEL_WIDTH + len(PANELS[0]) * PANEL_WIDTH
+    height = len(PANELS) * panel_height + MARGIN // 2
     head = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
         f'viewBox="0 0 {width} {height}" font-family="sans-serif" font-size="12">',
         '<rect width="100%" height="100%" rx="6" fill="white"/>',
     ]
     return "\n".join([*head, *elements, "</svg>\n"])
+
+
+def _bars(left, tops, results, metric):
+    values = {network: results and results.summary(network, metric) for network in tops}
+    for network, value in values.items():
+        top = tops[network]
+        if not value:
+            yield _text(left, top + BASELINE, "not measured", MUTED)
+            continue
+        length = value / max(filter(None, values.values())) * LONGEST_BAR
+        colour = ACCENT if network == ENCRYPTED else NEUTRAL
+        size = f'width="{length:.1f}" height="{BAR_HEIGHT}"'
+        yield f'<rect x="{left}" y="{top}" {size} fill="{colour}"/>'
+        yield _text(left + length + 6, top + BASELINE, number(value))
 
 
 def _text(x, y, text, colour=TEXT, weight="normal"):

@@ -1,137 +1,130 @@
 """Renders the results as Markdown."""
 
-import operator
 import os
 import platform
 import re
 import statistics
 import time
-from collections import defaultdict
 from pathlib import Path
 
-from .lab import sh
-from .load import MANY_FLOWS, Metric
-from .networks import REPOSITORY
-from .scenarios import PLAIN, SPREAD, WIRE
+from .lab import REPOSITORY, sh
+from .load import Metric
+from .suites import AT_LEAST, SUITES
 
 METHOD = """\
-The hosts are network namespaces that share the machine's CPUs, so only figures from the same run \
-are comparable. Weave Net runs its real daemon, and Docker's overlay is a replica of the devices \
-that Docker creates. wireguard-go and Nebula come from Debian unstable. They send from their TUN \
-device, without the bridge and the veth pair that Weave Net and the overlay include."""
+The hosts are network namespaces that share the machine's CPUs, so only figures in the same table \
+are comparable. Every round measures all networks of a table, and the figures are medians of the \
+rounds. `RESULTS.json` has the values of each round.
 
-SECTIONS = {
-    "Applications": (
-        lambda variant: variant == PLAIN,
-        "The link passes GSO super-frames intact. TCP is one iperf3 stream, and CPU time is that "
-        "of the whole machine. RTT is the median for one-byte requests over TCP, sent back to back "
-        "or every 5 ms beside that stream. Redis has 50 clients. Idle memory is the anonymous RSS "
-        "of the larger daemon before any traffic.",
-    ),
-    "Wire-like link": (
-        lambda variant: variant == WIRE,
-        "The link carries individual packets, as a physical one does.",
-    ),
-    "Use of several cores": (
-        lambda variant: variant == SPREAD,
-        f"{MANY_FLOWS} TCP flows. With enough cores, a host can carry 8 Gb/s divided by the "
-        "busiest thread's figure. A build without `WEAVE_TUNNEL_WORKERS` ignores the setting.",
-    ),
-    "Adverse conditions": (
-        lambda variant: variant not in (PLAIN, WIRE, SPREAD),
-        "The flood is 50,000 invalid packets per second to the tunnel's port. Its baseline is the "
-        "same flood to a port that the firewall drops.",
-    ),
-}
+Every host has Docker's NAT rules, and traffic flows between containers. Weave Net runs its real \
+daemon, and on real Docker Engines its plugin. Docker's overlay is a replica of the devices that \
+Docker creates. wireguard-go and Nebula come from Debian unstable, and route a bridge's subnet on \
+each host. On the bare link, containers use the host's network."""
+
+GOALS = """\
+A ratio is the median of the ratios within each round, so it can differ slightly from the ratio of \
+the figures above. The spread covers the middle half of the rounds. Goals relative to another \
+build were set against commit 89fa0fa."""
 
 
-class Results:
-    """The measurements of all rounds."""
-
-    def __init__(self):
-        # Lists of values by metric, by (network, variant).
-        self.rows = defaultdict(lambda: defaultdict(list))
-
-    def add(self, scenario, values):
-        row = self.rows[scenario.network, scenario.variant]
-        for metric, value in values.items():
-            row[metric].append(value)
-
-    def median(self, network, variant, metric):
-        """Returns the median over all rounds, or None."""
-        values = self.rows.get((network, variant), {}).get(metric)
-        return statistics.median(values) if values else None
+def facts(peers, other_name):
+    """Describes the circumstances of a run. `peers` has the peers' versions."""
+    return {
+        "date": time.strftime("%F"),
+        "commit": _commit(),
+        "machine": _machine(),
+        "peers": peers,
+        "other": other_name,
+    }
 
 
 def number(value):
     """Formats a value with about three significant digits."""
-    if abs(value) >= 99.95:
+    if value == 0 or abs(value) >= 99.95:
         return f"{float(f'{value:.3g}'):,.0f}"
     return f"{value:#.3g}"
 
 
-def markdown(results, goals, start_times, peers, method):
-    """Renders the report. `peers` has the peers' versions, and `method` describes the rounds."""
-    facts = {
-        "Date": time.strftime("%F"),
-        "Commit": _commit(),
-        "Machine": _machine(),
-        "Peers": ", ".join(f"{peer} {version}" for peer, version in peers.items()),
-        "Method": method,
+def markdown(measured):
+    """Renders the report from the results by suite, which can come from several runs."""
+    suites = [(suite, measured[name]) for name, suite in SUITES.items() if name in measured]
+    runs = [results.facts for _, results in suites]
+    header = {
+        "Date": [run["date"] for run in runs],
+        "Commit": [run["commit"] for run in runs],
+        "Machine": [run["machine"] for run in runs],
+        "Peers": [" ".join(peer) for run in runs for peer in run["peers"].items()],
     }
     parts = [
         "# Container networks side by side",
         "Generated by `make bench`. Don't edit this file.",
-        "\n".join(f"- **{name}:** {text}" for name, text in facts.items()),
+        "\n".join(f"- **{name}:** {', '.join(dict.fromkeys(of))}" for name, of in header.items()),
         METHOD,
-        "![Throughput, latency and Redis requests of encrypted networks](RESULTS.svg)",
+        "![Encrypted networks on idle hosts, a slow link and a busy host](RESULTS.svg)",
     ]
-    for title, (includes, text) in SECTIONS.items():
-        if rows := [row for row in results.rows if includes(row[1])]:
-            parts += [f"## {title}", text, _results_table(results, rows)]
-    if start_times:
-        rows = [[network, number(milliseconds)] for network, milliseconds in start_times.items()]
-        table = _table(["`docker run --rm` on", "ms"], rows)
-        parts += ["## Container start", "The median duration on real Docker Engines.", table]
-    rows = [row for goal in goals if (row := _goal_row(results, goal))]
-    text = "Goals relative to another build were set against commit a0709bd."
-    parts += ["## Goals", text, _table(["comparison", "measured", "goal", "result"], rows)]
+    for suite, results in suites:
+        parts += [f"## {suite.title}", f"{suite.text} Rounds: {results.rounds}.", _figures(results)]
+        if results.failures:
+            parts.append("\n".join(f"- **Failed:** {failure}" for failure in results.failures))
+
+    rows = [
+        [suite.title, *cells]
+        for suite, results in suites
+        for goal in suite.goals
+        if (cells := _goal_cells(results, goal))
+    ]
+    headings = ["situation", "comparison", "measured", "spread", "goal", "result"]
+    parts += ["## Goals", GOALS, _table(headings, rows, labels=2)]
     return "\n\n".join(parts) + "\n"
 
 
-def _results_table(results, rows):
-    metrics = [metric for metric in Metric if any(metric in results.rows[row] for row in rows)]
+def _figures(results):
+    metrics = [m for m in Metric if any(results.values(row, m) for row in results.rows)]
 
-    def cells(network, variant):
-        medians = [results.median(network, variant, metric) for metric in metrics]
-        return [_label(network, variant), *("" if m is None else number(m) for m in medians)]
+    def cells(row):
+        figures = [results.summary(row, metric) for metric in metrics]
+        return [
+            results.label(row),
+            *("" if figure is None else number(figure) for figure in figures),
+        ]
 
-    return _table(["network", *(metric.value for metric in metrics)], [cells(*row) for row in rows])
+    headings = ["network", *(metric.value for metric in metrics)]
+    return _table(headings, [cells(row) for row in results.rows])
 
 
-def _goal_row(results, goal):
-    """Returns the cells for a goal, or None if it was not measured."""
-    label = _label(goal.network, goal.variant)
-    value = results.median(goal.network, goal.variant, goal.metric)
-    if value is None:
+def _goal_cells(results, goal):
+    """Returns the cells for a goal, or None if one of its networks was not part of the run."""
+    if isinstance(goal.reference, Metric):
+        row, metric, divisor = goal.network, goal.reference, f"its {goal.reference.value}"
+    else:
+        row, metric, divisor = goal.reference or goal.network, goal.metric, goal.reference
+    if goal.network not in results.rows or row not in results.rows:
         return None
-    if goal.reference:
-        reference = results.median(goal.reference, goal.variant, goal.metric)
-        if reference is None:
-            return None
-        value = goal.combine(value, reference)
-        label += f" {'minus' if goal.combine is operator.sub else 'divided by'} {goal.reference}"
-    bound = f"at {'least' if goal.compare is operator.ge else 'most'} {goal.bound:g}"
+
+    label = f"{goal.metric.value}: {goal.network}"
+    values = results.values(goal.network, goal.metric)
+    if divisor:
+        label += f" divided by {divisor}"
+        pairs = zip(values, results.values(row, metric))
+        values = [
+            value / reference for value, reference in pairs if value is not None and reference
+        ]
+    values = [value for value in values if value is not None]
+    bound = f"at {'least' if goal.compare is AT_LEAST else 'most'} {goal.bound:g}"
+    if not values:
+        return [results.label(label), "", "", bound, "failed"]
+
+    value = statistics.median(values) if divisor else results.summary(goal.network, goal.metric)
+    spread = ""
+    if len(values) > 1:
+        low, _, high = statistics.quantiles(values, method="inclusive")
+        spread = f"{number(low)} to {number(high)}"
     verdict = "met" if goal.compare(value, goal.bound) else "not met"
-    return [f"{goal.metric.value}: {label}", number(value), bound, verdict]
+    return [results.label(label), number(value), spread, bound, verdict]
 
 
-def _label(network, variant):
-    return network if variant == PLAIN else f"{network} ({variant})"
-
-
-def _table(headings, rows):
-    alignment = ["---"] + ["--:"] * (len(headings) - 1)
+def _table(headings, rows, labels=1):
+    alignment = ["---"] * labels + ["--:"] * (len(headings) - labels)
     return "\n".join(f"| {' | '.join(cells)} |" for cells in [headings, alignment, *rows])
 
 
