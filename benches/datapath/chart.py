@@ -6,22 +6,22 @@ from .load import Metric
 from .report import number
 from .suites import ENCRYPTED
 
-HIGHER, LOWER = "higher is better", "lower is better"
+RATE, LATENCY = "{}; higher is better", "{} beside a stream; lower is better"
 # Rows of panels. Each has a suite, a metric, a title and a subtitle.
 PANELS = (
     (
-        ("applications", Metric.TCP, "One TCP stream, Gb/s", f"idle host; {HIGHER}"),
-        ("applications", Metric.LOADED_RTT, "Latency beside a stream, µs", f"idle host; {LOWER}"),
-        ("applications", Metric.REDIS, "Redis GET/s", f"idle host; {HIGHER}"),
+        ("applications", Metric.TCP, "Idle host: one TCP stream", RATE.format("Gb/s")),
+        ("applications", Metric.LOADED_RTT, "Idle host: latency", LATENCY.format("µs")),
+        ("applications", Metric.REDIS, "Idle host: Redis", RATE.format("GET/s")),
     ),
     (
-        ("busy", Metric.TCP, "One TCP stream, Gb/s", f"busy host; {HIGHER}"),
-        ("busy", Metric.LOADED_RTT, "Latency beside a stream, µs", f"busy host; {LOWER}"),
-        ("slow-20", Metric.STREAM_PING, "Latency beside a stream, ms", f"20 Mb/s link; {LOWER}"),
+        ("busy", Metric.TCP, "Busy host: one TCP stream", RATE.format("Gb/s")),
+        ("busy", Metric.LOADED_RTT, "Busy host: latency", LATENCY.format("µs")),
+        ("slow-20", Metric.STREAM_PING, "20 Mb/s link: latency", LATENCY.format("ms")),
     ),
 )
 # All in pixels.
-MARGIN, LABEL_WIDTH, PANEL_WIDTH, LONGEST_BAR = 16, 190, 220, 140
+MARGIN, LABEL_WIDTH, PANEL_WIDTH, LONGEST_BAR = 16, 185, 230, 150
 HEADING_HEIGHT, ROW_HEIGHT, BAR_HEIGHT, BASELINE = 60, 28, 18, 14
 TEXT, MUTED, ACCENT, NEUTRAL = "#212529", "#6c757d", "#d9480f", "#adb5bd"
 
