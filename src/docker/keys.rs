@@ -142,8 +142,11 @@ fn closest(key: &str) -> Option<(&'static str, &'static [Place])> {
         strsim::osa_distance(key, known)
     };
 
+    // Two edits turn a name as short as `dns` into unrelated words, such as `deny`.
+    let max_edits = |known: &str| MAX_EDITS.min((known.len() - PREFIX.len()) / 2);
+
     KEYS.into_iter()
-        .filter(|(known, _)| distance(known) <= MAX_EDITS)
+        .filter(|(known, _)| distance(known) <= max_edits(known))
         .min_by_key(|(known, _)| distance(known))
 }
 

@@ -27,7 +27,7 @@ for number in 1 3; do wait_for 3 prints "$both" resolves $number c$number shop; 
 d 3 rm -f c3 >/dev/null
 # A container resolves its own name.
 wait_for 2 prints "$foo" resolves 1 c1 foo.weave.local
-assert_contains "$(d 2 exec asker getent hosts "$foo")" weave.local
+assert_contains "$(d 2 exec asker getent hosts "$foo")" c1.web
 prints "NOERROR $foo" dns_query_in 2 asker fOO.weave.local A
 for kind in AAAA MX; do prints NOERROR dns_query_in 2 asker fOO.weave.local $kind; done
 prints NXDOMAIN dns_query_in 2 asker nobody.weave.local
