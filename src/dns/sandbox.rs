@@ -12,6 +12,8 @@ pub(crate) type Sandboxes = BTreeMap<PathBuf, Sandbox>;
 /// A network namespace, with the networks on which weaveDNS resolves names for it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Sandbox {
+    /// The container's ID, once Docker has reported it. Its entry point runs before that.
+    pub(crate) container: Option<String>,
     /// The networks, in the order in which Docker would search them.
     pub(crate) networks: Vec<SandboxNetwork>,
     /// The names that Docker may resolve on the container's other networks.

@@ -16,6 +16,9 @@ pub(crate) const IP_HEADER_LEN: usize = 20;
 /// Length in bytes of a UDP header (RFC 768).
 const UDP_HEADER_LEN: usize = 8;
 
+/// The TTL of raw packets, which is Linux's default (`ip_default_ttl`).
+const TTL: u8 = 64;
+
 /// The first byte of an IPv4 header without options: the version, and the length in words.
 const VERSION_AND_LENGTH: u8 = 0x45;
 
@@ -78,7 +81,7 @@ impl RawSender {
     ///
     /// # Errors
     /// See [`send`](Self::send).
-    pub(crate) fn send_udp(&self, addresses: Addresses, ttl: u8, data: &[u8]) -> io::Result<()> {
+    pub(crate) fn send_udp(&self, addresses: Addresses, data: &[u8]) -> io::Result<()> {
         let Addresses {
             source,
             destination,
@@ -88,7 +91,7 @@ impl RawSender {
         let header = [source.port(), destination.port(), length, 0].map(u16::to_be_bytes);
         let datagram = [header.as_flattened(), data].concat();
         let protocol = libc::IPPROTO_UDP as u8;
-        self.send(*source.ip(), *destination.ip(), protocol, ttl, &datagram)
+        self.send(*source.ip(), *destination.ip(), protocol, &datagram)
     }
 
     /// Sends an IP packet.
@@ -100,12 +103,11 @@ impl RawSender {
         source: Ipv4Addr,
         destination: Ipv4Addr,
         protocol: u8,
-        ttl: u8,
         payload: &[u8],
     ) -> io::Result<()> {
         // The kernel fills in the length, the ID and the checksum.
         let mut packet = Vec::with_capacity(IP_HEADER_LEN + payload.len());
-        packet.extend([VERSION_AND_LENGTH, 0, 0, 0, 0, 0, 0, 0, ttl, protocol, 0, 0]);
+        packet.extend([VERSION_AND_LENGTH, 0, 0, 0, 0, 0, 0, 0, TTL, protocol, 0, 0]);
         packet.extend(source.octets());
         packet.extend(destination.octets());
         packet.extend_from_slice(payload);

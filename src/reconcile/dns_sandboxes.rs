@@ -94,6 +94,7 @@ impl State {
                 .sort_by_cached_key(|(id, joined)| self.search_order(container, id, joined));
 
             let mut sandbox = Sandbox {
+                container: container.map(|container| container.id.clone()),
                 networks: Vec::new(),
                 other_names: self.other_names(container, names.as_ref()),
             };

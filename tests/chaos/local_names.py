@@ -8,8 +8,6 @@ from .watcher import ContainerWatcher
 
 # Seconds for which a name may fail although Docker has it: twice the lease of a paused daemon.
 LIMIT = 10
-# The daemon does not intercept queries with this IP TTL.
-DIRECT_TTL = 1
 
 
 class LocalNames(ContainerWatcher):
@@ -26,7 +24,8 @@ class LocalNames(ContainerWatcher):
         def resolves(**options):
             return bool(probes.resolve(probes.DOCKER_DNS, [name], **options).get(name))
 
-        if resolves() or not resolves(ttl=DIRECT_TTL):
+        # The daemon does not intercept queries from the server's own address.
+        if resolves() or not resolves(source=probes.DOCKER_DNS):
             state.clear()
             return []
         if time.monotonic() - state.setdefault("failing since", time.monotonic()) < LIMIT:

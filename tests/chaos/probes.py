@@ -87,7 +87,7 @@ def tcp_listeners(addresses, port):
         }
 
 
-def resolve(server, names, ttl=64):
+def resolve(server, names, source="0.0.0.0"):
     """Queries A and AAAA records. Returns the addresses of each name that got both responses."""
     questions = [(name, version) for name in names for version in DNS_TYPES]
     requests = {
@@ -95,7 +95,7 @@ def resolve(server, names, ttl=64):
         for number, (name, version) in enumerate(questions)
     }
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
-        client.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, ttl)
+        client.bind((source, 0))
         responses = _exchange(client, requests, lambda data, _sender: _dns_response(data))
     answers = {questions[number]: addresses for number, addresses in responses.items()}
     complete = [name for name in names if (name, 4) in answers and (name, 6) in answers]

@@ -23,7 +23,7 @@ from .cluster import (
 from .convergence import converge
 from .intruder import Intruder
 from .lab import LabError, Process
-from .local_names import DIRECT_TTL, LocalNames
+from .local_names import LocalNames
 from .workload import Operation, Workload, create_service, run_container, run_via_proxy
 
 # Seconds for which a violation has to persist here, in place of the invariant's own limit.
@@ -270,7 +270,7 @@ def names_without_flags(target):
 
 @sabotage
 def local_names(target):
-    return target.dropping("h3a", f"ip ttl != {DIRECT_TTL} udp dport 53")
+    return target.dropping("h3a", "ip saddr 127.0.0.1 udp dport 53")
 
 
 @sabotage

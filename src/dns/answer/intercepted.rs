@@ -31,7 +31,7 @@ pub(in crate::dns) enum Interception {
     Reply(QueryKind, Outcome),
     /// Pass the query to Docker.
     Pass(QueryKind),
-    /// The name may also exist on another network of the container. Send [`probe`] to Docker, and
+    /// Docker may resolve the name differently. Send [`probe`] to Docker, and
     /// handle the query again with the [`addresses_from_docker`].
     Probe,
     /// Drop the message, which is not a query.
@@ -122,6 +122,13 @@ impl Zone {
         self.intercept_name(intercepted, &request, edns, sandbox, scratch)
     }
 
+    /// Returns whether the sandbox's own container has been registered. Until then, an answer could
+    /// lack it, or have a namesake on another host in its place.
+    pub(in crate::dns) fn knows_container_of(&self, sandbox: &Sandbox) -> bool {
+        let id = sandbox.container.as_deref();
+        self.table.is_complete() && id.is_some_and(|id| self.local.container(id).is_some())
+    }
+
     /// Handles a query for a name that is not in the domain.
     fn intercept_name(
         &self,
@@ -150,7 +157,7 @@ impl Zone {
 
         // If Docker has an address that we lack, it prefers another network, or knows of a local
         // container that we have not seen yet.
-        if !self.table.is_complete() || sandbox.other_names.may_contain(&name) {
+        if !self.knows_container_of(sandbox) || sandbox.other_names.may_contain(&name) {
             let Some(from_docker) = intercepted.from_docker else {
                 return Interception::Probe;
             };
@@ -378,6 +385,7 @@ mod tests {
 
     fn complete_zone() -> Zone {
         let mut zone = zone();
+        zone.handle_container("client".to_owned(), Some(Default::default()));
         zone.table.handle_complete();
         zone
     }
@@ -390,6 +398,7 @@ mod tests {
             links: BTreeMap::new(),
         };
         Sandbox {
+            container: Some("client".to_owned()),
             networks: networks.iter().map(network).collect(),
             other_names: OtherNames::Within(Vec::new()),
         }

@@ -44,6 +44,10 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(4);
 const RETRY_BACKOFF: Backoff =
     Backoff::exponential(Duration::from_millis(100), Duration::from_secs(60));
 
+/// Delay before intercepting again in a container whose firewall has dropped the daemon's packets.
+/// Each attempt can cost the container a query.
+const FIREWALL_RETRY_DELAY: Duration = Duration::from_secs(600);
+
 /// The shortest and longest interval at which a namespace is polled for. Before version 28, Docker
 /// mounts it after `Join` without an event, at least 80 ms before the entry point runs.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -249,8 +253,16 @@ async fn intercept(context: &Context, path: &Path) {
         };
         tokio::select! {
             () = responder.run() => {}
-            () = renew_lease(context, path, &redirect) => context.set_outcome(path, None),
+            () = renew_lease(context, path, &redirect) => {
+                context.set_outcome(path, None);
+                continue;
+            }
         }
+
+        // Docker's own packets may pass, so closing the sockets restores its names.
+        drop(redirect);
+        context.set_outcome(path, Some(Err(RedirectError::Firewall.to_string())));
+        sleep(FIREWALL_RETRY_DELAY).await;
     }
 }
 

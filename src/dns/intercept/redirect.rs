@@ -8,6 +8,10 @@
 //!   port recovers at once, and a table that is left behind has no effect.
 //! - The rules need a lease, which expires if the daemon hangs. A packet renews it, because a
 //!   netlink transaction for each container would cost ten times as much.
+//!
+//! The rules must let the daemon's own queries through to Docker. A container's firewall may well
+//! change their mark or their TTL, so they are recognised otherwise: they come from Docker's own
+//! address, or are datagrams without a checksum.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -38,12 +42,8 @@ const LEASE: Duration = Duration::from_secs(5);
 /// The address of Docker's embedded DNS server (moby, `libnetwork`, `resolverIPSandbox`).
 const DOCKER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), DNS_PORT);
 
-/// The TTL of the daemon's own packets, which the rules let through to Docker. Unlike a mark, it
-/// does not interfere with the firewall and the routing rules of a container that runs a VPN.
-const OWN_TTL: u8 = 1;
-
-/// The TTL of responses, which is Linux's default (`ip_default_ttl`).
-const RESPONSE_TTL: u8 = 64;
+/// The UDP checksum (RFC 768).
+const UDP_CHECKSUM: Field = Field::transport(6, KeyType::Integer(2));
 
 /// The IP protocol of renewals, which is reserved for experiments (RFC 3692).
 const RENEWAL_PROTOCOL: u8 = 253;
@@ -65,6 +65,8 @@ pub(super) enum RedirectError {
     Unsupported(#[source] NftError),
     #[error(transparent)]
     Rules(NftError),
+    #[error("the container's firewall drops the daemon's packets on the loopback interface")]
+    Firewall,
 }
 
 /// Diverts the queries in one sandbox until it is dropped. It keeps the namespace alive.
@@ -117,9 +119,7 @@ impl Redirect {
     pub(super) fn renew(&self) -> bool {
         // Our rule drops the packet, so it is sent only if that rule is missing.
         let (address, payload) = (*DOCKER.ip(), self.ports.to_bytes());
-        let sent = self
-            .raw
-            .send(address, address, RENEWAL_PROTOCOL, OWN_TTL, &payload);
+        let sent = self.raw.send(address, address, RENEWAL_PROTOCOL, &payload);
         sent.is_err()
     }
 
@@ -135,7 +135,7 @@ impl Redirect {
             source: query.destination,
             destination: query.source,
         };
-        self.raw.send_udp(addresses, RESPONSE_TTL, response)
+        self.raw.send_udp(addresses, response)
     }
 
     /// Sends a datagram to Docker in the name of its client. Docker responds to the client
@@ -145,7 +145,7 @@ impl Redirect {
             source: addresses.source,
             destination: DOCKER,
         };
-        self.raw.send_udp(addresses, OWN_TTL, query)
+        self.raw.send_udp(addresses, query)
     }
 
     /// Accepts a TCP connection.
@@ -201,7 +201,7 @@ impl Redirect {
         let open = move || Socket::new(Domain::IPV4, kind.nonblocking(), None);
 
         let socket = blocking(move || namespace.run(open)).await??;
-        socket.set_ttl_v4(OWN_TTL.into())?;
+        socket.bind(&SocketAddrV4::new(*DOCKER.ip(), 0).into())?;
         Ok(socket)
     }
 }
@@ -238,12 +238,14 @@ fn contents(ports: Ports) -> Batch {
 
     let (kind, hook) = (ChainKind::Filter, Hook::Prerouting);
     batch.add_base_chain("divert", kind, hook, PRIORITY_MANGLE);
-    for (protocol, port) in [(UDP, ports.udp), (TCP, ports.tcp)] {
+    let udp = Rule::new().protocol(UDP).differs(&UDP_CHECKSUM, [0, 0]);
+    let tcp = Rule::new().protocol(TCP);
+    for (protocol, port) in [(udp, ports.udp), (tcp, ports.tcp)] {
         let divert = to_docker
             .clone()
             .named(&Field::INPUT_INTERFACE, "lo")
-            .differs(&Field::IPV4_TTL, [OWN_TTL])
-            .protocol(protocol)
+            .differs(&Field::IPV4_SOURCE, DOCKER.ip().octets())
+            .and(&protocol)
             .equals(&Field::CONNTRACK_DIRECTION, [0])
             .equals(&Field::ORIGINAL_DESTINATION_PORT, DNS_PORT.to_be_bytes())
             .in_set(&key, LEASE_SET)

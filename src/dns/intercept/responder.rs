@@ -28,11 +28,14 @@ use crate::resolver::client::{Transport, read_message, write_message};
 /// Size of the receive buffer in bytes. Docker reads only 512.
 const MAX_QUERY_SIZE: usize = 1024;
 
-/// Maximum number of UDP queries that wait for a probe. Further ones stay in the socket's buffer.
+/// Maximum number of UDP queries that wait for a probe. Further ones are dropped.
 const MAX_PROBES: usize = 64;
 
 /// Maximum number of TCP connections. Further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 64;
+
+/// How long a query waits for Docker to report its container. That takes tens of milliseconds.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for a probe. Docker answers its own names within milliseconds, and forwards the others.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,9 +60,12 @@ pub(super) struct Responder<'a> {
 }
 
 impl Responder<'_> {
-    /// Serves UDP and TCP. Never returns.
+    /// Serves UDP and TCP. Returns only if the container's firewall drops the daemon's packets.
     pub(super) async fn run(self) {
-        tokio::join!(self.serve_datagrams(), self.serve_connections());
+        tokio::select! {
+            () = self.serve_datagrams() => {}
+            () = self.serve_connections() => {}
+        }
     }
 
     async fn serve_datagrams(self) {
@@ -69,10 +75,8 @@ impl Responder<'_> {
 
         loop {
             let received = tokio::select! {
-                received = self.redirect.receive(&mut buffer), if probes.len() < MAX_PROBES => {
-                    received
-                }
-                Some(()) = probes.next() => continue,
+                received = self.redirect.receive(&mut buffer) => received,
+                Some(is_allowed) = probes.next() => if is_allowed { continue } else { return },
             };
             let (length, addresses) = match received {
                 Ok(received) => received,
@@ -85,8 +89,14 @@ impl Responder<'_> {
 
             let query = &buffer[..length];
             match self.decide(query, Transport::Udp, None, &mut scratch) {
-                Interception::Probe => probes.push(self.probe_datagram(query.to_vec(), addresses)),
-                decision => self.send(decision, query, addresses, &scratch),
+                Interception::Probe if probes.len() < MAX_PROBES => {
+                    probes.push(self.probe_datagram(query.to_vec(), addresses));
+                }
+                decision => {
+                    if !self.send(decision, query, addresses, &scratch) {
+                        return;
+                    }
+                }
             }
 
             // Containers take turns after every query.
@@ -94,25 +104,35 @@ impl Responder<'_> {
         }
     }
 
-    /// Handles a datagram that needs a probe.
-    async fn probe_datagram(self, query: Vec<u8>, addresses: Addresses) {
-        let from_docker = self.probe(&query).await;
-
+    /// Handles a datagram that needs a probe. Returns what [`send`](Self::send) does.
+    async fn probe_datagram(self, query: Vec<u8>, addresses: Addresses) -> bool {
         let mut scratch = Scratch::new(rand::random());
-        let decision = self.decide(&query, Transport::Udp, Some(&from_docker), &mut scratch);
-        self.send(decision, &query, addresses, &scratch);
+        let decision = self
+            .decide_later(&query, Transport::Udp, &mut scratch)
+            .await;
+        self.send(decision, &query, addresses, &scratch)
     }
 
-    /// Carries out the decision on a datagram. A failure counts as packet loss.
-    fn send(self, decision: Interception, query: &[u8], addresses: Addresses, scratch: &Scratch) {
+    /// Carries out the decision on a datagram. Returns `false` if the container's firewall has
+    /// dropped the packet. Any other failure counts as packet loss.
+    fn send(
+        self,
+        decision: Interception,
+        query: &[u8],
+        addresses: Addresses,
+        scratch: &Scratch,
+    ) -> bool {
         let sent = match decision {
             Interception::Reply(..) => self.redirect.respond(addresses, &scratch.out),
             Interception::Pass(_) => self.redirect.pass(addresses, query),
-            Interception::Probe | Interception::Ignore => return,
+            Interception::Probe | Interception::Ignore => Ok(()),
         };
-        if let Err(error) = sent {
-            trace!(%error, ?decision, "failed to send a DNS message");
-        }
+        let Err(error) = sent else {
+            return true;
+        };
+
+        trace!(%error, ?decision, "failed to send a DNS message");
+        error.kind() != io::ErrorKind::PermissionDenied
     }
 
     async fn serve_connections(self) {
@@ -145,8 +165,9 @@ impl Responder<'_> {
 
             let mut decision = self.decide(&query, Transport::Tcp, None, &mut scratch);
             if decision == Interception::Probe {
-                let from_docker = self.probe(&query).await;
-                decision = self.decide(&query, Transport::Tcp, Some(&from_docker), &mut scratch);
+                decision = self
+                    .decide_later(&query, Transport::Tcp, &mut scratch)
+                    .await;
             }
 
             match decision {
@@ -194,6 +215,46 @@ impl Responder<'_> {
         };
         self.shared.counters.add(&[sample]);
         decision
+    }
+
+    /// Decides on a query that needs a probe. The need ends if the container is reported in time.
+    async fn decide_later(
+        self,
+        query: &[u8],
+        transport: Transport,
+        scratch: &mut Scratch,
+    ) -> Interception {
+        let _ = timeout(REPORT_TIMEOUT, self.wait_for_container()).await;
+        let decision = self.decide(query, transport, None, scratch);
+        if decision != Interception::Probe {
+            return decision;
+        }
+
+        let from_docker = self.probe(query).await;
+        self.decide(query, transport, Some(&from_docker), scratch)
+    }
+
+    /// Waits until the sandbox's container has been registered.
+    async fn wait_for_container(self) {
+        let mut sandboxes = self.sandboxes.clone();
+        let mut zone_changes = self.shared.changes.subscribe();
+        loop {
+            let is_known = match sandboxes.borrow_and_update().get(self.path) {
+                Some(sandbox) => self.shared.read(|zone| zone.knows_container_of(sandbox)),
+                None => true,
+            };
+            if is_known {
+                return;
+            }
+
+            let changed = tokio::select! {
+                changed = sandboxes.changed() => changed,
+                changed = zone_changes.changed() => changed,
+            };
+            if changed.is_err() {
+                return;
+            }
+        }
     }
 
     /// Returns the addresses that Docker itself has for the name in `query`.

@@ -78,6 +78,7 @@ impl Fixture {
             links: BTreeMap::new(),
         };
         let sandbox = Sandbox {
+            container: Some("d1".to_owned()),
             networks: vec![network],
             other_names,
         };
@@ -246,5 +247,32 @@ fn rules_survive_the_firewall_tools_of_the_container() {
 
         nft(&["flush table ip weave-dns"]);
         wait_for(|| over_udp(&socket, "db") == OURS);
+    });
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn queries_reach_docker_whatever_the_container_does_to_marks() {
+    Fixture::run(|_| {
+        nft(&["add table ip own
+               add chain ip own out { type filter hook postrouting priority 0; }
+               add rule ip own out meta mark set 7"]);
+        wait_for(|| over_udp(&client(), "other") == DOCKERS);
+        wait_for(|| over_tcp("other") == DOCKERS);
+    });
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_firewall_that_drops_our_packets_ends_the_interception() {
+    Fixture::run(|fixture| {
+        nft(&["add table ip own
+               add chain ip own out { type filter hook output priority 0; }
+               add rule ip own out udp checksum 0 drop"]);
+        let outcomes = fixture.interceptor.outcomes();
+        wait_for(|| {
+            over_udp(&client(), "other") == DOCKERS
+                && matches!(outcomes.borrow().get(&fixture.path), Some(Err(_)))
+        });
     });
 }

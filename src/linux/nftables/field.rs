@@ -20,8 +20,6 @@ impl Field {
     pub const IPV4_SOURCE: Self = Self::network(12, KeyType::Ipv4);
     /// The destination address of an IPv4 packet.
     pub const IPV4_DESTINATION: Self = Self::network(16, KeyType::Ipv4);
-    /// The time to live of an IPv4 packet.
-    pub const IPV4_TTL: Self = Self::network(8, KeyType::Integer(1));
     /// The source address of an IPv6 packet (RFC 8200, section 3).
     pub const IPV6_SOURCE: Self = Self::network(8, KeyType::Ipv6);
     /// The destination address of an IPv6 packet.

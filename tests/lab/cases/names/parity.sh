@@ -62,6 +62,8 @@ for attempt in 1 2 3; do
   [[ $(d 3 version -f '{{.Server.Version}}') == 2[0-7].* ]] || assert_contains "$first" 10.42.0.14
   echo "attempt $attempt: ${first%% *}"
 done
+own=$(d 1 run --rm --name web-2 --network front --ip 10.41.0.30 lab getent ahostsv4 web-2)
+assert_contains "$own" 10.41.0.30
 
 echo "-- a local container hides its namesake, and so does one on a bridge network"
 front 1 web-2 31
