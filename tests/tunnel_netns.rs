@@ -735,6 +735,30 @@ fn stream_survives_a_path_mtu_reduction() {
     assert!(lab.ping(0, 1, "-c 5 -s 1000"));
 }
 
+/// Every frame is flooded to both other hosts, one of which is behind a slow traffic class.
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn slow_peer_neither_fills_the_kernels_queue_nor_holds_up_another() {
+    let lab = Lab::full(3, 1500, 1400);
+    let host = lab.ns("h", 0);
+    sh(&format!(
+        "tc -n {host} qdisc add dev eth0 root handle 1: htb &&
+         tc -n {host} class add dev eth0 parent 1: classid 1:1 htb rate 500kbit &&
+         tc -n {host} qdisc add dev eth0 parent 1:1 handle 2: bfifo limit 2m &&
+         ip netns exec {host} nft 'table ip slow {{ chain out {{
+             type filter hook output priority 0; ip daddr 192.168.77.3 meta priority set 1:1; }}; }}'"
+    ));
+
+    // At the slow peer's rate, this would take more than six minutes.
+    lab.assert_stream(0, 1, "");
+    assert!(lab.ping(0, 1, "-c 5"));
+    wait_until("drops are counted", || lab.status(0).congestion_drops > 0);
+
+    let fifo = sh(&format!("tc -n {host} -s qdisc show dev eth0 parent 1:1"));
+    assert!(fifo.contains("(dropped 0,"), "{fifo}");
+    assert!(!fifo.contains("Sent 0 bytes"), "{fifo}");
+}
+
 #[test]
 #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
 fn restarted_host_reconnects() {

@@ -8,7 +8,8 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::link::{
     AfSpecInet6, AfSpecUnspec, BridgeBooleanOptionFlags, BridgeBooleanOptions, BridgeStpState,
     In6AddrGenMode, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind,
-    InfoVeth, InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkMessage, VxlanDf,
+    InfoVeth, InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkMessage, Stats64,
+    VxlanDf,
 };
 use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use nix::errno::Errno;
@@ -26,6 +27,10 @@ const MIN_MTU: u16 = 68;
 
 /// Maximum MTU of a VXLAN device over both IPv4 and IPv6: 65,535 minus 70 bytes of headers.
 const MAX_VXLAN_MTU: u16 = 65_465;
+
+/// Maximum number of packets in a container's super-frame. That many tunnel datagrams of 1,472 bytes
+/// fit into one UDP message, whereas a full 64 KiB would need a second one.
+const MAX_GSO_PACKETS: u32 = 44;
 
 /// Maximum number of addresses that a bridge learns. A container can spoof any number of them, and
 /// each takes time to process. Frames to further addresses are flooded.
@@ -130,6 +135,7 @@ impl VethSpec<'_> {
         peer.attributes.extend([
             LinkAttribute::Address(self.peer_mac.octets().to_vec()),
             LinkAttribute::NetNsFd(self.peer_namespace.as_raw_fd()),
+            LinkAttribute::GsoMaxSegs(MAX_GSO_PACKETS),
         ]);
 
         let mut port = named(self.port, self.port_mtu);
@@ -223,6 +229,22 @@ impl Netlink {
         let all = Message::GetLink(LinkMessage::default());
         let responses = self.dump(&all)?;
         Ok(responses.iter().filter_map(parse_traffic).collect())
+    }
+
+    /// Returns the number of frames that each of these devices has dropped instead of transmitting
+    /// them, by interface index. Missing devices are skipped.
+    pub fn transmit_drops(&mut self, names: &[&str]) -> Result<BTreeMap<u32, u64>> {
+        let get = |name: &&str| (Message::GetLink(link_message(name, [])), 0);
+
+        let mut drops = BTreeMap::new();
+        for result in self.batch(names.iter().map(get).collect())? {
+            match result {
+                Ok(responses) => drops.extend(responses.iter().filter_map(parse_transmit_drops)),
+                Err(error) if error.is(Errno::ENODEV) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(drops)
     }
 
     /// Creates a bridge without STP, VLANs or multicast snooping, and with a limit on learned
@@ -503,13 +525,7 @@ fn parse_traffic(message: &Message) -> Option<(String, LinkTraffic)> {
     let Message::NewLink(message) = message else {
         return None;
     };
-    let stats = message
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            LinkAttribute::Stats64(stats) => Some(stats),
-            _ => None,
-        })?;
+    let stats = find_stats(message)?;
 
     let traffic = LinkTraffic {
         sent: Traffic {
@@ -523,6 +539,21 @@ fn parse_traffic(message: &Message) -> Option<(String, LinkTraffic)> {
         dropped: stats.rx_dropped + stats.tx_dropped + stats.rx_errors + stats.tx_errors,
     };
     Some((name, traffic))
+}
+
+fn parse_transmit_drops(message: &Message) -> Option<(u32, u64)> {
+    let Message::NewLink(message) = message else {
+        return None;
+    };
+    Some((message.header.index, find_stats(message)?.tx_dropped))
+}
+
+fn find_stats(message: &LinkMessage) -> Option<&Stats64> {
+    let mut attributes = message.attributes.iter();
+    attributes.find_map(|attribute| match attribute {
+        LinkAttribute::Stats64(stats) => Some(stats),
+        _ => None,
+    })
 }
 
 fn parse_info(infos: &[LinkInfo], link: &mut Link) {

@@ -13,6 +13,7 @@ use std::path::Path;
 
 use nix::libc;
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
+use socket2::{Domain, Socket, Type};
 
 use super::netns::NetNs;
 
@@ -20,6 +21,10 @@ use super::netns::NetNs;
 const DEVICE: &str = "/dev/net/tun";
 /// Major and minor number of [`DEVICE`] (Documentation/admin-guide/devices.txt).
 const DEVICE_NUMBER: (u64, u64) = (10, 200);
+
+/// Number of frames that a device holds for its reader. When it is full, all flows lose frames. The
+/// default of 1,000 is less than a flood produces while the reader waits one tick for a CPU.
+const QUEUE_LEN: libc::c_int = 4096;
 
 /// Length of the header that precedes every frame (`struct virtio_net_hdr`, linux/virtio_net.h).
 pub const VNET_HEADER: usize = 10;
@@ -149,6 +154,7 @@ impl Tap {
     fn open_here(name: &str) -> io::Result<Self> {
         let file = open_clone_device()?;
         attach(&file, name)?;
+        set_queue_len(name)?;
         let offloads = probe_offloads(&file)?;
 
         // SAFETY: TUNSETPERSIST takes an integer, no pointer.
@@ -262,10 +268,7 @@ fn ensure_device_file(path: &Path) -> io::Result<()> {
 
 /// Binds the open clone device to the TAP device `name`, which the kernel creates if necessary.
 fn attach(file: &File, name: &str) -> io::Result<()> {
-    let mut request = empty_request();
-    for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
-        *to = libc::c_char::from_ne_bytes([from]);
-    }
+    let mut request = request_for(name);
 
     #[expect(clippy::cast_possible_truncation, reason = "16-bit flags")]
     let flags = (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short;
@@ -273,6 +276,24 @@ fn attach(file: &File, name: &str) -> io::Result<()> {
 
     // SAFETY: TUNSETIFF reads and writes one `ifreq`, which outlives the call.
     check(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })
+}
+
+fn set_queue_len(name: &str) -> io::Result<()> {
+    // Any socket in the device's namespace will do. `ifr_qlen` is an alias of the field used here.
+    let socket = Socket::new(Domain::UNIX, Type::DGRAM, None)?;
+    let mut request = request_for(name);
+    request.ifr_ifru.ifru_metric = QUEUE_LEN;
+
+    // SAFETY: SIOCSIFTXQLEN reads one `ifreq`, which outlives the call.
+    check(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFTXQLEN, &raw mut request) })
+}
+
+fn request_for(name: &str) -> libc::ifreq {
+    let mut request = empty_request();
+    for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
+        *to = libc::c_char::from_ne_bytes([from]);
+    }
+    request
 }
 
 fn empty_request() -> libc::ifreq {

@@ -10,11 +10,13 @@ use std::mem::{self, MaybeUninit, offset_of};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{io, ptr};
 
 use nix::errno::Errno;
 use nix::libc;
+use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, Socket, Type};
 
 /// Maximum number of datagrams in one GSO send (`UDP_MAX_SEGMENTS` in linux/udp.h, which Linux 6.9
@@ -112,8 +114,8 @@ pub(crate) struct UdpSocket {
     socket: Socket,
     /// Whether this is an IPv6 socket, which reaches IPv4 hosts through mapped addresses.
     is_dual_stack: bool,
-    /// Cleared when a device turns out not to support GSO.
-    gso: AtomicBool,
+    /// Cleared when a device turns out not to support GSO. Shared with the socket's senders.
+    gso: Arc<AtomicBool>,
     gro: bool,
 }
 
@@ -134,16 +136,69 @@ impl UdpSocket {
     }
 
     /// Wraps a bound, single-family socket without changing its options. GSO and GRO are not used.
-    pub(crate) const fn of(socket: Socket) -> Self {
+    pub(crate) fn of(socket: Socket) -> Self {
         Self {
             socket,
             is_dual_stack: false,
-            gso: AtomicBool::new(false),
+            gso: Arc::default(),
             gro: false,
         }
     }
 
+    /// Opens a socket that sends from the same address and port, with a send buffer of its own.
+    /// This socket continues to receive all datagrams.
+    ///
+    /// # Errors
+    /// Fails if the socket cannot be created, for example because too many files are open.
+    pub(crate) fn open_sender(&self) -> io::Result<Self> {
+        let address = self.local_addr()?;
+        let sender = Self {
+            gso: self.gso.clone(),
+            ..Self::unbound(address)?
+        };
+
+        // Only broadcasts reach a sender, and nothing reads them.
+        sender.socket.set_recv_buffer_size(0)?;
+        sender.socket.set_reuse_port(true)?;
+        sender.socket.bind(&address.into())?;
+        Ok(sender)
+    }
+
+    /// Prepares the socket for [`open_sender`](Self::open_sender).
+    ///
+    /// # Errors
+    /// Fails if the kernel does not support `SO_REUSEPORT` with a BPF program.
+    pub(crate) fn allow_senders(&self) -> io::Result<()> {
+        // Setting this only after binding means that a second daemon still finds the port in use.
+        self.socket.set_reuse_port(true)?;
+
+        // The first sender creates the group, which outlives it. The program selects the member
+        // that receives a datagram: always the first, which is this socket.
+        let sender = self.open_sender()?;
+        let mut first_member = libc::sock_filter {
+            code: (libc::BPF_RET | libc::BPF_K) as u16,
+            jt: 0,
+            jf: 0,
+            k: 0,
+        };
+        let program = libc::sock_fprog {
+            len: 1,
+            filter: &raw mut first_member,
+        };
+        Ok(setsockopt(
+            &sender.socket,
+            sockopt::AttachReusePortCbpf,
+            &program,
+        )?)
+    }
+
     fn bind_to(address: SocketAddr) -> io::Result<Self> {
+        let socket = Self::unbound(address)?;
+        socket.socket.bind(&address.into())?;
+        Ok(socket)
+    }
+
+    fn unbound(address: SocketAddr) -> io::Result<Self> {
         let is_dual_stack = address.is_ipv6();
         let domain = Domain::for_address(address);
         let socket = Socket::new(domain, Type::DGRAM.cloexec(), Some(Protocol::UDP))?;
@@ -154,16 +209,16 @@ impl UdpSocket {
         forbid_fragmentation(&socket, is_dual_stack)?;
         enlarge_buffers(&socket);
 
+        // Senders need GRO too, because the kernel asks any member of the group whether to use it.
+        let gro = set_option(&socket, libc::SOL_UDP, libc::UDP_GRO, 1).is_ok();
         // A GSO size of zero changes nothing, and only tests for support. Each message that needs
         // GSO carries its own size.
-        let gro = set_option(&socket, libc::SOL_UDP, libc::UDP_GRO, 1).is_ok();
         let gso = set_option(&socket, libc::SOL_UDP, libc::UDP_SEGMENT, 0).is_ok();
 
-        socket.bind(&address.into())?;
         Ok(Self {
             socket,
             is_dual_stack,
-            gso: AtomicBool::new(gso),
+            gso: Arc::new(AtomicBool::new(gso)),
             gro,
         })
     }
@@ -187,6 +242,36 @@ impl UdpSocket {
     /// Returns whether GRO is enabled.
     pub(crate) fn has_gro(&self) -> bool {
         self.gro
+    }
+
+    /// Returns the bytes that were sent but have not left the host, including the kernel's overhead.
+    ///
+    /// # Errors
+    /// Returns the OS error.
+    pub(crate) fn unsent(&self) -> io::Result<usize> {
+        Ok(memory_info(self, libc::SK_MEMINFO_WMEM_ALLOC)? as usize)
+    }
+
+    /// Returns the number of incoming messages that the kernel has dropped. It wraps around.
+    ///
+    /// # Errors
+    /// Returns the OS error.
+    pub(crate) fn receive_drops(&self) -> io::Result<u32> {
+        memory_info(self, libc::SK_MEMINFO_DROPS)
+    }
+
+    /// Returns the limit for [`unsent`](Self::unsent), at which sending fails.
+    ///
+    /// # Errors
+    /// Returns the OS error.
+    pub(crate) fn send_buffer_size(&self) -> io::Result<usize> {
+        self.socket.send_buffer_size()
+    }
+
+    /// Sets the limit for [`unsent`](Self::unsent), as far as the system allows.
+    pub(crate) fn set_send_buffer_size(&self, size: usize) {
+        // The kernel doubles the value.
+        request_send_buffer(&self.socket, size / 2);
     }
 
     /// Sends `transmits`, calling `failed` for datagrams that cannot be sent.
@@ -366,11 +451,7 @@ impl UdpSocket {
     }
 
     fn receive_with(&self, buffers: &mut ReceiveBuffers, flags: libc::c_int) -> io::Result<usize> {
-        let wanted = if buffers.saw_gro {
-            RECEIVE_BATCH_GRO
-        } else {
-            RECEIVE_BATCH
-        };
+        let wanted = buffers.batch_size();
 
         // Point each message at its own payload, address and control buffer.
         let mut messages = [const { MaybeUninit::<libc::mmsghdr>::uninit() }; RECEIVE_BATCH];
@@ -476,6 +557,15 @@ impl ReceiveBuffers {
             controls: vec![Control::new(); RECEIVE_BATCH],
             received: vec![nothing; RECEIVE_BATCH],
             saw_gro: false,
+        }
+    }
+
+    /// Returns the most messages that the next call can receive.
+    pub(crate) const fn batch_size(&self) -> usize {
+        if self.saw_gro {
+            RECEIVE_BATCH_GRO
+        } else {
+            RECEIVE_BATCH
         }
     }
 
@@ -589,18 +679,46 @@ fn forbid_fragmentation(socket: &Socket, is_dual_stack: bool) -> io::Result<()> 
     set_option(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, mode)
 }
 
-pub(super) fn enlarge_buffers(socket: &Socket) {
-    #[expect(clippy::cast_possible_wrap, reason = "16 MiB")]
-    #[expect(clippy::cast_possible_truncation, reason = "16 MiB")]
-    let size = SOCKET_BUFFER as libc::c_int;
+/// Returns the bytes in a socket's receive buffer, including the kernel's overhead.
+///
+/// # Errors
+/// Returns the OS error.
+pub(crate) fn unread(socket: impl AsFd) -> io::Result<usize> {
+    Ok(memory_info(socket, libc::SK_MEMINFO_RMEM_ALLOC)? as usize)
+}
 
+/// Returns one of the `SK_MEMINFO_*` counters of a socket (sock_diag(7)).
+fn memory_info(socket: impl AsFd, counter: libc::c_int) -> io::Result<u32> {
+    let mut counters = [0u32; libc::SK_MEMINFO_DROPS as usize + 1];
+    let mut len = size_of_val(&counters) as libc::socklen_t;
+
+    // SAFETY: both pointers are valid during the call, and the kernel writes at most `len` bytes.
+    let result = unsafe {
+        libc::getsockopt(
+            socket.as_fd().as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_MEMINFO,
+            counters.as_mut_ptr().cast(),
+            &raw mut len,
+        )
+    };
+    Errno::result(result)?;
+    Ok(counters[counter as usize])
+}
+
+/// Sets a socket's buffers to [`SOCKET_BUFFER`], as far as the system allows.
+pub(crate) fn enlarge_buffers(socket: &Socket) {
     // The FORCE options bypass the system limit but need CAP_NET_ADMIN. Without it, the size is
     // capped at the limit.
-    if set_option(socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, size).is_err() {
+    if setsockopt(socket, sockopt::RcvBufForce, &SOCKET_BUFFER).is_err() {
         let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
     }
-    if set_option(socket, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, size).is_err() {
-        let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
+    request_send_buffer(socket, SOCKET_BUFFER);
+}
+
+fn request_send_buffer(socket: &Socket, size: usize) {
+    if setsockopt(socket, sockopt::SndBufForce, &size).is_err() {
+        let _ = socket.set_send_buffer_size(size);
     }
 }
 
@@ -678,6 +796,27 @@ mod tests {
     #[test]
     fn messages_are_split_when_gso_is_disabled() {
         sends_arrive(false);
+    }
+
+    #[test]
+    fn senders_share_the_port_but_receive_nothing() {
+        let (_, socket, to) = pair();
+        socket.allow_senders().unwrap();
+        let senders = [(); 8].map(|()| socket.open_sender().unwrap());
+        assert!(UdpSocket::bind(None, to.port()).is_err());
+
+        // Without the program, the source port would select the member.
+        for sender in &senders {
+            let other = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+            sender
+                .send_one(other.local_addr().unwrap(), b"ping")
+                .unwrap();
+            let (_, from) = other.recv_from(&mut [0; 4]).unwrap();
+            assert_eq!(from, to);
+
+            other.send_to(b"pong", from).unwrap();
+            assert_eq!(receive_all(&socket, 4), [b"pong"]);
+        }
     }
 
     #[test]

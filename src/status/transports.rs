@@ -20,6 +20,15 @@ pub(super) async fn tunnel(datapath: &HostDatapath, names: &Nicknames) -> Option
         ..TunnelStatus::default()
     });
 
+    // The tunnel never sees the frames that a full TAP device drops.
+    match datapath.tap_drops().await {
+        Ok(0) => {}
+        Ok(count) => {
+            status.drops.insert("device_overflow".to_owned(), count);
+        }
+        Err(error) => tracing::debug!(%error, "the tunnel's status lacks the TAP devices' drops"),
+    }
+
     for peer in &mut status.peers {
         peer.nickname = names.get(peer.peer);
         let via = peer.via.take().and_then(|id| id.parse().ok());

@@ -172,6 +172,7 @@ impl Tunnel {
     ) -> Result<Self, TunnelError> {
         let port = config.port;
         let socket = UdpSocket::bind(config.address, port)
+            .and_then(|socket| socket.allow_senders().map(|()| socket))
             .map_err(|source| TunnelError::Listen { port, source })?;
 
         // The control thread has a single queue for the daemon's commands and the workers' events.
@@ -287,7 +288,7 @@ impl Tunnel {
             listening: self.shared.socket.local_addr().ok(),
             offloads: self.offloads(),
             peers,
-            drops: self.shared.drops.snapshot(),
+            drops: self.shared.count_drops(),
             congestion_drops: self.shared.scheduler.dropped(),
             problem: None,
         })

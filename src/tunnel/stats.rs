@@ -36,13 +36,18 @@ pub(crate) enum DropReason {
     Malformed,
     /// The frame belongs to a segment that does not exist on this host.
     NoSegment,
-    /// Writing the frame to the TAP device failed.
+    /// Reading the frame from the TAP device, or writing it there, failed.
     DeviceFailed,
+    /// Some of the frame's tunnel fragments never arrived.
+    Incomplete,
+    /// The kernel dropped the datagram because the socket's receive buffer was full, or because its
+    /// checksum was wrong.
+    SocketOverflow,
 }
 
 impl DropReason {
     /// Every reason with its metric label.
-    const ALL: [(Self, &str); 14] = [
+    const ALL: [(Self, &str); 16] = [
         (Self::NoSession, "no_session"),
         (Self::NoPath, "no_path"),
         (Self::TooLarge, "too_large"),
@@ -57,6 +62,8 @@ impl DropReason {
         (Self::Malformed, "malformed"),
         (Self::NoSegment, "no_segment"),
         (Self::DeviceFailed, "device_failed"),
+        (Self::Incomplete, "incomplete"),
+        (Self::SocketOverflow, "socket_overflow"),
     ];
 }
 

@@ -20,7 +20,7 @@ pub struct TunnelStatus {
     pub peers: Vec<TunnelPeerStatus>,
     /// Dropped packets that cannot be attributed to a peer, by reason.
     pub drops: BTreeMap<String, u64>,
-    /// Frames dropped from queues that fill faster than the workers can empty them.
+    /// Frames dropped from queues that fill faster than the workers or the link can empty them.
     pub congestion_drops: u64,
     /// The error that prevents the tunnel from working, if any.
     pub problem: Option<String>,

@@ -287,6 +287,12 @@ impl HostDatapath {
         .await
     }
 
+    /// Returns the number of frames that the TAP devices have dropped before the tunnel read them.
+    pub async fn tap_drops(&self) -> Result<u64, DatapathError> {
+        self.query("read TAP drop counters", Devices::count_tap_drops)
+            .await
+    }
+
     /// Returns the names of the container ports that have a carrier and are on a bridge that is up.
     pub async fn connected_ports(&self) -> Result<BTreeSet<String>, DatapathError> {
         self.query("list container ports", |devices| {

@@ -6,6 +6,7 @@
 //! The handlers of commands and events mostly just note what needs attention. [`Control::drive`]
 //! then does the work once for the whole batch, and only for the peers concerned.
 
+mod outlets;
 mod peer;
 
 use std::collections::btree_map::Entry;
@@ -18,6 +19,7 @@ use std::{iter, mem};
 
 use tracing::{debug, info, warn};
 
+use self::outlets::Outlets;
 use self::peer::{Candidate, Candidates, DIRECT, OVER_TCP, Peer, RELAYED};
 use super::crypto::key_rotation::{KeyEvent, PeerKeys};
 use super::crypto::seal::ReceiveKey;
@@ -58,6 +60,7 @@ pub(super) struct Control {
     segments: BTreeMap<SegmentId, Segment>,
     receive_keys: BTreeMap<u32, Arc<ReceiveKey>>,
     streams: StreamAddresses,
+    outlets: Outlets,
     /// Number of probers created so far. It forms the upper half of each prober's sequence numbers,
     /// so a reply can match only one prober.
     probers_created: u64,
@@ -86,6 +89,7 @@ impl Control {
             segments: BTreeMap::new(),
             receive_keys: BTreeMap::new(),
             streams,
+            outlets: Outlets::default(),
             probers_created: 0,
             active: BTreeSet::new(),
             keys_deadline: None,
@@ -189,6 +193,7 @@ impl Control {
         // Sending packets does not notify the key state machine, so poll it for key usage here.
         self.keys_deadline = Some(now);
         self.shared.buffers.trim();
+        self.shared.scheduler.trim();
     }
 
     pub(super) fn handle_message(&mut self, from: PeerId, payload: &[u8], now: Instant) {
@@ -439,6 +444,8 @@ impl Control {
             "tunnel path changed"
         );
         peer.entry.path = path;
+        peer.entry.outlet =
+            path.and_then(|path| self.outlets.open(path.to, &self.shared, &self.streams));
         self.dirty = true;
 
         if state != peer.entry.state {

@@ -1,73 +1,103 @@
-//! Looks up the destination of local frames and sends them.
+//! Looks up the destinations of local frames, and turns the frames into jobs.
 
 use std::sync::Arc;
 
-use super::outbox::Outbox;
-use super::shared::Shared;
-use crate::common::forwarding::Via;
-use crate::common::types::Mac;
+use super::job::{Frame, Job, Queued};
+use crate::common::forwarding::{Forwarding, Via};
+use crate::common::types::{Mac, PeerId};
 use crate::linux::tap::{Gso, VNET_HEADER, VnetHeader};
+use crate::tunnel::packet::classifier::QueueId;
 use crate::tunnel::packet::frame::complete_checksum;
-use crate::tunnel::path::table::Table;
+use crate::tunnel::packet::gso;
+use crate::tunnel::path::table::{PeerEntry, Table};
+use crate::tunnel::stats::{DropReason, Drops};
 
-/// Forwards frames from the TAP devices to peers. Each worker has its own.
-pub(crate) struct Forwarder {
-    outbox: Outbox,
+/// Forwards the frames of one segment.
+pub(super) struct Forwarder<'a> {
+    pub(super) table: &'a Table,
+    pub(super) drops: &'a Drops,
+    pub(super) vni: u32,
+    pub(super) forwarding: &'a Forwarding,
 }
 
-impl Forwarder {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Self {
-            outbox: Outbox::new(shared),
-        }
-    }
-
-    /// Sends the frames passed to [`forward`](Self::forward), which must have used the same table.
-    pub(crate) fn flush(&mut self, table: &Table) {
-        self.outbox.flush(table);
-    }
-
-    /// Queues a frame for its destinations. `segment` is an index into the table's segments, and
-    /// `buffer` starts with the virtio-net header.
-    pub(crate) fn forward(&mut self, table: &Table, segment: usize, buffer: &mut [u8]) {
-        let Some((vnet, frame)) = parse(buffer) else {
+impl Forwarder<'_> {
+    /// Appends a job for each destination of a frame. `buffer` starts with the virtio-net header.
+    pub(super) fn forward(&self, queue: QueueId, mut buffer: Vec<u8>, jobs: &mut Vec<Queued>) {
+        let Some((vnet, destination)) = parse(&mut buffer) else {
+            self.drops.count(DropReason::Malformed);
             return;
         };
-        let Some(destination) = frame.first_chunk().copied().map(Mac::new) else {
-            return;
+        let frame = Frame {
+            vni: self.vni,
+            vnet,
+            buffer: Arc::new(buffer),
         };
 
-        let forwarding = &table.segments[segment].forwarding;
+        let forwarding = self.forwarding;
         let next_hop = forwarding
             .unicast
             .get(destination)
             .or_else(|| forwarding.learned.get(destination));
 
         match next_hop {
-            Some(Via::Tunnel(peer)) => {
-                if let Some(&slot) = table.slots.get(&peer) {
-                    table.peers[slot].counters.mark_used();
-                    self.outbox.push(table, segment, slot, frame, &vnet);
+            Some(Via::Tunnel(id)) => {
+                if let Some(peer) = self.peer(id) {
+                    peer.counters.mark_used();
+                    push(peer, queue, &frame, jobs);
                 }
             }
             // The kernel's VXLAN device handles this destination.
             Some(Via::Vxlan(_)) => {}
             // Flooding does not mark paths as used, or one broadcast would have every peer probed.
             None => {
-                for via in forwarding.flood_list(frame) {
-                    if let Via::Tunnel(peer) = via
-                        && let Some(&slot) = table.slots.get(peer)
+                for via in forwarding.flood_list(frame.bytes()) {
+                    if let Via::Tunnel(id) = via
+                        && let Some(peer) = self.peer(*id)
                     {
-                        self.outbox.push(table, segment, slot, frame, &vnet);
+                        push(peer, queue, &frame, jobs);
                     }
                 }
             }
         }
     }
+
+    /// Looks up a peer, and counts a drop if the tunnel does not know it.
+    fn peer(&self, id: PeerId) -> Option<&PeerEntry> {
+        let peer = self.table.peer(id);
+        if peer.is_none() {
+            self.drops.count(DropReason::NoSession);
+        }
+        peer
+    }
 }
 
-/// Splits what was read from a TAP device into the virtio-net header and the frame.
-fn parse(buffer: &mut [u8]) -> Option<(VnetHeader, &[u8])> {
+/// Appends the jobs that send a frame to one peer.
+fn push(peer: &PeerEntry, queue: QueueId, frame: &Frame, jobs: &mut Vec<Queued>) {
+    let mut push_frame = |frame| {
+        jobs.push(Queued {
+            outlet: peer.outlet.clone(),
+            queue,
+            job: Job::Send { to: peer.id, frame },
+        });
+    };
+
+    // A whole super-frame would occupy a link of 20 Mb/s for 26 ms, and dropping it would cost
+    // dozens of packets.
+    let Some(pieces) = gso::split(frame.bytes(), &frame.vnet, peer.max_burst()) else {
+        push_frame(frame.clone());
+        return;
+    };
+    for (vnet, buffer) in pieces {
+        push_frame(Frame {
+            vni: frame.vni,
+            vnet,
+            buffer: Arc::new(buffer),
+        });
+    }
+}
+
+/// Returns the virtio-net header and the destination of what was read from a TAP device.
+fn parse(buffer: &mut [u8]) -> Option<(VnetHeader, Mac)> {
     let (header, frame) = buffer.split_first_chunk_mut::<VNET_HEADER>()?;
     let mut vnet = VnetHeader::decode(header)?;
 
@@ -76,5 +106,5 @@ fn parse(buffer: &mut [u8]) -> Option<(VnetHeader, &[u8])> {
         complete_checksum(frame, vnet.csum_start.into(), vnet.csum_offset.into());
         vnet.csum_start = 0;
     }
-    Some((vnet, frame))
+    Some((vnet, Mac::new(*frame.first_chunk()?)))
 }

@@ -11,20 +11,65 @@
 //!   worker that serves the job has [opened](super::delivery::open_sealed) them.
 
 use std::ops::Range;
+use std::sync::Arc;
 
+use super::outlet::Outlet;
+use crate::common::types::PeerId;
+use crate::linux::tap::{VNET_HEADER, VnetHeader};
+use crate::tunnel::packet::classifier::QueueId;
 use crate::tunnel::packet::wire::BodyHeader;
 
 /// Cost of handling a frame regardless of its length, in bytes. It also covers a job's memory
 /// overhead.
 const FRAME_COST: usize = 512;
 
+/// A job, and the queue that it belongs in.
+#[derive(Debug)]
+pub(crate) struct Queued {
+    /// The outlet through which the job leaves this host, if any.
+    pub(crate) outlet: Option<Arc<Outlet>>,
+    pub(crate) queue: QueueId,
+    pub(crate) job: Job,
+}
+
+impl Queued {
+    pub(crate) const fn delivery(queue: QueueId, packets: Packets) -> Self {
+        Self {
+            outlet: None,
+            queue,
+            job: Job::Deliver(packets),
+        }
+    }
+}
+
 /// An item in a queue.
 #[derive(Debug)]
 pub(crate) enum Job {
-    /// A local frame to send. The buffer starts with the virtio-net header.
-    Send { vni: u32, buffer: Vec<u8> },
+    /// A local frame to send. A flooded frame has one job for each peer.
+    Send { to: PeerId, frame: Frame },
+    /// Datagrams to pass on. All but the last are `datagram_size` bytes long.
+    Relay {
+        to: PeerId,
+        buffer: Vec<u8>,
+        datagram_size: usize,
+    },
     /// Received packets to deliver.
     Deliver(Packets),
+}
+
+/// A frame from a TAP device. Clones share the buffer.
+#[derive(Debug, Clone)]
+pub(crate) struct Frame {
+    pub(crate) vni: u32,
+    pub(crate) vnet: VnetHeader,
+    /// The frame, after [`VNET_HEADER`] bytes that are no longer needed.
+    pub(crate) buffer: Arc<Vec<u8>>,
+}
+
+impl Frame {
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.buffer[VNET_HEADER..]
+    }
 }
 
 /// Consecutive packets that belong to the same queue and have the same key.
@@ -50,7 +95,8 @@ impl Job {
     /// Returns the job's cost for the purposes of fair queueing.
     pub(crate) fn cost(&self) -> usize {
         match self {
-            Self::Send { buffer, .. } => buffer.len() + FRAME_COST,
+            Self::Send { frame, .. } => frame.buffer.len() + FRAME_COST,
+            Self::Relay { buffer, .. } => buffer.len() + FRAME_COST,
             Self::Deliver(job) => {
                 // Each opened packet starts a frame. The sealed ones are merged into the frame
                 // before them, so they add only their bytes. A job with no opened packet is the
@@ -62,9 +108,11 @@ impl Job {
         }
     }
 
-    pub(crate) fn into_buffer(self) -> Vec<u8> {
+    /// Returns the job's buffer, unless other jobs still need it.
+    pub(crate) fn into_buffer(self) -> Option<Vec<u8>> {
         match self {
-            Self::Send { buffer, .. } | Self::Deliver(Packets { buffer, .. }) => buffer,
+            Self::Send { frame, .. } => Arc::into_inner(frame.buffer),
+            Self::Relay { buffer, .. } | Self::Deliver(Packets { buffer, .. }) => Some(buffer),
         }
     }
 }

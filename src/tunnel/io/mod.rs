@@ -1,19 +1,22 @@
 //! The tunnel's I/O: the worker threads and the TCP fallback.
 //!
 //! ```text
-//! TAP devices -> tap_reader ----+                 +-> forwarder, outbox -> UDP socket
-//!                               +-> scheduler ----+
-//! UDP socket --> socket_reader -+                 +-> delivery ----------> TAP devices
+//! TAP devices -> tap_reader, forwarder -+               +-> outbox ---> outlets
+//!                                       +-> scheduler --+
+//! UDP socket --> socket_reader ---------+               +-> delivery -> TAP devices
 //! ```
 //!
 //! Every worker runs all of these stages. The kernel's queues are FIFOs, so workers read from
-//! them faster than they send, and a backlog forms only in the scheduler's fair queues.
+//! them faster than they send, and send no faster than the link. A backlog thus forms only in the
+//! scheduler's fair queues.
 
+mod budget;
 mod buffers;
 mod delivery;
 mod forwarder;
 mod job;
 mod outbox;
+pub(super) mod outlet;
 mod poller;
 mod scheduler;
 pub(super) mod shared;

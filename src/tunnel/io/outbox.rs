@@ -10,6 +10,7 @@ use std::sync::Arc;
 use nix::libc;
 
 use super::shared::Shared;
+use crate::common::types::PeerId;
 use crate::linux::tap::{Gso, VnetHeader};
 use crate::linux::udp::{SendFailure, Transmit};
 use crate::tunnel::crypto::seal::SendKey;
@@ -19,7 +20,7 @@ use crate::tunnel::packet::gso::{Chunks, MAX_PER_FRAME, Plan, checksum_offsets};
 use crate::tunnel::packet::wire::{BodyHeader, BodyKind, OVERHEAD, RECORD_HEADER, Record};
 use crate::tunnel::packet::{icmp, ip_fragment};
 use crate::tunnel::path::probe::MAX_PLPMTU;
-use crate::tunnel::path::table::{Path, Slot, Table};
+use crate::tunnel::path::table::{Path, PeerEntry, Slot, Table};
 use crate::tunnel::stats::{DropReason, PeerCounters};
 
 /// Size of the transmit buffer in bytes. Holds several super-frames.
@@ -100,6 +101,30 @@ impl Outbox {
             Plan::DatagramsTooLarge(chunks) => self.send_oversized_datagrams(&to, frame, &chunks),
             Plan::Malformed => to.counters.drops.count(DropReason::Malformed),
         }
+    }
+
+    /// Sends another host's datagrams on towards the peer `to`. They must fit into one message.
+    pub(super) fn relay(&self, table: &Table, to: PeerId, buffer: &[u8], datagram_size: usize) {
+        let datagrams = buffer.len().div_ceil(datagram_size) as u64;
+        let Some((peer, path)) = table.peer(to).and_then(|peer| Some((peer, peer.path?))) else {
+            self.shared.drops.add(DropReason::RelayFailed, datagrams);
+            return;
+        };
+
+        let transmit = Transmit {
+            to: path.to,
+            range: 0..buffer.len(),
+            datagram_size,
+            tag: 0,
+        };
+        let counters = &peer.counters;
+        self.send(peer, buffer, &[transmit], |failure| {
+            counters
+                .drops
+                .add(DropReason::RelayFailed, failure.datagrams as u64);
+        });
+        counters.relayed.count(datagrams, buffer.len() as u64);
+        counters.mark_used();
     }
 
     /// Sends everything that is queued.
@@ -368,12 +393,27 @@ impl Outbox {
                 shared.events.push(Event::ProbeNeeded(peer.id));
             }
         };
-        shared
-            .socket
-            .send(&self.arena[..self.used], &self.transmits, on_failure);
+        for batch in self.transmits.chunk_by(|one, next| one.tag == next.tag) {
+            let peer = &table.peers[batch[0].tag];
+            self.send(peer, &self.arena[..self.used], batch, on_failure);
+        }
 
         self.transmits.clear();
         self.used = 0;
+    }
+
+    fn send(
+        &self,
+        peer: &PeerEntry,
+        buffer: &[u8],
+        transmits: &[Transmit],
+        failed: impl FnMut(SendFailure),
+    ) {
+        let main = &self.shared.socket;
+        match &peer.outlet {
+            Some(outlet) => outlet.send(main, buffer, transmits, failed),
+            None => main.send(buffer, transmits, failed),
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The epoll set with which the workers wait for frames and datagrams.
+//! The epoll set with which the workers wait for frames, datagrams and room to send.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
@@ -12,7 +12,14 @@ use crate::linux::udp::UdpSocket;
 /// Maximum number of events returned by one wait.
 const MAX_EVENTS: usize = 64;
 
-/// A level-triggered epoll set of the UDP socket and the TAP devices.
+/// The readiness to wait for.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Interest {
+    Read,
+    Write,
+}
+
+/// A level-triggered epoll set of the UDP socket, the TAP devices and the outlets that are full.
 #[derive(Debug)]
 pub(crate) struct Poller {
     epoll: Epoll,
@@ -24,12 +31,12 @@ impl Poller {
     pub(crate) fn new(socket: &UdpSocket) -> io::Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         let stop = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
-        epoll.add(&stop, readable(&stop))?;
-        epoll.add(socket, readable(socket))?;
+        epoll.add(&stop, event(&stop, Interest::Read))?;
+        epoll.add(socket, event(socket, Interest::Read))?;
         Ok(Self { epoll, stop })
     }
 
-    /// Stores the readable descriptors in `ready`. If `block` is set, waits until there is one.
+    /// Stores the ready descriptors in `ready`. If `block` is set, waits until there is one.
     pub(crate) fn poll(&self, block: bool, ready: &mut Vec<RawFd>) {
         let timeout = if block {
             EpollTimeout::NONE
@@ -47,15 +54,25 @@ impl Poller {
 
     /// Adds a TAP to the set.
     pub(crate) fn add(&self, tap: &Tap) {
-        if let Err(errno) = self.epoll.add(tap, readable(tap)) {
-            tracing::warn!(tap = tap.name(), %errno, "cannot watch a TAP device");
+        if let Err(error) = self.watch(tap, Interest::Read) {
+            tracing::warn!(tap = tap.name(), %error, "cannot watch a TAP device");
         }
     }
 
     /// Removes a TAP from the set.
     pub(crate) fn remove(&self, tap: &Tap) {
         // The TAP may have been removed already when its device disappeared.
-        let _ = self.epoll.delete(tap);
+        let _ = self.unwatch(tap);
+    }
+
+    /// Adds a descriptor to the set.
+    pub(crate) fn watch(&self, file: impl AsFd, interest: Interest) -> io::Result<()> {
+        Ok(self.epoll.add(&file, event(&file, interest))?)
+    }
+
+    /// Removes a descriptor from the set.
+    pub(crate) fn unwatch(&self, file: impl AsFd) -> io::Result<()> {
+        Ok(self.epoll.delete(file)?)
     }
 
     /// Makes all current and future calls to [`poll`](Self::poll) return at once.
@@ -65,8 +82,12 @@ impl Poller {
     }
 }
 
-/// Returns an interest in reading from `file`, with its descriptor as the event data.
-fn readable(file: impl AsFd) -> EpollEvent {
+/// Returns an interest in `file`, with its descriptor as the event data.
+fn event(file: impl AsFd, interest: Interest) -> EpollEvent {
+    let flags = match interest {
+        Interest::Read => EpollFlags::EPOLLIN,
+        Interest::Write => EpollFlags::EPOLLOUT,
+    };
     let descriptor = file.as_fd().as_raw_fd();
-    EpollEvent::new(EpollFlags::EPOLLIN, descriptor.unsigned_abs().into())
+    EpollEvent::new(flags, descriptor.unsigned_abs().into())
 }

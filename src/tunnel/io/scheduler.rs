@@ -5,13 +5,15 @@
 //! alone. It wakes a follower only when it starts a long turn while another queue is waiting. A
 //! single stream stays with one worker, which is faster than moving its buffers between CPUs.
 
+use std::os::fd::RawFd;
+use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::job::Job;
+use super::job::{Job, Queued};
+use super::outlet::Outlet;
 use crate::tunnel::fair_queue::{FairQueue, Turn};
-use crate::tunnel::packet::classifier::QueueId;
 
 /// The queues and the workers that serve them.
 #[derive(Debug)]
@@ -22,7 +24,7 @@ pub(crate) struct Scheduler {
 
 #[derive(Debug)]
 struct State {
-    queues: FairQueue<Job>,
+    queues: FairQueue<Job, Arc<Outlet>>,
     /// Whether a worker is waiting for input.
     has_leader: bool,
     stopped: bool,
@@ -56,12 +58,26 @@ impl Scheduler {
         self.state.lock().queues.dropped()
     }
 
-    /// Queues and removes all of `jobs`. The caller must request a turn afterwards.
-    pub(super) fn push(&self, jobs: &mut Vec<(QueueId, Job)>) {
+    /// Releases the outlets for which nothing is queued.
+    pub(crate) fn trim(&self) {
+        self.state.lock().queues.trim();
+    }
+
+    /// Queues and removes all of `jobs`, and returns the cost of the whole backlog. The caller must
+    /// request a turn afterwards.
+    pub(super) fn push(&self, jobs: &mut Vec<Queued>) -> usize {
+        let now = Instant::now();
         let mut state = self.state.lock();
-        for (queue, job) in jobs.drain(..) {
-            state.queues.push(queue, job.cost(), job);
+        for Queued { outlet, queue, job } in jobs.drain(..) {
+            state.queues.push(outlet, queue, job.cost(), job, now);
         }
+        state.queues.backlog()
+    }
+
+    /// Resumes the queues of the outlet with this descriptor, if there is one. The caller must
+    /// request a turn afterwards.
+    pub(super) fn resume(&self, descriptor: RawFd) {
+        self.state.lock().queues.resume(descriptor, Instant::now());
     }
 
     /// Calls `serve` with the jobs of the next turn, if there are any. Then parks the calling
@@ -77,7 +93,7 @@ impl Scheduler {
 
             // The turn has exclusive use of its queues, so other workers may carry on meanwhile.
             MutexGuard::unlocked(&mut state, || serve(&mut turn.items));
-            state.queues.finish(turn);
+            state.queues.finish(turn, Instant::now());
         }
 
         while !state.stopped {
@@ -108,7 +124,7 @@ impl Scheduler {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, mpsc};
+    use std::sync::mpsc;
     use std::thread;
     use std::time::Duration;
 
@@ -119,7 +135,7 @@ mod tests {
     const PATIENCE: Duration = Duration::from_secs(120);
 
     fn push(scheduler: &Scheduler, queue: u64, len: usize, count: usize) {
-        let mut jobs = (0..count).map(|_| (QueueId(queue), job(len))).collect();
+        let mut jobs = (0..count).map(|_| job(queue, len)).collect();
         scheduler.push(&mut jobs);
     }
 

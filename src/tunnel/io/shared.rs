@@ -1,5 +1,6 @@
 //! The state that the workers and the control thread share.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use crate::linux::tap::Tap;
 use crate::linux::udp::UdpSocket;
 use crate::tunnel::events::Events;
 use crate::tunnel::path::table::{Segment, Table};
-use crate::tunnel::stats::Drops;
+use crate::tunnel::stats::{DropReason, Drops};
 
 /// State shared by all tunnel threads.
 pub(crate) struct Shared {
@@ -22,7 +23,9 @@ pub(crate) struct Shared {
     pub(crate) drops: Drops,
     pub(crate) scheduler: Scheduler,
     pub(crate) buffers: BufferPool,
-    pub(super) poller: Poller,
+    pub(crate) poller: Arc<Poller>,
+    /// The socket's drop counter when it was last added to `drops`.
+    socket_drops: Mutex<u32>,
     table: Mutex<Arc<Table>>,
 }
 
@@ -30,7 +33,8 @@ impl Shared {
     /// Creates the state with an empty table.
     pub(crate) fn new(socket: UdpSocket, events: Events) -> io::Result<Self> {
         Ok(Self {
-            poller: Poller::new(&socket)?,
+            poller: Arc::new(Poller::new(&socket)?),
+            socket_drops: Mutex::new(0),
             socket,
             events,
             drops: Drops::default(),
@@ -69,6 +73,20 @@ impl Shared {
         for tap in &added {
             self.poller.add(tap);
         }
+    }
+
+    /// Returns the drops that cannot be attributed to a peer, including the kernel's on the socket.
+    pub(crate) fn count_drops(&self) -> BTreeMap<String, u64> {
+        let mut previous = self.socket_drops.lock();
+        match self.socket.receive_drops() {
+            Ok(current) => {
+                let new = current.wrapping_sub(*previous);
+                self.drops.add(DropReason::SocketOverflow, new.into());
+                *previous = current;
+            }
+            Err(error) => tracing::debug!(%error, "cannot read the tunnel socket's drop counter"),
+        }
+        self.drops.snapshot()
     }
 
     /// Makes the workers exit.

@@ -5,14 +5,15 @@
 //! queued while still sealed, and any worker can open them. Queues are therefore invisible on the
 //! wire, and it does not matter how GRO or a relay has merged the datagrams.
 //!
-//! Probes and packets for other peers take little work, and are handled at once.
+//! Probes are answered at once, through the main socket, so they never wait behind a backlog.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::ops::Range;
 
+use super::budget::Budget;
 use super::buffers::BUFFER_SIZE;
-use super::job::{Job, Packet, Packets};
+use super::job::{Job, Packet, Packets, Queued};
 use super::shared::Shared;
 use crate::common::types::PeerId;
 use crate::linux::tap::Gso;
@@ -31,6 +32,8 @@ use crate::tunnel::stats::DropReason;
 /// queue's packets.
 pub(crate) struct SocketReader {
     buffers: ReceiveBuffers,
+    /// The scheduler's backlog after the last batch.
+    backlog: usize,
     state: State,
 }
 
@@ -44,7 +47,7 @@ struct State {
     pending: Vec<Pending>,
     /// Packets of the current message that are to be relayed.
     relays: Vec<Transmit>,
-    jobs: Vec<(QueueId, Job)>,
+    jobs: Vec<Queued>,
 }
 
 /// The remaining chunks of the latest super-frame, according to an authenticated chunk.
@@ -80,6 +83,7 @@ impl SocketReader {
     pub(crate) fn new(me: PeerId) -> Self {
         Self {
             buffers: ReceiveBuffers::of(BUFFER_SIZE),
+            backlog: 0,
             state: State {
                 me,
                 classifier: Classifier::new(),
@@ -94,20 +98,31 @@ impl SocketReader {
 
     /// Receives one batch of messages without blocking, and queues their packets.
     pub(crate) fn read(&mut self, shared: &Shared) {
+        let mut budget = Budget::new(self.backlog);
+        while self.receive(shared, &mut budget) && !budget.is_spent() {}
+
+        self.backlog = shared.scheduler.push(&mut self.state.jobs);
+    }
+
+    /// Turns the messages of one system call into jobs. Returns whether more may be waiting.
+    fn receive(&mut self, shared: &Shared, budget: &mut Budget) -> bool {
+        let wanted = self.buffers.batch_size();
         let count = match shared.socket.receive(&mut self.buffers) {
             Ok(count) => count,
-            Err(error) if error.kind() == ErrorKind::WouldBlock => return,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return false,
             Err(error) => {
                 // An asynchronous error from an earlier send. The receive call has cleared it.
                 tracing::debug!(%error, "tunnel socket error");
-                return;
+                return false;
             }
         };
 
         // Get the table after receiving, because the packets may use keys that are brand new.
         let table = shared.table();
         for index in 0..count {
-            let (received, _) = self.buffers.entry(index);
+            let (received, payload) = self.buffers.entry(index);
+            budget.spend(payload.len());
+
             let message = Message {
                 shared,
                 table: &table,
@@ -116,8 +131,7 @@ impl SocketReader {
             };
             message.handle(self.buffers.buffer(index), received.datagram_size);
         }
-
-        shared.scheduler.push(&mut self.state.jobs);
+        count == wanted
     }
 }
 
@@ -140,8 +154,7 @@ impl Message<'_> {
             self.handle_datagram(buffer, start..end);
         }
 
-        // Relayed packets are sent straight from the buffer, so do that before giving it away.
-        self.send_relays(buffer);
+        self.queue_relays(buffer);
 
         // In a bulk transfer the whole message belongs to one job, which then needs no copy.
         if self.state.pending.chunk_by(Pending::shares_job).count() == 1 {
@@ -297,7 +310,11 @@ impl Message<'_> {
         let first_counter = outer.counter.wrapping_sub(header.index.into());
         let id = (outer.receiver, first_counter);
         let reassembler = &mut self.state.reassembler;
-        let Some(frame) = reassembler.push(id, header.index, header.count, &buffer[body]) else {
+        let frame = reassembler.push(id, header.index, header.count, &buffer[body]);
+        self.shared
+            .drops
+            .add(DropReason::Incomplete, reassembler.take_discarded());
+        let Some(frame) = frame else {
             return;
         };
 
@@ -373,27 +390,34 @@ impl Message<'_> {
             tag: slot,
         };
         let relays = &mut self.state.relays;
-        let joined = relays.last_mut().is_some_and(|last| last.join(&transmit));
+        let max_burst = self.table.peers[slot].max_burst();
+        let joined = relays
+            .last_mut()
+            .is_some_and(|last| last.range.len() < max_burst && last.join(&transmit));
         if !joined {
             relays.push(transmit);
         }
     }
 
-    fn send_relays(&mut self, buffer: &[u8]) {
-        let peers = &self.table.peers;
-        self.shared
-            .socket
-            .send(buffer, &self.state.relays, |failure| {
-                let drops = &peers[failure.tag].counters.drops;
-                drops.add(DropReason::RelayFailed, failure.datagrams as u64);
-            });
-
+    /// Turns the packets for other peers into jobs. Takes the buffer if one job needs all of it.
+    fn queue_relays(&mut self, buffer: &mut Vec<u8>) {
         for relay in self.state.relays.drain(..) {
-            let counters = &peers[relay.tag].counters;
-            counters
-                .relayed
-                .count(relay.datagrams() as u64, relay.range.len() as u64);
-            counters.mark_used();
+            let datagrams = if relay.range.len() == buffer.len() {
+                self.shared.buffers.take(buffer)
+            } else {
+                buffer[relay.range].to_vec()
+            };
+
+            let peer = &self.table.peers[relay.tag];
+            self.state.jobs.push(Queued {
+                outlet: peer.outlet.clone(),
+                queue: self.state.classifier.classify_relayed(self.from, peer.id),
+                job: Job::Relay {
+                    to: peer.id,
+                    buffer: datagrams,
+                    datagram_size: relay.datagram_size,
+                },
+            });
         }
     }
 }
@@ -455,7 +479,7 @@ impl State {
             buffer,
             packets: packets.collect(),
         };
-        self.jobs.push((queue, Job::Deliver(job)));
+        self.jobs.push(Queued::delivery(queue, job));
     }
 
     /// Turns the pending packets into jobs that each have a copy of their part of `buffer`.
@@ -475,7 +499,7 @@ impl State {
                 buffer: buffer[start..end].to_vec(),
                 packets: packets.collect(),
             };
-            self.jobs.push((first.queue, Job::Deliver(job)));
+            self.jobs.push(Queued::delivery(first.queue, job));
         }
         self.pending.clear();
     }
@@ -492,9 +516,12 @@ mod tests {
     use std::net::{IpAddr, Ipv4Addr, UdpSocket};
     use std::sync::{Arc, mpsc};
 
+    use socket2::SockRef;
+
     use super::*;
     use crate::tunnel::crypto::seal::SendKey;
     use crate::tunnel::io::delivery::open_sealed;
+    use crate::tunnel::io::outbox::Outbox;
     use crate::tunnel::io::testing::{self, ME, PEER, VNI, frame};
     use crate::tunnel::packet::wire::HEADER;
     use crate::tunnel::path::table::Path;
@@ -536,7 +563,8 @@ mod tests {
             (0..count).map(seal).collect()
         }
 
-        /// Handles datagrams that GRO has merged into one message, and returns the jobs.
+        /// Handles datagrams that GRO has merged into one message. Relays those for other peers,
+        /// and returns the remaining jobs.
         fn receive(&mut self, datagrams: &[Vec<u8>]) -> Vec<(QueueId, Packets)> {
             let message = Message {
                 shared: &self.shared,
@@ -545,11 +573,23 @@ mod tests {
                 from: SOURCE,
             };
             message.handle(&mut datagrams.concat(), datagrams[0].len());
-            let packets = |(queue, job)| match job {
-                Job::Deliver(packets) => (queue, packets),
-                Job::Send { .. } => panic!("expected received packets"),
-            };
-            self.reader.state.jobs.drain(..).map(packets).collect()
+
+            let mut delivered = Vec::new();
+            for Queued { queue, job, .. } in self.reader.state.jobs.drain(..) {
+                match job {
+                    Job::Deliver(packets) => delivered.push((queue, packets)),
+                    Job::Relay {
+                        to,
+                        buffer,
+                        datagram_size,
+                    } => {
+                        let outbox = Outbox::new(self.shared.clone());
+                        outbox.relay(&self.shared.table(), to, &buffer, datagram_size);
+                    }
+                    Job::Send { .. } => panic!("expected received packets"),
+                }
+            }
+            delivered
         }
 
         /// Returns the bodies that a worker would deliver.
@@ -654,6 +694,24 @@ mod tests {
 
         let expected = [("garbage".to_owned(), 1), ("unknown_key".to_owned(), 1)];
         assert_eq!(fixture.shared.drops.snapshot(), expected.into());
+    }
+
+    #[test]
+    fn datagrams_that_overflow_the_socket_are_counted_once() {
+        let mut fixture = Fixture::new();
+        let shared = &fixture.shared;
+        SockRef::from(&shared.socket)
+            .set_recv_buffer_size(0)
+            .unwrap();
+        let address = shared.socket.local_addr().unwrap();
+        (0..100).for_each(|_| shared.socket.send_one(address, &[0; 1000]).unwrap());
+
+        while shared.count_drops().values().sum::<u64>() < 100 {
+            fixture.reader.read(shared);
+        }
+        let drops = shared.count_drops();
+        assert!(drops["socket_overflow"] > 0);
+        assert_eq!(drops["socket_overflow"] + drops["garbage"], 100);
     }
 
     #[test]

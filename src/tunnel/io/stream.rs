@@ -4,26 +4,32 @@
 //! peer address. Keys, probes and fragmentation therefore work exactly as they do over UDP. On the
 //! TCP stream, each datagram is prefixed with its length as a big-endian `u16`.
 //!
-//! If the connection is slower than the containers, datagrams are dropped rather than delayed.
-//! Queueing is bounded by the UDP socket's receive buffer and by `MAX_UNSENT`.
+//! If the connection is slower than the containers, datagrams collect in the local socket. The
+//! tunnel watches that [`StreamBacklog`], and holds further frames back in its own queues.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nix::sys::eventfd::{EfdFlags, EventFd};
 use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
+use crate::linux::udp;
+
 /// Maximum number of unsent bytes in the kernel's TCP queue (`TCP_NOTSENT_LOWAT`).
-const MAX_UNSENT: u32 = 128 * 1024;
+const MAX_UNSENT: u32 = 32 * 1024;
 /// Queued datagrams are combined into writes of about this many bytes.
-const WRITE_BATCH_SIZE: usize = 64 * 1024;
+const WRITE_BATCH_SIZE: usize = 32 * 1024;
+/// Size of the buffer for reading from the connection, in bytes.
+const READ_BUFFER_SIZE: usize = 64 * 1024 + MAX_DATAGRAM;
 /// Maximum datagram size in bytes: enough for a jumbo frame and a relay header.
 const MAX_DATAGRAM: usize = 10 * 1024;
 /// Size of the length prefix in bytes.
@@ -34,12 +40,46 @@ const AUTH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The local UDP addresses that stand in for TCP connections. Clones share the same set.
 #[derive(Debug, Clone, Default)]
-pub struct StreamAddresses(Arc<Mutex<BTreeSet<SocketAddr>>>);
+pub struct StreamAddresses(Arc<Mutex<BTreeMap<SocketAddr, Arc<StreamBacklog>>>>);
 
 impl StreamAddresses {
     /// Returns `true` if `address` stands in for a TCP connection.
     pub(crate) fn contains(&self, address: &SocketAddr) -> bool {
-        self.0.lock().contains(address)
+        self.0.lock().contains_key(address)
+    }
+
+    /// Returns the backlog of the connection for which `address` stands in.
+    pub(crate) fn backlog(&self, address: &SocketAddr) -> Option<Arc<StreamBacklog>> {
+        self.0.lock().get(address).cloned()
+    }
+}
+
+/// The datagrams that wait for a TCP connection. Its descriptor becomes readable when some have
+/// left since the last call to [`queued`](Self::queued), or when the connection closes.
+#[derive(Debug)]
+pub(crate) struct StreamBacklog {
+    /// The socket that holds the datagrams, until the connection closes.
+    socket: Mutex<Option<Arc<UdpSocket>>>,
+    progress: EventFd,
+}
+
+impl StreamBacklog {
+    /// Returns the number of bytes in the buffer, or zero if the connection has closed.
+    pub(crate) fn queued(&self) -> io::Result<usize> {
+        // Reset the signal first, so that no progress is missed. This fails if it is not set.
+        let _ = self.progress.read();
+        self.socket.lock().as_ref().map_or(Ok(0), udp::unread)
+    }
+
+    fn signal_progress(&self) {
+        // Fails only if the counter overflows.
+        let _ = self.progress.write(1);
+    }
+}
+
+impl AsFd for StreamBacklog {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.progress.as_fd()
     }
 }
 
@@ -47,7 +87,7 @@ impl StreamAddresses {
 #[derive(Debug)]
 pub(crate) struct DatagramStream {
     stream: TcpStream,
-    socket: UdpSocket,
+    socket: Arc<UdpSocket>,
     registration: Registration,
 }
 
@@ -56,6 +96,7 @@ pub(crate) struct DatagramStream {
 struct Registration {
     address: SocketAddr,
     addresses: StreamAddresses,
+    backlog: Arc<StreamBacklog>,
 }
 
 impl DatagramStream {
@@ -79,15 +120,25 @@ impl DatagramStream {
         let host = host
             .filter(|host| !host.is_unspecified())
             .unwrap_or(Ipv4Addr::LOCALHOST.into());
-        let socket = UdpSocket::bind((host, 0)).await?;
+        let socket = Arc::new(UdpSocket::bind((host, 0)).await?);
         socket.connect((host, port)).await?;
 
+        udp::enlarge_buffers(&SockRef::from(&socket));
+        let backlog = Arc::new(StreamBacklog {
+            socket: Mutex::new(Some(socket.clone())),
+            progress: EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?,
+        });
+
         let address = socket.local_addr()?;
-        addresses.0.lock().insert(address);
+        addresses.0.lock().insert(address, backlog.clone());
         Ok(Self {
             stream,
             socket,
-            registration: Registration { address, addresses },
+            registration: Registration {
+                address,
+                addresses,
+                backlog,
+            },
         })
     }
 
@@ -104,17 +155,12 @@ impl DatagramStream {
     /// # Errors
     /// Fails on an I/O error, if `on_authenticated` returns `false`, or if the tunnel sends nothing
     /// within the first 10 seconds.
-    pub(crate) async fn run(self, on_authenticated: impl FnOnce() -> bool) -> io::Result<()> {
-        let Self {
-            stream,
-            socket,
-            registration: _registration,
-        } = self;
-
-        let (read, write) = stream.into_split();
+    pub(crate) async fn run(mut self, on_authenticated: impl FnOnce() -> bool) -> io::Result<()> {
+        let (read, write) = self.stream.split();
+        let socket = &self.socket;
         tokio::select! {
-            ended = send(&socket, write, on_authenticated) => ended,
-            ended = receive(&socket, read) => ended,
+            ended = send(socket, &self.registration.backlog, write, on_authenticated) => ended,
+            ended = receive(socket, read) => ended,
         }
     }
 }
@@ -122,13 +168,16 @@ impl DatagramStream {
 impl Drop for Registration {
     fn drop(&mut self) {
         self.addresses.0.lock().remove(&self.address);
+        *self.backlog.socket.lock() = None;
+        self.backlog.signal_progress();
     }
 }
 
 /// Forwards datagrams from the local tunnel to the remote host.
 async fn send(
     socket: &UdpSocket,
-    mut write: OwnedWriteHalf,
+    backlog: &StreamBacklog,
+    mut write: WriteHalf<'_>,
     on_authenticated: impl FnOnce() -> bool,
 ) -> io::Result<()> {
     let mut buffer = vec![0; WRITE_BATCH_SIZE + MAX_DATAGRAM];
@@ -144,6 +193,7 @@ async fn send(
     }
 
     loop {
+        backlog.signal_progress();
         write.write_all(&buffer[..len]).await?;
         socket.readable().await?;
         len = fill_batch(socket, &mut buffer)?;
@@ -171,8 +221,8 @@ fn fill_batch(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<usize> {
 }
 
 /// Forwards datagrams from the remote host to the local tunnel.
-async fn receive(socket: &UdpSocket, mut read: OwnedReadHalf) -> io::Result<()> {
-    let mut buffer = vec![0; WRITE_BATCH_SIZE + MAX_DATAGRAM];
+async fn receive(socket: &UdpSocket, mut read: ReadHalf<'_>) -> io::Result<()> {
+    let mut buffer = vec![0; READ_BUFFER_SIZE];
     let mut filled = 0;
     loop {
         let count = read.read(&mut buffer[filled..]).await?;
@@ -214,6 +264,7 @@ fn split(bytes: &[u8]) -> io::Result<Option<(&[u8], &[u8])>> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use tokio::io::unix::AsyncFd;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -263,6 +314,25 @@ mod tests {
             let _ = end.await;
         }
         assert!(!addresses.contains(&to_two));
+    }
+
+    #[tokio::test]
+    async fn backlog_signals_progress_and_closing() {
+        let [(one, at_one), _two] = pair().await;
+        let backlog = one.registration.backlog.clone();
+        let signal = AsyncFd::new(backlog.as_fd()).unwrap();
+
+        at_one.send_to(&[0; 1000], one.address()).await.unwrap();
+        one.socket.readable().await.unwrap();
+        assert!(backlog.queued().unwrap() >= 1000);
+
+        let running = tokio::spawn(one.run(|| true));
+        signal.readable().await.unwrap().clear_ready();
+        assert_eq!(backlog.queued().unwrap(), 0);
+
+        running.abort();
+        signal.readable().await.unwrap().clear_ready();
+        assert_eq!(backlog.queued().unwrap(), 0);
     }
 
     #[tokio::test(start_paused = true)]

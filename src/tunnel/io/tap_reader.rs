@@ -2,25 +2,27 @@
 
 use std::io::{self, ErrorKind};
 
+use super::budget::Budget;
 use super::buffers::{BUFFER_SIZE, BufferPool};
-use super::job::Job;
+use super::forwarder::Forwarder;
+use super::job::Queued;
 use super::shared::Shared;
 use crate::linux::tap::{Tap, VNET_HEADER};
-use crate::tunnel::packet::classifier::{Classifier, QueueId};
-use crate::tunnel::path::table::Segment;
+use crate::tunnel::packet::classifier::Classifier;
+use crate::tunnel::path::table::{Segment, Table};
+use crate::tunnel::stats::DropReason;
 
-/// Maximum number of frames read from one TAP between turns.
-const MAX_READ_BATCH: usize = 64;
-/// Number of bytes after which a batch ends. Reading about twice as much as a turn sends still
-/// drains the kernel's queue, while a burst is encrypted before it has left the CPU's cache.
-const MAX_READ_BYTES: usize = 240 * 1024;
+/// Number of jobs after which a batch ends. Flooding or splitting makes many jobs of one frame.
+const MAX_JOBS: usize = 2048;
 
 /// The reading side of all TAP devices. One worker at a time uses it, which fixes the order of each
 /// queue's frames.
 pub(crate) struct TapReader {
     classifier: Classifier,
     buffer: Vec<u8>,
-    jobs: Vec<(QueueId, Job)>,
+    jobs: Vec<Queued>,
+    /// The scheduler's backlog after the last batch.
+    backlog: usize,
     /// Number of frames that the kernel failed to deliver.
     lost: u64,
 }
@@ -31,39 +33,43 @@ impl TapReader {
             classifier: Classifier::new(),
             buffer: Vec::with_capacity(BUFFER_SIZE),
             jobs: Vec::new(),
+            backlog: 0,
             lost: 0,
         }
     }
 
     /// Reads one batch of a segment's frames without blocking, and queues them.
-    pub(crate) fn read(&mut self, shared: &Shared, segment: &Segment) {
+    pub(crate) fn read(&mut self, shared: &Shared, table: &Table, segment: &Segment) {
+        let forwarder = Forwarder {
+            table,
+            drops: &shared.drops,
+            vni: segment.vni.get(),
+            forwarding: &segment.forwarding,
+        };
         let tap = &segment.tap;
-        let result = self.read_batch(&shared.buffers, segment.vni.get(), |buffer| {
-            tap.read(buffer)
-        });
+        let result = self.read_batch(&shared.buffers, &forwarder, |buffer| tap.read(buffer));
         if let Err(error) = result {
             self.handle_error(shared, tap, &error);
         }
 
-        shared.scheduler.push(&mut self.jobs);
+        self.backlog = shared.scheduler.push(&mut self.jobs);
     }
 
     /// Turns frames into jobs until the batch is full or `read_frame` fails.
     fn read_batch(
         &mut self,
         buffers: &BufferPool,
-        vni: u32,
+        forwarder: &Forwarder<'_>,
         mut read_frame: impl FnMut(&mut Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let mut bytes = 0;
-        while self.jobs.len() < MAX_READ_BATCH && bytes < MAX_READ_BYTES {
+        let mut budget = Budget::new(self.backlog);
+        while !budget.is_spent() && self.jobs.len() < MAX_JOBS {
             read_frame(&mut self.buffer)?;
             let frame = self.buffer.get(VNET_HEADER..).unwrap_or_default();
-            bytes += frame.len();
+            budget.spend(frame.len());
 
-            let queue = self.classifier.classify(vni, frame);
-            let buffer = buffers.take(&mut self.buffer);
-            self.jobs.push((queue, Job::Send { vni, buffer }));
+            let queue = self.classifier.classify(forwarder.vni, frame);
+            forwarder.forward(queue, buffers.take(&mut self.buffer), &mut self.jobs);
         }
         Ok(())
     }
@@ -82,6 +88,7 @@ impl TapReader {
         }
 
         // The kernel has dropped one frame. A container may be able to repeat that at will.
+        shared.drops.count(DropReason::DeviceFailed);
         self.lost += 1;
         if self.lost.is_power_of_two() {
             let lost = self.lost;
@@ -92,27 +99,49 @@ impl TapReader {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::time::Instant;
+
     use super::*;
+    use crate::common::forwarding::{Forwarding, Via};
     use crate::linux::netlink::Netlink;
     use crate::linux::netns::NetNs;
     use crate::linux::packet::PacketSocket;
-    use crate::tunnel::io::testing::{self, SUPER_FRAME, VNI, frame};
+    use crate::tunnel::fair_queue::{FairQueue, Turn};
+    use crate::tunnel::io::budget::{MAX_READS, MIN_BYTES};
+    use crate::tunnel::io::job::Job;
+    use crate::tunnel::io::outlet::Outlet;
+    use crate::tunnel::io::testing::{self, PEER, SUPER_FRAME, VNI, frame};
+    use crate::tunnel::packet::classifier::QueueId;
 
-    /// Reads one batch from a device that has `frames` queued. Returns the queue and the frame of
-    /// each job.
+    /// Reads one batch from a device that has `frames` queued. Returns the queue and the job of
+    /// each frame.
     fn read_batch(
         reader: &mut TapReader,
         frames: &mut impl Iterator<Item = Vec<u8>>,
-    ) -> Vec<(QueueId, Vec<u8>)> {
-        let _ = reader.read_batch(&BufferPool::default(), VNI, |buffer| {
+    ) -> Vec<(QueueId, Job)> {
+        let (shared, ..) = testing::tunnel();
+        let forwarder = Forwarder {
+            table: &shared.table(),
+            drops: &shared.drops,
+            vni: VNI,
+            forwarding: &Forwarding {
+                flood: Arc::new([Via::Tunnel(PEER)].into()),
+                ..Forwarding::default()
+            },
+        };
+        let _ = reader.read_batch(&shared.buffers, &forwarder, |buffer| {
             let frame = frames.next().ok_or(ErrorKind::WouldBlock)?;
             *buffer = [&[0; VNET_HEADER][..], &frame].concat();
             Ok(())
         });
 
         let jobs = reader.jobs.drain(..);
-        jobs.map(|(queue, job)| (queue, job.into_buffer().split_off(VNET_HEADER)))
-            .collect()
+        jobs.map(|queued| (queued.queue, queued.job)).collect()
+    }
+
+    fn frame_of(job: Job) -> Vec<u8> {
+        job.into_buffer().unwrap().split_off(VNET_HEADER)
     }
 
     #[test]
@@ -120,7 +149,10 @@ mod tests {
         let sent = [frame(1), frame(2), frame(1)];
         let jobs = read_batch(&mut TapReader::new(), &mut sent.iter().cloned());
 
-        let (queues, frames): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
+        let (queues, frames): (Vec<_>, Vec<_>) = jobs
+            .into_iter()
+            .map(|(queue, job)| (queue, frame_of(job)))
+            .unzip();
         assert_eq!(frames, sent);
         assert_eq!(queues[0], queues[2]);
         assert_ne!(queues[0], queues[1]);
@@ -128,13 +160,44 @@ mod tests {
 
     #[test]
     fn flood_is_read_in_bounded_batches_without_loss() {
-        let super_frames = MAX_READ_BYTES.div_ceil(SUPER_FRAME);
-        for (len, batch) in [(100, MAX_READ_BATCH), (SUPER_FRAME, super_frames)] {
+        let super_frames = MIN_BYTES.div_ceil(SUPER_FRAME);
+        for (len, batch) in [(100, MAX_READS), (SUPER_FRAME, super_frames)] {
             let mut reader = TapReader::new();
             let mut frames = std::iter::repeat_n(vec![0; len], 2 * batch + 1);
 
             let batches = [(); 3].map(|()| read_batch(&mut reader, &mut frames).len());
             assert_eq!(batches, [batch, batch, 1]);
+        }
+    }
+
+    /// The device's FIFO holds a flood, and behind it one frame of another flow.
+    #[test]
+    fn sparse_frame_overtakes_a_flood_in_the_device() {
+        for (len, count, most_ahead) in [(1342, 400, 0), (1342, 4000, 600), (SUPER_FRAME, 400, 150)]
+        {
+            let mut bulk = frame(1);
+            bulk.resize(len, 0);
+            let mut device = std::iter::repeat_n(bulk, count).chain([frame(2)]);
+
+            let (mut reader, now) = (TapReader::new(), Instant::now());
+            let mut queues = FairQueue::<Job, Arc<Outlet>>::new();
+            let (mut turn, mut sent) = (Turn::new(), Vec::new());
+            while !sent.contains(&frame(2).len()) {
+                for (queue, job) in read_batch(&mut reader, &mut device) {
+                    queues.push(None, queue, job.cost(), job, now);
+                }
+                reader.backlog = queues.backlog();
+
+                assert!(queues.start(&mut turn, now));
+                sent.extend(turn.items.drain(..).map(|job| frame_of(job).len()));
+                queues.finish(&mut turn, now);
+            }
+
+            let ahead = sent.iter().take_while(|sent| **sent == len).count();
+            assert!(
+                ahead <= most_ahead,
+                "{ahead} of {count} frames of {len} bytes"
+            );
         }
     }
 

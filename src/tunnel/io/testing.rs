@@ -5,13 +5,15 @@ use std::sync::{Arc, mpsc};
 
 use zeroize::Zeroizing;
 
-use super::job::Job;
+use super::job::{Frame, Job, Queued};
 use super::shared::Shared;
 use crate::common::types::PeerId;
+use crate::linux::tap::VnetHeader;
 use crate::linux::udp::UdpSocket;
 use crate::tunnel::crypto::cipher::Cipher;
 use crate::tunnel::crypto::seal::{ReceiveKey, SendKey};
 use crate::tunnel::events::{Event, Events};
+use crate::tunnel::packet::classifier::QueueId;
 use crate::tunnel::packet::frame::tests::packet;
 use crate::tunnel::packet::frame::{Layout, TCP, Version};
 use crate::tunnel::path::table::{PeerEntry, Table};
@@ -53,9 +55,15 @@ pub(super) fn frame(port: u8) -> Vec<u8> {
 }
 
 /// Returns a job that sends `len` bytes on [`VNI`].
-pub(super) fn job(len: usize) -> Job {
-    Job::Send {
+pub(super) fn job(queue: u64, len: usize) -> Queued {
+    let frame = Frame {
         vni: VNI,
-        buffer: vec![0; len],
+        vnet: VnetHeader::default(),
+        buffer: Arc::new(vec![0; len]),
+    };
+    Queued {
+        outlet: None,
+        queue: QueueId(queue),
+        job: Job::Send { to: PEER, frame },
     }
 }

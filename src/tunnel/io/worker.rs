@@ -7,8 +7,8 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::delivery::deliver;
-use super::forwarder::Forwarder;
 use super::job::Job;
+use super::outbox::Outbox;
 use super::scheduler::Next;
 use super::shared::Shared;
 use super::socket_reader::SocketReader;
@@ -37,16 +37,16 @@ impl Readers {
 pub(crate) struct Worker {
     shared: Arc<Shared>,
     readers: Arc<Readers>,
-    forwarder: Forwarder,
+    outbox: Outbox,
     turn: Turn<Job>,
-    /// The descriptors that the last poll found readable.
+    /// The descriptors that the last poll found ready.
     ready: Vec<RawFd>,
 }
 
 impl Worker {
     pub(crate) fn new(shared: Arc<Shared>, readers: Arc<Readers>) -> Self {
         Self {
-            forwarder: Forwarder::new(shared.clone()),
+            outbox: Outbox::new(shared.clone()),
             shared,
             readers,
             turn: Turn::new(),
@@ -63,7 +63,7 @@ impl Worker {
     fn step(&mut self) -> ControlFlow<()> {
         let shared = &*self.shared;
         let next = shared.scheduler.run_turn(&mut self.turn, |jobs| {
-            serve(shared, &mut self.forwarder, jobs);
+            serve(shared, &mut self.outbox, jobs);
         });
         let is_leader = match next {
             Next::Poll => false,
@@ -78,13 +78,13 @@ impl Worker {
             shared.scheduler.resign();
         }
         for descriptor in &self.ready {
-            self.read(*descriptor, is_leader);
+            self.handle(*descriptor, is_leader);
         }
 
         ControlFlow::Continue(())
     }
 
-    fn read(&self, descriptor: RawFd, idle: bool) {
+    fn handle(&self, descriptor: RawFd, idle: bool) {
         let shared = &*self.shared;
         if descriptor == shared.socket.as_raw_fd() {
             if let Some(mut reader) = acquire(&self.readers.socket, idle) {
@@ -93,36 +93,47 @@ impl Worker {
             return;
         }
 
-        // The descriptor may also be the stop signal, or a TAP device that has just been removed.
         let table = shared.table();
-        if let Some(&index) = table.taps.get(&descriptor)
-            && let Some(mut reader) = acquire(&self.readers.taps, idle)
-        {
-            reader.read(shared, &table.segments[index]);
+        let Some(&index) = table.taps.get(&descriptor) else {
+            // This ignores the stop signal, and a TAP device that has just been removed.
+            shared.scheduler.resume(descriptor);
+            return;
+        };
+        if let Some(mut reader) = acquire(&self.readers.taps, idle) {
+            reader.read(shared, &table, &table.segments[index]);
         }
     }
 }
 
-/// Sends and delivers the jobs of one turn.
-fn serve(shared: &Shared, forwarder: &mut Forwarder, jobs: &mut Vec<Job>) {
+/// Sends, relays and delivers the jobs of one turn.
+fn serve(shared: &Shared, outbox: &mut Outbox, jobs: &mut Vec<Job>) {
     // Getting the table during the turn ensures that a queue never returns to an older path.
     let table = shared.table();
 
-    for job in jobs.iter_mut() {
-        if let Job::Send { vni, buffer } = job {
-            match table.vnis.get(vni) {
-                Some(&segment) => forwarder.forward(&table, segment, buffer),
-                None => shared.drops.count(DropReason::NoSegment),
-            }
+    for job in jobs.iter() {
+        match job {
+            Job::Send { to, frame } => match (table.vnis.get(&frame.vni), table.slots.get(to)) {
+                (Some(&segment), Some(&slot)) => {
+                    outbox.push(&table, segment, slot, frame.bytes(), &frame.vnet);
+                }
+                (None, _) => shared.drops.count(DropReason::NoSegment),
+                (_, None) => shared.drops.count(DropReason::NoSession),
+            },
+            Job::Relay {
+                to,
+                buffer,
+                datagram_size,
+            } => outbox.relay(&table, *to, buffer, *datagram_size),
+            Job::Deliver(_) => {}
         }
     }
     // Nothing may stay behind in this worker, because another may serve the same queues next.
-    forwarder.flush(&table);
+    outbox.flush(&table);
 
     deliver(&table, &shared.drops, jobs);
 
-    for job in jobs.drain(..) {
-        shared.buffers.put(job.into_buffer());
+    for buffer in jobs.drain(..).filter_map(Job::into_buffer) {
+        shared.buffers.put(buffer);
     }
 }
 
@@ -144,13 +155,12 @@ mod tests {
     use crate::linux::tap::Gso;
     use crate::tunnel::crypto::seal::SendKey;
     use crate::tunnel::io::testing::{self, ME, SUPER_FRAME, VNI, frame, job};
-    use crate::tunnel::packet::classifier::QueueId;
     use crate::tunnel::packet::wire::{BodyHeader, BodyKind};
 
     /// Returns a worker with a backlog of super-frames in one queue, and a peer's key.
     fn busy_worker() -> (Worker, SendKey) {
         let (shared, key, _) = testing::tunnel();
-        let mut jobs = (0..8).map(|_| (QueueId(1), job(SUPER_FRAME))).collect();
+        let mut jobs = (0..8).map(|_| job(1, SUPER_FRAME)).collect();
         shared.scheduler.push(&mut jobs);
         (Worker::new(shared, Arc::new(Readers::new(ME))), key)
     }

@@ -1,9 +1,11 @@
 //! Assigns frames to queues, the unit of ordering and of fair queueing.
 
 use std::hash::{BuildHasher, RandomState};
+use std::net::SocketAddr;
 
 use super::fields::{PORTS, ipv4, ipv6};
 use super::frame::{ETHERNET, Layout, TCP, UDP, Version, word};
+use crate::common::types::PeerId;
 
 /// Number of fragmented IP packets that can be in progress before their queues are mixed up.
 const FRAGMENTED_PACKETS: usize = 256;
@@ -57,6 +59,12 @@ impl Classifier {
             *remembered = queue;
         }
         *remembered
+    }
+
+    /// Returns the queue for the packets that this host relays from an address to a peer. They are
+    /// encrypted, so their connections cannot be told apart.
+    pub(crate) fn classify_relayed(&self, from: SocketAddr, to: PeerId) -> QueueId {
+        QueueId(self.hasher.hash_one((from, to)))
     }
 }
 

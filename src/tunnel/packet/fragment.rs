@@ -18,6 +18,8 @@ pub(crate) type FrameId = (u32, u64);
 #[derive(Debug, Default)]
 pub(crate) struct Reassembler {
     frames: VecDeque<Partial>,
+    /// Number of frames given up since the last call to `take_discarded`.
+    discarded: u64,
 }
 
 #[derive(Debug)]
@@ -61,6 +63,7 @@ impl Reassembler {
 
         if frame.len > MAX_LEN {
             self.frames.remove(position);
+            self.discarded += 1;
             return None;
         }
         if frame.missing > 0 {
@@ -71,10 +74,16 @@ impl Reassembler {
         Some(complete.pieces.concat())
     }
 
+    /// Returns the number of incomplete frames that were discarded since the last call.
+    pub(crate) fn take_discarded(&mut self) -> u64 {
+        std::mem::take(&mut self.discarded)
+    }
+
     /// Starts to reassemble a frame, and returns its position in `frames`.
     fn begin(&mut self, id: FrameId, count: u8) -> usize {
         if self.frames.len() == MAX_FRAMES {
             self.frames.pop_front();
+            self.discarded += 1;
         }
 
         self.frames.push_back(Partial {

@@ -10,7 +10,7 @@ use std::ops::Range;
 use super::fields::{ipv4, tcp, udp};
 use super::frame::{Layout, TCP, UDP, Version, fold, put, verify_checksum};
 use super::wire::{BodyHeader, BodyKind};
-use crate::linux::tap::{Gso, VnetHeader};
+use crate::linux::tap::{Gso, VNET_HEADER, VnetHeader};
 
 /// Maximum number of chunks per super-frame, which is the most that one send call accepts.
 pub(crate) const MAX_PER_FRAME: usize = 64;
@@ -108,6 +108,39 @@ impl Plan {
     }
 }
 
+/// Splits a super-frame into smaller ones of about `max_len` bytes. Each comes with its virtio-net
+/// header, in a buffer that starts with [`VNET_HEADER`] unused bytes.
+///
+/// Returns `None` unless the frame is a valid super-frame that is longer than `max_len`.
+pub(crate) fn split(
+    frame: &[u8],
+    vnet: &VnetHeader,
+    max_len: usize,
+) -> Option<impl Iterator<Item = (VnetHeader, Vec<u8>)>> {
+    if frame.len() <= max_len || vnet.gso == Gso::None {
+        return None;
+    }
+    let Plan::Chunks(mut chunks) = Plan::for_super_frame(frame, vnet, usize::MAX) else {
+        return None;
+    };
+
+    // Cut between the packets that the sender has asked for.
+    let packets = (max_len / chunks.payload_len).max(1);
+    chunks.payload_len *= packets;
+
+    Some((0..chunks.count()).map(move |index| {
+        let mut buffer = vec![0; VNET_HEADER + chunks.len(index)];
+        let piece = &mut buffer[VNET_HEADER..];
+        chunks.write(frame, index, piece);
+        chunks.set_identification(frame, index * packets, piece);
+        chunks.layout.update_ip_checksum(piece);
+
+        // Only the first piece keeps the CWR flag.
+        let ecn = vnet.ecn && index == 0;
+        (VnetHeader { ecn, ..*vnet }, buffer)
+    }))
+}
+
 /// Returns `csum_start` and `csum_offset` for a body header, or `None` if one does not fit.
 pub(crate) fn checksum_offsets(vnet: &VnetHeader) -> Option<(u8, u8)> {
     let start = u8::try_from(vnet.csum_start).ok()?;
@@ -202,14 +235,8 @@ impl Chunks {
 
         let (headers, rest) = out.split_at_mut(self.headers_len);
         headers.copy_from_slice(&frame[..self.headers_len]);
-        rest.copy_from_slice(payload);
 
-        // Like the kernel's GSO, give the packets consecutive identifications.
-        if layout.version == Version::V4 {
-            let field = layout.l3 + ipv4::IDENTIFICATION;
-            let first = u16::from_be_bytes([headers[field], headers[field + 1]]);
-            put(headers, field, first.wrapping_add(index as u16));
-        }
+        self.set_identification(frame, index, headers);
         layout.set_len(headers, self.headers_len + payload.len() - layout.l3);
 
         if layout.protocol == TCP {
@@ -218,6 +245,9 @@ impl Chunks {
             let udp_len = udp::HEADER + payload.len();
             put(headers, layout.l4 + udp::LENGTH, udp_len as u16);
         }
+
+        // This comes last, or reading the headers back would wait for the whole copy.
+        rest.copy_from_slice(payload);
     }
 
     /// Writes chunk `index` as a standalone frame with a valid partial checksum, and returns its
@@ -233,6 +263,16 @@ impl Chunks {
             csum_start: layout.l4 as u16,
             csum_offset: self.csum_offset() as u16,
             ..VnetHeader::default()
+        }
+    }
+
+    /// Gives a copy of the headers the IPv4 identification of packet number `packet`. Like the
+    /// kernel's GSO, this numbers the packets consecutively.
+    fn set_identification(&self, frame: &[u8], packet: usize, headers: &mut [u8]) {
+        if self.layout.version == Version::V4 {
+            let field = self.layout.l3 + ipv4::IDENTIFICATION;
+            let first = u16::from_be_bytes([frame[field], frame[field + 1]]);
+            put(headers, field, first.wrapping_add(packet as u16));
         }
     }
 
@@ -321,6 +361,26 @@ mod tests {
                 stream.extend(&chunk[layout.payload(&chunk).unwrap()..]);
             }
             prop_assert_eq!(stream, payload);
+        }
+
+        #[test]
+        fn splitting_a_super_frame_first_yields_the_same_chunks(
+            v4: bool, tcp: bool, len in 1usize..9000, size in 100u16..1200, max_len in 1usize..9000,
+        ) {
+            let payload: Vec<u8> = (0..len).map(|i| i as u8).collect();
+            let version = if v4 { Version::V4 } else { Version::V6 };
+            let frame = packet(version, if tcp { TCP } else { UDP }, 0, &payload);
+            let gso = if !tcp { Gso::Udp } else if v4 { Gso::Tcp4 } else { Gso::Tcp6 };
+            let vnet = VnetHeader { gso, gso_size: size, csum_start: 34, ..VnetHeader::default() };
+
+            let pieces = split(&frame, &vnet, max_len);
+            prop_assert_eq!(pieces.is_some(), frame.len() > max_len);
+            if let Some(pieces) = pieces {
+                let chunks: Vec<_> = pieces
+                    .flat_map(|(vnet, buffer)| split_frame(&buffer[VNET_HEADER..], &vnet, 1400))
+                    .collect();
+                prop_assert_eq!(chunks, split_frame(&frame, &vnet, 1400));
+            }
         }
 
         #[test]

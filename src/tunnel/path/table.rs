@@ -13,6 +13,7 @@ use crate::common::types::{PeerId, Vni};
 use crate::linux::tap::Tap;
 use crate::tunnel::PathState;
 use crate::tunnel::crypto::seal::{ReceiveKey, SendKey};
+use crate::tunnel::io::outlet::Outlet;
 use crate::tunnel::packet::frame::ETHERNET;
 use crate::tunnel::packet::wire::{OVERHEAD, RELAY_HEADER, RelayHeader};
 use crate::tunnel::stats::PeerCounters;
@@ -40,6 +41,10 @@ pub(crate) struct Table {
 }
 
 impl Table {
+    pub(crate) fn peer(&self, id: PeerId) -> Option<&PeerEntry> {
+        Some(&self.peers[*self.slots.get(&id)?])
+    }
+
     /// Returns a copy of the table with its segments replaced.
     pub(crate) fn with_segments(&self, segments: Vec<Segment>) -> Self {
         let mut vnis = HashMap::with_capacity(segments.len());
@@ -107,6 +112,8 @@ pub(crate) struct PeerEntry {
     /// Local address that stands in for the peer if it is reachable over TCP.
     pub(crate) stream: Option<SocketAddr>,
     pub(crate) path: Option<Path>,
+    /// The outlet to the address of `path`.
+    pub(crate) outlet: Option<Arc<Outlet>>,
     pub(crate) state: PathState,
     pub(crate) counters: Arc<PeerCounters>,
 }
@@ -120,9 +127,15 @@ impl PeerEntry {
             address: None,
             stream: None,
             path: None,
+            outlet: None,
             state: PathState::Down,
             counters: Arc::default(),
         }
+    }
+
+    /// Returns the most bytes that should be queued for this peer in one piece.
+    pub(crate) fn max_burst(&self) -> usize {
+        self.outlet.as_deref().map_or(usize::MAX, Outlet::max_burst)
     }
 }
 

@@ -7,6 +7,7 @@
 mod errors;
 mod groups;
 mod remote_ports;
+mod tap_drops;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -17,6 +18,7 @@ use tracing::debug;
 pub(super) use self::errors::Errors;
 use self::errors::PortOwner;
 use self::groups::SegmentMdb;
+use self::tap_drops::TapDrops;
 use super::forwarding::{self, Ports, RemotePort};
 use super::{open_netlink, step, unsupported};
 use crate::common::forwarding::Forwarding;
@@ -53,6 +55,7 @@ pub(super) struct Devices {
     segments: BTreeMap<u32, Segment>,
     /// Set once the tunnel has started.
     tunnel: Arc<OnceLock<Arc<Tunnel>>>,
+    tap_drops: TapDrops,
 }
 
 #[derive(Debug)]
@@ -111,6 +114,7 @@ impl Devices {
             is_stopping: false,
             segments: BTreeMap::new(),
             tunnel,
+            tap_drops: TapDrops::default(),
         })
     }
 

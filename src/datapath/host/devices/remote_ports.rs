@@ -38,6 +38,17 @@ impl Devices {
         Ok(())
     }
 
+    /// Returns the number of frames that the TAP devices have dropped before the tunnel read them.
+    pub(in crate::datapath::host) fn count_tap_drops(&mut self) -> Result<u64, NetlinkError> {
+        let taps = self
+            .segments
+            .values()
+            .filter_map(|segment| segment.tap.as_deref());
+        let names: Vec<_> = taps.map(Tap::name).collect();
+        let counters = self.in_weave.transmit_drops(&names)?;
+        Ok(self.tap_drops.update(counters))
+    }
+
     /// Reconciles a segment's remote ports.
     ///
     /// Returns the interface indexes of the working ports, and adds the others' errors to `errors`.
