@@ -738,7 +738,7 @@ fn stream_survives_a_path_mtu_reduction() {
 /// Every frame is flooded to both other hosts, one of which is behind a slow traffic class.
 #[test]
 #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
-fn slow_peer_neither_fills_the_kernels_queue_nor_holds_up_another() {
+fn slow_or_dead_peer_neither_fills_the_kernels_queue_nor_holds_up_another() {
     let lab = Lab::full(3, 1500, 1400);
     let host = lab.ns("h", 0);
     sh(&format!(
@@ -757,6 +757,21 @@ fn slow_peer_neither_fills_the_kernels_queue_nor_holds_up_another() {
     let fifo = sh(&format!("tc -n {host} -s qdisc show dev eth0 parent 1:1"));
     assert!(fifo.contains("(dropped 0,"), "{fifo}");
     assert!(!fifo.contains("Sent 0 bytes"), "{fifo}");
+
+    // The slow peer stops answering ARP requests for a while.
+    let arp = |state| {
+        sh(&format!(
+            "ip -n {} link set eth0 arp {state}",
+            lab.ns("h", 2)
+        ))
+    };
+    arp("off");
+    sh(&format!(
+        "tc -n {host} qdisc del dev eth0 root && ip -n {host} neigh flush 192.168.77.3"
+    ));
+    lab.assert_stream(0, 1, "");
+    arp("on");
+    wait_until("the peer is reachable again", || lab.can_ping(0, 2));
 }
 
 #[test]

@@ -26,9 +26,9 @@ const MAX_GSO_DATAGRAMS: usize = 64;
 const MAX_SEND: usize = 65_507;
 /// Maximum number of messages per `sendmmsg` call.
 const SEND_BATCH: usize = 32;
-/// Messages per `recvmmsg` call while GRO is coalescing. The total of 1 MiB fits in a core's L2
+/// Messages per `recvmmsg` call while GRO is coalescing. The total of 512 KiB fits in a core's L2
 /// cache.
-const RECEIVE_BATCH_GRO: usize = 16;
+const RECEIVE_BATCH_GRO: usize = 8;
 /// Messages per `recvmmsg` call otherwise.
 const RECEIVE_BATCH: usize = 32;
 /// Requested size of the socket's send and receive buffers: 10 ms of traffic at 12 Gb/s.

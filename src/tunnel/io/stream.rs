@@ -263,8 +263,8 @@ fn split(bytes: &[u8]) -> io::Result<Option<(&[u8], &[u8])>> {
 
 #[cfg(test)]
 mod tests {
+    use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
     use proptest::prelude::*;
-    use tokio::io::unix::AsyncFd;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -320,18 +320,23 @@ mod tests {
     async fn backlog_signals_progress_and_closing() {
         let [(one, at_one), _two] = pair().await;
         let backlog = one.registration.backlog.clone();
-        let signal = AsyncFd::new(backlog.as_fd()).unwrap();
+        let signal = async || {
+            let mut fds = [PollFd::new(backlog.as_fd(), PollFlags::POLLIN)];
+            while poll(&mut fds, PollTimeout::ZERO) != Ok(1) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
 
         at_one.send_to(&[0; 1000], one.address()).await.unwrap();
         one.socket.readable().await.unwrap();
         assert!(backlog.queued().unwrap() >= 1000);
 
         let running = tokio::spawn(one.run(|| true));
-        signal.readable().await.unwrap().clear_ready();
+        signal().await;
         assert_eq!(backlog.queued().unwrap(), 0);
 
         running.abort();
-        signal.readable().await.unwrap().clear_ready();
+        signal().await;
         assert_eq!(backlog.queued().unwrap(), 0);
     }
 
