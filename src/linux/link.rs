@@ -28,8 +28,8 @@ const MIN_MTU: u16 = 68;
 /// Maximum MTU of a VXLAN device over both IPv4 and IPv6: 65,535 minus 70 bytes of headers.
 const MAX_VXLAN_MTU: u16 = 65_465;
 
-/// Maximum number of packets in a container's super-frame. That many tunnel datagrams of 1,472 bytes
-/// fit into one UDP message, whereas a full 64 KiB would need a second one.
+/// Maximum number of packets in a container's super-frame. That many tunnel datagrams of 1,472
+/// bytes fit into one UDP message, whereas a full 64 KiB would need a second one.
 const MAX_GSO_PACKETS: u32 = 44;
 
 /// Maximum number of addresses that a bridge learns. A container can spoof any number of them, and

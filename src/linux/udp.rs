@@ -244,7 +244,7 @@ impl UdpSocket {
         self.gro
     }
 
-    /// Returns the bytes that were sent but have not left the host, including the kernel's overhead.
+    /// Returns the sent bytes that have not left the host, including the kernel's overhead.
     ///
     /// # Errors
     /// Returns the OS error.

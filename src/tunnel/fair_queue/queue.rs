@@ -8,7 +8,7 @@ use super::turn::Turn;
 /// Delay that a queue may keep indefinitely (RFC 8289, section 4.3).
 const TARGET_DELAY: Duration = Duration::from_millis(5);
 /// Backlog that a queue may keep indefinitely: about half a millisecond of one worker's time. It
-/// takes effect before [`TARGET_DELAY`] only above 800 Mb/s, and keeps the backlog in the CPU cache.
+/// takes effect before [`TARGET_DELAY`] only above 800 Mb/s, and keeps the backlog in the cache.
 const TARGET_BACKLOG: usize = 512 * 1024;
 /// How long a queue may exceed a target before the first drop (RFC 8289, section 4.2).
 const INTERVAL: Duration = Duration::from_millis(100);

@@ -183,7 +183,7 @@ impl Host {
 }
 
 impl Outcome {
-    /// Asserts that bulk traffic got at least 90 % of a link, and that no ping was slower than this.
+    /// Asserts that bulk traffic got at least 90 % of a link, and that no ping was slower.
     #[track_caller]
     fn assert(&self, megabits: usize, ping_millis: u64) {
         assert!(self.bulk_bytes * 8 >= megabits * 900_000, "{self:?}");

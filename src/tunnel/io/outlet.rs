@@ -25,7 +25,7 @@ const STREAM_CAPACITY: usize = 384 * 1024;
 #[derive(Debug)]
 pub(crate) struct Outlet {
     kind: Kind,
-    /// Size of the kernel's buffer in bytes.
+    /// Size of the kernel's buffer in bytes, while the outlet is not full.
     capacity: usize,
     poller: Arc<Poller>,
     state: Mutex<State>,

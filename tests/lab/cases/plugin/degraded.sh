@@ -9,6 +9,7 @@ lab_up 3
 on 1 socat -u UDP4-RECV:6784 - >/dev/null 2>&1 &
 on 1 socat TCP4-LISTEN:6783,fork - >/dev/null 2>&1 &
 on 1 socat TCP4-LISTEN:6782,bind=127.0.0.1,fork - >/dev/null 2>&1 &
+# The tunnel has one more socket on its port for each peer.
 listening() { [[ $(on 1 ss -Hlntu | awk '{print $1, $5, ""}' | sort -u | grep -cE ':678[234] ') == 3 ]]; }
 wait_for 5 listening
 lab plugin 1 create
