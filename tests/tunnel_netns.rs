@@ -745,8 +745,12 @@ fn slow_or_dead_peer_neither_fills_the_kernels_queue_nor_holds_up_another() {
         "tc -n {host} qdisc add dev eth0 root handle 1: htb &&
          tc -n {host} class add dev eth0 parent 1: classid 1:1 htb rate 500kbit &&
          tc -n {host} qdisc add dev eth0 parent 1:1 handle 2: bfifo limit 2m &&
-         ip netns exec {host} nft 'table ip slow {{ chain out {{
-             type filter hook output priority 0; ip daddr 192.168.77.3 meta priority set 1:1; }}; }}'"
+         ip netns exec {host} nft 'table ip slow {{
+             chain out {{
+                 type filter hook output priority 0
+                 ip daddr 192.168.77.3 meta priority set 1:1
+             }}
+         }}'"
     ));
 
     // At the slow peer's rate, this would take more than six minutes.
