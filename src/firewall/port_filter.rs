@@ -15,8 +15,7 @@ use std::slice;
 use super::tables::{self, PORTS, Rules};
 use crate::linux::interfaces::is_docker_bridge;
 use crate::linux::nftables::{
-    ChainKind, Element, Family, Field, Hook, KeyType, NftError, PRIORITY_FILTER, PRIORITY_RAW,
-    Rule, Verdict,
+    ChainKind, Element, Family, Field, Hook, KeyType, NftError, PRIORITY_FILTER, PRIORITY_RAW, Rule,
 };
 use crate::tunnel::packet::frame::{TCP, UDP};
 
@@ -30,7 +29,7 @@ const CONTAINERS_SET: &str = "containers";
 /// Set in the `bridge` table: ports that have the `veth` prefix but do not belong to a container.
 const OTHERS_SET: &str = "others";
 
-/// Chain in the `bridge` table that drops everything except container-to-container traffic.
+/// Chain in the `bridge` table for frames from a container to anything but another container.
 const OUTWARDS_CHAIN: &str = "outwards";
 
 /// Docker names a container's bridge port with this prefix and seven hexadecimal digits (moby,
@@ -70,13 +69,15 @@ impl Ports {
     fn close_interfaces(self, rules: &mut Rules, interfaces: &BTreeSet<String>, by_port: bool) {
         let carries_containers =
             |name: &str| is_exposed(name) || (!by_port && is_docker_bridge(name));
-        begin(
-            rules,
-            Family::Inet,
-            CONTAINERS_SET,
-            interfaces,
-            carries_containers,
-        );
+        let containers = select(interfaces, carries_containers);
+
+        // Even with an empty set, the hooks would slow down all of the host's traffic. As the only
+        // table it must stay, because installing it shows whether the kernel has nftables.
+        if by_port && containers.is_empty() {
+            return;
+        }
+        begin(rules, Family::Inet);
+        rules.add_set(CONTAINERS_SET, KeyType::Interface, containers);
         let batch = &mut rules.batch;
 
         let from_containers = Rule::new().in_set(&[Field::INPUT_INTERFACE], CONTAINERS_SET);
@@ -95,41 +96,43 @@ impl Ports {
 
     /// Builds the `bridge` table, which filters container bridge ports. In this family, the `input`
     /// hook sees both packets for the host and packets that the host will route.
+    ///
+    /// Every frame on the host's bridges passes these rules, so the common cases come first.
     fn close_bridge_ports(self, rules: &mut Rules, interfaces: &BTreeSet<String>) {
         let is_other = |name: &str| name.starts_with(VETH_PREFIX) && !is_container_port(name);
-        begin(rules, Family::Bridge, OTHERS_SET, interfaces, is_other);
+        let others = select(interfaces, is_other);
+        let from_container = container_port(&Field::INPUT_INTERFACE, &others);
+        let to_container = container_port(&Field::OUTPUT_INTERFACE, &others);
+        begin(rules, Family::Bridge);
+        rules.add_set(OTHERS_SET, KeyType::Interface, others);
         let batch = &mut rules.batch;
-        batch.add_chain(OUTWARDS_CHAIN);
-
-        let from_container = container_port(&Field::INPUT_INTERFACE);
-        let loopback = to_loopback().and(&from_container);
 
         // A frame can refer to memory that its sender still writes to, so copy what the rules read.
         // The kernel locates the ports anew in each hook, so the IP header is copied a hook earlier.
+        // Most frames need no copy, and finding that out takes less time than checking the sender.
         for (ether_type, destination) in [
             (libc::ETH_P_IP, Field::IPV4_DESTINATION),
             (libc::ETH_P_IPV6, Field::IPV6_DESTINATION),
         ] {
-            let packet = from_container.clone().ether_type(ether_type);
+            let packet = Rule::new().ether_type(ether_type);
             batch.add_rule("prerouting", &packet.store_back(&destination));
         }
-        let copy_ports = from_container.clone().store_back(&Field::DESTINATION_PORT);
-        for chain in ["input", "forward"] {
-            batch.add_rule(chain, &copy_ports);
-        }
+        let loopback = to_loopback().and(&from_container);
         batch.add_rule("prerouting", &loopback.count_and_drop());
 
-        // Containers may still use these port numbers with each other.
-        let to_container = container_port(&Field::OUTPUT_INTERFACE);
-        batch.add_rule(OUTWARDS_CHAIN, &to_container.then(Verdict::Return));
-        batch.add_rule(OUTWARDS_CHAIN, &Rule::new().count_and_drop());
-
         // A disguised frame may be for any port.
+        let copy_ports = Rule::new().store_back(&Field::DESTINATION_PORT);
+        let disguises = [libc::ETH_P_8021Q, libc::ETH_P_8021AD].map(disguised);
+        batch.add_chain(OUTWARDS_CHAIN);
+        batch.add_rule(OUTWARDS_CHAIN, &copy_ports);
+        for suspect in self.matches().into_iter().chain(disguises) {
+            batch.add_rule(OUTWARDS_CHAIN, &suspect.count_and_drop());
+        }
+
+        // Containers may still use these port numbers with each other.
+        batch.add_rule("forward", &to_container.accept());
         for chain in ["input", "forward"] {
-            let disguises = [libc::ETH_P_8021Q, libc::ETH_P_8021AD].map(disguised);
-            for suspect in self.matches().into_iter().chain(disguises) {
-                batch.add_rule(chain, &suspect.and(&from_container).jump(OUTWARDS_CHAIN));
-            }
+            batch.add_rule(chain, &from_container.clone().goto(OUTWARDS_CHAIN));
         }
     }
 
@@ -140,22 +143,15 @@ impl Ports {
     }
 }
 
-/// Starts a table with its base chains and a set of the interfaces that satisfy `include`.
-fn begin(
-    rules: &mut Rules,
-    family: Family,
-    set: &'static str,
-    interfaces: &BTreeSet<String>,
-    include: impl Fn(&str) -> bool,
-) {
-    rules.begin(family);
+/// Returns the interfaces that satisfy `include`, as the elements of a set.
+fn select(interfaces: &BTreeSet<String>, include: impl Fn(&str) -> bool) -> BTreeSet<Element> {
+    let selected = interfaces.iter().filter(|name| include(name));
+    selected.map(|name| Element::interface(name)).collect()
+}
 
-    let elements = interfaces
-        .iter()
-        .filter(|name| include(name))
-        .map(|name| Element::interface(name))
-        .collect();
-    rules.add_set(set, KeyType::Interface, elements);
+/// Starts a table with its base chains.
+fn begin(rules: &mut Rules, family: Family) {
+    rules.begin(family);
 
     for (chain, hook, priority) in [
         // Run before NAT. When the host connects from 127.0.0.1 to a published port, the replies
@@ -189,12 +185,16 @@ fn disguised(tag: i32) -> Rule {
         .ether_type(tag)
 }
 
-/// Matches if `interface` is a container's bridge port. The set lists the exceptions, so that a new
-/// container is filtered from its first packet.
-fn container_port(interface: &Field) -> Rule {
-    Rule::new()
-        .name_starts_with(interface, VETH_PREFIX)
-        .not_in_set(slice::from_ref(interface), OTHERS_SET)
+/// Matches if `interface` is a container's bridge port. The set lists the exceptions, `others`, so
+/// that a new container is filtered from its first packet.
+fn container_port(interface: &Field, others: &BTreeSet<Element>) -> Rule {
+    let has_prefix = Rule::new().name_starts_with(interface, VETH_PREFIX);
+
+    // Most hosts have no exceptions, and the lookup would take longer than the rest of the rule.
+    if others.is_empty() {
+        return has_prefix;
+    }
+    has_prefix.not_in_set(slice::from_ref(interface), OTHERS_SET)
 }
 
 /// Returns `true` if `name` is that of an interface created by `weave expose`.
@@ -326,7 +326,8 @@ mod tests {
     fn host() -> Machine {
         for arguments in [
             "link set lo up",
-            "link add docker0 type bridge",
+            // By default, the address would change as ports come and go.
+            "link add docker0 address 02:00:00:00:00:01 type bridge",
             "addr add 10.9.0.1/24 dev docker0",
             "link set docker0 up",
         ] {
@@ -410,6 +411,45 @@ mod tests {
             close(MESH, &interfaces::names(), false).unwrap();
             container.expect(&host, false);
             tables::remove().unwrap();
+        });
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    fn rules_follow_the_first_and_last_interface_that_needs_them() {
+        let _running = serialise_tests();
+        in_namespace(|| {
+            let host = host();
+            let peer = Machine::plug("eth0", "10.9.0.2");
+            let container = Machine::plug("veth0123abc", "10.9.0.4");
+            let second = Machine::plug("vethfedcba9", "10.9.0.5");
+            let close_now = || close(MESH, &interfaces::names(), true).unwrap();
+            let assert_plain_host = || {
+                close_now();
+                assert_eq!(run("nft", &["list tables"]), "table bridge weave-ports\n");
+                assert!(!run("nft", &["list ruleset"]).contains("@others"));
+                container.expect(&second, true);
+                container.expect(&peer, false);
+                container.expect(&host, false);
+                peer.expect(&host, true);
+            };
+            assert_plain_host();
+
+            let guest = Machine::plug("veth100i0", "10.9.0.3");
+            let exposed = Machine::plug(EXPOSED_INTERFACE, "10.8.0.2");
+            ip("link set weave nomaster");
+            ip("addr add 10.8.0.1/24 dev weave");
+            let add_route = || ip("route add default via 10.8.0.1");
+            exposed.namespace.run(add_route).unwrap();
+            close_now();
+            guest.expect(&host, true);
+            container.expect(&guest, false);
+            exposed.expect(&host, false);
+
+            ip("link del weave");
+            ip("link del veth100i0");
+            assert_plain_host();
+            assert!(restored().is_empty());
         });
     }
 

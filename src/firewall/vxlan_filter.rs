@@ -134,19 +134,19 @@ fn filter(rules: &mut Rules, family: Family, port: u16, addresses: &BTreeSet<IpA
 
 /// Accepts only unicast datagrams from peers.
 fn filter_input(batch: &mut Batch, to_port: &Rule, source: &Field) {
-    let from_others = Rule::new().not_in_set(slice::from_ref(source), PEERS_SET);
-    // This host can have an address in common with a peer, and anyone can forge one on loopback.
-    let from_this_host = Rule::new().named(&Field::INPUT_INTERFACE, "lo");
-    // The peers guard only the addresses that they know.
-    let not_unicast = Rule::new().differs(&Field::PACKET_TYPE, [libc::PACKET_HOST]);
+    let from_peer = to_port
+        .clone()
+        .in_set(slice::from_ref(source), PEERS_SET)
+        // This host can share an address with a peer, and anyone can forge one on loopback.
+        .not_named(&Field::INPUT_INTERFACE, "lo")
+        // The peers guard only the addresses that they know.
+        .equals(&Field::PACKET_TYPE, [libc::PACKET_HOST]);
 
     batch.add_base_chain(INPUT_CHAIN, ChainKind::Filter, Hook::Input, PRIORITY_FILTER);
-    for unwanted in [from_others, from_this_host, not_unicast] {
-        batch.add_rule(
-            INPUT_CHAIN,
-            &to_port.clone().and(&unwanted).count_and_drop(),
-        );
-    }
+    batch.add_rules(
+        INPUT_CHAIN,
+        [from_peer.accept(), to_port.clone().count_and_drop()],
+    );
 }
 
 /// Passes outgoing datagrams to the chain for devices or to that for sockets.
@@ -240,6 +240,7 @@ fn filter_sockets(batch: &mut Batch, destination: &Field) {
 fn filter_devices(batch: &mut Batch, destination: &Field) {
     let destination = slice::from_ref(destination);
     let to_others = Rule::new().not_in_set(destination, PEERS_SET);
+    let is_recorded = Rule::new().in_set(destination, USED_SET);
 
     // Probes do not count as use. Neither do multicast frames, which have the group bit set.
     let [_, probe_vni @ ..] = PROBE_VNI.get().to_be_bytes();
@@ -249,7 +250,10 @@ fn filter_devices(batch: &mut Batch, destination: &Field) {
         .add(destination, USED_SET);
 
     batch.add_chain(DEVICES_CHAIN);
-    batch.add_rules(DEVICES_CHAIN, [to_others.count_and_drop(), record_use]);
+    batch.add_rules(
+        DEVICES_CHAIN,
+        [to_others.count_and_drop(), is_recorded.accept(), record_use],
+    );
 }
 
 #[cfg(test)]
@@ -365,6 +369,15 @@ mod tests {
                     assert_eq!(receives(&receiver, is_peer, || send(2)), is_peer, "{to}");
                 }
             }
+
+            // Recent use does not make a host a peer.
+            let to = addresses(3)[0];
+            nft(&[&format!(
+                "add element ip weave-vxlan used {{ {to} timeout 1h }}"
+            )]);
+            let receiver = others.run(|| UdpSocket::bind((to, 6784)).unwrap()).unwrap();
+            let send = device(vnis.next().unwrap(), to);
+            assert!(!receives(&receiver, false, || send(2)));
         });
     }
 
