@@ -43,7 +43,7 @@ fn records() {
         mac: MAC,
         ipv4: Some([10, 40, 0, 1].into()),
         ipv6: Some("fd00::1".parse().unwrap()),
-        container: Some("c1".to_owned()),
+        container: Some("c1".into()),
         claim: 300,
     };
     assert_record("record/endpoint", &endpoint);

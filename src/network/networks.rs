@@ -807,7 +807,7 @@ mod tests {
             mac: Mac::of_ip(address.addr().into()),
             ipv4: Some(address.addr()),
             ipv6: None,
-            container: Some("db".to_owned()),
+            container: Some("db".into()),
             claim: 1,
         };
         let gossip = |event| networks.with_state(|state| state.handle_mesh_event(event));

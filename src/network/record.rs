@@ -74,7 +74,7 @@ pub(super) struct EndpointRecord {
     pub ipv4: Option<Ipv4Addr>,
     pub ipv6: Option<Ipv6Addr>,
     /// The container's name, once Docker has reported it.
-    pub container: Option<String>,
+    pub container: Option<Box<str>>,
     /// Logical clock that resolves address conflicts. It is higher than any other claim to the
     /// endpoint's addresses that was known at creation.
     pub claim: u64,
@@ -150,7 +150,7 @@ mod tests {
                 mac: Mac::new(mac),
                 ipv4,
                 ipv6,
-                container,
+                container: container.map(Box::from),
                 claim,
             };
             prop_assert_eq!(EndpointRecord::decode(&record.encode()), Ok(record));

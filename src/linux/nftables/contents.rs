@@ -4,7 +4,7 @@
 //! It does not list expressions exactly as they were sent, however. Rules are immutable, so they
 //! are compared by the marker in their user data instead, which `nft` neither lists nor saves.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::constants::*;
@@ -47,7 +47,7 @@ pub(super) struct Set {
     /// `enum nft_set_flags`.
     pub(super) flags: u32,
     /// The digests of keys and their values. Empty for a dynamic set.
-    elements: BTreeMap<u64, u64>,
+    elements: HashMap<u64, u64>,
     has_foreign_elements: bool,
 }
 

@@ -6,7 +6,8 @@
 //! When the owner starts a new epoch, its existing records become *stale*: they have version 0 and
 //! stay visible for a grace period, but are neither signed nor replicated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use super::message::{Delta, Entry, Position};
+use super::packed_record::{PackedRecord, name};
 use crate::common::types::PeerId;
 use crate::mesh::signature::{Signature, Signer};
 use crate::mesh::{Key, Kind};
@@ -49,17 +51,6 @@ pub(crate) enum QuotaError {
     Bytes,
 }
 
-/// A [`Key`] in a single allocation: the kind, followed by the identifier.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct PackedKey(Box<[u8]>);
-
-#[derive(Debug)]
-struct Record {
-    /// The version at which the record last changed, or 0 if it is stale.
-    version: u64,
-    value: Option<Box<[u8]>>,
-}
-
 /// One owner's records and their position.
 #[derive(Debug, Default)]
 pub(super) struct RecordSet {
@@ -71,46 +62,13 @@ pub(super) struct RecordSet {
     pub(super) signature: Option<Signature>,
     collected: u64,
     /// Live records, tombstones and stale records.
-    records: BTreeMap<PackedKey, Record>,
+    records: BTreeSet<PackedRecord>,
     /// The total size of all identifiers and values.
     bytes: usize,
     /// The number of tombstones in `records`, by kind.
     tombstones: BTreeMap<Kind, usize>,
     stale_since: Option<Instant>,
     stale_until: Option<Instant>,
-}
-
-impl PackedKey {
-    fn new(key: &Key) -> Self {
-        Self([&[key.kind.0], key.id.as_ref()].concat().into())
-    }
-
-    fn kind(&self) -> Kind {
-        Kind(self.0.first().copied().unwrap_or_default())
-    }
-
-    fn id(&self) -> &[u8] {
-        self.0.get(1..).unwrap_or_default()
-    }
-
-    fn key(&self) -> Key {
-        Key::new(self.kind(), Bytes::copy_from_slice(self.id()))
-    }
-}
-
-impl Record {
-    fn is_stale(&self) -> bool {
-        self.version == 0
-    }
-
-    fn is_tombstone(&self) -> bool {
-        self.value.is_none()
-    }
-
-    /// Returns the combined size of the identifier and the value, in bytes.
-    fn size(&self, name: &PackedKey) -> usize {
-        name.id().len() + self.value.as_ref().map_or(0, |value| value.len())
-    }
 }
 
 impl RecordSet {
@@ -129,16 +87,16 @@ impl RecordSet {
 
     /// Returns the current records in key order, followed by the stale ones.
     pub(super) fn visible(&self) -> impl Iterator<Item = (Key, &[u8])> {
-        let current = self.records.iter().filter(|(_, record)| !record.is_stale());
-        let stale = self.records.iter().filter(|(_, record)| record.is_stale());
+        let current = self.records.iter().filter(|record| !record.is_stale());
+        let stale = self.records.iter().filter(|record| record.is_stale());
         current
             .chain(stale)
-            .filter_map(|(name, record)| Some((name.key(), record.value.as_deref()?)))
+            .filter_map(|record| Some((record.key(), record.value()?)))
     }
 
     /// Returns the value of a record.
     pub(super) fn get(&self, key: &Key) -> Option<&[u8]> {
-        self.records.get(&PackedKey::new(key))?.value.as_deref()
+        self.records.get(name(key).as_slice())?.value()
     }
 
     /// Returns the number of records, excluding tombstones.
@@ -160,16 +118,17 @@ impl RecordSet {
     pub(super) fn change(&mut self, key: &Key, value: Option<&[u8]>) -> u64 {
         self.position.version += 1;
         self.signature = None;
-        self.insert(PackedKey::new(key), self.position.version, value);
+        self.insert(PackedRecord::new(key, self.position.version, value));
         self.position.version
     }
 
     /// Starts a new epoch for this peer's own records, carrying all of them over.
     pub(super) fn rebase(&mut self, epoch: u64) {
         self.renew(Position { epoch, version: 1 });
-        for record in self.records.values_mut() {
+        for record in mem::take(&mut self.records) {
             self.position.version += 1;
-            record.version = self.position.version;
+            self.records
+                .insert(record.with_version(self.position.version));
         }
     }
 
@@ -196,10 +155,9 @@ impl RecordSet {
 
     /// Moves to `position`, drops all tombstones and marks all records as stale.
     fn renew(&mut self, position: Position) {
-        self.remove(|_, record| record.is_tombstone());
-        for record in self.records.values_mut() {
-            record.version = 0;
-        }
+        self.remove(PackedRecord::is_tombstone);
+        let records = mem::take(&mut self.records).into_iter();
+        self.records = records.map(|record| record.with_version(0)).collect();
 
         self.position = position;
         self.collected = 0;
@@ -215,7 +173,7 @@ impl RecordSet {
     pub(super) fn drop_stale(&mut self) -> Vec<Key> {
         self.stale_since = None;
         self.stale_until = None;
-        self.remove(|_, record| record.is_stale())
+        self.remove(PackedRecord::is_stale)
     }
 
     /// Resets the position and drops all records except those for which `keep` returns true.
@@ -224,7 +182,7 @@ impl RecordSet {
         self.renew(Position::default());
         self.stale_since = None;
         self.stale_until = None;
-        self.remove(|name, _| !keep(&name.key()))
+        self.remove(|record| !keep(&record.key()))
     }
 
     /// Checks that applying `delta` stays within the owner's quota. A snapshot replaces the
@@ -233,10 +191,10 @@ impl RecordSet {
         let mut records = delta.entries.len();
         let mut bytes: usize = delta.entries.iter().map(size).sum();
         if !snapshot {
-            for (name, record) in &self.records {
+            for record in &self.records {
                 if !record.is_stale() {
                     records += 1;
-                    bytes += record.size(name);
+                    bytes += record.size();
                 }
             }
         }
@@ -256,16 +214,15 @@ impl RecordSet {
         let mut complete_kinds = Vec::new();
         for entry in entries {
             // A delta may overlap with what has already been applied.
-            let name = PackedKey::new(&entry.key);
-            let known = self.records.get(&name);
-            if known.is_some_and(|record| record.version >= entry.version) {
+            let record = PackedRecord::new(&entry.key, entry.version, entry.value.as_deref());
+            let known = self.records.get(record.name());
+            if known.is_some_and(|known| known.version() >= entry.version) {
                 continue;
             }
 
             // A record that is republished after a restart has a new version but the same value.
-            let old_value = known.and_then(|record| record.value.as_deref());
-            let has_changed = old_value != entry.value.as_deref();
-            self.insert(name, entry.version, entry.value.as_deref());
+            let has_changed = known.and_then(PackedRecord::value) != record.value();
+            self.insert(record);
 
             if entry.key.kind == Kind::COMPLETE
                 && entry.value.is_some()
@@ -280,46 +237,38 @@ impl RecordSet {
 
         // The owner has republished all records of these kinds, so those still stale are gone.
         if !complete_kinds.is_empty() {
-            let gone = self
-                .remove(|name, record| record.is_stale() && complete_kinds.contains(&name.kind()));
+            let gone =
+                self.remove(|record| record.is_stale() && complete_kinds.contains(&record.kind()));
             changes.extend(gone.into_iter().map(|key| (key, None)));
         }
         changes
     }
 
     /// Adds or replaces a record, and keeps the totals up to date.
-    fn insert(&mut self, name: PackedKey, version: u64, value: Option<&[u8]>) {
-        let tombstones = self.tombstones.entry(name.kind()).or_default();
-        if let Some(old) = self.records.remove(&name) {
-            self.bytes -= old.size(&name);
+    fn insert(&mut self, record: PackedRecord) {
+        let tombstones = self.tombstones.entry(record.kind()).or_default();
+        self.bytes += record.size();
+        if record.is_tombstone() {
+            *tombstones += 1;
+        }
+
+        if let Some(old) = self.records.replace(record) {
+            self.bytes -= old.size();
             if old.is_tombstone() {
                 *tombstones -= 1;
             }
         }
-
-        let record = Record {
-            version,
-            value: value.map(Box::from),
-        };
-        self.bytes += record.size(&name);
-        if record.is_tombstone() {
-            *tombstones += 1;
-        }
-        self.records.insert(name, record);
     }
 
     /// Removes the matching records without leaving tombstones, and returns their keys.
-    fn remove(&mut self, is_gone: impl Fn(&PackedKey, &Record) -> bool) -> Vec<Key> {
+    fn remove(&mut self, is_gone: impl Fn(&PackedRecord) -> bool) -> Vec<Key> {
         let mut keys = Vec::new();
-        for (name, record) in self
-            .records
-            .extract_if(.., |name, record| is_gone(name, record))
-        {
-            self.bytes -= record.size(&name);
+        for record in self.records.extract_if(.., is_gone) {
+            self.bytes -= record.size();
             if record.is_tombstone() {
-                *self.tombstones.entry(name.kind()).or_default() -= 1;
+                *self.tombstones.entry(record.kind()).or_default() -= 1;
             }
-            keys.push(name.key());
+            keys.push(record.key());
         }
         keys
     }
@@ -328,7 +277,7 @@ impl RecordSet {
     pub(super) fn collect(&mut self, collected: u64) {
         if collected > self.collected {
             self.collected = collected;
-            self.remove(|_, record| record.is_tombstone() && record.version <= collected);
+            self.remove(|record| record.is_tombstone() && record.version() <= collected);
         }
     }
 
@@ -346,11 +295,11 @@ impl RecordSet {
         let mut entries: Vec<_> = self
             .records
             .iter()
-            .filter(|(_, record)| record.version > from)
-            .map(|(name, record)| Entry {
-                key: name.key(),
-                version: record.version,
-                value: record.value.as_deref().map(Bytes::copy_from_slice),
+            .filter(|record| record.version() > from)
+            .map(|record| Entry {
+                key: record.key(),
+                version: record.version(),
+                value: record.value().map(Bytes::copy_from_slice),
             })
             .collect();
         entries.sort_unstable_by_key(|entry| entry.version);
@@ -377,24 +326,24 @@ pub(super) fn signed_hash(
 ) -> [u8; 32] {
     let changed: BTreeMap<_, _> = changes
         .iter()
-        .map(|entry| (PackedKey::new(&entry.key), entry))
+        .map(|entry| (name(&entry.key), entry))
         .collect();
 
     // Tombstones and stale records are left out, because replicas differ in which they hold.
     let mut live = Vec::new();
     if let Some(before) = before {
-        for (name, record) in &before.records {
+        for record in &before.records {
             if !record.is_stale()
-                && !changed.contains_key(name)
-                && let Some(value) = record.value.as_deref()
+                && !changed.contains_key(record.name())
+                && let Some(value) = record.value()
             {
-                live.push((name, record.version, value));
+                live.push((record.name(), record.version(), value));
             }
         }
     }
     for (name, entry) in &changed {
         if let Some(value) = entry.value.as_deref() {
-            live.push((name, entry.version, value));
+            live.push((name.as_slice(), entry.version, value));
         }
     }
 
@@ -408,8 +357,9 @@ pub(super) fn signed_hash(
     }
     for (name, version, value) in live {
         // The casts cannot truncate: IDs are at most 255 bytes and values at most `MAX_VALUE`.
-        hash.update([name.kind().0, name.id().len() as u8]);
-        hash.update(name.id());
+        let (kind, id) = (name[0], &name[1..]);
+        hash.update([kind, id.len() as u8]);
+        hash.update(id);
         hash.update(version.to_be_bytes());
         hash.update((value.len() as u32).to_be_bytes());
         hash.update(value);
@@ -426,7 +376,7 @@ pub(super) fn size(entry: &Entry) -> usize {
 impl RecordSet {
     /// Returns whether the cached totals match the records.
     pub(super) fn is_consistent(&self) -> bool {
-        let sizes = self.records.iter().map(|(name, record)| record.size(name));
+        let sizes = self.records.iter().map(PackedRecord::size);
         self.bytes == sizes.sum::<usize>() && self.count() == self.visible().count()
     }
 

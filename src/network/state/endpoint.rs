@@ -94,7 +94,7 @@ impl Endpoint {
             mac: self.assigned_mac,
             ipv4,
             ipv6,
-            container: self.container.clone(),
+            container: self.container.as_deref().map(Box::from),
             claim: self.claim,
         }
     }

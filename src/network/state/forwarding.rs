@@ -273,8 +273,8 @@ impl Table {
     }
 
     /// Returns the next hop of the peer whose claim to an address wins.
-    fn winner(&self, claims: impl Iterator<Item = (PeerId, u64)>) -> Option<Via> {
-        let ranked = claims.filter_map(|(peer, claim)| {
+    fn winner(&self, claims: impl IntoIterator<Item = (PeerId, u64)>) -> Option<Via> {
+        let ranked = claims.into_iter().filter_map(|(peer, claim)| {
             let hop = self.next_hops.get(&peer)?;
             Some(((hop.reachable, claim, peer), hop.via))
         });

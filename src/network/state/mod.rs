@@ -15,6 +15,7 @@
 //! The `handle_*` methods return their results immediately and queue side effects. After each call,
 //! drain [`NetworkState::poll_action`] until it returns `None`.
 
+mod claims;
 mod conflicts;
 mod container_mtu;
 mod endpoint;

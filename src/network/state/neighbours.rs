@@ -88,7 +88,7 @@ impl OwnerTracker {
     /// Returns the MAC address of the only endpoint that has `address`.
     fn owner(&self, remote: &RemoteIndex, address: IpAddr) -> Option<Mac> {
         let local = self.local_owners.get(&address).copied();
-        let mut owners = remote.owners(address).chain(local);
+        let mut owners = remote.owners(address).into_iter().chain(local);
 
         match (owners.next(), owners.next()) {
             (Some(owner), None) => owner,

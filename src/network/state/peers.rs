@@ -126,7 +126,7 @@ impl Peers {
     pub(super) fn holders(&self, segment: &SegmentId, address: Address) -> Vec<Holder<'_>> {
         // The index only names the peers, so the endpoints have to be found among their records.
         let claims = self.index(segment).claims(address);
-        let claimants: BTreeSet<_> = claims.map(|(peer, _)| peer).collect();
+        let claimants: BTreeSet<_> = claims.into_iter().map(|(peer, _)| peer).collect();
         let peers = claimants.into_iter().filter_map(|id| self.get(id));
 
         let mut holders = Vec::new();

@@ -3,15 +3,11 @@
 //! The index makes the cost of an update independent of the total number of endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
-use std::ops::RangeInclusive;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use super::claims::{Claims, MAX_PEER, MIN_PEER};
 use crate::common::types::{Mac, PeerId};
 use crate::network::record::EndpointRecord;
-
-/// Bounds for range queries over all peers.
-const MIN_PEER: PeerId = PeerId::from_bytes([0; 16]);
-const MAX_PEER: PeerId = PeerId::from_bytes([0xff; 16]);
 
 /// An address of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,26 +19,22 @@ pub(super) enum Address {
 /// The remote addresses on one segment.
 #[derive(Debug, Default)]
 pub(super) struct RemoteIndex {
-    /// The endpoints behind each address, owner and claim number.
-    claims: BTreeMap<(Address, PeerId, u64), Claimants>,
+    /// The addresses of endpoints. Those for IP also give the endpoint's MAC address.
+    macs: Claims<Mac, ()>,
+    ipv4: Claims<Ipv4Addr, Mac>,
+    ipv6: Claims<Ipv6Addr, Mac>,
     /// The claim number for each learned MAC address and peer.
     learned: BTreeMap<(Mac, PeerId), u64>,
     /// Number of endpoints per peer.
     peers: BTreeMap<PeerId, u32>,
 }
 
-/// The endpoints of one peer that claim an address with the same number. Usually there is one.
-#[derive(Debug)]
-struct Claimants {
-    count: u32,
-    /// The MAC address of the one that was added last.
-    mac: Mac,
-}
-
 impl RemoteIndex {
     pub(super) const fn new() -> Self {
         Self {
-            claims: BTreeMap::new(),
+            macs: Claims::new(),
+            ipv4: Claims::new(),
+            ipv6: Claims::new(),
             learned: BTreeMap::new(),
             peers: BTreeMap::new(),
         }
@@ -68,29 +60,30 @@ impl RemoteIndex {
 
     /// Returns whether an endpoint has `mac`.
     pub(super) fn has_mac(&self, mac: Mac) -> bool {
-        self.claims(Address::Mac(mac)).next().is_some()
+        self.macs.to(mac).next().is_some()
     }
 
     /// Returns the peers that have an endpoint with `address`, and their claim numbers.
-    pub(super) fn claims(&self, address: Address) -> impl Iterator<Item = (PeerId, u64)> {
-        let claims = self.claims.range(claims_to(address));
-        claims.map(|((_, peer, claim), _)| (*peer, *claim))
+    pub(super) fn claims(&self, address: Address) -> Vec<(PeerId, u64)> {
+        match address {
+            Address::Mac(mac) => self.macs.to(mac).collect(),
+            Address::Ip(IpAddr::V4(ip)) => self.ipv4.to(ip).collect(),
+            Address::Ip(IpAddr::V6(ip)) => self.ipv6.to(ip).collect(),
+        }
     }
 
     /// Returns the MAC address for each claim to `address`, or `None` if endpoints share the claim.
-    pub(super) fn owners(&self, address: IpAddr) -> impl Iterator<Item = Option<Mac>> {
-        let claims = self.claims.range(claims_to(Address::Ip(address)));
-        claims.map(|(_, claimants)| (claimants.count == 1).then_some(claimants.mac))
+    pub(super) fn owners(&self, address: IpAddr) -> Vec<Option<Mac>> {
+        match address {
+            IpAddr::V4(ip) => self.ipv4.values(ip).collect(),
+            IpAddr::V6(ip) => self.ipv6.values(ip).collect(),
+        }
     }
 
     /// Returns the IP addresses of all endpoints.
     pub(super) fn ip_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.claims
-            .keys()
-            .filter_map(|(address, ..)| match address {
-                Address::Ip(ip) => Some(*ip),
-                Address::Mac(_) => None,
-            })
+        let ipv4 = self.ipv4.addresses().map(IpAddr::V4);
+        ipv4.chain(self.ipv6.addresses().map(IpAddr::V6))
     }
 
     /// Returns the peers that have learned `mac`, and their claim numbers.
@@ -106,15 +99,12 @@ impl RemoteIndex {
 
     /// Adds an endpoint, and returns whether it is the first of its peer.
     pub(super) fn add(&mut self, owner: PeerId, record: &EndpointRecord) -> bool {
-        let mac = record.mac;
-        for address in addresses_of(record) {
-            let key = (address, owner, record.claim);
-            let claimants = self
-                .claims
-                .entry(key)
-                .or_insert(Claimants { count: 0, mac });
-            claimants.count += 1;
-            claimants.mac = mac;
+        self.macs.add(record.mac, owner, record.claim, ());
+        if let Some(ip) = record.ipv4 {
+            self.ipv4.add(ip, owner, record.claim, record.mac);
+        }
+        if let Some(ip) = record.ipv6 {
+            self.ipv6.add(ip, owner, record.claim, record.mac);
         }
 
         let endpoints = self.peers.entry(owner).or_default();
@@ -126,14 +116,12 @@ impl RemoteIndex {
     pub(super) fn remove(&mut self, owner: PeerId, record: &EndpointRecord) -> bool {
         debug_assert!(self.has_peer(owner), "the endpoint was never added");
 
-        for address in addresses_of(record) {
-            let key = (address, owner, record.claim);
-            match self.claims.get_mut(&key) {
-                Some(claimants) if claimants.count > 1 => claimants.count -= 1,
-                _ => {
-                    self.claims.remove(&key);
-                }
-            }
+        self.macs.remove(record.mac, owner, record.claim);
+        if let Some(ip) = record.ipv4 {
+            self.ipv4.remove(ip, owner, record.claim);
+        }
+        if let Some(ip) = record.ipv6 {
+            self.ipv6.remove(ip, owner, record.claim);
         }
 
         match self.peers.get_mut(&owner) {
@@ -174,8 +162,4 @@ impl RemoteIndex {
 pub(super) fn addresses_of(record: &EndpointRecord) -> impl Iterator<Item = Address> {
     let ips = record.addresses().into_iter().map(Address::Ip);
     ips.chain([Address::Mac(record.mac)])
-}
-
-fn claims_to(address: Address) -> RangeInclusive<(Address, PeerId, u64)> {
-    (address, MIN_PEER, 0)..=(address, MAX_PEER, u64::MAX)
 }

@@ -272,7 +272,7 @@ fn remote_endpoint(
         endpoint,
         segment: record.segment.clone(),
         network: None,
-        container: record.container.clone(),
+        container: record.container.as_deref().map(str::to_owned),
         container_id: None,
         addresses: record.addresses(),
         mac: record.mac,
