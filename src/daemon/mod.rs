@@ -9,6 +9,7 @@ mod dns;
 pub(crate) mod failed_start;
 mod ipam;
 pub(crate) mod log_file;
+mod priority;
 mod readiness;
 pub(crate) mod supervisor;
 
@@ -98,6 +99,9 @@ pub(crate) async fn run(
 
     let (close_sockets, sockets_closed) = watch::channel(());
     let mut tasks = JoinSet::new();
+    if let Some(plugin) = &plugin {
+        tasks.spawn(priority::keep_raised(plugin.clone()));
+    }
     let certificates = Certificates::start(paths.clone(), Store::at(paths.state())).await;
     let context = DaemonContext::open(
         settings,

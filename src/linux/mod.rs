@@ -4,6 +4,7 @@
 
 mod address;
 pub(crate) mod bind_mount;
+pub(crate) mod cgroup;
 pub(crate) mod clock;
 pub(crate) mod conntrack;
 pub(crate) mod dockerd_mounts;
@@ -28,5 +29,6 @@ pub mod route;
 pub(crate) mod sysctl;
 pub mod tap;
 pub(crate) mod tcp;
+pub(crate) mod time_slice;
 pub(crate) mod udp;
 pub(crate) mod user_namespace;

@@ -14,6 +14,7 @@ use super::shared::Shared;
 use super::socket_reader::SocketReader;
 use super::tap_reader::TapReader;
 use crate::common::types::PeerId;
+use crate::linux::time_slice;
 use crate::tunnel::fair_queue::Turn;
 use crate::tunnel::stats::DropReason;
 
@@ -56,6 +57,7 @@ impl Worker {
 
     /// Alternates between serving a turn and reading input, until the tunnel is stopped.
     pub(crate) fn run(mut self) {
+        time_slice::shorten();
         while self.step().is_continue() {}
     }
 
