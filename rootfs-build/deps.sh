@@ -99,15 +99,17 @@ if [[ ${1:-} == tests ]]; then
   if command -v rustup >/dev/null && ! { cargo clippy --version && cargo fmt --version; } >/dev/null 2>&1; then
     rustup component add clippy rustfmt
   fi
-  # Install only the binary: the package would start a registry on port 5000 at every boot.
-  if ! command -v docker-registry >/dev/null; then
+  # Install only the binaries: the packages would start servers at every boot.
+  for program in docker-registry nginx; do
+    ! command -v $program >/dev/null || continue
     unpacked=$(mktemp -d)
     trap 'rm -rf "$unpacked"' EXIT
     apt-get -qq update
-    (cd "$unpacked" && apt-get -qq -o APT::Sandbox::User=root download docker-registry)
-    dpkg -x "$unpacked"/docker-registry_*.deb "$unpacked"
-    install -m 755 "$unpacked/usr/bin/docker-registry" /usr/local/bin/
-  fi
+    (cd "$unpacked" && apt-get -qq -o APT::Sandbox::User=root download $program)
+    dpkg -x "$unpacked"/${program}_*.deb "$unpacked"
+    install -m 755 "$unpacked"/usr/*bin/$program /usr/local/bin/
+    rm -rf "$unpacked"
+  done
 fi
 
 # Install the target's standard library from the same source as the toolchain.

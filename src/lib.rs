@@ -6,7 +6,7 @@
 //! |---|---|
 //! | Entry points | [`cli`], `daemon` |
 //! | Interfaces | `control`, `status`, `proxy`, `reconcile`, `attach`, `plugin`, `docker` |
-//! | Features | [`dns`], [`ipam`], [`policy`], `services`, `multicast`, [`transport`], [`network`] |
+//! | Features | [`dns`], [`ipam`], `gateway`, [`policy`], `services`, `multicast`, [`transport`], [`network`] |
 //! | Mechanisms | [`firewall`], [`datapath`], [`tunnel`], [`mesh`] |
 //! | Base | [`linux`], [`resolver`], [`config`], [`common`] |
 //!
@@ -28,6 +28,7 @@ mod docker;
 pub mod firewall;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+mod gateway;
 pub mod ipam;
 pub mod linux;
 pub mod mesh;

@@ -7,7 +7,7 @@ use std::path::Path;
 use regex_lite::Regex;
 
 /// The top-level modules, from the lowest layer to the highest.
-const ORDER: [&str; 24] = [
+const ORDER: [&str; 25] = [
     "common",
     "config",
     "resolver",
@@ -21,6 +21,7 @@ const ORDER: [&str; 24] = [
     "multicast",
     "services",
     "policy",
+    "gateway",
     "ipam",
     "dns",
     "docker",

@@ -18,10 +18,11 @@ use crate::control::Command;
 use crate::datapath::NAMESPACE;
 use crate::docker::engine::Engine;
 use crate::firewall::tables;
+use crate::gateway::{self, UPLINK_NETWORK};
 use crate::ipam::pools::DEFAULT_NETWORK;
 use crate::linux::netns::NetNs;
-use crate::reconcile::default_network;
 use crate::reconcile::default_network::LEGACY_DRIVER;
+use crate::reconcile::{default_network, uplink_network};
 
 /// Maximum number of attempts to remove a network.
 const REMOVE_ATTEMPTS: u32 = 3;
@@ -67,6 +68,7 @@ impl Reset {
             engine.remove_plugin(&plugin.name).await?;
             docker.warn_proxy_stopped();
         }
+        remove_uplink_network(engine).await;
         remove_runtime_state(paths)?;
         remove_directory(&paths.state())?;
 
@@ -135,6 +137,14 @@ pub(super) async fn remove_default_network(engine: &Engine) {
     }
 }
 
+/// Removes the Docker network on the gateways' uplink, if it exists. Prints any error.
+pub(super) async fn remove_uplink_network(engine: &Engine) {
+    let network = engine.network(UPLINK_NETWORK).await;
+    if network.is_ok_and(|network| uplink_network::is_ours(&network)) {
+        remove_network(engine, UPLINK_NETWORK).await;
+    }
+}
+
 /// Removes a network if it exists. Prints the error if every attempt fails.
 async fn remove_network(engine: &Engine, name: &str) {
     for attempt in 1..=REMOVE_ATTEMPTS {
@@ -153,6 +163,8 @@ async fn remove_network(engine: &Engine, name: &str) {
 pub(super) fn remove_runtime_state(paths: &Paths) -> io::Result<()> {
     NetNs::forget(&paths.run(), NAMESPACE)?;
     tables::remove().map_err(io::Error::other)?;
+    gateway::remove_all(&paths.run())
+        .map_err(|error| io::Error::other(format!("cannot remove a gateway: {error}")))?;
 
     if let Some(directory) = Path::new(DEDICATED_PROXY_SOCKET).parent() {
         remove_directory(&paths.resolve(directory))?;

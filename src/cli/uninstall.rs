@@ -15,6 +15,7 @@ use super::{containers, install, reset, terminal};
 use crate::config::Paths;
 use crate::datapath::NAMESPACE;
 use crate::docker::engine::{Engine, Plugin, found};
+use crate::gateway::is_gateway_port;
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
 
@@ -109,6 +110,7 @@ async fn remove_unused_devices(engine: &Engine, paths: &Paths) -> Result<(), Com
     }
 
     // Leftover filters would keep dropping traffic.
+    reset::remove_uplink_network(engine).await;
     Ok(reset::remove_runtime_state(paths)?)
 }
 
@@ -165,7 +167,9 @@ fn has_endpoints(paths: &Paths) -> Result<bool, CommandError> {
 
     let mut netlink = Netlink::open(&namespace).map_err(|error| failed(&error))?;
     let links = netlink.links(None).map_err(|error| failed(&error))?;
-    Ok(links.iter().any(|link| link.kind == "veth"))
+    Ok(links
+        .iter()
+        .any(|link| link.kind == "veth" && !is_gateway_port(&link.name)))
 }
 
 /// Describes an error without the advice to set `DOCKER_HOST`, which has no effect here.

@@ -87,6 +87,12 @@ impl Settings {
             settings.password = Some(password::random());
         }
 
+        // A mistyped restriction must not open the published ports at all addresses.
+        let mut rejected_settings = loader.rejected.iter().filter_map(|(setting, _)| *setting);
+        if rejected_settings.any(|setting| setting.key == "publish_addresses") {
+            settings.publish_addresses.clear();
+        }
+
         let rejected = loader.finish(&settings);
         (settings, rejected)
     }

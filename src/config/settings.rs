@@ -157,6 +157,11 @@ settings! {
     "WEAVE_MULTICAST", "--multicast", "--plugin-v2-multicast" => Switch multicast: bool = false;
         values::loose_switch,
 
+    /// Subnets of this host's addresses at which published ports are opened, or none
+    "WEAVE_PUBLISH_ADDRESSES", "--publish-addresses" =>
+        One("CIDRS") publish_addresses: Vec<IpNet> = values::all_addresses(), "none";
+        values::subnets_or_none,
+
     /// TCP and UDP port of the mesh; VXLAN uses the next port
     "WEAVE_PORT", "--port" => One("PORT") port: Port = Port(6783);
         Port::parse,

@@ -36,6 +36,13 @@ fn value(settings: &Settings, name: &str) -> String {
 }
 
 #[test]
+fn a_mistyped_restriction_publishes_no_ports() {
+    let (settings, rejected) = load(&[("WEAVE_PUBLISH_ADDRESSES", "10.0.0.0/8, 10.1")], &[]);
+    assert_eq!(settings.publish_addresses, []);
+    assert_eq!(rejected[0].effective.as_deref(), Some("none"));
+}
+
+#[test]
 fn empty_input_yields_the_defaults() {
     let (settings, rejected) = load(&[], &[]);
     assert_eq!(settings.effective(), Settings::default().effective());
@@ -61,6 +68,12 @@ fn valid_values_are_applied_from_every_source() {
         ("WEAVE_MTU", "--mtu", " 1400 ", "1400"),
         ("WEAVE_TUNNEL_WORKERS", "--tunnel-workers", "4", "4"),
         ("WEAVE_MULTICAST", "--multicast", "anything", "on"),
+        (
+            "WEAVE_PUBLISH_ADDRESSES",
+            "--publish-addresses",
+            "none",
+            "none",
+        ),
         ("WEAVE_PORT", "--port", "7000", "7000"),
         ("WEAVE_HOST", "--host", "192.0.2.1", "192.0.2.1"),
         ("WEAVE_NICKNAME", "--nickname", "one two", "one two"),

@@ -132,6 +132,22 @@ pub(super) fn subnet(text: &str) -> ParseResult<IpNet> {
     }
 }
 
+/// Returns the subnets that contain every address.
+pub(super) fn all_addresses() -> Vec<IpNet> {
+    vec![Ipv4Net::default().into(), ipnet::Ipv6Net::default().into()]
+}
+
+/// Parses a list of subnets, or `none`.
+pub(super) fn subnets_or_none(text: &str) -> ParseResult<Vec<IpNet>> {
+    if text.eq_ignore_ascii_case("none") {
+        return Ok(Vec::new());
+    }
+
+    let entries = text.split([',', ' ']).filter(|entry| !entry.is_empty());
+    let subnets: ParseResult<_> = entries.map(subnet).collect();
+    subnets.map_err(|_| "`none`, or addresses and subnets like 192.0.2.0/24")
+}
+
 /// Parses an allocation range of at least 4 addresses and clears its host bits.
 pub(super) fn range(text: &str) -> ParseResult<Ipv4Net> {
     match text.parse::<Ipv4Net>() {

@@ -33,7 +33,9 @@ use crate::control::{Executor, Targets, socket};
 use crate::datapath::{self, DatapathConfig, HostDatapath, namespace_pin};
 use crate::dns::Dns;
 use crate::docker::workloads::Workloads;
+use crate::firewall::port_filter;
 use crate::firewall::reconciler::Firewall;
+use crate::gateway::{self, Gateways};
 use crate::ipam::Ipam;
 use crate::linux::open_files;
 use crate::mesh::{Kind, Mesh, MeshConfig};
@@ -64,6 +66,7 @@ struct Daemon {
     mesh: Mesh,
     networks: Networks,
     policy: Enforcer,
+    gateways: Gateways,
     workloads: Workloads,
     ipam: Ipam,
     services: Services,
@@ -204,9 +207,11 @@ async fn build(
     let encryption = transport.encryption.clone();
     let networks = start_networks(&context, encryption, stores, &mesh, &datapath).await;
     let policy = start_policy(context.runtime_store.clone(), &mesh, &networks, &datapath);
+    let gateways = start_gateways(&context, &mesh, &networks, &datapath, tasks);
     let workloads = Workloads::new(
         context.engine.clone(),
         context.docker.is_connected.clone(),
+        context.docker.swarm.clone(),
         context.paths.clone(),
         context.store.clone(),
     );
@@ -221,6 +226,7 @@ async fn build(
         ipam: ipam.clone(),
         engine: context.engine.clone(),
         policy: policy.clone(),
+        gateways: gateways.clone(),
         workloads: workloads.clone(),
     }));
     tasks.spawn(context.notify_when_ready());
@@ -247,6 +253,7 @@ async fn build(
         mesh,
         networks,
         policy,
+        gateways,
         workloads,
         ipam,
         services,
@@ -323,6 +330,36 @@ fn start_services(context: &DaemonContext, mesh: &Mesh, networks: &Networks) -> 
     )
 }
 
+fn start_gateways(
+    context: &DaemonContext,
+    mesh: &Mesh,
+    networks: &Networks,
+    datapath: &HostDatapath,
+    tasks: &mut JoinSet<()>,
+) -> Gateways {
+    let settings = &context.settings;
+    let config = gateway::Config {
+        me: mesh.id(),
+        allowed: settings.publish_addresses.clone(),
+        has_dns: settings.dns && !settings.no_dns,
+        has_ipv6: std::path::Path::new("/proc/sys/net/ipv6").exists(),
+    };
+    let gateways = Gateways::new(config, networks.clone(), context.runtime_store.clone());
+
+    tasks.spawn(gateways.clone().run(gateway::Dependencies {
+        namespace: datapath.namespace().ok().cloned(),
+        run_dir: context.paths.run(),
+        mesh_ports: port_filter::Ports {
+            control: settings.port.control(),
+            vxlan: settings.port.vxlan(),
+        },
+        mesh_events: mesh.subscribe_to(&[Kind::GATEWAY]),
+        publish: mesh.publisher(),
+        warnings: context.warnings.clone(),
+    }));
+    gateways
+}
+
 /// Starts the Docker API proxy, which listens only while it is enabled.
 fn start_proxy(context: &DaemonContext, dns: Option<Dns>, tasks: &mut JoinSet<()>) -> Proxy {
     let proxy = Proxy::new(context.settings.clone(), context.paths.clone(), dns);
@@ -354,6 +391,7 @@ fn reconcile_context(daemon: &Daemon) -> reconcile::Context {
         datapath: daemon.datapath.clone(),
         networks: daemon.networks.clone(),
         policy: daemon.policy.clone(),
+        gateways: daemon.gateways.clone(),
         workloads: daemon.workloads.clone(),
         services: daemon.services.clone(),
         ipam: daemon.ipam.clone(),
@@ -377,6 +415,7 @@ fn status_collector(daemon: &Daemon) -> Collector {
         path_mtus: daemon.path_mtus.clone(),
         networks: daemon.networks.clone(),
         policy: daemon.policy.clone(),
+        gateways: daemon.gateways.clone(),
         services: daemon.services.clone(),
         ipam: daemon.ipam.clone(),
         dns: daemon.dns.clone(),

@@ -28,6 +28,10 @@ use crate::common::types::{EndpointId, Mac, SegmentId, Vni};
 /// The start of a warning that containers cannot be connected, which makes `weave launch` fail.
 pub(crate) const WARNING_PREFIX: &str = "the datapath is unavailable: ";
 
+/// The MAC address of every gateway on its segment. It stays on its host, and the gateway installs
+/// its FDB entry, so the forwarding state neither replaces nor removes that.
+pub(crate) const GATEWAY_MAC: Mac = Mac::new([0x06, 0x75, 0, 0, 0, 1]);
+
 /// Desired configuration of a segment's devices on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentSpec {

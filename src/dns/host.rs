@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::linux::interfaces::{DOCKER_BRIDGES, addresses};
+use crate::linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE, addresses};
 
 /// The host addresses and bridge subnets used to classify clients.
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ pub(super) fn interfaces() -> Interfaces {
     let mut interfaces = Interfaces::default();
     for address in addresses() {
         interfaces.own.insert(address.net.addr());
-        if address.is_of_docker() {
+        if address.is_of_docker() || address.interface == UPLINK_BRIDGE {
             interfaces.bridges.push(address.net.trunc());
         }
     }

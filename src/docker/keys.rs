@@ -7,6 +7,7 @@ use std::fmt;
 
 use thiserror::Error;
 
+use crate::gateway::{GATEWAY, PUBLISH};
 use crate::ipam::pools::NAME_OPTION;
 use crate::network::VNI_OPTION;
 use crate::policy::{ADDRESSES, ALLOW, AUDIT};
@@ -28,16 +29,18 @@ const ROLE_LABEL: &str = "works.weave.role";
 const MAX_EDITS: usize = 2;
 
 /// Every key, with the places in which it has an effect.
-const KEYS: [(&str, &[Place]); 7] = [
+const KEYS: [(&str, &[Place]); 9] = [
     (ADDRESSES, &[Place::ContainerLabel]),
     (ALLOW, &[Place::ContainerLabel, Place::NetworkOption]),
     (AUDIT, &[Place::ContainerLabel, Place::NetworkOption]),
+    (GATEWAY, &[Place::ContainerLabel, Place::NetworkOption]),
     (
         MULTICAST_OPTION,
         &[Place::NetworkOption, Place::EndpointOption],
     ),
     (NAME_OPTION, &[Place::NetworkOption, Place::IpamOption]),
     (PRUNE_OPTION, &[Place::NetworkOption]),
+    (PUBLISH, &[Place::ContainerLabel]),
     (VNI_OPTION, &[Place::NetworkOption]),
 ];
 
@@ -231,7 +234,7 @@ mod tests {
     fn an_invented_key_gets_a_list() {
         assert_eq!(
             hint(Place::ContainerLabel, "works.weave.deny").unwrap(),
-            format!("the known ones are {ADDRESSES}, {ALLOW}, {AUDIT}")
+            format!("the known ones are {ADDRESSES}, {ALLOW}, {AUDIT}, {GATEWAY}, {PUBLISH}")
         );
     }
 

@@ -2,6 +2,7 @@
 //! event stream ([`mirror`]).
 
 pub(crate) mod address_pools;
+mod container_files;
 pub(crate) mod data_root;
 pub(crate) mod engine;
 mod images;

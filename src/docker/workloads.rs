@@ -1,27 +1,28 @@
-//! Finds the name and labels of the container behind an endpoint, for network policy.
+//! Finds the name and labels of the container behind an endpoint, for network policy and the
+//! gateways.
 //!
 //! Docker passes neither to a network driver, and inspecting a container blocks while it is
-//! starting. Inspecting the network and listing containers do not.
+//! starting. Inspecting the network and listing containers do not. Even that is avoided on a host
+//! on which [no container](super::container_files) has any of our labels.
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
-use futures_util::future::try_join_all;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::container_files::{ContainerFiles, Mentions};
 use super::data_root::DataRoot;
 use super::engine::{Engine, EngineError};
 use super::images::Images;
+use super::mirror::Swarm;
 use crate::common::store::Store;
 use crate::common::task::blocking;
 use crate::common::types::{EndpointId, NetworkId};
 use crate::config::Paths;
-use crate::policy::{LabelMap, POLICY_LABELS, Workload};
+use crate::gateway::{GATEWAY_LABELS, LabelError, Request};
+use crate::policy::{LabelMap, Workload};
 
 /// Timeout for identifying a starting container. It leaves half of a plugin call's time.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,8 +39,18 @@ pub(crate) struct Workloads {
     paths: Paths,
     store: Store,
     images: Arc<Images>,
-    /// The directories of the containers that are known to have no policy label.
-    unlabelled: Arc<Mutex<BTreeSet<PathBuf>>>,
+    /// What the Engine last reported about itself, which includes its data root.
+    reported: watch::Receiver<Option<Swarm>>,
+    files: Arc<ContainerFiles>,
+}
+
+/// What the labels of a joining container say.
+#[derive(Debug)]
+pub(crate) struct Joining {
+    /// Its names and its network policy.
+    pub workload: Workload,
+    /// What it asks of a gateway.
+    pub request: Result<Request, LabelError>,
 }
 
 impl Workloads {
@@ -48,6 +59,7 @@ impl Workloads {
     pub(crate) fn new(
         engine: Engine,
         is_connected: watch::Receiver<bool>,
+        reported: watch::Receiver<Option<Swarm>>,
         paths: Paths,
         store: Store,
     ) -> Self {
@@ -57,43 +69,41 @@ impl Workloads {
             is_connected,
             paths,
             store,
-            unlabelled: Arc::default(),
+            reported,
+            files: Arc::default(),
         }
     }
 
-    /// Returns the workload of an endpoint, during Docker's `Join` call.
+    /// Looks up the container of an endpoint, during Docker's `Join` call.
     ///
-    /// Unless `needs_identity` is set, a container without policy labels may be left unnamed. If
-    /// Docker does not respond, the labels are unknown, unless no container on this host has any.
+    /// Unless `needs_identity` is set, a container without our labels may be left unnamed. If
+    /// Docker does not respond, the policy is unknown, unless no container on this host has one.
     pub(crate) async fn of_endpoint(
         &self,
         network: &NetworkId,
         endpoint: &EndpointId,
         needs_identity: bool,
-    ) -> Workload {
-        let limit = if *self.is_connected.borrow() {
+    ) -> Joining {
+        let is_connected = *self.is_connected.borrow();
+        if is_connected && !needs_identity && self.is_host_unlabelled().await {
+            return Joining {
+                workload: Workload::default(),
+                request: Ok(Request::default()),
+            };
+        }
+
+        let limit = if is_connected {
             LOOKUP_TIMEOUT
         } else {
             RESTART_LOOKUP_TIMEOUT
         };
-        let reason = match timeout(limit, self.look_up(network, endpoint, needs_identity)).await {
-            Ok(Ok(Some(workload))) => return workload,
+        let reason = match timeout(limit, self.look_up(network, endpoint)).await {
+            Ok(Ok(Some(joining))) => return joining,
             Ok(Ok(None)) => "Docker does not list it".to_owned(),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("Docker did not respond within {limit:?}"),
         };
-
-        // If no container on this host has a policy label, this one has none either.
-        let this = self.clone();
-        if let Ok(false) = blocking(move || this.has_labels_on_disk()).await {
-            return Workload::default();
-        }
-
-        tracing::info!(
-            reason,
-            "failed to identify the container; it stays closed until Docker reports it"
-        );
-        Workload::UNKNOWN
+        self.without_api(endpoint, &reason).await
     }
 
     /// Returns the workload of a container, given its name, its labels and the ID of its image.
@@ -122,7 +132,8 @@ impl Workloads {
         labels: &LabelMap,
         image: &str,
     ) -> Result<Option<LabelMap>, EngineError> {
-        if !Workload::depends_on_image(labels) {
+        let has_gateway_label = GATEWAY_LABELS.iter().any(|key| labels.contains_key(*key));
+        if !has_gateway_label && !Workload::depends_on_image(labels) {
             return Ok(Some(LabelMap::new()));
         }
         self.images.labels(image).await
@@ -133,21 +144,27 @@ impl Workloads {
         self.images.maintain().await;
     }
 
+    /// Returns whether it is certain that no container on this host has one of our labels.
+    async fn is_host_unlabelled(&self) -> bool {
+        // The stored data root may be that of an earlier Engine, and still exist.
+        let Some(data_root) = self.reported.borrow().as_ref().map(|s| s.data_root.clone()) else {
+            return false;
+        };
+
+        // A data root without any container is the wrong one.
+        let this = self.clone();
+        let scan = move || {
+            this.files
+                .scan(&DataRoot { data_root }.resolve(&this.paths))
+        };
+        matches!(blocking(scan).await, Ok(Some(all)) if all == Mentions::default())
+    }
+
     async fn look_up(
         &self,
         network: &NetworkId,
         endpoint: &EndpointId,
-        needs_identity: bool,
-    ) -> Result<Option<Workload>, EngineError> {
-        // Inspecting a network takes longer the more endpoints it has, so avoid it if possible.
-        if !needs_identity {
-            let lookups = POLICY_LABELS.map(|label| self.engine.find_containers("label", label));
-            let labelled = try_join_all(lookups).await?;
-            if labelled.iter().all(Vec::is_empty) {
-                return Ok(Some(Workload::default()));
-            }
-        }
-
+    ) -> Result<Option<Joining>, EngineError> {
         let network = self.engine.network(network.as_str()).await?;
         let mut endpoints = network.containers.values();
         let Some(joining) = endpoints.find(|other| other.endpoint_id == endpoint.as_str()) else {
@@ -162,42 +179,52 @@ impl Workloads {
             return Ok(None);
         };
 
-        let workload = self.of_container(name, &container.labels, &container.image_id);
-        Ok(Some(workload.await?))
+        let labels = &container.labels;
+        let image = self.image_labels(labels, &container.image_id).await?;
+        // Without the image, any label may be inherited.
+        let image = image.as_ref().unwrap_or(labels);
+        Ok(Some(Joining {
+            workload: Workload::new(name, labels, image),
+            request: Request::new(name, labels, image),
+        }))
     }
 
-    /// Returns whether any container mentions a policy label in the configuration that Docker wrote
-    /// when it created the container (moby, `container/container.go`).
-    fn has_labels_on_disk(&self) -> io::Result<bool> {
-        let reported = DataRoot::load(&self.store);
-        let root = reported.clone().unwrap_or_default().resolve(&self.paths);
-        let directories = match fs::read_dir(root.join("containers")) {
-            // There is no Docker on this host, and another program is calling the driver.
-            Err(error) if error.kind() == io::ErrorKind::NotFound && reported.is_none() => {
-                return Ok(false);
-            }
-            directories => directories?,
-        };
-        let directories: BTreeSet<_> = directories
-            .map(|entry| Ok(entry?.path()))
-            .collect::<io::Result<_>>()?;
-
-        // A container's labels never change, so one without ours is read only once.
-        let mut unlabelled = self.unlabelled.lock();
-        unlabelled.retain(|directory| directories.contains(directory));
-
-        for directory in &directories - &unlabelled {
-            let config = match fs::read_to_string(directory.join("config.v2.json")) {
-                // The container is being created or removed.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                config => config?,
+    /// Makes do with Docker's files, because its API has failed for this `reason`.
+    async fn without_api(&self, endpoint: &EndpointId, reason: &str) -> Joining {
+        let (this, endpoint) = (self.clone(), endpoint.clone());
+        let read_files = move || {
+            let reported = DataRoot::load(&this.store);
+            let root = reported.clone().unwrap_or_default().resolve(&this.paths);
+            let mentions = match this.files.scan(&root) {
+                // There is no Docker on this host, and another program is calling the driver.
+                Err(error) if error.kind() == io::ErrorKind::NotFound && reported.is_none() => None,
+                mentions => mentions?,
             };
-            if POLICY_LABELS.iter().any(|label| config.contains(label)) {
-                return Ok(true);
-            }
-            unlabelled.insert(directory);
+
+            let mentions = mentions.unwrap_or_default();
+            let find = || this.files.with_gateway_label(&root, &endpoint);
+            io::Result::Ok((mentions.policy, mentions.gateway.then(find).flatten()))
+        };
+        let (may_have_policy, container) = blocking(read_files).await.unwrap_or((true, None));
+
+        // A policy can be applied once Docker responds, but a default route cannot.
+        let mut request = Ok(Request::default());
+        if let Some(container) = container
+            && let Ok(Ok(Some(image))) =
+                timeout(RESTART_LOOKUP_TIMEOUT, self.images.labels(&container.image)).await
+        {
+            request = Request::new(&container.name, &container.labels, &image);
         }
-        Ok(false)
+
+        let mut workload = Workload::default();
+        if may_have_policy {
+            tracing::info!(
+                reason,
+                "failed to identify the container; it stays closed until Docker reports it"
+            );
+            workload = Workload::UNKNOWN;
+        }
+        Joining { workload, request }
     }
 }
 
@@ -207,22 +234,102 @@ impl Workloads {
     pub(crate) fn of_empty_host(engine: Engine, dir: &std::path::Path) -> Self {
         let (paths, store) = (Paths::below(dir), Store::at(dir));
         DataRoot::default().save(&store).unwrap();
-        fs::create_dir_all(DataRoot::default().resolve(&paths).join("containers")).unwrap();
-        Self::new(engine, watch::channel(true).1, paths, store)
+        let containers = DataRoot::default().resolve(&paths).join("containers");
+        std::fs::create_dir_all(containers).unwrap();
+        Self::new(
+            engine,
+            watch::channel(true).1,
+            watch::channel(None).1,
+            paths,
+            store,
+        )
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::path::Path;
+
     use super::*;
     use crate::docker::engine::tests::FakeEngine;
     use crate::policy::ALLOW;
     use crate::policy::Labels;
 
-    async fn look_up(workloads: &Workloads) -> Workload {
+    async fn join(workloads: &Workloads) -> Joining {
         workloads
             .of_endpoint(&"n1".parse().unwrap(), &"e1".parse().unwrap(), false)
             .await
+    }
+
+    async fn look_up(workloads: &Workloads) -> Workload {
+        join(workloads).await.workload
+    }
+
+    fn write(dir: &Path, name: &str, contents: impl AsRef<[u8]>) {
+        let path = dir.join("var/lib/docker").join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, contents).unwrap();
+    }
+
+    #[tokio::test]
+    async fn docker_is_asked_only_if_some_container_may_have_a_label() {
+        let network = r#"{"Containers":{"ep-e1":{"Name":"db","EndpointID":"e1"}}}"#;
+        let containers = r#"[{"Id":"c1","Names":["/db"]}]"#;
+        let responses = [("/networks/n1", network), ("/containers/json", containers)];
+        let fake = FakeEngine::start(Some("1.41"), responses);
+        let dir = tempfile::tempdir().unwrap();
+        let mut workloads = Workloads::of_empty_host(fake.engine(), dir.path());
+        let is_asked = async |workloads: &Workloads| look_up(workloads).await.identity.is_some();
+
+        write(dir.path(), "containers/c1/config.v2.json", "{}");
+        assert!(is_asked(&workloads).await, "the data root is not confirmed");
+
+        let reported = Swarm {
+            data_root: DataRoot::default().data_root,
+            ..Swarm::default()
+        };
+        workloads.reported = watch::channel(Some(reported)).1;
+        assert!(!is_asked(&workloads).await);
+
+        write(dir.path(), "containers/c2/config.v2.json", ALLOW);
+        assert!(is_asked(&workloads).await);
+
+        for id in ["c1", "c2"] {
+            fs::remove_dir_all(dir.path().join("var/lib/docker/containers").join(id)).unwrap();
+        }
+        assert!(is_asked(&workloads).await, "the data root is empty");
+    }
+
+    #[tokio::test]
+    async fn without_the_api_published_ports_are_found_on_disk() {
+        let image = [("/images/i1/json", r#"{"Config":{"Labels":null}}"#)];
+        let fake = FakeEngine::start(Some("1.41"), image);
+        let dir = tempfile::tempdir().unwrap();
+        let workloads = Workloads::of_empty_host(fake.engine(), dir.path());
+
+        for (name, port) in [("other", 81), ("web", 80)] {
+            let config = serde_json::json!({
+                "Name": format!("/{name}"),
+                "Image": "i1",
+                "Config": {"Labels": {"works.weave.publish": port.to_string()}},
+            });
+            let path = format!("containers/{name}/config.v2.json");
+            write(dir.path(), &path, config.to_string());
+        }
+        let database = br#"{"id":"e0","name":"other"}{"id":"e1","joinInfo":null,"name":"web"}"#;
+        write(
+            dir.path(),
+            "network/files/local-kv.db",
+            [&b"\0\xff"[..], database].concat(),
+        );
+
+        let joining = join(&workloads).await;
+        assert_eq!(joining.workload, Workload::default());
+        assert_eq!(
+            joining.request.unwrap().ports,
+            [("80".parse().unwrap(), 80)]
+        );
     }
 
     #[tokio::test]
@@ -274,6 +381,7 @@ mod tests {
         let workloads = Workloads::new(
             Engine::new("/nonexistent"),
             watch::channel(false).1,
+            watch::channel(None).1,
             paths,
             store,
         );

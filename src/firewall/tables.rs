@@ -22,6 +22,9 @@ pub(super) const GATEWAY: &str = "weave-gateway";
 /// Table that performs NAT for segments exposed through this host.
 pub const EXPOSED: &str = "weave-expose";
 
+/// Table that passes the packets for published ports to our gateways.
+pub const PUBLISHED: &str = "weave-publish";
+
 /// Desired tables by name. Global, because the host has only one firewall.
 static TABLES: Mutex<BTreeMap<&str, HostTable>> = Mutex::new(BTreeMap::new());
 
@@ -143,7 +146,7 @@ pub async fn rejected() {
 /// # Errors
 /// Fails if the kernel rejects the deletion.
 pub fn remove() -> Result<(), NftError> {
-    for name in [PORTS, VXLAN, GATEWAY, EXPOSED] {
+    for name in [PORTS, VXLAN, GATEWAY, EXPOSED, PUBLISHED] {
         owner(name).remove()?;
     }
     Ok(())

@@ -16,6 +16,7 @@ use nix::errno::Errno;
 use super::link::Link;
 use super::netlink::{Message, Netlink, NetlinkError, Result};
 use super::netns::NetNs;
+use crate::common::types::Mac;
 
 impl Netlink {
     /// Moves a device to another namespace and renames it.
@@ -31,6 +32,17 @@ impl Netlink {
             LinkAttribute::NetNsFd(to.as_raw_fd()),
             LinkAttribute::IfName(new_name.to_owned()),
         ];
+        self.request((Message::SetLink(message), 0)).map(drop)
+    }
+
+    /// Sets the MAC address of the device with this index.
+    ///
+    /// # Errors
+    /// Returns `ENODEV` if the device does not exist.
+    pub fn set_mac(&mut self, index: u32, mac: Mac) -> Result<()> {
+        let mut message = LinkMessage::default();
+        message.header.index = index;
+        message.attributes = vec![LinkAttribute::Address(mac.octets().into())];
         self.request((Message::SetLink(message), 0)).map(drop)
     }
 
@@ -120,7 +132,7 @@ fn route_message(index: u32, destination: IpNet) -> RouteMessage {
     message
 }
 
-fn family(address: IpAddr) -> AddressFamily {
+pub(super) fn family(address: IpAddr) -> AddressFamily {
     match address {
         IpAddr::V4(_) => AddressFamily::Inet,
         IpAddr::V6(_) => AddressFamily::Inet6,

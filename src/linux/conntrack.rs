@@ -4,7 +4,7 @@
 //! the old address.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 
 use netlink_packet_core::{
@@ -24,6 +24,8 @@ use super::nfnetlink;
 const IPCTNL_MSG_CT_GET_STATS: u8 = 5;
 const CTA_STATS_GLOBAL_ENTRIES: u16 = 1;
 const CTA_ID: u16 = 12;
+
+const IPV4: NetfilterProtoFamily = NetfilterProtoFamily::IPv4;
 
 /// `TCP_CONNTRACK_SYN_SENT` and `TCP_CONNTRACK_LAST_ACK`: the first and last states that count as
 /// open.
@@ -117,7 +119,7 @@ pub(crate) fn entries() -> io::Result<Vec<Entry>> {
 
     let mut entries = Vec::new();
     let get = ConntrackMessage::Get(Vec::new());
-    request(&socket, get, NLM_F_DUMP, |response| {
+    request(&socket, IPV4, get, NLM_F_DUMP, |response| {
         if let ConntrackMessage::New(attributes) = response {
             entries.extend(Entry::from_attributes(attributes));
         }
@@ -134,12 +136,125 @@ pub(crate) fn delete<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> io::Re
     let socket = nfnetlink::open()?;
     for entry in entries {
         let message = ConntrackMessage::Delete(entry.key.clone());
-        match request(&socket, message, NLM_F_ACK, drop) {
+        match request(&socket, IPV4, message, NLM_F_ACK, drop) {
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
             other => other?,
         }
     }
     Ok(())
+}
+
+/// The addresses of a TCP or UDP connection over either version of IP, before and after NAT.
+#[derive(Debug)]
+pub(crate) struct Tuples {
+    /// The layer 4 protocol number.
+    pub(crate) protocol: u8,
+    pub(crate) source: SocketAddr,
+    pub(crate) destination: SocketAddr,
+    pub(crate) reply_source: SocketAddr,
+    pub(crate) reply_destination: SocketAddr,
+    /// Whether a reply has been seen.
+    pub(crate) is_answered: bool,
+}
+
+/// Deletes the entries with ports for which `is_stale` holds, in the calling thread's network
+/// namespace.
+///
+/// # Errors
+/// Stops at the first failure. Earlier deletions remain in effect.
+pub(crate) fn delete_if(is_stale: impl Fn(&Tuples) -> bool) -> io::Result<()> {
+    let socket = nfnetlink::open()?;
+    if is_empty(&socket).is_ok_and(|empty| empty) {
+        return Ok(());
+    }
+
+    let mut stale = Vec::new();
+    let (all, get) = (
+        NetfilterProtoFamily::Unspec,
+        ConntrackMessage::Get(Vec::new()),
+    );
+    request(&socket, all, get, NLM_F_DUMP, |response| {
+        if let ConntrackMessage::New(mut attributes) = response
+            && let Some(tuples) = Tuples::from_attributes(&attributes)
+            && is_stale(&tuples)
+        {
+            attributes.retain(|attribute| matches!(attribute, ConntrackAttribute::CtaTupleOrig(_)));
+            stale.push((tuples.source, attributes));
+        }
+    })?;
+
+    for (source, key) in stale {
+        let family = match source {
+            SocketAddr::V4(_) => IPV4,
+            SocketAddr::V6(_) => NetfilterProtoFamily::IPv6,
+        };
+        match request(
+            &socket,
+            family,
+            ConntrackMessage::Delete(key),
+            NLM_F_ACK,
+            drop,
+        ) {
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
+            other => other?,
+        }
+    }
+    Ok(())
+}
+
+impl Tuples {
+    fn from_attributes(attributes: &[ConntrackAttribute]) -> Option<Self> {
+        let (mut original, mut reply, mut is_answered) = (None, None, false);
+        for attribute in attributes {
+            match attribute {
+                ConntrackAttribute::CtaTupleOrig(tuple) => original = Some(tuple),
+                ConntrackAttribute::CtaTupleReply(tuple) => reply = Some(tuple),
+                ConntrackAttribute::CtaStatus(status) => {
+                    is_answered = status.contains(Status::SeenReply);
+                }
+                _ => {}
+            }
+        }
+
+        let (source, destination) = tuple_sockets(original?)?;
+        let (reply_source, reply_destination) = tuple_sockets(reply?)?;
+        Some(Self {
+            protocol: tuple_protocol(original?)?,
+            source,
+            destination,
+            reply_source,
+            reply_destination,
+            is_answered,
+        })
+    }
+}
+
+/// Returns the source and the destination of a tuple, unless its protocol has no ports.
+fn tuple_sockets(tuple: &[Tuple]) -> Option<(SocketAddr, SocketAddr)> {
+    let (mut source, mut destination) = (None, None);
+    for address in tuple_addresses(tuple) {
+        match address {
+            IPTuple::SourceAddress(address) => source = Some(*address),
+            IPTuple::DestinationAddress(address) => destination = Some(*address),
+            _ => {}
+        }
+    }
+
+    let (mut source_port, mut destination_port) = (None, None);
+    for part in tuple {
+        let Tuple::Proto(fields) = part else { continue };
+        for field in fields {
+            match field {
+                ProtoTuple::SourcePort(port) => source_port = Some(*port),
+                ProtoTuple::DestinationPort(port) => destination_port = Some(*port),
+                _ => {}
+            }
+        }
+    }
+    Some((
+        (source?, source_port?).into(),
+        (destination?, destination_port?).into(),
+    ))
 }
 
 /// Returns whether the namespace has no entries.
@@ -151,7 +266,7 @@ fn is_empty(socket: &OwnedFd) -> io::Result<bool> {
     let no_entries = DefaultNla::new(CTA_STATS_GLOBAL_ENTRIES, 0_u32.to_be_bytes().to_vec());
 
     let mut empty = false;
-    request(socket, get_stats, NLM_F_ACK, |response| {
+    request(socket, IPV4, get_stats, NLM_F_ACK, |response| {
         if let ConntrackMessage::Other { attributes, .. } = response {
             empty |= attributes.contains(&no_entries);
         }
@@ -159,14 +274,15 @@ fn is_empty(socket: &OwnedFd) -> io::Result<bool> {
     Ok(empty)
 }
 
-/// Sends a request about IPv4 entries, and calls `handle` with each response.
+/// Sends a request about the entries of one family, and calls `handle` with each response.
 fn request(
     socket: &OwnedFd,
+    family: NetfilterProtoFamily,
     message: ConntrackMessage,
     flags: u16,
     mut handle: impl FnMut(ConntrackMessage),
 ) -> io::Result<()> {
-    let header = NetfilterHeader::new(NetfilterProtoFamily::IPv4, libc::NFNETLINK_V0 as u8, 0);
+    let header = NetfilterHeader::new(family, libc::NFNETLINK_V0 as u8, 0);
     let mut message = NetlinkMessage::from(NetfilterMessage::new(header, message));
     message.header.flags = NLM_F_REQUEST | flags;
     message.finalize();

@@ -14,6 +14,10 @@ pub const DEFAULT_BRIDGE: &str = "docker0";
 /// The bridge, and the network, that Docker adds to containers whose networks have no gateway.
 pub const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
+/// The bridge that connects our gateways to the host. The port filter treats it like the interfaces
+/// of `weave expose`, because of the start of its name.
+pub const UPLINK_BRIDGE: &str = "weave-gw";
+
 /// The bridges through which containers reach the host, in order of preference.
 pub const DOCKER_BRIDGES: [&str; 2] = [DEFAULT_BRIDGE, GATEWAY_BRIDGE];
 

@@ -25,6 +25,7 @@ pub mod packet;
 pub(crate) mod port;
 mod processes;
 pub mod route;
+pub(crate) mod routing;
 pub(crate) mod sysctl;
 pub mod tap;
 pub(crate) mod tcp;

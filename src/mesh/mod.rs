@@ -97,6 +97,8 @@ impl Kind {
     pub const POLICY: Self = Self(16);
     /// The identity and access rules of an endpoint on a segment that uses network policy.
     pub const PARTY: Self = Self(17);
+    /// The peer's gateway for a segment, with the containers that publish ports through it.
+    pub const GATEWAY: Self = Self(18);
 }
 
 /// Identifies a record among the records of its owner.

@@ -172,6 +172,9 @@ pub struct NetworkOptions {
     /// `works.weave.prune=false`: multicast and ARP requests are sent to all hosts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub flood: bool,
+    /// `works.weave.gateway`: containers have their default route through our gateway.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub gateway: bool,
     /// The options for network policy.
     #[serde(flatten)]
     pub access: AccessOptions,
@@ -221,6 +224,8 @@ pub struct Attachment {
     pub prefix: Option<String>,
     /// Destinations that are directly connected through the interface.
     pub connected_routes: Vec<IpNet>,
+    /// The MTU of the interface, in bytes.
+    pub mtu: u16,
 }
 
 /// An endpoint that is joined to a container.

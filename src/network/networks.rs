@@ -337,6 +337,7 @@ impl Networks {
             interface: host_name(&endpoint),
             connected_routes: info.connected_routes,
             prefix: info.prefix,
+            mtu: info.port.mtu,
         })
     }
 

@@ -18,6 +18,7 @@ use crate::common::types::{EndpointId, NetworkId};
 use crate::config::Scope;
 use crate::docker::engine::Engine;
 use crate::docker::workloads::Workloads;
+use crate::gateway::Gateways;
 use crate::ipam::{Ipam, Pool};
 use crate::network::Networks;
 use crate::policy::Enforcer;
@@ -46,6 +47,8 @@ pub(crate) struct Drivers {
     pub(crate) engine: Engine,
     /// Network policy, which admits each endpoint.
     pub(crate) policy: Enforcer,
+    /// The gateways, for the containers that ask for one.
+    pub(crate) gateways: Gateways,
     /// The source of the containers' names and labels.
     pub(crate) workloads: Workloads,
 }
@@ -136,7 +139,7 @@ impl Calls {
     async fn network(&mut self, method: &str, body: &[u8]) -> Result<Value, CallError> {
         match method {
             "GetCapabilities" => self.network_capabilities().await,
-            // The driver installs no default route, so it needs no gateway address.
+            // The driver's gateways have their addresses outside the network's subnets.
             "GwAllocCheck" => Ok(json!({ "SkipIPv4": true, "SkipIPv6": true })),
             // Docker announces each swarm node only once, so these are ignored. Managers query
             // Docker for all nodes instead, and workers query it for the managers.
@@ -150,8 +153,8 @@ impl Calls {
             "DeleteEndpoint" => self.invoke(body, Drivers::delete_endpoint).await,
             "Join" => self.invoke(body, Drivers::join).await,
             "Leave" => self.invoke(body, Drivers::leave).await,
-            // This includes ProgramExternalConnectivity and RevokeExternalConnectivity. Docker then
-            // leaves published ports to docker_gwbridge.
+            "ProgramExternalConnectivity" => self.invoke(body, Drivers::program_external).await,
+            "RevokeExternalConnectivity" => self.invoke(body, Drivers::revoke_external).await,
             _ => Err(CallError::UnknownMethod),
         }
     }
@@ -320,7 +323,14 @@ mod tests {
         let (paths, store) = (Paths::below("/nonexistent"), Store::at("/nonexistent"));
         let drivers = Drivers {
             policy: Enforcer::in_memory(networks.clone()),
-            workloads: Workloads::new(engine.clone(), watch::channel(false).1, paths, store),
+            gateways: Gateways::in_memory(networks.clone()),
+            workloads: Workloads::new(
+                engine.clone(),
+                watch::channel(false).1,
+                watch::channel(None).1,
+                paths,
+                store,
+            ),
             networks,
             ipam,
             engine,
@@ -433,8 +443,6 @@ mod tests {
         let (ipam, _ipam) = IpamGuard::start();
         let calls = calls(networks, ipam);
         for call in [
-            "NetworkDriver.ProgramExternalConnectivity",
-            "NetworkDriver.RevokeExternalConnectivity",
             "NetworkDriver.Nonsense",
             "IpamDriver.Nonsense",
             "VolumeDriver.Create",

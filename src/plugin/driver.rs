@@ -19,6 +19,7 @@ use super::sharing::SharingResolver;
 use super::wire;
 use crate::common::types::{EndpointId, Mac, NetworkId};
 use crate::docker::keys::MULTICAST_OPTION;
+use crate::docker::workloads::Joining;
 use crate::network::{Attachment, EndpointSpec, NetworkError};
 
 /// Default prefix of interface names in containers.
@@ -28,6 +29,10 @@ use crate::network::{Attachment, EndpointSpec, NetworkError};
 const INTERFACE_PREFIX: &str = "eth";
 /// Endpoint option with a user-specified MAC address, in base64 (libnetwork `netlabel.MacAddress`).
 pub(crate) const MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
+/// Join option with the ports that Docker publishes for the container (libnetwork
+/// `netlabel.PortMap`).
+const PORT_MAP_OPTION: &str = "com.docker.network.portmap";
+
 /// Route type of a directly connected route (libnetwork `types.CONNECTED`).
 const CONNECTED: u8 = 1;
 /// Timeout for fetching a network's definition from Docker. Docker either responds within
@@ -135,8 +140,8 @@ impl Drivers {
 
     /// Handles `NetworkDriver.Join`.
     ///
-    /// The response has no gateway, so Docker provides external connectivity through
-    /// `docker_gwbridge` unless the network is internal.
+    /// Unless the response names a gateway or the network is internal, Docker provides external
+    /// connectivity through `docker_gwbridge`.
     pub(super) async fn join(&self, request: wire::EndpointRequest) -> Result<Value, CallError> {
         let (network, endpoint) = ids(&request)?;
         let sandbox = match request.sandbox_key.as_str() {
@@ -153,17 +158,64 @@ impl Drivers {
         let identify = self
             .workloads
             .of_endpoint(&network, &endpoint, needs_identity);
-        let (joined, workload) = tokio::join!(self.with_definition(join), identify);
+        let (joined, joining) = tokio::join!(self.with_definition(join), identify);
         let attachment = joined?;
 
         // The port stays down until Docker has received the response, so no packet can get ahead of
         // network policy.
-        if let Err(error) = self.policy.admit(&endpoint, workload).await {
-            self.networks.leave(endpoint).await;
-            return Err(error.into());
+        match self.admit(&request, joining, attachment.mtu).await {
+            Ok(gateways) => Ok(join_response(&attachment, &gateways)),
+            Err(error) => {
+                self.networks.leave(endpoint).await;
+                Err(error)
+            }
         }
+    }
 
-        Ok(join_response(&attachment))
+    /// Applies a joining container's labels. Returns the addresses of its gateway, if it gets one.
+    async fn admit(
+        &self,
+        request: &wire::EndpointRequest,
+        joining: Joining,
+        mtu: u16,
+    ) -> Result<Vec<IpAddr>, CallError> {
+        let (network, endpoint) = ids(request)?;
+        let wanted = joining.request?;
+        self.policy.admit(&endpoint, joining.workload).await?;
+
+        // Docker publishes ports only through `docker_gwbridge`, which a gateway would replace.
+        let port_map = request
+            .options
+            .get(PORT_MAP_OPTION)
+            .and_then(Value::as_array);
+        if port_map.is_some_and(|ports| !ports.is_empty()) {
+            return Ok(Vec::new());
+        }
+        Ok(self
+            .gateways
+            .admit(&network, &endpoint, mtu, &wanted)
+            .await?)
+    }
+
+    /// Handles `NetworkDriver.ProgramExternalConnectivity`, which means that the endpoint has got
+    /// its container's default route.
+    pub(super) async fn program_external(
+        &self,
+        request: wire::EndpointRequest,
+    ) -> Result<Value, CallError> {
+        let (_, endpoint) = ids(&request)?;
+        self.gateways.set_default_route(&endpoint, true).await;
+        Ok(json!({}))
+    }
+
+    /// Handles `NetworkDriver.RevokeExternalConnectivity`.
+    pub(super) async fn revoke_external(
+        &self,
+        request: wire::EndpointRequest,
+    ) -> Result<Value, CallError> {
+        let (_, endpoint) = ids(&request)?;
+        self.gateways.set_default_route(&endpoint, false).await;
+        Ok(json!({}))
     }
 
     /// Handles `NetworkDriver.Leave`.
@@ -204,9 +256,16 @@ impl Drivers {
 }
 
 /// Tells Docker which interface to move into the container, and which routes to add.
-fn join_response(attachment: &Attachment) -> Value {
+fn join_response(attachment: &Attachment, gateways: &[IpAddr]) -> Value {
+    // A gateway is outside the network's subnets, so it needs a route of its own.
+    let to_gateways = gateways.iter().copied().map(IpNet::from);
     let mut routes = Vec::new();
-    for destination in &attachment.connected_routes {
+    for destination in attachment
+        .connected_routes
+        .iter()
+        .copied()
+        .chain(to_gateways)
+    {
         routes.push(json!({
             "Destination": destination.to_string(),
             "RouteType": CONNECTED,
@@ -214,13 +273,22 @@ fn join_response(attachment: &Attachment) -> Value {
         }));
     }
 
-    json!({
+    let mut response = json!({
         "InterfaceName": {
             "SrcName": attachment.interface,
             "DstPrefix": attachment.prefix.as_deref().unwrap_or(INTERFACE_PREFIX),
         },
         "StaticRoutes": routes,
-    })
+    });
+    for gateway in gateways {
+        let key = if gateway.is_ipv4() {
+            "Gateway"
+        } else {
+            "GatewayIPv6"
+        };
+        response[key] = json!(gateway);
+    }
+    response
 }
 
 fn endpoint_spec(request: &wire::EndpointRequest) -> Result<EndpointSpec, CallError> {

@@ -8,6 +8,7 @@ use thiserror::Error;
 use crate::common::types::{NetworkId, ParseError};
 use crate::docker::engine::EngineError;
 use crate::docker::keys::UnknownKey;
+use crate::gateway::{LabelError, NoGateway};
 use crate::ipam::IpamError;
 use crate::linux::interfaces::InterfaceAddress;
 use crate::network::NetworkError;
@@ -63,6 +64,12 @@ pub(crate) enum CallError {
     /// Network policy refused the container.
     #[error(transparent)]
     Policy(#[from] AdmitError),
+    /// A label for the gateways is malformed.
+    #[error(transparent)]
+    GatewayLabel(#[from] LabelError),
+    /// The container's gateway does not work.
+    #[error(transparent)]
+    Gateway(#[from] NoGateway),
     /// IPAM returned an error.
     #[error(transparent)]
     Ipam(#[from] IpamError),

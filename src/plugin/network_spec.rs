@@ -10,6 +10,7 @@ use super::wire;
 use crate::common::types::{self, NetworkId, ParseError};
 use crate::docker::engine;
 use crate::docker::keys::{self, MULTICAST_OPTION, PRUNE_OPTION, Place, UnknownKey};
+use crate::gateway::GATEWAY;
 use crate::ipam::pools::NAME_OPTION;
 use crate::network::{
     AccessOptions, NetworkError, NetworkOptions, NetworkSpec, Pool, Sharing, VNI_OPTION,
@@ -96,6 +97,7 @@ pub(crate) fn parse_options(
     let mtu = option(options, MTU_OPTION, parse_mtu)?;
     let multicast = option(options, MULTICAST_OPTION, parse_multicast)?;
     let prune = option(options, PRUNE_OPTION, |text| parse_bool(PRUNE_OPTION, text))?;
+    let gateway = option(options, GATEWAY, |text| parse_bool(GATEWAY, text))?;
     let interface_prefix = option(options, PREFIX_OPTION, parse_prefix)?;
 
     Ok(NetworkOptions {
@@ -104,6 +106,7 @@ pub(crate) fn parse_options(
         mtu,
         multicast,
         flood: prune == Some(false),
+        gateway: gateway == Some(true),
         encrypted: options.contains_key(ENCRYPTED_OPTION),
         interface_prefix,
         access: parse_access(options)?,

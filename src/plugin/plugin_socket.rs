@@ -197,7 +197,7 @@ mod tests {
         assert!(reply.contains(CONTENT_TYPE), "{reply}");
         let reply = exchange(
             &path,
-            &post("NetworkDriver.ProgramExternalConnectivity", ""),
+            &post("NetworkDriver.Nonsense", ""),
         )
         .await;
         assert!(reply.starts_with("HTTP/1.1 404"), "{reply}");

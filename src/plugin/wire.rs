@@ -71,6 +71,7 @@ pub(super) struct EndpointRequest {
     /// For `CreateEndpoint`, the addresses that Docker has already assigned.
     pub interface: Interface,
     /// For `CreateEndpoint`, the ports, the MAC address in base64 and any `--driver-opt` values.
+    /// For `Join`, the ports.
     pub options: Options,
     /// For `Join`, the host path of the container's network namespace.
     pub sandbox_key: String,

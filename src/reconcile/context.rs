@@ -15,6 +15,7 @@ use crate::dns::Dns;
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Mirror;
 use crate::docker::workloads::Workloads;
+use crate::gateway::Gateways;
 use crate::ipam::Ipam;
 use crate::mesh::Mesh;
 use crate::network::Networks;
@@ -45,6 +46,7 @@ pub(crate) struct Context {
     pub(crate) datapath: Arc<HostDatapath>,
     pub(crate) networks: Networks,
     pub(crate) policy: Enforcer,
+    pub(crate) gateways: Gateways,
     pub(crate) workloads: Workloads,
     pub(crate) services: Services,
     pub(crate) ipam: Ipam,

@@ -19,6 +19,7 @@ use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId};
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Containers;
+use crate::gateway::is_transit_network;
 use crate::linux::netns::NetNs;
 use crate::network::{EndpointsByNetwork, JoinedEndpoints, Networks};
 
@@ -51,7 +52,8 @@ pub(super) async fn run(
         let mut all = networks.endpoints_by_network();
 
         // Docker never knows the networks of `weave attach`, which has a collector of its own.
-        all.retain(|network, _| !is_attachment_network(network));
+        // The same goes for those between our gateways.
+        all.retain(|network, _| !is_attachment_network(network) && !is_transit_network(network));
         endpoints.retain(|_, network| !is_attachment_network(network));
 
         let now = Instant::now();

@@ -20,6 +20,7 @@ mod node_eviction;
 mod peers_file;
 mod policy_gaps;
 mod policy_labels;
+mod published_ports;
 pub(crate) mod quorum;
 mod route_overlap;
 mod sandboxes;
@@ -29,6 +30,7 @@ mod swarm_allocation;
 mod swarm_nodes;
 mod sync;
 mod unknown_keys;
+pub(crate) mod uplink_network;
 
 use std::sync::Arc;
 
@@ -68,6 +70,11 @@ fn follow_containers(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
     tasks.spawn(context.workloads.clone().store_images());
     tasks.spawn(gateway_ports::watch(Arc::clone(context)));
 
+    // Published ports, and the containers that are routed through our gateways.
+    tasks.spawn(published_ports::follow_readiness(Arc::clone(context)));
+    tasks.spawn(published_ports::watch_labels(Arc::clone(context)));
+    tasks.spawn(uplink_network::maintain(Arc::clone(context)));
+
     // Docker does not repeat the calls that the daemon has missed, which leaves garbage behind.
     tasks.spawn(endpoint_gc::run(
         context.engine.clone(),
@@ -97,6 +104,7 @@ fn follow_containers(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
             context.docker.clone(),
             context.networks.joined(),
             context.attachments.endpoints(),
+            context.gateways.outside_addresses(),
             context.settings.dns_domain.clone(),
             dns.clone(),
         ));

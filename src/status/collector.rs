@@ -22,6 +22,7 @@ use crate::config::{Rejected, Scope, Settings};
 use crate::datapath::{DatapathError, HostDatapath};
 use crate::dns::{Dns, DnsStatus};
 use crate::docker::mirror::Mirror;
+use crate::gateway::Gateways;
 use crate::ipam::{Ipam, IpamStatus};
 use crate::linux::link::LinkTraffic;
 use crate::linux::tap;
@@ -53,6 +54,7 @@ pub(crate) struct Collector {
     pub(crate) path_mtus: Arc<Mutex<PathMtus>>,
     pub(crate) networks: Networks,
     pub(crate) policy: Enforcer,
+    pub(crate) gateways: Gateways,
     pub(crate) services: Services,
     pub(crate) ipam: Ipam,
     /// The weaveDNS server, if enabled.
@@ -119,8 +121,9 @@ impl Wanted<'_> {
 
     /// Most sections need the mesh only for the nicknames of peers.
     fn needs_mesh(self) -> bool {
-        use Section::{Dns, Endpoints, Ipam, Policy, Services, Targets};
-        self.needs_datapath() || self.has_any(&[Targets, Services, Dns, Policy, Endpoints, Ipam])
+        use Section::{Dns, Endpoints, Ipam, Policy, Ports, Services, Targets};
+        self.needs_datapath()
+            || self.has_any(&[Targets, Services, Dns, Policy, Endpoints, Ipam, Ports])
     }
 }
 
@@ -197,7 +200,11 @@ impl ReportSource for Collector {
             plugin_sockets: self.sockets.report(),
             policy,
             flows: Vec::new(),
+            ports: Vec::new(),
         };
+        if wanted.has(Section::Ports) {
+            report.ports = self.gateways.status();
+        }
         if wanted.has(Section::Flows) {
             report.flows = self.flows(&report).await;
         }

@@ -12,6 +12,7 @@ use crate::common::types::{NetworkId, SegmentId, Vni};
 use crate::common::warnings::Warning;
 use crate::config::{EffectiveSetting, Rejected, Scope};
 use crate::dns::{DnsStatus, no_bridge_reason};
+use crate::gateway::PortStatus;
 use crate::ipam::{IpamState, IpamStatus};
 use crate::linux::link::LinkTraffic;
 use crate::mesh::{ConnectionState, ConnectionStatus, MeshStatus};
@@ -66,6 +67,9 @@ pub(crate) struct Report {
     pub(crate) attachments: Vec<AttachmentReport>,
     /// Virtual IPs of swarm services.
     pub(crate) services: Vec<ServiceStatus>,
+    /// The ports that are published on every host.
+    #[serde(default)]
+    pub(crate) ports: Vec<PortStatus>,
     /// Kernel features that this host lacks.
     pub(crate) missing_features: Vec<MissingFeature>,
     /// The plugin sockets that Docker connects to.
@@ -482,6 +486,21 @@ pub(crate) mod examples {
                     task(3, "node1", TaskState::Ready),
                     task(4, "node2", TaskState::Stopping),
                 ],
+            }],
+            ports: vec![PortStatus {
+                port: "443".parse().unwrap(),
+                service: "shop".into(),
+                segment: SegmentId::of_name("web"),
+                taken_by: None,
+                backends: vec![crate::gateway::BackendStatus {
+                    container: "shop.1".into(),
+                    peer: PeerId::from_bytes([2; 16]),
+                    addresses: vec![[10, 1, 0, 2].into()],
+                    target: 8443,
+                    ready: true,
+                    reachable: true,
+                }],
+                open_on: vec![PeerId::from_bytes([2; 16]), PeerId::from_bytes([1; 16])],
             }],
             missing_features: Vec::new(),
             plugin_sockets: vec![SocketStatus {

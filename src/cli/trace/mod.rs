@@ -3,6 +3,7 @@
 mod conclusion;
 mod destination;
 mod probe;
+mod published;
 mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +33,8 @@ use crate::status::render::Section;
 
 #[derive(Debug, Args)]
 pub(super) struct Trace {
-    /// Container or service on this host: NAME, ID, SERVICE or PROJECT/SERVICE
+    /// Container or service on this host (NAME, ID, SERVICE or PROJECT/SERVICE), or the IP address
+    /// of a client of a published port
     from: String,
     /// The same on any host, a DNS name or an IP address, with :PORT or :PORT/udp (default: ping)
     #[arg(value_name = "TO[:PORT]")]
@@ -66,6 +68,10 @@ enum Outcome {
 
 impl Trace {
     pub(super) async fn run(self, paths: &Paths, client: &Client) -> Result<(), CommandError> {
+        if let Ok(from) = self.from.parse() {
+            return published::trace(client, from, &self.to).await;
+        }
+
         let Destination { host, traffic } = self.to;
         let sections = [Section::Endpoints, Section::Networks, Section::Services];
         let report = client.sections(&sections).await?;
@@ -339,17 +345,12 @@ impl<'a> Tracer<'a> {
         };
         let Decision { verdict, reason } = self.client.policy(decide).await?;
 
-        let (outcome, summary, forecast) = match verdict {
-            Verdict::Allowed => (Outcome::Passed, "allowed", Forecast::Open),
-            Verdict::Audited => (
-                Outcome::Warning,
-                "allowed only because of audit mode",
-                Forecast::Open,
-            ),
-            Verdict::Denied => (Outcome::Failed, "denied", Forecast::Denied),
-        };
+        let (outcome, summary) = summarise(verdict);
         print_step(outcome, "policy", &format!("{summary}: {reason}"))?;
-        Ok(forecast)
+        Ok(match verdict {
+            Verdict::Allowed | Verdict::Audited => Forecast::Open,
+            Verdict::Denied => Forecast::Denied,
+        })
     }
 
     /// Probes all addresses at once, and concludes the trace.
@@ -408,6 +409,14 @@ impl<'a> Tracer<'a> {
 fn endpoints_of<'a>(report: &'a Report, container: &str) -> Vec<&'a EndpointStatus> {
     let is_own = |endpoint: &&EndpointStatus| endpoint.container_id.as_deref() == Some(container);
     report.endpoints.iter().filter(is_own).collect()
+}
+
+fn summarise(verdict: Verdict) -> (Outcome, &'static str) {
+    match verdict {
+        Verdict::Allowed => (Outcome::Passed, "allowed"),
+        Verdict::Audited => (Outcome::Warning, "allowed only because of audit mode"),
+        Verdict::Denied => (Outcome::Failed, "denied"),
+    }
 }
 
 fn print_step(outcome: Outcome, step: &str, text: &str) -> io::Result<()> {

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use crate::common::forwarding::{Forwarding, Via};
 use crate::common::types::Mac;
-use crate::datapath::tap_name;
+use crate::datapath::{GATEWAY_MAC, tap_name};
 use crate::linux::fdb::{FLOOD, FdbChange, FdbEntry, OnMove};
 use crate::linux::link::Family;
 
@@ -227,7 +227,13 @@ pub(super) fn changes(current: &BTreeSet<FdbEntry>, wanted: &BTreeSet<FdbEntry>)
             changes.push(FdbChange::Remove(*entry));
         }
     }
+
+    changes.retain(|(FdbChange::Set(entry) | FdbChange::Remove(entry))| !is_of_gateway(entry));
     changes
+}
+
+fn is_of_gateway(entry: &FdbEntry) -> bool {
+    matches!(entry, FdbEntry::Bridge { mac, .. } if *mac == GATEWAY_MAC)
 }
 
 /// Returns `true` if the entry can move and age like a dynamically learned one.

@@ -41,6 +41,8 @@ from_libc! {
     NFT_CMP_LTE,
     NFT_CMP_NEQ,
     NFT_CT_DIRECTION,
+    NFT_CT_MARK,
+    NFT_CT_STATE,
     NFT_CT_STATUS,
     NFT_DYNSET_OP_ADD,
     NFT_DYNSET_OP_UPDATE,
@@ -53,13 +55,16 @@ from_libc! {
     NFT_META_PROTOCOL,
     NFT_META_SKUID,
     NFT_NAT_DNAT,
+    NFT_NAT_SNAT,
     NFT_NG_RANDOM,
+    NFT_PAYLOAD_CSUM_INET,
     NFT_PAYLOAD_LL_HEADER,
     NFT_PAYLOAD_NETWORK_HEADER,
     NFT_PAYLOAD_TRANSPORT_HEADER,
     NFT_REG32_00,
     NFT_REG32_SIZE,
     NFT_REG_1,
+    NFT_REG_2,
     NFT_REG_SIZE,
     NFT_REG_VERDICT,
     NFT_SET_ANONYMOUS,
@@ -68,6 +73,7 @@ from_libc! {
     NFT_SET_TIMEOUT,
 }
 
+pub(super) const NFT_CT_ZONE: u32 = 17;
 pub(super) const NFT_DYNSET_OP_DELETE: u32 = 2;
 
 pub(super) const NFTA_BITWISE_SREG: u16 = 1;
@@ -91,9 +97,13 @@ pub(super) const NFTA_COUNTER_PACKETS: u16 = 2;
 
 pub(super) const NFTA_CT_DREG: u16 = 1;
 pub(super) const NFTA_CT_KEY: u16 = 2;
+pub(super) const NFTA_CT_DIRECTION: u16 = 3;
+pub(super) const NFTA_CT_SREG: u16 = 4;
 
 pub(super) const NFTA_DATA_VALUE: u16 = 1;
 pub(super) const NFTA_DATA_VERDICT: u16 = 2;
+
+pub(super) const NFTA_DUP_SREG_ADDR: u16 = 1;
 
 pub(super) const NFTA_DYNSET_SET_NAME: u16 = 1;
 pub(super) const NFTA_DYNSET_OP: u16 = 3;
@@ -113,6 +123,7 @@ pub(super) const NFTA_GEN_ID: u16 = 1;
 
 pub(super) const NFTA_HOOK_HOOKNUM: u16 = 1;
 pub(super) const NFTA_HOOK_PRIORITY: u16 = 2;
+pub(super) const NFTA_HOOK_DEV: u16 = 3;
 
 pub(super) const NFTA_IMMEDIATE_DREG: u16 = 1;
 pub(super) const NFTA_IMMEDIATE_DATA: u16 = 2;
@@ -131,6 +142,7 @@ pub(super) const NFTA_META_SREG: u16 = 3;
 pub(super) const NFTA_NAT_TYPE: u16 = 1;
 pub(super) const NFTA_NAT_FAMILY: u16 = 2;
 pub(super) const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
+pub(super) const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
 
 pub(super) const NFTA_NG_DREG: u16 = 1;
 pub(super) const NFTA_NG_MODULUS: u16 = 2;
@@ -141,6 +153,8 @@ pub(super) const NFTA_PAYLOAD_BASE: u16 = 2;
 pub(super) const NFTA_PAYLOAD_OFFSET: u16 = 3;
 pub(super) const NFTA_PAYLOAD_LEN: u16 = 4;
 pub(super) const NFTA_PAYLOAD_SREG: u16 = 5;
+pub(super) const NFTA_PAYLOAD_CSUM_TYPE: u16 = 6;
+pub(super) const NFTA_PAYLOAD_CSUM_OFFSET: u16 = 7;
 
 pub(super) const NFTA_RULE_CHAIN: u16 = 2;
 pub(super) const NFTA_RULE_EXPRESSIONS: u16 = 4;

@@ -16,10 +16,12 @@ pub enum Family {
     Inet = 1,
     /// Rules for bridged frames, including those delivered from a bridge port to the host.
     Bridge = 7,
+    /// Rules for the frames that arrive on one device.
+    Netdev = 5,
 }
 
 impl Family {
-    /// All families.
+    /// All families whose tables are independent of a device.
     pub const ALL: [Self; 4] = [Self::Ipv4, Self::Ipv6, Self::Inet, Self::Bridge];
 }
 
@@ -71,6 +73,10 @@ pub(super) enum Expr {
     ConntrackDirection,
     /// Loads the status bits of the packet's conntrack entry, in host byte order.
     ConntrackStatus,
+    /// Loads the packet's conntrack state as a bit, in host byte order.
+    ConntrackState,
+    /// Loads the mark of the packet's conntrack entry.
+    ConntrackMark,
     /// Loads the packet's mark.
     Mark,
     /// Evaluates a load at a byte offset into the register, to form a part of a concatenation.
@@ -111,6 +117,18 @@ pub(super) enum Expr {
     Store(Box<Self>),
     /// Sets the packet's mark to the value in the register.
     SetMark,
+    /// Sets the mark of the packet's conntrack entry to the value in the register.
+    SetConntrackMark,
+    /// Sets the conntrack zone of the original direction to the value in the register.
+    SetOriginalZone,
+    /// Stores the register in a field of the IPv4 header, and updates the header's checksum.
+    StoreIpv4 { offset: u32, length: u32 },
+    /// Rewrites the source to the address in the register.
+    SourceNat(Family),
+    /// Rewrites the destination to the address in the register, and the port in the next one.
+    DestinationNatWithPort(Family),
+    /// Sends a copy of the packet to the next hop in the register.
+    Duplicate,
     /// Rewrites the source address to that of the output interface.
     Masquerade,
     /// Counts packets and bytes.
@@ -161,6 +179,8 @@ impl Expr {
             Self::Mark => meta(NFT_META_MARK, into),
             Self::ConntrackDirection => conntrack(NFT_CT_DIRECTION, into),
             Self::ConntrackStatus => conntrack(NFT_CT_STATUS, into),
+            Self::ConntrackState => conntrack(NFT_CT_STATE, into),
+            Self::ConntrackMark => conntrack(NFT_CT_MARK, into),
             Self::Numgen(modulus) => random(*modulus, into),
 
             // The 32-bit registers overlay the 128-bit ones, so `NFT_REG_1` starts with the first.
@@ -183,7 +203,19 @@ impl Expr {
             Self::SetMark => set_mark(),
             Self::SetDestinationMac => set_destination_mac(),
             Self::Store(field) => store_header(field),
-            Self::DestinationNat => destination_nat(),
+            Self::DestinationNat => expression("nat", &nat(NFT_NAT_DNAT, Family::Ipv4)),
+            Self::SetConntrackMark => expression("ct", &set_conntrack(NFT_CT_MARK)),
+            Self::SetOriginalZone => set_original_zone(),
+            Self::StoreIpv4 { offset, length } => store_ipv4(*offset, *length),
+            Self::SourceNat(family) => expression("nat", &nat(NFT_NAT_SNAT, *family)),
+            Self::DestinationNatWithPort(family) => {
+                let body = nat(NFT_NAT_DNAT, *family).number(NFTA_NAT_REG_PROTO_MIN, NFT_REG_2);
+                expression("nat", &body)
+            }
+            Self::Duplicate => expression(
+                "dup",
+                &Attributes::new().number(NFTA_DUP_SREG_ADDR, NFT_REG_1),
+            ),
             Self::Masquerade => expression("masq", &Attributes::new()),
             Self::Counter => counter(),
 
@@ -324,12 +356,39 @@ fn set_destination_mac() -> Attributes {
     payload(NFTA_PAYLOAD_SREG, NFT_REG_1, NFT_PAYLOAD_LL_HEADER, 0, 6)
 }
 
-fn destination_nat() -> Attributes {
+fn nat(kind: u32, family: Family) -> Attributes {
+    Attributes::new()
+        .number(NFTA_NAT_TYPE, kind)
+        .number(NFTA_NAT_FAMILY, family as u32)
+        .number(NFTA_NAT_REG_ADDR_MIN, NFT_REG_1)
+}
+
+fn set_conntrack(key: u32) -> Attributes {
+    Attributes::new()
+        .number(NFTA_CT_SREG, NFT_REG_1)
+        .number(NFTA_CT_KEY, key)
+}
+
+fn set_original_zone() -> Attributes {
+    // `IP_CT_DIR_ORIGINAL` is 0.
+    expression(
+        "ct",
+        &set_conntrack(NFT_CT_ZONE).bytes(NFTA_CT_DIRECTION, &[0]),
+    )
+}
+
+fn store_ipv4(offset: u32, length: u32) -> Attributes {
+    // RFC 791, section 3.1.
+    const CHECKSUM_OFFSET: u32 = 10;
+
     let body = Attributes::new()
-        .number(NFTA_NAT_TYPE, NFT_NAT_DNAT)
-        .number(NFTA_NAT_FAMILY, Family::Ipv4 as u32)
-        .number(NFTA_NAT_REG_ADDR_MIN, NFT_REG_1);
-    expression("nat", &body)
+        .number(NFTA_PAYLOAD_SREG, NFT_REG_1)
+        .number(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_NETWORK_HEADER)
+        .number(NFTA_PAYLOAD_OFFSET, offset)
+        .number(NFTA_PAYLOAD_LEN, length)
+        .number(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET)
+        .number(NFTA_PAYLOAD_CSUM_OFFSET, CHECKSUM_OFFSET);
+    expression("payload", &body)
 }
 
 fn counter() -> Attributes {

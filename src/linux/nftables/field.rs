@@ -58,6 +58,11 @@ impl Field {
     pub const CONNTRACK_DIRECTION: Self = Self::new(Expr::ConntrackDirection, KeyType::Integer(1));
     /// The status bits of the packet's conntrack entry, in host byte order.
     pub const CONNTRACK_STATUS: Self = Self::new(Expr::ConntrackStatus, KeyType::Integer(4));
+    /// The packet's conntrack state, in host byte order: one bit each for invalid, established,
+    /// related and new.
+    pub const CONNTRACK_STATE: Self = Self::new(Expr::ConntrackState, KeyType::Integer(4));
+    /// The mark of the packet's conntrack entry.
+    pub const CONNTRACK_MARK: Self = Self::new(Expr::ConntrackMark, KeyType::Mark);
 
     const fn new(load: Expr, kind: KeyType) -> Self {
         Self { load, kind }

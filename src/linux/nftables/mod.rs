@@ -323,6 +323,22 @@ impl Batch {
         self.push(NFT_MSG_NEWCHAIN, FLAG_CREATE, body, what);
     }
 
+    /// Creates a base chain for the frames that arrive on `device`, in [`Family::Netdev`].
+    pub fn add_ingress_chain(&mut self, chain: &str, device: &str) {
+        let hook_attributes = Attributes::new()
+            .number(NFTA_HOOK_HOOKNUM, libc::NF_NETDEV_INGRESS as u32)
+            .number(NFTA_HOOK_PRIORITY, PRIORITY_FILTER as u32)
+            .text(NFTA_HOOK_DEV, device);
+        let body = self
+            .table_attribute()
+            .text(NFTA_CHAIN_NAME, chain)
+            .nested(NFTA_CHAIN_HOOK, &hook_attributes)
+            .number(NFTA_CHAIN_POLICY, NF_ACCEPT as u32)
+            .text(NFTA_CHAIN_TYPE, "filter");
+        let what = format!("chain {chain}");
+        self.push(NFT_MSG_NEWCHAIN, FLAG_CREATE, body, what);
+    }
+
     /// Deletes a chain and its rules. The chain must no longer be referenced.
     pub fn delete_chain(&mut self, chain: &str) {
         self.flush_chain(chain);

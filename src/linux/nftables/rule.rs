@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::constants::{NFT_REG_1, NFTA_LIST_ELEM};
-use super::expr::{Expr, Verdict};
+use super::constants::{NFT_REG_1, NFT_REG_SIZE, NFTA_LIST_ELEM};
+use super::expr::{Expr, Family, Verdict};
 use super::field::Field;
 use super::key_type::{KeyType, interface_name};
 use crate::linux::nfnetlink::{Attributes, octets};
@@ -231,6 +231,67 @@ impl Rule {
         self.lookup(key, map).with(Expr::DestinationNat)
     }
 
+    /// Translates the connection's destination to an address and a port, and accepts the packet.
+    pub fn dnat_to(self, address: IpAddr, port: u16) -> Self {
+        let port = Expr::Immediate(port.to_be_bytes().into());
+        self.with(Expr::Immediate(octets(address)))
+            .with(Expr::Append(NFT_REG_SIZE, Box::new(port)))
+            .with(Expr::DestinationNatWithPort(family_of(address.is_ipv6())))
+    }
+
+    /// Translates the connection's source to `address`, and accepts the packet.
+    pub fn snat_to(self, address: IpAddr) -> Self {
+        self.with(Expr::Immediate(octets(address)))
+            .with(Expr::SourceNat(family_of(address.is_ipv6())))
+    }
+
+    /// Like [`snat_to`](Self::snat_to), with the address that `map` has for the one in `field`, if
+    /// there is one.
+    pub fn snat_from(self, field: &Field, map: &str) -> Self {
+        self.lookup(std::slice::from_ref(field), map)
+            .with(Expr::SourceNat(family_of(field.kind == KeyType::Ipv6)))
+    }
+
+    /// Sets the packet's mark to the value of `field`.
+    pub fn copy_to_mark(self, field: &Field) -> Self {
+        self.load(field).with(Expr::SetMark)
+    }
+
+    /// Sets the mark of the packet's conntrack entry to the value of `field`.
+    pub fn set_conntrack_mark(self, field: &Field) -> Self {
+        self.load(field).with(Expr::SetConntrackMark)
+    }
+
+    /// Tracks the packet in the zone that the 16-bit `field` has. Replies need not be in that zone.
+    pub fn set_original_zone(self, field: &Field) -> Self {
+        self.load(field).with(Expr::SetOriginalZone)
+    }
+
+    /// Changes a field of the IPv4 header, other than an address. Newer kernels reject this in a
+    /// user namespace.
+    ///
+    /// # Panics
+    /// If `field` is not in the network header.
+    pub fn set_ipv4_field(self, field: &Field, value: impl Into<Vec<u8>>) -> Self {
+        let Expr::NetworkHeader { offset, length } = field.load else {
+            unreachable!("{field:?} is not in the network header");
+        };
+        self.with(Expr::Immediate(value.into()))
+            .with(Expr::StoreIpv4 { offset, length })
+    }
+
+    /// Sends an untracked copy of the packet along the route to `next_hop`, as if it came from this
+    /// host. An IPv4 copy has the flag "don't fragment".
+    pub fn duplicate_to(self, next_hop: IpAddr) -> Self {
+        self.with(Expr::Immediate(octets(next_hop)))
+            .with(Expr::Duplicate)
+    }
+
+    /// Like [`duplicate_to`](Self::duplicate_to), with the address in `field`.
+    pub fn duplicate_via(self, field: &Field) -> Self {
+        self.load(field).with(Expr::Duplicate)
+    }
+
     /// Translates the connection's source to the output interface's address, and accepts it.
     pub fn masquerade(self) -> Self {
         self.with(Expr::Masquerade)
@@ -300,4 +361,8 @@ impl Rule {
         self.0.push(expression);
         self
     }
+}
+
+fn family_of(is_ipv6: bool) -> Family {
+    if is_ipv6 { Family::Ipv6 } else { Family::Ipv4 }
 }

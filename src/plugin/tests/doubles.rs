@@ -5,6 +5,7 @@ use tokio::sync::mpsc;
 use crate::common::types::PeerId;
 use crate::docker::engine::Engine;
 use crate::docker::workloads::Workloads;
+use crate::gateway::Gateways;
 use crate::ipam::{self, Init, Ipam};
 use crate::mesh::MeshEvent;
 use crate::network::Networks;
@@ -17,6 +18,7 @@ pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksGuard, Ip
     let (ipam, ipam_guard) = IpamGuard::start();
     let drivers = Drivers {
         policy: Enforcer::in_memory(networks.clone()),
+        gateways: Gateways::in_memory(networks.clone()),
         workloads: Workloads::of_empty_host(engine.clone(), networks_guard.dir.path()),
         networks,
         ipam,

@@ -13,6 +13,7 @@ use crate::dns::{Binding, Dns, LocalChanges, LocalContainer};
 use crate::docker::mirror::{
     Container, ContainerChanges, Containers, Detail, Gateway, Mirror, Query,
 };
+use crate::gateway::OutsideAddresses;
 use crate::network::JoinedEndpoints;
 
 /// Publishes the names of local containers and of the host to weaveDNS, until shutdown.
@@ -23,6 +24,7 @@ pub(super) async fn watch(
     mut docker: Mirror,
     mut joined: watch::Receiver<JoinedEndpoints>,
     mut attached: watch::Receiver<AttachedEndpoints>,
+    mut outside: watch::Receiver<OutsideAddresses>,
     domain: DnsName,
     dns: Dns,
 ) {
@@ -37,9 +39,15 @@ pub(super) async fn watch(
     }
     names.handle_joined(&joined.borrow_and_update());
     names.handle_attached(&attached.borrow_and_update());
+    outside.mark_changed();
 
     loop {
-        names.handle_containers(docker.take_changes());
+        // An endpoint gets its outside address before Docker reports it.
+        let changes = docker.take_changes();
+        if outside.has_changed().unwrap_or(false) {
+            names.outside.clone_from(&outside.borrow_and_update());
+        }
+        names.handle_containers(changes);
 
         // Publish what is already known without waiting for the Engine.
         dns.update_containers(names.poll_changes());
@@ -77,6 +85,7 @@ struct Names {
     segments: BTreeMap<String, SegmentId>,
     attached: AttachedEndpoints,
     gateway: Gateway,
+    outside: OutsideAddresses,
     /// The containers that have changed since the last call to `poll_changes`.
     changed: BTreeSet<String>,
     queries: BTreeSet<Query>,
@@ -90,6 +99,7 @@ impl Names {
             segments: BTreeMap::new(),
             attached: AttachedEndpoints::new(),
             gateway: Gateway::new(),
+            outside: OutsideAddresses::new(),
             changed: BTreeSet::new(),
             queries: BTreeSet::new(),
         }
@@ -227,6 +237,10 @@ impl Names {
         // networks and on the gateway bridge.
         if let Some(addresses) = self.gateway.get(id) {
             local.source_addresses.extend(addresses);
+        }
+        for (endpoint, _) in container.endpoints() {
+            let outside = self.outside.get(&endpoint).into_iter().flatten();
+            local.source_addresses.extend(outside);
         }
         for attachment in &container.attachments {
             local.source_addresses.extend(attachment.addresses());

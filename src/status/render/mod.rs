@@ -8,6 +8,7 @@ mod multicast;
 mod networks;
 mod plugin;
 mod policy;
+mod ports;
 mod proxy;
 mod settings;
 mod text;
@@ -53,6 +54,8 @@ pub(crate) enum Section {
     Flows,
     /// Virtual IPs of swarm services.
     Services,
+    /// Ports that are published on every host, and their containers.
+    Ports,
     /// IP address ownership and usage per peer.
     Ipam,
     /// weaveDNS listener, statistics and entries.
@@ -181,6 +184,7 @@ pub(crate) fn section(report: &Report, section: Section, style: Style) -> String
         Section::Policy => policy::policy,
         Section::Flows => policy::flows,
         Section::Services => networks::services,
+        Section::Ports => ports::ports,
         Section::Ipam => ipam::ipam,
         Section::Dns => dns::dns,
         Section::Proxy => proxy::proxy,

@@ -1,0 +1,97 @@
+//! The addresses that gateways use among themselves and towards the host.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+
+use super::version::Version;
+use crate::common::types::{Mac, PeerId};
+
+/// An address in both of the uplink's [subnets](Version::uplink), as its offset from their start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Slot(pub u16);
+
+impl Slot {
+    /// The host's own address.
+    pub(super) const HOST: Self = Self(1);
+
+    /// The addresses of the gateways. Each network needs another one, because Docker cannot give a
+    /// container the same gateway address on two interfaces.
+    pub(super) const GATEWAYS: RangeInclusive<u16> = 2..=254;
+
+    /// The outside addresses of routed containers, up to the end of the IPv4 subnet.
+    pub(super) const CONTAINERS: RangeInclusive<u16> = 256..=16_382;
+
+    /// Returns whether `address` is one of [`Self::CONTAINERS`].
+    pub(super) fn is_outside_address(address: IpAddr) -> bool {
+        let version = Version::of(address);
+        let first = Self(*Self::CONTAINERS.start()).address(version);
+        version.uplink().contains(&address) && address >= first
+    }
+
+    pub(super) fn address(self, version: Version) -> IpAddr {
+        match version.uplink().network() {
+            IpAddr::V4(start) => Ipv4Addr::from_bits(start.to_bits() + u32::from(self.0)).into(),
+            IpAddr::V6(start) => Ipv6Addr::from_bits(start.to_bits() + u128::from(self.0)).into(),
+        }
+    }
+
+    /// Returns the address by which a neighbour on the uplink bridge routes through this slot.
+    pub(super) fn next_hop(self, version: Version) -> IpAddr {
+        match version {
+            Version::V4 => self.address(version),
+            Version::V6 => link_local(self.0.into()),
+        }
+    }
+
+    /// Returns the MAC address on the uplink bridge. It is fixed, so that the neighbours' entries
+    /// stay valid if a device is recreated.
+    pub(super) fn mac(self) -> Mac {
+        let [high, low] = self.0.to_be_bytes();
+        Mac::new([0x06, 0x76, 0, 0, high, low])
+    }
+}
+
+/// Identifies a host's gateway on a transit segment.
+///
+/// The number is the end of the gateway's MAC address, the mark of the connections that arrive from
+/// it, and the routing table for their replies. It is a hash of the peer's ID, so marks stay valid
+/// across restarts without any allocation. With 27 bits, a collision among 100 hosts has a
+/// probability of 1 in 27,000.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Station(u32);
+
+impl Station {
+    /// The offset in an Ethernet header at which the sender's [`mark`](Self::mark) starts.
+    pub(super) const MARK_OFFSET: u32 = 8;
+
+    pub(super) fn of(peer: PeerId) -> Self {
+        // A peer's ID is itself a hash.
+        let [a, b, c, d, ..] = *peer.as_bytes();
+        Self(u32::from_be_bytes([0xf0 | (a & 0x07), b, c, d]))
+    }
+
+    pub(super) fn mac(self) -> Mac {
+        let [a, b, c, d] = self.0.to_le_bytes();
+        Mac::new([0x06, 0x77, a, b, c, d])
+    }
+
+    /// Returns the end of the MAC address as the kernel loads it into a mark.
+    pub(super) fn mark(self) -> u32 {
+        u32::from_ne_bytes(self.0.to_le_bytes())
+    }
+
+    /// Returns a placeholder that routes can name as their next hop. It never appears in a packet.
+    /// The IPv4 address is in a reserved range (RFC 1112, section 4), which no backend uses.
+    pub(super) fn next_hop(self, version: Version) -> IpAddr {
+        match version {
+            Version::V4 => Ipv4Addr::from_bits(self.0).into(),
+            Version::V6 => link_local(self.0),
+        }
+    }
+}
+
+fn link_local(number: u32) -> IpAddr {
+    Ipv6Addr::from_bits((0xfe80 << 112) | u128::from(number)).into()
+}

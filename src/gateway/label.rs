@@ -1,0 +1,278 @@
+//! What a container's labels ask of a gateway.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use ipnet::IpNet;
+use thiserror::Error;
+
+use crate::common::subnet::overlap;
+use crate::common::types::{ParseError, as_text, parse_bool};
+use crate::policy::{LabelMap, Protocol, Workload};
+
+/// The container label that lists the ports to publish on every host.
+pub(crate) const PUBLISH: &str = "works.weave.publish";
+
+/// The container label and network option that routes containers through a gateway.
+pub(crate) const GATEWAY: &str = "works.weave.gateway";
+
+/// The labels that make up a [`Request`].
+pub(crate) const GATEWAY_LABELS: [&str; 2] = [PUBLISH, GATEWAY];
+
+/// Maximum number of entries in a label. Each costs every host one socket for each of its
+/// addresses.
+const MAX_ENTRIES: usize = 100;
+
+const ENTRY_FORMAT: &str = "[ADDRESS|SUBNET:]PUBLISHED[:TARGET][/tcp|udp], with ports from 1 to \
+                            65535 and IPv6 addresses in brackets";
+
+/// A published port. The text form is `[ADDRESS|SUBNET:]NUMBER/PROTOCOL`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Port {
+    pub number: u16,
+    pub protocol: Protocol,
+    /// Selects the hosts' addresses at which the port is open. `None` selects all.
+    pub subnet: Option<IpNet>,
+}
+
+/// What a container asks for. The default asks for nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Request {
+    /// The container's name.
+    pub(super) container: String,
+    /// The name that all replicas of the container have in common.
+    pub(super) service: String,
+    /// Whether to route the container through a gateway. `None` leaves that to its network.
+    pub is_routed: Option<bool>,
+    /// The published ports, each with the container's own port.
+    pub ports: Vec<(Port, u16)>,
+}
+
+/// A malformed label.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("invalid label {key} on container {container}: {source}")]
+pub(crate) struct LabelError {
+    key: &'static str,
+    container: String,
+    source: ParseError,
+}
+
+impl Request {
+    /// Interprets a container's labels. Those that its `image` has too are ignored, because the
+    /// author of an image must not be able to open a port on every host.
+    ///
+    /// # Errors
+    /// Fails if a label is malformed, or if the two contradict each other.
+    pub(crate) fn new(name: &str, labels: &LabelMap, image: &LabelMap) -> Result<Self, LabelError> {
+        let own = |key: &str| labels.get(key).filter(|own| image.get(key) != Some(own));
+        let invalid = |key, source| LabelError {
+            key,
+            container: name.to_owned(),
+            source,
+        };
+
+        let ports = own(PUBLISH).map(|text| parse_list(text)).transpose();
+        let ports = ports.map_err(|error| invalid(PUBLISH, error))?;
+        let ports = ports.unwrap_or_default();
+
+        let is_routed = own(GATEWAY).map(|text| parse_bool(text)).transpose();
+        let mut is_routed = is_routed.map_err(|error| invalid(GATEWAY, error))?;
+        if !ports.is_empty() && is_routed.replace(true) == Some(false) {
+            let error = ParseError::new("true, since the container publishes ports", "false");
+            return Err(invalid(GATEWAY, error));
+        }
+
+        let identity = Workload::new(name, labels, image).identity;
+        Ok(Self {
+            container: name.to_owned(),
+            service: identity.map_or_else(|| name.to_owned(), |identity| identity.to_string()),
+            is_routed,
+            ports,
+        })
+    }
+}
+
+impl Port {
+    /// Returns whether the port is meant to be open at this address of a host.
+    pub(crate) fn includes(&self, address: IpAddr) -> bool {
+        self.subnet.is_none_or(|subnet| subnet.contains(&address))
+    }
+
+    /// Returns whether a packet could be meant for both ports.
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        let shares_address = match (self.subnet, other.subnet) {
+            (Some(own), Some(other)) => overlap(&own, &other),
+            _ => true,
+        };
+        self.number == other.number && self.protocol == other.protocol && shares_address
+    }
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(subnet) = self.subnet {
+            let text = if subnet.prefix_len() == subnet.max_prefix_len() {
+                subnet.addr().to_string()
+            } else {
+                subnet.to_string()
+            };
+            match subnet {
+                IpNet::V4(_) => write!(f, "{text}:")?,
+                IpNet::V6(_) => write!(f, "[{text}]:")?,
+            }
+        }
+
+        match self.protocol {
+            Protocol::Tcp => write!(f, "{}/tcp", self.number),
+            Protocol::Udp => write!(f, "{}/udp", self.number),
+        }
+    }
+}
+
+impl FromStr for Port {
+    type Err = ParseError;
+
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        let (port, _) = parse_entry(text).ok_or_else(|| ParseError::new(ENTRY_FORMAT, text))?;
+        Ok(port)
+    }
+}
+
+as_text!(Port);
+
+/// Parses the value of [`PUBLISH`]. Entries are separated by commas or spaces.
+fn parse_list(text: &str) -> Result<Vec<(Port, u16)>, ParseError> {
+    let mut ports: Vec<(Port, u16)> = Vec::new();
+    let entries = text.split(|c: char| c == ',' || c.is_whitespace());
+    for entry in entries.filter(|entry| !entry.is_empty()) {
+        let (port, target) =
+            parse_entry(entry).ok_or_else(|| ParseError::new(ENTRY_FORMAT, entry))?;
+        if ports.iter().any(|(other, _)| other.overlaps(&port)) {
+            return Err(ParseError::new("each port only once", entry));
+        }
+        if ports.len() == MAX_ENTRIES {
+            return Err(ParseError::new("at most 100 entries", entry));
+        }
+        ports.push((port, target));
+    }
+    Ok(ports)
+}
+
+fn parse_entry(entry: &str) -> Option<(Port, u16)> {
+    let (rest, protocol) = match entry.strip_suffix("/udp") {
+        Some(rest) => (rest, Protocol::Udp),
+        None => (entry.strip_suffix("/tcp").unwrap_or(entry), Protocol::Tcp),
+    };
+
+    let (subnet, numbers) = if let Some(bracketed) = rest.strip_prefix('[') {
+        let (subnet, numbers) = bracketed.split_once("]:")?;
+        (Some(parse_subnet(subnet)?), numbers)
+    } else if rest.contains('.') {
+        let (subnet, numbers) = rest.split_once(':')?;
+        (Some(parse_subnet(subnet)?), numbers)
+    } else {
+        (None, rest)
+    };
+
+    let parse_number = |text: &str| text.parse::<u16>().ok().filter(|number| *number != 0);
+    let (number, target) = numbers.split_once(':').unwrap_or((numbers, numbers));
+    let port = Port {
+        number: parse_number(number)?,
+        protocol,
+        subnet,
+    };
+    Some((port, parse_number(target)?))
+}
+
+/// Parses a subnet or an address. As with `docker run -p`, the unspecified address stands for all
+/// addresses of its IP version.
+fn parse_subnet(text: &str) -> Option<IpNet> {
+    match text.parse::<IpAddr>() {
+        Ok(address) if address.is_unspecified() => IpNet::new(address, 0).ok(),
+        Ok(address) => Some(address.into()),
+        Err(_) => text.parse::<IpNet>().ok().map(|subnet| subnet.trunc()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(own: &[(&str, &str)], image: &[(&str, &str)]) -> Result<Request, LabelError> {
+        let map = |pairs: &[(&str, &str)]| -> LabelMap {
+            let pairs = pairs.iter();
+            pairs.map(|(k, v)| (k.to_string(), v.to_string())).collect()
+        };
+        Request::new("web", &map(&[image, own].concat()), &map(image))
+    }
+
+    #[test]
+    fn entries_are_parsed() {
+        for (entry, port, target) in [
+            ("80", "80/tcp", 80),
+            ("443:8443/tcp", "443/tcp", 8443),
+            ("53/udp", "53/udp", 53),
+            ("127.0.0.1:80", "127.0.0.1:80/tcp", 80),
+            ("0.0.0.0:80:81", "0.0.0.0/0:80/tcp", 81),
+            ("10.1.2.3/8:53:54/udp", "10.0.0.0/8:53/udp", 54),
+            ("[2001:db8::1]:80", "[2001:db8::1]:80/tcp", 80),
+            ("[2001:db8::/32]:80:81", "[2001:db8::/32]:80/tcp", 81),
+        ] {
+            let (parsed, parsed_target) = parse_entry(entry).unwrap();
+            assert_eq!((parsed.to_string().as_str(), parsed_target), (port, target));
+            assert_eq!(port.parse(), Ok(parsed));
+        }
+    }
+
+    #[test]
+    fn malformed_lists_are_refused() {
+        let too_many = Vec::from_iter((1..=101).map(|port| port.to_string())).join(",");
+        for text in [
+            "http",
+            "0",
+            "65536",
+            "80:",
+            "80:81:82",
+            "80-90",
+            "80/sctp",
+            "10.0.0.1",
+            "::1:80",
+            "[::1]",
+            "host.example:80",
+            "80, 10.0.0.0/8:80:81",
+            &too_many,
+        ] {
+            assert!(parse_list(text).is_err(), "{text}");
+        }
+
+        let disjoint = "80/udp 10.0.0.1:80, 10.0.0.2:80:81,[::]:80,";
+        assert_eq!(parse_list(disjoint).unwrap().len(), 4);
+    }
+
+    #[test]
+    fn publishing_needs_the_gateway() {
+        assert_eq!(request(&[], &[]).unwrap().is_routed, None);
+        assert_eq!(request(&[(PUBLISH, "")], &[]).unwrap().is_routed, None);
+        assert_eq!(
+            request(&[(PUBLISH, "1")], &[]).unwrap().is_routed,
+            Some(true)
+        );
+
+        let error = request(&[(PUBLISH, "80"), (GATEWAY, "no")], &[]).unwrap_err();
+        assert!(
+            error
+                .to_string()
+                .contains("works.weave.gateway on container web")
+        );
+    }
+
+    #[test]
+    fn the_labels_of_an_image_ask_for_nothing() {
+        let inherited = request(&[], &[(PUBLISH, "80"), (GATEWAY, "maybe")]).unwrap();
+        assert_eq!((inherited.is_routed, inherited.ports), (None, Vec::new()));
+
+        let confirmed = request(&[(PUBLISH, "80,")], &[(PUBLISH, "80")]).unwrap();
+        assert_eq!(confirmed.ports.len(), 1);
+    }
+}

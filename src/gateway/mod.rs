@@ -1,0 +1,86 @@
+//! Gateways: ports that are published on every host, and containers with a single interface.
+//!
+//! A *gateway* is a router in a network namespace of its own, one for each network and host. It has
+//! nothing to do with Docker's `docker_gwbridge`, which it replaces for its *routed* containers.
+//!
+//! ```text
+//!  routed container -- segment's bridge --[segment]  gateway  [uplink]-- bridge weave-gw -- host
+//!                                                   [transit]
+//!                                                       |
+//!                                  transit segment, to the network's gateways on other hosts
+//! ```
+//!
+//! - **Outbound.** A routed container has its default route through the gateway, which translates
+//!   it to an *outside address* of its own. Docker masquerades that, because the uplink bridge
+//!   belongs to one of its networks.
+//! - **Inbound.** The host passes the packets for a published port to the gateway. That picks a
+//!   *backend* and translates the destination, but not the source.
+//! - **Between hosts.** If the backend is elsewhere, its own gateway delivers the packet, and
+//!   remembers where it came from. Replies follow the container's default route.
+//!
+//! Containers are not on the transit segment, so they can neither pose as another gateway nor read
+//! its traffic. Everything that a gateway delivers passes the container's bridge port, and thus
+//! network policy.
+//!
+//! [`state`] is the pure core, which derives a [`layout`] for each gateway. [`kernel`] applies
+//! those, and [`Gateways`] is the entry point.
+
+mod addresses;
+mod guard;
+mod host_rules;
+mod kernel;
+mod label;
+mod layout;
+mod namespace;
+mod ports;
+mod record;
+mod rules;
+mod shell;
+mod sockets;
+mod state;
+mod status;
+#[cfg(test)]
+mod tests;
+mod transit;
+mod uplink;
+mod version;
+
+use std::io;
+
+use thiserror::Error;
+
+pub(crate) use self::kernel::{is_gateway_port, remove_all};
+pub(crate) use self::label::{GATEWAY, GATEWAY_LABELS, LabelError, PUBLISH, Request};
+pub(crate) use self::shell::{Dependencies, Gateways, NoGateway};
+pub(crate) use self::state::{Config, OutsideAddresses};
+#[cfg(test)]
+pub(crate) use self::status::BackendStatus;
+pub(crate) use self::status::PortStatus;
+pub(crate) use self::transit::is_transit_network;
+pub(crate) use self::uplink::{UPLINK_NETWORK, UplinkNetwork};
+use crate::linux::netlink::NetlinkError;
+use crate::linux::nftables::NftError;
+use crate::network::NetworkError;
+
+/// The reason why a gateway does not work.
+#[derive(Debug, Error)]
+pub(crate) enum GatewayError {
+    /// A namespace or one of its parameters is inaccessible.
+    #[error("cannot configure a network namespace: {0}")]
+    Namespace(#[from] io::Error),
+    /// The kernel rejected a device, an address or a route.
+    #[error("cannot configure its devices and routes: {0}")]
+    Devices(#[from] NetlinkError),
+    /// The kernel rejected the rules.
+    #[error(transparent)]
+    Rules(#[from] NftError),
+    /// A device that another part of the daemon creates does not exist.
+    #[error("device {0} does not exist")]
+    Missing(String),
+    /// The transit segment could not be joined.
+    #[error("cannot connect it to other hosts: {0}")]
+    Transit(#[from] NetworkError),
+    /// All addresses of this kind are in use.
+    #[error("this host has too many {0}")]
+    Exhausted(&'static str),
+}

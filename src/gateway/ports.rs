@@ -1,0 +1,139 @@
+//! Decides which service gets a port, and which of its backends get new connections.
+//!
+//! All hosts decide alike, because they have the same records.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::label::Port;
+use super::layout::Socket;
+use super::record::Backend;
+use super::version::Version;
+use crate::common::types::{PeerId, SegmentId};
+
+/// A backend, and where it is.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Located<'a> {
+    pub segment: &'a SegmentId,
+    pub peer: PeerId,
+    pub distance: Distance,
+    pub backend: &'a Backend,
+}
+
+/// How good a choice a backend's host is, starting with the best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Distance {
+    Local,
+    Reachable,
+    /// The host has either failed, or is restarting its daemon and still forwards.
+    Unreachable,
+    /// The host's gateway is not on the transit segment.
+    Disconnected,
+}
+
+/// A port as one service claims it.
+#[derive(Debug, Clone)]
+pub(super) struct Publication<'a> {
+    pub port: Port,
+    pub segment: &'a SegmentId,
+    pub service: &'a str,
+    pub rank: u64,
+    /// The backends, each with its own port.
+    pub backends: Vec<(Located<'a>, u16)>,
+    /// The service that has the port instead, and one of its containers.
+    pub winner: Option<(&'a str, &'a str)>,
+}
+
+/// Groups the claims of all backends by service, and resolves the conflicts between them.
+pub(super) fn resolve<'a>(backends: &[Located<'a>]) -> Vec<Publication<'a>> {
+    let mut grouped = BTreeMap::new();
+    for located in backends {
+        let service = located.backend.service.as_str();
+        for claim in &located.backend.claims {
+            let publication = grouped
+                .entry((claim.port, service, located.segment))
+                .or_insert_with(|| Publication {
+                    port: claim.port,
+                    segment: located.segment,
+                    service,
+                    rank: claim.rank,
+                    backends: Vec::new(),
+                    winner: None,
+                });
+            publication.rank = publication.rank.min(claim.rank);
+            publication.backends.push((*located, claim.target));
+        }
+    }
+
+    // The sort is stable, so the order of the map breaks ties.
+    let mut all: Vec<_> = grouped.into_values().collect();
+    all.sort_by_key(|claimed| (claimed.port.number, claimed.port.protocol, claimed.rank));
+    for index in 0..all.len() {
+        let port = all[index].port;
+        let earlier = all[..index].iter().rev();
+        let winner = earlier
+            .take_while(|other| other.port.number == port.number)
+            .find(|other| other.winner.is_none() && other.port.overlaps(&port))
+            .map(|other| (other.service, other.container()));
+        all[index].winner = winner;
+    }
+    all
+}
+
+/// Returns the rank for a new claim of a service.
+pub(super) fn rank(all: &[Publication<'_>], segment: &SegmentId, service: &str, port: Port) -> u64 {
+    let mut highest = 0;
+    for other in all.iter().filter(|other| other.port.overlaps(&port)) {
+        if (other.port, other.segment, other.service) == (port, segment, service) {
+            return other.rank;
+        }
+        highest = highest.max(other.rank);
+    }
+    highest.saturating_add(1)
+}
+
+impl<'a> Publication<'a> {
+    /// Returns the name of one of the containers, preferably a local one.
+    pub(super) fn container(&self) -> &'a str {
+        let all = self.backends.iter().map(|(located, _)| located);
+        let nearest = all.min_by_key(|located| located.distance);
+        nearest.map_or(self.service, |located| located.backend.container.as_str())
+    }
+
+    /// Returns whether any backend has an address of this version.
+    pub(super) fn has_version(&self, version: Version) -> bool {
+        self.sockets(version).next().is_some()
+    }
+
+    /// Returns the sockets of all backends.
+    pub(super) fn sockets(&self, version: Version) -> impl Iterator<Item = (Located<'a>, Socket)> {
+        self.backends.iter().filter_map(move |(located, target)| {
+            let mut addresses = located.backend.addresses.iter().copied();
+            let address: IpAddr = addresses.find(|address| version.has(*address))?;
+            let socket = Socket {
+                address,
+                protocol: self.port.protocol,
+                port: *target,
+            };
+            Some((*located, socket))
+        })
+    }
+
+    /// Returns the ready backends, with the nearest first. Those on unreachable hosts are included
+    /// only if there are no others.
+    pub(super) fn usable(&self, version: Version) -> Vec<(Distance, Socket)> {
+        let mut usable = Vec::new();
+        for (located, socket) in self.sockets(version) {
+            if located.backend.is_ready && located.distance != Distance::Disconnected {
+                usable.push((located.distance, socket));
+            }
+        }
+
+        let is_certain = |(distance, _): &(Distance, Socket)| *distance <= Distance::Reachable;
+        if usable.iter().any(is_certain) {
+            usable.retain(is_certain);
+        }
+        usable.sort_unstable();
+        usable
+    }
+}

@@ -1,0 +1,64 @@
+//! The gossip record of a gateway that takes part in publishing ports.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::label::Port;
+use crate::common::types::SegmentId;
+use crate::mesh::{Key, Kind};
+
+/// A host's gateway for one network. Keyed by the network's segment.
+///
+/// One record holds all backends, so that the first record of a rebooted host replaces them all.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct GatewayRecord {
+    /// The MTU of its interface on the transit segment in bytes, or `None` while it has none.
+    pub transit_mtu: Option<u16>,
+    /// The ports that the host accepts for this network.
+    pub open: BTreeSet<Port>,
+    pub backends: Vec<Backend>,
+}
+
+/// A container that publishes ports.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Backend {
+    pub container: String,
+    /// The name under which replicas on one network share their ports.
+    pub service: String,
+    pub addresses: Vec<IpAddr>,
+    /// The MTU of its interface in bytes.
+    pub mtu: u16,
+    /// Whether its network has the option `encrypted`.
+    pub is_encrypted: bool,
+    /// Whether it is running, healthy and not being stopped.
+    pub is_ready: bool,
+    pub claims: Vec<Claim>,
+}
+
+/// An entry of a backend's label.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Claim {
+    pub port: Port,
+    /// The port in the container.
+    pub target: u16,
+    /// A logical clock. A replica copies that of its service, and a newcomer exceeds those of its
+    /// rivals. The lowest wins, so a port stays with the service that has it.
+    pub rank: u64,
+}
+
+impl GatewayRecord {
+    pub(super) fn key(segment: &SegmentId) -> Key {
+        Key::new(Kind::GATEWAY, segment.as_str().to_owned())
+    }
+
+    /// Drops the addresses for which the kernel must not get a route.
+    pub(super) fn validated(mut self) -> Self {
+        for backend in &mut self.backends {
+            let is_special = |ip: &IpAddr| ip.is_unspecified() || ip.is_multicast();
+            backend.addresses.retain(|address| !is_special(address));
+        }
+        self
+    }
+}

@@ -1,0 +1,270 @@
+//! The nftables rules in a gateway's namespace.
+//!
+//! A gateway forwards only two kinds of connections, with their replies and ICMP errors: from a
+//! routed container to the uplink, and from the uplink or the transit segment to a backend's
+//! published port. [`super::guard`] has verified the source of what arrives from the segment.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::addresses::Station;
+use super::layout::{FROM_UPLINK, Layout, Socket};
+use super::version::Version;
+use crate::firewall::port_filter::Ports;
+use crate::linux::nftables::{
+    Batch, ChainKind, Data, Element, Family, Field, Hook, KeyType, PRIORITY_DESTINATION_NAT,
+    PRIORITY_FILTER, PRIORITY_RAW, PRIORITY_SOURCE_NAT, Rule, Verdict,
+};
+use crate::linux::user_namespace;
+use crate::policy::Protocol;
+
+pub(super) const TABLE: &str = "weave-router";
+pub(super) const FAMILIES: &[Family] = &[Family::Ipv4, Family::Ipv6, Family::Netdev];
+
+/// The names of a gateway's interfaces.
+pub(super) const UPLINK: &str = "uplink";
+pub(super) const SEGMENT: &str = "segment";
+pub(super) const TRANSIT: &str = "transit";
+
+const LISTENERS: &str = "listeners";
+const TARGETS: &str = "targets";
+const REPLACEABLE: &str = "replaceable";
+const OUTSIDE: &str = "outside";
+
+/// Priority after connection tracking and before NAT (`NF_IP_PRI_MANGLE`).
+const PRIORITY_MANGLE: i32 = -150;
+
+/// The bits of [`Field::CONNTRACK_STATE`], and `IPS_ASSURED` and `IPS_DST_NAT`
+/// (linux/netfilter/nf_conntrack_common.h).
+const ESTABLISHED: u32 = 1 << 1;
+const RELATED: u32 = 1 << 2;
+const NEW: u32 = 1 << 3;
+const ASSURED: u32 = 1 << 2;
+const DESTINATION_NAT: u32 = 1 << 5;
+
+const TCP: u8 = Protocol::Tcp as u8;
+const UDP: u8 = Protocol::Udp as u8;
+const TCP_RESET: u8 = 0x04;
+
+/// Returns the contents of the table. `mesh` are the ports that containers must not reach.
+pub(super) fn table(layout: &Layout, mesh: Ports) -> Batch {
+    let mut batch = Batch::new(Family::Ipv4, TABLE);
+    for &version in layout.versions() {
+        batch.family = version.family();
+        batch.add_table();
+        remember_senders(&mut batch);
+        choose_backends(&mut batch, layout, version);
+        filter(&mut batch, layout, version);
+        translate_sources(&mut batch, layout, version);
+        close_mesh_ports(&mut batch, mesh);
+    }
+
+    // In a user namespace, newer kernels reject every rule that changes a packet.
+    if user_namespace::is_initial() {
+        allow_fragmentation(&mut batch);
+    }
+    batch
+}
+
+/// Marks each connection with where it came from, and routes its replies by that mark.
+fn remember_senders(batch: &mut Batch) {
+    // Two hosts can pass on connections that look alike, such as those from their 127.0.0.1. Zones
+    // keep them apart, and the kernel then gives one of them another source port.
+    let zone = Field::link(Station::MARK_OFFSET, KeyType::Integer(2));
+    batch.add_base_chain("zones", ChainKind::Filter, Hook::Prerouting, PRIORITY_RAW);
+    batch.add_rule("zones", &from(TRANSIT).set_original_zone(&zone));
+
+    let sender = Field::link(Station::MARK_OFFSET, KeyType::Mark);
+    batch.add_base_chain(
+        "marks",
+        ChainKind::Filter,
+        Hook::Prerouting,
+        PRIORITY_MANGLE,
+    );
+    batch.add_rules(
+        "marks",
+        [
+            reply().copy_to_mark(&Field::CONNTRACK_MARK).accept(),
+            state(NEW)
+                .and(&from(UPLINK))
+                .set_conntrack_mark(&Field::number(FROM_UPLINK)),
+            state(NEW).and(&from(TRANSIT)).set_conntrack_mark(&sender),
+        ],
+    );
+}
+
+/// Sends each new connection from the host to a random one of its listener's backends.
+fn choose_backends(batch: &mut Batch, layout: &Layout, version: Version) {
+    let mut by_backends = BTreeMap::<_, Vec<_>>::new();
+    for (listener, backends) in &layout.listeners {
+        if version.has(listener.address) {
+            by_backends.entry(backends).or_default().push(listener);
+        }
+    }
+
+    let key = version.destination_socket();
+    batch.add_verdict_map(LISTENERS, Field::key_type(&key));
+    for (index, (backends, listeners)) in by_backends.into_iter().enumerate() {
+        let chain = format!("backends-{index}");
+        batch.add_chain(&chain);
+        for (remaining, backend) in (1..=backends.len() as u32).rev().zip(backends) {
+            let is_chosen = Rule::new().equals(&Field::random(remaining), [0; 4]);
+            batch.add_rule(&chain, &is_chosen.dnat_to(backend.address, backend.port));
+        }
+
+        let goto = Data::Verdict(Verdict::Goto(chain));
+        let elements = listeners.iter().map(|l| l.element().to(goto.clone()));
+        batch.add_elements(LISTENERS, &Vec::from_iter(elements));
+    }
+
+    let priority = PRIORITY_DESTINATION_NAT;
+    batch.add_base_chain("destinations", ChainKind::Nat, Hook::Prerouting, priority);
+    batch.add_rule("destinations", &from(UPLINK).dispatch(&key, LISTENERS));
+}
+
+fn filter(batch: &mut Batch, layout: &Layout, version: Version) {
+    add_sockets(batch, TARGETS, &layout.targets, version);
+    add_sockets(batch, REPLACEABLE, &layout.replaceable, version);
+
+    // A backend refuses connections before it listens and once it shuts down, at moments that
+    // Docker does not report in time. Its reset has already removed the connection's entry, so the
+    // client's retransmission is free to go to another backend.
+    let source_socket = [version.source(), Field::PROTOCOL, Field::SOURCE_PORT];
+    let refusal = Rule::new()
+        .bits_equal(&Field::CONNTRACK_STATUS, &ASSURED.to_ne_bytes(), &[0; 4])
+        .protocol(TCP)
+        .any_bit(&Field::TCP_FLAGS, &[TCP_RESET])
+        .in_set(&source_socket, REPLACEABLE);
+    batch.add_chain("to-client");
+    batch.add_rules(
+        "to-client",
+        [
+            // The route to the gateway that the request came from is missing.
+            Rule::new()
+                .differs(&Field::MARK, FROM_UPLINK.to_ne_bytes())
+                .count_and_drop(),
+            refusal.count_and_drop(),
+            Rule::new().accept(),
+        ],
+    );
+
+    let to_target = Rule::new().in_set(&version.destination_socket(), TARGETS);
+    let is_translated =
+        Rule::new().any_bit(&Field::CONNTRACK_STATUS, &DESTINATION_NAT.to_ne_bytes());
+    let outbound = from(SEGMENT)
+        .and(&to(UPLINK))
+        .not_in_subnet(&version.destination(), version.loopback());
+
+    let mut rules = Vec::new();
+    for interface in [UPLINK, SEGMENT, TRANSIT] {
+        rules.push(from(interface).and(&to(interface)).count_and_drop());
+    }
+    let is_tracked = (NEW | ESTABLISHED | RELATED).to_ne_bytes();
+    rules.extend([
+        // Nothing would translate such a packet.
+        Rule::new()
+            .bits_equal(&Field::CONNTRACK_STATE, &is_tracked, &[0; 4])
+            .count_and_drop(),
+        reply().and(&to(UPLINK)).goto("to-client"),
+        reply().accept(),
+        state(RELATED).accept(),
+        outbound.accept(),
+        // Every packet is checked, because a connection can outlive its backend.
+        from(UPLINK).and(&is_translated).and(&to_target).accept(),
+        from(TRANSIT).and(&to(SEGMENT)).and(&to_target).accept(),
+        Rule::new().count_and_drop(),
+    ]);
+    batch.add_base_chain("forward", ChainKind::Filter, Hook::Forward, PRIORITY_FILTER);
+    batch.add_rules("forward", rules);
+}
+
+fn translate_sources(batch: &mut Batch, layout: &Layout, version: Version) {
+    let mut elements = Vec::new();
+    for (address, outside) in layout.outside_addresses() {
+        if version.has(address) {
+            elements.push(Element::address(address).to(Data::Address(outside)));
+        }
+    }
+    batch.add_map(OUTSIDE, version.key_type(), version.key_type());
+    batch.add_elements(OUTSIDE, &elements);
+
+    let mut rules = vec![
+        to(UPLINK).snat_from(&version.source(), OUTSIDE),
+        to(UPLINK).count_and_drop(),
+    ];
+
+    // A backend would not reply to these clients through the gateway. Worse, network policy could
+    // take them for containers.
+    let subnets = layout.subnets.iter().copied();
+    for subnet in subnets.chain([version.loopback()]) {
+        if version.has(subnet.addr()) {
+            let is_ambiguous = to(SEGMENT).in_subnet(&version.source(), subnet);
+            rules.push(is_ambiguous.snat_to(layout.slot.address(version)));
+        }
+    }
+
+    batch.add_base_chain(
+        "sources",
+        ChainKind::Nat,
+        Hook::Postrouting,
+        PRIORITY_SOURCE_NAT,
+    );
+    batch.add_rules("sources", rules);
+}
+
+/// Keeps containers away from the ports of the mesh and of VXLAN, on any host.
+///
+/// This includes UDP replies, which leave with the host's own address: an accomplice could forge a
+/// request from a peer's VXLAN port. The chain follows NAT, which has copied the headers, so the
+/// sender can no longer change them.
+fn close_mesh_ports(batch: &mut Batch, mesh: Ports) {
+    let request = Rule::new().equals(&Field::CONNTRACK_DIRECTION, [0]);
+    let closed = [
+        Rule::new().destination_port(UDP, mesh.control),
+        Rule::new().destination_port(UDP, mesh.vxlan),
+        request.destination_port(TCP, mesh.control),
+    ];
+
+    let priority = PRIORITY_SOURCE_NAT + 10;
+    batch.add_base_chain("mesh", ChainKind::Filter, Hook::Postrouting, priority);
+    batch.add_rules("mesh", closed.map(|r| r.and(&to(UPLINK)).count_and_drop()));
+}
+
+/// Clears the flag "don't fragment" of UDP datagrams, which the host has set when it passed them
+/// on. A client that did not ask for it would not resend a datagram that is too large.
+///
+/// Newer kernels silently ignore this change in the hooks of the IP families.
+fn allow_fragmentation(batch: &mut Batch) {
+    let flags_and_offset = Field::network(6, KeyType::Integer(2));
+    let rule = Rule::new()
+        .ether_type(libc::ETH_P_IP)
+        .equals(&Field::network(9, KeyType::Protocol), [UDP])
+        .equals(&flags_and_offset, [0x40, 0])
+        .set_ipv4_field(&flags_and_offset, [0, 0]);
+
+    batch.family = Family::Netdev;
+    batch.add_table();
+    batch.add_ingress_chain("ingress", UPLINK);
+    batch.add_rule("ingress", &rule);
+}
+
+fn add_sockets(batch: &mut Batch, set: &str, sockets: &BTreeSet<Socket>, version: Version) {
+    let own = sockets.iter().filter(|socket| version.has(socket.address));
+    batch.add_set(set, Field::key_type(&version.destination_socket()));
+    batch.add_elements(set, &Vec::from_iter(own.map(Socket::element)));
+}
+
+fn from(interface: &str) -> Rule {
+    Rule::new().named(&Field::INPUT_INTERFACE, interface)
+}
+
+fn to(interface: &str) -> Rule {
+    Rule::new().named(&Field::OUTPUT_INTERFACE, interface)
+}
+
+fn reply() -> Rule {
+    Rule::new().equals(&Field::CONNTRACK_DIRECTION, [1])
+}
+
+fn state(bits: u32) -> Rule {
+    Rule::new().any_bit(&Field::CONNTRACK_STATE, &bits.to_ne_bytes())
+}

@@ -1,0 +1,511 @@
+//! The I/O layer around the state machine for gateways.
+//!
+//! Callers change the state under a lock. One task then brings the sockets, the kernel and the
+//! records in line with it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{io, mem};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::{MissedTickBehavior, timeout};
+use tracing::{debug, warn};
+
+use super::addresses::Station;
+use super::kernel::{self, Kernel, Results};
+use super::label::Request;
+use super::layout::{Layout, Socket};
+use super::record::GatewayRecord;
+use super::sockets::Reservations;
+use super::state::{Admission, Config, LINGER, Outcome, OutsideAddresses, State, Stored};
+use super::status::PortStatus;
+use super::uplink::UplinkNetwork;
+use super::{GatewayError, host_rules, transit};
+use crate::common::store::{Discard, Document, Store};
+use crate::common::task::blocking;
+use crate::common::tick;
+use crate::common::types::{EndpointId, NetworkId, SegmentId};
+use crate::common::warnings::{Warning, Warnings};
+use crate::firewall::port_filter::Ports;
+use crate::firewall::tables;
+use crate::linux::interfaces;
+use crate::linux::netns::NetNs;
+use crate::mesh::{Key, MeshEvent, MeshEvents};
+use crate::network::Networks;
+use crate::network::record::Record;
+
+/// The gateways and their containers. Without it, the containers must be restarted.
+const DOCUMENT: Document<Stored, Discard> = Document::new("gateways");
+
+/// Interval for repairs and retries, and for noticing new addresses of the host.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long a starting container waits for Docker to create the uplink network. After that, its
+/// first outbound packets may be lost.
+const UPLINK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a starting container waits for its ports to be opened on this host.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The reason why a container that needs a gateway must not start.
+#[derive(Debug, Error)]
+#[error(
+    "cannot set up the gateway for works.weave.publish or works.weave.gateway: {0}; see \
+     `weave status`"
+)]
+pub(crate) struct NoGateway(String);
+
+/// What the task needs besides the state.
+pub(crate) struct Dependencies<P> {
+    /// The namespace of the segments' bridges, or `None` if there is no datapath.
+    pub namespace: Option<NetNs>,
+    /// The host's `/run`.
+    pub run_dir: PathBuf,
+    /// The ports that routed containers must not reach.
+    pub mesh_ports: Ports,
+    /// The records of the kind `GATEWAY`.
+    pub mesh_events: MeshEvents,
+    /// Publishes or withdraws a record.
+    pub publish: P,
+    pub warnings: Warnings,
+}
+
+/// A cloneable handle to the gateways of this host.
+#[derive(Debug, Clone)]
+pub(crate) struct Gateways(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    station: Station,
+    networks: Networks,
+    store: Store,
+    state: Mutex<State>,
+    /// The callers that wait for the next update of the kernel.
+    waiting: Mutex<Vec<oneshot::Sender<Failures>>>,
+    wake: Notify,
+    outside_addresses: watch::Sender<OutsideAddresses>,
+    needed_uplink: watch::Sender<UplinkNetwork>,
+    /// `None` until Docker has reported its networks.
+    actual_uplink: watch::Sender<Option<UplinkNetwork>>,
+}
+
+/// The gateways that do not work, with the reasons.
+type Failures = BTreeMap<SegmentId, String>;
+
+/// The task that owns everything outside the process.
+struct Worker<P> {
+    shared: Arc<Shared>,
+    dependencies: Dependencies<P>,
+    /// `None` while there are no gateways, so that other hosts pay for no threads or sockets.
+    kernel: Option<Kernel>,
+    /// Whether the kernel may have gateways that the state does not.
+    has_leftovers: bool,
+    reservations: Reservations,
+    saved: Stored,
+    published: BTreeMap<SegmentId, GatewayRecord>,
+}
+
+impl Gateways {
+    /// How long an unused gateway is kept.
+    pub(crate) const LINGER: Duration = LINGER;
+
+    /// Restores the state from `store`, which must be cleared on reboot. Nothing happens until
+    /// [`run`](Self::run) is called.
+    pub(crate) fn new(config: Config, networks: Networks, store: Store) -> Self {
+        let station = Station::of(config.me);
+        let mut state = State::new(config, DOCUMENT.load(&store));
+        state.handle_ports(&networks.ports().borrow());
+
+        Self(Arc::new(Shared {
+            station,
+            networks,
+            store,
+            waiting: Mutex::default(),
+            wake: Notify::new(),
+            outside_addresses: watch::Sender::new(state.outside_addresses()),
+            needed_uplink: watch::Sender::new(state.uplink_network()),
+            actual_uplink: watch::Sender::new(None),
+            state: Mutex::new(state),
+        }))
+    }
+
+    /// Maintains the gateways until the mesh shuts down.
+    pub(crate) async fn run<P: Fn(Key, Option<Bytes>)>(self, dependencies: Dependencies<P>) {
+        let worker = Worker {
+            has_leftovers: !kernel::existing(&dependencies.run_dir).is_empty(),
+            saved: DOCUMENT.load(&self.0.store),
+            shared: self.0,
+            dependencies,
+            kernel: None,
+            reservations: Reservations::default(),
+            published: BTreeMap::new(),
+        };
+        worker.run().await;
+    }
+
+    /// Routes an endpoint that has joined `network` through a gateway, if its container or its
+    /// network asks for that. Returns the addresses for its default routes, if so.
+    ///
+    /// `mtu` is that of its interface, in bytes.
+    ///
+    /// # Errors
+    /// Fails if the gateway does not work. The caller must then remove the port.
+    pub(crate) async fn admit(
+        &self,
+        network: &NetworkId,
+        endpoint: &EndpointId,
+        mtu: u16,
+        request: &Request,
+    ) -> Result<Vec<IpAddr>, NoGateway> {
+        let shared = &self.0;
+        let Some(options) = shared.networks.spec(network).map(|spec| spec.options) else {
+            return Ok(Vec::new());
+        };
+        // Docker would install the default route even on an internal network.
+        if options.internal || !request.is_routed.unwrap_or(options.gateway) {
+            return Ok(Vec::new());
+        }
+
+        let Some(port) = shared.networks.ports().borrow().get(endpoint).cloned() else {
+            return Err(NoGateway(format!("endpoint {endpoint} has left")));
+        };
+        let admission = Admission {
+            endpoint,
+            port: &port,
+            mtu,
+            is_encrypted: options.encrypted,
+            request,
+        };
+        let admitted = shared.change(|state| state.handle_admit(&admission));
+        let addresses = admitted.map_err(|error| NoGateway(error.to_string()))?;
+
+        if let Some(reason) = shared.update().await.remove(&port.segment) {
+            return Err(NoGateway(reason));
+        }
+
+        // While Docker restarts, it reports nothing, and restores the network by itself.
+        let needed = *shared.needed_uplink.borrow();
+        let mut actual = shared.actual_uplink.subscribe();
+        let is_enough = actual.wait_for(|actual| actual.is_none_or(|actual| actual >= needed));
+        if timeout(UPLINK_TIMEOUT, is_enough).await.is_err() {
+            debug!("starting the container without the uplink network");
+        }
+        Ok(addresses)
+    }
+
+    /// Records whether Docker has given an endpoint its container's default route, and waits
+    /// briefly for its ports to be opened or closed.
+    pub(crate) async fn set_default_route(&self, endpoint: &EndpointId, has_it: bool) {
+        let handle = |state: &mut State| state.handle_default_route(endpoint, has_it);
+        if self.0.change(handle) {
+            let _ = timeout(PUBLISH_TIMEOUT, self.0.update()).await;
+        } else {
+            self.0.wake.notify_one();
+        }
+    }
+
+    /// Returns whether an endpoint has its container's default route, or `None` if it has no
+    /// gateway.
+    pub(crate) fn has_default_route(&self, endpoint: &EndpointId) -> Option<bool> {
+        self.0.state.lock().has_default_route(endpoint)
+    }
+
+    /// Sets the endpoints whose containers are ready for connections.
+    pub(crate) fn set_ready(&self, ready: &BTreeSet<EndpointId>) {
+        if self.0.state.lock().handle_ready(ready) {
+            self.0.wake.notify_one();
+        }
+    }
+
+    /// Subscribes to the addresses from which the host sees the routed containers.
+    pub(crate) fn outside_addresses(&self) -> watch::Receiver<OutsideAddresses> {
+        self.0.outside_addresses.subscribe()
+    }
+
+    /// Subscribes to what the uplink network must support.
+    pub(crate) fn needed_uplink(&self) -> watch::Receiver<UplinkNetwork> {
+        self.0.needed_uplink.subscribe()
+    }
+
+    /// Reports what Docker's uplink network supports.
+    pub(crate) fn set_uplink(&self, actual: UplinkNetwork) {
+        if self.0.actual_uplink.send_replace(Some(actual)) != Some(actual) {
+            self.0.wake.notify_one();
+        }
+    }
+
+    /// Returns the published ports of all hosts.
+    pub(crate) fn status(&self) -> Vec<PortStatus> {
+        self.0.state.lock().status()
+    }
+}
+
+impl Shared {
+    /// Changes the state, and notifies the subscribers.
+    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+
+        let outside = state.outside_addresses();
+        if *self.outside_addresses.borrow() != outside {
+            self.outside_addresses.send_replace(outside);
+        }
+        let uplink = state.uplink_network();
+        self.needed_uplink
+            .send_if_modified(|needed| mem::replace(needed, uplink) != uplink);
+        result
+    }
+
+    /// Waits until the kernel has the current state.
+    async fn update(&self) -> Failures {
+        let (done, failures) = oneshot::channel();
+        self.waiting.lock().push(done);
+        self.wake.notify_one();
+        match failures.await {
+            Ok(failures) => failures,
+            // The daemon is shutting down, and Docker must not be told that all is well.
+            Err(_) => std::future::pending().await,
+        }
+    }
+}
+
+impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
+    async fn run(mut self) {
+        // The gateways of a previous daemon keep working until the cached records are replayed.
+        loop {
+            match self.dependencies.mesh_events.recv().await {
+                Some(MeshEvent::Current) => break,
+                Some(event) => drop(self.shared.state.lock().handle_mesh_event(event)),
+                None => return,
+            }
+        }
+
+        // A saved ruleset may have brought back the host's table.
+        if !self.has_leftovers
+            && let Err(error) = blocking(|| tables::set(host_rules::rules(&[]))).await
+        {
+            debug!(%error, "failed to remove the rules for published ports");
+        }
+
+        let shared = Arc::clone(&self.shared);
+        let mut ports = shared.networks.ports();
+        let mut repairs = tick::interval(REPAIR_INTERVAL);
+        repairs.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut is_changed = true;
+        loop {
+            is_changed |= shared.change(|state| state.handle_ports(&ports.borrow_and_update()));
+            while let Ok(event) = self.dependencies.mesh_events.try_recv() {
+                is_changed |= shared.state.lock().handle_mesh_event(event);
+            }
+
+            if is_changed {
+                let waiting = mem::take(&mut *shared.waiting.lock());
+                let failures = self.update().await;
+                for caller in waiting {
+                    let _ = caller.send(failures.clone());
+                }
+            }
+
+            let needs_repairs = self.has_leftovers || !shared.state.lock().is_idle();
+            is_changed = tokio::select! {
+                () = shared.wake.notified() => true,
+                _ = repairs.tick(), if needs_repairs => true,
+                Ok(()) = ports.changed() => false,
+                event = self.dependencies.mesh_events.recv() => match event {
+                    Some(event) => shared.state.lock().handle_mesh_event(event),
+                    None => return,
+                },
+            };
+        }
+    }
+
+    /// Brings the sockets, the kernel, the records and the warnings in line with the state.
+    async fn update(&mut self) -> Failures {
+        let (reserved, mut port_problems) = self.reserve_sockets().await;
+        let layouts = self.shared.state.lock().plan(&reserved, Instant::now());
+        self.save().await;
+
+        let mut problems = self.join_transit(&layouts).await;
+        let mut failures = Failures::new();
+        let mut applied = Vec::new();
+        match self.apply(&layouts).await {
+            Ok(results) => {
+                self.reservations.retain(&reserved);
+                for (layout, (outcome, result)) in layouts.iter().zip(results) {
+                    if let Err(error) = result {
+                        failures.insert(layout.segment.clone(), error.to_string());
+                    }
+                    applied.push((layout, outcome));
+                }
+            }
+            Err(error) => {
+                debug!(%error, "failed to update the gateways");
+                for layout in &layouts {
+                    failures.insert(layout.segment.clone(), error.to_string());
+                    applied.push((layout, Outcome::default()));
+                }
+            }
+        }
+        self.release_transit(&layouts, &applied).await;
+        self.publish(&applied);
+
+        problems.extend(failures.clone());
+        port_problems.extend(self.shared.state.lock().conflicts());
+        let warnings = &self.dependencies.warnings;
+        warnings.note("gateways", gateway_warning(&problems));
+        warnings.note("published ports", port_warning(&port_problems));
+        failures
+    }
+
+    async fn reserve_sockets(&mut self) -> (BTreeSet<Socket>, Vec<String>) {
+        if !self.shared.state.lock().has_backends() {
+            return Default::default();
+        }
+        let addresses = blocking(interfaces::addresses).await;
+        let wanted = self.shared.state.lock().wanted_sockets(&addresses);
+        self.reservations.reserve(&wanted)
+    }
+
+    async fn save(&mut self) {
+        let stored = self.shared.state.lock().stored().clone();
+        if stored == self.saved {
+            return;
+        }
+
+        let (store, copy) = (self.shared.store.clone(), stored.clone());
+        match blocking(move || DOCUMENT.save(&store, &copy)).await {
+            Ok(()) => self.saved = stored,
+            Err(error) => warn!(%error, "failed to store the gateways; retrying"),
+        }
+    }
+
+    async fn join_transit(&mut self, layouts: &[Layout]) -> Failures {
+        let Shared {
+            networks, station, ..
+        } = &*self.shared;
+
+        let mut failures = Failures::new();
+        for Layout {
+            segment, transit, ..
+        } in layouts
+        {
+            if let Some(wanted) = transit
+                && let Err(error) =
+                    transit::join(networks, *station, segment, wanted.is_encrypted).await
+            {
+                failures.insert(segment.clone(), GatewayError::from(error).to_string());
+            }
+        }
+        failures
+    }
+
+    /// Leaves the transit segments that are no longer needed, and those on which the gateway has
+    /// lost its interface, so that the next update creates a new one.
+    async fn release_transit(&mut self, layouts: &[Layout], applied: &[(&Layout, Outcome)]) {
+        let networks = &self.shared.networks;
+        transit::leave_others(networks, layouts).await;
+
+        for (layout, outcome) in applied {
+            if layout.transit.is_some() && outcome.is_working && outcome.transit_mtu.is_none() {
+                networks.leave(transit::endpoint(&layout.segment)).await;
+            }
+        }
+    }
+
+    async fn apply(&mut self, layouts: &[Layout]) -> Result<Results, GatewayError> {
+        let mut results = Results::new();
+        if !layouts.is_empty() || self.has_leftovers {
+            self.has_leftovers = true;
+            results = self.apply_to_kernel(layouts.to_vec()).await?;
+        }
+
+        if layouts.is_empty() {
+            self.has_leftovers = false;
+            let kernel = self.kernel.take();
+            // Docker restores its network while it starts, and must not lose the bridge meanwhile.
+            let is_unused = *self.shared.actual_uplink.borrow() == Some(UplinkNetwork::Absent);
+            blocking(move || {
+                drop(kernel);
+                if is_unused && interfaces::names().contains(interfaces::UPLINK_BRIDGE) {
+                    return kernel::remove_uplink();
+                }
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(results)
+    }
+
+    async fn apply_to_kernel(&mut self, layouts: Vec<Layout>) -> Result<Results, GatewayError> {
+        let mut kernel = match self.kernel.take() {
+            Some(kernel) => kernel,
+            None => {
+                let namespace = self.dependencies.namespace.clone();
+                let namespace =
+                    namespace.ok_or_else(|| io::Error::other("there is no datapath"))?;
+                let run_dir = self.dependencies.run_dir.clone();
+                let mesh_ports = self.dependencies.mesh_ports;
+                blocking(move || Kernel::open(run_dir, &namespace, mesh_ports, tables::set)).await?
+            }
+        };
+
+        let (results, kernel) = blocking(move || (kernel.apply(&layouts), kernel)).await;
+        self.kernel = Some(kernel);
+        results
+    }
+
+    fn publish(&mut self, applied: &[(&Layout, Outcome)]) {
+        let records = self.shared.state.lock().records(applied);
+        let publish = &self.dependencies.publish;
+        for segment in self.published.keys() {
+            if !records.contains_key(segment) {
+                publish(GatewayRecord::key(segment), None);
+            }
+        }
+        for (segment, record) in &records {
+            if self.published.get(segment) != Some(record) {
+                publish(GatewayRecord::key(segment), Some(record.encode()));
+            }
+        }
+        self.published = records;
+    }
+}
+
+fn gateway_warning(failures: &Failures) -> Option<Warning> {
+    let mut problems = Vec::new();
+    for (segment, reason) in failures {
+        problems.push(format!(
+            "the gateway of segment {segment} does not work: {reason}"
+        ));
+    }
+
+    let remedy = "check that the kernel has the features that docs/publish.md lists; the daemon \
+                  keeps retrying";
+    (!problems.is_empty()).then(|| Warning::new(problems.join("; "), remedy))
+}
+
+fn port_warning(problems: &[String]) -> Option<Warning> {
+    let remedy = "free the port, or change the label works.weave.publish; the daemon keeps \
+                  retrying, and `weave status ports` shows where each port is open";
+    (!problems.is_empty()).then(|| Warning::new(problems.join("; "), remedy))
+}
+
+#[cfg(test)]
+impl Gateways {
+    /// Returns a handle without a task, for tests whose containers ask for no gateway.
+    pub(crate) fn in_memory(networks: Networks) -> Self {
+        let config = Config {
+            me: crate::common::types::PeerId::from_bytes([1; 16]),
+            allowed: Vec::new(),
+            has_dns: false,
+            has_ipv6: false,
+        };
+        Self::new(config, networks, Store::at("/nonexistent"))
+    }
+}

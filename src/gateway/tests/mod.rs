@@ -1,0 +1,4 @@
+//! Tests that span several files of the module.
+
+mod kernel;
+mod state;

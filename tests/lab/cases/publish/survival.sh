@@ -1,0 +1,71 @@
+#!/usr/bin/env bash
+# A published port survives restarts of the daemon, of Docker and of hosts, and is repaired after
+# other programs have interfered.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/publish.sh"
+
+launch_up 3
+outside_up
+local_network 3 web 10.40
+serve outside 7000 outside
+
+replica() { # N
+  d "$1" run -d --name web --network web --ip "10.40.$1.10" --restart always --label "$PUBLISH=80, 80/udp" \
+    --hostname "web$1" lab answer 0 >/dev/null
+}
+replica 2
+backend 2 echo web --label "$PUBLISH=81:80"
+assert_response "echo $CLIENT" outside "tcp $UNDERLAY.1 81"
+wait_for_preferred_transports
+
+echo '-- connections outlive the daemons, docker network prune and a flushed firewall'
+probe outside "hold $UNDERLAY.1 81 $WORK/stop" >"$WORK/inbound" &
+inbound=$!
+probe inside 2 echo "hold $CLIENT 7000 $WORK/stop" >"$WORK/outbound" &
+outbound=$!
+for file in inbound outbound; do wait_for 5 test -s "$WORK/$file"; done
+
+is_restarted() { local new; new=$(daemon_pid "$1") && [[ $new != "$2" ]] && has_connections "$1" 2; } # N OLD-PID
+for number in 1 2; do
+  old=$(daemon_pid $number)
+  on $number kill -9 "$old"
+  wait_for 10 is_restarted $number "$old"
+done
+restart_plugin 1
+wait_for 10 lists_port 1 '81/tcp echo 1/1 host1 host2 host3'
+touch "$WORK/stop"
+wait $inbound $outbound
+assert_eq "$(uniq -c "$WORK/inbound" | xargs)" "2 echo $CLIENT"
+assert_eq "$(uniq -c "$WORK/outbound" | xargs)" "2 outside $UNDERLAY.2"
+
+assert_contains "$(d 2 network prune -f)" weave_uplink
+assert_response "outside $UNDERLAY.2" inside 2 echo "tcp $CLIENT 7000 wait=2"
+
+on 1 sh -ec 'nft list table ip weave-publish >/run/saved.nft; unshare -n nft -f /run/saved.nft'
+on 1 sh -ec 'nft delete table ip weave-publish; ip link delete weave-gw; ip netns exec weave-gw2 nft flush ruleset'
+assert_response "echo $CLIENT" outside "tcp $UNDERLAY.1 81 wait=2"
+d 2 rm -f echo >/dev/null
+
+echo "-- a dead host's backends leave, and its UDP flows move"
+assert_response "web2 $CLIENT" outside "udp $UNDERLAY.1 80 source=5000"
+replica 3
+assert_response '10.40.2.10 10.40.3.10' outside "names $UNDERLAY.1 80"
+lab poweroff 2
+wait_for 15 lists_port 1 '80/tcp web 1/2 host1 host3'
+assert_response 10.40.3.10 outside "names $UNDERLAY.1 80"
+assert_response "web3 $CLIENT" outside "udp $UNDERLAY.1 80 source=5000"
+
+echo '-- Docker restarts the container while its API is unavailable'
+lab poweron 2
+assert_response 10.40.2.10 outside "names $UNDERLAY.2 80"
+assert_response '10.40.2.10 10.40.3.10' outside "names $UNDERLAY.1 80"
+lab dockerd 3 restart
+assert_response 10.40.3.10 outside "names $UNDERLAY.3 80"
+for number in 2 3; do
+  assert_eq "$(interfaces $number web)" eth0
+  assert_response "outside $UNDERLAY.$number" inside $number web "tcp $CLIENT 7000 wait=2"
+done
+
+for number in 1 2 3; do clean_host $number; done
+for number in 1 2 3; do wait_for 15 has_no_gateway $number; done
+launch_down

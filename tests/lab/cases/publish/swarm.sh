@@ -1,0 +1,51 @@
+#!/usr/bin/env bash
+# A stack publishes a port over an encrypted network, and a rolling update loses no connection.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/publish.sh"
+template=plugin
+
+swarm_up 3
+outside_up
+cat >"$WORK/stack.yaml" <<END
+version: "3.8"
+services:
+  web:
+    image: lab
+    command: answer 1
+    labels: {$PUBLISH: "443:80, 53:80/udp"}
+    ports: ["8080:80"]
+    deploy:
+      replicas: 2
+      placement: {constraints: [node.role == worker]}
+      update_config: {order: start-first}
+networks:
+  default: {driver: "$PLUGIN", driver_opts: {encrypted: ""}}
+END
+d 1 stack deploy --resolve-image never -c "$WORK/stack.yaml" shop >/dev/null
+wait_for 60 lists_port 1 '443/tcp shop/web 2/2 host1 host2 host3'
+
+for number in 1 2 3; do
+  assert_response "* $CLIENT" outside "tcp $UNDERLAY.$number 443"
+  assert_response "* $CLIENT" outside "udp $UNDERLAY.$number 53"
+  on $number ip -n weave -o link show type vxlan | { ! grep master; } || fail "host$number can send plaintext"
+done
+
+# Docker's routing mesh needs ip_vs, and hides the client.
+if [[ -e /proc/net/ip_vs ]]; then assert_response '10.0.0.* 10.0.0.*' outside "tcp $UNDERLAY.1 8080 wait=2"; fi
+
+echo '-- a rolling update'
+clients=()
+for number in 1 2; do
+  probe outside "repeat $UNDERLAY.$number 443 $WORK/stop" >"$WORK/client$number" &
+  clients+=($!)
+  wait_for 5 test -s "$WORK/client$number"
+done
+d 1 service update -d --force --no-resolve-image shop_web >/dev/null
+is_updated() { [[ $(d 1 service inspect -f '{{.UpdateStatus.State}}' shop_web) == completed ]]; }
+wait_for 60 is_updated
+touch "$WORK/stop"
+wait "${clients[@]}"
+for number in 1 2; do assert_eq "$(tail -n 1 "$WORK/client$number")" '0 failed' "connections through host$number"; done
+
+d 1 stack rm shop >/dev/null
+for number in 1 2 3; do wait_for 30 has_no_gateway $number; done
