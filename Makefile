@@ -29,7 +29,7 @@ ifneq ($(findstring command line,$(foreach name,$(DAEMON_SETTINGS),$(origin $(na
 $(error make takes no settings. After `make install`, run: WEAVE_PASSWORD='...' weave launch PEER...)
 endif
 
-.PHONY: help root deps demo-deps kernel-deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests-build other-tests clients engines lab-test own-engine-test test test-all test-rest page-test upgrade-test kernel-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-multicast bench-crowd bench-policy bench-publish bench-recovery fuzz
+.PHONY: help root deps demo-deps kernel-deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests-build other-tests clients engines lab-test own-engine-test test test-all test-rest page-test upgrade-test kernel-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-multicast bench-crowd bench-policy bench-recovery fuzz
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
@@ -171,9 +171,6 @@ bench-crowd: plugin ## measure the cost of many remote containers to one host (a
 
 bench-policy: plugin ## measure the cost of network policy (as root; OTHER=a binary without it to compare container starts with, CONTAINERS="10 100000")
 	tests/lab/measure/policy.sh plugin/rootfs/weave $(OTHER)
-
-bench-publish: $(if $(BUNDLE),,plugin) ## compare published ports and one-interface containers with Docker's -p and bridge (as root, on an idle machine)
-	tests/lab/measure/publish.sh
 
 bench-recovery: $(if $(BUNDLE),,plugin) ## measure failure detection and restart times, as stated in the documentation (as root, on an idle machine)
 	tests/lab/measure/recovery.sh

@@ -39,8 +39,6 @@ mod shell;
 mod sockets;
 mod state;
 mod status;
-#[cfg(test)]
-mod tests;
 mod transit;
 mod uplink;
 mod version;

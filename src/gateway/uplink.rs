@@ -91,6 +91,9 @@ impl Uplink {
             // Otherwise the bridge takes the MAC address of whichever port has the lowest.
             in_host.set_mac(bridge.index, Slot::HOST.mac())?;
             in_host.set_mtu(&[bridge.index], MAX_MTU)?;
+            // The kernel would ignore the response to an ARP request from a client's 127.0.0.1.
+            let announce = format!("net/ipv4/conf/{UPLINK_BRIDGE}/arp_announce");
+            sysctl::set(host, &[announce], "2")?;
             if has_ipv6 {
                 let names = ["disable_ipv6", "accept_dad", "accept_ra"];
                 let names = names.map(|name| format!("net/ipv6/conf/{UPLINK_BRIDGE}/{name}"));

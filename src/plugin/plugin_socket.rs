@@ -195,11 +195,7 @@ mod tests {
         let reply = exchange(&path, &post("IpamDriver.GetCapabilities", "")).await;
         assert!(reply.starts_with("HTTP/1.1 200"), "{reply}");
         assert!(reply.contains(CONTENT_TYPE), "{reply}");
-        let reply = exchange(
-            &path,
-            &post("NetworkDriver.Nonsense", ""),
-        )
-        .await;
+        let reply = exchange(&path, &post("NetworkDriver.Nonsense", "")).await;
         assert!(reply.starts_with("HTTP/1.1 404"), "{reply}");
         let get = b"GET /Plugin.Activate HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
         let reply = exchange(&path, get).await;

@@ -12,7 +12,7 @@ declare -A SUITES=([5.10]=bullseye [6.1]=bookworm [6.12]=trixie)
 # The tests whose outcome depends on the kernel's version.
 FILTERS=(
   policy::tests:: firewall:: linux::nftables:: linux::conntrack:: datapath::host::resolution::
-  services::sandbox:: services::support:: services::reconciler:: pruning:: gateway::tests::kernel::
+  services::sandbox:: services::support:: services::reconciler:: pruning:: gateway::
 )
 # The modules that the guest can load: those for networking and 9P, and their dependencies.
 MODULES='/kernel/(net/(802|8021q|9p|bridge|ipv4|ipv6|llc|netfilter|sched)/|lib/(lib)?crc|crypto/crc'

@@ -1,4 +1,0 @@
-//! Tests that span several files of the module.
-
-mod kernel;
-mod state;
