@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
+use nix::errno::Errno;
 use serde_json::{Value, json};
 
 use super::GatewayError;
@@ -80,7 +81,11 @@ impl Uplink {
             Some(bridge) => bridge,
             None => {
                 // Docker does not delete a bridge that it has not created, even if it is pruned.
-                in_host.add_bridge(UPLINK_BRIDGE)?;
+                // If it has been faster, the bridge is recreated after a prune.
+                match in_host.add_bridge(UPLINK_BRIDGE) {
+                    Err(error) if error.is(Errno::EEXIST) => {}
+                    added => added?,
+                }
                 let bridge = in_host.link(UPLINK_BRIDGE)?;
                 bridge.ok_or_else(|| GatewayError::Missing(UPLINK_BRIDGE.to_owned()))?
             }
