@@ -29,16 +29,6 @@ case ${1:-} in
   *) echo "deps: expected 'demo', 'kernels', 'release', 'tests' or nothing, got '$1'" >&2; exit 1 ;;
 esac
 
-unpack() { # PACKAGE: into a directory of its name below $tools
-  local downloads
-  downloads=$(mktemp -d)
-  apt-get -qq update
-  (cd "$downloads" && apt-get -qq -o APT::Sandbox::User=root download "$1")
-  mkdir -p $tools
-  dpkg -x "$downloads/$1"_*.deb "$tools/$1"
-  rm -r "$downloads"
-}
-
 if ! command -v apt-get >/dev/null; then
   echo "deps: this system has no apt, so nothing is installed. You need Rust 1.95 and the equivalents of: ${packages[*]}" >&2
   exit 0
@@ -109,12 +99,17 @@ if [[ ${1:-} == tests ]]; then
   if command -v rustup >/dev/null && ! { cargo clippy --version && cargo fmt --version; } >/dev/null 2>&1; then
     rustup component add clippy rustfmt
   fi
-  # These packages are only unpacked, because they would start a server at every boot.
-  if ! command -v docker-registry >/dev/null; then
-    unpack docker-registry
-    install -m 755 $tools/docker-registry/usr/bin/docker-registry /usr/local/bin/
-  fi
-  [[ -x $tools/nginx/usr/sbin/nginx ]] || unpack nginx
+  # Install only the binaries: the packages would start servers at every boot.
+  for program in docker-registry nginx; do
+    ! command -v $program >/dev/null || continue
+    unpacked=$(mktemp -d)
+    trap 'rm -rf "$unpacked"' EXIT
+    apt-get -qq update
+    (cd "$unpacked" && apt-get -qq -o APT::Sandbox::User=root download $program)
+    dpkg -x "$unpacked"/${program}_*.deb "$unpacked"
+    install -m 755 "$unpacked"/usr/*bin/$program /usr/local/bin/
+    rm -rf "$unpacked"
+  done
 fi
 
 # Install the target's standard library from the same source as the toolchain.

@@ -10,6 +10,7 @@ use super::wire;
 use crate::common::types::{self, NetworkId, ParseError};
 use crate::docker::engine;
 use crate::docker::keys::{self, DNS_OPTION, MULTICAST_OPTION, PRUNE_OPTION, Place, UnknownKey};
+use crate::gateway::GATEWAY;
 use crate::ipam::pools::NAME_OPTION;
 use crate::network::{
     AccessOptions, NetworkError, NetworkOptions, NetworkSpec, Pool, Sharing, VNI_OPTION,
@@ -97,6 +98,7 @@ pub(crate) fn parse_options(
     let multicast = option(options, MULTICAST_OPTION, parse_multicast)?;
     let prune = option(options, PRUNE_OPTION, |text| parse_bool(PRUNE_OPTION, text))?;
     let dns = option(options, DNS_OPTION, |text| parse_bool(DNS_OPTION, text))?;
+    let gateway = option(options, GATEWAY, |text| parse_bool(GATEWAY, text))?;
     let interface_prefix = option(options, PREFIX_OPTION, parse_prefix)?;
 
     Ok(NetworkOptions {
@@ -106,6 +108,7 @@ pub(crate) fn parse_options(
         multicast,
         flood: prune == Some(false),
         without_dns: dns == Some(false),
+        gateway: gateway == Some(true),
         encrypted: options.contains_key(ENCRYPTED_OPTION),
         interface_prefix,
         access: parse_access(options)?,

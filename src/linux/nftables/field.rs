@@ -61,6 +61,11 @@ impl Field {
     /// The destination port that the packet's connection had before any translation.
     pub const ORIGINAL_DESTINATION_PORT: Self =
         Self::new(Expr::OriginalDestinationPort, KeyType::Port);
+    /// The packet's conntrack state, in host byte order: one bit each for invalid, established,
+    /// related and new.
+    pub const CONNTRACK_STATE: Self = Self::new(Expr::ConntrackState, KeyType::Integer(4));
+    /// The mark of the packet's conntrack entry.
+    pub const CONNTRACK_MARK: Self = Self::new(Expr::ConntrackMark, KeyType::Mark);
 
     const fn new(load: Expr, kind: KeyType) -> Self {
         Self { load, kind }

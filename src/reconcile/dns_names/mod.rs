@@ -15,6 +15,7 @@ use crate::dns::{Binding, Dns, LocalChanges, LocalContainer};
 use crate::docker::mirror::{
     Container, ContainerChanges, Containers, Detail, Gateway, Mirror, Query,
 };
+use crate::gateway::OutsideAddresses;
 use crate::network::JoinedEndpoints;
 
 /// How long the first update waits for the containers' aliases. Until that update, other hosts keep
@@ -29,6 +30,7 @@ pub(super) async fn watch(
     mut docker: Mirror,
     mut joined: watch::Receiver<JoinedEndpoints>,
     mut attached: watch::Receiver<AttachedEndpoints>,
+    mut outside: watch::Receiver<OutsideAddresses>,
     mut names: Names,
     dns: Dns,
 ) {
@@ -42,11 +44,17 @@ pub(super) async fn watch(
     }
     names.handle_joined(&joined.borrow_and_update());
     names.handle_attached(&attached.borrow_and_update());
+    outside.mark_changed();
 
     let deadline = Instant::now() + INSPECTION_TIMEOUT;
     let mut is_publishing = false;
     loop {
-        names.handle_containers(docker.take_changes());
+        // An endpoint gets its outside address before Docker reports it.
+        let changes = docker.take_changes();
+        if outside.has_changed().unwrap_or(false) {
+            names.outside.clone_from(&outside.borrow_and_update());
+        }
+        names.handle_containers(changes);
 
         is_publishing = is_publishing || Instant::now() >= deadline || names.has_all_details();
         if is_publishing {
@@ -90,6 +98,7 @@ pub(super) struct Names {
     segments: BTreeMap<String, SegmentId>,
     attached: AttachedEndpoints,
     gateway: Gateway,
+    outside: OutsideAddresses,
     /// The containers that have changed since the last call to `poll_changes`.
     changed: BTreeSet<String>,
     queries: BTreeSet<Query>,
@@ -104,6 +113,7 @@ impl Names {
             segments: BTreeMap::new(),
             attached: AttachedEndpoints::new(),
             gateway: Gateway::new(),
+            outside: OutsideAddresses::new(),
             changed: BTreeSet::new(),
             queries: BTreeSet::new(),
         }
@@ -255,6 +265,10 @@ impl Names {
         // networks and on the gateway bridge.
         if let Some(addresses) = self.gateway.get(id) {
             local.source_addresses.extend(addresses);
+        }
+        for (endpoint, _) in container.endpoints() {
+            let outside = self.outside.get(&endpoint).into_iter().flatten();
+            local.source_addresses.extend(outside);
         }
         for attachment in &container.attachments {
             local.source_addresses.extend(attachment.addresses());

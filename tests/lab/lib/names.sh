@@ -3,7 +3,6 @@
 . "$(dirname "${BASH_SOURCE[0]}")/hosts.sh"
 
 TOOLS=/opt/weave-net-tools
-NGINX=$TOOLS/nginx/usr/sbin/nginx
 # The address that serve_external_names gives every name.
 EXTERNAL=203.0.113.7
 

@@ -42,7 +42,7 @@ http {
   }
 }
 NGINX
-in_container 1 proxy "$NGINX" -e "$WORK/nginx.log" -c "$WORK/nginx.conf" &
+in_container 1 proxy nginx -e "$WORK/nginx.log" -c "$WORK/nginx.conf" &
 wait_for 5 prints 'shop on host1' page shop
 
 echo "-- the backend moves"
