@@ -350,7 +350,7 @@ fn start_gateways(
     let config = gateway::Config {
         me: mesh.id(),
         allowed: settings.publish_addresses.clone(),
-        has_dns: settings.dns && !settings.no_dns,
+        has_dns: settings.serves_names(),
         has_ipv6: std::path::Path::new("/proc/sys/net/ipv6").exists(),
     };
     let gateways = Gateways::new(config, networks.clone(), context.runtime_store.clone());
