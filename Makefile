@@ -29,7 +29,7 @@ ifneq ($(findstring command line,$(foreach name,$(DAEMON_SETTINGS),$(origin $(na
 $(error make takes no settings. After `make install`, run: WEAVE_PASSWORD='...' weave launch PEER...)
 endif
 
-.PHONY: help root deps demo-deps kernel-deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests-build other-tests clients engines lab-test own-engine-test test test-all test-rest page-test upgrade-test kernel-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-names bench-mesh bench-multicast bench-crowd bench-policy bench-recovery fuzz
+.PHONY: help root deps demo-deps kernel-deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests-build other-tests clients engines lab-test own-engine-test test test-all test-rest page-test upgrade-test kernel-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-names bench-mesh bench-multicast bench-crowd bench-policy bench-publish bench-recovery fuzz
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
@@ -165,6 +165,9 @@ bench-dns: ## benchmark DNS queries and record propagation (with dnsperf)
 
 bench-names: plugin ## measure the cost of resolving names inside containers (as root; OTHER=another binary to compare with, CONTAINERS=500)
 	tests/lab/measure/names.sh plugin/rootfs/weave $(OTHER)
+
+bench-publish: plugin ## compare published ports and containers with one interface with Docker's (as root; ROUNDS=9, STARTS=40)
+	tests/lab/measure/publish.sh plugin/rootfs/weave
 
 bench-mesh: plugin ## measure the CPU and memory use of a large mesh (as root; OTHER=another binary to compare with, DAEMONS="10 50 100")
 	tests/lab/measure/mesh.sh $(OTHER) plugin/rootfs/weave

@@ -47,6 +47,8 @@ CONTAINERS = _container_names("abc") | PROXY_CONTAINERS
 PROTECTED = _container_names("cq")
 TRUSTED = _container_names("a")
 PRIVATE_PORT = 81
+# Each of these containers publishes a port of its own on all hosts.
+PUBLISHED_PORTS = {name: 8000 + host for name, host in _container_names("b").items()}
 
 
 def network_of(address):

@@ -20,6 +20,7 @@ from .cluster import (
     PRIVATE_PORT,
     PROTECTED,
     PROXY_SOCKET,
+    PUBLISHED_PORTS,
     SUBNETS,
     TRUSTED,
     USER_NETWORKS,
@@ -38,6 +39,8 @@ SAFETY_LIMIT = 15
 PROBE_SIZES = (10, 1900)
 # Twice the largest number of replicas, so that most tasks are tried.
 SERVICE_CONNECTIONS = 8
+# How the MAC addresses of gateways begin, on a network's segment and on its transit segment.
+GATEWAY_MAC_PREFIXES = ("06:75:00:00:00:01", "06:77:")
 
 
 class Finding(NamedTuple):
@@ -270,6 +273,34 @@ def services(context):
     yield from _probe_from(context.snapshot.interfaces, probe)
 
 
+@invariant
+def published_ports(context):
+    """On every host, a published port leads to its own container, and is closed without one."""
+    publishers = {container.name: container for container in _publishers(context)}
+    hosts = [state.host for state in context.snapshot.hosts]
+
+    def probe(client, entry):
+        for name, port in PUBLISHED_PORTS.items():
+            subject, container = f"port {port} of {name} on {entry}", publishers.get(name)
+            try:
+                server, source = probes.tcp_greeting(entry.address, port)
+            except (OSError, ValueError) as error:
+                if container or not isinstance(error, ConnectionRefusedError):
+                    yield Finding(subject, f"should be {'open' if container else 'closed'}: {error}")
+                continue
+            if not container or server not in container.addresses:
+                yield Finding(f"{subject} -> {server}", "reached another container", SAFETY_LIMIT)
+            elif source != ip_address(client.address):
+                yield Finding(subject, f"the container saw {source} instead of {client.address}")
+
+    def run(pair):
+        return pair[0].in_netns(1, list, probe(*pair))
+
+    # Each host is the client of the next one.
+    for findings in parallel(run, zip(hosts, hosts[1:] + hosts[:1])):
+        yield from findings
+
+
 # Names and the proxy
 
 
@@ -373,12 +404,32 @@ def devices(context):
         veths, tolerated = _devices(state.host_links, "vw"), [f"vw{id[:12]}" for id in stale]
         yield from _compare(f"veths on {state.host}", veths, [], tolerated)
 
-        bridges = _devices(state.links, "br-")
+        bridges = state.bridges
         needed = set(map(network_of, state.used_addresses))
         known = needed | state.networks
         if not len(needed) <= len(bridges) <= len(known):
             detail = f"{_listing(bridges)} for the networks {_listing(known)}"
             yield Finding(f"bridges on {state.host}", detail)
+
+
+@invariant
+def no_leaked_gateways(context):
+    """A host has at most one gateway for each network with a container that publishes a port."""
+    addresses = [a for container in _publishers(context) for a in container.docker_addresses]
+    addresses += [a for state in context.snapshot.hosts for a in state.stale_addresses]
+    networks = set(map(network_of, addresses))
+    for state in context.snapshot.hosts:
+        parts = {
+            "gateway namespaces": [n for n in state.namespaces if n.startswith("weave-gw")],
+            "uplink bridges": _devices(state.host_links, "weave-gw"),
+            "uplink ports": _devices(state.host_links, "vu"),
+            "gateway ports": _devices(state.links, "vg"),
+            "transit ports": _devices(state.links, "vpgw-"),
+        }
+        for kind, found in parts.items():
+            if len(found) > len(networks):
+                detail = f"{_listing(found)} for the networks {_listing(networks)}"
+                yield Finding(f"{kind} on {state.host}", detail)
 
 
 @invariant
@@ -391,6 +442,7 @@ def forwarding_entries(context):
         known.update(endpoint.mac for endpoint in state.stale_endpoints)
     for state in context.snapshot.hosts:
         macs = {entry["mac"] for entry in state.fdb if not entry["ifname"].endswith("-probe")}
+        macs = {mac for mac in macs if not mac.startswith(GATEWAY_MAC_PREFIXES)}
         unicast = [mac for mac in macs if int(mac[:2], 16) & 1 == 0]
         yield from _compare(f"FDB on {state.host}", unicast, [], optional=known)
 
@@ -416,6 +468,8 @@ def no_warnings(context):
         if not state.networks.issuperset(USER_NETWORKS):
             # A fault may have come between the removal of a network and its creation.
             expected.append("stopped containers cannot start")
+        if any(c.name in PUBLISHED_PORTS and not c.docker_addresses for c in state.containers):
+            expected.append("it is on no Weave Net network")
         warnings = [line for line in state.warnings if not any(text in line for text in expected)]
         if warnings:
             yield Finding(str(state.host), " | ".join(warnings))
@@ -478,6 +532,12 @@ def _retained_attachments(context, state):
         if ATTACH_NETWORK in map(network_of, container.addresses):
             attached.discard(container.name)
     return len(attached)
+
+
+def _publishers(context):
+    """The containers that have the label for a port, and a network on which it has an effect."""
+    containers = context.snapshot.containers
+    return [c for c in containers if c.name in PUBLISHED_PORTS and c.docker_addresses]
 
 
 def _proxy_containers(context):

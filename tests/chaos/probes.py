@@ -69,6 +69,14 @@ def tcp_backend(address):
         return None
 
 
+def tcp_greeting(address, port):
+    """Connects to a published port. Returns the addresses of server and client, as the server sees
+    them. Raises OSError, or ValueError if the response is something else."""
+    with socket.create_connection((address, port), timeout=2) as connection:
+        server, client = connection.recv(100).decode().split()
+        return ip_address(server), ip_address(client)
+
+
 def tcp_listeners(addresses, port):
     """Connects to all addresses at once. Returns those that accept."""
     with contextlib.ExitStack() as stack:

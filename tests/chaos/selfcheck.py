@@ -227,9 +227,7 @@ def denied_connections(target):
 def isolation(target):
     """Connects two networks with a cable between their bridges."""
     state = snapshot.take(target.lab, target.cluster).hosts[0]
-    first, second = [link["ifname"] for link in state.links if link["ifname"].startswith("br-")][
-        -2:
-    ]
+    first, second = state.bridges[-2:]
     command = (
         "ip -n weave link add cable0 type veth peer name cable1 && "
         f"ip -n weave link set cable0 master {first} up && "
@@ -242,6 +240,16 @@ def isolation(target):
 def services(target):
     virtual_ip = snapshot.virtual_ips(target.lab.host(MANAGER).docker("/services")[0])[0]
     return target.dropping("h1b", f"ip daddr {virtual_ip}")
+
+
+@sabotage
+def published_ports(target):
+    return target.dropping("h1b", "tcp sport 80")
+
+
+@sabotage
+def no_leaked_gateways(target):
+    return target.on_host(3, "ip netns add weave-gw-sabotage", "ip netns delete weave-gw-sabotage")
 
 
 @sabotage

@@ -116,6 +116,8 @@ class HostState:
     host_links: list[dict]
     links: list[dict]
     fdb: list[dict]
+    # The names of the network namespaces.
+    namespaces: list[str]
 
     @property
     def used_addresses(self):
@@ -125,6 +127,13 @@ class HostState:
     @property
     def stale_addresses(self):
         return [address for endpoint in self.stale_endpoints for address in endpoint.addresses]
+
+    @property
+    def bridges(self):
+        """The bridges of the networks, without those of the gateways' transit segments."""
+        transit = {link.get("master") for link in self.links if link["ifname"].startswith("vpgw-")}
+        names = [link["ifname"] for link in self.links]
+        return [name for name in names if name.startswith("br-") and name not in transit]
 
 
 @dataclass
@@ -196,11 +205,12 @@ def _read_host(host):
         endpoints = [e for network in networks for e in _read_endpoints(host, network["Id"])]
         # The kernel warns on stderr if a device changes during a dump.
         commands = "ip -j address && ip -j -n weave link && bridge -j -n weave fdb"
+        commands += " && ip -j netns list"
         output = host.run(f"({commands}) 2>/dev/null").require()
     for component in ("mesh", "ipam", "dns"):
         if report[component] is None:
             raise Unavailable(host, f"the daemon has not started its {component} component")
-    host_links, links, fdb = map(json.loads, output.splitlines())
+    host_links, links, fdb, namespaces = map(json.loads, output.splitlines())
     in_use = {address for container in containers for address in container.addresses}
     host_addresses = [ip_address(a["local"]) for link in host_links for a in link["addr_info"]]
     return HostState(
@@ -214,6 +224,7 @@ def _read_host(host):
         host_links=host_links,
         links=links,
         fdb=fdb,
+        namespaces=[namespace["name"] for namespace in namespaces],
     )
 
 

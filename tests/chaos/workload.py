@@ -16,6 +16,7 @@ from .cluster import (
     PROTECTED,
     PROXY_CONTAINERS,
     PROXY_NETWORK,
+    PUBLISHED_PORTS,
     TRUSTED,
     USER_NETWORKS,
     ipv4_subnet,
@@ -72,6 +73,8 @@ def create_service(network, replicas):
 
 def _replace(name, docker, flags):
     command = "answer 0"
+    if name in PUBLISHED_PORTS:
+        flags += f" --label works.weave.publish={PUBLISHED_PORTS[name]}:80"
     if name in PROTECTED:
         sources = ["*:80", "*:80/udp", *(f"{client}:{PRIVATE_PORT}" for client in TRUSTED)]
         flags += f" --label 'works.weave.allow={','.join(sources)}'"
