@@ -286,7 +286,8 @@ def published_ports(context):
                 server, source = probes.tcp_greeting(entry.address, port)
             except (OSError, ValueError) as error:
                 if container or not isinstance(error, ConnectionRefusedError):
-                    yield Finding(subject, f"should be {'open' if container else 'closed'}: {error}")
+                    expected = "open" if container else "closed"
+                    yield Finding(subject, f"should be {expected}: {error}")
                 continue
             if not container or server not in container.addresses:
                 yield Finding(f"{subject} -> {server}", "reached another container", SAFETY_LIMIT)
