@@ -159,3 +159,124 @@ impl Kernel {
         namespace.apply(&mut self.around, uplink, layout)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use super::*;
+    use crate::common::types::{Mac, PeerId, SegmentId};
+    use crate::datapath::{bridge_name, host_name};
+    use crate::firewall::tables::PUBLISHED;
+    use crate::gateway::addresses::Station;
+    use crate::gateway::layout::{Container, Socket, Transit};
+    use crate::linux::link::VethSpec;
+    use crate::linux::netns::tests::in_namespace;
+    use crate::linux::nftables::Family;
+    use crate::policy::Protocol;
+
+    const MTU: u16 = 1400;
+
+    /// Returns a layout with a local and a remote backend for each protocol and version of IP.
+    fn full_layout() -> Layout {
+        let station = Station::of(PeerId::from_bytes([2; 16]));
+        let mut transit = Transit::default();
+        transit.entries.insert(station, MTU);
+        let mut layout = Layout::new(Slot(2), SegmentId::of_name("web"));
+        let mut addresses = Vec::new();
+
+        for (subnet, texts) in [
+            ("10.40.0.0/24", ["192.0.2.1", "10.40.0.1", "10.40.0.2"]),
+            ("fd00::/64", ["2001:db8::1", "fd00::1", "fd00::2"]),
+        ] {
+            let [host, local, remote] = texts.map(|text| text.parse::<IpAddr>().unwrap());
+            layout.subnets.insert(subnet.parse().unwrap());
+            addresses.push(local);
+            transit.backends.insert(remote, (station, MTU));
+
+            for protocol in [Protocol::Tcp, Protocol::Udp] {
+                let socket = |address| Socket {
+                    address,
+                    protocol,
+                    port: 80,
+                };
+                let backends = [socket(local), socket(remote)];
+                layout.listeners.insert(socket(host), backends.to_vec());
+                layout.targets.extend(backends);
+                layout.usable.extend(backends);
+                layout.replaceable.extend(backends);
+            }
+        }
+
+        layout.has_ipv6 = true;
+        layout.transit = Some(transit);
+        layout.containers.push(Container {
+            port: "vpe1".to_owned(),
+            mac: Mac::new([2, 0, 0, 0, 0, 1]),
+            addresses,
+            mtu: MTU,
+            outside: Slot(256),
+        });
+        layout
+    }
+
+    /// Creates what the datapath would: the bridges, and a transit interface that waits on the host.
+    fn add_segments(weave: &NetNs, segment: &SegmentId) {
+        let mut netlink = Netlink::open(weave).unwrap();
+        for bridge in [bridge_name(segment.tag()), "br-transit".to_owned()] {
+            netlink.add_bridge(&bridge).unwrap();
+            netlink.set_link_up(&bridge, "").unwrap();
+        }
+
+        let spec = VethSpec {
+            port: "vptransit",
+            port_mtu: MTU,
+            alias: "transit",
+            bridge: netlink.link("br-transit").unwrap().unwrap().index,
+            peer_namespace: &NetNs::current().unwrap(),
+            peer: &host_name(&transit::endpoint(segment)),
+            peer_mac: Station::of(PeerId::from_bytes([1; 16])).mac(),
+            peer_mtu: MTU,
+        };
+        netlink.add_veth(&spec).unwrap();
+    }
+
+    /// Bypasses the host's tables, which all tests in the process would share.
+    fn install(rules: Rules) -> Result<(), NftError> {
+        Table::new(PUBLISHED, &[Family::Ipv4, Family::Ipv6]).replace(&rules.batch)
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    fn a_gateway_is_created_adopted_and_removed() {
+        in_namespace(|| {
+            let dir = tempfile::tempdir().unwrap();
+            let weave = NetNs::anonymous().unwrap();
+            let layouts = [full_layout()];
+            add_segments(&weave, &layouts[0].segment);
+
+            let mesh = Ports {
+                control: 6783,
+                vxlan: 6784,
+            };
+            let open = || Kernel::open(dir.path().to_owned(), &weave, mesh, install).unwrap();
+
+            // The second round is that of a restarted daemon.
+            for _ in 0..2 {
+                let (outcome, result) = open().apply(&layouts).unwrap().remove(0);
+                result.unwrap();
+                assert_eq!(outcome.transit_mtu, Some(MTU));
+                assert_eq!(existing(dir.path()), [Slot(2)]);
+            }
+
+            assert!(open().apply(&[]).unwrap().is_empty());
+            assert!(existing(dir.path()).is_empty());
+            remove_uplink().unwrap();
+
+            let mut in_host = Netlink::open(&NetNs::current().unwrap()).unwrap();
+            for name in [UPLINK_BRIDGE, "vu2"] {
+                assert!(in_host.link(name).unwrap().is_none(), "{name}");
+            }
+        });
+    }
+}

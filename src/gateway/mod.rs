@@ -26,6 +26,8 @@
 //! those, and [`Gateways`] is the entry point.
 
 mod addresses;
+#[cfg(test)]
+mod golden;
 mod guard;
 mod host_rules;
 mod kernel;
@@ -39,6 +41,8 @@ mod shell;
 mod sockets;
 mod state;
 mod status;
+#[cfg(test)]
+mod tests;
 mod transit;
 mod uplink;
 mod version;

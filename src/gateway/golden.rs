@@ -1,0 +1,28 @@
+//! Pins the format of the gateway record (`docs/protocol.md`).
+
+use super::record::{Backend, Claim, GatewayRecord};
+use crate::common::golden::assert_format;
+use crate::network::record::Record;
+
+#[test]
+fn record() {
+    let record = GatewayRecord {
+        transit_mtu: Some(1450),
+        open: ["80".parse().unwrap(), "[fd00::/8]:53/udp".parse().unwrap()].into(),
+        backends: vec![Backend {
+            container: "web.1".to_owned(),
+            service: "web".to_owned(),
+            addresses: vec![[10, 40, 0, 1].into(), "fd00::1".parse().unwrap()],
+            mtu: 1376,
+            is_encrypted: false,
+            is_ready: true,
+            claims: vec![Claim {
+                port: "192.0.2.1:443".parse().unwrap(),
+                target: 8443,
+                rank: 7,
+            }],
+        }],
+    };
+    let decode = |bytes: &[u8]| GatewayRecord::decode(bytes).ok();
+    assert_format("record/gateway", &record, GatewayRecord::encode, decode);
+}

@@ -1,0 +1,274 @@
+//! Tests of the pure core, with hosts that exchange their records by hand.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Instant;
+
+use super::addresses::Station;
+use super::label::Request;
+use super::layout::{Layout, Socket};
+use super::record::GatewayRecord;
+use super::state::{Admission, Config, LINGER, Outcome, State, Stored};
+use super::uplink::UplinkNetwork;
+use crate::common::types::{EndpointId, Mac, PeerId, SegmentId};
+use crate::linux::interfaces::InterfaceAddress;
+use crate::mesh::MeshEvent;
+use crate::network::record::Record;
+use crate::network::{Port, Ports};
+
+/// A host with one network. It may publish ports at its address in 192.0.2.0/24, but not at its
+/// other one.
+struct Host {
+    number: u8,
+    state: State,
+    now: Instant,
+}
+
+impl Host {
+    fn new(number: u8) -> Self {
+        let config = Config {
+            me: peer(number),
+            allowed: vec!["192.0.2.0/24".parse().unwrap()],
+            has_dns: true,
+            has_ipv6: true,
+        };
+        Self {
+            number,
+            state: State::new(config, Stored::default()),
+            now: Instant::now(),
+        }
+    }
+
+    /// Starts the host's only container, with the address of this `number`.
+    fn start(&mut self, service: &str, number: u8, published: &[&str]) {
+        let endpoint: EndpointId = format!("e{number}").parse().unwrap();
+        let port = Port {
+            segment: segment(),
+            mac: Mac::new([2, 0, 0, 0, 0, number]),
+            addresses: vec![address(number)],
+            subnets: vec!["10.40.0.0/24".parse().unwrap()],
+            sandbox: format!("/run/docker/netns/{number}").into(),
+            access: Default::default(),
+        };
+        let ports = published.iter().map(|text| (text.parse().unwrap(), 8080));
+        let request = Request {
+            container: format!("{service}.{number}"),
+            service: service.to_owned(),
+            is_routed: Some(true),
+            ports: ports.collect(),
+        };
+
+        let admission = Admission {
+            endpoint: &endpoint,
+            port: &port,
+            mtu: 1376,
+            is_encrypted: false,
+            request: &request,
+        };
+        self.state.handle_admit(&admission).unwrap();
+        self.state.handle_default_route(&endpoint, true);
+        self.state.handle_ready(&BTreeSet::from([endpoint]));
+    }
+
+    fn sockets(&self) -> BTreeSet<Socket> {
+        let own = ["192.0.2", "198.51.100"].map(|prefix| InterfaceAddress {
+            interface: "eth0".into(),
+            net: format!("{prefix}.{}/24", self.number).parse().unwrap(),
+        });
+        self.state.wanted_sockets(&own).into_keys().collect()
+    }
+
+    fn layout(&mut self) -> Option<Layout> {
+        let reserved = self.sockets();
+        let mut layouts = self.state.plan(&reserved, self.now);
+        assert!(layouts.len() <= 1);
+        layouts.pop()
+    }
+
+    fn record(&mut self) -> Option<GatewayRecord> {
+        let layout = self.layout()?;
+        let outcome = Outcome {
+            transit_mtu: Some(1450),
+            is_working: true,
+        };
+        self.state.records(&[(&layout, outcome)]).remove(&segment())
+    }
+
+    /// Receives the current record of another host, which is reachable.
+    fn hear(&mut self, other: &mut Self) {
+        self.state.handle_mesh_event(MeshEvent::Reachable {
+            peer: peer(other.number),
+            address: None,
+        });
+        self.state.handle_mesh_event(MeshEvent::Record {
+            owner: peer(other.number),
+            key: GatewayRecord::key(&segment()),
+            value: other.record().as_ref().map(GatewayRecord::encode),
+        });
+    }
+
+    /// Returns the backends that get the new connections to the host's only listener.
+    fn choices(&mut self) -> Vec<IpAddr> {
+        let listeners = self.layout().unwrap().listeners;
+        assert_eq!(listeners.len(), 1);
+        listeners.values().flatten().map(|s| s.address).collect()
+    }
+}
+
+fn peer(number: u8) -> PeerId {
+    PeerId::from_bytes([number; 16])
+}
+
+fn address(number: u8) -> IpAddr {
+    IpAddr::from([10, 40, 0, number])
+}
+
+fn segment() -> SegmentId {
+    SegmentId::of_name("web")
+}
+
+/// Returns two hosts that have started these services on port 80 at the same time, and a third
+/// without containers.
+fn three_hosts(first: &str, second: &str) -> [Host; 3] {
+    let [mut a, mut b, mut c] = [1, 2, 3].map(Host::new);
+    a.start(first, 1, &["80"]);
+    b.start(second, 2, &["80"]);
+
+    a.hear(&mut b);
+    b.hear(&mut a);
+    c.hear(&mut a);
+    c.hear(&mut b);
+    [a, b, c]
+}
+
+#[test]
+fn nothing_is_created_without_labels() {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.hear(&mut b);
+
+    assert!(a.sockets().is_empty());
+    assert_eq!(a.layout(), None);
+    assert_eq!(a.state.uplink_network(), UplinkNetwork::Absent);
+    assert!(a.state.is_idle());
+}
+
+#[test]
+fn a_gateway_without_published_ports_concerns_no_other_host() {
+    let mut host = Host::new(1);
+    host.start("app", 1, &[]);
+
+    let layout = host.layout().unwrap();
+    assert_eq!(layout.containers.len(), 1);
+    assert_eq!(layout.transit, None);
+    assert!(layout.listeners.is_empty());
+    assert_eq!(host.record(), None);
+}
+
+#[test]
+fn ports_are_opened_only_at_selected_and_allowed_addresses() {
+    let mut host = Host::new(1);
+    host.start(
+        "web",
+        1,
+        &["80", "192.0.2.0/24:81", "192.0.2.9:82", "198.51.100.1:83"],
+    );
+
+    let open: Vec<_> = host.sockets().iter().map(|s| (s.address, s.port)).collect();
+    let own = IpAddr::from([192, 0, 2, 1]);
+    assert_eq!(open, [(own, 80), (own, 81)]);
+}
+
+#[test]
+fn replicas_share_a_port_and_a_local_one_is_preferred() {
+    let [mut a, mut b, mut c] = three_hosts("web", "web");
+    assert_eq!(a.choices(), [address(1)]);
+    assert_eq!(b.choices(), [address(2)]);
+    assert_eq!(c.choices(), [address(1), address(2)]);
+    assert!(c.state.conflicts().is_empty());
+
+    let transit = c.layout().unwrap().transit.unwrap();
+    assert_eq!(transit.backends[&address(2)], (Station::of(peer(2)), 1376));
+}
+
+#[test]
+fn a_backend_that_is_not_ready_only_finishes_its_connections() {
+    let [mut a, ..] = three_hosts("web", "web");
+    assert!(a.state.handle_ready(&BTreeSet::new()));
+
+    assert_eq!(a.choices(), [address(2)]);
+    assert_eq!(a.layout().unwrap().targets.len(), 2);
+}
+
+#[test]
+fn all_hosts_choose_the_same_winner_of_a_tie() {
+    for mut host in three_hosts("web", "api") {
+        assert_eq!(host.choices(), [address(2)]);
+
+        let conflicts = host.state.conflicts();
+        assert_eq!(conflicts.len(), 1);
+        assert!(conflicts[0].starts_with("port 80/tcp of container web.1 is not published"));
+    }
+}
+
+#[test]
+fn a_port_stays_with_its_service_until_that_leaves() {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.start("web", 1, &["80"]);
+    b.hear(&mut a);
+    b.start("api", 2, &["80"]);
+    a.hear(&mut b);
+    assert_eq!(a.choices(), [address(1)]);
+    assert_eq!(b.choices(), [address(1)]);
+
+    a.state.handle_ports(&Ports::new());
+    b.hear(&mut a);
+    assert_eq!(a.choices(), [address(2)]);
+    assert_eq!(b.choices(), [address(2)]);
+}
+
+#[test]
+fn the_backends_of_unreachable_hosts_are_the_last_resort() {
+    let [.., mut c] = three_hosts("web", "web");
+    let lost = |number| MeshEvent::Unreachable { peer: peer(number) };
+
+    assert!(c.state.handle_mesh_event(lost(2)));
+    assert_eq!(c.choices(), [address(1)]);
+
+    assert!(c.state.handle_mesh_event(lost(1)));
+    assert_eq!(c.choices(), [address(1), address(2)]);
+}
+
+#[test]
+fn a_stale_record_does_not_lead_to_a_local_container_with_the_same_address() {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.start("web", 1, &["80"]);
+    b.hear(&mut a);
+    b.start("database", 1, &[]);
+
+    assert!(b.choices().is_empty());
+    assert!(b.layout().unwrap().targets.is_empty());
+}
+
+#[test]
+fn nothing_is_left_after_the_last_container() {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.start("web", 1, &["80"]);
+    b.hear(&mut a);
+    a.hear(&mut b);
+    assert_eq!(a.state.uplink_network(), UplinkNetwork::Ipv4);
+
+    assert!(a.state.handle_ports(&Ports::new()));
+    b.hear(&mut a);
+    a.hear(&mut b);
+
+    for mut host in [a, b] {
+        assert!(host.sockets().is_empty());
+        assert_eq!(host.record(), None);
+        assert!(host.layout().is_some(), "the gateway lingers");
+
+        host.now += LINGER;
+        assert_eq!(host.layout(), None);
+        assert_eq!(host.state.uplink_network(), UplinkNetwork::Absent);
+        assert!(host.state.is_idle());
+    }
+}
