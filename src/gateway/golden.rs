@@ -1,7 +1,8 @@
 //! Pins the format of the gateway record (`docs/protocol.md`).
 
 use super::record::{Backend, Claim, GatewayRecord};
-use crate::common::golden::assert_format;
+use crate::common::golden::{assert_bytes, assert_format};
+use crate::mesh::Kind;
 use crate::network::record::Record;
 
 #[test]
@@ -25,4 +26,9 @@ fn record() {
     };
     let decode = |bytes: &[u8]| GatewayRecord::decode(bytes).ok();
     assert_format("record/gateway", &record, GatewayRecord::encode, decode);
+}
+
+#[test]
+fn kind() {
+    assert_bytes("record/gateway-kind", [Kind::GATEWAY.0]);
 }
