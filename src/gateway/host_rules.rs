@@ -5,10 +5,12 @@
 //! The copy keeps all addresses.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
-use super::layout::Layout;
+use super::layout::{Layout, Socket};
 use super::version::Version;
 use crate::firewall::tables::{PUBLISHED, Rules};
+use crate::firewall::vxlan_filter::container_bridge_prefixes;
 use crate::linux::interfaces::UPLINK_BRIDGE;
 use crate::linux::nftables::{
     Batch, ChainKind, Data, Element, Field, Hook, PRIORITY_FILTER, PRIORITY_RAW,
@@ -17,6 +19,14 @@ use crate::linux::nftables::{
 
 const LISTENERS: &str = "listeners";
 const ADDRESSES: &str = "addresses";
+const SOCKETS: &str = "sockets";
+const PORTS: &str = "ports";
+
+/// `IPS_SRC_NAT` (linux/netfilter/nf_conntrack_common.h).
+const SOURCE_NAT: u32 = 1 << 4;
+
+/// The dynamic ports (RFC 6335, section 6).
+const DYNAMIC_PORTS: RangeInclusive<u16> = 49152..=65535;
 
 /// Returns the contents of the table, which is empty without gateways.
 pub(super) fn rules(layouts: &[Layout]) -> Rules {
@@ -33,6 +43,9 @@ pub(super) fn rules(layouts: &[Layout]) -> Rules {
         if is_listening {
             pass_requests(&mut rules.batch, layouts, version);
             pass_replies(&mut rules.batch, layouts, version);
+            add_sockets(&mut rules.batch, layouts, version);
+            drop_forged_requests(&mut rules.batch, version);
+            reserve_source_ports(&mut rules.batch, version);
         }
         if version == Version::V6 {
             masquerade_ipv6(&mut rules.batch);
@@ -111,6 +124,79 @@ fn pass_replies(batch: &mut Batch, layouts: &[Layout], version: Version) {
         PRIORITY_RAW - 10,
     );
     batch.add_rule("replies", &reply.then(Verdict::Drop));
+}
+
+/// Adds the sets of the published sockets, and of their protocols and ports.
+fn add_sockets(batch: &mut Batch, layouts: &[Layout], version: Version) {
+    let listeners = layouts.iter().flat_map(|layout| layout.listeners.keys());
+    let listeners = listeners.filter(|listener| version.has(listener.address));
+    let sockets: Vec<_> = listeners.map(Socket::element).collect();
+
+    // The key of a socket starts with its address.
+    let address_length = version.key_type().padded_length() as usize;
+    let mut ports = BTreeSet::new();
+    for socket in &sockets {
+        let key = socket.key[address_length..].to_vec();
+        ports.insert(Element { key, data: None });
+    }
+
+    let key = version.destination_socket();
+    batch.add_set(SOCKETS, Field::key_type(&key));
+    batch.add_elements(SOCKETS, &sockets);
+    batch.add_set(PORTS, Field::key_type(&key[1..]));
+    batch.add_elements(PORTS, &Vec::from_iter(ports));
+}
+
+/// Drops the requests with a forged source that come from a container, or pose as one.
+///
+/// Replies are not forwarded, so Docker's isolation of its networks would not stop them. Other
+/// requests are not checked, because the routes of a host with several uplinks can be asymmetric.
+fn drop_forged_requests(batch: &mut Batch, version: Version) {
+    batch.add_chain("asymmetric");
+    for prefix in container_bridge_prefixes() {
+        for interface in [Field::INPUT_INTERFACE, Field::SOURCE_INTERFACE] {
+            let involves_container = Rule::new().name_starts_with(&interface, &prefix);
+            batch.add_rule("asymmetric", &involves_container.count_and_drop());
+        }
+    }
+
+    let is_asymmetric = Rule::new()
+        .in_set(&version.destination_socket(), SOCKETS)
+        .not_named(&Field::INPUT_INTERFACE, "lo")
+        .equals(&Field::REVERSE_PATH, [0; 4]);
+    batch.add_base_chain("sources", ChainKind::Filter, Hook::Prerouting, PRIORITY_RAW);
+    batch.add_rule("sources", &is_asymmetric.goto("asymmetric"));
+}
+
+/// Keeps the host from masquerading a container's connection as a published port.
+///
+/// Published connections have no conntrack entry on the host, so the kernel would see no clash,
+/// and the container could take over the connection of another service's client.
+fn reserve_source_ports(batch: &mut Batch, version: Version) {
+    let prefixes = container_bridge_prefixes();
+    batch.add_chain("other-port");
+    for prefix in &prefixes {
+        let stays_local = Rule::new().name_starts_with(&Field::OUTPUT_INTERFACE, prefix);
+        batch.add_rule("other-port", &stays_local.accept());
+    }
+    for prefix in &prefixes {
+        let from_container = Rule::new().name_starts_with(&Field::INPUT_INTERFACE, prefix);
+        batch.add_rule("other-port", &from_container.masquerade_to(DYNAMIC_PORTS));
+    }
+
+    let socket = version.source_socket();
+    let has_published_port = Rule::new().in_set(&socket[1..], PORTS);
+    let (before, after) = (PRIORITY_SOURCE_NAT - 10, PRIORITY_SOURCE_NAT + 10);
+    batch.add_base_chain("before-nat", ChainKind::Nat, Hook::Postrouting, before);
+    batch.add_rule("before-nat", &has_published_port.goto("other-port"));
+
+    // A published port can be a dynamic one too. Our own copies are not tracked.
+    let is_clash = Rule::new()
+        .in_set(&socket, SOCKETS)
+        .equals(&Field::CONNTRACK_DIRECTION, [0])
+        .any_bit(&Field::CONNTRACK_STATUS, &SOURCE_NAT.to_ne_bytes());
+    batch.add_base_chain("after-nat", ChainKind::Filter, Hook::Postrouting, after);
+    batch.add_rule("after-nat", &is_clash.count_and_drop());
 }
 
 /// Masquerades outbound IPv6, which Docker does only since Engine 27. This also makes the kernel

@@ -10,9 +10,10 @@ use super::addresses::Station;
 use super::layout::{FROM_UPLINK, Layout, Socket};
 use super::version::Version;
 use crate::firewall::port_filter::Ports;
+use crate::firewall::vxlan_filter::{FIRST_WORD, VXLAN_FLAGS};
 use crate::linux::nftables::{
     Batch, ChainKind, Data, Element, Family, Field, Hook, KeyType, PRIORITY_DESTINATION_NAT,
-    PRIORITY_FILTER, PRIORITY_RAW, PRIORITY_SOURCE_NAT, Rule, Verdict,
+    PRIORITY_FILTER, PRIORITY_MANGLE, PRIORITY_RAW, PRIORITY_SOURCE_NAT, Rule, Verdict,
 };
 use crate::linux::user_namespace;
 use crate::policy::Protocol;
@@ -30,9 +31,6 @@ const TARGETS: &str = "targets";
 const REPLACEABLE: &str = "replaceable";
 const OUTSIDE: &str = "outside";
 
-/// Priority after connection tracking and before NAT (`NF_IP_PRI_MANGLE`).
-const PRIORITY_MANGLE: i32 = -150;
-
 /// The bits of [`Field::CONNTRACK_STATE`], and `IPS_ASSURED` and `IPS_DST_NAT`
 /// (linux/netfilter/nf_conntrack_common.h).
 const ESTABLISHED: u32 = 1 << 1;
@@ -43,7 +41,9 @@ const DESTINATION_NAT: u32 = 1 << 5;
 
 const TCP: u8 = Protocol::Tcp as u8;
 const UDP: u8 = Protocol::Udp as u8;
+const TCP_SYN: u8 = 0x02;
 const TCP_RESET: u8 = 0x04;
+const TCP_ACK: u8 = 0x10;
 
 /// Returns the contents of the table. `mesh` are the ports that containers must not reach.
 pub(super) fn table(layout: &Layout, mesh: Ports) -> Batch {
@@ -128,12 +128,11 @@ fn filter(batch: &mut Batch, layout: &Layout, version: Version) {
     // A backend refuses connections before it listens and once it shuts down, at moments that
     // Docker does not report in time. Its reset has already removed the connection's entry, so the
     // client's retransmission is free to go to another backend.
-    let source_socket = [version.source(), Field::PROTOCOL, Field::SOURCE_PORT];
     let refusal = Rule::new()
         .bits_equal(&Field::CONNTRACK_STATUS, &ASSURED.to_ne_bytes(), &[0; 4])
         .protocol(TCP)
         .any_bit(&Field::TCP_FLAGS, &[TCP_RESET])
-        .in_set(&source_socket, REPLACEABLE);
+        .in_set(&version.source_socket(), REPLACEABLE);
     batch.add_chain("to-client");
     batch.add_rules(
         "to-client",
@@ -222,6 +221,17 @@ fn close_mesh_ports(batch: &mut Batch, mesh: Ports) {
         Rule::new().destination_port(UDP, mesh.control),
         Rule::new().destination_port(UDP, mesh.vxlan),
         request.destination_port(TCP, mesh.control),
+        // Conntrack takes this for a simultaneous open, with which a backend could connect to
+        // whichever port a forged request has come from.
+        reply()
+            .protocol(TCP)
+            .bits_equal(&Field::TCP_FLAGS, &[TCP_SYN | TCP_ACK], &[TCP_SYN]),
+        // Checksum offload can change the port after this chain, and the host's VXLAN filter does
+        // not see replies.
+        reply()
+            .protocol(UDP)
+            .store_back(&FIRST_WORD)
+            .equals(&FIRST_WORD, VXLAN_FLAGS),
     ];
 
     let priority = PRIORITY_SOURCE_NAT + 10;

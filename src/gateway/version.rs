@@ -103,4 +103,9 @@ impl Version {
     pub(super) fn destination_socket(self) -> [Field; 3] {
         [self.destination(), Field::PROTOCOL, Field::DESTINATION_PORT]
     }
+
+    /// The same for the source.
+    pub(super) fn source_socket(self) -> [Field; 3] {
+        [self.source(), Field::PROTOCOL, Field::SOURCE_PORT]
+    }
 }

@@ -120,6 +120,14 @@ pub(super) const NFTA_EXTHDR_TYPE: u16 = 2;
 pub(super) const NFTA_EXTHDR_OFFSET: u16 = 3;
 pub(super) const NFTA_EXTHDR_LEN: u16 = 4;
 
+pub(super) const NFTA_FIB_DREG: u16 = 1;
+pub(super) const NFTA_FIB_RESULT: u16 = 2;
+pub(super) const NFTA_FIB_FLAGS: u16 = 3;
+pub(super) const NFTA_FIB_F_SADDR: u32 = 1 << 0;
+pub(super) const NFTA_FIB_F_IIF: u32 = 1 << 3;
+pub(super) const NFT_FIB_RESULT_OIF: u32 = 1;
+pub(super) const NFT_FIB_RESULT_OIFNAME: u32 = 2;
+
 pub(super) const NFTA_GEN_ID: u16 = 1;
 
 pub(super) const NFTA_HOOK_HOOKNUM: u16 = 1;
@@ -135,6 +143,9 @@ pub(super) const NFTA_LOOKUP_SET: u16 = 1;
 pub(super) const NFTA_LOOKUP_SREG: u16 = 2;
 pub(super) const NFTA_LOOKUP_DREG: u16 = 3;
 pub(super) const NFTA_LOOKUP_FLAGS: u16 = 5;
+
+pub(super) const NFTA_MASQ_REG_PROTO_MIN: u16 = 2;
+pub(super) const NFTA_MASQ_REG_PROTO_MAX: u16 = 3;
 
 pub(super) const NFTA_META_DREG: u16 = 1;
 pub(super) const NFTA_META_KEY: u16 = 2;

@@ -79,6 +79,10 @@ pub(super) enum Expr {
     ConntrackState,
     /// Loads the mark of the packet's conntrack entry.
     ConntrackMark,
+    /// Loads the input interface's index if a route to the source address uses it, and else zero.
+    ReversePath,
+    /// Loads the name of the interface on the route to the source address.
+    SourceInterface,
     /// Loads the packet's mark.
     Mark,
     /// Evaluates a load at a byte offset into the register, to form a part of a concatenation.
@@ -136,6 +140,9 @@ pub(super) enum Expr {
     /// Assigns the packet to the transparent socket with the IPv4 address in the register and the
     /// port in the next one. Does not match if there is no such socket.
     Tproxy,
+    /// Like [`Masquerade`](Self::Masquerade), with a port between that in the register and that in
+    /// the next one.
+    MasqueradeWithPorts,
     /// Counts packets and bytes.
     Counter,
     /// Applies a verdict.
@@ -187,6 +194,8 @@ impl Expr {
             Self::OriginalDestinationPort => original_destination_port(into),
             Self::ConntrackState => conntrack(NFT_CT_STATE, into),
             Self::ConntrackMark => conntrack(NFT_CT_MARK, into),
+            Self::ReversePath => fib(NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF, NFT_FIB_RESULT_OIF, into),
+            Self::SourceInterface => fib(NFTA_FIB_F_SADDR, NFT_FIB_RESULT_OIFNAME, into),
             Self::Numgen(modulus) => random(*modulus, into),
 
             // The 32-bit registers overlay the 128-bit ones, so `NFT_REG_1` starts with the first.
@@ -223,6 +232,7 @@ impl Expr {
                 &Attributes::new().number(NFTA_DUP_SREG_ADDR, NFT_REG_1),
             ),
             Self::Masquerade => expression("masq", &Attributes::new()),
+            Self::MasqueradeWithPorts => masquerade_with_ports(),
             Self::Tproxy => tproxy(),
             Self::Counter => counter(),
 
@@ -405,6 +415,21 @@ fn store_ipv4(offset: u32, length: u32) -> Attributes {
         .number(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET)
         .number(NFTA_PAYLOAD_CSUM_OFFSET, CHECKSUM_OFFSET);
     expression("payload", &body)
+}
+
+fn fib(flags: u32, result: u32, register: u32) -> Attributes {
+    let body = Attributes::new()
+        .number(NFTA_FIB_DREG, register)
+        .number(NFTA_FIB_RESULT, result)
+        .number(NFTA_FIB_FLAGS, flags);
+    expression("fib", &body)
+}
+
+fn masquerade_with_ports() -> Attributes {
+    let body = Attributes::new()
+        .number(NFTA_MASQ_REG_PROTO_MIN, NFT_REG_1)
+        .number(NFTA_MASQ_REG_PROTO_MAX, NFT_REG_2);
+    expression("masq", &body)
 }
 
 fn tproxy() -> Attributes {

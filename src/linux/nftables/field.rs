@@ -48,6 +48,11 @@ impl Field {
     pub const INPUT_INTERFACE: Self = Self::new(Expr::InputInterface, KeyType::Interface);
     /// The name of the output interface.
     pub const OUTPUT_INTERFACE: Self = Self::new(Expr::OutputInterface, KeyType::Interface);
+    /// Zero unless a route to the source address uses the input interface. Before Linux 5.19, this
+    /// and the next field are available only before routing.
+    pub const REVERSE_PATH: Self = Self::new(Expr::ReversePath, KeyType::Integer(4));
+    /// The name of the interface on the route to the source address.
+    pub const SOURCE_INTERFACE: Self = Self::new(Expr::SourceInterface, KeyType::Interface);
     /// The packet's mark.
     pub const MARK: Self = Self::new(Expr::Mark, KeyType::Mark);
     /// How the packet was addressed on its link, such as `PACKET_HOST`.

@@ -297,6 +297,14 @@ impl Rule {
         self.with(Expr::Masquerade)
     }
 
+    /// Like [`masquerade`](Self::masquerade), but also moves the source port into `ports`.
+    pub fn masquerade_to(self, ports: RangeInclusive<u16>) -> Self {
+        let port = |port: &u16| Expr::Immediate(port.to_be_bytes().into());
+        self.with(port(ports.start()))
+            .with(Expr::Append(NFT_REG_SIZE, Box::new(port(ports.end()))))
+            .with(Expr::MasqueradeWithPorts)
+    }
+
     /// Delivers the packet unchanged to the transparent socket at `address`. Fails if there is
     /// none. Only valid before routing.
     pub fn tproxy(self, address: SocketAddrV4) -> Self {

@@ -72,6 +72,19 @@ for attacker in '1 hostile' '2 a-rival'; do
 done
 inside 1 hostile sh -ec "ip address add 10.40.9.9/32 dev eth0; ip route add $CLIENT via $gateway src 10.40.9.9"
 assert_no_response inside 1 hostile "udp $CLIENT 7000"
+inside 1 hostile ip route del $CLIENT
+
+# Its own connections never leave from a published port.
+outside nft 'add table ip sources; add chain ip sources in { type filter hook input priority 0; }
+  add rule ip sources in udp sport 83 udp dport 7000 drop'
+for container in hostile bridged; do
+  assert_response "outside $UNDERLAY.1" inside 1 $container "udp $CLIENT 7000 source=83"
+done
+
+# A request from a container with another source address than its own reaches no backend.
+inside 1 bridged sh -ec "ip address add 198.51.100.9/32 dev eth0; ip route add $UNDERLAY.1 via 172.17.0.1 src 198.51.100.9"
+assert_no_response inside 1 bridged "udp $UNDERLAY.1 83"
+on 1 nft list chain ip weave-publish asymmetric | matches 'packets [1-9]' || fail 'the request was not dropped'
 
 echo '-- the host setting'
 launch 2 --publish-addresses=127.0.0.1 >/dev/null
