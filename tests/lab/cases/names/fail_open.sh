@@ -83,16 +83,16 @@ run 1 noisy web
 in_container 1 noisy python3 -S "$CLIENTS/dns.py" flood 127.0.0.11 "$WORK/flooding" &
 wait_for 5 test -e "$WORK/flooding"
 wait_for 3 prints "$(address 2 shop web)" resolves 1 proxy shop
-docker_answers
+wait_for 3 prints $EXTERNAL resolves 1 proxy example.org
 rm "$WORK/flooding"
 wait $!
 
 echo "-- a container that leaves keeps nothing of ours, and we keep nothing of it"
 sandbox=$(d 1 inspect -f '{{.NetworkSettings.SandboxKey}}' noisy)
-assert_eq "$(held_namespaces "$sandbox")" 1 'namespaces held'
+wait_for 3 prints 1 held_namespaces "$sandbox"
 d 1 network disconnect web noisy
 wait_for 5 eval '! in_container 1 noisy nft list tables | matches weave'
-assert_eq "$(held_namespaces "$sandbox")" 0 'namespaces held'
+wait_for 3 prints 0 held_namespaces "$sandbox"
 d 1 network connect web noisy
 wait_for 3 prints "$(address 2 shop web)" resolves 1 noisy shop
 clean_host 1

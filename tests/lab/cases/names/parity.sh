@@ -56,14 +56,12 @@ wait_for 10 matches_one_host
 echo "$(wc -l <"$WORK/one-host") responses are the same"
 
 echo "-- the first query of an entry point"
-# Before version 28, Docker starts the container without waiting for the driver.
-for attempt in 1 2 3; do
-  first=$(d 3 run --rm --network back.end -e 'RES_OPTIONS=attempts:1' lab getent ahostsv4 db) || true
-  [[ $(d 3 version -f '{{.Server.Version}}') == 2[0-7].* ]] || assert_contains "$first" 10.42.0.14
-  echo "attempt $attempt: ${first%% *}"
-done
-own=$(d 1 run --rm --name web-2 --network front --ip 10.41.0.30 lab getent ahostsv4 web-2)
-assert_contains "$own" 10.41.0.30
+first_query() { # N NAME ARGS...
+  d "$1" run --rm -e RES_OPTIONS=attempts:1 "${@:3}" lab getent ahostsv4 "$2" | awk '$2 == "STREAM" {print $1}'
+}
+wait_for 2 prints 10.42.0.14 first_query 3 db --network back.end
+# Docker has not reported the container yet, and another host has one of its name.
+wait_for 2 prints 10.41.0.30 first_query 1 web-2 --name web-2 --network front --ip 10.41.0.30
 
 echo "-- a local container hides its namesake, and so does one on a bridge network"
 front 1 web-2 31
@@ -72,7 +70,7 @@ d 1 network create --subnet 10.44.0.0/24 plain >/dev/null
 run 1 own-db plain --ip 10.44.0.2 --network-alias db
 d 1 network connect plain client
 wait_for 3 prints 10.44.0.2 resolves 1 client db
-prints 10.42.0.14 resolves 1 insider db
+wait_for 3 prints 10.42.0.14 resolves 1 insider db
 d 1 network disconnect plain client
 wait_for 3 prints 10.42.0.14 resolves 1 client db
 

@@ -11,7 +11,7 @@ version: "3.8"
 services:
   web:
     image: lab
-    command: answer 1
+    command: answer 4
     labels: {$PUBLISH: "443:80, 53:80/udp"}
     ports: ["8080:80"]
     deploy:
