@@ -16,6 +16,7 @@ use crate::linux::nftables::{
     Batch, ChainKind, Data, Element, Field, Hook, PRIORITY_FILTER, PRIORITY_RAW,
     PRIORITY_SOURCE_NAT, Rule, Verdict,
 };
+use crate::policy::Protocol;
 
 const LISTENERS: &str = "listeners";
 const ADDRESSES: &str = "addresses";
@@ -180,8 +181,13 @@ fn reserve_source_ports(batch: &mut Batch, version: Version) {
         batch.add_rule("other-port", &stays_local.accept());
     }
     for prefix in &prefixes {
-        let from_container = Rule::new().name_starts_with(&Field::INPUT_INTERFACE, prefix);
-        batch.add_rule("other-port", &from_container.masquerade_to(DYNAMIC_PORTS));
+        // Without the protocol, `nft` could not load a saved ruleset.
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            let from_container = Rule::new()
+                .name_starts_with(&Field::INPUT_INTERFACE, prefix)
+                .protocol(protocol as u8);
+            batch.add_rule("other-port", &from_container.masquerade_to(DYNAMIC_PORTS));
+        }
     }
 
     let socket = version.source_socket();
