@@ -144,6 +144,10 @@ pub(super) const NFTA_LOOKUP_SREG: u16 = 2;
 pub(super) const NFTA_LOOKUP_DREG: u16 = 3;
 pub(super) const NFTA_LOOKUP_FLAGS: u16 = 5;
 
+/// From `linux/netfilter/nf_nat.h`. Without it, `masq` ignores its ports.
+pub(super) const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
+
+pub(super) const NFTA_MASQ_FLAGS: u16 = 1;
 pub(super) const NFTA_MASQ_REG_PROTO_MIN: u16 = 2;
 pub(super) const NFTA_MASQ_REG_PROTO_MAX: u16 = 3;
 

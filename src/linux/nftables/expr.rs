@@ -427,6 +427,7 @@ fn fib(flags: u32, result: u32, register: u32) -> Attributes {
 
 fn masquerade_with_ports() -> Attributes {
     let body = Attributes::new()
+        .number(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_SPECIFIED)
         .number(NFTA_MASQ_REG_PROTO_MIN, NFT_REG_1)
         .number(NFTA_MASQ_REG_PROTO_MAX, NFT_REG_2);
     expression("masq", &body)
