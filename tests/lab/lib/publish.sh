@@ -45,7 +45,10 @@ outside_down() {
 
 # Runs clients/published.py. WHERE is `outside`, `on N` or `inside N CONTAINER`.
 probe() { # WHERE... 'ARGUMENTS'
-  "${@:1:$#-1}" /usr/bin/python3 -SI "$CLIENTS/published.py" ${*: -1}
+  local arguments
+  read -ra arguments <<<"${*: -1}"
+  # shellcheck disable=SC2153 # hosts.sh sets CLIENTS.
+  "${@:1:$#-1}" /usr/bin/python3 -SI "$CLIENTS/published.py" "${arguments[@]}"
 }
 
 # Starts a server that responds with NAME and the client's address.
