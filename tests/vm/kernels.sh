@@ -76,7 +76,8 @@ prepare() { # BINARY...
 }
 
 run_guest() { # KERNEL
-  local accelerator=(-accel tcg -cpu qemu64)
+  # Without RDRAND, an idle guest blocks for minutes on its first random number.
+  local accelerator=(-accel tcg -cpu "qemu64,+rdrand")
   if [[ -w /dev/kvm ]] && grep -qwE 'vmx|svm' /proc/cpuinfo; then
     accelerator=(-accel kvm -cpu host)
   fi
@@ -86,7 +87,7 @@ run_guest() { # KERNEL
   timeout --foreground $GUEST_SECONDS qemu-system-x86_64 "${accelerator[@]}" -smp 2 -m 2048 \
     -nodefaults -no-reboot -display none -serial stdio \
     -kernel "$CACHE/$1/vmlinuz" -initrd "$scratch/initramfs" \
-    -append 'console=ttyS0 loglevel=3 panic=-1 mitigations=off no_timer_check cryptomgr.notests' \
+    -append 'console=ttyS0 loglevel=3 panic=-1 mitigations=off no_timer_check cryptomgr.notests random.trust_cpu=on' \
     -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \
     -virtfs "local,path=$scratch/shared,mount_tag=shared,security_model=none" </dev/null |
     sed -u 's/\r$//'
