@@ -29,8 +29,10 @@ containers() { # HOST HOST HOST
   short_id=$(d "$2" inspect -f '{{slice .Id 0 12}}' web-2)
 }
 responses() {
-  local client
-  for client in client insider; do
+  local client sources=(client insider)
+  # Engine 20.10 does not respond to the queries that it cannot forward from an internal network.
+  [[ $(d 1 version -f '{{.Server.Version}}') != 20.* ]] || sources=(client)
+  for client in "${sources[@]}"; do
     echo "== $client"
     in_container 1 $client python3 -S "$CLIENTS/compare_dns.py" \
       web WEB web-1 web-2 web_3 web.front web.back.end web-2.front web-2.FRONT web.apart \
