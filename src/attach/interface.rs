@@ -36,6 +36,11 @@ pub(super) fn install(
     attachment.interface = free_name(wanted, &taken);
 
     here.move_link(device, namespace, &attachment.interface)?;
+    if attachment.is_host() {
+        // The host can route other machines into the network.
+        there.lift_gso_limit(&attachment.interface)?;
+    }
+
     bring_up(namespace, &attachment)?;
     Ok(attachment)
 }

@@ -20,8 +20,8 @@ use std::slice;
 
 use super::tables::{GATEWAY, Rules};
 use crate::linux::nftables::{
-    Batch, ChainKind, Element, Family, Field, Hook, Key, KeyType, PRIORITY_BRIDGE_FILTER,
-    PRIORITY_FILTER, PRIORITY_RAW, Rule, octets,
+    Batch, ChainKind, ConntrackStatus, Element, Family, Field, Hook, Key, KeyType,
+    PRIORITY_BRIDGE_FILTER, PRIORITY_FILTER, PRIORITY_RAW, Rule, octets,
 };
 use crate::tunnel::packet::frame::ICMP6;
 
@@ -43,10 +43,6 @@ const TARGET_OWNERS_SET: &str = "target-owners";
 /// (RFC 4861, section 4.4).
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 const TARGET: Field = Field::network(48, KeyType::Ipv6);
-
-/// `IPS_DST_NAT` and `IP_CT_DIR_REPLY` (linux/netfilter/nf_conntrack_common.h).
-const DESTINATION_NAT: u32 = 1 << 5;
-const REPLY: u8 = 1;
 
 /// The header fields and the sets of one IP version.
 struct Version {
@@ -147,10 +143,9 @@ impl Layout {
         rules.add_set(OPEN_SET, version.key, version.addresses(&self.unprotected));
 
         let to_open = Rule::new().in_set(slice::from_ref(&version.destination), OPEN_SET);
-        let translated =
-            Rule::new().any_bit(&Field::CONNTRACK_STATUS, &DESTINATION_NAT.to_ne_bytes());
+        let translated = Rule::new().has_status(ConntrackStatus::DestinationNat);
         let from_bridge = Rule::new().named(&Field::INPUT_INTERFACE, &self.bridge);
-        let reply = Rule::new().equals(&Field::CONNTRACK_DIRECTION, [REPLY]);
+        let reply = Rule::new().is_reply();
 
         let batch = &mut rules.batch;
         batch.add_chain(ROUTED_CHAIN);

@@ -238,12 +238,11 @@ impl BridgePorts {
 #[cfg(test)]
 mod tests {
     use std::net::UdpSocket;
-    use std::process::Command;
     use std::time::Duration;
 
     use super::*;
     use crate::firewall::tables::tests::{restored, serialise_tests};
-    use crate::linux::netns::tests::in_namespace;
+    use crate::linux::netns::tests::{in_namespace, sh};
     use crate::linux::nftables::tests::{nft, reload_ruleset};
     use crate::linux::packet::PacketSocket;
 
@@ -361,13 +360,6 @@ mod tests {
 
     fn mac(number: u8) -> Mac {
         Mac::new([2, 0, 0, 0, 0, number])
-    }
-
-    fn sh(script: &str) -> String {
-        let output = Command::new("sh").args(["-ec", script]).output().unwrap();
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{script}: {error}");
-        String::from_utf8(output.stdout).unwrap()
     }
 
     /// Runs a test on a host that has lost Docker's rules, and does not use `br_netfilter`.

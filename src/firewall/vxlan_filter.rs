@@ -265,7 +265,6 @@ fn filter_devices(batch: &mut Batch, destination: &Field) {
 #[cfg(test)]
 mod tests {
     use std::net::UdpSocket;
-    use std::process::Command;
     use std::time::Duration;
 
     use nix::unistd::{Uid, setfsuid};
@@ -274,14 +273,9 @@ mod tests {
     use crate::firewall::tables::tests::{restored, serialise_tests};
     use crate::linux::netlink::Netlink;
     use crate::linux::netns::NetNs;
-    use crate::linux::netns::tests::in_namespace;
+    use crate::linux::netns::tests::{in_namespace, sh};
     use crate::linux::nftables::tests::{nft, reload_ruleset};
     use crate::linux::packet::PacketSocket;
-
-    fn sh(script: &str) {
-        let status = Command::new("sh").args(["-ec", script]).status();
-        assert!(status.unwrap().success(), "{script}");
-    }
 
     /// Gives this host the address 1 on an underlay, and returns a namespace with the hosts 2 to 4.
     fn underlay() -> NetNs {

@@ -13,18 +13,15 @@ use crate::firewall::tables::{PUBLISHED, Rules};
 use crate::firewall::vxlan_filter::container_bridge_prefixes;
 use crate::linux::interfaces::UPLINK_BRIDGE;
 use crate::linux::nftables::{
-    Batch, ChainKind, Data, Element, Field, Hook, PRIORITY_FILTER, PRIORITY_RAW,
+    Batch, ChainKind, ConntrackStatus, Data, Element, Field, Hook, PRIORITY_FILTER, PRIORITY_RAW,
     PRIORITY_SOURCE_NAT, Rule, Verdict,
 };
 use crate::policy::Protocol;
 
-const LISTENERS: &str = "listeners";
+const FRONTENDS: &str = "frontends";
 const ADDRESSES: &str = "addresses";
 const SOCKETS: &str = "sockets";
 const PORTS: &str = "ports";
-
-/// `IPS_SRC_NAT` (linux/netfilter/nf_conntrack_common.h).
-const SOURCE_NAT: u32 = 1 << 4;
 
 /// The dynamic ports (RFC 6335, section 6).
 const DYNAMIC_PORTS: RangeInclusive<u16> = 49152..=65535;
@@ -35,13 +32,13 @@ pub(super) fn rules(layouts: &[Layout]) -> Rules {
     let has_ipv6 = layouts.iter().any(|layout| layout.has_ipv6);
 
     for &version in Version::all(has_ipv6) {
-        let mut listeners = layouts.iter().flat_map(|layout| layout.listeners.keys());
-        let is_listening = listeners.any(|listener| version.has(listener.address));
-        if is_listening || version == Version::V6 {
+        let mut frontends = layouts.iter().flat_map(|layout| layout.frontends.keys());
+        let has_frontends = frontends.any(|frontend| version.has(frontend.address));
+        if has_frontends || version == Version::V6 {
             rules.begin(version.family());
         }
 
-        if is_listening {
+        if has_frontends {
             pass_requests(&mut rules.batch, layouts, version);
             pass_replies(&mut rules.batch, layouts, version);
             add_sockets(&mut rules.batch, layouts, version);
@@ -61,14 +58,14 @@ pub(super) fn rules(layouts: &[Layout]) -> Rules {
 /// translations of Docker and of the administrator take precedence.
 fn pass_requests(batch: &mut Batch, layouts: &[Layout], version: Version) {
     let key = version.destination_socket();
-    batch.add_verdict_map(LISTENERS, Field::key_type(&key));
+    batch.add_verdict_map(FRONTENDS, Field::key_type(&key));
     batch.add_chain("errors");
 
     for layout in layouts {
         let chain = format!("gateway-{}", layout.slot.0);
         let goto = Data::Verdict(Verdict::Goto(chain.clone()));
-        let listeners = layout.listeners.keys().filter(|l| version.has(l.address));
-        let elements: Vec<_> = listeners.map(|l| l.element().to(goto.clone())).collect();
+        let frontends = layout.frontends.keys().filter(|f| version.has(f.address));
+        let elements: Vec<_> = frontends.map(|f| f.element().to(goto.clone())).collect();
         if elements.is_empty() {
             continue;
         }
@@ -82,7 +79,7 @@ fn pass_requests(batch: &mut Batch, layouts: &[Layout], version: Version) {
         batch.add_rule(&chain, &not_loopback.then(Verdict::Drop));
         batch.add_rule(&chain, &copy.clone().then(Verdict::Drop));
         batch.add_rule("errors", &copy);
-        batch.add_elements(LISTENERS, &elements);
+        batch.add_elements(FRONTENDS, &elements);
     }
 
     // "Destination unreachable", "packet too big" and "time exceeded" (RFC 792 and RFC 4443).
@@ -96,7 +93,7 @@ fn pass_requests(batch: &mut Batch, layouts: &[Layout], version: Version) {
         Hook::Input,
         PRIORITY_FILTER - 10,
     );
-    batch.add_rule("input", &Rule::new().dispatch(&key, LISTENERS));
+    batch.add_rule("input", &Rule::new().dispatch(&key, FRONTENDS));
     for &error_type in error_types {
         let error = Rule::new()
             .protocol(icmp as u8)
@@ -108,8 +105,8 @@ fn pass_requests(batch: &mut Batch, layouts: &[Layout], version: Version) {
 /// Sends on the replies, which come from a gateway with one of the host's addresses as their
 /// source. The chain precedes all others that would take offence at that.
 fn pass_replies(batch: &mut Batch, layouts: &[Layout], version: Version) {
-    let listeners = layouts.iter().flat_map(|layout| layout.listeners.keys());
-    let addresses: BTreeSet<_> = listeners.map(|listener| listener.address).collect();
+    let frontends = layouts.iter().flat_map(|layout| layout.frontends.keys());
+    let addresses: BTreeSet<_> = frontends.map(|frontend| frontend.address).collect();
     let addresses = addresses.into_iter().filter(|own| version.has(*own));
     batch.add_set(ADDRESSES, version.key_type());
     batch.add_elements(ADDRESSES, &Vec::from_iter(addresses.map(Element::address)));
@@ -129,9 +126,9 @@ fn pass_replies(batch: &mut Batch, layouts: &[Layout], version: Version) {
 
 /// Adds the sets of the published sockets, and of their protocols and ports.
 fn add_sockets(batch: &mut Batch, layouts: &[Layout], version: Version) {
-    let listeners = layouts.iter().flat_map(|layout| layout.listeners.keys());
-    let listeners = listeners.filter(|listener| version.has(listener.address));
-    let sockets: Vec<_> = listeners.map(Socket::element).collect();
+    let frontends = layouts.iter().flat_map(|layout| layout.frontends.keys());
+    let frontends = frontends.filter(|frontend| version.has(frontend.address));
+    let sockets: Vec<_> = frontends.map(Socket::element).collect();
 
     // The key of a socket starts with its address.
     let address_length = version.key_type().padded_length() as usize;
@@ -192,15 +189,16 @@ fn reserve_source_ports(batch: &mut Batch, version: Version) {
 
     let socket = version.source_socket();
     let has_published_port = Rule::new().in_set(&socket[1..], PORTS);
-    let (before, after) = (PRIORITY_SOURCE_NAT - 10, PRIORITY_SOURCE_NAT + 10);
+    let before = PRIORITY_SOURCE_NAT - 10;
     batch.add_base_chain("before-nat", ChainKind::Nat, Hook::Postrouting, before);
     batch.add_rule("before-nat", &has_published_port.goto("other-port"));
 
     // A published port can be a dynamic one too. Our own copies are not tracked.
     let is_clash = Rule::new()
         .in_set(&socket, SOCKETS)
-        .equals(&Field::CONNTRACK_DIRECTION, [0])
-        .any_bit(&Field::CONNTRACK_STATUS, &SOURCE_NAT.to_ne_bytes());
+        .is_original()
+        .has_status(ConntrackStatus::SourceNat);
+    let after = PRIORITY_SOURCE_NAT + 10;
     batch.add_base_chain("after-nat", ChainKind::Filter, Hook::Postrouting, after);
     batch.add_rule("after-nat", &is_clash.count_and_drop());
 }

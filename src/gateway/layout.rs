@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 
 use super::addresses::{Slot, Station};
 use super::version::Version;
@@ -22,7 +23,7 @@ const PRIORITY_LOCAL: u32 = 100;
 const PRIORITY_REMOTE: u32 = 200;
 
 /// An address with a TCP or UDP port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Socket {
     pub address: IpAddr,
     pub protocol: Protocol,
@@ -42,7 +43,7 @@ pub(super) struct Layout {
     /// Set if the network has published ports.
     pub transit: Option<Transit>,
     /// The host's open sockets, each with the backends among which new connections are divided.
-    pub listeners: BTreeMap<Socket, Vec<Socket>>,
+    pub frontends: BTreeMap<Socket, Vec<Socket>>,
     /// The sockets of all backends, including those that only finish their connections.
     pub targets: BTreeSet<Socket>,
     /// The targets that may keep their UDP flows.
@@ -103,7 +104,7 @@ impl Layout {
             containers: Vec::new(),
             subnets: BTreeSet::new(),
             transit: None,
-            listeners: BTreeMap::new(),
+            frontends: BTreeMap::new(),
             targets: BTreeSet::new(),
             usable: BTreeSet::new(),
             replaceable: BTreeSet::new(),

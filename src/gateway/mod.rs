@@ -13,8 +13,9 @@
 //! - **Outbound.** A routed container has its default route through the gateway, which translates
 //!   it to an *outside address* of its own. Docker masquerades that, because the uplink bridge
 //!   belongs to one of its networks.
-//! - **Inbound.** The host passes the packets for a published port to the gateway. That picks a
-//!   *backend* and translates the destination, but not the source.
+//! - **Inbound.** The host passes the packets for a *frontend*, which is a published port at one of
+//!   its addresses, to the gateway. That picks a *backend* and translates the destination, but not
+//!   the source.
 //! - **Between hosts.** If the backend is elsewhere, its own gateway delivers the packet, and
 //!   remembers where it came from. Replies follow the container's default route.
 //!
@@ -31,6 +32,8 @@ mod golden;
 mod guard;
 mod host_rules;
 mod kernel;
+#[cfg(test)]
+mod kernel_tests;
 mod label;
 mod layout;
 mod namespace;

@@ -220,6 +220,7 @@ impl Namespace {
 
         let link = link.ok_or_else(|| GatewayError::Missing(TRANSIT.to_owned()))?;
         if !link.up {
+            self.netlink.lift_gso_limit(TRANSIT)?;
             self.netlink.set_link_up(TRANSIT, "")?;
             self.routing.clear();
         }
@@ -256,6 +257,7 @@ impl Namespace {
             peer_mac: mac,
             peer_mtu: MAX_MTU,
         })?;
+        self.netlink.lift_gso_limit(name)?;
 
         // The kernel has removed the chain of a deleted device.
         self.rules = None;

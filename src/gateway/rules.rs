@@ -12,8 +12,9 @@ use super::version::Version;
 use crate::firewall::port_filter::Ports;
 use crate::firewall::vxlan_filter::{FIRST_WORD, VXLAN_FLAGS};
 use crate::linux::nftables::{
-    Batch, ChainKind, Data, Element, Family, Field, Hook, KeyType, PRIORITY_DESTINATION_NAT,
-    PRIORITY_FILTER, PRIORITY_MANGLE, PRIORITY_RAW, PRIORITY_SOURCE_NAT, Rule, Verdict,
+    Batch, ChainKind, ConntrackStatus, Data, Element, Family, Field, Hook, KeyType,
+    PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, PRIORITY_MANGLE, PRIORITY_RAW, PRIORITY_SOURCE_NAT,
+    Rule, Verdict,
 };
 use crate::linux::user_namespace;
 use crate::policy::Protocol;
@@ -26,18 +27,15 @@ pub(super) const UPLINK: &str = "uplink";
 pub(super) const SEGMENT: &str = "segment";
 pub(super) const TRANSIT: &str = "transit";
 
-const LISTENERS: &str = "listeners";
+const FRONTENDS: &str = "frontends";
 const TARGETS: &str = "targets";
 const REPLACEABLE: &str = "replaceable";
 const OUTSIDE: &str = "outside";
 
-/// The bits of [`Field::CONNTRACK_STATE`], and `IPS_ASSURED` and `IPS_DST_NAT`
-/// (linux/netfilter/nf_conntrack_common.h).
+/// The bits of [`Field::CONNTRACK_STATE`] (linux/netfilter/nf_conntrack_common.h).
 const ESTABLISHED: u32 = 1 << 1;
 const RELATED: u32 = 1 << 2;
 const NEW: u32 = 1 << 3;
-const ASSURED: u32 = 1 << 2;
-const DESTINATION_NAT: u32 = 1 << 5;
 
 const TCP: u8 = Protocol::Tcp as u8;
 const UDP: u8 = Protocol::Udp as u8;
@@ -92,18 +90,18 @@ fn remember_senders(batch: &mut Batch) {
     );
 }
 
-/// Sends each new connection from the host to a random one of its listener's backends.
+/// Sends each new connection from the host to a random one of its frontend's backends.
 fn choose_backends(batch: &mut Batch, layout: &Layout, version: Version) {
     let mut by_backends = BTreeMap::<_, Vec<_>>::new();
-    for (listener, backends) in &layout.listeners {
-        if version.has(listener.address) {
-            by_backends.entry(backends).or_default().push(listener);
+    for (frontend, backends) in &layout.frontends {
+        if version.has(frontend.address) {
+            by_backends.entry(backends).or_default().push(frontend);
         }
     }
 
     let key = version.destination_socket();
-    batch.add_verdict_map(LISTENERS, Field::key_type(&key));
-    for (index, (backends, listeners)) in by_backends.into_iter().enumerate() {
+    batch.add_verdict_map(FRONTENDS, Field::key_type(&key));
+    for (index, (backends, frontends)) in by_backends.into_iter().enumerate() {
         let chain = format!("backends-{index}");
         batch.add_chain(&chain);
         for (remaining, backend) in (1..=backends.len() as u32).rev().zip(backends) {
@@ -112,13 +110,13 @@ fn choose_backends(batch: &mut Batch, layout: &Layout, version: Version) {
         }
 
         let goto = Data::Verdict(Verdict::Goto(chain));
-        let elements = listeners.iter().map(|l| l.element().to(goto.clone()));
-        batch.add_elements(LISTENERS, &Vec::from_iter(elements));
+        let elements = frontends.iter().map(|f| f.element().to(goto.clone()));
+        batch.add_elements(FRONTENDS, &Vec::from_iter(elements));
     }
 
     let priority = PRIORITY_DESTINATION_NAT;
     batch.add_base_chain("destinations", ChainKind::Nat, Hook::Prerouting, priority);
-    batch.add_rule("destinations", &from(UPLINK).dispatch(&key, LISTENERS));
+    batch.add_rule("destinations", &from(UPLINK).dispatch(&key, FRONTENDS));
 }
 
 fn filter(batch: &mut Batch, layout: &Layout, version: Version) {
@@ -129,7 +127,7 @@ fn filter(batch: &mut Batch, layout: &Layout, version: Version) {
     // Docker does not report in time. Its reset has already removed the connection's entry, so the
     // client's retransmission is free to go to another backend.
     let refusal = Rule::new()
-        .bits_equal(&Field::CONNTRACK_STATUS, &ASSURED.to_ne_bytes(), &[0; 4])
+        .lacks_status(ConntrackStatus::Assured)
         .protocol(TCP)
         .any_bit(&Field::TCP_FLAGS, &[TCP_RESET])
         .in_set(&version.source_socket(), REPLACEABLE);
@@ -147,8 +145,7 @@ fn filter(batch: &mut Batch, layout: &Layout, version: Version) {
     );
 
     let to_target = Rule::new().in_set(&version.destination_socket(), TARGETS);
-    let is_translated =
-        Rule::new().any_bit(&Field::CONNTRACK_STATUS, &DESTINATION_NAT.to_ne_bytes());
+    let is_translated = Rule::new().has_status(ConntrackStatus::DestinationNat);
     let outbound = from(SEGMENT)
         .and(&to(UPLINK))
         .not_in_subnet(&version.destination(), version.loopback());
@@ -216,7 +213,7 @@ fn translate_sources(batch: &mut Batch, layout: &Layout, version: Version) {
 /// request from a peer's VXLAN port. The chain follows NAT, which has copied the headers, so the
 /// sender can no longer change them.
 fn close_mesh_ports(batch: &mut Batch, mesh: Ports) {
-    let request = Rule::new().equals(&Field::CONNTRACK_DIRECTION, [0]);
+    let request = Rule::new().is_original();
     let closed = [
         Rule::new().destination_port(UDP, mesh.control),
         Rule::new().destination_port(UDP, mesh.vxlan),
@@ -272,7 +269,7 @@ fn to(interface: &str) -> Rule {
 }
 
 fn reply() -> Rule {
-    Rule::new().equals(&Field::CONNTRACK_DIRECTION, [1])
+    Rule::new().is_reply()
 }
 
 fn state(bits: u32) -> Rule {

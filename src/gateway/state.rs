@@ -304,7 +304,7 @@ impl State {
         let routed = self.stored.routed.values();
         let mut used: BTreeSet<_> = routed.map(|routed| routed.segment.clone()).collect();
         for publication in self.publications() {
-            if listeners(&publication, reserved).next().is_some() {
+            if frontends(&publication, reserved).next().is_some() {
                 used.insert(publication.segment.clone());
             }
         }
@@ -338,14 +338,14 @@ impl State {
         let publications = self.publications();
         let mut records = BTreeMap::new();
         for (layout, outcome) in applied.iter().filter(|(l, _)| l.transit.is_some()) {
-            let sockets = layout.listeners.keys().copied().collect();
+            let sockets = layout.frontends.keys().copied().collect();
             let mut record = GatewayRecord {
                 transit_mtu: outcome.transit_mtu,
                 ..GatewayRecord::default()
             };
 
             for publication in &publications {
-                if outcome.is_working && listeners(publication, &sockets).next().is_some() {
+                if outcome.is_working && frontends(publication, &sockets).next().is_some() {
                     record.open.insert(publication.port);
                 }
             }
@@ -496,7 +496,7 @@ impl State {
         }
 
         let has_local_backends = self.publishers().any(|routed| routed.segment == *segment);
-        if has_local_backends || !layout.listeners.is_empty() {
+        if has_local_backends || !layout.frontends.is_empty() {
             layout.transit = Some(self.transit(&layout, &own, has_local_backends));
         }
         layout
@@ -620,14 +620,14 @@ fn add_publication(
             .iter()
             .filter(|(distance, _)| *distance == usable[0].0);
         let choices: Vec<_> = nearest.map(|(_, socket)| *socket).collect();
-        for listener in listeners(publication, reserved).filter(|s| version.has(s.address)) {
-            layout.listeners.insert(listener, choices.clone());
+        for frontend in frontends(publication, reserved).filter(|s| version.has(s.address)) {
+            layout.frontends.insert(frontend, choices.clone());
         }
     }
 }
 
 /// Returns those of `sockets` that belong to a publication.
-fn listeners(
+fn frontends(
     publication: &Publication<'_>,
     sockets: &BTreeSet<Socket>,
 ) -> impl Iterator<Item = Socket> {

@@ -107,11 +107,11 @@ impl Host {
         });
     }
 
-    /// Returns the backends that get the new connections to the host's only listener.
+    /// Returns the backends that get the new connections to the host's only frontend.
     fn choices(&mut self) -> Vec<IpAddr> {
-        let listeners = self.layout().unwrap().listeners;
-        assert_eq!(listeners.len(), 1);
-        listeners.values().flatten().map(|s| s.address).collect()
+        let frontends = self.layout().unwrap().frontends;
+        assert_eq!(frontends.len(), 1);
+        frontends.values().flatten().map(|s| s.address).collect()
     }
 }
 
@@ -160,7 +160,7 @@ fn a_gateway_without_published_ports_concerns_no_other_host() {
     let layout = host.layout().unwrap();
     assert_eq!(layout.containers.len(), 1);
     assert_eq!(layout.transit, None);
-    assert!(layout.listeners.is_empty());
+    assert!(layout.frontends.is_empty());
     assert_eq!(host.record(), None);
 }
 

@@ -103,15 +103,9 @@ fn packet(source: Ipv4Addr, destination: SocketAddrV4) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
 
     use super::*;
-    use crate::linux::netns::tests::in_namespace;
-
-    fn sh(script: &str) {
-        let status = Command::new("sh").args(["-ec", script]).status().unwrap();
-        assert!(status.success(), "{script}");
-    }
+    use crate::linux::netns::tests::{in_namespace, sh};
 
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]

@@ -32,6 +32,9 @@ const MAX_VXLAN_MTU: u16 = 65_465;
 /// bytes fit into one UDP message, whereas a full 64 KiB would need a second one.
 const MAX_GSO_PACKETS: u32 = 44;
 
+/// The kernel's default for that number (`GSO_MAX_SEGS`, linux/netdevice.h).
+const DEFAULT_GSO_PACKETS: u32 = 65_535;
+
 /// Maximum number of addresses that a bridge learns. A container can spoof any number of them, and
 /// each takes time to process. Frames to further addresses are flooded.
 const MAX_LEARNED: u32 = 2048;
@@ -392,6 +395,20 @@ impl Netlink {
             tolerate(result, Errno::ENODEV)?;
         }
         Ok(())
+    }
+
+    /// Prepares the container's end of a pair from [`add_veth`](Self::add_veth) for a router, by
+    /// lifting its limit on the number of packets in a super-frame.
+    ///
+    /// Only local senders keep to the limit. The kernel splits a larger super-frame that it
+    /// forwards into single packets, which costs most of the throughput.
+    ///
+    /// # Errors
+    /// Returns `ENODEV` if the device does not exist.
+    pub fn lift_gso_limit(&mut self, name: &str) -> Result<()> {
+        let limit = LinkAttribute::GsoMaxSegs(DEFAULT_GSO_PACKETS);
+        self.request(set_request(link_message(name, [limit])))
+            .map(drop)
     }
 
     /// Deletes a device. Succeeds if it does not exist.

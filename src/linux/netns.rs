@@ -242,11 +242,21 @@ fn mount_here(path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::process::Command;
+
     use super::*;
 
     /// Runs a test in a new network namespace. Needs root.
     pub(crate) fn in_namespace(test: impl FnOnce() + Send) {
         NetNs::anonymous().unwrap().run(test).unwrap();
+    }
+
+    /// Runs a script in the current namespace, and returns its output. Every command must succeed.
+    pub(crate) fn sh(script: &str) -> String {
+        let output = Command::new("sh").args(["-ec", script]).output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{script}: {error}");
+        String::from_utf8(output.stdout).unwrap()
     }
 
     #[test]

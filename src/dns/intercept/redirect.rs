@@ -246,7 +246,7 @@ fn contents(ports: Ports) -> Batch {
             .named(&Field::INPUT_INTERFACE, "lo")
             .differs(&Field::IPV4_SOURCE, DOCKER.ip().octets())
             .and(&protocol)
-            .equals(&Field::CONNTRACK_DIRECTION, [0])
+            .is_original()
             .equals(&Field::ORIGINAL_DESTINATION_PORT, DNS_PORT.to_be_bytes())
             .in_set(&key, LEASE_SET)
             .tproxy(SocketAddrV4::new(*DOCKER.ip(), port));

@@ -60,9 +60,10 @@ impl Field {
     /// The user ID of the sending socket, in host byte order, if that is in this namespace.
     pub const SOCKET_OWNER: Self = Self::new(Expr::SocketOwner, KeyType::Integer(4));
     /// The packet's direction in its conntrack entry, which is 1 for a reply.
-    pub const CONNTRACK_DIRECTION: Self = Self::new(Expr::ConntrackDirection, KeyType::Integer(1));
+    pub(super) const CONNTRACK_DIRECTION: Self =
+        Self::new(Expr::ConntrackDirection, KeyType::Integer(1));
     /// The status bits of the packet's conntrack entry, in host byte order.
-    pub const CONNTRACK_STATUS: Self = Self::new(Expr::ConntrackStatus, KeyType::Integer(4));
+    pub(super) const CONNTRACK_STATUS: Self = Self::new(Expr::ConntrackStatus, KeyType::Integer(4));
     /// The destination port that the packet's connection had before any translation.
     pub const ORIGINAL_DESTINATION_PORT: Self =
         Self::new(Expr::OriginalDestinationPort, KeyType::Port);

@@ -34,7 +34,7 @@ pub use self::field::Field;
 pub use self::key::Key;
 pub use self::key_type::KeyType;
 use self::key_type::interface_name;
-pub use self::rule::Rule;
+pub use self::rule::{ConntrackStatus, Rule};
 use super::netns::NetNs;
 use super::nfnetlink::{
     self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, find_number,

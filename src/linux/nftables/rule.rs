@@ -21,6 +21,17 @@ use crate::linux::user_namespace;
 #[must_use]
 pub struct Rule(Vec<Expr>);
 
+/// A status bit of a conntrack entry (`IPS_*`, linux/netfilter/nf_conntrack_common.h).
+#[derive(Debug, Clone, Copy)]
+pub enum ConntrackStatus {
+    /// The connection is established.
+    Assured = 1 << 2,
+    /// Its source is translated.
+    SourceNat = 1 << 4,
+    /// Its destination is translated.
+    DestinationNat = 1 << 5,
+}
+
 impl Rule {
     /// Creates a rule that matches every packet.
     pub fn new() -> Self {
@@ -141,6 +152,27 @@ impl Rule {
     /// Matches if any of the bits of `field` that `mask` selects is set.
     pub fn any_bit(self, field: &Field, mask: &[u8]) -> Self {
         self.bits_differ(field, mask, &vec![0; mask.len()])
+    }
+
+    /// Matches the packets of a tracked connection that go in the direction of its first one.
+    pub fn is_original(self) -> Self {
+        self.equals(&Field::CONNTRACK_DIRECTION, [0])
+    }
+
+    /// Matches the packets of a tracked connection that go in the other direction.
+    pub fn is_reply(self) -> Self {
+        self.equals(&Field::CONNTRACK_DIRECTION, [1])
+    }
+
+    /// Matches the packets of a tracked connection that has this status.
+    pub fn has_status(self, status: ConntrackStatus) -> Self {
+        self.any_bit(&Field::CONNTRACK_STATUS, &(status as u32).to_ne_bytes())
+    }
+
+    /// Matches the packets of a tracked connection that does not have this status.
+    pub fn lacks_status(self, status: ConntrackStatus) -> Self {
+        let mask = (status as u32).to_ne_bytes();
+        self.bits_equal(&Field::CONNTRACK_STATUS, &mask, &[0; 4])
     }
 
     /// Matches if the address in `field` belongs to `subnet`, which must be of the same version.

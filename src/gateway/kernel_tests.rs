@@ -1,0 +1,463 @@
+//! Tests that pass real traffic through the gateways of two hosts.
+//!
+//! ```text
+//!  client -- host 1 -- gateway --transit-- gateway -- container
+//!     `------------------------- host 2 ------'
+//! ```
+
+use std::io::{Read, Write};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::thread;
+use std::time::Duration;
+
+use socket2::{Domain, Type};
+use tempfile::TempDir;
+
+use super::addresses::{Slot, Station};
+use super::kernel::{self, Kernel};
+use super::layout::{Container, Layout, Socket, Transit};
+use super::transit;
+use super::version::Version;
+use crate::common::types::{Mac, PeerId, SegmentId};
+use crate::datapath::{bridge_name, host_name};
+use crate::firewall::port_filter::Ports;
+use crate::firewall::tables::{PUBLISHED, Rules};
+use crate::firewall::vxlan_filter::VXLAN_FLAGS;
+use crate::linux::link::VethSpec;
+use crate::linux::netlink::Netlink;
+use crate::linux::netns::NetNs;
+use crate::linux::netns::tests::sh;
+use crate::linux::nftables::table::Table;
+use crate::linux::nftables::{Family, NftError};
+use crate::policy::Protocol;
+
+const MTU: u16 = 1400;
+const GATEWAY: Slot = Slot(2);
+const OUTSIDE: Slot = Slot(256);
+const CONTAINER_MAC: Mac = Mac::new([2, 0, 0, 0, 0, 1]);
+const MESH: Ports = Ports {
+    control: 6783,
+    vxlan: 6784,
+};
+
+const ANY: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
+const PUBLISHED_PORT: u16 = 443;
+const TARGET_PORT: u16 = 8443;
+
+/// Only detects a hang.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long to wait for a datagram before it is sent again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+struct Lab {
+    client: NetNs,
+    hosts: [Host; 2],
+    container: NetNs,
+}
+
+struct Host {
+    number: u8,
+    namespace: NetNs,
+    /// The namespace of the segments' bridges.
+    weave: NetNs,
+    run_dir: TempDir,
+}
+
+impl Lab {
+    fn new() -> Self {
+        let client = NetNs::anonymous().unwrap();
+        let hosts = [1, 2].map(|number| Host::new(number, &client));
+        let container = add_container(&hosts[1]);
+
+        // Each interface waits on its host, as after `transit::join`.
+        let name = host_name(&transit::endpoint(&segment()));
+        connect(&hosts[0].namespace, &name, &hosts[1].namespace, &name);
+        for host in &hosts {
+            let mac = station(host.number).mac();
+            let script = format!("ip link set {name} address {mac} mtu {MTU} gso_max_segs 44");
+            run(&host.namespace, &script);
+            host.apply(&[host.layout()]);
+        }
+
+        Self {
+            client,
+            hosts,
+            container,
+        }
+    }
+
+    fn tcp_server(&self) -> TcpListener {
+        let bind = || TcpListener::bind((ANY, TARGET_PORT)).unwrap();
+        self.container.run(bind).unwrap()
+    }
+
+    fn tcp_client(&self, to: SocketAddr) -> TcpStream {
+        let connect = || TcpStream::connect_timeout(&to, TIMEOUT).unwrap();
+        self.client.run(connect).unwrap()
+    }
+}
+
+impl Host {
+    fn new(number: u8, client: &NetNs) -> Self {
+        let namespace = NetNs::anonymous().unwrap();
+        let link = format!("eth{number}");
+        connect(&namespace, &link, client, &link);
+
+        for (side, end) in [(&namespace, 1), (client, 7)] {
+            let script = format!(
+                "ip link set lo up
+                ip link set {link} up
+                ip address add 10.0.{number}.{end}/24 dev {link}
+                ip address add 2001:db8:{number}::{end}/64 dev {link} nodad"
+            );
+            run(side, &script);
+        }
+
+        Self {
+            number,
+            namespace,
+            weave: NetNs::anonymous().unwrap(),
+            run_dir: tempfile::tempdir().unwrap(),
+        }
+    }
+
+    fn frontend(&self, version: Version) -> SocketAddr {
+        let address = match version {
+            Version::V4 => format!("10.0.{}.1", self.number),
+            Version::V6 => format!("2001:db8:{}::1", self.number),
+        };
+        SocketAddr::new(address.parse().unwrap(), PUBLISHED_PORT)
+    }
+
+    fn layout(&self) -> Layout {
+        let mut layout = Layout::new(GATEWAY, segment());
+        layout.has_ipv6 = true;
+        for version in [Version::V4, Version::V6] {
+            for protocol in [Protocol::Tcp, Protocol::Udp] {
+                let socket = |address, port| Socket {
+                    address,
+                    protocol,
+                    port,
+                };
+                let frontend = socket(self.frontend(version).ip(), PUBLISHED_PORT);
+                let backend = socket(container_address(version), TARGET_PORT);
+                layout.frontends.insert(frontend, vec![backend]);
+                layout.targets.insert(backend);
+                layout.usable.insert(backend);
+                layout.replaceable.insert(backend);
+            }
+        }
+
+        let addresses = [Version::V4, Version::V6].map(container_address);
+        let mut transit = Transit::default();
+        if self.number == 1 {
+            transit.backends = addresses.map(|a| (a, (station(2), MTU))).into();
+        } else {
+            transit.entries.insert(station(1), MTU);
+            layout.subnets = ["10.40.0.0/24", "fd00::/64"]
+                .map(|subnet| subnet.parse().unwrap())
+                .into();
+            layout.containers.push(Container {
+                port: "vpe1".to_owned(),
+                mac: CONTAINER_MAC,
+                addresses: addresses.into(),
+                mtu: MTU,
+                outside: OUTSIDE,
+            });
+        }
+        layout.transit = Some(transit);
+        layout
+    }
+
+    /// Applies layouts as a daemon that has just started.
+    fn apply(&self, layouts: &[Layout]) {
+        let apply = || {
+            let run_dir = self.run_dir.path().to_owned();
+            let mut kernel = Kernel::open(run_dir, &self.weave, MESH, install).unwrap();
+            for (outcome, result) in kernel.apply(layouts).unwrap() {
+                result.unwrap();
+                assert_eq!(outcome.transit_mtu, Some(MTU));
+            }
+        };
+        self.namespace.run(apply).unwrap();
+    }
+
+    fn gateway(&self) -> NetNs {
+        let namespace = NetNs::open_persistent(self.run_dir.path(), "weave-gw2");
+        namespace.unwrap().unwrap()
+    }
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        // The namespace is mounted in the temporary directory.
+        let _ = self
+            .namespace
+            .run(|| kernel::remove_all(self.run_dir.path()));
+    }
+}
+
+/// Creates what the datapath and Docker would: the segment's bridge, and a container on it.
+fn add_container(host: &Host) -> NetNs {
+    let bridge = bridge_name(segment().tag());
+    let mut netlink = Netlink::open(&host.weave).unwrap();
+    netlink.add_bridge(&bridge).unwrap();
+    netlink.set_link_up(&bridge, "").unwrap();
+
+    let container = NetNs::anonymous().unwrap();
+    let spec = VethSpec {
+        port: "vpe1",
+        port_mtu: MTU,
+        alias: "container",
+        bridge: netlink.link(&bridge).unwrap().unwrap().index,
+        peer_namespace: &container,
+        peer: "eth0",
+        peer_mac: CONTAINER_MAC,
+        peer_mtu: MTU,
+    };
+    netlink.add_veth(&spec).unwrap();
+
+    let [ipv4, ipv6] = [Version::V4, Version::V6].map(|version| GATEWAY.address(version));
+    let script = format!(
+        "ip link set eth0 up
+        ip address add 10.40.0.1/24 dev eth0
+        ip address add fd00::1/64 dev eth0 nodad
+        ip route add {ipv4} dev eth0
+        ip route add {ipv6} dev eth0
+        ip route add 0.0.0.0/0 via {ipv4}
+        ip route add ::/0 via {ipv6}"
+    );
+    run(&container, &script);
+    container
+}
+
+/// Creates a veth pair between two namespaces.
+fn connect(first: &NetNs, first_name: &str, second: &NetNs, second_name: &str) {
+    let script = format!("ip link add {first_name} type veth peer name moving");
+    run(first, &script);
+    let mut netlink = Netlink::open(first).unwrap();
+    netlink.move_link("moving", second, second_name).unwrap();
+}
+
+/// Bypasses the host's tables, which all tests in the process would share.
+fn install(rules: Rules) -> Result<(), NftError> {
+    Table::new(PUBLISHED, &[Family::Ipv4, Family::Ipv6]).replace(&rules.batch)
+}
+
+fn run(namespace: &NetNs, script: &str) -> String {
+    namespace.run(|| sh(script)).unwrap()
+}
+
+fn segment() -> SegmentId {
+    SegmentId::of_name("web")
+}
+
+fn station(host: u8) -> Station {
+    Station::of(PeerId::from_bytes([host; 16]))
+}
+
+fn container_address(version: Version) -> IpAddr {
+    match version {
+        Version::V4 => [10, 40, 0, 1].into(),
+        Version::V6 => "fd00::1".parse().unwrap(),
+    }
+}
+
+fn udp_socket(namespace: &NetNs, address: IpAddr, port: u16) -> UdpSocket {
+    let bind = || UdpSocket::bind((address, port)).unwrap();
+    let socket = namespace.run(bind).unwrap();
+    socket.set_read_timeout(Some(RETRY_INTERVAL)).unwrap();
+    socket
+}
+
+/// Sends a datagram until it arrives, and returns the source that the receiver sees. Leftovers of
+/// earlier calls must have another payload.
+fn deliver(sender: &UdpSocket, payload: &[u8], to: SocketAddr, receiver: &UdpSocket) -> SocketAddr {
+    let mut buffer = [0; 8192];
+    for _ in 0..TIMEOUT.as_millis() / RETRY_INTERVAL.as_millis() {
+        sender.send_to(payload, to).unwrap();
+        while let Ok((length, source)) = receiver.recv_from(&mut buffer) {
+            if buffer[..length] == *payload {
+                return canonical(source);
+            }
+        }
+    }
+    panic!("no datagram for {to} has arrived");
+}
+
+/// Returns whether a datagram is dropped on its way.
+fn is_dropped(sender: &UdpSocket, payload: &[u8], to: SocketAddr, receiver: &UdpSocket) -> bool {
+    sender.send_to(payload, to).unwrap();
+    let mut buffer = [0; 8192];
+    while let Ok(length) = receiver.recv(&mut buffer) {
+        if buffer[..length] == *payload {
+            return false;
+        }
+    }
+    true
+}
+
+/// Sends a megabyte, which is many full-sized packets and super-frames.
+fn transfer(mut sender: &TcpStream, mut receiver: &TcpStream) {
+    let sent = vec![7; 1 << 20];
+    let mut received = vec![0; sent.len()];
+    sender.set_write_timeout(Some(TIMEOUT)).unwrap();
+    receiver.set_read_timeout(Some(TIMEOUT)).unwrap();
+
+    thread::scope(|scope| {
+        scope.spawn(|| sender.write_all(&sent).unwrap());
+        receiver.read_exact(&mut received).unwrap();
+    });
+    assert!(received == sent);
+}
+
+/// Undoes the mapping of IPv4 addresses by dual-stack sockets.
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+/// Returns each host's frontend for each version of IP.
+fn frontends(lab: &Lab) -> Vec<SocketAddr> {
+    let of_host = |host: &Host| [Version::V4, Version::V6].map(|version| host.frontend(version));
+    lab.hosts.iter().flat_map(of_host).collect()
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn connections_keep_their_source_and_outlive_the_daemon() {
+    let lab = Lab::new();
+    let server = lab.tcp_server();
+
+    let mut connections = Vec::new();
+    for frontend in frontends(&lab) {
+        let client = lab.tcp_client(frontend);
+        let (accepted, source) = server.accept().unwrap();
+        assert_eq!(canonical(source), client.local_addr().unwrap());
+        connections.push((client, accepted));
+    }
+
+    for host in &lab.hosts {
+        host.apply(&[host.layout()]);
+    }
+    for (client, accepted) in &connections {
+        transfer(client, accepted);
+        transfer(accepted, client);
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn large_datagrams_keep_their_addresses() {
+    let lab = Lab::new();
+    let server = udp_socket(&lab.container, ANY, TARGET_PORT);
+
+    for (index, frontend) in frontends(&lab).into_iter().enumerate() {
+        let client = udp_socket(&lab.client, ANY, 0);
+        let payload = [index as u8; 5000];
+
+        let source = deliver(&client, &payload, frontend, &server);
+        assert_eq!(source.port(), client.local_addr().unwrap().port());
+        assert_eq!(deliver(&server, &payload, source, &client), frontend);
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn outbound_traffic_has_the_outside_address() {
+    let lab = Lab::new();
+    let host = &lab.hosts[1];
+    let mesh = udp_socket(&host.namespace, ANY, MESH.vxlan);
+    let client = udp_socket(&lab.container, ANY, 0);
+
+    for version in [Version::V4, Version::V6] {
+        let address = host.frontend(version).ip();
+        let server = udp_socket(&host.namespace, address, 7000);
+        let payload = address.to_string().into_bytes();
+
+        let source = deliver(&client, &payload, (address, 7000).into(), &server);
+        assert_eq!(source.ip(), OUTSIDE.address(version));
+        deliver(&server, &payload, source, &client);
+        assert!(is_dropped(
+            &client,
+            &payload,
+            (address, MESH.vxlan).into(),
+            &mesh
+        ));
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_backend_cannot_reply_with_vxlan() {
+    let lab = Lab::new();
+    let server = udp_socket(&lab.container, ANY, TARGET_PORT);
+
+    for frontend in frontends(&lab) {
+        let client = udp_socket(&lab.client, ANY, 0);
+        let payload = frontend.to_string().into_bytes();
+        let source = deliver(&client, &payload, frontend, &server);
+
+        deliver(&server, &payload, source, &client);
+        assert!(is_dropped(&server, &VXLAN_FLAGS, source, &client));
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_backend_cannot_open_a_connection_to_its_client() {
+    let lab = Lab::new();
+    let counter = "add table inet test; add counter inet test syn";
+    let chain = "add chain inet test input { type filter hook input priority 0; }";
+    let count = "add rule inet test input tcp flags & (syn | ack) == syn counter name syn drop";
+    let has_seen_syn = |namespace| !run(namespace, "nft list counters").contains("packets 0");
+    for namespace in [&lab.client, &lab.container] {
+        run(namespace, &format!("nft '{counter}; {chain}; {count}'"));
+    }
+
+    // Returns a socket that keeps sending SYN segments from this port.
+    let start_connecting = |namespace: &NetNs, port: u16, to: SocketAddr| {
+        let create = || socket2::Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        let socket = namespace.run(create).unwrap();
+        socket.set_nonblocking(true).unwrap();
+        let own = SocketAddr::from(([0; 4], port));
+        socket.bind(&own.into()).unwrap();
+        let error = socket.connect(&to.into()).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::EINPROGRESS));
+        socket
+    };
+
+    let _request = start_connecting(&lab.client, 5000, lab.hosts[1].frontend(Version::V4));
+    let has_arrived = (0..TIMEOUT.as_millis() / RETRY_INTERVAL.as_millis()).any(|_| {
+        thread::sleep(RETRY_INTERVAL);
+        has_seen_syn(&lab.container)
+    });
+    assert!(has_arrived);
+
+    let _response = start_connecting(&lab.container, TARGET_PORT, ([10, 0, 2, 7], 5000).into());
+    thread::sleep(RETRY_INTERVAL);
+    assert!(!has_seen_syn(&lab.client));
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_gateway_forwards_super_frames_of_any_size() {
+    let lab = Lab::new();
+    let links = run(&lab.hosts[1].gateway(), "ip -details link show type veth");
+    assert_eq!(links.matches("gso_max_segs 65535").count(), 3, "{links}");
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_restarted_daemon_removes_an_unused_gateway() {
+    let lab = Lab::new();
+    let host = &lab.hosts[1];
+    assert_eq!(kernel::existing(host.run_dir.path()), [GATEWAY]);
+
+    host.apply(&[]);
+    host.namespace.run(kernel::remove_uplink).unwrap().unwrap();
+
+    assert!(kernel::existing(host.run_dir.path()).is_empty());
+    let left = run(&host.namespace, "ip -brief link; nft list tables");
+    assert!(!left.contains("weave") && !left.contains("vu2"), "{left}");
+}
