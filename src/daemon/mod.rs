@@ -358,6 +358,7 @@ fn start_gateways(
     tasks.spawn(gateways.clone().run(gateway::Dependencies {
         namespace: datapath.namespace().ok().cloned(),
         run_dir: context.paths.run(),
+        durable_store: context.store.clone(),
         mesh_ports: port_filter::Ports {
             control: settings.port.control(),
             vxlan: settings.port.vxlan(),

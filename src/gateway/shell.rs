@@ -22,7 +22,7 @@ use super::kernel::{self, Kernel, Results};
 use super::label::Request;
 use super::layout::{Layout, Socket};
 use super::record::GatewayRecord;
-use super::sockets::Reservations;
+use super::sockets::{Reservations, bind};
 use super::state::{Admission, Config, LINGER, Outcome, OutsideAddresses, State, Stored};
 use super::status::PortStatus;
 use super::uplink::UplinkNetwork;
@@ -42,6 +42,9 @@ use crate::network::record::Record;
 
 /// The gateways and their containers. Without it, the containers must be restarted.
 const DOCUMENT: Document<Stored, Discard> = Document::new("gateways");
+
+/// The ports that labels ask for, but other processes have. Those may start later after a reboot.
+const OCCUPIED: Document<BTreeSet<Socket>, Discard> = Document::new("occupied-ports");
 
 /// Interval for repairs and retries, and for noticing new addresses of the host.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
@@ -67,6 +70,8 @@ pub(crate) struct Dependencies<P> {
     pub namespace: Option<NetNs>,
     /// The host's `/run`.
     pub run_dir: PathBuf,
+    /// The store for state that survives a reboot.
+    pub durable_store: Store,
     /// The ports that routed containers must not reach.
     pub mesh_ports: Ports,
     /// The records of the kind `GATEWAY`.
@@ -106,8 +111,9 @@ struct Worker<P> {
     kernel: Option<Kernel>,
     /// Whether the kernel may have gateways that the state does not.
     has_leftovers: bool,
-    reservations: Reservations,
+    reservations: Reservations<socket2::Socket>,
     saved: Stored,
+    saved_occupied: BTreeSet<Socket>,
     published: BTreeMap<SegmentId, GatewayRecord>,
 }
 
@@ -137,13 +143,15 @@ impl Gateways {
 
     /// Maintains the gateways until the mesh shuts down.
     pub(crate) async fn run<P: Fn(Key, Option<Bytes>)>(self, dependencies: Dependencies<P>) {
+        let occupied = OCCUPIED.load(&dependencies.durable_store);
         let worker = Worker {
             has_leftovers: !kernel::existing(&dependencies.run_dir).is_empty(),
             saved: DOCUMENT.load(&self.0.store),
             shared: self.0,
             dependencies,
             kernel: None,
-            reservations: Reservations::default(),
+            reservations: Reservations::new(&occupied, Instant::now()),
+            saved_occupied: occupied,
             published: BTreeMap::new(),
         };
         worker.run().await;
@@ -312,7 +320,9 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
                 }
             }
 
-            let needs_repairs = self.has_leftovers || !shared.state.lock().is_idle();
+            let needs_repairs = self.has_leftovers
+                || !self.saved_occupied.is_empty()
+                || !shared.state.lock().is_idle();
             is_changed = tokio::select! {
                 () = shared.wake.notified() => true,
                 _ = repairs.tick(), if needs_repairs => true,
@@ -330,6 +340,7 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
         let (reserved, mut port_problems) = self.reserve_sockets().await;
         let layouts = self.shared.state.lock().plan(&reserved, Instant::now());
         self.save().await;
+        self.save_occupied().await;
 
         let mut problems = self.join_transit(&layouts).await;
         let mut failures = Failures::new();
@@ -364,12 +375,12 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
     }
 
     async fn reserve_sockets(&mut self) -> (BTreeSet<Socket>, Vec<String>) {
-        if !self.shared.state.lock().has_backends() {
-            return Default::default();
+        let mut wanted = BTreeMap::new();
+        if self.shared.state.lock().has_backends() {
+            let addresses = blocking(interfaces::addresses).await;
+            wanted = self.shared.state.lock().wanted_sockets(&addresses);
         }
-        let addresses = blocking(interfaces::addresses).await;
-        let wanted = self.shared.state.lock().wanted_sockets(&addresses);
-        self.reservations.reserve(&wanted)
+        self.reservations.reserve(&wanted, bind, Instant::now())
     }
 
     async fn save(&mut self) {
@@ -382,6 +393,20 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
         match blocking(move || DOCUMENT.save(&store, &copy)).await {
             Ok(()) => self.saved = stored,
             Err(error) => warn!(%error, "failed to store the gateways; retrying"),
+        }
+    }
+
+    async fn save_occupied(&mut self) {
+        let occupied = self.reservations.occupied();
+        if occupied == self.saved_occupied {
+            return;
+        }
+
+        let store = self.dependencies.durable_store.clone();
+        let copy = occupied.clone();
+        match blocking(move || OCCUPIED.save(&store, &copy)).await {
+            Ok(()) => self.saved_occupied = occupied,
+            Err(error) => warn!(%error, "failed to store the occupied ports; retrying"),
         }
     }
 

@@ -39,8 +39,11 @@ assert_response "process $CLIENT" outside "tcp $UNDERLAY.2 80"
 assert_response "classic $CLIENT" outside "tcp $UNDERLAY.2 81"
 assert_response "web $CLIENT" outside "tcp $UNDERLAY.2 82"
 assert_refused 'already in use' run 2 late bridge -p 82:80
+
+d 2 stop -t 0 classic >/dev/null
+wait_for 10 has_warning 2 'may be restarting'
+d 2 start classic >/dev/null
 d 2 rm -f classic late >/dev/null
-assert_response "web $CLIENT" outside "tcp $UNDERLAY.2 81"
 
 backend 2 a-rival web --label "$PUBLISH=82:80"
 for number in 1 2; do
@@ -85,6 +88,9 @@ done
 inside 1 bridged sh -ec "ip address add 198.51.100.9/32 dev eth0; ip route add $UNDERLAY.1 via 172.17.0.1 src 198.51.100.9"
 assert_no_response inside 1 bridged "udp $UNDERLAY.1 83"
 on 1 nft list chain ip weave-publish asymmetric | matches 'packets [1-9]' || fail 'the request was not dropped'
+
+echo '-- a port is published once its process has been gone for a minute'
+wait_for 70 responds "web $CLIENT" outside "tcp $UNDERLAY.2 81" >/dev/null
 
 echo '-- the host setting'
 launch 2 --publish-addresses=127.0.0.1 >/dev/null

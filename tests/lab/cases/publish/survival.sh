@@ -10,9 +10,10 @@ local_network 3 web 10.40
 serve outside 7000 outside
 
 replica() { # N
-  d "$1" run -d --name web --network web --ip "10.40.$1.10" --restart always --label "$PUBLISH=80, 80/udp" \
+  d "$1" run -d --name web --network web --ip "10.40.$1.10" --restart always --label "$PUBLISH=80, 80/udp, 82:80" \
     --hostname "web$1" lab answer 0 >/dev/null
 }
+d 1 run -d --name classic --restart always -p 82:80 lab answer 0 >/dev/null
 replica 2
 backend 2 echo web --label "$PUBLISH=81:80"
 assert_response "echo $CLIENT" outside "tcp $UNDERLAY.1 81"
@@ -65,6 +66,11 @@ for number in 2 3; do
   assert_eq "$(interfaces $number web)" eth0
   assert_response "outside $UNDERLAY.$number" inside $number web "tcp $CLIENT 7000 wait=2"
 done
+
+echo "-- Docker keeps its port, although it starts its containers after the daemon"
+lab reboot 1
+assert_response '10.40.2.10 10.40.3.10' outside "names $UNDERLAY.1 80"
+assert_response '172.17.0.*' outside "names $UNDERLAY.1 82"
 
 for number in 1 2 3; do clean_host $number; done
 for number in 1 2 3; do wait_for 15 has_no_gateway $number; done
