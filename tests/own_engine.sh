@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Follows the README on this machine's own Docker Engine, which differs from every lab host: install,
-# launch, the quick start, reset and uninstall. Then checks that nothing is left behind.
+# launch, the quick start, a published port, reset and uninstall. Then checks that nothing is left.
 #
 # The machine plays both hosts, and local stand-ins replace the images. The test is skipped unless
 # the engine is running and nothing that the README would create exists already.
@@ -13,7 +13,7 @@ unset "${!DOCKER_@}" "${!WEAVE_@}" "${!IPALLOC_@}" MAKEFLAGS MAKELEVEL
 export DOCKER_HOST=unix:///run/docker.sock PATH=/usr/local/bin:$PATH
 BASE=weave-readme-base
 images=("$BASE" weave-readme-alpine weave-readme-nginx)
-containers=(shop client intruder weave-stand-in)
+containers=(shop client intruder weave-readme-published weave-stand-in)
 
 skip() {
   printf '%-16s  %s\n' SKIPPED "README on the machine's own engine: $*" | tee -a "${PARTS:-/dev/null}"
@@ -61,6 +61,15 @@ clean_up_after_failure() {
   remove_fixtures
 }
 
+# As in docs/publish.md, but with a free port that other machines cannot reach.
+publish_a_port() {
+  local port
+  port=$(python3 -c 'import socket; print(socket.create_server(("", 0)).getsockname()[1])')
+  typed 1 "docker run -d --name weave-readme-published --network weave --label works.weave.publish=127.0.0.1:$port:80 nginx:alpine"
+  wait_for 20 curl -sf --noproxy '*' --max-time 5 "http://127.0.0.1:$port/"
+  docker rm -f weave-readme-published >/dev/null
+}
+
 exec 9>/run/lock/weave-own-engine
 flock 9
 
@@ -89,6 +98,7 @@ stand_in_images weave-readme-alpine weave-readme-nginx docker
 
 readme_follow Install
 follow_quick_start
+publish_a_port
 readme_follow Uninstall
 
 remove_fixtures
