@@ -16,6 +16,7 @@ wait_for 5 on 1 ping -c 1 -W 5 "$two"
 wait_for 5 reaches 2 c2 "$host"
 assert_contains "$(on 1 ip -o -4 addr show weave)" "$host/16"
 assert_contains "$(weave 1 ps weave:expose)" "$host/16"
+assert_contains "$(on 1 ip -details link show weave)" 'gso_max_segs 65535'
 
 # The host ignores a container's router advertisement. The ping follows it on the same path.
 on 2 nsenter -t "$(container_pid 2 c2)" -n python3 - "$(interface 2 c2 "${two%/*}")" <<'PY'
