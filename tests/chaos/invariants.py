@@ -335,7 +335,8 @@ def names_without_flags(context):
         answers = probes.resolve(probes.DOCKER_DNS, [c.name for c in containers])
         for container in containers:
             shared = [i for i in container.interfaces if i.network in networks]
-            if shared and all(interface.network in left_to_docker for interface in shared):
+            # Docker's answer for a swarm network comes first, and has no IPv6 addresses.
+            if any(interface.network in left_to_docker for interface in shared):
                 continue
             answer = set(answers.get(container.name, []))
             if answer not in ([set(interface.addresses) for interface in shared] or [set()]):
