@@ -3,10 +3,16 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::version::Version;
 use crate::common::types::{Mac, PeerId};
+
+/// Returns the address with which a backend sees the clients at 127.0.0.1.
+pub(crate) fn loopback_client() -> IpAddr {
+    Slot::HOST.address(Version::V4)
+}
 
 /// An address in both of the uplink's [subnets](Version::uplink), as its offset from their start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -22,6 +28,12 @@ impl Slot {
 
     /// The outside addresses of routed containers, up to the end of the IPv4 subnet.
     pub(super) const CONTAINERS: RangeInclusive<u16> = 256..=16_382;
+
+    /// Returns the subnet of [`Self::HOST`] and [`Self::GATEWAYS`].
+    pub(super) fn gateway_subnet(version: Version) -> IpNet {
+        let start = IpNet::from(Self(0).address(version));
+        IpNet::new_assert(start.addr(), start.max_prefix_len() - 8)
+    }
 
     /// Returns whether `address` is one of [`Self::CONTAINERS`].
     pub(super) fn is_outside_address(address: IpAddr) -> bool {

@@ -21,6 +21,7 @@ fn record() {
                 port: "192.0.2.1:443".parse().unwrap(),
                 target: 8443,
                 rank: 7,
+                transit_port: 1025,
             }],
         }],
     };

@@ -2,12 +2,11 @@
 //! routed container and its gateway. They apply whether or not the network has a policy.
 //!
 //! - A gateway receives frames only from its routed containers, each with its own addresses.
-//! - A routed container receives frames with a gateway's addresses only from a gateway.
+//! - A routed container receives frames with a gateway's addresses only from a gateway, and no
+//!   router advertisements.
 //!
 //! The rules are in the forward hook, where both ports of a frame are known. The gateway's port is
 //! isolated, so frames from other hosts never reach it, and its FDB entry is sticky.
-
-use ipnet::IpNet;
 
 use super::addresses::Slot;
 use super::layout::Layout;
@@ -25,8 +24,9 @@ pub(super) const PORT_PREFIX: &str = "vg";
 
 const PORTS: &str = "ports";
 
-/// The types of neighbour solicitations and advertisements, and their target (RFC 4861, sections
-/// 4.3 and 4.4).
+/// The types of router advertisements, of neighbour solicitations and advertisements, and the target
+/// of the last two (RFC 4861, sections 4.2 to 4.4).
+const ROUTER_ADVERTISEMENT: u8 = 134;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 const TARGET: Field = Field::transport(8, KeyType::Ipv6);
@@ -122,6 +122,7 @@ fn to_gateway() -> Vec<Rule> {
 
 fn to_routed() -> Vec<Rule> {
     let advertisement = icmp6().equals(&Field::ICMP_TYPE, [ADVERTISEMENT]);
+    let gateways = Slot::gateway_subnet;
     let mut forged = Rule::tagged_twice();
     forged.extend([
         Rule::new().equals(&Field::SOURCE_MAC, GATEWAY_MAC.octets()),
@@ -129,14 +130,9 @@ fn to_routed() -> Vec<Rule> {
         packet(Version::V6).in_subnet(&Field::IPV6_SOURCE, gateways(Version::V6)),
         arp().in_subnet(&Field::ARP_SENDER_ADDRESS, gateways(Version::V4)),
         advertisement.in_subnet(&TARGET, gateways(Version::V6)),
+        icmp6().equals(&Field::ICMP_TYPE, [ROUTER_ADVERTISEMENT]),
     ]);
     forged.into_iter().map(Rule::count_and_drop).collect()
-}
-
-/// Returns the subnet of [`Slot::GATEWAYS`].
-fn gateways(version: Version) -> IpNet {
-    let start = IpNet::from(Slot(0).address(version));
-    IpNet::new_assert(start.addr(), start.max_prefix_len() - 8)
 }
 
 fn owners(version: Version) -> &'static str {

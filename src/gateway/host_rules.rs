@@ -7,14 +7,16 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
+use super::addresses::Slot;
+use super::bridges::DockerBridge;
 use super::layout::{Layout, Socket};
 use super::version::Version;
 use crate::firewall::tables::{PUBLISHED, Rules};
 use crate::firewall::vxlan_filter::container_bridge_prefixes;
 use crate::linux::interfaces::UPLINK_BRIDGE;
 use crate::linux::nftables::{
-    Batch, ChainKind, ConntrackStatus, Data, Element, Field, Hook, PRIORITY_FILTER, PRIORITY_RAW,
-    PRIORITY_SOURCE_NAT, Rule, Verdict,
+    Batch, ChainKind, ConntrackStatus, Data, Element, Field, Hook, KeyType, PRIORITY_FILTER,
+    PRIORITY_RAW, PRIORITY_SOURCE_NAT, Rule, Verdict,
 };
 use crate::policy::Protocol;
 
@@ -22,12 +24,14 @@ const FRONTENDS: &str = "frontends";
 const ADDRESSES: &str = "addresses";
 const SOCKETS: &str = "sockets";
 const PORTS: &str = "ports";
+const INTERNAL: &str = "internal";
+const MASQUERADED: &str = "masqueraded";
 
 /// The dynamic ports (RFC 6335, section 6).
 const DYNAMIC_PORTS: RangeInclusive<u16> = 49152..=65535;
 
 /// Returns the contents of the table, which is empty without gateways.
-pub(super) fn rules(layouts: &[Layout]) -> Rules {
+pub(super) fn rules(layouts: &[Layout], bridges: &[DockerBridge]) -> Rules {
     let mut rules = Rules::new(PUBLISHED);
     let has_ipv6 = layouts.iter().any(|layout| layout.has_ipv6);
 
@@ -42,8 +46,8 @@ pub(super) fn rules(layouts: &[Layout]) -> Rules {
             pass_requests(&mut rules.batch, layouts, version);
             pass_replies(&mut rules.batch, layouts, version);
             add_sockets(&mut rules.batch, layouts, version);
-            drop_forged_requests(&mut rules.batch, version);
-            reserve_source_ports(&mut rules.batch, version);
+            check_sources(&mut rules.batch, bridges, version);
+            reserve_source_ports(&mut rules.batch, bridges, version);
         }
         if version == Version::V6 {
             masquerade_ipv6(&mut rules.batch);
@@ -59,7 +63,16 @@ pub(super) fn rules(layouts: &[Layout]) -> Rules {
 fn pass_requests(batch: &mut Batch, layouts: &[Layout], version: Version) {
     let key = version.destination_socket();
     batch.add_verdict_map(FRONTENDS, Field::key_type(&key));
+
+    // Anyone could otherwise lower the path MTU of the route that all requests take. An error
+    // quotes the packet's IP header after 8 bytes of its own.
+    let quoted_destination = match version {
+        Version::V4 => Field::transport(8 + 16, KeyType::Ipv4),
+        Version::V6 => Field::transport(8 + 24, KeyType::Ipv6),
+    };
+    let about_gateway = Rule::new().in_subnet(&quoted_destination, Slot::gateway_subnet(version));
     batch.add_chain("errors");
+    batch.add_rule("errors", &about_gateway.count_and_drop());
 
     for layout in layouts {
         let chain = format!("gateway-{}", layout.slot.0);
@@ -145,46 +158,71 @@ fn add_sockets(batch: &mut Batch, layouts: &[Layout], version: Version) {
     batch.add_elements(PORTS, &Vec::from_iter(ports));
 }
 
-/// Drops the requests with a forged source that come from a container, or pose as one.
+/// Drops the requests from internal networks, and those with a forged source that come from a
+/// container, or pose as one or as this host.
 ///
-/// Replies are not forwarded, so Docker's isolation of its networks would not stop them. Other
-/// requests are not checked, because the routes of a host with several uplinks can be asymmetric.
-fn drop_forged_requests(batch: &mut Batch, version: Version) {
+/// Neither requests nor replies are forwarded, so Docker's isolation of its networks would not stop
+/// them. Other requests are not checked, because the routes of a host with several uplinks can be
+/// asymmetric.
+fn check_sources(batch: &mut Batch, bridges: &[DockerBridge], version: Version) {
     batch.add_chain("asymmetric");
-    for prefix in container_bridge_prefixes() {
-        for interface in [Field::INPUT_INTERFACE, Field::SOURCE_INTERFACE] {
-            let involves_container = Rule::new().name_starts_with(&interface, &prefix);
+    for interface in [Field::INPUT_INTERFACE, Field::SOURCE_INTERFACE] {
+        for involves_container in container_bridges(&interface, bridges) {
             batch.add_rule("asymmetric", &involves_container.count_and_drop());
         }
     }
 
-    let is_asymmetric = Rule::new()
+    let internal = bridges.iter().filter(|bridge| bridge.is_internal);
+    add_interfaces(batch, INTERNAL, internal.map(|bridge| &*bridge.name));
+    let unicast = u32::from(libc::RTN_UNICAST).to_ne_bytes();
+    batch.add_chain("requests");
+    batch.add_rules(
+        "requests",
+        [
+            Rule::new()
+                .in_set(&[Field::INPUT_INTERFACE], INTERNAL)
+                .count_and_drop(),
+            Rule::new()
+                .differs(&Field::SOURCE_TYPE, unicast)
+                .count_and_drop(),
+            Rule::new()
+                .equals(&Field::REVERSE_PATH, [0; 4])
+                .goto("asymmetric"),
+        ],
+    );
+
+    let is_request = Rule::new()
         .in_set(&version.destination_socket(), SOCKETS)
-        .not_named(&Field::INPUT_INTERFACE, "lo")
-        .equals(&Field::REVERSE_PATH, [0; 4]);
+        .not_named(&Field::INPUT_INTERFACE, "lo");
     batch.add_base_chain("sources", ChainKind::Filter, Hook::Prerouting, PRIORITY_RAW);
-    batch.add_rule("sources", &is_asymmetric.goto("asymmetric"));
+    batch.add_rule("sources", &is_request.goto("requests"));
 }
 
 /// Keeps the host from masquerading a container's connection as a published port.
 ///
 /// Published connections have no conntrack entry on the host, so the kernel would see no clash,
 /// and the container could take over the connection of another service's client.
-fn reserve_source_ports(batch: &mut Batch, version: Version) {
-    let prefixes = container_bridge_prefixes();
+fn reserve_source_ports(batch: &mut Batch, bridges: &[DockerBridge], version: Version) {
+    // No container may gain the host's address in this way. For IPv6, Docker does not tell which
+    // have it anyway.
+    let mut masqueraded = BTreeSet::from([UPLINK_BRIDGE]);
+    for bridge in bridges {
+        if bridge.is_masqueraded && version == Version::V4 {
+            masqueraded.insert(&bridge.name);
+        }
+    }
+    add_interfaces(batch, MASQUERADED, masqueraded.into_iter());
+
     batch.add_chain("other-port");
-    for prefix in &prefixes {
-        let stays_local = Rule::new().name_starts_with(&Field::OUTPUT_INTERFACE, prefix);
+    for stays_local in container_bridges(&Field::OUTPUT_INTERFACE, bridges) {
         batch.add_rule("other-port", &stays_local.accept());
     }
-    for prefix in &prefixes {
-        // Without the protocol, `nft` could not load a saved ruleset.
-        for protocol in [Protocol::Tcp, Protocol::Udp] {
-            let from_container = Rule::new()
-                .name_starts_with(&Field::INPUT_INTERFACE, prefix)
-                .protocol(protocol as u8);
-            batch.add_rule("other-port", &from_container.masquerade_to(DYNAMIC_PORTS));
-        }
+    // Without the protocol, `nft` could not load a saved ruleset.
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        let from_container = Rule::new()
+            .in_set(&[Field::INPUT_INTERFACE], MASQUERADED)
+            .protocol(protocol as u8);
+        batch.add_rule("other-port", &from_container.masquerade_to(DYNAMIC_PORTS));
     }
 
     let socket = version.source_socket();
@@ -193,7 +231,8 @@ fn reserve_source_ports(batch: &mut Batch, version: Version) {
     batch.add_base_chain("before-nat", ChainKind::Nat, Hook::Postrouting, before);
     batch.add_rule("before-nat", &has_published_port.goto("other-port"));
 
-    // A published port can be a dynamic one too. Our own copies are not tracked.
+    // The random port can be a published one too, and a retransmission then gets another. Our own
+    // copies are not tracked.
     let is_clash = Rule::new()
         .in_set(&socket, SOCKETS)
         .is_original()
@@ -216,4 +255,26 @@ fn masquerade_ipv6(batch: &mut Batch) {
         PRIORITY_SOURCE_NAT,
     );
     batch.add_rule("outbound", &outbound.masquerade());
+}
+
+/// Returns the rules of which one matches if `interface` has containers behind it.
+///
+/// The prefixes also cover the networks that Docker has not reported yet.
+fn container_bridges(interface: &Field, bridges: &[DockerBridge]) -> Vec<Rule> {
+    let prefixes = container_bridge_prefixes();
+    let mut rules = Vec::new();
+    for prefix in &prefixes {
+        rules.push(Rule::new().name_starts_with(interface, prefix));
+    }
+    for DockerBridge { name, .. } in bridges {
+        if !prefixes.iter().any(|prefix| name.starts_with(prefix)) {
+            rules.push(Rule::new().named(interface, name));
+        }
+    }
+    rules
+}
+
+fn add_interfaces<'a>(batch: &mut Batch, set: &str, names: impl Iterator<Item = &'a str>) {
+    batch.add_set(set, KeyType::Interface);
+    batch.add_elements(set, &Vec::from_iter(names.map(Element::interface)));
 }

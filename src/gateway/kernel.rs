@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use tracing::debug;
 
 use super::addresses::Slot;
+use super::bridges::DockerBridge;
 use super::layout::Layout;
 use super::namespace::{NAME_PREFIX, Namespace, Surroundings};
 use super::state::Outcome;
@@ -106,7 +107,11 @@ impl Kernel {
     ///
     /// # Errors
     /// Fails if a part that all gateways share cannot be set up.
-    pub(super) fn apply(&mut self, layouts: &[Layout]) -> Result<Results, GatewayError> {
+    pub(super) fn apply(
+        &mut self,
+        layouts: &[Layout],
+        bridges: &[DockerBridge],
+    ) -> Result<Results, GatewayError> {
         // The guard comes first, so that no gateway is ever open to its whole segment.
         let with_containers = layouts.iter().filter(|l| !l.containers.is_empty());
         self.on_segment.extend(with_containers.map(|l| l.slot));
@@ -126,7 +131,7 @@ impl Kernel {
                 results.push((outcome, result));
             }
         }
-        (self.install_rules)(host_rules::rules(layouts))?;
+        (self.install_rules)(host_rules::rules(layouts, bridges))?;
 
         let mut unused: Vec<_> = self.gateways.keys().copied().collect();
         unused.retain(|slot| layouts.iter().all(|layout| layout.slot != *slot));

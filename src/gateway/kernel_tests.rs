@@ -8,14 +8,14 @@
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use socket2::{Domain, Type};
 use tempfile::TempDir;
 
 use super::addresses::{Slot, Station};
 use super::kernel::{self, Kernel};
-use super::layout::{Container, Layout, Socket, Transit};
+use super::layout::{Choices, Container, Layout, Socket, Transit};
 use super::transit;
 use super::version::Version;
 use crate::common::types::{Mac, PeerId, SegmentId};
@@ -42,6 +42,7 @@ const MESH: Ports = Ports {
 
 const ANY: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 const PUBLISHED_PORT: u16 = 443;
+const TRANSIT_PORT: u16 = 1443;
 const TARGET_PORT: u16 = 8443;
 
 /// Only detects a hang.
@@ -141,8 +142,18 @@ impl Host {
                     port,
                 };
                 let frontend = socket(self.frontend(version).ip(), PUBLISHED_PORT);
-                let backend = socket(container_address(version), TARGET_PORT);
-                layout.frontends.insert(frontend, vec![backend]);
+                let mut backend = socket(container_address(version), TRANSIT_PORT);
+                if self.number == 2 {
+                    let target = socket(backend.address, TARGET_PORT);
+                    layout.arrivals.insert(backend, target);
+                    backend = target;
+                }
+
+                let choices = Choices {
+                    nearest: vec![backend],
+                    others: Vec::new(),
+                };
+                layout.frontends.insert(frontend, choices);
                 layout.targets.insert(backend);
                 layout.usable.insert(backend);
                 layout.replaceable.insert(backend);
@@ -175,7 +186,7 @@ impl Host {
         let apply = || {
             let run_dir = self.run_dir.path().to_owned();
             let mut kernel = Kernel::open(run_dir, &self.weave, MESH, install).unwrap();
-            for (outcome, result) in kernel.apply(layouts).unwrap() {
+            for (outcome, result) in kernel.apply(layouts, &[]).unwrap() {
                 result.unwrap();
                 assert_eq!(outcome.transit_mtu, Some(MTU));
             }
@@ -269,6 +280,15 @@ fn udp_socket(namespace: &NetNs, address: IpAddr, port: u16) -> UdpSocket {
     let socket = namespace.run(bind).unwrap();
     socket.set_read_timeout(Some(RETRY_INTERVAL)).unwrap();
     socket
+}
+
+#[track_caller]
+fn eventually(condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out");
+        thread::sleep(RETRY_INTERVAL);
+    }
 }
 
 /// Sends a datagram until it arrives, and returns the source that the receiver sees. Leftovers of
@@ -389,6 +409,95 @@ fn outbound_traffic_has_the_outside_address() {
 
 #[test]
 #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_refused_connection_goes_to_a_farther_backend() {
+    let lab = Lab::new();
+    let _server = lab.tcp_server();
+
+    // Nothing listens on the nearest.
+    let mut layout = lab.hosts[1].layout();
+    for choices in layout.frontends.values_mut() {
+        choices.others = vec![choices.nearest[0]; 50];
+        choices.nearest[0].port += 1;
+        layout.targets.insert(choices.nearest[0]);
+        layout.replaceable.insert(choices.nearest[0]);
+    }
+    lab.hosts[1].apply(&[layout]);
+
+    for version in [Version::V4, Version::V6] {
+        lab.tcp_client(lab.hosts[1].frontend(version));
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn other_gateways_reach_only_transit_ports() {
+    let lab = Lab::new();
+    let server = udp_socket(&lab.container, ANY, TARGET_PORT);
+    let frontend = lab.hosts[0].frontend(Version::V4);
+    let client = udp_socket(&lab.client, ANY, 5000);
+    deliver(&client, b"current", frontend, &server);
+
+    let mut layout = lab.hosts[0].layout();
+    for choices in layout.frontends.values_mut() {
+        choices.nearest[0].port = TARGET_PORT;
+        layout.targets.insert(choices.nearest[0]);
+    }
+    lab.hosts[0].apply(&[layout]);
+
+    let client = udp_socket(&lab.client, ANY, 5001);
+    assert!(is_dropped(&client, b"outdated", frontend, &server));
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_request_from_a_broadcast_address_or_the_host_s_own_is_dropped() {
+    let lab = Lab::new();
+    let server = udp_socket(&lab.container, ANY, TARGET_PORT);
+    let [ipv4, ipv6] = [Version::V4, Version::V6].map(|version| lab.hosts[1].frontend(version));
+    let client = udp_socket(&lab.client, ANY, 0);
+    let script = format!(
+        "nft add table inet test
+        nft 'add chain inet test sources {{ type filter hook postrouting priority 0; }}'
+        nft add rule inet test sources udp dport {PUBLISHED_PORT} ip saddr set 10.0.2.255
+        nft add rule inet test sources udp dport {PUBLISHED_PORT} ip6 saddr set {}",
+        ipv6.ip()
+    );
+
+    for frontend in [ipv4, ipv6] {
+        deliver(&client, frontend.to_string().as_bytes(), frontend, &server);
+    }
+    run(&lab.client, &script);
+    for frontend in [ipv4, ipv6] {
+        assert!(is_dropped(&client, b"forged", frontend, &server));
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn errors_about_a_gateway_s_address_are_dropped() {
+    let lab = Lab::new();
+    let host = &lab.hosts[1].namespace;
+    let sender = udp_socket(host, ANY, 0);
+
+    for (version, family, client) in [
+        (Version::V4, "ip", "10.0.2.7"),
+        (Version::V6, "ip6", "2001:db8:2::7"),
+    ] {
+        // The client responds that its port is unreachable.
+        let address = Slot(9).address(version);
+        run(&lab.client, &format!("ip address add {address} dev lo"));
+        run(host, &format!("ip route add {address} via {client}"));
+
+        let errors = format!("nft list chain {family} {PUBLISHED} errors");
+        eventually(|| {
+            sender.send_to(b"", (address, 7000)).unwrap();
+            !run(host, &errors).contains("packets 0")
+        });
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
 fn a_backend_cannot_reply_with_vxlan() {
     let lab = Lab::new();
     let server = udp_socket(&lab.container, ANY, TARGET_PORT);
@@ -428,11 +537,7 @@ fn a_backend_cannot_open_a_connection_to_its_client() {
     };
 
     let _request = start_connecting(&lab.client, 5000, lab.hosts[1].frontend(Version::V4));
-    let has_arrived = (0..TIMEOUT.as_millis() / RETRY_INTERVAL.as_millis()).any(|_| {
-        thread::sleep(RETRY_INTERVAL);
-        has_seen_syn(&lab.container)
-    });
-    assert!(has_arrived);
+    eventually(|| has_seen_syn(&lab.container));
 
     let _response = start_connecting(&lab.container, TARGET_PORT, ([10, 0, 2, 7], 5000).into());
     thread::sleep(RETRY_INTERVAL);

@@ -20,6 +20,9 @@ pub(crate) const GATEWAY: &str = "works.weave.gateway";
 /// The labels that make up a [`Request`].
 pub(crate) const GATEWAY_LABELS: [&str; 2] = [PUBLISH, GATEWAY];
 
+/// The label that is `True` on the containers of `docker compose run`.
+const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
+
 /// Maximum number of entries in a label. Each costs every host one socket for each of its
 /// addresses.
 const MAX_ENTRIES: usize = 100;
@@ -74,13 +77,19 @@ impl Request {
 
         let ports = own(PUBLISH).map(|text| parse_list(text)).transpose();
         let ports = ports.map_err(|error| invalid(PUBLISH, error))?;
-        let ports = ports.unwrap_or_default();
+        let mut ports = ports.unwrap_or_default();
 
         let is_routed = own(GATEWAY).map(|text| parse_bool(text)).transpose();
         let mut is_routed = is_routed.map_err(|error| invalid(GATEWAY, error))?;
         if !ports.is_empty() && is_routed.replace(true) == Some(false) {
             let error = ParseError::new("true, since the container publishes ports", "false");
             return Err(invalid(GATEWAY, error));
+        }
+
+        // Such a container has its service's labels, but runs another command. Compose withholds
+        // the service's `ports` from it too.
+        if own(COMPOSE_ONE_OFF).is_some_and(|value| value == "True") {
+            ports.clear();
         }
 
         let identity = Workload::new(name, labels, image).identity;
@@ -265,6 +274,17 @@ mod tests {
                 .to_string()
                 .contains("works.weave.gateway on container web")
         );
+    }
+
+    #[test]
+    fn a_one_off_container_of_compose_is_no_backend() {
+        for (value, count) in [("True", 0), ("False", 1)] {
+            let request = request(&[(PUBLISH, "80"), (COMPOSE_ONE_OFF, value)], &[]).unwrap();
+            assert_eq!(
+                (request.is_routed, request.ports.len()),
+                (Some(true), count)
+            );
+        }
     }
 
     #[test]

@@ -42,14 +42,25 @@ pub(super) struct Layout {
     pub subnets: BTreeSet<IpNet>,
     /// Set if the network has published ports.
     pub transit: Option<Transit>,
-    /// The host's open sockets, each with the backends among which new connections are divided.
-    pub frontends: BTreeMap<Socket, Vec<Socket>>,
-    /// The sockets of all backends, including those that only finish their connections.
+    /// The host's open sockets.
+    pub frontends: BTreeMap<Socket, Choices>,
+    /// The transit sockets of the local backends, each with the backend's own socket.
+    pub arrivals: BTreeMap<Socket, Socket>,
+    /// The sockets of all backends, including those that only finish their connections. Those on
+    /// other hosts have their transit ports.
     pub targets: BTreeSet<Socket>,
     /// The targets that may keep their UDP flows.
     pub usable: BTreeSet<Socket>,
     /// The targets for which another could stand in if they refuse a connection.
     pub replaceable: BTreeSet<Socket>,
+}
+
+/// The backends among which a frontend divides new connections.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Choices {
+    pub nearest: Vec<Socket>,
+    /// Further ones for the connections that a backend has refused.
+    pub others: Vec<Socket>,
 }
 
 /// A routed container.
@@ -105,6 +116,7 @@ impl Layout {
             subnets: BTreeSet::new(),
             transit: None,
             frontends: BTreeMap::new(),
+            arrivals: BTreeMap::new(),
             targets: BTreeSet::new(),
             usable: BTreeSet::new(),
             replaceable: BTreeSet::new(),

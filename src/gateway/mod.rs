@@ -16,8 +16,9 @@
 //! - **Inbound.** The host passes the packets for a *frontend*, which is a published port at one of
 //!   its addresses, to the gateway. That picks a *backend* and translates the destination, but not
 //!   the source.
-//! - **Between hosts.** If the backend is elsewhere, its own gateway delivers the packet, and
-//!   remembers where it came from. Replies follow the container's default route.
+//! - **Between hosts.** If the backend is elsewhere, the packet goes to its *transit port*. The
+//!   backend's own gateway translates that, and remembers where the packet came from. Replies follow
+//!   the container's default route.
 //!
 //! Containers are not on the transit segment, so they can neither pose as another gateway nor read
 //! its traffic. Everything that a gateway delivers passes the container's bridge port, and thus
@@ -27,6 +28,7 @@
 //! those, and [`Gateways`] is the entry point.
 
 mod addresses;
+mod bridges;
 #[cfg(test)]
 mod golden;
 mod guard;
@@ -54,10 +56,12 @@ use std::io;
 
 use thiserror::Error;
 
+pub(crate) use self::addresses::loopback_client;
+pub(crate) use self::bridges::DockerBridge;
 pub(crate) use self::kernel::{is_gateway_port, remove_all};
 pub(crate) use self::label::{GATEWAY, GATEWAY_LABELS, LabelError, PUBLISH, Request};
 pub(crate) use self::shell::{Dependencies, Gateways, NoGateway};
-pub(crate) use self::state::{Config, OutsideAddresses};
+pub(crate) use self::state::{Config, OutsideAddresses, Running};
 #[cfg(test)]
 pub(crate) use self::status::BackendStatus;
 pub(crate) use self::status::PortStatus;

@@ -283,9 +283,17 @@ impl Namespace {
         });
 
         if !has_lost_nothing {
+            // The next container may have the same address, and another port.
+            let previous = self.tracked.iter().flat_map(|old| &old.containers);
+            let departed = previous.filter(|container| !layout.containers.contains(container));
+            let departed: BTreeSet<_> = departed.flat_map(|c| &c.addresses).collect();
+
             let outside = layout.outside_addresses();
             let is_stale = |tuples: &Tuples| {
                 let (source, translated) = (tuples.source.ip(), tuples.reply_destination.ip());
+                if departed.contains(&tuples.reply_source.ip()) {
+                    return true;
+                }
                 if tuples.destination != tuples.reply_source {
                     return must_move(tuples, layout);
                 }

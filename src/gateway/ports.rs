@@ -1,13 +1,13 @@
 //! Decides which service gets a port, and which of its backends get new connections.
 //!
-//! All hosts decide alike, because they have the same records.
+//! All hosts decide alike, because they have the same records, unless the mesh is partitioned.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::label::Port;
 use super::layout::Socket;
-use super::record::Backend;
+use super::record::{Backend, Claim};
 use super::version::Version;
 use crate::common::types::{PeerId, SegmentId};
 
@@ -17,6 +17,8 @@ pub(super) struct Located<'a> {
     pub segment: &'a SegmentId,
     pub peer: PeerId,
     pub distance: Distance,
+    /// Whether the host has been unreachable for longer than its daemon takes to restart.
+    pub has_failed: bool,
     pub backend: &'a Backend,
 }
 
@@ -38,8 +40,7 @@ pub(super) struct Publication<'a> {
     pub segment: &'a SegmentId,
     pub service: &'a str,
     pub rank: u64,
-    /// The backends, each with its own port.
-    pub backends: Vec<(Located<'a>, u16)>,
+    pub backends: Vec<(Located<'a>, &'a Claim)>,
     /// The service that has the port instead, and one of its containers.
     pub winner: Option<(&'a str, &'a str)>,
 }
@@ -61,13 +62,19 @@ pub(super) fn resolve<'a>(backends: &[Located<'a>]) -> Vec<Publication<'a>> {
                     winner: None,
                 });
             publication.rank = publication.rank.min(claim.rank);
-            publication.backends.push((*located, claim.target));
+            publication.backends.push((*located, claim));
         }
     }
 
     // The sort is stable, so the order of the map breaks ties.
-    let mut all: Vec<_> = grouped.into_values().collect();
-    all.sort_by_key(|claimed| (claimed.port.number, claimed.port.protocol, claimed.rank));
+    let rivals: Vec<_> = grouped.into_values().collect();
+    let mut all = rivals.clone();
+    all.sort_by_cached_key(|claimed| {
+        let Port {
+            number, protocol, ..
+        } = claimed.port;
+        (number, protocol, claimed.must_yield(&rivals), claimed.rank)
+    });
     for index in 0..all.len() {
         let port = all[index].port;
         let earlier = all[..index].iter().rev();
@@ -80,16 +87,30 @@ pub(super) fn resolve<'a>(backends: &[Located<'a>]) -> Vec<Publication<'a>> {
     all
 }
 
-/// Returns the rank for a new claim of a service.
-pub(super) fn rank(all: &[Publication<'_>], segment: &SegmentId, service: &str, port: Port) -> u64 {
-    let mut highest = 0;
+/// Returns the rank for a new claim of a service. `previous` is the rank with which it has
+/// recently had the port.
+pub(super) fn rank(
+    all: &[Publication<'_>],
+    service: &str,
+    port: Port,
+    previous: Option<u64>,
+) -> u64 {
+    let mut ranks = Vec::new();
     for other in all.iter().filter(|other| other.port.overlaps(&port)) {
-        if (other.port, other.segment, other.service) == (port, segment, service) {
+        if other.service == service {
             return other.rank;
         }
-        highest = highest.max(other.rank);
+        ranks.push(other.rank);
     }
-    highest.saturating_add(1)
+
+    // A service that restarts stays ahead of those that were waiting, but not of its successor,
+    // whose rank has started over.
+    if let Some(previous) = previous
+        && ranks.iter().all(|rank| previous < *rank)
+    {
+        return previous;
+    }
+    ranks.into_iter().max().unwrap_or(0).saturating_add(1)
 }
 
 impl<'a> Publication<'a> {
@@ -105,15 +126,19 @@ impl<'a> Publication<'a> {
         self.sockets(version).next().is_some()
     }
 
-    /// Returns the sockets of all backends.
+    /// Returns the sockets to which this host sends the connections for each backend.
     pub(super) fn sockets(&self, version: Version) -> impl Iterator<Item = (Located<'a>, Socket)> {
-        self.backends.iter().filter_map(move |(located, target)| {
+        self.backends.iter().filter_map(move |(located, claim)| {
             let mut addresses = located.backend.addresses.iter().copied();
             let address: IpAddr = addresses.find(|address| version.has(*address))?;
+            let port = match located.distance {
+                Distance::Local => claim.target,
+                _ => claim.transit_port,
+            };
             let socket = Socket {
                 address,
                 protocol: self.port.protocol,
-                port: *target,
+                port,
             };
             Some((*located, socket))
         })
@@ -135,5 +160,20 @@ impl<'a> Publication<'a> {
         }
         usable.sort_unstable();
         usable
+    }
+
+    /// Returns whether the port should go to any other of `all`, whatever its rank. That is so if
+    /// the service's hosts have failed, or if an update has changed its entry or its network.
+    fn must_yield(&self, all: &[Self]) -> bool {
+        let is_successor = |other: &Self| {
+            other.service == self.service && other.port.overlaps(&self.port) && other.is_ready()
+        };
+        self.backends.iter().all(|(located, _)| located.has_failed)
+            || (!self.is_ready() && all.iter().any(is_successor))
+    }
+
+    fn is_ready(&self) -> bool {
+        let mut backends = self.backends.iter();
+        backends.any(|(located, _)| located.backend.is_ready && !located.has_failed)
     }
 }

@@ -46,6 +46,9 @@ pub(super) struct Claim {
     /// A logical clock. A replica copies that of its service, and a newcomer exceeds those of its
     /// rivals. The lowest wins, so a port stays with the service that has it.
     pub rank: u64,
+    /// The port to which other gateways send the connections. It is random, so that a host with an
+    /// outdated record does not reach the next container that has the same address.
+    pub transit_port: u16,
 }
 
 impl GatewayRecord {

@@ -5,8 +5,9 @@
 //! published port. [`super::guard`] has verified the source of what arrives from the segment.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use super::addresses::Station;
+use super::addresses::{Station, loopback_client};
 use super::layout::{FROM_UPLINK, Layout, Socket};
 use super::version::Version;
 use crate::firewall::port_filter::Ports;
@@ -28,9 +29,18 @@ pub(super) const SEGMENT: &str = "segment";
 pub(super) const TRANSIT: &str = "transit";
 
 const FRONTENDS: &str = "frontends";
+const ARRIVALS: &str = "arrivals";
 const TARGETS: &str = "targets";
 const REPLACEABLE: &str = "replaceable";
+const REFUSED: &str = "refused";
 const OUTSIDE: &str = "outside";
+
+/// How long a refused client is remembered. This covers the first few retransmissions of its SYN,
+/// whose intervals start at a second and double (RFC 6298).
+const REFUSED_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How many refused clients are remembered.
+const MAX_REFUSED: u32 = 65_536;
 
 /// The bits of [`Field::CONNTRACK_STATE`] (linux/netfilter/nf_conntrack_common.h).
 const ESTABLISHED: u32 = 1 << 1;
@@ -51,6 +61,7 @@ pub(super) fn table(layout: &Layout, mesh: Ports) -> Batch {
         batch.add_table();
         remember_senders(&mut batch);
         choose_backends(&mut batch, layout, version);
+        deliver_arrivals(&mut batch, layout, version);
         filter(&mut batch, layout, version);
         translate_sources(&mut batch, layout, version);
         close_mesh_ports(&mut batch, mesh);
@@ -92,22 +103,30 @@ fn remember_senders(batch: &mut Batch) {
 
 /// Sends each new connection from the host to a random one of its frontend's backends.
 fn choose_backends(batch: &mut Batch, layout: &Layout, version: Version) {
-    let mut by_backends = BTreeMap::<_, Vec<_>>::new();
-    for (frontend, backends) in &layout.frontends {
+    let mut by_choices = BTreeMap::<_, Vec<_>>::new();
+    for (frontend, choices) in &layout.frontends {
         if version.has(frontend.address) {
-            by_backends.entry(backends).or_default().push(frontend);
+            by_choices.entry(choices).or_default().push(frontend);
         }
     }
 
     let key = version.destination_socket();
-    batch.add_verdict_map(FRONTENDS, Field::key_type(&key));
-    for (index, (backends, frontends)) in by_backends.into_iter().enumerate() {
+    let key_type = Field::key_type(&key);
+    batch.add_verdict_map(FRONTENDS, key_type);
+    batch.add_dynamic_set(REFUSED, key_type, REFUSED_TIMEOUT, Some(MAX_REFUSED));
+    for (index, (choices, frontends)) in by_choices.into_iter().enumerate() {
         let chain = format!("backends-{index}");
         batch.add_chain(&chain);
-        for (remaining, backend) in (1..=backends.len() as u32).rev().zip(backends) {
-            let is_chosen = Rule::new().equals(&Field::random(remaining), [0; 4]);
-            batch.add_rule(&chain, &is_chosen.dnat_to(backend.address, backend.port));
+        if !choices.others.is_empty() {
+            let retries = format!("retries-{index}");
+            let all = [&choices.nearest[..], &choices.others].concat();
+            batch.add_chain(&retries);
+            batch.add_rules(&retries, random_choice(&all));
+
+            let is_retry = Rule::new().in_set(&version.source_socket(), REFUSED);
+            batch.add_rule(&chain, &is_retry.goto(&retries));
         }
+        batch.add_rules(&chain, random_choice(&choices.nearest));
 
         let goto = Data::Verdict(Verdict::Goto(chain));
         let elements = frontends.iter().map(|f| f.element().to(goto.clone()));
@@ -117,6 +136,35 @@ fn choose_backends(batch: &mut Batch, layout: &Layout, version: Version) {
     let priority = PRIORITY_DESTINATION_NAT;
     batch.add_base_chain("destinations", ChainKind::Nat, Hook::Prerouting, priority);
     batch.add_rule("destinations", &from(UPLINK).dispatch(&key, FRONTENDS));
+}
+
+fn random_choice(backends: &[Socket]) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for (remaining, backend) in (1..=backends.len() as u32).rev().zip(backends) {
+        let is_chosen = Rule::new().equals(&Field::random(remaining), [0; 4]);
+        rules.push(is_chosen.dnat_to(backend.address, backend.port));
+    }
+    rules
+}
+
+/// Translates the transit ports of the local backends, and drops all other new connections from
+/// other gateways.
+fn deliver_arrivals(batch: &mut Batch, layout: &Layout, version: Version) {
+    let key = version.destination_socket();
+    batch.add_verdict_map(ARRIVALS, Field::key_type(&key));
+    for (index, (arrival, target)) in layout.arrivals.iter().enumerate() {
+        if version.has(arrival.address) {
+            let chain = format!("arrival-{index}");
+            batch.add_chain(&chain);
+            batch.add_rule(&chain, &Rule::new().dnat_to(target.address, target.port));
+
+            let goto = Data::Verdict(Verdict::Goto(chain));
+            batch.add_elements(ARRIVALS, &[arrival.element().to(goto)]);
+        }
+    }
+
+    batch.add_rule("destinations", &from(TRANSIT).dispatch(&key, ARRIVALS));
+    batch.add_rule("destinations", &from(TRANSIT).count_and_drop());
 }
 
 fn filter(batch: &mut Batch, layout: &Layout, version: Version) {
@@ -139,6 +187,9 @@ fn filter(batch: &mut Batch, layout: &Layout, version: Version) {
             Rule::new()
                 .differs(&Field::MARK, FROM_UPLINK.to_ne_bytes())
                 .count_and_drop(),
+            refusal
+                .clone()
+                .update(&version.destination_socket(), REFUSED, REFUSED_TIMEOUT),
             refusal.count_and_drop(),
             Rule::new().accept(),
         ],
@@ -190,12 +241,17 @@ fn translate_sources(batch: &mut Batch, layout: &Layout, version: Version) {
 
     // A backend would not reply to these clients through the gateway. Worse, network policy could
     // take them for containers.
-    let subnets = layout.subnets.iter().copied();
-    for subnet in subnets.chain([version.loopback()]) {
+    for subnet in &layout.subnets {
         if version.has(subnet.addr()) {
-            let is_ambiguous = to(SEGMENT).in_subnet(&version.source(), subnet);
+            let is_ambiguous = to(SEGMENT).in_subnet(&version.source(), *subnet);
             rules.push(is_ambiguous.snat_to(layout.slot.address(version)));
         }
+    }
+
+    // Anyone can forge the former, so these must share neither their address nor its ports.
+    if version == Version::V4 {
+        let is_loopback = to(SEGMENT).in_subnet(&version.source(), version.loopback());
+        rules.push(is_loopback.snat_to(loopback_client()));
     }
 
     batch.add_base_chain(

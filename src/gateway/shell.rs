@@ -18,12 +18,13 @@ use tokio::time::{MissedTickBehavior, timeout};
 use tracing::{debug, warn};
 
 use super::addresses::Station;
+use super::bridges::DockerBridge;
 use super::kernel::{self, Kernel, Results};
 use super::label::Request;
 use super::layout::{Layout, Socket};
 use super::record::GatewayRecord;
 use super::sockets::{Reservations, bind};
-use super::state::{Admission, Config, LINGER, Outcome, OutsideAddresses, State, Stored};
+use super::state::{Admission, Config, LINGER, Outcome, OutsideAddresses, Running, State, Stored};
 use super::status::PortStatus;
 use super::uplink::UplinkNetwork;
 use super::{GatewayError, host_rules, transit};
@@ -224,9 +225,16 @@ impl Gateways {
         self.0.state.lock().has_default_route(endpoint)
     }
 
-    /// Sets the endpoints whose containers are ready for connections.
-    pub(crate) fn set_ready(&self, ready: &BTreeSet<EndpointId>) {
-        if self.0.state.lock().handle_ready(ready) {
+    /// Reports the running containers that publish ports, by endpoint.
+    pub(crate) fn set_running(&self, running: &BTreeMap<EndpointId, Running>) {
+        if self.0.state.lock().handle_running(running) {
+            self.0.wake.notify_one();
+        }
+    }
+
+    /// Reports the bridges of Docker's networks.
+    pub(crate) fn set_bridges(&self, bridges: Vec<DockerBridge>) {
+        if self.0.state.lock().handle_bridges(bridges) {
             self.0.wake.notify_one();
         }
     }
@@ -296,7 +304,7 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
 
         // A saved ruleset may have brought back the host's table.
         if !self.has_leftovers
-            && let Err(error) = blocking(|| tables::set(host_rules::rules(&[]))).await
+            && let Err(error) = blocking(|| tables::set(host_rules::rules(&[], &[]))).await
         {
             debug!(%error, "failed to remove the rules for published ports");
         }
@@ -337,6 +345,7 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
 
     /// Brings the sockets, the kernel, the records and the warnings in line with the state.
     async fn update(&mut self) -> Failures {
+        self.shared.state.lock().handle_time(Instant::now());
         let (reserved, mut port_problems) = self.reserve_sockets().await;
         let layouts = self.shared.state.lock().plan(&reserved, Instant::now());
         self.save().await;
@@ -480,7 +489,8 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
             }
         };
 
-        let (results, kernel) = blocking(move || (kernel.apply(&layouts), kernel)).await;
+        let bridges = self.shared.state.lock().bridges().to_vec();
+        let (results, kernel) = blocking(move || (kernel.apply(&layouts, &bridges), kernel)).await;
         self.kernel = Some(kernel);
         results
     }

@@ -6,6 +6,8 @@
 //! describe the outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::iter;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -16,8 +18,9 @@ use tracing::debug;
 
 use super::GatewayError;
 use super::addresses::{Slot, Station};
+use super::bridges::DockerBridge;
 use super::label::{Port, Request};
-use super::layout::{Container, Layout, Socket, Transit};
+use super::layout::{Choices, Container, Layout, Socket, Transit};
 use super::ports::{self, Distance, Located, Publication};
 use super::record::{Backend, Claim, GatewayRecord};
 use super::status::{BackendStatus, PortStatus};
@@ -32,6 +35,13 @@ use crate::network::{self, Ports};
 
 /// How long an unused gateway is kept, so that a restarting container finds it again.
 pub(super) const LINGER: Duration = Duration::from_secs(5);
+
+/// How long an unreachable host keeps a port from another service. This must cover the restart of
+/// a daemon, on either side.
+pub(super) const FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a service without containers can return and get its port back.
+pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 
 const DNS_PORT: u16 = 53;
 
@@ -59,6 +69,8 @@ pub(super) struct Stored {
     /// The outside address that was assigned last. Addresses are reused as late as possible,
     /// because the host still tracks the connections of their previous holders.
     last_outside: u16,
+    /// Docker's bridges while there are gateways, because Docker may be down at the next start.
+    bridges: Vec<DockerBridge>,
 }
 
 /// A local endpoint that has a gateway.
@@ -85,6 +97,15 @@ pub(super) struct Admission<'a> {
     pub request: &'a Request,
 }
 
+/// What Docker reports about a running container that publishes ports.
+#[derive(Debug)]
+pub(crate) struct Running {
+    pub name: String,
+    /// Whether it is ready for connections, or `None` until its first health check. That is also
+    /// the case after a restart of Docker, which the container may have survived.
+    pub is_ready: Option<bool>,
+}
+
 /// What the kernel has made of a gateway's layout.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Outcome {
@@ -99,6 +120,12 @@ pub(super) struct State {
     stored: Stored,
     remote: BTreeMap<SegmentId, BTreeMap<PeerId, GatewayRecord>>,
     reachable: BTreeSet<PeerId>,
+    /// When each unreachable host with records counts as failed, or `None` once it does.
+    failing: BTreeMap<PeerId, Option<Instant>>,
+    /// The ranks with which services have recently had their ports, and when those expire.
+    recent_ranks: BTreeMap<(Port, String), (u64, Instant)>,
+    /// `None` until Docker has reported its networks.
+    bridges: Option<Vec<DockerBridge>>,
     /// When the unused gateways are removed.
     unused_until: BTreeMap<SegmentId, Instant>,
     /// The ports that this host accepts, as of the last records.
@@ -113,6 +140,9 @@ impl State {
             stored,
             remote: BTreeMap::new(),
             reachable: BTreeSet::new(),
+            failing: BTreeMap::new(),
+            recent_ranks: BTreeMap::new(),
+            bridges: None,
             unused_until: BTreeMap::new(),
             open: BTreeMap::new(),
         }
@@ -141,11 +171,16 @@ impl State {
 
         let publications = self.publications();
         let mut claims = Vec::new();
-        for &(claimed, target) in &request.ports {
+        for (&(claimed, target), transit_port) in
+            iter::zip(&request.ports, transit_ports(new.endpoint))
+        {
+            let previous = self.recent_ranks.get(&(claimed, request.service.clone()));
+            let previous = previous.map(|(rank, _)| *rank);
             claims.push(Claim {
                 port: claimed,
                 target,
-                rank: ports::rank(&publications, &port.segment, &request.service, claimed),
+                rank: ports::rank(&publications, &request.service, claimed, previous),
+                transit_port,
             });
         }
 
@@ -180,14 +215,26 @@ impl State {
         !routed.backend.claims.is_empty()
     }
 
-    /// Sets the endpoints whose containers are ready for connections.
-    pub(super) fn handle_ready(&mut self, ready: &BTreeSet<EndpointId>) -> bool {
+    /// Updates the backends' names and readiness. Those that are not `running` are not ready.
+    pub(super) fn handle_running(&mut self, running: &BTreeMap<EndpointId, Running>) -> bool {
         let mut is_changed = false;
-        for (endpoint, routed) in &mut self.stored.routed {
-            let is_ready = ready.contains(endpoint);
-            is_changed |= routed.backend.is_ready != is_ready;
-            routed.backend.is_ready = is_ready;
+        for (endpoint, Routed { backend, .. }) in &mut self.stored.routed {
+            let (name, is_ready) = match running.get(endpoint) {
+                Some(Running { name, is_ready }) => (name, is_ready.unwrap_or(backend.is_ready)),
+                None => (&backend.container, false),
+            };
+            if *name != backend.container || is_ready != backend.is_ready {
+                backend.container = name.clone();
+                backend.is_ready = is_ready;
+                is_changed = true;
+            }
         }
+        is_changed
+    }
+
+    pub(super) fn handle_bridges(&mut self, bridges: Vec<DockerBridge>) -> bool {
+        let is_changed = !self.stored.gateways.is_empty() && self.stored.bridges != bridges;
+        self.bridges = Some(bridges);
         is_changed
     }
 
@@ -216,6 +263,7 @@ impl State {
                 true
             }
             MeshEvent::Reachable { peer, .. } => {
+                self.failing.remove(&peer);
                 self.reachable.insert(peer) && self.has_records_of(peer)
             }
             MeshEvent::Unreachable { peer }
@@ -225,6 +273,27 @@ impl State {
             }
             MeshEvent::Current | MeshEvent::Message { .. } => false,
         }
+    }
+
+    /// Lets time pass for the unreachable hosts and the services that have left.
+    pub(super) fn handle_time(&mut self, now: Instant) {
+        let owners: BTreeSet<_> = self.remote.values().flat_map(BTreeMap::keys).collect();
+        self.failing.retain(|peer, _| owners.contains(peer));
+        for peer in owners.into_iter().filter(|p| !self.reachable.contains(p)) {
+            let deadline = self.failing.entry(*peer);
+            let deadline = deadline.or_insert(Some(now + FAILURE_TIMEOUT));
+            if deadline.take_if(|deadline| *deadline <= now).is_some() {
+                debug!(%peer, "offering the ports of an unreachable host to other services");
+            }
+        }
+
+        let mut ranks = Vec::new();
+        for publication in self.publications().iter().filter(|p| p.winner.is_none()) {
+            let key = (publication.port, publication.service.to_owned());
+            ranks.push((key, (publication.rank, now + RETURN_TIMEOUT)));
+        }
+        self.recent_ranks.retain(|_, (_, until)| now < *until);
+        self.recent_ranks.extend(ranks);
     }
 
     fn has_records_of(&self, peer: PeerId) -> bool {
@@ -260,6 +329,11 @@ impl State {
 impl State {
     pub(super) fn stored(&self) -> &Stored {
         &self.stored
+    }
+
+    /// Returns Docker's bridges, as of the last plan.
+    pub(super) fn bridges(&self) -> &[DockerBridge] {
+        &self.stored.bridges
     }
 
     /// Returns whether there is nothing to maintain, on this host or for another.
@@ -322,6 +396,12 @@ impl State {
                         .or_insert(now + LINGER)
         });
         self.unused_until.retain(|_, until| now < *until);
+
+        if self.stored.gateways.is_empty() {
+            self.stored.bridges.clear();
+        } else if let Some(bridges) = &self.bridges {
+            self.stored.bridges.clone_from(bridges);
+        }
 
         let publications = self.publications();
         let gateways = self.stored.gateways.iter();
@@ -409,12 +489,12 @@ impl State {
         let mut all = Vec::new();
         for publication in self.publications() {
             let mut backends = Vec::new();
-            for (located, target) in &publication.backends {
+            for (located, claim) in &publication.backends {
                 backends.push(BackendStatus {
                     container: located.backend.container.clone(),
                     peer: located.peer,
                     addresses: located.backend.addresses.clone(),
-                    target: *target,
+                    target: claim.target,
                     ready: located.backend.is_ready,
                     reachable: located.distance <= Distance::Reachable,
                 });
@@ -492,7 +572,10 @@ impl State {
             layout.has_ipv6 |= self.config.has_ipv6 && publication.has_version(Version::V6);
         }
         for publication in &own {
-            add_publication(&mut layout, publication, reserved);
+            add_backends(&mut layout, publication);
+            if publication.winner.is_none() {
+                add_frontends(&mut layout, publication, reserved);
+            }
         }
 
         let has_local_backends = self.publishers().any(|routed| routed.segment == *segment);
@@ -551,6 +634,7 @@ impl State {
                 segment: &routed.segment,
                 peer: self.config.me,
                 distance: Distance::Local,
+                has_failed: false,
                 backend: &routed.backend,
             });
         }
@@ -566,6 +650,7 @@ impl State {
                     segment,
                     peer: *peer,
                     distance,
+                    has_failed: self.failing.get(peer) == Some(&None),
                     backend,
                 }));
             }
@@ -585,45 +670,72 @@ impl State {
     }
 }
 
-/// Adds the backends of a port to a layout, and those of the `reserved` sockets that lead to them.
-fn add_publication(
-    layout: &mut Layout,
-    publication: &Publication<'_>,
-    reserved: &BTreeSet<Socket>,
-) {
-    if publication.winner.is_some() {
-        return;
-    }
-
-    // The record of a failed host must not lead to a local container that has reused its address.
-    let local = layout.outside_addresses();
-    let is_current = |distance: Distance, socket: &Socket| {
-        distance == Distance::Local || !local.contains_key(&socket.address)
-    };
-
+/// Lets connections reach the backends of a port. This includes a port that its service has lost,
+/// because its connections may finish, and other hosts may not agree yet.
+fn add_backends(layout: &mut Layout, publication: &Publication<'_>) {
+    let is_current = current_backends(layout);
     for &version in layout.versions() {
         for (located, socket) in publication.sockets(version) {
             if is_current(located.distance, &socket) {
                 layout.targets.insert(socket);
             }
         }
+    }
 
+    let backends = publication.backends.iter();
+    for (located, claim) in backends.filter(|(located, _)| located.distance == Distance::Local) {
+        for &address in &located.backend.addresses {
+            let socket = |port| Socket {
+                address,
+                protocol: claim.port.protocol,
+                port,
+            };
+            let (arrival, target) = (socket(claim.transit_port), socket(claim.target));
+            layout.arrivals.insert(arrival, target);
+        }
+    }
+}
+
+/// Makes those of the `reserved` sockets that belong to a port lead to its usable backends.
+fn add_frontends(layout: &mut Layout, publication: &Publication<'_>, reserved: &BTreeSet<Socket>) {
+    let is_current = current_backends(layout);
+    for &version in layout.versions() {
         let mut usable = publication.usable(version);
         usable.retain(|(distance, socket)| is_current(*distance, socket));
-        let sockets = usable.iter().map(|(_, socket)| *socket);
-        layout.usable.extend(sockets.clone());
-        if usable.len() > 1 {
-            layout.replaceable.extend(sockets);
+
+        let mut choices = Choices::default();
+        for &(distance, socket) in &usable {
+            layout.usable.insert(socket);
+            if usable.len() > 1 {
+                layout.replaceable.insert(socket);
+            }
+            if distance == usable[0].0 {
+                choices.nearest.push(socket);
+            } else {
+                choices.others.push(socket);
+            }
         }
 
-        let nearest = usable
-            .iter()
-            .filter(|(distance, _)| *distance == usable[0].0);
-        let choices: Vec<_> = nearest.map(|(_, socket)| *socket).collect();
         for frontend in frontends(publication, reserved).filter(|s| version.has(s.address)) {
             layout.frontends.insert(frontend, choices.clone());
         }
     }
+}
+
+/// Returns a filter for backends. The record of a failed host must not lead to a local container
+/// that has reused its address.
+fn current_backends(layout: &Layout) -> impl Fn(Distance, &Socket) -> bool + use<> {
+    let local = layout.outside_addresses();
+    move |distance, socket| distance == Distance::Local || !local.contains_key(&socket.address)
+}
+
+/// Returns the transit ports for an endpoint's claims, which are distinct and not zero.
+fn transit_ports(endpoint: &EndpointId) -> impl Iterator<Item = u16> + use<> {
+    // Docker's IDs are random.
+    let mut hasher = DefaultHasher::new();
+    endpoint.hash(&mut hasher);
+    let first = (hasher.finish() as u16).max(1);
+    (first..=u16::MAX).chain(1..first)
 }
 
 /// Returns those of `sockets` that belong to a publication.

@@ -1,6 +1,6 @@
 //! Tests of the pure core, with hosts that exchange their records by hand.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
@@ -8,7 +8,9 @@ use super::addresses::Station;
 use super::label::Request;
 use super::layout::{Layout, Socket};
 use super::record::GatewayRecord;
-use super::state::{Admission, Config, LINGER, Outcome, State, Stored};
+use super::state::{
+    Admission, Config, FAILURE_TIMEOUT, LINGER, Outcome, RETURN_TIMEOUT, Running, State, Stored,
+};
 use super::uplink::UplinkNetwork;
 use crate::common::types::{EndpointId, Mac, PeerId, SegmentId};
 use crate::linux::interfaces::InterfaceAddress;
@@ -41,7 +43,7 @@ impl Host {
 
     /// Starts the host's only container, with the address of this `number`.
     fn start(&mut self, service: &str, number: u8, published: &[&str]) {
-        let endpoint: EndpointId = format!("e{number}").parse().unwrap();
+        let endpoint: EndpointId = format!("{service}{number}").parse().unwrap();
         let port = Port {
             segment: segment(),
             mac: Mac::new([2, 0, 0, 0, 0, number]),
@@ -67,7 +69,15 @@ impl Host {
         };
         self.state.handle_admit(&admission).unwrap();
         self.state.handle_default_route(&endpoint, true);
-        self.state.handle_ready(&BTreeSet::from([endpoint]));
+        self.report(service, number, Some(true));
+    }
+
+    /// Reports the state of the only container, and returns whether it has changed.
+    fn report(&mut self, service: &str, number: u8, is_ready: Option<bool>) -> bool {
+        let endpoint = format!("{service}{number}").parse().unwrap();
+        let name = format!("{service}.{number}");
+        let running = [(endpoint, Running { name, is_ready })];
+        self.state.handle_running(&running.into())
     }
 
     fn sockets(&self) -> BTreeSet<Socket> {
@@ -79,6 +89,7 @@ impl Host {
     }
 
     fn layout(&mut self) -> Option<Layout> {
+        self.state.handle_time(self.now);
         let reserved = self.sockets();
         let mut layouts = self.state.plan(&reserved, self.now);
         assert!(layouts.len() <= 1);
@@ -111,7 +122,8 @@ impl Host {
     fn choices(&mut self) -> Vec<IpAddr> {
         let frontends = self.layout().unwrap().frontends;
         assert_eq!(frontends.len(), 1);
-        frontends.values().flatten().map(|s| s.address).collect()
+        let nearest = frontends.values().flat_map(|choices| &choices.nearest);
+        nearest.map(|socket| socket.address).collect()
     }
 }
 
@@ -139,6 +151,16 @@ fn three_hosts(first: &str, second: &str) -> [Host; 3] {
     c.hear(&mut a);
     c.hear(&mut b);
     [a, b, c]
+}
+
+/// Returns a host whose service `web` has port 80, and one whose service `api` waits for it.
+fn owner_and_rival() -> [Host; 2] {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.start("web", 1, &["80"]);
+    b.hear(&mut a);
+    b.start("api", 2, &["80"]);
+    a.hear(&mut b);
+    [a, b]
 }
 
 #[test]
@@ -193,7 +215,7 @@ fn replicas_share_a_port_and_a_local_one_is_preferred() {
 #[test]
 fn a_backend_that_is_not_ready_only_finishes_its_connections() {
     let [mut a, ..] = three_hosts("web", "web");
-    assert!(a.state.handle_ready(&BTreeSet::new()));
+    assert!(a.state.handle_running(&BTreeMap::new()));
 
     assert_eq!(a.choices(), [address(2)]);
     assert_eq!(a.layout().unwrap().targets.len(), 2);
@@ -212,11 +234,7 @@ fn all_hosts_choose_the_same_winner_of_a_tie() {
 
 #[test]
 fn a_port_stays_with_its_service_until_that_leaves() {
-    let [mut a, mut b] = [1, 2].map(Host::new);
-    a.start("web", 1, &["80"]);
-    b.hear(&mut a);
-    b.start("api", 2, &["80"]);
-    a.hear(&mut b);
+    let [mut a, mut b] = owner_and_rival();
     assert_eq!(a.choices(), [address(1)]);
     assert_eq!(b.choices(), [address(1)]);
 
@@ -224,6 +242,88 @@ fn a_port_stays_with_its_service_until_that_leaves() {
     b.hear(&mut a);
     assert_eq!(a.choices(), [address(2)]);
     assert_eq!(b.choices(), [address(2)]);
+}
+
+#[test]
+fn a_service_that_restarts_gets_its_port_back() {
+    for (absence, winner) in [(RETURN_TIMEOUT / 2, 1), (RETURN_TIMEOUT, 2)] {
+        let [mut a, _] = owner_and_rival();
+        a.layout();
+        a.state.handle_ports(&Ports::new());
+        a.now += absence;
+        a.layout();
+
+        a.start("web", 1, &["80"]);
+        assert_eq!(a.choices(), [address(winner)]);
+    }
+}
+
+#[test]
+fn a_service_that_returns_does_not_displace_its_successor() {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.start("api", 1, &["80"]);
+    a.layout();
+    a.state.handle_ports(&Ports::new());
+    b.start("web", 2, &["80"]);
+    a.hear(&mut b);
+
+    a.start("api", 1, &["80"]);
+    assert_eq!(a.choices(), [address(2)]);
+}
+
+#[test]
+fn a_failed_host_gives_up_its_ports_until_it_returns() {
+    let [mut a, mut b] = owner_and_rival();
+    let lost = MeshEvent::Unreachable { peer: peer(1) };
+    b.state.handle_mesh_event(lost);
+    assert_eq!(b.choices(), [address(1)]);
+
+    b.now += FAILURE_TIMEOUT;
+    assert_eq!(b.choices(), [address(2)]);
+
+    b.hear(&mut a);
+    assert_eq!(b.choices(), [address(1)]);
+}
+
+#[test]
+fn an_update_of_the_entry_leaves_no_gap() {
+    for [old, new] in [["80", "0.0.0.0:80"], ["0.0.0.0:80", "80"]] {
+        let [mut a, mut b] = [1, 2].map(Host::new);
+        a.start("web", 1, &[old]);
+        b.hear(&mut a);
+        b.start("web", 2, &[new]);
+        b.report("web", 2, Some(false));
+        assert_eq!(b.choices(), [address(1)]);
+
+        b.report("web", 2, Some(true));
+        a.report("web", 1, Some(false));
+        b.hear(&mut a);
+        assert_eq!(b.choices(), [address(2)]);
+        assert_eq!(b.layout().unwrap().targets.len(), 2);
+    }
+}
+
+#[test]
+fn a_pending_health_check_changes_nothing() {
+    let mut host = Host::new(1);
+    host.start("web", 1, &["80"]);
+    assert!(!host.report("web", 1, None));
+
+    assert!(host.report("web", 1, Some(false)));
+    assert!(!host.report("web", 1, None));
+}
+
+#[test]
+fn a_stale_record_does_not_lead_to_a_remote_container_with_the_same_address() {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.start("web", 1, &["80"]);
+    b.hear(&mut a);
+    let sent_to = b.layout().unwrap().usable.pop_first().unwrap();
+    assert_eq!(a.layout().unwrap().arrivals[&sent_to].port, 8080);
+
+    a.state.handle_ports(&Ports::new());
+    a.start("admin", 1, &["127.0.0.1:80"]);
+    assert!(!a.layout().unwrap().arrivals.contains_key(&sent_to));
 }
 
 #[test]

@@ -14,18 +14,15 @@ use tracing::debug;
 use super::context::Context;
 use crate::common::task::blocking;
 use crate::common::warnings::Warning;
-use crate::docker::engine::{EngineError, Network, NetworkContainer, found};
+use crate::docker::engine::{EngineError, NetworkContainer, found};
 use crate::firewall::gateway_guard::{BridgePorts, GatewayEndpoint, GatewayError, GatewayGuard};
-use crate::linux::interfaces::{self, GATEWAY_BRIDGE};
+use crate::linux::interfaces::GATEWAY_BRIDGE;
 use crate::linux::netns::NetNs;
 use crate::linux::notifications::{self, KernelNotifications};
 
 /// How Docker lists the sandbox of swarm's ingress load balancer, and the name of its file.
 const INGRESS_ID: &str = "ingress-sbox";
 const INGRESS_SANDBOX: &str = "ingress_sbox";
-
-/// The network option with the name of the bridge's device.
-const BRIDGE_NAME_OPTION: &str = "com.docker.network.bridge.name";
 
 /// Minimum intervals between two listings of the ports, and between two queries to Docker.
 const PORTS_INTERVAL: Duration = Duration::from_millis(10);
@@ -124,7 +121,7 @@ async fn list(
         listing.clear();
         return Ok(GATEWAY_BRIDGE.to_owned());
     };
-    let bridge = device_name(&network);
+    let bridge = network.bridge_name();
     let current: BTreeSet<_> = network
         .containers
         .values()
@@ -232,13 +229,6 @@ fn locate(
         }
     }
     Ok(located)
-}
-
-fn device_name(network: &Network) -> String {
-    match network.options.get(BRIDGE_NAME_OPTION) {
-        Some(name) => name.clone(),
-        None => interfaces::generated_bridge_name(&network.id),
-    }
 }
 
 fn warning(

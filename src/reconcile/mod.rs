@@ -74,6 +74,7 @@ fn follow_containers(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
 
     // Published ports, and the containers that are routed through our gateways.
     tasks.spawn(published_ports::follow_readiness(Arc::clone(context)));
+    tasks.spawn(published_ports::follow_bridges(Arc::clone(context)));
     tasks.spawn(published_ports::watch_labels(Arc::clone(context)));
     tasks.spawn(uplink_network::maintain(Arc::clone(context)));
 

@@ -1,15 +1,17 @@
-//! Tells the gateways which containers are ready, and warns about containers whose labels
+//! Tells the gateways about Docker's containers and bridges, and warns about containers whose labels
 //! `works.weave.publish` and `works.weave.gateway` do not have the intended effect.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::context::Context;
 use crate::common::tick;
+use crate::common::types::EndpointId;
 use crate::common::warnings::Warning;
+use crate::docker::engine::Network;
 use crate::docker::mirror::{Container, Containers};
-use crate::gateway::{GATEWAY, GATEWAY_LABELS, PUBLISH, Request};
+use crate::gateway::{DockerBridge, GATEWAY, GATEWAY_LABELS, PUBLISH, Request, Running};
 use crate::policy::LabelMap;
 use crate::services::TaskState;
 
@@ -28,21 +30,26 @@ pub(super) async fn follow_readiness(context: Arc<Context>) {
     }
 
     loop {
-        let mut ready = BTreeSet::new();
-        {
-            let all = containers.borrow_and_update();
-            for container in all.running() {
-                if container.labels.contains_key(PUBLISH)
-                    && container.state == TaskState::Ready
-                    && !all.is_stopping(container)
-                {
-                    ready.extend(container.endpoints().map(|(endpoint, _)| endpoint));
-                }
-            }
-        }
-        context.gateways.set_ready(&ready);
+        let running = publishers(&containers.borrow_and_update());
+        context.gateways.set_running(&running);
 
         if containers.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Follows Docker's bridge networks until shutdown.
+pub(super) async fn follow_bridges(context: Arc<Context>) {
+    let mut networks = context.docker.networks.clone();
+    loop {
+        if let Some(networks) = &*networks.borrow_and_update() {
+            let mut bridges: Vec<_> = networks.iter().filter_map(bridge).collect();
+            bridges.sort();
+            context.gateways.set_bridges(bridges);
+        }
+
+        if networks.changed().await.is_err() {
             return;
         }
     }
@@ -70,6 +77,45 @@ pub(super) async fn watch_labels(context: Arc<Context>) {
             return;
         }
     }
+}
+
+fn publishers(containers: &Containers) -> BTreeMap<EndpointId, Running> {
+    let mut running = BTreeMap::new();
+    for container in containers.running() {
+        if !container.labels.contains_key(PUBLISH) || containers.is_stopping(container) {
+            continue;
+        }
+
+        let is_ready = match container.state {
+            TaskState::Starting => None,
+            state => Some(state == TaskState::Ready),
+        };
+        for (endpoint, _) in container.endpoints() {
+            let name = container.name.clone();
+            running.insert(endpoint, Running { name, is_ready });
+        }
+    }
+    running
+}
+
+fn bridge(network: &Network) -> Option<DockerBridge> {
+    let name = network.bridge_name();
+    if network.driver != "bridge" || name.len() >= libc::IFNAMSIZ {
+        return None;
+    }
+
+    // The driver parses Booleans with Go's `strconv.ParseBool`.
+    let option = |key| network.options.get(&format!("com.docker.network.{key}"));
+    let is_false = |value: &String| value.starts_with(['0', 'f', 'F']);
+    let is_masqueraded = !network.internal
+        && !option("bridge.enable_ip_masquerade").is_some_and(is_false)
+        && option("bridge.gateway_mode_ipv4").is_none_or(|mode| mode.starts_with("nat"))
+        && option("host_ipv4").is_none();
+    Some(DockerBridge {
+        name,
+        is_internal: network.internal,
+        is_masqueraded,
+    })
 }
 
 fn with_labels(containers: &Containers) -> Vec<Arc<Container>> {

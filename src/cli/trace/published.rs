@@ -9,8 +9,9 @@ use super::{Outcome, list, print_step};
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::control::PolicyCommand;
-use crate::gateway::PortStatus;
+use crate::gateway::{PortStatus, loopback_client};
 use crate::policy::{Decision, Traffic, Verdict};
+use crate::status::Report;
 use crate::status::render::Section;
 
 pub(super) async fn trace(
@@ -19,6 +20,13 @@ pub(super) async fn trace(
     to: &Destination,
 ) -> Result<(), CommandError> {
     let Destination { host, traffic } = to;
+    let frontend = host.parse::<IpAddr>().ok();
+    if frontend.is_some_and(|address| address.is_ipv4() != from.is_ipv4()) {
+        return Err(CommandError::Usage(format!(
+            "{from} and {host} have different IP versions; use two addresses of the same"
+        )));
+    }
+
     let report = client.sections(&[Section::Ports]).await?;
     let Some(status) = report.ports.iter().find(|status| is_meant(status, to)) else {
         return Err(CommandError::Unreachable(format!(
@@ -38,8 +46,23 @@ pub(super) async fn trace(
     let hosts = list(status.open_on.iter().map(|peer| nicknames.unique(*peer)));
     print_step(Outcome::Passed, "port", &format!("{subject} on {hosts}"))?;
 
+    if let Some(address) = frontend {
+        let (outcome, text) = check_host(&report, status, address);
+        print_step(outcome, "host", &text)?;
+        if outcome == Outcome::Failed {
+            return Err(unreachable());
+        }
+    }
+
+    let mut source = from;
+    if from.is_loopback() && from.is_ipv4() {
+        source = loopback_client();
+        let text = format!("containers see {from} as {source}");
+        print_step(Outcome::Warning, "source", &text)?;
+    }
+
     let mut verdicts = Vec::new();
-    for backend in status.backends.iter().filter(|backend| backend.ready) {
+    for backend in status.backends.iter().filter(|b| b.ready && b.reachable) {
         let mut addresses = backend.addresses.iter().copied();
         let Some(address) = addresses.find(|own| own.is_ipv4() == from.is_ipv4()) else {
             continue;
@@ -51,7 +74,7 @@ pub(super) async fn trace(
 
         let decide = PolicyCommand::Decide {
             segment: status.segment.clone(),
-            from,
+            from: source,
             to: address,
             traffic: target,
         };
@@ -62,7 +85,9 @@ pub(super) async fn trace(
     }
 
     if verdicts.is_empty() {
-        let text = format!("no container with an address in the family of {from} is ready");
+        let text = format!(
+            "no reachable host has a ready container with an address in the family of {from}"
+        );
         print_step(Outcome::Failed, "backend", &text)?;
         return Err(unreachable());
     }
@@ -72,6 +97,32 @@ pub(super) async fn trace(
         )));
     }
     Ok(())
+}
+
+/// Checks that `address` belongs to a host on which the port is open.
+fn check_host(report: &Report, status: &PortStatus, address: IpAddr) -> (Outcome, String) {
+    let mut owners = Vec::new();
+    if let Some(mesh) = &report.mesh {
+        for peer in &mesh.peers {
+            let is_local = peer.id == mesh.id && address.is_loopback();
+            if is_local || peer.addresses.iter().any(|own| own.ip() == address) {
+                owners.push(peer.id);
+            }
+        }
+    }
+
+    // Hosts advertise only some of their addresses, and none of a NAT or a load balancer.
+    let [owner] = owners[..] else {
+        let text = format!("assuming that {address} leads to one of these hosts");
+        return (Outcome::Warning, text);
+    };
+    let name = report.nicknames().unique(owner);
+    if status.open_on.contains(&owner) {
+        (Outcome::Passed, format!("{address} belongs to {name}"))
+    } else {
+        let text = format!("the port is not open on {name}; run `weave status` there");
+        (Outcome::Failed, text)
+    }
 }
 
 /// Returns whether `to` is the port of `status`, at one of its addresses or with its service's name.

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 
 use crate::docker::json::read_from_docker;
+use crate::linux::interfaces::generated_bridge_name;
 
 read_from_docker! {
 /// The response to `GET /info`.
@@ -463,6 +464,14 @@ impl Network {
             .config
             .iter()
             .filter_map(|config| Some(config.subnet.parse::<IpNet>().ok()?.trunc()))
+    }
+
+    /// Returns the name of the device of a network with the driver `bridge`.
+    pub(crate) fn bridge_name(&self) -> String {
+        match self.options.get("com.docker.network.bridge.name") {
+            Some(name) if !name.is_empty() => name.clone(),
+            _ => generated_bridge_name(&self.id),
+        }
     }
 }
 

@@ -127,6 +127,7 @@ pub(super) const NFTA_FIB_F_SADDR: u32 = 1 << 0;
 pub(super) const NFTA_FIB_F_IIF: u32 = 1 << 3;
 pub(super) const NFT_FIB_RESULT_OIF: u32 = 1;
 pub(super) const NFT_FIB_RESULT_OIFNAME: u32 = 2;
+pub(super) const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 
 pub(super) const NFTA_GEN_ID: u16 = 1;
 
@@ -146,6 +147,7 @@ pub(super) const NFTA_LOOKUP_FLAGS: u16 = 5;
 
 /// From `linux/netfilter/nf_nat.h`. Without it, `masq` ignores its ports.
 pub(super) const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
+pub(super) const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 
 pub(super) const NFTA_MASQ_FLAGS: u16 = 1;
 pub(super) const NFTA_MASQ_REG_PROTO_MIN: u16 = 2;

@@ -83,6 +83,8 @@ pub(super) enum Expr {
     ReversePath,
     /// Loads the name of the interface on the route to the source address.
     SourceInterface,
+    /// Loads the type of the route to the source address.
+    SourceType,
     /// Loads the packet's mark.
     Mark,
     /// Evaluates a load at a byte offset into the register, to form a part of a concatenation.
@@ -140,8 +142,8 @@ pub(super) enum Expr {
     /// Assigns the packet to the transparent socket with the IPv4 address in the register and the
     /// port in the next one. Does not match if there is no such socket.
     Tproxy,
-    /// Like [`Masquerade`](Self::Masquerade), with a port between that in the register and that in
-    /// the next one.
+    /// Like [`Masquerade`](Self::Masquerade), with a random port between that in the register and
+    /// that in the next one.
     MasqueradeWithPorts,
     /// Counts packets and bytes.
     Counter,
@@ -196,6 +198,7 @@ impl Expr {
             Self::ConntrackMark => conntrack(NFT_CT_MARK, into),
             Self::ReversePath => fib(NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF, NFT_FIB_RESULT_OIF, into),
             Self::SourceInterface => fib(NFTA_FIB_F_SADDR, NFT_FIB_RESULT_OIFNAME, into),
+            Self::SourceType => fib(NFTA_FIB_F_SADDR, NFT_FIB_RESULT_ADDRTYPE, into),
             Self::Numgen(modulus) => random(*modulus, into),
 
             // The 32-bit registers overlay the 128-bit ones, so `NFT_REG_1` starts with the first.
@@ -426,8 +429,9 @@ fn fib(flags: u32, result: u32, register: u32) -> Attributes {
 }
 
 fn masquerade_with_ports() -> Attributes {
+    let flags = NF_NAT_RANGE_PROTO_SPECIFIED | NF_NAT_RANGE_PROTO_RANDOM_FULLY;
     let body = Attributes::new()
-        .number(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_SPECIFIED)
+        .number(NFTA_MASQ_FLAGS, flags)
         .number(NFTA_MASQ_REG_PROTO_MIN, NFT_REG_1)
         .number(NFTA_MASQ_REG_PROTO_MAX, NFT_REG_2);
     expression("masq", &body)

@@ -53,6 +53,8 @@ impl Field {
     pub const REVERSE_PATH: Self = Self::new(Expr::ReversePath, KeyType::Integer(4));
     /// The name of the interface on the route to the source address.
     pub const SOURCE_INTERFACE: Self = Self::new(Expr::SourceInterface, KeyType::Interface);
+    /// The type of the source address, such as `RTN_UNICAST`, in host byte order.
+    pub const SOURCE_TYPE: Self = Self::new(Expr::SourceType, KeyType::Integer(4));
     /// The packet's mark.
     pub const MARK: Self = Self::new(Expr::Mark, KeyType::Mark);
     /// How the packet was addressed on its link, such as `PACKET_HOST`.

@@ -329,7 +329,7 @@ impl Rule {
         self.with(Expr::Masquerade)
     }
 
-    /// Like [`masquerade`](Self::masquerade), but also moves the source port into `ports`.
+    /// Like [`masquerade`](Self::masquerade), but also picks a random source port from `ports`.
     pub fn masquerade_to(self, ports: RangeInclusive<u16>) -> Self {
         let port = |port: &u16| Expr::Immediate(port.to_be_bytes().into());
         self.with(port(ports.start()))
