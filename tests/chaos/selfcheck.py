@@ -144,7 +144,9 @@ def _wait_for_violation(target, name):
 
     deadline = time.monotonic() + DETECTION_TIMEOUT
     while time.monotonic() < deadline:
-        if lasting := converge(target.lab, check).lasting:
+        # A watcher reports each violation only once.
+        lasting = check() if name in target.watchers else converge(target.lab, check).lasting
+        if lasting:
             return min(lasting)
         target.lab.sleep(1)
     return None
