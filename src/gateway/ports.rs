@@ -91,13 +91,14 @@ pub(super) fn resolve<'a>(backends: &[Located<'a>]) -> Vec<Publication<'a>> {
 /// recently had the port.
 pub(super) fn rank(
     all: &[Publication<'_>],
+    segment: &SegmentId,
     service: &str,
     port: Port,
     previous: Option<u64>,
 ) -> u64 {
     let mut ranks = Vec::new();
     for other in all.iter().filter(|other| other.port.overlaps(&port)) {
-        if other.service == service {
+        if (other.segment, other.service) == (segment, service) {
             return other.rank;
         }
         ranks.push(other.rank);
@@ -163,10 +164,12 @@ impl<'a> Publication<'a> {
     }
 
     /// Returns whether the port should go to any other of `all`, whatever its rank. That is so if
-    /// the service's hosts have failed, or if an update has changed its entry or its network.
+    /// the service's hosts have failed, or if an update has changed its entry.
     fn must_yield(&self, all: &[Self]) -> bool {
         let is_successor = |other: &Self| {
-            other.service == self.service && other.port.overlaps(&self.port) && other.is_ready()
+            (other.segment, other.service) == (self.segment, self.service)
+                && other.port.overlaps(&self.port)
+                && other.is_ready()
         };
         self.backends.iter().all(|(located, _)| located.has_failed)
             || (!self.is_ready() && all.iter().any(is_successor))

@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::iter;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -171,15 +170,21 @@ impl State {
 
         let publications = self.publications();
         let mut claims = Vec::new();
-        for (&(claimed, target), transit_port) in
-            iter::zip(&request.ports, transit_ports(new.endpoint))
-        {
+        let entries = request.ports.iter().zip(transit_ports(new.endpoint));
+        for (&(claimed, target), transit_port) in entries {
             let previous = self.recent_ranks.get(&(claimed, request.service.clone()));
             let previous = previous.map(|(rank, _)| *rank);
+            let rank = ports::rank(
+                &publications,
+                &port.segment,
+                &request.service,
+                claimed,
+                previous,
+            );
             claims.push(Claim {
                 port: claimed,
                 target,
-                rank: ports::rank(&publications, &request.service, claimed, previous),
+                rank,
                 transit_port,
             });
         }

@@ -272,6 +272,20 @@ fn a_service_that_returns_does_not_displace_its_successor() {
 }
 
 #[test]
+fn the_same_name_on_another_network_is_another_service() {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.start("web", 1, &["80"]);
+    b.state.handle_mesh_event(MeshEvent::Record {
+        owner: peer(1),
+        key: GatewayRecord::key(&SegmentId::of_name("zone")),
+        value: a.record().as_ref().map(GatewayRecord::encode),
+    });
+
+    b.start("web", 2, &["80"]);
+    assert!(b.state.conflicts()[0].starts_with("port 80/tcp of container web.2 is not"));
+}
+
+#[test]
 fn a_failed_host_gives_up_its_ports_until_it_returns() {
     let [mut a, mut b] = owner_and_rival();
     let lost = MeshEvent::Unreachable { peer: peer(1) };

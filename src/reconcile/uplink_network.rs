@@ -117,7 +117,11 @@ fn warning(wanted: UplinkNetwork, error: &UplinkError) -> Option<Warning> {
         "containers with a gateway cannot connect to the outside, because the Docker network \
          {UPLINK_NETWORK} cannot be created: {error}"
     );
-    let remedy = "remove any network that has its name or its subnet 169.254.64.0/18; the daemon \
-                  keeps retrying";
+    let remedy = if message.contains("iptables") {
+        "restart Docker, which may have lost its firewall rules"
+    } else {
+        "remove any network that has its name or its subnet 169.254.64.0/18; the daemon keeps \
+         retrying"
+    };
     Some(Warning::new(message, remedy))
 }

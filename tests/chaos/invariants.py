@@ -466,7 +466,8 @@ def full_mesh(context):
 def no_warnings(context):
     """`weave status` warns only about what the test has done on purpose."""
     for state in context.snapshot.hosts:
-        expected = ["no password is set"]
+        # After a flush of the firewall, Docker cannot create bridge networks until it restarts.
+        expected = ["no password is set", "may have lost its firewall rules"]
         if not state.networks.issuperset(USER_NETWORKS):
             # A fault may have come between the removal of a network and its creation.
             expected.append("stopped containers cannot start")
