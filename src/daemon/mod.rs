@@ -353,12 +353,16 @@ fn start_gateways(
         has_dns: settings.serves_names(),
         has_ipv6: std::path::Path::new("/proc/sys/net/ipv6").exists(),
     };
-    let gateways = Gateways::new(config, networks.clone(), context.runtime_store.clone());
+    let gateways = Gateways::new(
+        config,
+        networks.clone(),
+        context.runtime_store.clone(),
+        context.store.clone(),
+    );
 
     tasks.spawn(gateways.clone().run(gateway::Dependencies {
         namespace: datapath.namespace().ok().cloned(),
         run_dir: context.paths.run(),
-        durable_store: context.store.clone(),
         mesh_ports: port_filter::Ports {
             control: settings.port.control(),
             vxlan: settings.port.vxlan(),

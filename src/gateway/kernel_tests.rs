@@ -151,11 +151,10 @@ impl Host {
 
                 let choices = Choices {
                     nearest: vec![backend],
-                    others: Vec::new(),
+                    ..Choices::default()
                 };
                 layout.frontends.insert(frontend, choices);
                 layout.targets.insert(backend);
-                layout.usable.insert(backend);
                 layout.replaceable.insert(backend);
             }
         }

@@ -49,8 +49,6 @@ pub(super) struct Layout {
     /// The sockets of all backends, including those that only finish their connections. Those on
     /// other hosts have their transit ports.
     pub targets: BTreeSet<Socket>,
-    /// The targets that may keep their UDP flows.
-    pub usable: BTreeSet<Socket>,
     /// The targets for which another could stand in if they refuse a connection.
     pub replaceable: BTreeSet<Socket>,
 }
@@ -61,6 +59,8 @@ pub(super) struct Choices {
     pub nearest: Vec<Socket>,
     /// Further ones for the connections that a backend has refused.
     pub others: Vec<Socket>,
+    /// Those on hosts that may only be restarting their daemons. They just keep their UDP flows.
+    pub uncertain: Vec<Socket>,
 }
 
 /// A routed container.
@@ -105,6 +105,13 @@ impl Socket {
     }
 }
 
+impl Choices {
+    /// Returns the backends that can get a new connection.
+    pub(super) fn usable(&self) -> Vec<Socket> {
+        [&self.nearest[..], &self.others].concat()
+    }
+}
+
 impl Layout {
     /// Returns the layout of a gateway with nothing to do.
     pub(super) fn new(slot: Slot, segment: SegmentId) -> Self {
@@ -118,7 +125,6 @@ impl Layout {
             frontends: BTreeMap::new(),
             arrivals: BTreeMap::new(),
             targets: BTreeSet::new(),
-            usable: BTreeSet::new(),
             replaceable: BTreeSet::new(),
         }
     }
@@ -136,6 +142,16 @@ impl Layout {
             }
         }
         outside
+    }
+
+    /// Returns whether a connection to `destination` should get another backend. This concerns
+    /// UDP flows and unanswered TCP connections, since established ones cannot move.
+    pub(super) fn must_move(&self, destination: &Socket, backend: &Socket) -> bool {
+        let Some(choices) = self.frontends.get(destination) else {
+            return self.arrivals.get(destination) != Some(backend);
+        };
+        let may_stay = backend.protocol == Protocol::Udp && choices.uncertain.contains(backend);
+        !may_stay && !choices.nearest.contains(backend) && !choices.others.contains(backend)
     }
 
     /// Returns the gateway's routes. All neighbours except the host are permanent, so no container

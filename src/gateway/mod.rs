@@ -40,6 +40,7 @@ mod label;
 mod layout;
 mod namespace;
 mod ports;
+mod ranks;
 mod record;
 mod rules;
 mod shell;

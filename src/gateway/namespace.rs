@@ -1,6 +1,7 @@
 //! One gateway's namespace, with its devices, routes and rules. All of them outlive the daemon.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
@@ -279,7 +280,7 @@ impl Namespace {
         // Listing the connections takes milliseconds even if there are none.
         let has_lost_nothing = self.tracked.as_ref().is_some_and(|old| {
             let is_kept = |container| layout.containers.contains(container);
-            old.usable.is_subset(&layout.usable) && old.containers.iter().all(is_kept)
+            old.frontends == layout.frontends && old.containers.iter().all(is_kept)
         });
 
         if !has_lost_nothing {
@@ -309,19 +310,20 @@ impl Namespace {
 }
 
 /// Returns whether a connection to a published port should get another backend. An established TCP
-/// connection cannot move, and may finish.
+/// connection may finish.
 fn must_move(tuples: &Tuples, layout: &Layout) -> bool {
     let protocol = if tuples.protocol == Protocol::Tcp as u8 {
         Protocol::Tcp
     } else {
         Protocol::Udp
     };
-    let backend = Socket {
-        address: tuples.reply_source.ip(),
+    let socket = |address: SocketAddr| Socket {
+        address: address.ip(),
         protocol,
-        port: tuples.reply_source.port(),
+        port: address.port(),
     };
-    !layout.usable.contains(&backend) && (protocol == Protocol::Udp || !tuples.is_answered)
+    (protocol == Protocol::Udp || !tuples.is_answered)
+        && layout.must_move(&socket(tuples.destination), &socket(tuples.reply_source))
 }
 
 fn name(slot: Slot) -> String {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::label::Port;
-use super::layout::Socket;
+use super::layout::{Choices, Socket};
 use super::record::{Backend, Claim};
 use super::version::Version;
 use crate::common::types::{PeerId, SegmentId};
@@ -87,33 +87,6 @@ pub(super) fn resolve<'a>(backends: &[Located<'a>]) -> Vec<Publication<'a>> {
     all
 }
 
-/// Returns the rank for a new claim of a service. `previous` is the rank with which it has
-/// recently had the port.
-pub(super) fn rank(
-    all: &[Publication<'_>],
-    segment: &SegmentId,
-    service: &str,
-    port: Port,
-    previous: Option<u64>,
-) -> u64 {
-    let mut ranks = Vec::new();
-    for other in all.iter().filter(|other| other.port.overlaps(&port)) {
-        if (other.segment, other.service) == (segment, service) {
-            return other.rank;
-        }
-        ranks.push(other.rank);
-    }
-
-    // A service that restarts stays ahead of those that were waiting, but not of its successor,
-    // whose rank has started over.
-    if let Some(previous) = previous
-        && ranks.iter().all(|rank| previous < *rank)
-    {
-        return previous;
-    }
-    ranks.into_iter().max().unwrap_or(0).saturating_add(1)
-}
-
 impl<'a> Publication<'a> {
     /// Returns the name of one of the containers, preferably a local one.
     pub(super) fn container(&self) -> &'a str {
@@ -145,22 +118,40 @@ impl<'a> Publication<'a> {
         })
     }
 
-    /// Returns the ready backends, with the nearest first. Those on unreachable hosts are included
-    /// only if there are no others.
-    pub(super) fn usable(&self, version: Version) -> Vec<(Distance, Socket)> {
-        let mut usable = Vec::new();
+    /// Returns the ready backends for which `is_current` holds. Those on unreachable hosts get new
+    /// connections only if there are no others.
+    pub(super) fn choices(
+        &self,
+        version: Version,
+        is_current: impl Fn(Distance, &Socket) -> bool,
+    ) -> Choices {
+        let mut ready = Vec::new();
         for (located, socket) in self.sockets(version) {
-            if located.backend.is_ready && located.distance != Distance::Disconnected {
-                usable.push((located.distance, socket));
+            let Located {
+                distance,
+                has_failed,
+                ..
+            } = located;
+            if located.backend.is_ready
+                && distance != Distance::Disconnected
+                && is_current(distance, &socket)
+            {
+                ready.push((distance, socket, has_failed));
             }
         }
+        ready.sort_unstable();
 
-        let is_certain = |(distance, _): &(Distance, Socket)| *distance <= Distance::Reachable;
-        if usable.iter().any(is_certain) {
-            usable.retain(is_certain);
+        let mut choices = Choices::default();
+        for &(distance, socket, has_failed) in &ready {
+            if distance == ready[0].0 {
+                choices.nearest.push(socket);
+            } else if distance == Distance::Reachable {
+                choices.others.push(socket);
+            } else if !has_failed {
+                choices.uncertain.push(socket);
+            }
         }
-        usable.sort_unstable();
-        usable
+        choices
     }
 
     /// Returns whether the port should go to any other of `all`, whatever its rank. That is so if

@@ -53,6 +53,9 @@ const TCP_SYN: u8 = 0x02;
 const TCP_RESET: u8 = 0x04;
 const TCP_ACK: u8 = 0x10;
 
+/// The flags of the response to a SYN for a closed port (RFC 9293, section 3.10.7.1).
+const TCP_REFUSAL: [u8; 1] = [TCP_RESET | TCP_ACK];
+
 /// Returns the contents of the table. `mesh` are the ports that containers must not reach.
 pub(super) fn table(layout: &Layout, mesh: Ports) -> Batch {
     let mut batch = Batch::new(Family::Ipv4, TABLE);
@@ -119,9 +122,8 @@ fn choose_backends(batch: &mut Batch, layout: &Layout, version: Version) {
         batch.add_chain(&chain);
         if !choices.others.is_empty() {
             let retries = format!("retries-{index}");
-            let all = [&choices.nearest[..], &choices.others].concat();
             batch.add_chain(&retries);
-            batch.add_rules(&retries, random_choice(&all));
+            batch.add_rules(&retries, random_choice(&choices.usable()));
 
             let is_retry = Rule::new().in_set(&version.source_socket(), REFUSED);
             batch.add_rule(&chain, &is_retry.goto(&retries));
@@ -177,7 +179,7 @@ fn filter(batch: &mut Batch, layout: &Layout, version: Version) {
     let refusal = Rule::new()
         .lacks_status(ConntrackStatus::Assured)
         .protocol(TCP)
-        .any_bit(&Field::TCP_FLAGS, &[TCP_RESET])
+        .bits_equal(&Field::TCP_FLAGS, &TCP_REFUSAL, &TCP_REFUSAL)
         .in_set(&version.source_socket(), REPLACEABLE);
     batch.add_chain("to-client");
     batch.add_rules(

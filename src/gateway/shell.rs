@@ -12,6 +12,8 @@ use std::{io, mem};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use thiserror::Error;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{MissedTickBehavior, timeout};
@@ -22,6 +24,7 @@ use super::bridges::DockerBridge;
 use super::kernel::{self, Kernel, Results};
 use super::label::Request;
 use super::layout::{Layout, Socket};
+use super::ranks::{Holder, Ranks};
 use super::record::GatewayRecord;
 use super::sockets::{Reservations, bind};
 use super::state::{Admission, Config, LINGER, Outcome, OutsideAddresses, Running, State, Stored};
@@ -47,6 +50,9 @@ const DOCUMENT: Document<Stored, Discard> = Document::new("gateways");
 /// The ports that labels ask for, but other processes have. Those may start later after a reboot.
 const OCCUPIED: Document<BTreeSet<Socket>, Discard> = Document::new("occupied-ports");
 
+/// The services that have ports. Those of this host must get them back after a reboot.
+const HOLDERS: Document<BTreeSet<Holder>, Discard> = Document::new("port-holders");
+
 /// Interval for repairs and retries, and for noticing new addresses of the host.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -71,8 +77,6 @@ pub(crate) struct Dependencies<P> {
     pub namespace: Option<NetNs>,
     /// The host's `/run`.
     pub run_dir: PathBuf,
-    /// The store for state that survives a reboot.
-    pub durable_store: Store,
     /// The ports that routed containers must not reach.
     pub mesh_ports: Ports,
     /// The records of the kind `GATEWAY`.
@@ -90,7 +94,8 @@ pub(crate) struct Gateways(Arc<Shared>);
 struct Shared {
     station: Station,
     networks: Networks,
-    store: Store,
+    runtime_store: Store,
+    durable_store: Store,
     state: Mutex<State>,
     /// The callers that wait for the next update of the kernel.
     waiting: Mutex<Vec<oneshot::Sender<Failures>>>,
@@ -113,26 +118,41 @@ struct Worker<P> {
     /// Whether the kernel may have gateways that the state does not.
     has_leftovers: bool,
     reservations: Reservations<socket2::Socket>,
-    saved: Stored,
-    saved_occupied: BTreeSet<Socket>,
+    saved: Saved<Stored>,
+    saved_occupied: Saved<BTreeSet<Socket>>,
+    saved_holders: Saved<BTreeSet<Holder>>,
     published: BTreeMap<SegmentId, GatewayRecord>,
+}
+
+/// A document, with the content that it has.
+struct Saved<T: 'static> {
+    document: &'static Document<T, Discard>,
+    store: Store,
+    content: T,
 }
 
 impl Gateways {
     /// How long an unused gateway is kept.
     pub(crate) const LINGER: Duration = LINGER;
 
-    /// Restores the state from `store`, which must be cleared on reboot. Nothing happens until
-    /// [`run`](Self::run) is called.
-    pub(crate) fn new(config: Config, networks: Networks, store: Store) -> Self {
+    /// Restores the state from the stores, of which the first must be cleared on reboot. Nothing
+    /// happens until [`run`](Self::run) is called.
+    pub(crate) fn new(
+        config: Config,
+        networks: Networks,
+        runtime_store: Store,
+        durable_store: Store,
+    ) -> Self {
         let station = Station::of(config.me);
-        let mut state = State::new(config, DOCUMENT.load(&store));
+        let ranks = Ranks::new(HOLDERS.load(&durable_store), Instant::now());
+        let mut state = State::new(config, DOCUMENT.load(&runtime_store), ranks);
         state.handle_ports(&networks.ports().borrow());
 
         Self(Arc::new(Shared {
             station,
             networks,
-            store,
+            runtime_store,
+            durable_store,
             waiting: Mutex::default(),
             wake: Notify::new(),
             outside_addresses: watch::Sender::new(state.outside_addresses()),
@@ -144,14 +164,15 @@ impl Gateways {
 
     /// Maintains the gateways until the mesh shuts down.
     pub(crate) async fn run<P: Fn(Key, Option<Bytes>)>(self, dependencies: Dependencies<P>) {
-        let occupied = OCCUPIED.load(&dependencies.durable_store);
+        let occupied = Saved::load(&OCCUPIED, &self.0.durable_store);
         let worker = Worker {
             has_leftovers: !kernel::existing(&dependencies.run_dir).is_empty(),
-            saved: DOCUMENT.load(&self.0.store),
+            saved: Saved::load(&DOCUMENT, &self.0.runtime_store),
+            saved_holders: Saved::load(&HOLDERS, &self.0.durable_store),
             shared: self.0,
             dependencies,
             kernel: None,
-            reservations: Reservations::new(&occupied, Instant::now()),
+            reservations: Reservations::new(&occupied.content, Instant::now()),
             saved_occupied: occupied,
             published: BTreeMap::new(),
         };
@@ -329,7 +350,8 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
             }
 
             let needs_repairs = self.has_leftovers
-                || !self.saved_occupied.is_empty()
+                || !self.saved_occupied.content.is_empty()
+                || !self.saved_holders.content.is_empty()
                 || !shared.state.lock().is_idle();
             is_changed = tokio::select! {
                 () = shared.wake.notified() => true,
@@ -349,7 +371,6 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
         let (reserved, mut port_problems) = self.reserve_sockets().await;
         let layouts = self.shared.state.lock().plan(&reserved, Instant::now());
         self.save().await;
-        self.save_occupied().await;
 
         let mut problems = self.join_transit(&layouts).await;
         let mut failures = Failures::new();
@@ -394,29 +415,13 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
 
     async fn save(&mut self) {
         let stored = self.shared.state.lock().stored().clone();
-        if stored == self.saved {
-            return;
-        }
+        self.saved.update(stored).await;
 
-        let (store, copy) = (self.shared.store.clone(), stored.clone());
-        match blocking(move || DOCUMENT.save(&store, &copy)).await {
-            Ok(()) => self.saved = stored,
-            Err(error) => warn!(%error, "failed to store the gateways; retrying"),
-        }
-    }
+        let holders = self.shared.state.lock().ranks().holders();
+        self.saved_holders.update(holders).await;
 
-    async fn save_occupied(&mut self) {
         let occupied = self.reservations.occupied();
-        if occupied == self.saved_occupied {
-            return;
-        }
-
-        let store = self.dependencies.durable_store.clone();
-        let copy = occupied.clone();
-        match blocking(move || OCCUPIED.save(&store, &copy)).await {
-            Ok(()) => self.saved_occupied = occupied,
-            Err(error) => warn!(%error, "failed to store the occupied ports; retrying"),
-        }
+        self.saved_occupied.update(occupied).await;
     }
 
     async fn join_transit(&mut self, layouts: &[Layout]) -> Failures {
@@ -512,6 +517,29 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
     }
 }
 
+impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send> Saved<T> {
+    fn load(document: &'static Document<T, Discard>, store: &Store) -> Self {
+        Self {
+            document,
+            store: store.clone(),
+            content: document.load(store),
+        }
+    }
+
+    /// Writes the document if its content has changed. The next call retries after a failure.
+    async fn update(&mut self, content: T) {
+        if content == self.content {
+            return;
+        }
+
+        let (document, store, copy) = (self.document, self.store.clone(), content.clone());
+        match blocking(move || document.save(&store, &copy)).await {
+            Ok(()) => self.content = content,
+            Err(error) => warn!(%error, "failed to store the state of the gateways; retrying"),
+        }
+    }
+}
+
 fn gateway_warning(failures: &Failures) -> Option<Warning> {
     let mut problems = Vec::new();
     for (segment, reason) in failures {
@@ -541,6 +569,7 @@ impl Gateways {
             has_dns: false,
             has_ipv6: false,
         };
-        Self::new(config, networks, Store::at("/nonexistent"))
+        let store = Store::at("/nonexistent");
+        Self::new(config, networks, store.clone(), store)
     }
 }

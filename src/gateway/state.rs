@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::mem;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -19,8 +20,9 @@ use super::GatewayError;
 use super::addresses::{Slot, Station};
 use super::bridges::DockerBridge;
 use super::label::{Port, Request};
-use super::layout::{Choices, Container, Layout, Socket, Transit};
+use super::layout::{Container, Layout, Socket, Transit};
 use super::ports::{self, Distance, Located, Publication};
+use super::ranks::Ranks;
 use super::record::{Backend, Claim, GatewayRecord};
 use super::status::{BackendStatus, PortStatus};
 use super::uplink::UplinkNetwork;
@@ -38,9 +40,6 @@ pub(super) const LINGER: Duration = Duration::from_secs(5);
 /// How long an unreachable host keeps a port from another service. This must cover the restart of
 /// a daemon, on either side.
 pub(super) const FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// How long a service without containers can return and get its port back.
-pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 
 const DNS_PORT: u16 = 53;
 
@@ -70,6 +69,8 @@ pub(super) struct Stored {
     last_outside: u16,
     /// Docker's bridges while there are gateways, because Docker may be down at the next start.
     bridges: Vec<DockerBridge>,
+    /// The hosts with records that have been unreachable for [`FAILURE_TIMEOUT`].
+    failed: BTreeSet<PeerId>,
 }
 
 /// A local endpoint that has a gateway.
@@ -119,10 +120,9 @@ pub(super) struct State {
     stored: Stored,
     remote: BTreeMap<SegmentId, BTreeMap<PeerId, GatewayRecord>>,
     reachable: BTreeSet<PeerId>,
-    /// When each unreachable host with records counts as failed, or `None` once it does.
-    failing: BTreeMap<PeerId, Option<Instant>>,
-    /// The ranks with which services have recently had their ports, and when those expire.
-    recent_ranks: BTreeMap<(Port, String), (u64, Instant)>,
+    /// When each unreachable host with records counts as failed.
+    failing: BTreeMap<PeerId, Instant>,
+    ranks: Ranks,
     /// `None` until Docker has reported its networks.
     bridges: Option<Vec<DockerBridge>>,
     /// When the unused gateways are removed.
@@ -133,14 +133,14 @@ pub(super) struct State {
 
 /// Inputs. Those that return a Boolean report whether the plan may have changed.
 impl State {
-    pub(super) fn new(config: Config, stored: Stored) -> Self {
+    pub(super) fn new(config: Config, stored: Stored, ranks: Ranks) -> Self {
         Self {
             config,
             stored,
             remote: BTreeMap::new(),
             reachable: BTreeSet::new(),
             failing: BTreeMap::new(),
-            recent_ranks: BTreeMap::new(),
+            ranks,
             bridges: None,
             unused_until: BTreeMap::new(),
             open: BTreeMap::new(),
@@ -172,15 +172,9 @@ impl State {
         let mut claims = Vec::new();
         let entries = request.ports.iter().zip(transit_ports(new.endpoint));
         for (&(claimed, target), transit_port) in entries {
-            let previous = self.recent_ranks.get(&(claimed, request.service.clone()));
-            let previous = previous.map(|(rank, _)| *rank);
-            let rank = ports::rank(
-                &publications,
-                &port.segment,
-                &request.service,
-                claimed,
-                previous,
-            );
+            let rank =
+                self.ranks
+                    .for_claim(&publications, &port.segment, &request.service, claimed);
             claims.push(Claim {
                 port: claimed,
                 target,
@@ -269,6 +263,7 @@ impl State {
             }
             MeshEvent::Reachable { peer, .. } => {
                 self.failing.remove(&peer);
+                self.stored.failed.remove(&peer);
                 self.reachable.insert(peer) && self.has_records_of(peer)
             }
             MeshEvent::Unreachable { peer }
@@ -284,21 +279,17 @@ impl State {
     pub(super) fn handle_time(&mut self, now: Instant) {
         let owners: BTreeSet<_> = self.remote.values().flat_map(BTreeMap::keys).collect();
         self.failing.retain(|peer, _| owners.contains(peer));
+        self.stored.failed.retain(|peer| owners.contains(peer));
         for peer in owners.into_iter().filter(|p| !self.reachable.contains(p)) {
-            let deadline = self.failing.entry(*peer);
-            let deadline = deadline.or_insert(Some(now + FAILURE_TIMEOUT));
-            if deadline.take_if(|deadline| *deadline <= now).is_some() {
+            let deadline = self.failing.entry(*peer).or_insert(now + FAILURE_TIMEOUT);
+            if *deadline <= now && self.stored.failed.insert(*peer) {
                 debug!(%peer, "offering the ports of an unreachable host to other services");
             }
         }
 
-        let mut ranks = Vec::new();
-        for publication in self.publications().iter().filter(|p| p.winner.is_none()) {
-            let key = (publication.port, publication.service.to_owned());
-            ranks.push((key, (publication.rank, now + RETURN_TIMEOUT)));
-        }
-        self.recent_ranks.retain(|_, (_, until)| now < *until);
-        self.recent_ranks.extend(ranks);
+        let mut ranks = mem::take(&mut self.ranks);
+        ranks.update(&self.publications(), now);
+        self.ranks = ranks;
     }
 
     fn has_records_of(&self, peer: PeerId) -> bool {
@@ -334,6 +325,10 @@ impl State {
 impl State {
     pub(super) fn stored(&self) -> &Stored {
         &self.stored
+    }
+
+    pub(super) fn ranks(&self) -> &Ranks {
+        &self.ranks
     }
 
     /// Returns Docker's bridges, as of the last plan.
@@ -655,7 +650,7 @@ impl State {
                     segment,
                     peer: *peer,
                     distance,
-                    has_failed: self.failing.get(peer) == Some(&None),
+                    has_failed: self.stored.failed.contains(peer),
                     backend,
                 }));
             }
@@ -705,20 +700,10 @@ fn add_backends(layout: &mut Layout, publication: &Publication<'_>) {
 fn add_frontends(layout: &mut Layout, publication: &Publication<'_>, reserved: &BTreeSet<Socket>) {
     let is_current = current_backends(layout);
     for &version in layout.versions() {
-        let mut usable = publication.usable(version);
-        usable.retain(|(distance, socket)| is_current(*distance, socket));
-
-        let mut choices = Choices::default();
-        for &(distance, socket) in &usable {
-            layout.usable.insert(socket);
-            if usable.len() > 1 {
-                layout.replaceable.insert(socket);
-            }
-            if distance == usable[0].0 {
-                choices.nearest.push(socket);
-            } else {
-                choices.others.push(socket);
-            }
+        let choices = publication.choices(version, &is_current);
+        let usable = choices.usable();
+        if usable.len() > 1 {
+            layout.replaceable.extend(usable);
         }
 
         for frontend in frontends(publication, reserved).filter(|s| version.has(s.address)) {

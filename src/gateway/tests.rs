@@ -7,10 +7,9 @@ use std::time::Instant;
 use super::addresses::Station;
 use super::label::Request;
 use super::layout::{Layout, Socket};
+use super::ranks::{RETURN_TIMEOUT, Ranks};
 use super::record::GatewayRecord;
-use super::state::{
-    Admission, Config, FAILURE_TIMEOUT, LINGER, Outcome, RETURN_TIMEOUT, Running, State, Stored,
-};
+use super::state::{Admission, Config, FAILURE_TIMEOUT, LINGER, Outcome, Running, State, Stored};
 use super::uplink::UplinkNetwork;
 use crate::common::types::{EndpointId, Mac, PeerId, SegmentId};
 use crate::linux::interfaces::InterfaceAddress;
@@ -28,17 +27,17 @@ struct Host {
 
 impl Host {
     fn new(number: u8) -> Self {
-        let config = Config {
-            me: peer(number),
-            allowed: vec!["192.0.2.0/24".parse().unwrap()],
-            has_dns: true,
-            has_ipv6: true,
-        };
         Self {
             number,
-            state: State::new(config, Stored::default()),
+            state: State::new(config(number), Stored::default(), Ranks::default()),
             now: Instant::now(),
         }
+    }
+
+    /// Replaces the daemon with one that has only the stored state.
+    fn restart(&mut self, stored: Stored) {
+        let ranks = Ranks::new(self.state.ranks().holders(), self.now);
+        self.state = State::new(config(self.number), stored, ranks);
     }
 
     /// Starts the host's only container, with the address of this `number`.
@@ -124,6 +123,15 @@ impl Host {
         assert_eq!(frontends.len(), 1);
         let nearest = frontends.values().flat_map(|choices| &choices.nearest);
         nearest.map(|socket| socket.address).collect()
+    }
+}
+
+fn config(number: u8) -> Config {
+    Config {
+        me: peer(number),
+        allowed: vec!["192.0.2.0/24".parse().unwrap()],
+        has_dns: true,
+        has_ipv6: true,
     }
 }
 
@@ -259,6 +267,65 @@ fn a_service_that_restarts_gets_its_port_back() {
 }
 
 #[test]
+fn a_service_gets_its_port_back_after_a_reboot_and_with_another_entry() {
+    let [mut a, mut b] = owner_and_rival();
+    a.layout();
+    a.restart(Stored::default());
+    a.hear(&mut b);
+
+    a.start("web", 1, &["0.0.0.0:80"]);
+    assert_eq!(a.choices(), [address(1)]);
+}
+
+#[test]
+fn a_wider_entry_takes_no_port_from_another_service() {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.start("web", 1, &["192.0.2.0/24:80"]);
+    b.hear(&mut a);
+    b.start("api", 2, &["127.0.0.1:80"]);
+    b.layout();
+
+    b.start("api", 3, &["80"]);
+    assert_eq!(b.choices(), [address(1)]);
+}
+
+#[test]
+fn a_flow_stays_with_its_backend_until_that_host_has_failed() {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.start("dns", 1, &["53/udp"]);
+    b.start("dns", 2, &["53/udp"]);
+    b.hear(&mut a);
+    let (frontend, choices) = b.layout().unwrap().frontends.pop_first().unwrap();
+    let must_move = |host: &mut Host| {
+        host.layout()
+            .unwrap()
+            .must_move(&frontend, &choices.others[0])
+    };
+
+    let lost = MeshEvent::Unreachable { peer: peer(1) };
+    b.state.handle_mesh_event(lost);
+    assert!(!must_move(&mut b));
+
+    b.now += FAILURE_TIMEOUT;
+    assert!(must_move(&mut b));
+}
+
+#[test]
+fn a_flow_leaves_a_service_that_has_lost_one_of_its_ports() {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.start("api", 1, &["60/udp"]);
+    b.start("web", 2, &["60/udp", "61/udp"]);
+    let (frontend, choices) = b.layout().unwrap().frontends.pop_first().unwrap();
+
+    b.hear(&mut a);
+    assert!(
+        b.layout()
+            .unwrap()
+            .must_move(&frontend, &choices.nearest[0])
+    );
+}
+
+#[test]
 fn a_service_that_returns_does_not_displace_its_successor() {
     let [mut a, mut b] = [1, 2].map(Host::new);
     a.start("api", 1, &["80"]);
@@ -293,6 +360,14 @@ fn a_failed_host_gives_up_its_ports_until_it_returns() {
     assert_eq!(b.choices(), [address(1)]);
 
     b.now += FAILURE_TIMEOUT;
+    assert_eq!(b.choices(), [address(2)]);
+
+    b.restart(b.state.stored().clone());
+    b.state.handle_mesh_event(MeshEvent::Record {
+        owner: peer(1),
+        key: GatewayRecord::key(&segment()),
+        value: a.record().as_ref().map(GatewayRecord::encode),
+    });
     assert_eq!(b.choices(), [address(2)]);
 
     b.hear(&mut a);
@@ -332,7 +407,7 @@ fn a_stale_record_does_not_lead_to_a_remote_container_with_the_same_address() {
     let [mut a, mut b] = [1, 2].map(Host::new);
     a.start("web", 1, &["80"]);
     b.hear(&mut a);
-    let sent_to = b.layout().unwrap().usable.pop_first().unwrap();
+    let sent_to = b.layout().unwrap().targets.pop_first().unwrap();
     assert_eq!(a.layout().unwrap().arrivals[&sent_to].port, 8080);
 
     a.state.handle_ports(&Ports::new());

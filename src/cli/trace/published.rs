@@ -46,6 +46,16 @@ pub(super) async fn trace(
     let hosts = list(status.open_on.iter().map(|peer| nicknames.unique(*peer)));
     print_step(Outcome::Passed, "port", &format!("{subject} on {hosts}"))?;
 
+    let subnet = status.port.subnet.map(|subnet| subnet.addr());
+    let is_loopback = frontend
+        .or(subnet)
+        .is_some_and(|address| address.is_loopback());
+    if (is_loopback || from.is_loopback()) && !(from.is_loopback() && from.is_ipv4()) {
+        let text = "of the loopback addresses, only 127.0.0.1 has the port, for the host itself";
+        print_step(Outcome::Failed, "host", text)?;
+        return Err(unreachable());
+    }
+
     if let Some(address) = frontend {
         let (outcome, text) = check_host(&report, status, address);
         print_step(outcome, "host", &text)?;
@@ -55,7 +65,7 @@ pub(super) async fn trace(
     }
 
     let mut source = from;
-    if from.is_loopback() && from.is_ipv4() {
+    if from.is_loopback() {
         source = loopback_client();
         let text = format!("containers see {from} as {source}");
         print_step(Outcome::Warning, "source", &text)?;

@@ -7,14 +7,18 @@ launch_up 3
 outside_up
 local_network 3 web 10.40
 
-echo '-- a restart and a new name'
-backend 3 owner web --label "$PUBLISH=80"
+echo '-- a restart, a reboot and a new name'
+backend 3 owner web --restart always --label "$PUBLISH=80"
 wait_for 10 lists_port 2 '80/tcp owner 1/1 host1 host2 host3'
 backend 2 a-rival web --label "$PUBLISH=80"
 wait_for 10 has_warning 3 'port 80/tcp of container a-rival is not published'
 d 3 restart -t 0 owner >/dev/null
 serve owner 80 inside 3 owner
 for number in 1 2 3; do assert_response "owner $CLIENT" outside "tcp $UNDERLAY.$number 80 wait=2"; done
+lab reboot 3
+wait_for 30 lists_port 1 '80/tcp owner 1/1 host1 host2 host3'
+wait_for 30 lists_port 3 '80/tcp owner 1/1 host1 host2 host3'
+serve owner 80 inside 3 owner
 d 3 rename owner renamed
 wait_for 10 lists_port 1 "80/tcp renamed host3 $(address 3 renamed web) 80 ready"
 
@@ -45,6 +49,7 @@ backend 3 admin web --ip "$reused" --label "$PUBLISH=127.0.0.1:81:80"
 assert_response 'admin 169.254.64.1' on 3 'tcp 127.0.0.1 81'
 assert_no_response outside "tcp $UNDERLAY.1 81"
 assert_exit 0 'see 127.0.0.1 as 169.254.64.1' weave 3 trace 127.0.0.1 127.0.0.1:81
+assert_exit 5 'for the host itself' weave 3 trace $CLIENT admin:81
 launch 1 >/dev/null
 
 for number in 1 2 3; do clean_host $number; done
