@@ -2,7 +2,7 @@
 //!
 //! No probe can be sent in the name of that client, so this only explains the configuration.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use super::destination::Destination;
 use super::{Outcome, list, print_step};
@@ -46,11 +46,9 @@ pub(super) async fn trace(
     let hosts = list(status.open_on.iter().map(|peer| nicknames.unique(*peer)));
     print_step(Outcome::Passed, "port", &format!("{subject} on {hosts}"))?;
 
-    let subnet = status.port.subnet.map(|subnet| subnet.addr());
-    let is_loopback = frontend
-        .or(subnet)
-        .is_some_and(|address| address.is_loopback());
-    if (is_loopback || from.is_loopback()) && !(from.is_loopback() && from.is_ipv4()) {
+    let address = frontend.or(status.port.subnet.map(|subnet| subnet.addr()));
+    let is_for_host = address.is_some_and(|address| address.is_loopback());
+    if (is_for_host && !from.is_loopback()) || from == Ipv6Addr::LOCALHOST {
         let text = "of the loopback addresses, only 127.0.0.1 has the port, for the host itself";
         print_step(Outcome::Failed, "host", text)?;
         return Err(unreachable());

@@ -15,9 +15,9 @@ backend 3 web web --label "$PUBLISH=443:80, 53:80/udp"
 wait_for 20 uses_transport 1 3 'tunnel traffic is relayed via'
 
 for pair in "$UNDERLAY.1 $CLIENT" "fd77::1 $CLIENT6"; do
-  read -r host client <<<"$pair"
-  assert_response "web $client" outside "tcp $host 443 up=300000 down=300000"
-  assert_response "web $client" outside "udp $host 53 up=5000 down=5000"
+  read -r host source <<<"$pair"
+  assert_response "web $source" outside "tcp $host 443 up=300000 down=300000"
+  assert_response "web $source" outside "udp $host 53 up=5000 down=5000"
 done
 
 weave 1 uninstall
