@@ -5,6 +5,7 @@
 //!     `------------------------- host 2 ------'
 //! ```
 
+use std::cell::Cell;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::thread;
@@ -23,6 +24,7 @@ use crate::datapath::{bridge_name, host_name};
 use crate::firewall::port_filter::Ports;
 use crate::firewall::tables::{PUBLISHED, Rules};
 use crate::firewall::vxlan_filter::VXLAN_FLAGS;
+use crate::linux::conntrack::{self, Tuples};
 use crate::linux::link::VethSpec;
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
@@ -182,12 +184,19 @@ impl Host {
 
     /// Applies layouts as a daemon that has just started.
     fn apply(&self, layouts: &[Layout]) {
+        self.apply_in_turn(&[layouts]);
+    }
+
+    /// Like [`apply`](Self::apply), with a daemon that keeps running between the updates.
+    fn apply_in_turn(&self, updates: &[&[Layout]]) {
         let apply = || {
             let run_dir = self.run_dir.path().to_owned();
             let mut kernel = Kernel::open(run_dir, &self.weave, MESH, install).unwrap();
-            for (outcome, result) in kernel.apply(layouts, &[]).unwrap() {
-                result.unwrap();
-                assert_eq!(outcome.transit_mtu, Some(MTU));
+            for layouts in updates {
+                for (outcome, result) in kernel.apply(layouts, &[]).unwrap() {
+                    result.unwrap();
+                    assert_eq!(outcome.transit_mtu, Some(MTU));
+                }
             }
         };
         self.namespace.run(apply).unwrap();
@@ -279,6 +288,12 @@ fn udp_socket(namespace: &NetNs, address: IpAddr, port: u16) -> UdpSocket {
     let socket = namespace.run(bind).unwrap();
     socket.set_read_timeout(Some(RETRY_INTERVAL)).unwrap();
     socket
+}
+
+/// Returns whether a listing of `nft` has a counter above zero.
+fn has_counted(listing: &str) -> bool {
+    let mut counters = listing.split("packets ").skip(1);
+    counters.any(|rest| !rest.starts_with('0'))
 }
 
 #[track_caller]
@@ -490,9 +505,78 @@ fn errors_about_a_gateway_s_address_are_dropped() {
         let errors = format!("nft list chain {family} {PUBLISHED} errors");
         eventually(|| {
             sender.send_to(b"", (address, 7000)).unwrap();
-            !run(host, &errors).contains("packets 0")
+            has_counted(&run(host, &errors))
         });
     }
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_connection_does_not_pass_to_the_next_container_with_the_address() {
+    let lab = Lab::new();
+    let host = &lab.hosts[1];
+    let _server = lab.tcp_server();
+    let frontend = host.frontend(Version::V4);
+    let _client = lab.tcp_client(frontend);
+
+    let is_tracked = || {
+        let found = Cell::new(false);
+        let keep = |tuples: &Tuples| {
+            found.set(found.get() || tuples.destination == frontend);
+            false
+        };
+        conntrack::delete_if(keep).unwrap();
+        found.get()
+    };
+    host.apply(&[host.layout()]);
+    assert!(host.gateway().run(is_tracked).unwrap());
+
+    let mut next = host.layout();
+    next.containers[0].outside = Slot(OUTSIDE.0 + 1);
+    host.apply_in_turn(&[&[host.layout()], &[next]]);
+    assert!(!host.gateway().run(is_tracked).unwrap());
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_routed_container_gets_no_router_advertisements() {
+    let lab = Lab::new();
+    let weave = &lab.hosts[1].weave;
+    let neighbour = NetNs::anonymous().unwrap();
+    connect(weave, "vpe2", &neighbour, "eth0");
+    let bridge = bridge_name(segment().tag());
+    run(weave, &format!("ip link set vpe2 master {bridge} up"));
+    run(
+        &neighbour,
+        "ip link set eth0 up; ip address add fd00::2/64 dev eth0 nodad",
+    );
+
+    let mut rules =
+        "add table inet test; add chain inet test input { type filter hook input priority 0; }"
+            .to_owned();
+    for kind in ["nd-router-advert", "echo-request"] {
+        rules += &format!("; add counter inet test c-{kind}");
+        rules += &format!("; add rule inet test input icmpv6 type {kind} counter name c-{kind}");
+    }
+    run(&lab.container, &format!("nft '{rules}'"));
+    let has_seen = |kind| {
+        has_counted(&run(
+            &lab.container,
+            &format!("nft list counter inet test c-{kind}"),
+        ))
+    };
+
+    // The messages are empty but for their types (RFC 4861 and RFC 4443), and arrive in order.
+    let create = || socket2::Socket::new(Domain::IPV6, Type::RAW, Some(socket2::Protocol::ICMPV6));
+    let sender = neighbour.run(create).unwrap().unwrap();
+    let to = SocketAddr::new(container_address(Version::V6), 0).into();
+    eventually(|| {
+        for kind in [134, 128] {
+            sender.send_to(&[kind, 0, 0, 0, 0, 0, 0, 0], &to).unwrap();
+        }
+        has_seen("echo-request")
+    });
+    assert!(!has_seen("nd-router-advert"));
 }
 
 #[test]
@@ -518,7 +602,7 @@ fn a_backend_cannot_open_a_connection_to_its_client() {
     let counter = "add table inet test; add counter inet test syn";
     let chain = "add chain inet test input { type filter hook input priority 0; }";
     let count = "add rule inet test input tcp flags & (syn | ack) == syn counter name syn drop";
-    let has_seen_syn = |namespace| !run(namespace, "nft list counters").contains("packets 0");
+    let has_seen_syn = |namespace| has_counted(&run(namespace, "nft list counters"));
     for namespace in [&lab.client, &lab.container] {
         run(namespace, &format!("nft '{counter}; {chain}; {count}'"));
     }
