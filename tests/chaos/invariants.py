@@ -335,11 +335,15 @@ def names_without_flags(context):
         answers = probes.resolve(probes.DOCKER_DNS, [c.name for c in containers])
         for container in containers:
             shared = [i for i in container.interfaces if i.network in networks]
-            # Docker's answer for a swarm network comes first, and has no IPv6 addresses.
-            if any(interface.network in left_to_docker for interface in shared):
+            if shared and all(interface.network in left_to_docker for interface in shared):
                 continue
+            acceptable = [set(interface.addresses) for interface in shared] or [set()]
+            for interface in shared:
+                # Docker's answer for a swarm network comes first, and has no IPv6 addresses.
+                if interface.network in left_to_docker:
+                    acceptable.append({a for a in interface.addresses if a.version == 4})
             answer = set(answers.get(container.name, []))
-            if answer not in ([set(interface.addresses) for interface in shared] or [set()]):
+            if answer not in acceptable:
                 yield Finding(f"{container.name} as resolved by {client.name}", _listing(answer))
 
     return _probe_from([container.interfaces[0] for container in containers], probe)
@@ -467,7 +471,7 @@ def no_warnings(context):
     """`weave status` warns only about what the test has done on purpose."""
     for state in context.snapshot.hosts:
         # After a flush of the firewall, Docker cannot create bridge networks until it restarts.
-        expected = ["no password is set", "may have lost its firewall rules"]
+        expected = ["no password is set", "No chain/target/match by that name"]
         if not state.networks.issuperset(USER_NETWORKS):
             # A fault may have come between the removal of a network and its creation.
             expected.append("stopped containers cannot start")
