@@ -23,7 +23,7 @@ use crate::linux::nftables::{
     Batch, ChainKind, ConntrackStatus, Element, Family, Field, Hook, Key, KeyType,
     PRIORITY_BRIDGE_FILTER, PRIORITY_FILTER, PRIORITY_RAW, Rule, octets,
 };
-use crate::tunnel::packet::frame::ICMP6;
+use crate::tunnel::packet::frame::{ICMP6, NEIGHBOUR_ADVERTISEMENT};
 
 const PREROUTING_CHAIN: &str = "prerouting";
 const FORWARD_CHAIN: &str = "forward";
@@ -39,9 +39,7 @@ const OPEN_SET: &str = "open";
 const TARGETS_SET: &str = "targets";
 const TARGET_OWNERS_SET: &str = "target-owners";
 
-/// The type of a neighbour advertisement, and its target if the packet has no extension headers
-/// (RFC 4861, section 4.4).
-const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
+/// The target of a neighbour advertisement without extension headers (RFC 4861, section 4.4).
 const TARGET: Field = Field::network(48, KeyType::Ipv6);
 
 /// The header fields and the sets of one IP version.

@@ -15,6 +15,9 @@ use crate::datapath::GATEWAY_MAC;
 use crate::linux::nftables::{
     Batch, ChainKind, Element, Family, Field, Hook, KeyType, PRIORITY_BRIDGE_FILTER, Rule, octets,
 };
+use crate::tunnel::packet::frame::{
+    NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_ADVERTISEMENT,
+};
 
 pub(super) const TABLE: &str = "weave-routed";
 pub(super) const FAMILIES: &[Family] = &[Family::Bridge];
@@ -24,11 +27,7 @@ pub(super) const PORT_PREFIX: &str = "vg";
 
 const PORTS: &str = "ports";
 
-/// The types of router advertisements, of neighbour solicitations and advertisements, and the target
-/// of the last two (RFC 4861, sections 4.2 to 4.4).
-const ROUTER_ADVERTISEMENT: u8 = 134;
-const SOLICITATION: u8 = 135;
-const ADVERTISEMENT: u8 = 136;
+/// The target of a neighbour solicitation or advertisement (RFC 4861, sections 4.3 and 4.4).
 const TARGET: Field = Field::transport(8, KeyType::Ipv6);
 
 /// Returns the contents of the table, which is empty without gateways that have had containers.
@@ -110,7 +109,7 @@ fn to_gateway() -> Vec<Rule> {
     }
 
     // These can come from a link-local address. The gateway forwards none of them.
-    let solicitation = icmp6().equals(&Field::ICMP_TYPE, [SOLICITATION]);
+    let solicitation = icmp6().equals(&Field::ICMP_TYPE, [NEIGHBOUR_SOLICITATION]);
     rules.push(
         solicitation
             .in_set(&[Field::INPUT_INTERFACE], PORTS)
@@ -121,7 +120,7 @@ fn to_gateway() -> Vec<Rule> {
 }
 
 fn to_routed() -> Vec<Rule> {
-    let advertisement = icmp6().equals(&Field::ICMP_TYPE, [ADVERTISEMENT]);
+    let advertisement = icmp6().equals(&Field::ICMP_TYPE, [NEIGHBOUR_ADVERTISEMENT]);
     let gateways = Slot::gateway_subnet;
     let mut forged = Rule::tagged_twice();
     forged.extend([

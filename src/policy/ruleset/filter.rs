@@ -8,15 +8,13 @@ use ipnet::IpNet;
 use super::chains::Chains;
 use super::count;
 use super::headers::IPV6_FRAGMENT;
-use super::packet::{
-    Direction, IPV6, Ip, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, TCP, VERSIONS, View,
-    to_group,
-};
+use super::packet::{Direction, IPV6, Ip, TCP, VERSIONS, View, to_group};
 use super::peers::Peers;
 use super::replies::Replies;
 use crate::linux::nftables::{Field, Rule, Verdict, octets};
 use crate::policy::compiler::{Filter, PortRules};
 use crate::policy::counters::{FlowSet, Reason};
+use crate::tunnel::packet::frame::{NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION};
 
 /// The multicast addresses (RFC 5771 and RFC 4291).
 const MULTICAST: [IpNet; 2] = [

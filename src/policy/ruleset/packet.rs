@@ -19,10 +19,6 @@ pub(super) const ACK: u8 = 0x10;
 /// The start of Linux's default `ip_local_port_range`.
 pub(super) const FIRST_EPHEMERAL_PORT: u16 = 32768;
 
-/// ICMPv6 types of neighbour discovery (RFC 4861, section 4).
-pub(super) const NEIGHBOUR_SOLICITATION: u8 = 135;
-pub(super) const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
-
 /// The first byte of an IPv4 header without options.
 pub(super) const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
 

@@ -15,14 +15,14 @@ use ipnet::IpNet;
 
 use super::chains::Chains;
 use super::headers::{IPV6_FRAGMENT, IPV6_OPTIONS};
-use super::packet::{
-    Direction, ICMP_HEADER_LEN, IPV4, IPV4_WITHOUT_OPTIONS, IPV6, Ip, NEIGHBOUR_ADVERTISEMENT,
-    NEIGHBOUR_SOLICITATION, VERSIONS,
-};
+use super::packet::{Direction, ICMP_HEADER_LEN, IPV4, IPV4_WITHOUT_OPTIONS, IPV6, Ip, VERSIONS};
 use super::{count, fragments, headers, peers};
 use crate::linux::nftables::{Field, KeyType, Rule, Verdict, octets};
 use crate::policy::compiler::PortRules;
 use crate::policy::counters::{CounterSet, Reason};
+use crate::tunnel::packet::frame::{
+    NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_ADVERTISEMENT,
+};
 
 /// The chains that count and drop a frame at its sender's port and at its receiver's.
 const SPOOFED: &str = "spoofed";
@@ -31,8 +31,7 @@ const UNVERIFIED: &str = "unverified";
 /// The sender's MAC address in an ARP packet (RFC 826).
 const ARP_SENDER_MAC: Field = Field::network(8, KeyType::Mac);
 
-/// RFC 4861, sections 4.2 to 4.4 and 4.6.1.
-const ROUTER_ADVERTISEMENT: u8 = 134;
+/// RFC 4861, sections 4.3, 4.4 and 4.6.1.
 const TARGET_ADDRESS: Field = Field::transport(8, KeyType::Ipv6);
 const OPTION_TYPE: Field = Field::transport(24, KeyType::Integer(1));
 const OPTION_MAC: Field = Field::transport(26, KeyType::Mac);
