@@ -203,8 +203,8 @@ fn check_sources(batch: &mut Batch, bridges: &[DockerBridge], version: Version) 
 /// Published connections have no conntrack entry on the host, so the kernel would see no clash,
 /// and the container could take over the connection of another service's client.
 fn reserve_source_ports(batch: &mut Batch, bridges: &[DockerBridge], version: Version) {
-    // No container may gain the host's address in this way. For IPv6, Docker does not tell which
-    // have it anyway.
+    // Changing the port also masquerades the address, so do it only where Docker would. Its API does
+    // not tell whether it masquerades IPv6.
     let mut masqueraded = BTreeSet::from([UPLINK_BRIDGE]);
     for bridge in bridges {
         if bridge.is_masqueraded && version == Version::V4 {

@@ -284,7 +284,7 @@ impl Namespace {
         });
 
         if !has_lost_nothing {
-            // The next container may have the same address, and another port.
+            // Even an established connection must not reach the next container with the address.
             let previous = self.tracked.iter().flat_map(|old| &old.containers);
             let departed = previous.filter(|container| !layout.containers.contains(container));
             let departed: BTreeSet<_> = departed.flat_map(|c| &c.addresses).collect();

@@ -40,6 +40,8 @@ pub(super) struct Publication<'a> {
     pub segment: &'a SegmentId,
     pub service: &'a str,
     pub rank: u64,
+    /// Whether any other claim goes first, whatever its rank.
+    must_yield: bool,
     pub backends: Vec<(Located<'a>, &'a Claim)>,
     /// The service that has the port instead, and one of its containers.
     pub winner: Option<(&'a str, &'a str)>,
@@ -58,6 +60,7 @@ pub(super) fn resolve<'a>(backends: &[Located<'a>]) -> Vec<Publication<'a>> {
                     segment: located.segment,
                     service,
                     rank: claim.rank,
+                    must_yield: false,
                     backends: Vec::new(),
                     winner: None,
                 });
@@ -66,15 +69,13 @@ pub(super) fn resolve<'a>(backends: &[Located<'a>]) -> Vec<Publication<'a>> {
         }
     }
 
+    let mut all: Vec<_> = grouped.into_values().collect();
+    for index in 0..all.len() {
+        all[index].must_yield = all[index].has_failed() || all[index].is_superseded(&all);
+    }
+
     // The sort is stable, so the order of the map breaks ties.
-    let rivals: Vec<_> = grouped.into_values().collect();
-    let mut all = rivals.clone();
-    all.sort_by_cached_key(|claimed| {
-        let Port {
-            number, protocol, ..
-        } = claimed.port;
-        (number, protocol, claimed.must_yield(&rivals), claimed.rank)
-    });
+    all.sort_by_key(|p| (p.port.number, p.port.protocol, p.must_yield, p.rank));
     for index in 0..all.len() {
         let port = all[index].port;
         let earlier = all[..index].iter().rev();
@@ -127,43 +128,42 @@ impl<'a> Publication<'a> {
     ) -> Choices {
         let mut ready = Vec::new();
         for (located, socket) in self.sockets(version) {
-            let Located {
-                distance,
-                has_failed,
-                ..
-            } = located;
             if located.backend.is_ready
-                && distance != Distance::Disconnected
-                && is_current(distance, &socket)
+                && located.distance != Distance::Disconnected
+                && is_current(located.distance, &socket)
             {
-                ready.push((distance, socket, has_failed));
+                ready.push((located, socket));
             }
         }
-        ready.sort_unstable();
+        ready.sort_unstable_by_key(|(_, socket)| *socket);
+        let shortest = ready.iter().map(|(located, _)| located.distance).min();
 
         let mut choices = Choices::default();
-        for &(distance, socket, has_failed) in &ready {
-            if distance == ready[0].0 {
+        for (located, socket) in ready {
+            if Some(located.distance) == shortest {
                 choices.nearest.push(socket);
-            } else if distance == Distance::Reachable {
+            } else if located.distance == Distance::Reachable {
                 choices.others.push(socket);
-            } else if !has_failed {
+            } else if !located.has_failed {
                 choices.uncertain.push(socket);
             }
         }
         choices
     }
 
-    /// Returns whether the port should go to any other of `all`, whatever its rank. That is so if
-    /// the service's hosts have failed, or if an update has changed its entry.
-    fn must_yield(&self, all: &[Self]) -> bool {
+    /// Returns whether the hosts of all backends have failed.
+    fn has_failed(&self) -> bool {
+        self.backends.iter().all(|(located, _)| located.has_failed)
+    }
+
+    /// Returns whether an update has changed the service's entry, and only the new one is ready.
+    fn is_superseded(&self, all: &[Self]) -> bool {
         let is_successor = |other: &Self| {
             (other.segment, other.service) == (self.segment, self.service)
                 && other.port.overlaps(&self.port)
                 && other.is_ready()
         };
-        self.backends.iter().all(|(located, _)| located.has_failed)
-            || (!self.is_ready() && all.iter().any(is_successor))
+        !self.is_ready() && all.iter().any(is_successor)
     }
 
     fn is_ready(&self) -> bool {

@@ -25,6 +25,20 @@ pub(super) struct Holder {
 #[derive(Debug, Default)]
 pub(super) struct Ranks(BTreeMap<Holder, Instant>);
 
+/// Returns the services that have their ports.
+pub(super) fn current_holders(all: &[Publication<'_>]) -> Vec<Holder> {
+    let mut holders = Vec::new();
+    for publication in all.iter().filter(|other| other.winner.is_none()) {
+        holders.push(Holder {
+            port: publication.port,
+            segment: publication.segment.clone(),
+            service: publication.service.to_owned(),
+            rank: publication.rank,
+        });
+    }
+    holders
+}
+
 impl Ranks {
     /// Restores the [holders](Self::holders) that a previous daemon has known.
     pub(super) fn new(holders: BTreeSet<Holder>, now: Instant) -> Self {
@@ -32,16 +46,10 @@ impl Ranks {
         Self(holders.into_iter().map(|holder| (holder, until)).collect())
     }
 
-    /// Remembers the current holders, and forgets those that have not returned.
-    pub(super) fn update(&mut self, all: &[Publication<'_>], now: Instant) {
+    /// Remembers the `current` holders, and forgets those that have not returned.
+    pub(super) fn update(&mut self, current: Vec<Holder>, now: Instant) {
         self.0.retain(|_, until| now < *until);
-        for publication in all.iter().filter(|other| other.winner.is_none()) {
-            let holder = Holder {
-                port: publication.port,
-                segment: publication.segment.clone(),
-                service: publication.service.to_owned(),
-                rank: publication.rank,
-            };
+        for holder in current {
             self.0.insert(holder, now + RETURN_TIMEOUT);
         }
     }

@@ -250,7 +250,8 @@ fn translate_sources(batch: &mut Batch, layout: &Layout, version: Version) {
         }
     }
 
-    // Anyone can forge the former, so these must share neither their address nor its ports.
+    // Loopback clients get another address, because anyone can forge a source in the subnets and
+    // use up the ports of the gateway's own.
     if version == Version::V4 {
         let is_loopback = to(SEGMENT).in_subnet(&version.source(), version.loopback());
         rules.push(is_loopback.snat_to(loopback_client()));

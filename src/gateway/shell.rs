@@ -124,7 +124,7 @@ struct Worker<P> {
     published: BTreeMap<SegmentId, GatewayRecord>,
 }
 
-/// A document, with the content that it has.
+/// A document with its content, so that a host without gateways never creates the file.
 struct Saved<T: 'static> {
     document: &'static Document<T, Discard>,
     store: Store,
@@ -370,7 +370,7 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
         self.shared.state.lock().handle_time(Instant::now());
         let (reserved, mut port_problems) = self.reserve_sockets().await;
         let layouts = self.shared.state.lock().plan(&reserved, Instant::now());
-        self.save().await;
+        self.save();
 
         let mut problems = self.join_transit(&layouts).await;
         let mut failures = Failures::new();
@@ -413,15 +413,15 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
         self.reservations.reserve(&wanted, bind, Instant::now())
     }
 
-    async fn save(&mut self) {
+    fn save(&mut self) {
         let stored = self.shared.state.lock().stored().clone();
-        self.saved.update(stored).await;
+        self.saved.update(stored);
 
         let holders = self.shared.state.lock().ranks().holders();
-        self.saved_holders.update(holders).await;
+        self.saved_holders.update(holders);
 
         let occupied = self.reservations.occupied();
-        self.saved_occupied.update(occupied).await;
+        self.saved_occupied.update(occupied);
     }
 
     async fn join_transit(&mut self, layouts: &[Layout]) -> Failures {
@@ -517,7 +517,7 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
     }
 }
 
-impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send> Saved<T> {
+impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
     fn load(document: &'static Document<T, Discard>, store: &Store) -> Self {
         Self {
             document,
@@ -527,13 +527,12 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send> Saved
     }
 
     /// Writes the document if its content has changed. The next call retries after a failure.
-    async fn update(&mut self, content: T) {
+    fn update(&mut self, content: T) {
         if content == self.content {
             return;
         }
 
-        let (document, store, copy) = (self.document, self.store.clone(), content.clone());
-        match blocking(move || document.save(&store, &copy)).await {
+        match self.document.save(&self.store, &content) {
             Ok(()) => self.content = content,
             Err(error) => warn!(%error, "failed to store the state of the gateways; retrying"),
         }

@@ -29,7 +29,7 @@ pub(super) struct Reservations<T> {
 #[derive(Debug, Error)]
 enum ReserveError {
     #[error(transparent)]
-    Bind(io::Error),
+    Bind(#[from] io::Error),
     #[error(
         "the process that has had it may be restarting, so it stays free for {} s",
         GRACE_PERIOD.as_secs()
@@ -64,24 +64,15 @@ impl<T> Reservations<T> {
             }
 
             let port = Traffic::Port(socket.protocol, socket.port);
-            let error = if vacated.contains(&port) {
-                ReserveError::GracePeriod
+            let result = if vacated.contains(&port) {
+                Err(ReserveError::GracePeriod)
             } else {
-                match bind(*socket) {
-                    Ok(bound) => {
-                        self.bound.insert(*socket, bound);
-                        continue;
-                    }
-                    Err(error) if is_in_use(&error) => {
-                        self.occupied.insert(*socket, now + GRACE_PERIOD);
-                        ReserveError::Bind(error)
-                    }
-                    Err(error) => ReserveError::Bind(error),
-                }
+                self.try_bind(*socket, &bind, now)
             };
-
-            let addresses = failures.entry((port, container, error.to_string()));
-            addresses.or_default().push(socket.address.to_string());
+            if let Err(error) = result {
+                let addresses = failures.entry((port, container, error.to_string()));
+                addresses.or_default().push(socket.address.to_string());
+            }
         }
 
         let mut problems = Vec::new();
@@ -103,6 +94,22 @@ impl<T> Reservations<T> {
     /// Returns the wanted sockets that other processes have, or have had within the grace period.
     pub(super) fn occupied(&self) -> BTreeSet<Socket> {
         self.occupied.keys().copied().collect()
+    }
+
+    /// Binds a socket, or starts its grace period if another process has it.
+    fn try_bind(
+        &mut self,
+        socket: Socket,
+        bind: impl Fn(Socket) -> io::Result<T>,
+        now: Instant,
+    ) -> Result<(), ReserveError> {
+        let result = bind(socket);
+        if result.as_ref().is_err_and(is_in_use) {
+            self.occupied.insert(socket, now + GRACE_PERIOD);
+        }
+
+        self.bound.insert(socket, result?);
+        Ok(())
     }
 
     /// Extends or ends the grace periods, and returns the ports whose processes may be restarting.

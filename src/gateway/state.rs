@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::mem;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -22,7 +21,7 @@ use super::bridges::DockerBridge;
 use super::label::{Port, Request};
 use super::layout::{Container, Layout, Socket, Transit};
 use super::ports::{self, Distance, Located, Publication};
-use super::ranks::Ranks;
+use super::ranks::{Ranks, current_holders};
 use super::record::{Backend, Claim, GatewayRecord};
 use super::status::{BackendStatus, PortStatus};
 use super::uplink::UplinkNetwork;
@@ -218,12 +217,15 @@ impl State {
     pub(super) fn handle_running(&mut self, running: &BTreeMap<EndpointId, Running>) -> bool {
         let mut is_changed = false;
         for (endpoint, Routed { backend, .. }) in &mut self.stored.routed {
-            let (name, is_ready) = match running.get(endpoint) {
-                Some(Running { name, is_ready }) => (name, is_ready.unwrap_or(backend.is_ready)),
-                None => (&backend.container, false),
+            let Some(container) = running.get(endpoint) else {
+                is_changed |= backend.is_ready;
+                backend.is_ready = false;
+                continue;
             };
-            if *name != backend.container || is_ready != backend.is_ready {
-                backend.container = name.clone();
+
+            let is_ready = container.is_ready.unwrap_or(backend.is_ready);
+            if container.name != backend.container || is_ready != backend.is_ready {
+                backend.container.clone_from(&container.name);
                 backend.is_ready = is_ready;
                 is_changed = true;
             }
@@ -287,9 +289,8 @@ impl State {
             }
         }
 
-        let mut ranks = mem::take(&mut self.ranks);
-        ranks.update(&self.publications(), now);
-        self.ranks = ranks;
+        let holders = current_holders(&self.publications());
+        self.ranks.update(holders, now);
     }
 
     fn has_records_of(&self, peer: PeerId) -> bool {
@@ -571,10 +572,16 @@ impl State {
         for publication in &own {
             layout.has_ipv6 |= self.config.has_ipv6 && publication.has_version(Version::V6);
         }
+
+        // The record of a failed host must not lead to a local container that has reused its address.
+        let local = layout.outside_addresses();
+        let is_current = |distance: Distance, socket: &Socket| {
+            distance == Distance::Local || !local.contains_key(&socket.address)
+        };
         for publication in &own {
-            add_backends(&mut layout, publication);
+            add_backends(&mut layout, publication, is_current);
             if publication.winner.is_none() {
-                add_frontends(&mut layout, publication, reserved);
+                add_frontends(&mut layout, publication, reserved, is_current);
             }
         }
 
@@ -672,8 +679,11 @@ impl State {
 
 /// Lets connections reach the backends of a port. This includes a port that its service has lost,
 /// because its connections may finish, and other hosts may not agree yet.
-fn add_backends(layout: &mut Layout, publication: &Publication<'_>) {
-    let is_current = current_backends(layout);
+fn add_backends(
+    layout: &mut Layout,
+    publication: &Publication<'_>,
+    is_current: impl Fn(Distance, &Socket) -> bool,
+) {
     for &version in layout.versions() {
         for (located, socket) in publication.sockets(version) {
             if is_current(located.distance, &socket) {
@@ -690,15 +700,19 @@ fn add_backends(layout: &mut Layout, publication: &Publication<'_>) {
                 protocol: claim.port.protocol,
                 port,
             };
-            let (arrival, target) = (socket(claim.transit_port), socket(claim.target));
-            layout.arrivals.insert(arrival, target);
+            let arrival = socket(claim.transit_port);
+            layout.arrivals.insert(arrival, socket(claim.target));
         }
     }
 }
 
 /// Makes those of the `reserved` sockets that belong to a port lead to its usable backends.
-fn add_frontends(layout: &mut Layout, publication: &Publication<'_>, reserved: &BTreeSet<Socket>) {
-    let is_current = current_backends(layout);
+fn add_frontends(
+    layout: &mut Layout,
+    publication: &Publication<'_>,
+    reserved: &BTreeSet<Socket>,
+    is_current: impl Fn(Distance, &Socket) -> bool,
+) {
     for &version in layout.versions() {
         let choices = publication.choices(version, &is_current);
         let usable = choices.usable();
@@ -710,13 +724,6 @@ fn add_frontends(layout: &mut Layout, publication: &Publication<'_>, reserved: &
             layout.frontends.insert(frontend, choices.clone());
         }
     }
-}
-
-/// Returns a filter for backends. The record of a failed host must not lead to a local container
-/// that has reused its address.
-fn current_backends(layout: &Layout) -> impl Fn(Distance, &Socket) -> bool + use<> {
-    let local = layout.outside_addresses();
-    move |distance, socket| distance == Distance::Local || !local.contains_key(&socket.address)
 }
 
 /// Returns the transit ports for an endpoint's claims, which are distinct and not zero.

@@ -2,7 +2,7 @@
 //!
 //! No probe can be sent in the name of that client, so this only explains the configuration.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
 use super::destination::Destination;
 use super::{Outcome, list, print_step};
@@ -46,9 +46,7 @@ pub(super) async fn trace(
     let hosts = list(status.open_on.iter().map(|peer| nicknames.unique(*peer)));
     print_step(Outcome::Passed, "port", &format!("{subject} on {hosts}"))?;
 
-    let address = frontend.or(status.port.subnet.map(|subnet| subnet.addr()));
-    let is_for_host = address.is_some_and(|address| address.is_loopback());
-    if (is_for_host && !from.is_loopback()) || from == Ipv6Addr::LOCALHOST {
+    if breaks_loopback_limits(status, from, frontend) {
         let text = "of the loopback addresses, only 127.0.0.1 has the port, for the host itself";
         print_step(Outcome::Failed, "host", text)?;
         return Err(unreachable());
@@ -105,6 +103,16 @@ pub(super) async fn trace(
         )));
     }
     Ok(())
+}
+
+/// Returns whether the client is at `::1`, or tries to reach a loopback address from elsewhere.
+fn breaks_loopback_limits(status: &PortStatus, from: IpAddr, frontend: Option<IpAddr>) -> bool {
+    if from.is_loopback() {
+        return from.is_ipv6();
+    }
+
+    let of_entry = status.port.subnet.map(|subnet| subnet.addr());
+    frontend.or(of_entry).is_some_and(|to| to.is_loopback())
 }
 
 /// Checks that `address` belongs to a host on which the port is open.
