@@ -471,7 +471,9 @@ def no_warnings(context):
     """`weave status` warns only about what the test has done on purpose."""
     for state in context.snapshot.hosts:
         # After a flush of the firewall, Docker cannot create bridge networks until it restarts.
+        # Its error has two lines, and the remedy follows the second.
         expected = ["no password is set", "No chain/target/match by that name"]
+        expected.append("(exit status 1)); restart Docker")
         if not state.networks.issuperset(USER_NETWORKS):
             # A fault may have come between the removal of a network and its creation.
             expected.append("stopped containers cannot start")
