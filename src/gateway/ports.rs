@@ -152,7 +152,7 @@ impl<'a> Publication<'a> {
     }
 
     /// Returns whether the hosts of all backends have failed.
-    fn has_failed(&self) -> bool {
+    pub(super) fn has_failed(&self) -> bool {
         self.backends.iter().all(|(located, _)| located.has_failed)
     }
 

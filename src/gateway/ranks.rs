@@ -12,49 +12,55 @@ use crate::common::types::SegmentId;
 /// How long a service without containers can return and get its port back.
 pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A service that has a port, or has recently had it.
+/// A service that claims a port, or has recently done so.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Holder {
+pub(super) struct Claimant {
     port: Port,
     segment: SegmentId,
     service: String,
     rank: u64,
 }
 
-/// The recent holders of ports, each with the time at which it is forgotten.
+/// The recent claimants, each with the time at which it is forgotten.
 #[derive(Debug, Default)]
-pub(super) struct Ranks(BTreeMap<Holder, Instant>);
+pub(super) struct Ranks(BTreeMap<Claimant, Instant>);
 
-/// Returns the services that have their ports.
-pub(super) fn current_holders(all: &[Publication<'_>]) -> Vec<Holder> {
-    let mut holders = Vec::new();
-    for publication in all.iter().filter(|other| other.winner.is_none()) {
-        holders.push(Holder {
+/// Returns the services that claim ports. Those that wait must keep their places too, or they would
+/// start over with the lowest rank.
+pub(super) fn current_claimants(all: &[Publication<'_>]) -> Vec<Claimant> {
+    let mut claimants = Vec::new();
+    for publication in all {
+        claimants.push(Claimant {
             port: publication.port,
             segment: publication.segment.clone(),
             service: publication.service.to_owned(),
             rank: publication.rank,
         });
     }
-    holders
+    claimants
 }
 
 impl Ranks {
-    /// Restores the [holders](Self::holders) that a previous daemon has known.
-    pub(super) fn new(holders: BTreeSet<Holder>, now: Instant) -> Self {
+    /// Restores the [claimants](Self::claimants) that a previous daemon has known.
+    pub(super) fn new(claimants: BTreeSet<Claimant>, now: Instant) -> Self {
         let until = now + RETURN_TIMEOUT;
-        Self(holders.into_iter().map(|holder| (holder, until)).collect())
+        Self(
+            claimants
+                .into_iter()
+                .map(|claimant| (claimant, until))
+                .collect(),
+        )
     }
 
-    /// Remembers the `current` holders, and forgets those that have not returned.
-    pub(super) fn update(&mut self, current: Vec<Holder>, now: Instant) {
+    /// Remembers the `current` claimants, and forgets those that have not returned.
+    pub(super) fn update(&mut self, current: Vec<Claimant>, now: Instant) {
         self.0.retain(|_, until| now < *until);
-        for holder in current {
-            self.0.insert(holder, now + RETURN_TIMEOUT);
+        for claimant in current {
+            self.0.insert(claimant, now + RETURN_TIMEOUT);
         }
     }
 
-    pub(super) fn holders(&self) -> BTreeSet<Holder> {
+    pub(super) fn claimants(&self) -> BTreeSet<Claimant> {
         self.0.keys().cloned().collect()
     }
 
@@ -69,7 +75,7 @@ impl Ranks {
         let mut rivals = Vec::new();
         for other in all.iter().filter(|other| other.port.overlaps(&port)) {
             if (other.segment, other.service) != (segment, service) {
-                rivals.push(other.rank);
+                rivals.push(other);
             } else if other.port == port {
                 return other.rank;
             }
@@ -77,14 +83,18 @@ impl Ranks {
 
         // A service that restarts or changes its entry stays ahead of those that were waiting, but
         // not of those that have got their ports freely, because their ranks have started over.
-        for holder in self.0.keys() {
-            if (&holder.segment, &*holder.service) == (segment, service)
-                && holder.port.overlaps(&port)
-                && rivals.iter().all(|rank| holder.rank < *rank)
+        for claimant in self.0.keys() {
+            if (&claimant.segment, &*claimant.service) == (segment, service)
+                && claimant.port.overlaps(&port)
+                && rivals
+                    .iter()
+                    .all(|rival| claimant.rank < rival.rank || rival.has_failed())
             {
-                return holder.rank;
+                return claimant.rank;
             }
         }
-        rivals.into_iter().max().unwrap_or(0).saturating_add(1)
+
+        let highest = rivals.iter().map(|rival| rival.rank).max();
+        highest.unwrap_or(0).saturating_add(1)
     }
 }

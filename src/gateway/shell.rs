@@ -24,7 +24,7 @@ use super::bridges::DockerBridge;
 use super::kernel::{self, Kernel, Results};
 use super::label::Request;
 use super::layout::{Layout, Socket};
-use super::ranks::{Holder, Ranks};
+use super::ranks::{Claimant, Ranks};
 use super::record::GatewayRecord;
 use super::sockets::{Reservations, bind};
 use super::state::{Admission, Config, LINGER, Outcome, OutsideAddresses, Running, State, Stored};
@@ -50,8 +50,8 @@ const DOCUMENT: Document<Stored, Discard> = Document::new("gateways");
 /// The ports that labels ask for, but other processes have. Those may start later after a reboot.
 const OCCUPIED: Document<BTreeSet<Socket>, Discard> = Document::new("occupied-ports");
 
-/// The services that have ports. Those of this host must get them back after a reboot.
-const HOLDERS: Document<BTreeSet<Holder>, Discard> = Document::new("port-holders");
+/// The services that claim ports. Those of this host must keep their ranks after a reboot.
+const CLAIMANTS: Document<BTreeSet<Claimant>, Discard> = Document::new("port-claimants");
 
 /// Interval for repairs and retries, and for noticing new addresses of the host.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
@@ -120,7 +120,7 @@ struct Worker<P> {
     reservations: Reservations<socket2::Socket>,
     saved: Saved<Stored>,
     saved_occupied: Saved<BTreeSet<Socket>>,
-    saved_holders: Saved<BTreeSet<Holder>>,
+    saved_claimants: Saved<BTreeSet<Claimant>>,
     published: BTreeMap<SegmentId, GatewayRecord>,
 }
 
@@ -144,7 +144,7 @@ impl Gateways {
         durable_store: Store,
     ) -> Self {
         let station = Station::of(config.me);
-        let ranks = Ranks::new(HOLDERS.load(&durable_store), Instant::now());
+        let ranks = Ranks::new(CLAIMANTS.load(&durable_store), Instant::now());
         let mut state = State::new(config, DOCUMENT.load(&runtime_store), ranks);
         state.handle_ports(&networks.ports().borrow());
 
@@ -168,7 +168,7 @@ impl Gateways {
         let worker = Worker {
             has_leftovers: !kernel::existing(&dependencies.run_dir).is_empty(),
             saved: Saved::load(&DOCUMENT, &self.0.runtime_store),
-            saved_holders: Saved::load(&HOLDERS, &self.0.durable_store),
+            saved_claimants: Saved::load(&CLAIMANTS, &self.0.durable_store),
             shared: self.0,
             dependencies,
             kernel: None,
@@ -351,7 +351,7 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
 
             let needs_repairs = self.has_leftovers
                 || !self.saved_occupied.content.is_empty()
-                || !self.saved_holders.content.is_empty()
+                || !self.saved_claimants.content.is_empty()
                 || !shared.state.lock().is_idle();
             is_changed = tokio::select! {
                 () = shared.wake.notified() => true,
@@ -417,8 +417,8 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
         let stored = self.shared.state.lock().stored().clone();
         self.saved.update(stored);
 
-        let holders = self.shared.state.lock().ranks().holders();
-        self.saved_holders.update(holders);
+        let claimants = self.shared.state.lock().ranks().claimants();
+        self.saved_claimants.update(claimants);
 
         let occupied = self.reservations.occupied();
         self.saved_occupied.update(occupied);

@@ -21,7 +21,7 @@ use super::bridges::DockerBridge;
 use super::label::{Port, Request};
 use super::layout::{Container, Layout, Socket, Transit};
 use super::ports::{self, Distance, Located, Publication};
-use super::ranks::{Ranks, current_holders};
+use super::ranks::{Ranks, current_claimants};
 use super::record::{Backend, Claim, GatewayRecord};
 use super::status::{BackendStatus, PortStatus};
 use super::uplink::UplinkNetwork;
@@ -289,8 +289,8 @@ impl State {
             }
         }
 
-        let holders = current_holders(&self.publications());
-        self.ranks.update(holders, now);
+        let claimants = current_claimants(&self.publications());
+        self.ranks.update(claimants, now);
     }
 
     fn has_records_of(&self, peer: PeerId) -> bool {

@@ -36,7 +36,7 @@ impl Host {
 
     /// Replaces the daemon with one that has only the stored state.
     fn restart(&mut self, stored: Stored) {
-        let ranks = Ranks::new(self.state.ranks().holders(), self.now);
+        let ranks = Ranks::new(self.state.ranks().claimants(), self.now);
         self.state = State::new(config(self.number), stored, ranks);
     }
 
@@ -275,6 +275,38 @@ fn a_service_gets_its_port_back_after_a_reboot_and_with_another_entry() {
 
     a.start("web", 1, &["0.0.0.0:80"]);
     assert_eq!(a.choices(), [address(1)]);
+}
+
+#[test]
+fn a_service_keeps_its_port_if_its_rival_restarts_first() {
+    let mut host = Host::new(1);
+    host.start("web", 1, &["80"]);
+    host.start("api", 2, &["80"]);
+    host.layout();
+    host.restart(Stored::default());
+
+    host.start("api", 2, &["80"]);
+    host.start("web", 1, &["80"]);
+    assert_eq!(host.choices(), [address(1)]);
+}
+
+#[test]
+fn a_service_that_has_inherited_a_port_gets_it_back() {
+    let [_, mut b] = owner_and_rival();
+    let mut c = Host::new(3);
+    c.hear(&mut b);
+    c.start("app", 3, &["80"]);
+    b.hear(&mut c);
+
+    let lost = MeshEvent::Unreachable { peer: peer(1) };
+    b.state.handle_mesh_event(lost);
+    b.layout();
+    b.now += FAILURE_TIMEOUT;
+    assert_eq!(b.choices(), [address(2)]);
+
+    b.state.handle_ports(&Ports::new());
+    b.start("api", 2, &["80"]);
+    assert_eq!(b.choices(), [address(2)]);
 }
 
 #[test]
