@@ -11,7 +11,7 @@ use super::error::CommandError;
 use super::{FAILED, OK, advice, logging, terminal};
 use crate::config::{ENABLED_BY_LAUNCH, Paths, SettingArgs, Settings};
 use crate::daemon::{self, supervisor};
-use crate::linux::memory;
+use crate::linux::{memory, privileges};
 
 /// Maximum time that shutdown waits for blocking system calls and disk I/O.
 ///
@@ -58,6 +58,7 @@ impl Plugin {
             return start(&[], paths, self.id);
         }
 
+        drop_privileges();
         match supervisor::supervise(&paths.plugin_log()) {
             Ok(()) => OK,
             Err(error) => {
@@ -85,6 +86,7 @@ fn environment(is_plugin: bool) -> impl Iterator<Item = (OsString, OsString)> {
 /// Runs the daemon until it stops, and returns the exit code. `plugin` is the ID of the plugin that
 /// it runs in, if any.
 fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
+    drop_privileges();
     memory::share_heap();
 
     let (settings, rejected) = Settings::load(environment(plugin.is_some()), args, &paths);
@@ -100,6 +102,17 @@ fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
             tracing::error!("the daemon failed: {error}");
             FAILED
         }
+    }
+}
+
+/// Gives up unused privileges. This must happen before any thread starts.
+fn drop_privileges() {
+    // Exiting would leave the containers without a network.
+    if let Err(error) = privileges::restrict() {
+        eprintln!(
+            "weave: cannot drop unused privileges: {error}; check that no seccomp filter or \
+             security module denies prctl and capset"
+        );
     }
 }
 

@@ -24,6 +24,7 @@ pub(crate) mod notifications;
 pub mod open_files;
 pub mod packet;
 pub(crate) mod port;
+pub(crate) mod privileges;
 mod processes;
 pub mod route;
 pub(crate) mod routing;

@@ -28,14 +28,15 @@ done
 one=$(address 1 c1 weave) two=$(address 2 c2 weave)
 all_reach_all "1:c1:$one" "2:c2:$two"
 [[ $(weave 1 status) != *lacks* ]] || fail 'capabilities are missing'
+assert_restricted 1 "$(on 1 pgrep -f 'weave daemon$')"
 manual=$(weave 1 attach 10.99.1.1/24 c1) other=$(weave 2 attach 10.99.1.2/24 c2)
 wait_for 5 reaches 1 c1 "$other"
 weave 1 expose >/dev/null
 weave 1 hide
-# The proxy socket has the same group as Docker's.
-on 1 chgrp 5 /run/docker.sock
+# The proxy socket has the same owner and group as Docker's.
+on 1 chown 5:5 /run/docker.sock
 weave 1 launch-proxy >/dev/null
-served() { [[ $(on 1 stat -c %g /run/weave/weave.sock) == 5 ]] && on 1 docker -H unix:///run/weave/weave.sock version; }
+served() { [[ $(on 1 stat -c %u:%g /run/weave/weave.sock) == 5:5 ]] && on 1 docker -H unix:///run/weave/weave.sock version; }
 wait_for 10 served
 weave 1 stop-proxy >/dev/null
 

@@ -1,0 +1,15 @@
+#!/usr/bin/env bash
+# Every thread of the plugin's supervisor and daemon has only the documented capabilities and cannot
+# gain others, also after a crash.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$(dirname "$0")/../../lib/launch.sh"
+
+mesh_up 1
+daemon=$(daemon_pid 1)
+supervisor=$(on 1 ps -o ppid= -p "$daemon")
+for process in $supervisor $daemon; do assert_restricted 1 "$process"; done
+
+on 1 kill -9 "$daemon"
+has_restarted() { [[ $(daemon_pid 1) != "$daemon" ]] && weave 1 status; }
+wait_for 15 has_restarted
+assert_restricted 1 "$(daemon_pid 1)"
