@@ -3,7 +3,9 @@
 //! It serves warp's filters. warp's own server cannot limit the number or lifetime of connections,
 //! or the time and size of request headers.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::Semaphore;
+use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use warp::filters::BoxedFilter;
 use warp::reply::Reply;
@@ -24,7 +27,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Limits on the resources that clients can consume.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limits {
-    /// Maximum number of concurrent connections. Further ones wait in the listen backlog.
+    /// Maximum number of concurrent connections. A further one replaces another over TCP, and waits
+    /// on a Unix socket, to which only root has access.
     pub(crate) connections: usize,
     /// Maximum lifetime of a connection, so that idle clients cannot occupy all slots.
     pub(crate) connection_lifetime: Duration,
@@ -39,23 +43,24 @@ pub(crate) trait Listener: Send + 'static {
     /// An accepted connection.
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
 
-    /// Accepts the next connection.
-    fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
+    /// Accepts the next connection, and returns it with the client's IP address if there is one.
+    fn accept(&self) -> impl Future<Output = io::Result<(Self::Stream, Option<IpAddr>)>> + Send;
 }
 
 impl Listener for TcpListener {
     type Stream = TcpStream;
 
-    async fn accept(&self) -> io::Result<TcpStream> {
-        self.accept().await.map(|(stream, _)| stream)
+    async fn accept(&self) -> io::Result<(TcpStream, Option<IpAddr>)> {
+        let (stream, from) = self.accept().await?;
+        Ok((stream, Some(from.ip())))
     }
 }
 
 impl Listener for UnixListener {
     type Stream = UnixStream;
 
-    async fn accept(&self) -> io::Result<UnixStream> {
-        self.accept().await.map(|(stream, _)| stream)
+    async fn accept(&self) -> io::Result<(UnixStream, Option<IpAddr>)> {
+        self.accept().await.map(|(stream, _)| (stream, None))
     }
 }
 
@@ -77,12 +82,10 @@ pub(crate) async fn serve<R: Reply + 'static>(
     }
 
     let slots = Arc::new(Semaphore::new(max_connections));
+    let mut clients = Vec::new();
     loop {
-        // Take a slot before accepting, so that excess clients wait in the listen backlog.
-        // Acquiring cannot fail, because the semaphore is never closed.
-        let slot = slots.clone().acquire_owned().await.ok();
-        let stream = match listener.accept().await {
-            Ok(stream) => stream,
+        let (stream, from) = match listener.accept().await {
+            Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!("cannot accept a connection: {error}");
                 sleep(ACCEPT_RETRY_DELAY).await;
@@ -90,16 +93,45 @@ pub(crate) async fn serve<R: Reply + 'static>(
             }
         };
 
+        clients.retain(|(_, task): &(_, AbortHandle)| !task.is_finished());
+        if slots.available_permits() == 0 {
+            evict(&mut clients);
+        }
+        // Acquiring cannot fail, because the semaphore is never closed.
+        let slot = slots.clone().acquire_owned().await.ok();
+
         let service = TowerToHyperService::new(warp::service(routes.clone()));
         let connection = http.serve_connection(TokioIo::new(stream), service);
         let connection = graceful.watch(connection);
 
-        tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             if let Ok(Err(error)) = timeout(max_lifetime, connection).await {
                 tracing::debug!("HTTP connection failed: {error}");
             }
             drop(slot);
         });
+        clients.extend(from.map(|from| (from, task.abort_handle())));
+    }
+}
+
+/// Closes the oldest connection of the address that has the most.
+///
+/// A fixed limit per address would not do, because all local users have the same one. Their
+/// requests take milliseconds, so the oldest connection is one that somebody holds open.
+fn evict(clients: &mut Vec<(IpAddr, AbortHandle)>) {
+    let mut counts = BTreeMap::<IpAddr, usize>::new();
+    for (address, _) in clients.iter() {
+        *counts.entry(*address).or_default() += 1;
+    }
+
+    let most = counts.values().max();
+    if let Some(oldest) = clients
+        .iter()
+        .position(|(from, _)| counts.get(from) == most)
+    {
+        let (address, task) = clients.remove(oldest);
+        tracing::debug!(%address, "closing an HTTP connection to make room for another");
+        task.abort();
     }
 }
 
@@ -117,4 +149,48 @@ pub(crate) async fn respond<R: Reply + 'static>(
     let status = response.status();
     let body = response.into_body().collect().await.unwrap();
     (status, body.to_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpSocket;
+    use warp::Filter;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn idle_connections_make_room_at_the_cost_of_their_own_client() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server = listener.local_addr().unwrap();
+        let limits = Limits {
+            connections: 4,
+            connection_lifetime: Duration::from_secs(3600),
+            header_timeout: Duration::from_secs(3600),
+            max_header_size: 8192,
+        };
+        let routes = warp::any().map(|| "ok").boxed();
+        tokio::spawn(async move {
+            serve(listener, routes, Some(limits), &GracefulShutdown::new()).await
+        });
+
+        let mut streams = Vec::new();
+        for client in [2, 3, 3, 3, 3, 3, 3] {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.bind(([127, 0, 0, client], 0).into()).unwrap();
+            streams.push(socket.connect(server).await.unwrap());
+        }
+
+        // The newest connection is served, and so is the oldest, which is another client's.
+        for index in [6, 0] {
+            let (stream, mut response) = (&mut streams[index], String::new());
+            stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
+            let read = timeout(
+                Duration::from_secs(60),
+                stream.read_to_string(&mut response),
+            );
+            read.await.unwrap().unwrap();
+            assert!(response.ends_with("ok"), "{response}");
+        }
+    }
 }

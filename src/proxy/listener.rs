@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::future::pending;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 use std::sync::Arc;
@@ -24,17 +24,21 @@ use super::forward::forward;
 use super::rewrite::Rewriter;
 use super::tls::{Tls, TlsError};
 use super::{ApiError, ListenerStatus, ProxyStatus};
+use crate::common::quota::{Quota, Slot};
 use crate::common::socket_file::{SocketError, SocketFile};
 use crate::config::{
     DEDICATED_PROXY_SOCKET, MissingTlsFile, Paths, ProxyAddress, Settings, TlsSource,
 };
 use crate::docker::engine::{Engine, EngineError, daemon_tls};
+use crate::mesh::session::admission::source_key;
 
 /// Maximum number of concurrent clients. Further clients wait to be accepted.
 const MAX_CONNECTIONS: usize = 400;
 
-/// Maximum number of concurrent TLS handshakes across all listeners.
-const MAX_HANDSHAKES: usize = 100;
+/// Maximum number of concurrent TLS handshakes across all listeners, in total and from one host.
+/// Further clients are disconnected, because everybody would wait behind them in the backlog.
+const MAX_HANDSHAKES: usize = 1024;
+const MAX_HANDSHAKES_PER_HOST: usize = 128;
 
 /// How long a new connection may stay idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -90,7 +94,7 @@ pub(crate) struct Proxy {
     /// Limits the clients being served.
     permits: Arc<Semaphore>,
     /// Limits the TLS handshakes separately, so that they cannot starve established clients.
-    handshakes: Arc<Semaphore>,
+    handshakes: Arc<Quota<IpAddr>>,
     /// The status of each listener, or `None` while the proxy is disabled.
     states: Arc<Mutex<Option<Vec<ListenerStatus>>>>,
 }
@@ -101,7 +105,7 @@ impl Proxy {
         Self {
             rewriter: Arc::new(Rewriter::new(settings, paths)),
             permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
-            handshakes: Arc::new(Semaphore::new(MAX_HANDSHAKES)),
+            handshakes: Arc::new(Quota::new(MAX_HANDSHAKES, MAX_HANDSHAKES_PER_HOST)),
             states: Arc::default(),
         }
     }
@@ -113,7 +117,7 @@ impl Proxy {
         let counts = self.rewriter.counts();
         Some(ProxyStatus {
             listeners,
-            connections: MAX_CONNECTIONS - self.permits.available_permits(),
+            connections: self.connections(),
             attached: counts.attached,
             skipped: counts.skipped,
             refused: counts.refused,
@@ -202,44 +206,48 @@ impl Proxy {
             // Accepting may have reloaded the certificates, or ended a series of errors.
             self.update_status(index, None, listener.tls());
 
-            // While this waits, further clients queue in the listen backlog.
-            let permit = match client {
-                Client::Ready(_) => acquire(&self.permits).await,
-                Client::Tls(..) => acquire(&self.handshakes).await,
-            };
-
             let proxy = self.clone();
-            clients.spawn(async move {
-                if let Err(error) = proxy.serve_client(client, permit).await {
-                    tracing::debug!(%error, "connection to a Docker API client failed");
+            match client {
+                Client::Ready(connection) => {
+                    // While this waits, further clients queue in the listen backlog.
+                    let permit = acquire(&self.permits).await;
+                    clients.spawn(proxy.serve_client(connection, permit));
                 }
-            });
+                Client::Tls(stream, from, acceptor) => {
+                    let Some(slot) = self.handshakes.try_acquire(source_key(from)) else {
+                        tracing::debug!(%from, "too many TLS handshakes; disconnecting a client");
+                        continue;
+                    };
+                    clients.spawn(proxy.serve_tls_client(stream, acceptor, slot));
+                }
+            }
         }
     }
 
-    /// Serves one client. `permit` is a handshake permit for TLS clients, and a connection permit
-    /// for others.
-    async fn serve_client(
-        &self,
-        client: Client,
-        mut permit: OwnedSemaphorePermit,
-    ) -> io::Result<()> {
-        let connection = match client {
-            Client::Ready(connection) => connection,
-            Client::Tls(stream, acceptor) => {
-                let limit = timeout_under_load(&self.handshakes, MAX_HANDSHAKES, HANDSHAKE_TIMEOUT);
-                let connection = timeout(limit, tls_handshake(stream, acceptor)).await??;
+    async fn serve_tls_client(self, stream: TcpStream, acceptor: TlsAcceptor, slot: Slot<IpAddr>) {
+        let limit = timeout_under_load(self.handshakes.used(), MAX_HANDSHAKES, HANDSHAKE_TIMEOUT);
+        let handshake = timeout(limit, tls_handshake(stream, acceptor)).await;
 
-                // The handshake permit is held until here, which bounds the clients that wait.
-                permit = acquire(&self.permits).await;
-                connection
+        match handshake.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(connection) => {
+                // The slot is held until here, which bounds the clients that wait.
+                let permit = acquire(&self.permits).await;
+                drop(slot);
+                self.serve_client(connection, permit).await;
             }
-        };
+            Err(error) => tracing::debug!(%error, "connection to a Docker API client failed"),
+        }
+    }
 
-        let idle_timeout = || timeout_under_load(&self.permits, MAX_CONNECTIONS, IDLE_TIMEOUT);
+    async fn serve_client(self, connection: Connection, permit: OwnedSemaphorePermit) {
+        let idle_timeout = || timeout_under_load(self.connections(), MAX_CONNECTIONS, IDLE_TIMEOUT);
         forward(connection, &self.rewriter, idle_timeout).await;
         drop(permit);
-        Ok(())
+    }
+
+    /// Returns the number of clients being served.
+    fn connections(&self) -> usize {
+        MAX_CONNECTIONS - self.permits.available_permits()
     }
 
     async fn bind(&self, address: &ProxyAddress) -> Result<Listener, ListenError> {
@@ -339,9 +347,9 @@ fn copy_permissions(socket: &Path, engine: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the `usual` timeout, or a short one if more than half of the permits are in use.
-fn timeout_under_load(permits: &Semaphore, capacity: usize, usual: Duration) -> Duration {
-    if permits.available_permits() < capacity / 2 {
+/// Returns the `usual` timeout, or a short one if more than half of the capacity is in use.
+fn timeout_under_load(used: usize, capacity: usize, usual: Duration) -> Duration {
+    if used > capacity / 2 {
         BUSY_TIMEOUT
     } else {
         usual
@@ -373,10 +381,10 @@ impl Listener {
                 Ok(Client::Ready(Box::new(stream)))
             }
             Self::Tcp(listener, tls) => {
-                let (stream, _) = listener.accept().await?;
+                let (stream, from) = listener.accept().await?;
                 set_tcp_options(&stream)?;
                 Ok(match tls {
-                    Some(tls) => Client::Tls(stream, tls.acceptor()),
+                    Some(tls) => Client::Tls(stream, from.ip(), tls.acceptor()),
                     None => Client::Ready(Box::new(stream)),
                 })
             }
@@ -394,7 +402,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 /// An accepted connection, which may still need a TLS handshake.
 enum Client {
     Ready(Connection),
-    Tls(TcpStream, TlsAcceptor),
+    Tls(TcpStream, IpAddr, TlsAcceptor),
 }
 
 /// Disables Nagle's algorithm and enables TCP keepalive to detect dead clients.

@@ -1,6 +1,6 @@
 //! Sessions: authenticated, encrypted TCP connections between two peers.
 
-pub(super) mod admission;
+pub(crate) mod admission;
 pub(super) mod connection;
 pub mod credentials;
 pub mod framing;
