@@ -27,8 +27,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// gossiped to all hosts.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Maximum number of frames per batch, which bounds the CPU time that a container can cause.
+/// Maximum numbers of frames and of membership changes per batch, which bound the CPU time that a
+/// container can cause. One frame can hold thousands of changes.
 const MAX_BATCH: usize = 1024;
+const MAX_CHANGES: usize = 8192;
 
 /// Tracks the local listeners on each segment that uses pruning, and reports them to `networks`.
 pub(crate) async fn run(datapath: Arc<HostDatapath>, networks: Networks) {
@@ -142,13 +144,18 @@ impl Segment {
         now: Instant,
     ) -> io::Result<bool> {
         let mut buffer = vec![0; usize::from(u16::MAX)];
+        let mut changes = 0;
         for _ in 0..MAX_BATCH {
+            if changes >= MAX_CHANGES {
+                break;
+            }
             let Some(frame) = socket.try_receive(&mut buffer)? else {
                 return Ok(true);
             };
             let Some(report) = packet::parse(frame) else {
                 continue;
             };
+            changes += report.changes.len();
 
             // The bridge also delivers the reports of remote containers. One that suppresses other
             // reports may be standing in for a local listener.
