@@ -332,7 +332,7 @@ impl Names {
 
         // Docker resolves the hostname without its domain. The default is the short ID, which is
         // the key of the record anyway.
-        if detail.hostname != short_id(id) {
+        if detail.hostname != short_id(id) && !is_external(&detail.hostname, &self.domain) {
             names.extend(qualify(&detail.hostname, &self.domain));
         }
         names.extend(hostname_in(detail, &self.domain));
@@ -341,16 +341,22 @@ impl Names {
 
     /// Returns the aliases of one endpoint, which are unknown until the container is inspected.
     fn aliases(&self, id: &str, container: &Container, endpoint: &str) -> Vec<DnsName> {
-        let detail = container.detail.as_ref();
-        let Some(endpoint) = detail.and_then(|detail| detail.endpoints.get(endpoint)) else {
+        let Some(detail) = &container.detail else {
             return Vec::new();
         };
+        let Some(endpoint) = detail.endpoints.get(endpoint) else {
+            return Vec::new();
+        };
+
+        // Before version 26, Docker adds the short container ID and the hostname as aliases.
+        let short_id = short_id(id);
+        let has_implicit = endpoint.aliases.iter().any(|alias| alias == short_id);
+        let is_implicit = |alias: &str| alias == short_id || alias == detail.hostname;
 
         endpoint
             .aliases
             .iter()
-            // Docker adds the short container ID as an alias.
-            .filter(|alias| alias.as_str() != short_id(id))
+            .filter(|alias| !(has_implicit && is_implicit(alias)))
             .filter_map(|alias| qualify(alias, &self.domain))
             .collect()
     }
@@ -370,6 +376,13 @@ fn changed_keys<K: Ord + Clone, V: Ord>(
     let [one, other] = [one, other].map(|map| map.iter().collect::<BTreeSet<_>>());
     let changed_keys = one.symmetric_difference(&other);
     changed_keys.map(|(key, _)| (*key).clone()).collect()
+}
+
+/// Returns whether `hostname` has dots, but is not in `domain`. Containers often take a public name
+/// as their hostname, which must not capture that name on other hosts. Docker resolves it locally.
+fn is_external(hostname: &str, domain: &DnsName) -> bool {
+    let name = hostname.parse::<DnsName>();
+    name.is_ok_and(|name| name.labels().count() > 1 && !name.is_within(domain))
 }
 
 /// Returns the container's hostname with its `--domainname`, if that is within `domain`.

@@ -122,6 +122,32 @@ fn name_hostname_and_aliases_are_bound_on_our_networks() {
 }
 
 #[test]
+fn a_dotted_hostname_is_bound_only_in_the_domain_or_as_an_explicit_alias() {
+    for (hostname, aliases, is_bound) in [
+        ("example.org", &[][..], false),
+        ("example.org", &["c1c1c1", "example.org"], false),
+        ("example.org", &["example.org"], true),
+        ("example.org.weave.local", &[], true),
+    ] {
+        let endpoint = EndpointDetail {
+            aliases: aliases.iter().map(ToString::to_string).collect(),
+            ..EndpointDetail::default()
+        };
+        let names = names_of(&joined(), &AttachedEndpoints::new());
+        let mut container = Container::clone(&names.containers["c1c1c1"]);
+        container.detail = Some(Detail {
+            hostname: hostname.to_owned(),
+            endpoints: [("e1".to_owned(), endpoint)].into(),
+            ..Detail::default()
+        });
+
+        let local = names.of_container("c1c1c1", &container);
+        let found = shown(&local.bindings[0]).contains(&"example.org.weave.local");
+        assert_eq!(found, is_bound, "{hostname} {aliases:?}");
+    }
+}
+
+#[test]
 fn attached_endpoints_get_container_names_and_explicit_names() {
     let mut names = names_of(&JoinedEndpoints::new(), &attached());
     answer_queries(&mut names);
