@@ -163,7 +163,7 @@ bench-ipam: ## benchmark address allocation and large IPAM rings (as root)
 bench-dns: ## benchmark DNS queries and record propagation (with dnsperf)
 	$(AS_SHIPPED) cargo bench --locked --target $(TARGET) --bench dns
 
-bench-names: plugin ## measure the cost of resolving names inside containers (as root; OTHER=another binary to compare with, CONTAINERS=500)
+bench-names: plugin ## measure the cost of resolving names inside containers (as root; OTHER=another binary to compare with, CONTAINERS=500, PARTS=floods)
 	tests/lab/measure/names.sh plugin/rootfs/weave $(OTHER)
 
 bench-publish: plugin ## compare published ports and containers with one interface with Docker's (as root; ROUNDS=9, STARTS=40)
@@ -188,9 +188,9 @@ bench-multicast: plugin ## count the packets sent for multicast and ARP, and mea
 bench: plugin ## compare with other container networks and write benches/RESULTS.md (as root; OTHER=another binary to compare with, OTHER_NAME=its commit, OPTIONS=--help)
 	python3 -m benches.datapath plugin/rootfs/weave $(if $(OTHER),--other $(OTHER)) $(if $(OTHER_NAME),--other-name '$(OTHER_NAME)') $(OPTIONS)
 
-fuzz: ## run every fuzz target for FUZZ_SECONDS (60) each (needs nightly Rust and cargo-fuzz)
+fuzz: ## run every fuzz target for FUZZ_SECONDS (60) each, with at most 1 s per input (needs nightly Rust and cargo-fuzz)
 	cd fuzz && for target in $$(cargo +nightly fuzz list); do \
-	  cargo +nightly fuzz run "$$target" -- -max_total_time=$(or $(FUZZ_SECONDS),60) || exit 1; done
+	  cargo +nightly fuzz run "$$target" -- -timeout=1 -max_len=65535 -max_total_time=$(or $(FUZZ_SECONDS),60) || exit 1; done
 
 lab: plugin ## start a local lab of HOSTS engines with the plugin
 	$(LAB_SH) up $(HOSTS)

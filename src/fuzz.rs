@@ -4,8 +4,8 @@
 //! inputs and inputs that libFuzzer found.
 //!
 //! Any peer, or any host that can reach one of our ports, can exercise this code. It must not
-//! panic, hang or allocate much more memory than the size of the input. Decoded values must survive
-//! an encoding round trip.
+//! panic, hang or allocate much more memory than the size of the input, and `make fuzz` fails
+//! if an input takes a second. Decoded values must survive an encoding round trip.
 
 use std::io::IoSlice;
 use std::time::Instant;
@@ -251,9 +251,17 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
+    use nix::time::ClockId;
     use rand::RngExt;
 
     use super::*;
+
+    /// The CPU time that one mutated input may take in an optimised build.
+    const MAX_CPU_TIME: Duration = Duration::from_millis(100);
+
+    fn cpu_time() -> Duration {
+        ClockId::CLOCK_THREAD_CPUTIME_ID.now().unwrap().into()
+    }
 
     fn corpus(name: &str) -> Vec<Vec<u8>> {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
@@ -297,7 +305,9 @@ mod tests {
                     let at = rng.random_range(0..inputs.len());
                     let other = rng.random_range(0..inputs.len());
                     let input = mutated(&inputs[at], &inputs[other], &mut rng);
+                    let before = cpu_time();
                     target(&input);
+                    assert!(cpu_time() - before < MAX_CPU_TIME, "{name}: {input:?}");
                     runs += 1;
                     // Keep a few mutated inputs, so that mutations accumulate.
                     if rng.random_range(0..64) == 0 && input.len() < 4096 {

@@ -1,16 +1,30 @@
-//! Access control by source address.
+//! Access control by arrival interface and source address.
 //!
 //! The host can resolve all names, and a container can resolve the names on its own segments. Other
-//! clients get no response.
+//! clients get no response. Neither does anything that arrives on the bridge of an internal
+//! network, whatever its source address, because a forwarded query is a way out of that network.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
 
+use super::host::Interfaces;
 use super::local::LocalContainer;
 use super::sandbox::Sandbox;
+use crate::linux::interfaces::{DOCKER_BRIDGES, is_docker_bridge};
+
+/// Whether each of Docker's bridges belongs to an internal network, by the name of the device.
+pub(crate) type Bridges = BTreeMap<String, bool>;
+
+/// Where a query comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Source {
+    pub(super) address: IpAddr,
+    /// The index of the interface on which it has arrived.
+    pub(super) interface: u32,
+}
 
 /// An identified client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,18 +37,20 @@ pub(super) enum Client<'a> {
     Sandbox(&'a Sandbox),
 }
 
-/// The classification of a query's source address.
+/// The classification of a query's source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin<'a> {
     /// An identified client.
     Known(Client<'a>),
     /// An address on a Docker bridge, presumably of a container that Docker has not reported yet.
     Unknown,
-    /// An external address.
+    /// An external address, or an interface that is not known yet.
     Foreign,
+    /// The bridge of an internal network.
+    Internal,
 }
 
-/// Maps source addresses to clients.
+/// Maps sources to clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Acl {
     /// This host's own addresses.
@@ -43,9 +59,30 @@ pub(super) struct Acl {
     pub(super) bridges: Vec<IpNet>,
     /// The containers by source address, on Docker's bridges and on our networks.
     pub(super) containers: BTreeMap<IpAddr, Vec<Arc<LocalContainer>>>,
+    /// Whether each known interface is the bridge of an internal network, by its index.
+    pub(super) is_internal: BTreeMap<u32, bool>,
 }
 
 impl Acl {
+    /// Replaces the host's interfaces. Returns whether an interface has become known.
+    pub(super) fn set_interfaces(&mut self, interfaces: Interfaces, bridges: &Bridges) -> bool {
+        self.own = interfaces.own;
+        self.bridges = interfaces.bridges;
+
+        let former = std::mem::take(&mut self.is_internal);
+        for (index, name) in interfaces.names {
+            // A user-defined network may be internal until Docker reports otherwise.
+            let is_user_defined = is_docker_bridge(&name) && !DOCKER_BRIDGES.contains(&&*name);
+            let reported = bridges.get(&name).copied();
+            if reported.is_some() || !is_user_defined {
+                self.is_internal.insert(index, reported.unwrap_or(false));
+            }
+        }
+
+        let mut known = self.is_internal.keys();
+        known.any(|index| !former.contains_key(index))
+    }
+
     /// Adds a running container.
     pub(super) fn insert(&mut self, container: &Arc<LocalContainer>) {
         for address in &container.source_addresses {
@@ -80,10 +117,25 @@ impl Acl {
             .collect()
     }
 
-    /// Classifies the source address of a query.
-    pub(super) fn origin(&self, source: IpAddr) -> Origin<'_> {
+    /// Returns the address whose quotas a query counts against. The host has only one, because any
+    /// of its users can choose among millions.
+    pub(super) fn account(&self, source: Source) -> IpAddr {
+        if self.origin(source) == Origin::Known(Client::Host) {
+            return Ipv4Addr::LOCALHOST.into();
+        }
+        source.address
+    }
+
+    /// Classifies the source of a query.
+    pub(super) fn origin(&self, source: Source) -> Origin<'_> {
+        match self.is_internal.get(&source.interface) {
+            Some(false) => {}
+            Some(true) => return Origin::Internal,
+            None => return Origin::Foreign,
+        }
+
         // An IPv6 socket reports IPv4 clients with mapped addresses.
-        let source = source.to_canonical();
+        let source = source.address.to_canonical();
 
         if source.is_loopback() || self.own.contains(&source) {
             return Origin::Known(Client::Host);
@@ -95,6 +147,19 @@ impl Acl {
             Origin::Unknown
         } else {
             Origin::Foreign
+        }
+    }
+}
+
+#[cfg(any(test, fuzzing))]
+impl Source {
+    /// The interface of [`Source::for_test`].
+    pub(super) const TEST_INTERFACE: u32 = 1;
+
+    pub(super) fn for_test(address: impl Into<IpAddr>) -> Self {
+        Self {
+            address: address.into(),
+            interface: Self::TEST_INTERFACE,
         }
     }
 }
@@ -114,6 +179,7 @@ mod tests {
             own: [address("172.17.0.1")].into(),
             bridges: vec!["172.17.0.0/16".parse().unwrap()],
             containers: BTreeMap::new(),
+            is_internal: [(Source::TEST_INTERFACE, false)].into(),
         };
         acl.insert(&container);
         let containers = [container];
@@ -128,7 +194,31 @@ mod tests {
             ("172.17.0.3", Origin::Unknown),
             ("192.0.2.1", Origin::Foreign),
         ] {
-            assert_eq!(acl.origin(address(source)), expected, "{source}");
+            let origin = acl.origin(Source::for_test(address(source)));
+            assert_eq!(origin, expected, "{source}");
+        }
+    }
+
+    #[test]
+    fn the_interface_counts_before_the_address() {
+        let host = Origin::Known(Client::Host);
+        for (name, reported, expected) in [
+            ("docker0", None, host),
+            ("br-0123456789ab", None, Origin::Foreign),
+            ("br-0123456789ab", Some(false), host),
+            ("br-0123456789ab", Some(true), Origin::Internal),
+            ("sealed", Some(true), Origin::Internal),
+        ] {
+            let interfaces = Interfaces {
+                names: [(Source::TEST_INTERFACE, name.to_owned())].into(),
+                ..Interfaces::default()
+            };
+            let bridge = reported.map(|is_internal| (name.to_owned(), is_internal));
+            let mut acl = Acl::default();
+            acl.set_interfaces(interfaces, &Bridges::from_iter(bridge));
+
+            let origin = acl.origin(Source::for_test([127, 0, 0, 1]));
+            assert_eq!(origin, expected, "{name} {reported:?}");
         }
     }
 

@@ -6,9 +6,12 @@ use std::sync::Arc;
 
 use hickory_proto::op::Message;
 
-use super::answer::{Decision, Scratch, Zone, error_reply};
+use super::acl::Source;
+use super::answer::intercepted::{self, Intercepted, Interception};
+use super::answer::{Decision, Parsed, Scratch, Zone, error_reply};
 use super::local::LocalContainer;
 use super::record::{Binding, Registration};
+use super::sandbox::{Sandbox, SandboxNetwork};
 use super::table::Table;
 use crate::common::types::{PeerId, SegmentId};
 use crate::resolver::client::{self, Transport};
@@ -16,13 +19,14 @@ use crate::resolver::client::{self, Transport};
 const HOST: [u8; 4] = [172, 17, 0, 1];
 const CONTAINER: [u8; 4] = [172, 17, 0, 2];
 
-/// Handles `bytes` as a query from each kind of client, and as an upstream response.
+/// Handles `bytes` as a query from each kind of client, and as a response from Docker or an
+/// upstream server.
 pub fn message(bytes: &[u8]) {
-    let zone = zone();
+    let (zone, query) = (zone(), Parsed::new(bytes));
     for source in [HOST, CONTAINER, [192, 0, 2, 1]] {
         for transport in [Transport::Udp, Transport::Tcp] {
             let mut scratch = Scratch::new([1; 32]);
-            let decision = zone.answer(bytes, source.into(), transport, &mut scratch);
+            let decision = zone.answer(&query, Source::for_test(source), transport, &mut scratch);
             match decision {
                 Decision::Reply(..) => {
                     assert_eq!(scratch.out[..2], bytes[..2]);
@@ -36,7 +40,39 @@ pub fn message(bytes: &[u8]) {
             }
         }
     }
+    intercept(&zone, &query);
+
     client::check(bytes, bytes);
+    intercepted::addresses_from_docker(bytes);
+}
+
+/// Handles a query from inside a container, before and after Docker has been probed.
+fn intercept(zone: &Zone, query: &Parsed<'_>) {
+    let network = SandboxNetwork {
+        // The literal is a valid ID.
+        endpoint: "e1".parse().expect("an endpoint ID"),
+        segment: SegmentId::of_name("web"),
+        name: Some("web".to_owned()),
+        links: BTreeMap::new(),
+    };
+    let sandbox = Sandbox {
+        networks: vec![network],
+        ..Sandbox::default()
+    };
+
+    for from_docker in [None, Some(&[][..])] {
+        let intercepted = Intercepted {
+            query,
+            transport: Transport::Udp,
+            from_docker,
+        };
+        let mut scratch = Scratch::new([1; 32]);
+        match zone.intercept(intercepted, &sandbox, &mut scratch) {
+            Interception::Reply(..) => assert!(Message::from_vec(&scratch.out).is_ok()),
+            Interception::Probe => assert!(intercepted::probe(query.bytes).is_some()),
+            Interception::Pass(_) | Interception::Ignore => assert!(scratch.out.is_empty()),
+        }
+    }
 }
 
 /// Decodes `bytes` as a name record from a peer and checks that it round-trips.
@@ -64,6 +100,7 @@ fn zone() -> Zone {
     let mut table = Table::new(PeerId::from_bytes([1; 16]), &domain);
     table.handle_registrations(BTreeMap::from([("c".to_owned(), Some(registration))]));
     let mut zone = Zone::new(domain, 1, table);
+    zone.acl.is_internal = [(Source::TEST_INTERFACE, false)].into();
     zone.acl.own = [HOST.into()].into();
     zone.acl.insert(&Arc::new(LocalContainer {
         source_addresses: [CONTAINER.into()].into(),

@@ -1,22 +1,26 @@
-//! Reads the host's addresses and Docker bridge subnets.
+//! Reads the host's interfaces, addresses and Docker bridge subnets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE, addresses};
+use crate::linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE, addresses, names_by_index};
 
-/// The host addresses and bridge subnets used to classify clients.
+/// The interfaces, host addresses and bridge subnets used to classify clients.
 #[derive(Debug, Default)]
 pub(super) struct Interfaces {
+    pub(super) names: BTreeMap<u32, String>,
     pub(super) own: BTreeSet<IpAddr>,
     pub(super) bridges: Vec<IpNet>,
 }
 
-/// Reads the current interface addresses.
+/// Reads the current interfaces.
 pub(super) fn interfaces() -> Interfaces {
-    let mut interfaces = Interfaces::default();
+    let mut interfaces = Interfaces {
+        names: names_by_index(),
+        ..Interfaces::default()
+    };
     for address in addresses() {
         interfaces.own.insert(address.net.addr());
         if address.is_of_docker() || address.interface == UPLINK_BRIDGE {

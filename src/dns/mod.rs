@@ -34,9 +34,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use thiserror::Error;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
+pub(crate) use self::acl::Bridges;
 use self::acl::Client;
 use self::answer::Zone;
 use self::counters::Counters;
@@ -51,6 +52,7 @@ pub use self::status::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry, Dns
 use self::table::{Table, tree_key};
 use self::upstream::Upstreams;
 use crate::common::lookup::Ambiguous;
+use crate::common::quota::Quota;
 use crate::common::store::{Discard, Document, Store, StoreError};
 use crate::common::task::run_blocking;
 use crate::common::types::{DnsName, PeerId};
@@ -71,6 +73,9 @@ const MAX_WAITING: usize = 1024;
 
 /// Maximum number of UDP queries being forwarded upstream. Excess ones get SERVFAIL.
 const MAX_FORWARDED: usize = 1024;
+
+/// How many of the held queries, and how many of the forwarded ones, can be from one client.
+const MAX_QUERIES_PER_CLIENT: usize = 128;
 
 /// Maximum number of updates applied per write lock, since queries are blocked in the meantime.
 const BATCH_SIZE: usize = 512;
@@ -234,10 +239,13 @@ struct Shared {
     /// Serialises changes to the added names, including the disk write.
     store: Mutex<Store>,
     upstreams: Upstreams,
-    /// Limits the UDP queries that are held until their client is identified.
-    waiting: Arc<Semaphore>,
+    /// Limits the UDP queries that are held until their client is identified, by their interface.
+    /// Their source addresses can be forged at will.
+    waiting: Quota<u32>,
     /// Limits the UDP queries that wait for an upstream server.
-    forwarded: Arc<Semaphore>,
+    forwarded: Quota<IpAddr>,
+    /// Docker's bridges. Held while the interfaces are read, so that no older state is applied.
+    bridges: Mutex<Bridges>,
     counters: Counters,
     listening: Mutex<Result<SocketAddr, ListenError>>,
     /// Whether the settings name the server's address.
@@ -245,7 +253,7 @@ struct Shared {
     /// The sandboxes in which the [`Interceptor`] has tried to divert queries.
     outcomes: watch::Sender<Outcomes>,
     fallbacks: Mutex<Vec<IpAddr>>,
-    /// Wakes the held queries whenever names or containers change.
+    /// Wakes the held queries whenever names, containers or interfaces change.
     changes: watch::Sender<()>,
 }
 
@@ -275,8 +283,9 @@ impl Dns {
             publish: Mutex::new(Box::new(publish)),
             store: Mutex::new(store),
             upstreams: Upstreams::default(),
-            waiting: Arc::new(Semaphore::new(MAX_WAITING)),
-            forwarded: Arc::new(Semaphore::new(MAX_FORWARDED)),
+            waiting: Quota::new(MAX_WAITING, MAX_QUERIES_PER_CLIENT),
+            forwarded: Quota::new(MAX_FORWARDED, MAX_QUERIES_PER_CLIENT),
+            bridges: Mutex::default(),
             counters: Counters::default(),
             listening: Mutex::new(Err(not_listening)),
             has_explicit_address: config.has_server && config.listen.is_some(),
@@ -362,6 +371,12 @@ impl Dns {
         }
 
         self.change(|zone| zone.table.handle_complete());
+    }
+
+    /// Replaces Docker's bridges. The server ignores those of internal networks.
+    pub(crate) fn set_bridges(&self, bridges: Bridges) {
+        *self.shared.bridges.lock() = bridges;
+        self.refresh_interfaces();
     }
 
     /// Returns `name` with the domain appended, unless it is already in the domain.
@@ -519,11 +534,13 @@ impl Dns {
     }
 
     fn refresh_interfaces(&self) {
+        let bridges = self.shared.bridges.lock();
         let interfaces = host::interfaces();
-        self.shared.write(|zone| {
-            zone.acl.own = interfaces.own;
-            zone.acl.bridges = interfaces.bridges;
-        });
+
+        let set = |zone: &mut Zone| zone.acl.set_interfaces(interfaces, &bridges);
+        if self.shared.write(set) {
+            self.shared.changes.send_replace(());
+        }
     }
 
     fn set_listening(&self, state: Result<SocketAddr, ListenError>) {

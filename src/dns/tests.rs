@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
+use super::answer::MAX_QUERY_SIZE;
+use super::server::MAX_CONNECTIONS_PER_CLIENT;
 use super::*;
-use crate::resolver::client::{read_message, write_message};
+use crate::resolver::client::{MAX_MESSAGE_LEN, read_message, write_message};
 
 /// Generous, to tolerate a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,6 +31,19 @@ async fn over_udp(server: SocketAddr, query: &[u8]) -> Vec<u8> {
     buffer
 }
 
+async fn connect(from: [u8; 4], server: SocketAddr) -> TcpStream {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind((from, 0).into()).unwrap();
+    socket.connect(server).await.unwrap()
+}
+
+/// Returns `None` if the server closes the connection.
+async fn over_tcp(stream: &mut TcpStream, query: &[u8]) -> Option<Vec<u8>> {
+    write_message(stream, query).await.ok()?;
+    let response = timeout(TIMEOUT, read_message(stream, MAX_MESSAGE_LEN)).await;
+    response.unwrap().ok()
+}
+
 struct Running {
     dns: Dns,
     address: SocketAddr,
@@ -40,6 +55,7 @@ async fn start() -> Running {
     let dir = tempfile::tempdir().unwrap();
     let config = DnsConfig::for_test(dir.path());
     let dns = Dns::start(&config, Store::at(dir.path()), |_, _| ());
+    dns.refresh_interfaces();
     let server = Server::start("127.0.0.1:0".parse().unwrap(), &dns.shared).unwrap();
     Running {
         dns,
@@ -73,9 +89,7 @@ async fn names_resolve_over_udp_and_tcp() {
     let mut stream = TcpStream::connect(running.address).await.unwrap();
     // Two queries over one connection.
     for _ in 0..2 {
-        write_message(&mut stream, &message).await.unwrap();
-        let over_tcp = timeout(TIMEOUT, read_message(&mut stream)).await.unwrap();
-        assert_eq!(over_tcp.unwrap(), datagram);
+        assert_eq!(over_tcp(&mut stream, &message).await.unwrap(), datagram);
     }
     let reply = Message::from_vec(&datagram).unwrap();
     assert_eq!(reply.answers[0].data.to_string(), "192.0.2.1");
@@ -87,6 +101,33 @@ async fn names_resolve_over_udp_and_tcp() {
     let counters = running.dns.status().counters;
     assert_eq!(counted(&counters, ["found", "unknown"]), [3, 1]);
     assert_eq!(counters.answer_times.count, 4);
+}
+
+#[tokio::test]
+async fn a_long_query_ends_its_connection() {
+    let running = start().await;
+    let mut stream = TcpStream::connect(running.address).await.unwrap();
+    let mut message = query("foo.weave.local.");
+
+    message.resize(MAX_QUERY_SIZE, 0);
+    assert!(over_tcp(&mut stream, &message).await.is_some());
+    message.push(0);
+    assert!(over_tcp(&mut stream, &message).await.is_none());
+}
+
+#[tokio::test]
+async fn the_connections_of_the_host_are_limited_whatever_their_addresses() {
+    let running = start().await;
+    let message = query("foo.weave.local.");
+
+    let mut streams = Vec::new();
+    for number in 1..=MAX_CONNECTIONS_PER_CLIENT + 1 {
+        streams.push(connect([127, 0, 0, number as u8], running.address).await);
+    }
+    for (index, is_served) in [(0, true), (MAX_CONNECTIONS_PER_CLIENT, false)] {
+        let response = over_tcp(&mut streams[index], &message).await;
+        assert_eq!(response.is_some(), is_served);
+    }
 }
 
 #[tokio::test]
@@ -151,9 +192,12 @@ async fn external_names_are_forwarded_and_failures_reported() {
 }
 
 #[tokio::test]
-async fn queries_beyond_the_forwarding_limit_fail_immediately() {
+async fn queries_beyond_the_forwarding_limit_of_a_client_fail_immediately() {
     let running = start().await;
-    running.dns.shared.forwarded.forget_permits(MAX_FORWARDED);
+    let acquire = |address: [u8; 4]| running.dns.shared.forwarded.try_acquire(address.into());
+    let _slots: Vec<_> = std::iter::from_fn(|| acquire([127, 0, 0, 1])).collect();
+    assert!(acquire([172, 17, 0, 2]).is_some());
+
     let reply = over_udp(running.address, &query("example.org.")).await;
     let reply = Message::from_vec(&reply).unwrap();
     assert_eq!(reply.metadata.response_code, ResponseCode::ServFail);

@@ -14,7 +14,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 use tracing::debug;
 
-use crate::resolver::client::{self, Transport, question_of};
+use crate::resolver::client::{self, Transport};
+use crate::resolver::message::question_of;
 use crate::resolver::{self, MAX_SERVERS};
 
 /// Per-server timeout for each round of attempts. Clients retry after five seconds.
@@ -170,7 +171,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::resolver::client::HEADER;
+    use crate::resolver::message::HEADER;
 
     /// Builds an A query for `a.` with the message ID `number`.
     fn query(number: u8) -> Vec<u8> {

@@ -1,6 +1,6 @@
 //! Lists the interfaces and addresses in this process's network namespace.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -58,11 +58,17 @@ pub fn generated_bridge_name(network_id: &str) -> String {
 
 /// Returns the names of all interfaces, or an empty set on error.
 pub fn names() -> BTreeSet<String> {
+    names_by_index().into_values().collect()
+}
+
+/// Returns the names of all interfaces by their index, or an empty map on error.
+pub fn names_by_index() -> BTreeMap<u32, String> {
     let Ok(interfaces) = if_nameindex() else {
-        return BTreeSet::new();
+        return BTreeMap::new();
     };
-    let names = interfaces.iter().map(|i| i.name().to_string_lossy());
-    names.map(|name| name.into_owned()).collect()
+    let all = interfaces.iter();
+    all.map(|i| (i.index(), i.name().to_string_lossy().into_owned()))
+        .collect()
 }
 
 /// Returns the addresses of all interfaces, or an empty list on error.

@@ -3,6 +3,7 @@
 //! These are the only modules that may use `unsafe`.
 
 mod address;
+pub(crate) mod arrival;
 pub(crate) mod bind_mount;
 pub(crate) mod cgroup;
 pub(crate) mod clock;
@@ -28,6 +29,7 @@ pub(crate) mod privileges;
 mod processes;
 pub mod route;
 pub(crate) mod routing;
+pub(crate) mod steering;
 pub(crate) mod sysctl;
 pub mod tap;
 pub(crate) mod tcp;

@@ -1,4 +1,4 @@
-//! TCP connection statistics (`TCP_INFO`).
+//! TCP connection statistics (`TCP_INFO`) and buffer sizes.
 
 #![allow(unsafe_code)]
 
@@ -8,6 +8,20 @@ use std::{io, mem};
 
 use nix::errno::Errno;
 use nix::libc;
+use socket2::Socket;
+
+/// The buffer size in bytes of [`shrink_buffers`], which the kernel doubles for its overhead.
+const SMALL_BUFFER: usize = 8 << 10;
+
+/// Limits the kernel memory that a client can occupy with each connection to a listener, accepted
+/// or not. The buffers would otherwise grow to megabytes, outside the client's memory limit.
+///
+/// # Errors
+/// Returns the OS error.
+pub(crate) fn shrink_buffers(listener: &Socket) -> io::Result<()> {
+    listener.set_recv_buffer_size(SMALL_BUFFER)?;
+    listener.set_send_buffer_size(SMALL_BUFFER)
+}
 
 /// Returns the time since the remote host last sent data or an ACK, including keepalive ACKs.
 ///

@@ -2,6 +2,7 @@
 //!
 //! A `tproxy` rule delivers packets to such a socket without changing their addresses. All sockets
 //! are non-blocking, and belong to the network namespace of the thread that has opened them.
+//! Those that receive are bound to its loopback interface, so no neighbour can reach them.
 
 use std::io::{self, IoSliceMut};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
@@ -9,6 +10,8 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, recvmsg, setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
+
+use super::tcp;
 
 /// Length in bytes of an IPv4 header without options (RFC 791, section 3.1).
 pub(crate) const IP_HEADER_LEN: usize = 20;
@@ -22,6 +25,9 @@ const TTL: u8 = 64;
 /// The first byte of an IPv4 header without options: the version, and the length in words.
 const VERSION_AND_LENGTH: u8 = 0x45;
 
+/// Maximum number of connections that wait to be accepted. Each occupies kernel memory.
+const BACKLOG: i32 = 64;
+
 /// Binds a UDP socket to an ephemeral port of `address`, for use with [`receive`].
 pub(crate) fn bind_udp(address: Ipv4Addr) -> io::Result<UdpSocket> {
     let socket = bind(Type::DGRAM, address)?;
@@ -32,7 +38,8 @@ pub(crate) fn bind_udp(address: Ipv4Addr) -> io::Result<UdpSocket> {
 /// Listens on an ephemeral TCP port of `address`.
 pub(crate) fn bind_tcp(address: Ipv4Addr) -> io::Result<TcpListener> {
     let socket = bind(Type::STREAM, address)?;
-    socket.listen(libc::SOMAXCONN)?;
+    tcp::shrink_buffers(&socket)?;
+    socket.listen(BACKLOG)?;
     Ok(socket.into())
 }
 
@@ -121,6 +128,7 @@ impl RawSender {
 fn bind(kind: Type, address: Ipv4Addr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::IPV4, kind.nonblocking(), None)?;
     socket.set_ip_transparent_v4(true)?;
+    socket.bind_device(Some(b"lo"))?;
     socket.bind(&SocketAddrV4::new(address, 0).into())?;
     Ok(socket)
 }

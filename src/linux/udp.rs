@@ -19,6 +19,8 @@ use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, Socket, Type};
 
+use super::arrival;
+
 /// Maximum number of datagrams in one GSO send (`UDP_MAX_SEGMENTS` in linux/udp.h, which Linux 6.9
 /// raised to 128).
 const MAX_GSO_DATAGRAMS: usize = 64;
@@ -33,8 +35,8 @@ const RECEIVE_BATCH_GRO: usize = 8;
 const RECEIVE_BATCH: usize = 32;
 /// Requested size of the socket's send and receive buffers: 10 ms of traffic at 12 Gb/s.
 const SOCKET_BUFFER: usize = 16 << 20;
-/// Buffer size for one control message that holds an `int`.
-const CONTROL_LEN: usize = 32;
+/// Buffer size for one control message, of which that with the arrival interface is the largest.
+const CONTROL_LEN: usize = arrival::CONTROL_LEN;
 /// Offsets in a control message.
 const LEVEL_OFFSET: usize = offset_of!(libc::cmsghdr, cmsg_level);
 const TYPE_OFFSET: usize = offset_of!(libc::cmsghdr, cmsg_type);
@@ -104,6 +106,8 @@ pub(crate) struct SendFailure {
 pub(crate) struct Received {
     /// The source address.
     pub(crate) from: SocketAddr,
+    /// The index of the arrival interface after [`arrival::enable`], and otherwise zero.
+    pub(crate) interface: u32,
     /// Size of each datagram in bytes. The last one may be shorter.
     pub(crate) datagram_size: usize,
 }
@@ -546,6 +550,7 @@ impl ReceiveBuffers {
     pub(crate) fn of(message_size: usize) -> Self {
         let nothing = Received {
             from: SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0),
+            interface: 0,
             datagram_size: 1,
         };
 
@@ -574,6 +579,12 @@ impl ReceiveBuffers {
         (self.received[at], &mut self.data[at])
     }
 
+    /// Returns the metadata and payloads of the first `count` entries.
+    pub(crate) fn entries(&self, count: usize) -> impl Iterator<Item = (Received, &[u8])> {
+        let payloads = self.data.iter().map(Vec::as_slice);
+        self.received.iter().copied().zip(payloads).take(count)
+    }
+
     /// Returns the vector that holds the payload of an entry. The caller may swap it for another.
     pub(crate) fn buffer(&mut self, at: usize) -> &mut Vec<u8> {
         &mut self.data[at]
@@ -589,8 +600,10 @@ impl ReceiveBuffers {
         let datagram_size = gro_size.unwrap_or(len).clamp(1, len.max(1));
 
         self.saw_gro |= datagram_size < len;
+        let control = self.controls[at].0.get(..control_len);
         self.received[at] = Received {
             from: parse_address(&self.addresses[at]),
+            interface: control.and_then(arrival::interface_in).unwrap_or(0),
             datagram_size,
         };
     }

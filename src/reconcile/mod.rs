@@ -10,6 +10,7 @@ mod compatibility;
 pub(crate) mod connectivity;
 mod context;
 pub(crate) mod default_network;
+mod dns_bridges;
 mod dns_gc;
 mod dns_names;
 mod dns_reachability;
@@ -124,6 +125,7 @@ fn follow_names(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
         tasks.spawn(dns_sandboxes::watch(context, dns.clone(), interceptor));
     }
     if has_server {
+        tasks.spawn(dns_bridges::watch(context.docker.clone(), dns.clone()));
         tasks.spawn(dns_reachability::watch(
             dns.clone(),
             context.paths.clone(),

@@ -4,20 +4,17 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use hickory_proto::op::{Header, Query, ResponseCode};
-use hickory_proto::rr::Name;
-use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
+use hickory_proto::op::ResponseCode;
 use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 use tracing::trace;
 
-/// Length of a DNS message header in bytes (RFC 1035, section 4.1.1).
-pub(crate) const HEADER: usize = 12;
+use super::message::{FLAGS, HEADER, RESPONSE, question_of, response_code};
 
 /// Maximum length of a DNS message in bytes (RFC 1035, section 4.2.2).
-const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
+pub(crate) const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
 
 /// The transport of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,7 +132,7 @@ async fn over_tcp(server: SocketAddr, query: &[u8], question: &[u8]) -> io::Resu
     let (outgoing, id) = with_random_id(query);
     write_message(&mut stream, &outgoing).await?;
 
-    let mut response = read_message(&mut stream).await?;
+    let mut response = read_message(&mut stream, MAX_MESSAGE_LEN).await?;
     if !matches_query(&response, id, question) {
         let text = "the response does not match the query";
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
@@ -146,9 +143,17 @@ async fn over_tcp(server: SocketAddr, query: &[u8], question: &[u8]) -> io::Resu
 }
 
 /// Reads one length-prefixed message (RFC 1035, section 4.2.2).
-pub(crate) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
-    let length = stream.read_u16().await?;
-    let mut message = vec![0; usize::from(length)];
+///
+/// # Errors
+/// Fails without reading the message if it is longer than `max_len` bytes.
+pub(crate) async fn read_message(stream: &mut TcpStream, max_len: usize) -> io::Result<Vec<u8>> {
+    let length = usize::from(stream.read_u16().await?);
+    if length > max_len {
+        let text = format!("a message of {length} bytes exceeds the limit of {max_len}");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+    }
+
+    let mut message = vec![0; length];
     stream.read_exact(&mut message).await?;
     Ok(message)
 }
@@ -175,16 +180,10 @@ fn restore_id(response: &mut [u8], query: &[u8]) {
 
 /// Returns whether the response code is anything other than SERVFAIL, REFUSED or NOTIMP.
 pub(crate) fn is_conclusive(message: &[u8]) -> bool {
-    let code = ResponseCode::from_low(message[3] & 0x0f);
     !matches!(
-        code,
+        response_code(message),
         ResponseCode::ServFail | ResponseCode::Refused | ResponseCode::NotImp
     )
-}
-
-/// Returns whether the TC (truncated) bit is set.
-pub(crate) fn is_truncated(response: &[u8]) -> bool {
-    response[2] & 0x02 != 0
 }
 
 /// Returns whether a message is the response to the query with this ID and question.
@@ -193,34 +192,13 @@ fn matches_query(response: &[u8], id: [u8; 2], question: &[u8]) -> bool {
         return false;
     }
 
-    let is_response = response[2] & 0x80 != 0;
+    let is_response = response[FLAGS] & RESPONSE != 0;
     if !is_response || response[..2] != id {
         return false;
     }
 
     // A server that cannot parse a query omits the question from its response.
     question_of(response).is_none_or(|echoed| echoed.eq_ignore_ascii_case(question))
-}
-
-/// Returns the raw question section, if it holds exactly one valid, uncompressed question.
-pub(crate) fn question_of(message: &[u8]) -> Option<&[u8]> {
-    let mut decoder = BinDecoder::new(message);
-    let header = Header::read(&mut decoder).ok()?;
-    if header.counts.queries != 1 {
-        return None;
-    }
-
-    let question = Query::read(&mut decoder).ok()?;
-    let written = message.get(HEADER..decoder.index())?;
-    is_uncompressed(written, &question.name).then_some(written)
-}
-
-/// Returns whether a raw question spells out `name` in full. A compression pointer would change its
-/// meaning when the question is copied into another message.
-pub(crate) fn is_uncompressed(question: &[u8], name: &Name) -> bool {
-    let name: usize = name.iter().map(|label| label.len() + 1).sum();
-    // One byte for the root label, and four for QTYPE and QCLASS.
-    question.len() == name + 1 + 4
 }
 
 /// Runs the response checks on arbitrary input, for [`crate::fuzz`].

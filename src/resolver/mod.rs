@@ -5,6 +5,7 @@
 
 pub(crate) mod client;
 mod files;
+pub(crate) mod message;
 mod servers;
 
 use std::collections::BTreeSet;

@@ -8,6 +8,7 @@ use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 
 use super::client::{self, Transport};
+use super::message::{Record, answers, is_truncated, response_code};
 
 /// Per-server timeout for each pass. The short first pass skips dead servers quickly. The second
 /// gives slow servers glibc's default of 5 s.
@@ -77,7 +78,7 @@ async fn query_records(
     let over_udp = client::send_query(servers, &query, Transport::Udp, timeouts, |_| ()).await;
     let (server, mut response) = over_udp.ok()?;
 
-    if client::is_truncated(&response) {
+    if is_truncated(&response) {
         let over_tcp =
             client::send_query(&[server], &query, Transport::Tcp, timeouts, |_| ()).await;
         // If the TCP query fails, use the addresses in the truncated response.
@@ -93,21 +94,15 @@ async fn query_records(
 
 /// Returns the outcome that a response conveys, or `None` if it is too truncated to tell.
 fn parse_response(server: SocketAddr, response: &[u8]) -> Option<Lookup> {
-    let message = match Message::from_vec(response) {
-        Ok(message) => message,
-        Err(error) => return Some(Lookup::Refused(format!("{server}: {error}"))),
+    let Some(answers) = answers(response) else {
+        return Some(Lookup::Refused(format!("{server}: malformed response")));
     };
+    let addresses: BTreeSet<IpAddr> = answers.iter().filter_map(Record::address).collect();
 
-    let addresses: BTreeSet<IpAddr> = message
-        .answers
-        .iter()
-        .filter_map(|record| record.data.ip_addr())
-        .collect();
-
-    match message.metadata.response_code {
+    match response_code(response) {
         ResponseCode::NoError if !addresses.is_empty() => Some(Lookup::Found(addresses)),
         // Truncation may have removed all addresses.
-        _ if message.metadata.truncation => None,
+        _ if is_truncated(response) => None,
         ResponseCode::NoError | ResponseCode::NXDomain => Some(Lookup::NotFound),
         code => Some(Lookup::Refused(format!("{server}: {code}"))),
     }

@@ -103,7 +103,9 @@ async fn truncated_response_is_used_if_tcp_is_refused() {
     };
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            if let Ok(mut message) = client::read_message(&mut stream).await {
+            if let Ok(mut message) =
+                client::read_message(&mut stream, client::MAX_MESSAGE_LEN).await
+            {
                 // A response with the code REFUSED.
                 message[2..4].copy_from_slice(&[0x81, 0x85]);
                 let _ = client::write_message(&mut stream, &message).await;

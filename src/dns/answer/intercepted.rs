@@ -1,25 +1,27 @@
 //! Answers the queries that a container sends to Docker's embedded DNS server.
 //!
 //! The responses are those that Docker would give if all containers were on one host (moby,
-//! `daemon/libnetwork/resolver.go` and `sandbox.go`), but with the zone's short TTL. Only names
-//! that exist are answered. Every other query is left to Docker, including malformed ones.
+//! `daemon/libnetwork/resolver.go` and `sandbox.go`), but they have the zone's short TTL, and
+//! `NAME.NETWORK` wins over an alias. Only names that exist are answered. Every other query is left
+//! to Docker, including malformed ones.
 
 use std::iter;
 use std::net::IpAddr;
 
-use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, RecordType};
 use rand::seq::SliceRandom;
 
 use super::reply::{Data, Reply};
-use super::request::{ClientEdns, QueryError, Request};
+use super::request::{ClientEdns, Parsed, QueryError, Request};
 use super::{Lookup, MAX_UDP_SIZE, Outcome, QueryKind, Scratch, Zone, keep_family, size_limit};
 use crate::common::lookup::is_short_id;
 use crate::common::types::{DnsName, SegmentId};
 use crate::dns::acl::Client;
 use crate::dns::sandbox::{Sandbox, SandboxNetwork};
 use crate::dns::table::{Entry, tree_key};
-use crate::resolver::client::{HEADER, Transport, question_of};
+use crate::resolver::client::Transport;
+use crate::resolver::message::{Record, TYPE_AND_CLASS_LEN, answers, question_of};
 
 /// The TTL in seconds of Docker's own answers, which tells them from forwarded ones (`respTTL`).
 const DOCKER_TTL: u32 = 600;
@@ -41,7 +43,7 @@ pub(in crate::dns) enum Interception {
 /// An intercepted query.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::dns) struct Intercepted<'a> {
-    pub(in crate::dns) query: &'a [u8],
+    pub(in crate::dns) query: &'a Parsed<'a>,
     pub(in crate::dns) transport: Transport,
     /// Docker's own addresses for the name, after an [`Interception::Probe`].
     pub(in crate::dns) from_docker: Option<&'a [IpAddr]>,
@@ -50,8 +52,7 @@ pub(in crate::dns) struct Intercepted<'a> {
 /// Returns an A query for the name in `query`.
 pub(in crate::dns) fn probe(query: &[u8]) -> Option<Vec<u8>> {
     let question = question_of(query)?;
-    // The question ends with its type and class.
-    let name = &question[..question.len() - 4];
+    let name = &question[..question.len() - TYPE_AND_CLASS_LEN];
 
     // The ID and the flags are followed by the four counts, of which only the first is not zero.
     let mut probe = query[..4].to_vec();
@@ -63,11 +64,9 @@ pub(in crate::dns) fn probe(query: &[u8]) -> Option<Vec<u8>> {
 
 /// Returns the addresses in Docker's response to a [`probe`], unless Docker has forwarded it.
 pub(in crate::dns) fn addresses_from_docker(response: &[u8]) -> Vec<IpAddr> {
-    let Ok(message) = Message::from_vec(response) else {
-        return Vec::new();
-    };
-    let own = message.answers.iter().filter(|a| a.ttl == DOCKER_TTL);
-    own.filter_map(|answer| answer.data.ip_addr()).collect()
+    let answers = answers(response).unwrap_or_default();
+    let own = answers.iter().filter(|answer| answer.ttl == DOCKER_TTL);
+    own.filter_map(Record::address).collect()
 }
 
 impl Zone {
@@ -81,18 +80,14 @@ impl Zone {
         let Intercepted {
             query, transport, ..
         } = intercepted;
-        if query.len() < HEADER {
-            return Interception::Ignore;
-        }
-
-        let request = match Request::read(query) {
+        let request = match &query.request {
             Ok(request) => request,
             Err(QueryError::NotAQuery) => return Interception::Ignore,
             Err(QueryError::Refused(_)) => return Interception::Pass(QueryKind::Other),
         };
         let question = &request.question;
         let kind = QueryKind::of(question.query_type);
-        let Ok(edns) = request.read_rest() else {
+        let Ok(edns) = request.edns else {
             return Interception::Pass(kind);
         };
 
@@ -101,12 +96,11 @@ impl Zone {
             let Some(name) = self.reverse_name(address, sandbox) else {
                 return Interception::Pass(kind);
             };
-            self.write_like_docker(&request, edns, transport, Some(&name), scratch);
+            self.write_like_docker(request, edns, transport, Some(&name), scratch);
             return Interception::Reply(kind, Outcome::Found);
         }
 
         // A name in the domain gets the same response as from the server.
-        scratch.addresses.clear();
         let client = Client::Sandbox(sandbox);
         if lookup == Some(Lookup::Name)
             && self
@@ -115,11 +109,11 @@ impl Zone {
         {
             keep_family(&mut scratch.addresses, question.query_type);
             let result = super::LookupResult::Addresses;
-            let outcome = self.write_reply(&request, edns, transport, result, scratch);
+            let outcome = self.write_reply(request, edns, transport, result, scratch);
             return Interception::Reply(kind, outcome);
         }
 
-        self.intercept_name(intercepted, &request, edns, sandbox, scratch)
+        self.intercept_name(intercepted, request, edns, sandbox, scratch)
     }
 
     /// Returns whether the sandbox's own container has been registered. Until then, an answer could
@@ -150,14 +144,21 @@ impl Zone {
         let Some(name) = text_of(&question.name) else {
             return Interception::Pass(kind);
         };
-        let addresses = self.search(&name, sandbox);
+
+        // Anybody can choose an alias with dots, so it must not replace a name on another network.
+        let mut is_contested = sandbox.other_names.may_contain(&name);
+        let mut addresses = self.search_qualified(&name, sandbox);
+        if addresses.is_empty() {
+            addresses = self.search_unqualified(&name, sandbox);
+            is_contested |= splits(&name).any(|(name, _)| sandbox.other_names.may_contain(name));
+        }
         if addresses.is_empty() {
             return Interception::Pass(kind);
         }
 
         // If Docker has an address that we lack, it prefers another network, or knows of a local
         // container that we have not seen yet.
-        if !self.knows_container_of(sandbox) || sandbox.other_names.may_contain(&name) {
+        if !self.knows_container_of(sandbox) || is_contested {
             let Some(from_docker) = intercepted.from_docker else {
                 return Interception::Probe;
             };
@@ -180,40 +181,52 @@ impl Zone {
         Interception::Reply(kind, Outcome::Found)
     }
 
-    /// Returns the addresses of `name` on the first network that has it.
-    fn search(&self, name: &str, sandbox: &Sandbox) -> Vec<IpAddr> {
-        // Both parts of NAME.NETWORK can contain dots. The longest NAME is tried first.
-        let splits = name
-            .rmatch_indices('.')
-            .map(|(dot, _)| (&name[..dot], Some(&name[dot + 1..])));
+    /// Returns the addresses of `name` if it has the form `NAME.NETWORK`.
+    fn search_qualified(&self, name: &str, sandbox: &Sandbox) -> Vec<IpAddr> {
+        for (name, network_name) in splits(name) {
+            let networks = sandbox.networks.iter();
+            let named = networks.filter(|network| network.name.as_deref() == Some(network_name));
 
-        for (name, network_name) in iter::once((name, None)).chain(splits) {
-            let is_searched = |network: &&SandboxNetwork| {
-                network_name.is_none() || network.name.as_deref() == network_name
-            };
-            let networks = sandbox.networks.iter().filter(is_searched);
-
-            // The links of all networks come first, and a link hides a container of its name.
-            let linked = networks
-                .clone()
-                .filter_map(|network| Some((network.links.get(name)?.as_str(), network)));
-            let direct = networks
-                .filter(|network| !network.links.contains_key(name))
-                .map(|network| (name, network));
-
-            for (name, network) in linked.chain(direct) {
-                let addresses = self.addresses_on(name, Some(&network.segment));
-                if !addresses.is_empty() {
-                    return addresses;
-                }
+            let addresses = self.search(name, named);
+            if !addresses.is_empty() {
+                return addresses;
             }
         }
+        Vec::new()
+    }
+
+    /// Returns the addresses of `name` as a whole.
+    fn search_unqualified(&self, name: &str, sandbox: &Sandbox) -> Vec<IpAddr> {
+        let addresses = self.search(name, sandbox.networks.iter());
 
         // The names of `weave dns-add` are on no segment. They must not hide external ones.
-        if name.contains('.') {
-            return Vec::new();
+        if !addresses.is_empty() || name.contains('.') {
+            return addresses;
         }
         self.addresses_on(name, None)
+    }
+
+    /// Returns the addresses of `name` on the first of `networks` that has it.
+    fn search<'a>(
+        &self,
+        name: &'a str,
+        networks: impl Iterator<Item = &'a SandboxNetwork> + Clone,
+    ) -> Vec<IpAddr> {
+        // The links of all networks come first, and a link hides a container of its name.
+        let linked = networks
+            .clone()
+            .filter_map(|network| Some((network.links.get(name)?.as_str(), network)));
+        let direct = networks
+            .filter(|network| !network.links.contains_key(name))
+            .map(|network| (name, network));
+
+        for (name, network) in linked.chain(direct) {
+            let addresses = self.addresses_on(name, Some(&network.segment));
+            if !addresses.is_empty() {
+                return addresses;
+            }
+        }
+        Vec::new()
     }
 
     /// Returns the addresses that have `name` as a container name, an alias, a hostname or an ID.
@@ -305,6 +318,13 @@ impl Zone {
     }
 }
 
+/// Returns the ways to read `name` as `NAME.NETWORK`, with the shortest `NAME` first. Both parts
+/// can contain dots.
+fn splits(name: &str) -> impl Iterator<Item = (&str, &str)> {
+    let dots = name.match_indices('.');
+    dots.map(|(dot, _)| (&name[..dot], &name[dot + 1..]))
+}
+
 /// Returns a name as text in its original case, unless no container could have it.
 fn text_of(name: &Name) -> Option<String> {
     let mut labels = Vec::new();
@@ -322,7 +342,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
     use std::sync::Arc;
 
-    use hickory_proto::op::{MessageType, OpCode, Query};
+    use hickory_proto::op::{Message, MessageType, OpCode, Query};
     use proptest::prelude::*;
 
     use super::*;
@@ -336,12 +356,19 @@ mod tests {
     const REMOTE: u8 = 2;
 
     /// The containers as host, ID, segment, names and addresses. The first name is the container's.
-    const CONTAINERS: [(u8, &str, &str, &str, &str); 7] = [
+    const CONTAINERS: [(u8, &str, &str, &str, &str); 8] = [
         (LOCAL, "0000000000a1", "web", "shop-1 shop", "10.1.0.1"),
         (REMOTE, "0000000000b1", "web", "shop-1 shop", "10.1.0.2"),
         (REMOTE, "0000000000b2", "web", "db a.b", "10.1.0.3 fd00::3"),
         (REMOTE, "0000000000b3", "my.data", "store db", "10.2.0.1"),
         (REMOTE, "0000000000b4", "secret", "vault", "10.3.0.1"),
+        (
+            REMOTE,
+            "0000000000b5",
+            "web",
+            "rival store.my.data",
+            "10.1.0.9",
+        ),
         (REMOTE, "+printer", "", "printer", "192.0.2.1"),
         (REMOTE, "+example.org", "", "example.org", "192.0.2.2"),
     ];
@@ -414,8 +441,9 @@ mod tests {
 
     /// Returns the sorted answers to `NAME [TYPE]`, or what happens instead.
     fn ask(zone: &Zone, sandbox: &Sandbox, question: &str, docker: Option<&[IpAddr]>) -> String {
+        let query = query(question);
         let intercepted = Intercepted {
-            query: &query(question),
+            query: &Parsed::new(&query),
             transport: Transport::Udp,
             from_docker: docker,
         };
@@ -483,6 +511,21 @@ mod tests {
     }
 
     #[test]
+    fn a_name_on_a_network_wins_over_an_alias() {
+        let (zone, name) = (complete_zone(), "store.my.data");
+        let on_both = sandbox(&["web", "my.data"]);
+        assert_eq!(ask(&zone, &on_both, name, None), "10.2.0.1");
+
+        let mut on_web = sandbox(&["web"]);
+        assert_eq!(ask(&zone, &on_web, name, None), "10.1.0.9");
+
+        // The network may also be one that is left to Docker.
+        let names = Arc::new(BTreeSet::from(["store".to_owned()]));
+        on_web.other_names = OtherNames::Within(vec![names]);
+        assert_eq!(ask(&zone, &on_web, name, None), "probe");
+    }
+
+    #[test]
     fn a_link_replaces_the_name() {
         let (zone, mut sandbox) = (complete_zone(), sandbox(&["web"]));
         for (alias, target) in [("db", "shop-1"), ("sql", "db"), ("shop", "gone")] {
@@ -531,7 +574,7 @@ mod tests {
             bytes.truncate(length);
 
             let intercepted = Intercepted {
-                query: &bytes,
+                query: &Parsed::new(&bytes),
                 transport: Transport::Udp,
                 from_docker: None,
             };

@@ -1,6 +1,6 @@
 //! Sans-IO query handling.
 //!
-//! [`Zone::answer`] takes a query and its source address, and either writes a response or decides
+//! [`Zone::answer`] takes a parsed query and its source, and either writes a response or decides
 //! that the query must be forwarded, held or dropped.
 
 pub(super) mod intercepted;
@@ -19,11 +19,12 @@ use rand_chacha::ChaCha8Rng;
 pub(super) use self::reply::error_reply;
 use self::reply::{Data, Reply};
 use self::request::{ClientEdns, QueryError, Request};
-use super::acl::{Acl, Client, Origin};
+pub(super) use self::request::{MAX_QUERY_SIZE, Parsed};
+use super::acl::{Acl, Client, Origin, Source};
 use super::local::{AddedName, Local, LocalContainer};
 use super::table::{Table, tree_key};
 use crate::common::types::DnsName;
-use crate::resolver::client::{HEADER, Transport};
+use crate::resolver::client::Transport;
 
 /// Maximum UDP response size in bytes for clients without EDNS (RFC 1035, section 4.2.1).
 const MAX_PLAIN_UDP_SIZE: u16 = 512;
@@ -157,25 +158,25 @@ impl Zone {
     /// Handles a query from `source`. Any response is appended to `scratch.out`.
     pub(super) fn answer(
         &self,
-        query: &[u8],
-        source: IpAddr,
+        query: &Parsed<'_>,
+        source: Source,
         transport: Transport,
         scratch: &mut Scratch,
     ) -> Decision {
-        if query.len() < HEADER {
+        let origin = self.acl.origin(source);
+        if origin == Origin::Internal || matches!(query.request, Err(QueryError::NotAQuery)) {
             return Decision::Ignore;
         }
 
         // An external address gets no response, not even an error. It may yet turn out to be that
         // of a container that Docker has not reported.
-        let origin = self.acl.origin(source);
         if origin == Origin::Foreign {
             return Decision::Wait;
         }
 
-        let request = match Request::read(query) {
+        let request = match &query.request {
             Ok(request) => request,
-            Err(error) => return refuse(query, error, scratch),
+            Err(error) => return refuse(query.bytes, *error, scratch),
         };
         let question = &request.question;
         let kind = QueryKind::of(question.query_type);
@@ -195,12 +196,12 @@ impl Zone {
             return Decision::Forward(kind);
         };
 
-        // The response is authoritative from here on, so validate the rest of the query.
-        let edns = match request.read_rest() {
+        // The response is authoritative from here on, so the rest of the query must be valid.
+        let edns = match request.edns {
             Ok(edns) => edns,
-            Err(error) => return refuse(query, error, scratch),
+            Err(error) => return refuse(query.bytes, error, scratch),
         };
-        let outcome = self.write_reply(&request, edns, transport, result, scratch);
+        let outcome = self.write_reply(request, edns, transport, result, scratch);
         Decision::Reply(kind, outcome)
     }
 
@@ -251,8 +252,6 @@ impl Zone {
         scratch: &mut Scratch,
     ) -> Option<LookupResult<'_>> {
         let Scratch { key, addresses, .. } = scratch;
-        addresses.clear();
-
         if !self.table.find(key, client, addresses) {
             // An upstream server may know a single-label name.
             if lookup == Lookup::Short {

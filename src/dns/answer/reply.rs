@@ -7,9 +7,12 @@ use std::net::IpAddr;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 
-use super::request::{ClientEdns, Request};
+use super::request::{ClientEdns, DNSSEC_OK, Request};
 use crate::common::types::DnsName;
-use crate::resolver::client::{HEADER, question_of};
+use crate::resolver::message::{
+    ADDITIONAL_COUNT, ANSWER_COUNT, FLAGS, HEADER, QUESTION_COUNT, RESPONSE, RESPONSE_CODE,
+    TRUNCATED, question_of,
+};
 
 /// The Internet class.
 const CLASS_IN: u16 = 1;
@@ -17,18 +20,9 @@ const CLASS_IN: u16 = 1;
 /// A compression pointer to the question's name, which directly follows the header.
 const QUESTION_POINTER: [u8; 2] = [0xc0, HEADER as u8];
 
-/// Offsets of the header's fields (RFC 1035, section 4.1.1).
-const FLAGS: usize = 2;
-const RESPONSE_CODE: usize = 3;
-const QUESTION_COUNT: usize = 4;
-const ANSWER_COUNT: usize = 6;
-const ADDITIONAL_COUNT: usize = 10;
-
 /// Flags in the third byte of the header.
-const RESPONSE: u8 = 0x80;
 const OPCODE_MASK: u8 = 0x78;
 const AUTHORITATIVE: u8 = 0x04;
-const TRUNCATED: u8 = 0x02;
 const RECURSION_DESIRED: u8 = 0x01;
 
 /// A flag in the fourth byte of the header.
@@ -36,9 +30,6 @@ const RECURSION_AVAILABLE: u8 = 0x80;
 
 /// Size in bytes of an OPT record without options (RFC 6891, section 6.1.2).
 const EDNS_SIZE: usize = 11;
-
-/// The DO bit in the flags of an OPT record (RFC 3225, section 3).
-const DNSSEC_OK: u16 = 0x8000;
 
 /// The RDATA of an answer record.
 #[derive(Debug, Clone, Copy)]

@@ -1,23 +1,41 @@
-//! Query parsing.
+//! Query parsing, which needs no lock.
 //!
-//! The header and question are parsed first. The rest is only validated if this server answers the
-//! query itself.
+//! Only the header, the question and one OPT record are read, so the work for a query is small
+//! whatever it contains. The library sees just the header and a question that has been validated.
 
-use hickory_proto::op::{Header, Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::DNSClass;
-use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
+use hickory_proto::op::{Header, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::rr::{DNSClass, RecordType};
+use hickory_proto::serialize::binary::BinDecodable;
 
-use crate::resolver::client::{HEADER, is_uncompressed};
+use crate::resolver::message::{HEADER, Record, question_of};
+
+/// Maximum size of a query in bytes, over UDP and TCP. The longest question with an OPT record and
+/// padding takes 384 (RFC 8467, section 4.1), and Docker reads only 512 over UDP.
+pub(in crate::dns) const MAX_QUERY_SIZE: usize = 1024;
+
+/// The DO bit in the flags of an OPT record (RFC 3225, section 3).
+pub(super) const DNSSEC_OK: u16 = 0x8000;
+
+const MALFORMED: QueryError = QueryError::Refused(ResponseCode::FormErr);
+
+/// A message from a client, and the query in it.
+#[derive(Debug)]
+pub(in crate::dns) struct Parsed<'a> {
+    pub(in crate::dns) bytes: &'a [u8],
+    pub(super) request: Result<Request<'a>, QueryError>,
+}
 
 /// A query with one question.
 #[derive(Debug)]
 pub(super) struct Request<'a> {
     /// The whole message.
     pub(super) bytes: &'a [u8],
-    header: Header,
     pub(super) question: Query,
     /// The raw bytes of the question.
     pub(super) raw_question: &'a [u8],
+    /// The client's EDNS parameters, or an error if the query has any other record. Such a query
+    /// can still be passed on.
+    pub(super) edns: Result<Option<ClientEdns>, QueryError>,
 }
 
 /// Why a query was rejected.
@@ -37,12 +55,19 @@ pub(super) struct ClientEdns {
     pub(super) dnssec_ok: bool,
 }
 
-impl<'a> Request<'a> {
-    /// Parses a query up to the end of its question.
-    pub(super) fn read(bytes: &'a [u8]) -> Result<Self, QueryError> {
-        let mut decoder = BinDecoder::new(bytes);
+impl<'a> Parsed<'a> {
+    /// Parses a message.
+    pub(in crate::dns) fn new(bytes: &'a [u8]) -> Self {
+        Self {
+            bytes,
+            request: Request::read(bytes),
+        }
+    }
+}
 
-        let Ok(header) = Header::read(&mut decoder) else {
+impl<'a> Request<'a> {
+    fn read(bytes: &'a [u8]) -> Result<Self, QueryError> {
+        let Some(Ok(header)) = bytes.get(..HEADER).map(Header::from_bytes) else {
             return Err(QueryError::NotAQuery);
         };
         // Responding to a response could start an endless exchange with another server.
@@ -52,45 +77,44 @@ impl<'a> Request<'a> {
         if header.metadata.op_code != OpCode::Query {
             return Err(QueryError::Refused(ResponseCode::NotImp));
         }
-        if header.counts.queries != 1 {
-            return Err(QueryError::Refused(ResponseCode::FormErr));
+        if bytes.len() > MAX_QUERY_SIZE {
+            return Err(MALFORMED);
         }
 
-        let Ok(question) = Query::read(&mut decoder) else {
-            return Err(QueryError::Refused(ResponseCode::FormErr));
-        };
+        let raw_question = question_of(bytes).ok_or(MALFORMED)?;
+        let question = Query::from_bytes(raw_question).map_err(|_| MALFORMED)?;
         if question.query_class != DNSClass::IN {
             return Err(QueryError::Refused(ResponseCode::Refused));
         }
 
+        let counts = &header.counts;
+        let edns = match (counts.answers, counts.authorities, counts.additionals) {
+            (0, 0, 0) => Ok(None),
+            (0, 0, 1) => ClientEdns::read(&bytes[HEADER + raw_question.len()..]).map(Some),
+            _ => Err(MALFORMED),
+        };
         Ok(Self {
             bytes,
-            header,
             question,
-            raw_question: &bytes[HEADER..decoder.index()],
+            raw_question,
+            edns,
         })
     }
+}
 
-    /// Validates the rest of the query, and returns its EDNS parameters.
-    ///
-    /// Compressed questions are rejected, because they cannot be copied into the response.
-    pub(super) fn read_rest(&self) -> Result<Option<ClientEdns>, QueryError> {
-        let malformed = QueryError::Refused(ResponseCode::FormErr);
-        if !is_uncompressed(self.raw_question, &self.question.name) {
-            return Err(malformed);
+impl ClientEdns {
+    /// Reads an OPT record without its options (RFC 6891, section 6.1.2).
+    fn read(mut bytes: &[u8]) -> Result<Self, QueryError> {
+        let record = Record::take(&mut bytes).ok_or(MALFORMED)?;
+        if record.kind != RecordType::OPT {
+            return Err(MALFORMED);
         }
 
-        // A query that ends with its question needs no second parse.
-        let counts = &self.header.counts;
-        if counts.answers == 0 && counts.authorities == 0 && counts.additionals == 0 {
-            return Ok(None);
-        }
-
-        let message = Message::from_vec(self.bytes).map_err(|_| malformed)?;
-        Ok(message.edns.map(|edns| ClientEdns {
-            max_payload: edns.max_payload(),
-            version: edns.version(),
-            dnssec_ok: edns.flags().dnssec_ok,
-        }))
+        let [_extended_code, version, flags @ ..] = record.ttl.to_be_bytes();
+        Ok(Self {
+            max_payload: record.class,
+            version,
+            dnssec_ok: u16::from_be_bytes(flags) & DNSSEC_OK != 0,
+        })
     }
 }

@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode};
-use hickory_proto::rr::Record;
+use hickory_proto::rr::{RData, Record};
 use proptest::prelude::*;
 
 use super::*;
@@ -40,6 +40,7 @@ fn zone() -> Zone {
     };
     table.handle_registrations(BTreeMap::from([("c1".to_owned(), Some(registration))]));
     let mut zone = Zone::new(domain(), 1, table);
+    zone.acl.is_internal = [(Source::TEST_INTERFACE, false)].into();
     zone.acl.own = [HOST.into()].into();
     zone.acl.bridges = vec!["172.18.0.0/16".parse().unwrap()];
     for (address, segment) in [(ON_WEB, "web"), (ON_DB, "db")] {
@@ -66,7 +67,8 @@ fn decision(message: &Message, source: [u8; 4], transport: Transport) -> Decisio
 /// Returns the decision for a query and the response bytes, if any.
 fn handle(query: &[u8], source: [u8; 4], transport: Transport) -> (Decision, Vec<u8>) {
     let mut scratch = Scratch::new([1; 32]);
-    let decision = zone().answer(query, source.into(), transport, &mut scratch);
+    let (query, source) = (Parsed::new(query), Source::for_test(source));
+    let decision = zone().answer(&query, source, transport, &mut scratch);
     (decision, scratch.out)
 }
 
@@ -187,11 +189,12 @@ fn local_addresses_come_first_and_all_in_random_order() {
         zone.table.handle_mesh_event(event);
     }
     let message = query("many.weave.local.", RecordType::A).to_vec().unwrap();
+    let (message, host) = (Parsed::new(&message), Source::for_test(HOST));
     let mut scratch = Scratch::new([7; 32]);
     let mut first = BTreeSet::new();
     for _ in 0..100 {
         scratch.out.clear();
-        let decision = zone.answer(&message, HOST.into(), Transport::Tcp, &mut scratch);
+        let decision = zone.answer(&message, host, Transport::Tcp, &mut scratch);
         assert_eq!(decision, Decision::Reply(QueryKind::A, Outcome::Found));
         let answers = Message::from_vec(&scratch.out).unwrap().answers;
         let remote = |record: &Record| record.data.to_string().starts_with("10.8.");
@@ -236,6 +239,26 @@ fn malformed_queries_are_rejected_and_responses_ignored() {
         code(&|q| q.splice(12.., [0xc0, 12, 0, 1, 0, 1]).for_each(drop)),
         low(ResponseCode::FormErr)
     );
+}
+
+#[test]
+fn only_a_small_query_with_at_most_an_opt_record_is_answered() {
+    let refused = Decision::Reply(QueryKind::Other, Outcome::Refused);
+    let with_record = |name| {
+        let mut message = query(name, RecordType::A);
+        let data = RData::A("192.0.2.1".parse().unwrap());
+        message.add_additional(Record::from_rdata(Name::root(), 1, data));
+        decision(&message, HOST, Transport::Tcp)
+    };
+    assert_eq!(with_record("foo.weave.local."), refused);
+    assert_eq!(with_record("example.org."), Decision::Forward(QueryKind::A));
+
+    let found = Decision::Reply(QueryKind::A, Outcome::Found);
+    let mut padded = query("foo.weave.local.", RecordType::A).to_vec().unwrap();
+    for (size, expected) in [(MAX_QUERY_SIZE, found), (MAX_QUERY_SIZE + 1, refused)] {
+        padded.resize(size, 0);
+        assert_eq!(handle(&padded, HOST, Transport::Udp).0, expected);
+    }
 }
 
 proptest! {

@@ -282,7 +282,7 @@ async fn renew_lease(context: &Context, path: &Path, redirect: &Redirect) {
 
             // Queries need the zone, so the lease must expire if its lock is stuck.
             if !context.shared.read(|_| redirect.renew()) {
-                debug!("the container has removed the rules for DNS; restoring them");
+                debug!("the lease was not renewed; restoring the rules for DNS");
                 return;
             }
         }

@@ -21,6 +21,7 @@ use socket2::{Domain, Socket, Type};
 use thiserror::Error;
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::sync::Mutex;
 
 use crate::common::task::blocking;
 use crate::linux::netns::NetNs;
@@ -31,7 +32,7 @@ use crate::linux::nftables::{
 };
 use crate::linux::transparent::{self, Addresses, IP_HEADER_LEN, RawSender};
 use crate::resolver::DNS_PORT;
-use crate::resolver::client::{read_message, write_message};
+use crate::resolver::client::{MAX_MESSAGE_LEN, read_message, write_message};
 
 /// Interval at which [`Redirect::renew`] must be called.
 pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
@@ -77,6 +78,8 @@ pub(super) struct Redirect {
     tcp: TcpListener,
     raw: RawSender,
     ports: Ports,
+    /// Held while a socket is opened, which takes one of the threads that all sandboxes share.
+    opening: Mutex<()>,
 }
 
 /// The ports of the daemon's sockets in a sandbox.
@@ -115,12 +118,13 @@ impl Redirect {
             .map_err(RedirectError::Rules)
     }
 
-    /// Renews the lease. Returns `false` if the container has removed or replaced the table.
+    /// Renews the lease. Returns `false` if the packet has not met our rule, as when the container
+    /// has removed or replaced the table.
     pub(super) fn renew(&self) -> bool {
-        // Our rule drops the packet, so it is sent only if that rule is missing.
+        // Our rule drops the packet, which the kernel reports as `EPERM`.
         let (address, payload) = (*DOCKER.ip(), self.ports.to_bytes());
         let sent = self.raw.send(address, address, RENEWAL_PROTOCOL, &payload);
-        sent.is_err()
+        sent.is_err_and(|error| error.raw_os_error() == Some(libc::EPERM))
     }
 
     /// Receives a datagram, and returns its length and addresses.
@@ -161,7 +165,7 @@ impl Redirect {
 
         let mut stream = socket.connect(SocketAddr::V4(DOCKER)).await?;
         write_message(&mut stream, query).await?;
-        read_message(&mut stream).await
+        read_message(&mut stream, MAX_MESSAGE_LEN).await
     }
 
     /// Sends a query without EDNS to Docker over UDP, and returns its response. There is no
@@ -192,6 +196,7 @@ impl Redirect {
             tcp,
             raw: RawSender::open()?,
             ports,
+            opening: Mutex::default(),
         })
     }
 
@@ -200,6 +205,7 @@ impl Redirect {
         let namespace = self.namespace.clone();
         let open = move || Socket::new(Domain::IPV4, kind.nonblocking(), None);
 
+        let _opening = self.opening.lock().await;
         let socket = blocking(move || namespace.run(open)).await??;
         socket.bind(&SocketAddrV4::new(*DOCKER.ip(), 0).into())?;
         Ok(socket)

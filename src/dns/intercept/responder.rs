@@ -1,7 +1,8 @@
 //! Serves the queries of one sandbox.
 //!
-//! All work for a sandbox happens in one task with limits of its own, so a container that floods or
-//! stalls its queries delays only itself.
+//! All work for a sandbox happens in one task with limits of its own. The tasks share a thread and
+//! take turns after each query, whose cost is bounded. A container that floods or stalls its
+//! queries therefore delays another one by only a few queries' time.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, trace};
@@ -19,14 +20,11 @@ use tracing::{debug, trace};
 use super::redirect::Redirect;
 use crate::dns::Shared;
 use crate::dns::answer::intercepted::{self, Intercepted, Interception};
-use crate::dns::answer::{Outcome, QueryKind, Scratch};
+use crate::dns::answer::{MAX_QUERY_SIZE, Outcome, Parsed, QueryKind, Scratch};
 use crate::dns::counters::IGNORED;
 use crate::dns::sandbox::Sandboxes;
 use crate::linux::transparent::Addresses;
 use crate::resolver::client::{Transport, read_message, write_message};
-
-/// Size of the receive buffer in bytes. Docker reads only 512.
-const MAX_QUERY_SIZE: usize = 1024;
 
 /// Maximum number of UDP queries that wait for a probe. Further ones are dropped.
 const MAX_PROBES: usize = 64;
@@ -136,12 +134,13 @@ impl Responder<'_> {
     }
 
     async fn serve_connections(self) {
+        let turn = Mutex::new(());
         let mut connections = FuturesUnordered::new();
         loop {
             tokio::select! {
                 accepted = self.redirect.accept(), if connections.len() < MAX_CONNECTIONS => {
                     match accepted {
-                        Ok(stream) => connections.push(self.serve_connection(stream)),
+                        Ok(stream) => connections.push(self.serve_connection(stream, &turn)),
                         Err(error) => {
                             debug!(%error, "cannot accept a DNS connection");
                             sleep(ERROR_DELAY).await;
@@ -155,13 +154,15 @@ impl Responder<'_> {
         }
     }
 
-    async fn serve_connection(self, mut stream: TcpStream) -> io::Result<()> {
+    /// Serves a connection. All connections of the sandbox share `turn`.
+    async fn serve_connection(self, mut stream: TcpStream, turn: &Mutex<()>) -> io::Result<()> {
         // The responses to pipelined queries must not wait for each other's acknowledgements.
         stream.set_nodelay(true)?;
         let mut scratch = Scratch::new(rand::random());
 
         loop {
-            let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
+            take_turn(turn).await;
+            let query = timeout(IDLE_TIMEOUT, read_message(&mut stream, MAX_QUERY_SIZE)).await??;
 
             let mut decision = self.decide(&query, Transport::Tcp, None, &mut scratch);
             if decision == Interception::Probe {
@@ -179,7 +180,6 @@ impl Responder<'_> {
                 Interception::Probe | Interception::Ignore => return Ok(()),
             }
             timeout(IDLE_TIMEOUT, write_message(&mut stream, &scratch.out)).await??;
-            yield_now().await;
         }
     }
 
@@ -193,7 +193,7 @@ impl Responder<'_> {
     ) -> Interception {
         let started = Instant::now();
         let intercepted = Intercepted {
-            query,
+            query: &Parsed::new(query),
             transport,
             from_docker,
         };
@@ -271,4 +271,10 @@ impl Responder<'_> {
             }
         }
     }
+}
+
+/// Lets the other sandboxes run, so that more connections give a container no more of the thread.
+async fn take_turn(turn: &Mutex<()>) {
+    let _turn = turn.lock().await;
+    yield_now().await;
 }

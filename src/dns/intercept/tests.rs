@@ -16,6 +16,7 @@ use crate::common::types::SegmentId;
 use crate::dns::{
     Binding, DnsConfig, LocalContainer, OtherNames, Sandbox, SandboxNetwork, Sandboxes,
 };
+use crate::linux::netns::tests::sh;
 use crate::linux::nftables::tests::{nft, reload_ruleset};
 
 /// Generous, to tolerate a heavily loaded machine.
@@ -207,6 +208,36 @@ fn known_names_are_answered_and_the_others_reach_docker() {
         wait_for(|| over_udp(&socket, "db") == DOCKERS);
         wait_for(|| over_tcp("db") == DOCKERS);
     });
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn the_sockets_are_bound_to_loopback_and_have_a_short_backlog() {
+    Fixture::run(|_| {
+        let sockets = Command::new("ss").arg("-Hlntu").output().unwrap().stdout;
+        let sockets = String::from_utf8(sockets).unwrap();
+        assert_eq!(sockets.matches("127.0.0.11%lo:").count(), 2, "{sockets}");
+
+        // The column before a listener's address is its backlog.
+        let words: Vec<_> = sockets.split_whitespace().collect();
+        assert!(words.join(" ").contains(" 64 127.0.0.11%lo:"), "{sockets}");
+    });
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn only_a_packet_that_meets_the_rule_renews_the_lease() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _guard = runtime.enter();
+    let namespace = NetNs::anonymous().unwrap();
+    let run = |script| namespace.run(|| sh(script)).unwrap();
+
+    run("ip link set lo up");
+    let redirect = Redirect::install(namespace.clone()).unwrap();
+    assert!(redirect.renew());
+
+    run("ip link set lo down; ip address flush dev lo");
+    assert!(!redirect.renew());
 }
 
 #[test]

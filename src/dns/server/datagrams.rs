@@ -1,6 +1,5 @@
 //! The UDP server: dedicated threads that receive and answer queries in batches.
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,15 +8,18 @@ use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
 use hickory_proto::op::ResponseCode;
+use parking_lot::Mutex;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::runtime::Handle;
 
+use super::floods::Flooders;
 use super::resolve;
 use crate::dns::Shared;
-use crate::dns::answer::{Decision, Scratch, error_reply};
+use crate::dns::acl::Source;
+use crate::dns::answer::{Decision, MAX_QUERY_SIZE, Parsed, Scratch, error_reply};
 use crate::dns::counters::{IGNORED, Sample};
-use crate::linux::input_probe;
-use crate::linux::udp::{ReceiveBuffers, Transmit, UdpSocket};
+use crate::linux::udp::{ReceiveBuffers, Received, Transmit, UdpSocket};
+use crate::linux::{arrival, input_probe, steering};
 use crate::resolver::client::Transport;
 
 /// Receive buffer size per query in bytes. Longer datagrams are not valid queries and are
@@ -25,10 +27,35 @@ use crate::resolver::client::Transport;
 ///
 /// It is deliberately not a multiple of the page size, which would map all queries in a batch to
 /// the same few CPU cache sets.
-const MAX_QUERY_SIZE: usize = 4096 + 64;
+const QUERY_BUFFER_SIZE: usize = MAX_QUERY_SIZE + 64;
 
 /// Requested socket receive buffer size in bytes.
 const RECEIVE_BUFFER_SIZE: usize = 1 << 20;
+
+/// Serves `address` with `ordinary` threads, and one more for [floods](super::floods).
+pub(super) fn start(
+    address: SocketAddr,
+    ordinary: u32,
+    shared: &Arc<Shared>,
+) -> io::Result<Vec<DatagramThread>> {
+    let group = Arc::new(Group {
+        ordinary,
+        flooders: Mutex::default(),
+    });
+    let threads = (0..=ordinary)
+        .map(|_| DatagramThread::start(address, Arc::clone(&group), Arc::clone(shared)))
+        .collect::<io::Result<Vec<_>>>()?;
+
+    steering::set_apart(&*threads[0].socket, ordinary, &[])?;
+    Ok(threads)
+}
+
+/// What the sockets of the `SO_REUSEPORT` group share.
+struct Group {
+    /// The number of sockets before the one for floods.
+    ordinary: u32,
+    flooders: Mutex<Flooders>,
+}
 
 /// Binds one socket of the `SO_REUSEPORT` group.
 fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
@@ -38,6 +65,7 @@ fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
         Some(Protocol::UDP),
     )?;
     socket.set_reuse_port(true)?;
+    arrival::enable(&socket)?;
     // Best effort: the kernel caps the size.
     let _ = socket.set_recv_buffer_size(RECEIVE_BUFFER_SIZE);
 
@@ -57,11 +85,11 @@ pub(super) struct DatagramThread {
 
 impl DatagramThread {
     /// Binds another socket to `address` and starts serving it.
-    pub(super) fn start(address: SocketAddr, shared: Arc<Shared>) -> io::Result<Self> {
+    fn start(address: SocketAddr, group: Arc<Group>, shared: Arc<Shared>) -> io::Result<Self> {
         let socket = Arc::new(bind(address)?);
         let stop = Arc::new(AtomicBool::new(false));
 
-        let mut datagrams = Datagrams::new(Arc::clone(&socket), shared);
+        let mut datagrams = Datagrams::new(Arc::clone(&socket), group, shared);
         let stopped = Arc::clone(&stop);
         let thread = thread::Builder::new()
             .name("dns".to_owned())
@@ -95,6 +123,7 @@ impl Drop for DatagramThread {
 /// A UDP socket and the buffers for serving it.
 struct Datagrams {
     socket: Arc<UdpSocket>,
+    group: Arc<Group>,
     shared: Arc<Shared>,
     /// Runs the queries that cannot be answered immediately.
     runtime: Handle,
@@ -103,20 +132,21 @@ struct Datagrams {
     replies: Vec<Transmit>,
     samples: Vec<Sample>,
     /// The batch index of, and the decision on, each query that cannot be answered immediately.
-    deferred: VecDeque<(usize, Decision)>,
+    deferred: Vec<(usize, Decision)>,
 }
 
 impl Datagrams {
-    fn new(socket: Arc<UdpSocket>, shared: Arc<Shared>) -> Self {
+    fn new(socket: Arc<UdpSocket>, group: Arc<Group>, shared: Arc<Shared>) -> Self {
         Self {
             socket,
+            group,
             shared,
             runtime: Handle::current(),
-            buffers: ReceiveBuffers::of(MAX_QUERY_SIZE),
+            buffers: ReceiveBuffers::of(QUERY_BUFFER_SIZE),
             scratch: Scratch::new(rand::random()),
             replies: Vec::new(),
             samples: Vec::new(),
-            deferred: VecDeque::new(),
+            deferred: Vec::new(),
         }
     }
 
@@ -146,6 +176,9 @@ impl Datagrams {
 
     /// Handles the `count` queries in the receive buffers.
     fn handle_batch(&mut self, count: usize) {
+        if count == self.buffers.batch_size() {
+            self.handle_backlog(count);
+        }
         self.answer_from_zone(count);
 
         // Count before sending, so that a client never sees a response that the counters lack.
@@ -153,8 +186,27 @@ impl Datagrams {
         // Treat send errors, such as a full queue or a vanished client, as packet loss.
         self.socket.send(&self.scratch.out, &self.replies, |_| ());
 
-        while let Some((index, decision)) = self.deferred.pop_front() {
-            self.defer(index, decision);
+        for &(index, decision) in &self.deferred {
+            if let Some((received, query)) = self.buffers.entries(count).nth(index) {
+                self.defer(received, query, decision);
+            }
+        }
+    }
+
+    /// Sets the clients apart whose queries fill the batch.
+    fn handle_backlog(&self, count: usize) {
+        let batch = self.buffers.entries(count);
+        let sources = batch.map(|(received, _)| received.from.ip()).collect();
+
+        // The lock is held until the kernel has the result, which is therefore the latest.
+        let mut flooders = self.group.flooders.lock();
+        if let Some(clients) = flooders.handle_backlog(sources, Instant::now()) {
+            let result = steering::set_apart(&*self.socket, self.group.ordinary, &clients);
+            tracing::debug!(
+                ?clients,
+                ?result,
+                "setting apart the clients that flood weaveDNS"
+            );
         }
     }
 
@@ -163,15 +215,20 @@ impl Datagrams {
         self.samples.clear();
         self.scratch.out.clear();
         self.replies.clear();
+        self.deferred.clear();
+
+        let batch = self.buffers.entries(count);
+        let batch: Vec<_> = batch
+            .map(|(from, bytes)| (from, Parsed::new(bytes)))
+            .collect();
 
         // The end of one answer is the start of the next, which halves the reads of the clock.
         let mut started = Instant::now();
         self.shared.read(|zone| {
-            for index in 0..count {
-                let (received, query) = self.buffers.entry(index);
+            for (index, (received, query)) in batch.iter().enumerate() {
                 let offset = self.scratch.out.len();
 
-                match zone.answer(query, received.from.ip(), Transport::Udp, &mut self.scratch) {
+                match zone.answer(query, source(received), Transport::Udp, &mut self.scratch) {
                     Decision::Reply(kind, outcome) => {
                         let now = Instant::now();
                         self.samples.push((kind, outcome, Some(now - started)));
@@ -185,10 +242,10 @@ impl Datagrams {
                         });
                     }
                     // The daemon's own firewall probes are not queries.
-                    Decision::Ignore if query == input_probe::PAYLOAD => {}
+                    Decision::Ignore if query.bytes == input_probe::PAYLOAD => {}
                     Decision::Ignore => self.samples.push(IGNORED),
                     decision @ (Decision::Forward(_) | Decision::Wait) => {
-                        self.deferred.push_back((index, decision));
+                        self.deferred.push((index, decision));
                     }
                 }
             }
@@ -196,29 +253,42 @@ impl Datagrams {
     }
 
     /// Resolves a query in a task of its own, unless too many such tasks are running.
-    fn defer(&mut self, index: usize, decision: Decision) {
-        let (received, query) = self.buffers.entry(index);
-        let from = received.from;
+    fn defer(&self, received: Received, query: &[u8], decision: Decision) {
+        let source = source(&received);
 
         // The limits are separate, so that unidentified clients cannot crowd out known ones.
-        let permits = match decision {
-            Decision::Wait => &self.shared.waiting,
-            _ => &self.shared.forwarded,
-        };
-        let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
-            shed(&self.shared, &self.socket, query, from, decision);
-            return;
-        };
+        if decision == Decision::Wait {
+            if let Some(slot) = self.shared.waiting.try_acquire(source.interface) {
+                return self.spawn(received, query, slot);
+            }
+        } else {
+            let account = self.shared.read(|zone| zone.acl.account(source));
+            if let Some(slot) = self.shared.forwarded.try_acquire(account) {
+                return self.spawn(received, query, slot);
+            }
+        }
+        shed(&self.shared, &self.socket, query, received.from, decision);
+    }
 
+    /// Spawns the task that resolves a query, and then releases `slot`.
+    fn spawn(&self, received: Received, query: &[u8], slot: impl Send + 'static) {
         let socket = Arc::clone(&self.socket);
         let shared = Arc::clone(&self.shared);
         let query = query.to_vec();
+
         self.runtime.spawn(async move {
-            if let Some(reply) = resolve(&shared, &query, from, Transport::Udp).await {
-                let _ = socket.send_one(from, &reply);
+            if let Some(reply) = resolve(&shared, &query, source(&received), Transport::Udp).await {
+                let _ = socket.send_one(received.from, &reply);
             }
-            drop(permit);
+            drop(slot);
         });
+    }
+}
+
+fn source(received: &Received) -> Source {
+    Source {
+        address: received.from.ip(),
+        interface: received.interface,
     }
 }
 

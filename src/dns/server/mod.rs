@@ -1,6 +1,7 @@
 //! The UDP and TCP listeners of weaveDNS.
 
 mod datagrams;
+mod floods;
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,15 +12,16 @@ use std::time::{Duration, Instant};
 use hickory_proto::op::ResponseCode;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
 
 use self::datagrams::DatagramThread;
 use super::Shared;
-use super::acl::{Client, Origin};
-use super::answer::{Decision, Outcome, QueryKind, Scratch, error_reply};
+use super::acl::{Client, Origin, Source};
+use super::answer::{Decision, MAX_QUERY_SIZE, Outcome, Parsed, QueryKind, Scratch, error_reply};
 use super::counters::IGNORED;
+use crate::common::quota::Quota;
+use crate::linux::{arrival, tcp};
 use crate::resolver::client::{Transport, read_message, write_message};
 
 /// How long a query from an unknown client is held.
@@ -28,8 +30,10 @@ use crate::resolver::client::{Transport, read_message, write_message};
 /// after 5 s (resolv.conf(5)).
 const UNKNOWN_CLIENT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Maximum number of concurrent TCP connections.
-const MAX_CONNECTIONS: usize = 128;
+/// Maximum number of concurrent TCP connections, in total and from one client. Further ones are
+/// closed, because all clients would wait behind them in the listen backlog.
+const MAX_CONNECTIONS: usize = 512;
+pub(super) const MAX_CONNECTIONS_PER_CLIENT: usize = 32;
 
 /// Timeout for reading a query or writing a response over TCP.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,7 +41,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before accepting again after a failure.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Maximum number of UDP sockets, each with its own thread.
+/// Maximum number of UDP sockets, each with its own thread, besides the one for floods.
 const MAX_SOCKETS: usize = 4;
 
 /// A DNS server that runs until dropped.
@@ -55,9 +59,7 @@ impl Server {
         let address = listener.local_addr()?;
 
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-        let datagrams = (0..cpus.min(MAX_SOCKETS))
-            .map(|_| DatagramThread::start(address, Arc::clone(shared)))
-            .collect::<io::Result<_>>()?;
+        let datagrams = datagrams::start(address, cpus.min(MAX_SOCKETS) as u32, shared)?;
 
         // Dropping the set aborts the task, and so closes the listener.
         let mut connections = JoinSet::new();
@@ -89,20 +91,15 @@ fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
         Some(Protocol::TCP),
     )?;
     socket.set_reuse_address(true)?;
+    tcp::shrink_buffers(&socket)?;
     socket.bind(&address.into())?;
     socket.listen(MAX_CONNECTIONS as i32)?;
     TcpListener::from_std(socket.into())
 }
 
 async fn serve_connections(listener: TcpListener, shared: Arc<Shared>) {
-    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let connections = Quota::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_CLIENT);
     loop {
-        // At the limit, further clients wait in the listen backlog.
-        let permit = Arc::clone(&permits)
-            .acquire_owned()
-            .await
-            .expect("the semaphore is never closed");
-
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -113,32 +110,51 @@ async fn serve_connections(listener: TcpListener, shared: Arc<Shared>) {
             }
         };
 
+        let Some(source) = admit(&stream, from, &shared) else {
+            continue;
+        };
+        let account = shared.read(|zone| zone.acl.account(source));
+        let Some(slot) = connections.try_acquire(account) else {
+            tracing::debug!(%from, "closing a DNS connection, because there are too many");
+            continue;
+        };
+
         let shared = Arc::clone(&shared);
         tokio::spawn(async move {
-            if let Err(error) = serve_connection(stream, from, &shared).await {
+            if let Err(error) = serve_connection(stream, source, &shared).await {
                 tracing::trace!(%error, "a DNS connection ended");
             }
-            drop(permit);
+            drop(slot);
         });
     }
 }
 
-async fn serve_connection(
-    mut stream: TcpStream,
-    from: SocketAddr,
-    shared: &Arc<Shared>,
-) -> io::Result<()> {
-    // Do not let external clients occupy a connection slot.
-    if shared.read(|zone| zone.acl.origin(from.ip()) == Origin::Foreign) {
-        return Ok(());
-    }
+/// Returns the source of a connection, unless it gets no responses and must not occupy a slot.
+fn admit(stream: &TcpStream, from: SocketAddr, shared: &Shared) -> Option<Source> {
+    let interface = arrival::of_connection(stream)
+        .inspect_err(|error| tracing::debug!(%error, %from, "cannot identify a DNS connection"))
+        .ok()?;
+    let source = Source {
+        address: from.ip(),
+        interface,
+    };
 
+    shared.read(|zone| match zone.acl.origin(source) {
+        Origin::Known(_) | Origin::Unknown => Some(source),
+        Origin::Foreign | Origin::Internal => None,
+    })
+}
+
+async fn serve_connection(mut stream: TcpStream, from: Source, shared: &Shared) -> io::Result<()> {
     loop {
-        let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
+        let query = timeout(IDLE_TIMEOUT, read_message(&mut stream, MAX_QUERY_SIZE)).await??;
         let Some(reply) = resolve(shared, &query, from, Transport::Tcp).await else {
             return Ok(());
         };
         timeout(IDLE_TIMEOUT, write_message(&mut stream, &reply)).await??;
+
+        // Connections take turns after every query.
+        yield_now().await;
     }
 }
 
@@ -148,11 +164,12 @@ async fn serve_connection(
 async fn resolve(
     shared: &Shared,
     query: &[u8],
-    from: SocketAddr,
+    from: Source,
     transport: Transport,
 ) -> Option<Vec<u8>> {
     let mut scratch = Scratch::new(rand::random());
     let started = Instant::now();
+    let parsed = Parsed::new(query);
     let mut changes = shared.changes.subscribe();
     let deadline = tokio::time::Instant::now() + UNKNOWN_CLIENT_TIMEOUT;
 
@@ -160,7 +177,7 @@ async fn resolve(
         // Reset before reading the zone, so that no later change is missed.
         changes.mark_unchanged();
 
-        match shared.read(|zone| zone.answer(query, from.ip(), transport, &mut scratch)) {
+        match shared.read(|zone| zone.answer(&parsed, from, transport, &mut scratch)) {
             Decision::Reply(kind, outcome) => {
                 let sample = (kind, outcome, Some(started.elapsed()));
                 shared.counters.add(&[sample]);
@@ -173,7 +190,7 @@ async fn resolve(
                 // Any change may be the one that identifies the client, so try again after each.
                 let changed = tokio::time::timeout_at(deadline, changes.changed()).await;
                 if !matches!(changed, Ok(Ok(()))) {
-                    tracing::trace!(%from, "dropping a query from an unidentified client");
+                    tracing::trace!(?from, "dropping a query from an unidentified client");
                     break;
                 }
             }
@@ -189,11 +206,11 @@ async fn resolve(
 async fn forward(
     shared: &Shared,
     query: &[u8],
-    from: SocketAddr,
+    from: Source,
     transport: Transport,
     kind: QueryKind,
 ) -> Vec<u8> {
-    let from_host = shared.read(|zone| zone.acl.origin(from.ip()) == Origin::Known(Client::Host));
+    let from_host = shared.read(|zone| zone.acl.origin(from) == Origin::Known(Client::Host));
 
     match shared.upstreams.forward(query, transport, from_host).await {
         Ok(answer) => {

@@ -132,8 +132,8 @@ impl Table {
         self.outbox.pop_front()
     }
 
-    /// Appends the addresses for a [`tree_key`] to `addresses`, each with a flag that is true if it
-    /// is local.
+    /// Replaces `addresses` with those for a [`tree_key`], each with a flag that is true if it is
+    /// local.
     ///
     /// Returns whether the name, or a name below it, is visible to the client.
     pub(super) fn find(
@@ -142,20 +142,18 @@ impl Table {
         client: Client<'_>,
         addresses: &mut Vec<(IpAddr, bool)>,
     ) -> bool {
-        let start = addresses.len();
+        addresses.clear();
         for entry in self.entries_named(key) {
-            if !self.is_visible(entry, client) {
-                continue;
-            }
-
-            // Several registrations can give a name the same address.
-            let mut found = addresses[start..].iter();
-            if !found.any(|(address, _)| *address == entry.address) {
+            if self.is_visible(entry, client) {
                 addresses.push((entry.address, self.is_local(entry)));
             }
         }
 
-        addresses.len() > start || self.has_below(key, client)
+        // Several registrations can give a name the same address.
+        addresses.sort_unstable_by_key(|&(address, is_local)| (address, !is_local));
+        addresses.dedup_by_key(|(address, _)| *address);
+
+        !addresses.is_empty() || self.has_below(key, client)
     }
 
     /// Returns the names of `address` that are visible to the client, or `None` if no reachable

@@ -4,13 +4,18 @@
 dns.py ask SERVER NAME [TYPE] [tcp|udp] [EDNS-SIZE]   prints the code, `tc` if truncated, and the answers;
                                                       gives up after TIMEOUT (5) seconds
 dns.py ttl SERVER NAME                                prints the TTLs of the answers
-dns.py time SERVER NAME tcp|udp                       prints the median response time in microseconds
+dns.py time SERVER NAME tcp|udp                       prints the median response time in microseconds; a
+                                                      failure counts as TIMEOUT
 dns.py nonsense SERVER COUNT                          sends malformed queries
 dns.py flood SERVER FILE                              creates FILE, and until it is removed, sends queries
                                                       and leaves TCP connections idle
+dns.py saturate SERVER NAME tcp|udp FILE              creates FILE, and until it is removed, sends queries
+                                                      as fast as it can
 dns.py watch SERVER NAME RATE SECONDS                 prints `MILLISECONDS CODE ANSWERS...` for each query
-dns.py serve ADDRESS                                  answers every query, for testing forwarding
+dns.py serve ADDRESS                                  answers every query, for testing forwarding, and logs
+                                                      the names in logged.example to standard error
 """
+import contextlib
 import os
 import random
 import selectors
@@ -85,7 +90,7 @@ def exchange(server, asked, over):
             file = stream.makefile("rb")
             answer = file.read(struct.unpack(">H", file.read(2))[0])
     else:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        with socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM) as sock:
             sock.settimeout(TIMEOUT)
             sock.connect((server, 53))
             sock.send(asked)
@@ -99,8 +104,11 @@ def measure(server, name, over):
     for _ in range(200):
         asked = query(name, "A")
         begin = time.perf_counter_ns()
-        exchange(server, asked, over)
-        times.append(time.perf_counter_ns() - begin)
+        try:
+            exchange(server, asked, over)
+            times.append(time.perf_counter_ns() - begin)
+        except OSError:
+            times.append(int(TIMEOUT * 1e9))
         # Real queries find the server asleep.
         time.sleep(0.001)
     print(sorted(times)[len(times) // 2] // 1000)
@@ -123,9 +131,34 @@ def watch(server, name, rate, seconds):
                 print(int(time.time() * 1000), code, *sorted(data), flush=True)
 
 
+def connect_many(server, count):
+    """Opens non-blocking connections, without waiting for those that the server has no room for."""
+    streams = [socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK) for _ in range(count)]
+    for stream in streams:
+        stream.connect_ex((server, 53))
+    return streams
+
+
+def saturate(server, name, over, path):
+    asked = query(name, "A")
+    if over == "tcp":
+        sockets, message = connect_many(server, 200), struct.pack(">H", len(asked)) + asked
+    else:
+        sockets, message = [socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)] * 200, asked
+        sockets[0].connect((server, 53))
+    open(path, "w").close()
+    while os.path.exists(path):
+        for sock in sockets:
+            with contextlib.suppress(OSError):
+                sock.send(message)
+                # A server stops reading from a connection whose responses pile up.
+                if over == "tcp":
+                    sock.recv(65535)
+
+
 def flood(server, path):
     """Sends about 10,000 queries per second without reading the responses."""
-    idle = [socket.create_connection((server, 53)) for _ in range(200)]
+    idle = connect_many(server, 200)
     open(path, "w").close()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         while os.path.exists(path):
@@ -152,7 +185,10 @@ def nonsense(server, count):
 
 def answer(asked):
     """Builds an authoritative response with mixed case and an unknown additional record."""
-    end = read_name(asked, 12)[1] + 4
+    text, end = read_name(asked, 12)
+    end += 4
+    if text.endswith(".logged.example."):
+        print(text, file=sys.stderr, flush=True)
     name, kind = asked[12:end - 4], struct.unpack(">H", asked[end - 4:end - 2])[0]
     data = {1: bytes([203, 0, 113, 7]), 15: b"\0\x05" + encode("Mail.Example.org")}.get(kind, b"\x04test")
     data = {12: encode("external.example.org"), 28: b"\x20\x01\x0d\xb8" + bytes(12)}.get(kind, data)
@@ -190,5 +226,6 @@ if __name__ == "__main__":
     elif command == "ttl":
         print(*sorted(ask(*words)[2]))
     else:
-        others = {"watch": watch, "serve": serve, "nonsense": nonsense, "flood": flood, "time": measure}
+        others = {"watch": watch, "serve": serve, "nonsense": nonsense, "flood": flood, "saturate": saturate,
+                  "time": measure}
         others[command](*words)

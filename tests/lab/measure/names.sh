@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Measures the cost of resolving names inside containers, as medians of alternating rounds.
 # usage: names.sh BINARY [OTHER]    static `weave` binaries
-# Host 1 runs BINARY. Host 2 runs OTHER, or else BINARY without weaveDNS.
-#   ROUNDS=9 STARTS=40 CONTAINERS=500
+# Hosts 1 and 3 run BINARY. Host 2 runs OTHER, or else BINARY without weaveDNS.
+#   PARTS='queries floods container_starts idle' ROUNDS=9 STARTS=40 CONTAINERS=500
 set -euo pipefail
 (($# > 0)) || { sed -n '2,5s/^# //p' "$0" >&2; exit 2; }
 binaries=("$(realpath "$1")" "$(realpath "${2:-$1}")")
@@ -28,6 +28,38 @@ queries() {
     compare "$over: a name on another host / a local name from Docker" µs remote-$over local-$over
     compare "$over: an external name / the same from Docker alone" µs passed-$over direct-$over
   done
+}
+
+# Compares one container's lookups while another asks for FLOOD-NAME as fast as it can with those on a
+# quiet host. A lookup that fails counts as 0.1 s.
+during_flood() { # WHAT SERVER NAME TRANSPORT FLOOD-NAME
+  local round flooder
+  local lookups=(in_container 3 remote env TIMEOUT=0.1 python3 -S "$CLIENTS/dns.py" time "${@:2:3}")
+  rm -f "$WORK/quiet" "$WORK/flooded"
+  for ((round = 0; round < ${ROUNDS:-9}; round++)); do
+    "${lookups[@]}" >>"$WORK/quiet"
+    in_container 3 noisy python3 -S "$CLIENTS/dns.py" saturate "$2" "$5" "$4" "$WORK/flooding" &
+    flooder=$!
+    wait_for 5 test -e "$WORK/flooding"
+    "${lookups[@]}" >>"$WORK/flooded"
+    rm "$WORK/flooding"
+    wait $flooder
+    # Let the queues drain.
+    pause 1
+  done
+  compare "$4: $1 during a flood of $5 / without (target: 2)" µs flooded quiet
+}
+
+floods() {
+  local over name
+  run 3 noisy web
+  for over in udp tcp; do
+    for name in client.weave.local example.org; do
+      during_flood 'a name on another host' 127.0.0.11 client $over $name
+      during_flood 'a name from the server' "$(dns_server 3)" client.weave.local $over $name
+    done
+  done
+  d 3 rm -f noisy >/dev/null
 }
 
 container_starts() {
@@ -59,10 +91,9 @@ idle() {
 lab_up 3
 serve_external_names
 trap 'kill $upstream; lab down >/dev/null 2>&1; rm -rf "$WORK"' EXIT
-for number in 1 3; do
-  select_binary "${binaries[0]}"
-  lab plugin $number install "WEAVE_PEERS=$UNDERLAY.1"
-done
+select_binary "${binaries[0]}"
+lab plugin 1 install "WEAVE_PEERS=$UNDERLAY.1"
+lab plugin 3 install "WEAVE_PEERS=$UNDERLAY.1" WEAVE_DNS=true
 select_binary "${binaries[1]}"
 lab plugin 2 install "WEAVE_PEERS=$UNDERLAY.1" WEAVE_DNS=false
 local_network 3 web 10.40
@@ -70,6 +101,4 @@ for number in 1 2; do run $number client web; done
 run 3 remote web
 wait_for 10 prints "$(address 3 remote web)" resolves 1 client remote
 
-queries
-container_starts
-idle
+for part in ${PARTS:-queries floods container_starts idle}; do $part; done

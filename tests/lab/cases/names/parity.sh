@@ -76,6 +76,14 @@ wait_for 3 prints 10.42.0.14 resolves 1 insider db
 d 1 network disconnect plain client
 wait_for 3 prints 10.42.0.14 resolves 1 client db
 
+echo "-- an alias does not capture NAME.NETWORK, nor a hostname a public name on other hosts"
+front 2 rival 32 --hostname www.example.org --network-alias db.back.end --network-alias rival.example.org
+front 2 neighbour 33
+wait_for 3 prints 10.41.0.32 resolves 1 client rival.example.org
+prints 10.42.0.14 resolves 1 client db.back.end
+prints $EXTERNAL resolves 1 client www.example.org
+wait_for 3 prints 10.41.0.32 resolves 2 neighbour www.example.org
+
 echo "-- names follow renames, disconnects and stops"
 d 2 rename db store
 wait_for 3 prints 10.42.0.14 resolves 1 client store
