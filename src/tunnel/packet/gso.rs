@@ -17,6 +17,10 @@ pub(crate) const MAX_PER_FRAME: usize = 64;
 /// Maximum length of the headers that are copied into each chunk, in bytes.
 pub(crate) const MAX_HEADERS: usize = 320;
 
+/// Maximum number of packets that a super-frame may stand for. A packet socket can ask for one byte
+/// each, whereas 64 KiB of TCP with Linux's smallest MSS (`net.ipv4.tcp_min_snd_mss`) are 1,366.
+const MAX_PACKETS_PER_SUPER_FRAME: usize = 2048;
+
 /// How to fit a frame into tunnel packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Plan {
@@ -33,7 +37,7 @@ pub(crate) enum Plan {
     TooLarge,
     /// The frame is a UDP super-frame whose individual datagrams do not fit.
     DatagramsTooLarge(Chunks),
-    /// Drop the frame, because its headers contradict its virtio-net header.
+    /// Drop the frame, because its virtio-net header contradicts its headers or is excessive.
     Malformed,
 }
 
@@ -63,6 +67,10 @@ impl Plan {
         };
         let protocol = if vnet.gso == Gso::Udp { UDP } else { TCP };
         if chunks.layout.protocol != protocol || vnet.gso_size == 0 {
+            return Self::Malformed;
+        }
+
+        if chunks.count() > MAX_PACKETS_PER_SUPER_FRAME {
             return Self::Malformed;
         }
 
@@ -335,11 +343,27 @@ mod tests {
         layout
     }
 
+    #[test]
+    fn a_super_frame_stands_for_a_bounded_number_of_packets() {
+        let plan = |packets| {
+            let frame = packet(Version::V4, TCP, 0, &vec![0; 8 * packets]);
+            let vnet = VnetHeader {
+                gso: Gso::Tcp4,
+                gso_size: 8,
+                ..VnetHeader::default()
+            };
+            Plan::new(&frame, &vnet, 1400)
+        };
+        assert!(matches!(plan(MAX_PACKETS_PER_SUPER_FRAME), Plan::Chunks(_)));
+        assert_eq!(plan(MAX_PACKETS_PER_SUPER_FRAME + 1), Plan::Malformed);
+    }
+
     proptest! {
         #[test]
         fn tcp_chunks_preserve_the_byte_stream(
             v4: bool, vlans in 0usize..3, len in 1usize..9000, mss in 1u16..3000, capacity in 200usize..2000,
         ) {
+            prop_assume!(len.div_ceil(mss.into()) <= MAX_PACKETS_PER_SUPER_FRAME);
             let payload: Vec<u8> = (0..len).map(|i| i as u8).collect();
             let version = if v4 { Version::V4 } else { Version::V6 };
             let frame = packet(version, TCP, vlans, &payload);
@@ -385,6 +409,7 @@ mod tests {
 
         #[test]
         fn udp_chunks_preserve_datagrams(v4: bool, len in 1usize..9000, size in 1u16..1200) {
+            prop_assume!(len.div_ceil(size.into()) <= MAX_PACKETS_PER_SUPER_FRAME);
             let payload: Vec<u8> = (0..len).map(|i| i as u8).collect();
             let frame = packet(if v4 { Version::V4 } else { Version::V6 }, UDP, 0, &payload);
             let vnet = VnetHeader { gso: Gso::Udp, gso_size: size, csum_start: 34, ..VnetHeader::default() };
