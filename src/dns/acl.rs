@@ -117,13 +117,19 @@ impl Acl {
             .collect()
     }
 
-    /// Returns the address whose quotas a query counts against. The host has only one, because any
-    /// of its users can choose among millions.
+    /// Returns the address whose quotas a query counts against. The host has only one, and so have
+    /// all unidentified clients together, because they can choose among many.
     pub(super) fn account(&self, source: Source) -> IpAddr {
-        if self.origin(source) == Origin::Known(Client::Host) {
-            return Ipv4Addr::LOCALHOST.into();
+        match self.origin(source) {
+            Origin::Known(Client::Host) => Ipv4Addr::LOCALHOST.into(),
+            Origin::Known(_) => source.address,
+            Origin::Unknown | Origin::Foreign | Origin::Internal => Ipv4Addr::UNSPECIFIED.into(),
         }
-        source.address
+    }
+
+    /// Returns whether `source` is this host or one of its running containers.
+    pub(super) fn identifies(&self, source: Source) -> bool {
+        matches!(self.origin(source), Origin::Known(_))
     }
 
     /// Classifies the source of a query.

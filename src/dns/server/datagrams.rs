@@ -38,22 +38,31 @@ pub(super) fn start(
     ordinary: u32,
     shared: &Arc<Shared>,
 ) -> io::Result<Vec<DatagramThread>> {
+    // The kernel numbers the sockets of a group in the order in which they are bound.
+    let mut sockets = Vec::new();
+    for _ in 0..ordinary {
+        sockets.push(Arc::new(bind(address)?));
+    }
+    let flood_socket = Arc::new(bind(address)?);
+    steering::set_apart(&*flood_socket, ordinary, &[])?;
+    sockets.push(Arc::clone(&flood_socket));
+
     let group = Arc::new(Group {
         ordinary,
+        flood_socket,
         flooders: Mutex::default(),
     });
-    let threads = (0..=ordinary)
-        .map(|_| DatagramThread::start(address, Arc::clone(&group), Arc::clone(shared)))
-        .collect::<io::Result<Vec<_>>>()?;
-
-    steering::set_apart(&*threads[0].socket, ordinary, &[])?;
-    Ok(threads)
+    let start = |socket| DatagramThread::start(socket, Arc::clone(&group), Arc::clone(shared));
+    sockets.into_iter().map(start).collect()
 }
 
 /// What the sockets of the `SO_REUSEPORT` group share.
 struct Group {
     /// The number of sockets before the one for floods.
     ordinary: u32,
+    /// The socket for floods. It also replies to unidentified clients: if their address is forged,
+    /// a reply occupies the send buffer until ARP gives up.
+    flood_socket: Arc<UdpSocket>,
     flooders: Mutex<Flooders>,
 }
 
@@ -84,9 +93,8 @@ pub(super) struct DatagramThread {
 }
 
 impl DatagramThread {
-    /// Binds another socket to `address` and starts serving it.
-    fn start(address: SocketAddr, group: Arc<Group>, shared: Arc<Shared>) -> io::Result<Self> {
-        let socket = Arc::new(bind(address)?);
+    /// Starts serving `socket`.
+    fn start(socket: Arc<UdpSocket>, group: Arc<Group>, shared: Arc<Shared>) -> io::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
 
         let mut datagrams = Datagrams::new(Arc::clone(&socket), group, shared);
@@ -130,6 +138,7 @@ struct Datagrams {
     buffers: ReceiveBuffers,
     scratch: Scratch,
     replies: Vec<Transmit>,
+    unidentified_replies: Vec<Transmit>,
     samples: Vec<Sample>,
     /// The batch index of, and the decision on, each query that cannot be answered immediately.
     deferred: Vec<(usize, Decision)>,
@@ -145,6 +154,7 @@ impl Datagrams {
             buffers: ReceiveBuffers::of(QUERY_BUFFER_SIZE),
             scratch: Scratch::new(rand::random()),
             replies: Vec::new(),
+            unidentified_replies: Vec::new(),
             samples: Vec::new(),
             deferred: Vec::new(),
         }
@@ -185,6 +195,10 @@ impl Datagrams {
         self.shared.counters.add(&self.samples);
         // Treat send errors, such as a full queue or a vanished client, as packet loss.
         self.socket.send(&self.scratch.out, &self.replies, |_| ());
+        if !self.unidentified_replies.is_empty() {
+            let socket = &self.group.flood_socket;
+            socket.send(&self.scratch.out, &self.unidentified_replies, |_| ());
+        }
 
         for &(index, decision) in &self.deferred {
             if let Some((received, query)) = self.buffers.entries(count).nth(index) {
@@ -215,6 +229,7 @@ impl Datagrams {
         self.samples.clear();
         self.scratch.out.clear();
         self.replies.clear();
+        self.unidentified_replies.clear();
         self.deferred.clear();
 
         let batch = self.buffers.entries(count);
@@ -234,7 +249,12 @@ impl Datagrams {
                         self.samples.push((kind, outcome, Some(now - started)));
                         started = now;
 
-                        self.replies.push(Transmit {
+                        let replies = if zone.acl.identifies(source(received)) {
+                            &mut self.replies
+                        } else {
+                            &mut self.unidentified_replies
+                        };
+                        replies.push(Transmit {
                             to: received.from,
                             range: offset..self.scratch.out.len(),
                             datagram_size: self.scratch.out.len() - offset,
@@ -267,12 +287,27 @@ impl Datagrams {
                 return self.spawn(received, query, slot);
             }
         }
-        shed(&self.shared, &self.socket, query, received.from, decision);
+        shed(
+            &self.shared,
+            self.socket_for(source),
+            query,
+            received.from,
+            decision,
+        );
+    }
+
+    /// Returns the socket from which to reply to `source`.
+    fn socket_for(&self, source: Source) -> &Arc<UdpSocket> {
+        if self.shared.read(|zone| zone.acl.identifies(source)) {
+            &self.socket
+        } else {
+            &self.group.flood_socket
+        }
     }
 
     /// Spawns the task that resolves a query, and then releases `slot`.
     fn spawn(&self, received: Received, query: &[u8], slot: impl Send + 'static) {
-        let socket = Arc::clone(&self.socket);
+        let socket = Arc::clone(self.socket_for(source(&received)));
         let shared = Arc::clone(&self.shared);
         let query = query.to_vec();
 
