@@ -13,13 +13,18 @@ use weave_net::common::types::PeerId;
 use weave_net::mesh::gossip::message::{
     Delta, Digest, Entry, Goodbye, MAX_MESSAGE, Message, Position, Routed,
 };
+use weave_net::mesh::password::{PasswordKey, Passwords, RotationId};
 use weave_net::mesh::signature::{Signer, x25519_key};
-use weave_net::mesh::state::{Action, ConnId, KnownPeer, MeshState, MeshStateConfig, Session};
+use weave_net::mesh::state::{
+    Action, ConnId, KnownPeer, Lapse, MeshState, MeshStateConfig, Session,
+};
 use weave_net::mesh::{
     CacheWrite, ConnectionState, Key, Kind, Membership, MeshEvent, Refusal, TargetStatus,
 };
 use x25519_dalek::{PublicKey, StaticSecret};
 
+#[path = "mesh_sim/removal.rs"]
+mod removal;
 #[path = "mesh_sim/scale.rs"]
 mod scale;
 #[path = "mesh_sim/swarm.rs"]
@@ -74,11 +79,34 @@ struct Node {
     /// Whether the node withholds its own records.
     hides: bool,
     membership: Membership,
+    /// The passwords for handshakes, which survive a restart.
+    passwords: Passwords,
+    /// The persisted lapsed peers.
+    lapsed: BTreeMap<PeerId, Lapse>,
+    /// The current key of every keyring that the node has created or received, even if it did not
+    /// apply that keyring.
+    keys_seen: Vec<PasswordKey>,
+    /// The peers whose removal the node has ever accepted.
+    removed: BTreeSet<PeerId>,
+    /// The peers that the node has ever reported as excluded.
+    excluded: BTreeSet<PeerId>,
+    /// Whether the node has made a rotation.
+    has_rotated: bool,
+    /// The number of connection attempts to the node.
+    dialled: usize,
+}
+
+/// What one side of a handshake learns about the other's password.
+#[derive(Clone, Default)]
+struct Confirmed {
+    key: Option<PasswordKey>,
+    rotation: Option<RotationId>,
 }
 
 /// A simulated TCP connection, with the packets that a partition holds back in each direction.
 struct Pipe {
     ends: [(usize, u64, ConnId); 2],
+    confirmed: [Confirmed; 2],
     open: [bool; 2],
     ready: [Instant; 2],
     /// When the connection was cut by a partition.
@@ -94,6 +122,8 @@ enum Packet {
 enum Event {
     Session(usize, usize),
     Failed(usize, u64, ConnId, SocketAddr),
+    /// A handshake fails at this end, after the other node has proved its identity.
+    Refused((usize, u64, ConnId), usize, Refusal),
     Packet(usize, usize, Packet),
     /// The keepalive timeout of a cut connection expires at both ends.
     Dead(usize, Instant),
@@ -190,6 +220,13 @@ impl Sim {
             is_malicious: false,
             hides: false,
             membership: Membership::default(),
+            passwords: Passwords::default(),
+            lapsed: BTreeMap::new(),
+            keys_seen: Vec::new(),
+            removed: BTreeSet::new(),
+            excluded: BTreeSet::new(),
+            has_rotated: false,
+            dialled: 0,
         });
         self.drain(index);
         index
@@ -217,6 +254,7 @@ impl Sim {
             conn_limit: setup.conn_limit,
             forget_after: setup.forget_after,
             known: node.map_or_else(Vec::new, |node| node.stored.clone()),
+            lapsed: node.map_or_else(BTreeMap::new, |node| node.lapsed.clone()),
             renewed: None,
             signer: setup.signed.then(|| Arc::new(Signer::from_seed(&seed))),
         };
@@ -283,6 +321,7 @@ impl Sim {
         node.reachable.clear();
         node.view.clear();
         let now = self.now;
+        node.state.handle_passwords(node.passwords.clone(), now);
         for (key, value) in node.truth.clone() {
             node.state.publish(key, Some(value), now).unwrap();
         }
@@ -371,6 +410,7 @@ impl Sim {
             self.at(at, Event::Failed(index, generation, conn, to));
             return;
         };
+        self.nodes[target].dialled += 1;
         let round_trip = self.delay() * 2;
         if !self.nodes[target].alive {
             let at = self.now + round_trip;
@@ -383,9 +423,23 @@ impl Sim {
             (target, self.nodes[target].generation, accepted),
         ];
         let ready = [self.now + round_trip * 3, self.now + round_trip * 7 / 2];
+        let confirmed = match self.confirm_passwords(index, target) {
+            Ok(confirmed) => confirmed,
+            Err(refusals) => {
+                for (side, refusal) in refusals.into_iter().enumerate() {
+                    self.at(
+                        ready[side],
+                        Event::Refused(ends[side], ends[1 - side].0, refusal),
+                    );
+                }
+                return;
+            }
+        };
+
         let pipe = self.pipes.len();
         self.pipes.push(Pipe {
             ends,
+            confirmed,
             open: [true; 2],
             ready,
             cut: None,
@@ -396,6 +450,34 @@ impl Sim {
         for (side, at) in ready.into_iter().enumerate() {
             self.at(at, Event::Session(pipe, side));
         }
+    }
+
+    /// Stands in for the password exchange of a handshake. Returns the result at each side.
+    fn confirm_passwords(&self, one: usize, two: usize) -> Result<[Confirmed; 2], [Refusal; 2]> {
+        let nodes = [&self.nodes[one], &self.nodes[two]];
+        let rotations = nodes.map(|node| node.passwords.rotation());
+        let offered = [0, 1].map(|side| {
+            let passwords = &nodes[side].passwords;
+            passwords.for_handshake(nodes[1 - side].id, rotations[1 - side])
+        });
+        let keys = match offered {
+            [Ok(one), Ok(two)] => [one, two],
+            offered => {
+                return Err(offered.map(|keys| keys.err().unwrap_or(Refusal::RemovedFromMeshHere)));
+            }
+        };
+
+        let confirmed = [0, 1].map(|side| Confirmed {
+            key: keys[side]
+                .iter()
+                .find(|key| keys[1 - side].contains(key))
+                .cloned(),
+            rotation: rotations[1 - side],
+        });
+        if confirmed[0].key.is_none() && keys.iter().any(|keys| !keys.is_empty()) {
+            return Err([Refusal::PasswordMismatch, Refusal::PasswordMismatch]);
+        }
+        Ok(confirmed)
     }
 
     fn drain(&mut self, index: usize) {
@@ -435,10 +517,23 @@ impl Sim {
                 }
             }
             Action::Event(event) => self.record_event(index, event),
-            Action::Persist { peers, epoch } => {
+            Action::Persist {
+                peers,
+                epoch,
+                lapsed,
+            } => {
                 let node = &mut self.nodes[index];
                 node.epoch = node.epoch.max(epoch);
                 node.stored = peers;
+                node.lapsed = lapsed;
+            }
+            Action::Keyring(keyring) => {
+                let node = &mut self.nodes[index];
+                node.removed.extend(keyring.removed().map(|host| host.id));
+                node.has_rotated |= keyring.author() == node.id;
+                node.keys_seen.push(keyring.key().clone());
+                node.state.handle_keyring_stored(keyring.id(), self.now);
+                node.passwords = Passwords::Rotated(keyring);
             }
             Action::WriteCache(cached) => {
                 let files = &mut self.nodes[index].cached;
@@ -482,6 +577,7 @@ impl Sim {
             }
             MeshEvent::Excluded { peer } => {
                 assert!(node.view.keys().all(|(owner, _)| *owner != peer));
+                node.excluded.insert(peer);
             }
             MeshEvent::Forgotten { peer } => {
                 assert!(node.view.keys().all(|(owner, _)| *owner != peer));
@@ -535,6 +631,16 @@ impl Sim {
                     self.drain(index);
                 }
             }
+            Event::Refused((index, generation, conn), other, refusal) => {
+                let peer = self.nodes[other].id;
+                let node = &mut self.nodes[index];
+                if node.alive && node.generation == generation {
+                    node.state
+                        .handle_dial_failed(conn, address(other), &refusal, now);
+                    node.state.handle_refusal(peer, &refusal, now);
+                    self.drain(index);
+                }
+            }
             Event::Session(pipe, side) => {
                 let (index, generation, conn) = self.pipes[pipe].ends[side];
                 let (other, _, _) = self.pipes[pipe].ends[1 - side];
@@ -542,7 +648,10 @@ impl Sim {
                     return;
                 }
                 let peer = &self.nodes[other];
+                let confirmed = self.pipes[pipe].confirmed[side].clone();
                 let session = Session {
+                    password: confirmed.key,
+                    rotation: confirmed.rotation,
                     peer: peer.id,
                     nickname: String::new(),
                     member: peer.membership.own().cloned(),
@@ -587,6 +696,9 @@ impl Sim {
                         let name = (delta.owner, entry.key.clone(), delta.epoch, entry.version);
                         *node.entries.entry(name).or_default() += 1;
                     }
+                }
+                if let Message::Keyring(keyring) = &message {
+                    node.keys_seen.push(keyring.key().clone());
                 }
                 node.state.handle_message(conn, message, now);
             }
@@ -865,6 +977,8 @@ fn timer_lag_extends_the_probe_timeout() {
         peer: peer.id,
         nickname: String::new(),
         member: None,
+        password: None,
+        rotation: None,
         instance: peer.instance,
         remote: address(other),
         local: address(own),
@@ -1240,6 +1354,7 @@ fn a_new_identity_is_kept_for_an_hour() {
             conn_limit: 9,
             forget_after: Duration::from_secs(9),
             known: Vec::new(),
+            lapsed: BTreeMap::new(),
             renewed: Some(sim.now),
             signer: None,
         };
@@ -1248,6 +1363,8 @@ fn a_new_identity_is_kept_for_an_hour() {
             peer: id,
             nickname: String::new(),
             member: None,
+            password: None,
+            rotation: None,
             instance: 1,
             remote: address(1),
             local: address(0),

@@ -18,6 +18,7 @@ use weave_net::common::types::PeerId;
 use weave_net::mesh::gossip::message::{Message, Position, Routed};
 use weave_net::mesh::gossip::records::{LinkInfo, PeerInfo};
 use weave_net::mesh::gossip::replica::Replica;
+use weave_net::mesh::password::Passwords;
 use weave_net::mesh::relay_auth::RelayAuth;
 use weave_net::mesh::session::credentials::Credentials;
 use weave_net::mesh::session::framing;
@@ -54,7 +55,7 @@ pub async fn start(hosts: Vec<Host>, hubs: &[(IpAddr, Mesh)]) {
 
         let (outbox, queue) = mpsc::unbounded_channel();
         let send = sender(&identity, outbox);
-        let credentials = Credentials::new(identity, Vec::new(), &host.nickname, PORT);
+        let credentials = Credentials::new(identity, Passwords::default(), &host.nickname, PORT);
         let keys = credentials.tunnel_keys();
         let id = keys.peer;
         let transports = Transports::start(keys, host.address, host.mesh_size, send);

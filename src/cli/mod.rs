@@ -24,6 +24,7 @@ mod peer_report;
 mod preflight;
 mod ps;
 mod remote;
+mod remove;
 mod reset;
 mod retired;
 mod rollback;
@@ -82,6 +83,12 @@ forwards it. If a password is set, this includes all traffic between hosts, exce
 
 weaveDNS and the API proxy stop as well.";
 
+const REMOVE_HELP: &str = "\
+The removed hosts know the password, so the command replaces it, and gives the new one only to the \
+members that it lists. Members that are offline get it when they reconnect. Nothing restarts.
+
+In a swarm without a password, use `docker node rm` instead.";
+
 const FLOWS_HELP: &str = "\
 The flows of containers that have a policy are always counted. Those of other containers are \
 counted only while this command runs, which takes three seconds without --watch.
@@ -125,7 +132,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ),
     ("Status", &["status", "report", "logs", "ps", "version"]),
     ("Network policy", &["flows", "policy", "trace"]),
-    ("Peers", &["connect", "forget"]),
+    ("Peers", &["connect", "remove", "password", "forget"]),
     ("Containers", &["attach", "detach", "expose", "hide"]),
     ("DNS", &["dns-add", "dns-remove", "dns-lookup", "dns-args"]),
     (
@@ -179,6 +186,11 @@ enum Command {
     /// Explain whether one container can reach another, and probe the connection
     #[command(after_help = TRACE_HELP)]
     Trace(trace::Trace),
+    /// Shut hosts out of the mesh permanently, and reclaim their addresses
+    #[command(after_help = REMOVE_HELP)]
+    Remove(remove::Remove),
+    /// Print the password with which new hosts can join, or change it on all hosts
+    Password(remove::Password),
     /// Commands that the daemon executes.
     #[command(flatten)]
     Remote(control::Command),
@@ -356,6 +368,8 @@ fn run(cli: Cli, paths: Paths) -> u8 {
 
         // Changing the running daemon.
         Command::Remote(command) => execute(remote::run(command, cli.json, &paths, &client)),
+        Command::Remove(command) => execute(command.run(&client)),
+        Command::Password(command) => execute(command.run(&client)),
         Command::LaunchPlugin(command) => execute(command.run(Component::Plugin, &paths, &client)),
         Command::StopPlugin => execute(toggle::disable(Component::Plugin, &paths, &client)),
         Command::LaunchProxy(command) => execute(command.run(Component::Proxy, &paths, &client)),

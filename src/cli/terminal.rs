@@ -50,6 +50,15 @@ pub(super) fn progress(text: &str) {
     }
 }
 
+/// Asks a question on the terminal, as `docker system prune` does. Returns whether the answer is yes.
+pub(super) fn confirm(question: &str) -> io::Result<bool> {
+    eprint!("{question} [y/N] ");
+
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+}
+
 /// Replaces the screen contents with `text`, or appends it if standard output is not a terminal.
 pub(super) fn redraw(text: &str) -> io::Result<()> {
     if io::stdout().is_terminal() {

@@ -421,7 +421,9 @@ impl fmt::Display for SegmentId {
 }
 
 /// A password or key. Redacted in `Debug` output and zeroed on drop.
-#[derive(Clone, PartialEq, Eq, zeroize::Zeroize, zeroize::ZeroizeOnDrop)]
+#[derive(
+    Clone, PartialEq, Eq, zeroize::Zeroize, zeroize::ZeroizeOnDrop, Serialize, Deserialize,
+)]
 pub struct Secret(String);
 
 impl Secret {

@@ -3,6 +3,7 @@
 //!
 //! Most doc comments in this file are also the text of `weave --help`.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::attach::AttachCommand;
-use crate::common::types::{DnsName, SegmentId};
+use crate::common::types::{DnsName, PeerId, Secret, SegmentId};
 use crate::config::PeerAddress;
 use crate::policy::Traffic;
 use crate::status::ReportSource;
@@ -50,7 +51,7 @@ pub(crate) enum Command {
         peers: Vec<PeerAddress>,
     },
     // The response lists the peers that were not targets in the first place.
-    /// Stop connecting to the given hosts
+    /// Stop connecting to the given hosts; to shut one out, use `weave remove`
     Forget {
         /// Hosts to forget, as listed by `weave status targets`
         #[arg(value_name = "PEER", required = true)]
@@ -59,7 +60,7 @@ pub(crate) enum Command {
     /// Allocate, claim, look up or release a container's IP addresses
     #[command(subcommand)]
     Ipam(AddressCommand),
-    /// Reclaim the IP ranges of a peer that has permanently left
+    /// Reclaim the IP ranges of a dead peer; to shut it out too, use `weave remove`
     Rmpeer {
         /// Peer nickname or ID, as shown by `weave status ipam`
         peer: String,
@@ -84,6 +85,9 @@ pub(crate) enum Command {
     /// Queries network policy. The response is one JSON document.
     #[command(skip)]
     Policy(PolicyCommand),
+    /// Shows or replaces the password.
+    #[command(skip)]
+    Password(PasswordCommand),
     /// Enables or disables a component. The response is its new state, `true` or `false`.
     #[command(skip)]
     Toggle {
@@ -92,6 +96,27 @@ pub(crate) enum Command {
         /// The desired state. `None` keeps the stored state, and enables a component that has none.
         on: Option<bool>,
     },
+}
+
+/// The requests behind `weave remove` and `weave password`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", deny_unknown_fields)]
+pub(crate) enum PasswordCommand {
+    /// Returns a password with which a new host can join.
+    Show,
+    /// Returns the [known peers](crate::mesh::Candidate) as one JSON document.
+    Candidates,
+    /// [Replaces](crate::mesh::Mesh::rotate) the password. The response is empty.
+    Rotate {
+        /// The members that get the new password.
+        keep: BTreeSet<PeerId>,
+        /// The peers to refuse permanently.
+        remove: BTreeSet<PeerId>,
+        /// The new password, or `None` for a random one.
+        password: Option<Secret>,
+    },
+    /// Takes over the IP ranges of removed peers. The response is empty.
+    Reclaim(BTreeSet<PeerId>),
 }
 
 /// The requests behind `weave flows`, `weave policy` and `weave trace`.

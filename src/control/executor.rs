@@ -3,12 +3,15 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::command::{
-    AddressCommand, Command, Component, Control, ControlError, DnsEntryArgs, PolicyCommand,
+    AddressCommand, Command, Component, Control, ControlError, DnsEntryArgs, PasswordCommand,
+    PolicyCommand,
 };
 use super::targets::Targets;
 use super::toggles::Toggles;
@@ -16,15 +19,20 @@ use crate::attach::{AttachCommand, AttachError, Attachments};
 use crate::common::lookup;
 use crate::common::store::{Store, StoreError};
 use crate::common::task::run_blocking;
-use crate::common::types::PeerId;
+use crate::common::types::{PeerId, Secret};
 use crate::common::warnings::{Warning, Warnings};
 use crate::config::PeerAddress;
 use crate::dns::{Dns, DnsError, NameRequest};
 use crate::ipam::{Ipam, IpamError};
-use crate::mesh::Mesh;
+use crate::mesh::password::PasswordKey;
+use crate::mesh::{Mesh, RotateError};
 use crate::policy::Enforcer;
 use crate::status::render::Section;
 use crate::status::{Collector, Report, ReportSource};
+
+/// How long to wait until a new password is on disk. Less than the timeout of a command, so that
+/// the operator learns that it is in effect nevertheless.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Executes commands by calling the subsystems.
 #[derive(Debug)]
@@ -84,6 +92,7 @@ impl Control for Executor {
                 let json = self.policy(command).await?;
                 Ok(vec![json.to_string()])
             }
+            Command::Password(command) => self.password(command).await,
             Command::Toggle { component, on } => {
                 let is_on = self.toggle(component, on)?;
                 Ok(vec![is_on.to_string()])
@@ -129,6 +138,10 @@ fn attach_error(error: AttachError) -> ControlError {
     }
 }
 
+fn rotate_error(error: RotateError) -> ControlError {
+    ControlError::Refused(error.to_string())
+}
+
 fn dns_error(error: DnsError) -> ControlError {
     match error {
         DnsError::Store(error) => ControlError::Store(error.to_string()),
@@ -159,9 +172,14 @@ fn resolve_peer(name: &str, peers: &[KnownPeer]) -> Result<Option<PeerId>, Contr
 impl Executor {
     fn connect(&self, peers: Vec<PeerAddress>, replace: bool) -> Result<Vec<String>, ControlError> {
         self.change_targets(|targets, configured| {
-            targets.connect(peers, replace, configured);
+            targets.connect(peers.clone(), replace, configured);
             Vec::new()
-        })
+        })?;
+
+        for peer in &peers {
+            self.mesh.unblock_target(peer);
+        }
+        Ok(Vec::new())
     }
 
     /// Removes `peers` from the targets, and returns those that were not among them.
@@ -212,6 +230,57 @@ impl Executor {
                 traffic,
             } => Ok(json!(self.policy.decide(&segment, from, to, traffic))),
         }
+    }
+
+    async fn password(&self, command: PasswordCommand) -> Result<Vec<String>, ControlError> {
+        match command {
+            PasswordCommand::Show => {
+                let password = self.mesh.password().map_err(rotate_error)?;
+                Ok(vec![password.reveal().to_owned()])
+            }
+            PasswordCommand::Candidates => {
+                let candidates = self.mesh.candidates().map_err(rotate_error)?;
+                Ok(vec![json!(candidates).to_string()])
+            }
+            PasswordCommand::Rotate {
+                keep,
+                remove,
+                password,
+            } => {
+                self.rotate(&keep, &remove, password.as_ref()).await?;
+                Ok(Vec::new())
+            }
+            PasswordCommand::Reclaim(peers) => {
+                let removed = &peers & &self.mesh.removed();
+                self.ipam.remove_peers(&removed).await.map_err(ipam_error)?;
+                Ok(Vec::new())
+            }
+        }
+    }
+
+    async fn rotate(
+        &self,
+        keep: &BTreeSet<PeerId>,
+        remove: &BTreeSet<PeerId>,
+        password: Option<&Secret>,
+    ) -> Result<(), ControlError> {
+        let key = match password {
+            Some(password) => run_blocking(|| PasswordKey::derive(password)).map_err(|error| {
+                ControlError::Refused(format!("failed to derive a key from the password: {error}"))
+            })?,
+            None => PasswordKey::random(),
+        };
+
+        // Unlike other commands, this one takes effect first: a full disk must not keep a thief in.
+        self.mesh.rotate(key, keep, remove).map_err(rotate_error)?;
+        if timeout(STORE_TIMEOUT, self.mesh.stored()).await.is_err() {
+            return Err(ControlError::Refused(
+                "the change is in effect, but this host has not stored it, and would have to learn \
+                 of it from another member after a restart; see `weave status` for the cause"
+                    .to_owned(),
+            ));
+        }
+        Ok(())
     }
 
     async fn attach(&self, mut command: AttachCommand) -> Result<Vec<String>, ControlError> {

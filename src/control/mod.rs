@@ -7,7 +7,7 @@ mod targets;
 pub(crate) mod toggles;
 
 pub(crate) use self::command::{
-    COMMAND_TIMEOUT, Command, Component, Control, ControlError, PolicyCommand,
+    COMMAND_TIMEOUT, Command, Component, Control, ControlError, PasswordCommand, PolicyCommand,
 };
 pub(crate) use self::executor::Executor;
 pub(crate) use self::targets::Targets;

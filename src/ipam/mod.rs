@@ -39,10 +39,12 @@
 //!   how to recover.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -381,6 +383,13 @@ impl Ipam {
         let remove = |allocator: &mut Allocator, id| allocator.remove_peer(id, peer);
         self.request(remove).await?;
         Ok(())
+    }
+
+    /// Like [`remove_peer`](Self::remove_peer) for several peers. One at a time, each takeover
+    /// would wait for the consent of the others.
+    pub(crate) async fn remove_peers(&self, peers: &BTreeSet<PeerId>) -> Result<(), IpamError> {
+        let removals = peers.iter().map(|peer| self.remove_peer(*peer));
+        join_all(removals).await.into_iter().collect()
     }
 
     /// Leaves the ring and transfers all of this host's ranges to another peer.

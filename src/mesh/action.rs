@@ -1,14 +1,18 @@
 //! The output of the mesh's state machine.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use super::MeshEvent;
 use super::cache::CacheWrite;
 use super::dial::KnownPeer;
 use super::gossip::message::Message;
+use super::lapsed::Lapse;
+use super::password::Keyring;
 use super::session::ConnId;
 use super::session::membership::Membership;
+use crate::common::types::PeerId;
 
 /// An operation that the shell must perform for the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,14 +40,18 @@ pub enum Action {
     },
     /// Use this membership for future handshakes, and persist its list of removed nodes.
     Membership(Membership),
+    /// Use this keyring for future handshakes, store it, and then call `handle_keyring_stored`.
+    Keyring(Arc<Keyring>),
     /// Deliver an event to the subscribers.
     Event(MeshEvent),
-    /// Write the known peers and the start counter to disk.
+    /// Write the known peers, the start counter and the lapsed peers to disk.
     Persist {
         /// All peers that have not been forgotten, with their addresses.
         peers: Vec<KnownPeer>,
         /// The start counter. The next instance must use a higher value.
         epoch: u64,
+        /// The peers that are believed to have lost their membership.
+        lapsed: BTreeMap<PeerId, Lapse>,
     },
     /// Update the cache file that holds another peer's records.
     WriteCache(CacheWrite),

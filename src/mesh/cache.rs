@@ -257,6 +257,7 @@ mod tests {
             conn_limit: 10,
             forget_after: Duration::MAX,
             known: Vec::new(),
+            lapsed: BTreeMap::new(),
             renewed: None,
             signer: None,
         };

@@ -1,11 +1,13 @@
 //! Configuration of the mesh and of its state machine.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::dial::KnownPeer;
+use super::lapsed::Lapse;
 use super::session::membership::Swarm;
 use super::signature::Signer;
 use crate::common::types::{PeerId, Secret};
@@ -31,9 +33,9 @@ pub struct MeshConfig {
     pub data_path: Option<IpAddr>,
     /// The TCP port to listen on, and the default port of targets. 0 selects an ephemeral port.
     pub port: u16,
-    /// The shared password with which peers authenticate each other.
+    /// The shared password with which peers authenticate each other, unless it has been rotated.
     pub password: Option<Secret>,
-    /// The previous password, which is also accepted during a password rotation.
+    /// The previous password, which is also accepted while the settings are changed host by host.
     pub old_password: Option<Secret>,
     /// This host's swarm credentials, which authenticate peers if no password is set.
     pub swarm: Swarm,
@@ -97,9 +99,11 @@ pub struct MeshStateConfig {
     pub forget_after: Duration,
     /// The peers persisted by the previous instance.
     pub known: Vec<KnownPeer>,
+    /// The lapsed peers persisted by the previous instance.
+    pub lapsed: BTreeMap<PeerId, Lapse>,
     /// When the identity was regenerated to resolve a duplicate, if it was.
     pub renewed: Option<Instant>,
     /// Signs this peer's records and messages. `None` disables both signing and verification, which
-    /// speeds up simulations of large meshes.
+    /// speeds up simulations of large meshes without a password.
     pub signer: Option<Arc<Signer>>,
 }

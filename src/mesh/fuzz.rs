@@ -6,6 +6,9 @@ use rustls_pki_types::UnixTime;
 
 use crate::mesh::gossip::message::Message;
 use crate::mesh::gossip::records::{LinkInfo, PeerInfo};
+use crate::mesh::lapsed;
+use crate::mesh::password::Passwords;
+use crate::mesh::password::roster::RotationInfo;
 use crate::mesh::session::credentials::Credentials;
 use crate::mesh::session::framing::split;
 use crate::mesh::session::handshake::{Handshake, Role};
@@ -19,7 +22,7 @@ pub fn handshake(bytes: &[u8]) {
     };
 
     let identity = Identity::generate();
-    let credentials = Credentials::new(identity, Vec::new(), "host", 6783);
+    let credentials = Credentials::new(identity, Passwords::default(), "host", 6783);
     let role = if role & 1 == 0 {
         Role::Initiator
     } else {
@@ -45,6 +48,8 @@ pub fn message(bytes: &[u8]) {
 
     let _ = PeerInfo::decode(bytes);
     let _ = LinkInfo::decode(bytes);
+    let _ = RotationInfo::decode(bytes);
+    let _ = lapsed::decode(bytes);
     frames(bytes);
 }
 

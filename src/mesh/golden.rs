@@ -12,12 +12,14 @@ use tokio::time::timeout;
 use super::gossip::message::{Delta, Digest, Goodbye, Message, Position, Routed};
 use super::gossip::records::{LinkInfo, PeerInfo};
 use super::gossip::replica::Replica;
-use super::session::credentials::{Credentials, StretchedPassword};
+use super::password::roster::RotationInfo;
+use super::password::{Keyring, PasswordKey, Passwords, RemovedHost};
+use super::session::credentials::Credentials;
 use super::session::framing;
 use super::session::handshake::{Handshake, Role};
 use super::session::identity::Identity;
 use super::signature::{Signer, x25519_key};
-use super::{Key, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents, codec};
+use super::{Key, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents, codec, lapsed};
 use crate::common::golden::{LATER_FIELDS, assert_bytes, assert_format};
 use crate::common::types::{PeerId, Secret};
 
@@ -47,7 +49,7 @@ fn assert_message(name: &str, message: &Message) {
 #[test]
 fn keys() {
     assert_bytes("key/peer-id", signer_id().as_bytes());
-    let password = StretchedPassword::stretch(&Secret::new("correct horse")).unwrap();
+    let password = PasswordKey::derive(&Secret::new("correct horse")).unwrap();
     assert_bytes("key/password", password.0);
 }
 
@@ -161,6 +163,46 @@ fn records() {
     );
 }
 
+#[test]
+fn rotations() {
+    let key = PasswordKey([4; 32]);
+    assert_bytes("key/token", key.token().reveal());
+    assert_bytes("record/kinds-of-trust", [Kind::ROTATION.0, Kind::LAPSED.0]);
+
+    let removed = RemovedHost {
+        id: TWO,
+        nickname: "laptop".to_owned(),
+        addresses: vec![address("192.0.2.2:6783")],
+    };
+    let signer = Signer::from_seed(&SEED);
+    let keyring = Keyring::new(
+        PasswordKey([3; 32]),
+        key,
+        [ONE].into(),
+        vec![removed],
+        &signer,
+    );
+    assert_bytes("handshake/rotation", keyring.id().0);
+
+    let info = RotationInfo {
+        proof: keyring.proof_for(ONE),
+        is_stored: true,
+    };
+    assert_format(
+        "record/rotation",
+        &info,
+        RotationInfo::encode,
+        RotationInfo::decode,
+    );
+    assert_format(
+        "record/lapsed",
+        &[ONE, TWO].into(),
+        lapsed::encode,
+        lapsed::decode,
+    );
+    assert_message("message/keyring", &Message::Keyring(Arc::new(keyring)));
+}
+
 /// The initiator of a session, written from the specification alone.
 struct Initiator {
     responder: Handshake,
@@ -206,7 +248,8 @@ fn decrypt(channel: &mut TransportState, frame: &[u8]) -> Vec<u8> {
 
 #[test]
 fn a_later_version_completes_the_handshake() {
-    let mut credentials = Credentials::new(Identity::generate(), Vec::new(), "host2", 6783);
+    let mut credentials =
+        Credentials::new(Identity::generate(), Passwords::default(), "host2", 6783);
     credentials.details.instance = 300;
     let mut peer = Initiator {
         responder: Handshake::new(Role::Responder, Arc::new(credentials), UnixTime::now()),

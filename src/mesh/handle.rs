@@ -16,13 +16,14 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::config::MeshConfig;
 use super::events::Subscriber;
+use super::password::PasswordKey;
 use super::router::SendError;
 use super::shell::Shell;
-use super::state::PublishError;
-use super::{CacheWrite, Key, Kind, MeshEvents, MeshStatus, cache};
+use super::state::{PublishError, RotateError};
+use super::{CacheWrite, Candidate, Key, Kind, MeshEvents, MeshStatus, cache};
 use crate::common::store::Store;
 use crate::common::task::run_blocking;
-use crate::common::types::PeerId;
+use crate::common::types::{PeerId, Secret};
 use crate::config::PeerAddress;
 use crate::mesh::dial::targets::{self, TargetsBySource};
 use crate::mesh::gossip::message::Message;
@@ -176,6 +177,70 @@ impl Mesh {
         self.change(|shell| shell.state.forget(peer, Instant::now()));
     }
 
+    /// Dials a target even if its address was that of a removed host.
+    pub fn unblock_target(&self, target: &PeerAddress) {
+        self.change(|shell| {
+            shell
+                .state
+                .unblock_target(target.to_string(), Instant::now())
+        });
+    }
+
+    /// Returns a password with which a new host can join.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the mesh has no password.
+    pub fn password(&self) -> Result<Secret, RotateError> {
+        Ok(self.lock().state.current_key()?.token())
+    }
+
+    /// Returns the peers that [`rotate`](Self::rotate) can keep or remove, including this one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the mesh has no password.
+    pub fn candidates(&self) -> Result<Vec<Candidate>, RotateError> {
+        let shell = self.lock();
+        shell.state.current_key()?;
+        Ok(shell.state.candidates())
+    }
+
+    /// Replaces the password with `key`, which only the members in `keep` receive, and refuses the
+    /// peers in `remove` permanently. This takes effect at once, and is [stored](Self::stored) soon
+    /// after.
+    ///
+    /// # Errors
+    ///
+    /// See [`RotateError`].
+    pub fn rotate(
+        &self,
+        key: PasswordKey,
+        keep: &BTreeSet<PeerId>,
+        remove: &BTreeSet<PeerId>,
+    ) -> Result<(), RotateError> {
+        self.change(|shell| shell.rotate(key, keep, remove))
+    }
+
+    /// Waits until the current password is on disk.
+    pub async fn stored(&self) {
+        let mut stored = self.lock().stored_rotation.subscribe();
+        loop {
+            let current = self.lock().credentials.passwords.rotation();
+            if *stored.borrow_and_update() == current || stored.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns the peers that were removed permanently.
+    pub fn removed(&self) -> BTreeSet<PeerId> {
+        match self.lock().credentials.passwords.keyring() {
+            Some(keyring) => keyring.removed().map(|host| host.id).collect(),
+            None => BTreeSet::new(),
+        }
+    }
+
     /// Sets the address on which this host receives frames, or `None` to use the session address.
     pub fn set_data_path(&self, address: Option<IpAddr>) {
         // This is polled, so do not wake the driver task for nothing.
@@ -206,7 +271,7 @@ impl Mesh {
     }
 
     /// Subscribes to mesh events. The stream starts with the current state: the records of all
-    /// other peers, followed by the reachable peers.
+    /// other peers, followed by the peers that were excluded since the start, and the reachable ones.
     pub fn subscribe(&self) -> MeshEvents {
         self.add_subscriber(None)
     }
@@ -267,7 +332,9 @@ impl Mesh {
         let warnings = shell.warnings.clone();
 
         tokio::spawn(async move {
-            let was_replaced = persistence::run(store, identity, persistent, warnings).await;
+            let on_saved = |state: &_| mesh.change(|shell| shell.handle_saved(state));
+            let was_replaced =
+                persistence::run(store, identity, persistent, warnings, on_saved).await;
             if was_replaced {
                 mesh.0.replaced.notify_one();
             }

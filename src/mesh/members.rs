@@ -7,6 +7,8 @@
 //! A removed node keeps a valid certificate, and only the managers know about its removal. They
 //! publish it as a record, and every host remembers it until all certificates of that node must
 //! have expired.
+//!
+//! With a password, the [`Roster`] decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str;
@@ -20,6 +22,7 @@ use crate::common::types::PeerId;
 use crate::mesh::gossip::message::Delta;
 use crate::mesh::gossip::records::PeerInfo;
 use crate::mesh::gossip::replica::Replica;
+use crate::mesh::password::roster::Roster;
 use crate::mesh::session::Session;
 use crate::mesh::session::membership::{Member, Membership, Proof};
 use crate::mesh::session::refusal::Refusal;
@@ -57,8 +60,9 @@ pub(super) enum Authorisation {
 /// The authorisation table, and the state with which managers detect removed nodes.
 #[derive(Debug, Default)]
 pub(super) struct Members {
+    pub(super) roster: Roster,
     membership: Membership,
-    /// Whether only swarm nodes are admitted. Otherwise, any peer that completes a handshake is.
+    /// Whether only swarm nodes are admitted. Otherwise, the roster decides.
     is_restricted: bool,
     /// The verified node of each peer.
     nodes: BTreeMap<PeerId, Member>,
@@ -91,8 +95,17 @@ impl Members {
 
     /// Returns whether `peer` is authorised.
     pub(super) fn admits(&self, peer: PeerId) -> bool {
-        let admits = |node| self.membership.admit(node).is_ok();
-        !self.is_restricted || self.nodes.get(&peer).is_some_and(admits)
+        if !self.is_restricted {
+            return self.roster.admits(peer);
+        }
+        let node = self.nodes.get(&peer);
+        node.is_some_and(|node| self.membership.admit(node).is_ok())
+    }
+
+    /// Returns whether `refusal` shows that `peer` has left this host's swarm, as opposed to not
+    /// having joined it yet.
+    pub(super) fn has_left(&self, peer: PeerId, refusal: &Refusal) -> bool {
+        *refusal == Refusal::OutsideSwarmThere && self.nodes.contains_key(&peer)
     }
 
     /// Returns the membership proof that this peer publishes.
@@ -203,7 +216,7 @@ impl Members {
     /// Authorises the peer of a new session.
     pub(super) fn authorise_session(&mut self, session: &Session) -> Result<(), Refusal> {
         if !self.is_restricted {
-            return Ok(());
+            return self.roster.authorise_session(session);
         }
         // `member` is missing if this host joined its swarm during the handshake.
         let member = session.member.clone().ok_or(Refusal::OutsideSwarmThere)?;
@@ -229,8 +242,15 @@ impl Members {
     ) -> Authorisation {
         // The marker of a forgotten peer is created by other peers, and has no records.
         let owner = delta.owner;
-        if !self.is_restricted || delta.position().is_forgotten() {
+        if delta.position().is_forgotten() {
             return Authorisation::Accept;
+        }
+        if !self.is_restricted {
+            return if self.roster.admits_delta(delta) {
+                Authorisation::Accept
+            } else {
+                Authorisation::Ignore
+            };
         }
 
         // Only the owner's metadata can change its standing, because that holds the proof.

@@ -18,7 +18,9 @@ pub mod fuzz;
 mod golden;
 pub mod gossip;
 mod handle;
+mod lapsed;
 mod members;
+pub mod password;
 mod peers;
 mod persistence;
 mod problems;
@@ -30,6 +32,7 @@ mod shell;
 pub mod signature;
 pub mod state;
 mod status;
+mod trust;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -43,13 +46,16 @@ pub use self::cache::CacheWrite;
 pub use self::config::MeshConfig;
 pub use self::events::MeshEvents;
 pub use self::handle::Mesh;
+pub use self::password::RemovedHost;
 pub use self::router::SendError;
-pub use self::state::PublishError;
+pub use self::state::{PublishError, RotateError};
 use crate::common::nicknames::Nicknames;
 use crate::common::types::PeerId;
 use crate::common::warnings::Warning;
 pub use crate::mesh::session::credentials::TunnelKeys;
-pub use crate::mesh::session::membership::{Member, Membership, Proof, Removed, Swarm, SwarmNode};
+pub use crate::mesh::session::membership::{
+    Member, Membership, Proof, Removed, Swarm, SwarmNode, swarm_id,
+};
 pub use crate::mesh::session::refusal::Refusal;
 
 /// The type of a record or message, which determines the subsystem that handles it.
@@ -99,6 +105,10 @@ impl Kind {
     pub const PARTY: Self = Self(17);
     /// The peer's gateway for a segment, with the containers that publish ports through it.
     pub const GATEWAY: Self = Self(18);
+    /// The proof that the peer has the latest rotation of the password.
+    pub const ROTATION: Self = Self(19);
+    /// The unreachable peers that the peer believes to have lost their membership.
+    pub const LAPSED: Self = Self(20);
 }
 
 /// Identifies a record among the records of its owner.
@@ -259,6 +269,36 @@ pub struct PeerStatus {
     pub changes: u64,
 }
 
+/// A peer that a rotation of the password can keep or remove.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Candidate {
+    /// The peer. Only its ID and addresses are known if it has been offline since this host booted.
+    pub peer: PeerStatus,
+    /// Whether the peer may receive a new password.
+    pub is_member: bool,
+}
+
+/// The state of a password that `weave remove` or `weave password --change` has replaced.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct RotationStatus {
+    /// The number of successive replacements, starting at 1.
+    pub generation: u64,
+    /// The host that made the latest replacement.
+    pub author: PeerId,
+    /// The last 100 hosts that were removed, most recent first.
+    pub removed: Vec<RemovedHost>,
+    /// The members that are not known to have stored the latest replacement.
+    pub pending: Vec<PeerId>,
+    /// The members that have refused it, because they have accepted a conflicting one.
+    pub diverged: Vec<PeerId>,
+}
+
+impl RotationStatus {
+    /// Maximum length of [`removed`](Self::removed).
+    const MAX_REMOVED: usize = 100;
+}
+
 /// Session statistics since the daemon started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -289,6 +329,11 @@ pub struct MeshStatus {
     pub password: bool,
     /// Whether only nodes of this host's swarm may join. Never set together with `password`.
     pub swarm: bool,
+    /// The state of the password, if it has been replaced at runtime.
+    pub rotation: Option<RotationStatus>,
+    /// The unreachable peers whose traffic is stopped, because they are no longer members.
+    #[serde(default)]
+    pub shut_out: Vec<PeerId>,
     /// The configured targets.
     pub targets: Vec<TargetStatus>,
     /// Outcome of the latest attempt at each target address. Addresses without one yet are absent.
@@ -325,6 +370,8 @@ pub enum DialOutcome {
     Reachable(PeerId),
     /// The address belongs to this host.
     Local,
+    /// The address is not dialled, because it belonged to a host that was removed.
+    Removed,
     /// The hosts have different passwords, or only one of them has a password.
     PasswordRejected(String),
     /// The TCP connection succeeded, but the session failed for another reason.

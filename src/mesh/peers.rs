@@ -26,6 +26,8 @@ pub(super) struct Peers {
     dirty: BTreeSet<PeerId>,
     unreachable_since: BTreeMap<PeerId, Instant>,
     forgotten_at: BTreeMap<PeerId, Instant>,
+    /// The peers that were reported as excluded, and have not been reachable since.
+    excluded: BTreeSet<PeerId>,
 }
 
 impl Peers {
@@ -82,6 +84,7 @@ impl Peers {
         actions: &mut Actions,
     ) -> bool {
         self.unreachable_since.remove(&peer);
+        self.excluded.remove(&peer);
         let has_changed = self.reachable.insert(peer, address) != Some(address);
         if has_changed {
             tracing::debug!(%peer, ?address, "peer is reachable");
@@ -123,6 +126,7 @@ impl Peers {
     pub(super) fn forget(&mut self, peer: PeerId, actions: &mut Actions, now: Instant) {
         self.set_info(peer, None);
         self.cancel_expiry(peer);
+        self.excluded.remove(&peer);
         self.forgotten_at.insert(peer, now);
         self.set_unreachable(peer, actions);
         tracing::debug!(%peer, "peer was forgotten");
@@ -133,8 +137,14 @@ impl Peers {
     pub(super) fn exclude(&mut self, peer: PeerId, actions: &mut Actions) {
         self.mark_dirty(peer);
         self.set_unreachable(peer, actions);
+        self.excluded.insert(peer);
         tracing::debug!(%peer, "peer was excluded");
         actions.event(MeshEvent::Excluded { peer });
+    }
+
+    /// Returns the peers that were reported as excluded, and have not been reachable since.
+    pub(super) fn excluded(&self) -> impl Iterator<Item = PeerId> {
+        self.excluded.iter().copied()
     }
 
     /// Returns the forgotten peers whose tombstones are no longer needed, once.

@@ -1,4 +1,4 @@
-//! Persistent state of the mesh: known peers, the start counter and swarm membership.
+//! Persistent state of the mesh: known peers, the start counter, and who is trusted.
 
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use tokio::time::timeout;
 
 use super::dial::KnownPeer;
 use super::session::membership::{Proof, Removed};
+use super::trust::Trust;
 use crate::common::store::{Document, Report, Store, StoreError};
 use crate::common::warnings::{Warning, Warnings};
 use crate::mesh::session::identity::Identity;
@@ -17,6 +18,9 @@ const PEERS: Document<Vec<KnownPeer>, Report> = Document::new("known-peers");
 
 /// The swarm membership state. Without it, removed nodes are admitted again.
 const MEMBERSHIP: Document<StoredMembership, Report> = Document::new("swarm-membership");
+
+/// The keyring and the lapsed peers. Without it, removed hosts are admitted again.
+const TRUST: Document<Trust, Report> = Document::new("trust");
 
 /// Delay before retrying a failed write, for example on a full disk.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -28,6 +32,8 @@ pub(super) struct PersistentState {
     /// The start counter. The next instance must use a higher value.
     pub(super) epoch: u64,
     pub(super) membership: StoredMembership,
+    /// `None` if the file is unreadable. It is then left alone, so that it can be repaired.
+    pub(super) trust: Option<Trust>,
     /// Whether the stored key must be replaced because another host has the same one.
     pub(super) is_cloned: bool,
 }
@@ -45,7 +51,10 @@ impl PersistentState {
     /// mesh. Blocks the thread.
     pub(super) fn load(store: Option<&Store>, warnings: &Warnings) -> Self {
         let Some(store) = store else {
-            return Self::default();
+            return Self {
+                trust: Some(Trust::default()),
+                ..Self::default()
+            };
         };
 
         let peers = PEERS.load(store).unwrap_or_else(|error| {
@@ -67,14 +76,28 @@ impl PersistentState {
             StoredMembership::default()
         });
 
+        let trust = TRUST.load(store).inspect_err(|error| {
+            let what = format!(
+                "failed to load the hosts that were removed from the mesh: {error}; this host \
+                 does not accept its password, which those hosts may know"
+            );
+            let remedy = "remove the file, and launch this host with the WEAVE_PASSWORD that \
+                          `weave password` prints on another member";
+            warnings.set("trust", Warning::new(what, remedy));
+        });
+
         Self {
             peers,
             membership,
+            trust: trust.ok(),
             ..Self::default()
         }
     }
 
     fn save(&self, store: &Store, identity: &Identity) -> Result<(), StoreError> {
+        if let Some(trust) = &self.trust {
+            TRUST.save(store, trust)?;
+        }
         if self.is_cloned {
             return Identity::replace(store);
         }
@@ -84,7 +107,8 @@ impl PersistentState {
     }
 }
 
-/// Writes the state to disk after every change, retrying on failure.
+/// Writes the state to disk after every change, retrying on failure. Calls `on_saved` with each
+/// state that is on disk.
 ///
 /// Returns false when the sender is dropped. Returns true as soon as a regenerated identity has
 /// been stored, because any further write would restore the old key.
@@ -93,6 +117,7 @@ pub(super) async fn run(
     identity: Identity,
     mut persistent: watch::Receiver<PersistentState>,
     warnings: Warnings,
+    on_saved: impl Fn(&PersistentState),
 ) -> bool {
     // Start unwritten, because saving the identity may have failed during startup.
     let mut is_written = false;
@@ -116,7 +141,10 @@ pub(super) async fn run(
 
         match saved {
             Ok(()) if latest.is_cloned => return true,
-            Ok(()) => warnings.clear("disk"),
+            Ok(()) => {
+                warnings.clear("disk");
+                on_saved(&latest);
+            }
             Err(error) => warnings.set("disk", unwritable(&latest, &error)),
         }
     }
@@ -130,7 +158,7 @@ fn unwritable(state: &PersistentState, error: &StoreError) -> Warning {
         let remedy = "free up disk space; this host cannot join the mesh until then";
         Warning::new(what, remedy)
     } else {
-        let what = format!("failed to store the list of known peers: {error}");
+        let what = format!("failed to store the list of known peers and removed hosts: {error}");
         Warning::new(
             what,
             "free up disk space, or make the directory writable; the daemon keeps retrying",
@@ -151,7 +179,13 @@ mod tests {
         let identity = Identity::load(Some(store), warnings);
         let persistent = watch::Sender::new(PersistentState::load(Some(store), warnings));
         let (store, warnings) = (store.clone(), warnings.clone());
-        let writer = run(store, identity.clone(), persistent.subscribe(), warnings);
+        let writer = run(
+            store,
+            identity.clone(),
+            persistent.subscribe(),
+            warnings,
+            |_| (),
+        );
         (identity, persistent, tokio::spawn(writer))
     }
 

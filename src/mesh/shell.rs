@@ -20,24 +20,28 @@ use super::action::Action;
 use super::config::{MeshConfig, MeshStateConfig};
 use super::dial::KnownPeer;
 use super::events::Subscriber;
+use super::lapsed::Lapse;
+use super::password::{Keyring, PasswordKey, Passwords, RotationId};
 use super::persistence::{PersistentState, StoredMembership};
 use super::session::membership::{Membership, Removed, Swarm};
 use super::session::{ConnId, Session};
-use super::state::MeshState;
-use super::{CacheWrite, MeshCounters, MeshEvent, MeshStatus, cache};
+use super::state::{MeshState, RotateError};
+use super::trust::{self, Credential, Trust};
+use super::{CacheWrite, MeshCounters, MeshEvent, MeshStatus, RotationStatus, cache};
 use crate::common::store::Store;
+use crate::common::types::PeerId;
 use crate::common::warnings::{Warning, Warnings};
 use crate::mesh::dial::targets::TargetsBySource;
 use crate::mesh::gossip::message::Message;
 use crate::mesh::session::admission::HandshakeLimiter;
 use crate::mesh::session::connection::{
-    self, CLOSE_TIMEOUT, ConnectionEvent, Handler, SendQueue, SendQueueReceiver,
+    self, CLOSE_TIMEOUT, ConnectionEvent, Failure, Handler, SendQueue, SendQueueReceiver,
 };
-use crate::mesh::session::credentials::{Credentials, StretchedPassword};
+use crate::mesh::session::credentials::Credentials;
 use crate::mesh::session::handshake::Role;
 use crate::mesh::session::identity::Identity;
 use crate::mesh::session::listener;
-use crate::mesh::session::refusal::{Penalty, Refusal};
+use crate::mesh::session::refusal::Penalty;
 
 /// How long a peer may be unreachable before its records are dropped from the mesh. Long enough for
 /// a host that is switched off over a long weekend.
@@ -62,6 +66,10 @@ pub(super) struct Shell {
     pub(super) state: MeshState,
     /// The state to persist, watched by `writer`.
     pub(super) persistent: watch::Sender<PersistentState>,
+    /// The latest rotation of the password that is on disk.
+    pub(super) stored_rotation: watch::Sender<Option<RotationId>>,
+    /// The credentials with which peers can join. They are stored together with the lapsed peers.
+    accepted: BTreeSet<Credential>,
     /// The unresolved targets, watched by the resolver task.
     pub(super) configured: watch::Sender<TargetsBySource>,
     pub(super) warnings: Warnings,
@@ -99,13 +107,19 @@ impl Shell {
         let port = listening.as_ref().map_or(config.port, SocketAddr::port);
         let state_config = state_config(&config, &identity, &persistent, port);
         let rng = ChaCha8Rng::from_seed(rand::random());
-        let passwords = stretch_passwords(&config, &warnings);
-        let credentials = Credentials::new(identity, passwords, &config.nickname, port);
+        let passwords = select_passwords(&config, persistent.trust.as_mut(), &warnings);
+        let credentials = Credentials::new(identity, passwords.clone(), &config.nickname, port);
+        let trust = persistent.trust.as_ref();
+        let accepted = trust
+            .map(|trust| trust.accepted.clone())
+            .unwrap_or_default();
 
         let mut shell = Self {
             state: MeshState::new(state_config, rng, Instant::now()),
             credentials: Arc::new(credentials),
             persistent: watch::Sender::new(persistent),
+            stored_rotation: watch::Sender::new(passwords.rotation()),
+            accepted,
             configured: watch::Sender::new(config.targets.iter().cloned().collect()),
             warnings,
             background: JoinSet::new(),
@@ -122,7 +136,8 @@ impl Shell {
             config,
         };
 
-        // This must precede the first handshake, or a host in a swarm would admit anyone.
+        // This must precede the first handshake, or the host would admit peers that it must not.
+        shell.state.handle_passwords(passwords, Instant::now());
         shell.renew_membership();
 
         if let Some(cache) = &shell.config.cache {
@@ -170,8 +185,13 @@ impl Shell {
             Action::Send { conn, message } => self.send(conn, &message),
             Action::Close { conn, reason } => self.close(conn, &reason),
             Action::Membership(membership) => self.set_membership(membership),
+            Action::Keyring(keyring) => self.set_keyring(keyring),
             Action::Event(event) => self.deliver(&event),
-            Action::Persist { peers, epoch } => self.persist(peers, epoch),
+            Action::Persist {
+                peers,
+                epoch,
+                lapsed,
+            } => self.persist(peers, epoch, lapsed),
             Action::WriteCache(write) => self.cache_writes.push(write),
             Action::RegenerateIdentity { evidence } => {
                 tracing::warn!(
@@ -197,14 +217,71 @@ impl Shell {
             .retain(|subscriber| subscriber.deliver(event));
     }
 
-    /// Passes the known peers and the start counter to the writer task, if they have changed.
-    fn persist(&self, peers: Vec<KnownPeer>, epoch: u64) {
+    /// Passes the state machine's persistent state to the writer task, if it has changed.
+    fn persist(&self, peers: Vec<KnownPeer>, epoch: u64, lapsed: BTreeMap<PeerId, Lapse>) {
         self.persistent.send_if_modified(|persistent| {
-            let has_changed = persistent.peers != peers || persistent.epoch != epoch;
+            let before = persistent.clone();
             persistent.peers = peers;
             persistent.epoch = epoch;
-            has_changed
+            if let Some(trust) = &mut persistent.trust {
+                trust.lapsed = lapsed;
+                trust.accepted = self.accepted.clone();
+            }
+            *persistent != before
         });
+    }
+
+    /// Like [`MeshState::rotate`], but also refuses the passwords that the settings have had.
+    pub(super) fn rotate(
+        &mut self,
+        key: PasswordKey,
+        keep: &BTreeSet<PeerId>,
+        remove: &BTreeSet<PeerId>,
+    ) -> Result<(), RotateError> {
+        if let Some(trust) = &self.persistent.borrow().trust
+            && trust.has_seen(&key)
+        {
+            return Err(RotateError::Reused);
+        }
+        self.state.rotate(key, keep, remove, Instant::now())
+    }
+
+    /// Uses `keyring` for future handshakes and persists it.
+    fn set_keyring(&mut self, keyring: Arc<Keyring>) {
+        let before = self.credentials.passwords.keyring();
+        for host in keyring.removed().rev().take(RotationStatus::MAX_REMOVED) {
+            if !before.is_some_and(|before| before.has_removed(host.id)) {
+                tracing::warn!(host = host.id.called(&host.nickname), "a host was removed");
+            }
+        }
+        tracing::info!(
+            generation = keyring.generation(),
+            "the password was replaced"
+        );
+
+        // Handshakes in progress keep the credentials that they started with.
+        self.credentials = Arc::new(Credentials {
+            passwords: Passwords::Rotated(Arc::clone(&keyring)),
+            ..Credentials::clone(&self.credentials)
+        });
+        self.accepted = self.accepted_credentials(&self.credentials.membership);
+        self.warnings.clear("old password");
+
+        self.persistent.send_modify(|persistent| {
+            persistent
+                .trust
+                .get_or_insert_default()
+                .set_keyring(keyring);
+        });
+    }
+
+    /// Handles the news that `state` is on disk.
+    pub(super) fn handle_saved(&mut self, state: &PersistentState) {
+        if let Some(keyring) = state.trust.as_ref().and_then(Trust::keyring) {
+            self.stored_rotation.send_replace(Some(keyring.id()));
+            self.state
+                .handle_keyring_stored(keyring.id(), Instant::now());
+        }
     }
 
     /// Returns whether any subscriber's backlog exceeds the limit.
@@ -217,10 +294,13 @@ impl Shell {
         // The results are ignored, because a closed subscriber is removed at the next event.
         let own = self.credentials.identity.id();
         for (owner, key, value) in self.state.records() {
-            if owner != own {
+            if owner != own && !self.state.withholds(owner, key.kind) {
                 let value = Some(Bytes::copy_from_slice(value));
                 subscriber.deliver(&MeshEvent::Record { owner, key, value });
             }
+        }
+        for peer in self.state.excluded() {
+            subscriber.deliver(&MeshEvent::Excluded { peer });
         }
         for (peer, address) in self.state.reachable() {
             subscriber.deliver(&MeshEvent::Reachable { peer, address });
@@ -316,13 +396,7 @@ impl Shell {
     pub(super) fn handle_event(&mut self, conn: ConnId, event: ConnectionEvent) {
         match event {
             ConnectionEvent::Established(session) => self.handle_session(conn, session),
-            ConnectionEvent::Failed {
-                remote,
-                refusal,
-                penalty,
-            } => {
-                self.handle_failure(conn, remote, &refusal, penalty);
-            }
+            ConnectionEvent::Failed(remote, failure) => self.handle_failure(conn, remote, &failure),
             ConnectionEvent::Datagrams(stream) => self.handle_datagrams(conn, stream),
             // The ping only has to trigger a TCP acknowledgement, so the pong is ignored.
             ConnectionEvent::Silent => self.send(conn, &Message::Ping(0)),
@@ -356,24 +430,22 @@ impl Shell {
         self.check_addresses();
     }
 
-    /// Handles a failed connection and charges `penalty` to its source address.
-    fn handle_failure(
-        &mut self,
-        conn: ConnId,
-        remote: SocketAddr,
-        refusal: &Refusal,
-        penalty: Penalty,
-    ) {
+    /// Handles a failed connection and charges its penalty to its source address.
+    fn handle_failure(&mut self, conn: ConnId, remote: SocketAddr, failure: &Failure) {
+        let refusal = &failure.refusal;
         let now = Instant::now();
         if self.connections.remove(&conn).is_none() {
             return;
         }
-        let was_inbound = self.admission.end(conn, penalty, now);
+        let was_inbound = self.admission.end(conn, failure.penalty, now);
 
         // Report inbound authentication failures such as a wrong password, but not port scans.
         if !was_inbound || refusal.is_auth_failure() {
             tracing::debug!(%refusal, "failed to establish session");
             self.state.handle_dial_failed(conn, remote, refusal, now);
+        }
+        if let Some(peer) = failure.peer {
+            self.state.handle_refusal(peer, refusal, now);
         }
     }
 
@@ -452,7 +524,7 @@ impl Shell {
         let membership = self.prove_membership(time);
 
         // A password replaces the swarm's certificates as the means of authentication.
-        let has_password = !self.credentials.passwords.is_empty();
+        let has_password = !self.credentials.passwords.accepted().is_empty();
         match membership.unproven() {
             Some(reason) if !has_password => {
                 let what = format!(
@@ -465,9 +537,32 @@ impl Shell {
             _ => self.warnings.clear("swarm"),
         }
 
+        let accepted = self.accepted_credentials(&membership);
         let is_restricted = membership.is_in_swarm() && !has_password;
         self.state
             .handle_membership(membership, is_restricted, time, Instant::now());
+
+        if accepted != self.accepted {
+            let retired = trust::retirement(&self.accepted, &accepted);
+            self.accepted = accepted;
+            self.state
+                .handle_credentials_changed(retired, Instant::now());
+        }
+    }
+
+    /// Returns the credentials with which peers can join while this host has `membership`.
+    fn accepted_credentials(&self, membership: &Membership) -> BTreeSet<Credential> {
+        let mut accepted = BTreeSet::new();
+        for key in self.credentials.passwords.accepted() {
+            accepted.insert(Credential::Password(key.fingerprint()));
+        }
+
+        // A host that cannot prove its membership for the moment is still in its last swarm.
+        let swarm = &membership.removed.swarm;
+        if accepted.is_empty() && membership.is_in_swarm() && !swarm.is_empty() {
+            accepted.insert(Credential::Swarm(swarm.clone()));
+        }
+        accepted
     }
 
     /// Builds the membership from the swarm credentials. If they are unusable, it is unproven.
@@ -562,6 +657,7 @@ fn state_config(
     persistent: &PersistentState,
     port: u16,
 ) -> MeshStateConfig {
+    let trust = persistent.trust.as_ref();
     MeshStateConfig {
         id: identity.id(),
         epoch: identity.epoch(),
@@ -574,13 +670,48 @@ fn state_config(
         conn_limit: config.conn_limit,
         forget_after: FORGET_AFTER,
         known: persistent.peers.clone(),
+        lapsed: trust.map(|trust| trust.lapsed.clone()).unwrap_or_default(),
         renewed: identity.renewed(),
         signer: Some(identity.signer().clone()),
     }
 }
 
-/// Stretches the current and the old password. Takes tens of milliseconds.
-fn stretch_passwords(config: &MeshConfig, warnings: &Warnings) -> Vec<StretchedPassword> {
+/// Returns the passwords to use, given the settings and the stored `trust`, if that is readable.
+fn select_passwords(
+    config: &MeshConfig,
+    trust: Option<&mut Trust>,
+    warnings: &Warnings,
+) -> Passwords {
+    let configured = derive_keys(config, warnings);
+    let Some(current) = configured.first() else {
+        return Passwords::default();
+    };
+    let Some(trust) = trust else {
+        return Passwords::Configured(vec![PasswordKey::random()]);
+    };
+
+    let passwords = trust.select_passwords(&configured);
+    match &passwords {
+        Passwords::Configured(keys) if keys.len() > 1 => {
+            let what = "the old password is still accepted";
+            let remedy = "once all hosts have the new password, launch them without \
+                          WEAVE_PASSWORD_OLD";
+            warnings.set("old password", Warning::new(what, remedy));
+        }
+        Passwords::Rotated(_) if !trust.supersedes(current) => {
+            let what = "ignoring WEAVE_PASSWORD and WEAVE_PASSWORD_OLD: the mesh has replaced the \
+                        old password, and former members know it";
+            let remedy =
+                "to change the password on all hosts, run `weave password --change --stdin`";
+            warnings.set("old password", Warning::new(what, remedy));
+        }
+        Passwords::Configured(_) | Passwords::Rotated(_) => {}
+    }
+    passwords
+}
+
+/// Derives the keys of the current and the old password. Takes tens of milliseconds.
+fn derive_keys(config: &MeshConfig, warnings: &Warnings) -> Vec<PasswordKey> {
     // An old password counts only beside a current one.
     if config.password.is_none() {
         return Vec::new();
@@ -588,7 +719,7 @@ fn stretch_passwords(config: &MeshConfig, warnings: &Warnings) -> Vec<StretchedP
 
     let mut keys = Vec::new();
     for password in config.password.iter().chain(&config.old_password) {
-        match StretchedPassword::stretch(password) {
+        match PasswordKey::derive(password) {
             Ok(key) => keys.push(key),
             Err(error) => {
                 let what = format!(
@@ -597,7 +728,7 @@ fn stretch_passwords(config: &MeshConfig, warnings: &Warnings) -> Vec<StretchedP
                 let remedy = "check the password and the free memory, and restart the daemon";
                 warnings.set("password", Warning::new(what, remedy));
                 // Leaving the key out could turn authentication off.
-                keys.push(StretchedPassword::unknown());
+                keys.push(PasswordKey::random());
             }
         }
     }
@@ -642,7 +773,6 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::common::types::PeerId;
     use crate::config::PeerAddress;
     use crate::mesh::gossip::message::Delta;
     use crate::mesh::session::handshake::Handshake;

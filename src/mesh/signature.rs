@@ -25,17 +25,28 @@ impl Signer {
         Self(Ed25519KeyPair::from_seed_unchecked(seed).expect("a seed of 32 bytes"))
     }
 
+    /// Returns the peer that has this key.
+    pub fn peer(&self) -> PeerId {
+        peer_of(self.public_key()).expect("a derived public key is a point on the curve")
+    }
+
     /// Signs a message.
     pub fn sign(&self, message: &[u8]) -> Signature {
-        let mut key = [0; 32];
-        key.copy_from_slice(self.0.public_key().as_ref());
-
         // Serde supports arrays of at most 32 elements, so the signature is stored in two halves.
         let signature = self.0.sign(message);
         let (halves, _) = signature.as_ref().as_chunks::<32>();
         let mut value = [[0; 32]; 2];
         value.copy_from_slice(halves);
-        Signature { key, value }
+        Signature {
+            key: self.public_key(),
+            value,
+        }
+    }
+
+    fn public_key(&self) -> [u8; 32] {
+        let mut key = [0; 32];
+        key.copy_from_slice(self.0.public_key().as_ref());
+        key
     }
 }
 
@@ -70,15 +81,15 @@ impl Signature {
     pub fn verify(&self, peer: PeerId, message: &[u8], known: Option<&Self>) -> bool {
         let is_known = known.is_some_and(|known| known.key == self.key);
         let key = UnparsedPublicKey::new(&ED25519, self.key);
-        (is_known || self.has_key_of(peer))
+        (is_known || peer_of(self.key) == Some(peer))
             && key.verify(message, self.value.as_flattened()).is_ok()
     }
+}
 
-    /// Returns whether the public key maps to the ID `peer`.
-    fn has_key_of(&self, peer: PeerId) -> bool {
-        let point = CompressedEdwardsY(self.key).decompress();
-        point.is_some_and(|point| PeerId::of_public_key(point.to_montgomery().as_bytes()) == peer)
-    }
+/// Returns the ID to which an Ed25519 public key maps, unless the key is invalid.
+fn peer_of(key: [u8; 32]) -> Option<PeerId> {
+    let point = CompressedEdwardsY(key).decompress()?;
+    Some(PeerId::of_public_key(point.to_montgomery().as_bytes()))
 }
 
 #[cfg(test)]

@@ -7,13 +7,15 @@ use super::dial::Neighbourhood;
 use super::dial::dialer::Dialer;
 use super::gossip::replica::Replica;
 use super::gossip::topology::Topology;
+use super::lapsed::Lapsed;
 use super::members::Members;
 use super::peers::Peers;
 use super::problems::Problems;
 use super::session::ConnId;
 use super::session::table::{Link, Sessions};
 use super::{
-    ConnectionState, ConnectionStatus, Kind, MeshCounters, MeshStatus, PeerStatus, TargetStatus,
+    ConnectionState, ConnectionStatus, Kind, MeshCounters, MeshStatus, PeerStatus, RotationStatus,
+    TargetStatus,
 };
 use crate::common::types::PeerId;
 use crate::common::warnings::Warning;
@@ -27,12 +29,23 @@ pub(super) struct StatusView<'a> {
     pub(super) topology: &'a Topology,
     pub(super) peers: &'a Peers,
     pub(super) members: &'a Members,
+    pub(super) lapsed: &'a Lapsed,
     pub(super) problems: &'a Problems,
 }
 
 impl StatusView<'_> {
     pub(super) fn status(&self, now: Instant) -> MeshStatus {
         let tombstones = self.replica.tombstones();
+        let peers = self.peers();
+        let rotation = self.rotation();
+
+        let mut warnings = self.warnings(now);
+        warnings.extend(
+            rotation
+                .iter()
+                .filter_map(|rotation| self.pending_warning(rotation)),
+        );
+        warnings.extend(self.diverged_warning());
 
         MeshStatus {
             id: self.config.id,
@@ -41,10 +54,12 @@ impl StatusView<'_> {
             targets: self.dialer.targets().to_vec(),
             dial_outcomes: self.dialer.outcomes(|peer| self.topology.reaches(peer)),
             connections: self.connections(now),
-            peers: self.peers(),
+            rotation,
+            shut_out: self.shut_out(&peers),
+            peers,
             tombstones: tombstones.values().sum(),
             name_tombstones: tombstones.get(&Kind::NAME.0).copied().unwrap_or(0),
-            warnings: self.warnings(now),
+            warnings,
             // Only the shell knows these, and overwrites them.
             listening: Err("the listener has not started".to_owned()),
             password: false,
@@ -59,13 +74,92 @@ impl StatusView<'_> {
         established.chain(self.attempts(now)).collect()
     }
 
-    /// Returns all peers that have not been forgotten.
+    /// Returns all peers that have not been forgotten or removed.
     fn peers(&self) -> Vec<PeerStatus> {
+        let keyring = self.members.roster.keyring();
+        let is_removed = |peer| keyring.is_some_and(|keyring| keyring.has_removed(peer));
+
         self.replica
             .positions()
-            .filter(|(_, position)| !position.is_forgotten())
+            .filter(|(peer, position)| !position.is_forgotten() && !is_removed(*peer))
             .map(|(peer, _)| self.peer(peer))
             .collect()
+    }
+
+    fn shut_out(&self, peers: &[PeerStatus]) -> Vec<PeerId> {
+        let mut shut_out = Vec::new();
+        for &PeerStatus { id, reachable, .. } in peers {
+            let is_admitted = self.members.admits(id) || self.members.is_pending_join(id);
+            if !reachable && (self.lapsed.contains(id) || !is_admitted) {
+                shut_out.push(id);
+            }
+        }
+        shut_out
+    }
+
+    fn rotation(&self) -> Option<RotationStatus> {
+        let roster = &self.members.roster;
+        let keyring = roster.keyring()?;
+
+        // A member that was forgotten may still return, but nobody is waiting for it.
+        let mut pending = Vec::new();
+        for &peer in keyring.members() {
+            let is_known = self.replica.contains(peer) || !self.dialer.addresses(peer).is_empty();
+            let is_other = peer != self.config.id && !keyring.has_removed(peer);
+            if is_other && is_known && !roster.is_up_to_date(peer) {
+                pending.push(peer);
+            }
+        }
+
+        Some(RotationStatus {
+            generation: keyring.generation(),
+            author: keyring.author(),
+            removed: keyring
+                .removed()
+                .rev()
+                .take(RotationStatus::MAX_REMOVED)
+                .cloned()
+                .collect(),
+            pending,
+            diverged: roster.diverged().collect(),
+        })
+    }
+
+    fn pending_warning(&self, rotation: &RotationStatus) -> Option<Warning> {
+        let hosts = self.names(rotation.pending.iter().copied())?;
+        Some(Warning::new(
+            format!(
+                "these hosts have not yet learned of the latest removal or password change, and \
+                 may still admit former members: {hosts}"
+            ),
+            "they learn of it when they reconnect; if one is gone for good, remove it with `weave remove`",
+        ))
+    }
+
+    fn diverged_warning(&self) -> Option<Warning> {
+        let hosts = self.names(self.members.roster.diverged())?;
+        Some(Warning::new(
+            format!(
+                "the mesh has split, because its two sides have accepted conflicting removals; \
+                 the other side includes: {hosts}"
+            ),
+            "launch the hosts of one side with the WEAVE_PASSWORD that `weave password` prints on \
+             the other, and repeat the removals that `weave status` no longer lists",
+        ))
+    }
+
+    /// Returns a list of the peers' names, or `None` if there are no peers.
+    fn names(&self, peers: impl Iterator<Item = PeerId>) -> Option<String> {
+        let mut names = Vec::new();
+        for peer in peers {
+            names.push(peer.called(&self.nickname(peer).unwrap_or_default()));
+        }
+
+        if names.is_empty() {
+            return None;
+        }
+        names.sort();
+        Some(names.join(", "))
     }
 
     fn warnings(&self, now: Instant) -> Vec<Warning> {
@@ -119,7 +213,7 @@ impl StatusView<'_> {
         })
     }
 
-    fn peer(&self, id: PeerId) -> PeerStatus {
+    pub(super) fn peer(&self, id: PeerId) -> PeerStatus {
         let (addresses, version) = if id == self.config.id {
             (self.config.addresses.clone(), self.config.version.clone())
         } else {

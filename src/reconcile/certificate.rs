@@ -25,7 +25,7 @@ use crate::config::{Paths, read_small};
 use crate::docker::data_root::DataRoot;
 use crate::docker::engine::Engine;
 use crate::docker::mirror;
-use crate::mesh::{Mesh, Swarm, SwarmNode};
+use crate::mesh::{Mesh, Swarm, SwarmNode, swarm_id};
 use crate::plugin::scope::Membership;
 
 /// Interval at which the files are read. Short, so that a joining node gets peers quickly.
@@ -103,9 +103,17 @@ pub(crate) struct Certificates {
     files: Option<Result<Files, Unreadable>>,
     since: Instant,
     swarm: Swarm,
-    roots: Vec<Bytes>,
+    roots: Roots,
+}
+
+/// The root CA certificates of one swarm.
+#[derive(Default)]
+struct Roots {
+    /// The swarm's ID.
+    swarm: Option<String>,
+    current: Vec<Bytes>,
     /// The roots from before a rotation, with the time until which they are trusted.
-    previous_roots: Option<(Instant, Vec<Bytes>)>,
+    previous: Option<(Instant, Vec<Bytes>)>,
 }
 
 impl Certificates {
@@ -118,8 +126,7 @@ impl Certificates {
             files: None,
             since: Instant::now(),
             swarm: Swarm::None,
-            roots: Vec::new(),
-            previous_roots: None,
+            roots: Roots::default(),
         };
         certificates.refresh(None).await;
         certificates
@@ -199,6 +206,7 @@ impl Certificates {
     async fn refresh(&mut self, engine: Option<&Engine>) {
         if !self.is_member() {
             self.swarm = Swarm::None;
+            self.roots = Roots::default();
             return;
         }
 
@@ -213,7 +221,8 @@ impl Certificates {
         // Unchanged files are parsed again to drop expired roots, or if they have not yielded a key
         // yet: an autolocked manager's key can be decrypted only once the Engine responds.
         let roots_expired = self
-            .previous_roots
+            .roots
+            .previous
             .take_if(|(until, _)| *until <= now)
             .is_some();
         let has_key = matches!(&self.swarm, Swarm::Node(node) if node.key.is_some());
@@ -242,29 +251,15 @@ impl Certificates {
         files: &Files,
     ) -> Result<SwarmNode, CredentialError> {
         let chain = parse_certificates(&files.certificate)?;
-        let roots = self.update_roots(parse_certificates(&files.root)?);
+        let roots = self
+            .roots
+            .update(swarm_id(&chain), parse_certificates(&files.root)?);
         let key = parse_key(&files.key, engine).await?;
 
         let node = SwarmNode { chain, key, roots };
         node.validate()
             .map_err(|error| CredentialError::Rejected(error.to_string()))?;
         Ok(node)
-    }
-
-    /// Records the current root certificates. Returns them together with the previous ones, if
-    /// those are still trusted.
-    fn update_roots(&mut self, current: Vec<Bytes>) -> Vec<Bytes> {
-        let old = std::mem::replace(&mut self.roots, current);
-        if !old.is_empty() && old != self.roots {
-            tracing::debug!("the swarm's root CA was rotated");
-            self.previous_roots = Some((Instant::now() + PREVIOUS_ROOT_LIFETIME, old));
-        }
-
-        let mut trusted = self.roots.clone();
-        if let Some((_, previous)) = &self.previous_roots {
-            trusted.extend_from_slice(previous);
-        }
-        trusted
     }
 
     fn read_all(&self) -> Result<Files, Unreadable> {
@@ -291,6 +286,32 @@ impl Certificates {
 
         let bytes = read_small(&path, MAX_FILE_BYTES).map_err(|error| unreadable(&error))?;
         String::from_utf8(bytes).map_err(|error| unreadable(&error))
+    }
+}
+
+impl Roots {
+    /// Records the current root certificates of `swarm`. Returns them together with the previous
+    /// ones, if those are still trusted.
+    fn update(&mut self, swarm: Option<String>, current: Vec<Bytes>) -> Vec<Bytes> {
+        // The host can leave a swarm and join another between two reads.
+        if swarm != self.swarm {
+            *self = Self {
+                swarm,
+                ..Self::default()
+            };
+        }
+
+        let old = std::mem::replace(&mut self.current, current);
+        if !old.is_empty() && old != self.current {
+            tracing::debug!("the swarm's root CA was rotated");
+            self.previous = Some((Instant::now() + PREVIOUS_ROOT_LIFETIME, old));
+        }
+
+        let mut trusted = self.current.clone();
+        if let Some((_, previous)) = &self.previous {
+            trusted.extend_from_slice(previous);
+        }
+        trusted
     }
 }
 
@@ -440,6 +461,17 @@ mod tests {
         fs::remove_dir_all(host.directory().parent().unwrap()).unwrap();
         certificates.refresh(None).await;
         assert_eq!(certificates.swarm(), Swarm::None);
+    }
+
+    #[test]
+    fn only_a_root_of_the_same_swarm_stays_trusted() {
+        let root = |name: &'static str| Bytes::from(name);
+        let mut roots = Roots::default();
+        let mut update = |swarm: &str, name| roots.update(Some(swarm.to_owned()), vec![root(name)]);
+
+        assert_eq!(update("one", "first"), ["first"]);
+        assert_eq!(update("one", "rotated"), ["rotated", "first"]);
+        assert_eq!(update("two", "other"), ["other"]);
     }
 
     #[tokio::test]

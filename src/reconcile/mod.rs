@@ -24,6 +24,7 @@ mod policy_gaps;
 mod policy_labels;
 mod published_ports;
 pub(crate) mod quorum;
+mod removed_hosts;
 mod route_overlap;
 mod sandboxes;
 mod service_tasks;
@@ -54,10 +55,14 @@ pub(crate) fn start(context: Context, tasks: &mut JoinSet<()>) {
     watch_configuration(&context, tasks);
 }
 
-/// Spawns the tasks for peer discovery and swarm services.
+/// Spawns the tasks for peer discovery, removed hosts and swarm services.
 fn follow_swarm(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
     tasks.spawn(quorum::sync_quorum(Arc::clone(context)));
     tasks.spawn(node_eviction::retire_nodes(Arc::clone(context)));
+    tasks.spawn(removed_hosts::reclaim(
+        context.mesh.clone(),
+        context.ipam.clone(),
+    ));
     tasks.spawn(sync::sync_swarm(Arc::clone(context)));
     tasks.spawn(sync::sync_services(Arc::clone(context)));
     tasks.spawn(peers_file::watch(Arc::clone(context)));

@@ -677,6 +677,8 @@ pub(crate) mod examples {
             changes: 12,
         };
         MeshStatus {
+            rotation: None,
+            shut_out: Vec::new(),
             dial_outcomes: BTreeMap::new(),
             id: one,
             nickname: "node1".into(),

@@ -17,8 +17,8 @@ const LIMITS: Limits = Limits {
     max_header_size: 8192,
 };
 
-/// Maximum size of a request body, in bytes.
-pub(crate) const MAX_BODY_SIZE: u64 = 64 * 1024;
+/// Maximum size of a request body, in bytes. `weave remove` needs 35 for each of up to 8,192 peers.
+pub(crate) const MAX_BODY_SIZE: u64 = 512 * 1024;
 
 /// Delay before retrying a failed bind.
 pub(crate) const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);

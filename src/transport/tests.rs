@@ -167,6 +167,8 @@ impl Host {
             changes: 0,
         };
         MeshStatus {
+            rotation: None,
+            shut_out: Vec::new(),
             dial_outcomes: Default::default(),
             id: ME,
             nickname: String::new(),

@@ -76,6 +76,10 @@ class Cluster:
             return f"swarm with {'three managers' if self.hardened else 'one manager'}"
         return f"standalone hosts {'with' if self.hardened else 'without'} a password"
 
+    @property
+    def has_password(self):
+        return self.hardened and not self.swarm
+
     def allocated_by_swarm(self, address):
         """Whether the swarm's leader allocates this address, rather than the container's host."""
         return self.swarm and address.version == 4 and network_of(address) in USER_NETWORKS

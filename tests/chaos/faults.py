@@ -16,7 +16,7 @@ RESTARTING = ["kill daemon", "kill dockerd"] * 2 + ["reboot", "disable plugin", 
 # These need a running engine, so they exclude each other on one host.
 ENGINE_FAULTS = {"kill dockerd", "reboot", "disable plugin", "relaunch"}
 # These have nothing to revert.
-INSTANT_FAULTS = {"kill daemon", "flush firewall", "relaunch"}
+INSTANT_FAULTS = {"kill daemon", "flush firewall", "relaunch", "change password"}
 DURATIONS = [0, 0, 1, 1, 3, 3, 7, 12, 20, 35]
 DELAYS_MS = [0, 0, 3, 10, 30, 100, 300]
 # How many seconds a fault waits for the daemon to handle a request.
@@ -39,7 +39,8 @@ class Fault:
 
 def random_fault(rng, cluster, host):
     """Chooses a fault for the host with this number."""
-    kind = rng.choice(SURVIVABLE if host == WITNESS else SURVIVABLE + RESTARTING)
+    kinds = SURVIVABLE if host == WITNESS else SURVIVABLE + RESTARTING
+    kind = rng.choice(kinds + ["change password"] if cluster.has_password else kinds)
     arguments = [""]
     if kind == "one-way loss":
         others = [underlay_address(other) for other in range(1, HOST_COUNT + 1) if other != host]
@@ -174,6 +175,12 @@ def _relaunch(host, fault):
 
 
 @contextlib.contextmanager
+def _change_password(host, fault):
+    host.run("weave password --change").require()
+    yield
+
+
+@contextlib.contextmanager
 def _partition(host, fault):
     _wait_for_request(host, fault)
     host.script("cut").require()
@@ -217,6 +224,7 @@ INJECTORS = {
     "reboot": _reboot,
     "disable plugin": _disable_plugin,
     "relaunch": _relaunch,
+    "change password": _change_password,
     "partition": _partition,
     "one-way loss": _one_way_loss,
     "flush firewall": _flush_firewall,

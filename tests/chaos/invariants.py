@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_interface, ip_network
 from typing import NamedTuple
 
-from . import probes, snapshot
+from . import probes, snapshot, visitor
 from .cluster import (
     ATTACH_NETWORK,
     CONTAINERS,
@@ -464,6 +464,15 @@ def full_mesh(context):
         peers = {c["nickname"] for c in connections if c["state"] == "established"}
         others = [str(other.host) for other in context.snapshot.hosts if other is not state]
         yield from _compare(f"sessions of {state.host}", peers, others)
+
+
+@invariant
+def removed_hosts(context):
+    """No daemon has a visitor as a peer once one of them has accepted `weave remove`."""
+    for state in context.snapshot.hosts:
+        for peer in state.report["mesh"]["peers"]:
+            if peer["nickname"] == visitor.NICKNAME:
+                yield Finding(str(state.host), f"still has the peer {peer['id']}")
 
 
 @invariant

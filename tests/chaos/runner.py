@@ -1,10 +1,11 @@
 """Runs rounds of operations and faults, and checks the invariants after each one."""
 
+import contextlib
 import json
 import time
 from dataclasses import asdict, dataclass
 
-from . import invariants, plan
+from . import invariants, plan, visitor
 from .cluster import network_of
 from .convergence import converge
 from .faults import Fault, FaultInjector
@@ -66,13 +67,20 @@ class Runner:
 
     def run_round(self, steps):
         """Runs the steps of one round, waits for convergence and returns the result."""
+        with visitor.visiting(self._lab) if self._cluster.has_password else contextlib.nullcontext():
+            return self._run_round(steps)
+
+    def _run_round(self, steps):
         number = len(self.rounds) + 1
         self._lab.log(f"ROUND {number}")
         plan.append(self._lab.logs / "plan.jsonl", number, steps)
         self._workload.failed_links.clear()
+        removal = self._schedule_removal(steps)
         operations, faults = self._run_steps(steps)
         self._engines_killed = {fault.host for fault in faults if fault.kind == "kill dockerd"}
         self._interventions = self._injector.recover()
+        if removal:
+            removal.result()
         self._lab.log("ALL FAULTS REVERTED")
 
         state = converge(self._lab, self._check_state, self._known)
@@ -103,6 +111,14 @@ class Runner:
             usage = self.monitor.samples[-1].usage if self.can_continue else None
             print(json.dumps(asdict(result) | {"usage": usage}), file=file)
         return result
+
+    def _schedule_removal(self, steps):
+        """Removes the visitor together with a fault in the middle of the round, on the same host."""
+        faults = [step for step in steps if isinstance(step.action, Fault)]
+        if not self._cluster.has_password:
+            return None
+        at, action = faults[len(faults) // 2] if faults else steps[0]
+        return self._lab.background(visitor.remove, self._lab, at, action.host)
 
     def _run_steps(self, steps):
         """Returns the futures of the operations and the injected faults, once all are reverted."""

@@ -7,7 +7,7 @@ import socket
 import time
 from dataclasses import replace
 
-from . import invariants, resources, snapshot
+from . import invariants, resources, snapshot, visitor
 from .cluster import (
     ATTACH_NETWORK,
     DEFAULT_NETWORK,
@@ -182,6 +182,12 @@ def full_mesh(target):
     target.lab.host(3).script("cut").require()
     yield
     target.lab.host(3).script("heal").require()
+
+
+@sabotage
+def removed_hosts(target):
+    rename = "weave launch --nickname"
+    return target.on_host(3, f"{rename} {visitor.NICKNAME}", f"{rename} host3")
 
 
 @sabotage

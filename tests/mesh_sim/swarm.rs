@@ -175,3 +175,23 @@ fn a_peer_that_joins_within_the_grace_period_keeps_its_records() {
     sim.run(ms(700_000));
     assert_eq!(sim.known_to(0..1), BTreeSet::from([0, 1]));
 }
+
+#[test]
+fn a_node_that_leaves_the_swarm_gets_no_grace_period() {
+    let mut sim = swarm(20, false);
+    let leaver = sim.nodes[22].id;
+    let has_records = |sim: &Sim| {
+        let mut owners = sim.nodes[..22].iter().flat_map(|node| node.view.keys());
+        owners.any(|(owner, _)| *owner == leaver)
+    };
+    assert!(has_records(&sim));
+
+    let time = UnixTime::since_unix_epoch(Duration::from_secs(TIME));
+    let state = &mut sim.nodes[22].state;
+    state.handle_membership(Membership::default(), false, time, sim.now);
+    sim.drain(22);
+    sim.run_until("dropping its records", ms(10_000), |sim| !has_records(sim));
+
+    sim.run(ms(120_000));
+    assert!(!has_records(&sim));
+}

@@ -6,7 +6,7 @@
 //!
 //! - Candidates of neighbours are not dialled.
 //! - Candidates of peers that the [`ActiveView`] wants are retried indefinitely.
-//! - Targets are retried until the peer behind them is reachable.
+//! - Targets are retried until the peer behind them is reachable, unless it was removed.
 //!
 //! The first retries are fast, because peers are often started together. Later retries use
 //! exponential backoff with jitter.
@@ -165,6 +165,10 @@ pub(crate) struct Dialer {
     discovery: bool,
     targets: Vec<TargetStatus>,
     candidates: BTreeMap<SocketAddr, Candidate>,
+    /// The addresses of removed hosts.
+    blocked: BTreeSet<SocketAddr>,
+    /// The targets that the operator has asked for since they were blocked.
+    unblocked: BTreeSet<String>,
     view: ActiveView,
     /// The times of the previous and the next scan.
     last_scan: Option<Instant>,
@@ -182,6 +186,8 @@ impl Dialer {
             discovery,
             targets: Vec::new(),
             candidates: BTreeMap::new(),
+            blocked: BTreeSet::new(),
+            unblocked: BTreeSet::new(),
             view: ActiveView::new(limit, discovery, ChaCha8Rng::from_rng(&mut rng)),
             last_scan: None,
             scan_at: None,
@@ -374,6 +380,36 @@ impl Dialer {
         }
     }
 
+    /// Stops dialling the addresses of a removed host, unless another peer may listen there.
+    pub(crate) fn block(&mut self, addresses: impl IntoIterator<Item = SocketAddr>) {
+        self.blocked.extend(addresses);
+    }
+
+    /// Dials a target even if its address is blocked, because another host may have it now.
+    pub(crate) fn unblock(&mut self, target: String, now: Instant) {
+        self.unblocked.insert(target);
+        self.schedule_scan(now);
+    }
+
+    /// Blocks the targets again at which a handshake has just found a removed host.
+    fn block_found(&mut self, address: SocketAddr) {
+        self.blocked.insert(address);
+        for target in &self.targets {
+            if target.addresses.contains(&address) {
+                self.unblocked.remove(&target.target);
+            }
+        }
+    }
+
+    fn is_blocked(&self, address: SocketAddr, candidate: &Candidate) -> bool {
+        let is_unblocked = |target: &TargetStatus| {
+            self.unblocked.contains(&target.target) && target.addresses.contains(&address)
+        };
+        self.blocked.contains(&address)
+            && candidate.peers.is_empty()
+            && !self.targets.iter().any(is_unblocked)
+    }
+
     /// Returns the next address that is due to be dialled.
     pub(crate) fn poll_dial(
         &mut self,
@@ -484,7 +520,7 @@ impl Dialer {
         candidate: &Candidate,
         neighbourhood: Neighbourhood<'_>,
     ) -> bool {
-        if candidate.is_own || candidate.attempt.is_some() {
+        if candidate.is_own || candidate.attempt.is_some() || self.is_blocked(address, candidate) {
             return false;
         }
 
@@ -614,6 +650,10 @@ impl Dialer {
             }
         }
 
+        if *refusal == Refusal::RemovedFromMeshThere {
+            self.block_found(address);
+        }
+
         self.retry(address, refusal.to_string(), now);
         true
     }
@@ -721,7 +761,7 @@ impl Dialer {
     }
 
     /// Returns the known addresses of `peer`, followed by any other targets at which it was found.
-    fn candidates_of(&self, peer: PeerId) -> Vec<SocketAddr> {
+    pub(crate) fn candidates_of(&self, peer: PeerId) -> Vec<SocketAddr> {
         let mut addresses = self.addresses(peer);
         for (address, candidate) in &self.candidates {
             if candidate.is_target && candidate.found == Some(peer) && !addresses.contains(address)
@@ -768,9 +808,13 @@ impl Dialer {
     ) -> BTreeMap<SocketAddr, DialOutcome> {
         let mut outcomes = BTreeMap::new();
         for (address, candidate) in &self.candidates {
-            if candidate.is_target
-                && let Some(outcome) = candidate.outcome(&is_reachable)
-            {
+            if !candidate.is_target {
+                continue;
+            }
+
+            if self.is_blocked(*address, candidate) {
+                outcomes.insert(*address, DialOutcome::Removed);
+            } else if let Some(outcome) = candidate.outcome(&is_reachable) {
                 outcomes.insert(*address, outcome);
             }
         }

@@ -5,12 +5,14 @@
 //! must therefore be added only at the end.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::common::types::PeerId;
+use crate::mesh::password::Keyring;
 use crate::mesh::signature::Signature;
 use crate::mesh::{Key, Kind};
 
@@ -189,10 +191,12 @@ pub enum Message {
     Redirect(Vec<(PeerId, SocketAddr)>),
     /// Checksums of the sender's positions, one per range of owners, for anti-entropy.
     Summary(Vec<u32>),
+    /// The sender's history of the password.
+    Keyring(Arc<Keyring>),
 }
 
 /// The number of [`Message`] variants.
-const KINDS: u8 = 10;
+const KINDS: u8 = 11;
 
 /// An error decoding a [`Message`].
 #[derive(Debug, Error, Clone, PartialEq, Eq)]

@@ -141,6 +141,14 @@ impl Replica {
             .flat_map(|(id, owner)| owner.visible().map(move |(key, value)| (*id, key, value)))
     }
 
+    /// Returns the records of one owner.
+    pub(crate) fn records_of(&self, owner: PeerId) -> impl Iterator<Item = (Key, &[u8])> {
+        self.owners
+            .get(&owner)
+            .into_iter()
+            .flat_map(RecordSet::visible)
+    }
+
     /// Returns the number of records that an owner has.
     pub(crate) fn count(&self, owner: PeerId) -> usize {
         self.owners.get(&owner).map_or(0, RecordSet::count)

@@ -23,6 +23,7 @@ use super::handshake::{Established, Handshake, Role};
 use super::keepalive;
 use super::refusal::{Penalty, Refusal};
 use super::{ConnId, Session};
+use crate::common::types::PeerId;
 use crate::mesh::gossip::message::{DecodeError, Message};
 use crate::mesh::{MeshCounters, datagrams};
 
@@ -60,12 +61,8 @@ pub(crate) trait Handler: Clone + Send + Sync + 'static {
 pub(crate) enum ConnectionEvent {
     /// The handshake has completed.
     Established(Session),
-    /// The connection attempt or the handshake failed. `penalty` is charged to `remote`.
-    Failed {
-        remote: SocketAddr,
-        refusal: Refusal,
-        penalty: Penalty,
-    },
+    /// The connection attempt or the handshake with this address failed.
+    Failed(SocketAddr, Failure),
     /// The connection carries tunnel datagrams instead of a session.
     Datagrams(TcpStream),
     /// A keepalive reply is overdue, so something must be sent.
@@ -74,6 +71,16 @@ pub(crate) enum ConnectionEvent {
     CaughtUp,
     /// The session was closed by the remote peer or by a transport failure.
     Closed(SessionError),
+}
+
+/// A failed connection attempt or handshake.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    pub(crate) refusal: Refusal,
+    /// The cost to the remote address.
+    pub(crate) penalty: Penalty,
+    /// The remote peer, if it has proved its identity.
+    pub(crate) peer: Option<PeerId>,
 }
 
 /// The reason why a session ended, unless this side closed it.
@@ -217,12 +224,12 @@ pub(crate) async fn dial(
         Err(_) => format!("timed out after {} s", DIAL_TIMEOUT.as_secs()),
     };
 
-    let failed = ConnectionEvent::Failed {
-        remote: address,
+    let failure = Failure {
         refusal: Refusal::Unreachable(cause),
         penalty: Penalty::None,
+        peer: None,
     };
-    handler.handle_event(conn, failed);
+    handler.handle_event(conn, ConnectionEvent::Failed(address, failure));
 }
 
 /// Performs the handshake and runs the session until either side closes it.
@@ -241,13 +248,8 @@ pub(crate) async fn run(
             handler.handle_event(conn, ConnectionEvent::Datagrams(stream));
             return;
         }
-        Err((penalty, refusal)) => {
-            let failed = ConnectionEvent::Failed {
-                remote,
-                refusal,
-                penalty,
-            };
-            handler.handle_event(conn, failed);
+        Err(failure) => {
+            handler.handle_event(conn, ConnectionEvent::Failed(remote, failure));
 
             // Let the refusal reach the other side, so that it can report the reason too.
             linger(stream).await;
@@ -260,6 +262,8 @@ pub(crate) async fn run(
         peer: established.peer,
         nickname: established.details.nickname.clone(),
         member: established.member.clone(),
+        password: established.password.clone(),
+        rotation: established.rotation,
         instance: established.details.instance,
         remote,
         local: canonical(local_address),
@@ -272,30 +276,35 @@ pub(crate) async fn run(
 
 /// Performs the handshake, with a timeout, and returns the local address and the result.
 ///
-/// Returns `None` if the connection carries tunnel datagrams instead of a session. An error
-/// includes the penalty to charge to the remote host.
+/// Returns `None` if the connection carries tunnel datagrams instead of a session.
 async fn authenticate(
     stream: &mut TcpStream,
     role: Role,
     local: &Arc<Credentials>,
-) -> Result<Option<(SocketAddr, Established)>, (Penalty, Refusal)> {
+) -> Result<Option<(SocketAddr, Established)>, Failure> {
     let mut handshake = Handshake::new(role, Arc::clone(local), UnixTime::now());
+    let opening = timeout(HANDSHAKE_TIMEOUT, open(stream, role, &mut handshake)).await;
+    let peer = handshake.peer();
 
-    // A stalled handshake occupies a slot, so it costs as much as a wrong password.
-    let Ok(opening) = timeout(HANDSHAKE_TIMEOUT, open(stream, role, &mut handshake)).await else {
-        let refusal = Refusal::abandoned("timed out after 5 s");
-        return Err((Penalty::AuthFailure, refusal));
-    };
-
-    match opening {
-        Ok(Opening::Completed(local_address)) => match handshake.into_established() {
-            Some(established) => Ok(Some((local_address, established))),
-            None => Err((Penalty::None, Refusal::abandoned("incomplete exchange"))),
+    let (penalty, refusal) = match opening {
+        Ok(Ok(Opening::Completed(local_address))) => match handshake.into_established() {
+            Some(established) => return Ok(Some((local_address, established))),
+            None => (Penalty::None, Refusal::abandoned("incomplete exchange")),
         },
-        Ok(Opening::Datagrams) => Ok(None),
-        Ok(Opening::Refused(refusal)) => Err((refusal.penalty(), refusal)),
-        Err(error) => Err((handshake.disconnect_penalty(), Refusal::abandoned(error))),
-    }
+        Ok(Ok(Opening::Datagrams)) => return Ok(None),
+        Ok(Ok(Opening::Refused(refusal))) => (refusal.penalty(), refusal),
+        Ok(Err(error)) => (handshake.disconnect_penalty(), Refusal::abandoned(error)),
+        // A stalled handshake occupies a slot, so it costs as much as a wrong password.
+        Err(_) => (
+            Penalty::AuthFailure,
+            Refusal::abandoned("timed out after 5 s"),
+        ),
+    };
+    Err(Failure {
+        refusal,
+        penalty,
+        peer,
+    })
 }
 
 /// Finds out what a new connection carries, and runs the handshake if it is a session.
@@ -524,7 +533,7 @@ mod tests {
                 assert!(polls < 100, "busy loop after {sent} bytes");
                 begun.as_mut().poll(context)
             });
-            assert!(matches!(begun.await, Err((Penalty::AuthFailure, _))));
+            assert_eq!(begun.await.unwrap_err().penalty, Penalty::AuthFailure);
         }
     }
 

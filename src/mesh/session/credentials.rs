@@ -2,17 +2,13 @@
 
 use std::fmt;
 
-use argon2::{Algorithm, Argon2, Params, Version};
 use serde::{Deserialize, Serialize};
-use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
+use zeroize::Zeroizing;
 
 use super::identity::Identity;
 use super::membership::Membership;
-use crate::common::types::{PeerId, Secret};
-
-/// A fixed salt, because peers share nothing but the password before they connect. It still defeats
-/// tables precomputed for other applications.
-const PASSWORD_SALT: &[u8] = b"weave mesh password v1";
+use crate::common::types::PeerId;
+use crate::mesh::password::Passwords;
 
 /// The part of the mesh identity that tunnel handshakes use.
 #[derive(Clone)]
@@ -42,49 +38,13 @@ pub(crate) struct Details {
     pub(crate) port: u16,
 }
 
-/// A key derived from a password with a deliberately slow hash.
-#[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
-pub struct StretchedPassword(pub(crate) [u8; 32]);
-
-impl StretchedPassword {
-    /// Stretches a password with Argon2id. Takes about 20 ms and temporarily allocates 19 MiB, so
-    /// it must not run on an async worker thread.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the password is longer than 4 GiB or memory cannot be allocated.
-    pub(crate) fn stretch(password: &Secret) -> Result<Self, argon2::Error> {
-        // OWASP Password Storage Cheat Sheet: 19 MiB, two passes, one lane.
-        let params = Params::new(19 * 1024, 2, 1, Some(32))?;
-        let mut key = [0; 32];
-        Argon2::new(Algorithm::Argon2id, Version::V0x13, params).hash_password_into(
-            password.reveal().as_bytes(),
-            PASSWORD_SALT,
-            &mut key,
-        )?;
-        Ok(Self(key))
-    }
-
-    /// Returns a random key that matches no peer. Used to fail closed if stretching fails.
-    pub(crate) fn unknown() -> Self {
-        Self(rand::random())
-    }
-}
-
-impl fmt::Debug for StretchedPassword {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("***")
-    }
-}
-
 /// The credentials that this peer uses in every handshake.
 #[derive(Debug, Clone)]
 pub struct Credentials {
     /// The identity of this peer.
     pub(crate) identity: Identity,
-    /// The current password, followed by the old one during a rotation. The other side must know
-    /// one of them. Empty if no password is set.
-    pub(crate) passwords: Vec<StretchedPassword>,
+    /// The passwords, one of which the other side must know.
+    pub(crate) passwords: Passwords,
     /// The swarm membership, which authenticates both sides if no password is set.
     pub(crate) membership: Membership,
     /// The metadata to send at the end of the handshake.
@@ -93,12 +53,7 @@ pub struct Credentials {
 
 impl Credentials {
     /// Creates the credentials of a standalone host that listens on TCP port `port`.
-    pub fn new(
-        identity: Identity,
-        passwords: Vec<StretchedPassword>,
-        nickname: &str,
-        port: u16,
-    ) -> Self {
+    pub fn new(identity: Identity, passwords: Passwords, nickname: &str, port: u16) -> Self {
         let details = Details {
             nickname: nickname.to_owned(),
             instance: identity.instance(),
@@ -118,17 +73,5 @@ impl Credentials {
             peer: self.identity.id(),
             static_key: Zeroizing::new(*self.identity.secret_key()),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn stretching_depends_on_the_password_alone() {
-        let stretch = |text| StretchedPassword::stretch(&Secret::new(text)).unwrap();
-        assert!(stretch("one") == stretch("one"));
-        assert!(stretch("one") != stretch("two"));
     }
 }

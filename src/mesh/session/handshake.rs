@@ -21,7 +21,8 @@
 //! ```
 //!
 //! If a password is set, `Hello` carries SPAKE2 elements. Otherwise it carries the host's proof of
-//! swarm membership, if the host is in a swarm.
+//! swarm membership, if the host is in a swarm. The second and third Noise message name the latest
+//! rotation of their sender's password, by which the receiver selects the passwords to try.
 //!
 //! # Security
 //!
@@ -65,10 +66,11 @@ use spake2::{Ed25519Group, Identity as PakeIdentity, Password as PakePassword, S
 use subtle::ConstantTimeEq;
 use zeroize::Zeroize;
 
-use super::credentials::{Credentials, Details, StretchedPassword};
+use super::credentials::{Credentials, Details};
 use super::membership::{Member, Proof};
 use super::refusal::{Penalty, Refusal, VersionRange};
 use crate::common::types::PeerId;
+use crate::mesh::password::{PasswordKey, RotationId};
 
 /// The first bytes of every session. The original Weave Net sends the ASCII string `weave` instead.
 const MAGIC: [u8; 4] = [0xd7, b'w', b'n', b'r'];
@@ -114,6 +116,10 @@ pub struct Established {
     pub(crate) peer: PeerId,
     /// The peer's swarm node, if the handshake verified swarm membership.
     pub(crate) member: Option<Member>,
+    /// The most recent of our keys that the peer knows, if the handshake verified a password.
+    pub(crate) password: Option<PasswordKey>,
+    /// The latest rotation of the peer's password.
+    pub(crate) rotation: Option<RotationId>,
     /// The peer's metadata.
     pub(crate) details: Details,
     /// The Noise transport state with the session keys.
@@ -153,6 +159,11 @@ pub struct Handshake {
     /// The encrypted channel, once the Noise handshake has finished.
     channel: Option<TransportState>,
     remote_key: [u8; 32],
+    remote_rotation: Option<RotationId>,
+    /// The keys to try with this peer, starting with the current one.
+    passwords: Vec<PasswordKey>,
+    /// The index of the first of `passwords` that the peer has confirmed.
+    confirmed: Option<usize>,
     member: Option<Member>,
     /// The Noise handshake hash, which ties the password confirmations to this channel.
     binding: Vec<u8>,
@@ -165,8 +176,9 @@ enum Phase {
     Preamble,
     Noise(Box<HandshakeState>),
     Hello(Vec<Spake2<Ed25519Group>>),
-    /// Holds the expected confirmation for each pair of passwords. At least one must match.
-    Confirm(Vec<[u8; 32]>),
+    /// Holds, for each pair of passwords, the index of the local one and the expected confirmation.
+    /// At least one must match.
+    Confirm(Vec<(usize, [u8; 32])>),
     Details,
     Done(Details),
     Refused(Refusal),
@@ -193,6 +205,9 @@ impl Handshake {
             phase: Phase::Preamble,
             channel: None,
             remote_key: [0; 32],
+            remote_rotation: None,
+            passwords: Vec::new(),
+            confirmed: None,
             member: None,
             binding: Vec::new(),
             input: Vec::new(),
@@ -248,6 +263,12 @@ impl Handshake {
         }
     }
 
+    /// Returns the remote peer, once it has proved its identity. It need not be a member.
+    pub(crate) fn peer(&self) -> Option<PeerId> {
+        self.channel.as_ref()?;
+        Some(PeerId::of_public_key(&self.remote_key))
+    }
+
     /// Returns whether the handshake has completed successfully.
     pub fn is_done(&self) -> bool {
         matches!(self.phase, Phase::Done(_))
@@ -261,6 +282,8 @@ impl Handshake {
         Some(Established {
             peer: PeerId::of_public_key(&self.remote_key),
             member: self.member,
+            password: self.confirmed.map(|index| self.passwords[index].clone()),
+            rotation: self.remote_rotation,
             details,
             transport,
             trailing: self.input,
@@ -337,7 +360,7 @@ impl Handshake {
         };
         let mut noise = self.noise(&prologue).map_err(noise_refusal)?;
         if noise.is_my_turn() {
-            self.write_noise(&mut noise)?;
+            self.write_noise(&mut noise, &[])?;
         }
         Ok(Phase::Noise(Box::new(noise)))
     }
@@ -358,14 +381,18 @@ impl Handshake {
         message: &[u8],
     ) -> Result<Phase, Refusal> {
         let mut payload = [0; MAX_MESSAGE];
-        noise
+        let len = noise
             .read_message(message, &mut payload)
             .map_err(noise_refusal)?;
+        self.remote_rotation = payload[..len].first_chunk().copied().map(RotationId);
 
         // The last Noise message is the initiator's, so the responder finishes by reading it and
         // the initiator by writing it.
         if !noise.is_handshake_finished() {
-            self.write_noise(&mut noise)?;
+            match self.local.passwords.rotation() {
+                Some(RotationId(rotation)) => self.write_noise(&mut noise, &rotation)?,
+                None => self.write_noise(&mut noise, &[])?,
+            }
         }
         if !noise.is_handshake_finished() {
             return Ok(Phase::Noise(noise));
@@ -382,10 +409,10 @@ impl Handshake {
         self.send_hello()
     }
 
-    fn write_noise(&mut self, noise: &mut HandshakeState) -> Result<(), Refusal> {
+    fn write_noise(&mut self, noise: &mut HandshakeState, payload: &[u8]) -> Result<(), Refusal> {
         let mut message = [0; MAX_MESSAGE];
         let len = noise
-            .write_message(&[], &mut message)
+            .write_message(payload, &mut message)
             .map_err(noise_refusal)?;
         self.queue(&message[..len]);
         Ok(())
@@ -394,11 +421,17 @@ impl Handshake {
     /// Sends `Hello`. PAKE elements reveal nothing to a peer without the password, so they can be
     /// sent right away.
     fn send_hello(&mut self) -> Result<Phase, Refusal> {
+        let peer = PeerId::of_public_key(&self.remote_key);
+        self.passwords = self
+            .local
+            .passwords
+            .for_handshake(peer, self.remote_rotation)?;
+
         // The other side may have two passwords, and an exchange can be finished only once. Each
         // local password therefore gets one exchange per possible remote password.
         let mut hello = Hello::default();
         let mut exchanges = Vec::new();
-        for StretchedPassword(password) in &self.local.passwords {
+        for PasswordKey(password) in &self.passwords {
             for _ in 0..MAX_PASSWORDS {
                 let (exchange, element) = self.begin_exchange(password);
                 exchanges.push(exchange);
@@ -497,7 +530,8 @@ impl Handshake {
                 Role::Initiator => (local, remote),
                 Role::Responder => (remote, local),
             };
-            confirmations.insert(order, self.end_exchange(exchange, element)?);
+            let (ours, expected) = self.end_exchange(exchange, element)?;
+            confirmations.insert(order, (ours, (local, expected)));
         }
 
         let (ours, expected) = confirmations.into_values().unzip();
@@ -508,11 +542,13 @@ impl Handshake {
     /// Checks the other side's confirmations. One password in common is enough.
     fn on_confirm(
         &mut self,
-        expected: &[[u8; 32]],
+        expected: &[(usize, [u8; 32])],
         received: &[[u8; 32]],
     ) -> Result<Phase, Refusal> {
-        let mut pairs = expected.iter().zip(received);
-        if !pairs.any(|(expected, received)| bool::from(expected.ct_eq(received))) {
+        let pairs = expected.iter().zip(received);
+        let matching = pairs.filter(|((_, expected), received)| expected.ct_eq(*received).into());
+        self.confirmed = matching.map(|((local, _), _)| *local).min();
+        if self.confirmed.is_none() {
             return Err(Refusal::PasswordMismatch);
         }
 
@@ -640,14 +676,15 @@ pub(crate) mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::mesh::password::{Keyring, Passwords, RemovedHost};
     use crate::mesh::session::identity::Identity;
     use crate::mesh::session::membership::{self, Membership};
 
     const NICKNAME: &str = "nickname-of-a-peer";
 
     pub(crate) fn credentials(password: Option<u8>) -> Arc<Credentials> {
-        let passwords = password.map(|byte| StretchedPassword([byte; 32]));
-        let passwords = passwords.into_iter().collect();
+        let passwords = password.map(|byte| PasswordKey([byte; 32]));
+        let passwords = Passwords::Configured(passwords.into_iter().collect());
         let identity = Identity::generate();
         Arc::new(Credentials::new(identity, passwords, NICKNAME, 6783))
     }
@@ -766,8 +803,8 @@ pub(crate) mod tests {
     fn both_passwords_are_accepted_during_a_rotation() {
         let with = |passwords: &[u8]| {
             let mut credentials = Credentials::clone(&credentials(None));
-            let passwords = passwords.iter().map(|byte| StretchedPassword([*byte; 32]));
-            credentials.passwords = passwords.collect();
+            let passwords = passwords.iter().map(|byte| PasswordKey([*byte; 32]));
+            credentials.passwords = Passwords::Configured(passwords.collect());
             Arc::new(credentials)
         };
         for (one, two, fits) in [
@@ -783,6 +820,50 @@ pub(crate) mod tests {
             let mut pair = Pair::of(with(one), with(two));
             let outcome = pair.run(|_| ());
             assert_eq!(pair.is_done(), fits, "{one:?} {two:?} {outcome:?}");
+        }
+    }
+
+    #[test]
+    fn only_listed_members_may_use_a_replaced_password() {
+        let [author, offline, thief, stranger] = [(); 4].map(|()| credentials(Some(1)));
+        let members = [&author, &offline].map(|host| host.identity.id());
+        let removed = RemovedHost {
+            id: thief.identity.id(),
+            nickname: String::new(),
+            addresses: Vec::new(),
+        };
+        let signer = author.identity.signer();
+        let (origin, key) = (PasswordKey([1; 32]), PasswordKey([2; 32]));
+        let first = Keyring::new(origin, key, members.into(), vec![removed], signer);
+        let second = first.rotate(PasswordKey([3; 32]), members.into(), Vec::new(), signer);
+
+        let with = |host: &Credentials, keyring: &Keyring| {
+            let passwords = Passwords::Rotated(Arc::new(keyring.clone()));
+            Arc::new(Credentials {
+                passwords,
+                ..host.clone()
+            })
+        };
+        // A host that joined after both rotations, and that no other host lists.
+        let current = with(&credentials(None), &second);
+
+        for (other, expected) in [
+            (offline.clone(), Ok(1)),
+            (with(&offline, &first), Ok(2)),
+            (credentials(Some(3)), Ok(3)),
+            (stranger.clone(), Err(Refusal::PasswordMismatch)),
+            (with(&stranger, &first), Err(Refusal::PasswordMismatch)),
+            (with(&thief, &second), Err(Refusal::RemovedFromMeshThere)),
+        ] {
+            let mut inbound = Pair::of(other.clone(), current.clone());
+            let mut outbound = Pair::of(current.clone(), other);
+            for (result, handshake) in [
+                (inbound.run(|_| ()).1, inbound.responder),
+                (outbound.run(|_| ()).0, outbound.initiator),
+            ] {
+                let key = result.map(|()| handshake.into_established().unwrap().password.unwrap());
+                assert_eq!(key.map(|key| key.0[0]), expected);
+            }
         }
     }
 

@@ -105,6 +105,9 @@ pub enum ProofError {
     /// The certificate's subject does not identify a swarm node.
     #[error("the certificate subject does not identify a swarm node")]
     Subject,
+    /// The certificate was issued for a swarm other than this host's.
+    #[error("the certificate belongs to another swarm")]
+    AnotherSwarm,
     /// The private key is invalid or of an unsupported type.
     #[error("cannot sign with the node's private key: {0}")]
     Key(String),
@@ -256,6 +259,14 @@ impl Membership {
     }
 }
 
+/// Returns the ID of the swarm for which the first certificate of `chain` was issued. Does not
+/// verify the certificate.
+pub fn swarm_id(chain: &[Bytes]) -> Option<String> {
+    let leaf = CertificateDer::from(chain.first()?.as_ref());
+    let certificate = EndEntityCert::try_from(&leaf).ok()?;
+    Some(Member::from_subject(certificate.subject())?.swarm)
+}
+
 /// Returns the bytes that a node signs to vouch for `peer`.
 fn peer_statement(peer: PeerId) -> Vec<u8> {
     [b"weave member 1".as_slice(), peer.as_bytes()].concat()
@@ -301,6 +312,12 @@ impl SwarmNode {
         certificate.verify_signature(ECDSA_P256_SHA256, statement, &proof.signature)?;
 
         let mut member = Member::from_subject(certificate.subject()).ok_or(ProofError::Subject)?;
+
+        // Two swarms can have the same CA, for example an external one.
+        if swarm_id(&self.chain).as_ref() != Some(&member.swarm) {
+            return Err(ProofError::AnotherSwarm);
+        }
+
         member.lifetime = lifetime(&leaf).unwrap_or_default();
         Ok(member)
     }
@@ -453,6 +470,19 @@ pub(crate) mod tests {
         let other = PeerId::from_bytes([3; 16]);
         let used = manager.authorise(other, worker.proof(), at());
         assert!(matches!(used, Err(Refusal::SwarmProof(_))));
+    }
+
+    #[test]
+    fn a_trusted_root_does_not_admit_the_nodes_of_another_swarm() {
+        let (Swarm::Node(one), Swarm::Node(two)) = (node("one-manager"), node("two-worker")) else {
+            panic!("both are nodes");
+        };
+        let mut trusting = SwarmNode::clone(&one);
+        trusting.roots.extend_from_slice(&two.roots);
+
+        let manager = member(Swarm::Node(Arc::new(trusting)), 1, &[]);
+        let refusal = authorise(&manager, &member(node("two-worker"), 2, &[])).unwrap_err();
+        assert!(refusal.to_string().contains("another swarm"), "{refusal}");
     }
 
     #[test]

@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 
 use self::membership::Member;
 use crate::common::types::PeerId;
+use crate::mesh::password::{PasswordKey, RotationId};
 
 /// Identifies a connection from the time it is dialled or accepted until it closes. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,6 +31,10 @@ pub struct Session {
     pub nickname: String,
     /// The peer's swarm node, if the handshake verified swarm membership.
     pub member: Option<Member>,
+    /// The key that the peer has proved to know, if the mesh has a password.
+    pub password: Option<PasswordKey>,
+    /// The latest rotation of the password that the peer had during the handshake.
+    pub rotation: Option<RotationId>,
     /// The peer's instance number.
     pub instance: u64,
     /// The remote address of the connection.

@@ -15,7 +15,10 @@ pub enum Refusal {
     #[error("handshake failed: {0}")]
     Abandoned(String),
     /// The two hosts have different passwords.
-    #[error("the passwords differ: set the same WEAVE_PASSWORD on both hosts")]
+    #[error(
+        "the passwords differ: if both hosts should be members, launch one with the \
+         WEAVE_PASSWORD that `weave password` prints on the other"
+    )]
     PasswordMismatch,
     /// Only the remote host has a password.
     #[error("the remote host requires a password: set WEAVE_PASSWORD on this host too")]
@@ -55,6 +58,18 @@ pub enum Refusal {
     /// This host's node was removed from the swarm.
     #[error("this host was removed from the swarm: run `docker swarm leave --force`, then rejoin")]
     RemovedHere,
+    /// `weave remove` has shut out the remote host.
+    #[error("the remote host was removed from the mesh")]
+    RemovedFromMeshThere,
+    /// `weave remove` has shut out this host.
+    #[error(
+        "this host was removed from the mesh: to rejoin, run `weave reset --force`, and launch it \
+         with the WEAVE_PASSWORD that `weave password` prints on a member"
+    )]
+    RemovedFromMeshHere,
+    /// Each host has a rotation of the password, and the two cannot be merged.
+    #[error("the two hosts have conflicting removals: run `weave status` for details")]
+    Diverged,
     /// The two hosts have no protocol version in common.
     #[error(
         "incompatible mesh protocol: this host supports {ours} and the remote host {theirs}; \
@@ -91,7 +106,10 @@ impl Refusal {
             | Self::SwarmProof(_)
             | Self::AnotherSwarm
             | Self::RemovedThere
-            | Self::RemovedHere => Penalty::NonMember,
+            | Self::RemovedHere
+            | Self::RemovedFromMeshThere
+            | Self::RemovedFromMeshHere
+            | Self::Diverged => Penalty::NonMember,
         }
     }
 
@@ -101,6 +119,20 @@ impl Refusal {
             self,
             Self::OutsideSwarmThere | Self::OutsideSwarmHere | Self::SwarmUnproven(_)
         )
+    }
+
+    /// Returns whether the refusal shows that the two hosts are not members of the same mesh, and
+    /// are not about to be.
+    pub(crate) fn ends_membership(&self) -> bool {
+        self.is_about_password()
+            || matches!(
+                self,
+                Self::SwarmProof(_)
+                    | Self::AnotherSwarm
+                    | Self::RemovedThere
+                    | Self::RemovedHere
+                    | Self::RemovedFromMeshHere
+            )
     }
 
     /// Returns whether the hosts have different passwords, or only one of them has a password.
@@ -144,6 +176,7 @@ impl Refusal {
             Self::SwarmUnproven(_) => 7,
             Self::SwarmProof(_) => 8,
             Self::RemovedThere => 9,
+            Self::RemovedFromMeshThere => 10,
             // The remaining variants are either only ever received, or have no code of their own.
             _ => 0,
         }
@@ -161,6 +194,7 @@ impl Refusal {
             7 => Self::SwarmUnprovenThere,
             8 => Self::AnotherSwarm,
             9 => Self::RemovedHere,
+            10 => Self::RemovedFromMeshHere,
             _ => Self::protocol("the remote host refused the session without a known reason"),
         }
     }

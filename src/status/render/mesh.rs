@@ -6,7 +6,7 @@ use std::fmt::Display;
 use super::text::{State, Text, cell, counts, list, optional, state_cell};
 use crate::common::nicknames::Nicknames;
 use crate::common::types::PeerId;
-use crate::mesh::{MeshStatus, PeerStatus};
+use crate::mesh::{DialOutcome, MeshStatus, PeerStatus, RotationStatus};
 use crate::network::TransportStatus;
 use crate::status::Report;
 
@@ -17,6 +17,9 @@ pub(super) fn overview(report: &Report, mesh: &MeshStatus, text: &mut Text) {
         Err(reason) => text.add_field("Listening", format!("no: {reason}"), State::Bad),
     }
     text.add_field("Password", password(mesh), State::Plain);
+    if let Some(rotation) = &mesh.rotation {
+        rotation_fields(mesh, rotation, text);
+    }
 
     let known = mesh.peers.len();
     let reachable = mesh.peers.iter().filter(|peer| peer.reachable).count();
@@ -54,6 +57,19 @@ fn password(mesh: &MeshStatus) -> &'static str {
     }
 }
 
+/// Adds the lines about a password that has been replaced at runtime.
+fn rotation_fields(mesh: &MeshStatus, rotation: &RotationStatus, text: &mut Text) {
+    let author = mesh.nicknames().unique(rotation.author);
+    let value = format!("last on {author}; `weave password` prints the current password");
+    text.add_field("Replaced", value, State::Plain);
+
+    if !rotation.removed.is_empty() {
+        let removed = rotation.removed.iter();
+        let names: Vec<_> = removed.map(|host| host.id.called(&host.nickname)).collect();
+        text.add_field("Removed", names.join(", "), State::Plain);
+    }
+}
+
 pub(super) fn peers(report: &Report, text: &mut Text) {
     let Some(mesh) = &report.mesh else { return };
 
@@ -84,6 +100,7 @@ pub(super) fn reached(mesh: &MeshStatus, names: &Nicknames, peer: &PeerStatus) -
     match peer.via {
         Some(hop) if peer.reachable && hop == peer.id => ("directly".to_owned(), State::Good),
         Some(hop) if peer.reachable => (format!("via {}", names.unique(hop)), State::Good),
+        _ if mesh.shut_out.contains(&peer.id) => ("no: shut out".to_owned(), State::Bad),
         _ => ("no".to_owned(), State::Bad),
     }
 }
@@ -93,9 +110,14 @@ pub(super) fn targets(report: &Report, text: &mut Text) {
 
     text.start_table("TARGET  SOURCE  ADDRESSES");
     for target in &mesh.targets {
+        let addresses = list(&target.addresses);
+        let was_removed = |address| mesh.dial_outcomes.get(address) == Some(&DialOutcome::Removed);
         let resolved = match &target.error {
             Some(error) => state_cell(error, State::Bad),
-            None => cell(list(&target.addresses)),
+            None if target.addresses.iter().any(was_removed) => {
+                state_cell(format!("{addresses} (removed; not dialled)"), State::Faint)
+            }
+            None => cell(addresses),
         };
         text.add_row([cell(&target.target), cell(&target.source), resolved]);
     }

@@ -10,6 +10,7 @@ mod plugin;
 mod policy;
 mod ports;
 mod proxy;
+pub(crate) mod rotation;
 mod settings;
 mod text;
 mod tunnel;

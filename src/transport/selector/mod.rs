@@ -357,15 +357,21 @@ impl PathSelector {
     }
 
     fn remove_peer(&mut self, id: PeerId) {
-        let Some(peer) = self.peers.remove(&id) else {
-            return;
-        };
         debug!(peer = %id.short(), "removing all paths to a peer that is gone");
+        let addresses: Vec<_> = match self.peers.remove(&id) {
+            Some(peer) => peer.all_addresses().collect(),
+            None => Vec::new(),
+        };
 
-        // A removed peer must not benefit from the grace period after our restart.
-        for address in peer.all_addresses() {
+        // A removed peer must not benefit from the grace period after our restart. If it has not
+        // been seen since then, any of the former senders could be its address.
+        if addresses.is_empty() {
+            self.config.former_senders.clear();
+        }
+        for address in addresses {
             self.config.former_senders.remove(&address);
         }
+
         self.actions.push_back(Action::RemovePeer(id));
         self.actions.push_back(Action::Disconnect(id));
     }

@@ -350,6 +350,7 @@ impl Control {
                 KeyEvent::Retire(index) => {
                     self.receive_keys.remove(&index);
                 }
+                KeyEvent::Expire(id) => self.handle_expiry(id, now),
             }
         }
 
@@ -361,6 +362,21 @@ impl Control {
         while let Some((id, message)) = self.keys.poll_message() {
             (self.output)(Output::Message(id, message.into()));
         }
+    }
+
+    /// Stops sending to a peer whose keys have expired.
+    fn handle_expiry(&mut self, id: PeerId, now: Instant) {
+        let Some(peer) = self.peers.get_mut(&id) else {
+            return;
+        };
+        if peer.paths.is_none() {
+            self.remove_peer(id, now);
+            return;
+        }
+
+        info!(peer = %id.short(), "the tunnel's keys have expired; waiting for the mesh to renew them");
+        peer.entry.send = None;
+        self.active.insert(id);
     }
 
     fn forget_closed_stream(&mut self, id: PeerId) {

@@ -2,7 +2,7 @@
 //!
 //! A `PeerId` is the hash of a static public key, and each side checks it against the key that the
 //! other proves to hold. This rules out a man in the middle. The handshake does not authorise
-//! peers: that was done by password or swarm membership when they joined the mesh.
+//! peers: the mesh delivers messages only from its current members.
 //!
 //! Handshake messages travel over the mesh and may be lost.
 

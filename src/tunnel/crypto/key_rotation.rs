@@ -6,7 +6,8 @@
 //!
 //! Rotation loses no packets. A receive key is installed before the peer can start using the
 //! matching send key, and the previous key is accepted for a grace period. If new keys cannot be
-//! negotiated, the old ones stay in use, so that a stalled mesh does not stop traffic.
+//! negotiated, the old ones stay in use until they expire ([`Lifetime`]). Handshakes travel over the
+//! mesh, so only its current members can renew their keys.
 //!
 //! ```text
 //! initiator                                responder
@@ -29,21 +30,18 @@ use rand_chacha::ChaCha20Rng;
 use tracing::{debug, warn};
 
 use super::handshake::{Handshake, HandshakeError, Identity, Keys, Message, Role, Step};
+use super::lifetime::Lifetime;
 use super::seal::{MAX_PACKETS, ReceiveKey, SendKey};
 use crate::common::backoff::Backoff;
 use crate::common::types::PeerId;
 
-/// Key rotation interval, the same as WireGuard's `REKEY_AFTER_TIME`.
-///
-/// Keys that have carried no frames are not rotated. On idle hosts, handshakes would otherwise be
-/// the dominant cost, both for the two peers and for those that forward their messages.
-const REKEY_AFTER: Duration = Duration::from_secs(120);
 /// Number of packets that triggers an early rotation. Half the hard limit, which leaves time to
 /// complete the handshake.
 const REKEY_AFTER_PACKETS: u64 = MAX_PACKETS / 2;
 /// Extra delay before the responder of the last handshake starts a rotation itself.
 const REKEY_DELAY: Duration = Duration::from_secs(10);
-/// How long a replaced receive key is still accepted. Extended while packets keep arriving for it.
+/// How long a replaced receive key is still accepted. Extended while packets keep arriving for it,
+/// until it expires.
 const GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Initial retransmission timeout. Doubles with each attempt (exponential backoff).
 const INITIAL_RTO: Duration = Duration::from_millis(500);
@@ -65,6 +63,8 @@ pub(crate) enum KeyEvent {
     Send(PeerId, Arc<SendKey>),
     /// Stop accepting packets for the key with this index.
     Retire(u32),
+    /// Stop sending to the peer, because its keys have expired without a replacement.
+    Expire(PeerId),
 }
 
 /// Handshake counters for one peer.
@@ -100,8 +100,7 @@ struct Peer {
     /// Number of the last handshake that we completed as the responder, in case `Done` is lost.
     completed: Option<u32>,
     current: Option<Session>,
-    /// Replaced receive keys, in order of expiry.
-    retiring: VecDeque<Retiring>,
+    retiring: Vec<Retiring>,
     counts: KeyCounts,
 }
 
@@ -125,6 +124,7 @@ enum Stage {
 struct KeyPair {
     send: Arc<SendKey>,
     receive: Arc<ReceiveKey>,
+    lifetime: Lifetime,
 }
 
 /// A handshake in which we are the responder.
@@ -144,10 +144,10 @@ struct Session {
     role: Role,
 }
 
-/// A replaced receive key in its grace period.
+/// Replaced keys in their grace period.
 struct Retiring {
-    key: Arc<ReceiveKey>,
-    /// The value of `key.opened()` when `until` was set.
+    keys: KeyPair,
+    /// The value of `keys.receive.opened()` when `until` was set.
     opened: u64,
     until: Instant,
 }
@@ -250,8 +250,12 @@ impl PeerKeys {
     /// Runs retransmissions, rotations and key expiry.
     ///
     /// Key usage is not reflected in [`poll_timeout`](Self::poll_timeout). While traffic flows,
-    /// call this every few seconds so that keys are rotated before they are exhausted.
+    /// call this every few seconds so that keys are rotated before they are exhausted or expire.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
+        for current in self.peers.values_mut().flat_map(|peer| &mut peer.current) {
+            current.keys.observe_use(now);
+        }
+
         let due: Vec<PeerId> = self
             .peers
             .iter()
@@ -262,7 +266,8 @@ impl PeerKeys {
         for peer in due {
             self.retransmit_if_due(peer, now);
             self.rotate_if_due(peer, now);
-            self.expire_keys(peer, now);
+            self.expire_current_keys(peer, now);
+            self.retire_replaced_keys(peer, now);
         }
     }
 
@@ -463,7 +468,7 @@ impl PeerKeys {
 
         // The peer sends with the new key as soon as it has our `Finish`, so accept that key now.
         // We keep sending with the old one until we know that the `Finish` has arrived.
-        let keys = self.accept_keys(from, attempt.local_index, &keys);
+        let keys = self.accept_keys(from, attempt.local_index, &keys, now);
         let finish = Message::new(Step::Finish, number, third);
         self.messages.push_back((from, finish.clone()));
 
@@ -511,7 +516,7 @@ impl PeerKeys {
         state.completed = Some(number);
 
         // The initiator accepted the new key before it sent `Finish`, so we can use it at once.
-        let keys = self.accept_keys(from, responder.local_index, &keys);
+        let keys = self.accept_keys(from, responder.local_index, &keys, now);
         self.messages.push_back((from, done));
         self.activate(from, keys, Role::Responder, now);
         Ok(())
@@ -534,7 +539,13 @@ impl PeerKeys {
     }
 
     /// Expands new keys, and makes the datapath accept packets for the receive key.
-    fn accept_keys(&mut self, peer: PeerId, local_index: u32, keys: &Keys) -> KeyPair {
+    fn accept_keys(
+        &mut self,
+        peer: PeerId,
+        local_index: u32,
+        keys: &Keys,
+        now: Instant,
+    ) -> KeyPair {
         debug_assert_eq!(self.owners.get(&local_index), Some(&peer));
         debug!(peer = %peer.short(), index = local_index, "accepting a new tunnel key");
 
@@ -547,7 +558,12 @@ impl PeerKeys {
         self.events.push_back(KeyEvent::Receive(receive.clone()));
 
         let send = Arc::new(SendKey::new(keys.cipher, &keys.send, keys.remote_index));
-        KeyPair { send, receive }
+        let lifetime = Lifetime::new(now, &mut self.rng);
+        KeyPair {
+            send,
+            receive,
+            lifetime,
+        }
     }
 
     /// Makes the datapath send with new keys, and starts the grace period of the previous ones.
@@ -566,7 +582,7 @@ impl PeerKeys {
             role,
         };
         if let Some(previous) = state.current.replace(session) {
-            state.start_grace(previous.keys.receive, now);
+            state.start_grace(previous.keys, now);
         }
     }
 
@@ -598,7 +614,7 @@ impl PeerKeys {
                 self.owners.remove(&attempt.local_index);
             }
             // The peer may have activated these keys even though its `Done` was lost.
-            Stage::FinishSent(keys) => state.start_grace(keys.receive, now),
+            Stage::FinishSent(keys) => state.start_grace(keys, now),
         }
         self.initiate(peer, now + MAX_RTO);
     }
@@ -617,18 +633,36 @@ impl PeerKeys {
         }
     }
 
-    /// Retires the replaced receive keys that were not used during their grace period.
-    fn expire_keys(&mut self, peer: PeerId, now: Instant) {
+    /// Stops using the current keys once they have expired.
+    fn expire_current_keys(&mut self, peer: PeerId, now: Instant) {
+        let Some(state) = self.peers.get_mut(&peer) else {
+            return;
+        };
+        let is_expired = |current: &mut Session| current.keys.lifetime.expires_at() <= now;
+        let Some(expired) = state.current.take_if(is_expired) else {
+            return;
+        };
+
+        debug!(peer = %peer.short(), "tunnel keys expired before they could be replaced");
+        self.events.push_back(KeyEvent::Expire(peer));
+        self.retire(peer, expired.keys.receive.index());
+    }
+
+    /// Retires the replaced keys that have expired, or were not used during their grace period.
+    fn retire_replaced_keys(&mut self, peer: PeerId, now: Instant) {
         while let Some(state) = self.peers.get_mut(&peer)
-            && let Some(old) = state.retiring.pop_front_if(|old| old.until <= now)
+            && let Some(due) = state.retiring.iter().position(|old| old.until <= now)
         {
-            let index = old.key.index();
+            let mut old = state.retiring.swap_remove(due);
+            let index = old.keys.receive.index();
+            old.keys.observe_use(now);
 
             // If two handshakes overlapped and a message was lost, the peer may have settled on
             // this key. It then keeps using the key until the next rotation.
-            if old.key.opened() > old.opened {
+            let is_in_use = old.keys.receive.opened() > old.opened;
+            if is_in_use && now < old.keys.lifetime.expires_at() {
                 debug!(peer = %peer.short(), index, "keeping an old tunnel key that is in use");
-                state.start_grace(old.key, now);
+                state.start_grace(old.keys, now);
             } else {
                 self.retire(peer, index);
             }
@@ -653,6 +687,15 @@ impl PeerKeys {
     }
 }
 
+impl KeyPair {
+    /// Shortens the lifetime once the keys have carried frames, in either direction.
+    fn observe_use(&mut self, now: Instant) {
+        if self.send.carried_frames() || self.receive.carried_frames() {
+            self.lifetime.mark_in_use(now);
+        }
+    }
+}
+
 impl Peer {
     fn may_initiate(&self) -> bool {
         self.wanted && self.attempt.is_none()
@@ -668,31 +711,35 @@ impl Peer {
             Some(attempt) => Some(attempt.retry_at),
             None => self.rekey_at(),
         };
-        let expiry = self.retiring.front().map(|old| old.until);
-        handshake.into_iter().chain(expiry).min()
+        let expiry = self
+            .current
+            .as_ref()
+            .map(|current| current.keys.lifetime.expires_at());
+        let retirement = self.retiring.iter().map(|old| old.until).min();
+        [handshake, expiry, retirement].into_iter().flatten().min()
     }
 
-    fn start_grace(&mut self, key: Arc<ReceiveKey>, now: Instant) {
-        self.retiring.push_back(Retiring {
-            opened: key.opened(),
-            key,
-            until: now + GRACE_PERIOD,
+    fn start_grace(&mut self, keys: KeyPair, now: Instant) {
+        self.retiring.push(Retiring {
+            opened: keys.receive.opened(),
+            until: keys.lifetime.expires_at().min(now + GRACE_PERIOD),
+            keys,
         });
     }
 
     /// Returns when the current keys are due for rotation because of their age.
     fn rekey_at(&self) -> Option<Instant> {
         let current = self.current.as_ref()?;
-        if !self.wanted || !current.keys.send.carried_frames() {
+        if !self.wanted {
             return None;
         }
 
         // The responder waits longer, so that both sides do not start a handshake at once.
-        let lifetime = match current.role {
-            Role::Initiator => REKEY_AFTER,
-            Role::Responder => REKEY_AFTER + REKEY_DELAY,
-        };
-        Some(current.since + lifetime)
+        let rekey_at = current.keys.lifetime.rekey_at();
+        Some(match current.role {
+            Role::Initiator => rekey_at,
+            Role::Responder => rekey_at + REKEY_DELAY,
+        })
     }
 
     fn needs_early_rekey(&self) -> bool {
@@ -737,6 +784,7 @@ mod tests {
                         self.receive.insert(key.index(), key);
                     }
                     KeyEvent::Send(_, key) => self.send = Some(key),
+                    KeyEvent::Expire(_) => self.send = None,
                     KeyEvent::Retire(index) => {
                         self.receive.remove(&index);
                     }
@@ -756,6 +804,9 @@ mod tests {
                 return false;
             };
             let opened = key.open(packet).is_ok();
+            if opened {
+                key.mark_carried_frames();
+            }
             if opened && key.mark_used() {
                 self.keys.handle_first_use(index, now);
                 self.drain_events();
@@ -784,6 +835,15 @@ mod tests {
                 lost_packets: 0,
                 opened_packets: 0,
             }
+        }
+
+        /// Returns a pair that has just negotiated keys, and has exchanged frames with them.
+        fn established() -> Self {
+            let mut pair = Self::new(0, 4);
+            pair.want(0);
+            pair.want(1);
+            pair.step();
+            pair
         }
 
         fn want(&mut self, at: usize) {
@@ -935,7 +995,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_not_rotated_until_they_carry_frames() {
+    fn idle_keys_are_rotated_rarely() {
         let mut pair = Pair::new(0, 9);
         pair.want(0);
         let exchange = |pair: &mut Pair| {
@@ -946,12 +1006,15 @@ mod tests {
             pair.nodes[0].keys.counts(pair.nodes[1].id).established
         };
         assert_eq!(exchange(&mut pair), 1);
-        pair.now += Duration::from_secs(3600);
+        pair.now += Duration::from_secs(1500);
         let key = pair.nodes[0].send.clone().unwrap();
         key.reserve_probe();
         assert_eq!(exchange(&mut pair), 1);
         key.reserve(1);
         assert_eq!(exchange(&mut pair), 2);
+
+        pair.now += Duration::from_secs(3550);
+        assert_eq!(exchange(&mut pair), 3);
     }
 
     #[test]
@@ -970,19 +1033,71 @@ mod tests {
     }
 
     #[test]
-    fn keys_stay_valid_while_the_mesh_is_stalled() {
-        let mut pair = Pair::new(0, 4);
-        pair.want(0);
-        pair.want(1);
-        pair.step();
+    fn keys_outlast_a_short_stall_of_the_mesh() {
+        let mut pair = Pair::established();
         pair.loss = 100;
-        (0..6000).for_each(|_| pair.step());
+        (0..1700).for_each(|_| pair.step());
+
+        pair.loss = 0;
+        (0..600).for_each(|_| pair.step());
         assert_eq!(pair.lost_packets, 0);
+        assert!(pair.connected());
+    }
+
+    #[test]
+    fn keys_expire_without_the_mesh_and_return_with_it() {
+        let mut pair = Pair::established();
+        pair.loss = 100;
+        (0..1801).for_each(|_| pair.step());
+        for node in &pair.nodes {
+            assert!(node.send.is_none() && node.receive.is_empty());
+        }
+
         pair.loss = 0;
         (0..100).for_each(|_| pair.step());
+        assert!(pair.connected());
+    }
+
+    /// Returns for how many seconds node 0 accepts frames that node 1 seals with `key`. Node 1
+    /// ignores all deadlines, and node 0 sends nothing.
+    fn seconds_accepted(pair: &mut Pair, key: &SendKey) -> u32 {
+        for seconds in 0..10_000 {
+            let header = BodyHeader::new(BodyKind::Packed, 1);
+            let mut packet = key.seal_to_vec(key.reserve(1).unwrap(), &header, &[5; 12]);
+            if !pair.nodes[0].open(&mut packet, pair.now) {
+                return seconds;
+            }
+
+            pair.nodes[0].keys.handle_timeout(pair.now);
+            pair.now += Duration::from_secs(1);
+            pair.nodes[0].drain_events();
+        }
+        panic!("the key does not expire");
+    }
+
+    #[test]
+    fn a_replaced_key_expires_although_it_is_in_use() {
+        let mut pair = Pair::established();
+        let old = pair.nodes[1].send.clone().unwrap();
         let other = pair.nodes[1].id;
-        assert_eq!(pair.lost_packets, 0);
-        assert!(pair.nodes[0].keys.counts(other).established >= 2);
+        pair.nodes[0].keys.renew(other, pair.now);
+        pair.step();
+        assert_eq!(pair.nodes[0].keys.counts(other).established, 2);
+
+        assert!((170..=181).contains(&seconds_accepted(&mut pair, &old)));
+    }
+
+    #[test]
+    fn an_idle_key_expires_soon_after_it_receives_frames() {
+        let mut pair = Pair::new(0, 1);
+        pair.want(0);
+        for at in [0, 1, 0, 1] {
+            pair.deliver(at, |_, _| false);
+        }
+        pair.now += Duration::from_secs(1500);
+
+        let key = pair.nodes[1].send.clone().unwrap();
+        assert_eq!(seconds_accepted(&mut pair, &key), 61);
     }
 
     #[test]

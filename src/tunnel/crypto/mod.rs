@@ -3,5 +3,6 @@
 pub(crate) mod cipher;
 pub(crate) mod handshake;
 pub(crate) mod key_rotation;
+mod lifetime;
 pub(crate) mod replay;
 pub(crate) mod seal;

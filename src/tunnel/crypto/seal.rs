@@ -171,6 +171,7 @@ pub(crate) struct ReceiveKey {
     peer: PeerId,
     index: u32,
     used: AtomicBool,
+    carried_frames: AtomicBool,
     window: Mutex<ReplayWindow>,
 }
 
@@ -181,6 +182,7 @@ impl ReceiveKey {
             peer,
             index,
             used: AtomicBool::new(false),
+            carried_frames: AtomicBool::new(false),
             window: Mutex::new(ReplayWindow::new()),
         }
     }
@@ -198,6 +200,18 @@ impl ReceiveKey {
     /// Marks the key as used. Returns `true` on the first call only.
     pub(crate) fn mark_used(&self) -> bool {
         !self.used.load(Ordering::Relaxed) && !self.used.swap(true, Ordering::Relaxed)
+    }
+
+    /// Notes that the key has opened container traffic, as opposed to only probes.
+    pub(crate) fn mark_carried_frames(&self) {
+        // The workers share this cache line, so it is written only once.
+        if !self.carried_frames() {
+            self.carried_frames.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn carried_frames(&self) -> bool {
+        self.carried_frames.load(Ordering::Relaxed)
     }
 
     /// Returns the highest accepted counter plus one, or zero if no packet has been accepted.

@@ -216,6 +216,10 @@ impl Message<'_> {
             return;
         };
 
+        if !matches!(header.kind, BodyKind::Probe | BodyKind::ProbeReply) {
+            entry.key.mark_carried_frames();
+        }
+
         // Follow the peer to a new address, but not on the strength of a possible replay. A later
         // chunk may be one, because its original can still be queued and not yet in the window.
         let is_fresh = opened.is_latest && header.index == 0;

@@ -112,6 +112,10 @@ warning_lines() { value "$1" '{{range .warnings}}{{.message}}; {{.remedy}}{{"\n"
 has_warning() { warning_lines "$1" | matches -F -- "$2"; } # N TEXT
 has_no_warning() { local all; all=$(warning_lines "$1") && [[ $all != *"$2"* ]]; } # N TEXT
 
+# Like the above for all of `weave status`, which also has the warnings of the mesh and of IPAM.
+status_shows() { weave "$1" status | matches -F -- "$2"; } # N TEXT
+status_omits() { local all; all=$(weave "$1" status) && [[ $all != *"$2"* ]]; } # N TEXT
+
 # Prints the number of peers connected to host N, or nothing if its daemon does not respond.
 connections() {
   value "$1" '{{range .mesh.connections}}{{if eq .state "established"}}{{.peer}}{{"\n"}}{{end}}{{end}}' |

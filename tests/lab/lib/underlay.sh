@@ -45,6 +45,21 @@ two_hosts() {
   cable b eth0 100.64.0.2/24 middle b
 }
 
+# Creates a host at 10.0.N.2, behind a router at 198.51.100.N whose veth peer in `middle` has the
+# host's name.
+behind_nat() { # HOST N KIND-OF-MASQUERADING
+  place "$1"
+  place "router-$1"
+  cable "router-$1" wan "198.51.100.$2/24" middle "$1"
+  cable "$1" eth0 "10.0.$2.2/24" "router-$1" lan "10.0.$2.1/24"
+  inside "$1" ip route add default via "10.0.$2.1"
+  inside "router-$1" sysctl -qw net.ipv4.ip_forward=1
+  # Drop unsolicited packets, like a home router.
+  inside "router-$1" nft "add table ip n; add chain ip n p { type nat hook postrouting priority 100; }
+    add rule ip n p oif wan masquerade $3
+    add chain ip n i { type filter hook input priority 0; }; add rule ip n i iif wan ct state new drop"
+}
+
 bridged() { # INTERFACE...: in `middle`
   local interface
   inside middle ip link add way type bridge
@@ -63,7 +78,7 @@ daemons() { # HOSTS ADDRESSES [K=V...]
   done
 }
 
-daemon() { inside "$1" env "WEAVE_HOST_ROOT=$STATE/$1" timeout 10 "$BUNDLE/rootfs/weave" "${@:2}"; } # HOST ARGS...
+daemon() { inside "$1" env "WEAVE_HOST_ROOT=$STATE/$1" timeout 60 "$BUNDLE/rootfs/weave" "${@:2}"; } # HOST ARGS...
 
 expose() { # HOST ADDRESS/BITS: on the network
   wait_for 20 daemon "$1" expose "$2"

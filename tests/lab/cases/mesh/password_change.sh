@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Rolling password change as described in docs/encryption.md. All containers can reach each other
-# after every step, and the old password is rejected at the end.
+# Both ways to change the password in docs/encryption.md. All containers can reach each other after
+# every step. The hosts trust their subnet, so traffic uses VXLAN, which needs no key.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
-mesh_up 3 WEAVE_PASSWORD=old
+mesh_up 3 WEAVE_PASSWORD=old WEAVE_TRUSTED_SUBNETS=$UNDERLAY.0/24
 local_network 3 web 10.40
 for number in 1 2 3; do run $number c$number web --ip 10.40.$number.10; done
 reach() { (all_reach_all 1:c1:10.40.1.10 2:c2:10.40.2.10 3:c3:10.40.3.10); }
@@ -12,14 +12,45 @@ set_passwords() { # N NEW OLD
   lab plugin "$1" disable -f
   lab plugin "$1" set "WEAVE_PASSWORD=$2" "WEAVE_PASSWORD_OLD=$3"
   lab plugin "$1" enable
+}
+change_settings() { # N NEW OLD
+  set_passwords "$@"
   mesh_ready 3
   wait_for 20 reach
 }
-for number in 1 2 3; do set_passwords $number new old; done
-for number in 1 2; do set_passwords $number new ''; done
-lab plugin 3 disable -f
-lab plugin 3 set WEAVE_PASSWORD=old WEAVE_PASSWORD_OLD=
-lab plugin 3 enable
+
+echo 'host by host'
+for number in 1 2 3; do change_settings $number new old; done
+status_shows 1 'the old password is still accepted'
+for number in 1 2 3; do change_settings $number new ''; done
+
+echo 'a host with the old password is refused, and its traffic stops'
+set_passwords 3 old ''
 wait_for 15 has_connections 3 0
 wait_for 15 has_connections 1 1
+wait_for 10 reaches_not 3 c3 10.40.1.10
 assert_isolated 3 c3 1 c1 10.40.1.10
+change_settings 3 new ''
+
+echo 'with one command, and without a restart'
+daemons=$(daemon_pid 1)/$(daemon_pid 2)/$(daemon_pid 3)
+weave 2 password --change --stdin <<<newer
+reach
+assert_eq "$(daemon_pid 1)/$(daemon_pid 2)/$(daemon_pid 3)" "$daemons" "the daemons' processes"
+change_settings 3 newer ''
+change_settings 1 new ''
+
+echo 'a host that avoids every handshake loses its traffic too'
+wait_for_preferred_transports
+on 3 nft 'add table inet quiet
+  add chain inet quiet out { type filter hook output priority 0; }
+  add rule inet quiet out tcp sport 6783 drop; add rule inet quiet out tcp dport 6783 drop'
+wait_for 30 has_connections 1 1
+reaches 3 c3 10.40.1.10
+for number in 1 2; do set_passwords $number newest ''; done
+wait_for 20 reaches 1 c1 10.40.2.10
+for number in 1 2; do
+  wait_for 10 reaches_not 3 c3 10.40.$number.10
+  assert_isolated 3 c3 $number c$number 10.40.$number.10
+done
+assert_contains "$(weave 1 status peers)" 'shut out'

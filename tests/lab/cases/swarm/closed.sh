@@ -55,6 +55,8 @@ sleep 5
 mesh_ready 3
 assert_eq "$(ended_sessions)" "$before" "sessions that ended"
 
+assert_refused "docker node rm" weave 1 remove host2
+
 # After a forced removal, host 2 still considers itself a member.
 from_host_2=$(address 2 c2 web)
 d 1 node rm --force host2 >/dev/null

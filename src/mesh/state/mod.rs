@@ -2,7 +2,10 @@
 //!
 //! Input arrives through the `handle_*` methods and output is drained through the `poll_*` methods.
 //! The caller supplies the time. [`MeshState`] is composed of parts that each own their state, and
-//! this file only passes events between them.
+//! this module only passes events between them.
+
+mod authorisation;
+mod rotation;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -15,6 +18,7 @@ use rustls_pki_types::UnixTime;
 use thiserror::Error;
 use tracing::{debug, trace};
 
+pub use self::rotation::RotateError;
 pub use super::action::Action;
 use super::action::Actions;
 use super::cache::Cache;
@@ -32,7 +36,9 @@ use super::gossip::message::{
 };
 use super::gossip::records::{LinkInfo, PeerInfo};
 use super::gossip::replica::{Applied, Replica};
-use super::members::{Authorisation, Members};
+pub use super::lapsed::Lapse;
+use super::lapsed::Lapsed;
+use super::members::Members;
 use super::peers::Peers;
 use super::problems::Problems;
 use super::relay_auth::RelayAuth;
@@ -93,6 +99,7 @@ pub struct MeshState {
     sessions: Sessions,
     session_limit: SessionLimit,
     members: Members,
+    lapsed: Lapsed,
     duplicates: DuplicateDetector,
 
     replica: Replica,
@@ -116,6 +123,10 @@ impl MeshState {
         let dialer = new_dialer(&config, &mut rng, now);
         let epoch = Epoch::new(config.epoch, config.instance);
         let relay_auth = RelayAuth::new(config.signer.clone(), epoch.get());
+        let mut lapsed = Lapsed::default();
+        for (peer, cause) in &config.lapsed {
+            lapsed.insert(*peer, *cause, now);
+        }
 
         let mut state = Self {
             rng,
@@ -125,6 +136,7 @@ impl MeshState {
             sessions: Sessions::new(config.id, now),
             session_limit: SessionLimit::new(config.conn_limit),
             members: Members::default(),
+            lapsed,
             duplicates: DuplicateDetector::new(config.instance, config.renewed),
             replica: Replica::new(config.id, epoch.get(), config.signer.clone()),
             epoch,
@@ -171,7 +183,7 @@ impl MeshState {
             return;
         }
 
-        // The swarm membership may have changed since the handshake started.
+        // The password or the swarm membership may have changed since the handshake started.
         if let Err(refusal) = self.members.authorise_session(&session) {
             let reason = refusal.to_string();
             self.actions.close(conn, &reason);
@@ -208,6 +220,7 @@ impl MeshState {
             Message::DuplicateAt(addresses) => self.verify_duplicate(&addresses, now),
             Message::Summary(summary) => self.handle_summary(conn, &summary, now),
             Message::Redirect(others) => self.handle_redirect(conn, &others, now),
+            Message::Keyring(keyring) => self.handle_keyring(conn, &keyring, now),
         }
     }
 
@@ -237,7 +250,10 @@ impl MeshState {
         now: Instant,
     ) {
         let was_outbound = self.dialer.handle_failure(conn, refusal, now);
-        if !was_outbound && refusal.is_auth_failure() {
+
+        // A removed host is expected to keep trying, and needs no attention.
+        let is_expected = *refusal == Refusal::RemovedFromMeshThere;
+        if !was_outbound && refusal.is_auth_failure() && !is_expected {
             self.problems.record_refusal(remote.ip(), refusal, now);
         }
     }
@@ -245,6 +261,12 @@ impl MeshState {
     /// Replaces the targets of all sources (`settings`, `swarm`, `file`, `command`, ...).
     pub fn handle_targets(&mut self, targets: Vec<TargetStatus>, now: Instant) {
         self.dialer.set_targets(targets, now);
+    }
+
+    /// Dials a target, given as in [`TargetStatus::target`], even if its address was that of a
+    /// removed host.
+    pub fn unblock_target(&mut self, target: String, now: Instant) {
+        self.dialer.unblock(target, now);
     }
 
     /// Sets the addresses that this peer advertises, in order of preference.
@@ -313,6 +335,10 @@ impl MeshState {
             return;
         }
 
+        if let Some(cause) = self.lapsed.against_cached() {
+            self.lapse(owner, cause, now);
+        }
+
         if self.authorise_delta(&delta, false, now) || self.members.is_pending_join(owner) {
             self.apply_delta(delta, owner, now);
         }
@@ -331,6 +357,9 @@ impl MeshState {
         }
 
         self.publish_due_links(now);
+        if let Some((key, value)) = self.lapsed.poll_report(now) {
+            self.publish_own(key, value, now);
+        }
         let (broadcast, mut cx) = self.gossip(now);
         broadcast.announce_if_due(&mut cx);
 
@@ -459,6 +488,7 @@ impl MeshState {
             self.apply_members(now);
             self.router.refresh_if_due(now);
             self.report_reachability(now);
+            self.apply_lapse_reports(now);
             self.push_changes(now);
             self.dial(now);
         }
@@ -475,6 +505,7 @@ impl MeshState {
             (self.broadcast.forward_timeout(), "forward updates"),
             (self.broadcast.announce_timeout(), "announce updates"),
             (self.router.poll_timeout(), "compute routes"),
+            (self.lapsed.poll_timeout(), "report lapsed peers"),
             (self.persist_at, "persist peers"),
             (self.cache.poll_timeout(), "flush cache"),
             (Some(self.housekeeping_at), "housekeeping"),
@@ -499,10 +530,21 @@ impl MeshState {
             .map(|(peer, address)| (*peer, *address))
     }
 
+    /// Returns the peers that this instance has excluded, and that have not returned.
+    pub(super) fn excluded(&self) -> impl Iterator<Item = PeerId> {
+        self.peers
+            .excluded()
+            .filter(|peer| self.lapsed.contains(*peer) || !self.members.admits(*peer))
+    }
+
     /// Returns the status of the mesh. The shell fills in `listening`, `password` and `counters`,
     /// and appends its own warnings.
     pub fn status(&self, now: Instant) -> MeshStatus {
-        let view = StatusView {
+        self.status_view().status(now)
+    }
+
+    fn status_view(&self) -> StatusView<'_> {
+        StatusView {
             config: &self.config,
             sessions: &self.sessions,
             dialer: &self.dialer,
@@ -510,9 +552,9 @@ impl MeshState {
             topology: self.router.topology(),
             peers: &self.peers,
             members: &self.members,
+            lapsed: &self.lapsed,
             problems: &self.problems,
-        };
-        view.status(now)
+        }
     }
 
     // Sessions.
@@ -548,6 +590,7 @@ impl MeshState {
     fn add_link(&mut self, conn: ConnId, link: Link, now: Instant) {
         let peer = link.peer();
         let was_reachable = self.router.topology().reaches(peer);
+        self.offer_keyring(conn, link.session());
         self.broadcast.add_session(conn, &link, was_reachable);
         self.sessions
             .insert(conn, link, &mut self.rng, &mut self.actions, now);
@@ -947,10 +990,17 @@ impl MeshState {
             }
             (Kind::PEER, _) => self.process_peer_record(owner, value.as_deref(), now),
             (Kind::REMOVED, Some(value)) => self.members.apply_removal(owner, &key, value, now),
+            (Kind::ROTATION, _) => {
+                self.members.roster.handle_record(owner, value.as_deref());
+                self.peers.mark_dirty(owner);
+            }
+            (Kind::LAPSED, _) => self.lapsed.handle_record(owner, value.as_deref()),
             _ => {}
         }
 
-        self.actions.event(MeshEvent::Record { owner, key, value });
+        if !self.withholds(owner, key.kind) {
+            self.actions.event(MeshEvent::Record { owner, key, value });
+        }
     }
 
     fn process_peer_record(&mut self, owner: PeerId, value: Option<&[u8]>, now: Instant) {
@@ -1000,79 +1050,6 @@ impl MeshState {
         }
     }
 
-    // Authorisation.
-
-    /// Applies pending changes to the table of members: publishes removals and reauthorises peers.
-    fn apply_members(&mut self, now: Instant) {
-        let Some(membership) = self.members.take_change() else {
-            return;
-        };
-
-        self.actions.push(Action::Membership(membership));
-        for (key, value) in self.members.removal_records() {
-            self.publish_own(key, value, now);
-        }
-
-        if !self.members.is_restricted() {
-            return;
-        }
-
-        // The change may affect any peer: those with records, with a verified node or with a
-        // session.
-        let mut peers: BTreeSet<_> = self.peers.ids().chain(self.members.verified()).collect();
-        peers.extend(self.sessions.active().keys());
-        for peer in peers {
-            if let Err(refusal) = self.members.reauthorise(peer, self.peers.proof(peer), now) {
-                self.reject(peer, &refusal, now);
-            }
-        }
-    }
-
-    /// Returns whether to accept a delta of another peer, and rejects that peer if necessary.
-    fn authorise_delta(&mut self, delta: &Delta, is_from_owner: bool, now: Instant) -> bool {
-        let owner = delta.owner;
-        let known_proof = self.peers.proof(owner);
-        let may_be_outdated = !is_from_owner && self.sessions.is_neighbour(owner);
-        let authorisation =
-            self.members
-                .authorise_delta(delta, known_proof, may_be_outdated, &self.replica, now);
-
-        match authorisation {
-            Authorisation::Accept => true,
-            Authorisation::Ignore => false,
-            Authorisation::Reject { refusal, has_proof } => {
-                // The delta is not applied, so the old proof would remain and readmit the peer.
-                if !has_proof {
-                    self.peers.withdraw_proof(owner);
-                }
-                self.reject(owner, &refusal, now);
-                false
-            }
-        }
-    }
-
-    /// Closes a peer's sessions, and excludes it unless it may be about to join the swarm.
-    fn reject(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) {
-        debug!(%peer, %refusal, "peer is not authorised");
-        let reason = refusal.to_string();
-        for conn in self.sessions.conns_of(peer) {
-            self.disconnect(conn, &reason, CloseCause::Deliberate, now);
-        }
-
-        if self.members.reject(peer, refusal, now) {
-            self.exclude(peer, now);
-        }
-    }
-
-    /// Drops a peer's records. Its IPAM ring records are kept, because it may be readmitted.
-    pub(super) fn exclude(&mut self, peer: PeerId, now: Instant) {
-        self.cache.mark_dirty(peer, now);
-        for key in self.replica.suspend(peer, |key| key.kind == Kind::RING) {
-            self.process_record(peer, key, None, now);
-        }
-        self.peers.exclude(peer, &mut self.actions);
-    }
-
     // Reachability and housekeeping.
 
     /// Emits events for peers whose reachability or address changed.
@@ -1093,6 +1070,7 @@ impl MeshState {
     /// report.
     fn update_reachability(&mut self, peer: PeerId, now: Instant) -> bool {
         if self.router.topology().reaches(peer) && self.members.admits(peer) {
+            self.end_lapse(peer, now);
             let address =
                 self.peers
                     .address_of(peer, &self.config.addresses, &self.sessions, &self.dialer);
@@ -1102,7 +1080,18 @@ impl MeshState {
         if self.replica.contains(peer) {
             self.peers.start_expiry(peer, now);
         }
-        self.peers.set_unreachable(peer, &mut self.actions)
+        let has_changed = self.peers.set_unreachable(peer, &mut self.actions);
+
+        // A peer without records is on no list, so its tunnel keys could not be revoked later.
+        if has_changed && !self.replica.contains(peer) {
+            self.actions.event(MeshEvent::Excluded { peer });
+        }
+
+        // A peer on probation may only have looked reachable.
+        if let Some(cause) = self.lapsed.cause(peer) {
+            self.lapse(peer, cause, now);
+        }
+        has_changed
     }
 
     fn handle_forgotten(&mut self, peer: PeerId, gone: Vec<(Key, Option<Bytes>)>, now: Instant) {
@@ -1111,6 +1100,8 @@ impl MeshState {
         }
 
         self.members.forget(peer);
+        self.members.roster.forget(peer);
+        self.lapsed.forget(peer, now);
         self.router.forget(peer);
         if !self.sessions.is_neighbour(peer) {
             self.dialer.forget(peer);
@@ -1158,6 +1149,10 @@ impl MeshState {
             self.publish_own(key, None, now);
         }
 
+        if self.lapsed.end_probations(now) {
+            self.schedule_persist(now);
+        }
+
         for (owner, key) in self.replica.drop_stale(now) {
             self.process_record(owner, key, None, now);
         }
@@ -1176,14 +1171,24 @@ impl MeshState {
     }
 
     fn persist(&mut self) {
+        self.actions.push(Action::Persist {
+            peers: self.persisted_peers(),
+            epoch: self.epoch.counter(),
+            lapsed: self.lapsed.causes(),
+        });
+    }
+
+    /// Returns the peers through which the next instance can find the mesh.
+    fn persisted_peers(&self) -> Vec<KnownPeer> {
         // Keep the peers of the previous instance too, whose records may not have arrived yet.
         let mut peers = self.dialer.known();
-        peers.retain(|known| {
-            self.replica.contains(known.id) || self.config.known.iter().any(|k| k.id == known.id)
-        });
+        peers.retain(|known| self.replica.contains(known.id) || self.was_known(known.id));
+        peers
+    }
 
-        let epoch = self.epoch.counter();
-        self.actions.push(Action::Persist { peers, epoch });
+    /// Returns whether the previous instance knew `peer`.
+    fn was_known(&self, peer: PeerId) -> bool {
+        self.config.known.iter().any(|known| known.id == peer)
     }
 }
 

@@ -1,0 +1,99 @@
+//! The key behind a password.
+
+use std::fmt;
+
+use argon2::{Algorithm, Argon2, Params, Version};
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
+
+use crate::common::types::Secret;
+
+/// A fixed salt, because peers share nothing but the password before they connect. It still defeats
+/// tables precomputed for other applications.
+const SALT: &[u8] = b"weave mesh password v1";
+
+/// The prefix of a password that spells out its key, in the style of swarm's `SWMKEY-1-`.
+const TOKEN_PREFIX: &str = "WEAVEKEY-1-";
+
+/// The key with which hosts prove that they know a password.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Zeroize, ZeroizeOnDrop)]
+pub struct PasswordKey(pub [u8; 32]);
+
+/// A hash by which a key can be recognised later, but not used.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Fingerprint(String);
+
+impl PasswordKey {
+    /// Returns the key of a password.
+    ///
+    /// Unless the password is a [token](Self::token), it is stretched with Argon2id. That takes
+    /// about 20 ms and temporarily allocates 19 MiB, so it must not run on an async worker thread.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the password is longer than 4 GiB or memory cannot be allocated.
+    pub(crate) fn derive(password: &Secret) -> Result<Self, argon2::Error> {
+        if let Some(key) = Self::from_token(password.reveal()) {
+            return Ok(key);
+        }
+
+        // OWASP Password Storage Cheat Sheet: 19 MiB, two passes, one lane.
+        let params = Params::new(19 * 1024, 2, 1, Some(32))?;
+        let mut key = [0; 32];
+        Argon2::new(Algorithm::Argon2id, Version::V0x13, params).hash_password_into(
+            password.reveal().as_bytes(),
+            SALT,
+            &mut key,
+        )?;
+        Ok(Self(key))
+    }
+
+    /// Generates a key that no other host has.
+    pub(crate) fn random() -> Self {
+        Self(rand::random())
+    }
+
+    /// Returns a password that [derives](Self::derive) this key.
+    pub(crate) fn token(&self) -> Secret {
+        let encoded = Zeroizing::new(BASE64_URL_SAFE_NO_PAD.encode(self.0));
+        Secret::new([TOKEN_PREFIX, &encoded].concat())
+    }
+
+    pub(crate) fn fingerprint(&self) -> Fingerprint {
+        let hash = Sha256::new_with_prefix(b"weave password fingerprint 1").chain_update(self.0);
+        Fingerprint(BASE64_URL_SAFE_NO_PAD.encode(hash.finalize()))
+    }
+
+    fn from_token(text: &str) -> Option<Self> {
+        let encoded = text.strip_prefix(TOKEN_PREFIX)?;
+        let key = Zeroizing::new(BASE64_URL_SAFE_NO_PAD.decode(encoded).ok()?);
+        Some(Self(key.as_slice().try_into().ok()?))
+    }
+}
+
+impl fmt::Debug for PasswordKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("***")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_key_depends_on_the_password_alone() {
+        let derive = |text| PasswordKey::derive(&Secret::new(text)).unwrap();
+        assert_eq!(derive("one"), derive("one"));
+        assert_ne!(derive("one"), derive("two"));
+    }
+
+    #[test]
+    fn a_token_is_interchangeable_with_its_password() {
+        let key = PasswordKey::derive(&Secret::new("correct horse")).unwrap();
+        assert_eq!(PasswordKey::derive(&key.token()).unwrap(), key);
+    }
+}

@@ -1,0 +1,226 @@
+//! Applies the loss of a peer's membership to its sessions, its records and the subscribers.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use bytes::Bytes;
+use tracing::debug;
+
+use super::{Action, CloseCause, MeshState};
+use crate::common::types::PeerId;
+use crate::mesh::gossip::message::Delta;
+use crate::mesh::lapsed::Lapse;
+use crate::mesh::members::Authorisation;
+use crate::mesh::{Key, Kind, MeshEvent, Refusal};
+
+impl MeshState {
+    /// Handles a handshake that failed after `peer` had proved its identity.
+    pub fn handle_refusal(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) {
+        let is_evidence = refusal.ends_membership() || self.members.has_left(peer, refusal);
+        if is_evidence {
+            self.lapse_if_unreachable(peer, Lapse::Refused, now);
+        }
+    }
+
+    /// Handles a change of the passwords or of the swarm that this host accepts, also since the
+    /// previous instance. If any of them was `retired`, every peer has to be admitted again.
+    pub fn handle_credentials_changed(&mut self, retired: Option<Lapse>, now: Instant) {
+        if let Some(cause) = retired {
+            self.doubt_all_peers(cause, now);
+        }
+        self.persist();
+    }
+
+    fn doubt_all_peers(&mut self, cause: Lapse, now: Instant) {
+        debug!(?cause, "all peers must authenticate again");
+        self.lapsed.doubt_cached(cause);
+
+        let sessions: Vec<_> = self.sessions.iter().map(|(conn, _)| conn).collect();
+        for conn in sessions {
+            let reason = "this host's credentials have changed";
+            self.disconnect(conn, reason, CloseCause::Deliberate, now);
+        }
+        for peer in self.known_peers() {
+            self.lapse(peer, cause, now);
+        }
+
+        // The links of the previous instance would keep its neighbours reachable for a while.
+        self.publish_own(Key::complete(Kind::LINK), Some(Bytes::new()), now);
+    }
+
+    /// Applies pending changes to the table of members: publishes removals and reauthorises peers.
+    pub(super) fn apply_members(&mut self, now: Instant) {
+        let Some(membership) = self.members.take_change() else {
+            return;
+        };
+
+        self.actions.push(Action::Membership(membership));
+        for (key, value) in self.members.removal_records() {
+            self.publish_own(key, value, now);
+        }
+
+        if !self.members.is_restricted() {
+            return;
+        }
+
+        // The change may affect any peer: those with records, with a verified node or with a
+        // session.
+        let mut peers: BTreeSet<_> = self.peers.ids().chain(self.members.verified()).collect();
+        peers.extend(self.sessions.active().keys());
+        for peer in peers {
+            if let Err(refusal) = self.members.reauthorise(peer, self.peers.proof(peer), now) {
+                self.reject(peer, &refusal, now);
+            }
+        }
+    }
+
+    /// Returns whether to accept a delta of another peer, and rejects that peer if necessary.
+    pub(super) fn authorise_delta(
+        &mut self,
+        delta: &Delta,
+        is_from_owner: bool,
+        now: Instant,
+    ) -> bool {
+        let owner = delta.owner;
+        let known_proof = self.peers.proof(owner);
+        let may_be_outdated = !is_from_owner && self.sessions.is_neighbour(owner);
+        let authorisation =
+            self.members
+                .authorise_delta(delta, known_proof, may_be_outdated, &self.replica, now);
+
+        match authorisation {
+            Authorisation::Accept => true,
+            Authorisation::Ignore => false,
+            Authorisation::Reject { refusal, has_proof } => {
+                // The delta is not applied, so the old proof would remain and readmit the peer.
+                if !has_proof {
+                    self.peers.withdraw_proof(owner);
+                }
+                self.reject(owner, &refusal, now);
+                false
+            }
+        }
+    }
+
+    /// Closes a peer's sessions, and excludes it unless it may be about to join the swarm.
+    fn reject(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) {
+        debug!(%peer, %refusal, "peer is not authorised");
+        let has_left = self.members.has_left(peer, refusal);
+        self.disconnect_peer(peer, refusal, now);
+
+        if self.members.reject(peer, refusal, now) {
+            self.exclude(peer, now);
+        }
+
+        // Hosts that are not its neighbours still have its earlier proof, and must be told.
+        if has_left {
+            self.lapse(peer, Lapse::Refused, now);
+        }
+    }
+
+    /// Closes all sessions with a peer.
+    pub(super) fn disconnect_peer(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) {
+        let reason = refusal.to_string();
+        for conn in self.sessions.conns_of(peer) {
+            self.disconnect(conn, &reason, CloseCause::Deliberate, now);
+        }
+    }
+
+    /// Drops a peer's records. Its IPAM ring records are kept, because it may be readmitted.
+    pub(in crate::mesh) fn exclude(&mut self, peer: PeerId, now: Instant) {
+        self.cache.mark_dirty(peer, now);
+        for key in self.replica.suspend(peer, |key| key.kind == Kind::RING) {
+            self.process_record(peer, key, None, now);
+        }
+        self.peers.exclude(peer, &mut self.actions);
+    }
+
+    /// Lets a known peer lapse, unless some member still admits it.
+    pub(super) fn lapse_if_unreachable(&mut self, peer: PeerId, cause: Lapse, now: Instant) {
+        // Anyone can generate an identity, so strangers must not be recorded.
+        let is_known = self.replica.contains(peer) || self.was_known(peer);
+        if is_known && !self.lapsed.contains(peer) && !self.router.reaches(peer, now) {
+            self.lapse(peer, cause, now);
+        }
+    }
+
+    /// Lets the unreachable peers lapse that other hosts have reported.
+    pub(super) fn apply_lapse_reports(&mut self, now: Instant) {
+        let topology = self.router.topology();
+        for peer in self.lapsed.reported(|peer| topology.reaches(peer)) {
+            self.lapse_if_unreachable(peer, Lapse::Reported, now);
+        }
+    }
+
+    /// Withholds a peer's records from the subscribers, which ends its traffic.
+    pub(super) fn lapse(&mut self, peer: PeerId, cause: Lapse, now: Instant) {
+        if peer == self.config.id || !self.lapsed.insert(peer, cause, now) {
+            return;
+        }
+        debug!(%peer, ?cause, "peer has lapsed");
+
+        for (key, _) in self.replica.records_of(peer) {
+            if is_withheld_if_lapsed(key.kind) {
+                let event = MeshEvent::Record {
+                    owner: peer,
+                    key,
+                    value: None,
+                };
+                self.actions.event(event);
+            }
+        }
+        self.peers.exclude(peer, &mut self.actions);
+        self.schedule_persist(now);
+    }
+
+    /// Delivers the withheld records of a lapsed peer that is reachable again.
+    pub(super) fn end_lapse(&mut self, peer: PeerId, now: Instant) {
+        let had_lapsed = self.lapsed.handle_reachable(peer, now);
+
+        // A session is proof, unlike a route, so the peer needs no probation.
+        if self.sessions.is_neighbour(peer) {
+            self.lapsed.forget(peer, now);
+        }
+        if !had_lapsed {
+            return;
+        }
+        debug!(%peer, "a lapsed peer is reachable again");
+
+        for (key, value) in self.replica.records_of(peer) {
+            if is_withheld_if_lapsed(key.kind) {
+                let value = Some(Bytes::copy_from_slice(value));
+                let event = MeshEvent::Record {
+                    owner: peer,
+                    key,
+                    value,
+                };
+                self.actions.event(event);
+            }
+        }
+    }
+
+    /// Returns whether the subscribers must not see the records of this owner and kind.
+    pub(in crate::mesh) fn withholds(&self, owner: PeerId, kind: Kind) -> bool {
+        is_withheld_if_lapsed(kind) && self.lapsed.contains(owner)
+    }
+
+    /// Returns this peer and all others that have records or a session, or that the previous
+    /// instance knew. Omits forgotten and removed peers.
+    pub(super) fn known_peers(&self) -> BTreeSet<PeerId> {
+        let mut peers: BTreeSet<_> = self.replica.positions().map(|(peer, _)| peer).collect();
+        peers.retain(|peer| self.replica.contains(*peer));
+        peers.extend(self.sessions.iter().map(|(_, link)| link.peer()));
+        peers.extend(self.persisted_peers().iter().map(|known| known.id));
+
+        if let Some(keyring) = self.members.roster.keyring() {
+            peers.retain(|peer| !keyring.has_removed(*peer));
+        }
+        peers
+    }
+}
+
+/// Subscribers never see links. A peer keeps its IP ranges until they are taken over, because it
+/// may return.
+fn is_withheld_if_lapsed(kind: Kind) -> bool {
+    kind != Kind::LINK && kind != Kind::RING
+}

@@ -1,0 +1,148 @@
+//! What a host remembers about its credentials, so that a restart does not restore lost trust.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+use super::codec;
+use super::lapsed::Lapse;
+use super::password::{Fingerprint, Keyring, PasswordKey, Passwords};
+use crate::common::types::PeerId;
+
+/// Format version of the stored keyring.
+const FORMAT: u8 = 1;
+
+/// The keyring, the credentials of the previous instance, and the peers that it had shut out.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Trust {
+    keyring: Option<StoredKeyring>,
+    /// Every password that this host's settings have had.
+    seen: BTreeSet<Fingerprint>,
+    /// Those of `seen` that preceded the keyring, which therefore replaces them.
+    superseded: BTreeSet<Fingerprint>,
+    /// The credentials with which peers could join.
+    pub(super) accepted: BTreeSet<Credential>,
+    pub(super) lapsed: BTreeMap<PeerId, Lapse>,
+}
+
+/// Something with which a peer can join the mesh.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Credential {
+    Password(Fingerprint),
+    /// A certificate of the swarm with this ID.
+    Swarm(String),
+}
+
+/// A keyring in base64.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct StoredKeyring(Arc<Keyring>);
+
+impl Trust {
+    /// Returns the passwords to use, given those in the settings.
+    ///
+    /// The keyring replaces every password that this host or the mesh has had. A password that is
+    /// new is the operator's way to move the host to another mesh, so it takes precedence. The
+    /// keyring stays stored meanwhile, in case that password is a mistake.
+    pub(super) fn select_passwords(&mut self, configured: &[PasswordKey]) -> Passwords {
+        self.seen
+            .extend(configured.iter().map(PasswordKey::fingerprint));
+
+        if let Some(StoredKeyring(keyring)) = &self.keyring
+            && configured.iter().any(|key| self.supersedes(key))
+        {
+            return Passwords::Rotated(Arc::clone(keyring));
+        }
+        Passwords::Configured(configured.to_vec())
+    }
+
+    /// Returns whether the keyring takes the place of `key`.
+    pub(super) fn supersedes(&self, key: &PasswordKey) -> bool {
+        let Some(StoredKeyring(keyring)) = &self.keyring else {
+            return false;
+        };
+        keyring.has_used(key) || self.superseded.contains(&key.fingerprint())
+    }
+
+    /// Returns whether this host's settings have ever had `key`.
+    pub(super) fn has_seen(&self, key: &PasswordKey) -> bool {
+        self.seen.contains(&key.fingerprint())
+    }
+
+    pub(super) fn keyring(&self) -> Option<&Keyring> {
+        let StoredKeyring(keyring) = self.keyring.as_ref()?;
+        Some(keyring)
+    }
+
+    pub(super) fn set_keyring(&mut self, keyring: Arc<Keyring>) {
+        self.superseded = self.seen.clone();
+        self.keyring = Some(StoredKeyring(keyring));
+    }
+}
+
+/// Returns the evidence against all peers if `after` lacks one of the credentials in `before`.
+pub(super) fn retirement(
+    before: &BTreeSet<Credential>,
+    after: &BTreeSet<Credential>,
+) -> Option<Lapse> {
+    match before.difference(after).next()? {
+        Credential::Password(_) => Some(Lapse::PasswordRetired),
+        Credential::Swarm(_) => Some(Lapse::SwarmLeft),
+    }
+}
+
+impl Serialize for StoredKeyring {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&BASE64_STANDARD.encode(codec::encode(FORMAT, &self.0)))
+    }
+}
+
+impl<'de> Deserialize<'de> for StoredKeyring {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let bytes = BASE64_STANDARD.decode(text).map_err(de::Error::custom)?;
+        let keyring = codec::decode(FORMAT, &bytes).map_err(de::Error::custom)?;
+        Ok(Self(keyring))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mesh::signature::Signer;
+
+    fn keys(keys: &[u8]) -> Vec<PasswordKey> {
+        keys.iter().map(|key| PasswordKey([*key; 32])).collect()
+    }
+
+    #[test]
+    fn only_a_new_password_takes_precedence_over_the_keyring() {
+        // The settings had password 1 and then 2, which a rotation has replaced with 3.
+        let mut trust = Trust::default();
+        trust.select_passwords(&keys(&[1]));
+        trust.select_passwords(&keys(&[2]));
+        let (origin, key) = (PasswordKey([2; 32]), PasswordKey([3; 32]));
+        let signer = Signer::from_seed(&[1; 32]);
+        let keyring = Keyring::new(origin, key, BTreeSet::new(), Vec::new(), &signer);
+        trust.set_keyring(Arc::new(keyring));
+
+        for (configured, expected) in [
+            (&[2][..], &[3][..]),
+            (&[1], &[3]),
+            (&[3], &[3]),
+            (&[4, 2], &[3]),
+            (&[4], &[4]),
+            (&[4], &[4]),
+            (&[], &[]),
+            (&[2], &[3]),
+        ] {
+            trust = serde_json::from_str(&serde_json::to_string(&trust).unwrap()).unwrap();
+            let passwords = trust.select_passwords(&keys(configured));
+            assert_eq!(passwords.accepted(), keys(expected), "{configured:?}");
+        }
+    }
+}

@@ -1,0 +1,81 @@
+#!/usr/bin/env bash
+# `weave remove` shuts out a running host while another member is offline. The hosts trust their
+# subnet, so that the removed host's traffic uses VXLAN, which needs no key.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/launch.sh"
+. "$LIB/addresses.sh"
+
+has_no_name() { local found; found=$(weave "$1" dns-lookup "$2") && [[ -z $found ]]; } # N NAME
+has_name() { weave "$1" dns-lookup "$2" | matches .; } # N NAME
+vxlan_senders() { on "$1" nft list set ip weave-vxlan peers; } # N
+is_shut_out_by() { # N: host 3
+  local senders
+  wait_for 10 reaches_not 3 c3 "$(address "$1" "c$1" weave)"
+  assert_isolated 3 c3 "$1" "c$1" "$(address "$1" "c$1" weave)"
+  senders=$(vxlan_senders "$1")
+  [[ $senders != *"$UNDERLAY.3"* ]] || fail "host$1 accepts VXLAN from the removed host"
+  has_no_name "$1" c3 || fail "host$1 resolves a name of the removed host"
+}
+answer() { on 1 script -qec "$WEAVE remove host3" /dev/null <<<"$1"; } # TEXT: on a terminal
+
+launch_up 4 --password=first-password --trusted-subnets $UNDERLAY.0/24
+for number in 1 2 3 4; do run $number c$number weave; done
+wait_for_preferred_transports
+wait_for 10 has_name 1 c3
+reaches 3 c3 "$(address 1 c1 weave)"
+vxlan_senders 1 | matches -F $UNDERLAY.3
+on 2 tar -C /var/lib --exclude=ipam -cf /var/lib/backup.tar weave
+
+echo 'mistakes change nothing'
+assert_exit 2 'no such host' weave 1 remove host9
+assert_exit 2 'it is this host' weave 1 remove host1
+assert_exit 1 'nothing was changed' answer n
+assert_exit 1 'used this password before' weave 1 password --change --stdin <<<first-password
+has_connections 3 3
+
+echo 'removal while host 4 is offline'
+daemons=$(daemon_pid 1)/$(daemon_pid 2)
+weave 4 stop
+output=$(answer y)
+assert_contains "$output" 'Removed host3'
+assert_contains "$output" 'admit former members until then: host4'
+assert_contains "$output" 'weave password'
+for number in 1 2; do
+  is_shut_out_by $number
+  wait_for 10 status_shows $number 'may still admit former members: host4'
+  assert_contains "$(weave $number status targets)" 'not dialled'
+done
+reaches 1 c1 "$(address 2 c2 weave)"
+assert_eq "$(daemon_pid 1)/$(daemon_pid 2)" "$daemons" "the daemons' processes"
+wait_for 15 status_shows 3 'this host was removed from the mesh'
+assert_exit 2 'already been removed' weave 2 remove host3
+assert_exit 0 'already been removed' weave 2 remove "$(value 3 '{{.mesh.id}}')"
+assert_report_matches_schema 1
+
+echo 'the offline member rejoins with the old password, and the addresses are reclaimed'
+launch 4 >/dev/null
+wait_for 30 status_omits 1 'have not yet learned'
+is_shut_out_by 4
+wait_for 20 reaches 4 c4 "$(address 1 c1 weave)"
+wait_for 60 nothing_lost 1
+
+echo 'neither the old password nor an old backup undoes the removal'
+remove_plugin 1
+launch 1 --password=first-password >/dev/null
+weave 2 stop
+on 2 sh -ec 'rm /var/lib/weave/trust.json; tar -C /var/lib -xf /var/lib/backup.tar'
+launch 2 >/dev/null
+for number in 1 2 4; do wait_for 30 has_connections $number 2; done
+for number in 1 2; do is_shut_out_by $number; done
+
+echo 'a new identity needs the new password'
+d 3 rm -f c3 >/dev/null
+weave 3 reset --force
+assert_contains "$(launch 3 --password=first-password $UNDERLAY.1)" 'password rejected'
+WEAVE_PASSWORD=$(weave 4 password) launch 3 $UNDERLAY.1 >/dev/null
+mesh_ready 4
+wait_for 15 has_weave_network 3
+run 3 c3 weave
+wait_for 20 reaches 3 c3 "$(address 2 c2 weave)"
+
+launch_down
