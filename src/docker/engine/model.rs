@@ -363,6 +363,8 @@ pub(crate) struct ContainerConfig {
     pub domainname: String,
     /// The stop signal, from `--stop-signal` or the image: a number, or a name with optional `SIG`.
     pub stop_signal: String,
+    /// The value of `--stop-timeout` in seconds, which is negative for none.
+    pub stop_timeout: Option<i64>,
     pub labels: BTreeMap<String, String>,
 }
 

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
@@ -18,6 +19,17 @@ use crate::services::TaskState;
 
 /// Default for `--health-retries` (moby, `daemon/health.go`, `defaultProbeRetries`).
 const DEFAULT_HEALTH_RETRIES: u32 = 3;
+
+/// How long a container that has received its stop signal may take to exit, beyond its own
+/// `--stop-timeout`. Docker's default is 10 seconds, and events do not tell that of `docker stop
+/// -t`.
+const STOP_MARGIN: Duration = Duration::from_secs(30);
+
+/// The same for a swarm task, whose grace period only the managers know.
+const TASK_STOP_MARGIN: Duration = Duration::from_secs(600);
+
+/// The label that Docker gives the containers of swarm tasks.
+const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 /// A running container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,6 +69,8 @@ pub(crate) struct Detail {
     pub endpoint_options: BTreeSet<String>,
     /// The number of the container's custom stop signal, if any.
     pub stop_signal: Option<i32>,
+    /// The value of `--stop-timeout` in seconds, or zero.
+    pub stop_timeout: u32,
 }
 
 /// The settings of an endpoint that the Engine reports only when its container is inspected.
@@ -160,6 +174,11 @@ impl Detail {
             endpoints,
             endpoint_options,
             stop_signal: signal::number(&config.stop_signal),
+            stop_timeout: config
+                .stop_timeout
+                .unwrap_or(0)
+                .try_into()
+                .unwrap_or(u32::MAX),
         }
     }
 }
@@ -277,6 +296,29 @@ impl Containers {
         signals.contains(&(Signal::SIGTERM as i32))
             || signals.contains(&(Signal::SIGKILL as i32))
             || custom.is_some_and(|signal| signals.contains(&signal))
+    }
+
+    /// Returns how long after a signal a container that still runs counts as having survived it.
+    pub(super) fn survival_timeout(&self, id: &str) -> Duration {
+        let Some(container) = self.running.get(id) else {
+            return STOP_MARGIN;
+        };
+
+        let own = container.detail.as_ref().map_or(0, |d| d.stop_timeout);
+        let margin = if container.labels.contains_key(TASK_LABEL) {
+            TASK_STOP_MARGIN
+        } else {
+            STOP_MARGIN
+        };
+        Duration::from_secs(own.into()) + margin
+    }
+
+    /// Forgets the signals that a container has survived. `docker kill` does not follow up on one.
+    pub(super) fn handle_survived(&mut self, id: &str) {
+        if let Some(container) = self.running.get(id).filter(|c| self.is_stopping(c)) {
+            tracing::info!(container.name, "a container has survived its stop signal");
+        }
+        self.changed |= self.signals.remove(id).is_some();
     }
 
     /// Handles a container event. Returns whether the container needs to be inspected.

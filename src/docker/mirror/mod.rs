@@ -83,6 +83,7 @@ impl Mirror {
             engine,
             queries: WorkQueue::default(),
             responses: JoinSet::new(),
+            signalled: BTreeMap::new(),
             low_priority: watch::Sender::default(),
             containers: watch::Sender::default(),
             networks: watch::Sender::default(),
@@ -170,6 +171,8 @@ struct Synchroniser {
     engine: Engine,
     queries: WorkQueue,
     responses: JoinSet<(Query, Result<QueryResult, EngineError>)>,
+    /// When each container that has received a signal counts as having survived it.
+    signalled: BTreeMap<String, Instant>,
     low_priority: watch::Sender<BTreeSet<Query>>,
     containers: watch::Sender<Containers>,
     networks: watch::Sender<Option<Vec<Network>>>,
@@ -205,8 +208,10 @@ impl Synchroniser {
         loop {
             low_priority_changes.mark_unchanged();
             self.send_due_queries();
+            self.forget_survived_signals(Instant::now());
 
-            let due = self.queries.poll_timeout();
+            let survivals = self.signalled.values().copied();
+            let due = survivals.chain(self.queries.poll_timeout()).min();
             tokio::select! {
                 event = events.next() => match event? {
                     Some(event) => self.handle_event(&event, Instant::now()),
@@ -229,6 +234,13 @@ impl Synchroniser {
                 let response = execute(&engine, &query).await;
                 (query, response)
             });
+        }
+    }
+
+    fn forget_survived_signals(&mut self, now: Instant) {
+        let survivors = self.signalled.extract_if(.., |_, until| *until <= now);
+        for (id, _) in survivors.collect::<Vec<_>>() {
+            self.update(|containers| containers.handle_survived(&id));
         }
     }
 
@@ -267,6 +279,12 @@ impl Synchroniser {
 
     fn handle_container_event(&mut self, id: &str, event: &Event, now: Instant) {
         let needs_inspection = self.update(|containers| containers.handle_event(id, event));
+        if event.action == "kill" {
+            let timeout = self.containers.borrow().survival_timeout(id);
+            self.signalled.insert(id.to_owned(), now + timeout);
+        } else if event.action == "die" {
+            self.signalled.remove(id);
+        }
 
         let query = Query::Container(id.to_owned());
         if needs_inspection {
