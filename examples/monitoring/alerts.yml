@@ -67,3 +67,8 @@ groups:
         annotations:
           summary: "Network policy on {{ $labels.instance }} dropped {{ $labels.reason }} packets of {{ or $labels.service \"a container\" }} on network {{ $labels.network }}"
           remedy: "Run weave flows --denied to see the clients. If one is legitimate, add it to the label works.weave.allow."
+      - alert: WeavePublishedPortFull
+        expr: increase(weave_published_port_over_limit_total[10m]) > 0
+        annotations:
+          summary: "Published port {{ $labels.port }} on {{ $labels.instance }} has too many connections"
+          remedy: "Ban the clients in DOCKER-USER, or raise net.netfilter.nf_conntrack_max."

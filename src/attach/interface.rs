@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 
 use super::record::Attachment;
-use crate::firewall::port_filter::EXPOSED_INTERFACE;
+use crate::firewall::ingress::EXPOSED_INTERFACE;
 use crate::linux::netlink::{Netlink, NetlinkError};
 use crate::linux::netns::NetNs;
 use crate::linux::sysctl;

@@ -13,6 +13,7 @@ use super::docker_host::DockerHost;
 use super::error::CommandError;
 use super::{advice, containers, install, terminal};
 use crate::attach::AttachCommand;
+use crate::common::store::Store;
 use crate::config::{DEDICATED_PROXY_SOCKET, Paths};
 use crate::control::Command;
 use crate::datapath::NAMESPACE;
@@ -142,6 +143,7 @@ pub(super) async fn remove_uplink_network(engine: &Engine) {
     let network = engine.network(UPLINK_NETWORK).await;
     if network.is_ok_and(|network| uplink_network::is_ours(&network)) {
         remove_network(engine, UPLINK_NETWORK).await;
+        gateway::iptables::revoke();
     }
 }
 
@@ -165,6 +167,7 @@ pub(super) fn remove_runtime_state(paths: &Paths) -> io::Result<()> {
     tables::remove().map_err(io::Error::other)?;
     gateway::remove_all(&paths.run())
         .map_err(|error| io::Error::other(format!("cannot remove a gateway: {error}")))?;
+    gateway::restore_forwarding(&Store::at(paths.state()))?;
 
     if let Some(directory) = Path::new(DEDICATED_PROXY_SOCKET).parent() {
         remove_directory(&paths.resolve(directory))?;

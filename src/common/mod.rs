@@ -9,6 +9,7 @@ pub(crate) mod http_server;
 pub(crate) mod json;
 pub mod lookup;
 pub(crate) mod nicknames;
+pub mod port_range;
 pub(crate) mod socket_file;
 pub(crate) mod spans;
 pub mod store;

@@ -13,6 +13,7 @@ use super::values::{self, LegacySocket, Scope, Show, any, named, number, parsed,
 use super::{
     AllocationInit, DockerSocket, LogFilter, PasswordState, PeerAddress, Port, ProxyAddress, Source,
 };
+use crate::common::port_range::PortRange;
 use crate::common::types::{DnsName, Secret};
 
 /// Settings that `weave launch` and `weave daemon` enable by default. They default to off in a
@@ -156,6 +157,11 @@ settings! {
     /// Route multicast traffic from all containers to their Weave networks
     "WEAVE_MULTICAST", "--multicast", "--plugin-v2-multicast" => Switch multicast: bool = false;
         values::loose_switch,
+
+    /// Ports that this host opens for containers on other hosts, like 80,443,53/udp
+    "WEAVE_PUBLISH_PORTS", "--publish-ports" =>
+        One("PORTS") publish_ports: Vec<PortRange> = Vec::new(), "none";
+        values::ports_or_none,
 
     /// Subnets of this host's addresses at which published ports are opened, or none
     "WEAVE_PUBLISH_ADDRESSES", "--publish-addresses" =>

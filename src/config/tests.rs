@@ -69,6 +69,12 @@ fn valid_values_are_applied_from_every_source() {
         ("WEAVE_TUNNEL_WORKERS", "--tunnel-workers", "4", "4"),
         ("WEAVE_MULTICAST", "--multicast", "anything", "on"),
         (
+            "WEAVE_PUBLISH_PORTS",
+            "--publish-ports",
+            "80/tcp, 5000-5009/udp",
+            "80 5000-5009/udp",
+        ),
+        (
             "WEAVE_PUBLISH_ADDRESSES",
             "--publish-addresses",
             "none",

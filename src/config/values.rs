@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ports::port_number;
 use super::{AllocationInit, DockerSocket, PeerAddress, Port, ProxyAddress};
+use crate::common::port_range::PortRange;
 use crate::common::types::{DnsName, ParseError, Secret};
 
 /// Default IP allocation range.
@@ -146,6 +147,17 @@ pub(super) fn subnets_or_none(text: &str) -> ParseResult<Vec<IpNet>> {
     let entries = text.split([',', ' ']).filter(|entry| !entry.is_empty());
     let subnets: ParseResult<_> = entries.map(subnet).collect();
     subnets.map_err(|_| "`none`, or addresses and subnets like 192.0.2.0/24")
+}
+
+/// Parses a list of ports and port ranges, or `none`.
+pub(super) fn ports_or_none(text: &str) -> ParseResult<Vec<PortRange>> {
+    if text.eq_ignore_ascii_case("none") {
+        return Ok(Vec::new());
+    }
+
+    let entries = text.split([',', ' ']).filter(|entry| !entry.is_empty());
+    let ranges: Result<_, _> = entries.map(str::parse).collect();
+    ranges.map_err(|_| "`none`, or ports like 80,443,53/udp,8000-8099")
 }
 
 /// Parses an allocation range of at least 4 addresses and clears its host bits.
@@ -307,7 +319,7 @@ show! {
     Port => |port| port.0.to_string();
     Scope => name;
     u16, u32, usize, String, Regex, DnsName => ToString::to_string;
-    IpAddr, SocketAddr, IpNet, Ipv4Net => ToString::to_string;
+    IpAddr, SocketAddr, IpNet, Ipv4Net, PortRange => ToString::to_string;
     PeerAddress, ProxyAddress, DockerSocket, AllocationInit => ToString::to_string;
 }
 

@@ -350,6 +350,7 @@ fn start_gateways(
     let config = gateway::Config {
         me: mesh.id(),
         allowed: settings.publish_addresses.clone(),
+        accepted: settings.publish_ports.clone(),
         has_dns: settings.serves_names(),
         has_ipv6: std::path::Path::new("/proc/sys/net/ipv6").exists(),
     };

@@ -1,6 +1,8 @@
 //! The daemon's nftables tables in the host's network namespace.
 //!
 //! - [`tables`] installs the tables and remembers their contents.
+//! - [`ingress`] decides which interfaces lead to containers.
+//! - [`source_filter`] keeps containers from forging the clients of published ports.
 //! - [`port_filter`] blocks containers from the mesh's ports.
 //! - [`vxlan_filter`] limits VXLAN traffic to known peers.
 //! - [`gateway_guard`] shields protected containers on `docker_gwbridge`, with the rules in
@@ -11,7 +13,9 @@
 mod gateway_filter;
 pub mod gateway_guard;
 pub(crate) mod host_commands;
+pub mod ingress;
 pub mod port_filter;
 pub mod reconciler;
+pub mod source_filter;
 pub mod tables;
 pub mod vxlan_filter;

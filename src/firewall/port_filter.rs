@@ -12,16 +12,13 @@
 use std::collections::BTreeSet;
 use std::slice;
 
+use super::ingress::is_own;
 use super::tables::{self, PORTS, Rules};
 use crate::linux::interfaces::is_docker_bridge;
 use crate::linux::nftables::{
     ChainKind, Element, Family, Field, Hook, KeyType, NftError, PRIORITY_FILTER, PRIORITY_RAW, Rule,
 };
 use crate::tunnel::packet::frame::{TCP, UDP};
-
-/// Name of the first interface created by `weave expose`, chosen to match Weave Net's bridge.
-/// Further interfaces get a numeric suffix. All of them lead to containers.
-pub const EXPOSED_INTERFACE: &str = "weave";
 
 /// Set in the `inet` table: interfaces that receive only container traffic.
 const CONTAINERS_SET: &str = "containers";
@@ -67,8 +64,7 @@ pub fn close(ports: Ports, interfaces: &BTreeSet<String>, by_port: bool) -> Resu
 impl Ports {
     /// Builds the `inet` table, which filters interfaces that receive only container traffic.
     fn close_interfaces(self, rules: &mut Rules, interfaces: &BTreeSet<String>, by_port: bool) {
-        let carries_containers =
-            |name: &str| is_exposed(name) || (!by_port && is_docker_bridge(name));
+        let carries_containers = |name: &str| is_own(name) || (!by_port && is_docker_bridge(name));
         let containers = select(interfaces, carries_containers);
 
         // Even with an empty set, the hooks would slow down all of the host's traffic. As the only
@@ -197,12 +193,6 @@ fn container_port(interface: &Field, others: &BTreeSet<Element>) -> Rule {
     has_prefix.not_in_set(slice::from_ref(interface), OTHERS_SET)
 }
 
-/// Returns `true` if `name` is that of an interface created by `weave expose`.
-fn is_exposed(name: &str) -> bool {
-    name.strip_prefix(EXPOSED_INTERFACE)
-        .is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('-'))
-}
-
 /// Returns `true` if `name` follows Docker's naming scheme for container bridge ports. Other
 /// programs use the same prefix for virtual machines and hosts, as in `veth100i0`.
 fn is_container_port(name: &str) -> bool {
@@ -219,6 +209,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::firewall::ingress::EXPOSED_INTERFACE;
     use crate::firewall::tables::tests::{restored, serialise_tests};
     use crate::linux::netlink::Netlink;
     use crate::linux::netns::NetNs;

@@ -110,7 +110,12 @@ impl Firewall {
 
     async fn try_to_close_ports(&self, by_port: bool) -> Result<(), NftError> {
         let ports = self.ports;
-        blocking(move || port_filter::close(ports, &interfaces::names(), by_port)).await
+        let close = move || {
+            let names = interfaces::names();
+            tables::update_ingress(|ingress| ingress.interfaces.clone_from(&names));
+            port_filter::close(ports, &names, by_port)
+        };
+        blocking(close).await
     }
 }
 

@@ -10,8 +10,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tracing::debug;
 
+use super::ingress::Ingress;
 use crate::linux::nftables::table::Table;
-use crate::linux::nftables::{Batch, Element, Family, Key, NftError};
+use crate::linux::nftables::{Batch, Element, Family, Key, KeyType, NftError};
 
 /// Table that blocks container access to the mesh ports.
 pub(super) const PORTS: &str = "weave-ports";
@@ -19,14 +20,18 @@ pub(super) const PORTS: &str = "weave-ports";
 pub(super) const VXLAN: &str = "weave-vxlan";
 /// Table that shields protected containers on `docker_gwbridge`.
 pub(super) const GATEWAY: &str = "weave-gateway";
+/// Table that checks the sources of containers' packets.
+pub(super) const SOURCES: &str = "weave-sources";
 /// Table that performs NAT for segments exposed through this host.
 pub const EXPOSED: &str = "weave-expose";
-
-/// Table that passes the packets for published ports to our gateways.
+/// Table that translates the published ports to our gateways.
 pub const PUBLISHED: &str = "weave-publish";
 
 /// Desired tables by name. Global, because the host has only one firewall.
 static TABLES: Mutex<BTreeMap<&str, HostTable>> = Mutex::new(BTreeMap::new());
+
+/// What the tables know about the host's interfaces. Locked after [`TABLES`].
+static INGRESS: Mutex<Ingress> = Mutex::new(Ingress::new());
 
 /// Notified when the kernel rejects a table.
 static REJECTED: Notify = Notify::const_new();
@@ -40,7 +45,7 @@ type Sets = BTreeMap<(Family, &'static str), BTreeSet<Element>>;
 
 /// Desired contents of a table, in one or more address families. Without any, the table is
 /// removed.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Rules {
     table: &'static str,
     /// Batch that creates the table with empty sets.
@@ -75,8 +80,26 @@ impl Rules {
         self.sets.insert((self.batch.family, set), elements);
     }
 
+    /// Adds the sets for [`ingress::containers`](super::ingress::containers) in the current address
+    /// family. The interfaces whose names are not fixed are added when the table is installed.
+    pub fn add_ingress_sets(&mut self) {
+        for (set, elements) in Ingress::new().sets() {
+            self.add_set(set, KeyType::Interface, elements);
+        }
+    }
+
+    fn fill_ingress_sets(&mut self) {
+        for (name, wanted) in INGRESS.lock().sets() {
+            for ((_, set), elements) in &mut self.sets {
+                if *set == name {
+                    elements.clone_from(&wanted);
+                }
+            }
+        }
+    }
+
     /// Returns a batch that creates the table with all of its elements.
-    fn contents(&self) -> Batch {
+    pub(crate) fn contents(&self) -> Batch {
         let mut batch = self.batch.clone();
         self.diff_sets(&mut batch, &Sets::new());
         batch
@@ -104,22 +127,52 @@ pub fn set(rules: Rules) -> Result<(), NftError> {
         owner: owner(rules.table),
         rules: Rules::new(rules.table),
     });
-    let before = std::mem::replace(&mut table.rules, rules);
+    table.set(rules)
+}
 
-    // If only the elements of sets differ, there is no need to replace the table.
-    if before.batch == table.rules.batch {
-        let changes = |batch: &mut Batch| table.rules.diff_sets(batch, &before.sets);
-        if table.owner.update(changes) {
-            return Ok(());
+/// Returns what is known about the host's interfaces.
+pub fn ingress() -> Ingress {
+    INGRESS.lock().clone()
+}
+
+/// Changes what is known about the host's interfaces, and updates the tables that depend on it. If
+/// the kernel rejects one, [`restore`] retries.
+pub fn update_ingress(change: impl FnOnce(&mut Ingress)) {
+    let mut tables = tables();
+    let before = ingress().sets();
+    change(&mut INGRESS.lock());
+    if ingress().sets() == before {
+        return;
+    }
+
+    for table in tables.values_mut().filter(|t| !t.rules.sets.is_empty()) {
+        if let Err(error) = table.set(table.rules.clone()) {
+            debug!(table = table.rules.table, %error, "failed to update the interfaces");
         }
     }
+}
 
-    debug!(table = table.rules.table, "replacing a firewall table");
-    let result = table.owner.replace(&table.rules.contents());
-    if result.is_err() {
-        REJECTED.notify_one();
+impl HostTable {
+    fn set(&mut self, mut rules: Rules) -> Result<(), NftError> {
+        rules.fill_ingress_sets();
+        let before = std::mem::replace(&mut self.rules, rules);
+
+        // If only the elements of sets differ, there is no need to replace the table.
+        if before.batch == self.rules.batch {
+            let changes = |batch: &mut Batch| self.rules.diff_sets(batch, &before.sets);
+            let is_absent = before.batch == Batch::new(Family::Ipv4, before.table);
+            if self.owner.update(changes) || (is_absent && self.owner.verify()) {
+                return Ok(());
+            }
+        }
+
+        debug!(table = self.rules.table, "replacing a firewall table");
+        let result = self.owner.replace(&self.rules.contents());
+        if result.is_err() {
+            REJECTED.notify_one();
+        }
+        result
     }
-    result
 }
 
 /// Reinstalls every table that another program has changed or that the kernel rejected earlier.
@@ -146,7 +199,7 @@ pub async fn rejected() {
 /// # Errors
 /// Fails if the kernel rejects the deletion.
 pub fn remove() -> Result<(), NftError> {
-    for name in [PORTS, VXLAN, GATEWAY, EXPOSED, PUBLISHED] {
+    for name in [PORTS, VXLAN, GATEWAY, SOURCES, EXPOSED, PUBLISHED] {
         owner(name).remove()?;
     }
     Ok(())

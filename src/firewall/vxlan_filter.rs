@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use std::slice;
 use std::time::Duration;
 
-use super::port_filter::EXPOSED_INTERFACE;
+use super::ingress;
 use super::tables::{self, Rules, VXLAN};
 use crate::datapath::probe_io::PROBE_VNI;
 use crate::linux::nftables::{
@@ -37,11 +37,11 @@ const SOCKETS_CHAIN: &str = "from-sockets";
 
 /// First word of a VXLAN header, with the "valid VNI" flag set (RFC 7348, section 5). Our devices
 /// drop packets in which any other bit is set.
-pub(crate) const VXLAN_FLAGS: [u8; 4] = [8, 0, 0, 0];
+const VXLAN_FLAGS: [u8; 4] = [8, 0, 0, 0];
 
 /// The fields after the UDP header (8 bytes), if the datagram is VXLAN: the flags, the VNI, and the
 /// first byte of the inner destination MAC address.
-pub(crate) const FIRST_WORD: Field = Field::transport(8, KeyType::Integer(4));
+const FIRST_WORD: Field = Field::transport(8, KeyType::Integer(4));
 const VNI: Field = Field::transport(12, KeyType::Integer(3));
 const INNER_DESTINATION: Field = Field::transport(16, KeyType::Integer(1));
 
@@ -120,6 +120,7 @@ fn filter(rules: &mut Rules, family: Family, port: u16, addresses: &BTreeSet<IpA
         .collect();
 
     rules.begin(family);
+    rules.add_ingress_sets();
     rules.add_set(PEERS_SET, key, peers);
     let batch = &mut rules.batch;
     batch.add_dynamic_set(USED_SET, key, USED_TIMEOUT, None);
@@ -167,16 +168,6 @@ fn filter_output(batch: &mut Batch, to_port: &Rule) {
     batch.add_rule(OUTPUT_CHAIN, &to_port.clone().goto(SOCKETS_CHAIN));
 }
 
-/// Returns the starts of the names of the interfaces behind which there are containers.
-///
-/// Docker's bridges are called `docker0`, `docker_gwbridge`, or `br-` and a hexadecimal ID. Others,
-/// such as `br-lan`, may carry the traffic of real hosts.
-pub(crate) fn container_bridge_prefixes() -> Vec<String> {
-    let mut prefixes = vec!["docker".to_owned(), EXPOSED_INTERFACE.to_owned()];
-    prefixes.extend((0..16).map(|digit| format!("br-{digit:x}")));
-    prefixes
-}
-
 /// Keeps containers from sending VXLAN to a peer, to whatever port.
 ///
 /// The host masquerades their packets, so the peer would accept them. The port filter is not enough,
@@ -203,8 +194,7 @@ fn filter_forward(batch: &mut Batch, port: u16, source: &Field, destination: &Fi
     );
 
     batch.add_chain(TO_PEERS_CHAIN);
-    for prefix in container_bridge_prefixes() {
-        let from_container = Rule::new().name_starts_with(&Field::INPUT_INTERFACE, &prefix);
+    for from_container in ingress::containers(&Field::INPUT_INTERFACE) {
         batch.add_rule(TO_PEERS_CHAIN, &from_container.goto(CONTAINERS_CHAIN));
     }
 

@@ -8,13 +8,46 @@ use serde::{Deserialize, Serialize};
 
 use super::version::Version;
 use crate::common::types::{Mac, PeerId};
+use crate::linux::interfaces::{HAIRPIN_BRIDGE, UPLINK_BRIDGE};
 
 /// Returns the address with which a backend sees the clients at 127.0.0.1.
 pub(crate) fn loopback_client() -> IpAddr {
     Slot::HOST.address(Version::V4)
 }
 
-/// An address in both of the uplink's [subnets](Version::uplink), as its offset from their start.
+/// One of the two bridges that connect the gateways to the host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Link {
+    /// Carries the traffic from and to other machines. It belongs to a Docker network.
+    Uplink,
+    /// Carries the connections of the host and its containers to published ports. Docker does not
+    /// know this bridge, so the isolation of its networks from each other does not apply.
+    Hairpin,
+}
+
+impl Link {
+    pub(super) const ALL: [Self; 2] = [Self::Uplink, Self::Hairpin];
+
+    /// Returns the name of the bridge on the host.
+    pub(super) fn bridge(self) -> &'static str {
+        match self {
+            Self::Uplink => UPLINK_BRIDGE,
+            Self::Hairpin => HAIRPIN_BRIDGE,
+        }
+    }
+
+    /// Returns the link's half of the [gateways' range](Version::gateway_range).
+    pub(super) fn subnet(self, version: Version) -> IpNet {
+        let range = version.gateway_range();
+        let inside = match self {
+            Self::Uplink => range.network(),
+            Self::Hairpin => range.broadcast(),
+        };
+        IpNet::new_assert(inside, range.prefix_len() + 1).trunc()
+    }
+}
+
+/// An address in each [subnet](Link::subnet) of the links, as its offset from their start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Slot(pub u16);
 
@@ -26,8 +59,12 @@ impl Slot {
     /// container the same gateway address on two interfaces.
     pub(super) const GATEWAYS: RangeInclusive<u16> = 2..=254;
 
-    /// The outside addresses of routed containers, up to the end of the IPv4 subnet.
-    pub(super) const CONTAINERS: RangeInclusive<u16> = 256..=16_382;
+    /// The destination of [probes](super::probe), which no interface has.
+    pub(super) const PROBE: Self = Self(255);
+
+    /// The outside addresses of routed containers and the addresses of frontends, up to the end of
+    /// the IPv4 subnet.
+    pub(super) const POOL: RangeInclusive<u16> = 256..=8190;
 
     /// Returns the subnet of [`Self::HOST`] and [`Self::GATEWAYS`].
     pub(super) fn gateway_subnet(version: Version) -> IpNet {
@@ -35,29 +72,37 @@ impl Slot {
         IpNet::new_assert(start.addr(), start.max_prefix_len() - 8)
     }
 
-    /// Returns whether `address` is one of [`Self::CONTAINERS`].
-    pub(super) fn is_outside_address(address: IpAddr) -> bool {
-        let version = Version::of(address);
-        let first = Self(*Self::CONTAINERS.start()).address(version);
-        version.uplink().contains(&address) && address >= first
+    /// Returns the slot of an address from [`Self::POOL`] on either link.
+    pub(super) fn of(address: IpAddr) -> Option<Self> {
+        let mut subnets = Link::ALL
+            .map(|link| link.subnet(Version::of(address)))
+            .into_iter();
+        let subnet = subnets.find(|subnet| subnet.contains(&address))?;
+        let number = u16::try_from(bits(address) - bits(subnet.addr())).ok()?;
+        Self::POOL.contains(&number).then_some(Self(number))
     }
 
+    /// Returns the address on the uplink.
     pub(super) fn address(self, version: Version) -> IpAddr {
-        match version.uplink().network() {
+        self.address_on(Link::Uplink, version)
+    }
+
+    pub(super) fn address_on(self, link: Link, version: Version) -> IpAddr {
+        match link.subnet(version).network() {
             IpAddr::V4(start) => Ipv4Addr::from_bits(start.to_bits() + u32::from(self.0)).into(),
             IpAddr::V6(start) => Ipv6Addr::from_bits(start.to_bits() + u128::from(self.0)).into(),
         }
     }
 
-    /// Returns the address by which a neighbour on the uplink bridge routes through this slot.
-    pub(super) fn next_hop(self, version: Version) -> IpAddr {
+    /// Returns the address by which a neighbour on a link routes through this slot.
+    pub(super) fn next_hop(self, link: Link, version: Version) -> IpAddr {
         match version {
-            Version::V4 => self.address(version),
+            Version::V4 => self.address_on(link, version),
             Version::V6 => link_local(self.0.into()),
         }
     }
 
-    /// Returns the MAC address on the uplink bridge. It is fixed, so that the neighbours' entries
+    /// Returns the MAC address on both links. It is fixed, so that the neighbours' entries
     /// stay valid if a device is recreated.
     pub(super) fn mac(self) -> Mac {
         let [high, low] = self.0.to_be_bytes();
@@ -101,6 +146,13 @@ impl Station {
             Version::V4 => Ipv4Addr::from_bits(self.0).into(),
             Version::V6 => link_local(self.0),
         }
+    }
+}
+
+fn bits(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
     }
 }
 

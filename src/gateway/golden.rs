@@ -1,6 +1,6 @@
 //! Pins the format of the gateway record (`docs/protocol.md`).
 
-use super::record::{Backend, Claim, GatewayRecord};
+use super::record::{AcceptedRecord, Backend, Claim, GatewayRecord};
 use crate::common::golden::{assert_bytes, assert_format};
 use crate::mesh::Kind;
 use crate::network::record::Record;
@@ -9,7 +9,10 @@ use crate::network::record::Record;
 fn record() {
     let record = GatewayRecord {
         transit_mtu: Some(1450),
-        open: ["80".parse().unwrap(), "[fd00::/8]:53/udp".parse().unwrap()].into(),
+        open: ["80-81", "[fd00::/8]:53/udp"]
+            .map(|port| (port.parse().unwrap(), "web".to_owned()))
+            .into(),
+        addresses: [[192, 0, 2, 1].into()].into(),
         backends: vec![Backend {
             container: "web.1".to_owned(),
             service: "web".to_owned(),
@@ -27,6 +30,20 @@ fn record() {
     };
     let decode = |bytes: &[u8]| GatewayRecord::decode(bytes).ok();
     assert_format("record/gateway", &record, GatewayRecord::encode, decode);
+}
+
+#[test]
+fn accepted_ports() {
+    let record = AcceptedRecord {
+        ports: vec!["80".parse().unwrap(), "5000-5009/udp".parse().unwrap()],
+    };
+    let decode = |bytes: &[u8]| AcceptedRecord::decode(bytes).ok();
+    assert_format(
+        "record/gateway-accepted",
+        &record,
+        AcceptedRecord::encode,
+        decode,
+    );
 }
 
 #[test]

@@ -1,280 +1,309 @@
-//! The nftables rules with which the host passes packets to its gateways and back.
+//! The nftables rules with which the host translates its published ports to its gateways.
 //!
-//! Forwarding them would need the consent of Docker, ufw and firewalld, whose `drop` no rule of
-//! ours can override. The host instead sends a copy as a packet of its own, and drops the original.
-//! The copy keeps all addresses.
+//! The connections are tracked and forwarded like those of Docker's `-p`, so the host's firewall
+//! treats them alike. Docker's consent to forward them comes with the [uplink](super::uplink)
+//! network. Only the chain `forward` sees more than the first packet of a connection.
 
-use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use super::addresses::Slot;
-use super::bridges::DockerBridge;
-use super::layout::{Layout, Socket};
+use super::addresses::{Link, Slot, loopback_client};
+use super::layout::Layout;
+use super::limit;
+use super::translations::Translations;
 use super::version::Version;
+use crate::firewall::ingress::{self, EXPOSED_INTERFACE};
+use crate::firewall::source_filter::LINK_LOCAL;
 use crate::firewall::tables::{PUBLISHED, Rules};
-use crate::firewall::vxlan_filter::container_bridge_prefixes;
-use crate::linux::interfaces::UPLINK_BRIDGE;
+use crate::linux::interfaces::{HAIRPIN_BRIDGE, UPLINK_BRIDGE};
 use crate::linux::nftables::{
-    Batch, ChainKind, ConntrackStatus, Data, Element, Field, Hook, KeyType, PRIORITY_FILTER,
-    PRIORITY_RAW, PRIORITY_SOURCE_NAT, Rule, Verdict,
+    Batch, ChainKind, ConntrackStatus, Data, Field, Hook, KeyType, NAT_PRIORITY_STEP,
+    PRIORITY_DESTINATION_NAT, PRIORITY_SOURCE_NAT, Rule, octets,
 };
 use crate::policy::Protocol;
 
-const FRONTENDS: &str = "frontends";
-const ADDRESSES: &str = "addresses";
-const SOCKETS: &str = "sockets";
+/// The counter set of the probes that have passed the host's firewall, by destination.
+pub(super) const PROBES: &str = "probes";
+
+/// The sockets whose clients another program has recently translated to somewhere else.
+pub(super) const DIVERTED: &str = "diverted";
+
+/// How long a socket stays in [`DIVERTED`].
+pub(super) const DIVERTED_TIMEOUT: Duration = Duration::from_secs(60);
+
 const PORTS: &str = "ports";
-const INTERNAL: &str = "internal";
-const MASQUERADED: &str = "masqueraded";
+const PORT_KEY: [Field; 2] = [Field::PROTOCOL, Field::DESTINATION_PORT];
 
-/// The dynamic ports (RFC 6335, section 6).
-const DYNAMIC_PORTS: RangeInclusive<u16> = 49152..=65535;
+/// After the filter chains of other programs, so that only the probes that they accept are counted.
+const PRIORITY_LAST: i32 = 10_000;
 
-/// Returns the contents of the table, which is empty without gateways.
-pub(super) fn rules(layouts: &[Layout], bridges: &[DockerBridge]) -> Rules {
-    let mut rules = Rules::new(PUBLISHED);
-    let has_ipv6 = layouts.iter().any(|layout| layout.has_ipv6);
-
-    for &version in Version::all(has_ipv6) {
-        let mut frontends = layouts.iter().flat_map(|layout| layout.frontends.keys());
-        let has_frontends = frontends.any(|frontend| version.has(frontend.address));
-        if has_frontends || version == Version::V6 {
-            rules.begin(version.family());
-        }
-
-        if has_frontends {
-            pass_requests(&mut rules.batch, layouts, version);
-            pass_replies(&mut rules.batch, layouts, version);
-            add_sockets(&mut rules.batch, layouts, version);
-            check_sources(&mut rules.batch, bridges, version);
-            reserve_source_ports(&mut rules.batch, bridges, version);
-        }
-        if version == Version::V6 {
-            masquerade_ipv6(&mut rules.batch);
-        }
-    }
-    rules
+/// What the rules depend on, besides the layouts.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Conditions {
+    /// The number of connections that one port may have.
+    pub limit: u32,
+    /// Whether the host forwards IPv6 only because of the gateways.
+    pub owns_ipv6_forwarding: bool,
 }
 
-/// Passes on the packets for published ports, and the ICMP errors that may concern them.
-///
-/// The input hook comes after routing, so the kernel has checked the source address, and the
-/// translations of Docker and of the administrator take precedence.
-fn pass_requests(batch: &mut Batch, layouts: &[Layout], version: Version) {
-    let key = version.destination_socket();
-    batch.add_verdict_map(FRONTENDS, Field::key_type(&key));
+/// Returns the contents of the table without any gateways, which is empty.
+pub(super) fn none() -> Rules {
+    Rules::new(PUBLISHED)
+}
 
-    // Anyone could otherwise lower the path MTU of the route that all requests take. An error
-    // quotes the packet's IP header after 8 bytes of its own.
-    let quoted_destination = match version {
-        Version::V4 => Field::transport(8 + 16, KeyType::Ipv4),
-        Version::V6 => Field::transport(8 + 24, KeyType::Ipv6),
-    };
-    let about_gateway = Rule::new().in_subnet(&quoted_destination, Slot::gateway_subnet(version));
-    batch.add_chain("errors");
-    batch.add_rule("errors", &about_gateway.count_and_drop());
+/// Returns the contents of the table.
+pub(super) fn rules(layouts: &[Layout], open: &Translations, conditions: Conditions) -> Rules {
+    let mut rules = none();
+    let has_ipv6 = layouts.iter().any(|layout| layout.has_ipv6);
 
-    for layout in layouts {
-        let chain = format!("gateway-{}", layout.slot.0);
-        let goto = Data::Verdict(Verdict::Goto(chain.clone()));
-        let frontends = layout.frontends.keys().filter(|f| version.has(f.address));
-        let elements: Vec<_> = frontends.map(|f| f.element().to(goto.clone())).collect();
-        if elements.is_empty() {
+    for &version in Version::all(has_ipv6 || conditions.owns_ipv6_forwarding) {
+        let closes_router = version == Version::V6 && conditions.owns_ipv6_forwarding;
+        if layouts.is_empty() && !closes_router {
             continue;
         }
 
-        // With `route_localnet`, the kernel accepts packets for 127.0.0.1 from other machines.
-        let not_loopback = Rule::new()
-            .in_subnet(&version.destination(), version.loopback())
-            .not_named(&Field::INPUT_INTERFACE, "lo");
-        let copy = Rule::new().duplicate_to(layout.slot.address(version));
-        batch.add_chain(&chain);
-        batch.add_rule(&chain, &not_loopback.then(Verdict::Drop));
-        batch.add_rule(&chain, &copy.clone().then(Verdict::Drop));
-        batch.add_rule("errors", &copy);
-        batch.add_elements(FRONTENDS, &elements);
-    }
-
-    // "Destination unreachable", "packet too big" and "time exceeded" (RFC 792 and RFC 4443).
-    let (icmp, error_types) = match version {
-        Version::V4 => (libc::IPPROTO_ICMP, &[3, 11][..]),
-        Version::V6 => (libc::IPPROTO_ICMPV6, &[1, 2, 3][..]),
-    };
-    batch.add_base_chain(
-        "input",
-        ChainKind::Filter,
-        Hook::Input,
-        PRIORITY_FILTER - 10,
-    );
-    batch.add_rule("input", &Rule::new().dispatch(&key, FRONTENDS));
-    for &error_type in error_types {
-        let error = Rule::new()
-            .protocol(icmp as u8)
-            .equals(&Field::ICMP_TYPE, [error_type]);
-        batch.add_rule("input", &error.jump("errors"));
-    }
-}
-
-/// Sends on the replies, which come from a gateway with one of the host's addresses as their
-/// source. The chain precedes all others that would take offence at that.
-fn pass_replies(batch: &mut Batch, layouts: &[Layout], version: Version) {
-    let frontends = layouts.iter().flat_map(|layout| layout.frontends.keys());
-    let addresses: BTreeSet<_> = frontends.map(|frontend| frontend.address).collect();
-    let addresses = addresses.into_iter().filter(|own| version.has(*own));
-    batch.add_set(ADDRESSES, version.key_type());
-    batch.add_elements(ADDRESSES, &Vec::from_iter(addresses.map(Element::address)));
-
-    let reply = Rule::new()
-        .named(&Field::INPUT_INTERFACE, UPLINK_BRIDGE)
-        .in_set(&[version.source()], ADDRESSES)
-        .duplicate_via(&version.destination());
-    batch.add_base_chain(
-        "replies",
-        ChainKind::Filter,
-        Hook::Prerouting,
-        PRIORITY_RAW - 10,
-    );
-    batch.add_rule("replies", &reply.then(Verdict::Drop));
-}
-
-/// Adds the sets of the published sockets, and of their protocols and ports.
-fn add_sockets(batch: &mut Batch, layouts: &[Layout], version: Version) {
-    let frontends = layouts.iter().flat_map(|layout| layout.frontends.keys());
-    let frontends = frontends.filter(|frontend| version.has(frontend.address));
-    let sockets: Vec<_> = frontends.map(Socket::element).collect();
-
-    // The key of a socket starts with its address.
-    let address_length = version.key_type().padded_length() as usize;
-    let mut ports = BTreeSet::new();
-    for socket in &sockets {
-        let key = socket.key[address_length..].to_vec();
-        ports.insert(Element { key, data: None });
-    }
-
-    let key = version.destination_socket();
-    batch.add_set(SOCKETS, Field::key_type(&key));
-    batch.add_elements(SOCKETS, &sockets);
-    batch.add_set(PORTS, Field::key_type(&key[1..]));
-    batch.add_elements(PORTS, &Vec::from_iter(ports));
-}
-
-/// Drops the requests from internal networks, and those with a forged source that come from a
-/// container, or pose as one or as this host.
-///
-/// Neither requests nor replies are forwarded, so Docker's isolation of its networks would not stop
-/// them. Other requests are not checked, because the routes of a host with several uplinks can be
-/// asymmetric.
-fn check_sources(batch: &mut Batch, bridges: &[DockerBridge], version: Version) {
-    batch.add_chain("asymmetric");
-    for interface in [Field::INPUT_INTERFACE, Field::SOURCE_INTERFACE] {
-        for involves_container in container_bridges(&interface, bridges) {
-            batch.add_rule("asymmetric", &involves_container.count_and_drop());
+        rules.begin(version.family());
+        rules.add_ingress_sets();
+        let batch = &mut rules.batch;
+        guard_gateways(batch, version);
+        masquerade_outbound(batch, version);
+        if closes_router {
+            forward_only_for_containers(batch);
         }
-    }
 
-    let internal = bridges.iter().filter(|bridge| bridge.is_internal);
-    add_interfaces(batch, INTERNAL, internal.map(|bridge| &*bridge.name));
-    let unicast = u32::from(libc::RTN_UNICAST).to_ne_bytes();
-    batch.add_chain("requests");
-    batch.add_rules(
-        "requests",
-        [
-            Rule::new()
-                .in_set(&[Field::INPUT_INTERFACE], INTERNAL)
-                .count_and_drop(),
-            Rule::new()
-                .differs(&Field::SOURCE_TYPE, unicast)
-                .count_and_drop(),
-            Rule::new()
-                .equals(&Field::REVERSE_PATH, [0; 4])
-                .goto("asymmetric"),
-        ],
-    );
-
-    let is_request = Rule::new()
-        .in_set(&version.destination_socket(), SOCKETS)
-        .not_named(&Field::INPUT_INTERFACE, "lo");
-    batch.add_base_chain("sources", ChainKind::Filter, Hook::Prerouting, PRIORITY_RAW);
-    batch.add_rule("sources", &is_request.goto("requests"));
-}
-
-/// Keeps the host from masquerading a container's connection as a published port.
-///
-/// Published connections have no conntrack entry on the host, so the kernel would see no clash,
-/// and the container could take over the connection of another service's client.
-fn reserve_source_ports(batch: &mut Batch, bridges: &[DockerBridge], version: Version) {
-    // Changing the port also masquerades the address, so do it only where Docker would. Its API does
-    // not tell whether it masquerades IPv6.
-    let mut masqueraded = BTreeSet::from([UPLINK_BRIDGE]);
-    for bridge in bridges {
-        if bridge.is_masqueraded && version == Version::V4 {
-            masqueraded.insert(&bridge.name);
-        }
-    }
-    add_interfaces(batch, MASQUERADED, masqueraded.into_iter());
-
-    batch.add_chain("other-port");
-    for stays_local in container_bridges(&Field::OUTPUT_INTERFACE, bridges) {
-        batch.add_rule("other-port", &stays_local.accept());
-    }
-    // Without the protocol, `nft` could not load a saved ruleset.
-    for protocol in [Protocol::Tcp, Protocol::Udp] {
-        let from_container = Rule::new()
-            .in_set(&[Field::INPUT_INTERFACE], MASQUERADED)
-            .protocol(protocol as u8);
-        batch.add_rule("other-port", &from_container.masquerade_to(DYNAMIC_PORTS));
-    }
-
-    let socket = version.source_socket();
-    let has_published_port = Rule::new().in_set(&socket[1..], PORTS);
-    let before = PRIORITY_SOURCE_NAT - 10;
-    batch.add_base_chain("before-nat", ChainKind::Nat, Hook::Postrouting, before);
-    batch.add_rule("before-nat", &has_published_port.goto("other-port"));
-
-    // The random port can be a published one too, and a retransmission then gets another. Our own
-    // copies are not tracked.
-    let is_clash = Rule::new()
-        .in_set(&socket, SOCKETS)
-        .is_original()
-        .has_status(ConntrackStatus::SourceNat);
-    let after = PRIORITY_SOURCE_NAT + 10;
-    batch.add_base_chain("after-nat", ChainKind::Filter, Hook::Postrouting, after);
-    batch.add_rule("after-nat", &is_clash.count_and_drop());
-}
-
-/// Masquerades outbound IPv6, which Docker does only since Engine 27. This also makes the kernel
-/// reassemble fragments before the other chains see them.
-fn masquerade_ipv6(batch: &mut Batch) {
-    let outbound = Rule::new()
-        .in_subnet(&Field::IPV6_SOURCE, Version::V6.uplink())
-        .not_named(&Field::OUTPUT_INTERFACE, UPLINK_BRIDGE);
-    batch.add_base_chain(
-        "outbound",
-        ChainKind::Nat,
-        Hook::Postrouting,
-        PRIORITY_SOURCE_NAT,
-    );
-    batch.add_rule("outbound", &outbound.masquerade());
-}
-
-/// Returns the rules of which one matches if `interface` has containers behind it.
-///
-/// The prefixes also cover the networks that Docker has not reported yet.
-fn container_bridges(interface: &Field, bridges: &[DockerBridge]) -> Vec<Rule> {
-    let prefixes = container_bridge_prefixes();
-    let mut rules = Vec::new();
-    for prefix in &prefixes {
-        rules.push(Rule::new().name_starts_with(interface, prefix));
-    }
-    for DockerBridge { name, .. } in bridges {
-        if !prefixes.iter().any(|prefix| name.starts_with(prefix)) {
-            rules.push(Rule::new().named(interface, name));
+        if open.0.keys().any(|socket| version.has(socket.address)) {
+            recognise_requests(batch, open, version);
+            for link in Link::ALL {
+                translate(batch, open, link, version);
+            }
+            choose_link(batch, version);
+            notice_diversions(batch, version);
+            finish_requests(batch, version, conditions.limit);
         }
     }
     rules
 }
 
-fn add_interfaces<'a>(batch: &mut Batch, set: &str, names: impl Iterator<Item = &'a str>) {
-    batch.add_set(set, KeyType::Interface);
-    batch.add_elements(set, &Vec::from_iter(names.map(Element::interface)));
+/// Forwards nothing to a gateway but replies and translated connections. Docker's consent also
+/// covers neighbours that route to the gateways' addresses.
+fn guard_gateways(batch: &mut Batch, version: Version) {
+    let destination = [version.destination()];
+    batch.add_counter_set(PROBES, version.key_type());
+    batch.add_base_chain("forward", ChainKind::Filter, Hook::Forward, PRIORITY_LAST);
+    batch.add_rule("forward", &Rule::new().is_established().accept());
+
+    for link in Link::ALL {
+        let address = octets(Slot::PROBE.address_on(link, version));
+        let probe = Rule::new().equals(&destination[0], address);
+        batch.add_rule(
+            "forward",
+            &probe.count(&destination, PROBES).count_and_drop(),
+        );
+    }
+
+    let to_gateway = Rule::new().name_starts_with(&Field::OUTPUT_INTERFACE, UPLINK_BRIDGE);
+    let translated = to_gateway
+        .clone()
+        .has_status(ConntrackStatus::DestinationNat);
+    batch.add_rules(
+        "forward",
+        [translated.accept(), to_gateway.count_and_drop()],
+    );
+}
+
+/// Keeps the host from being an open router. Before Engine 28, Docker enables forwarding without
+/// changing the policy of `FORWARD`.
+fn forward_only_for_containers(batch: &mut Batch) {
+    for interface in [Field::INPUT_INTERFACE, Field::OUTPUT_INTERFACE] {
+        batch.add_rules("forward", ingress::containers(&interface).map(Rule::accept));
+    }
+
+    // With `br_netfilter`, the chain also sees the frames that stay on a bridge, and no rule can
+    // tell them from routed ones.
+    let bridged = Rule::new()
+        .named(&Field::INPUT_KIND, "bridge")
+        .named(&Field::OUTPUT_KIND, "bridge");
+    batch.add_rules("forward", [bridged.accept(), Rule::new().count_and_drop()]);
+}
+
+/// Masquerades the routed containers unless Docker or the administrator has done so. Docker omits
+/// that for IPv6 before Engine 27, and with `"iptables": false`.
+fn masquerade_outbound(batch: &mut Batch, version: Version) {
+    let outbound = Rule::new()
+        .named(&Field::INPUT_INTERFACE, UPLINK_BRIDGE)
+        .in_subnet(&version.source(), Link::Uplink.subnet(version));
+    let priority = PRIORITY_SOURCE_NAT + NAT_PRIORITY_STEP;
+    batch.add_base_chain("outbound", ChainKind::Nat, Hook::Postrouting, priority);
+    batch.add_rule("outbound", &outbound.masquerade());
+}
+
+/// Adds the chain `requests`, which returns only if a packet opens a connection to a published port
+/// number on this host.
+fn recognise_requests(batch: &mut Batch, open: &Translations, version: Version) {
+    let sockets = open.0.keys().filter(|socket| version.has(socket.address));
+    let ports: BTreeSet<_> = sockets.map(|socket| socket.port_element()).collect();
+    batch.add_set(PORTS, Field::key_type(&PORT_KEY));
+    batch.add_elements(PORTS, &Vec::from_iter(ports));
+
+    let local = u32::from(libc::RTN_LOCAL).to_ne_bytes();
+    let mut others = vec![
+        Rule::new().not_in_set(&PORT_KEY, PORTS),
+        Rule::new().differs(&Field::DESTINATION_TYPE, local),
+        // Conntrack also picks up connections that a process had before it tracked them.
+        Rule::new().is_tcp_without_syn(),
+    ];
+    if version == Version::V6 {
+        others.push(Rule::new().in_subnet(&version.destination(), LINK_LOCAL));
+    }
+    batch.add_chain("requests");
+    batch.add_rules("requests", others.into_iter().map(Rule::accept));
+}
+
+/// Adds the chain that translates requests to the frontends' addresses on a link.
+fn translate(batch: &mut Batch, open: &Translations, link: Link, version: Version) {
+    let mut maps = BTreeMap::<_, Vec<_>>::new();
+    for (socket, to) in open.0.iter().filter(|(s, _)| version.has(s.address)) {
+        if socket.address.is_loopback() && link == Link::Uplink {
+            continue;
+        }
+
+        let mut value = octets(to.slot.address_on(link, version));
+        value.extend(to.target.to_be_bytes());
+        value.extend([0, 0]);
+
+        let is_wildcard = socket.address.is_unspecified();
+        let key = if is_wildcard {
+            socket.port_element()
+        } else {
+            socket.element()
+        };
+        maps.entry(is_wildcard)
+            .or_default()
+            .push(key.to(Data::Bytes(value)));
+    }
+
+    let chain = chain_to(link);
+    batch.add_chain(chain);
+    for (is_wildcard, elements) in maps {
+        let (mut rule, mut key) = (Rule::new(), version.destination_socket().to_vec());
+        let mut map = format!("{chain}-by-address");
+        if is_wildcard {
+            rule = rule.not_in_subnet(&version.destination(), version.loopback());
+            key = PORT_KEY.to_vec();
+            map = format!("{chain}-by-port");
+        }
+
+        let value = KeyType::concat([version.key_type(), KeyType::Port]);
+        batch.add_map(&map, Field::key_type(&key), value);
+        batch.add_elements(&map, &elements);
+        batch.add_rule(chain, &rule.dnat_to_mapped(&key, &map, version.family()));
+    }
+}
+
+/// Sends the requests of the host and of Docker's bridges over the hairpin link, and all others
+/// over the uplink. The translations of Docker and of the administrator come first.
+fn choose_link(batch: &mut Batch, version: Version) {
+    let [uplink, hairpin] = Link::ALL.map(chain_to);
+    let priority = PRIORITY_DESTINATION_NAT + NAT_PRIORITY_STEP;
+
+    batch.add_base_chain("output", ChainKind::Nat, Hook::Output, priority);
+    batch.add_rule("output", &Rule::new().jump("requests"));
+    batch.add_rule("output", &Rule::new().goto(hairpin));
+
+    let probe = octets(Slot::PROBE.address_on(Link::Hairpin, version));
+    let unicast = u32::from(libc::RTN_UNICAST).to_ne_bytes();
+    let mut rules = vec![
+        // A probe stands in for a client outside.
+        Rule::new()
+            .named(&Field::INPUT_INTERFACE, HAIRPIN_BRIDGE)
+            .equals(&version.destination(), probe)
+            .dnat(Slot::PROBE.address(version)),
+        // With `route_localnet`, the kernel accepts packets for 127.0.0.1 from other machines.
+        Rule::new()
+            .in_subnet(&version.destination(), version.loopback())
+            .accept(),
+        Rule::new().jump("requests"),
+        Rule::new()
+            .differs(&Field::SOURCE_TYPE, unicast)
+            .count_and_drop(),
+        // Backends take these addresses for the host and its containers. Others are not checked,
+        // because the routes of a host with several uplinks can be asymmetric.
+        Rule::new()
+            .in_subnet(&version.source(), version.gateway_range())
+            .not_named(&Field::INPUT_INTERFACE, UPLINK_BRIDGE)
+            .count_and_drop(),
+        // Docker lets nothing but its own bridges out through the hairpin link.
+        Rule::new()
+            .name_starts_with(&Field::INPUT_INTERFACE, EXPOSED_INTERFACE)
+            .name_lacks_prefix(&Field::INPUT_INTERFACE, UPLINK_BRIDGE)
+            .goto(uplink),
+    ];
+    rules.extend(ingress::containers(&Field::INPUT_INTERFACE).map(|rule| rule.goto(hairpin)));
+    rules.push(Rule::new().goto(uplink));
+    batch.add_base_chain("prerouting", ChainKind::Nat, Hook::Prerouting, priority);
+    batch.add_rules("prerouting", rules);
+}
+
+/// Adds the chain [`DIVERTED`], which records where the clients of other translations were going.
+fn notice_diversions(batch: &mut Batch, version: Version) {
+    let socket = [
+        version.original_destination(),
+        Field::PROTOCOL,
+        Field::ORIGINAL_DESTINATION_PORT,
+    ];
+    batch.add_dynamic_set(DIVERTED, Field::key_type(&socket), DIVERTED_TIMEOUT, None);
+
+    // Without the protocol, `nft` could not load a saved ruleset.
+    batch.add_chain(DIVERTED);
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        let published = Rule::new()
+            .protocol(protocol as u8)
+            .in_set(&socket[1..], PORTS);
+        batch.add_rule(
+            DIVERTED,
+            &published.update(&socket, DIVERTED, DIVERTED_TIMEOUT),
+        );
+    }
+}
+
+/// Limits the translated connections, and replaces the sources that no reply would reach.
+fn finish_requests(batch: &mut Batch, version: Version, limit: u32) {
+    let destination = version.destination();
+    let range = version.gateway_range();
+    let diverted = Rule::new()
+        .has_status(ConntrackStatus::DestinationNat)
+        .not_in_subnet(&destination, range)
+        .jump(DIVERTED);
+
+    let priority = PRIORITY_SOURCE_NAT - NAT_PRIORITY_STEP;
+    batch.add_base_chain("input", ChainKind::Nat, Hook::Input, priority);
+    batch.add_rule("input", &diverted);
+
+    limit::add_refusals(batch, &version.destination_socket());
+    let over_limit = limit::enforce(batch, "connections", &[destination], limit);
+    let to_gateway = Rule::new().name_starts_with(&Field::OUTPUT_INTERFACE, UPLINK_BRIDGE);
+    let mut rules = vec![diverted, to_gateway.and(&over_limit)];
+
+    let hairpin = Rule::new().named(&Field::OUTPUT_INTERFACE, HAIRPIN_BRIDGE);
+    if version == Version::V4 {
+        let from_loopback = hairpin
+            .clone()
+            .in_subnet(&version.source(), version.loopback());
+        rules.push(from_loopback.snat_to(loopback_client()));
+    }
+
+    // Engine 28 drops what arrives for a container's address from any other interface. Containers
+    // get another address than the host itself, so that network policy can tell them apart.
+    let local = u32::from(libc::RTN_LOCAL).to_ne_bytes();
+    let from_container = hairpin.differs(&Field::SOURCE_TYPE, local);
+    rules.push(from_container.snat_to(Slot::HOST.address_on(Link::Hairpin, version)));
+    batch.add_base_chain("postrouting", ChainKind::Nat, Hook::Postrouting, priority);
+    batch.add_rules("postrouting", rules);
+}
+
+fn chain_to(link: Link) -> &'static str {
+    match link {
+        Link::Uplink => "to-uplink",
+        Link::Hairpin => "to-hairpin",
+    }
 }

@@ -4,23 +4,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use tracing::debug;
+use tracing::{debug, warn};
 
-use super::addresses::Slot;
-use super::bridges::DockerBridge;
-use super::layout::Layout;
+use super::addresses::{Link, Slot};
+use super::findings::Findings;
+use super::host_rules::{self, Conditions, DIVERTED, PROBES};
+use super::layout::{Layout, Socket};
+use super::limit::OVER_LIMIT;
 use super::namespace::{NAME_PREFIX, Namespace, Surroundings};
+use super::probe::{self, Probes};
 use super::state::Outcome;
-use super::uplink::Uplink;
-use super::{GatewayError, guard, host_rules, transit};
+use super::translations::Translations;
+use super::uplink::Bridge;
+use super::version::Version;
+use super::{GatewayError, guard, rules, transit};
 use crate::firewall::port_filter::Ports;
-use crate::firewall::tables::Rules;
+use crate::firewall::tables::{PUBLISHED, Rules};
 use crate::linux::fdb::FdbWriter;
-use crate::linux::interfaces::UPLINK_BRIDGE;
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::table::Table;
-use crate::linux::nftables::{Batch, NftError};
+use crate::linux::nftables::{self, Batch, Connection, NftError};
+use crate::linux::{conntrack, interfaces};
 
 /// Installs the host's table.
 pub(super) type InstallRules = fn(Rules) -> Result<(), NftError>;
@@ -31,7 +36,10 @@ pub(super) struct Kernel {
     host: NetNs,
     around: Surroundings,
     install_rules: InstallRules,
-    uplink: Uplink,
+    bridges: [Bridge; 2],
+    /// The translations that the host's tracked connections agree with.
+    tracked: Option<Translations>,
+    probes: Probes,
     guard: Table,
     guard_rules: Option<Batch>,
     /// The gateways that exist, with `None` for those of a previous daemon.
@@ -48,20 +56,26 @@ pub(crate) fn is_gateway_port(name: &str) -> bool {
     name.starts_with(guard::PORT_PREFIX) || transit::is_transit_port(name)
 }
 
-/// Removes all gateways and the uplink bridge. The daemon must be stopped.
+/// Removes all gateways and their bridges. The daemon must be stopped.
 ///
 /// # Errors
-/// Fails if a namespace or the bridge cannot be removed.
+/// Fails if a namespace or a bridge cannot be removed.
 pub(crate) fn remove_all(run_dir: &Path) -> Result<(), GatewayError> {
     for slot in existing(run_dir) {
         NetNs::forget(run_dir, &format!("{NAME_PREFIX}{}", slot.0))?;
     }
-    remove_uplink()
+    remove_bridges()
 }
 
-/// Removes the uplink bridge, if it exists.
-pub(super) fn remove_uplink() -> Result<(), GatewayError> {
-    Ok(Netlink::open(&NetNs::current()?)?.delete_link(UPLINK_BRIDGE)?)
+/// Removes the bridges of the links, if they exist.
+pub(super) fn remove_bridges() -> Result<(), GatewayError> {
+    let names = interfaces::names();
+    for bridge in Link::ALL.map(Link::bridge) {
+        if names.contains(bridge) {
+            Netlink::open(&NetNs::current()?)?.delete_link(bridge)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the gateways that have a namespace.
@@ -96,7 +110,9 @@ impl Kernel {
             },
             host,
             install_rules,
-            uplink: Uplink::default(),
+            bridges: Link::ALL.map(Bridge::new),
+            tracked: None,
+            probes: Probes::default(),
             guard: Table::new(guard::TABLE, guard::FAMILIES).in_namespace(weave.clone()),
             guard_rules: None,
             on_segment: BTreeSet::new(),
@@ -110,7 +126,7 @@ impl Kernel {
     pub(super) fn apply(
         &mut self,
         layouts: &[Layout],
-        bridges: &[DockerBridge],
+        conditions: Conditions,
     ) -> Result<Results, GatewayError> {
         // The guard comes first, so that no gateway is ever open to its whole segment.
         let with_containers = layouts.iter().filter(|l| !l.containers.is_empty());
@@ -120,9 +136,13 @@ impl Kernel {
         let mut results = Results::new();
         if !layouts.is_empty() {
             let in_host = &mut self.around.in_host;
-            let uplink = self.uplink.apply(&self.host, in_host, layouts)?;
+            let [uplink, hairpin] = &mut self.bridges;
+            let bridges = [
+                uplink.apply(&self.host, in_host, layouts)?,
+                hairpin.apply(&self.host, in_host, layouts)?,
+            ];
             for layout in layouts {
-                let result = self.apply_gateway(uplink, layout);
+                let result = self.apply_gateway(bridges, layout, conditions.limit);
                 let namespace = self.gateways.get(&layout.slot).and_then(Option::as_ref);
                 let outcome = Outcome {
                     transit_mtu: namespace.and_then(|namespace| namespace.transit_mtu),
@@ -131,7 +151,10 @@ impl Kernel {
                 results.push((outcome, result));
             }
         }
-        (self.install_rules)(host_rules::rules(layouts, bridges))?;
+
+        let open = Translations::of(layouts);
+        (self.install_rules)(host_rules::rules(layouts, &open, conditions))?;
+        self.forget_stale_connections(open);
 
         let mut unused: Vec<_> = self.gateways.keys().copied().collect();
         unused.retain(|slot| layouts.iter().all(|layout| layout.slot != *slot));
@@ -146,6 +169,88 @@ impl Kernel {
         Ok(results)
     }
 
+    /// Reads what the rules for the applied `layouts` have recorded. With `may_probe`, it also
+    /// sends probes, which the next call evaluates.
+    ///
+    /// # Errors
+    /// Fails if the kernel cannot be queried.
+    pub(super) fn inspect(
+        &mut self,
+        layouts: &[Layout],
+        may_probe: bool,
+    ) -> Result<Findings, NftError> {
+        let connection = Connection::open()?;
+        let on_host = |set| counts(&connection, PUBLISHED, set);
+        let sockets = |counts: Vec<(Vec<u8>, u64)>| {
+            let counts = counts.into_iter();
+            counts.filter_map(|(key, count)| Some((Socket::from_key(&key)?, count)))
+        };
+
+        let mut findings = Findings::default();
+        for (socket, count) in sockets(on_host(OVER_LIMIT)) {
+            if let Some(frontend) = layouts.iter().find_map(|l| l.frontend(socket.address)) {
+                *findings.over_limit.entry(frontend.port).or_default() += count;
+            }
+        }
+        for layout in layouts.iter().filter(|l| !l.arrivals.is_empty()) {
+            let Some(Some(gateway)) = self.gateways.get(&layout.slot) else {
+                continue;
+            };
+            let connection = Connection::open_in(&gateway.namespace)?;
+            for (socket, count) in sockets(counts(&connection, rules::TABLE, OVER_LIMIT)) {
+                if let Some(arrival) = layout.arrivals.get(&socket) {
+                    *findings.over_limit.entry(arrival.port).or_default() += count;
+                }
+            }
+        }
+
+        for (socket, _) in sockets(on_host(DIVERTED)) {
+            if let Some(wanted) = self.tracked.as_ref().and_then(|open| open.get(socket))
+                && interfaces::is_local(socket.address)
+            {
+                findings.diverted.insert(wanted.port, socket.address);
+            }
+        }
+
+        let probed = if may_probe { layouts } else { &[] };
+        findings.blocked = self.probe(probed, on_host(PROBES));
+        Ok(findings)
+    }
+
+    /// Evaluates the previous probes, given the host's `counts` of them, and sends the next.
+    fn probe(&mut self, layouts: &[Layout], counts: Vec<(Vec<u8>, u64)>) -> BTreeSet<Version> {
+        let needed = probe::needed(layouts);
+        let counts = counts.into_iter();
+        let counts = counts.filter_map(|(key, count)| Some((nftables::address(&key)?, count)));
+        if self.probes.update(&needed, &counts.collect()) {
+            // The flows that began while the table was missing have not been translated.
+            self.tracked = None;
+        }
+
+        let blocked = self.probes.blocked();
+        for (path, slot) in needed {
+            if let Some(Some(gateway)) = self.gateways.get(&slot) {
+                self.probes.send(&gateway.namespace, slot, path);
+            }
+        }
+        blocked
+    }
+
+    /// Deletes the host's conntrack entries that disagree with the `open` sockets.
+    fn forget_stale_connections(&mut self, open: Translations) {
+        // The host's table can be large. Stale entries expire once their clients pause, so a
+        // failure is no reason to fail a container's start.
+        if self
+            .tracked
+            .as_ref()
+            .is_none_or(|before| open.outdates(before))
+            && let Err(error) = conntrack::delete_if(|t| open.is_stale(t, interfaces::is_local))
+        {
+            warn!(%error, "failed to delete the host's outdated conntrack entries");
+        }
+        self.tracked = Some(open);
+    }
+
     fn apply_guard(&mut self, layouts: &[Layout]) -> Result<(), NftError> {
         let rules = guard::table(layouts, !self.on_segment.is_empty());
         if self.guard_rules.as_ref() != Some(&rules) || !self.guard.verify() {
@@ -156,11 +261,28 @@ impl Kernel {
         Ok(())
     }
 
-    fn apply_gateway(&mut self, uplink: u32, layout: &Layout) -> Result<(), GatewayError> {
+    fn apply_gateway(
+        &mut self,
+        bridges: [u32; 2],
+        layout: &Layout,
+        limit: u32,
+    ) -> Result<(), GatewayError> {
         let namespace = match self.gateways.entry(layout.slot).or_default() {
             Some(namespace) => namespace,
             none => none.insert(Namespace::open(&self.around.run_dir, layout.slot)?),
         };
-        namespace.apply(&mut self.around, uplink, layout)
+        namespace.apply(&mut self.around, bridges, layout, limit)
     }
+}
+
+/// Returns the keys of a set in both versions of IP with their numbers of packets. A table has a
+/// set only where it needs one.
+fn counts(connection: &Connection, table: &str, set: &str) -> Vec<(Vec<u8>, u64)> {
+    let mut counts = Vec::new();
+    for version in [Version::V4, Version::V6] {
+        let elements = connection.counters(version.family(), table, set);
+        let elements = elements.unwrap_or_default().into_iter();
+        counts.extend(elements.map(|(key, counter)| (key, counter.packets)));
+    }
+    counts
 }

@@ -14,16 +14,18 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Type};
 use tempfile::TempDir;
 
-use super::addresses::{Slot, Station};
+use super::addresses::{Link, Slot, Station, loopback_client};
+use super::findings::Findings;
+use super::host_rules::Conditions;
 use super::kernel::{self, Kernel};
-use super::layout::{Choices, Container, Layout, Socket, Transit};
+use super::label::Port;
+use super::layout::{Arrival, Choices, Container, Frontend, Layout, Socket, Transit};
 use super::transit;
 use super::version::Version;
 use crate::common::types::{Mac, PeerId, SegmentId};
 use crate::datapath::{bridge_name, host_name};
 use crate::firewall::port_filter::Ports;
 use crate::firewall::tables::{PUBLISHED, Rules};
-use crate::firewall::vxlan_filter::VXLAN_FLAGS;
 use crate::linux::conntrack::{self, Tuples};
 use crate::linux::link::VethSpec;
 use crate::linux::netlink::Netlink;
@@ -36,6 +38,7 @@ use crate::policy::Protocol;
 const MTU: u16 = 1400;
 const GATEWAY: Slot = Slot(2);
 const OUTSIDE: Slot = Slot(256);
+const FRONTENDS: [(Protocol, Slot); 2] = [(Protocol::Tcp, Slot(300)), (Protocol::Udp, Slot(301))];
 const CONTAINER_MAC: Mac = Mac::new([2, 0, 0, 0, 0, 1]);
 const MESH: Ports = Ports {
     control: 6783,
@@ -65,6 +68,7 @@ struct Host {
     /// The namespace of the segments' bridges.
     weave: NetNs,
     run_dir: TempDir,
+    conditions: Cell<Conditions>,
 }
 
 impl Lab {
@@ -117,11 +121,20 @@ impl Host {
             run(side, &script);
         }
 
+        // Docker would do this.
+        let script =
+            "echo 1 | tee /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding";
+        run(&namespace, script);
+
         Self {
             number,
             namespace,
             weave: NetNs::anonymous().unwrap(),
             run_dir: tempfile::tempdir().unwrap(),
+            conditions: Cell::new(Conditions {
+                limit: 65_536,
+                owns_ipv6_forwarding: true,
+            }),
         }
     }
 
@@ -137,25 +150,36 @@ impl Host {
         let mut layout = Layout::new(GATEWAY, segment());
         layout.has_ipv6 = true;
         for version in [Version::V4, Version::V6] {
-            for protocol in [Protocol::Tcp, Protocol::Udp] {
-                let socket = |address, port| Socket {
-                    address,
+            for (protocol, slot) in FRONTENDS {
+                let port = Port {
+                    first: PUBLISHED_PORT,
+                    last: PUBLISHED_PORT,
                     protocol,
-                    port,
+                    subnet: None,
                 };
-                let frontend = socket(self.frontend(version).ip(), PUBLISHED_PORT);
-                let mut backend = socket(container_address(version), TRANSIT_PORT);
+                let mut backend = Socket {
+                    address: container_address(version),
+                    protocol,
+                    port: TRANSIT_PORT,
+                };
                 if self.number == 2 {
-                    let target = socket(backend.address, TARGET_PORT);
-                    layout.arrivals.insert(backend, target);
-                    backend = target;
+                    let transit = backend;
+                    backend.port = TARGET_PORT;
+                    layout.arrivals.insert(transit, Arrival { port, backend });
                 }
 
-                let choices = Choices {
-                    nearest: vec![backend],
-                    ..Choices::default()
-                };
-                layout.frontends.insert(frontend, choices);
+                layout.frontends.push(Frontend {
+                    slot,
+                    version,
+                    port,
+                    target: TARGET_PORT,
+                    addresses: [version.unspecified()].into(),
+                    is_loopback: false,
+                    choices: Choices {
+                        nearest: vec![backend],
+                        ..Choices::default()
+                    },
+                });
                 layout.targets.insert(backend);
                 layout.replaceable.insert(backend);
             }
@@ -189,17 +213,28 @@ impl Host {
 
     /// Like [`apply`](Self::apply), with a daemon that keeps running between the updates.
     fn apply_in_turn(&self, updates: &[&[Layout]]) {
-        let apply = || {
-            let run_dir = self.run_dir.path().to_owned();
-            let mut kernel = Kernel::open(run_dir, &self.weave, MESH, install).unwrap();
+        self.with_kernel(|kernel, conditions| {
             for layouts in updates {
-                for (outcome, result) in kernel.apply(layouts, &[]).unwrap() {
-                    result.unwrap();
-                    assert_eq!(outcome.transit_mtu, Some(MTU));
-                }
+                apply(kernel, layouts, conditions);
             }
-        };
-        self.namespace.run(apply).unwrap();
+        });
+    }
+
+    /// Calls `f` in the host's namespace, with the kernel of a daemon that has just started.
+    fn with_kernel(&self, f: impl FnOnce(&mut Kernel, Conditions) + Send) {
+        let (run_dir, weave) = (self.run_dir.path().to_owned(), &self.weave);
+        let conditions = self.conditions.get();
+        let open = || Kernel::open(run_dir, weave, MESH, install).unwrap();
+        self.namespace.run(|| f(&mut open(), conditions)).unwrap();
+    }
+
+    /// Waits until a daemon with the usual layout finds what `is_expected` accepts.
+    fn wait_for_findings(&self, is_expected: impl Fn(&Findings) -> bool + Sync) {
+        let layouts = [self.layout()];
+        self.with_kernel(|kernel, conditions| {
+            apply(kernel, &layouts, conditions);
+            eventually(|| is_expected(&kernel.inspect(&layouts, true).unwrap()));
+        });
     }
 
     fn gateway(&self) -> NetNs {
@@ -211,9 +246,15 @@ impl Host {
 impl Drop for Host {
     fn drop(&mut self) {
         // The namespace is mounted in the temporary directory.
-        let _ = self
-            .namespace
-            .run(|| kernel::remove_all(self.run_dir.path()));
+        let run_dir = self.run_dir.path();
+        let _ = self.namespace.run(|| kernel::remove_all(run_dir));
+    }
+}
+
+fn apply(kernel: &mut Kernel, layouts: &[Layout], conditions: Conditions) {
+    for (outcome, result) in kernel.apply(layouts, conditions).unwrap() {
+        result.unwrap();
+        assert_eq!(outcome.transit_mtu, Some(MTU));
     }
 }
 
@@ -261,7 +302,7 @@ fn connect(first: &NetNs, first_name: &str, second: &NetNs, second_name: &str) {
 
 /// Bypasses the host's tables, which all tests in the process would share.
 fn install(rules: Rules) -> Result<(), NftError> {
-    Table::new(PUBLISHED, &[Family::Ipv4, Family::Ipv6]).replace(&rules.batch)
+    Table::new(PUBLISHED, &[Family::Ipv4, Family::Ipv6]).replace(&rules.contents())
 }
 
 fn run(namespace: &NetNs, script: &str) -> String {
@@ -297,7 +338,7 @@ fn has_counted(listing: &str) -> bool {
 }
 
 #[track_caller]
-fn eventually(condition: impl Fn() -> bool) {
+fn eventually(mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out");
@@ -429,7 +470,7 @@ fn a_refused_connection_goes_to_a_farther_backend() {
 
     // Nothing listens on the nearest.
     let mut layout = lab.hosts[1].layout();
-    for choices in layout.frontends.values_mut() {
+    for Frontend { choices, .. } in &mut layout.frontends {
         choices.others = vec![choices.nearest[0]; 50];
         choices.nearest[0].port += 1;
         layout.targets.insert(choices.nearest[0]);
@@ -452,7 +493,7 @@ fn other_gateways_reach_only_transit_ports() {
     deliver(&client, b"current", frontend, &server);
 
     let mut layout = lab.hosts[0].layout();
-    for choices in layout.frontends.values_mut() {
+    for Frontend { choices, .. } in &mut layout.frontends {
         choices.nearest[0].port = TARGET_PORT;
         layout.targets.insert(choices.nearest[0]);
     }
@@ -488,26 +529,198 @@ fn a_request_from_a_broadcast_address_or_the_host_s_own_is_dropped() {
 
 #[test]
 #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
-fn errors_about_a_gateway_s_address_are_dropped() {
+fn a_neighbour_can_route_neither_to_a_frontend_nor_through_the_host() {
     let lab = Lab::new();
-    let host = &lab.hosts[1].namespace;
-    let sender = udp_socket(host, ANY, 0);
+    let host = &lab.hosts[1];
+    let server = udp_socket(&lab.container, ANY, TARGET_PORT);
+    let client = udp_socket(&lab.client, ANY, 0);
 
-    for (version, family, client) in [
-        (Version::V4, "ip", "10.0.2.7"),
-        (Version::V6, "ip6", "2001:db8:2::7"),
-    ] {
-        // The client responds that its port is unreachable.
-        let address = Slot(9).address(version);
-        run(&lab.client, &format!("ip address add {address} dev lo"));
-        run(host, &format!("ip route add {address} via {client}"));
+    for version in [Version::V4, Version::V6] {
+        let (frontend, range) = (host.frontend(version), version.gateway_range());
+        run(
+            &lab.client,
+            &format!("ip route add {range} via {}", frontend.ip()),
+        );
+        deliver(&client, frontend.to_string().as_bytes(), frontend, &server);
 
-        let errors = format!("nft list chain {family} {PUBLISHED} errors");
-        eventually(|| {
-            sender.send_to(b"", (address, 7000)).unwrap();
-            has_counted(&run(host, &errors))
-        });
+        for link in Link::ALL {
+            let inner = (FRONTENDS[1].1.address_on(link, version), TARGET_PORT);
+            assert!(is_dropped(&client, b"direct", inner.into(), &server));
+        }
     }
+
+    let beyond = NetNs::anonymous().unwrap();
+    connect(&host.namespace, "lan", &beyond, "lan");
+    for (side, end) in [(&host.namespace, 1), (&beyond, 2)] {
+        let script = format!("ip link set lan up; ip address add fd01::{end}/64 dev lan nodad");
+        run(side, &script);
+    }
+    run(&lab.client, "ip route add fd01::/64 via 2001:db8:2::1");
+    let (receiver, to) = (
+        udp_socket(&beyond, ANY, 7000),
+        "[fd01::2]:7000".parse().unwrap(),
+    );
+    assert!(is_dropped(&client, b"ours", to, &receiver));
+
+    host.conditions.update(|conditions| Conditions {
+        owns_ipv6_forwarding: false,
+        ..conditions
+    });
+    host.apply(&[host.layout()]);
+    deliver(&client, b"the administrator's", to, &receiver);
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn the_host_reaches_a_range_at_its_loopback_address() {
+    let lab = Lab::new();
+    let host = &lab.hosts[1];
+    let mut layout = host.layout();
+    let mut frontend = layout.frontends[1].clone();
+    frontend.slot = Slot(400);
+    frontend.port = "127.0.0.1:500-501/udp".parse().unwrap();
+    frontend.addresses = [[127, 0, 0, 1].into()].into();
+    frontend.is_loopback = true;
+    layout
+        .targets
+        .extend(frontend.choices.nearest[0].range(frontend.port));
+    layout.frontends.push(frontend);
+    host.apply(&[layout]);
+
+    let server = udp_socket(&lab.container, ANY, TARGET_PORT + 1);
+    let client = udp_socket(&host.namespace, ANY, 0);
+    let to = ([127, 0, 0, 1], 501).into();
+    let source = deliver(&client, b"request", to, &server);
+    assert_eq!(source.ip(), loopback_client());
+    assert_eq!(deliver(&server, b"reply", source, &client), to);
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_flow_follows_a_port_that_closes_and_opens() {
+    let lab = Lab::new();
+    let host = &lab.hosts[1];
+    let frontend = host.frontend(Version::V4);
+    let server = udp_socket(&lab.container, ANY, TARGET_PORT);
+    let client = udp_socket(&lab.client, ANY, 0);
+    deliver(&client, b"open", frontend, &server);
+
+    let mut closed = host.layout();
+    closed
+        .frontends
+        .retain(|f| f.port.protocol == Protocol::Tcp);
+    host.apply(&[closed]);
+    let process = udp_socket(&host.namespace, ANY, PUBLISHED_PORT);
+    deliver(&client, b"closed", frontend, &process);
+
+    host.apply(&[host.layout()]);
+    deliver(&client, b"open again", frontend, &server);
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_port_at_its_limit_leaves_the_others_open() {
+    // The first has the limit on the host, and the second that in the backend's gateway.
+    for limited in 0..2 {
+        let lab = Lab::new();
+        let host = &lab.hosts[limited];
+        host.conditions.update(|conditions| Conditions {
+            limit: 1,
+            ..conditions
+        });
+        host.apply(&[host.layout()]);
+
+        // The limit is rounded up to one connection in each of its buckets.
+        let frontend = lab.hosts[0].frontend(Version::V4);
+        let _servers = (
+            lab.tcp_server(),
+            udp_socket(&lab.container, ANY, TARGET_PORT),
+        );
+        let client = &lab.client;
+        host.wait_for_findings(|findings| {
+            let send = || {
+                for _ in 0..100 {
+                    let socket = UdpSocket::bind((ANY, 0)).unwrap();
+                    socket.send_to(b"", frontend).unwrap();
+                }
+            };
+            client.run(send).unwrap();
+            findings.over_limit.keys().eq([&"443/udp".parse().unwrap()])
+        });
+        lab.tcp_client(frontend);
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn rules_of_others_that_cut_off_or_take_a_port_are_found() {
+    let lab = Lab::new();
+    let host = &lab.hosts[1];
+    let rules = "table ip test {
+        chain forward { type filter hook forward priority 0; ip daddr 169.254.0.0/16 drop; }
+        chain prerouting { type nat hook prerouting priority -100; udp dport 443 redirect to 7000; }
+    }";
+    run(&host.namespace, &format!("nft '{rules}'"));
+
+    let process = udp_socket(&host.namespace, ANY, 7000);
+    let client = udp_socket(&lab.client, ANY, 0);
+    let frontend = host.frontend(Version::V4);
+    deliver(&client, b"diverted", frontend, &process);
+
+    host.wait_for_findings(|findings| {
+        findings.blocked == [Version::V4].into()
+            && findings.diverted == [("443/udp".parse().unwrap(), frontend.ip())].into()
+    });
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_gateway_costs_a_reply_no_hop() {
+    let lab = Lab::new();
+    let client = udp_socket(&lab.container, ANY, 0);
+    let server = udp_socket(&lab.client, ANY, 7000);
+    server.set_ttl(2).unwrap();
+    socket2::SockRef::from(&server)
+        .set_unicast_hops_v6(2)
+        .unwrap();
+
+    for to in ["10.0.2.7:7000", "[2001:db8:2::7]:7000"] {
+        let source = deliver(&client, to.as_bytes(), to.parse().unwrap(), &server);
+        deliver(&server, to.as_bytes(), source, &client);
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn lost_routes_are_restored() {
+    let lab = Lab::new();
+    let host = &lab.hosts[1];
+    let (layouts, gateway) = ([host.layout()], host.gateway());
+    host.with_kernel(|kernel, conditions| {
+        apply(kernel, &layouts, conditions);
+        sh("ip link set weave-gw down; ip link set weave-gw up");
+        run(
+            &gateway,
+            "ip route flush dev segment; ip neighbour flush dev segment nud all",
+        );
+        apply(kernel, &layouts, conditions);
+    });
+
+    let _server = lab.tcp_server();
+    for version in [Version::V4, Version::V6] {
+        lab.tcp_client(host.frontend(version));
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn the_host_s_table_can_be_saved_and_loaded() {
+    let lab = Lab::new();
+    let saved = run(&lab.hosts[1].namespace, "nft list ruleset");
+    run(
+        &NetNs::anonymous().unwrap(),
+        &format!("nft -f - <<'END'\n{saved}\nEND"),
+    );
 }
 
 #[test]
@@ -522,7 +735,7 @@ fn a_connection_does_not_pass_to_the_next_container_with_the_address() {
     let is_tracked = || {
         let found = Cell::new(false);
         let keep = |tuples: &Tuples| {
-            found.set(found.get() || tuples.destination == frontend);
+            found.set(found.get() || tuples.reply_source.port() == TARGET_PORT);
             false
         };
         conntrack::delete_if(keep).unwrap();
@@ -581,22 +794,6 @@ fn a_routed_container_gets_no_router_advertisements() {
 
 #[test]
 #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
-fn a_backend_cannot_reply_with_vxlan() {
-    let lab = Lab::new();
-    let server = udp_socket(&lab.container, ANY, TARGET_PORT);
-
-    for frontend in frontends(&lab) {
-        let client = udp_socket(&lab.client, ANY, 0);
-        let payload = frontend.to_string().into_bytes();
-        let source = deliver(&client, &payload, frontend, &server);
-
-        deliver(&server, &payload, source, &client);
-        assert!(is_dropped(&server, &VXLAN_FLAGS, source, &client));
-    }
-}
-
-#[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
 fn a_backend_cannot_open_a_connection_to_its_client() {
     let lab = Lab::new();
     let counter = "add table inet test; add counter inet test syn";
@@ -632,7 +829,7 @@ fn a_backend_cannot_open_a_connection_to_its_client() {
 fn a_gateway_forwards_super_frames_of_any_size() {
     let lab = Lab::new();
     let links = run(&lab.hosts[1].gateway(), "ip -details link show type veth");
-    assert_eq!(links.matches("gso_max_segs 65535").count(), 3, "{links}");
+    assert_eq!(links.matches("gso_max_segs 65535").count(), 4, "{links}");
 }
 
 #[test]
@@ -642,10 +839,17 @@ fn a_restarted_daemon_removes_an_unused_gateway() {
     let host = &lab.hosts[1];
     assert_eq!(kernel::existing(host.run_dir.path()), [GATEWAY]);
 
+    host.conditions.update(|conditions| Conditions {
+        owns_ipv6_forwarding: false,
+        ..conditions
+    });
     host.apply(&[]);
-    host.namespace.run(kernel::remove_uplink).unwrap().unwrap();
+    host.namespace.run(kernel::remove_bridges).unwrap().unwrap();
 
     assert!(kernel::existing(host.run_dir.path()).is_empty());
     let left = run(&host.namespace, "ip -brief link; nft list tables");
-    assert!(!left.contains("weave") && !left.contains("vu2"), "{left}");
+    assert!(
+        !left.contains("weave") && !left.contains("vu2") && !left.contains("vh2"),
+        "{left}"
+    );
 }

@@ -2,16 +2,18 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use ipnet::IpNet;
 use thiserror::Error;
 
+use crate::common::port_range::{PortRange, parse_numbers, split_protocol};
 use crate::common::subnet::overlap;
 use crate::common::types::{ParseError, as_text, parse_bool};
 use crate::policy::{LabelMap, Protocol, Workload};
 
-/// The container label that lists the ports to publish on every host.
+/// The container label that lists the ports to publish.
 pub(crate) const PUBLISH: &str = "works.weave.publish";
 
 /// The container label and network option that routes containers through a gateway.
@@ -23,17 +25,21 @@ pub(crate) const GATEWAY_LABELS: [&str; 2] = [PUBLISH, GATEWAY];
 /// The label that is `True` on the containers of `docker compose run`.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 
-/// Maximum number of entries in a label. Each costs every host one socket for each of its
-/// addresses.
+/// Maximum number of entries in a label. Each takes addresses on the uplink, and has its own rules.
 const MAX_ENTRIES: usize = 100;
 
-const ENTRY_FORMAT: &str = "[ADDRESS|SUBNET:]PUBLISHED[:TARGET][/tcp|udp], with ports from 1 to \
-                            65535 and IPv6 addresses in brackets";
+/// Maximum number of ports in a label. Each costs a host that opens it at least two sockets.
+const MAX_PORTS: usize = 1024;
 
-/// A published port. The text form is `[ADDRESS|SUBNET:]NUMBER/PROTOCOL`.
+const ENTRY_FORMAT: &str = "[ADDRESS|SUBNET:]PUBLISHED[:TARGET][/tcp|udp], with ports from 1 to \
+                            65535 or ranges of equal length up to 1,024, and IPv6 addresses in \
+                            brackets";
+
+/// A published port, or a range of them. The text form is `[ADDRESS|SUBNET:]FIRST[-LAST]/PROTOCOL`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Port {
-    pub number: u16,
+    pub first: u16,
+    pub last: u16,
     pub protocol: Protocol,
     /// Selects the hosts' addresses at which the port is open. `None` selects all.
     pub subnet: Option<IpNet>,
@@ -48,7 +54,7 @@ pub(crate) struct Request {
     pub(super) service: String,
     /// Whether to route the container through a gateway. `None` leaves that to its network.
     pub is_routed: Option<bool>,
-    /// The published ports, each with the container's own port.
+    /// The published ports, each with the container's own port, or the first of its range.
     pub ports: Vec<(Port, u16)>,
 }
 
@@ -63,7 +69,7 @@ pub(crate) struct LabelError {
 
 impl Request {
     /// Interprets a container's labels. Those that its `image` has too are ignored, because the
-    /// author of an image must not be able to open a port on every host.
+    /// author of an image must not be able to open a port on a host.
     ///
     /// # Errors
     /// Fails if a label is malformed, or if the two contradict each other.
@@ -108,13 +114,47 @@ impl Port {
         self.subnet.is_none_or(|subnet| subnet.contains(&address))
     }
 
+    /// Returns the port numbers.
+    pub(crate) fn numbers(&self) -> RangeInclusive<u16> {
+        self.first..=self.last
+    }
+
+    /// Returns as many consecutive numbers as this has, from `first` on.
+    pub(crate) fn numbers_from(&self, first: u16) -> RangeInclusive<u16> {
+        first..=first.saturating_add(self.last - self.first)
+    }
+
+    /// Returns the ports without their addresses.
+    pub(crate) fn range(&self) -> PortRange {
+        PortRange {
+            first: self.first,
+            last: self.last,
+            is_udp: self.protocol == Protocol::Udp,
+        }
+    }
+
+    pub(super) fn is_range(&self) -> bool {
+        self.first != self.last
+    }
+
+    /// Returns whether the port is only meant for its own host.
+    pub(crate) fn is_loopback(&self) -> bool {
+        self.subnet
+            .is_some_and(|subnet| subnet.addr().is_loopback())
+    }
+
+    /// Returns whether the two have a port in common, at whatever address.
+    pub(super) fn shares_number(&self, other: &Self) -> bool {
+        self.protocol == other.protocol && self.first <= other.last && other.first <= self.last
+    }
+
     /// Returns whether a packet could be meant for both ports.
     pub(super) fn overlaps(&self, other: &Self) -> bool {
         let shares_address = match (self.subnet, other.subnet) {
             (Some(own), Some(other)) => overlap(&own, &other),
             _ => true,
         };
-        self.number == other.number && self.protocol == other.protocol && shares_address
+        self.shares_number(other) && shares_address
     }
 }
 
@@ -133,8 +173,8 @@ impl fmt::Display for Port {
         }
 
         match self.protocol {
-            Protocol::Tcp => write!(f, "{}/tcp", self.number),
-            Protocol::Udp => write!(f, "{}/udp", self.number),
+            Protocol::Tcp => write!(f, "{}/tcp", self.range()),
+            Protocol::Udp => write!(f, "{}", self.range()),
         }
     }
 }
@@ -164,16 +204,15 @@ fn parse_list(text: &str) -> Result<Vec<(Port, u16)>, ParseError> {
             return Err(ParseError::new("at most 100 entries", entry));
         }
         ports.push((port, target));
+        if ports.iter().flat_map(|(port, _)| port.numbers()).count() > MAX_PORTS {
+            return Err(ParseError::new("at most 1,024 ports in total", entry));
+        }
     }
     Ok(ports)
 }
 
 fn parse_entry(entry: &str) -> Option<(Port, u16)> {
-    let (rest, protocol) = match entry.strip_suffix("/udp") {
-        Some(rest) => (rest, Protocol::Udp),
-        None => (entry.strip_suffix("/tcp").unwrap_or(entry), Protocol::Tcp),
-    };
-
+    let (rest, is_udp) = split_protocol(entry);
     let (subnet, numbers) = if let Some(bracketed) = rest.strip_prefix('[') {
         let (subnet, numbers) = bracketed.split_once("]:")?;
         (Some(parse_subnet(subnet)?), numbers)
@@ -184,14 +223,18 @@ fn parse_entry(entry: &str) -> Option<(Port, u16)> {
         (None, rest)
     };
 
-    let parse_number = |text: &str| text.parse::<u16>().ok().filter(|number| *number != 0);
-    let (number, target) = numbers.split_once(':').unwrap_or((numbers, numbers));
+    let (published, target) = numbers.split_once(':').unwrap_or((numbers, numbers));
+    let (first, last) = parse_numbers(published)?;
+    let (target, last_target) = parse_numbers(target)?;
     let port = Port {
-        number: parse_number(number)?,
-        protocol,
+        first,
+        last,
+        protocol: if is_udp { Protocol::Udp } else { Protocol::Tcp },
         subnet,
     };
-    Some((port, parse_number(target)?))
+
+    let is_valid = last - first == last_target - target && port.numbers().len() <= MAX_PORTS;
+    is_valid.then_some((port, target))
 }
 
 /// Parses a subnet or an address. As with `docker run -p`, the unspecified address stands for all
@@ -222,6 +265,8 @@ mod tests {
             ("80", "80/tcp", 80),
             ("443:8443/tcp", "443/tcp", 8443),
             ("53/udp", "53/udp", 53),
+            ("80-82", "80-82/tcp", 80),
+            ("10.0.0.1:80-82:90-92/udp", "10.0.0.1:80-82/udp", 90),
             ("127.0.0.1:80", "127.0.0.1:80/tcp", 80),
             ("0.0.0.0:80:81", "0.0.0.0/0:80/tcp", 81),
             ("10.1.2.3/8:53:54/udp", "10.0.0.0/8:53/udp", 54),
@@ -243,7 +288,11 @@ mod tests {
             "65536",
             "80:",
             "80:81:82",
-            "80-90",
+            "90-80",
+            "80-90:80",
+            "80-90, 90",
+            "1-1025",
+            "1-1000, 2001-3000",
             "80/sctp",
             "10.0.0.1",
             "::1:80",

@@ -4,26 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
 
-use super::addresses::{Slot, Station};
+use super::addresses::{Link, Slot, Station};
+use super::label::Port;
 use super::version::Version;
 use crate::common::types::{Mac, SegmentId};
-use crate::linux::nftables::{Element, octets};
+use crate::linux::nftables::{Element, address, octets};
 use crate::linux::routing::{Entry, MAIN_TABLE};
 use crate::policy::Protocol;
 
-/// The mark of the connections that this host has accepted, and the routing table for their
-/// replies.
-pub(super) const FROM_UPLINK: u32 = 1;
-
-/// The priorities of routing rules. The kernel tries one after the other, so the two that match
+/// The priorities of routing rules. The kernel tries one after the other, so the few that match
 /// most packets precede those for other hosts.
 const PRIORITY_LOCAL: u32 = 100;
 const PRIORITY_REMOTE: u32 = 200;
 
 /// An address with a TCP or UDP port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Socket {
     pub address: IpAddr,
     pub protocol: Protocol,
@@ -42,15 +38,39 @@ pub(super) struct Layout {
     pub subnets: BTreeSet<IpNet>,
     /// Set if the network has published ports.
     pub transit: Option<Transit>,
-    /// The host's open sockets.
-    pub frontends: BTreeMap<Socket, Choices>,
-    /// The transit sockets of the local backends, each with the backend's own socket.
-    pub arrivals: BTreeMap<Socket, Socket>,
+    pub frontends: Vec<Frontend>,
+    /// The transit sockets of the local backends.
+    pub arrivals: BTreeMap<Socket, Arrival>,
     /// The sockets of all backends, including those that only finish their connections. Those on
     /// other hosts have their transit ports.
     pub targets: BTreeSet<Socket>,
     /// The targets for which another could stand in if they refuse a connection.
     pub replaceable: BTreeSet<Socket>,
+}
+
+/// A published port in one version of IP. The host translates it to the slot's addresses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Frontend {
+    pub slot: Slot,
+    pub version: Version,
+    pub port: Port,
+    /// The port to which the host translates the first. It is the container's, as with `-p`, so
+    /// that the same rules in `DOCKER-USER` match.
+    pub target: u16,
+    /// The host's addresses at which the port is open, where the unspecified address stands for all
+    /// but the loopback addresses. Without any, the frontend only finishes its connections.
+    pub addresses: BTreeSet<IpAddr>,
+    /// Whether it is meant for the loopback addresses, and only reachable over the hairpin link.
+    pub is_loopback: bool,
+    /// For a range, the backends' sockets have its first port, which is `target`.
+    pub choices: Choices,
+}
+
+/// Where the connections to a transit socket go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Arrival {
+    pub port: Port,
+    pub backend: Socket,
 }
 
 /// The backends among which a frontend divides new connections.
@@ -89,19 +109,51 @@ pub(super) struct Transit {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Interfaces {
     pub uplink: u32,
+    pub hairpin: u32,
     pub segment: Option<u32>,
     /// With its MTU in bytes.
     pub transit: Option<(u32, u16)>,
 }
 
 impl Socket {
+    /// Returns the sockets of a range like `port` that starts with this one.
+    pub(super) fn range(self, port: Port) -> impl Iterator<Item = Self> {
+        let numbers = port.numbers_from(self.port);
+        numbers.map(move |port| Self { port, ..self })
+    }
+
+    /// The inverse of [`element`](Self::element).
+    pub(super) fn from_key(key: &[u8]) -> Option<Self> {
+        let (start, &[protocol, _, _, _, high, low, _, _]) = key.split_last_chunk()?;
+        Some(Self {
+            address: address(start)?,
+            protocol: transport_protocol(protocol)?,
+            port: u16::from_be_bytes([high, low]),
+        })
+    }
+
     /// Returns the socket as an element of a set with the key [`Version::destination_socket`].
     pub(super) fn element(&self) -> Element {
-        let mut key = octets(self.address);
-        key.extend([self.protocol as u8, 0, 0, 0]);
-        key.extend(self.port.to_be_bytes());
-        key.extend([0, 0]);
+        let key = [octets(self.address), self.port_element().key].concat();
         Element { key, data: None }
+    }
+
+    /// Like [`element`](Self::element), without the address.
+    pub(super) fn port_element(&self) -> Element {
+        let [high, low] = self.port.to_be_bytes();
+        let key = vec![self.protocol as u8, 0, 0, 0, high, low, 0, 0];
+        Element { key, data: None }
+    }
+}
+
+impl Frontend {
+    /// Returns the links over which the host sends it connections.
+    pub(super) fn links(&self) -> &'static [Link] {
+        if self.is_loopback {
+            &[Link::Hairpin]
+        } else {
+            &Link::ALL
+        }
     }
 }
 
@@ -122,7 +174,7 @@ impl Layout {
             containers: Vec::new(),
             subnets: BTreeSet::new(),
             transit: None,
-            frontends: BTreeMap::new(),
+            frontends: Vec::new(),
             arrivals: BTreeMap::new(),
             targets: BTreeSet::new(),
             replaceable: BTreeSet::new(),
@@ -131,6 +183,18 @@ impl Layout {
 
     pub(super) fn versions(&self) -> &'static [Version] {
         Version::all(self.has_ipv6)
+    }
+
+    /// Returns the frontends that get new connections.
+    pub(super) fn open_frontends(&self) -> impl Iterator<Item = &Frontend> {
+        self.frontends.iter().filter(|f| !f.addresses.is_empty())
+    }
+
+    /// Returns the frontend that has this address on either link.
+    pub(super) fn frontend(&self, address: IpAddr) -> Option<&Frontend> {
+        let slot = Slot::of(address)?;
+        let mut frontends = self.frontends.iter();
+        frontends.find(|frontend| frontend.slot == slot && frontend.version.has(address))
     }
 
     /// Returns the outside address for each address of the routed containers.
@@ -147,11 +211,18 @@ impl Layout {
     /// Returns whether a connection to `destination` should get another backend. This concerns
     /// UDP flows and unanswered TCP connections, since established ones cannot move.
     pub(super) fn must_move(&self, destination: &Socket, backend: &Socket) -> bool {
-        let Some(choices) = self.frontends.get(destination) else {
-            return self.arrivals.get(destination) != Some(backend);
+        let Some(frontend) = self.frontend(destination.address) else {
+            let arrival = self.arrivals.get(destination);
+            return arrival.is_none_or(|arrival| arrival.backend != *backend);
         };
-        let may_stay = backend.protocol == Protocol::Udp && choices.uncertain.contains(backend);
-        !may_stay && !choices.nearest.contains(backend) && !choices.others.contains(backend)
+
+        let mut first = *backend;
+        if frontend.port.is_range() {
+            first.port = frontend.target;
+        }
+        let choices = &frontend.choices;
+        let may_stay = backend.protocol == Protocol::Udp && choices.uncertain.contains(&first);
+        !may_stay && !choices.nearest.contains(&first) && !choices.others.contains(&first)
     }
 
     /// Returns the gateway's routes. All neighbours except the host are permanent, so no container
@@ -160,9 +231,14 @@ impl Layout {
         let mut entries = BTreeSet::new();
         for &version in self.versions() {
             // Replies have tables of their own, because a client can have a container's address.
-            for (mark, table) in [(0, MAIN_TABLE), (FROM_UPLINK, FROM_UPLINK)] {
-                let host = Slot::HOST.next_hop(version);
-                entries.insert(default_route(table, interfaces.uplink, host, None));
+            for (mark, link, device) in [
+                (0, Link::Uplink, interfaces.uplink),
+                (mark(Link::Uplink), Link::Uplink, interfaces.uplink),
+                (mark(Link::Hairpin), Link::Hairpin, interfaces.hairpin),
+            ] {
+                let table = if mark == 0 { MAIN_TABLE } else { mark };
+                let host = Slot::HOST.next_hop(link, version);
+                entries.insert(default_route(table, device, host, None));
                 entries.insert(rule(version, PRIORITY_LOCAL, mark, table));
             }
         }
@@ -192,6 +268,21 @@ impl Layout {
         }
         entries
     }
+}
+
+/// Returns the mark of the connections that come from the host over a link, which is also the
+/// routing table for their replies.
+pub(super) fn mark(link: Link) -> u32 {
+    match link {
+        Link::Uplink => 1,
+        Link::Hairpin => 2,
+    }
+}
+
+/// Returns the protocol with this IANA number, if it is one that can be published.
+pub(super) fn transport_protocol(number: u8) -> Option<Protocol> {
+    let mut all = [Protocol::Tcp, Protocol::Udp].into_iter();
+    all.find(|protocol| *protocol as u8 == number)
 }
 
 fn host_route(device: u32, address: IpAddr, mac: Mac, mtu: u16) -> [Entry; 2] {

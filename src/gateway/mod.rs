@@ -1,11 +1,11 @@
-//! Gateways: ports that are published on every host, and containers with a single interface.
+//! Gateways: ports that are published on many hosts, and containers with a single interface.
 //!
 //! A *gateway* is a router in a network namespace of its own, one for each network and host. It has
 //! nothing to do with Docker's `docker_gwbridge`, which it replaces for its *routed* containers.
 //!
 //! ```text
 //!  routed container -- segment's bridge --[segment]  gateway  [uplink]-- bridge weave-gw -- host
-//!                                                   [transit]
+//!                                                  [transit] [hairpin]- bridge weave-gw-hp --'
 //!                                                       |
 //!                                  transit segment, to the network's gateways on other hosts
 //! ```
@@ -13,9 +13,10 @@
 //! - **Outbound.** A routed container has its default route through the gateway, which translates
 //!   it to an *outside address* of its own. Docker masquerades that, because the uplink bridge
 //!   belongs to one of its networks.
-//! - **Inbound.** The host passes the packets for a *frontend*, which is a published port at one of
-//!   its addresses, to the gateway. That picks a *backend* and translates the destination, but not
-//!   the source.
+//! - **Inbound.** The host translates each published port to the address of a *frontend* on the
+//!   gateway, and forwards the connection as it does for Docker's `-p`. The gateway picks a
+//!   *backend* and translates the destination again, but not the source. The host's own connections
+//!   and those of its containers take the *hairpin* link.
 //! - **Between hosts.** If the backend is elsewhere, the packet goes to its *transit port*. The
 //!   backend's own gateway translates that, and remembers where the packet came from. Replies follow
 //!   the container's default route.
@@ -28,21 +29,26 @@
 //! those, and [`Gateways`] is the entry point.
 
 mod addresses;
-mod bridges;
+mod findings;
+mod forwarding;
 #[cfg(test)]
 mod golden;
 mod guard;
 mod host_rules;
+pub(crate) mod iptables;
 mod kernel;
 #[cfg(test)]
 mod kernel_tests;
 mod label;
 mod layout;
+mod limit;
 mod namespace;
 mod ports;
+mod probe;
 mod ranks;
 mod record;
 mod rules;
+mod scope;
 mod shell;
 mod sockets;
 mod state;
@@ -50,6 +56,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod transit;
+mod translations;
 mod uplink;
 mod version;
 
@@ -58,14 +65,15 @@ use std::io;
 use thiserror::Error;
 
 pub(crate) use self::addresses::loopback_client;
-pub(crate) use self::bridges::DockerBridge;
+pub(crate) use self::forwarding::restore_forwarding;
 pub(crate) use self::kernel::{is_gateway_port, remove_all};
 pub(crate) use self::label::{GATEWAY, GATEWAY_LABELS, LabelError, PUBLISH, Request};
+pub(crate) use self::scope::Config;
 pub(crate) use self::shell::{Dependencies, Gateways, NoGateway};
-pub(crate) use self::state::{Config, OutsideAddresses, Running};
-#[cfg(test)]
-pub(crate) use self::status::BackendStatus;
+pub(crate) use self::state::{OutsideAddresses, Running};
 pub(crate) use self::status::PortStatus;
+#[cfg(test)]
+pub(crate) use self::status::{BackendStatus, DeclinedStatus};
 pub(crate) use self::transit::is_transit_network;
 pub(crate) use self::uplink::{UPLINK_NETWORK, UplinkNetwork};
 use crate::linux::netlink::NetlinkError;

@@ -1,16 +1,16 @@
 //! One gateway's namespace, with its devices, routes and rules. All of them outlive the daemon.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
 use nix::errno::Errno;
 use tracing::debug;
 
-use super::addresses::Slot;
-use super::layout::{Interfaces, Layout, Socket};
-use super::rules::{self, SEGMENT, TRANSIT, UPLINK};
+use super::addresses::{Link, Slot};
+use super::layout::{Interfaces, Layout, transport_protocol};
+use super::rules::{self, SEGMENT, TRANSIT};
+use super::translations::socket;
 use super::uplink::MAX_MTU;
 use super::version::Version;
 use super::{GatewayError, guard, transit};
@@ -19,7 +19,7 @@ use crate::datapath::{GATEWAY_MAC, bridge_name, host_name};
 use crate::firewall::port_filter::Ports;
 use crate::linux::conntrack::{self, Tuples};
 use crate::linux::fdb::{FdbChange, FdbEntry, FdbWriter, OnMove};
-use crate::linux::link::{Link, VethSpec};
+use crate::linux::link::{self, VethSpec};
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::Batch;
@@ -31,15 +31,15 @@ use crate::policy::Protocol;
 /// The start of the namespaces' names, which end with the number of their [`Slot`].
 pub(super) const NAME_PREFIX: &str = "weave-gw";
 
-/// The parameters to enable. Clients can be at 127.0.0.1.
-const ENABLED: [&str; 3] = [
-    "net/ipv4/ip_forward",
-    "net/ipv6/conf/all/forwarding",
-    "net/ipv4/conf/all/route_localnet",
-];
+/// The parameters to enable.
+const ENABLED: [&str; 2] = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"];
+
+/// With this parameter, a stray TCP segment would be tracked as a connection for five days.
+const LOOSE_TRACKING: &str = "net/netfilter/nf_conntrack_tcp_loose";
 
 /// The parameters of all devices to disable. A new namespace can inherit them from the host.
-const DISABLED: [(&str, &str); 6] = [
+const DISABLED: [(&str, &str); 7] = [
+    ("ipv4", "route_localnet"),
     ("ipv4", "rp_filter"),
     ("ipv4", "send_redirects"),
     ("ipv4", "arp_ignore"),
@@ -64,7 +64,7 @@ pub(super) struct Surroundings {
 #[derive(Debug)]
 pub(super) struct Namespace {
     slot: Slot,
-    namespace: NetNs,
+    pub namespace: NetNs,
     netlink: Netlink,
     table: Table,
     rules: Option<Batch>,
@@ -80,7 +80,7 @@ impl Namespace {
     pub(super) fn open(run_dir: &Path, slot: Slot) -> Result<Self, GatewayError> {
         let namespace = NetNs::persistent(run_dir, &name(slot))?;
 
-        let mut disabled = Vec::new();
+        let mut disabled = vec![LOOSE_TRACKING.to_owned()];
         for (family, parameter) in DISABLED {
             for devices in ["all", "default"] {
                 disabled.push(format!("net/{family}/conf/{devices}/{parameter}"));
@@ -104,31 +104,36 @@ impl Namespace {
     /// Removes a gateway, whether or not it exists. No [`Namespace`] must refer to it any more.
     pub(super) fn remove(around: &mut Surroundings, slot: Slot) -> Result<(), GatewayError> {
         // The kernel would delete the devices too, but later, and the slot may be reused at once.
-        around.in_host.delete_link(&uplink_port(slot))?;
+        for link in Link::ALL {
+            around.in_host.delete_link(&host_port(slot, link))?;
+        }
         around.in_weave.delete_link(&segment_port(slot))?;
         Ok(NetNs::forget(&around.run_dir, &name(slot))?)
     }
 
-    /// Makes the gateway match its layout, and repairs what other programs have changed. `uplink`
-    /// is the index of the uplink bridge.
+    /// Makes the gateway match its layout, and repairs what other programs have changed. The
+    /// array has the indexes of the links' bridges, and `limit` is the number of connections per
+    /// port.
     pub(super) fn apply(
         &mut self,
         around: &mut Surroundings,
-        uplink: u32,
+        [uplink, hairpin]: [u32; 2],
         layout: &Layout,
+        limit: u32,
     ) -> Result<(), GatewayError> {
         debug_assert_eq!(layout.slot, self.slot);
         self.namespace.keep(&around.run_dir, &name(self.slot))?;
 
         // Nothing is forwarded before the rules exist, because the routes come last.
         let interfaces = Interfaces {
-            uplink: self.connect_uplink(around, uplink, layout)?,
+            uplink: self.connect_host(around, Link::Uplink, uplink, layout)?,
+            hairpin: self.connect_host(around, Link::Hairpin, hairpin, layout)?,
             segment: self.connect_segment(around, layout)?,
             transit: self.connect_transit(around, layout)?,
         };
         self.transit_mtu = interfaces.transit.map(|(_, mtu)| mtu);
 
-        let rules = rules::table(layout, around.mesh_ports);
+        let rules = rules::table(layout, around.mesh_ports, limit);
         if self.rules.as_ref() != Some(&rules) || !self.table.verify() {
             self.rules = None;
             self.table.replace(&rules)?;
@@ -136,30 +141,32 @@ impl Namespace {
         }
 
         let routing = layout.routing(interfaces);
-        self.netlink.change_routing(&self.routing, &routing)?;
-        self.routing = routing;
+        if routing == self.routing {
+            self.netlink.restore_routing(&routing)?;
+        } else {
+            self.netlink.change_routing(&self.routing, &routing)?;
+            self.routing = routing;
+        }
 
         self.forget_stale_connections(layout)
     }
 
-    fn connect_uplink(
+    fn connect_host(
         &mut self,
         around: &mut Surroundings,
+        link: Link,
         bridge: u32,
         layout: &Layout,
     ) -> Result<u32, GatewayError> {
-        let port = uplink_port(self.slot);
-        let (_, inner) =
-            self.connect(&mut around.in_host, &port, bridge, UPLINK, self.slot.mac())?;
+        let (port, name) = (host_port(self.slot, link), rules::interface(link));
+        let (_, inner) = self.connect(&mut around.in_host, &port, bridge, name, self.slot.mac())?;
 
         for &version in layout.versions() {
-            self.add_address(UPLINK, self.slot.address(version).into())?;
+            self.add_address(name, self.slot.address_on(link, version).into())?;
         }
         if layout.has_ipv6 {
-            self.add_address(
-                UPLINK,
-                IpNet::new_assert(self.slot.next_hop(Version::V6), 64),
-            )?;
+            let link_local = self.slot.next_hop(link, Version::V6);
+            self.add_address(name, IpNet::new_assert(link_local, 64))?;
         }
         Ok(inner.index)
     }
@@ -237,7 +244,7 @@ impl Namespace {
         bridge: u32,
         name: &str,
         mac: Mac,
-    ) -> Result<(Link, Link), GatewayError> {
+    ) -> Result<(link::Link, link::Link), GatewayError> {
         if let (Some(outer), Some(inner)) = (outside.link(port)?, self.netlink.link(name)?)
             && outer.master == Some(bridge)
             && outer.up
@@ -260,8 +267,6 @@ impl Namespace {
         })?;
         self.netlink.lift_gso_limit(name)?;
 
-        // The kernel has removed the chain of a deleted device.
-        self.rules = None;
         let ends = outside.link(port)?.zip(self.netlink.link(name)?);
         ends.ok_or_else(|| GatewayError::Missing(port.to_owned()))
     }
@@ -298,7 +303,7 @@ impl Namespace {
                 if tuples.destination != tuples.reply_source {
                     return must_move(tuples, layout);
                 }
-                Slot::is_outside_address(translated)
+                Slot::of(translated).is_some()
                     && source != translated
                     && outside.get(&source) != Some(&translated)
             };
@@ -312,26 +317,23 @@ impl Namespace {
 /// Returns whether a connection to a published port should get another backend. An established TCP
 /// connection may finish.
 fn must_move(tuples: &Tuples, layout: &Layout) -> bool {
-    let protocol = if tuples.protocol == Protocol::Tcp as u8 {
-        Protocol::Tcp
-    } else {
-        Protocol::Udp
+    let Some(protocol) = transport_protocol(tuples.protocol) else {
+        return false;
     };
-    let socket = |address: SocketAddr| Socket {
-        address: address.ip(),
-        protocol,
-        port: address.port(),
-    };
-    (protocol == Protocol::Udp || !tuples.is_answered)
-        && layout.must_move(&socket(tuples.destination), &socket(tuples.reply_source))
+    let [destination, backend] =
+        [tuples.destination, tuples.reply_source].map(|address| socket(address, protocol));
+    (protocol == Protocol::Udp || !tuples.is_answered) && layout.must_move(&destination, &backend)
 }
 
 fn name(slot: Slot) -> String {
     format!("{NAME_PREFIX}{}", slot.0)
 }
 
-fn uplink_port(slot: Slot) -> String {
-    format!("vu{}", slot.0)
+fn host_port(slot: Slot, link: Link) -> String {
+    match link {
+        Link::Uplink => format!("vu{}", slot.0),
+        Link::Hairpin => format!("vh{}", slot.0),
+    }
 }
 
 fn segment_port(slot: Slot) -> String {

@@ -1,6 +1,7 @@
-//! Decides which service gets a port, and which of its backends get new connections.
+//! Decides which service gets a port on this host, and which of its backends get new connections.
 //!
-//! All hosts decide alike, because they have the same records, unless the mesh is partitioned.
+//! A host's own containers go first. Among the other services, all hosts decide alike, because they
+//! have the same records, unless the mesh is partitioned.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,6 +10,7 @@ use super::label::Port;
 use super::layout::{Choices, Socket};
 use super::record::{Backend, Claim};
 use super::version::Version;
+use crate::common::port_range::PortRange;
 use crate::common::types::{PeerId, SegmentId};
 
 /// A backend, and where it is.
@@ -40,6 +42,8 @@ pub(super) struct Publication<'a> {
     pub segment: &'a SegmentId,
     pub service: &'a str,
     pub rank: u64,
+    /// Whether this host has agreed to pass the port on to other hosts.
+    pub is_accepted: bool,
     /// Whether any other claim goes first, whatever its rank.
     must_yield: bool,
     pub backends: Vec<(Located<'a>, &'a Claim)>,
@@ -47,8 +51,12 @@ pub(super) struct Publication<'a> {
     pub winner: Option<(&'a str, &'a str)>,
 }
 
-/// Groups the claims of all backends by service, and resolves the conflicts between them.
-pub(super) fn resolve<'a>(backends: &[Located<'a>]) -> Vec<Publication<'a>> {
+/// Groups the claims of all backends by service, and resolves the conflicts between them. This host
+/// opens the `accepted` ports for other hosts.
+pub(super) fn resolve<'a>(
+    backends: &[Located<'a>],
+    accepted: &[PortRange],
+) -> Vec<Publication<'a>> {
     let mut grouped = BTreeMap::new();
     for located in backends {
         let service = located.backend.service.as_str();
@@ -60,6 +68,8 @@ pub(super) fn resolve<'a>(backends: &[Located<'a>]) -> Vec<Publication<'a>> {
                     segment: located.segment,
                     service,
                     rank: claim.rank,
+                    is_accepted: !claim.port.is_loopback()
+                        && claim.port.range().is_within(accepted),
                     must_yield: false,
                     backends: Vec::new(),
                     winner: None,
@@ -75,16 +85,17 @@ pub(super) fn resolve<'a>(backends: &[Located<'a>]) -> Vec<Publication<'a>> {
     }
 
     // The sort is stable, so the order of the map breaks ties.
-    all.sort_by_key(|p| (p.port.number, p.port.protocol, p.must_yield, p.rank));
+    all.sort_by_key(|p| (p.must_yield, !p.is_local(), p.rank));
     for index in 0..all.len() {
-        let port = all[index].port;
-        let earlier = all[..index].iter().rev();
-        let winner = earlier
-            .take_while(|other| other.port.number == port.number)
-            .find(|other| other.winner.is_none() && other.port.overlaps(&port))
-            .map(|other| (other.service, other.container()));
-        all[index].winner = winner;
+        if all[index].is_candidate() {
+            let port = all[index].port;
+            let mut earlier = all[..index].iter();
+            let winner = earlier.find(|other| other.port.overlaps(&port) && other.is_winner());
+            all[index].winner = winner.map(|other| (other.service, other.container()));
+        }
     }
+
+    all.sort_by_key(|p| (p.port.first, p.port.protocol));
     all
 }
 
@@ -96,12 +107,48 @@ impl<'a> Publication<'a> {
         nearest.map_or(self.service, |located| located.backend.container.as_str())
     }
 
+    /// Returns whether one of the containers is on this host.
+    pub(super) fn is_local(&self) -> bool {
+        let mut backends = self.backends.iter();
+        backends.any(|(located, _)| located.distance == Distance::Local)
+    }
+
+    /// Returns whether this host opens the port, unless another service or a process has it.
+    pub(super) fn is_candidate(&self) -> bool {
+        self.is_accepted || self.is_local()
+    }
+
+    /// Returns whether this host opens the port, unless a process has it.
+    pub(super) fn is_winner(&self) -> bool {
+        self.is_candidate() && self.winner.is_none()
+    }
+
+    /// Returns the publication with only the backends to which this host passes the connections at
+    /// its loopback addresses, or at the others.
+    pub(super) fn permitted(&self, is_loopback: bool) -> Self {
+        let mut permitted = self.clone();
+        if is_loopback || !self.is_accepted {
+            let backends = &mut permitted.backends;
+            backends.retain(|(located, _)| located.distance == Distance::Local);
+        }
+        permitted
+    }
+
+    /// Returns the container's port of the backend that is most likely to get a connection.
+    pub(super) fn target(&self) -> u16 {
+        let backends = self.backends.iter();
+        let best =
+            backends.min_by_key(|(located, _)| (!located.backend.is_ready, located.distance));
+        best.map_or(self.port.first, |(_, claim)| claim.target)
+    }
+
     /// Returns whether any backend has an address of this version.
     pub(super) fn has_version(&self, version: Version) -> bool {
         self.sockets(version).next().is_some()
     }
 
-    /// Returns the sockets to which this host sends the connections for each backend.
+    /// Returns the sockets to which this host sends the connections for each backend. For a range,
+    /// they have its first port.
     pub(super) fn sockets(&self, version: Version) -> impl Iterator<Item = (Located<'a>, Socket)> {
         self.backends.iter().filter_map(move |(located, claim)| {
             let mut addresses = located.backend.addresses.iter().copied();
@@ -161,6 +208,7 @@ impl<'a> Publication<'a> {
         let is_successor = |other: &Self| {
             (other.segment, other.service) == (self.segment, self.service)
                 && other.port.overlaps(&self.port)
+                && other.is_candidate()
                 && other.is_ready()
         };
         !self.is_ready() && all.iter().any(is_successor)

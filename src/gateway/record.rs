@@ -1,4 +1,4 @@
-//! The gossip record of a gateway that takes part in publishing ports.
+//! The gossip records of the hosts that take part in publishing ports.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::label::Port;
+use crate::common::port_range::PortRange;
 use crate::common::types::SegmentId;
 use crate::mesh::{Key, Kind};
 
@@ -16,9 +17,17 @@ use crate::mesh::{Key, Kind};
 pub(super) struct GatewayRecord {
     /// The MTU of its interface on the transit segment in bytes, or `None` while it has none.
     pub transit_mtu: Option<u16>,
-    /// The ports that the host accepts for this network.
-    pub open: BTreeSet<Port>,
+    /// The ports that the host has opened for this network, each with its service.
+    pub open: BTreeSet<(Port, String)>,
+    /// The host's addresses at which any of them is open.
+    pub addresses: BTreeSet<IpAddr>,
     pub backends: Vec<Backend>,
+}
+
+/// The ports that a host opens for other hosts' containers, if there are any. Its key has no ID.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct AcceptedRecord {
+    pub ports: Vec<PortRange>,
 }
 
 /// A container that publishes ports.
@@ -41,14 +50,21 @@ pub(super) struct Backend {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Claim {
     pub port: Port,
-    /// The port in the container.
+    /// The port in the container, or the first of its range.
     pub target: u16,
     /// A logical clock. A replica copies that of its service, and a newcomer exceeds those of its
     /// rivals. The lowest wins, so a port stays with the service that has it.
     pub rank: u64,
     /// The port to which other gateways send the connections. It is random, so that a host with an
-    /// outdated record does not reach the next container that has the same address.
+    /// outdated record does not reach the next container that has the same address. A range keeps
+    /// its target ports.
     pub transit_port: u16,
+}
+
+impl AcceptedRecord {
+    pub(super) fn key() -> Key {
+        Key::new(Kind::GATEWAY, "")
+    }
 }
 
 impl GatewayRecord {

@@ -1,17 +1,17 @@
 //! The nftables rules in a gateway's namespace.
 //!
 //! A gateway forwards only two kinds of connections, with their replies and ICMP errors: from a
-//! routed container to the uplink, and from the uplink or the transit segment to a backend's
+//! routed container to the uplink, and from the host or the transit segment to a backend's
 //! published port. [`super::guard`] has verified the source of what arrives from the segment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::addresses::{Station, loopback_client};
-use super::layout::{FROM_UPLINK, Layout, Socket};
+use super::addresses::{Link, Station};
+use super::layout::{self, Layout, Socket};
+use super::limit;
 use super::version::Version;
 use crate::firewall::port_filter::Ports;
-use crate::firewall::vxlan_filter::{FIRST_WORD, VXLAN_FLAGS};
 use crate::linux::nftables::{
     Batch, ChainKind, ConntrackStatus, Data, Element, Family, Field, Hook, KeyType,
     PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, PRIORITY_MANGLE, PRIORITY_RAW, PRIORITY_SOURCE_NAT,
@@ -21,10 +21,12 @@ use crate::linux::user_namespace;
 use crate::policy::Protocol;
 
 pub(super) const TABLE: &str = "weave-router";
-pub(super) const FAMILIES: &[Family] = &[Family::Ipv4, Family::Ipv6, Family::Netdev];
+pub(super) const FAMILIES: &[Family] = &[Family::Ipv4, Family::Ipv6];
 
-/// The names of a gateway's interfaces.
-pub(super) const UPLINK: &str = "uplink";
+/// The names of a gateway's interfaces. Those that lead to the host have a common prefix.
+const HOST_PREFIX: &str = "host-";
+const UPLINK: &str = "host-uplink";
+const HAIRPIN: &str = "host-hairpin";
 pub(super) const SEGMENT: &str = "segment";
 pub(super) const TRANSIT: &str = "transit";
 
@@ -56,23 +58,32 @@ const TCP_ACK: u8 = 0x10;
 /// The flags of the response to a SYN for a closed port (RFC 9293, section 3.10.7.1).
 const TCP_REFUSAL: [u8; 1] = [TCP_RESET | TCP_ACK];
 
-/// Returns the contents of the table. `mesh` are the ports that containers must not reach.
-pub(super) fn table(layout: &Layout, mesh: Ports) -> Batch {
+/// Returns the name of a gateway's interface on a link.
+pub(super) fn interface(link: Link) -> &'static str {
+    match link {
+        Link::Uplink => UPLINK,
+        Link::Hairpin => HAIRPIN,
+    }
+}
+
+/// Returns the contents of the table. `mesh` are the ports that containers must not reach, and
+/// `limit` is the number of connections that one port may get from other hosts.
+pub(super) fn table(layout: &Layout, mesh: Ports, limit: u32) -> Batch {
     let mut batch = Batch::new(Family::Ipv4, TABLE);
     for &version in layout.versions() {
         batch.family = version.family();
         batch.add_table();
         remember_senders(&mut batch);
         choose_backends(&mut batch, layout, version);
-        deliver_arrivals(&mut batch, layout, version);
+        deliver_arrivals(&mut batch, layout, version, limit);
         filter(&mut batch, layout, version);
         translate_sources(&mut batch, layout, version);
         close_mesh_ports(&mut batch, mesh);
-    }
 
-    // In a user namespace, newer kernels reject every rule that changes a packet.
-    if user_namespace::is_initial() {
-        allow_fragmentation(&mut batch);
+        // In a user namespace, newer kernels reject every rule that changes a packet.
+        if user_namespace::is_initial() {
+            hide_hop(&mut batch, version);
+        }
     }
     batch
 }
@@ -82,8 +93,8 @@ fn remember_senders(batch: &mut Batch) {
     // Two hosts can pass on connections that look alike, such as those from their 127.0.0.1. Zones
     // keep them apart, and the kernel then gives one of them another source port.
     let zone = Field::link(Station::MARK_OFFSET, KeyType::Integer(2));
-    batch.add_base_chain("zones", ChainKind::Filter, Hook::Prerouting, PRIORITY_RAW);
-    batch.add_rule("zones", &from(TRANSIT).set_original_zone(&zone));
+    batch.add_base_chain("raw", ChainKind::Filter, Hook::Prerouting, PRIORITY_RAW);
+    batch.add_rule("raw", &from(TRANSIT).set_original_zone(&zone));
 
     let sender = Field::link(Station::MARK_OFFSET, KeyType::Mark);
     batch.add_base_chain(
@@ -92,77 +103,92 @@ fn remember_senders(batch: &mut Batch) {
         Hook::Prerouting,
         PRIORITY_MANGLE,
     );
-    batch.add_rules(
-        "marks",
-        [
-            reply().copy_to_mark(&Field::CONNTRACK_MARK).accept(),
-            state(NEW)
-                .and(&from(UPLINK))
-                .set_conntrack_mark(&Field::number(FROM_UPLINK)),
-            state(NEW).and(&from(TRANSIT)).set_conntrack_mark(&sender),
-        ],
-    );
+    let mut rules = vec![reply().copy_to_mark(&Field::CONNTRACK_MARK).accept()];
+    let links = Link::ALL.map(|link| (interface(link), Field::number(layout::mark(link))));
+    for (interface, mark) in links.into_iter().chain([(TRANSIT, sender)]) {
+        rules.push(state(NEW).and(&from(interface)).set_conntrack_mark(&mark));
+    }
+    batch.add_rules("marks", rules);
 }
 
 /// Sends each new connection from the host to a random one of its frontend's backends.
 fn choose_backends(batch: &mut Batch, layout: &Layout, version: Version) {
-    let mut by_choices = BTreeMap::<_, Vec<_>>::new();
-    for (frontend, choices) in &layout.frontends {
-        if version.has(frontend.address) {
-            by_choices.entry(choices).or_default().push(frontend);
-        }
-    }
+    let socket = Field::key_type(&version.destination_socket());
+    batch.add_verdict_map(FRONTENDS, version.key_type());
+    batch.add_dynamic_set(REFUSED, socket, REFUSED_TIMEOUT, Some(MAX_REFUSED));
 
-    let key = version.destination_socket();
-    let key_type = Field::key_type(&key);
-    batch.add_verdict_map(FRONTENDS, key_type);
-    batch.add_dynamic_set(REFUSED, key_type, REFUSED_TIMEOUT, Some(MAX_REFUSED));
-    for (index, (choices, frontends)) in by_choices.into_iter().enumerate() {
-        let chain = format!("backends-{index}");
+    for frontend in layout.open_frontends().filter(|f| f.version == version) {
+        let (choices, is_range) = (&frontend.choices, frontend.port.is_range());
+        let chain = format!("backends-{}", frontend.slot.0);
         batch.add_chain(&chain);
         if !choices.others.is_empty() {
-            let retries = format!("retries-{index}");
+            let retries = format!("retries-{}", frontend.slot.0);
             batch.add_chain(&retries);
-            batch.add_rules(&retries, random_choice(&choices.usable()));
+            batch.add_rules(&retries, random_choice(&choices.usable(), is_range));
 
             let is_retry = Rule::new().in_set(&version.source_socket(), REFUSED);
             batch.add_rule(&chain, &is_retry.goto(&retries));
         }
-        batch.add_rules(&chain, random_choice(&choices.nearest));
+        batch.add_rules(&chain, random_choice(&choices.nearest, is_range));
 
         let goto = Data::Verdict(Verdict::Goto(chain));
-        let elements = frontends.iter().map(|f| f.element().to(goto.clone()));
-        batch.add_elements(FRONTENDS, &Vec::from_iter(elements));
+        for &link in frontend.links() {
+            let address = Element::address(frontend.slot.address_on(link, version));
+            batch.add_elements(FRONTENDS, &[address.to(goto.clone())]);
+        }
     }
 
     let priority = PRIORITY_DESTINATION_NAT;
+    let to_frontend = from_host().dispatch(&[version.destination()], FRONTENDS);
     batch.add_base_chain("destinations", ChainKind::Nat, Hook::Prerouting, priority);
-    batch.add_rule("destinations", &from(UPLINK).dispatch(&key, FRONTENDS));
+    batch.add_rule("destinations", &to_frontend);
 }
 
-fn random_choice(backends: &[Socket]) -> Vec<Rule> {
+/// The host has already translated the ports of a range.
+fn random_choice(backends: &[Socket], is_range: bool) -> Vec<Rule> {
     let mut rules = Vec::new();
     for (remaining, backend) in (1..=backends.len() as u32).rev().zip(backends) {
         let is_chosen = Rule::new().equals(&Field::random(remaining), [0; 4]);
-        rules.push(is_chosen.dnat_to(backend.address, backend.port));
+        rules.push(if is_range {
+            is_chosen.dnat(backend.address)
+        } else {
+            is_chosen.dnat_to(backend.address, backend.port)
+        });
     }
     rules
 }
 
 /// Translates the transit ports of the local backends, and drops all other new connections from
 /// other gateways.
-fn deliver_arrivals(batch: &mut Batch, layout: &Layout, version: Version) {
+fn deliver_arrivals(batch: &mut Batch, layout: &Layout, version: Version, limit: u32) {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for (socket, arrival) in &layout.arrivals {
+        if version.has(socket.address) {
+            let translation = Some(arrival.backend).filter(|backend| backend != socket);
+            let group = groups.entry((arrival.port, translation));
+            group.or_default().push(socket.element());
+        }
+    }
+
     let key = version.destination_socket();
     batch.add_verdict_map(ARRIVALS, Field::key_type(&key));
-    for (index, (arrival, target)) in layout.arrivals.iter().enumerate() {
-        if version.has(arrival.address) {
-            let chain = format!("arrival-{index}");
-            batch.add_chain(&chain);
-            batch.add_rule(&chain, &Rule::new().dnat_to(target.address, target.port));
+    limit::add_refusals(batch, &key);
+    for (index, ((port, translation), sockets)) in groups.into_iter().enumerate() {
+        // Each host that has the port open has a limit of its own, so their sum needs another.
+        let set = format!("connections-{}-{}", port.protocol as u8, port.first);
+        let over_limit = limit::enforce(batch, &set, &[], limit);
+        let deliver = match translation {
+            Some(backend) => Rule::new().dnat_to(backend.address, backend.port),
+            None => Rule::new().accept(),
+        };
 
-            let goto = Data::Verdict(Verdict::Goto(chain));
-            batch.add_elements(ARRIVALS, &[arrival.element().to(goto)]);
-        }
+        let chain = format!("arrival-{index}");
+        batch.add_chain(&chain);
+        batch.add_rules(&chain, [over_limit, deliver]);
+
+        let goto = Data::Verdict(Verdict::Goto(chain));
+        let elements = sockets.into_iter().map(|socket| socket.to(goto.clone()));
+        batch.add_elements(ARRIVALS, &Vec::from_iter(elements));
     }
 
     batch.add_rule("destinations", &from(TRANSIT).dispatch(&key, ARRIVALS));
@@ -187,7 +213,8 @@ fn filter(batch: &mut Batch, layout: &Layout, version: Version) {
         [
             // The route to the gateway that the request came from is missing.
             Rule::new()
-                .differs(&Field::MARK, FROM_UPLINK.to_ne_bytes())
+                .differs(&Field::MARK, layout::mark(Link::Uplink).to_ne_bytes())
+                .differs(&Field::MARK, layout::mark(Link::Hairpin).to_ne_bytes())
                 .count_and_drop(),
             refusal
                 .clone()
@@ -203,8 +230,8 @@ fn filter(batch: &mut Batch, layout: &Layout, version: Version) {
         .and(&to(UPLINK))
         .not_in_subnet(&version.destination(), version.loopback());
 
-    let mut rules = Vec::new();
-    for interface in [UPLINK, SEGMENT, TRANSIT] {
+    let mut rules = vec![from_host().and(&to_host()).count_and_drop()];
+    for interface in [SEGMENT, TRANSIT] {
         rules.push(from(interface).and(&to(interface)).count_and_drop());
     }
     let is_tracked = (NEW | ESTABLISHED | RELATED).to_ne_bytes();
@@ -213,12 +240,12 @@ fn filter(batch: &mut Batch, layout: &Layout, version: Version) {
         Rule::new()
             .bits_equal(&Field::CONNTRACK_STATE, &is_tracked, &[0; 4])
             .count_and_drop(),
-        reply().and(&to(UPLINK)).goto("to-client"),
+        reply().and(&to_host()).goto("to-client"),
         reply().accept(),
         state(RELATED).accept(),
         outbound.accept(),
         // Every packet is checked, because a connection can outlive its backend.
-        from(UPLINK).and(&is_translated).and(&to_target).accept(),
+        from_host().and(&is_translated).and(&to_target).accept(),
         from(TRANSIT).and(&to(SEGMENT)).and(&to_target).accept(),
         Rule::new().count_and_drop(),
     ]);
@@ -236,9 +263,11 @@ fn translate_sources(batch: &mut Batch, layout: &Layout, version: Version) {
     batch.add_map(OUTSIDE, version.key_type(), version.key_type());
     batch.add_elements(OUTSIDE, &elements);
 
+    // The gateway's own packets are probes.
+    let outbound = from(SEGMENT).and(&to(UPLINK));
     let mut rules = vec![
-        to(UPLINK).snat_from(&version.source(), OUTSIDE),
-        to(UPLINK).count_and_drop(),
+        outbound.clone().snat_from(&version.source(), OUTSIDE),
+        outbound.count_and_drop(),
     ];
 
     // A backend would not reply to these clients through the gateway. Worse, network policy could
@@ -248,13 +277,6 @@ fn translate_sources(batch: &mut Batch, layout: &Layout, version: Version) {
             let is_ambiguous = to(SEGMENT).in_subnet(&version.source(), *subnet);
             rules.push(is_ambiguous.snat_to(layout.slot.address(version)));
         }
-    }
-
-    // Loopback clients get another address, because anyone can forge a source in the subnets and
-    // use up the ports of the gateway's own.
-    if version == Version::V4 {
-        let is_loopback = to(SEGMENT).in_subnet(&version.source(), version.loopback());
-        rules.push(is_loopback.snat_to(loopback_client()));
     }
 
     batch.add_base_chain(
@@ -282,35 +304,28 @@ fn close_mesh_ports(batch: &mut Batch, mesh: Ports) {
         reply()
             .protocol(TCP)
             .bits_equal(&Field::TCP_FLAGS, &[TCP_SYN | TCP_ACK], &[TCP_SYN]),
-        // Checksum offload can change the port after this chain, and the host's VXLAN filter does
-        // not see replies.
-        reply()
-            .protocol(UDP)
-            .store_back(&FIRST_WORD)
-            .equals(&FIRST_WORD, VXLAN_FLAGS),
     ];
 
     let priority = PRIORITY_SOURCE_NAT + 10;
     batch.add_base_chain("mesh", ChainKind::Filter, Hook::Postrouting, priority);
-    batch.add_rules("mesh", closed.map(|r| r.and(&to(UPLINK)).count_and_drop()));
+    batch.add_rules("mesh", closed.map(|r| r.and(&to_host()).count_and_drop()));
 }
 
-/// Clears the flag "don't fragment" of UDP datagrams, which the host has set when it passed them
-/// on. A client that did not ask for it would not resend a datagram that is too large.
+/// Gives a packet the hop that the gateway is about to take from it, if it would expire otherwise.
+/// A cloud's metadata service sends with just enough hops for a container on a bridge.
 ///
-/// Newer kernels silently ignore this change in the hooks of the IP families.
-fn allow_fragmentation(batch: &mut Batch) {
-    let flags_and_offset = Field::network(6, KeyType::Integer(2));
-    let rule = Rule::new()
-        .ether_type(libc::ETH_P_IP)
-        .equals(&Field::network(9, KeyType::Protocol), [UDP])
-        .equals(&flags_and_offset, [0x40, 0])
-        .set_ipv4_field(&flags_and_offset, [0, 0]);
+/// The host has counted a hop and will count the next, so a loop still ends.
+fn hide_hop(batch: &mut Batch, version: Version) {
+    // RFC 791, section 3.1, and RFC 8200, section 3.
+    let offset = if version == Version::V4 { 8 } else { 7 };
+    let hops = Field::network(offset, KeyType::Integer(1));
 
-    batch.family = Family::Netdev;
-    batch.add_table();
-    batch.add_ingress_chain("ingress", UPLINK);
-    batch.add_rule("ingress", &rule);
+    let expires = from(UPLINK).equals(&hops, [1]);
+    let rule = match version {
+        Version::V4 => expires.set_ipv4_field(&hops, [2]),
+        Version::V6 => expires.set_ipv6_field(&hops, [2]),
+    };
+    batch.add_rule("raw", &rule);
 }
 
 fn add_sockets(batch: &mut Batch, set: &str, sockets: &BTreeSet<Socket>, version: Version) {
@@ -325,6 +340,14 @@ fn from(interface: &str) -> Rule {
 
 fn to(interface: &str) -> Rule {
     Rule::new().named(&Field::OUTPUT_INTERFACE, interface)
+}
+
+fn from_host() -> Rule {
+    Rule::new().name_starts_with(&Field::INPUT_INTERFACE, HOST_PREFIX)
+}
+
+fn to_host() -> Rule {
+    Rule::new().name_starts_with(&Field::OUTPUT_INTERFACE, HOST_PREFIX)
 }
 
 fn reply() -> Rule {

@@ -20,24 +20,26 @@ use tokio::time::{MissedTickBehavior, timeout};
 use tracing::{debug, warn};
 
 use super::addresses::Station;
-use super::bridges::DockerBridge;
+use super::findings::{Findings, combine};
+use super::host_rules::{self, Conditions};
 use super::kernel::{self, Kernel, Results};
 use super::label::Request;
-use super::layout::{Layout, Socket};
+use super::layout::Layout;
 use super::ranks::{Claimant, Ranks};
-use super::record::GatewayRecord;
-use super::sockets::{Reservations, bind};
-use super::state::{Admission, Config, LINGER, Outcome, OutsideAddresses, Running, State, Stored};
+use super::record::{AcceptedRecord, GatewayRecord};
+use super::scope::{Config, OwnAddress};
+use super::sockets::{Reservations, Reserved, bind};
+use super::state::{Admission, LINGER, Outcome, OutsideAddresses, Running, State, Stored};
 use super::status::PortStatus;
 use super::uplink::UplinkNetwork;
-use super::{GatewayError, host_rules, transit};
+use super::{GatewayError, forwarding, limit, transit};
 use crate::common::store::{Discard, Document, Store};
 use crate::common::task::blocking;
 use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId, SegmentId};
 use crate::common::warnings::{Warning, Warnings};
 use crate::firewall::port_filter::Ports;
-use crate::firewall::tables;
+use crate::firewall::{source_filter, tables};
 use crate::linux::interfaces;
 use crate::linux::netns::NetNs;
 use crate::mesh::{Key, MeshEvent, MeshEvents};
@@ -47,14 +49,14 @@ use crate::network::record::Record;
 /// The gateways and their containers. Without it, the containers must be restarted.
 const DOCUMENT: Document<Stored, Discard> = Document::new("gateways");
 
-/// The ports that labels ask for, but other processes have. Those may start later after a reboot.
-const OCCUPIED: Document<BTreeSet<Socket>, Discard> = Document::new("occupied-ports");
-
 /// The services that claim ports. Those of this host must keep their ranks after a reboot.
 const CLAIMANTS: Document<BTreeSet<Claimant>, Discard> = Document::new("port-claimants");
 
 /// Interval for repairs and retries, and for noticing new addresses of the host.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Minimum time between two inspections of the kernel, which gives a probe time to arrive.
+const INSPECTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a starting container waits for Docker to create the uplink network. After that, its
 /// first outbound packets may be lost.
@@ -119,9 +121,12 @@ struct Worker<P> {
     has_leftovers: bool,
     reservations: Reservations<socket2::Socket>,
     saved: Saved<Stored>,
-    saved_occupied: Saved<BTreeSet<Socket>>,
     saved_claimants: Saved<BTreeSet<Claimant>>,
     published: BTreeMap<SegmentId, GatewayRecord>,
+    /// The addresses for which the sources of containers are checked, once that has been set.
+    protected: Option<BTreeSet<IpAddr>>,
+    owns_ipv6_forwarding: bool,
+    next_inspection: Instant,
 }
 
 /// A document with its content, so that a host without gateways never creates the file.
@@ -148,6 +153,13 @@ impl Gateways {
         let mut state = State::new(config, DOCUMENT.load(&runtime_store), ranks);
         state.handle_ports(&networks.ports().borrow());
 
+        // After a reboot, Docker is about to restore the uplink network.
+        if forwarding::is_ours(&durable_store)
+            && let Err(error) = forwarding::keep_advertisements()
+        {
+            warn!(%error, "failed to set accept_ra=2; the host may lose its IPv6 default route");
+        }
+
         Self(Arc::new(Shared {
             station,
             networks,
@@ -164,17 +176,18 @@ impl Gateways {
 
     /// Maintains the gateways until the mesh shuts down.
     pub(crate) async fn run<P: Fn(Key, Option<Bytes>)>(self, dependencies: Dependencies<P>) {
-        let occupied = Saved::load(&OCCUPIED, &self.0.durable_store);
         let worker = Worker {
             has_leftovers: !kernel::existing(&dependencies.run_dir).is_empty(),
             saved: Saved::load(&DOCUMENT, &self.0.runtime_store),
             saved_claimants: Saved::load(&CLAIMANTS, &self.0.durable_store),
+            owns_ipv6_forwarding: forwarding::is_ours(&self.0.durable_store),
             shared: self.0,
             dependencies,
             kernel: None,
-            reservations: Reservations::new(&occupied.content, Instant::now()),
-            saved_occupied: occupied,
+            reservations: Reservations::new(),
             published: BTreeMap::new(),
+            protected: None,
+            next_inspection: Instant::now(),
         };
         worker.run().await;
     }
@@ -253,13 +266,6 @@ impl Gateways {
         }
     }
 
-    /// Reports the bridges of Docker's networks.
-    pub(crate) fn set_bridges(&self, bridges: Vec<DockerBridge>) {
-        if self.0.state.lock().handle_bridges(bridges) {
-            self.0.wake.notify_one();
-        }
-    }
-
     /// Subscribes to the addresses from which the host sees the routed containers.
     pub(crate) fn outside_addresses(&self) -> watch::Receiver<OutsideAddresses> {
         self.0.outside_addresses.subscribe()
@@ -293,9 +299,6 @@ impl Shared {
         if *self.outside_addresses.borrow() != outside {
             self.outside_addresses.send_replace(outside);
         }
-        let uplink = state.uplink_network();
-        self.needed_uplink
-            .send_if_modified(|needed| mem::replace(needed, uplink) != uplink);
         result
     }
 
@@ -314,6 +317,10 @@ impl Shared {
 
 impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
     async fn run(mut self) {
+        if let Some(record) = self.shared.state.lock().accepted() {
+            (self.dependencies.publish)(AcceptedRecord::key(), Some(record.encode()));
+        }
+
         // The gateways of a previous daemon keep working until the cached records are replayed.
         loop {
             match self.dependencies.mesh_events.recv().await {
@@ -325,7 +332,7 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
 
         // A saved ruleset may have brought back the host's table.
         if !self.has_leftovers
-            && let Err(error) = blocking(|| tables::set(host_rules::rules(&[], &[]))).await
+            && let Err(error) = blocking(|| tables::set(host_rules::none())).await
         {
             debug!(%error, "failed to remove the rules for published ports");
         }
@@ -350,7 +357,6 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
             }
 
             let needs_repairs = self.has_leftovers
-                || !self.saved_occupied.content.is_empty()
                 || !self.saved_claimants.content.is_empty()
                 || !shared.state.lock().is_idle();
             is_changed = tokio::select! {
@@ -368,16 +374,16 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
     /// Brings the sockets, the kernel, the records and the warnings in line with the state.
     async fn update(&mut self) -> Failures {
         self.shared.state.lock().handle_time(Instant::now());
-        let (reserved, mut port_problems) = self.reserve_sockets().await;
+        let (reserved, mut port_problems) = self.reserve_ports().await;
         let layouts = self.shared.state.lock().plan(&reserved, Instant::now());
         self.save();
 
         let mut problems = self.join_transit(&layouts).await;
         let mut failures = Failures::new();
         let mut applied = Vec::new();
-        match self.apply(&layouts).await {
+        let limit = limit::connections_per_port();
+        match self.apply(&layouts, limit).await {
             Ok(results) => {
-                self.reservations.retain(&reserved);
                 for (layout, (outcome, result)) in layouts.iter().zip(results) {
                     if let Err(error) = result {
                         failures.insert(layout.segment.clone(), error.to_string());
@@ -394,23 +400,68 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
             }
         }
         self.release_transit(&layouts, &applied).await;
+        self.inspect(&layouts).await;
         self.publish(&applied);
+        self.protect_sources().await;
 
         problems.extend(failures.clone());
-        port_problems.extend(self.shared.state.lock().conflicts());
+        let state = self.shared.state.lock();
+        port_problems.extend(state.problems());
         let warnings = &self.dependencies.warnings;
         warnings.note("gateways", gateway_warning(&problems));
-        warnings.note("published ports", port_warning(&port_problems));
+        warnings.note("published ports", port_warning(port_problems));
+        state.monitor.report(warnings, limit);
         failures
     }
 
-    async fn reserve_sockets(&mut self) -> (BTreeSet<Socket>, Vec<String>) {
-        let mut wanted = BTreeMap::new();
-        if self.shared.state.lock().has_backends() {
-            let addresses = blocking(interfaces::addresses).await;
-            wanted = self.shared.state.lock().wanted_sockets(&addresses);
+    async fn reserve_ports(&mut self) -> (Reserved, Vec<String>) {
+        if self.shared.state.lock().has_candidates() {
+            match blocking(own_addresses).await {
+                Ok(addresses) => self.shared.state.lock().handle_addresses(addresses),
+                Err(error) => debug!(%error, "failed to list the addresses; keeping the last ones"),
+            }
         }
-        self.reservations.reserve(&wanted, bind, Instant::now())
+
+        let wanted = self.shared.state.lock().wanted_ports();
+        self.reservations.reserve(&wanted, bind)
+    }
+
+    /// Reads what the rules have recorded, unless that has just been done.
+    async fn inspect(&mut self, layouts: &[Layout]) {
+        let now = Instant::now();
+        let findings = match self.kernel.take_if(|_| now >= self.next_inspection) {
+            Some(mut kernel) => {
+                // Without Docker's network, the probes would only repeat the warning about that.
+                let needed = *self.shared.needed_uplink.borrow();
+                let may_probe = *self.shared.actual_uplink.borrow() >= Some(needed);
+                let layouts = layouts.to_vec();
+                let (findings, kernel) =
+                    blocking(move || (kernel.inspect(&layouts, may_probe), kernel)).await;
+                self.kernel = Some(kernel);
+                self.next_inspection = Instant::now() + INSPECTION_INTERVAL;
+                findings
+            }
+            None if self.kernel.is_none() => Ok(Findings::default()),
+            None => return,
+        };
+
+        match findings {
+            Ok(findings) => self.shared.state.lock().monitor.update(findings, now),
+            Err(error) => debug!(%error, "failed to inspect the published ports"),
+        }
+    }
+
+    async fn protect_sources(&mut self) {
+        let addresses = self.shared.state.lock().open_addresses();
+        if self.protected.as_ref() == Some(&addresses) {
+            return;
+        }
+
+        // The firewall retries a table that the kernel rejects, and warns about it.
+        self.protected = Some(addresses.clone());
+        if let Err(error) = blocking(move || source_filter::protect(&addresses)).await {
+            debug!(%error, "failed to update the check of containers' sources");
+        }
     }
 
     fn save(&mut self) {
@@ -419,9 +470,6 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
 
         let claimants = self.shared.state.lock().ranks().claimants();
         self.saved_claimants.update(claimants);
-
-        let occupied = self.reservations.occupied();
-        self.saved_occupied.update(occupied);
     }
 
     async fn join_transit(&mut self, layouts: &[Layout]) -> Failures {
@@ -457,31 +505,51 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
         }
     }
 
-    async fn apply(&mut self, layouts: &[Layout]) -> Result<Results, GatewayError> {
-        let mut results = Results::new();
-        if !layouts.is_empty() || self.has_leftovers {
-            self.has_leftovers = true;
-            results = self.apply_to_kernel(layouts.to_vec()).await?;
+    async fn apply(&mut self, layouts: &[Layout], limit: u32) -> Result<Results, GatewayError> {
+        let needed = self.shared.state.lock().uplink_network();
+        // Docker restores its network while it starts, and must not lose the bridge meanwhile.
+        let is_unused = layouts.is_empty()
+            && *self.shared.actual_uplink.borrow() == Some(UplinkNetwork::Absent);
+
+        let store = self.shared.durable_store.clone();
+        if needed == UplinkNetwork::DualStack {
+            self.owns_ipv6_forwarding |= blocking(move || forwarding::prepare(&store)).await?;
+        } else if is_unused && self.owns_ipv6_forwarding {
+            blocking(move || forwarding::restore_forwarding(&store)).await?;
+            self.owns_ipv6_forwarding = false;
         }
 
-        if layouts.is_empty() {
+        let mut results = Results::new();
+        let needs_kernel = !layouts.is_empty() || self.owns_ipv6_forwarding;
+        if needs_kernel || self.has_leftovers {
+            self.has_leftovers = true;
+            let conditions = Conditions {
+                limit,
+                owns_ipv6_forwarding: self.owns_ipv6_forwarding,
+            };
+            results = self.apply_to_kernel(layouts.to_vec(), conditions).await?;
+        }
+
+        // Docker may open the host's firewall only now that our rules are in place.
+        let needed_uplink = &self.shared.needed_uplink;
+        needed_uplink.send_if_modified(|sent| mem::replace(sent, needed) != needed);
+
+        if !needs_kernel {
             self.has_leftovers = false;
             let kernel = self.kernel.take();
-            // Docker restores its network while it starts, and must not lose the bridge meanwhile.
-            let is_unused = *self.shared.actual_uplink.borrow() == Some(UplinkNetwork::Absent);
-            blocking(move || {
-                drop(kernel);
-                if is_unused && interfaces::names().contains(interfaces::UPLINK_BRIDGE) {
-                    return kernel::remove_uplink();
-                }
-                Ok(())
-            })
-            .await?;
+            blocking(move || drop(kernel)).await;
+        }
+        if is_unused {
+            blocking(kernel::remove_bridges).await?;
         }
         Ok(results)
     }
 
-    async fn apply_to_kernel(&mut self, layouts: Vec<Layout>) -> Result<Results, GatewayError> {
+    async fn apply_to_kernel(
+        &mut self,
+        layouts: Vec<Layout>,
+        conditions: Conditions,
+    ) -> Result<Results, GatewayError> {
         let mut kernel = match self.kernel.take() {
             Some(kernel) => kernel,
             None => {
@@ -494,14 +562,18 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
             }
         };
 
-        let bridges = self.shared.state.lock().bridges().to_vec();
-        let (results, kernel) = blocking(move || (kernel.apply(&layouts, &bridges), kernel)).await;
+        let (results, kernel) =
+            blocking(move || (kernel.apply(&layouts, conditions), kernel)).await;
         self.kernel = Some(kernel);
         results
     }
 
     fn publish(&mut self, applied: &[(&Layout, Outcome)]) {
-        let records = self.shared.state.lock().records(applied);
+        let records = self
+            .shared
+            .state
+            .lock()
+            .records(applied, interfaces::is_local);
         let publish = &self.dependencies.publish;
         for segment in self.published.keys() {
             if !records.contains_key(segment) {
@@ -539,6 +611,17 @@ impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
     }
 }
 
+fn own_addresses() -> io::Result<Vec<OwnAddress>> {
+    let ingress = tables::ingress();
+    let addresses = interfaces::try_addresses()?.into_iter();
+    let own = addresses.map(|own| OwnAddress {
+        address: own.net.addr(),
+        leads_to_containers: ingress.leads_to_containers(&own.interface),
+        interface: own.interface,
+    });
+    Ok(own.collect())
+}
+
 fn gateway_warning(failures: &Failures) -> Option<Warning> {
     let mut problems = Vec::new();
     for (segment, reason) in failures {
@@ -549,13 +632,13 @@ fn gateway_warning(failures: &Failures) -> Option<Warning> {
 
     let remedy = "check that the kernel has the features that docs/publish.md lists; the daemon \
                   keeps retrying";
-    (!problems.is_empty()).then(|| Warning::new(problems.join("; "), remedy))
+    combine(problems, remedy)
 }
 
-fn port_warning(problems: &[String]) -> Option<Warning> {
+fn port_warning(problems: Vec<String>) -> Option<Warning> {
     let remedy = "free the port, or change the label works.weave.publish; the daemon keeps \
                   retrying, and `weave status ports` shows where each port is open";
-    (!problems.is_empty()).then(|| Warning::new(problems.join("; "), remedy))
+    combine(problems, remedy)
 }
 
 #[cfg(test)]
@@ -565,6 +648,7 @@ impl Gateways {
         let config = Config {
             me: crate::common::types::PeerId::from_bytes([1; 16]),
             allowed: Vec::new(),
+            accepted: Vec::new(),
             has_dns: false,
             has_ipv6: false,
         };

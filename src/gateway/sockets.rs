@@ -5,134 +5,142 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::net::{IpAddr, SocketAddr};
 
 use socket2::{Domain, Type};
 use thiserror::Error;
 
+use super::label::Port;
 use super::layout::Socket;
-use crate::policy::{Protocol, Traffic};
+use super::version::Version;
+use crate::policy::Protocol;
 
-/// How long a port is left to the process that has had it. This must cover the restart of a server,
-/// and the time by which it starts later than this daemon at boot.
-const GRACE_PERIOD: Duration = Duration::from_secs(60);
-
-/// The sockets that this daemon has bound, and those that others have. Dropping a `T` closes one.
-#[derive(Debug)]
-pub(super) struct Reservations<T> {
-    bound: BTreeMap<Socket, T>,
-    /// The sockets of other processes, each with the end of its grace period.
-    occupied: BTreeMap<Socket, Instant>,
+/// Where this host would like to open a port.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Wanted {
+    /// The name of a container that asks for it.
+    pub container: String,
+    /// The versions of IP in which it is meant for all addresses.
+    pub everywhere: BTreeSet<Version>,
+    /// The known addresses for which it is meant.
+    pub addresses: BTreeSet<IpAddr>,
+    /// Further addresses at which no process may have it.
+    pub must_be_free: BTreeSet<IpAddr>,
 }
 
+/// The addresses at which each port is reserved. The unspecified address stands for all but the
+/// loopback addresses.
+pub(super) type Reserved = BTreeMap<Port, BTreeSet<IpAddr>>;
+
+/// The sockets that this daemon has bound, with one for each port of a range. Dropping a `T` closes
+/// one.
+#[derive(Debug)]
+pub(super) struct Reservations<T>(BTreeMap<Port, BTreeMap<IpAddr, Vec<T>>>);
+
 #[derive(Debug, Error)]
-enum ReserveError {
-    #[error(transparent)]
-    Bind(#[from] io::Error),
-    #[error(
-        "the process that has had it may be restarting, so it stays free for {} s",
-        GRACE_PERIOD.as_secs()
-    )]
-    GracePeriod,
+#[error("{address}: {source}")]
+struct BindError {
+    address: IpAddr,
+    source: io::Error,
 }
 
 impl<T> Reservations<T> {
-    /// Starts the grace period of the sockets that a previous daemon has found
-    /// [occupied](Self::occupied).
-    pub(super) fn new(occupied: &BTreeSet<Socket>, now: Instant) -> Self {
-        Self {
-            bound: BTreeMap::new(),
-            occupied: occupied.iter().map(|s| (*s, now + GRACE_PERIOD)).collect(),
-        }
+    pub(super) fn new() -> Self {
+        Self(BTreeMap::new())
     }
 
-    /// Binds the `wanted` sockets, which come with the names of their containers. Returns those
-    /// that are bound, and a description of each port that is not.
+    /// Binds the `wanted` ports, and closes all other sockets. Returns what is bound, and a
+    /// description of each port that is not.
     pub(super) fn reserve(
         &mut self,
-        wanted: &BTreeMap<Socket, String>,
+        wanted: &BTreeMap<Port, Wanted>,
         bind: impl Fn(Socket) -> io::Result<T>,
-        now: Instant,
-    ) -> (BTreeSet<Socket>, Vec<String>) {
-        let vacated = self.check_occupied(wanted, &bind, now);
+    ) -> (Reserved, Vec<String>) {
+        self.0.retain(|port, _| wanted.contains_key(port));
 
-        let mut failures = BTreeMap::<_, Vec<_>>::new();
-        for (socket, container) in wanted {
-            if self.bound.contains_key(socket) {
+        let (mut reserved, mut problems) = (Reserved::new(), Vec::new());
+        for (port, wanted) in wanted {
+            match self.reserve_port(*port, wanted, &bind) {
+                Ok(addresses) => drop(reserved.insert(*port, addresses)),
+                Err(error) => problems.push(format!(
+                    "cannot publish port {port} of container {} at {error}",
+                    wanted.container
+                )),
+            }
+        }
+        (reserved, problems)
+    }
+
+    /// Binds a port at all wanted addresses or at none, so that a name of the host never leads to
+    /// two different servers. Only loopback addresses are exempt, where DNS resolvers tend to be.
+    fn reserve_port(
+        &mut self,
+        port: Port,
+        wanted: &Wanted,
+        bind: impl Fn(Socket) -> io::Result<T>,
+    ) -> Result<BTreeSet<IpAddr>, BindError> {
+        let bind_all = |address| {
+            let first = Socket {
+                address,
+                protocol: port.protocol,
+                port: port.first,
+            };
+            let sockets: io::Result<Vec<T>> = first.range(port).map(&bind).collect();
+            sockets.map_err(|source| BindError { address, source })
+        };
+
+        let mut before = self.0.remove(&port).unwrap_or_default();
+        if before.is_empty() {
+            for address in &wanted.must_be_free {
+                if !self.has(port, *address) {
+                    bind_all(*address)?;
+                }
+            }
+        }
+
+        let mut bound = BTreeMap::new();
+        let mut take = |address| {
+            before
+                .remove(&address)
+                .map_or_else(|| bind_all(address), Ok)
+        };
+        for version in &wanted.everywhere {
+            // If a process has it at any address, the known addresses tell at which.
+            if let Ok(sockets) = take(version.unspecified()) {
+                bound.insert(version.unspecified(), sockets);
+            }
+        }
+
+        let mut addresses: BTreeSet<_> = bound.keys().copied().collect();
+        let mut loopback_error = None;
+        for &address in &wanted.addresses {
+            if bound.contains_key(&Version::of(address).unspecified()) {
+                addresses.extend(Some(address).filter(IpAddr::is_loopback));
                 continue;
             }
 
-            let port = Traffic::Port(socket.protocol, socket.port);
-            let result = if vacated.contains(&port) {
-                Err(ReserveError::GracePeriod)
-            } else {
-                self.try_bind(*socket, &bind, now)
-            };
-            if let Err(error) = result {
-                let addresses = failures.entry((port, container, error.to_string()));
-                addresses.or_default().push(socket.address.to_string());
+            match take(address) {
+                Ok(sockets) => {
+                    bound.insert(address, sockets);
+                    addresses.insert(address);
+                }
+                Err(error) if address.is_loopback() => loopback_error = Some(error),
+                Err(error) => return Err(error),
             }
         }
 
-        let mut problems = Vec::new();
-        for ((port, container, error), addresses) in failures {
-            problems.push(format!(
-                "cannot publish port {port} of container {container} at {}: {error}",
-                addresses.join(", ")
-            ));
+        if let Some(error) = loopback_error.filter(|_| addresses.is_empty()) {
+            return Err(error);
         }
-        let bound = wanted.keys().filter(|s| self.bound.contains_key(s));
-        (bound.copied().collect(), problems)
+        self.0.insert(port, bound);
+        Ok(addresses)
     }
 
-    /// Closes all other sockets. The host must have stopped passing on their packets.
-    pub(super) fn retain(&mut self, wanted: &BTreeSet<Socket>) {
-        self.bound.retain(|socket, _| wanted.contains(socket));
-    }
-
-    /// Returns the wanted sockets that other processes have, or have had within the grace period.
-    pub(super) fn occupied(&self) -> BTreeSet<Socket> {
-        self.occupied.keys().copied().collect()
-    }
-
-    /// Binds a socket, or starts its grace period if another process has it.
-    fn try_bind(
-        &mut self,
-        socket: Socket,
-        bind: impl Fn(Socket) -> io::Result<T>,
-        now: Instant,
-    ) -> Result<(), ReserveError> {
-        let result = bind(socket);
-        if result.as_ref().is_err_and(is_in_use) {
-            self.occupied.insert(socket, now + GRACE_PERIOD);
-        }
-
-        self.bound.insert(socket, result?);
-        Ok(())
-    }
-
-    /// Extends or ends the grace periods, and returns the ports whose processes may be restarting.
-    ///
-    /// Such a port must stay free at all addresses. The process may bind the unspecified address,
-    /// and the host may have got another address since.
-    fn check_occupied(
-        &mut self,
-        wanted: &BTreeMap<Socket, String>,
-        bind: impl Fn(Socket) -> io::Result<T>,
-        now: Instant,
-    ) -> BTreeSet<Traffic> {
-        let mut vacated = BTreeSet::new();
-        for (socket, until) in &mut self.occupied {
-            if wanted.contains_key(socket) && bind(*socket).is_err_and(|e| is_in_use(&e)) {
-                *until = now + GRACE_PERIOD;
-            } else if now < *until {
-                vacated.insert(Traffic::Port(socket.protocol, socket.port));
-            }
-        }
-
-        self.occupied.retain(|_, until| now < *until);
-        vacated
+    /// Returns whether this daemon has bound any of a port's numbers at an address.
+    fn has(&self, port: Port, address: IpAddr) -> bool {
+        let covering = [address, Version::of(address).unspecified()];
+        let mut others = self.0.iter().filter(|(own, _)| own.shares_number(&port));
+        others.any(|(_, bound)| covering.iter().any(|own| bound.contains_key(own)))
     }
 }
 
@@ -145,9 +153,12 @@ pub(super) fn bind(socket: Socket) -> io::Result<socket2::Socket> {
     };
     let bound = socket2::Socket::new(Domain::for_address(address), kind, None)?;
 
-    // A new IPv6 address is tentative for a second.
+    // The address may be tentative, or about to move to this host.
     if address.is_ipv6() {
+        bound.set_only_v6(true)?;
         bound.set_freebind_v6(true)?;
+    } else {
+        bound.set_freebind_v4(true)?;
     }
 
     // The closed connections of a previous server must not be in the way. Afterwards, the option
@@ -158,10 +169,6 @@ pub(super) fn bind(socket: Socket) -> io::Result<socket2::Socket> {
     Ok(bound)
 }
 
-fn is_in_use(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::AddrInUse
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, UdpSocket};
@@ -169,89 +176,61 @@ mod tests {
     use super::*;
     use crate::linux::netns::tests::{in_namespace, sh};
 
-    fn socket(host: u8, protocol: Protocol, port: u16) -> Socket {
-        Socket {
-            address: [127, 0, 0, host].into(),
-            protocol,
-            port,
+    fn addresses(texts: &[&str]) -> BTreeSet<IpAddr> {
+        texts.iter().map(|text| text.parse().unwrap()).collect()
+    }
+
+    fn everywhere() -> Wanted {
+        Wanted {
+            container: "web".to_owned(),
+            everywhere: [Version::V4, Version::V6].into(),
+            addresses: addresses(&["127.0.0.1", "192.0.2.1", "2001:db8::1"]),
+            must_be_free: BTreeSet::new(),
         }
     }
 
-    /// Returns TCP port 80 at the addresses with these last bytes.
-    fn wanted(hosts: &[u8]) -> BTreeMap<Socket, String> {
-        let sockets = hosts.iter().map(|host| socket(*host, Protocol::Tcp, 80));
-        sockets.map(|socket| (socket, "web".to_owned())).collect()
-    }
-
-    fn in_use(_: Socket) -> io::Result<()> {
-        Err(io::ErrorKind::AddrInUse.into())
-    }
-
-    fn free(_: Socket) -> io::Result<()> {
-        Ok(())
-    }
-
-    /// Returns reservations that have found the port occupied at the address 1.
-    fn after_a_conflict(now: Instant) -> Reservations<()> {
-        let mut reservations = Reservations::new(&BTreeSet::new(), now);
-        let (bound, problems) = reservations.reserve(&wanted(&[1]), in_use, now);
-        assert!(bound.is_empty());
-        assert!(problems[0].ends_with("80/tcp of container web at 127.0.0.1: address in use"));
-        reservations
-    }
-
-    #[test]
-    fn a_process_keeps_its_port_while_it_restarts() {
-        let mut now = Instant::now();
-        let mut reservations = after_a_conflict(now);
-
-        for _ in 0..3 {
-            now += GRACE_PERIOD * 10;
-            reservations.reserve(&wanted(&[1]), in_use, now);
-            let later = now + GRACE_PERIOD / 2;
-            let (bound, problems) = reservations.reserve(&wanted(&[1]), free, later);
-            assert!(bound.is_empty());
-            assert!(problems[0].contains("may be restarting"));
-        }
-
-        now += GRACE_PERIOD;
-        assert_eq!(reservations.reserve(&wanted(&[1]), free, now).0.len(), 1);
-        assert!(reservations.occupied().is_empty());
-    }
-
-    #[test]
-    fn a_process_keeps_its_port_after_a_reboot_with_another_address() {
-        let mut now = Instant::now();
-        let stored = after_a_conflict(now).occupied();
-
-        now += GRACE_PERIOD * 10;
-        let mut reservations = Reservations::new(&stored, now);
-        assert!(reservations.reserve(&wanted(&[2]), free, now).0.is_empty());
-    }
-
-    #[test]
-    fn a_process_at_one_address_leaves_the_others_free() {
-        let now = Instant::now();
-        let [first, second] = [1, 2].map(|host| socket(host, Protocol::Tcp, 80));
-        let bind = |socket| {
-            if socket == first {
-                in_use(socket)
-            } else {
-                free(socket)
+    /// Returns the addresses at which the ports 80 and 81 are reserved, if a process has the second
+    /// at `taken`.
+    fn reserve(wanted: Wanted, taken: &str) -> Option<BTreeSet<IpAddr>> {
+        let taken: IpAddr = taken.parse().unwrap();
+        let bind = |socket: Socket| {
+            let is_wildcard = taken.is_unspecified() || socket.address.is_unspecified();
+            let overlaps = is_wildcard && taken.is_ipv4() == socket.address.is_ipv4();
+            if socket.port == 81 && (overlaps || socket.address == taken) {
+                return Err(io::ErrorKind::AddrInUse.into());
             }
+            Ok(())
         };
 
-        let (bound, _) = after_a_conflict(now).reserve(&wanted(&[1, 2]), bind, now);
-        assert_eq!(bound, [second].into());
+        let wanted = [("80-81".parse().unwrap(), wanted)].into();
+        let (reserved, problems) = Reservations::new().reserve(&wanted, bind);
+        assert_eq!(reserved.len() + problems.len(), 1);
+        reserved.into_values().next()
     }
 
     #[test]
-    fn a_port_that_no_label_wants_is_forgotten() {
-        let now = Instant::now();
-        let mut reservations = after_a_conflict(now);
+    fn a_process_keeps_its_port_in_both_versions_of_ip() {
+        for taken in ["0.0.0.0", "::", "192.0.2.1", "2001:db8::1"] {
+            assert_eq!(reserve(everywhere(), taken), None, "{taken}");
+        }
 
-        reservations.reserve(&wanted(&[]), in_use, now + GRACE_PERIOD);
-        assert!(reservations.occupied().is_empty());
+        let only_ipv6 = Wanted {
+            everywhere: [Version::V6].into(),
+            must_be_free: addresses(&["192.0.2.1"]),
+            ..Wanted::default()
+        };
+        assert_eq!(reserve(only_ipv6.clone(), "0.0.0.0"), None);
+        assert_eq!(reserve(only_ipv6, "127.0.0.1"), Some(addresses(&["::"])));
+    }
+
+    #[test]
+    fn a_process_at_a_loopback_address_leaves_the_others_free() {
+        for (taken, expected) in [
+            ("127.0.0.1", &["192.0.2.1", "::"][..]),
+            ("127.0.0.53", &["127.0.0.1", "192.0.2.1", "::"]),
+        ] {
+            assert_eq!(reserve(everywhere(), taken), Some(addresses(expected)));
+        }
     }
 
     #[test]
@@ -262,14 +241,14 @@ mod tests {
             let _tcp = TcpListener::bind("0.0.0.0:80").unwrap();
             let _udp = UdpSocket::bind("0.0.0.0:80").unwrap();
 
-            let mut reserved = Vec::new();
-            for protocol in [Protocol::Tcp, Protocol::Udp] {
-                assert!(is_in_use(&bind(socket(1, protocol, 80)).unwrap_err()));
-                reserved.push(bind(socket(1, protocol, 81)).unwrap());
-            }
+            let wanted = ["80", "80/udp", "81", "81/udp"];
+            let wanted = wanted.map(|port| (port.parse().unwrap(), everywhere()));
+            let mut reservations = Reservations::new();
+            let (reserved, problems) = reservations.reserve(&wanted.into(), bind);
+            assert_eq!((reserved.len(), problems.len()), (2, 2));
 
-            assert!(TcpListener::bind("0.0.0.0:81").is_err());
-            assert!(UdpSocket::bind("0.0.0.0:81").is_err());
+            assert!(TcpListener::bind("127.0.0.1:81").is_err());
+            assert!(UdpSocket::bind("[::]:81").is_err());
         });
     }
 }

@@ -1,7 +1,7 @@
 //! The sans-IO state machine for gateways.
 //!
 //! It combines the routed containers of this host with the records of other hosts. After the
-//! `handle_*` methods, the shell asks for the [sockets](State::wanted_sockets) to reserve, for a
+//! `handle_*` methods, the shell asks for the [ports](State::wanted_ports) to reserve, for a
 //! [plan](State::plan) that uses those that it got, and for the [records](State::records) that
 //! describe the outcome.
 
@@ -17,18 +17,20 @@ use tracing::debug;
 
 use super::GatewayError;
 use super::addresses::{Slot, Station};
-use super::bridges::DockerBridge;
+use super::findings::Monitor;
 use super::label::{Port, Request};
-use super::layout::{Container, Layout, Socket, Transit};
+use super::layout::{Arrival, Container, Frontend, Layout, Socket, Transit};
 use super::ports::{self, Distance, Located, Publication};
 use super::ranks::{Ranks, current_claimants};
-use super::record::{Backend, Claim, GatewayRecord};
-use super::status::{BackendStatus, PortStatus};
+use super::record::{AcceptedRecord, Backend, Claim, GatewayRecord};
+use super::scope::{Config, OwnAddress};
+use super::sockets::{Reserved, Wanted};
+use super::status::{BackendStatus, DeclinedStatus, PortStatus};
 use super::uplink::UplinkNetwork;
 use super::version::Version;
+use crate::common::port_range::PortRange;
 use crate::common::types::{EndpointId, Mac, PeerId, SegmentId};
 use crate::datapath::port_name;
-use crate::linux::interfaces::{DOCKER_BRIDGES, InterfaceAddress, UPLINK_BRIDGE};
 use crate::mesh::MeshEvent;
 use crate::network::record::Record;
 use crate::network::{self, Ports};
@@ -40,22 +42,8 @@ pub(super) const LINGER: Duration = Duration::from_secs(5);
 /// a daemon, on either side.
 pub(super) const FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
 
-const DNS_PORT: u16 = 53;
-
 /// The outside addresses of the routed endpoints.
 pub(crate) type OutsideAddresses = BTreeMap<EndpointId, Vec<IpAddr>>;
-
-/// This host's identity and settings.
-#[derive(Debug, Clone)]
-pub(crate) struct Config {
-    pub me: PeerId,
-    /// The addresses at which this host opens published ports (`WEAVE_PUBLISH_ADDRESSES`).
-    pub allowed: Vec<IpNet>,
-    /// Whether weaveDNS needs port 53 on Docker's bridges.
-    pub has_dns: bool,
-    /// Whether the kernel supports IPv6.
-    pub has_ipv6: bool,
-}
 
 /// The state that lasts as long as the kernel's devices do.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,13 +51,24 @@ pub(crate) struct Config {
 pub(super) struct Stored {
     gateways: BTreeMap<SegmentId, Slot>,
     routed: BTreeMap<EndpointId, Routed>,
-    /// The outside address that was assigned last. Addresses are reused as late as possible,
-    /// because the host still tracks the connections of their previous holders.
-    last_outside: u16,
-    /// Docker's bridges while there are gateways, because Docker may be down at the next start.
-    bridges: Vec<DockerBridge>,
+    frontends: BTreeMap<Slot, FrontendKey>,
+    /// The slot of the pool that was assigned last. Slots are reused as late as possible, because
+    /// the host still tracks the connections of their previous holders.
+    last_assigned: u16,
+    /// What the gateways need from Docker, as of the last plan.
+    uplink: UplinkNetwork,
     /// The hosts with records that have been unreachable for [`FAILURE_TIMEOUT`].
     failed: BTreeSet<PeerId>,
+}
+
+/// What the frontends with one slot are for. They keep it for as long as the service claims the
+/// port, so that their connections can finish.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct FrontendKey {
+    segment: SegmentId,
+    service: String,
+    port: Port,
+    is_loopback: bool,
 }
 
 /// A local endpoint that has a gateway.
@@ -118,16 +117,19 @@ pub(super) struct State {
     config: Config,
     stored: Stored,
     remote: BTreeMap<SegmentId, BTreeMap<PeerId, GatewayRecord>>,
+    /// The ports that other hosts open for containers elsewhere.
+    accepted: BTreeMap<PeerId, Vec<PortRange>>,
     reachable: BTreeSet<PeerId>,
     /// When each unreachable host with records counts as failed.
     failing: BTreeMap<PeerId, Instant>,
     ranks: Ranks,
-    /// `None` until Docker has reported its networks.
-    bridges: Option<Vec<DockerBridge>>,
+    addresses: Vec<OwnAddress>,
     /// When the unused gateways are removed.
     unused_until: BTreeMap<SegmentId, Instant>,
-    /// The ports that this host accepts, as of the last records.
-    open: BTreeMap<SegmentId, BTreeSet<Port>>,
+    /// This host's last records.
+    own: BTreeMap<SegmentId, GatewayRecord>,
+    /// What the kernel reports about the ports.
+    pub monitor: Monitor,
 }
 
 /// Inputs. Those that return a Boolean report whether the plan may have changed.
@@ -137,12 +139,14 @@ impl State {
             config,
             stored,
             remote: BTreeMap::new(),
+            accepted: BTreeMap::new(),
             reachable: BTreeSet::new(),
             failing: BTreeMap::new(),
             ranks,
-            bridges: None,
+            addresses: Vec::new(),
             unused_until: BTreeMap::new(),
-            open: BTreeMap::new(),
+            own: BTreeMap::new(),
+            monitor: Monitor::default(),
         }
     }
 
@@ -165,12 +169,15 @@ impl State {
         }
 
         let slot = self.allocate_gateway(&port.segment)?;
-        let outside = self.allocate_outside()?;
+        let outside = self.allocate_from_pool()?;
 
         let publications = self.publications();
         let mut claims = Vec::new();
-        let entries = request.ports.iter().zip(transit_ports(new.endpoint));
-        for (&(claimed, target), transit_port) in entries {
+        let entries = request
+            .ports
+            .iter()
+            .zip(transit_ports(new.endpoint, request));
+        for (&(claimed, target), random_port) in entries {
             let rank =
                 self.ranks
                     .for_claim(&publications, &port.segment, &request.service, claimed);
@@ -178,7 +185,11 @@ impl State {
                 port: claimed,
                 target,
                 rank,
-                transit_port,
+                transit_port: if claimed.is_range() {
+                    target
+                } else {
+                    random_port
+                },
             });
         }
 
@@ -233,10 +244,8 @@ impl State {
         is_changed
     }
 
-    pub(super) fn handle_bridges(&mut self, bridges: Vec<DockerBridge>) -> bool {
-        let is_changed = !self.stored.gateways.is_empty() && self.stored.bridges != bridges;
-        self.bridges = Some(bridges);
-        is_changed
+    pub(super) fn handle_addresses(&mut self, addresses: Vec<OwnAddress>) {
+        self.addresses = addresses;
     }
 
     /// Forgets the endpoints that no longer have a bridge port.
@@ -249,6 +258,13 @@ impl State {
 
     pub(super) fn handle_mesh_event(&mut self, event: MeshEvent) -> bool {
         match event {
+            MeshEvent::Record { owner, key, value } if key == AcceptedRecord::key() => {
+                match value.and_then(|value| AcceptedRecord::decode(&value).ok()) {
+                    Some(record) => self.accepted.insert(owner, record.ports),
+                    None => self.accepted.remove(&owner),
+                };
+                false
+            }
             MeshEvent::Record { owner, key, value } => {
                 let Ok(Ok(segment)) = str::from_utf8(&key.id).map(SegmentId::parse) else {
                     return false;
@@ -312,13 +328,48 @@ impl State {
         Ok(slot)
     }
 
-    fn allocate_outside(&mut self) -> Result<Slot, GatewayError> {
-        let used: BTreeSet<_> = self.stored.routed.values().map(|r| r.outside.0).collect();
-        let later = Slot::CONTAINERS.filter(|number| *number > self.stored.last_outside);
-        let number = later.chain(Slot::CONTAINERS).find(|n| !used.contains(n));
-        let number = number.ok_or(GatewayError::Exhausted("containers with a gateway"))?;
-        self.stored.last_outside = number;
-        Ok(Slot(number))
+    fn allocate_from_pool(&mut self) -> Result<Slot, GatewayError> {
+        let stored = &mut self.stored;
+        let outside = stored.routed.values().map(|routed| &routed.outside);
+        let used: BTreeSet<_> = outside.chain(stored.frontends.keys()).collect();
+
+        let later = Slot::POOL.filter(|number| *number > stored.last_assigned);
+        let slot = later
+            .chain(Slot::POOL)
+            .map(Slot)
+            .find(|s| !used.contains(s));
+        let slot = slot.ok_or(GatewayError::Exhausted(
+            "routed containers and published ports",
+        ))?;
+        stored.last_assigned = slot.0;
+        Ok(slot)
+    }
+
+    /// Gives a slot to each frontend that has addresses, and returns their networks.
+    fn allocate_frontends(&mut self, reserved: &Reserved) -> BTreeSet<SegmentId> {
+        let (mut claimed, mut open) = (Vec::new(), Vec::new());
+        for publication in self.publications().iter().filter(|p| p.is_candidate()) {
+            for is_loopback in [false, true] {
+                let key = FrontendKey::new(publication, is_loopback);
+                if !self.open_at(publication, is_loopback, reserved).is_empty() {
+                    open.push(key.clone());
+                }
+                claimed.push(key);
+            }
+        }
+
+        self.stored.frontends.retain(|_, key| claimed.contains(key));
+        let segments = open.iter().map(|key| key.segment.clone()).collect();
+        for key in open {
+            // A port without a slot stays closed, about which its backends' hosts warn.
+            if !self.stored.frontends.values().any(|known| *known == key)
+                && let Ok(slot) = self.allocate_from_pool()
+            {
+                debug!(port = %key.port, key.service, key.is_loopback, ?slot, "opening a port");
+                self.stored.frontends.insert(slot, key);
+            }
+        }
+        segments
     }
 }
 
@@ -332,9 +383,10 @@ impl State {
         &self.ranks
     }
 
-    /// Returns Docker's bridges, as of the last plan.
-    pub(super) fn bridges(&self) -> &[DockerBridge] {
-        &self.stored.bridges
+    /// Returns the record of the ports that this host opens for other hosts, if there are any.
+    pub(super) fn accepted(&self) -> Option<AcceptedRecord> {
+        let ports = self.config.accepted.clone();
+        (!ports.is_empty()).then_some(AcceptedRecord { ports })
     }
 
     /// Returns whether there is nothing to maintain, on this host or for another.
@@ -342,47 +394,28 @@ impl State {
         self.stored.gateways.is_empty() && self.remote.is_empty()
     }
 
-    /// Returns whether any container on any host publishes a port.
-    pub(super) fn has_backends(&self) -> bool {
-        !self.backends().is_empty()
+    /// Returns whether there is any port that this host may open.
+    pub(super) fn has_candidates(&self) -> bool {
+        self.publications().iter().any(Publication::is_candidate)
     }
 
-    /// Returns the sockets that this host should open, given its addresses, each with the name of
-    /// a container that asks for it.
-    ///
-    /// There is one for each address, so that a process that has the port at one address, as DNS
-    /// resolvers tend to, keeps only that.
-    pub(super) fn wanted_sockets(&self, own: &[InterfaceAddress]) -> BTreeMap<Socket, String> {
-        let mut wanted = BTreeMap::new();
-        for publication in self.publications().iter().filter(|p| p.winner.is_none()) {
-            let port = publication.port;
-            for candidate in own {
-                let address = candidate.net.addr();
-                if port.includes(address)
-                    && self.may_open(candidate, port.number)
-                    && publication.has_version(Version::of(address))
-                {
-                    let socket = Socket {
-                        address,
-                        protocol: port.protocol,
-                        port: port.number,
-                    };
-                    wanted.insert(socket, publication.container().to_owned());
-                }
+    /// Returns the ports that this host should open.
+    pub(super) fn wanted_ports(&self) -> BTreeMap<Port, Wanted> {
+        let mut all = BTreeMap::new();
+        for publication in self.publications().iter().filter(|p| p.is_winner()) {
+            let wanted = self.config.wanted(publication, &self.addresses);
+            if !wanted.addresses.is_empty() || !wanted.everywhere.is_empty() {
+                all.insert(publication.port, wanted);
             }
         }
-        wanted
+        all
     }
 
-    /// Adds and removes gateways as needed for the `reserved` sockets, and returns their layouts.
-    pub(super) fn plan(&mut self, reserved: &BTreeSet<Socket>, now: Instant) -> Vec<Layout> {
+    /// Adds and removes gateways as needed for the `reserved` ports, and returns their layouts.
+    pub(super) fn plan(&mut self, reserved: &Reserved, now: Instant) -> Vec<Layout> {
+        let mut used = self.allocate_frontends(reserved);
         let routed = self.stored.routed.values();
-        let mut used: BTreeSet<_> = routed.map(|routed| routed.segment.clone()).collect();
-        for publication in self.publications() {
-            if frontends(&publication, reserved).next().is_some() {
-                used.insert(publication.segment.clone());
-            }
-        }
+        used.extend(routed.map(|routed| routed.segment.clone()));
 
         // A network without a gateway has no open ports, about which its backends' hosts warn.
         used.retain(|segment| self.allocate_gateway(segment).is_ok());
@@ -398,37 +431,53 @@ impl State {
         });
         self.unused_until.retain(|_, until| now < *until);
 
-        if self.stored.gateways.is_empty() {
-            self.stored.bridges.clear();
-        } else if let Some(bridges) = &self.bridges {
-            self.stored.bridges.clone_from(bridges);
+        let publications = self.publications();
+        let mut layouts = Vec::new();
+        for (segment, slot) in &self.stored.gateways {
+            layouts.push(self.layout(segment, *slot, &publications, reserved));
         }
 
-        let publications = self.publications();
-        let gateways = self.stored.gateways.iter();
-        gateways
-            .map(|(segment, slot)| self.layout(segment, *slot, &publications, reserved))
-            .collect()
+        let in_use = layouts.iter().filter(|l| used.contains(&l.segment));
+        self.stored.uplink = match in_use.map(|layout| layout.has_ipv6).max() {
+            None => UplinkNetwork::Absent,
+            Some(false) => UplinkNetwork::Ipv4,
+            Some(true) => UplinkNetwork::DualStack,
+        };
+        layouts
     }
 
-    /// Returns this host's records, given its layouts and what has become of them.
+    /// Returns this host's records, given its layouts and what has become of them. `is_local` tells
+    /// whether the host has an address that an entry names.
     pub(super) fn records(
         &mut self,
         applied: &[(&Layout, Outcome)],
+        is_local: impl Fn(IpAddr) -> bool,
     ) -> BTreeMap<SegmentId, GatewayRecord> {
-        let publications = self.publications();
+        let diverted = self.monitor.diverted();
+        let external = self.addresses.iter().filter(|own| own.is_external());
+        let external: Vec<_> = external.map(|own| own.address).collect();
+
         let mut records = BTreeMap::new();
         for (layout, outcome) in applied.iter().filter(|(l, _)| l.transit.is_some()) {
-            let sockets = layout.frontends.keys().copied().collect();
             let mut record = GatewayRecord {
                 transit_mtu: outcome.transit_mtu,
                 ..GatewayRecord::default()
             };
 
-            for publication in &publications {
-                if outcome.is_working && frontends(publication, &sockets).next().is_some() {
-                    record.open.insert(publication.port);
+            for frontend in layout.open_frontends().filter(|_| outcome.is_working) {
+                let mut addresses = frontend.addresses.iter().copied();
+                if addresses.any(|address| address.is_unspecified() || is_local(address))
+                    && !diverted.contains(&frontend.port)
+                    && let Some(key) = self.stored.frontends.get(&frontend.slot)
+                {
+                    record.open.insert((frontend.port, key.service.clone()));
                 }
+
+                let is_everywhere = frontend.addresses.contains(&frontend.version.unspecified());
+                record.addresses.extend(external.iter().filter(|address| {
+                    frontend.addresses.contains(address)
+                        || (is_everywhere && frontend.version.has(**address))
+                }));
             }
             for routed in self.publishers().filter(|r| r.segment == layout.segment) {
                 record.backends.push(routed.backend.clone());
@@ -436,39 +485,48 @@ impl State {
             records.insert(layout.segment.clone(), record);
         }
 
-        let open = records.iter().map(|(id, r)| (id.clone(), r.open.clone()));
-        self.open = open.collect();
+        self.own.clone_from(&records);
         records
     }
 
-    /// Describes each port that a service has lost to another.
-    pub(super) fn conflicts(&self) -> Vec<String> {
-        let mut conflicts = Vec::new();
+    /// Returns the addresses at which any host has ports open, as of the last records.
+    pub(super) fn open_addresses(&self) -> BTreeSet<IpAddr> {
+        // The record of a host that has left stays for days.
+        if self.backends().is_empty() {
+            return BTreeSet::new();
+        }
+
+        let remote = self.remote.values().flat_map(BTreeMap::values);
+        let records = remote.chain(self.own.values());
+        records.flat_map(|r| &r.addresses).copied().collect()
+    }
+
+    /// Describes each port that a service has lost to another, or that leads only to failed hosts.
+    pub(super) fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
         for publication in self.publications() {
+            let subject = format!(
+                "port {} of container {}",
+                publication.port,
+                publication.container()
+            );
             if let Some((_, winner)) = publication.winner {
-                conflicts.push(format!(
-                    "port {} of container {} is not published, because container {winner} of \
-                     another service or network claimed it first",
-                    publication.port,
-                    publication.container(),
+                problems.push(format!(
+                    "{subject} is not published on this host, because container {winner} of \
+                     another service or network has it"
+                ));
+            } else if publication.is_accepted && publication.has_failed() {
+                problems.push(format!(
+                    "{subject} has no ready container, because its hosts are unreachable"
                 ));
             }
         }
-        conflicts
+        problems
     }
 
-    /// Returns what Docker's network on the uplink bridge must support.
+    /// Returns what Docker's network on the uplink bridge must support, as of the last plan.
     pub(super) fn uplink_network(&self) -> UplinkNetwork {
-        let addresses = self
-            .stored
-            .routed
-            .values()
-            .flat_map(|r| &r.backend.addresses);
-        match addresses.map(IpAddr::is_ipv6).max() {
-            None => UplinkNetwork::Absent,
-            Some(false) => UplinkNetwork::Ipv4,
-            Some(true) => UplinkNetwork::DualStack,
-        }
+        self.stored.uplink
     }
 
     pub(super) fn outside_addresses(&self) -> OutsideAddresses {
@@ -508,39 +566,74 @@ impl State {
                 taken_by: publication.winner.map(|(service, _)| service.to_owned()),
                 backends,
                 open_on: self.open_on(&publication),
+                declined_by: self.declined_by(&publication),
+                over_limit: self.monitor.over_limit(&publication.port),
             });
         }
         all
     }
 
     fn open_on(&self, publication: &Publication<'_>) -> Vec<PeerId> {
-        if publication.winner.is_some() {
-            return Vec::new();
-        }
-
-        let own = self.open.get(publication.segment);
+        let key = (publication.port, publication.service.to_owned());
+        let own = self.own.get(publication.segment);
         let others = self.records_of(publication.segment);
         let others = others.filter(|(peer, _)| self.reachable.contains(peer));
-        (own.map(|open| (self.config.me, open)).into_iter())
-            .chain(others.map(|(peer, record)| (peer, &record.open)))
-            .filter(|(_, open)| open.contains(&publication.port))
+        (own.map(|record| (self.config.me, record)).into_iter())
+            .chain(others)
+            .filter(|(_, record)| record.open.contains(&key))
             .map(|(peer, _)| peer)
             .collect()
     }
 
-    fn may_open(&self, own: &InterfaceAddress, port: u16) -> bool {
-        let address = own.net.addr();
-        // The kernel routes neither of these.
-        if let IpAddr::V6(address) = address
-            && (address.is_loopback() || address.is_unicast_link_local())
-        {
-            return false;
+    fn declined_by(&self, publication: &Publication<'_>) -> Vec<DeclinedStatus> {
+        if publication.port.is_loopback() {
+            return Vec::new();
         }
 
-        let is_for_dns =
-            self.config.has_dns && port == DNS_PORT && DOCKER_BRIDGES.contains(&&*own.interface);
-        let is_allowed = self.config.allowed.iter().any(|net| net.contains(&address));
-        is_allowed && !is_for_dns && own.interface != UPLINK_BRIDGE
+        let mut by_setting = BTreeMap::<_, Vec<_>>::new();
+        for &peer in self.reachable.iter().chain([&self.config.me]) {
+            let mut accepted = self.accepted.get(&peer).map_or(&[][..], Vec::as_slice);
+            if peer == self.config.me {
+                accepted = &self.config.accepted;
+            }
+
+            let mut backends = publication.backends.iter();
+            if !publication.port.range().is_within(accepted)
+                && !backends.any(|(located, _)| located.peer == peer)
+            {
+                by_setting.entry(accepted).or_default().push(peer);
+            }
+        }
+
+        let declined = |(ports, peers): (&[PortRange], _)| DeclinedStatus {
+            peers,
+            publish_ports: ports.to_vec(),
+        };
+        by_setting.into_iter().map(declined).collect()
+    }
+
+    /// Returns the loopback addresses at which this host opens a port, or the others.
+    fn open_at(
+        &self,
+        publication: &Publication<'_>,
+        is_loopback: bool,
+        reserved: &Reserved,
+    ) -> BTreeSet<IpAddr> {
+        let Some(reserved) = reserved.get(&publication.port) else {
+            return BTreeSet::new();
+        };
+
+        // IPv6 makes the host a router, which is pointless if no client can reach it that way.
+        let mut own = self.addresses.iter();
+        let uses_ipv6 = own.any(|own| own.address.is_ipv6() && own.is_external());
+        let permitted = publication.permitted(is_loopback);
+        let is_open = |address: &IpAddr| {
+            publication.is_winner()
+                && address.is_loopback() == is_loopback
+                && (address.is_ipv4() || uses_ipv6)
+                && permitted.has_version(Version::of(*address))
+        };
+        reserved.iter().copied().filter(is_open).collect()
     }
 
     fn layout(
@@ -548,7 +641,7 @@ impl State {
         segment: &SegmentId,
         slot: Slot,
         publications: &[Publication<'_>],
-        reserved: &BTreeSet<Socket>,
+        reserved: &Reserved,
     ) -> Layout {
         let mut layout = Layout::new(slot, segment.clone());
         for (endpoint, routed) in &self.stored.routed {
@@ -565,12 +658,13 @@ impl State {
             }
         }
 
-        let own: Vec<_> = publications
-            .iter()
-            .filter(|p| p.segment == segment)
-            .collect();
-        for publication in &own {
-            layout.has_ipv6 |= self.config.has_ipv6 && publication.has_version(Version::V6);
+        let mut own = Vec::new();
+        for publication in publications {
+            if publication.segment == segment && publication.is_candidate() {
+                let open = self.open_at(publication, false, reserved);
+                layout.has_ipv6 |= open.iter().any(IpAddr::is_ipv6);
+                own.push(publication);
+            }
         }
 
         // The record of a failed host must not lead to a local container that has reused its address.
@@ -579,14 +673,18 @@ impl State {
             distance == Distance::Local || !local.contains_key(&socket.address)
         };
         for publication in &own {
-            add_backends(&mut layout, publication, is_current);
-            if publication.winner.is_none() {
-                add_frontends(&mut layout, publication, reserved, is_current);
+            add_backends(&mut layout, &publication.permitted(false), is_current);
+            for (slot, key) in &self.stored.frontends {
+                if key.is_for(publication) {
+                    let addresses = self.open_at(publication, key.is_loopback, reserved);
+                    let frontend = (*slot, key.is_loopback);
+                    add_frontends(&mut layout, publication, frontend, &addresses, is_current);
+                }
             }
         }
 
         let has_local_backends = self.publishers().any(|routed| routed.segment == *segment);
-        if has_local_backends || !layout.frontends.is_empty() {
+        if has_local_backends || layout.open_frontends().next().is_some() {
             layout.transit = Some(self.transit(&layout, &own, has_local_backends));
         }
         layout
@@ -631,7 +729,7 @@ impl State {
     }
 
     fn publications(&self) -> Vec<Publication<'_>> {
-        ports::resolve(&self.backends())
+        ports::resolve(&self.backends(), &self.config.accepted)
     }
 
     fn backends(&self) -> Vec<Located<'_>> {
@@ -677,6 +775,22 @@ impl State {
     }
 }
 
+impl FrontendKey {
+    fn new(publication: &Publication<'_>, is_loopback: bool) -> Self {
+        Self {
+            segment: publication.segment.clone(),
+            service: publication.service.to_owned(),
+            port: publication.port,
+            is_loopback,
+        }
+    }
+
+    fn is_for(&self, publication: &Publication<'_>) -> bool {
+        (self.port, &self.segment, &*self.service)
+            == (publication.port, publication.segment, publication.service)
+    }
+}
+
 /// Lets connections reach the backends of a port. This includes a port that its service has lost,
 /// because its connections may finish, and other hosts may not agree yet.
 fn add_backends(
@@ -687,64 +801,80 @@ fn add_backends(
     for &version in layout.versions() {
         for (located, socket) in publication.sockets(version) {
             if is_current(located.distance, &socket) {
-                layout.targets.insert(socket);
+                layout.targets.extend(socket.range(publication.port));
             }
         }
     }
 
-    let backends = publication.backends.iter();
-    for (located, claim) in backends.filter(|(located, _)| located.distance == Distance::Local) {
+    let port = publication.port;
+    for (located, claim) in &publication.backends {
+        if located.distance != Distance::Local || port.is_loopback() {
+            continue;
+        }
+
         for &address in &located.backend.addresses {
-            let socket = |port| Socket {
+            let [transit, own] = [claim.transit_port, claim.target].map(|first| Socket {
                 address,
-                protocol: claim.port.protocol,
-                port,
-            };
-            let arrival = socket(claim.transit_port);
-            layout.arrivals.insert(arrival, socket(claim.target));
+                protocol: port.protocol,
+                port: first,
+            });
+            for (socket, backend) in transit.range(port).zip(own.range(port)) {
+                layout.arrivals.insert(socket, Arrival { port, backend });
+            }
         }
     }
 }
 
-/// Makes those of the `reserved` sockets that belong to a port lead to its usable backends.
+/// Adds the frontends with one slot, which lead from the host's `addresses` to the usable backends.
 fn add_frontends(
     layout: &mut Layout,
     publication: &Publication<'_>,
-    reserved: &BTreeSet<Socket>,
+    (slot, is_loopback): (Slot, bool),
+    addresses: &BTreeSet<IpAddr>,
     is_current: impl Fn(Distance, &Socket) -> bool,
 ) {
-    for &version in layout.versions() {
-        let choices = publication.choices(version, &is_current);
+    let publication = publication.permitted(is_loopback);
+    let (port, target) = (publication.port, publication.target());
+
+    for &version in Version::all(layout.has_ipv6 && !is_loopback) {
+        let addresses = addresses.iter().copied().filter(|own| version.has(*own));
+        let addresses: BTreeSet<_> = addresses.collect();
+
+        // Only the host translates the ports of a range, so all backends must have the same.
+        let choices = publication.choices(version, |distance, socket| {
+            !addresses.is_empty()
+                && is_current(distance, socket)
+                && (!port.is_range() || socket.port == target)
+        });
         let usable = choices.usable();
         if usable.len() > 1 {
-            layout.replaceable.extend(usable);
+            let sockets = usable.into_iter().flat_map(|first| first.range(port));
+            layout.replaceable.extend(sockets);
         }
 
-        for frontend in frontends(publication, reserved).filter(|s| version.has(s.address)) {
-            layout.frontends.insert(frontend, choices.clone());
-        }
+        layout.frontends.push(Frontend {
+            slot,
+            version,
+            port,
+            target,
+            addresses,
+            is_loopback,
+            choices,
+        });
     }
 }
 
-/// Returns the transit ports for an endpoint's claims, which are distinct and not zero.
-fn transit_ports(endpoint: &EndpointId) -> impl Iterator<Item = u16> + use<> {
+/// Returns the transit ports for an endpoint's single ports. They are distinct, not zero, and in
+/// none of its ranges.
+fn transit_ports(endpoint: &EndpointId, request: &Request) -> impl Iterator<Item = u16> {
     // Docker's IDs are random.
     let mut hasher = DefaultHasher::new();
     endpoint.hash(&mut hasher);
     let first = (hasher.finish() as u16).max(1);
-    (first..=u16::MAX).chain(1..first)
-}
 
-/// Returns those of `sockets` that belong to a publication.
-fn frontends(
-    publication: &Publication<'_>,
-    sockets: &BTreeSet<Socket>,
-) -> impl Iterator<Item = Socket> {
-    let port = publication.port;
-    sockets.iter().copied().filter(move |socket| {
-        publication.winner.is_none()
-            && (socket.port, socket.protocol) == (port.number, port.protocol)
-            && port.includes(socket.address)
+    (first..=u16::MAX).chain(1..first).filter(|number| {
+        let mut entries = request.ports.iter();
+        !entries.any(|(port, target)| port.numbers_from(*target).contains(number))
     })
 }
 

@@ -1,27 +1,30 @@
 //! Tests of the pure core, with hosts that exchange their records by hand.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
 use super::addresses::Station;
 use super::label::Request;
-use super::layout::{Layout, Socket};
+use super::layout::{Frontend, Layout, Socket};
 use super::ranks::{RETURN_TIMEOUT, Ranks};
-use super::record::GatewayRecord;
-use super::state::{Admission, Config, FAILURE_TIMEOUT, LINGER, Outcome, Running, State, Stored};
+use super::record::{AcceptedRecord, GatewayRecord};
+use super::scope::{Config, OwnAddress};
+use super::sockets::Reservations;
+use super::state::{Admission, FAILURE_TIMEOUT, LINGER, Outcome, Running, State, Stored};
+use super::translations::Translations;
 use super::uplink::UplinkNetwork;
 use crate::common::types::{EndpointId, Mac, PeerId, SegmentId};
-use crate::linux::interfaces::InterfaceAddress;
 use crate::mesh::MeshEvent;
 use crate::network::record::Record;
 use crate::network::{Port, Ports};
 
 /// A host with one network. It may publish ports at its address in 192.0.2.0/24, but not at its
-/// other one.
+/// other one, and opens the ports below 100 for other hosts.
 struct Host {
     number: u8,
     state: State,
+    ports: Ports,
     now: Instant,
 }
 
@@ -30,7 +33,21 @@ impl Host {
         Self {
             number,
             state: State::new(config(number), Stored::default(), Ranks::default()),
+            ports: Ports::new(),
             now: Instant::now(),
+        }
+    }
+
+    /// Returns a host with the default settings, apart from the ports that it opens for others.
+    fn accepting(number: u8, ports: &[&str]) -> Self {
+        let config = Config {
+            allowed: vec!["0.0.0.0/0".parse().unwrap()],
+            accepted: ports.iter().map(|port| port.parse().unwrap()).collect(),
+            ..config(number)
+        };
+        Self {
+            state: State::new(config, Stored::default(), Ranks::default()),
+            ..Self::new(number)
         }
     }
 
@@ -40,7 +57,7 @@ impl Host {
         self.state = State::new(config(self.number), stored, ranks);
     }
 
-    /// Starts the host's only container, with the address of this `number`.
+    /// Starts a container with the address of this `number`. All containers are ready then.
     fn start(&mut self, service: &str, number: u8, published: &[&str]) {
         let endpoint: EndpointId = format!("{service}{number}").parse().unwrap();
         let port = Port {
@@ -68,7 +85,29 @@ impl Host {
         };
         self.state.handle_admit(&admission).unwrap();
         self.state.handle_default_route(&endpoint, true);
-        self.report(service, number, Some(true));
+        self.ports.insert(endpoint, port);
+
+        let mut running = BTreeMap::new();
+        for endpoint in self.ports.keys() {
+            let text = endpoint.to_string();
+            let (service, number) = text.split_at(text.len() - 1);
+            let name = format!("{service}.{number}");
+            running.insert(
+                endpoint.clone(),
+                Running {
+                    name,
+                    is_ready: Some(true),
+                },
+            );
+        }
+        self.state.handle_running(&running);
+    }
+
+    /// Removes a container.
+    fn stop(&mut self, service: &str, number: u8) {
+        self.ports
+            .remove(&format!("{service}{number}").parse().unwrap());
+        self.state.handle_ports(&self.ports);
     }
 
     /// Reports the state of the only container, and returns whether it has changed.
@@ -79,20 +118,36 @@ impl Host {
         self.state.handle_running(&running.into())
     }
 
-    fn sockets(&self) -> BTreeSet<Socket> {
-        let own = ["192.0.2", "198.51.100"].map(|prefix| InterfaceAddress {
-            interface: "eth0".into(),
-            net: format!("{prefix}.{}/24", self.number).parse().unwrap(),
-        });
-        self.state.wanted_sockets(&own).into_keys().collect()
+    /// Returns the open sockets, such as `192.0.2.1:80`.
+    fn sockets(&mut self) -> Vec<String> {
+        let open = Translations::of(self.layout().as_slice());
+        let sockets = open.0.into_keys();
+        sockets
+            .map(|s| format!("{}:{}", s.address, s.port))
+            .collect()
     }
 
     fn layout(&mut self) -> Option<Layout> {
+        let own = ["192.0.2", "198.51.100", "127.0.0"].map(|prefix| OwnAddress {
+            address: format!("{prefix}.{}", self.number).parse().unwrap(),
+            interface: "eth0".into(),
+            leads_to_containers: false,
+        });
+        self.state.handle_addresses(own.into());
         self.state.handle_time(self.now);
-        let reserved = self.sockets();
+
+        let wanted = self.state.wanted_ports();
+        let (reserved, _) = Reservations::new().reserve(&wanted, |_| Ok(()));
         let mut layouts = self.state.plan(&reserved, self.now);
         assert!(layouts.len() <= 1);
         layouts.pop()
+    }
+
+    /// Returns the first open frontend for the loopback addresses, or for the others.
+    fn frontend(&mut self, is_loopback: bool) -> Frontend {
+        let layout = self.layout().unwrap();
+        let mut open = layout.open_frontends();
+        open.find(|f| f.is_loopback == is_loopback).unwrap().clone()
     }
 
     fn record(&mut self) -> Option<GatewayRecord> {
@@ -101,7 +156,8 @@ impl Host {
             transit_mtu: Some(1450),
             is_working: true,
         };
-        self.state.records(&[(&layout, outcome)]).remove(&segment())
+        let mut records = self.state.records(&[(&layout, outcome)], |_| true);
+        records.remove(&segment())
     }
 
     /// Receives the current record of another host, which is reachable.
@@ -115,14 +171,30 @@ impl Host {
             key: GatewayRecord::key(&segment()),
             value: other.record().as_ref().map(GatewayRecord::encode),
         });
+        self.state.handle_mesh_event(MeshEvent::Record {
+            owner: peer(other.number),
+            key: AcceptedRecord::key(),
+            value: other.state.accepted().as_ref().map(AcceptedRecord::encode),
+        });
     }
 
     /// Returns the backends that get the new connections to the host's only frontend.
     fn choices(&mut self) -> Vec<IpAddr> {
-        let frontends = self.layout().unwrap().frontends;
-        assert_eq!(frontends.len(), 1);
-        let nearest = frontends.values().flat_map(|choices| &choices.nearest);
-        nearest.map(|socket| socket.address).collect()
+        assert_eq!(self.layout().unwrap().open_frontends().count(), 1);
+        backends(&self.frontend(false).choices.nearest)
+    }
+}
+
+fn backends(sockets: &[Socket]) -> Vec<IpAddr> {
+    sockets.iter().map(|socket| socket.address).collect()
+}
+
+/// Returns the socket to which the host translates a frontend's first port.
+fn inner_socket(frontend: &Frontend) -> Socket {
+    Socket {
+        address: frontend.slot.address(frontend.version),
+        protocol: frontend.port.protocol,
+        port: frontend.target,
     }
 }
 
@@ -130,6 +202,7 @@ fn config(number: u8) -> Config {
     Config {
         me: peer(number),
         allowed: vec!["192.0.2.0/24".parse().unwrap()],
+        accepted: vec!["1-99".parse().unwrap(), "1-99/udp".parse().unwrap()],
         has_dns: true,
         has_ipv6: true,
     }
@@ -161,14 +234,26 @@ fn three_hosts(first: &str, second: &str) -> [Host; 3] {
     [a, b, c]
 }
 
-/// Returns a host whose service `web` has port 80, and one whose service `api` waits for it.
-fn owner_and_rival() -> [Host; 2] {
-    let [mut a, mut b] = [1, 2].map(Host::new);
+/// Returns a host on which the service `web` has port 80, and `api` waits for it.
+fn owner_and_rival() -> Host {
+    let mut host = Host::new(1);
+    host.start("web", 1, &["80"]);
+    host.start("api", 2, &["80"]);
+    host.layout();
+    host
+}
+
+/// Returns a host whose service `web` has claimed port 80, one whose service `api` has done so
+/// later, and a third without containers.
+fn remote_owner_and_rival() -> [Host; 3] {
+    let [mut a, mut b, mut c] = [1, 2, 3].map(Host::new);
     a.start("web", 1, &["80"]);
     b.hear(&mut a);
     b.start("api", 2, &["80"]);
     a.hear(&mut b);
-    [a, b]
+    c.hear(&mut a);
+    c.hear(&mut b);
+    [a, b, c]
 }
 
 #[test]
@@ -203,9 +288,65 @@ fn ports_are_opened_only_at_selected_and_allowed_addresses() {
         &["80", "192.0.2.0/24:81", "192.0.2.9:82", "198.51.100.1:83"],
     );
 
-    let open: Vec<_> = host.sockets().iter().map(|s| (s.address, s.port)).collect();
-    let own = IpAddr::from([192, 0, 2, 1]);
-    assert_eq!(open, [(own, 80), (own, 81)]);
+    assert_eq!(
+        host.sockets(),
+        ["192.0.2.1:80", "192.0.2.1:81", "192.0.2.9:82"]
+    );
+}
+
+#[test]
+fn a_host_opens_only_the_remote_ports_that_it_lists_and_never_on_loopback() {
+    let mut a = Host::accepting(1, &[]);
+    a.start("web", 1, &["22", "80", "80/udp", "127.0.0.1:81", "82-83"]);
+    assert!(a.sockets().contains(&"127.0.0.1:81".to_owned()));
+
+    let mut b = Host::accepting(2, &[]);
+    b.hear(&mut a);
+    assert_eq!(b.layout(), None);
+    assert!(b.state.problems().is_empty());
+    assert!(b.state.open_addresses().contains(&[192, 0, 2, 1].into()));
+
+    let mut c = Host::accepting(3, &["80-82"]);
+    c.hear(&mut a);
+    assert_eq!(c.sockets(), ["0.0.0.0:80"]);
+
+    a.hear(&mut b);
+    a.hear(&mut c);
+    for status in a.state.status() {
+        let declined = status.declined_by.iter().flat_map(|d| d.peers.clone());
+        let expected = match &*status.port.to_string() {
+            "80/tcp" => vec![peer(2)],
+            "127.0.0.1:81/tcp" => Vec::new(),
+            _ => vec![peer(2), peer(3)],
+        };
+        assert_eq!(Vec::from_iter(declined), expected, "{}", status.port);
+    }
+}
+
+#[test]
+fn a_remote_replica_needs_consent_and_gets_no_loopback_clients() {
+    for (accepted, expected) in [(&[][..], Vec::new()), (&["80"], vec![address(2)])] {
+        let [mut a, mut b] = [1, 2].map(|number| Host::accepting(number, accepted));
+        a.start("web", 1, &["80"]);
+        b.start("web", 2, &["80"]);
+        a.hear(&mut b);
+
+        assert_eq!(backends(&a.frontend(false).choices.others), expected);
+        assert_eq!(backends(&a.frontend(true).choices.usable()), [address(1)]);
+    }
+}
+
+#[test]
+fn a_range_keeps_its_target_ports_between_hosts() {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.start("web", 1, &["80-82"]);
+    b.hear(&mut a);
+
+    let layout = b.layout().unwrap();
+    let open = Translations::of(std::slice::from_ref(&layout));
+    let targets: Vec<_> = open.0.values().map(|to| to.target).collect();
+    assert_eq!(targets, [8080, 8081, 8082]);
+    assert!(a.layout().unwrap().arrivals.keys().eq(&layout.targets));
 }
 
 #[test]
@@ -214,7 +355,7 @@ fn replicas_share_a_port_and_a_local_one_is_preferred() {
     assert_eq!(a.choices(), [address(1)]);
     assert_eq!(b.choices(), [address(2)]);
     assert_eq!(c.choices(), [address(1), address(2)]);
-    assert!(c.state.conflicts().is_empty());
+    assert!(c.state.problems().is_empty());
 
     let transit = c.layout().unwrap().transit.unwrap();
     assert_eq!(transit.backends[&address(2)], (Station::of(peer(2)), 1376));
@@ -230,59 +371,56 @@ fn a_backend_that_is_not_ready_only_finishes_its_connections() {
 }
 
 #[test]
-fn all_hosts_choose_the_same_winner_of_a_tie() {
-    for mut host in three_hosts("web", "api") {
-        assert_eq!(host.choices(), [address(2)]);
+fn a_host_prefers_its_own_service_and_the_others_choose_alike() {
+    let [mut a, mut b, mut c] = three_hosts("web", "api");
+    assert_eq!(a.choices(), [address(1)]);
+    assert_eq!(b.choices(), [address(2)]);
+    assert_eq!(c.choices(), [address(2)]);
 
-        let conflicts = host.state.conflicts();
-        assert_eq!(conflicts.len(), 1);
-        assert!(conflicts[0].starts_with("port 80/tcp of container web.1 is not published"));
-    }
+    let problems = c.state.problems();
+    assert_eq!(problems.len(), 1);
+    assert!(problems[0].starts_with("port 80/tcp of container web.1 is not published"));
 }
 
 #[test]
 fn a_port_stays_with_its_service_until_that_leaves() {
-    let [mut a, mut b] = owner_and_rival();
-    assert_eq!(a.choices(), [address(1)]);
-    assert_eq!(b.choices(), [address(1)]);
+    let [mut a, _, mut c] = remote_owner_and_rival();
+    assert_eq!(c.choices(), [address(1)]);
 
-    a.state.handle_ports(&Ports::new());
-    b.hear(&mut a);
+    a.stop("web", 1);
+    c.hear(&mut a);
     assert_eq!(a.choices(), [address(2)]);
-    assert_eq!(b.choices(), [address(2)]);
+    assert_eq!(c.choices(), [address(2)]);
 }
 
 #[test]
 fn a_service_that_restarts_gets_its_port_back() {
     for (absence, winner) in [(RETURN_TIMEOUT / 2, 1), (RETURN_TIMEOUT, 2)] {
-        let [mut a, _] = owner_and_rival();
-        a.layout();
-        a.state.handle_ports(&Ports::new());
-        a.now += absence;
-        a.layout();
+        let mut host = owner_and_rival();
+        host.stop("web", 1);
+        host.now += absence;
+        host.layout();
 
-        a.start("web", 1, &["80"]);
-        assert_eq!(a.choices(), [address(winner)]);
+        host.start("web", 1, &["80"]);
+        assert_eq!(host.choices(), [address(winner)]);
     }
 }
 
 #[test]
 fn a_service_gets_its_port_back_after_a_reboot_and_with_another_entry() {
-    let [mut a, mut b] = owner_and_rival();
+    let [mut a, mut b, mut c] = remote_owner_and_rival();
     a.layout();
     a.restart(Stored::default());
     a.hear(&mut b);
 
     a.start("web", 1, &["0.0.0.0:80"]);
-    assert_eq!(a.choices(), [address(1)]);
+    c.hear(&mut a);
+    assert_eq!(c.choices(), [address(1)]);
 }
 
 #[test]
 fn a_service_keeps_its_port_if_its_rival_restarts_first() {
-    let mut host = Host::new(1);
-    host.start("web", 1, &["80"]);
-    host.start("api", 2, &["80"]);
-    host.layout();
+    let mut host = owner_and_rival();
     host.restart(Stored::default());
 
     host.start("api", 2, &["80"]);
@@ -292,11 +430,8 @@ fn a_service_keeps_its_port_if_its_rival_restarts_first() {
 
 #[test]
 fn a_service_that_has_inherited_a_port_gets_it_back() {
-    let [_, mut b] = owner_and_rival();
-    let mut c = Host::new(3);
-    c.hear(&mut b);
-    c.start("app", 3, &["80"]);
-    b.hear(&mut c);
+    let [_, mut b, _] = remote_owner_and_rival();
+    b.start("app", 3, &["80"]);
 
     let lost = MeshEvent::Unreachable { peer: peer(1) };
     b.state.handle_mesh_event(lost);
@@ -304,21 +439,20 @@ fn a_service_that_has_inherited_a_port_gets_it_back() {
     b.now += FAILURE_TIMEOUT;
     assert_eq!(b.choices(), [address(2)]);
 
-    b.state.handle_ports(&Ports::new());
+    b.stop("api", 2);
     b.start("api", 2, &["80"]);
     assert_eq!(b.choices(), [address(2)]);
 }
 
 #[test]
 fn a_wider_entry_takes_no_port_from_another_service() {
-    let [mut a, mut b] = [1, 2].map(Host::new);
-    a.start("web", 1, &["192.0.2.0/24:80"]);
-    b.hear(&mut a);
-    b.start("api", 2, &["127.0.0.1:80"]);
-    b.layout();
+    let mut host = Host::new(1);
+    host.start("web", 1, &["192.0.2.0/24:80"]);
+    host.start("api", 2, &["127.0.0.1:80"]);
+    host.layout();
 
-    b.start("api", 3, &["80"]);
-    assert_eq!(b.choices(), [address(1)]);
+    host.start("api", 3, &["79-80"]);
+    assert_eq!(host.choices(), [address(1)]);
 }
 
 #[test]
@@ -327,12 +461,9 @@ fn a_flow_stays_with_its_backend_until_that_host_has_failed() {
     a.start("dns", 1, &["53/udp"]);
     b.start("dns", 2, &["53/udp"]);
     b.hear(&mut a);
-    let (frontend, choices) = b.layout().unwrap().frontends.pop_first().unwrap();
-    let must_move = |host: &mut Host| {
-        host.layout()
-            .unwrap()
-            .must_move(&frontend, &choices.others[0])
-    };
+    let frontend = b.frontend(false);
+    let (socket, backend) = (inner_socket(&frontend), frontend.choices.others[0]);
+    let must_move = |host: &mut Host| host.layout().unwrap().must_move(&socket, &backend);
 
     let lost = MeshEvent::Unreachable { peer: peer(1) };
     b.state.handle_mesh_event(lost);
@@ -345,29 +476,25 @@ fn a_flow_stays_with_its_backend_until_that_host_has_failed() {
 #[test]
 fn a_flow_leaves_a_service_that_has_lost_one_of_its_ports() {
     let [mut a, mut b] = [1, 2].map(Host::new);
-    a.start("api", 1, &["60/udp"]);
-    b.start("web", 2, &["60/udp", "61/udp"]);
-    let (frontend, choices) = b.layout().unwrap().frontends.pop_first().unwrap();
-
+    a.start("web", 1, &["60/udp", "61/udp"]);
     b.hear(&mut a);
-    assert!(
-        b.layout()
-            .unwrap()
-            .must_move(&frontend, &choices.nearest[0])
-    );
+    let frontend = b.frontend(false);
+
+    b.start("api", 2, &["60/udp"]);
+    let layout = b.layout().unwrap();
+    assert!(layout.must_move(&inner_socket(&frontend), &frontend.choices.nearest[0]));
 }
 
 #[test]
 fn a_service_that_returns_does_not_displace_its_successor() {
-    let [mut a, mut b] = [1, 2].map(Host::new);
-    a.start("api", 1, &["80"]);
-    a.layout();
-    a.state.handle_ports(&Ports::new());
-    b.start("web", 2, &["80"]);
-    a.hear(&mut b);
+    let mut host = Host::new(1);
+    host.start("api", 1, &["80"]);
+    host.layout();
+    host.stop("api", 1);
+    host.start("web", 2, &["80"]);
 
-    a.start("api", 1, &["80"]);
-    assert_eq!(a.choices(), [address(2)]);
+    host.start("api", 1, &["80"]);
+    assert_eq!(host.choices(), [address(2)]);
 }
 
 #[test]
@@ -381,29 +508,30 @@ fn the_same_name_on_another_network_is_another_service() {
     });
 
     b.start("web", 2, &["80"]);
-    assert!(b.state.conflicts()[0].starts_with("port 80/tcp of container web.2 is not"));
+    assert!(b.state.problems()[0].starts_with("port 80/tcp of container web.1 is not"));
 }
 
 #[test]
 fn a_failed_host_gives_up_its_ports_until_it_returns() {
-    let [mut a, mut b] = owner_and_rival();
+    let [mut a, mut b, mut c] = remote_owner_and_rival();
     let lost = MeshEvent::Unreachable { peer: peer(1) };
-    b.state.handle_mesh_event(lost);
-    assert_eq!(b.choices(), [address(1)]);
+    c.state.handle_mesh_event(lost);
+    assert_eq!(c.choices(), [address(1)]);
 
-    b.now += FAILURE_TIMEOUT;
-    assert_eq!(b.choices(), [address(2)]);
+    c.now += FAILURE_TIMEOUT;
+    assert_eq!(c.choices(), [address(2)]);
 
-    b.restart(b.state.stored().clone());
-    b.state.handle_mesh_event(MeshEvent::Record {
+    c.restart(c.state.stored().clone());
+    c.hear(&mut b);
+    c.state.handle_mesh_event(MeshEvent::Record {
         owner: peer(1),
         key: GatewayRecord::key(&segment()),
         value: a.record().as_ref().map(GatewayRecord::encode),
     });
-    assert_eq!(b.choices(), [address(2)]);
+    assert_eq!(c.choices(), [address(2)]);
 
-    b.hear(&mut a);
-    assert_eq!(b.choices(), [address(1)]);
+    c.hear(&mut a);
+    assert_eq!(c.choices(), [address(1)]);
 }
 
 #[test]
@@ -440,10 +568,10 @@ fn a_stale_record_does_not_lead_to_a_remote_container_with_the_same_address() {
     a.start("web", 1, &["80"]);
     b.hear(&mut a);
     let sent_to = b.layout().unwrap().targets.pop_first().unwrap();
-    assert_eq!(a.layout().unwrap().arrivals[&sent_to].port, 8080);
+    assert_eq!(a.layout().unwrap().arrivals[&sent_to].backend.port, 8080);
 
-    a.state.handle_ports(&Ports::new());
-    a.start("admin", 1, &["127.0.0.1:80"]);
+    a.stop("web", 1);
+    a.start("admin", 1, &["10.0.0.0/8:80"]);
     assert!(!a.layout().unwrap().arrivals.contains_key(&sent_to));
 }
 

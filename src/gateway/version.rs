@@ -34,19 +34,24 @@ impl Version {
         Self::of(address) == self
     }
 
-    /// Returns the subnet of the uplink bridge.
+    /// Returns the subnet that contains those of both [links](super::addresses::Link) to the host.
     ///
     /// The link-local range (RFC 3927) conflicts with nobody's networks, and this part of it avoids
     /// the clouds' services from 169.254.169.0 upwards. The unique local prefix (RFC 4193) spells
     /// `weave`.
-    pub(super) fn uplink(self) -> IpNet {
+    pub(super) fn gateway_range(self) -> IpNet {
         match self {
             Self::V4 => IpNet::new_assert(Ipv4Addr::new(169, 254, 64, 0).into(), 18),
             Self::V6 => {
                 let prefix = Ipv6Addr::new(0xfd77, 0x6561, 0x7665, 0, 0, 0, 0, 0);
-                IpNet::new_assert(prefix.into(), 64)
+                IpNet::new_assert(prefix.into(), 63)
             }
         }
+    }
+
+    /// Returns the address that stands for all addresses of a host.
+    pub(super) fn unspecified(self) -> IpAddr {
+        self.everything().addr()
     }
 
     /// Returns the destination of a default route.
@@ -96,6 +101,13 @@ impl Version {
         match self {
             Self::V4 => Field::IPV4_DESTINATION,
             Self::V6 => Field::IPV6_DESTINATION,
+        }
+    }
+
+    pub(super) fn original_destination(self) -> Field {
+        match self {
+            Self::V4 => Field::ORIGINAL_IPV4_DESTINATION,
+            Self::V6 => Field::ORIGINAL_IPV6_DESTINATION,
         }
     }
 

@@ -173,7 +173,7 @@ pub(crate) fn delete_if(is_stale: impl Fn(&Tuples) -> bool) -> io::Result<()> {
         NetfilterProtoFamily::Unspec,
         ConntrackMessage::Get(Vec::new()),
     );
-    request(&socket, all, get, NLM_F_DUMP, |response| {
+    let listed = request(&socket, all, get, NLM_F_DUMP, |response| {
         if let ConntrackMessage::New(mut attributes) = response
             && let Some(tuples) = Tuples::from_attributes(&attributes)
             && is_stale(&tuples)
@@ -181,7 +181,7 @@ pub(crate) fn delete_if(is_stale: impl Fn(&Tuples) -> bool) -> io::Result<()> {
             attributes.retain(|attribute| matches!(attribute, ConntrackAttribute::CtaTupleOrig(_)));
             stale.push((tuples.source, attributes));
         }
-    })?;
+    });
 
     for (source, key) in stale {
         let family = match source {
@@ -199,7 +199,9 @@ pub(crate) fn delete_if(is_stale: impl Fn(&Tuples) -> bool) -> io::Result<()> {
             other => other?,
         }
     }
-    Ok(())
+
+    // An entry that cannot be decoded has not kept the others from being listed.
+    listed
 }
 
 impl Tuples {

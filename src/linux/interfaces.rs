@@ -1,7 +1,8 @@
 //! Lists the interfaces and addresses in this process's network namespace.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::io;
+use std::net::{IpAddr, UdpSocket};
 
 use ipnet::IpNet;
 use nix::ifaddrs::{self, getifaddrs};
@@ -14,16 +15,19 @@ pub const DEFAULT_BRIDGE: &str = "docker0";
 /// The bridge, and the network, that Docker adds to containers whose networks have no gateway.
 pub const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
-/// The bridge that connects our gateways to the host. The port filter treats it like the interfaces
-/// of `weave expose`, because of the start of its name.
+/// The bridge that connects our gateways to the host.
 pub const UPLINK_BRIDGE: &str = "weave-gw";
+
+/// The bridge over which the host and its containers reach our gateways. Its name starts with that
+/// of [`UPLINK_BRIDGE`], so that one rule can match both.
+pub const HAIRPIN_BRIDGE: &str = "weave-gw-hp";
 
 /// The bridges through which containers reach the host, in order of preference.
 pub const DOCKER_BRIDGES: [&str; 2] = [DEFAULT_BRIDGE, GATEWAY_BRIDGE];
 
 /// Docker names the bridge of a user-defined network with this prefix and the first 12 digits of
 /// the network ID.
-const USER_BRIDGE: &str = "br-";
+pub(crate) const USER_BRIDGE: &str = "br-";
 const USER_BRIDGE_DIGITS: usize = 12;
 
 /// An address assigned to an interface.
@@ -67,10 +71,21 @@ pub fn names() -> BTreeSet<String> {
 
 /// Returns the addresses of all interfaces, or an empty list on error.
 pub fn addresses() -> Vec<InterfaceAddress> {
-    let Ok(interfaces) = getifaddrs() else {
-        return Vec::new();
-    };
-    interfaces.filter_map(parse).collect()
+    try_addresses().unwrap_or_default()
+}
+
+/// Returns the addresses of all interfaces.
+///
+/// # Errors
+/// Fails if the kernel cannot be queried, for example for lack of file descriptors.
+pub fn try_addresses() -> io::Result<Vec<InterfaceAddress>> {
+    Ok(getifaddrs()?.filter_map(parse).collect())
+}
+
+/// Returns whether this host accepts packets for `address`, which may also be due to a `local`
+/// route. With the sysctl `ip_nonlocal_bind`, every address counts.
+pub fn is_local(address: IpAddr) -> bool {
+    UdpSocket::bind((address, 0)).is_ok()
 }
 
 /// Returns `None` for an entry without an IP address, such as that of the link layer.

@@ -81,6 +81,29 @@ impl Netlink {
         }
         Ok(())
     }
+
+    /// Adds those of the `entries` that the kernel has lost, such as the routes of a device that
+    /// has been down.
+    ///
+    /// # Errors
+    /// Returns the first error. The other entries have still been added.
+    pub(crate) fn restore_routing(&mut self, entries: &BTreeSet<Entry>) -> Result<()> {
+        let mut requests = Vec::new();
+        for entry in entries {
+            let (message, mut flags) = entry.request(true);
+            // Replacing an IPv6 route with itself would notify every subscriber.
+            if matches!(entry, Entry::Route { .. }) {
+                flags = NLM_F_CREATE | NLM_F_EXCL;
+            }
+            requests.push((message, flags));
+        }
+
+        let mut errors = self.batch(requests)?.into_iter().filter_map(Result::err);
+        match errors.find(|error| !error.is(Errno::EEXIST)) {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
+    }
 }
 
 impl Entry {

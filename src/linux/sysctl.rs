@@ -16,7 +16,15 @@ pub(crate) fn set(namespace: &NetNs, names: &[String], value: &str) -> io::Resul
     namespace.run(|| names.iter().try_for_each(|name| write(name, value)))?
 }
 
-fn write(name: &str, value: &str) -> io::Result<()> {
+/// Returns the value of a numeric sysctl in the calling thread's namespace, or `None` if it cannot
+/// be read.
+pub(crate) fn number(name: &str) -> Option<u32> {
+    let text = fs::read_to_string(Path::new("/proc/sys").join(name)).ok()?;
+    text.trim_end().parse().ok()
+}
+
+/// Like [`set`], for one sysctl in the calling thread's namespace.
+pub(crate) fn write(name: &str, value: &str) -> io::Result<()> {
     let path = Path::new("/proc/sys").join(name);
     match fs::read_to_string(&path) {
         Ok(current) if current.trim_end() == value => Ok(()),

@@ -1,17 +1,20 @@
-//! Tells the gateways about Docker's containers and bridges, and warns about containers whose labels
-//! `works.weave.publish` and `works.weave.gateway` do not have the intended effect.
+//! Tells the gateways about Docker's containers and the firewall about its bridges, and warns about
+//! containers whose labels `works.weave.publish` and `works.weave.gateway` do not have the intended
+//! effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::context::Context;
+use crate::common::task::blocking;
 use crate::common::tick;
 use crate::common::types::EndpointId;
 use crate::common::warnings::Warning;
 use crate::docker::engine::Network;
 use crate::docker::mirror::{Container, Containers};
-use crate::gateway::{DockerBridge, GATEWAY, GATEWAY_LABELS, PUBLISH, Request, Running};
+use crate::firewall::tables;
+use crate::gateway::{GATEWAY, GATEWAY_LABELS, PUBLISH, PortStatus, Request, Running};
 use crate::policy::LabelMap;
 use crate::services::TaskState;
 
@@ -43,10 +46,9 @@ pub(super) async fn follow_readiness(context: Arc<Context>) {
 pub(super) async fn follow_bridges(context: Arc<Context>) {
     let mut networks = context.docker.networks.clone();
     loop {
-        if let Some(networks) = &*networks.borrow_and_update() {
-            let mut bridges: Vec<_> = networks.iter().filter_map(bridge).collect();
-            bridges.sort();
-            context.gateways.set_bridges(bridges);
+        let bridges = networks.borrow_and_update().as_deref().map(bridges);
+        if let Some(bridges) = bridges {
+            blocking(|| tables::update_ingress(|ingress| ingress.docker_bridges = bridges)).await;
         }
 
         if networks.changed().await.is_err() {
@@ -98,24 +100,10 @@ fn publishers(containers: &Containers) -> BTreeMap<EndpointId, Running> {
     running
 }
 
-fn bridge(network: &Network) -> Option<DockerBridge> {
-    let name = network.bridge_name();
-    if network.driver != "bridge" || name.len() >= libc::IFNAMSIZ {
-        return None;
-    }
-
-    // The driver parses Booleans with Go's `strconv.ParseBool`.
-    let option = |key| network.options.get(&format!("com.docker.network.{key}"));
-    let is_false = |value: &String| value.starts_with(['0', 'f', 'F']);
-    let is_masqueraded = !network.internal
-        && !option("bridge.enable_ip_masquerade").is_some_and(is_false)
-        && option("bridge.gateway_mode_ipv4").is_none_or(|mode| mode.starts_with("nat"))
-        && option("host_ipv4").is_none();
-    Some(DockerBridge {
-        name,
-        is_internal: network.internal,
-        is_masqueraded,
-    })
+fn bridges(networks: &[Network]) -> BTreeSet<String> {
+    let bridges = networks.iter().filter(|network| network.driver == "bridge");
+    let names = bridges.map(Network::bridge_name);
+    names.filter(|name| name.len() < libc::IFNAMSIZ).collect()
 }
 
 fn with_labels(containers: &Containers) -> Vec<Arc<Container>> {
@@ -192,7 +180,8 @@ fn obstacle(context: &Context, container: &Container) -> Option<(&'static str, &
     })
 }
 
-/// Finds the ports of local containers that no host accepts, although no other service has them.
+/// Finds the ports of local containers that no host accepts, although no other service has them,
+/// and those without a ready container.
 fn closed_ports(context: &Context, labelled: &[Arc<Container>]) -> Vec<Problem> {
     if labelled.is_empty() {
         return Vec::new();
@@ -200,21 +189,46 @@ fn closed_ports(context: &Context, labelled: &[Arc<Container>]) -> Vec<Problem> 
 
     let mut problems = Vec::new();
     for status in context.gateways.status() {
-        let mut backends = status.backends.iter();
-        if status.open_on.is_empty()
-            && status.taken_by.is_none()
-            && let Some(local) = backends.find(|backend| backend.peer == context.mesh.id())
-        {
-            let message = format!(
-                "port {} of container {} is open on no host",
-                status.port, local.container
-            );
-            let remedy = "check that a host has a matching address, that the port is free there, \
-                          and that WEAVE_PUBLISH_ADDRESSES includes the address";
-            problems.push((message, remedy));
+        let own = status
+            .backends
+            .iter()
+            .filter(|b| b.peer == context.mesh.id());
+        let names: Vec<_> = own.map(|backend| &backend.container).collect();
+        for container in labelled.iter().filter(|c| names.contains(&&c.name)) {
+            if let Some((reason, remedy)) = why_closed(&status, container) {
+                let message = format!(
+                    "port {} of container {} {reason}",
+                    status.port, container.name
+                );
+                problems.push((message, remedy));
+                break;
+            }
         }
     }
     problems
+}
+
+fn why_closed(status: &PortStatus, container: &Container) -> Option<(&'static str, &'static str)> {
+    if status.open_on.is_empty() && status.taken_by.is_none() {
+        let remedy = "check that a host has a matching address, that the port is free there, and \
+                      that WEAVE_PUBLISH_ADDRESSES includes the address";
+        return Some(("is open on no host", remedy));
+    }
+    if status.backends.iter().any(|b| b.ready && b.reachable) {
+        return None;
+    }
+
+    match container.state {
+        TaskState::Unhealthy => Some((
+            "has no ready container, because its health check fails",
+            "see the check's output with `docker inspect`; only healthy containers get connections",
+        )),
+        TaskState::Paused => Some((
+            "has no ready container, because it is paused",
+            "run `docker unpause`",
+        )),
+        _ => None,
+    }
 }
 
 fn warning(problems: &[&Problem]) -> Option<Warning> {

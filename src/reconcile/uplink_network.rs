@@ -1,5 +1,5 @@
-//! Keeps the Docker network on the uplink bridge in existence for as long as containers on this
-//! host are routed through a gateway. `docker network prune` removes it, since it has no containers.
+//! Keeps the Docker network on the uplink bridge in existence for as long as this host has
+//! gateways in use. `docker network prune` removes it, since it has no containers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,13 +9,22 @@ use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::context::Context;
+use crate::common::task::blocking;
+use crate::common::tick;
 use crate::common::warnings::Warning;
-use crate::docker::engine::{EngineError, Network, found};
-use crate::gateway::{Gateways, UPLINK_NETWORK, UplinkNetwork};
+use crate::docker::engine::{EngineError, Network, found, parse_version};
+use crate::gateway::{Gateways, UPLINK_NETWORK, UplinkNetwork, iptables};
 use crate::linux::interfaces::UPLINK_BRIDGE;
 
 /// Delay before another attempt after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Interval between checks of the rule that older Engines need. They drop it when they start, and
+/// when firewalld reloads.
+const RULE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The first version of the Engine that can make a network unprotected.
+const UNPROTECTED_SINCE: (u16, u16) = (28, 0);
 
 const TOPIC: &str = "uplink network";
 
@@ -31,6 +40,8 @@ enum UplinkError {
 pub(super) async fn maintain(context: Arc<Context>) {
     let mut needed = context.gateways.needed_uplink();
     let mut networks = context.docker.networks.clone();
+    // The Engine may have been upgraded when it returns.
+    let mut is_connected = context.docker.is_connected.clone();
     if networks.wait_for(Option::is_some).await.is_err() {
         return;
     }
@@ -46,13 +57,20 @@ pub(super) async fn maintain(context: Arc<Context>) {
         }
 
         let wanted = *needed.borrow_and_update();
+        is_connected.mark_unchanged();
+        let mut needs_rule = false;
         if wanted == UplinkNetwork::Absent && !may_exist {
             context.gateways.set_uplink(UplinkNetwork::Absent);
-        } else if let Err(error) = reconcile(&context, wanted).await {
-            debug!(%error, "failed to update the network {UPLINK_NETWORK}");
-            context.warnings.note(TOPIC, warning(wanted, &error));
-            sleep(RETRY_DELAY).await;
-            continue;
+        } else {
+            match reconcile(&context, wanted).await {
+                Ok(is_unprotected) => needs_rule = !is_unprotected,
+                Err(error) => {
+                    debug!(%error, "failed to update the network {UPLINK_NETWORK}");
+                    context.warnings.note(TOPIC, warning(wanted, &error));
+                    sleep(RETRY_DELAY).await;
+                    continue;
+                }
+            }
         }
         may_exist = wanted != UplinkNetwork::Absent;
         context.warnings.clear(TOPIC);
@@ -60,6 +78,8 @@ pub(super) async fn maintain(context: Arc<Context>) {
         let changed = tokio::select! {
             changed = needed.changed() => changed,
             changed = networks.changed() => changed,
+            changed = is_connected.changed() => changed,
+            () = keep_rule(wanted), if needs_rule && may_exist => Ok(()),
         };
         if changed.is_err() {
             return;
@@ -72,10 +92,21 @@ pub(crate) fn is_ours(network: &Network) -> bool {
     network.name == UPLINK_NETWORK && network.options.values().any(|name| name == UPLINK_BRIDGE)
 }
 
-async fn reconcile(context: &Context, wanted: UplinkNetwork) -> Result<(), UplinkError> {
+/// Creates, replaces or removes the network. Returns whether the Engine can make it unprotected.
+async fn reconcile(context: &Context, wanted: UplinkNetwork) -> Result<bool, UplinkError> {
     let Context {
         engine, gateways, ..
     } = context;
+
+    // Engine 26 accepts the option for that and ignores it, also after an upgrade.
+    let version = parse_version(&engine.version().await?.version);
+    let is_unprotected = version.is_none_or(|version| version >= UNPROTECTED_SINCE);
+    let report = async |actual| {
+        if !is_unprotected {
+            blocking(move || iptables::allow(actual)).await;
+        }
+        gateways.set_uplink(actual);
+    };
 
     if let Some(network) = found(engine.network(UPLINK_NETWORK).await)? {
         if !is_ours(&network) {
@@ -87,9 +118,11 @@ async fn reconcile(context: &Context, wanted: UplinkNetwork) -> Result<(), Uplin
         } else {
             UplinkNetwork::Ipv4
         };
-        if wanted != UplinkNetwork::Absent && actual >= wanted {
-            gateways.set_uplink(actual);
-            return Ok(());
+        let was_unprotected = UplinkNetwork::is_unprotected(&network.options);
+        if wanted != UplinkNetwork::Absent && actual >= wanted && was_unprotected == is_unprotected
+        {
+            report(actual).await;
+            return Ok(is_unprotected);
         }
 
         // From here on, starting containers wait for the next network.
@@ -98,12 +131,25 @@ async fn reconcile(context: &Context, wanted: UplinkNetwork) -> Result<(), Uplin
     }
 
     gateways.set_uplink(UplinkNetwork::Absent);
+    if !is_unprotected {
+        blocking(iptables::revoke).await;
+    }
     if wanted != UplinkNetwork::Absent {
         debug!(?wanted, "creating the network {UPLINK_NETWORK}");
-        engine.create_network(&wanted.definition()).await?;
-        gateways.set_uplink(wanted);
+        engine
+            .create_network(&wanted.definition(is_unprotected))
+            .await?;
+        report(wanted).await;
     }
-    Ok(())
+    Ok(is_unprotected)
+}
+
+/// Restores the rule that older Engines need, until it is cancelled.
+async fn keep_rule(network: UplinkNetwork) {
+    loop {
+        tick::sleep(RULE_INTERVAL).await;
+        blocking(move || iptables::allow(network)).await;
+    }
 }
 
 fn warning(wanted: UplinkNetwork, error: &UplinkError) -> Option<Warning> {
@@ -114,7 +160,7 @@ fn warning(wanted: UplinkNetwork, error: &UplinkError) -> Option<Warning> {
     }
 
     let message = format!(
-        "containers with a gateway cannot connect to the outside, because the Docker network \
+        "published ports and containers with a gateway are cut off, because the Docker network \
          {UPLINK_NETWORK} cannot be created: {error}"
     );
     let remedy = if message.contains("iptables") {

@@ -503,6 +503,11 @@ pub(crate) mod examples {
                     reachable: true,
                 }],
                 open_on: vec![PeerId::from_bytes([2; 16]), PeerId::from_bytes([1; 16])],
+                declined_by: vec![crate::gateway::DeclinedStatus {
+                    peers: vec![PeerId::from_bytes([3; 16])],
+                    publish_ports: vec!["80".parse().unwrap()],
+                }],
+                over_limit: 3,
             }],
             missing_features: Vec::new(),
             plugin_sockets: vec![SocketStatus {

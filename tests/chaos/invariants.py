@@ -427,8 +427,10 @@ def no_leaked_gateways(context):
     for state in context.snapshot.hosts:
         parts = {
             "gateway namespaces": [n for n in state.namespaces if n.startswith("weave-gw")],
-            "uplink bridges": _devices(state.host_links, "weave-gw"),
+            "uplink bridges": [n for n in _devices(state.host_links, "weave-gw") if n == "weave-gw"],
+            "hairpin bridges": _devices(state.host_links, "weave-gw-hp"),
             "uplink ports": _devices(state.host_links, "vu"),
+            "hairpin ports": _devices(state.host_links, "vh"),
             "gateway ports": _devices(state.links, "vg"),
             "transit ports": _devices(state.links, "vpgw-"),
         }

@@ -140,7 +140,7 @@ swarm() {
       docker plugin set $PLUGIN WEAVE_PASSWORD_FILE= && docker plugin enable $PLUGIN"
   done
   start 3
-  launch 3 WEAVE_PEERS=vm1
+  launch 3 WEAVE_PEERS=vm1 WEAVE_PUBLISH_PORTS=8081
   on 1 docker swarm init --advertise-addr 192.168.88.1
   token=$(on 1 docker swarm join-token -q worker)
   for number in 2 3; do on $number "docker swarm join --token $token 192.168.88.1:2377"; done
@@ -153,9 +153,20 @@ swarm() {
   done_with 'a service is reached by its name from three machines'
   for number in 1 2 3; do eventually eval "[[ \$(curl_port $number) == hello ]]"; done
   done_with 'a published port answers on all machines'
+
+  on 1 docker service create -d --network open --name labelled --constraint node.hostname==vm1 \
+    --container-label works.weave.publish=8081:80 --no-resolve-image lab
+  for number in 1 3; do eventually eval "[[ \$(curl_port $number 8081) == hello ]]"; done
+  [[ $(curl_port 2 8081) != hello ]] || fail 'vm2 has opened a port that it does not list'
+  done_with "a label's port answers beside the routing mesh, where it is listed"
+
+  on 1 docker service create -d --name late -p 8081:80 --no-resolve-image lab
+  eventually eval "curl_port 3 8081; on 3 weave status | grep -q 'clients of port 8081/tcp'"
+  on 1 docker service rm late labelled
+  done_with 'the status reports a port that the routing mesh has taken'
 }
 
-curl_port() { on "$1" curl -s -m 5 "http://192.168.88.$1:8080"; }
+curl_port() { on "$1" curl -s -m 5 "http://192.168.88.$1:${2:-8080}"; }
 
 both_kinds() {
   local network

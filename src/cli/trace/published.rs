@@ -8,6 +8,7 @@ use super::destination::Destination;
 use super::{Outcome, list, print_step};
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
+use crate::common::types::PeerId;
 use crate::control::PolicyCommand;
 use crate::gateway::{PortStatus, loopback_client};
 use crate::policy::{Decision, Traffic, Verdict};
@@ -28,7 +29,7 @@ pub(super) async fn trace(
     }
 
     let report = client.sections(&[Section::Ports]).await?;
-    let Some(status) = report.ports.iter().find(|status| is_meant(status, to)) else {
+    let Some((status, offset)) = find_port(&report, to) else {
         return Err(CommandError::Unreachable(format!(
             "{traffic} is not published at {host}; a trace from an address leads to a host's \
              address or a service with one of the ports in `weave status ports`"
@@ -47,7 +48,7 @@ pub(super) async fn trace(
     print_step(Outcome::Passed, "port", &format!("{subject} on {hosts}"))?;
 
     if breaks_loopback_limits(status, from, frontend) {
-        let text = "of the loopback addresses, only 127.0.0.1 has the port, for the host itself";
+        let text = "loopback addresses have the port only over IPv4, and for the host itself";
         print_step(Outcome::Failed, "host", text)?;
         return Err(unreachable());
     }
@@ -69,11 +70,15 @@ pub(super) async fn trace(
 
     let mut verdicts = Vec::new();
     for backend in status.backends.iter().filter(|b| b.ready && b.reachable) {
+        if from.is_loopback() && report.mesh.as_ref().is_some_and(|m| m.id != backend.peer) {
+            continue;
+        }
+
         let mut addresses = backend.addresses.iter().copied();
         let Some(address) = addresses.find(|own| own.is_ipv4() == from.is_ipv4()) else {
             continue;
         };
-        let target = Traffic::Port(status.port.protocol, backend.target);
+        let target = Traffic::Port(status.port.protocol, backend.target.saturating_add(offset));
         let (name, place) = (&backend.container, nicknames.unique(backend.peer));
         let text = format!("{name} on {place} serves it at {address}, port {target}");
         print_step(Outcome::Passed, "backend", &text)?;
@@ -117,15 +122,7 @@ fn breaks_loopback_limits(status: &PortStatus, from: IpAddr, frontend: Option<Ip
 
 /// Checks that `address` belongs to a host on which the port is open.
 fn check_host(report: &Report, status: &PortStatus, address: IpAddr) -> (Outcome, String) {
-    let mut owners = Vec::new();
-    if let Some(mesh) = &report.mesh {
-        for peer in &mesh.peers {
-            let is_local = peer.id == mesh.id && address.is_loopback();
-            if is_local || peer.addresses.iter().any(|own| own.ip() == address) {
-                owners.push(peer.id);
-            }
-        }
-    }
+    let owners = owners(report, address);
 
     // Hosts advertise only some of their addresses, and none of a NAT or a load balancer.
     let [owner] = owners[..] else {
@@ -135,18 +132,49 @@ fn check_host(report: &Report, status: &PortStatus, address: IpAddr) -> (Outcome
     let name = report.nicknames().unique(owner);
     if status.open_on.contains(&owner) {
         (Outcome::Passed, format!("{address} belongs to {name}"))
+    } else if status.declined_by.iter().any(|d| d.peers.contains(&owner)) {
+        let text = format!("{name} has declined the port; see `weave status ports`");
+        (Outcome::Failed, text)
     } else {
         let text = format!("the port is not open on {name}; run `weave status` there");
         (Outcome::Failed, text)
     }
 }
 
-/// Returns whether `to` is the port of `status`, at one of its addresses or with its service's name.
-fn is_meant(status: &PortStatus, to: &Destination) -> bool {
-    let port = status.port;
-    let is_there = match to.host.parse() {
-        Ok(address) => port.includes(address),
-        Err(_) => status.service == to.host || status.service.ends_with(&format!("/{}", to.host)),
+/// Returns the hosts that have an address.
+fn owners(report: &Report, address: IpAddr) -> Vec<PeerId> {
+    let mut owners = Vec::new();
+    if let Some(mesh) = &report.mesh {
+        for peer in &mesh.peers {
+            let is_local = peer.id == mesh.id && address.is_loopback();
+            if is_local || peer.addresses.iter().any(|own| own.ip() == address) {
+                owners.push(peer.id);
+            }
+        }
+    }
+    owners
+}
+
+/// Finds the port that `to` means, by one of its addresses or by its service's name. Also returns
+/// its offset in a range.
+fn find_port<'a>(report: &'a Report, to: &Destination) -> Option<(&'a PortStatus, u16)> {
+    let Traffic::Port(protocol, number) = to.traffic else {
+        return None;
     };
-    is_there && status.taken_by.is_none() && to.traffic == Traffic::Port(port.protocol, port.number)
+    let address = to.host.parse().ok();
+    let is_meant = |status: &&PortStatus| {
+        let is_there = match address {
+            Some(address) => status.port.includes(address),
+            None => status.service == to.host || status.service.ends_with(&format!("/{}", to.host)),
+        };
+        is_there && status.port.protocol == protocol && status.port.numbers().contains(&number)
+    };
+
+    // Different services can have the port on different hosts.
+    let owners = address.map_or_else(Vec::new, |address| owners(report, address));
+    let status = report.ports.iter().filter(is_meant).min_by_key(|status| {
+        let is_open_there = status.open_on.iter().any(|peer| owners.contains(peer));
+        (!is_open_there, status.open_on.is_empty())
+    })?;
+    Some((status, number - status.port.first))
 }

@@ -75,7 +75,11 @@ from_libc! {
 }
 
 pub(super) const NFT_CT_ZONE: u32 = 17;
+pub(super) const NFT_CT_DST_IP: u32 = 20;
+pub(super) const NFT_CT_DST_IP6: u32 = 22;
 pub(super) const NFT_DYNSET_OP_DELETE: u32 = 2;
+pub(super) const NFT_META_IIFKIND: u32 = 26;
+pub(super) const NFT_META_OIFKIND: u32 = 27;
 
 pub(super) const NFTA_BITWISE_SREG: u16 = 1;
 pub(super) const NFTA_BITWISE_DREG: u16 = 2;
@@ -93,6 +97,10 @@ pub(super) const NFTA_CMP_SREG: u16 = 1;
 pub(super) const NFTA_CMP_OP: u16 = 2;
 pub(super) const NFTA_CMP_DATA: u16 = 3;
 
+pub(super) const NFTA_CONNLIMIT_COUNT: u16 = 1;
+pub(super) const NFTA_CONNLIMIT_FLAGS: u16 = 2;
+pub(super) const NFT_CONNLIMIT_F_INV: u32 = 1 << 0;
+
 pub(super) const NFTA_COUNTER_BYTES: u16 = 1;
 pub(super) const NFTA_COUNTER_PACKETS: u16 = 2;
 
@@ -103,8 +111,6 @@ pub(super) const NFTA_CT_SREG: u16 = 4;
 
 pub(super) const NFTA_DATA_VALUE: u16 = 1;
 pub(super) const NFTA_DATA_VERDICT: u16 = 2;
-
-pub(super) const NFTA_DUP_SREG_ADDR: u16 = 1;
 
 pub(super) const NFTA_DYNSET_SET_NAME: u16 = 1;
 pub(super) const NFTA_DYNSET_OP: u16 = 3;
@@ -124,16 +130,15 @@ pub(super) const NFTA_FIB_DREG: u16 = 1;
 pub(super) const NFTA_FIB_RESULT: u16 = 2;
 pub(super) const NFTA_FIB_FLAGS: u16 = 3;
 pub(super) const NFTA_FIB_F_SADDR: u32 = 1 << 0;
+pub(super) const NFTA_FIB_F_DADDR: u32 = 1 << 1;
 pub(super) const NFTA_FIB_F_IIF: u32 = 1 << 3;
 pub(super) const NFT_FIB_RESULT_OIF: u32 = 1;
-pub(super) const NFT_FIB_RESULT_OIFNAME: u32 = 2;
 pub(super) const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 
 pub(super) const NFTA_GEN_ID: u16 = 1;
 
 pub(super) const NFTA_HOOK_HOOKNUM: u16 = 1;
 pub(super) const NFTA_HOOK_PRIORITY: u16 = 2;
-pub(super) const NFTA_HOOK_DEV: u16 = 3;
 
 pub(super) const NFTA_IMMEDIATE_DREG: u16 = 1;
 pub(super) const NFTA_IMMEDIATE_DATA: u16 = 2;
@@ -144,14 +149,6 @@ pub(super) const NFTA_LOOKUP_SET: u16 = 1;
 pub(super) const NFTA_LOOKUP_SREG: u16 = 2;
 pub(super) const NFTA_LOOKUP_DREG: u16 = 3;
 pub(super) const NFTA_LOOKUP_FLAGS: u16 = 5;
-
-/// From `linux/netfilter/nf_nat.h`. Without it, `masq` ignores its ports.
-pub(super) const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
-pub(super) const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
-
-pub(super) const NFTA_MASQ_FLAGS: u16 = 1;
-pub(super) const NFTA_MASQ_REG_PROTO_MIN: u16 = 2;
-pub(super) const NFTA_MASQ_REG_PROTO_MAX: u16 = 3;
 
 pub(super) const NFTA_META_DREG: u16 = 1;
 pub(super) const NFTA_META_KEY: u16 = 2;

@@ -16,12 +16,10 @@ pub enum Family {
     Inet = 1,
     /// Rules for bridged frames, including those delivered from a bridge port to the host.
     Bridge = 7,
-    /// Rules for the frames that arrive on one device.
-    Netdev = 5,
 }
 
 impl Family {
-    /// All families whose tables are independent of a device.
+    /// All families.
     pub const ALL: [Self; 4] = [Self::Ipv4, Self::Ipv6, Self::Inet, Self::Bridge];
 }
 
@@ -65,6 +63,10 @@ pub(super) enum Expr {
     InputInterface,
     /// Loads the name of the output interface.
     OutputInterface,
+    /// Loads the device type of the input interface.
+    InputKind,
+    /// Loads the device type of the output interface.
+    OutputKind,
     /// Loads how the packet was addressed on its link, such as `PACKET_HOST`.
     PacketType,
     /// Loads the user ID of the sending socket. Does not match unless that is in this namespace.
@@ -75,16 +77,18 @@ pub(super) enum Expr {
     ConntrackStatus,
     /// Loads the destination port that the connection had before any translation.
     OriginalDestinationPort,
+    /// Loads the destination address that the connection had before any translation.
+    OriginalDestination(Family),
     /// Loads the packet's conntrack state as a bit, in host byte order.
     ConntrackState,
     /// Loads the mark of the packet's conntrack entry.
     ConntrackMark,
     /// Loads the input interface's index if a route to the source address uses it, and else zero.
     ReversePath,
-    /// Loads the name of the interface on the route to the source address.
-    SourceInterface,
     /// Loads the type of the route to the source address.
     SourceType,
+    /// Loads the type of the route to the destination address.
+    DestinationType,
     /// Loads the packet's mark.
     Mark,
     /// Evaluates a load at a byte offset into the register, to form a part of a concatenation.
@@ -109,6 +113,9 @@ pub(super) enum Expr {
     /// Counts the packet for the register's value, in a set created with
     /// [`Batch::add_counter_set`](super::Batch::add_counter_set). Fails to match in a full set.
     Count(String),
+    /// Counts the connection for the register's value, in such a set. Matches if that has more open
+    /// connections than this.
+    ConnectionsOver(String, u32),
     /// Removes the register's value from such a set. Needs Linux 5.4.
     DynsetDelete(String),
     /// Looks up the register's value in a verdict map and applies the verdict.
@@ -117,8 +124,8 @@ pub(super) enum Expr {
     Lookup(String),
     /// Loads a random integer less than this modulus.
     Numgen(u32),
-    /// Rewrites the destination to the IPv4 address in the register.
-    DestinationNat,
+    /// Rewrites the destination to the address in the register.
+    DestinationNat(Family),
     /// Rewrites the destination MAC address to the address in the register.
     SetDestinationMac,
     /// Stores the register in the header field that this expression would load.
@@ -133,18 +140,13 @@ pub(super) enum Expr {
     StoreIpv4 { offset: u32, length: u32 },
     /// Rewrites the source to the address in the register.
     SourceNat(Family),
-    /// Rewrites the destination to the address in the register, and the port in the next one.
+    /// Rewrites the destination to the concatenation of an address and a port in the register.
     DestinationNatWithPort(Family),
-    /// Sends a copy of the packet to the next hop in the register.
-    Duplicate,
     /// Rewrites the source address to that of the output interface.
     Masquerade,
     /// Assigns the packet to the transparent socket with the IPv4 address in the register and the
     /// port in the next one. Does not match if there is no such socket.
     Tproxy,
-    /// Like [`Masquerade`](Self::Masquerade), with a random port between that in the register and
-    /// that in the next one.
-    MasqueradeWithPorts,
     /// Counts packets and bytes.
     Counter,
     /// Applies a verdict.
@@ -188,17 +190,21 @@ impl Expr {
             Self::Protocol => meta(NFT_META_L4PROTO, into),
             Self::InputInterface => meta(NFT_META_IIFNAME, into),
             Self::OutputInterface => meta(NFT_META_OIFNAME, into),
+            Self::InputKind => meta(NFT_META_IIFKIND, into),
+            Self::OutputKind => meta(NFT_META_OIFKIND, into),
             Self::PacketType => meta(NFT_META_PKTTYPE, into),
             Self::SocketOwner => meta(NFT_META_SKUID, into),
             Self::Mark => meta(NFT_META_MARK, into),
             Self::ConntrackDirection => conntrack(NFT_CT_DIRECTION, into),
             Self::ConntrackStatus => conntrack(NFT_CT_STATUS, into),
-            Self::OriginalDestinationPort => original_destination_port(into),
+            Self::OriginalDestinationPort => original(NFT_CT_PROTO_DST, into),
+            Self::OriginalDestination(Family::Ipv6) => original(NFT_CT_DST_IP6, into),
+            Self::OriginalDestination(_) => original(NFT_CT_DST_IP, into),
             Self::ConntrackState => conntrack(NFT_CT_STATE, into),
             Self::ConntrackMark => conntrack(NFT_CT_MARK, into),
             Self::ReversePath => fib(NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF, NFT_FIB_RESULT_OIF, into),
-            Self::SourceInterface => fib(NFTA_FIB_F_SADDR, NFT_FIB_RESULT_OIFNAME, into),
             Self::SourceType => fib(NFTA_FIB_F_SADDR, NFT_FIB_RESULT_ADDRTYPE, into),
+            Self::DestinationType => fib(NFTA_FIB_F_DADDR, NFT_FIB_RESULT_ADDRTYPE, into),
             Self::Numgen(modulus) => random(*modulus, into),
 
             // The 32-bit registers overlay the 128-bit ones, so `NFT_REG_1` starts with the first.
@@ -217,25 +223,18 @@ impl Expr {
             Self::DynsetDelete(set) => expression("dynset", &dynset(set, NFT_DYNSET_OP_DELETE)),
             Self::DynsetUpdate(set, timeout) => update_element(set, *timeout),
             Self::Count(set) => count_element(set),
+            Self::ConnectionsOver(set, limit) => count_connection(set, *limit),
 
             Self::SetMark => set_mark(),
             Self::SetDestinationMac => set_destination_mac(),
             Self::Store(field) => store_header(field),
-            Self::DestinationNat => expression("nat", &nat(NFT_NAT_DNAT, Family::Ipv4)),
+            Self::DestinationNat(family) => expression("nat", &nat(NFT_NAT_DNAT, *family)),
             Self::SetConntrackMark => expression("ct", &set_conntrack(NFT_CT_MARK)),
             Self::SetOriginalZone => set_original_zone(),
             Self::StoreIpv4 { offset, length } => store_ipv4(*offset, *length),
             Self::SourceNat(family) => expression("nat", &nat(NFT_NAT_SNAT, *family)),
-            Self::DestinationNatWithPort(family) => {
-                let body = nat(NFT_NAT_DNAT, *family).number(NFTA_NAT_REG_PROTO_MIN, NFT_REG_2);
-                expression("nat", &body)
-            }
-            Self::Duplicate => expression(
-                "dup",
-                &Attributes::new().number(NFTA_DUP_SREG_ADDR, NFT_REG_1),
-            ),
+            Self::DestinationNatWithPort(family) => destination_nat_with_port(*family),
             Self::Masquerade => expression("masq", &Attributes::new()),
-            Self::MasqueradeWithPorts => masquerade_with_ports(),
             Self::Tproxy => tproxy(),
             Self::Counter => counter(),
 
@@ -296,11 +295,11 @@ fn conntrack(key: u32, register: u32) -> Attributes {
     expression("ct", &body)
 }
 
-fn original_destination_port(register: u32) -> Attributes {
+fn original(key: u32, register: u32) -> Attributes {
     // `IP_CT_DIR_ORIGINAL` is zero.
     let body = Attributes::new()
         .number(NFTA_CT_DREG, register)
-        .number(NFTA_CT_KEY, NFT_CT_PROTO_DST)
+        .number(NFTA_CT_KEY, key)
         .bytes(NFTA_CT_DIRECTION, &[0]);
     expression("ct", &body)
 }
@@ -349,6 +348,15 @@ fn update_element(set: &str, timeout: Duration) -> Attributes {
 
 fn count_element(set: &str) -> Attributes {
     let body = dynset(set, NFT_DYNSET_OP_ADD).nested(NFTA_DYNSET_EXPR, &counter());
+    expression("dynset", &body)
+}
+
+fn count_connection(set: &str, limit: u32) -> Attributes {
+    let over = Attributes::new()
+        .number(NFTA_CONNLIMIT_COUNT, limit)
+        .number(NFTA_CONNLIMIT_FLAGS, NFT_CONNLIMIT_F_INV);
+    let over = expression("connlimit", &over);
+    let body = dynset(set, NFT_DYNSET_OP_ADD).nested(NFTA_DYNSET_EXPR, &over);
     expression("dynset", &body)
 }
 
@@ -428,13 +436,11 @@ fn fib(flags: u32, result: u32, register: u32) -> Attributes {
     expression("fib", &body)
 }
 
-fn masquerade_with_ports() -> Attributes {
-    let flags = NF_NAT_RANGE_PROTO_SPECIFIED | NF_NAT_RANGE_PROTO_RANDOM_FULLY;
-    let body = Attributes::new()
-        .number(NFTA_MASQ_FLAGS, flags)
-        .number(NFTA_MASQ_REG_PROTO_MIN, NFT_REG_1)
-        .number(NFTA_MASQ_REG_PROTO_MAX, NFT_REG_2);
-    expression("masq", &body)
+fn destination_nat_with_port(family: Family) -> Attributes {
+    let address_registers = if family == Family::Ipv6 { 4 } else { 1 };
+    let port = NFT_REG32_00 + address_registers;
+    let body = nat(NFT_NAT_DNAT, family).number(NFTA_NAT_REG_PROTO_MIN, port);
+    expression("nat", &body)
 }
 
 fn tproxy() -> Attributes {

@@ -1,6 +1,6 @@
 //! The values that rules read from a packet.
 
-use super::expr::Expr;
+use super::expr::{Expr, Family};
 use super::key_type::KeyType;
 
 /// A value that a rule can compare, or use as a part of a set's key.
@@ -48,13 +48,17 @@ impl Field {
     pub const INPUT_INTERFACE: Self = Self::new(Expr::InputInterface, KeyType::Interface);
     /// The name of the output interface.
     pub const OUTPUT_INTERFACE: Self = Self::new(Expr::OutputInterface, KeyType::Interface);
+    /// The device type of the input interface, such as `bridge`. A physical device has none.
+    pub const INPUT_KIND: Self = Self::new(Expr::InputKind, KeyType::Interface);
+    /// The device type of the output interface.
+    pub const OUTPUT_KIND: Self = Self::new(Expr::OutputKind, KeyType::Interface);
     /// Zero unless a route to the source address uses the input interface. Before Linux 5.19, this
-    /// and the next field are available only before routing.
+    /// is available only before routing.
     pub const REVERSE_PATH: Self = Self::new(Expr::ReversePath, KeyType::Integer(4));
-    /// The name of the interface on the route to the source address.
-    pub const SOURCE_INTERFACE: Self = Self::new(Expr::SourceInterface, KeyType::Interface);
     /// The type of the source address, such as `RTN_UNICAST`, in host byte order.
     pub const SOURCE_TYPE: Self = Self::new(Expr::SourceType, KeyType::Integer(4));
+    /// The type of the destination address, such as `RTN_LOCAL`, in host byte order.
+    pub const DESTINATION_TYPE: Self = Self::new(Expr::DestinationType, KeyType::Integer(4));
     /// The packet's mark.
     pub const MARK: Self = Self::new(Expr::Mark, KeyType::Mark);
     /// How the packet was addressed on its link, such as `PACKET_HOST`.
@@ -69,6 +73,12 @@ impl Field {
     /// The destination port that the packet's connection had before any translation.
     pub const ORIGINAL_DESTINATION_PORT: Self =
         Self::new(Expr::OriginalDestinationPort, KeyType::Port);
+    /// The destination that the packet's IPv4 connection had before any translation.
+    pub const ORIGINAL_IPV4_DESTINATION: Self =
+        Self::new(Expr::OriginalDestination(Family::Ipv4), KeyType::Ipv4);
+    /// The same for IPv6.
+    pub const ORIGINAL_IPV6_DESTINATION: Self =
+        Self::new(Expr::OriginalDestination(Family::Ipv6), KeyType::Ipv6);
     /// The packet's conntrack state, in host byte order: one bit each for invalid, established,
     /// related and new.
     pub const CONNTRACK_STATE: Self = Self::new(Expr::ConntrackState, KeyType::Integer(4));

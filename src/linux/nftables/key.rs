@@ -25,6 +25,7 @@ const EXPR_NUMGEN: u32 = 23;
 /// Header fields as the protocol and the field's index, and the base of a field without a name
 /// (nftables, `include/proto.h`).
 const IP_DADDR: [u32; 2] = [12, 12];
+const IP6_DADDR: [u32; 2] = [13, 9];
 const ETHER_DADDR: [u32; 2] = [17, 1];
 const ETHER_SADDR: [u32; 2] = [17, 2];
 const BASE_NETWORK_HEADER: u32 = 2;
@@ -40,7 +41,7 @@ pub struct Key {
 impl Key {
     /// Declares a key by its parts, like `typeof` in `nft`. This is the only way to declare
     /// numbers, and header fields for which `nft` has no name. Any field of the network header is
-    /// declared as an integer, even if it holds an address.
+    /// declared as an integer, even if it holds an address, except for the IP destination.
     ///
     /// # Panics
     /// If a part is not a mark, an input interface, a source MAC address, a field of the network
@@ -101,6 +102,12 @@ impl Key {
                 offset: 6,
                 length: 6,
             } => (KeyType::Mac, simple_expression(EXPR_PAYLOAD, &ETHER_SADDR)),
+            _ if *part == Field::IPV4_DESTINATION => {
+                (KeyType::Ipv4, simple_expression(EXPR_PAYLOAD, &IP_DADDR))
+            }
+            _ if *part == Field::IPV6_DESTINATION => {
+                (KeyType::Ipv6, simple_expression(EXPR_PAYLOAD, &IP6_DADDR))
+            }
             Expr::NetworkHeader { offset, length } => {
                 // No protocol and no field index, but the base and a position in bits.
                 let field = [0, 0, BASE_NETWORK_HEADER, offset * 8, length * 8];

@@ -108,6 +108,10 @@ pub const PRIORITY_FILTER: i32 = 0;
 /// Priority of source NAT (`NF_IP_PRI_NAT_SRC`).
 pub const PRIORITY_SOURCE_NAT: i32 = 100;
 
+/// The distance that our NAT chains keep from the standard priorities. The first translation wins,
+/// and the order of chains with equal priority depends on which was registered last.
+pub const NAT_PRIORITY_STEP: i32 = 5;
+
 /// The value of an element in a map.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Data {
@@ -331,22 +335,6 @@ impl Batch {
         self.push(NFT_MSG_NEWCHAIN, FLAG_CREATE, body, what);
     }
 
-    /// Creates a base chain for the frames that arrive on `device`, in [`Family::Netdev`].
-    pub fn add_ingress_chain(&mut self, chain: &str, device: &str) {
-        let hook_attributes = Attributes::new()
-            .number(NFTA_HOOK_HOOKNUM, libc::NF_NETDEV_INGRESS as u32)
-            .number(NFTA_HOOK_PRIORITY, PRIORITY_FILTER as u32)
-            .text(NFTA_HOOK_DEV, device);
-        let body = self
-            .table_attribute()
-            .text(NFTA_CHAIN_NAME, chain)
-            .nested(NFTA_CHAIN_HOOK, &hook_attributes)
-            .number(NFTA_CHAIN_POLICY, NF_ACCEPT as u32)
-            .text(NFTA_CHAIN_TYPE, "filter");
-        let what = format!("chain {chain}");
-        self.push(NFT_MSG_NEWCHAIN, FLAG_CREATE, body, what);
-    }
-
     /// Deletes a chain and its rules. The chain must no longer be referenced.
     pub fn delete_chain(&mut self, chain: &str) {
         self.flush_chain(chain);
@@ -425,8 +413,8 @@ impl Batch {
         self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("set {set}"));
     }
 
-    /// Creates a set for [`Rule::count`] unless it exists. It holds up to 65,535 elements, which do
-    /// not expire.
+    /// Creates a set for [`Rule::count`] or [`Rule::connections_over`] unless it exists. It holds
+    /// up to 65,535 elements, which do not expire.
     pub fn add_counter_set(&mut self, set: &str, key: impl Into<Key>) {
         let body = self
             .set(set, key, None)

@@ -1,6 +1,6 @@
 //! The builder with which all rules are written.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddrV4};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -26,8 +26,6 @@ pub struct Rule(Vec<Expr>);
 pub enum ConntrackStatus {
     /// The connection is established.
     Assured = 1 << 2,
-    /// Its source is translated.
-    SourceNat = 1 << 4,
     /// Its destination is translated.
     DestinationNat = 1 << 5,
 }
@@ -103,6 +101,11 @@ impl Rule {
         self.equals(interface, prefix)
     }
 
+    /// The opposite of [`name_starts_with`](Self::name_starts_with).
+    pub fn name_lacks_prefix(self, interface: &Field, prefix: &str) -> Self {
+        self.differs(interface, prefix)
+    }
+
     /// Matches if `field` has this value.
     pub fn equals(self, field: &Field, value: impl Into<Vec<u8>>) -> Self {
         self.load(field).with(Expr::Equals(value.into()))
@@ -164,6 +167,18 @@ impl Rule {
         self.equals(&Field::CONNTRACK_DIRECTION, [1])
     }
 
+    /// Matches the packets of connections that have had a reply, and the ICMP errors about any.
+    pub fn is_established(self) -> Self {
+        // `NF_CT_STATE_BIT` of `IP_CT_ESTABLISHED` and `IP_CT_RELATED`.
+        self.any_bit(&Field::CONNTRACK_STATE, &0b110_u32.to_ne_bytes())
+    }
+
+    /// Matches the TCP segments that do not open a connection, because they lack SYN.
+    pub fn is_tcp_without_syn(self) -> Self {
+        self.protocol(libc::IPPROTO_TCP as u8)
+            .bits_equal(&Field::TCP_FLAGS, &[0x02], &[0])
+    }
+
     /// Matches the packets of a tracked connection that has this status.
     pub fn has_status(self, status: ConntrackStatus) -> Self {
         self.any_bit(&Field::CONNTRACK_STATUS, &(status as u32).to_ne_bytes())
@@ -222,6 +237,13 @@ impl Rule {
         self.key(key).with(Expr::Count(set.to_owned()))
     }
 
+    /// Counts the packet's connection under `key` in a counter set, and matches if more than
+    /// `limit` of those are open. The kernel looks up each of them, so the limit should be small.
+    pub fn connections_over(self, key: &[Field], set: &str, limit: u32) -> Self {
+        self.key(key)
+            .with(Expr::ConnectionsOver(set.to_owned(), limit))
+    }
+
     /// Stores a field of the network or transport header back into the packet, which makes the
     /// kernel copy the packet up to there if it is shared. Fails if the kernel refuses the store.
     ///
@@ -253,22 +275,33 @@ impl Rule {
     }
 
     /// Translates the connection's destination to `address`, and accepts the packet.
-    pub fn dnat(self, address: Ipv4Addr) -> Self {
-        self.with(Expr::Immediate(address.octets().into()))
-            .with(Expr::DestinationNat)
+    pub fn dnat(self, address: impl Into<IpAddr>) -> Self {
+        let address = address.into();
+        self.with(Expr::Immediate(octets(address)))
+            .with(Expr::DestinationNat(family_of(address.is_ipv6())))
     }
 
-    /// Like [`dnat`](Self::dnat), with the address that `map` has for `key`, if there is one.
+    /// Like [`dnat`](Self::dnat), with the IPv4 address that `map` has for `key`, if there is one.
     pub fn dnat_from(self, key: &[Field], map: &str) -> Self {
-        self.lookup(key, map).with(Expr::DestinationNat)
+        self.lookup(key, map)
+            .with(Expr::DestinationNat(Family::Ipv4))
     }
 
     /// Translates the connection's destination to an address and a port, and accepts the packet.
     pub fn dnat_to(self, address: IpAddr, port: u16) -> Self {
+        let bytes = octets(address);
+        let offset = bytes.len() as u32;
         let port = Expr::Immediate(port.to_be_bytes().into());
-        self.with(Expr::Immediate(octets(address)))
-            .with(Expr::Append(NFT_REG_SIZE, Box::new(port)))
+        self.with(Expr::Immediate(bytes))
+            .with(Expr::Append(offset, Box::new(port)))
             .with(Expr::DestinationNatWithPort(family_of(address.is_ipv6())))
+    }
+
+    /// Like [`dnat_to`](Self::dnat_to), with the concatenated address and port that `map` has for
+    /// `key`, if there are any.
+    pub fn dnat_to_mapped(self, key: &[Field], map: &str, family: Family) -> Self {
+        self.lookup(key, map)
+            .with(Expr::DestinationNatWithPort(family))
     }
 
     /// Translates the connection's source to `address`, and accepts the packet.
@@ -312,29 +345,15 @@ impl Rule {
             .with(Expr::StoreIpv4 { offset, length })
     }
 
-    /// Sends an untracked copy of the packet along the route to `next_hop`, as if it came from this
-    /// host. An IPv4 copy has the flag "don't fragment".
-    pub fn duplicate_to(self, next_hop: IpAddr) -> Self {
-        self.with(Expr::Immediate(octets(next_hop)))
-            .with(Expr::Duplicate)
-    }
-
-    /// Like [`duplicate_to`](Self::duplicate_to), with the address in `field`.
-    pub fn duplicate_via(self, field: &Field) -> Self {
-        self.load(field).with(Expr::Duplicate)
+    /// Like [`set_ipv4_field`](Self::set_ipv4_field), for the IPv6 header, which has no checksum.
+    pub fn set_ipv6_field(self, field: &Field, value: impl Into<Vec<u8>>) -> Self {
+        self.with(Expr::Immediate(value.into()))
+            .with(Expr::Store(Box::new(field.load.clone())))
     }
 
     /// Translates the connection's source to the output interface's address, and accepts it.
     pub fn masquerade(self) -> Self {
         self.with(Expr::Masquerade)
-    }
-
-    /// Like [`masquerade`](Self::masquerade), but also picks a random source port from `ports`.
-    pub fn masquerade_to(self, ports: RangeInclusive<u16>) -> Self {
-        let port = |port: &u16| Expr::Immediate(port.to_be_bytes().into());
-        self.with(port(ports.start()))
-            .with(Expr::Append(NFT_REG_SIZE, Box::new(port(ports.end()))))
-            .with(Expr::MasqueradeWithPorts)
     }
 
     /// Delivers the packet unchanged to the transparent socket at `address`. Fails if there is

@@ -35,6 +35,7 @@ pub(super) fn page(report: &Report) -> Result<String, fmt::Error> {
     attachments(&mut metrics, report);
     services(&mut metrics, report);
     policy(&mut metrics, report);
+    published_ports(&mut metrics, report);
     if let Some(ipam) = &report.ipam {
         main_range(&mut metrics, report, ipam);
         allocator(&mut metrics, ipam);
@@ -181,6 +182,19 @@ fn connections(metrics: &mut Snapshot, report: &Report, mesh: &MeshStatus) {
         "weave_connections",
         "Peer connections by state, type (fastdp is VXLAN, sleeve is the tunnel) and encryption",
         counts,
+    );
+}
+
+fn published_ports(metrics: &mut Snapshot, report: &Report) {
+    // Services that compete for a port share its count.
+    let mut samples = BTreeMap::new();
+    for status in &report.ports {
+        samples.insert(labels(&[("port", &status.port)]), status.over_limit);
+    }
+    metrics.counters(
+        "weave_published_port_over_limit_total",
+        "Packets of new connections that were dropped because a published port had too many",
+        samples,
     );
 }
 

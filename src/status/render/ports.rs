@@ -1,5 +1,7 @@
 //! `weave status ports`.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::text::{State, Text, cell, list, state_cell};
 use crate::gateway::PortStatus;
 use crate::status::Report;
@@ -16,9 +18,9 @@ pub(super) fn ports(report: &Report, text: &mut Text) {
             .collect();
         hosts.sort();
         let open_on = match &status.taken_by {
+            _ if !hosts.is_empty() => cell(list(hosts)),
             Some(winner) => state_cell(format!("no host: {winner} has the port"), State::Bad),
-            None if hosts.is_empty() => state_cell("no host", State::Bad),
-            None => cell(list(hosts)),
+            None => state_cell("no host", State::Bad),
         };
         text.add_row([
             cell(status.port),
@@ -45,6 +47,45 @@ pub(super) fn ports(report: &Report, text: &mut Text) {
                 state,
             ]);
         }
+    }
+
+    declined(report, text);
+}
+
+/// Lists the hosts that have declined ports of this host's containers, and how to change that.
+fn declined(report: &Report, text: &mut Text) {
+    let me = report.mesh.as_ref().map(|mesh| mesh.id);
+    let is_own = |status: &&PortStatus| status.backends.iter().any(|b| Some(b.peer) == me);
+
+    // One command must list all ports, because it replaces the setting.
+    let mut by_peer = BTreeMap::new();
+    for status in report.ports.iter().filter(is_own) {
+        for declined in &status.declined_by {
+            for peer in &declined.peers {
+                let empty = (&declined.publish_ports, BTreeSet::new());
+                let (_, missing) = by_peer.entry(*peer).or_insert(empty);
+                missing.insert(status.port.range());
+            }
+        }
+    }
+
+    let nicknames = report.nicknames();
+    let mut groups = BTreeMap::<_, BTreeSet<_>>::new();
+    for (peer, key) in by_peer {
+        groups
+            .entry(key)
+            .or_default()
+            .insert(nicknames.unique(peer));
+    }
+
+    text.start_table("DECLINED  TO OPEN THEM, RUN  ON");
+    for ((listed, missing), hosts) in groups {
+        let all = list(listed.iter().chain(&missing)).replace(' ', ",");
+        text.add_row([
+            cell(list(missing)),
+            cell(format!("weave launch --publish-ports {all}")),
+            cell(list(hosts)),
+        ]);
     }
 }
 

@@ -78,6 +78,9 @@ assert_no_response() { # WHERE... 'ARGUMENTS'
   assert_eq "$(probe "${@:1:$#-1}" "${*: -1} wait=1")" 'timed out' "response to $*"
 }
 
+# Engines before 27 leave IPv6 to the administrator's firewall.
+has_ip6tables() { on "$1" ip6tables -S DOCKER-USER >/dev/null 2>&1; } # N
+
 interfaces() { inside "$1" "$2" ip -o link show | awk -F'[:@] ?' '$2 != "lo" {print $2}' | xargs; } # N CONTAINER
 
 lists_port() { weave "$1" status ports | tr -s ' ' | matches -xF -- "$2"; } # N LINE
@@ -87,5 +90,5 @@ has_no_gateway() { # N
   local found
   found=$(on "$1" sh -c 'ip -o link show; ip netns list; nft list tables; docker network ls
     [ ! -e /run/netns/weave ] || { ip -n weave -o link show; ip netns exec weave nft list tables; }') || return 1
-  ! grep -E 'weave-gw|weave_uplink|weave-publish|weave-routed|: (v[ug][0-9]|v[pw]gw-)' <<<"$found"
+  ! grep -E 'weave-gw|weave_uplink|weave-publish|weave-sources|weave-routed|: (v[ugh][0-9]|v[pw]gw-)' <<<"$found"
 }

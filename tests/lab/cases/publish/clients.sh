@@ -4,7 +4,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
 
-launch_up 3
+launch_up 3 --publish-ports 443,53/udp,81-91
 outside_up
 for number in 1 2 3; do on $number sysctl -qw net.ipv4.conf.all.rp_filter=1; done
 for number in 2 3; do
@@ -14,7 +14,7 @@ wait_for_preferred_transports
 run 1 bridged bridge
 has_no_gateway 1 || fail 'a host without labels has a gateway'
 
-echo '-- every host accepts the port, and the container sees the client'
+echo '-- every host that lists the port accepts it, and the container sees the client'
 backend 2 web web --label "$PUBLISH=443:80, 53:80/udp, 127.0.0.1:81:80, $UNDERLAY.0/31:82:80" $(weave 2 dns-args)
 assert_eq "$(interfaces 2 web)" eth0
 for number in 1 2 3; do
@@ -49,12 +49,14 @@ for address in $UNDERLAY.1 fd77::1; do
 done
 
 echo '-- hosts and containers as clients'
+assert_response 'web 169.254.64.1' on 2 'tcp 127.0.0.1 81'
+for port in 81 443; do assert_response '*refused' on 1 "tcp 127.0.0.1 $port"; done
 for number in 1 2; do
-  assert_response 'web 169.254.64.*' on $number 'tcp 127.0.0.1 81'
   assert_response "web $UNDERLAY.$number" on $number "tcp $UNDERLAY.$number 443"
 done
-assert_response "web $(address 1 bridged bridge)" inside 1 bridged "tcp $UNDERLAY.1 443"
-assert_response 'web 169.254.65.*' inside 2 web "tcp $UNDERLAY.2 443"
+assert_response 'web 169.254.96.1' inside 1 bridged "tcp $UNDERLAY.1 443"
+assert_response 'web 169.254.96.1' inside 2 web "tcp $UNDERLAY.2 443"
+assert_response 'web fd77:6561:7665:1::1' inside 2 web 'udp fd77::2 53'
 assert_response "web $UNDERLAY.2" inside 2 web "tcp $UNDERLAY.1 443"
 
 echo '-- the way out, the host and weaveDNS'

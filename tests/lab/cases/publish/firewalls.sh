@@ -16,7 +16,7 @@ for number in 1 2; do
   # As at boot, Docker starts after the firewall.
   lab dockerd $number restart
   on $number iptables -P FORWARD DROP
-  launch $number $(peer_list 2) >/dev/null
+  launch $number $(peer_list 2) --publish-ports 81-82,81-82/udp >/dev/null
 done
 mesh_ready 2
 
@@ -26,14 +26,17 @@ for number in 1 2; do
   backend $number "web$number" web --label "$PUBLISH=8$number:80, 8$number:80/udp"
 done
 
+has_ip6tables 2 || administer 2 "$(documented publish.md "The host's firewall" ufw)"
+
 check() {
   local own entry
   for own in 1 2; do
     for entry in 1 2; do
       assert_response "web$own $CLIENT" outside "tcp $UNDERLAY.$entry 8$own down=100000 wait=5"
       assert_response "web$own $CLIENT6" outside "udp fd77::$entry 8$own up=3000 down=3000"
-      assert_response "web$own *" on $entry "tcp 127.0.0.1 8$own wait=5"
+      assert_response "web$own *" on $entry "tcp $UNDERLAY.$entry 8$own wait=5"
     done
+    assert_response "web$own *" on $own "tcp 127.0.0.1 8$own wait=5"
     assert_response "outside $UNDERLAY.$own" inside $own "web$own" "tcp $CLIENT 7000 wait=5"
   done
 }
@@ -41,6 +44,7 @@ check
 administer 1 'firewall-cmd --reload'
 administer 2 'ufw reload'
 check
+for number in 1 2; do wait_for 10 has_no_warning $number 'does not forward'; done
 
 for number in 1 2; do clean_host $number; done
 launch_down

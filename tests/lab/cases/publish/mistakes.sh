@@ -4,7 +4,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
 
-launch_up 2
+launch_up 2 --publish-ports 70-74,80-82,83/udp
 outside_up
 local_network 2 web 10.40
 
@@ -40,16 +40,13 @@ assert_response "classic $CLIENT" outside "tcp $UNDERLAY.2 81"
 assert_response "web $CLIENT" outside "tcp $UNDERLAY.2 82"
 assert_refused 'already in use' run 2 late bridge -p 82:80
 
-d 2 stop -t 0 classic >/dev/null
-wait_for 10 has_warning 2 'may be restarting'
-d 2 start classic >/dev/null
 d 2 rm -f classic late >/dev/null
+assert_response "web $CLIENT" outside "tcp $UNDERLAY.2 81"
 
 backend 2 a-rival web --label "$PUBLISH=82:80"
-for number in 1 2; do
-  wait_for 10 has_warning $number 'port 82/tcp of container a-rival is not published'
-  assert_eq "$(probe outside "names $UNDERLAY.$number 82")" web
-done
+wait_for 10 has_warning 1 'port 82/tcp of container a-rival is not published on this host'
+assert_eq "$(probe outside "names $UNDERLAY.1 82")" web
+assert_response a-rival outside "names $UNDERLAY.2 82"
 
 echo '-- a hostile container'
 network 1 secret --subnet 10.41.0.0/16
@@ -58,9 +55,12 @@ backend 1 bridged bridge
 serve outside 7000 outside
 run 1 hostile web --label works.weave.gateway=true
 assert_response "outside $UNDERLAY.1" inside 1 hostile "udp $CLIENT 7000"
-for address in $(address 1 hidden secret) $(address 1 bridged bridge) $(on 1 ip route | awk '/^169.254.65/ {print $1}'); do
-  assert_no_response inside 1 hostile "udp $address 80"
+attempts=()
+for address in $(address 1 hidden secret) $(address 1 bridged bridge) $(on 1 ip route | awk '/^169.254.(65|97)/ {print $1}'); do
+  assert_no_response inside 1 hostile "udp $address 80" &
+  attempts+=($!)
 done
+for attempt in "${attempts[@]}"; do wait "$attempt"; done
 for number in 1 2; do assert_no_response inside 1 hostile "tcp $UNDERLAY.$number 6783"; done
 assert_no_response outside "udp $UNDERLAY.1 83 source=6784"
 assert_refused 'no available' run 1 intruder weave_uplink
@@ -77,27 +77,12 @@ inside 1 hostile sh -ec "ip address add 10.40.9.9/32 dev eth0; ip route add $CLI
 assert_no_response inside 1 hostile "udp $CLIENT 7000"
 inside 1 hostile ip route del $CLIENT
 
-# Its own connections never leave from a published port.
-outside nft 'add table ip sources; add chain ip sources in { type filter hook input priority 0; }
-  add rule ip sources in udp sport 83 udp dport 7000 drop'
-for container in hostile bridged; do
-  assert_response "outside $UNDERLAY.1" inside 1 $container "udp $CLIENT 7000 source=83"
-done
-
-# A request from a container with another source address than its own reaches no backend.
-inside 1 bridged sh -ec "ip address add 198.51.100.9/32 dev eth0; ip route add $UNDERLAY.1 via 172.17.0.1 src 198.51.100.9"
-assert_no_response inside 1 bridged "udp $UNDERLAY.1 83"
-on 1 nft list chain ip weave-publish asymmetric | matches 'packets [1-9]' || fail 'the request was not dropped'
-
-echo '-- a port is published once its process has been gone for a minute'
-wait_for 70 responds "web $CLIENT" outside "tcp $UNDERLAY.2 81" >/dev/null
-
 echo '-- the host setting'
 launch 2 --publish-addresses=127.0.0.1 >/dev/null
-assert_response '*refused' outside "tcp $UNDERLAY.2 81"
-assert_response 'web *' on 2 'tcp 127.0.0.1 81'
+for port in 81 82; do assert_response '*refused' outside "tcp $UNDERLAY.2 $port"; done
+assert_response 'a-rival *' on 2 'tcp 127.0.0.1 82'
 launch 2 --publish-addresses=none >/dev/null
-assert_response '*refused' on 2 'tcp 127.0.0.1 81'
+assert_response '*refused' on 2 'tcp 127.0.0.1 82'
 d 1 rm -f web >/dev/null
 assert_response "a-rival $CLIENT" outside "tcp $UNDERLAY.1 82"
 

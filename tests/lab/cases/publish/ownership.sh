@@ -3,7 +3,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
 
-launch_up 3
+launch_up 3 --publish-ports 80,81
 outside_up
 local_network 3 web 10.40
 
@@ -14,10 +14,11 @@ backend 2 a-rival web --label "$PUBLISH=80"
 wait_for 10 has_warning 3 'port 80/tcp of container a-rival is not published'
 d 3 restart -t 0 owner >/dev/null
 serve owner 80 inside 3 owner
-for number in 1 2 3; do assert_response "owner $CLIENT" outside "tcp $UNDERLAY.$number 80 wait=2"; done
+for number in 1 3; do assert_response "owner $CLIENT" outside "tcp $UNDERLAY.$number 80 wait=2"; done
+assert_response "a-rival $CLIENT" outside "tcp $UNDERLAY.2 80 wait=2"
 lab reboot 3
-wait_for 30 lists_port 1 '80/tcp owner 1/1 host1 host2 host3'
-wait_for 30 lists_port 3 '80/tcp owner 1/1 host1 host2 host3'
+wait_for 30 lists_port 1 '80/tcp owner 1/1 host1 host3'
+wait_for 30 lists_port 3 '80/tcp owner 1/1 host1 host3'
 serve owner 80 inside 3 owner
 d 3 rename owner renamed
 wait_for 10 lists_port 1 "80/tcp renamed host3 $(address 3 renamed web) 80 ready"
@@ -35,6 +36,7 @@ d 1 rm -f one-off >/dev/null
 echo '-- a host that fails'
 lab cut 3
 wait_for 60 responds "a-rival $CLIENT" outside "tcp $UNDERLAY.1 80 wait=2"
+wait_for 10 has_warning 1 'port 81/tcp of container app has no ready container'
 assert_exit 5 'no reachable host' weave 1 trace $CLIENT app:81
 assert_exit 5 'not open on host3' weave 1 trace $CLIENT $UNDERLAY.3:80
 lab heal 3

@@ -8,7 +8,7 @@ template=image
 export LAB_MTU=1400
 
 chain=([1]=2 [2]='1 3' [3]=2)
-partial_mesh chain WEAVE_PASSWORD=a-long-enough-password
+partial_mesh chain WEAVE_PASSWORD=a-long-enough-password WEAVE_PUBLISH_PORTS=443,53/udp
 outside_up
 network 3 web --subnet 10.40.0.0/16 --ipv6 --subnet fd40::/64
 backend 3 web web --label "$PUBLISH=443:80, 53:80/udp"

@@ -4,7 +4,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
 
-launch_up 3
+launch_up 3 --publish-ports 80,80/udp,81
 outside_up
 local_network 3 web 10.40
 serve outside 7000 outside
@@ -41,6 +41,7 @@ assert_eq "$(uniq -c "$WORK/outbound" | xargs)" "2 outside $UNDERLAY.2"
 
 assert_contains "$(d 2 network prune -f)" weave_uplink
 assert_response "outside $UNDERLAY.2" inside 2 echo "tcp $CLIENT 7000 wait=2"
+assert_response "echo $CLIENT" outside "tcp $UNDERLAY.2 81 wait=2"
 
 on 1 sh -ec 'nft list table ip weave-publish >/run/saved.nft; unshare -n nft -f /run/saved.nft'
 on 1 sh -ec 'nft delete table ip weave-publish; ip link delete weave-gw; ip netns exec weave-gw2 nft flush ruleset'

@@ -4,7 +4,7 @@
 . "$LIB/publish.sh"
 template=plugin
 
-swarm_up 3
+swarm_up 3 WEAVE_PUBLISH_PORTS=443,53/udp
 outside_up
 cat >"$WORK/stack.yaml" <<END
 version: "3.8"

@@ -1,0 +1,127 @@
+//! What the kernel reports about the published ports, and the warnings about that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use super::label::Port;
+use super::version::Version;
+use crate::common::warnings::{Warning, Warnings};
+
+/// How long a port is reported after it has last been at its limit.
+const LIMIT_WARNING_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The result of one inspection.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Findings {
+    /// The packets that each port's limit has dropped.
+    pub over_limit: BTreeMap<Port, u64>,
+    /// The ports whose clients another program's rule has recently taken, with one of the
+    /// addresses.
+    pub diverted: BTreeMap<Port, IpAddr>,
+    /// The versions of IP in which the host's firewall cuts the gateways off.
+    pub blocked: BTreeSet<Version>,
+}
+
+/// The latest findings.
+#[derive(Debug, Default)]
+pub(super) struct Monitor {
+    /// `None` before the first inspection, whose counts may be those of a previous daemon.
+    latest: Option<Findings>,
+    /// The ports that have been at their limit, each with the end of its warning.
+    full: BTreeMap<Port, Instant>,
+}
+
+impl Monitor {
+    pub(super) fn update(&mut self, findings: Findings, now: Instant) {
+        for (port, count) in &findings.over_limit {
+            if self.latest.is_some() && *count > self.over_limit(port) {
+                self.full.insert(*port, now + LIMIT_WARNING_TIMEOUT);
+            }
+        }
+        let is_current = |port: &Port| findings.over_limit.contains_key(port);
+        self.full
+            .retain(|port, until| now < *until && is_current(port));
+        self.latest = Some(findings);
+    }
+
+    /// Returns the number of packets that a port's limit has dropped.
+    pub(super) fn over_limit(&self, port: &Port) -> u64 {
+        let latest = self.latest.as_ref();
+        latest
+            .and_then(|f| f.over_limit.get(port).copied())
+            .unwrap_or(0)
+    }
+
+    /// Returns the ports that another program has taken.
+    pub(super) fn diverted(&self) -> BTreeSet<Port> {
+        let ports = self.latest.iter().flat_map(|f| f.diverted.keys());
+        ports.copied().collect()
+    }
+
+    /// Sets or clears the warnings. `limit` is the number of connections that one port may have.
+    pub(super) fn report(&self, warnings: &Warnings, limit: u32) {
+        let Some(findings) = &self.latest else {
+            return;
+        };
+
+        let full = self
+            .full
+            .keys()
+            .map(|port| format!("port {port} has reached its limit of about {limit} connections"));
+        let remedy = "ban the clients in DOCKER-USER, or raise the sysctl \
+                      net.netfilter.nf_conntrack_max, of which a port gets a quarter";
+        warnings.note("port limits", combine(full, remedy));
+
+        let diverted = findings.diverted.iter().map(|(port, address)| {
+            format!(
+                "clients of port {port} at {address} do not reach the label's containers, because \
+                 another NAT rule takes them first"
+            )
+        });
+        let remedy = "remove the port from the swarm service or container that publishes it with \
+                      Docker, or find the rule with `iptables -t nat -S` and `nft list ruleset`";
+        warnings.note("diverted ports", combine(diverted, remedy));
+
+        let blocked = findings.blocked.iter().map(|version| {
+            format!(
+                "this host does not forward packets for {}, which cuts off published ports or \
+                 containers with a gateway",
+                version.gateway_range()
+            )
+        });
+        let remedy = "allow that range in DOCKER-USER and the other forwarding rules, as \
+                      docs/publish.md describes; to shield a metadata service, block only \
+                      its address";
+        warnings.note("gateway firewall", combine(blocked, remedy));
+    }
+}
+
+/// Returns one warning about all `problems`, if there are any.
+pub(super) fn combine(problems: impl IntoIterator<Item = String>, remedy: &str) -> Option<Warning> {
+    let problems = Vec::from_iter(problems);
+    (!problems.is_empty()).then(|| Warning::new(problems.join("; "), remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_is_reported_while_its_limit_drops_packets() {
+        let (mut monitor, warnings) = (Monitor::default(), Warnings::default());
+        let mut now = Instant::now();
+
+        for (count, is_reported) in [(5, false), (6, true), (6, true), (6, false)] {
+            let findings = Findings {
+                over_limit: [("80".parse().unwrap(), count)].into(),
+                ..Findings::default()
+            };
+            monitor.update(findings, now);
+            monitor.report(&warnings, 100);
+
+            assert_eq!(warnings.all().len(), usize::from(is_reported));
+            now += LIMIT_WARNING_TIMEOUT / 2;
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Makes Engines before 28 forward connections to the gateways, with one rule in their own chain.
+//!
+//! Docker puts the rules for `-p` into the same chain, so ours follows `DOCKER-USER` as they do. It
+//! flushes the chain when it starts. The rule is written with the host's own `iptables`, because
+//! that may be either variant.
+
+use std::fs;
+use std::process::{Command, Stdio};
+
+use tracing::debug;
+
+use super::uplink::UplinkNetwork;
+use crate::linux::interfaces::UPLINK_BRIDGE;
+
+const CHAIN: &str = "DOCKER";
+const RULE: [&str; 8] = [
+    "-o",
+    UPLINK_BRIDGE,
+    "-m",
+    "conntrack",
+    "--ctstate",
+    "DNAT",
+    "-j",
+    "ACCEPT",
+];
+
+/// How long `iptables` waits for another instance to finish, in seconds.
+const LOCK_TIMEOUT: &str = "2";
+
+/// Adds the rule wherever Docker's chain exists and lacks it. This blocks.
+///
+/// Failures are only logged, since the [probes](super::probe) tell whether the rule was needed.
+pub(crate) fn allow(network: UplinkNetwork) {
+    for program in programs(network) {
+        if !run(&program, "-C") && run(&program, "-I") {
+            debug!(program, "allowed connections to the gateways");
+        }
+    }
+}
+
+/// Removes the rule wherever it exists. This blocks.
+pub(crate) fn revoke() {
+    for program in programs(UplinkNetwork::DualStack) {
+        run(&program, "-D");
+    }
+}
+
+/// Returns the programs for the filter tables that Docker may be using.
+fn programs(network: UplinkNetwork) -> Vec<String> {
+    let mut families = vec!["ip"];
+    if network == UplinkNetwork::DualStack {
+        families.push("ip6");
+    }
+
+    let mut programs = Vec::new();
+    for family in families {
+        programs.push(format!("{family}tables"));
+
+        // Docker may have another `PATH`. Calling the legacy program would create its table.
+        let tables = fs::read_to_string(format!("/proc/net/{family}_tables_names"));
+        if tables.is_ok_and(|tables| tables.lines().any(|table| table == "filter")) {
+            programs.push(format!("{family}tables-legacy"));
+        }
+    }
+    programs
+}
+
+/// Applies an operation to the rule, and returns whether that has succeeded.
+fn run(program: &str, operation: &str) -> bool {
+    let status = Command::new(program)
+        .args(["-w", LOCK_TIMEOUT, operation, CHAIN])
+        .args(RULE)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .status();
+
+    status
+        .inspect_err(|error| debug!(program, %error, "failed to run iptables"))
+        .is_ok_and(|status| status.success())
+}

@@ -1,0 +1,100 @@
+//! What the host translates its published ports to.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use super::addresses::Slot;
+use super::label::Port;
+use super::layout::{Layout, Socket, transport_protocol};
+use super::version::Version;
+use crate::linux::conntrack::Tuples;
+use crate::policy::Protocol;
+
+/// The host's open sockets, where the unspecified address stands for all but the loopback
+/// addresses.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Translations(pub BTreeMap<Socket, Translation>);
+
+/// The destination of the connections to an open socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Translation {
+    /// The entry that the socket belongs to.
+    pub port: Port,
+    pub slot: Slot,
+    pub target: u16,
+}
+
+impl Translations {
+    pub(super) fn of(layouts: &[Layout]) -> Self {
+        let mut all = BTreeMap::new();
+        for frontend in layouts.iter().flat_map(|layout| &layout.frontends) {
+            let (port, slot) = (frontend.port, frontend.slot);
+            for &address in &frontend.addresses {
+                for (number, target) in port.numbers().zip(port.numbers_from(frontend.target)) {
+                    let socket = Socket {
+                        address,
+                        protocol: port.protocol,
+                        port: number,
+                    };
+                    all.insert(socket, Translation { port, slot, target });
+                }
+            }
+        }
+        Self(all)
+    }
+
+    /// Returns the translation of a socket, provided that its address is one of this host's.
+    pub(super) fn get(&self, socket: Socket) -> Option<&Translation> {
+        let anywhere = Socket {
+            address: Version::of(socket.address).unspecified(),
+            ..socket
+        };
+        let wildcard = self.0.get(&anywhere);
+        let wildcard = wildcard.filter(|_| !socket.address.is_loopback());
+        self.0.get(&socket).or(wildcard)
+    }
+
+    /// Returns whether any connection from `before` can be [stale](Self::is_stale) now.
+    pub(super) fn outdates(&self, before: &Self) -> bool {
+        let is_new = |socket: &Socket| !before.0.contains_key(socket);
+        before
+            .0
+            .iter()
+            .any(|(socket, old)| self.0.get(socket) != Some(old))
+            || self
+                .0
+                .keys()
+                .any(|s| s.protocol == Protocol::Udp && is_new(s))
+    }
+
+    /// Returns whether a connection that the host tracks would keep going to the wrong place.
+    /// Conntrack remembers both that a flow was translated and that it was not.
+    pub(super) fn is_stale(&self, tuples: &Tuples, is_local: impl Fn(IpAddr) -> bool) -> bool {
+        let Some(protocol) = transport_protocol(tuples.protocol) else {
+            return false;
+        };
+        let wanted = self.get(socket(tuples.destination, protocol));
+
+        if tuples.destination == tuples.reply_source {
+            let is_open = protocol == Protocol::Udp && wanted.is_some();
+            return is_open && is_local(tuples.destination.ip());
+        }
+
+        // An established TCP connection may finish.
+        let Some(slot) = Slot::of(tuples.reply_source.ip()) else {
+            return false;
+        };
+        let actual = (slot, tuples.reply_source.port());
+        (protocol == Protocol::Udp || !tuples.is_answered)
+            && wanted.is_none_or(|wanted| (wanted.slot, wanted.target) != actual)
+    }
+}
+
+/// Combines an address from a conntrack entry with its protocol.
+pub(super) fn socket(address: SocketAddr, protocol: Protocol) -> Socket {
+    Socket {
+        address: address.ip(),
+        protocol,
+        port: address.port(),
+    }
+}

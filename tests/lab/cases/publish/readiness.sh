@@ -1,0 +1,25 @@
+#!/usr/bin/env bash
+# Long: waits for a stop signal to expire.
+# The status tells why a port has no ready container, and one that survives SIGTERM returns.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/publish.sh"
+
+mesh_up 1
+network 1 web --subnet 10.40.0.0/16
+
+# The first process of a container ignores the signals that it does not handle.
+d 1 run -d --name stubborn --network web --label "$PUBLISH=80" lab sleep 3000 >/dev/null
+serve stubborn 80 inside 1 stubborn
+wait_for 10 lists_port 1 '80/tcp stubborn 1/1 host1'
+d 1 kill -s TERM stubborn >/dev/null
+
+run 1 sick web --label "$PUBLISH=81" --health-cmd false --health-interval 1s --health-retries 1
+wait_for 15 has_warning 1 'port 81/tcp of container sick has no ready container'
+d 1 rm -f sick >/dev/null
+
+has_survived() { lab log 1 | matches 'survived its stop signal'; }
+wait_for 40 has_survived
+assert_response 'stubborn *' router "tcp $UNDERLAY.1 80 wait=2"
+
+clean_host 1
+wait_for 15 has_no_gateway 1
