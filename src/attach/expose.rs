@@ -7,7 +7,8 @@ use ipnet::{IpNet, Ipv4Net};
 
 use crate::firewall::tables::{self, EXPOSED as TABLE, Rules};
 use crate::linux::nftables::{
-    Batch, ChainKind, Family, Field, Hook, NftError, PRIORITY_SOURCE_NAT, Rule, Verdict,
+    Batch, ChainKind, Family, Field, Hook, NAT_PRIORITY_STEP, NftError, PRIORITY_SOURCE_NAT, Rule,
+    Verdict,
 };
 
 const CHAIN: &str = "postrouting";
@@ -39,7 +40,7 @@ fn fill(batch: &mut Batch, subnets: &[Ipv4Net]) {
         CHAIN,
         ChainKind::Nat,
         Hook::Postrouting,
-        PRIORITY_SOURCE_NAT,
+        PRIORITY_SOURCE_NAT + NAT_PRIORITY_STEP,
     );
 
     let multicast = Rule::new().in_subnet(destination, MULTICAST.into());

@@ -19,8 +19,8 @@ use super::balancer::{BackendSet, VipTable};
 use crate::linux::conntrack;
 use crate::linux::nftables::table::Table;
 use crate::linux::nftables::{
-    Batch, ChainKind, Checkpoint, Data, Element, Family, Field, Hook, KeyType, NftError,
-    PRIORITY_DESTINATION_NAT, Rule, Verdict,
+    Batch, ChainKind, Checkpoint, Data, Element, Family, Field, Hook, KeyType, NAT_PRIORITY_STEP,
+    NftError, PRIORITY_DESTINATION_NAT, Rule, Verdict,
 };
 
 const TABLE: &str = "weave";
@@ -303,7 +303,8 @@ fn create_table(batch: &mut Batch) {
     batch.add_rule(TRACKING, &Rule::new().dnat(Ipv4Addr::LOCALHOST));
 
     for (chain, hook) in [(OUTPUT, Hook::Output), (PREROUTING, Hook::Prerouting)] {
-        batch.add_base_chain(chain, ChainKind::Nat, hook, PRIORITY_DESTINATION_NAT);
+        let priority = PRIORITY_DESTINATION_NAT + NAT_PRIORITY_STEP;
+        batch.add_base_chain(chain, ChainKind::Nat, hook, priority);
     }
 
     // NAT chains only see packets without a conntrack entry, so a TCP packet without SYN belongs to
