@@ -24,6 +24,9 @@ pub struct Forwarding {
     /// Flood list for broadcast, multicast and unknown unicast frames. Contains every next hop that
     /// appears in `unicast` or `learned`.
     pub flood: Arc<BTreeSet<Via>>,
+    /// Whether a peer may send VXLAN over IPv6. Each host compares only its own containers' MTU
+    /// with the path, so a peer can do that although it is reached through the tunnel.
+    pub receives_ipv6_vxlan: bool,
     /// Container MTU of remote peers, in bytes.
     ///
     /// Lists only tunnel peers whose MTU is smaller than that of local containers. Like a router,

@@ -89,11 +89,16 @@ pub(super) fn ports_used(forwarding: &Forwarding) -> BTreeSet<RemotePort> {
         .range(Via::Vxlan(Ipv6Addr::UNSPECIFIED.into())..)
         .next();
 
-    [flood.first(), after_ipv4, flood.last()]
+    let mut ports: BTreeSet<_> = [flood.first(), after_ipv4, flood.last()]
         .into_iter()
         .flatten()
         .map(|via| RemotePort::towards(*via).0)
-        .collect()
+        .collect();
+
+    if forwarding.receives_ipv6_vxlan {
+        ports.insert(RemotePort::Vxlan(Family::Ipv6));
+    }
+    ports
 }
 
 /// Returns all FDB entries that implement `forwarding`.

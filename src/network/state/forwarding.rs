@@ -56,6 +56,8 @@ struct Table {
 struct NextHop {
     via: Via,
     reachable: bool,
+    /// Whether the peer may send VXLAN over IPv6, whatever `via` is.
+    sends_ipv6_vxlan: bool,
     /// The MTU of the peer's containers, if the tunnel has to enforce it.
     limit: Option<u16>,
 }
@@ -197,6 +199,7 @@ impl Table {
             .collect();
         self.forwarding.flood = Arc::new(flood);
         self.forwarding.limits = Arc::new(limits);
+        self.forwarding.receives_ipv6_vxlan = next_hops.values().any(|hop| hop.sends_ipv6_vxlan);
         self.next_hops = next_hops;
         true
     }
@@ -302,12 +305,14 @@ impl Inputs<'_> {
             };
 
             // The transport is selected per peer, but a single segment can rule VXLAN out.
-            let needs_tunnel = is_encrypted
-                || theirs.encrypted
-                || container_mtu::exceeds_vxlan(local, peer, segment, largest_packet);
-            let via = if needs_tunnel {
+            let selected = if is_encrypted || theirs.encrypted {
+                Some(Via::Tunnel(id))
+            } else {
+                peer.via(id, &local.config.encryption)
+            };
+            let via = if container_mtu::exceeds_vxlan(local, peer, segment, largest_packet) {
                 Via::Tunnel(id)
-            } else if let Some(via) = peer.via(id, &local.config.encryption) {
+            } else if let Some(via) = selected {
                 via
             } else {
                 continue;
@@ -319,6 +324,7 @@ impl Inputs<'_> {
             let hop = NextHop {
                 via,
                 reachable: peer.reachable,
+                sends_ipv6_vxlan: matches!(selected, Some(Via::Vxlan(IpAddr::V6(_)))),
                 limit: is_limited.then_some(theirs.mtu),
             };
             next_hops.insert(id, hop);

@@ -551,6 +551,28 @@ fn tunnel_fallback_for_a_large_mtu_is_per_segment() {
 }
 
 #[test]
+fn vxlan_over_ipv6_is_received_from_a_peer_that_is_reached_through_the_tunnel() {
+    let (mut one, mut two) = (Host::new(1), Host::new(2));
+    for (host, address) in [(&mut one, "10.5.0.2/16"), (&mut two, "10.5.0.3/16")] {
+        host.network("n1", "10.5.0.0/16");
+        host.endpoint("n1", "e1", address).unwrap();
+    }
+    one.join("n1", "e1", "/ns/a");
+    exchange(&mut one, &mut two);
+    assert!(!one.forwarding().receives_ipv6_vxlan);
+
+    // The longer header leaves no room for the packets of the running container.
+    let moved = MeshEvent::Reachable {
+        peer: two.id,
+        address: Some("2001:db8::2".parse().unwrap()),
+    };
+    one.state.handle_mesh_event(moved);
+    let forwarding = one.forwarding();
+    assert_eq!(*forwarding.flood, BTreeSet::from([Via::Tunnel(two.id)]));
+    assert!(forwarding.receives_ipv6_vxlan);
+}
+
+#[test]
 fn existing_containers_keep_their_mtu_when_the_underlay_shrinks() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     for (host, network, endpoint, address) in [
