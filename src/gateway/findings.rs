@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use super::addresses::Link;
 use super::label::Port;
+use super::probe::Path;
 use super::version::Version;
 use crate::common::warnings::{Warning, Warnings};
 
@@ -19,8 +21,8 @@ pub(super) struct Findings {
     /// The ports whose clients another program's rule has recently taken, with one of the
     /// addresses.
     pub diverted: BTreeMap<Port, IpAddr>,
-    /// The versions of IP in which the host's firewall cuts the gateways off.
-    pub blocked: BTreeSet<Version>,
+    /// The paths on which the host's firewall cuts the gateways off.
+    pub blocked: BTreeSet<Path>,
 }
 
 /// The latest findings.
@@ -59,6 +61,12 @@ impl Monitor {
         ports.copied().collect()
     }
 
+    /// Returns whether the host's firewall keeps outside clients from the ports in a version of IP.
+    pub(super) fn is_blocked(&self, version: Version) -> bool {
+        let latest = self.latest.as_ref();
+        latest.is_some_and(|findings| findings.blocked.contains(&(Link::Hairpin, version)))
+    }
+
     /// Sets or clears the warnings. `limit` is the number of connections that one port may have.
     pub(super) fn report(&self, warnings: &Warnings, limit: u32) {
         let Some(findings) = &self.latest else {
@@ -70,7 +78,7 @@ impl Monitor {
             .keys()
             .map(|port| format!("port {port} has reached its limit of about {limit} connections"));
         let remedy = "ban the clients in DOCKER-USER, or raise the sysctl \
-                      net.netfilter.nf_conntrack_max, of which a port gets a quarter";
+                      net.netfilter.nf_conntrack_max, of which a port gets an eighth";
         warnings.note("port limits", combine(full, remedy));
 
         let diverted = findings.diverted.iter().map(|(port, address)| {
@@ -83,7 +91,8 @@ impl Monitor {
                       Docker, or find the rule with `iptables -t nat -S` and `nft list ruleset`";
         warnings.note("diverted ports", combine(diverted, remedy));
 
-        let blocked = findings.blocked.iter().map(|version| {
+        let versions: BTreeSet<_> = findings.blocked.iter().map(|path| path.1).collect();
+        let blocked = versions.iter().map(|version| {
             format!(
                 "this host does not forward packets for {}, which cuts off published ports or \
                  containers with a gateway",

@@ -218,7 +218,7 @@ impl Kernel {
     }
 
     /// Evaluates the previous probes, given the host's `counts` of them, and sends the next.
-    fn probe(&mut self, layouts: &[Layout], counts: Vec<(Vec<u8>, u64)>) -> BTreeSet<Version> {
+    fn probe(&mut self, layouts: &[Layout], counts: Vec<(Vec<u8>, u64)>) -> BTreeSet<probe::Path> {
         let needed = probe::needed(layouts);
         let counts = counts.into_iter();
         let counts = counts.filter_map(|(key, count)| Some((nftables::address(&key)?, count)));

@@ -668,7 +668,7 @@ fn rules_of_others_that_cut_off_or_take_a_port_are_found() {
     deliver(&client, b"diverted", frontend, &process);
 
     host.wait_for_findings(|findings| {
-        findings.blocked == [Version::V4].into()
+        findings.blocked == Link::ALL.map(|link| (link, Version::V4)).into()
             && findings.diverted == [("443/udp".parse().unwrap(), frontend.ip())].into()
     });
 }

@@ -7,8 +7,9 @@ use crate::linux::sysctl;
 /// The counter set of the packets that a limit has dropped, by destination socket.
 pub(super) const OVER_LIMIT: &str = "over-limit";
 
-/// A port gets this fraction of a table, in each version of IP.
-const TABLE_SHARES: u32 = 4;
+/// Each count of a port's connections may reach this fraction of a table. In a gateway's table, a
+/// port has up to six: from outside, from this host and from other hosts, in both versions of IP.
+const TABLE_SHARES: u32 = 8;
 
 /// The default of `nf_conntrack_max` on machines with more than 4 GB (Linux,
 /// `nf_conntrack_init_start`).

@@ -80,10 +80,10 @@ impl Probes {
         has_started_over
     }
 
-    /// Returns the versions of IP in which the probes on any path are lost.
-    pub(super) fn blocked(&self) -> BTreeSet<Version> {
+    /// Returns the paths on which the probes are lost.
+    pub(super) fn blocked(&self) -> BTreeSet<Path> {
         let lost = self.0.iter().filter(|(_, h)| h.unanswered >= MAX_LOST);
-        lost.map(|((_, version), _)| *version).collect()
+        lost.map(|(path, _)| *path).collect()
     }
 
     /// Sends a probe from the gateway in `namespace`. This blocks.

@@ -72,6 +72,7 @@ impl Config {
 
         let mut wanted = Wanted {
             container: publication.container().to_owned(),
+            is_local: publication.is_local(),
             ..Wanted::default()
         };
         for address in candidates.into_iter().filter(|a| is_routable(*a)) {

@@ -20,11 +20,13 @@ use crate::policy::Protocol;
 pub(super) struct Wanted {
     /// The name of a container that asks for it.
     pub container: String,
+    /// Whether a container of this host asks for it.
+    pub is_local: bool,
     /// The versions of IP in which it is meant for all addresses.
     pub everywhere: BTreeSet<Version>,
     /// The known addresses for which it is meant.
     pub addresses: BTreeSet<IpAddr>,
-    /// Further addresses at which no process may have it.
+    /// Further addresses at which no process or local container may have it.
     pub must_be_free: BTreeSet<IpAddr>,
 }
 
@@ -59,16 +61,48 @@ impl<T> Reservations<T> {
         self.0.retain(|port, _| wanted.contains_key(port));
 
         let (mut reserved, mut problems) = (Reserved::new(), Vec::new());
-        for (port, wanted) in wanted {
-            match self.reserve_port(*port, wanted, &bind) {
+        for (port, one) in wanted {
+            let before = self.0.remove(port).unwrap_or_default();
+            let result = self
+                .check_free(*port, wanted, &bind)
+                .and_then(|()| self.reserve_port(*port, one, before, &bind));
+            match result {
                 Ok(addresses) => drop(reserved.insert(*port, addresses)),
                 Err(error) => problems.push(format!(
                     "cannot publish port {port} of container {} at {error}",
-                    wanted.container
+                    one.container
                 )),
             }
         }
         (reserved, problems)
+    }
+
+    /// Fails if a process or a local container has one of a port's numbers where it must be free.
+    /// This is repeated while the port is open, because the other can come later.
+    fn check_free(
+        &self,
+        port: Port,
+        wanted: &BTreeMap<Port, Wanted>,
+        bind: impl Fn(Socket) -> io::Result<T>,
+    ) -> Result<(), BindError> {
+        for &address in &wanted[&port].must_be_free {
+            // These entries are for other hosts' containers too.
+            let covering = [address, Version::of(address).unspecified()];
+            let mut shared = BTreeSet::new();
+            for (other, bound) in &self.0 {
+                if !wanted[other].is_local
+                    && other.shares_number(&port)
+                    && covering.iter().any(|own| bound.contains_key(own))
+                {
+                    shared.extend(other.numbers());
+                }
+            }
+
+            for socket in sockets(port, address).filter(|s| !shared.contains(&s.port)) {
+                bind(socket).map_err(|source| BindError { address, source })?;
+            }
+        }
+        Ok(())
     }
 
     /// Binds a port at all wanted addresses or at none, so that a name of the host never leads to
@@ -77,26 +111,13 @@ impl<T> Reservations<T> {
         &mut self,
         port: Port,
         wanted: &Wanted,
+        mut before: BTreeMap<IpAddr, Vec<T>>,
         bind: impl Fn(Socket) -> io::Result<T>,
     ) -> Result<BTreeSet<IpAddr>, BindError> {
         let bind_all = |address| {
-            let first = Socket {
-                address,
-                protocol: port.protocol,
-                port: port.first,
-            };
-            let sockets: io::Result<Vec<T>> = first.range(port).map(&bind).collect();
-            sockets.map_err(|source| BindError { address, source })
+            let all: io::Result<Vec<T>> = sockets(port, address).map(&bind).collect();
+            all.map_err(|source| BindError { address, source })
         };
-
-        let mut before = self.0.remove(&port).unwrap_or_default();
-        if before.is_empty() {
-            for address in &wanted.must_be_free {
-                if !self.has(port, *address) {
-                    bind_all(*address)?;
-                }
-            }
-        }
 
         let mut bound = BTreeMap::new();
         let mut take = |address| {
@@ -135,13 +156,16 @@ impl<T> Reservations<T> {
         self.0.insert(port, bound);
         Ok(addresses)
     }
+}
 
-    /// Returns whether this daemon has bound any of a port's numbers at an address.
-    fn has(&self, port: Port, address: IpAddr) -> bool {
-        let covering = [address, Version::of(address).unspecified()];
-        let mut others = self.0.iter().filter(|(own, _)| own.shares_number(&port));
-        others.any(|(_, bound)| covering.iter().any(|own| bound.contains_key(own)))
-    }
+/// Returns a socket for each of a port's numbers.
+fn sockets(port: Port, address: IpAddr) -> impl Iterator<Item = Socket> {
+    let first = Socket {
+        address,
+        protocol: port.protocol,
+        port: port.first,
+    };
+    first.range(port)
 }
 
 /// Binds a socket that no other can share.
@@ -183,6 +207,7 @@ mod tests {
     fn everywhere() -> Wanted {
         Wanted {
             container: "web".to_owned(),
+            is_local: true,
             everywhere: [Version::V4, Version::V6].into(),
             addresses: addresses(&["127.0.0.1", "192.0.2.1", "2001:db8::1"]),
             must_be_free: BTreeSet::new(),
@@ -231,6 +256,37 @@ mod tests {
         ] {
             assert_eq!(reserve(everywhere(), taken), Some(addresses(expected)));
         }
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    fn a_remote_container_leaves_the_other_version_of_a_local_port_alone() {
+        in_namespace(|| {
+            let only = |version, free: &[&str], is_local| Wanted {
+                is_local,
+                everywhere: [version].into(),
+                must_be_free: addresses(free),
+                ..Wanted::default()
+            };
+            let ipv6: Port = "[::/0]:80-81/udp".parse().unwrap();
+            let mut reservations = Reservations::new();
+            let mut is_open = |is_ipv4_local| {
+                let ipv4 = "0.0.0.0/0:80/udp".parse().unwrap();
+                let wanted = BTreeMap::from([
+                    (ipv4, only(Version::V4, &[], is_ipv4_local)),
+                    (ipv6, only(Version::V6, &["192.0.2.1"], false)),
+                ]);
+                reservations.reserve(&wanted, bind);
+                reservations.reserve(&wanted, bind).0.contains_key(&ipv6)
+            };
+
+            assert!(is_open(false));
+            assert!(!is_open(true));
+            assert!(is_open(false));
+
+            let _process = UdpSocket::bind("0.0.0.0:81").unwrap();
+            assert!(!is_open(false));
+        });
     }
 
     #[test]

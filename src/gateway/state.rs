@@ -468,6 +468,7 @@ impl State {
                 let mut addresses = frontend.addresses.iter().copied();
                 if addresses.any(|address| address.is_unspecified() || is_local(address))
                     && !diverted.contains(&frontend.port)
+                    && !self.monitor.is_blocked(frontend.version)
                     && let Some(key) = self.stored.frontends.get(&frontend.slot)
                 {
                     record.open.insert((frontend.port, key.service.clone()));
