@@ -9,14 +9,19 @@ document=$REPO/examples/README.md
 is_enforced() {
   [[ $(for number in 1 2; do value $number '{{range .policy.protected}}{{.mode}} {{end}}'; done | xargs) == 'enforce enforce enforce' ]]
 }
-runs_web() { [[ -n $(task_container "$1" shop_web) ]]; } # N
-web_host() { if runs_web 1; then echo 1; else runs_web 2 && echo 2; fi; }
+runs_task() { [[ -n $(task_container "$1" "$2") ]]; } # N SERVICE
+web_host() { if runs_task 1 shop_web; then echo 1; else runs_task 2 shop_web && echo 2; fi; }
 
 cp -rT "$REPO/examples" "$WORK/examples"
 swarm_up 2
 for number in 1 2; do readme_prepare $number; done
 readme_follow 'Audit in a swarm'
 wait_for 60 has_suggestion 1
+
+# A node deletes the network with its last task. Swarm then retries a start that was under way, and
+# Engine 28 can leave that container running without a sandbox.
+d 1 service create -d --no-resolve-image --name anchor --network shop --mode global lab >/dev/null
+for number in 1 2; do wait_for 60 runs_task $number anchor; done
 readme_follow 'Enforce in a swarm'
 wait_for 60 is_enforced
 wait_for 30 web_host
