@@ -31,10 +31,10 @@ wait_for 10 reaches 1 c1 "$(address 2 c2 web)"
 assert_nothing_lost 1 "$ping" 'while the engines joined the swarm'
 assert_eq "$(report 1 | jq -c '[.warnings[].message | select(contains("swarm"))]')" '[]' warnings
 
-# A node that leaves creates local networks again. It is then outside the swarm's mesh, but its
-# containers stay connected for a while.
+# A node that leaves creates local networks again. It is then outside the swarm's mesh, so its
+# containers lose those of the swarm.
 d 2 rm -f c2 >/dev/null
 d 2 swarm leave >/dev/null
 wait_for 40 has_scope 2 local
 wait_for 20 makes_network 2 local later --subnet 10.42.0.0/16
-reaches 1 own1 "$(address 2 own2 own)"
+wait_for 20 reaches_not 1 own1 "$(address 2 own2 own)"
