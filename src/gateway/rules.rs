@@ -118,7 +118,8 @@ fn choose_backends(batch: &mut Batch, layout: &Layout, version: Version) {
     batch.add_dynamic_set(REFUSED, socket, REFUSED_TIMEOUT, Some(MAX_REFUSED));
 
     for frontend in layout.open_frontends().filter(|f| f.version == version) {
-        let (choices, is_range) = (&frontend.choices, frontend.port.is_range());
+        let choices = &frontend.choices;
+        let is_range = frontend.port.is_range();
         let chain = format!("backends-{}", frontend.slot.0);
         batch.add_chain(&chain);
         if !choices.others.is_empty() {

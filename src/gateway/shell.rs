@@ -429,7 +429,11 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
     /// Reads what the rules have recorded, unless that has just been done.
     async fn inspect(&mut self, layouts: &[Layout]) {
         let now = Instant::now();
-        let findings = match self.kernel.take_if(|_| now >= self.next_inspection) {
+        if self.kernel.is_some() && now < self.next_inspection {
+            return;
+        }
+
+        let findings = match self.kernel.take() {
             Some(mut kernel) => {
                 // Without Docker's network, the probes would only repeat the warning about that.
                 let needed = *self.shared.needed_uplink.borrow();
@@ -441,8 +445,7 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
                 self.next_inspection = Instant::now() + INSPECTION_INTERVAL;
                 findings
             }
-            None if self.kernel.is_none() => Ok(Findings::default()),
-            None => return,
+            None => Ok(Findings::default()),
         };
 
         match findings {

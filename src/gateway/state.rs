@@ -347,7 +347,8 @@ impl State {
 
     /// Gives a slot to each frontend that has addresses, and returns their networks.
     fn allocate_frontends(&mut self, reserved: &Reserved) -> BTreeSet<SegmentId> {
-        let (mut claimed, mut open) = (Vec::new(), Vec::new());
+        let mut claimed = Vec::new();
+        let mut open = Vec::new();
         for publication in self.publications().iter().filter(|p| p.is_candidate()) {
             for is_loopback in [false, true] {
                 let key = FrontendKey::new(publication, is_loopback);
@@ -464,22 +465,26 @@ impl State {
                 ..GatewayRecord::default()
             };
 
-            for frontend in layout.open_frontends().filter(|_| outcome.is_working) {
-                let mut addresses = frontend.addresses.iter().copied();
-                if addresses.any(|address| address.is_unspecified() || is_local(address))
-                    && !diverted.contains(&frontend.port)
-                    && !self.monitor.is_blocked(frontend.version)
-                    && let Some(key) = self.stored.frontends.get(&frontend.slot)
-                {
-                    record.open.insert((frontend.port, key.service.clone()));
-                }
+            if outcome.is_working {
+                for frontend in layout.open_frontends() {
+                    let mut addresses = frontend.addresses.iter().copied();
+                    if addresses.any(|address| address.is_unspecified() || is_local(address))
+                        && !diverted.contains(&frontend.port)
+                        && !self.monitor.is_blocked(frontend.version)
+                        && let Some(key) = self.stored.frontends.get(&frontend.slot)
+                    {
+                        record.open.insert((frontend.port, key.service.clone()));
+                    }
 
-                let is_everywhere = frontend.addresses.contains(&frontend.version.unspecified());
-                record.addresses.extend(external.iter().filter(|address| {
-                    frontend.addresses.contains(address)
-                        || (is_everywhere && frontend.version.has(**address))
-                }));
+                    let is_everywhere =
+                        frontend.addresses.contains(&frontend.version.unspecified());
+                    record.addresses.extend(external.iter().filter(|address| {
+                        frontend.addresses.contains(address)
+                            || (is_everywhere && frontend.version.has(**address))
+                    }));
+                }
             }
+
             for routed in self.publishers().filter(|r| r.segment == layout.segment) {
                 record.backends.push(routed.backend.clone());
             }
@@ -593,10 +598,11 @@ impl State {
 
         let mut by_setting = BTreeMap::<_, Vec<_>>::new();
         for &peer in self.reachable.iter().chain([&self.config.me]) {
-            let mut accepted = self.accepted.get(&peer).map_or(&[][..], Vec::as_slice);
-            if peer == self.config.me {
-                accepted = &self.config.accepted;
-            }
+            let accepted: &[PortRange] = if peer == self.config.me {
+                &self.config.accepted
+            } else {
+                self.accepted.get(&peer).map_or(&[], Vec::as_slice)
+            };
 
             let mut backends = publication.backends.iter();
             if !publication.port.range().is_within(accepted)

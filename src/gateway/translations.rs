@@ -28,7 +28,8 @@ impl Translations {
     pub(super) fn of(layouts: &[Layout]) -> Self {
         let mut all = BTreeMap::new();
         for frontend in layouts.iter().flat_map(|layout| &layout.frontends) {
-            let (port, slot) = (frontend.port, frontend.slot);
+            let port = frontend.port;
+            let slot = frontend.slot;
             for &address in &frontend.addresses {
                 for (number, target) in port.numbers().zip(port.numbers_from(frontend.target)) {
                     let socket = Socket {
@@ -45,13 +46,17 @@ impl Translations {
 
     /// Returns the translation of a socket, provided that its address is one of this host's.
     pub(super) fn get(&self, socket: Socket) -> Option<&Translation> {
+        // The wildcard does not cover loopback addresses.
+        let exact = self.0.get(&socket);
+        if exact.is_some() || socket.address.is_loopback() {
+            return exact;
+        }
+
         let anywhere = Socket {
             address: Version::of(socket.address).unspecified(),
             ..socket
         };
-        let wildcard = self.0.get(&anywhere);
-        let wildcard = wildcard.filter(|_| !socket.address.is_loopback());
-        self.0.get(&socket).or(wildcard)
+        self.0.get(&anywhere)
     }
 
     /// Returns whether any connection from `before` can be [stale](Self::is_stale) now.
