@@ -21,6 +21,8 @@ pub(super) struct Findings {
     /// The ports whose clients another program's rule has recently taken, with one of the
     /// addresses.
     pub diverted: BTreeMap<Port, IpAddr>,
+    /// The same for the ports to which such a rule has sent clients.
+    pub redirected: BTreeMap<Port, IpAddr>,
     /// The paths on which the host's firewall cuts the gateways off.
     pub blocked: BTreeSet<Path>,
 }
@@ -90,6 +92,15 @@ impl Monitor {
         let remedy = "remove the port from the swarm service or container that publishes it with \
                       Docker, or find the rule with `iptables -t nat -S` and `nft list ruleset`";
         warnings.note("diverted ports", combine(diverted, remedy));
+
+        let redirected = findings.redirected.iter().map(|(port, address)| {
+            format!(
+                "clients that a NAT rule redirects to port {port} at {address} do not reach the \
+                 label's containers, because a connection is only translated once"
+            )
+        });
+        let remedy = "delete the rule, and add its port to the label works.weave.publish";
+        warnings.note("redirected ports", combine(redirected, remedy));
 
         let versions: BTreeSet<_> = findings.blocked.iter().map(|path| path.1).collect();
         let blocked = versions.iter().map(|version| {

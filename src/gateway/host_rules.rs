@@ -28,7 +28,11 @@ pub(super) const PROBES: &str = "probes";
 /// The sockets whose clients another program has recently translated to somewhere else.
 pub(super) const DIVERTED: &str = "diverted";
 
-/// How long a socket stays in [`DIVERTED`].
+/// The sockets to which another program has recently translated clients. A connection is only
+/// translated once, so these do not reach a gateway.
+pub(super) const REDIRECTED: &str = "redirected";
+
+/// How long a socket stays in [`DIVERTED`] and [`REDIRECTED`].
 pub(super) const DIVERTED_TIMEOUT: Duration = Duration::from_secs(60);
 
 const PORTS: &str = "ports";
@@ -244,25 +248,29 @@ fn choose_link(batch: &mut Batch, version: Version) {
     batch.add_rules("prerouting", rules);
 }
 
-/// Adds the chain [`DIVERTED`], which records where the clients of other translations were going.
+/// Adds the chains [`DIVERTED`] and [`REDIRECTED`], which record where the clients of other
+/// translations were going, and where they have ended up.
 fn notice_diversions(batch: &mut Batch, version: Version) {
-    let socket = [
+    let original = [
         version.original_destination(),
         Field::PROTOCOL,
         Field::ORIGINAL_DESTINATION_PORT,
     ];
-    batch.add_dynamic_set(DIVERTED, Field::key_type(&socket), DIVERTED_TIMEOUT, None);
 
-    // Without the protocol, `nft` could not load a saved ruleset.
-    batch.add_chain(DIVERTED);
-    for protocol in [Protocol::Tcp, Protocol::Udp] {
-        let published = Rule::new()
-            .protocol(protocol as u8)
-            .in_set(&socket[1..], PORTS);
-        batch.add_rule(
-            DIVERTED,
-            &published.update(&socket, DIVERTED, DIVERTED_TIMEOUT),
-        );
+    for (name, socket) in [
+        (DIVERTED, original),
+        (REDIRECTED, version.destination_socket()),
+    ] {
+        batch.add_dynamic_set(name, Field::key_type(&socket), DIVERTED_TIMEOUT, None);
+        batch.add_chain(name);
+
+        // Without the protocol, `nft` could not load a saved ruleset.
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            let published = Rule::new()
+                .protocol(protocol as u8)
+                .in_set(&socket[1..], PORTS);
+            batch.add_rule(name, &published.update(&socket, name, DIVERTED_TIMEOUT));
+        }
     }
 }
 
@@ -270,14 +278,14 @@ fn notice_diversions(batch: &mut Batch, version: Version) {
 fn finish_requests(batch: &mut Batch, version: Version, limit: u32) {
     let destination = version.destination();
     let range = version.gateway_range();
-    let diverted = Rule::new()
+    let by_others = Rule::new()
         .has_status(ConntrackStatus::DestinationNat)
-        .not_in_subnet(&destination, range)
-        .jump(DIVERTED);
+        .not_in_subnet(&destination, range);
+    let diverted = by_others.clone().jump(DIVERTED);
 
     let priority = PRIORITY_SOURCE_NAT - NAT_PRIORITY_STEP;
     batch.add_base_chain("input", ChainKind::Nat, Hook::Input, priority);
-    batch.add_rule("input", &diverted);
+    batch.add_rules("input", [diverted.clone(), by_others.jump(REDIRECTED)]);
 
     limit::add_refusals(batch, &version.destination_socket());
     let over_limit = limit::enforce(batch, "connections", &[destination], limit);

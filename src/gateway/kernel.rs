@@ -8,7 +8,7 @@ use tracing::{debug, warn};
 
 use super::addresses::{Link, Slot};
 use super::findings::Findings;
-use super::host_rules::{self, Conditions, DIVERTED, PROBES};
+use super::host_rules::{self, Conditions, DIVERTED, PROBES, REDIRECTED};
 use super::layout::{Layout, Socket};
 use super::limit::OVER_LIMIT;
 use super::namespace::{NAME_PREFIX, Namespace, Surroundings};
@@ -187,7 +187,7 @@ impl Kernel {
         };
 
         let mut findings = Findings::default();
-        for (socket, count) in sockets(on_host(OVER_LIMIT)) {
+        for (socket, count) in sockets(on_host(OVER_LIMIT)?) {
             if let Some(frontend) = layouts.iter().find_map(|l| l.frontend(socket.address)) {
                 *findings.over_limit.entry(frontend.port).or_default() += count;
             }
@@ -197,23 +197,28 @@ impl Kernel {
                 continue;
             };
             let connection = Connection::open_in(&gateway.namespace)?;
-            for (socket, count) in sockets(counts(&connection, rules::TABLE, OVER_LIMIT)) {
+            for (socket, count) in sockets(counts(&connection, rules::TABLE, OVER_LIMIT)?) {
                 if let Some(arrival) = layout.arrivals.get(&socket) {
                     *findings.over_limit.entry(arrival.port).or_default() += count;
                 }
             }
         }
 
-        for (socket, _) in sockets(on_host(DIVERTED)) {
-            if let Some(wanted) = self.tracked.as_ref().and_then(|open| open.get(socket))
-                && interfaces::is_local(socket.address)
-            {
-                findings.diverted.insert(wanted.port, socket.address);
+        for (set, ports) in [
+            (DIVERTED, &mut findings.diverted),
+            (REDIRECTED, &mut findings.redirected),
+        ] {
+            for (socket, _) in sockets(on_host(set)?) {
+                if let Some(wanted) = self.tracked.as_ref().and_then(|open| open.get(socket))
+                    && interfaces::is_local(socket.address)
+                {
+                    ports.insert(wanted.port, socket.address);
+                }
             }
         }
 
         let probed = if may_probe { layouts } else { &[] };
-        findings.blocked = self.probe(probed, on_host(PROBES));
+        findings.blocked = self.probe(probed, on_host(PROBES)?);
         Ok(findings)
     }
 
@@ -277,12 +282,18 @@ impl Kernel {
 
 /// Returns the keys of a set in both versions of IP with their numbers of packets. A table has a
 /// set only where it needs one.
-fn counts(connection: &Connection, table: &str, set: &str) -> Vec<(Vec<u8>, u64)> {
+fn counts(
+    connection: &Connection,
+    table: &str,
+    set: &str,
+) -> Result<Vec<(Vec<u8>, u64)>, NftError> {
     let mut counts = Vec::new();
     for version in [Version::V4, Version::V6] {
-        let elements = connection.counters(version.family(), table, set);
-        let elements = elements.unwrap_or_default().into_iter();
+        let elements = match connection.counters(version.family(), table, set) {
+            Err(error) if error.is_missing() => continue,
+            elements => elements?.into_iter(),
+        };
         counts.extend(elements.map(|(key, counter)| (key, counter.packets)));
     }
-    counts
+    Ok(counts)
 }

@@ -675,6 +675,27 @@ fn rules_of_others_that_cut_off_or_take_a_port_are_found() {
 
 #[test]
 #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_redirect_to_a_published_port_is_found() {
+    let lab = Lab::new();
+    let host = &lab.hosts[1];
+    let rules = "table ip test {
+        chain prerouting { type nat hook prerouting priority -100; udp dport 7000 redirect to 443; }
+    }";
+    run(&host.namespace, &format!("nft '{rules}'"));
+
+    let reservation = udp_socket(&host.namespace, ANY, 443);
+    let client = udp_socket(&lab.client, ANY, 0);
+    let address = host.frontend(Version::V4).ip();
+    deliver(&client, b"redirected", (address, 7000).into(), &reservation);
+
+    host.wait_for_findings(|findings| {
+        findings.diverted.is_empty()
+            && findings.redirected == [("443/udp".parse().unwrap(), address)].into()
+    });
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
 fn a_gateway_costs_a_reply_no_hop() {
     let lab = Lab::new();
     let client = udp_socket(&lab.container, ANY, 0);
@@ -692,7 +713,7 @@ fn a_gateway_costs_a_reply_no_hop() {
 
 #[test]
 #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
-fn lost_routes_are_restored() {
+fn lost_routes_and_forwarding_are_restored() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
     let (layouts, gateway) = ([host.layout()], host.gateway());
@@ -702,6 +723,10 @@ fn lost_routes_are_restored() {
         run(
             &gateway,
             "ip route flush dev segment; ip neighbour flush dev segment nud all",
+        );
+        run(
+            &gateway,
+            "sysctl -qw net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0",
         );
         apply(kernel, &layouts, conditions);
     });

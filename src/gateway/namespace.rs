@@ -31,8 +31,8 @@ use crate::policy::Protocol;
 /// The start of the namespaces' names, which end with the number of their [`Slot`].
 pub(super) const NAME_PREFIX: &str = "weave-gw";
 
-/// The parameters to enable.
-const ENABLED: [&str; 2] = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"];
+/// The parameters that make the namespace a router.
+const FORWARDING: [&str; 2] = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"];
 
 /// With this parameter, a stray TCP segment would be tracked as a connection for five days.
 const LOOSE_TRACKING: &str = "net/netfilter/nf_conntrack_tcp_loose";
@@ -86,7 +86,6 @@ impl Namespace {
                 disabled.push(format!("net/{family}/conf/{devices}/{parameter}"));
             }
         }
-        sysctl::set(&namespace, &ENABLED.map(str::to_owned), "1")?;
         sysctl::set(&namespace, &disabled, "0")?;
 
         Ok(Self {
@@ -123,6 +122,7 @@ impl Namespace {
     ) -> Result<(), GatewayError> {
         debug_assert_eq!(layout.slot, self.slot);
         self.namespace.keep(&around.run_dir, &name(self.slot))?;
+        sysctl::set(&self.namespace, &FORWARDING.map(str::to_owned), "1")?;
 
         // Nothing is forwarded before the rules exist, because the routes come last.
         let interfaces = Interfaces {

@@ -60,6 +60,11 @@ pub enum NftError {
 }
 
 impl NftError {
+    /// Returns whether the request has named a table or a set that does not exist.
+    pub fn is_missing(&self) -> bool {
+        matches!(self, Self::Refused { source, .. } if source.raw_os_error() == Some(libc::ENOENT))
+    }
+
     /// Returns whether the error means that the kernel lacks a required feature.
     pub fn is_unsupported(&self) -> bool {
         let (Self::Socket(error) | Self::Refused { source: error, .. }) = self;

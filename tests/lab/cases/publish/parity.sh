@@ -108,9 +108,18 @@ all_serve outside "udp $UNDERLAY.1 PORT down=1300"
 echo '-- differences'
 assert_response '*refused' on 1 'tcp 127.0.0.1 8081'
 assert_response '*refused' on 1 'tcp ::1 8080'
-is_reported() { wait_for 15 has_warning 1 'does not forward packets for 169.254.64.0/18'; }
+is_reported() {
+  wait_for 15 has_warning 1 'does not forward packets for 169.254.64.0/18'
+  wait_for 10 lists_port 1 '8081/tcp remote 1/1 host2'
+}
 with_rule iptables filter 'DOCKER-USER -d 169.254.0.0/16 -j DROP' is_reported
 wait_for 10 has_no_warning 1 'does not forward'
+wait_for 10 lists_port 1 '8081/tcp remote 1/1 host1 host2'
+is_redirected() {
+  assert_response '*refused' outside "tcp $UNDERLAY.1 18080"
+  wait_for 10 has_warning 1 "redirects to port 8080/tcp at $UNDERLAY.1 do not reach"
+}
+with_rule iptables nat 'PREROUTING -p tcp --dport 18080 -j REDIRECT --to-ports 8080' is_redirected
 
 echo '-- another rule takes the port'
 is_diverted() {
