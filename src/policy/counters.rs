@@ -16,7 +16,7 @@ pub(super) const TOTALS: &str = "totals";
 pub(super) const FLOW_SET_SIZE: usize = 65_535;
 
 /// A set that counts flows by local port, peer MAC address, peer IP address, protocol and server
-/// port.
+/// port. Clients behind the network's gateway all have the unspecified address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FlowSet {
     /// Allowed flows to a local container.

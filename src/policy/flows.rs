@@ -3,11 +3,13 @@
 //! The kernel counts by address, and addresses are reused, so a counter is attributed to containers
 //! when it is first read.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use tracing::debug;
 
 use super::counters::{CounterSet, FLOW_SET_SIZE, Reason, Subject};
@@ -20,8 +22,7 @@ use super::workload::Identity;
 use crate::common::types::SegmentId;
 use crate::linux::nftables::Counter;
 
-/// Maximum number of flows. Denied flows are evicted first, so that a port scan cannot displace the
-/// others.
+/// Maximum number of denied flows, and of all others. Neither kind can displace the other.
 const MAX_FLOWS: usize = 4096;
 
 /// How long an idle flow is listed. Suggestions include it for as long as its server is running, so
@@ -60,6 +61,8 @@ pub(super) struct Sighting {
     pub server_port: Option<String>,
     /// What the server's policy last decided, or `None` if it has none.
     pub decision: Option<Verdict>,
+    /// For outside clients, the subnets from which the server's policy allowed the flow's port.
+    pub allowed_subnets: Vec<IpNet>,
 }
 
 /// The flows and violations that this host has seen.
@@ -71,9 +74,18 @@ pub(super) struct FlowLog {
     losses: Losses,
 }
 
-/// The segment, client, server and port of a flow, and whether it uses IPv6. Its verdict may change,
-/// and a rule for a subnet decides differently for each IP version.
-type FlowId = (SegmentId, Identity, Identity, Traffic, bool);
+/// Identifies a flow, whose verdict may change.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct FlowId {
+    segment: SegmentId,
+    client: Identity,
+    server: Identity,
+    port: Traffic,
+    /// A rule for a subnet decides differently for each IP version.
+    is_ipv6: bool,
+    /// Such a rule also admits only some of the outside clients.
+    outside_verdict: Option<Verdict>,
+}
 
 #[derive(Debug)]
 struct Record {
@@ -108,6 +120,19 @@ impl Sighting {
             self.decision = decision;
             self.key.verdict = decision.unwrap_or(Verdict::Allowed);
         }
+    }
+
+    /// Returns the clients that a suggested label must allow for this flow.
+    fn clients(&self) -> Vec<Identity> {
+        // A port that only admits some subnets must not be opened to everyone.
+        if self.key.verdict == Verdict::Allowed
+            && self.decision != Some(Verdict::Allowed)
+            && !self.allowed_subnets.is_empty()
+        {
+            let subnets = self.allowed_subnets.iter().copied();
+            return subnets.map(Identity::of_subnet).collect();
+        }
+        vec![self.key.client.clone()]
     }
 
     /// Records that the flow, or others like it, will be missing from suggestions.
@@ -169,7 +194,9 @@ impl FlowLog {
         }
 
         self.counters.insert(set, readings);
-        self.evict(now);
+        for is_denied in [false, true] {
+            self.evict(is_denied, now);
+        }
         expired
     }
 
@@ -244,13 +271,15 @@ impl FlowLog {
         for Record { sighting, .. } in self.flows.values() {
             let key = &sighting.key;
             // There is nothing to put a label on.
-            if key.server.name.parse::<IpAddr>().is_ok() {
+            if key.server.subnet().is_some() {
                 continue;
             }
 
-            let flow = (&key.client, key.port, key.verdict);
-            let observation = Observation::new(&key.server, Some(flow));
-            findings.observations.insert(observation);
+            for client in sighting.clients() {
+                let flow = (&client, key.port, key.verdict);
+                let observation = Observation::new(&key.server, Some(flow));
+                findings.observations.insert(observation);
+            }
             if sighting.decision.is_none() {
                 findings
                     .blind_spots
@@ -334,8 +363,14 @@ impl FlowLog {
 
     fn add_flow(&mut self, sighting: &Sighting, increase: Counter, now: Instant) {
         let key = sighting.key.clone();
-        let is_ipv6 = sighting.client_address.is_ipv6();
-        let id = (key.segment, key.client, key.server, key.port, is_ipv6);
+        let id = FlowId {
+            outside_verdict: key.client.is_outside().then_some(key.verdict),
+            segment: key.segment,
+            client: key.client,
+            server: key.server,
+            port: key.port,
+            is_ipv6: sighting.client_address.is_ipv6(),
+        };
         let record = self.flows.entry(id).or_insert_with(|| Record {
             sighting: sighting.clone(),
             total: Counter::default(),
@@ -352,22 +387,36 @@ impl FlowLog {
         record.seen = now;
     }
 
-    fn evict(&mut self, now: Instant) {
-        let excess = self.flows.len().saturating_sub(MAX_FLOWS);
+    /// Enforces [`MAX_FLOWS`] for one kind of flow. The client with the most flows loses its oldest
+    /// first, so that a scan or a crawler displaces only its own.
+    fn evict(&mut self, is_denied: bool, now: Instant) {
+        let flows = self.flows.iter();
+        let flows = flows
+            .filter(|(_, record)| (record.sighting.key.verdict == Verdict::Denied) == is_denied);
+        let excess = flows.clone().count().saturating_sub(MAX_FLOWS);
         if excess == 0 {
             return;
         }
-        debug!(excess, "evicting flows from the full log");
+        debug!(excess, is_denied, "evicting flows from the full log");
+
+        // A sender that is not a known endpoint can choose any address, so all count as one.
+        let mut by_client = BTreeMap::<_, Vec<_>>::new();
+        for (id, record) in flows {
+            let client = id.client.subnet().is_none().then_some(&id.client);
+            let importance = (record.seen, record.total.packets);
+            by_client.entry(client).or_default().push((importance, id));
+        }
 
         let mut candidates = Vec::new();
-        for (id, record) in &self.flows {
-            let got_through = record.sighting.key.verdict != Verdict::Denied;
-            let importance = (got_through, record.seen, record.total.packets);
-            candidates.push((importance, id.clone()));
+        for mut flows in by_client.into_values() {
+            flows.sort_unstable_by_key(|flow| Reverse(flow.0));
+            for (rank, (importance, id)) in flows.into_iter().enumerate() {
+                candidates.push((Reverse(rank), importance, id.clone()));
+            }
         }
         candidates.sort_unstable();
 
-        for (_, id) in &candidates[..excess] {
+        for (_, _, id) in &candidates[..excess] {
             if let Some(Record { sighting, .. }) = self.flows.remove(id) {
                 sighting.record_loss(&mut self.losses, Cause::Evicted, now);
             }
@@ -435,6 +484,7 @@ mod tests {
                 server_address: *address,
                 server_port: Some("vpe1".to_owned()),
                 decision: Some(Verdict::Allowed),
+                allowed_subnets: Vec::new(),
             })))
         }
     }
@@ -477,13 +527,42 @@ mod tests {
         };
         assert_eq!((scan(1), scan(2)), (0, 10_000));
         let flows = log.flows(start);
-        assert_eq!(flows.len(), MAX_FLOWS);
+        assert_eq!(flows.len(), MAX_FLOWS + 1);
         assert!(
             flows
                 .iter()
                 .any(|flow| flow.key.verdict == Verdict::Allowed)
         );
         assert_eq!(causes(&log), []);
+    }
+
+    #[test]
+    fn a_busy_client_displaces_only_its_own_flows() {
+        let start = Instant::now();
+        let later = start + Duration::from_secs(1);
+        let api = workload("shop/api", &[]).identity.unwrap();
+
+        for (quiet, busy) in [
+            (Verdict::Allowed, Verdict::Allowed),
+            (Verdict::Denied, Verdict::Allowed),
+            (Verdict::Denied, Verdict::Denied),
+        ] {
+            let from_api = |subject: &Subject| {
+                let mut attribution = attribute(quiet)(subject)?;
+                if let Attribution::Flow(sighting) = &mut attribution {
+                    sighting.key.client = api.clone();
+                }
+                Some(attribution)
+            };
+            let mut log = FlowLog::default();
+            log.handle_counters(SET, vec![counter(80, 1)], from_api, start);
+
+            let counters = (100..5100).map(|port| counter(port, 1)).collect();
+            log.handle_counters(SET, counters, attribute(busy), later);
+
+            let flows = log.flows(later);
+            assert!(flows.iter().any(|flow| flow.key.client == api), "{quiet}");
+        }
     }
 
     #[test]

@@ -125,6 +125,17 @@ impl Party {
         lists.flatten().flat_map(|rules| &rules.0)
     }
 
+    /// Returns the subnets from which the rules allow `traffic`.
+    pub(super) fn allowed_subnets(&self, traffic: Traffic) -> Vec<IpNet> {
+        let mut subnets = Vec::new();
+        for entry in self.entries().filter(|entry| entry.covers(traffic)) {
+            if let Source::Subnet(subnet) = entry.source {
+                subnets.push(subnet);
+            }
+        }
+        subnets
+    }
+
     /// Returns the names that `source` stands for in this endpoint's rules.
     pub(super) fn resolve(&self, source: &Source) -> impl Iterator<Item = Name> + use<> {
         let Source::Named(name) = source else {

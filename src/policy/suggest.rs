@@ -1,7 +1,6 @@
 //! Derives the labels that allow the observed flows.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use super::party::Verdict;
 use super::port_ranges::{EPHEMERAL, Guess};
@@ -95,6 +94,12 @@ impl Label {
             let has_control_flow = control_flows.contains(&(client, server))
                 || control_flows.contains(&(server, client));
             label.allow(client, &source, &traffic, has_control_flow);
+
+            if client.is_outside() {
+                let note =
+                    "* admits all clients of the published port; write subnets to admit some";
+                label.notes.push(note.to_owned());
+            }
         }
 
         label.rules.0.sort();
@@ -261,10 +266,11 @@ fn control_flows(survey: &Survey) -> ControlFlows<'_> {
 
 /// Returns the shortest way to refer to `client` in the label of `server`, if the syntax has one.
 fn source(client: &Identity, server: &Identity) -> Option<Source> {
-    if client.service.is_none()
-        && let Ok(address) = client.name.parse::<IpAddr>()
-    {
-        return Some(Source::Subnet(address.into()));
+    if client.is_outside() {
+        return Some(Source::Any);
+    }
+    if let Some(subnet) = client.subnet() {
+        return Some(Source::Subnet(subnet));
     }
 
     let mut names = Vec::new();

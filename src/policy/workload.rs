@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::address_ranges::AddressRanges;
@@ -28,6 +29,9 @@ const STACK: &str = "com.docker.stack.namespace";
 const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
 const SWARM_TASK: &str = "com.docker.swarm.task.id";
 
+/// The name of [`Identity::outside`], which no container can have.
+const OUTSIDE: &str = "(outside)";
+
 /// The labels of a container or an image.
 pub type LabelMap = BTreeMap<String, String>;
 
@@ -45,7 +49,7 @@ pub struct Workload {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Identity {
     /// The container's name. In a flow, a party that is not a known container has its IP address
-    /// here.
+    /// here, and the clients of a published port have `(outside)`.
     pub name: Arc<str>,
     /// The Compose project or swarm stack. Only set together with `service`.
     pub project: Option<Arc<str>>,
@@ -255,11 +259,38 @@ impl Default for Labels {
 impl Identity {
     /// Returns the stand-in for a party that is known only by its address.
     pub(super) fn of_address(address: IpAddr) -> Self {
+        Self::stand_in(&address.to_string())
+    }
+
+    /// Returns the stand-in for the clients in a subnet.
+    pub(super) fn of_subnet(subnet: IpNet) -> Self {
+        Self::stand_in(&subnet.to_string())
+    }
+
+    /// Returns the stand-in for all clients that come through a published port.
+    pub(super) fn outside() -> Self {
+        Self::stand_in(OUTSIDE)
+    }
+
+    fn stand_in(name: &str) -> Self {
         Self {
-            name: address.to_string().into(),
+            name: name.into(),
             project: None,
             service: None,
         }
+    }
+
+    pub(super) fn is_outside(&self) -> bool {
+        &*self.name == OUTSIDE
+    }
+
+    /// Returns the addresses of a stand-in for an address or a subnet.
+    pub(super) fn subnet(&self) -> Option<IpNet> {
+        if self.service.is_some() {
+            return None;
+        }
+        let address = self.name.parse::<IpAddr>().map(IpNet::from);
+        address.ok().or_else(|| self.name.parse().ok())
     }
 
     /// Returns every name that the container has.

@@ -2,16 +2,27 @@
 //! daemon deletes from them.
 
 use super::chains::Chains;
-use super::packet::{ACK, Direction, FIRST_EPHEMERAL_PORT, Ip, SYN, TCP, UDP, VERSIONS, tcp_flags};
+use super::packet::{
+    ACK, Direction, FIRST_EPHEMERAL_PORT, IPV4, Ip, SYN, TCP, UDP, VERSIONS, tcp_flags,
+};
+use crate::datapath::GATEWAY_MAC;
 use crate::linux::nftables::{Batch, Field, KeyType, Rule, Verdict};
 use crate::policy::counters::{CounterSet, FlowSet, Reason, TOTALS};
+
+/// The frames that a chain counts.
+#[derive(Debug, Clone, Copy)]
+struct Frames {
+    direction: Direction,
+    /// Whether they are from or to the network's gateway.
+    via_gateway: bool,
+}
 
 pub(super) fn add_sets(batch: &mut Batch) {
     batch.add_counter_set(TOTALS, KeyType::concat([KeyType::Interface, KeyType::Mark]));
 
     for ip in VERSIONS {
-        let flow = flow_key(ip, Direction::Sent, Field::SOURCE_PORT);
         for set in FlowSet::ALL {
+            let flow = Frames::direct(Direction::Sent).key(ip, set, Field::SOURCE_PORT);
             batch.add_counter_set(&set.name(ip.version), Field::key_type(&flow));
         }
 
@@ -22,7 +33,7 @@ pub(super) fn add_sets(batch: &mut Batch) {
 
 pub(super) fn add_chains(chains: &mut Chains) {
     for direction in Direction::BOTH {
-        add_allowed_chain(chains, direction);
+        add_split_chain(chains, &allowed_chain(direction), direction, count_allowed);
 
         let rules = vec![
             total(direction, Reason::Malformed),
@@ -32,19 +43,9 @@ pub(super) fn add_chains(chains: &mut Chains) {
     }
 
     for set in [FlowSet::Denied, FlowSet::Audited] {
-        let mut rules = skip_later_fragments();
-        for ip in VERSIONS {
-            let flow = flow_key(ip, Direction::Received, Field::DESTINATION_PORT);
-            for protocol in [TCP, UDP] {
-                rules.push(
-                    ip.rule()
-                        .protocol(protocol)
-                        .count(&flow, &set.name(ip.version)),
-                );
-            }
-            rules.extend(count_portless(ip, Direction::Received, set));
-        }
-        chains.add(set.chain().to_owned(), rules);
+        add_split_chain(chains, set.chain(), Direction::Received, |_, _, frames| {
+            count_violations(frames, set)
+        });
     }
 }
 
@@ -63,38 +64,75 @@ pub(super) fn total(direction: Direction, reason: Reason) -> Rule {
     Rule::new().count(&[direction.port(), Field::number(reason as u32)], TOTALS)
 }
 
-fn add_allowed_chain(chains: &mut Chains, direction: Direction) {
-    let (requests, replies) = flow_sets(direction);
+/// Adds the chain `name`, and a second one to which it passes the gateway's frames. `rules` is
+/// called for each, with its name.
+fn add_split_chain(
+    chains: &mut Chains,
+    name: &str,
+    direction: Direction,
+    rules: impl Fn(&mut Chains, &str, Frames) -> Vec<Rule>,
+) {
+    let frames = Frames {
+        direction,
+        via_gateway: true,
+    };
+    let via_gateway = format!("{name}-via-gateway");
+    let gateway_rules = rules(chains, &via_gateway, frames);
+    let via_gateway = chains.add(via_gateway, gateway_rules);
+
+    let peer_mac = IPV4.view(direction).peer_mac;
+    let is_gateway = Rule::new().equals(&peer_mac, GATEWAY_MAC.octets());
+    let mut direct_rules = skip_later_fragments();
+    direct_rules.push(is_gateway.goto(&via_gateway));
+    direct_rules.extend(rules(chains, name, Frames::direct(direction)));
+    chains.add(name.to_owned(), direct_rules);
+}
+
+fn count_violations(frames: Frames, set: FlowSet) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for ip in VERSIONS {
+        let flow = frames.key(ip, set, Field::DESTINATION_PORT);
+        for protocol in [TCP, UDP] {
+            let rule = ip.rule().protocol(protocol);
+            rules.push(rule.count(&flow, &set.name(ip.version)));
+        }
+        rules.extend(count_portless(ip, frames, set));
+    }
+    rules
+}
+
+fn count_allowed(chains: &mut Chains, name: &str, frames: Frames) -> Vec<Rule> {
+    let (requests, replies) = flow_sets(frames.direction);
 
     let mut with_ports = Vec::new();
     for ip in VERSIONS {
-        for rule in count_with_ports(ip, direction) {
+        for rule in count_with_ports(ip, frames) {
             with_ports.push(rule.then(Verdict::Return));
         }
     }
-    let with_ports = chains.add(format!("{}-ports", allowed_chain(direction)), with_ports);
+    let with_ports = chains.add(format!("{name}-ports"), with_ports);
 
-    let mut rules = skip_later_fragments();
+    let mut rules = Vec::new();
     for protocol in [TCP, UDP] {
         rules.push(Rule::new().protocol(protocol).goto(&with_ports));
     }
     for ip in VERSIONS {
-        rules.extend(count_portless(ip, direction, requests));
+        rules.extend(count_portless(ip, frames, requests));
 
-        let flow = flow_key(ip, direction, Field::zero(KeyType::Port));
+        let flow = frames.key(ip, replies, Field::zero(KeyType::Port));
         let echo_reply = ip.icmp_type(ip.echo_reply);
         rules.push(echo_reply.in_set(&flow, &replies.name(ip.version)));
     }
-    chains.add(allowed_chain(direction), rules);
+    rules
 }
 
 /// Returns the rules of which the first that matches counts a TCP segment or UDP datagram.
-fn count_with_ports(ip: &Ip, direction: Direction) -> Vec<Rule> {
-    let (requests, replies) = flow_sets(direction);
+fn count_with_ports(ip: &Ip, frames: Frames) -> Vec<Rule> {
+    let (requests, replies) = flow_sets(frames.direction);
+    let request = frames.key(ip, requests, Field::DESTINATION_PORT);
+    let reply = frames.key(ip, replies, Field::SOURCE_PORT);
     let requests = requests.name(ip.version);
     let replies = replies.name(ip.version);
-    let request = flow_key(ip, direction, Field::DESTINATION_PORT);
-    let reply = flow_key(ip, direction, Field::SOURCE_PORT);
 
     // A lookup also updates the element's counter.
     let mut rules = vec![
@@ -104,7 +142,7 @@ fn count_with_ports(ip: &Ip, direction: Direction) -> Vec<Rule> {
             .and(&tcp_flags(SYN | ACK, SYN))
             .count(&request, &requests),
     ];
-    if direction == Direction::Sent {
+    if frames.direction == Direction::Sent {
         rules.push(ip.rule().in_set(&reply, &FlowSet::Audited.name(ip.version)));
     }
 
@@ -123,13 +161,13 @@ fn count_with_ports(ip: &Ip, direction: Direction) -> Vec<Rule> {
 
 /// Returns the rules that count pings and protocols without ports. Other ICMP and IGMP are not
 /// flows.
-fn count_portless(ip: &Ip, direction: Direction, set: FlowSet) -> [Rule; 2] {
+fn count_portless(ip: &Ip, frames: Frames, set: FlowSet) -> [Rule; 2] {
     let mut other = ip.rule();
     for known in [TCP, UDP, ip.icmp, libc::IPPROTO_IGMP as u8] {
         other = other.differs(&Field::PROTOCOL, [known]);
     }
 
-    let flow = flow_key(ip, direction, Field::zero(KeyType::Port));
+    let flow = frames.key(ip, set, Field::zero(KeyType::Port));
     [ip.icmp_type(ip.echo_request), other].map(|rule| rule.count(&flow, &set.name(ip.version)))
 }
 
@@ -146,14 +184,31 @@ fn flow_sets(direction: Direction) -> (FlowSet, FlowSet) {
     }
 }
 
-/// Returns the key of a [`FlowSet`], given the field that has the server's port.
-fn flow_key(ip: &Ip, direction: Direction, server_port: Field) -> [Field; 5] {
-    let view = ip.view(direction);
-    [
-        direction.port(),
-        view.peer_mac,
-        view.peer_address,
-        view.protocol,
-        server_port,
-    ]
+impl Frames {
+    fn direct(direction: Direction) -> Self {
+        Self {
+            direction,
+            via_gateway: false,
+        }
+    }
+
+    /// Returns the key of `set`, given the field that has the server's port.
+    ///
+    /// The clients of a published port share one element, so that no number of them fills the set.
+    fn key(self, ip: &Ip, set: FlowSet, server_port: Field) -> [Field; 5] {
+        let view = ip.view(self.direction);
+        let peer_address = if self.via_gateway && set != FlowSet::Outbound {
+            Field::zero(ip.address_type)
+        } else {
+            view.peer_address
+        };
+
+        [
+            self.direction.port(),
+            view.peer_mac,
+            peer_address,
+            view.protocol,
+            server_port,
+        ]
+    }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::PolicyState;
 use crate::common::types::{Mac, SegmentId};
-use crate::datapath::port_name;
+use crate::datapath::{GATEWAY_MAC, port_name};
 use crate::policy::counters::{FlowSet, Subject};
 use crate::policy::flows::{Attribution, Sighting};
 use crate::policy::party::{Party, Verdict};
@@ -81,6 +81,11 @@ impl PolicyState {
             },
         };
 
+        if mac == GATEWAY_MAC && set != FlowSet::Outbound {
+            sighting.key.client = Identity::outside();
+            sighting.allowed_subnets = party.allowed_subnets(traffic);
+        }
+
         // At the server's port, the set tells what the kernel has really done.
         match set {
             FlowSet::Outbound => {}
@@ -153,6 +158,7 @@ fn sighting(segment: &SegmentId, client: &Side<'_>, server: &Side<'_>, port: Tra
         server_address: server.address,
         server_port: None,
         decision: None,
+        allowed_subnets: Vec::new(),
     };
 
     if let Some(server) = server.party {

@@ -13,12 +13,13 @@ use proptest::test_runner::TestRunner;
 use super::bench::{Bench, LOCAL, NAMES, STRANGER, any_entries, config, ip, model, text};
 use super::packet::{ACK, Addresses, FIN, Packet, SYN, Shape, advertisement, arp};
 use crate::common::types::{Mac, SegmentId};
+use crate::datapath::GATEWAY_MAC;
 use crate::datapath::frames::multicast_mac;
 use crate::policy::counters::{CounterSet, Subject};
 use crate::policy::flows::FlowLog;
 use crate::policy::ruleset::MAX_REQUESTS;
 use crate::policy::table::CounterReader;
-use crate::policy::{ADDRESSES, ALLOW, AUDIT, Reason, Traffic, Verdict};
+use crate::policy::{ADDRESSES, ALLOW, AUDIT, Reason, Suggestion, Survey, Traffic, Verdict};
 
 const VERSIONS: [bool; 2] = [false, true];
 
@@ -658,4 +659,36 @@ fn flows_are_counted_in_both_directions_and_named() {
     ];
     assert_eq!(Vec::from_iter(flows.keys()), expected);
     assert_eq!(flows["shop/web shop/db 50051/tcp allowed"], 4);
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn the_clients_behind_a_gateway_are_one_source() {
+    let mut bench = Bench::with_labels(&[(1, "*:80, 198.51.100.0/29:443")]);
+    bench.start(2, None, &[(AUDIT, "true")]);
+    for number in 1..=20 {
+        let client = (GATEWAY_MAC, [198, 51, 100, number].into());
+        for (to, traffic) in [(1, "80"), (1, "443"), (2, "53/udp")] {
+            let server = bench.addresses(to, false);
+            let packet = Packet::new(client, server, traffic.parse().unwrap(), 20_000);
+            if bench.passes(STRANGER, to, &packet) {
+                assert!(bench.passes(to, STRANGER, &packet.reply()));
+            }
+        }
+    }
+
+    let expected = [
+        ("(outside) backup 53/udp audited", 40),
+        ("(outside) shop/db 443/tcp allowed", 14),
+        ("(outside) shop/db 443/tcp denied", 13),
+        ("(outside) shop/db 80/tcp allowed", 40),
+    ];
+    let expected = expected.map(|(flow, packets)| (flow.to_owned(), packets));
+    assert_eq!(flows(&bench), expected.into());
+
+    let mut survey = Survey::default();
+    survey.add("host", flow_log(&bench).findings());
+    let text = Suggestion::new(&survey, None).text;
+    assert!(text.contains("works.weave.allow=*:53/udp'"), "{text}");
+    assert!(text.contains("\"198.51.100.0/29:443, *:80\""), "{text}");
 }
