@@ -110,7 +110,10 @@ assert_response '*refused' on 1 'tcp 127.0.0.1 8081'
 assert_response '*refused' on 1 'tcp ::1 8080'
 is_reported() {
   wait_for 15 has_warning 1 'does not forward packets for 169.254.64.0/18'
-  wait_for 10 lists_port 1 '8081/tcp remote 1/1 host2'
+  # The port counts as open until IPv6 is cut off too.
+  on 1 nft 'table ip6 block { chain forward { type filter hook forward priority 0; drop; }; }'
+  wait_for 15 lists_port 1 '8081/tcp remote 1/1 host2'
+  on 1 nft delete table ip6 block
 }
 with_rule iptables filter 'DOCKER-USER -d 169.254.0.0/16 -j DROP' is_reported
 wait_for 10 has_no_warning 1 'does not forward'
