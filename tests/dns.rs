@@ -15,13 +15,17 @@ async fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_replicate_and_disappear_with_their_peer() {
+async fn names_replicate_and_outlast_the_session_with_their_peer() {
     let one = Peer::start(None).await;
     let two = Peer::start(Some(one.mesh_address().await)).await;
     one.dns.add(request("foo", [192, 0, 2, 1])).unwrap();
     let (socket, message) = (client_socket(two.server), query("foo"));
     wait_for("the name", || answers(&socket, &message) == Some(1)).await;
     one.mesh.stop().await;
-    wait_for("its end", || answers(&socket, &message) == Some(0)).await;
+    wait_for("the end of the session", || {
+        two.dns.status().unreachable == 1
+    })
+    .await;
+    assert_eq!(answers(&socket, &message), Some(1));
     two.mesh.stop().await;
 }

@@ -28,13 +28,15 @@ mod upstream;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use thiserror::Error;
 use tokio::sync::watch;
+use tokio::time::sleep_until;
 use tracing::{debug, info, warn};
 
 pub(crate) use self::acl::Bridges;
@@ -304,12 +306,26 @@ impl Dns {
     /// Applies mesh events until the mesh shuts down.
     pub async fn follow(self, mut mesh_events: MeshEvents) {
         let mut batch = Vec::new();
-        while mesh_events.recv_many(&mut batch, BATCH_SIZE).await > 0 {
-            self.shared.write(|zone| {
-                for event in batch.drain(..) {
-                    zone.table.handle_mesh_event(event);
+        loop {
+            let deadline = self.shared.read(|zone| zone.table.poll_timeout());
+            let expiry = OptionFuture::from(deadline.map(|at| sleep_until(at.into())));
+
+            tokio::select! {
+                count = mesh_events.recv_many(&mut batch, BATCH_SIZE) => {
+                    if count == 0 {
+                        return;
+                    }
+                    self.shared.write(|zone| {
+                        let now = Instant::now();
+                        for event in batch.drain(..) {
+                            zone.table.handle_mesh_event(event, now);
+                        }
+                    });
                 }
-            });
+                Some(()) = expiry => {
+                    self.shared.write(|zone| zone.table.handle_timeout(Instant::now()));
+                }
+            }
             self.shared.changes.send_replace(());
         }
     }

@@ -43,7 +43,7 @@ pub struct DnsStatus {
     /// Number of entries registered on this host.
     #[serde(rename = "local_entries")]
     pub local: usize,
-    /// Number of entries that do not resolve because their host is unreachable.
+    /// Number of entries whose host is unreachable.
     #[serde(rename = "unreachable_entries")]
     pub unreachable: usize,
     /// All entries, if they were requested.
@@ -145,6 +145,7 @@ pub struct DnsEntry {
     pub segment: Option<SegmentId>,
     /// The peer where the name was registered.
     pub peer: PeerId,
-    /// Whether that peer is reachable. If not, the entry does not resolve.
+    /// Whether that peer is reachable. If not, the entry resolves for another 30 seconds, and only
+    /// if no reachable peer has the name.
     pub reachable: bool,
 }

@@ -234,8 +234,7 @@ impl Zone {
         let Some(qualified) = self.qualify(name) else {
             return Vec::new();
         };
-        let mut entries: Vec<_> = self.table.named(&tree_key(&qualified)).collect();
-        entries.retain(|entry| entry.segment.as_ref() == segment);
+        let mut entries = self.table.named(&tree_key(&qualified), segment);
 
         // Container names are unique only on each host, so a local container hides its namesakes.
         let is_named = |entry: &Entry| {
@@ -265,8 +264,7 @@ impl Zone {
     /// Returns `CONTAINER.NETWORK` for an address, or else one of its names in the domain.
     fn reverse_name(&self, address: IpAddr, sandbox: &Sandbox) -> Option<DnsName> {
         for network in &sandbox.networks {
-            let mut entries = self.table.with_address(address);
-            let Some(entry) = entries.find(|e| e.segment.as_ref() == Some(&network.segment)) else {
+            let Some(entry) = self.table.with_address(address, &network.segment) else {
                 continue;
             };
 
@@ -341,6 +339,7 @@ fn text_of(name: &Name) -> Option<String> {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
     use std::sync::Arc;
+    use std::time::Instant;
 
     use hickory_proto::op::{Message, MessageType, OpCode, Query};
     use proptest::prelude::*;
@@ -377,10 +376,13 @@ mod tests {
         let domain: DnsName = "weave.local".parse().unwrap();
         let mut table = Table::new(PeerId::from_bytes([LOCAL; 16]), &domain);
         let peer = PeerId::from_bytes([REMOTE; 16]);
-        table.handle_mesh_event(MeshEvent::Reachable {
-            peer,
-            address: None,
-        });
+        table.handle_mesh_event(
+            MeshEvent::Reachable {
+                peer,
+                address: None,
+            },
+            Instant::now(),
+        );
 
         for (host, id, segment, names, addresses) in CONTAINERS {
             let qualify = |name: &str| format!("{name}.weave.local").parse().unwrap();
@@ -400,11 +402,14 @@ mod tests {
             if host == LOCAL {
                 table.handle_registrations([(id.to_owned(), Some(registration))].into());
             } else {
-                table.handle_mesh_event(MeshEvent::Record {
-                    owner: peer,
-                    key: Registration::key(id),
-                    value: Some(registration.encode()),
-                });
+                table.handle_mesh_event(
+                    MeshEvent::Record {
+                        owner: peer,
+                        key: Registration::key(id),
+                        value: Some(registration.encode()),
+                    },
+                    Instant::now(),
+                );
             }
         }
         Zone::new(domain, 1, table)

@@ -234,7 +234,7 @@ impl Zone {
         Some(Lookup::Short)
     }
 
-    /// Looks up the names of an address. Returns `None` if no reachable peer has registered it.
+    /// Looks up the names of an address. Returns `None` if it resolves for no client.
     fn look_up_address(&self, address: IpAddr, client: Client<'_>) -> Option<LookupResult<'_>> {
         let names = self.table.names_of(address, client)?;
         if names.is_empty() {

@@ -171,11 +171,13 @@ fn large_responses_are_truncated_without_edns_or_tcp() {
 #[test]
 fn local_addresses_come_first_and_all_in_random_order() {
     let mut zone = zone();
-    zone.table
-        .handle_mesh_event(crate::mesh::MeshEvent::Reachable {
+    zone.table.handle_mesh_event(
+        crate::mesh::MeshEvent::Reachable {
             peer: PeerId::from_bytes([2; 16]),
             address: None,
-        });
+        },
+        std::time::Instant::now(),
+    );
     let mut other = Table::new(PeerId::from_bytes([2; 16]), &domain());
     let remote = Registration {
         container: None,
@@ -186,7 +188,8 @@ fn local_addresses_come_first_and_all_in_random_order() {
     while let Some((key, value)) = other.poll_publish() {
         let owner = PeerId::from_bytes([2; 16]);
         let event = crate::mesh::MeshEvent::Record { owner, key, value };
-        zone.table.handle_mesh_event(event);
+        zone.table
+            .handle_mesh_event(event, std::time::Instant::now());
     }
     let message = query("many.weave.local.", RecordType::A).to_vec().unwrap();
     let (message, host) = (Parsed::new(&message), Source::for_test(HOST));

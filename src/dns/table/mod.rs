@@ -1,13 +1,17 @@
 //! The replicated name table.
 //!
 //! This sans-IO state machine takes local registrations and mesh events, queues records to publish,
-//! and serves forward and reverse lookups. Names from unreachable peers are kept, but do not
-//! resolve.
+//! and serves forward and reverse lookups.
+//!
+//! An unreachable peer may only be restarting its daemon, while its containers keep running. Its
+//! entries therefore remain a fallback for a grace period: they resolve unless a reachable peer has
+//! the same name. After that they are kept, but do not resolve.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tracing::{debug, trace};
@@ -16,6 +20,10 @@ use super::acl::Client;
 use super::record::Registration;
 use crate::common::types::{DnsName, PeerId, SegmentId};
 use crate::mesh::{Key, Kind, MeshEvent};
+
+/// How long the entries of an unreachable peer remain a fallback. A restart takes about a second on
+/// an idle host, and the rest is a margin for busy hosts and for the backoff of redialling.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// A name with one of its addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,9 +35,21 @@ pub(super) struct Entry {
     pub(super) container: Option<Arc<str>>,
 }
 
+/// Whether the entries of a peer resolve.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Presence {
+    /// They do.
+    Reachable,
+    /// They are a fallback until this time.
+    Missing(Instant),
+    /// They do not.
+    #[default]
+    Gone,
+}
+
 #[derive(Debug, Default)]
 struct Peer {
-    reachable: bool,
+    presence: Presence,
     /// The registrations in encoded form, which takes a third of the memory.
     records: BTreeMap<Bytes, Bytes>,
 }
@@ -41,6 +61,8 @@ pub(super) struct Table {
     /// Whether the completion marker has been published.
     complete: bool,
     peers: BTreeMap<PeerId, Peer>,
+    /// No grace period ends before this time.
+    next_expiry: Option<Instant>,
     /// Number of labels in the domain.
     depth: usize,
     /// The entries by [`tree_key`]. A hash map has the fastest lookups, and nothing depends on its
@@ -59,13 +81,14 @@ impl Table {
     /// Creates an empty table.
     pub(super) fn new(own: PeerId, domain: &DnsName) -> Self {
         let own_peer = Peer {
-            reachable: true,
+            presence: Presence::Reachable,
             records: BTreeMap::new(),
         };
         Self {
             own,
             complete: false,
             peers: BTreeMap::from([(own, own_peer)]),
+            next_expiry: None,
             depth: domain.labels().count(),
             names: HashMap::new(),
             deep: BTreeSet::new(),
@@ -102,19 +125,21 @@ impl Table {
     }
 
     /// Applies a mesh event.
-    pub(super) fn handle_mesh_event(&mut self, event: MeshEvent) {
+    pub(super) fn handle_mesh_event(&mut self, event: MeshEvent, now: Instant) {
         match event {
             MeshEvent::Record { owner, key, value }
                 if owner != self.own && key.kind == Kind::NAME =>
             {
+                // After a restart, the cached records arrive before any peer is reachable.
+                if !self.peers.contains_key(&owner) {
+                    self.start_grace_period(owner, now);
+                }
                 self.handle_record(owner, key.id, value);
             }
             MeshEvent::Reachable { peer, .. } => {
-                self.peers.entry(peer).or_default().reachable = true;
+                self.peers.entry(peer).or_default().presence = Presence::Reachable;
             }
-            MeshEvent::Unreachable { peer } => {
-                self.peers.entry(peer).or_default().reachable = false;
-            }
+            MeshEvent::Unreachable { peer } => self.start_grace_period(peer, now),
             MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => {
                 let forgotten = self.peers.remove(&peer).unwrap_or_default();
                 debug!(%peer, records = forgotten.records.len(), "dropping a peer's DNS names");
@@ -124,6 +149,28 @@ impl Table {
             }
             MeshEvent::Record { .. } | MeshEvent::Current | MeshEvent::Message { .. } => {}
         }
+    }
+
+    /// Ends the grace periods that have expired.
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        self.next_expiry = None;
+        for (id, peer) in &mut self.peers {
+            let Presence::Missing(until) = peer.presence else {
+                continue;
+            };
+
+            if until <= now {
+                debug!(peer = %id, "the DNS names of an unreachable peer no longer resolve");
+                peer.presence = Presence::Gone;
+            } else if self.next_expiry.is_none_or(|next| until < next) {
+                self.next_expiry = Some(until);
+            }
+        }
+    }
+
+    /// Returns the deadline for [`handle_timeout`](Self::handle_timeout).
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.next_expiry
     }
 
     /// Returns the next record to publish.
@@ -143,10 +190,8 @@ impl Table {
         addresses: &mut Vec<(IpAddr, bool)>,
     ) -> bool {
         addresses.clear();
-        for entry in self.entries_named(key) {
-            if self.is_visible(entry, client) {
-                addresses.push((entry.address, self.is_local(entry)));
-            }
+        for entry in self.resolving(self.entries_named(key), |entry| is_visible(entry, client)) {
+            addresses.push((entry.address, self.is_local(entry)));
         }
 
         // Several registrations can give a name the same address.
@@ -156,32 +201,31 @@ impl Table {
         !addresses.is_empty() || self.has_below(key, client)
     }
 
-    /// Returns the names of `address` that are visible to the client, or `None` if no reachable
-    /// peer has registered the address.
+    /// Returns the names of `address` that are visible to the client, or `None` if the address
+    /// resolves for no client.
     pub(super) fn names_of(&self, address: IpAddr, client: Client<'_>) -> Option<Vec<&DnsName>> {
         let entries = self.addresses.get(&address)?;
-        if !entries.iter().any(|entry| self.is_live(entry)) {
-            return None;
-        }
+        self.resolving(entries, |_| true).next()?;
 
-        let mut names: Vec<_> = entries
-            .iter()
-            .filter(|entry| self.is_visible(entry, client))
-            .map(|entry| &entry.name)
-            .collect();
+        let visible = self.resolving(entries, |entry| is_visible(entry, client));
+        let mut names: Vec<_> = visible.map(|entry| &entry.name).collect();
         names.sort_unstable();
         names.dedup();
         Some(names)
     }
 
-    /// Returns the entries of reachable peers for a [`tree_key`].
-    pub(super) fn named(&self, key: &str) -> impl Iterator<Item = &Entry> + use<'_> {
-        self.live(self.entries_named(key))
+    /// Returns the entries that resolve for a [`tree_key`] on exactly this segment.
+    pub(super) fn named(&self, key: &str, segment: Option<&SegmentId>) -> Vec<&Entry> {
+        let is_on_segment = |entry: &Entry| entry.segment.as_ref() == segment;
+        self.resolving(self.entries_named(key), is_on_segment)
+            .collect()
     }
 
-    /// Returns the entries of reachable peers for an address.
-    pub(super) fn with_address(&self, address: IpAddr) -> impl Iterator<Item = &Entry> {
-        self.live(self.addresses.get(&address).map_or(&[], Vec::as_slice))
+    /// Returns an entry that resolves for an address on `segment`.
+    pub(super) fn with_address(&self, address: IpAddr, segment: &SegmentId) -> Option<&Entry> {
+        let is_on_segment = |entry: &Entry| entry.segment.as_ref() == Some(segment);
+        self.resolving(self.addresses.get(&address)?, is_on_segment)
+            .next()
     }
 
     /// Returns the addresses on `segment` of the container with this short ID.
@@ -191,7 +235,7 @@ impl Table {
     pub(super) fn addresses_of_container(&self, id: &str, segment: &SegmentId) -> Vec<IpAddr> {
         let mut addresses = Vec::new();
         for (owner, peer) in &self.peers {
-            if peer.reachable
+            if peer.presence != Presence::Gone
                 && let Some(record) = peer.records.get(id.as_bytes())
             {
                 let mut entries = entries(*owner, record);
@@ -219,7 +263,7 @@ impl Table {
         self.names
             .values()
             .flatten()
-            .map(|entry| (Arc::clone(entry), self.is_live(entry)))
+            .map(|entry| (Arc::clone(entry), self.is_reachable(&entry.owner)))
             .collect()
     }
 
@@ -239,6 +283,12 @@ impl Table {
             }
         }
         (total, unreachable)
+    }
+
+    fn start_grace_period(&mut self, peer: PeerId, now: Instant) {
+        let until = now + GRACE_PERIOD;
+        self.peers.entry(peer).or_default().presence = Presence::Missing(until);
+        self.next_expiry.get_or_insert(until);
     }
 
     fn handle_record(&mut self, owner: PeerId, id: Bytes, mut value: Option<Bytes>) {
@@ -275,28 +325,33 @@ impl Table {
         self.names.get(key).map_or(&[], Vec::as_slice)
     }
 
-    fn live<'a>(&'a self, entries: &'a [Arc<Entry>]) -> impl Iterator<Item = &'a Entry> {
+    /// Returns the relevant entries of reachable peers or, if there are none, the fallbacks.
+    fn resolving<'a>(
+        &self,
+        entries: &'a [Arc<Entry>],
+        is_relevant: impl Fn(&Entry) -> bool + Copy,
+    ) -> impl Iterator<Item = &'a Entry> {
         let entries = entries.iter().map(Arc::as_ref);
-        entries.filter(|entry| self.is_live(entry))
+        let relevant = entries.filter(move |entry| is_relevant(entry));
+        let has_reachable = relevant
+            .clone()
+            .any(|entry| self.is_reachable(&entry.owner));
+
+        relevant.filter(move |entry| match self.presence(&entry.owner) {
+            Presence::Reachable => true,
+            Presence::Missing(_) => !has_reachable,
+            Presence::Gone => false,
+        })
+    }
+
+    fn presence(&self, peer: &PeerId) -> Presence {
+        self.peers
+            .get(peer)
+            .map_or(Presence::Gone, |peer| peer.presence)
     }
 
     fn is_reachable(&self, peer: &PeerId) -> bool {
-        self.peers.get(peer).is_some_and(|peer| peer.reachable)
-    }
-
-    fn is_live(&self, entry: &Entry) -> bool {
-        self.is_reachable(&entry.owner)
-    }
-
-    fn is_visible(&self, entry: &Entry, client: Client<'_>) -> bool {
-        let allowed = match (&entry.segment, client) {
-            (None, _) | (_, Client::Host) => true,
-            (Some(segment), Client::Container(containers)) => containers
-                .iter()
-                .any(|container| container.segments.contains(segment)),
-            (Some(segment), Client::Sandbox(sandbox)) => sandbox.is_on(segment),
-        };
-        allowed && self.is_live(entry)
+        self.presence(peer) == Presence::Reachable
     }
 
     /// Returns whether the client can see a name below `key` (RFC 8020). Not valid for the zone
@@ -313,7 +368,7 @@ impl Table {
             .range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded))
             .take_while(|descendant| descendant.starts_with(&prefix))
             .flat_map(|descendant| self.entries_named(descendant))
-            .any(|entry| self.is_visible(entry, client))
+            .any(|entry| is_visible(entry, client) && self.presence(&entry.owner) != Presence::Gone)
     }
 
     fn is_deep(&self, name: &DnsName) -> bool {
@@ -361,6 +416,16 @@ impl Table {
                 }
             }
         }
+    }
+}
+
+fn is_visible(entry: &Entry, client: Client<'_>) -> bool {
+    match (&entry.segment, client) {
+        (None, _) | (_, Client::Host) => true,
+        (Some(segment), Client::Container(containers)) => containers
+            .iter()
+            .any(|container| container.segments.contains(segment)),
+        (Some(segment), Client::Sandbox(sandbox)) => sandbox.is_on(segment),
     }
 }
 

@@ -52,15 +52,18 @@ fn carry(from: &mut Table, to: &mut Table) {
     let owner = from.own;
     from.handle_complete();
     while let Some((key, value)) = from.poll_publish() {
-        to.handle_mesh_event(MeshEvent::Record { owner, key, value });
+        to.handle_mesh_event(MeshEvent::Record { owner, key, value }, Instant::now());
     }
 }
 
 fn meet(table: &mut Table, other: PeerId) {
-    table.handle_mesh_event(MeshEvent::Reachable {
-        peer: other,
-        address: None,
-    });
+    table.handle_mesh_event(
+        MeshEvent::Reachable {
+            peer: other,
+            address: None,
+        },
+        Instant::now(),
+    );
 }
 
 fn pair() -> (Table, Table) {
@@ -102,22 +105,61 @@ fn a_name_is_visible_to_the_host_and_its_segment() {
 }
 
 #[test]
-fn names_follow_the_reachability_of_their_peer() {
+fn names_outlast_the_reachability_of_their_peer_by_the_grace_period() {
     let (mut one, mut two) = pair();
     let web = registration(None, &["foo.weave.local"], &[[10, 1, 0, 1]]);
     one.handle_registrations([("c1".to_owned(), Some(web))].into());
     carry(&mut one, &mut two);
     let there = |table: &Table| found(table, "foo.weave.local", Client::Host).is_some();
-    assert!(there(&two));
-    two.handle_mesh_event(MeshEvent::Unreachable { peer: peer(1) });
-    assert!(!there(&two));
-    assert_eq!(two.names_of([10, 1, 0, 1].into(), Client::Host), None);
-    assert_eq!(two.count(), (1, 1));
+    let reverse = |table: &Table| table.names_of([10, 1, 0, 1].into(), Client::Host).is_some();
+
+    // The first grace period must not cut the second one short.
+    let start = Instant::now();
+    let later = start + GRACE_PERIOD / 2;
+    two.handle_mesh_event(MeshEvent::Unreachable { peer: peer(1) }, start);
+    meet(&mut two, peer(1));
+    two.handle_mesh_event(MeshEvent::Unreachable { peer: peer(1) }, later);
+    two.handle_timeout(start + GRACE_PERIOD);
+    assert!(there(&two) && reverse(&two));
+
+    assert_eq!(two.poll_timeout(), Some(later + GRACE_PERIOD));
+    two.handle_timeout(later + GRACE_PERIOD);
+    assert!(!there(&two) && !reverse(&two));
+    assert_eq!((two.count(), two.poll_timeout()), ((1, 1), None));
+
     meet(&mut two, peer(1));
     assert!(there(&two));
-    two.handle_mesh_event(MeshEvent::Forgotten { peer: peer(1) });
+    two.handle_mesh_event(MeshEvent::Forgotten { peer: peer(1) }, later);
     assert!(!there(&two));
     assert_eq!(two.entries().len(), 0);
+}
+
+#[test]
+fn an_unreachable_peer_leaves_a_name_that_has_other_replicas_for_the_client() {
+    let (mut one, mut two) = pair();
+    for (table, on, last) in [(&mut one, "web", 1), (&mut two, "db", 2)] {
+        let replica = registration(Some(on), &["foo.weave.local"], &[[10, 1, 0, last]]);
+        table.handle_registrations([("c1".to_owned(), Some(replica))].into());
+    }
+    carry(&mut one, &mut two);
+    two.handle_mesh_event(MeshEvent::Unreachable { peer: peer(1) }, Instant::now());
+
+    let at = |client| found(&two, "foo.weave.local", client).unwrap();
+    let (remote, local) = (([10, 1, 0, 1].into(), false), ([10, 1, 0, 2].into(), true));
+    assert_eq!(at(Client::Host), [local].into());
+    assert_eq!(at(Client::Container(&on("web"))), [remote].into());
+}
+
+#[test]
+fn cached_names_resolve_before_their_peer_is_reachable() {
+    let (mut one, mut restarted) = (table(peer(1)), table(peer(2)));
+    let web = registration(None, &["foo.weave.local"], &[[10, 1, 0, 1]]);
+    one.handle_registrations([("c1".to_owned(), Some(web))].into());
+    carry(&mut one, &mut restarted);
+    assert!(found(&restarted, "foo.weave.local", Client::Host).is_some());
+
+    restarted.handle_timeout(restarted.poll_timeout().unwrap());
+    assert_eq!(found(&restarted, "foo.weave.local", Client::Host), None);
 }
 
 #[test]
@@ -280,7 +322,7 @@ proptest! {
             for (to, from) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
                 let table = &mut tables[to];
                 if cut.contains(&(to as u8)) || cut.contains(&(from as u8)) {
-                    table.handle_mesh_event(MeshEvent::Unreachable { peer: peer(from as u8) });
+                    table.handle_mesh_event(MeshEvent::Unreachable { peer: peer(from as u8) }, Instant::now());
                     continue;
                 }
                 let mut records: Vec<_> = kept[from].clone().into_iter().collect();
@@ -289,7 +331,7 @@ proptest! {
                 records.rotate_left(middle);
                 for (key, value) in records {
                     let owner = peer(from as u8);
-                    table.handle_mesh_event(MeshEvent::Record { owner, key, value });
+                    table.handle_mesh_event(MeshEvent::Record { owner, key, value }, Instant::now());
                 }
                 meet(table, peer(from as u8));
             }

@@ -526,7 +526,7 @@ fn dns(metrics: &mut Snapshot, report: &Report) {
     );
     metrics.gauge(
         "weave_dns_unreachable_entries",
-        "DNS entries withheld from answers because their peer is unreachable",
+        "DNS entries of unreachable peers",
         dns.unreachable,
     );
     metrics.gauge(
