@@ -126,6 +126,9 @@ pub(crate) async fn run(
     info!("the daemon is shutting down");
     drop(close_sockets);
     daemon.services.stop();
+    if let Some(interceptor) = &daemon.interceptor {
+        interceptor.renew_leases();
+    }
     let stopped = timeout(SHUTDOWN_TIMEOUT, shut_down(&daemon, &mut tasks)).await;
     if stopped.is_err() {
         warn!("shutdown timed out waiting for the kernel or the disk; exiting anyway");

@@ -14,6 +14,8 @@ pub(crate) type Sandboxes = BTreeMap<PathBuf, Sandbox>;
 pub(crate) struct Sandbox {
     /// The container's ID, once Docker has reported it. Its entry point runs before that.
     pub(crate) container: Option<String>,
+    /// Whether Docker has reported the container's links and the names of its networks.
+    pub(crate) is_inspected: bool,
     /// The networks, in the order in which Docker would search them.
     pub(crate) networks: Vec<SandboxNetwork>,
     /// The names that Docker may resolve on the container's other networks.

@@ -95,6 +95,8 @@ impl State {
 
             let mut sandbox = Sandbox {
                 container: container.map(|container| container.id.clone()),
+                is_inspected: container.is_some_and(|container| container.detail.is_some())
+                    && !self.networks.is_empty(),
                 networks: Vec::new(),
                 other_names: self.other_names(container, names.as_ref()),
             };

@@ -123,6 +123,11 @@ impl Zone {
         self.table.is_complete() && id.is_some_and(|id| self.local.container(id).is_some())
     }
 
+    /// Returns whether a restarted daemon knows all the names that the sandbox could resolve before.
+    pub(in crate::dns) fn is_restored_for(&self, sandbox: &Sandbox) -> bool {
+        self.table.is_current() && sandbox.is_inspected && self.knows_container_of(sandbox)
+    }
+
     /// Handles a query for a name that is not in the domain.
     fn intercept_name(
         &self,
@@ -431,6 +436,7 @@ mod tests {
         };
         Sandbox {
             container: Some("client".to_owned()),
+            is_inspected: true,
             networks: networks.iter().map(network).collect(),
             other_names: OtherNames::Within(Vec::new()),
         }

@@ -17,13 +17,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{Instrument, debug, warn, warn_span};
 
 use self::redirect::{RENEWAL_INTERVAL, Redirect, RedirectError};
 use self::responder::Responder;
+use super::answer::Zone;
 use super::sandbox::Sandboxes;
 use super::{Dns, Shared};
 use crate::common::backoff::Backoff;
@@ -39,6 +40,10 @@ const MAX_BLOCKING_THREADS: usize = 16;
 /// How long a container's start waits for its queries to be intercepted. That takes a millisecond
 /// on an idle host.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long after the daemon's start the queries of running containers may wait for their names to
+/// be restored. It is less than the five seconds after which most resolvers give up on a query.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Delay before the rules are installed again after a failure.
 const RETRY_BACKOFF: Backoff =
@@ -74,6 +79,7 @@ pub(crate) struct Interceptor {
     run_dir: PathBuf,
     sandboxes: watch::Sender<Sandboxes>,
     outcomes: watch::Receiver<Outcomes>,
+    renewal: Arc<Notify>,
 }
 
 /// What the tasks of all sandboxes share.
@@ -82,20 +88,25 @@ struct Context {
     run_dir: PathBuf,
     shared: Arc<Shared>,
     sandboxes: watch::Receiver<Sandboxes>,
+    started: Instant,
+    /// Requests an early renewal of all leases.
+    renewal: Arc<Notify>,
 }
 
 impl Interceptor {
-    /// Starts the thread, which ends when the last handle is dropped. `run_dir` is the host's
-    /// `/run`.
+    /// Starts the thread, which runs until the process exits. `run_dir` is the host's `/run`.
     ///
     /// # Errors
     /// Fails if the thread or its runtime cannot be created.
     pub(crate) fn start(dns: &Dns, run_dir: PathBuf) -> io::Result<Self> {
         let (sandboxes, receiver) = watch::channel(Sandboxes::new());
+        let renewal = Arc::new(Notify::new());
         let context = Arc::new(Context {
             run_dir: run_dir.clone(),
             shared: Arc::clone(&dns.shared),
             sandboxes: receiver,
+            started: Instant::now(),
+            renewal: Arc::clone(&renewal),
         });
 
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -110,7 +121,14 @@ impl Interceptor {
             run_dir,
             sandboxes,
             outcomes: dns.shared.outcomes.subscribe(),
+            renewal,
         })
+    }
+
+    /// Renews all leases in the background. Call this at shutdown, so that a successor has as long
+    /// as possible to take over.
+    pub(crate) fn renew_leases(&self) {
+        self.renewal.notify_waiters();
     }
 
     /// Replaces the sandboxes whose queries are intercepted.
@@ -150,7 +168,7 @@ impl Interceptor {
     }
 }
 
-/// Keeps one task running for each sandbox, until the [`Interceptor`] is dropped.
+/// Keeps one task running for each sandbox. Never returns, because that would release the leases.
 async fn supervise(context: Arc<Context>) {
     let mut sandboxes = context.sandboxes.clone();
     let mut tasks = JoinSet::new();
@@ -178,12 +196,11 @@ async fn supervise(context: Arc<Context>) {
         }
 
         tokio::select! {
-            changed = sandboxes.changed() => if changed.is_err() {
-                return;
-            },
+            Ok(()) = sandboxes.changed() => {}
             Some(Ok(path)) = tasks.join_next() => {
                 running.remove(&path);
             }
+            else => std::future::pending().await,
         }
     }
 }
@@ -251,15 +268,23 @@ async fn intercept(context: &Context, path: &Path) {
             path,
             redirect: &redirect,
         };
+        let serve = async {
+            // The queries wait in the sockets meanwhile.
+            if redirect.is_inherited() {
+                let deadline = context.started + RESTORE_TIMEOUT;
+                let _ = timeout_at(deadline, responder.wait_until(Zone::is_restored_for)).await;
+            }
+            responder.run().await;
+        };
         tokio::select! {
-            () = responder.run() => {}
+            () = serve => {}
             () = renew_lease(context, path, &redirect) => {
                 context.set_outcome(path, None);
                 continue;
             }
         }
 
-        // Docker's own packets may pass, so closing the sockets restores its names.
+        // Docker's own packets may pass, so releasing the lease restores its names.
         drop(redirect);
         context.set_outcome(path, Some(Err(RedirectError::Firewall.to_string())));
         sleep(FIREWALL_RETRY_DELAY).await;
@@ -278,7 +303,10 @@ async fn wait_for_namespace(run_dir: &Path, path: &Path) {
 async fn renew_lease(context: &Context, path: &Path, redirect: &Redirect) {
     loop {
         for _ in 0..RENEWALS_PER_CHECK {
-            tick::sleep(RENEWAL_INTERVAL).await;
+            tokio::select! {
+                () = tick::sleep(RENEWAL_INTERVAL) => {}
+                () = context.renewal.notified() => {}
+            }
 
             // Queries need the zone, so the lease must expire if its lock is stuck.
             if !context.shared.read(|_| redirect.renew()) {

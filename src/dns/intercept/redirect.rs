@@ -1,13 +1,15 @@
 //! The sockets and the nftables table that divert a container's queries to the daemon.
 //!
 //! Docker's own rules translate port 53 of its server to the port that it listens on. Ours run
-//! after them, and hand the packet to another socket without changing it. This fails open:
+//! after them, and hand the packet to another socket without changing it.
 //!
-//! - A `tproxy` rule does not match if its socket is gone, so Docker answers from the moment that
-//!   the daemon exits. The conntrack entries are Docker's, so even a client with a fixed source
-//!   port recovers at once, and a table that is left behind has no effect.
-//! - The rules need a lease, which expires if the daemon hangs. A packet renews it, because a
-//!   netlink transaction for each container would cost ten times as much.
+//! - The rules need a lease, which expires if the daemon hangs or stays away. Docker then answers.
+//!   The conntrack entries are Docker's, so even a client with a fixed source port recovers at once,
+//!   and a table that is left behind has no effect. A packet renews the lease, because a netlink
+//!   transaction for each container would cost ten times as much.
+//! - If the sockets are gone while the lease lasts, the daemon is probably restarting. Docker would
+//!   deny the names on other hosts and forward them upstream, so queries are dropped, and their
+//!   clients repeat them.
 //!
 //! The rules must let the daemon's own queries through to Docker. A container's firewall may well
 //! change their mark or their TTL, so they are recognised otherwise: they come from Docker's own
@@ -37,7 +39,9 @@ use crate::resolver::client::{MAX_MESSAGE_LEN, read_message, write_message};
 /// Interval at which [`Redirect::renew`] must be called.
 pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long queries are diverted after a renewal, and so how long a hung daemon can hold them up.
+/// How long queries are diverted after a renewal, and so how long a hung or absent daemon can hold
+/// them up. The resolvers of glibc and Go repeat a query once, after five seconds (resolv.conf(5)),
+/// so a longer lease would make them fail.
 const LEASE: Duration = Duration::from_secs(5);
 
 /// The address of Docker's embedded DNS server (moby, `libnetwork`, `resolverIPSandbox`).
@@ -46,8 +50,14 @@ const DOCKER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), DNS
 /// The UDP checksum (RFC 768).
 const UDP_CHECKSUM: Field = Field::transport(6, KeyType::Integer(2));
 
-/// The IP protocol of renewals, which is reserved for experiments (RFC 3692).
+/// The IP protocols of the packets that renew and release the lease. Both are reserved for
+/// experiments (RFC 3692).
 const RENEWAL_PROTOCOL: u8 = 253;
+const RELEASE_PROTOCOL: u8 = 254;
+
+/// The bits of the TCP flags that tell a connection request (RFC 9293, section 3.1).
+const TCP_SYN: u8 = 0x02;
+const TCP_ACK: u8 = 0x10;
 
 const TCP: u8 = libc::IPPROTO_TCP as u8;
 const UDP: u8 = libc::IPPROTO_UDP as u8;
@@ -70,7 +80,9 @@ pub(super) enum RedirectError {
     Firewall,
 }
 
-/// Diverts the queries in one sandbox until it is dropped. It keeps the namespace alive.
+/// Diverts the queries in one sandbox. It keeps the namespace alive.
+///
+/// Dropping it leaves the queries to Docker at once, whereas an exit of the process does not.
 #[derive(Debug)]
 pub(super) struct Redirect {
     namespace: NetNs,
@@ -78,6 +90,7 @@ pub(super) struct Redirect {
     tcp: TcpListener,
     raw: RawSender,
     ports: Ports,
+    is_inherited: bool,
     /// Held while a socket is opened, which takes one of the threads that all sandboxes share.
     opening: Mutex<()>,
 }
@@ -96,7 +109,8 @@ impl Redirect {
         let runtime = tokio::runtime::Handle::current();
         let install = || {
             let _guard = runtime.enter();
-            let redirect = Self::open(namespace.clone()).map_err(RedirectError::Sockets)?;
+            let mut redirect = Self::open(namespace.clone()).map_err(RedirectError::Sockets)?;
+            redirect.is_inherited = table().exists().unwrap_or(false);
 
             match table().replace(&contents(redirect.ports)) {
                 Ok(()) => Ok(redirect),
@@ -121,10 +135,12 @@ impl Redirect {
     /// Renews the lease. Returns `false` if the packet has not met our rule, as when the container
     /// has removed or replaced the table.
     pub(super) fn renew(&self) -> bool {
-        // Our rule drops the packet, which the kernel reports as `EPERM`.
-        let (address, payload) = (*DOCKER.ip(), self.ports.to_bytes());
-        let sent = self.raw.send(address, address, RENEWAL_PROTOCOL, &payload);
-        sent.is_err_and(|error| error.raw_os_error() == Some(libc::EPERM))
+        self.signal(RENEWAL_PROTOCOL)
+    }
+
+    /// Returns whether the table existed before, as it does after a restart of the daemon.
+    pub(super) fn is_inherited(&self) -> bool {
+        self.is_inherited
     }
 
     /// Receives a datagram, and returns its length and addresses.
@@ -181,6 +197,14 @@ impl Redirect {
         Ok(response)
     }
 
+    /// Sends a packet about the lease, and returns whether it has met our rule.
+    fn signal(&self, protocol: u8) -> bool {
+        // The rule drops the packet, which the kernel reports as `EPERM`.
+        let (address, payload) = (*DOCKER.ip(), self.ports.to_bytes());
+        let sent = self.raw.send(address, address, protocol, &payload);
+        sent.is_err_and(|error| error.raw_os_error() == Some(libc::EPERM))
+    }
+
     /// Opens the sockets in the calling thread's namespace.
     fn open(namespace: NetNs) -> io::Result<Self> {
         let udp = UdpSocket::from_std(transparent::bind_udp(*DOCKER.ip())?)?;
@@ -196,6 +220,7 @@ impl Redirect {
             tcp,
             raw: RawSender::open()?,
             ports,
+            is_inherited: false,
             opening: Mutex::default(),
         })
     }
@@ -212,8 +237,14 @@ impl Redirect {
     }
 }
 
+impl Drop for Redirect {
+    fn drop(&mut self) {
+        self.signal(RELEASE_PROTOCOL);
+    }
+}
+
 impl Ports {
-    /// Returns the payload of a renewal. A copy of an earlier table, which the container may have
+    /// Returns the payload of a packet about the lease. A copy of an earlier table, which the container may have
     /// saved and loaded, does not match it.
     fn to_bytes(self) -> Vec<u8> {
         [self.udp.to_be_bytes(), self.tcp.to_be_bytes()].concat()
@@ -233,21 +264,18 @@ fn contents(ports: Ports) -> Batch {
     batch.add_lease_set(LEASE_SET, KeyType::Ipv4);
 
     let payload = Field::network(IP_HEADER_LEN as u32, KeyType::Integer(4));
-    let renewal = to_docker
-        .clone()
-        .protocol(RENEWAL_PROTOCOL)
-        .equals(&payload, ports.to_bytes())
-        .update(&key, LEASE_SET, LEASE)
-        .then(Verdict::Drop);
+    let signal = |protocol| {
+        let rule = to_docker.clone().protocol(protocol);
+        rule.equals(&payload, ports.to_bytes())
+    };
+    let renewal = signal(RENEWAL_PROTOCOL).update(&key, LEASE_SET, LEASE);
+    let release = signal(RELEASE_PROTOCOL).delete(&key, LEASE_SET);
     batch.add_base_chain("renew", ChainKind::Filter, Hook::Output, PRIORITY_RAW);
-    batch.add_rule("renew", &renewal);
+    batch.add_rule("renew", &renewal.then(Verdict::Drop));
+    batch.add_rule("renew", &release.then(Verdict::Drop));
 
-    let (kind, hook) = (ChainKind::Filter, Hook::Prerouting);
-    batch.add_base_chain("divert", kind, hook, PRIORITY_MANGLE);
-    let udp = Rule::new().protocol(UDP).differs(&UDP_CHECKSUM, [0, 0]);
-    let tcp = Rule::new().protocol(TCP);
-    for (protocol, port) in [(udp, ports.udp), (tcp, ports.tcp)] {
-        let divert = to_docker
+    let query = |protocol: Rule| {
+        to_docker
             .clone()
             .named(&Field::INPUT_INTERFACE, "lo")
             .differs(&Field::IPV4_SOURCE, DOCKER.ip().octets())
@@ -255,8 +283,25 @@ fn contents(ports: Ports) -> Batch {
             .is_original()
             .equals(&Field::ORIGINAL_DESTINATION_PORT, DNS_PORT.to_be_bytes())
             .in_set(&key, LEASE_SET)
-            .tproxy(SocketAddrV4::new(*DOCKER.ip(), port));
-        batch.add_rule("divert", &divert);
+    };
+    let udp = query(Rule::new().protocol(UDP).differs(&UDP_CHECKSUM, [0, 0]));
+    let tcp = query(Rule::new().protocol(TCP));
+
+    let (kind, hook) = (ChainKind::Filter, Hook::Prerouting);
+    batch.add_base_chain("divert", kind, hook, PRIORITY_MANGLE);
+    for (rule, port) in [(&udp, ports.udp), (&tcp, ports.tcp)] {
+        let socket = SocketAddrV4::new(*DOCKER.ip(), port);
+        batch.add_rule("divert", &rule.clone().tproxy(socket).accept());
+    }
+
+    // These rules are reached if the sockets are gone. A connection that Docker has accepted
+    // reaches them too, and must go on.
+    let syn =
+        Rule::new()
+            .protocol(TCP)
+            .bits_equal(&Field::TCP_FLAGS, &[TCP_SYN | TCP_ACK], &[TCP_SYN]);
+    for rule in [udp, query(syn)] {
+        batch.add_rule("divert", &rule.then(Verdict::Drop));
     }
     batch
 }

@@ -20,9 +20,9 @@ use tracing::{debug, trace};
 use super::redirect::Redirect;
 use crate::dns::Shared;
 use crate::dns::answer::intercepted::{self, Intercepted, Interception};
-use crate::dns::answer::{MAX_QUERY_SIZE, Outcome, Parsed, QueryKind, Scratch};
+use crate::dns::answer::{MAX_QUERY_SIZE, Outcome, Parsed, QueryKind, Scratch, Zone};
 use crate::dns::counters::IGNORED;
-use crate::dns::sandbox::Sandboxes;
+use crate::dns::sandbox::{Sandbox, Sandboxes};
 use crate::linux::transparent::Addresses;
 use crate::resolver::client::{Transport, read_message, write_message};
 
@@ -63,6 +63,29 @@ impl Responder<'_> {
         tokio::select! {
             () = self.serve_datagrams() => {}
             () = self.serve_connections() => {}
+        }
+    }
+
+    /// Waits until `condition` holds for the sandbox, or the sandbox is gone.
+    pub(super) async fn wait_until(self, condition: fn(&Zone, &Sandbox) -> bool) {
+        let mut sandboxes = self.sandboxes.clone();
+        let mut zone_changes = self.shared.changes.subscribe();
+        loop {
+            let holds = match sandboxes.borrow_and_update().get(self.path) {
+                Some(sandbox) => self.shared.read(|zone| condition(zone, sandbox)),
+                None => true,
+            };
+            if holds {
+                return;
+            }
+
+            let changed = tokio::select! {
+                changed = sandboxes.changed() => changed,
+                changed = zone_changes.changed() => changed,
+            };
+            if changed.is_err() {
+                return;
+            }
         }
     }
 
@@ -224,7 +247,7 @@ impl Responder<'_> {
         transport: Transport,
         scratch: &mut Scratch,
     ) -> Interception {
-        let _ = timeout(REPORT_TIMEOUT, self.wait_for_container()).await;
+        let _ = timeout(REPORT_TIMEOUT, self.wait_until(Zone::knows_container_of)).await;
         let decision = self.decide(query, transport, None, scratch);
         if decision != Interception::Probe {
             return decision;
@@ -232,29 +255,6 @@ impl Responder<'_> {
 
         let from_docker = self.probe(query).await;
         self.decide(query, transport, Some(&from_docker), scratch)
-    }
-
-    /// Waits until the sandbox's container has been registered.
-    async fn wait_for_container(self) {
-        let mut sandboxes = self.sandboxes.clone();
-        let mut zone_changes = self.shared.changes.subscribe();
-        loop {
-            let is_known = match sandboxes.borrow_and_update().get(self.path) {
-                Some(sandbox) => self.shared.read(|zone| zone.knows_container_of(sandbox)),
-                None => true,
-            };
-            if is_known {
-                return;
-            }
-
-            let changed = tokio::select! {
-                changed = sandboxes.changed() => changed,
-                changed = zone_changes.changed() => changed,
-            };
-            if changed.is_err() {
-                return;
-            }
-        }
     }
 
     /// Returns the addresses that Docker itself has for the name in `query`.

@@ -18,6 +18,7 @@ use crate::dns::{
 };
 use crate::linux::netns::tests::sh;
 use crate::linux::nftables::tests::{nft, reload_ruleset};
+use crate::mesh::MeshEvent;
 
 /// Generous, to tolerate a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,6 +40,15 @@ struct Fixture {
 impl Fixture {
     /// Runs `test` in a new namespace whose queries are intercepted.
     fn run(test: impl FnOnce(&Self) + Send) {
+        Self::run_idle(|fixture| {
+            fixture.intercept(OtherNames::Within(Vec::new()));
+            wait_for(|| over_udp(&client(), "db") == OURS);
+            test(fixture);
+        });
+    }
+
+    /// Runs `test` in a new namespace whose queries are not intercepted yet.
+    fn run_idle(test: impl FnOnce(&Self) + Send) {
         let namespace = NetNs::anonymous().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let config = DnsConfig::for_test(dir.path());
@@ -64,8 +74,6 @@ impl Fixture {
         };
         let inside = || {
             start_docker();
-            fixture.intercept(OtherNames::Within(Vec::new()));
-            wait_for(|| over_udp(&client(), "db") == OURS);
             test(&fixture);
         };
         namespace.run(inside).unwrap();
@@ -80,6 +88,7 @@ impl Fixture {
         };
         let sandbox = Sandbox {
             container: Some("d1".to_owned()),
+            is_inspected: true,
             networks: vec![network],
             other_names,
         };
@@ -242,7 +251,7 @@ fn only_a_packet_that_meets_the_rule_renews_the_lease() {
 
 #[test]
 #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
-fn docker_answers_once_the_sockets_are_closed() {
+fn docker_answers_once_the_sandbox_has_left() {
     Fixture::run(|fixture| {
         let socket = client();
         wait_for(|| over_udp(&socket, "db") == OURS);
@@ -253,6 +262,41 @@ fn docker_answers_once_the_sockets_are_closed() {
         wait_for(|| !nft(&["list tables"]).contains("weave-dns"));
         assert_eq!(fixture.dns.status().intercepted, 0);
     });
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn queries_wait_until_a_restarted_daemon_has_restored_the_names() {
+    let started = Instant::now();
+    Fixture::run_idle(|fixture| {
+        nft(&["add table ip weave-dns"]);
+        fixture.intercept(OtherNames::Within(Vec::new()));
+        wait_for(|| fixture.dns.status().intercepted == 1);
+
+        let socket = client();
+        let early = over_udp(&socket, "other");
+        assert!(early.is_empty() || started.elapsed() >= RESTORE_TIMEOUT);
+
+        let loaded = |zone: &mut Zone| {
+            let now = std::time::Instant::now();
+            zone.table.handle_mesh_event(MeshEvent::Current, now);
+        };
+        fixture.dns.change(loaded);
+        wait_for(|| over_udp(&socket, "other") == DOCKERS);
+    });
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn the_lease_ends_with_the_redirect() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _guard = runtime.enter();
+    let namespace = NetNs::anonymous().unwrap();
+    namespace.run(|| sh("ip link set lo up")).unwrap();
+
+    drop(Redirect::install(namespace.clone()).unwrap());
+    let lease = namespace.run(|| nft(&["list set ip weave-dns lease"]));
+    assert!(!lease.unwrap().contains("127.0.0.11"));
 }
 
 #[test]

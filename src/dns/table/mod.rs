@@ -60,6 +60,8 @@ pub(super) struct Table {
     own: PeerId,
     /// Whether the completion marker has been published.
     complete: bool,
+    /// Whether the mesh has delivered the records that it has cached.
+    is_current: bool,
     peers: BTreeMap<PeerId, Peer>,
     /// No grace period ends before this time.
     next_expiry: Option<Instant>,
@@ -87,6 +89,7 @@ impl Table {
         Self {
             own,
             complete: false,
+            is_current: false,
             peers: BTreeMap::from([(own, own_peer)]),
             next_expiry: None,
             depth: domain.labels().count(),
@@ -147,7 +150,8 @@ impl Table {
                     self.remove(peer, value);
                 }
             }
-            MeshEvent::Record { .. } | MeshEvent::Current | MeshEvent::Message { .. } => {}
+            MeshEvent::Current => self.is_current = true,
+            MeshEvent::Record { .. } | MeshEvent::Message { .. } => {}
         }
     }
 
@@ -254,6 +258,11 @@ impl Table {
     /// Returns whether the local containers have been registered since the daemon started.
     pub(super) fn is_complete(&self) -> bool {
         self.complete
+    }
+
+    /// Returns whether the names that other peers had before the daemon started have been loaded.
+    pub(super) fn is_current(&self) -> bool {
+        self.is_current
     }
 
     /// Returns all entries, each with whether its owner is reachable.

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # nginx with `resolver 127.0.0.11` follows a backend to another host. Whatever happens to the daemon,
-# Docker's own names keep resolving, also from nginx's fixed source port. Nothing is left behind.
+# Docker's own names resolve again within seconds, also from nginx's fixed source port. Nothing is left behind.
 . "$(dirname "$0")/../../lib/names.sh"
 
 mesh_up 2
@@ -13,6 +13,7 @@ backend() { # N NAME
 }
 page() { in_container 1 proxy curl -sf --max-time 10 -H "Host: $1" http://127.0.0.1; } # BACKEND
 docker_answers() {
+  wait_for 6 prints $EXTERNAL resolves 1 proxy shop
   prints "$(address 1 near web)" resolves 1 proxy near
   prints "NOERROR $(address 1 near web)" in_container 1 proxy python3 -S "$CLIENTS/dns.py" ask 127.0.0.11 near A tcp
   prints $EXTERNAL resolves 1 proxy example.org
@@ -57,7 +58,7 @@ on 1 kill -STOP $supervisor
 on 1 kill -KILL "$daemon"
 wait_for 5 eval '! in_container 1 proxy ss -wanH | matches .'
 docker_answers
-prints 'near on host1' page near
+wait_for 5 prints 'near on host1' page near
 on 1 kill -CONT $supervisor
 wait_for 10 prints 'shop on host2' page shop
 
@@ -65,7 +66,6 @@ echo "-- the daemon hangs"
 wait_for 5 prints "$(address 2 shop web)" resolves 1 proxy shop
 daemon=$(daemon_pid 1)
 on 1 kill -STOP "$daemon"
-wait_for 6 prints $EXTERNAL resolves 1 proxy shop
 docker_answers
 wait_for 5 prints 'near on host1' page near
 on 1 kill -CONT "$daemon"
