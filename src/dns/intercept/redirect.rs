@@ -62,6 +62,12 @@ const TCP_ACK: u8 = 0x10;
 const TCP: u8 = libc::IPPROTO_TCP as u8;
 const UDP: u8 = libc::IPPROTO_UDP as u8;
 
+/// The priorities of our chains, just ahead of the standard ones that a container's own rules use.
+/// Chains of equal priority would run in the order of their last replacement. This way, the
+/// container's firewall never sees a renewal, and its own `tproxy` rules override ours.
+const PRIORITY_RENEW: i32 = PRIORITY_RAW - 5;
+const PRIORITY_DIVERT: i32 = PRIORITY_MANGLE - 5;
+
 const TABLE: &str = "weave-dns";
 const LEASE_SET: &str = "lease";
 
@@ -270,7 +276,7 @@ fn contents(ports: Ports) -> Batch {
     };
     let renewal = signal(RENEWAL_PROTOCOL).update(&key, LEASE_SET, LEASE);
     let release = signal(RELEASE_PROTOCOL).delete(&key, LEASE_SET);
-    batch.add_base_chain("renew", ChainKind::Filter, Hook::Output, PRIORITY_RAW);
+    batch.add_base_chain("renew", ChainKind::Filter, Hook::Output, PRIORITY_RENEW);
     batch.add_rule("renew", &renewal.then(Verdict::Drop));
     batch.add_rule("renew", &release.then(Verdict::Drop));
 
@@ -288,7 +294,7 @@ fn contents(ports: Ports) -> Batch {
     let tcp = query(Rule::new().protocol(TCP));
 
     let (kind, hook) = (ChainKind::Filter, Hook::Prerouting);
-    batch.add_base_chain("divert", kind, hook, PRIORITY_MANGLE);
+    batch.add_base_chain("divert", kind, hook, PRIORITY_DIVERT);
     for (rule, port) in [(&udp, ports.udp), (&tcp, ports.tcp)] {
         let socket = SocketAddrV4::new(*DOCKER.ip(), port);
         batch.add_rule("divert", &rule.clone().tproxy(socket).accept());

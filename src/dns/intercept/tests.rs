@@ -327,6 +327,18 @@ fn rules_survive_the_firewall_tools_of_the_container() {
 
 #[test]
 #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn a_later_chain_at_the_standard_priority_does_not_stop_renewals() {
+    Fixture::run(|_| {
+        nft(&["add table ip own
+               add chain ip own raw { type filter hook output priority raw; }
+               add rule ip own raw ip protocol 253 drop
+               flush set ip weave-dns lease"]);
+        wait_for(|| over_udp(&client(), "db") == OURS);
+    });
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
 fn queries_reach_docker_whatever_the_container_does_to_marks() {
     Fixture::run(|_| {
         nft(&["add table ip own
