@@ -6,14 +6,13 @@
 mod address_gc;
 mod addresses_in_use;
 pub(crate) mod certificate;
-mod compatibility;
 pub(crate) mod connectivity;
 mod context;
 pub(crate) mod default_network;
+mod diagnostics;
 mod dns_bridges;
 mod dns_gc;
 mod dns_names;
-mod dns_reachability;
 mod dns_sandboxes;
 mod endpoint_gc;
 mod gateway_ports;
@@ -25,14 +24,11 @@ mod policy_labels;
 mod published_ports;
 pub(crate) mod quorum;
 mod removed_hosts;
-mod route_overlap;
-mod sandboxes;
 mod service_tasks;
 mod split_networks;
 mod swarm_allocation;
 mod swarm_nodes;
 mod sync;
-mod unknown_keys;
 pub(crate) mod uplink_network;
 
 use std::sync::Arc;
@@ -40,7 +36,7 @@ use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
-use self::connectivity::{attachable, interfaces, stopped, swarm_leave};
+use self::connectivity::{stopped, swarm_leave};
 pub(crate) use self::context::Context;
 use crate::common::store::Store;
 use crate::docker::engine::Network;
@@ -52,7 +48,7 @@ pub(crate) fn start(context: Context, tasks: &mut JoinSet<()>) {
     follow_containers(&context, tasks);
     follow_names(&context, tasks);
     maintain_networks(&context, tasks);
-    watch_configuration(&context, tasks);
+    tasks.spawn(diagnostics::run(context));
 }
 
 /// Spawns the tasks for peer discovery, removed hosts and swarm services.
@@ -81,7 +77,6 @@ fn follow_containers(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
     // Published ports, and the containers that are routed through our gateways.
     tasks.spawn(published_ports::follow_readiness(Arc::clone(context)));
     tasks.spawn(published_ports::follow_bridges(Arc::clone(context)));
-    tasks.spawn(published_ports::watch_labels(Arc::clone(context)));
     tasks.spawn(uplink_network::maintain(Arc::clone(context)));
 
     // Docker does not repeat the calls that the daemon has missed, which leaves garbage behind.
@@ -94,14 +89,7 @@ fn follow_containers(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
     tasks.spawn(address_gc::reconcile(Arc::clone(context)));
     tasks.spawn(context.attachments.clone().collect_garbage());
 
-    // The containers' network namespaces, and the interfaces that we have added to them.
-    tasks.spawn(sandboxes::watch(
-        context.engine.clone(),
-        containers.clone(),
-        context.networks.joined(),
-        context.paths.run(),
-        context.warnings.clone(),
-    ));
+    // The interfaces that we have added to containers.
     tasks.spawn(context.attachments.clone().reconcile(containers.clone()));
 }
 
@@ -131,11 +119,6 @@ fn follow_names(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
     }
     if has_server {
         tasks.spawn(dns_bridges::watch(context.docker.clone(), dns.clone()));
-        tasks.spawn(dns_reachability::watch(
-            dns.clone(),
-            context.paths.clone(),
-            context.warnings.clone(),
-        ));
     }
 }
 
@@ -165,30 +148,6 @@ fn maintain_networks(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
     tasks.spawn(split_networks::watch(Arc::clone(context), loaded));
 }
 
-/// Spawns the tasks that warn about mistaken or conflicting configuration.
-fn watch_configuration(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
-    tasks.spawn(unknown_keys::watch_containers(Arc::clone(context)));
-    tasks.spawn(unknown_keys::watch_networks_and_services(Arc::clone(
-        context,
-    )));
-    tasks.spawn(route_overlap::watch_routes(Arc::clone(context)));
-
-    // Hosts that list their peers do not depend on the addresses that the swarm advertises.
-    let settings = &context.settings;
-    let listens_at = if settings.peers.is_empty() {
-        settings.host
-    } else {
-        None
-    };
-    tasks.spawn(compatibility::watch(
-        context.engine.clone(),
-        context.docker.swarm.clone(),
-        context.plugin.is_some(),
-        listens_at,
-        context.warnings.clone(),
-    ));
-}
-
 /// Makes the swarm retry the network allocations that failed while the plugin was disabled.
 async fn retry_swarm_allocations(context: Arc<Context>) {
     if let Some(driver) = context.plugin_name().await {
@@ -213,9 +172,7 @@ async fn keep_containers_connected(
     let runtime_store = Store::at(context.paths.run().join("weave"));
 
     tokio::join!(
-        attachable::run(shared.clone()),
         swarm_leave::run(shared.clone(), runtime_store),
-        stopped::run(shared.clone(), context.store.clone(), may_create, repaired),
-        interfaces::run(shared, Arc::clone(&context.datapath)),
+        stopped::run(shared, context.store.clone(), may_create, repaired),
     );
 }

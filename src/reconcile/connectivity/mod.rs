@@ -1,13 +1,9 @@
-//! Keeps containers connected across routine Docker operations, and reports those that are not.
+//! Keeps containers connected across routine Docker operations.
 //!
-//! - [`attachable`] warns about the local networks that `docker swarm leave` would empty.
-//! - [`swarm_leave`] reconnects the containers that it has disconnected.
+//! - [`swarm_leave`] reconnects the containers that `docker swarm leave` has disconnected.
 //! - [`stopped`] lets stopped containers start after their network was removed.
-//! - [`interfaces`] reports running containers whose interface is gone.
 
-pub(super) mod attachable;
 mod endpoint;
-pub(super) mod interfaces;
 pub(super) mod stopped;
 pub(super) mod swarm_leave;
 
@@ -40,16 +36,6 @@ impl Context {
             .collect()
     }
 
-    /// Returns the IDs of the networks that have a running container.
-    fn networks_in_use(&self) -> BTreeSet<String> {
-        let containers = self.docker.containers.borrow();
-        containers
-            .running()
-            .flat_map(|container| &container.attachments)
-            .map(|attachment| attachment.network_id.clone())
-            .collect()
-    }
-
     /// Returns whether the Engine was in a swarm when it last responded.
     fn is_in_swarm(&self) -> bool {
         let swarm = self.docker.swarm.borrow();
@@ -63,7 +49,7 @@ pub(crate) fn is_own(network: &Network, plugin: Option<&str>) -> bool {
 }
 
 /// Formats names as command-line arguments: sorted, without duplicates, separated by spaces.
-fn arguments<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+pub(super) fn arguments<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
     let names: BTreeSet<&str> = names.into_iter().map(String::as_str).collect();
     Vec::from_iter(names).join(" ")
 }

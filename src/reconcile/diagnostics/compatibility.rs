@@ -5,19 +5,10 @@
 
 use std::net::IpAddr;
 use std::ops::Range;
-use std::time::Duration;
 
-use tokio::sync::watch;
-
-use crate::common::warnings::{Warning, Warnings};
-use crate::docker::engine::{Engine, MAX_API_VERSION, SwarmInfo, Version, parse_version};
-use crate::docker::mirror::Swarm;
-
-/// Interval between version checks. Each check makes the Engine execute its components.
-const CHECK_INTERVAL: Duration = Duration::from_secs(600);
-
-/// Delay before a failed check is retried.
-const RETRY_DELAY: Duration = Duration::from_secs(30);
+use super::snapshot::Snapshot;
+use crate::common::warnings::Warning;
+use crate::docker::engine::{MAX_API_VERSION, SwarmInfo, Version, parse_version};
 
 /// Engine versions that can be upgraded to 29.5 or later without upgrading runc.
 ///
@@ -29,40 +20,21 @@ const ENGINES_BEFORE_TIME_NS: Range<(u16, u16)> = (29, 0)..(29, 5);
 const MIN_RUNC_FOR_TIME_NS: (u16, u16) = (1, 2);
 const MIN_LINUX_FOR_TIME_NS: (u16, u16) = (5, 6);
 
-/// Maintains the compatibility warnings until shutdown.
-///
-/// `is_managed` enables the check that a newer Engine could still start the plugin. `listens_at` is
-/// the daemon's listen address, if it is restricted to one that other hosts have not been
-/// configured with.
-pub(super) async fn watch(
-    engine: Engine,
-    mut swarm: watch::Receiver<Option<Swarm>>,
-    is_managed: bool,
-    listens_at: Option<IpAddr>,
-    warnings: Warnings,
-) {
-    // The API is available once the mirror has received the swarm state.
-    while swarm.wait_for(Option::is_some).await.is_ok() {
-        let version = match engine.version().await {
-            Ok(version) => version,
-            Err(error) => {
-                tracing::debug!(%error, "failed to get the Engine version");
-                tokio::time::sleep(RETRY_DELAY).await;
-                continue;
-            }
-        };
+pub(super) fn api_version(snapshot: &Snapshot) -> Vec<Warning> {
+    Vec::from_iter(snapshot.engine.as_ref().and_then(check_api_version))
+}
 
-        warnings.note("api version", check_api_version(&version));
-        if is_managed {
-            warnings.note("runc", check_time_namespaces(&version));
-        }
-        if let Some(address) = listens_at {
-            let swarm = swarm.borrow().clone().unwrap_or_default();
-            warnings.note("host", check_listen_address(&swarm.info, address));
-        }
-
-        tokio::time::sleep(CHECK_INTERVAL).await;
+/// Concerns only the managed plugin, since runc does not start the systemd service.
+pub(super) fn time_namespaces(snapshot: &Snapshot) -> Vec<Warning> {
+    if snapshot.plugin.is_none() {
+        return Vec::new();
     }
+    Vec::from_iter(snapshot.engine.as_ref().and_then(check_time_namespaces))
+}
+
+pub(super) fn listen_address(snapshot: &Snapshot) -> Vec<Warning> {
+    let check = |address| check_listen_address(&snapshot.swarm, address);
+    Vec::from_iter(snapshot.listens_at.and_then(check))
 }
 
 /// Returns a warning if the daemon does not listen on the node's advertised swarm address.

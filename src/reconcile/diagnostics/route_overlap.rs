@@ -1,13 +1,10 @@
 //! Warns about host routes that overlap the allocation range.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
 
 use ipnet::Ipv4Net;
 
-use super::context::Context;
-use crate::common::tick;
+use super::snapshot::Snapshot;
 use crate::common::warnings::Warning;
 use crate::linux::link::Link;
 use crate::linux::route::IpRoute;
@@ -15,25 +12,12 @@ use crate::linux::route::IpRoute;
 /// Name of the bridge that Weave Net 2.x created on the host.
 const OLD_BRIDGE: &str = "weave";
 
-/// Interval at which the host's routes are polled for overlaps with the allocation range.
-const ROUTES_INTERVAL: Duration = Duration::from_secs(30);
-
-/// Maintains a warning about host routes that overlap the allocation range.
-pub(super) async fn watch_routes(context: Arc<Context>) {
-    let range = context.settings.ipalloc_range;
-    let warnings = &context.warnings;
-    if !context.datapath.is_available() {
-        return;
-    }
-
-    loop {
-        let exposed = context.attachments.host_interfaces();
-        match context.datapath.routes_within(range).await {
-            Ok(routes) => warnings.note("routes", overlap_warning(range, &routes, &exposed)),
-            Err(error) => tracing::debug!(%error, "failed to list the host's routes"),
-        }
-        tick::sleep(ROUTES_INTERVAL).await;
-    }
+pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
+    Vec::from_iter(overlap_warning(
+        snapshot.range,
+        &snapshot.routes,
+        &snapshot.exposed,
+    ))
 }
 
 /// Returns a warning that lists `routes`, except those through the interfaces of `weave expose`.

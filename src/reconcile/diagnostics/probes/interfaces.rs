@@ -1,22 +1,17 @@
-//! Reports running containers whose interface on one of our networks is missing or down.
+//! Finds the running containers whose interface on one of our networks is missing or down.
 //!
 //! Docker's endpoints are compared with the kernel's devices rather than with the daemon's own
 //! state, so the check also works after that state is lost, as it is by `weave reset`.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use super::{Context, arguments};
 use crate::common::suspects::{Grace, Suspects};
-use crate::common::tick;
 use crate::common::types::EndpointId;
-use crate::common::warnings::Warning;
-use crate::datapath::{HostDatapath, port_name};
+use crate::datapath::{DatapathError, port_name};
 use crate::docker::engine::Engine;
-
-/// The interval between checks. Each one lists the devices of the `weave` namespace.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+use crate::docker::mirror::Containers;
+use crate::reconcile::context::Context;
 
 /// A container that is stopping or being disconnected loses its port before Docker reports that.
 const GRACE: Grace = Grace::Checks(2);
@@ -30,69 +25,44 @@ struct Interface {
     endpoint: Option<EndpointId>,
 }
 
-/// Checks the interfaces of all running containers periodically, until shutdown.
-pub(in crate::reconcile) async fn run(context: Context, datapath: Arc<HostDatapath>) {
-    let mut outages = Outages::new();
-    loop {
-        tick::sleep(POLL_INTERVAL).await;
+/// The interfaces without a working port.
+#[derive(Debug)]
+pub(crate) struct InterfaceProbe {
+    suspects: Suspects<Interface>,
+    /// The suspects that the Engine has confirmed, and need not be asked about again.
+    confirmed: BTreeSet<Interface>,
+}
 
-        // Endpoints are read first, because a port exists before Docker reports its endpoint.
-        let mut broken = interfaces(&context);
+impl InterfaceProbe {
+    pub(crate) fn new() -> Self {
+        Self {
+            suspects: Suspects::new(GRACE),
+            confirmed: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the names of the containers that are cut off from one of `networks`, which are
+    /// given by ID.
+    ///
+    /// `containers` must have been read before the call, because a port exists before Docker
+    /// reports its endpoint.
+    pub(crate) async fn probe(
+        &mut self,
+        context: &Context,
+        containers: &Containers,
+        networks: &BTreeSet<&str>,
+    ) -> Result<BTreeSet<String>, DatapathError> {
+        let mut broken = expected(containers, networks);
         if !broken.is_empty() {
-            let ports = match datapath.connected_ports().await {
-                Ok(ports) => ports,
-                Err(error) => {
-                    tracing::debug!(%error, "failed to check the interfaces of containers");
-                    continue;
-                }
-            };
+            let ports = context.datapath.connected_ports().await?;
             broken.retain(|interface| match &interface.endpoint {
                 Some(endpoint) => !ports.contains(&port_name(endpoint)),
                 None => true,
             });
         }
 
-        let names = outages.update(&context.engine, &broken).await;
-        context
-            .warnings
-            .note("container interfaces", warning(&names));
-    }
-}
-
-/// Returns the interfaces that running containers should have on our networks.
-fn interfaces(context: &Context) -> BTreeSet<Interface> {
-    let networks: BTreeSet<_> = context.own_networks().into_iter().map(|n| n.id).collect();
-    let containers = context.docker.containers.borrow();
-
-    let mut interfaces = BTreeSet::new();
-    for container in containers.running() {
-        for settings in &container.attachments {
-            if networks.contains(&settings.network_id) {
-                interfaces.insert(Interface {
-                    container_id: container.id.clone(),
-                    container_name: container.name.clone(),
-                    endpoint: settings.endpoint_id.parse().ok(),
-                });
-            }
-        }
-    }
-    interfaces
-}
-
-/// The interfaces without a working port.
-#[derive(Debug)]
-struct Outages {
-    suspects: Suspects<Interface>,
-    /// The suspects that the Engine has confirmed, and need not be asked about again.
-    confirmed: BTreeSet<Interface>,
-}
-
-impl Outages {
-    fn new() -> Self {
-        Self {
-            suspects: Suspects::new(GRACE),
-            confirmed: BTreeSet::new(),
-        }
+        let names = self.update(&context.engine, &broken).await;
+        Ok(names.into_iter().collect())
     }
 
     /// Records the result of a check, and returns the names of the containers that are cut off.
@@ -118,6 +88,23 @@ impl Outages {
     }
 }
 
+/// Returns the interfaces that running containers should have on `networks`.
+fn expected(containers: &Containers, networks: &BTreeSet<&str>) -> BTreeSet<Interface> {
+    let mut interfaces = BTreeSet::new();
+    for container in containers.running() {
+        for settings in &container.attachments {
+            if networks.contains(settings.network_id.as_str()) {
+                interfaces.insert(Interface {
+                    container_id: container.id.clone(),
+                    container_name: container.name.clone(),
+                    endpoint: settings.endpoint_id.parse().ok(),
+                });
+            }
+        }
+    }
+    interfaces
+}
+
 /// Returns whether the Engine confirms that a running container lacks a working interface.
 async fn confirm(engine: &Engine, interface: &Interface) -> bool {
     // Unlike a list, an inspection waits for a stop or disconnect that is in progress.
@@ -138,20 +125,10 @@ async fn confirm(engine: &Engine, interface: &Interface) -> bool {
     container.state.running && is_broken
 }
 
-fn warning(names: &[String]) -> Option<Warning> {
-    if names.is_empty() {
-        return None;
-    }
-
-    Some(Warning::new(
-        "containers are cut off: their network interface was deleted or is down, for example after \
-         `weave reset` or `ip -all netns delete`",
-        format!("restart them with `docker restart {}`", arguments(names)),
-    ))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::docker::engine::tests::FakeEngine;
 
@@ -186,12 +163,12 @@ mod tests {
             container_name: name.to_owned(),
             endpoint: endpoint.parse().ok(),
         }));
-        let mut outages = Outages::new();
-        assert!(outages.update(&engine, &broken).await.is_empty());
+        let mut probe = InterfaceProbe::new();
+        assert!(probe.update(&engine, &broken).await.is_empty());
         assert_eq!(
-            outages.update(&engine, &broken).await,
+            probe.update(&engine, &broken).await,
             ["broken", "no-sandbox"]
         );
-        assert!(outages.update(&engine, &BTreeSet::new()).await.is_empty());
+        assert!(probe.update(&engine, &BTreeSet::new()).await.is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! Warns when the host's firewall or routes keep containers from reaching the weaveDNS server.
+//! Tests whether the host's firewall and routes let containers reach the weaveDNS server.
 //!
 //! This concerns only the containers that were started with `weave dns-args`. Their queries reach
 //! the server through one of Docker's bridges, so they pass the host's input rules.
@@ -7,13 +7,11 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 
 use crate::common::task::blocking;
-use crate::common::tick;
-use crate::common::warnings::{Warning, Warnings};
+use crate::common::warnings::Warning;
 use crate::config::Paths;
 use crate::dns::Dns;
 use crate::firewall::host_commands::HostFirewall;
@@ -23,53 +21,34 @@ use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::Hook;
 
-/// Time between checks. The kernel does not report changes to iptables-legacy rules.
-const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-
-/// How long firewalld may block queries before that is reported. A reload removes Docker's bridges
-/// from their zone, and Docker took up to 14 seconds to add them again in tests.
-const FIREWALLD_GRACE: Duration = Duration::from_secs(30);
-
-const FIREWALL_TOPIC: &str = "dns firewall";
-const ROUTE_TOPIC: &str = "dns route";
-
-/// Probes the path from Docker's bridges to the server and maintains the warnings, until shutdown.
-pub(super) async fn watch(dns: Dns, paths: Paths, warnings: Warnings) {
-    let mut blocked_since = None;
-    loop {
-        tick::sleep(CHECK_INTERVAL).await;
-
-        let (mut detour, mut blocked) = (None, None);
-        if let Some((server, clients)) = server_with_clients(&dns) {
-            let paths = paths.clone();
-            let check = move || {
-                (
-                    diagnose_routes(&clients),
-                    diagnose(server, &clients, &paths),
-                )
-            };
-            (detour, blocked) = blocking(check).await;
-        }
-        warnings.note(ROUTE_TOPIC, detour);
-
-        let Some(blocked) = blocked else {
-            blocked_since = None;
-            warnings.clear(FIREWALL_TOPIC);
-            continue;
-        };
-        if blocked_since.get_or_insert_with(Instant::now).elapsed() >= blocked.grace {
-            warnings.set(FIREWALL_TOPIC, blocked.warning);
-        } else {
-            tracing::debug!("queries are blocked; waiting in case firewalld is reloading");
-        }
-    }
+/// What keeps containers from reaching the server.
+#[derive(Debug, Default)]
+pub(crate) struct Obstacles {
+    /// A route that leads the responses astray.
+    pub detour: Option<Warning>,
+    pub blocked: Option<Blocked>,
 }
 
 /// A firewall that blocks queries.
-struct Blocked {
-    warning: Warning,
-    /// How long the firewall may block queries without needing a rule.
-    grace: Duration,
+#[derive(Debug)]
+pub(crate) struct Blocked {
+    pub warning: Warning,
+    pub by_firewalld: bool,
+}
+
+/// Probes the path from Docker's bridges to the server. This has to be repeated, because the kernel
+/// does not report changes to iptables-legacy rules.
+pub(crate) async fn probe(dns: &Dns, paths: &Paths) -> Obstacles {
+    let Some((server, clients)) = server_with_clients(dns) else {
+        return Obstacles::default();
+    };
+
+    let paths = paths.clone();
+    blocking(move || Obstacles {
+        detour: diagnose_routes(&clients),
+        blocked: diagnose(server, &clients, &paths),
+    })
+    .await
 }
 
 /// Returns the server's IPv4 address and the source addresses of its clients, if it has any.
@@ -111,14 +90,9 @@ fn diagnose(server: SocketAddrV4, clients: &BTreeSet<IpAddr>, paths: &Paths) -> 
         )
     };
 
-    let grace = if input.has_firewalld() {
-        FIREWALLD_GRACE
-    } else {
-        Duration::ZERO
-    };
     Some(Blocked {
         warning: Warning::new(message, format!("run: {commands}")),
-        grace,
+        by_firewalld: input.has_firewalld(),
     })
 }
 

@@ -1,0 +1,35 @@
+//! Warns about local networks that have the attachable flag.
+//!
+//! The flag only has a purpose on swarm networks, but `docker swarm leave` disconnects all
+//! containers from every network that has it (moby#42877). Docker cannot clear the flag.
+
+use std::collections::BTreeSet;
+
+use super::snapshot::Snapshot;
+use crate::common::warnings::Warning;
+use crate::reconcile::connectivity::arguments;
+
+/// Warns if leaving the swarm would disconnect containers from local networks.
+pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
+    if snapshot.swarm.is_member() != Some(true) {
+        return Vec::new();
+    }
+
+    let attachments = snapshot.containers.running().flat_map(|c| &c.attachments);
+    let in_use: BTreeSet<_> = attachments.map(|a| &a.network_id).collect();
+    let affected = snapshot.own_networks().filter(|network| {
+        network.attachable && network.scope != "swarm" && in_use.contains(&network.id)
+    });
+    let names = arguments(affected.map(|network| &network.name));
+    if names.is_empty() {
+        return Vec::new();
+    }
+
+    vec![Warning::new(
+        format!(
+            "`docker swarm leave` would disconnect all containers from these attachable local \
+             networks: {names}. The daemon would reconnect them, but their IP addresses may change"
+        ),
+        format!("recreate {names} without --attachable"),
+    )]
+}

@@ -1,0 +1,42 @@
+//! Warns about running containers that have lost their interface or their sandbox.
+
+use super::probes::sandboxes::MissingSandboxes;
+use super::snapshot::Snapshot;
+use crate::common::warnings::Warning;
+use crate::reconcile::connectivity::arguments;
+
+pub(super) fn interfaces(snapshot: &Snapshot) -> Vec<Warning> {
+    if snapshot.without_interface.is_empty() {
+        return Vec::new();
+    }
+
+    let names = arguments(&snapshot.without_interface);
+    vec![Warning::new(
+        "containers are cut off: their network interface was deleted or is down, for example after \
+         `weave reset` or `ip -all netns delete`",
+        format!("restart them with `docker restart {names}`"),
+    )]
+}
+
+pub(super) fn sandboxes(snapshot: &Snapshot) -> Vec<Warning> {
+    let Some(MissingSandboxes {
+        containers,
+        key,
+        error,
+    }) = &snapshot.without_sandbox
+    else {
+        return Vec::new();
+    };
+
+    let names = containers.join(" ");
+    vec![Warning::new(
+        format!(
+            "virtual IPs of services and `weave attach` do not work in these containers: {names}; \
+             cannot open the network namespace {key}: {error}"
+        ),
+        format!(
+            "run `docker restart {names}`; if the warning returns, run dockerd in the host's mount \
+             namespace, or grant the weave daemon CAP_SYS_PTRACE"
+        ),
+    )]
+}

@@ -1,0 +1,122 @@
+//! Warns about containers whose labels `works.weave.publish` and `works.weave.gateway` do not have
+//! the intended effect.
+
+use super::snapshot::{Labelled, Snapshot};
+use crate::common::warnings::Warning;
+use crate::docker::mirror::Container;
+use crate::gateway::{GATEWAY, PUBLISH, PortStatus, Request};
+use crate::policy::LabelMap;
+use crate::services::TaskState;
+
+pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
+    let ineffective = snapshot.labelled.iter().filter_map(ineffective_label);
+    ineffective.chain(closed_ports(snapshot)).collect()
+}
+
+fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
+    let Container { name, labels, .. } = &*labelled.container;
+    let key = if labels.contains_key(PUBLISH) {
+        PUBLISH
+    } else {
+        GATEWAY
+    };
+
+    let image = &labelled.image;
+    let request = Request::new(name, labels, image.as_ref().unwrap_or(labels));
+    let without_image = Request::new(name, labels, &LabelMap::new());
+
+    let (reason, remedy) = match (request, without_image) {
+        (Err(error), _) => return Some(Warning::new(error.to_string(), "correct the label")),
+        (Ok(own), Ok(all)) if own.ports != all.ports || own.is_routed < all.is_routed => {
+            if image.is_none() {
+                ("its image has been removed", "recreate the container")
+            } else {
+                let remedy = "give the container another value than the image; to confirm the \
+                              image's, write `yes` for `true`, or end a list with a comma";
+                ("the image has the same value", remedy)
+            }
+        }
+        (Ok(own), _) if own.is_routed == Some(true) => obstacle(labelled)?,
+        (Ok(_), _) => return None,
+    };
+    let message = format!("the label {key} has no effect on container {name}: {reason}");
+    Some(Warning::new(message, remedy))
+}
+
+/// Returns why a container that asks for a gateway does not use one, and the remedy.
+fn obstacle(labelled: &Labelled) -> Option<(&'static str, &'static str)> {
+    let Labelled {
+        container, routed, ..
+    } = labelled;
+    if routed.values().any(|is_default| *is_default) {
+        return None;
+    }
+
+    Some(if !routed.is_empty() {
+        let remedy = "disconnect it from other drivers' networks, make those internal, or give \
+                      the Weave Net network a higher `gw-priority`";
+        ("another network has its default route", remedy)
+    } else if container.namespace_owner().is_some() {
+        let remedy = "put the label on the container that owns the namespace";
+        ("it uses the network namespace of another container", remedy)
+    } else if !labelled.has_external_network {
+        let remedy = "start it on a Weave Net network that is not internal";
+        (
+            "it is on no Weave Net network with external connectivity",
+            remedy,
+        )
+    } else if container.publishes_ports {
+        let remedy = "move the ports of `-p` or `ports` into the label works.weave.publish";
+        ("it also has ports that Docker publishes", remedy)
+    } else {
+        ("its labels were unknown when it started", "restart it")
+    })
+}
+
+/// Finds the ports of local containers that no host accepts, although no other service has them,
+/// and those without a ready container.
+fn closed_ports(snapshot: &Snapshot) -> Vec<Warning> {
+    let mut problems = Vec::new();
+    for status in &snapshot.ports {
+        let own = status
+            .backends
+            .iter()
+            .filter(|b| Some(b.peer) == snapshot.peer);
+        let names: Vec<_> = own.map(|backend| &backend.container).collect();
+        let labelled = snapshot.labelled.iter().map(|l| &l.container);
+        for container in labelled.filter(|c| names.contains(&&c.name)) {
+            if let Some((reason, remedy)) = why_closed(status, container) {
+                let message = format!(
+                    "port {} of container {} {reason}",
+                    status.port, container.name
+                );
+                problems.push(Warning::new(message, remedy));
+                break;
+            }
+        }
+    }
+    problems
+}
+
+fn why_closed(status: &PortStatus, container: &Container) -> Option<(&'static str, &'static str)> {
+    if status.open_on.is_empty() && status.taken_by.is_none() {
+        let remedy = "check that a host has a matching address, that the port is free there, and \
+                      that WEAVE_PUBLISH_ADDRESSES includes the address";
+        return Some(("is open on no host", remedy));
+    }
+    if status.backends.iter().any(|b| b.ready && b.reachable) {
+        return None;
+    }
+
+    match container.state {
+        TaskState::Unhealthy => Some((
+            "has no ready container, because its health check fails",
+            "see the check's output with `docker inspect`; only healthy containers get connections",
+        )),
+        TaskState::Paused => Some((
+            "has no ready container, because it is paused",
+            "run `docker unpause`",
+        )),
+        _ => None,
+    }
+}

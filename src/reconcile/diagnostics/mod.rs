@@ -1,0 +1,129 @@
+//! Diagnostics: functions from a [`Snapshot`] of this host to warnings, run by one loop.
+//!
+//! To add a check, write a function that takes the snapshot, and list it in [`CHECKS`]. If the
+//! snapshot lacks a fact, add it there and in [`observer`], which does all of the I/O.
+
+mod attachable;
+mod compatibility;
+mod cut_off;
+mod dns_server;
+mod gateway_labels;
+mod observer;
+mod probes;
+mod route_overlap;
+mod snapshot;
+mod unknown_keys;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use self::observer::Observer;
+use self::snapshot::Snapshot;
+use super::context::Context;
+use crate::common::suspects::{Grace, Suspects};
+use crate::common::tick;
+use crate::common::warnings::Warning;
+
+/// The time between two rounds of checks.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+const AT_ONCE: Grace = Grace::Checks(1);
+
+/// For problems that also appear briefly while a container starts or stops.
+const SECOND_ROUND: Grace = Grace::Checks(2);
+
+/// A reload of firewalld removes Docker's bridges from their zone, and Docker took up to 14 seconds
+/// to add them again in tests.
+const AFTER_RELOAD: Grace = Grace::Time(Duration::from_secs(30));
+
+/// Returns the problems of one kind. It may have no side effects.
+type Check = fn(&Snapshot) -> Vec<Warning>;
+
+/// Each check with the topic of its warning, and how long a problem must last to be reported.
+#[rustfmt::skip]
+const CHECKS: &[(&str, Grace, Check)] = &[
+    ("api version", AT_ONCE, compatibility::api_version),
+    ("attachable networks", AT_ONCE, attachable::check),
+    ("container interfaces", AT_ONCE, cut_off::interfaces),
+    ("container keys", AT_ONCE, unknown_keys::of_containers),
+    ("dns firewall", AT_ONCE, dns_server::firewall),
+    ("dns firewalld", AFTER_RELOAD, dns_server::firewalld),
+    ("dns route", AT_ONCE, dns_server::route),
+    ("gateway labels", SECOND_ROUND, gateway_labels::check),
+    ("host", AT_ONCE, compatibility::listen_address),
+    ("network keys", AT_ONCE, unknown_keys::of_networks),
+    ("routes", AT_ONCE, route_overlap::check),
+    ("runc", AT_ONCE, compatibility::time_namespaces),
+    ("sandboxes", AT_ONCE, cut_off::sandboxes),
+    ("service keys", AT_ONCE, unknown_keys::of_services),
+    ("unusable networks", AT_ONCE, unknown_keys::unusable_networks),
+];
+
+/// Runs all checks periodically and maintains their warnings, until shutdown.
+pub(super) async fn run(context: Arc<Context>) {
+    let mut observer = Observer::new(Arc::clone(&context));
+    let mut checks = Vec::new();
+    for &(topic, grace, check) in CHECKS {
+        checks.push((topic, check, Suspects::new(grace)));
+    }
+
+    loop {
+        let snapshot = observer.observe().await;
+        let now = Instant::now();
+        for (topic, check, suspects) in &mut checks {
+            let warning = lasting(check(snapshot), suspects, now);
+            context.warnings.note(topic, warning);
+        }
+        tick::sleep(INTERVAL).await;
+    }
+}
+
+/// Combines the problems that have outlasted their grace period into one warning. A problem is
+/// identified by its message.
+fn lasting(
+    mut problems: Vec<Warning>,
+    suspects: &mut Suspects<String>,
+    now: Instant,
+) -> Option<Warning> {
+    suspects.record_check(problems.iter().map(|p| p.message.clone()), now);
+    problems.retain(|problem| suspects.is_due(&problem.message));
+    if problems.is_empty() {
+        return None;
+    }
+
+    let messages: BTreeSet<_> = problems.iter().map(|p| p.message.as_str()).collect();
+    let remedies: BTreeSet<_> = problems.iter().map(|p| p.remedy.as_str()).collect();
+    Some(Warning::new(
+        Vec::from_iter(messages).join("; "),
+        Vec::from_iter(remedies).join("; "),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_about_which_nothing_is_known_has_no_problems() {
+        for (topic, _, check) in CHECKS {
+            assert_eq!(check(&Snapshot::default()), [], "{topic}");
+        }
+    }
+
+    #[test]
+    fn each_problem_has_its_own_grace_period() {
+        let mut suspects = Suspects::new(SECOND_ROUND);
+        let mut round = |messages: &[&str]| {
+            let problems = messages.iter().map(|text| Warning::new(*text, "fix it"));
+            let warning = lasting(problems.collect(), &mut suspects, Instant::now());
+            warning.map(|warning| warning.to_string())
+        };
+
+        assert_eq!(round(&["a"]), None);
+        assert_eq!(round(&["a", "b"]).unwrap(), "a; fix it");
+        assert_eq!(round(&["a", "b"]).unwrap(), "a; b; fix it");
+        assert_eq!(round(&[]), None);
+        assert_eq!(round(&["a"]), None);
+    }
+}

@@ -1,0 +1,206 @@
+//! Keeps the [`Snapshot`] up to date. All I/O of the diagnostics starts here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+use tracing::debug;
+
+use super::probes::dns_reachability;
+use super::probes::interfaces::InterfaceProbe;
+use super::probes::sandboxes::SandboxProbe;
+use super::snapshot::{Labelled, Snapshot};
+use crate::docker::engine::EngineError;
+use crate::docker::mirror::{Container, Containers, Query};
+use crate::gateway::GATEWAY_LABELS;
+use crate::reconcile::context::Context;
+
+/// How long an Engine or a kernel that does not respond may hold up a round.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Interval between queries for the Engine's version, which make it execute its components.
+const VERSION_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Interval between listings of the host's routes, and between failed queries for the version.
+const SLOW_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The snapshot, and the state of the probes that fill it.
+#[derive(Debug)]
+pub(super) struct Observer {
+    context: Arc<Context>,
+    snapshot: Snapshot,
+    interfaces: InterfaceProbe,
+    sandboxes: SandboxProbe,
+    version_due: Instant,
+    routes_due: Instant,
+}
+
+impl Observer {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        let settings = &context.settings;
+        let snapshot = Snapshot {
+            peer: Some(context.mesh.id()),
+            // Hosts that list their peers do not depend on the addresses that the swarm advertises.
+            listens_at: settings.host.filter(|_| settings.peers.is_empty()),
+            range: settings.ipalloc_range,
+            ..Snapshot::default()
+        };
+
+        Self {
+            context,
+            snapshot,
+            interfaces: InterfaceProbe::new(),
+            sandboxes: SandboxProbe::new(),
+            version_due: Instant::now(),
+            routes_due: Instant::now(),
+        }
+    }
+
+    /// Returns the current state. A fact whose probe fails keeps its previous value.
+    pub(super) async fn observe(&mut self) -> &Snapshot {
+        self.read_mirror();
+        self.probe_host().await;
+        if *self.context.docker.is_connected.borrow() {
+            self.probe_engine().await;
+        }
+        self.probe_containers().await;
+        &self.snapshot
+    }
+
+    fn read_mirror(&mut self) {
+        let (docker, snapshot) = (&self.context.docker, &mut self.snapshot);
+
+        let was_known = snapshot.containers.is_known();
+        snapshot.containers = docker.containers.borrow().clone();
+        if !was_known {
+            inspect_listed(&self.context, &snapshot.containers);
+        }
+
+        snapshot.networks = docker.networks.borrow().clone().unwrap_or_default();
+        snapshot.swarm = docker.swarm.borrow().clone().unwrap_or_default().info;
+        snapshot.service_keys = docker.service_keys.borrow().clone();
+    }
+
+    async fn probe_host(&mut self) {
+        let (context, snapshot) = (&*self.context, &mut self.snapshot);
+
+        if context.datapath.is_available() && Instant::now() >= self.routes_due {
+            self.routes_due = Instant::now() + SLOW_INTERVAL;
+            let routes = context.datapath.routes_within(snapshot.range);
+            if let Some(routes) = probe("the host's routes", routes).await {
+                snapshot.routes = routes;
+                snapshot.exposed = context.attachments.host_interfaces();
+            }
+        }
+
+        if let Some(dns) = &context.dns {
+            snapshot.dns_obstacles = dns_reachability::probe(dns, &context.paths).await;
+        }
+    }
+
+    async fn probe_engine(&mut self) {
+        let (context, snapshot) = (&*self.context, &mut self.snapshot);
+
+        if snapshot.plugin.is_none() {
+            let name = async { Ok::<_, Infallible>(context.plugin_name().await) };
+            snapshot.plugin = probe("the plugin's name", name).await.flatten();
+        }
+
+        if Instant::now() >= self.version_due {
+            self.version_due = Instant::now() + SLOW_INTERVAL;
+            if let Some(version) = probe("the Engine's version", context.engine.version()).await {
+                snapshot.engine = Some(version);
+                self.version_due = Instant::now() + VERSION_INTERVAL;
+            }
+        }
+    }
+
+    async fn probe_containers(&mut self) {
+        let (context, snapshot) = (&*self.context, &mut self.snapshot);
+        let containers = &snapshot.containers;
+        let networks = snapshot.own_networks().map(|n| n.id.as_str()).collect();
+
+        let interfaces = self.interfaces.probe(context, containers, &networks);
+        let sandboxes = self.sandboxes.probe(context, containers);
+        let (interfaces, sandboxes, labelled) = tokio::join!(
+            probe("the interfaces of containers", interfaces),
+            probe("the sandboxes of containers", sandboxes),
+            probe("the labels of images", labelled(context, containers)),
+        );
+
+        if let Some(names) = interfaces {
+            snapshot.without_interface = names;
+        }
+        snapshot.without_sandbox = sandboxes.flatten();
+
+        // A stale list would describe containers that are gone.
+        snapshot.labelled = labelled.unwrap_or_default();
+        snapshot.ports.clear();
+        if !snapshot.labelled.is_empty() {
+            snapshot.ports = context.gateways.status();
+        }
+    }
+}
+
+/// Awaits a probe of `subject`. Returns `None` if it fails or times out.
+async fn probe<T, E: Display>(
+    subject: &str,
+    result: impl Future<Output = Result<T, E>>,
+) -> Option<T> {
+    match timeout(PROBE_TIMEOUT, result).await {
+        Ok(Ok(value)) => return Some(value),
+        Ok(Err(error)) => debug!(%error, "failed to check {subject}"),
+        Err(_) => debug!("timed out checking {subject}"),
+    }
+    None
+}
+
+/// Has our containers that started before the daemon inspected, because lists omit endpoint
+/// options.
+fn inspect_listed(context: &Context, containers: &Containers) {
+    let ports = context.networks.ports().borrow().clone();
+    let mut queries = BTreeSet::new();
+    for container in containers.running() {
+        let is_ours = container.endpoints().any(|(id, _)| ports.contains_key(&id));
+        if is_ours && container.detail.is_none() {
+            queries.insert(Query::Container(container.id.clone()));
+        }
+    }
+    context.docker.request(queries);
+}
+
+async fn labelled(
+    context: &Context,
+    containers: &Containers,
+) -> Result<Vec<Labelled>, EngineError> {
+    let mut labelled = Vec::new();
+    for container in containers.running() {
+        let Container { labels, image, .. } = &**container;
+        let has_label = GATEWAY_LABELS.iter().any(|key| labels.contains_key(*key));
+        if !has_label || containers.is_stopping(container) {
+            continue;
+        }
+
+        let mut routed = BTreeMap::new();
+        let mut has_external_network = false;
+        for (endpoint, attachment) in container.endpoints() {
+            if let Some(is_default) = context.gateways.has_default_route(&endpoint) {
+                routed.insert(endpoint, is_default);
+            }
+            let network = attachment.network_id.parse().ok();
+            let spec = network.and_then(|network| context.networks.spec(&network));
+            has_external_network |= spec.is_some_and(|spec| !spec.options.internal);
+        }
+
+        labelled.push(Labelled {
+            container: Arc::clone(container),
+            image: context.workloads.image_labels(labels, image).await?,
+            routed,
+            has_external_network,
+        });
+    }
+    Ok(labelled)
+}

@@ -1,0 +1,93 @@
+//! Finds the running containers whose sandbox the daemon cannot open.
+//!
+//! A missing sandbox is normal while a container starts or stops, so the code that installs the
+//! rules for virtual IPs just retries. Only Docker can confirm that the sandbox ought to exist.
+
+use std::io;
+use std::path::Path;
+use std::time::Instant;
+
+use crate::common::suspects::{Grace, Suspects};
+use crate::docker::engine::{Engine, EngineError};
+use crate::docker::mirror::Containers;
+use crate::linux::netns::NetNs;
+use crate::network::JoinedEndpoints;
+use crate::reconcile::context::Context;
+
+/// A container that is merely stopping is gone by the next check.
+const GRACE: Grace = Grace::Checks(2);
+
+/// Running containers whose sandbox cannot be opened.
+#[derive(Debug)]
+pub(crate) struct MissingSandboxes {
+    pub containers: Vec<String>,
+    /// The path of the first container's sandbox.
+    pub key: String,
+    /// Why that cannot be opened.
+    pub error: io::Error,
+}
+
+/// The names of the containers whose sandbox was missing at the previous check.
+#[derive(Debug)]
+pub(crate) struct SandboxProbe(Suspects<String>);
+
+impl SandboxProbe {
+    pub(crate) fn new() -> Self {
+        Self(Suspects::new(GRACE))
+    }
+
+    pub(crate) async fn probe(
+        &mut self,
+        context: &Context,
+        containers: &Containers,
+    ) -> Result<Option<MissingSandboxes>, EngineError> {
+        // Copied, so that the sender does not have to wait for the file system.
+        let joined = context.networks.joined().borrow().clone();
+        let run_dir = context.paths.run();
+
+        let missing = without_sandbox(containers, &joined, &run_dir);
+        self.0.record_check(missing, Instant::now());
+        let lasting = self.0.due().cloned().collect();
+        confirm(&context.engine, &run_dir, lasting).await
+    }
+}
+
+/// Returns the names of the running containers that have joined a sandbox that we cannot find.
+fn without_sandbox(
+    containers: &Containers,
+    joined: &JoinedEndpoints,
+    run_dir: &Path,
+) -> Vec<String> {
+    let mut names = Vec::new();
+    for container in containers.running() {
+        let mut endpoints = container.endpoints().filter_map(|(id, _)| joined.get(&id));
+        if endpoints.any(|endpoint| !NetNs::is_sandbox(run_dir, &endpoint.sandbox)) {
+            names.push(container.name.clone());
+        }
+    }
+    names
+}
+
+/// Returns the suspects if Docker confirms the first. All of them share the same cause, so one
+/// request is enough.
+async fn confirm(
+    engine: &Engine,
+    run_dir: &Path,
+    containers: Vec<String>,
+) -> Result<Option<MissingSandboxes>, EngineError> {
+    let Some(first) = containers.first() else {
+        return Ok(None);
+    };
+    let container = engine.container(first).await?;
+    let key = container.network_settings.sandbox_key;
+    if !container.state.running || container.state.restarting || key.is_empty() {
+        return Ok(None);
+    }
+
+    let error = NetNs::open_sandbox(run_dir, Path::new(&key)).err();
+    Ok(error.map(|error| MissingSandboxes {
+        containers,
+        key,
+        error,
+    }))
+}

@@ -1,0 +1,73 @@
+//! The facts about this host that the checks examine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::Ipv4Net;
+
+use super::probes::dns_reachability::Obstacles;
+use super::probes::sandboxes::MissingSandboxes;
+use crate::common::types::{EndpointId, PeerId};
+use crate::docker::engine::{Network, SwarmInfo, Version};
+use crate::docker::mirror::{Container, Containers, ServiceKeys};
+use crate::gateway::PortStatus;
+use crate::linux::link::Link;
+use crate::linux::route::IpRoute;
+use crate::policy::LabelMap;
+use crate::reconcile::connectivity::is_own;
+
+/// What is known about this host. Facts that are not known yet are empty.
+#[derive(Debug, Default)]
+pub(super) struct Snapshot {
+    /// This host.
+    pub peer: Option<PeerId>,
+    /// The name of the managed plugin, if the daemon runs as one.
+    pub plugin: Option<String>,
+    /// The daemon's listen address, if it is restricted to one that other hosts have not been
+    /// configured with.
+    pub listens_at: Option<IpAddr>,
+    /// `IPALLOC_RANGE`.
+    pub range: Ipv4Net,
+
+    pub engine: Option<Version>,
+    pub swarm: SwarmInfo,
+    pub containers: Containers,
+    pub networks: Vec<Network>,
+    pub service_keys: ServiceKeys,
+
+    /// The host's routes within `range`, with their devices.
+    pub routes: Vec<(IpRoute, Option<Link>)>,
+    /// The host's interfaces that `weave expose` has created.
+    pub exposed: BTreeSet<String>,
+    /// The names of the running containers whose interface is missing or down.
+    pub without_interface: BTreeSet<String>,
+    pub without_sandbox: Option<MissingSandboxes>,
+    /// What keeps containers from reaching the weaveDNS server.
+    pub dns_obstacles: Obstacles,
+
+    /// The running containers that have a label for the gateways.
+    pub labelled: Vec<Labelled>,
+    /// The published ports. Empty unless a container is `labelled`.
+    pub ports: Vec<PortStatus>,
+}
+
+/// A container with the label `works.weave.publish` or `works.weave.gateway`.
+#[derive(Debug)]
+pub(super) struct Labelled {
+    pub container: Arc<Container>,
+    /// The labels of its image, or `None` if that has been removed.
+    pub image: Option<LabelMap>,
+    /// Its endpoints that have a gateway, with whether that has the default route.
+    pub routed: BTreeMap<EndpointId, bool>,
+    /// Whether it is on one of our networks that is not internal.
+    pub has_external_network: bool,
+}
+
+impl Snapshot {
+    /// Returns the networks that use one of our drivers.
+    pub(super) fn own_networks(&self) -> impl Iterator<Item = &Network> {
+        let networks = self.networks.iter();
+        networks.filter(|network| is_own(network, self.plugin.as_deref()))
+    }
+}

@@ -1,0 +1,160 @@
+//! Warns about labels and options that are meant for Weave Net, but have no effect.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::snapshot::Snapshot;
+use crate::common::warnings::Warning;
+use crate::docker::keys::{self, Place, UnknownKey};
+use crate::network::VNI_OPTION;
+use crate::plugin::network_spec;
+
+/// Docker's own drivers that accept options.
+const BUILT_IN_DRIVERS: [&str; 4] = ["bridge", "overlay", "macvlan", "ipvlan"];
+
+/// The names of the objects that have each unknown key.
+#[derive(Debug, Default)]
+struct Findings(BTreeMap<UnknownKey, BTreeSet<String>>);
+
+/// Checks the labels and endpoint options of the running containers.
+pub(super) fn of_containers(snapshot: &Snapshot) -> Vec<Warning> {
+    let mut findings = Findings::default();
+    for container in snapshot.containers.running() {
+        let labels = keys::unknown(Place::ContainerLabel, container.labels.keys());
+        findings.add(&container.name, labels);
+
+        if let Some(detail) = &container.detail {
+            let options = keys::unknown(Place::EndpointOption, &detail.endpoint_options);
+            findings.add(&container.name, options);
+        }
+    }
+    findings.warnings()
+}
+
+/// Checks the labels and options of networks.
+pub(super) fn of_networks(snapshot: &Snapshot) -> Vec<Warning> {
+    let mut findings = Findings::default();
+    for network in &snapshot.networks {
+        let option = if BUILT_IN_DRIVERS.contains(&network.driver.as_str()) {
+            Place::ForeignOption
+        } else {
+            Place::NetworkOption
+        };
+
+        for (place, map) in [
+            (option, &network.options),
+            (Place::IpamOption, &network.ipam.options),
+            (Place::NetworkLabel, &network.labels),
+        ] {
+            findings.add(&network.name, keys::unknown(place, map.keys()));
+        }
+    }
+    findings.warnings()
+}
+
+/// Checks the labels of swarm services.
+pub(super) fn of_services(snapshot: &Snapshot) -> Vec<Warning> {
+    let mut findings = Findings::default();
+    for (name, keys) in &snapshot.service_keys {
+        findings.add(name, keys.clone());
+    }
+    findings.warnings()
+}
+
+/// Warns about the swarm networks whose options every node will refuse. A swarm creates a network
+/// without waiting for its driver, so `docker network create` cannot fail.
+pub(super) fn unusable_networks(snapshot: &Snapshot) -> Vec<Warning> {
+    let mut problems = Vec::new();
+    for network in &snapshot.networks {
+        // The swarm stores this option in the networks that our driver has allocated.
+        if !network.options.contains_key(VNI_OPTION) {
+            continue;
+        }
+
+        let error = if let Err(error) = keys::check(Place::NetworkOption, network.options.keys()) {
+            format!("unknown option {}", error.key)
+        } else if let Err(error) = network_spec::parse_options(&network.options) {
+            error.to_string()
+        } else {
+            continue;
+        };
+        problems.push(Warning::new(
+            format!("no container can join network {}: {error}", network.name),
+            "remove the network, and create it with correct options",
+        ));
+    }
+    problems
+}
+
+impl Findings {
+    fn add(&mut self, name: &str, keys: Vec<UnknownKey>) {
+        for key in keys {
+            self.0.entry(key).or_default().insert(name.to_owned());
+        }
+    }
+
+    fn warnings(self) -> Vec<Warning> {
+        let mut warnings = Vec::new();
+        for (UnknownKey { place, key, hint }, names) in self.0 {
+            let owner = place.owner();
+            let names = Vec::from_iter(names).join(", ");
+            let message = format!("the {place} {key} has no effect on {owner} {names}");
+            warnings.push(Warning::new(message, hint));
+        }
+        warnings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::docker::mirror::Containers;
+
+    fn networks(json: &str) -> Snapshot {
+        Snapshot {
+            networks: serde_json::from_str(json).unwrap(),
+            ..Snapshot::default()
+        }
+    }
+
+    #[test]
+    fn containers_with_the_same_mistake_share_a_warning() {
+        let containers = Containers::of_list(
+            r#"[{"Id":"1","Names":["/a"],"Labels":{"works.weave.alow":"none"}},
+                {"Id":"2","Names":["/b"],"Labels":{"works.weave.alow":"x"}},
+                {"Id":"3","Names":["/c"],"Labels":{"works.weave.allow":"x"}}]"#,
+        );
+        let snapshot = Snapshot {
+            containers,
+            ..Snapshot::default()
+        };
+
+        assert_eq!(
+            of_containers(&snapshot)[0].to_string(),
+            "the label works.weave.alow has no effect on container a, b; \
+             did you mean works.weave.allow?"
+        );
+    }
+
+    #[test]
+    fn our_options_have_no_effect_on_dockers_drivers() {
+        let networks = networks(
+            r#"[{"Name":"a","Driver":"overlay","Options":{"works.weave.allow":"none"}},
+                {"Name":"b","Driver":"weavemesh","Options":{"works.weave.allow":"none"}}]"#,
+        );
+        assert_eq!(
+            of_networks(&networks)[0].message,
+            "the network option works.weave.allow has no effect on network a"
+        );
+    }
+
+    #[test]
+    fn a_swarm_network_with_a_bad_option_is_reported() {
+        let warning = |option: &str| {
+            let json = format!(r#"[{{"Name":"a","Options":{{"{VNI_OPTION}":"4097",{option}}}}}]"#);
+            unusable_networks(&networks(&json)).pop()
+        };
+        assert_eq!(warning(r#""works.weave.allow":"api:80""#), None);
+        assert!(warning(r#""works.weave.allow":"api 80""#).is_some());
+        assert!(warning(r#""works.weave.alow":"api:80""#).is_some());
+    }
+}
