@@ -122,7 +122,8 @@ impl Toggles {
             .map_err(|error| ControlError::Store(error.to_string()))?;
         *current = stored;
 
-        switch.send_replace(on);
+        // The proxy closes its connections whenever it is notified.
+        switch.send_if_modified(|was_on| std::mem::replace(was_on, on) != on);
         if component == Component::Plugin {
             self.network.send_replace(on);
         }
@@ -146,6 +147,9 @@ mod tests {
         let toggles = load(&[]);
         assert!(on(&toggles) && *toggles.proxy().borrow());
         assert!(*toggles.network().borrow());
+        let proxy = toggles.proxy();
+        assert!(toggles.switch(Component::Proxy, None).unwrap());
+        assert!(!proxy.has_changed().unwrap());
         toggles.leave();
         assert!(on(&toggles) && !*toggles.network().borrow());
         assert_eq!(toggles.sockets().len(), 2);
