@@ -22,6 +22,8 @@ use crate::status::render::Section;
 /// Request timeout. It exceeds the daemon's own deadline, so that the daemon's error arrives first.
 const TIMEOUT: Duration = COMMAND_TIMEOUT.saturating_add(Duration::from_secs(3));
 
+const COMMAND_URL: &str = "/command";
+
 /// A client of the daemon. Each request opens a new connection.
 #[derive(Debug)]
 pub(super) struct Client {
@@ -70,10 +72,22 @@ impl Client {
 
     /// Executes a command on the daemon and returns the response.
     pub(super) async fn command(&self, command: &Command) -> Result<Vec<String>, CommandError> {
-        let url = "/command";
         let body = serde_json::to_vec(command).map_err(io::Error::from)?;
-        let result = self.send(url, Request::post(url).body(body.into())).await?;
+        let request = Request::post(COMMAND_URL).body(body.into());
+        let result = self.send(COMMAND_URL, request).await?;
         Ok(serde_json::from_str(&result).map_err(io::Error::from)?)
+    }
+
+    /// Makes the plugin's daemon exit, so that its supervisor starts it again. Returns `true` once
+    /// it has stopped, and `false` if it is not running, hangs or does not know the command.
+    pub(super) async fn restart(&self) -> Result<bool, CommandError> {
+        let body = serde_json::to_vec(&Command::Restart).map_err(io::Error::from)?;
+        let request = Request::post(COMMAND_URL).body(body.into());
+        let request = request.map_err(|error| request_failed(COMMAND_URL, error))?;
+
+        let socket = self.paths.control_socket();
+        let response = timeout(TIMEOUT, http_client::request(&socket, request)).await;
+        Ok(matches!(response, Ok(Err(RequestError::Broken(_)))))
     }
 
     /// Queries network policy.

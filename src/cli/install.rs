@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::bundle::{self, Variables};
 use super::client::Client;
 use super::error::CommandError;
-use super::{advice, terminal};
+use super::{advice, saved_settings, terminal};
 use crate::common::store::{Store, StoreError};
 use crate::config::{Paths, RawSettings};
 use crate::control::socket;
@@ -167,7 +167,7 @@ pub(super) async fn install(
 
 /// Ensures that a disabled plugin with this executable and these settings exists.
 ///
-/// A different executable requires recreating the plugin, because Docker can upgrade only plugins
+/// A plugin that still has another executable is recreated, because Docker can upgrade only plugins
 /// that were pulled from a registry.
 async fn prepare(
     engine: &Engine,
@@ -197,7 +197,7 @@ async fn prepare(
     }
 
     // Set every variable, because Docker keeps the old value of one that is omitted.
-    let environment: Vec<String> = variables(settings)
+    let environment: Vec<String> = saved_settings::with_markers(variables(settings))
         .iter()
         .map(|(name, value)| format!("{name}={value}"))
         .collect();

@@ -3,10 +3,12 @@
 //! Launch validates its input, applies it, and verifies the result against the daemon's report.
 //! It succeeds only if the daemon runs with the requested settings and all components are serving.
 //! Otherwise it restores what it has changed.
+//!
+//! It disturbs the daemon as little as the change allows, as [`Method`] describes.
 
+use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 use std::{fs, io};
 
 use clap::Args;
@@ -21,7 +23,7 @@ use super::peer_report::{self, PeerLine};
 use super::rollback::Snapshot;
 use super::saved_settings::{self, SavedSettings};
 use super::{advice, bundle, docker_env, preflight, terminal};
-use crate::common::store::{self, Store, StoreError};
+use crate::common::store::{self, Store};
 use crate::common::types::Secret;
 use crate::config::{
     DockerSocket, ENABLED_BY_LAUNCH, PasswordState, Paths, PeerAddress, ProxyAddress, RawSettings,
@@ -29,7 +31,7 @@ use crate::config::{
 };
 use crate::control::{Command, Component, OVERRIDE_DOCUMENTS, Targets};
 use crate::daemon::failed_start;
-use crate::docker::engine::{Engine, Plugin, daemon_tls};
+use crate::docker::engine::{Engine, EngineError, Plugin, daemon_tls};
 use crate::status::Report;
 use crate::status::report::no_password;
 
@@ -102,11 +104,7 @@ impl Launch {
         let (planned, _) = plan.wanted.load(paths);
         let switches = self.switches(enable_by_default, &requested, &given, &planned);
 
-        if plan.needs_restart {
-            launcher.launch_with_restart(&plan, switches).await
-        } else {
-            launcher.launch_in_place(&plan, switches).await
-        }
+        launcher.launch(&plan, switches).await
     }
 
     /// Returns which components this launch enables or disables.
@@ -191,8 +189,18 @@ struct Plan {
     password: Option<PasswordFile>,
     /// Whether to forget the changes made by `weave connect` and `weave forget`.
     reset_targets: bool,
-    /// `false` if the plugin already runs this executable with these settings.
-    needs_restart: bool,
+    method: Method,
+}
+
+/// How a launch takes effect. If a method turns out not to work, the next one is used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Method {
+    /// The running daemon reloads its settings. Traffic continues.
+    Reload,
+    /// The daemon exits, and the plugin's supervisor starts it from the new executable.
+    RestartDaemon,
+    /// Docker disables the plugin, recreates it if necessary, sets its variables and enables it.
+    RestartPlugin,
 }
 
 /// The state of the host at the start of a launch, read while holding the launch lock.
@@ -262,10 +270,8 @@ impl<'a> Launcher<'a> {
         let is_same_program = self.check_replaceable(running, &program).await?;
 
         // The running daemon releases its ports when it restarts, so they do not count as taken.
-        let current = running.map(saved_settings::variables);
-        let current_settings = current
-            .clone()
-            .map(|variables| RawSettings::new(variables, &[]).load(paths).0);
+        let current = running.map(|plugin| RawSettings::new(self.saved.effective(plugin), &[]));
+        let current_settings = current.map(|current| current.load(paths).0);
         let has_status_addr = requested.contains("WEAVE_STATUS_ADDR");
         preflight::check_ports(&settings, has_status_addr, current_settings.as_ref())?;
 
@@ -278,24 +284,51 @@ impl<'a> Launcher<'a> {
             wanted = wanted.with_password_file(&password.name);
         }
 
-        // A restart interrupts the tunnel, so skip it if nothing has changed.
-        let modified = password.as_ref().and_then(PasswordFile::modified);
-        let reset_targets = reset_targets && !Targets::load(&self.store)?.is_empty();
-        let is_up_to_date = is_same_program
-            && current == Some(install::variables(&wanted))
-            && self.saved.is_applied_to(plugin)
-            && self.saved.has_password_version(modified)
-            && password.as_ref().is_none_or(PasswordFile::is_written)
-            && !reset_targets
-            && failed_start::cause(paths).is_none();
-
         Ok(Plan {
+            method: self.choose_method(&wanted, is_same_program),
             program,
             wanted,
             password,
             reset_targets,
-            needs_restart: !is_up_to_date,
         })
+    }
+
+    /// Returns the least disruptive way to apply `wanted`, and says which settings need a restart.
+    fn choose_method(&self, wanted: &RawSettings, is_same_program: bool) -> Method {
+        let Some(plugin) = self.plugin.as_ref().filter(|plugin| plugin.enabled) else {
+            return Method::RestartPlugin;
+        };
+        if !is_same_program && !bundle::has_manifest(plugin) {
+            return Method::RestartPlugin;
+        }
+
+        let names = self.settings_needing_restart(plugin, wanted);
+        if !names.is_empty() {
+            let names = Vec::from_iter(names).join(", ");
+            eprintln!("weave: restarting the plugin to change {names}");
+            return Method::RestartPlugin;
+        }
+
+        // After an interrupted launch, the daemon may not be the executable that is installed.
+        if !self.saved.is_applied_to(Some(plugin)) || failed_start::cause(self.paths).is_some() {
+            Method::RestartPlugin
+        } else if is_same_program {
+            Method::Reload
+        } else {
+            Method::RestartDaemon
+        }
+    }
+
+    fn settings_needing_restart(&self, plugin: &Plugin, wanted: &RawSettings) -> BTreeSet<String> {
+        let mut names = saved_settings::needing_restart(plugin, &install::variables(wanted));
+
+        // The user knows the contents of `EXTRA_ARGS` as flags.
+        let flags = wanted.differing_flags(&RawSettings::new(self.saved.effective(plugin), &[]));
+        if !flags.is_empty() {
+            names.remove("EXTRA_ARGS");
+            names.extend(flags);
+        }
+        names
     }
 
     /// Checks that `program` may take the place of the daemon that is running, if there is one.
@@ -317,13 +350,24 @@ impl<'a> Launcher<'a> {
         Ok(is_same)
     }
 
-    /// Carries out a plan that needs a restart, and restores the previous plugin if that fails.
-    async fn launch_with_restart(
-        &self,
-        plan: &Plan,
-        switches: Switches,
-    ) -> Result<(), CommandError> {
+    /// Carries out the plan, and restores the previous state if that fails.
+    async fn launch(&self, plan: &Plan, switches: Switches) -> Result<(), CommandError> {
         let snapshot = self.snapshot().await?;
+
+        if let Some(plugin) = &self.plugin
+            && plan.method == Method::Reload
+        {
+            if let Err(error) =
+                self.store_settings(plan, &SavedSettings::applied(&plan.wanted, plugin))
+            {
+                let undone = snapshot.restore_settings(self.client).await;
+                return Err(with_outcome(&error, undone));
+            }
+            match self.reload().await {
+                Ok(()) => return self.verify_reload(plan, switches, &snapshot).await,
+                Err(error) => eprintln!("weave: restarting the daemon: {error}"),
+            }
+        }
 
         let launch = async {
             self.restart(plan).await?;
@@ -335,29 +379,33 @@ impl<'a> Launcher<'a> {
         }
     }
 
-    /// Carries out a plan that changes nothing but the switches, and restores them if that fails.
-    async fn launch_in_place(&self, plan: &Plan, switches: Switches) -> Result<(), CommandError> {
-        // The plugin's settings may have been changed with `docker plugin set`.
-        if let Some(plugin) = &self.plugin {
-            self.save_applied(plan, plugin)?;
-        }
+    /// Makes the daemon, which may still be starting, apply the stored settings.
+    async fn reload(&self) -> Result<(), CommandError> {
         install::wait_for_daemon(self.client, install::log_from_now(self.paths)).await?;
+        self.client.command(&Command::Reload).await?;
+        Ok(())
+    }
 
+    /// Completes a launch whose settings the daemon has reloaded, or undoes it without a restart.
+    async fn verify_reload(
+        &self,
+        plan: &Plan,
+        switches: Switches,
+        snapshot: &Snapshot<'_>,
+    ) -> Result<(), CommandError> {
         let had_drivers = switch(self.client, Component::Plugin, None).await?;
         let had_proxy = switch(self.client, Component::Proxy, None).await?;
         let Err(error) = self.verify(plan, switches).await else {
             return Ok(());
         };
 
-        let switch_back = async {
+        let undo = async {
+            snapshot.restore_settings(self.client).await?;
             switch(self.client, Component::Plugin, Some(had_drivers)).await?;
-            switch(self.client, Component::Proxy, Some(had_proxy)).await
+            switch(self.client, Component::Proxy, Some(had_proxy)).await?;
+            Ok(())
         };
-        let outcome = match switch_back.await {
-            Ok(_) => "the plugin is as it was before".to_owned(),
-            Err(error) => format!("undoing the launch failed as well: {error}"),
-        };
-        Err(CommandError::Failed(format!("{error}\n{outcome}")))
+        Err(with_outcome(&error, undo.await))
     }
 
     /// Records everything that [`Self::restart`] and [`Self::verify`] change.
@@ -371,18 +419,38 @@ impl<'a> Launcher<'a> {
         Snapshot::take(self.engine, self.paths, self.plugin.clone(), files).await
     }
 
-    /// Starts or restarts the plugin as planned, and waits until the daemon responds.
-    async fn restart(&self, plan: &Plan) -> Result<(), CommandError> {
-        // From here on, the next launch completes this one if it is interrupted.
-        SavedSettings::pending(&plan.wanted, self.plugin.as_ref()).save(&self.store)?;
+    /// Writes the files from which the daemon loads its settings.
+    fn store_settings(&self, plan: &Plan, record: &SavedSettings) -> Result<(), CommandError> {
+        record.save(&self.store)?;
         if let Some(password) = &plan.password {
             password.write()?;
         }
         if plan.reset_targets {
             Targets::forget_all(&self.store)?;
         }
+        Ok(())
+    }
 
-        let configured = |plugin: &Plugin| self.save_applied(plan, plugin);
+    /// Starts or restarts the daemon as planned, and waits until it responds.
+    async fn restart(&self, plan: &Plan) -> Result<(), CommandError> {
+        // From here on, the next launch completes this one if it is interrupted.
+        let pending = SavedSettings::pending(&plan.wanted, self.plugin.as_ref());
+        self.store_settings(plan, &pending)?;
+        let configured =
+            |plugin: &Plugin| SavedSettings::applied(&plan.wanted, plugin).save(&self.store);
+
+        if let Some(plugin) = &self.plugin
+            && self.install_program(plan, plugin).await?
+            && plan.method != Method::RestartPlugin
+        {
+            terminal::progress("restarting the daemon");
+            let log = install::log_from_now(self.paths);
+            if self.client.restart().await? {
+                configured(plugin)?;
+                return install::wait_for_daemon(self.client, log).await;
+            }
+        }
+
         let log = install::install(
             self.engine,
             &plan.program,
@@ -396,9 +464,18 @@ impl<'a> Launcher<'a> {
         install::wait_for_daemon(self.client, log).await
     }
 
-    fn save_applied(&self, plan: &Plan, plugin: &Plugin) -> Result<(), StoreError> {
-        let modified = plan.password.as_ref().and_then(PasswordFile::modified);
-        SavedSettings::applied(&plan.wanted, plugin, modified).save(&self.store)
+    /// Puts this executable into the existing plugin. That is the slowest step of an upgrade, and
+    /// the old daemon keeps running meanwhile. Returns `false` if the plugin must be recreated.
+    async fn install_program(&self, plan: &Plan, plugin: &Plugin) -> Result<bool, EngineError> {
+        if bundle::has_program(plugin, &plan.program, self.engine, self.paths).await? {
+            return Ok(true);
+        }
+        if !bundle::has_manifest(plugin) {
+            return Ok(false);
+        }
+
+        terminal::progress("installing the new version");
+        bundle::replace_program(plugin, &plan.program, self.engine, self.paths).await
     }
 
     /// Applies the switches, checks that the daemon serves with the planned settings, and prints
@@ -479,7 +556,7 @@ impl PasswordFile {
 
     /// Stores the password so that only root can read it.
     fn write(&self) -> io::Result<()> {
-        let Some(contents) = &self.contents else {
+        let Some(contents) = self.contents.as_ref().filter(|_| !self.is_written()) else {
             return Ok(());
         };
 
@@ -491,10 +568,15 @@ impl PasswordFile {
             ))),
         }
     }
+}
 
-    fn modified(&self) -> Option<SystemTime> {
-        self.path.metadata().ok()?.modified().ok()
-    }
+/// Adds to the `error` of a launch without a restart whether it could be `undone`.
+fn with_outcome(error: &CommandError, undone: Result<(), CommandError>) -> CommandError {
+    let outcome = match undone {
+        Ok(()) => "the plugin is as it was before".to_owned(),
+        Err(error) => format!("undoing the launch failed as well: {error}"),
+    };
+    CommandError::Failed(format!("{error}\n{outcome}"))
 }
 
 /// Returns the environment variables whose name and value are valid Unicode.

@@ -9,16 +9,34 @@ use tracing_subscriber::filter::{FilterExt, filter_fn};
 use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::{Filter, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{Layer, Registry, fmt, registry};
+use tracing_subscriber::{Layer, Registry, fmt, registry, reload};
 
 use crate::config::LogFilter;
+
+type BoxedFilter = Box<dyn Filter<Registry> + Send + Sync>;
+
+/// Replaces the filter of the global log subscriber.
+pub(super) struct FilterHandle(reload::Handle<BoxedFilter, Registry>);
+
+impl FilterHandle {
+    pub(super) fn set(&self, filter: &LogFilter) {
+        // This fails only if the subscriber has been dropped, which the global one never is.
+        let _ = self.0.reload(with_spans(filter));
+    }
+}
+
+impl std::fmt::Debug for FilterHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("FilterHandle").finish_non_exhaustive()
+    }
+}
 
 /// Installs the global log subscriber, which writes to stderr, and the panic hook.
 ///
 /// In the plugin, dockerd and the supervisor add their own timestamps to each line, and dockerd
 /// logs stdout as `info` and stderr as `error`. The plugin therefore omits timestamps and writes
 /// only errors to stderr.
-pub(super) fn start(filter: &LogFilter, in_plugin: bool) {
+pub(super) fn start(filter: &LogFilter, in_plugin: bool) -> FilterHandle {
     let is_terminal = io::stderr().is_terminal();
     let layer = fmt::layer().with_target(false).with_ansi(is_terminal);
     let output = if in_plugin && !is_terminal {
@@ -30,22 +48,21 @@ pub(super) fn start(filter: &LogFilter, in_plugin: bool) {
         layer.with_writer(io::stderr).boxed()
     };
 
-    registry()
-        .with(output.with_filter(with_spans(filter)))
-        .init();
+    let (filter, handle) = reload::Layer::new(with_spans(filter));
+    registry().with(output.with_filter(filter)).init();
     log_panics();
+    FilterHandle(handle)
 }
 
 /// Extends `filter` to this crate's `info` spans, so that warnings keep their context when `info`
 /// events are disabled.
-fn with_spans(filter: &LogFilter) -> impl Filter<Registry> + use<> {
+fn with_spans(filter: &LogFilter) -> BoxedFilter {
     let is_context = |metadata: &Metadata<'_>| {
         let is_own = metadata.target().starts_with(env!("CARGO_CRATE_NAME"));
         metadata.is_span() && is_own && *metadata.level() <= Level::INFO
     };
-    filter
-        .targets()
-        .or(filter_fn(is_context).with_max_level_hint(Level::INFO))
+    let spans = filter_fn(is_context).with_max_level_hint(Level::INFO);
+    Box::new(filter.targets().or(spans))
 }
 
 /// Prints a backtrace for every panic. `RUST_BACKTRACE` cannot be set in a plugin, and a crash may

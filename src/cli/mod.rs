@@ -70,6 +70,9 @@ Exit codes:
 const LAUNCH_HELP: &str = "\
 Settings that are not specified keep their current values. Flags override environment variables.
 
+A running daemon applies these without a restart: peers, a changed password, --trusted-subnets, \
+--publish-ports, --publish-addresses, --dns-ttl and --log-level.
+
 Launch waits a few seconds for the peers and reports on each. It fails if a component (the mesh \
 listener, weaveDNS, the API proxy or the network `weave`) is not serving. A peer that does not \
 connect is not a failure, because hosts can be launched in any order.";

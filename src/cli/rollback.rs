@@ -12,8 +12,9 @@ use super::saved_settings::SavedSettings;
 use super::{bundle, install, reset, terminal};
 use crate::common::store::{self, Store};
 use crate::config::Paths;
+use crate::control::Command;
 use crate::datapath::NAMESPACE;
-use crate::docker::engine::{Engine, Plugin, found};
+use crate::docker::engine::{Engine, EngineError, Plugin, found};
 use crate::ipam::pools::DEFAULT_NETWORK;
 use crate::linux::netns::NetNs;
 
@@ -81,6 +82,14 @@ impl<'a> Snapshot<'a> {
         CommandError::Failed(format!("{error}\n{outcome}"))
     }
 
+    /// Restores the files and makes the running daemon reload them. This undoes a launch that has
+    /// changed nothing else.
+    pub(super) async fn restore_settings(&self, client: &Client) -> Result<(), CommandError> {
+        self.restore_files()?;
+        client.command(&Command::Reload).await?;
+        Ok(())
+    }
+
     async fn restore(&self, client: &Client) -> Result<(), CommandError> {
         // The daemon writes some of the files, so it must stop first.
         install::retry(async || self.stop_plugin().await).await?;
@@ -111,7 +120,6 @@ impl<'a> Snapshot<'a> {
 
     fn restore_files(&self) -> Result<(), CommandError> {
         for (path, content) in &self.files {
-            // A newer password file would make the next launch restart the daemon.
             if fs::read(path).ok() == *content {
                 continue;
             }
@@ -138,7 +146,7 @@ impl<'a> Snapshot<'a> {
         let was_kept = current
             .as_ref()
             .is_some_and(|plugin| plugin.id == previous.id);
-        if !was_kept {
+        if !was_kept || !self.restore_program(previous).await? {
             let Some(program) = &self.program else {
                 let text = "the executable of the previous plugin could not be read";
                 return Err(CommandError::Failed(text.to_owned()));
@@ -166,6 +174,19 @@ impl<'a> Snapshot<'a> {
             self.engine.enable_plugin(&previous.name).await?;
         }
         Ok(())
+    }
+
+    /// Gives the plugin its previous executable. Returns `false` if that needs a new plugin.
+    async fn restore_program(&self, plugin: &Plugin) -> Result<bool, EngineError> {
+        // A launch does not replace an executable that it cannot read.
+        let Some(program) = &self.program else {
+            return Ok(true);
+        };
+
+        if bundle::has_program(plugin, program, self.engine, self.paths).await? {
+            return Ok(true);
+        }
+        bundle::replace_program(plugin, program, self.engine, self.paths).await
     }
 }
 

@@ -8,9 +8,14 @@ use clap::Args;
 use nix::sys::signal::SigSet;
 
 use super::error::CommandError;
+use super::saved_settings::SavedSettings;
 use super::{FAILED, OK, advice, logging, terminal};
-use crate::config::{ENABLED_BY_LAUNCH, Paths, SettingArgs, Settings};
-use crate::daemon::{self, supervisor};
+use crate::common::store::{Store, StoreError};
+use crate::config::{
+    ENABLED_BY_LAUNCH, LoadedSettings, LogFilter, Paths, Rejected, SettingArgs, Settings,
+};
+use crate::control::Process;
+use crate::daemon::{self, Exit, supervisor};
 use crate::linux::{memory, privileges};
 
 /// Maximum time that shutdown waits for blocking system calls and disk I/O.
@@ -69,18 +74,76 @@ impl Plugin {
     }
 }
 
-/// Returns the process environment. Outside the plugin, unset [`ENABLED_BY_LAUNCH`] variables
-/// default to `true`.
-fn environment(is_plugin: bool) -> impl Iterator<Item = (OsString, OsString)> {
-    let mut variables: Vec<_> = std::env::vars_os().collect();
-    if !is_plugin {
-        for name in ENABLED_BY_LAUNCH {
-            if std::env::var_os(name).is_none_or(|value| value.is_empty()) {
-                variables.push((name.into(), "true".into()));
+/// Where the daemon's settings come from.
+#[derive(Debug)]
+struct Sources {
+    args: Vec<String>,
+    paths: Paths,
+    is_plugin: bool,
+}
+
+impl Sources {
+    fn load(&self) -> LoadedSettings {
+        let mut variables: Vec<_> = std::env::vars_os().collect();
+        let mut unreadable = None;
+        if self.is_plugin {
+            unreadable = self.resolve_managed(&mut variables).err();
+        } else {
+            enable_by_default(&mut variables);
+        }
+
+        let (settings, mut rejected) = Settings::load(variables, &self.args, &self.paths);
+        rejected.extend(unreadable.map(|error| Rejected {
+            setting: "launch.json".to_owned(),
+            value: None,
+            reason: format!("{error}; remove the file and repeat `weave launch`"),
+            effective: None,
+        }));
+        LoadedSettings { settings, rejected }
+    }
+
+    /// Gives the variables that `weave launch` manages their current values.
+    ///
+    /// # Errors
+    /// Fails if the record of the last launch is unreadable. The variables then get their fallbacks.
+    fn resolve_managed(&self, variables: &mut [(OsString, OsString)]) -> Result<(), StoreError> {
+        let loaded = SavedSettings::load(&Store::at(self.paths.state()));
+        let saved = loaded.as_ref().cloned().unwrap_or_default();
+
+        for (name, value) in variables {
+            if let Some(name) = name.to_str()
+                && let Some(text) = value.to_str()
+            {
+                *value = saved.resolve(name, text).into();
             }
         }
+        loaded.map(drop)
     }
-    variables.into_iter()
+}
+
+/// Makes the unset [`ENABLED_BY_LAUNCH`] variables `true`, which is their default outside the plugin.
+fn enable_by_default(variables: &mut Vec<(OsString, OsString)>) {
+    for name in ENABLED_BY_LAUNCH {
+        if std::env::var_os(name).is_none_or(|value| value.is_empty()) {
+            variables.push((name.into(), "true".into()));
+        }
+    }
+}
+
+#[derive(Debug)]
+struct DaemonProcess {
+    sources: Sources,
+    log_filter: logging::FilterHandle,
+}
+
+impl Process for DaemonProcess {
+    fn load_settings(&self) -> LoadedSettings {
+        self.sources.load()
+    }
+
+    fn set_log_filter(&self, filter: &LogFilter) {
+        self.log_filter.set(filter);
+    }
 }
 
 /// Runs the daemon until it stops, and returns the exit code. `plugin` is the ID of the plugin that
@@ -89,15 +152,25 @@ fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
     drop_privileges();
     memory::share_heap();
 
-    let (settings, rejected) = Settings::load(environment(plugin.is_some()), args, &paths);
-    logging::start(&settings.log_level, plugin.is_some());
-    for rejected in &rejected {
+    let sources = Sources {
+        args: args.to_vec(),
+        paths: paths.clone(),
+        is_plugin: plugin.is_some(),
+    };
+    let loaded = sources.load();
+    let log_filter = logging::start(&loaded.settings.log_level, plugin.is_some());
+    for rejected in &loaded.rejected {
         tracing::warn!("setting {rejected}");
     }
 
-    let paths = paths.with_docker_socket(settings.docker_socket.as_ref());
-    match run(daemon::run(settings, rejected, paths, plugin)) {
-        Ok(()) => OK,
+    let paths = paths.with_docker_socket(loaded.settings.docker_socket.as_ref());
+    let process = Box::new(DaemonProcess {
+        sources,
+        log_filter,
+    });
+    match run(daemon::run(loaded, process, paths, plugin)) {
+        Ok(Exit::Stop) => OK,
+        Ok(Exit::Restart) => supervisor::RESTART_CODE,
         Err(error) => {
             tracing::error!("the daemon failed: {error}");
             FAILED
@@ -117,7 +190,7 @@ fn drop_privileges() {
 }
 
 /// Runs the daemon on a multi-threaded runtime.
-fn run(daemon: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+fn run<T>(daemon: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;

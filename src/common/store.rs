@@ -231,9 +231,14 @@ impl Store {
 /// # Errors
 /// Returns any I/O error. The original file is then unchanged.
 pub fn replace(path: &Path, text: &[u8]) -> io::Result<File> {
+    replace_with_mode(path, text, 0o600)
+}
+
+/// Like [`replace`], with the given permission bits.
+pub(crate) fn replace_with_mode(path: &Path, text: &[u8], mode: u32) -> io::Result<File> {
     let temporary = path.with_extension("new");
 
-    let result = write_and_rename(&temporary, path, text);
+    let result = write_and_rename(&temporary, path, text, mode);
     if result.is_err() {
         // Free the space, in case the disk is full.
         let _ = fs::remove_file(&temporary);
@@ -241,15 +246,15 @@ pub fn replace(path: &Path, text: &[u8]) -> io::Result<File> {
     result
 }
 
-fn write_and_rename(temporary: &Path, path: &Path, text: &[u8]) -> io::Result<File> {
+fn write_and_rename(temporary: &Path, path: &Path, text: &[u8], mode: u32) -> io::Result<File> {
     let mut file = fs::OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
-        .mode(0o600)
+        .mode(mode)
         .open(temporary)?;
     // A leftover temporary file may have a different mode.
-    file.set_permissions(Permissions::from_mode(0o600))?;
+    file.set_permissions(Permissions::from_mode(mode))?;
 
     // Sync first, or a power failure could leave an empty file under the final name.
     file.write_all(text)?;

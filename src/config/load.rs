@@ -27,6 +27,13 @@ const NOT_SETTINGS: [&str; 2] = [super::paths::HOST_ROOT_VARIABLE, "WEAVE_CIDR"]
 
 const NOT_UTF8: &str = "must be valid UTF-8";
 
+/// The settings in effect, and the input that was rejected when they were loaded.
+#[derive(Debug, Clone)]
+pub(crate) struct LoadedSettings {
+    pub(crate) settings: Settings,
+    pub(crate) rejected: Vec<Rejected>,
+}
+
 /// A setting that was ignored because it is invalid, unknown or obsolete.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

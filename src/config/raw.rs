@@ -1,6 +1,6 @@
 //! Unparsed settings, which `weave launch` merges, saves and passes to the plugin.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::settings::{self, EXTRA_ARGS, MAY_BE_EMPTY, Setting, Shape};
 use super::{Paths, Rejected, Settings, daemon_flags, quoting, retired, values};
@@ -63,6 +63,17 @@ impl RawSettings {
     /// Returns whether the setting with this name (its variable, or else its flag) was given.
     pub(crate) fn contains(&self, name: &str) -> bool {
         self.0.contains_key(name)
+    }
+
+    /// Returns the flags that have no variable and whose values differ from those in `other`.
+    pub(crate) fn differing_flags(&self, other: &Self) -> BTreeSet<String> {
+        let mut flags = BTreeSet::new();
+        for name in self.0.keys().chain(other.0.keys()) {
+            if name.starts_with('-') && self.0.get(name) != other.0.get(name) {
+                flags.insert(name.clone());
+            }
+        }
+        flags
     }
 
     /// Replaces the password settings with a reference to `file`.

@@ -21,6 +21,16 @@ use crate::common::types::{DnsName, Secret};
 pub(crate) const ENABLED_BY_LAUNCH: [&str; 3] =
     ["WEAVE_DNS", "WEAVE_LEGACY_SOCKETS", "WEAVE_DEFAULT_NETWORK"];
 
+/// Settings that a running daemon can change. It also reads its password file again.
+pub(crate) const RELOADABLE: [&str; 6] = [
+    "WEAVE_PEERS",
+    "WEAVE_TRUSTED_SUBNETS",
+    "WEAVE_PUBLISH_PORTS",
+    "WEAVE_PUBLISH_ADDRESSES",
+    "WEAVE_DNS_TTL",
+    "LOG_LEVEL",
+];
+
 /// The syntax of a setting's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {

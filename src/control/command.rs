@@ -88,6 +88,13 @@ pub(crate) enum Command {
     /// Shows or replaces the password.
     #[command(skip)]
     Password(PasswordCommand),
+    /// Loads and applies the settings that can change without a restart. The response is empty.
+    #[command(skip)]
+    Reload,
+    /// Exits, so that the plugin's supervisor starts the installed executable. There is no response:
+    /// the connection closes once this daemon has stopped.
+    #[command(skip)]
+    Restart,
     /// Enables or disables a component. The response is its new state, `true` or `false`.
     #[command(skip)]
     Toggle {

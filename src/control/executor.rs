@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::command::{
     AddressCommand, Command, Component, Control, ControlError, DnsEntryArgs, PasswordCommand,
     PolicyCommand,
 };
+use super::reload::Reloader;
 use super::targets::Targets;
 use super::toggles::Toggles;
 use crate::attach::{AttachCommand, AttachError, Attachments};
@@ -38,8 +40,9 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct Executor {
     pub(crate) status: Arc<Collector>,
-    /// The peers from the settings.
-    pub(crate) configured_peers: Vec<PeerAddress>,
+    pub(crate) reloader: Reloader,
+    /// Makes the daemon exit for a restart. `None` if there is no supervisor to start it again.
+    pub(crate) restart: Option<Arc<Notify>>,
     pub(crate) store: Store,
     pub(crate) warnings: Warnings,
     pub(crate) toggles: Arc<Toggles>,
@@ -93,6 +96,8 @@ impl Control for Executor {
                 Ok(vec![json.to_string()])
             }
             Command::Password(command) => self.password(command).await,
+            Command::Reload => self.reload().await,
+            Command::Restart => self.restart().await,
             Command::Toggle { component, on } => {
                 let is_on = self.toggle(component, on)?;
                 Ok(vec![is_on.to_string()])
@@ -295,6 +300,23 @@ impl Executor {
         addresses.map(to_strings).map_err(attach_error)
     }
 
+    async fn reload(&self) -> Result<Vec<String>, ControlError> {
+        self.reloader.reload().await?;
+
+        // `weave launch` may also have deleted the stored targets.
+        self.change_targets(|_, _| Vec::new())
+    }
+
+    async fn restart(&self) -> Result<Vec<String>, ControlError> {
+        let Some(restart) = &self.restart else {
+            let reason = "cannot restart the daemon: it is not the plugin".to_owned();
+            return Err(ControlError::Refused(reason));
+        };
+
+        restart.notify_one();
+        std::future::pending().await
+    }
+
     fn toggle(&self, component: Component, on: Option<bool>) -> Result<bool, ControlError> {
         let is_on = self.toggles.switch(component, on)?;
 
@@ -386,12 +408,16 @@ impl Executor {
     ) -> Result<Vec<String>, ControlError> {
         let write = || -> Result<_, StoreError> {
             let _guard = self.targets.lock();
-            let mut overrides = Targets::load(&self.store)?;
-            let output = change(&mut overrides, &self.configured_peers);
-            overrides.save(&self.store)?;
+            let configured = self.reloader.loaded.borrow().settings.peers.clone();
+            let stored = Targets::load(&self.store)?;
+            let mut overrides = stored.clone();
+            let output = change(&mut overrides, &configured);
+            if overrides != stored {
+                overrides.save(&self.store)?;
+            }
 
             // The mesh is told only after saving, so that a failed command changes nothing.
-            for (source, targets) in overrides.by_source(&self.configured_peers) {
+            for (source, targets) in overrides.by_source(&configured) {
                 self.mesh.set_targets(source, targets);
             }
             Ok(output)

@@ -2,6 +2,7 @@
 
 mod command;
 mod executor;
+mod reload;
 pub(crate) mod socket;
 mod targets;
 pub(crate) mod toggles;
@@ -10,6 +11,7 @@ pub(crate) use self::command::{
     COMMAND_TIMEOUT, Command, Component, Control, ControlError, PasswordCommand, PolicyCommand,
 };
 pub(crate) use self::executor::Executor;
+pub(crate) use self::reload::{Process, Reloader};
 pub(crate) use self::targets::Targets;
 
 /// The stored documents in which commands override the daemon's settings.

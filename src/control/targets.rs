@@ -32,11 +32,6 @@ impl Targets {
         DOCUMENT.load(store)
     }
 
-    /// Returns whether there are no overrides.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Deletes the stored overrides.
     pub(crate) fn forget_all(store: &Store) -> Result<(), StoreError> {
         DOCUMENT.remove(store)

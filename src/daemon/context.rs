@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
 use super::readiness;
 use crate::common::store::Store;
 use crate::common::warnings::{Warning, Warnings};
-use crate::config::{LegacySocket, Paths, Rejected, Scope, Settings};
+use crate::config::{LegacySocket, LoadedSettings, Paths, Scope, Settings};
 use crate::control::toggles::Toggles;
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Mirror;
@@ -23,8 +23,12 @@ use crate::plugin::sockets::{self, Sockets};
 /// The plugin sockets and the dependencies that all subsystems share.
 #[derive(Debug)]
 pub(super) struct DaemonContext {
+    /// The settings at startup, with which the subsystems are constructed.
     pub(super) settings: Settings,
-    pub(super) rejected: Vec<Rejected>,
+    /// The settings in effect, which a reload replaces.
+    pub(super) loaded: watch::Sender<LoadedSettings>,
+    /// Notified when a command asks the daemon to restart.
+    pub(super) restart: Arc<Notify>,
     pub(super) paths: Paths,
     /// The ID of the managed plugin, if the daemon runs as one.
     pub(super) plugin: Option<String>,
@@ -48,14 +52,14 @@ pub(super) struct DaemonContext {
 impl DaemonContext {
     /// Creates the context and serves the plugin sockets until `stopped` fires.
     pub(super) fn open(
-        settings: Settings,
-        rejected: Vec<Rejected>,
+        loaded: LoadedSettings,
         paths: Paths,
         plugin: Option<String>,
         membership: Membership,
         stopped: &watch::Receiver<()>,
         tasks: &mut JoinSet<()>,
     ) -> Self {
+        let settings = loaded.settings.clone();
         let store = Store::at(paths.state());
         let runtime_store = Store::at(paths.run().join("weave"));
         let engine = Engine::new(paths.docker_socket());
@@ -66,7 +70,8 @@ impl DaemonContext {
 
         let context = Self {
             settings,
-            rejected,
+            loaded: watch::Sender::new(loaded),
+            restart: Arc::default(),
             paths,
             plugin,
             started: Instant::now(),

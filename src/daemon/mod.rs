@@ -29,8 +29,8 @@ use crate::attach::{self, Attachments};
 use crate::common::store::Store;
 use crate::common::task::blocking;
 use crate::common::warnings::Warning;
-use crate::config::{Paths, Rejected, Settings};
-use crate::control::{Executor, Targets, socket};
+use crate::config::{LoadedSettings, Paths};
+use crate::control::{Executor, Process, Reloader, Targets, socket};
 use crate::datapath::{self, DatapathConfig, HostDatapath, namespace_pin};
 use crate::dns::{Dns, Interceptor};
 use crate::docker::workloads::Workloads;
@@ -59,6 +59,15 @@ const DEFAULT_MTU: u16 = 1500;
 /// Time allowed for a graceful shutdown. Docker kills a plugin after ten seconds.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
+/// What is to happen once the daemon has shut down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Exit {
+    /// The plugin or the service ends.
+    Stop,
+    /// The supervisor starts the plugin's current executable.
+    Restart,
+}
+
 /// Handles to all subsystems.
 #[derive(Debug)]
 struct Daemon {
@@ -79,7 +88,7 @@ struct Daemon {
     attachments: Attachments,
 }
 
-/// Runs the daemon until it receives SIGTERM or SIGINT.
+/// Runs the daemon until it receives SIGTERM or SIGINT, or the command to restart.
 ///
 /// `plugin` is the ID of the managed plugin, if Docker started the daemon as one. Failures of
 /// individual subsystems are reported as warnings and retried.
@@ -89,11 +98,11 @@ struct Daemon {
 /// Fails if the signal handlers cannot be installed, or if another machine has the same peer
 /// identity. In the latter case the daemon must be restarted to use a new identity.
 pub(crate) async fn run(
-    settings: Settings,
-    rejected: Vec<Rejected>,
+    loaded: LoadedSettings,
+    process: Box<dyn Process>,
     paths: Paths,
     plugin: Option<String>,
-) -> io::Result<()> {
+) -> io::Result<Exit> {
     open_files::raise_limit();
 
     // Install the handlers first, so that a signal during startup leads to a graceful shutdown.
@@ -107,8 +116,7 @@ pub(crate) async fn run(
     }
     let certificates = Certificates::start(paths.clone(), Store::at(paths.state())).await;
     let context = DaemonContext::open(
-        settings,
-        rejected,
+        loaded,
         paths,
         plugin,
         certificates.membership(),
@@ -116,10 +124,11 @@ pub(crate) async fn run(
         &mut tasks,
     );
 
+    // The control socket comes last, so that nothing misses a reload.
     let (daemon, transport) = build(context, certificates, &mut tasks).await;
-    serve_status(&daemon, &mut tasks);
-    reconcile::start(reconcile_context(&daemon), &mut tasks);
     start_forwarding(&daemon, transport, &mut tasks);
+    reconcile::start(reconcile_context(&daemon), &mut tasks);
+    serve_status(&daemon, process, &mut tasks);
 
     let result = wait_for_exit(&daemon, terminate, interrupt).await;
 
@@ -141,7 +150,7 @@ async fn wait_for_exit(
     daemon: &Daemon,
     mut terminate: Signal,
     mut interrupt: Signal,
-) -> io::Result<()> {
+) -> io::Result<Exit> {
     // Only a managed plugin can change its scope, because Docker restarts nothing else.
     let is_managed = daemon.context.plugin.is_some();
 
@@ -152,6 +161,7 @@ async fn wait_for_exit(
             "the engine joined or left a swarm; exiting so that Docker restarts the plugin and \
              queries its scope again"
         ),
+        () = daemon.context.restart.notified() => return Ok(Exit::Restart),
         () = daemon.mesh.replaced() => {
             return Err(io::Error::other(
                 "another machine has the same peer identity, probably a clone; restarting with a \
@@ -159,7 +169,7 @@ async fn wait_for_exit(
             ));
         }
     }
-    Ok(())
+    Ok(Exit::Stop)
 }
 
 /// Prepares the kernel to keep forwarding without the daemon, and stops the mesh and all tasks.
@@ -282,14 +292,7 @@ async fn build(
 async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> transport::Config {
     let settings = &context.settings;
 
-    // Trusted subnets are exceptions from the encryption that a password turns on.
-    let mut encryption = EncryptionSettings {
-        encrypt: settings.password.is_some(),
-        trusted: match settings.password {
-            Some(_) => settings.trusted_subnets.clone(),
-            None => Vec::new(),
-        },
-    };
+    let mut encryption = EncryptionSettings::new(settings);
     let former_senders = vxlan_senders::restore_filter(
         &mut encryption,
         settings.port.vxlan(),
@@ -314,6 +317,7 @@ async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> transpor
 fn start_forwarding(daemon: &Daemon, transport: transport::Config, tasks: &mut JoinSet<()>) {
     tasks.spawn(transport::run(
         transport,
+        daemon.context.loaded.subscribe(),
         daemon.mesh.clone(),
         daemon.networks.clone(),
         Arc::clone(&daemon.datapath),
@@ -396,6 +400,7 @@ fn reconcile_context(daemon: &Daemon) -> reconcile::Context {
     let context = &daemon.context;
     reconcile::Context {
         settings: context.settings.clone(),
+        loaded: context.loaded.subscribe(),
         paths: context.paths.clone(),
         store: context.store.clone(),
         warnings: context.warnings.clone(),
@@ -423,8 +428,7 @@ fn status_collector(daemon: &Daemon) -> Collector {
     let context = &daemon.context;
     Collector {
         started: context.started,
-        settings: context.settings.clone(),
-        rejected: context.rejected.clone(),
+        loaded: context.loaded.subscribe(),
         warnings: context.warnings.clone(),
         docker: context.docker.clone(),
         scope: context.scope.clone(),
@@ -445,14 +449,24 @@ fn status_collector(daemon: &Daemon) -> Collector {
 }
 
 /// Starts the control socket and the HTTP status server.
-fn serve_status(daemon: &Daemon, tasks: &mut JoinSet<()>) {
+fn serve_status(daemon: &Daemon, process: Box<dyn Process>, tasks: &mut JoinSet<()>) {
     let context = &daemon.context;
     let warnings = &context.warnings;
     let status = Arc::new(status_collector(daemon));
 
+    let reloader = Reloader {
+        process,
+        loaded: context.loaded.clone(),
+        mesh: daemon.mesh.clone(),
+        gateways: daemon.gateways.clone(),
+        dns: daemon.dns.clone(),
+        lock: Mutex::default(),
+    };
+    let is_supervised = context.plugin.is_some();
     let executor = Executor {
         status: Arc::clone(&status),
-        configured_peers: context.settings.peers.clone(),
+        reloader,
+        restart: is_supervised.then(|| Arc::clone(&context.restart)),
         warnings: warnings.clone(),
         store: context.store.clone(),
         toggles: context.toggles.clone(),

@@ -1,10 +1,15 @@
 //! Entry point of the managed plugin: a supervisor that runs the daemon and restarts it after a
-//! crash.
+//! crash or an upgrade.
 //!
 //! Docker restarts plugins too, but permanently disables one that exits within 0.5 s of a restart.
+//!
+//! An upgrade replaces the plugin's executable while the supervisor keeps running, so a supervisor
+//! can start the daemon of a later release. A release that changes the daemon's arguments, exit
+//! codes or capabilities must also change the manifest, which makes an upgrade recreate the plugin.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -29,11 +34,13 @@ const SOCKET_DIR: &str = "/run/docker/plugins";
 /// The executable's path inside the plugin, as in the manifest.
 const PROGRAM: &str = "/weave";
 
-const OWN_EXECUTABLE: &str = "/proc/self/exe";
 const MOUNTINFO: &str = "/proc/self/mountinfo";
 
 /// Minimum interval between two starts of the daemon.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The exit code with which the daemon asks for an immediate restart: `EX_TEMPFAIL` in sysexits.h.
+pub(crate) const RESTART_CODE: u8 = 75;
 
 /// The start of the log message about a crash.
 pub(crate) const CRASH_MESSAGE: &str = "the daemon exited unexpectedly";
@@ -85,6 +92,14 @@ pub(crate) fn supervise(log: &Path) -> Result<(), SupervisorError> {
 
 /// Runs the daemon in Docker's mount namespace, and restarts it whenever it crashes.
 fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), SupervisorError> {
+    // The descriptor still leads to the plugin's files once the root directory has changed.
+    let root = File::open("/").map_err(|source| SupervisorError::File {
+        operation: "open",
+        path: "/".into(),
+        source,
+        remedy: "check the host's limit on open files",
+    })?;
+    let installed = PathBuf::from(format!("/proc/self/fd/{}{PROGRAM}", root.as_raw_fd()));
     mount_namespace::enter_parent()?;
 
     // `wait` receives these synchronously. The threads that copy the output inherit the mask.
@@ -104,7 +119,8 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
     let mut has_started = false;
     loop {
         let started = Instant::now();
-        let program = program_on_host(plugin_mounts).unwrap_or_else(|| OWN_EXECUTABLE.into());
+        let program =
+            program_on_host(&installed, plugin_mounts).unwrap_or_else(|| installed.clone());
         let mut daemon = match spawn_daemon(&program, id) {
             Ok(daemon) => daemon,
             // The cause is then temporary, such as a lack of memory, and Docker restarts us.
@@ -133,8 +149,10 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
             return Ok(());
         }
 
-        log_crash(status, &log);
-        thread::sleep(RESTART_INTERVAL.saturating_sub(started.elapsed()));
+        if status.code() != Some(RESTART_CODE.into()) {
+            log_crash(status, &log);
+            thread::sleep(RESTART_INTERVAL.saturating_sub(started.elapsed()));
+        }
     }
 }
 
@@ -180,13 +198,13 @@ fn plugin_id(mountinfo: &str) -> Option<&str> {
     mount.source.rsplit('/').next()
 }
 
-/// Returns the path of this executable in Docker's mount namespace, if it has one.
+/// Returns the path of the `installed` executable in Docker's mount namespace, if it has one.
 ///
 /// Backtraces and `perf` read symbols from the path that a process was started with, and
 /// [`PROGRAM`] does not exist on the host.
-fn program_on_host(plugin_mounts: &str) -> Option<PathBuf> {
+fn program_on_host(installed: &Path, plugin_mounts: &str) -> Option<PathBuf> {
     let host_mounts = fs::read_to_string(MOUNTINFO).ok()?;
-    let own = file_id(Path::new(OWN_EXECUTABLE))?;
+    let own = file_id(installed)?;
 
     for root in roots_on_host(plugin_mounts, &host_mounts) {
         let path = root.join(PROGRAM.trim_start_matches('/'));

@@ -423,6 +423,11 @@ impl Dns {
         self.change_added(|local, _| Ok(local.without_container(id)))
     }
 
+    /// Sets the TTL of future answers, in seconds.
+    pub(crate) fn set_ttl(&self, ttl: u32) {
+        self.shared.write(|zone| zone.ttl = ttl);
+    }
+
     /// Resolves a name as the host would. Addresses are shuffled, with local ones first.
     pub fn lookup(&self, name: &DnsName) -> Vec<IpAddr> {
         let mut addresses = Vec::new();

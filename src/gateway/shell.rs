@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use std::{io, mem};
 
 use bytes::Bytes;
+use ipnet::IpNet;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -33,6 +34,7 @@ use super::state::{Admission, LINGER, Outcome, OutsideAddresses, Running, State,
 use super::status::PortStatus;
 use super::uplink::UplinkNetwork;
 use super::{GatewayError, forwarding, limit, transit};
+use crate::common::port_range::PortRange;
 use crate::common::store::{Discard, Document, Store};
 use crate::common::task::blocking;
 use crate::common::tick;
@@ -123,6 +125,7 @@ struct Worker<P> {
     saved: Saved<Stored>,
     saved_claimants: Saved<BTreeSet<Claimant>>,
     published: BTreeMap<SegmentId, GatewayRecord>,
+    published_accepted: Option<AcceptedRecord>,
     /// The addresses for which the sources of containers are checked, once that has been set.
     protected: Option<BTreeSet<IpAddr>>,
     owns_ipv6_forwarding: bool,
@@ -186,6 +189,7 @@ impl Gateways {
             kernel: None,
             reservations: Reservations::new(),
             published: BTreeMap::new(),
+            published_accepted: None,
             protected: None,
             next_inspection: Instant::now(),
         };
@@ -266,6 +270,13 @@ impl Gateways {
         }
     }
 
+    /// Sets the addresses at which this host opens published ports, and the ports that it opens for
+    /// other hosts. Waits briefly for ports to be opened or closed.
+    pub(crate) async fn set_consent(&self, addresses: Vec<IpNet>, ports: Vec<PortRange>) {
+        self.0.state.lock().handle_consent(addresses, ports);
+        let _ = timeout(PUBLISH_TIMEOUT, self.0.update()).await;
+    }
+
     /// Subscribes to the addresses from which the host sees the routed containers.
     pub(crate) fn outside_addresses(&self) -> watch::Receiver<OutsideAddresses> {
         self.0.outside_addresses.subscribe()
@@ -317,9 +328,7 @@ impl Shared {
 
 impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
     async fn run(mut self) {
-        if let Some(record) = self.shared.state.lock().accepted() {
-            (self.dependencies.publish)(AcceptedRecord::key(), Some(record.encode()));
-        }
+        self.publish_accepted();
 
         // The gateways of a previous daemon keep working until the cached records are replayed.
         loop {
@@ -402,6 +411,7 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
         self.release_transit(&layouts, &applied).await;
         self.inspect(&layouts).await;
         self.publish(&applied);
+        self.publish_accepted();
         self.protect_sources().await;
 
         problems.extend(failures.clone());
@@ -589,6 +599,14 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
             }
         }
         self.published = records;
+    }
+
+    fn publish_accepted(&mut self) {
+        let record = self.shared.state.lock().accepted();
+        if record != self.published_accepted {
+            (self.dependencies.publish)(AcceptedRecord::key(), record.as_ref().map(Record::encode));
+            self.published_accepted = record;
+        }
     }
 }
 

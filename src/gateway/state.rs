@@ -248,6 +248,12 @@ impl State {
         self.addresses = addresses;
     }
 
+    /// Replaces [`Config::allowed`] and [`Config::accepted`].
+    pub(super) fn handle_consent(&mut self, addresses: Vec<IpNet>, ports: Vec<PortRange>) {
+        self.config.allowed = addresses;
+        self.config.accepted = ports;
+    }
+
     /// Forgets the endpoints that no longer have a bridge port.
     pub(super) fn handle_ports(&mut self, ports: &Ports) -> bool {
         let routed = &mut self.stored.routed;

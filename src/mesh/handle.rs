@@ -16,7 +16,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::config::MeshConfig;
 use super::events::Subscriber;
-use super::password::PasswordKey;
+use super::password::{PasswordKey, SetPasswordsError};
 use super::router::SendError;
 use super::shell::Shell;
 use super::state::{PublishError, RotateError};
@@ -184,6 +184,24 @@ impl Mesh {
                 .state
                 .unblock_target(target.to_string(), Instant::now())
         });
+    }
+
+    /// Replaces the passwords from the settings, in a mesh that was started with one. Blocks the
+    /// thread for tens of milliseconds.
+    ///
+    /// # Errors
+    ///
+    /// See [`SetPasswordsError`].
+    pub fn set_passwords(
+        &self,
+        current: &Secret,
+        old: Option<&Secret>,
+    ) -> Result<(), SetPasswordsError> {
+        let mut keys = Vec::new();
+        for password in [current].into_iter().chain(old) {
+            keys.push(PasswordKey::derive(password).map_err(SetPasswordsError::Derivation)?);
+        }
+        self.change(|shell| shell.set_passwords(&keys))
     }
 
     /// Returns a password with which a new host can join.

@@ -28,6 +28,10 @@ const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// reachable until the end of their grace period of 20 s.
 const PROBATION: Duration = Duration::from_secs(25);
 
+/// How long peers have to authenticate again after a running host has dropped a password. It covers
+/// several dials by a peer that this host cannot dial itself.
+const REAUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The evidence against a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -51,6 +55,8 @@ pub(super) struct Lapsed {
     /// The evidence against all peers of the previous instance, whose cache is loaded later.
     against_cached: Option<Lapse>,
     report_at: Option<Instant>,
+    /// Until then, a peer on probation may be unreachable without lapsing.
+    reauthenticate_by: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -102,6 +108,34 @@ impl Lapsed {
         entry.back_since = Some(now);
         self.schedule_report(now);
         true
+    }
+
+    /// Puts `peers` on probation, and gives them [`REAUTHENTICATION_TIMEOUT`] to become reachable.
+    pub(super) fn start_reauthentication(&mut self, peers: BTreeSet<PeerId>, now: Instant) {
+        self.reauthenticate_by = Some(now + REAUTHENTICATION_TIMEOUT);
+
+        for peer in peers {
+            if !self.contains(peer) {
+                let entry = Entry {
+                    cause: Lapse::PasswordRetired,
+                    back_since: Some(now),
+                };
+                self.peers.insert(peer, entry);
+            }
+        }
+    }
+
+    /// Returns when the time for reauthentication ends, until that has been handled.
+    pub(super) fn reauthentication_deadline(&self) -> Option<Instant> {
+        self.reauthenticate_by
+    }
+
+    /// Returns the peers to check again, once the time for reauthentication has ended.
+    pub(super) fn end_reauthentication(&mut self, now: Instant) -> Vec<PeerId> {
+        match self.reauthenticate_by.take_if(|at| *at <= now) {
+            Some(_) => self.peers.keys().copied().collect(),
+            None => Vec::new(),
+        }
     }
 
     /// Clears the peers whose probation has ended. Returns whether there were any.

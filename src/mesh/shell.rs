@@ -21,7 +21,7 @@ use super::config::{MeshConfig, MeshStateConfig};
 use super::dial::KnownPeer;
 use super::events::Subscriber;
 use super::lapsed::Lapse;
-use super::password::{Keyring, PasswordKey, Passwords, RotationId};
+use super::password::{Keyring, PasswordKey, Passwords, RotationId, SetPasswordsError};
 use super::persistence::{PersistentState, StoredMembership};
 use super::session::membership::{Membership, Removed, Swarm};
 use super::session::{ConnId, Session};
@@ -107,7 +107,10 @@ impl Shell {
         let port = listening.as_ref().map_or(config.port, SocketAddr::port);
         let state_config = state_config(&config, &identity, &persistent, port);
         let rng = ChaCha8Rng::from_seed(rand::random());
-        let passwords = select_passwords(&config, persistent.trust.as_mut(), &warnings);
+        let keys = derive_keys(&config, &warnings);
+        let passwords = select_passwords(&keys, persistent.trust.as_mut());
+        let warning = old_password_warning(&keys, &passwords, persistent.trust.as_ref());
+        warnings.note("old password", warning);
         let credentials = Credentials::new(identity, passwords.clone(), &config.nickname, port);
         let trust = persistent.trust.as_ref();
         let accepted = trust
@@ -244,6 +247,35 @@ impl Shell {
             return Err(RotateError::Reused);
         }
         self.state.rotate(key, keep, remove, Instant::now())
+    }
+
+    /// Replaces the keys from the settings, of which the current one comes first.
+    pub(super) fn set_passwords(&mut self, keys: &[PasswordKey]) -> Result<(), SetPasswordsError> {
+        let mut trust = self.persistent.borrow().trust.clone();
+        let passwords = select_passwords(keys, trust.as_mut());
+        if passwords.rotation() != self.credentials.passwords.rotation() {
+            return Err(SetPasswordsError::OtherKeyring);
+        }
+
+        let warning = old_password_warning(keys, &passwords, trust.as_ref());
+        self.warnings.note("old password", warning);
+        self.warnings.clear("password");
+        self.persistent
+            .send_modify(|persistent| persistent.trust = trust);
+        if passwords == self.credentials.passwords {
+            return Ok(());
+        }
+
+        tracing::info!("the password has changed");
+        let accepted = passwords.accepted().to_vec();
+        self.credentials = Arc::new(Credentials {
+            passwords,
+            ..Credentials::clone(&self.credentials)
+        });
+        self.accepted = self.accepted_credentials(&self.credentials.membership);
+        self.state
+            .handle_passwords_changed(accepted, Instant::now());
+        Ok(())
     }
 
     /// Uses `keyring` for future handshakes and persists it.
@@ -676,38 +708,37 @@ fn state_config(
     }
 }
 
-/// Returns the passwords to use, given the settings and the stored `trust`, if that is readable.
-fn select_passwords(
-    config: &MeshConfig,
-    trust: Option<&mut Trust>,
-    warnings: &Warnings,
-) -> Passwords {
-    let configured = derive_keys(config, warnings);
-    let Some(current) = configured.first() else {
+/// Returns the passwords to use, given the keys from the settings and the stored `trust`, if that
+/// is readable.
+fn select_passwords(configured: &[PasswordKey], trust: Option<&mut Trust>) -> Passwords {
+    if configured.is_empty() {
         return Passwords::default();
-    };
-    let Some(trust) = trust else {
-        return Passwords::Configured(vec![PasswordKey::random()]);
-    };
-
-    let passwords = trust.select_passwords(&configured);
-    match &passwords {
-        Passwords::Configured(keys) if keys.len() > 1 => {
-            let what = "the old password is still accepted";
-            let remedy = "once all hosts have the new password, launch them without \
-                          WEAVE_PASSWORD_OLD";
-            warnings.set("old password", Warning::new(what, remedy));
-        }
-        Passwords::Rotated(_) if !trust.supersedes(current) => {
-            let what = "ignoring WEAVE_PASSWORD and WEAVE_PASSWORD_OLD: the mesh has replaced the \
-                        old password, and former members know it";
-            let remedy =
-                "to change the password on all hosts, run `weave password --change --stdin`";
-            warnings.set("old password", Warning::new(what, remedy));
-        }
-        Passwords::Configured(_) | Passwords::Rotated(_) => {}
     }
-    passwords
+
+    match trust {
+        Some(trust) => trust.select_passwords(configured),
+        None => Passwords::Configured(vec![PasswordKey::random()]),
+    }
+}
+
+/// Returns a warning if an old password is still accepted, or keeps a new one from taking effect.
+fn old_password_warning(
+    configured: &[PasswordKey],
+    selected: &Passwords,
+    trust: Option<&Trust>,
+) -> Option<Warning> {
+    match selected {
+        Passwords::Configured(keys) if keys.len() > 1 => Some(Warning::new(
+            "the old password is still accepted",
+            "once all hosts have the new password, launch them without WEAVE_PASSWORD_OLD",
+        )),
+        Passwords::Rotated(_) if !trust?.supersedes(configured.first()?) => Some(Warning::new(
+            "ignoring WEAVE_PASSWORD and WEAVE_PASSWORD_OLD: the mesh has replaced the old \
+             password, and former members know it",
+            "to change the password on all hosts, run `weave password --change --stdin`",
+        )),
+        Passwords::Configured(_) | Passwords::Rotated(_) => None,
+    }
 }
 
 /// Derives the keys of the current and the old password. Takes tens of milliseconds.

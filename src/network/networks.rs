@@ -405,6 +405,11 @@ impl Networks {
         self.with_state(|state| state.handle_underlay_mtu(mtu));
     }
 
+    /// Sets the subnets on which this host allows plaintext even though a password is set.
+    pub fn set_trusted_subnets(&self, trusted: Vec<IpNet>) {
+        self.with_state(|state| state.handle_trusted_subnets(trusted));
+    }
+
     /// Sets the transport that probing has selected for a peer.
     pub fn set_transport(&self, peer: PeerId, selected: SelectedTransport) {
         self.with_state(|state| state.handle_transport(peer, selected));

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use crate::attach::Attachments;
 use crate::common::store::Store;
 use crate::common::warnings::Warnings;
-use crate::config::{LegacySocket, Paths, Settings};
+use crate::config::{LegacySocket, LoadedSettings, Paths, Settings};
 use crate::datapath::HostDatapath;
 use crate::dns::{Dns, Interceptor};
 use crate::docker::engine::Engine;
@@ -30,7 +30,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Docker's state, and the subsystems that must follow it.
 #[derive(Debug)]
 pub(crate) struct Context {
+    /// The settings at startup. Those that can be reloaded must be read from `loaded`.
     pub(crate) settings: Settings,
+    pub(crate) loaded: watch::Receiver<LoadedSettings>,
     pub(crate) paths: Paths,
     pub(crate) store: Store,
     pub(crate) warnings: Warnings,

@@ -26,13 +26,36 @@ type Resolved = BTreeMap<String, BTreeSet<IpAddr>>;
 /// In a swarm the managers vote, because every node knows how many there are and because they
 /// allocate addresses for the other nodes. A standalone host forms a quorum by itself.
 pub(super) async fn sync_quorum(context: Arc<Context>) {
-    if init(&context.settings).is_some() {
+    if context.settings.ipalloc_init != AllocationInit::Consensus(None) {
+        return;
+    }
+
+    // Start again whenever a reload changes the peers.
+    let mut loaded = context.loaded.clone();
+    loop {
+        let settings = loaded.borrow_and_update().settings.clone();
+        let derive = async {
+            derive_quorum(&context, &settings).await;
+            std::future::pending::<()>().await;
+        };
+
+        tokio::select! {
+            () = derive => {}
+            changed = loaded.wait_for(|loaded| loaded.settings.peers != settings.peers) => {
+                if changed.is_err() {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// Derives the quorum from the configured peers or, if there are none, from the swarm.
+async fn derive_quorum(context: &Context, settings: &Settings) {
+    if let Some(init) = init(settings) {
         // A quorum that was derived from the list of peers may count a host twice.
-        if matches!(
-            context.settings.ipalloc_init,
-            AllocationInit::Consensus(None)
-        ) {
-            recount_peers(&context).await;
+        if context.ipam.set_init(init).is_ok() {
+            recount_peers(context, settings).await;
         }
         return;
     }
@@ -86,8 +109,7 @@ pub(crate) fn init(settings: &Settings) -> Option<Init> {
 }
 
 /// Lowers the expected cluster size as the names of peers turn out to refer to the same hosts.
-async fn recount_peers(context: &Context) {
-    let settings = &context.settings;
+async fn recount_peers(context: &Context, settings: &Settings) {
     let resolver = Resolver::new(context.paths.clone());
 
     let mut resolved = Resolved::new();

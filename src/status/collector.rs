@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 
 use super::cache::StatusCache;
 use super::render::Section;
@@ -18,7 +18,7 @@ use crate::common::nicknames::Nicknames;
 use crate::common::task::run_blocking;
 use crate::common::types::{EndpointId, NetworkId, SegmentId};
 use crate::common::warnings::{Warning, Warnings};
-use crate::config::{Rejected, Scope, Settings};
+use crate::config::{LoadedSettings, Scope};
 use crate::datapath::{DatapathError, HostDatapath};
 use crate::dns::{Dns, DnsStatus};
 use crate::docker::mirror::Mirror;
@@ -43,8 +43,7 @@ type NetworkNames = BTreeMap<NetworkId, String>;
 #[derive(Debug)]
 pub(crate) struct Collector {
     pub(crate) started: Instant,
-    pub(crate) settings: Settings,
-    pub(crate) rejected: Vec<Rejected>,
+    pub(crate) loaded: watch::Receiver<LoadedSettings>,
     pub(crate) warnings: Warnings,
     pub(crate) docker: Mirror,
     pub(crate) scope: ScopeSelector,
@@ -182,8 +181,8 @@ impl ReportSource for Collector {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: self.started.elapsed().as_secs(),
             scope: self.scope_report(),
-            settings: self.settings.effective(),
-            rejected: self.rejected.clone(),
+            settings: self.loaded.borrow().settings.effective(),
+            rejected: self.loaded.borrow().rejected.clone(),
             warnings,
             dns: self.dns_status(wanted, mesh.as_ref()),
             mesh,
@@ -350,7 +349,7 @@ impl Collector {
     /// Warns if all traffic must be encrypted but none can be. The datapath would notice only when
     /// the first container needs the tunnel.
     fn tap_warning(&self) -> Option<Warning> {
-        self.settings.password.as_ref()?;
+        self.loaded.borrow().settings.password.as_ref()?;
         let error = tap::check_support().err()?;
 
         let message = format!("{}{error}", crate::datapath::WARNING_PREFIX);
@@ -399,7 +398,7 @@ impl Collector {
 
     fn scope_report(&self) -> Option<ScopeReport> {
         let effective = (*self.scope.subscribe().borrow())?;
-        let configured = self.settings.scope;
+        let configured = self.loaded.borrow().settings.scope;
         let reason = match (configured, effective) {
             (Scope::Auto, Scope::Local) => "the engine was not in a swarm at startup",
             (Scope::Auto, _) => "the engine was in a swarm at startup",
@@ -418,8 +417,9 @@ impl Collector {
 
         // A swarm authenticates its nodes, so it needs no password.
         let is_standalone = *self.scope.subscribe().borrow() == Some(Scope::Local);
-        if self.settings.password.is_none() && is_standalone {
-            warnings.push(no_password(self.settings.port.control()));
+        let settings = self.loaded.borrow().settings.clone();
+        if settings.password.is_none() && is_standalone {
+            warnings.push(no_password(settings.port.control()));
         }
 
         warnings.extend(self.scope.warning());

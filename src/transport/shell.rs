@@ -8,26 +8,28 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{sleep_until, timeout};
 use tracing::{debug, error, info};
 
-use super::Config;
 use super::choice::{Choice, Reason};
 use super::probe_schedule::{self, ActivePeers};
 use super::selector::{Action, PathSelector};
 use super::vxlan_probe::{ProbeResult, Target, VxlanProbes};
+use super::{Config, vxlan_senders};
 use crate::common::tick;
 use crate::common::types::PeerId;
 use crate::common::warnings::{Warning, Warnings};
+use crate::config::LoadedSettings;
 use crate::datapath::{DatapathError, HostDatapath};
 use crate::firewall::vxlan_filter;
 use crate::mesh::datagrams::{self, ConnectionLimiter};
 use crate::mesh::{Key, Kind, Mesh, MeshEvent, MeshEvents};
 use crate::network::record::Record;
-use crate::network::{Networks, SharedPeers};
+use crate::network::{EncryptionSettings, Networks, SharedPeers};
 use crate::tunnel::io::stream::DatagramStream;
 use crate::tunnel::{Output, StreamAddresses, TunnelConfig, TunnelError};
 
@@ -40,6 +42,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Runs transport selection until shutdown. Returns immediately if there is no datapath.
 pub(crate) async fn run(
     config: Config,
+    settings: watch::Receiver<LoadedSettings>,
     mesh: Mesh,
     networks: Networks,
     datapath: Arc<HostDatapath>,
@@ -49,14 +52,7 @@ pub(crate) async fn run(
         return;
     }
 
-    // Peers send plaintext to this host only if it trusts their subnet too.
-    let trusted = &config.encryption.trusted;
-    let record = if trusted.is_empty() {
-        None
-    } else {
-        Some(trusted)
-    };
-    publish(&mesh, Key::new(Kind::TRUST, "subnets"), record);
+    publish_trust(&mesh, &config.encryption.trusted);
 
     // Segments may have been restored already, so treat the current value as news.
     let mut shared = networks.shared();
@@ -78,7 +74,7 @@ pub(crate) async fn run(
         accepted: JoinSet::new(),
         limiter: ConnectionLimiter::default(),
     };
-    shell.run(events, shared, accepted, updates).await;
+    shell.run(events, settings, shared, accepted, updates).await;
 }
 
 /// An event from one of the threads or tasks that the shell has started.
@@ -109,6 +105,7 @@ impl Shell {
     async fn run(
         mut self,
         mut events: MeshEvents,
+        mut settings: watch::Receiver<LoadedSettings>,
         mut shared: watch::Receiver<SharedPeers>,
         mut accepted: mpsc::Receiver<TcpStream>,
         mut updates: mpsc::UnboundedReceiver<Update>,
@@ -144,6 +141,10 @@ impl Shell {
                     }
                     self.selector.handle_shared(shared.borrow_and_update().clone());
                 }
+                Ok(()) = settings.changed() => {
+                    let encryption = EncryptionSettings::new(&settings.borrow_and_update().settings);
+                    self.update_trust(encryption).await;
+                }
                 Some(stream) = accepted.recv() => self.accept(stream),
                 Some(_) = self.accepted.join_next() => {}
                 _ = tunnel_retry.tick() => self.ensure_tunnel().await,
@@ -151,6 +152,26 @@ impl Shell {
                 () = wait_for(deadline) => self.selector.handle_timeout(Instant::now()),
             }
         }
+    }
+
+    /// Applies the trusted subnets of `encryption`, if they have changed.
+    async fn update_trust(&mut self, mut encryption: EncryptionSettings) {
+        if encryption == self.selector.config.encryption {
+            return;
+        }
+        debug!(trusted = ?encryption.trusted, "the trusted subnets have changed");
+
+        // The filter must be in place before the networks create VXLAN devices.
+        let port = self.selector.config.vxlan_port;
+        let known = self.selector.senders().clone();
+        let senders =
+            vxlan_senders::restore_filter(&mut encryption, port, known, &self.warnings).await;
+
+        publish_trust(&self.mesh, &encryption.trusted);
+        self.networks
+            .set_trusted_subnets(encryption.trusted.clone());
+        self.selector
+            .handle_trusted_subnets(encryption.trusted, senders, Instant::now());
     }
 
     fn handle_mesh_event(&mut self, event: MeshEvent) {
@@ -415,6 +436,12 @@ async fn wait_for(deadline: Option<Instant>) {
         Some(deadline) => sleep_until(deadline.into()).await,
         None => std::future::pending().await,
     }
+}
+
+/// Advertises the trusted subnets. Peers send plaintext only if this host trusts their subnet too.
+fn publish_trust(mesh: &Mesh, trusted: &[IpNet]) {
+    let record = (!trusted.is_empty()).then(|| trusted.to_vec());
+    publish(mesh, Key::new(Kind::TRUST, "subnets"), record.as_ref());
 }
 
 /// Publishes a record about how to reach this host, or withdraws it if `value` is `None`.

@@ -467,6 +467,30 @@ fn with_a_password_vxlan_is_probed_where_both_hosts_trust_the_subnet() {
     assert!(host.probed.is_empty());
 }
 
+#[test]
+fn a_subnet_that_becomes_trusted_is_probed_before_vxlan_counts_as_blocked() {
+    let mut host = Host::new(ME, true);
+    let subnets = |subnet: &str| -> Vec<IpNet> { vec![subnet.parse().unwrap()] };
+    host.path(PEER, direct_to_own_address());
+    host.receive_record(Kind::TRUST, subnets("10.0.0.0/24").encode());
+    host.wait(SECOND * 10);
+
+    let trusted = subnets("192.0.2.0/24");
+    host.selector
+        .handle_trusted_subnets(trusted, BTreeSet::new(), host.now);
+    host.run_actions();
+    assert!(!host.last().1.contains("blocked"));
+    host.find(true, true);
+    host.wait(SECOND * 6);
+    assert_eq!(host.last().0, Transport::Vxlan);
+
+    host.selector
+        .handle_trusted_subnets(Vec::new(), host.allowed.clone(), host.now);
+    host.wait(SECOND);
+    assert_eq!(host.last().0, Transport::Tunnel);
+    assert!(host.allowed.is_empty() && host.probed.is_empty());
+}
+
 proptest! {
     #[test]
     fn arbitrary_records_do_not_panic(value: Vec<u8>) {

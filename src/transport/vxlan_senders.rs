@@ -1,4 +1,4 @@
-//! Restricts which hosts may send VXLAN packets while the daemon starts.
+//! Restricts which hosts may send VXLAN packets when the daemon starts or its settings change.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,8 +8,8 @@ use crate::common::warnings::{Warning, Warnings};
 use crate::firewall::vxlan_filter;
 use crate::network::EncryptionSettings;
 
-/// Restores the VXLAN sender filter of the previous run, which applies until the current peers are
-/// known. Returns the allowed senders.
+/// Limits the existing VXLAN sender filter to what `encryption` allows, and returns the allowed
+/// senders. After a restart, that filter applies until the current peers are known.
 ///
 /// If the filter cannot be installed, removes all trusted subnets from `encryption`.
 pub(crate) async fn restore_filter(
@@ -22,7 +22,10 @@ pub(crate) async fn restore_filter(
     let is_allowed = move |sender| allowed.allows_vxlan_to(sender);
     let filter = move || vxlan_filter::resume(port, known, is_allowed);
     let error = match blocking(filter).await {
-        Ok(senders) => return senders,
+        Ok(senders) => {
+            warnings.clear("vxlan filter");
+            return senders;
+        }
         Err(error) => error,
     };
 
@@ -42,6 +45,8 @@ pub(crate) async fn restore_filter(
     // A host that never uses VXLAN does not miss the filter.
     if encryption.allows_vxlan() {
         warnings.set("vxlan filter", Warning::new(message, remedy));
+    } else {
+        warnings.clear("vxlan filter");
     }
 
     encryption.trusted.clear();

@@ -31,7 +31,7 @@ next_host() { echo $(($1 % 3 + 1)); }
 # Uses the command line of the version that the host runs.
 weave() { on "$1" timeout 60 "${programs[$1]}" "${@:2}"; } # N ARGS...
 
-runs() { on "$1" cmp -s "/proc/$(daemon_pid "$1")/exe" "${programs[$1]}"; } # N
+runs() { runs_program "$1" "${programs[$1]}"; } # N
 
 # Prints what must not change in an upgrade.
 snapshot() {

@@ -432,6 +432,46 @@ fn a_host_lapses_when_the_last_member_drops_its_password() {
     }
 }
 
+/// The same change, with settings that the running daemons reload.
+#[test]
+fn a_reloaded_password_shuts_out_only_those_who_lack_it() {
+    const NEW: PasswordKey = PasswordKey([2; 32]);
+    for count in [3, 24] {
+        let mut sim = mesh(1, count);
+        let thief = count - 1;
+        let members = Vec::from_iter(0..thief);
+        let reload = |sim: &mut Sim, member: usize, keys: &[PasswordKey]| {
+            let node = &mut sim.nodes[member];
+            node.passwords = Passwords::Configured(keys.to_vec());
+            node.state.handle_passwords_changed(keys.to_vec(), sim.now);
+            sim.drain(member);
+        };
+
+        for &member in &members {
+            reload(&mut sim, member, &[NEW, ORIGIN]);
+        }
+
+        // The thief gives no evidence, because it has stopped answering.
+        sim.partition(|node| u32::from(node == thief));
+        sim.run(ms(40_000));
+        for &member in &members {
+            let records = sim.nodes[member].view.len();
+            reload(&mut sim, member, &[NEW]);
+            assert_eq!(sim.nodes[member].view.len(), records);
+
+            sim.run(ms(1000));
+            for &other in members.iter().filter(|other| **other != member) {
+                assert!(sim.lets_in(member, other) && sim.lets_in(other, member));
+            }
+        }
+        sim.expect_mesh_of(&members, 10);
+
+        sim.partition(|_| 0);
+        sim.run(ms(120_000));
+        assert!(sim.is_mesh_of(&members));
+    }
+}
+
 #[test]
 fn a_refused_host_lapses_everywhere_until_it_returns() {
     let mut sim = mesh(1, 24);

@@ -734,6 +734,16 @@ impl Dialer {
         self.schedule_scan(now);
     }
 
+    /// Forgets which attempts failed because of the password, which has changed since.
+    pub(crate) fn forget_refusals(&mut self) {
+        for candidate in self.candidates.values_mut() {
+            let refusal = candidate.refusal.take_if(|it| it.is_about_password());
+            if refusal.is_some() {
+                candidate.is_refused = false;
+            }
+        }
+    }
+
     /// Records that a session with `peer` was established.
     pub(crate) fn handle_connected(&mut self, peer: PeerId) {
         self.view.handle_connected(peer);

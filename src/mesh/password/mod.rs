@@ -13,6 +13,8 @@ pub(super) mod roster;
 
 use std::sync::Arc;
 
+use thiserror::Error;
+
 pub use self::key::{Fingerprint, PasswordKey};
 pub use self::keyring::{Diverged, Keyring, RemovedHost, RotationId};
 use crate::common::types::PeerId;
@@ -26,6 +28,18 @@ pub enum Passwords {
     Configured(Vec<PasswordKey>),
     /// The keyring, which has replaced the settings.
     Rotated(Arc<Keyring>),
+}
+
+/// The reason why a running mesh cannot take the passwords from new settings. Nothing was changed.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum SetPasswordsError {
+    /// Other peers would be members afterwards, and the replica holds the records of the old ones.
+    #[error("the password switches this host to or from the one that the mesh has rotated to")]
+    OtherKeyring,
+    /// Argon2 failed, probably for lack of memory.
+    #[error("cannot derive a key from the password: {0}")]
+    Derivation(argon2::Error),
 }
 
 impl Default for Passwords {

@@ -77,11 +77,16 @@ impl Roster {
         self.verify(delta.owner, value).is_some()
     }
 
-    /// Authorises the peer of a session, whose handshake may predate the latest rotation.
+    /// Authorises the peer of a session, whose handshake may predate the current passwords.
     pub(in crate::mesh) fn authorise_session(&mut self, session: &Session) -> Result<(), Refusal> {
         let peer = session.peer;
         let Some(keyring) = self.passwords.keyring() else {
-            return Ok(());
+            return match &session.password {
+                Some(key) if !self.passwords.accepted().contains(key) => {
+                    Err(Refusal::PasswordMismatch)
+                }
+                _ => Ok(()),
+            };
         };
         if keyring.has_removed(peer) {
             return Err(Refusal::RemovedFromMeshThere);

@@ -11,6 +11,7 @@ use crate::common::types::PeerId;
 use crate::mesh::gossip::message::Delta;
 use crate::mesh::lapsed::Lapse;
 use crate::mesh::members::Authorisation;
+use crate::mesh::password::{PasswordKey, Passwords};
 use crate::mesh::{Key, Kind, MeshEvent, Refusal};
 
 impl MeshState {
@@ -29,6 +30,50 @@ impl MeshState {
             self.doubt_all_peers(cause, now);
         }
         self.persist();
+    }
+
+    /// Replaces the passwords from the settings while sessions exist. No keyring may be in effect.
+    ///
+    /// Sessions that rely on a password that is no longer accepted are closed. Their peers keep
+    /// their records, and with them their traffic, if they authenticate again within a few seconds.
+    pub fn handle_passwords_changed(&mut self, keys: Vec<PasswordKey>, now: Instant) {
+        let previous = self.members.roster.passwords().accepted();
+        if previous.iter().any(|key| !keys.contains(key)) {
+            self.reauthenticate_peers(&keys, now);
+        }
+        self.members
+            .roster
+            .set_passwords(Passwords::Configured(keys));
+
+        self.dialer.forget_refusals();
+        self.dialer.reset_backoff(now);
+        self.persist();
+    }
+
+    /// Makes all peers authenticate again, except for neighbours that have proved one of `keys`.
+    fn reauthenticate_peers(&mut self, keys: &[PasswordKey], now: Instant) {
+        let mut doubted = self.known_peers();
+        doubted.remove(&self.config.id);
+
+        let mut outdated = Vec::new();
+        for (conn, link) in self.sessions.iter() {
+            let password = link.session().password.as_ref();
+            if password.is_some_and(|key| keys.contains(key)) {
+                doubted.remove(&link.peer());
+            } else {
+                outdated.push(conn);
+            }
+        }
+
+        debug!(peers = doubted.len(), "peers must authenticate again");
+        self.lapsed.start_reauthentication(doubted, now);
+        for conn in outdated {
+            let reason = "this host's password has changed";
+            self.disconnect(conn, reason, CloseCause::Deliberate, now);
+        }
+
+        // The links of the previous instance would keep its neighbours reachable for a while.
+        self.publish_own(Key::complete(Kind::LINK), Some(Bytes::new()), now);
     }
 
     fn doubt_all_peers(&mut self, cause: Lapse, now: Instant) {
@@ -177,9 +222,11 @@ impl MeshState {
     pub(super) fn end_lapse(&mut self, peer: PeerId, now: Instant) {
         let had_lapsed = self.lapsed.handle_reachable(peer, now);
 
-        // A session is proof, unlike a route, so the peer needs no probation.
-        if self.sessions.is_neighbour(peer) {
+        // A session is proof, unlike a route, so the peer needs no probation. The next instance
+        // must know that too, or it would start without the peer's records.
+        if self.sessions.is_neighbour(peer) && self.lapsed.cause(peer).is_some() {
             self.lapsed.forget(peer, now);
+            self.persist();
         }
         if !had_lapsed {
             return;

@@ -356,6 +356,10 @@ impl MeshState {
             }
         }
 
+        for peer in self.lapsed.end_reauthentication(now) {
+            self.peers.mark_dirty(peer);
+        }
+
         self.publish_due_links(now);
         if let Some((key, value)) = self.lapsed.poll_report(now) {
             self.publish_own(key, value, now);
@@ -506,6 +510,7 @@ impl MeshState {
             (self.broadcast.announce_timeout(), "announce updates"),
             (self.router.poll_timeout(), "compute routes"),
             (self.lapsed.poll_timeout(), "report lapsed peers"),
+            (self.lapsed.reauthentication_deadline(), "reauthenticate"),
             (self.persist_at, "persist peers"),
             (self.cache.poll_timeout(), "flush cache"),
             (Some(self.housekeeping_at), "housekeeping"),
@@ -1088,7 +1093,9 @@ impl MeshState {
         }
 
         // A peer on probation may only have looked reachable.
-        if let Some(cause) = self.lapsed.cause(peer) {
+        if let Some(cause) = self.lapsed.cause(peer)
+            && self.lapsed.reauthentication_deadline().is_none()
+        {
             self.lapse(peer, cause, now);
         }
         has_changed

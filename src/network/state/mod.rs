@@ -411,6 +411,16 @@ impl NetworkState {
 
         // Some segments keep their container MTU, which may now exceed what VXLAN can carry.
         self.shared_peers_dirty = true;
+        self.refresh_all_segments();
+    }
+
+    /// Sets the trusted subnets, which decide on the VXLAN devices and on the next hops.
+    pub(super) fn handle_trusted_subnets(&mut self, trusted: Vec<IpNet>) {
+        self.local.config.encryption.trusted = trusted;
+        self.refresh_all_segments();
+    }
+
+    fn refresh_all_segments(&mut self) {
         let segments: Vec<_> = self.local.segments().cloned().collect();
         for segment in segments {
             self.forwarder.invalidate_next_hops(&segment);

@@ -40,12 +40,9 @@ pub(super) struct Observer {
 
 impl Observer {
     pub(super) fn new(context: Arc<Context>) -> Self {
-        let settings = &context.settings;
         let snapshot = Snapshot {
             peer: Some(context.mesh.id()),
-            // Hosts that list their peers do not depend on the addresses that the swarm advertises.
-            listens_at: settings.host.filter(|_| settings.peers.is_empty()),
-            range: settings.ipalloc_range,
+            range: context.settings.ipalloc_range,
             ..Snapshot::default()
         };
 
@@ -61,6 +58,7 @@ impl Observer {
 
     /// Returns the current state. A fact whose probe fails keeps its previous value.
     pub(super) async fn observe(&mut self) -> &Snapshot {
+        self.read_settings();
         self.read_mirror();
         self.probe_host().await;
         if *self.context.docker.is_connected.borrow() {
@@ -68,6 +66,12 @@ impl Observer {
         }
         self.probe_containers().await;
         &self.snapshot
+    }
+
+    fn read_settings(&mut self) {
+        // Hosts that list their peers do not depend on the addresses that the swarm advertises.
+        let settings = &self.context.loaded.borrow().settings;
+        self.snapshot.listens_at = settings.host.filter(|_| settings.peers.is_empty());
     }
 
     fn read_mirror(&mut self) {

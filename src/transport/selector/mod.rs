@@ -89,6 +89,8 @@ pub(super) struct Peer {
     next_hop: Option<PeerId>,
     /// The subnets that the peer trusts.
     trusted: Vec<IpNet>,
+    /// When the trusted subnets of either host last changed. VXLAN probes may have started then.
+    trust_changed_at: Option<Instant>,
     /// The path that the tunnel has selected.
     path: PathState,
     /// When the peer stopped replying over UDP, or was added to the tunnel.
@@ -185,7 +187,9 @@ impl PathSelector {
             // A peer has at most one record of each of these kinds, so the name is ignored.
             MeshEvent::Record { owner, key, value } if key.kind == Kind::TRUST => {
                 let subnets = value.and_then(|value| Vec::decode(&value).ok());
-                self.ensure_peer(owner, now).trusted = subnets.unwrap_or_default();
+                let peer = self.ensure_peer(owner, now);
+                peer.trusted = subnets.unwrap_or_default();
+                peer.trust_changed_at = Some(now);
             }
             MeshEvent::Record { owner, key, value } if key.kind == Kind::MAPPING => {
                 let mapping = value.and_then(|value| SocketAddr::decode(&value).ok());
@@ -445,8 +449,9 @@ impl PathSelector {
     /// Returns the selection inputs for a peer, or `None` if it shares no segment with this host.
     fn evidence(&self, peer: &Peer) -> Option<Evidence> {
         let shared_since = peer.shared_since?;
+        let probed_since = shared_since.max(peer.trust_changed_at.unwrap_or(shared_since));
         Some(Evidence {
-            reached_since: peer.reached_since.map(|since| since.max(shared_since)),
+            reached_since: peer.reached_since.map(|since| since.max(probed_since)),
             plaintext: self.plaintext(peer),
             address: peer.address,
             has_vxlan: self.probe_retry_at.is_none(),
@@ -500,6 +505,7 @@ impl Peer {
             links: Vec::new(),
             next_hop: None,
             trusted: Vec::new(),
+            trust_changed_at: None,
             path: PathState::Down,
             silent_since: now,
             changed_at: now,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use tracing::debug;
 
 use super::{Action, PathSelector, bring_forward};
@@ -33,6 +34,28 @@ impl PathSelector {
             Some(now + PROBE_RETRY_DELAY)
         };
         self.changed = true;
+    }
+
+    /// Sets this host's trusted subnets. `senders` are the hosts that the VXLAN filter still allows.
+    pub(in crate::transport) fn handle_trusted_subnets(
+        &mut self,
+        trusted: Vec<IpNet>,
+        senders: BTreeSet<IpAddr>,
+        now: Instant,
+    ) {
+        for peer in self.peers.values_mut() {
+            peer.trust_changed_at = Some(now);
+        }
+
+        self.config.encryption.trusted = trusted;
+        self.config.former_senders = &self.config.former_senders & &senders;
+        self.senders = senders;
+        self.changed = true;
+    }
+
+    /// Returns the hosts that the VXLAN filter allows.
+    pub(in crate::transport) fn senders(&self) -> &BTreeSet<IpAddr> {
+        &self.senders
     }
 
     /// Updates the VXLAN filter to allow every peer for which plaintext is permitted.

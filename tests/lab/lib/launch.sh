@@ -18,6 +18,14 @@ launch_up() { # N [ARGS...]
   for ((number = 1; number <= $1; number++)); do wait_for 15 has_weave_network $number; done
 }
 
+# Creates an executable that counts as another build, because it has more bytes at its end.
+other_build() { # PATH [PROGRAM]
+  { cat "${2:-$WEAVE}"; echo "$1"; } >"$1"
+  chmod +x "$1"
+}
+
+runs_program() { on "$1" cmp -s "/proc/$(daemon_pid "$1")/exe" "$2"; } # N PATH
+
 # Restarts the plugin on host N by disabling and enabling it.
 restart_plugin() {
   d "$1" plugin disable -f "$PLUGIN" >/dev/null
@@ -42,6 +50,8 @@ restart_dockerd_in_namespace() { # N SCRIPT [FLAGS...]
 remove_plugin() { d "$1" plugin rm -f "$PLUGIN" >/dev/null; } # N
 
 plugin_settings() { d "$1" plugin inspect -f '{{.Settings.Env}}' "$PLUGIN"; } # N
+
+setting() { value "$1" "{{range .settings}}{{if eq .setting \"$2\"}}{{.value}}{{end}}{{end}}"; } # N NAME: the effective value
 
 # Asserts a command's exit code, and that its output contains TEXT.
 assert_exit() { # CODE TEXT CMD...

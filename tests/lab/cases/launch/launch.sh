@@ -111,10 +111,6 @@ on 1 sh -c 'cat /proc/[0-9]*/cmdline' | grep -a 'hunter[2]' && fail 'a process s
 assert_eq "$(on 1 stat -c %a /var/lib/weave/password)" 600 'mode of the password file'
 launch 1 >/dev/null
 assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is still set'
-# Changing the password restarts the daemon.
-daemon=$(daemon_pid 1)
-WEAVE_PASSWORD=hunter3 WEAVE_PASSWORD_OLD=hunter2 launch 1 >/dev/null
-[[ $(daemon_pid 1) != "$daemon" ]] || fail 'the daemon was not restarted for the new password'
 assert_refused 'must not be empty' launch 1 --password=
 d 1 plugin disable -f "$PLUGIN" >/dev/null
 d 1 plugin set "$PLUGIN" WEAVE_PASSWORD_FILE=

@@ -81,8 +81,7 @@ assert_eq "$(plugin_settings 1) $(daemon_pid 1)" "$before" 'settings and pid of 
 
 # A failed reconfiguration and a failed upgrade both leave the previous plugin running.
 plugin_state() { plugin_settings 1; on 1 sh -c 'cat /var/lib/weave/password; cksum /var/lib/docker/plugins/*/rootfs/weave | cut -d" " -f1'; }
-{ cat "$WEAVE"; echo next; } >"$WORK/next"
-chmod +x "$WORK/next"
+other_build "$WORK/next"
 run 1 bystander weave
 lab plugin 1 disable -f
 lab plugin 1 set WEAVE_MTU=
@@ -94,13 +93,19 @@ for program in "$WEAVE" "$WORK/next"; do
   assert_eq "$(plugin_state)" "$before" 'the plugin after a failed launch'
   d 1 restart bystander >/dev/null
 done
-rm "$WORK/next"
 
-# A launch that only enables a component is undone too.
+# A launch that only enables a component is undone too, with the settings that were reloaded.
 launch 1 -H tcp://127.0.0.1:7100 --proxy=false >/dev/null
 [[ $(plugin_settings 1) != *WEAVE_MTU=1300* ]] || fail 'a cleared setting has returned'
-assert_exit 1 'API proxy on tcp://127.0.0.1:7100' launch 1 --proxy
-wait_for 5 eval '[[ $(weave 1 env 2>&1) == *"the proxy is off"* ]]'
+before="$(plugin_state) $(weave 1 password) $(setting 1 WEAVE_DNS_TTL)" daemon=$(daemon_pid 1)
+for program in "$WEAVE" "$WORK/next"; do
+  PROGRAM=$program assert_exit 1 'API proxy on tcp://127.0.0.1:7100' launch 1 --proxy --dns-ttl 9 --password=fourth
+  wait_for 5 eval '[[ $(weave 1 env 2>&1) == *"the proxy is off"* ]]'
+  assert_eq "$(plugin_state) $(weave 1 password) $(setting 1 WEAVE_DNS_TTL)" "$before" 'the plugin after a failed launch'
+  runs_program 1 "$WEAVE" || fail 'the previous version is not running'
+  [[ $program != "$WEAVE" ]] || assert_eq "$(daemon_pid 1)" "$daemon" 'pid of the daemon'
+done
+rm "$WORK/next"
 stop_helper
 
 # Configuring the proxy enables it.

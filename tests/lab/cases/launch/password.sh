@@ -15,7 +15,7 @@ wait_for 15 reports 1 "peer $UNDERLAY.1: this host"
 launch 2 --port 7000 --password=second $UNDERLAY.1 >/dev/null
 wait_for 15 reports 2 "peer $UNDERLAY.1: password rejected"
 
-# The state of a launch that was killed after storing the password, before restarting the daemon.
+# The state of a launch that was killed after storing the password, before the daemon has read it.
 on 2 sh -c 'printf "first\n\n" >/var/lib/weave/password'
 launch 2 --password=first >/dev/null
 is_connected

@@ -28,30 +28,46 @@ wait_for 10 named
 run 1 c3 weave
 [[ $(address 1 c3 weave) != "$one" ]] || fail 'an address was allocated twice'
 
-# Simulate another build by appending bytes to the binary.
+# An upgrade restarts only the daemon.
 other=$WORK/weave-other
-cp "$WEAVE" "$other"
-echo other >>"$other"
+other_build "$other"
 wait_for_preferred_transports
 ping_start 2 c2 "$one" "$ping"
-id=$(d 1 plugin inspect -f '{{.Id}}' "$PLUGIN")
+supervisor_pid() { on 1 pgrep -f '^/weave plugin$'; }
+supervisor=$(supervisor_pid)
+PROGRAM=$other launch 1 --dns-ttl 7 >/dev/null
+runs_program 1 "$other" || fail 'the new version is not running'
+assert_eq "$(supervisor_pid)" "$supervisor" 'pid of the supervisor'
+assert_eq "$(setting 1 WEAVE_DNS_TTL)" 7 'the TTL'
+mesh_ready 2
+assert_nothing_lost 2 "$ping" 'during the upgrade'
+restart_plugin 1
+wait_for 15 runs_program 1 "$other"
+mesh_ready 2
+
+# A version with another manifest needs a new plugin.
+plugin_id() { d 1 plugin inspect -f '{{.Id}}' "$PLUGIN"; }
+LC_ALL=C sed 's/"See weave --help and/"SEE weave --help and/' "$WEAVE" >"$other"
+wait_for_preferred_transports
+ping_start 2 c2 "$one" "$ping"
+id=$(plugin_id)
 PROGRAM=$other launch 1 >/dev/null
-[[ $(d 1 plugin inspect -f '{{.Id}}' "$PLUGIN") != "$id" ]] || fail 'the plugin was not replaced'
+[[ $(plugin_id) != "$id" ]] || fail 'the plugin was not replaced'
 mesh_ready 2
 assert_nothing_lost 2 "$ping" 'while the plugin was replaced'
-# The configured peers are preserved.
-assert_contains "$(d 1 plugin inspect -f '{{.Settings.Env}}' "$PLUGIN")" "WEAVE_PEERS=$UNDERLAY.1 $UNDERLAY.2"
+assert_contains "$(plugin_settings 1)" "WEAVE_PEERS=$UNDERLAY.1 $UNDERLAY.2"
 
 # Kill launch between removing the old plugin and creating the new one. The next launch restores the
 # settings.
-echo again >>"$other"
+other_build "$other"
 on 1 timeout 60 bash -c 'id=$(docker plugin ls -q --no-trunc)
   "$0" launch >/dev/null 2>&1 &
   while [[ $(docker plugin ls -q --no-trunc) == "$id" ]]; do :; done
   kill -9 $!' "$other"
 PROGRAM=$other launch 1 >/dev/null
 mesh_ready 2
-assert_contains "$(d 1 plugin inspect -f '{{.Settings.Env}}' "$PLUGIN")" "WEAVE_PEERS=$UNDERLAY.1 $UNDERLAY.2"
+assert_contains "$(plugin_settings 1)" "WEAVE_PEERS=$UNDERLAY.1 $UNDERLAY.2"
+assert_eq "$(setting 1 WEAVE_DNS_TTL)" 7 'the TTL'
 
 # New settings are merged with existing ones, including those from `docker plugin set`.
 name=$(report 1 | jq -r .mesh.id)

@@ -58,7 +58,7 @@ joins linked
 
 # The proxy takes over Docker's default socket. Commands that stop it must not go through it.
 launch 1 -H unix:///var/run/docker.sock >/dev/null
-launch 1 --dns-ttl 5 >/dev/null
+launch 1 --mtu 1300 >/dev/null
 d 1 version >/dev/null
 assert_exit 0 DOCKER_HOST=unix:///run/link.sock weave 1 stop
 on 1 rm /run/link.sock
