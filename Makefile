@@ -178,8 +178,8 @@ bench-crowd: plugin ## measure the cost of many remote containers to one host (a
 bench-policy: plugin ## measure the cost of network policy (as root; OTHER=a binary without it to compare container starts with, CONTAINERS="10 100000")
 	tests/lab/measure/policy.sh plugin/rootfs/weave $(OTHER)
 
-bench-recovery: $(if $(BUNDLE),,plugin) ## measure failure detection and restart times, as stated in the documentation (as root, on an idle machine)
-	tests/lab/measure/recovery.sh
+bench-recovery: $(if $(BUNDLE),,plugin) ## measure failure detection and restart times, as stated in the documentation (as root, on an idle machine; OTHER=another binary to compare the pauses with)
+	tests/lab/measure/recovery.sh $(OTHER)
 
 bench-multicast: plugin ## count the packets sent for multicast and ARP, and measure the multicast rate with 2 and 20 hosts (as root; OTHER=another binary to compare with)
 	tests/lab/measure/multicast.sh $(OTHER) plugin/rootfs/weave

@@ -1,9 +1,13 @@
 #!/usr/bin/env bash
 # Measures the failure detection and restart times that the documentation states, on three real
-# engines, and fails if one is not met. Takes about a minute, and needs an idle machine.
+# engines, and fails if one is not met. Takes about two minutes, and needs an idle machine.
+# usage: recovery.sh [ANOTHER-BINARY], whose pauses are measured too
 export LAB=${LAB:-recovery}
 . "$(dirname "$0")/../lib/hosts.sh"
+. "$LIB/launch.sh"
+. "$LIB/services.sh"
 ROUNDS=${ROUNDS:-3}
+other=${1:+$(realpath -e "$1")}
 # The interval of ping_start.
 PING_MS=50
 failed=0
@@ -62,6 +66,45 @@ restart() {
   echo $(($(ping_stop 2 "$WORK/ping") * PING_MS))
 }
 
+# Prints the longest gap between the replies that a container gets while CMD acts on the other host.
+# Without a pause, that is the interval between requests, about 5 ms.
+longest_gap() { # CMD...
+  rm -f "$WORK/stop"
+  inside 2 c2 python3 -SI "$CLIENTS/steady.py" "$WORK/stop" echo "$(address 1 c1 weave)" &
+  pause 1
+  "$@" >/dev/null 2>"$WORK/errors" || fail "$*: $(<"$WORK/errors")"
+  # The shortest time between two starts of a daemon is 1 s.
+  pause 1.5
+  mesh_ready 2
+  touch "$WORK/stop"
+  wait $!
+}
+
+change_setting() { launch 1 --dns-ttl $(($(setting 1 WEAVE_DNS_TTL) + 1)); }
+crash() { on 1 kill -9 "$(daemon_pid 1)"; }
+upgrade() {
+  local running=$PROGRAM
+  PROGRAM=$spare spare=$running
+  launch 1
+}
+
+encrypted_pauses() { # BINARY
+  local number PROGRAM=$1 spare=$WORK/next
+  other_build "$spare" "$1"
+  lab down
+  launch_up 2 --password=correct-horse
+  for number in 1 2; do run "$number" "c$number" weave; done
+  wait_for 10 reaches 2 c2 "$(address 1 c1 weave)"
+
+  echo "encrypted traffic of $1 pauses"
+  row '  while nothing happens' '' longest_gap true
+  row '  at a changed setting' '' longest_gap change_setting
+  row '  at a crash of the daemon' '' longest_gap crash
+  row '  at an upgrade' '' longest_gap upgrade
+  row '  at a restart of the plugin' '' longest_gap restart_plugin 1
+  rm "$WORK/next"
+}
+
 trap 'lab down' EXIT
 lab down
 mesh_up 3
@@ -74,9 +117,6 @@ row 'VXLAN traffic pauses in a plugin restart' 0 restart
 row 'all peers detect a dead daemon' 250 dead_peer
 row 'all peers detect a failed link' 5500 failed_link
 
-lab plugin all disable -f
-lab plugin all set WEAVE_PASSWORD=correct-horse
-lab plugin all enable
-mesh_ready 3
-row 'encrypted traffic pauses in a plugin restart' '' restart
+encrypted_pauses "$WEAVE"
+[[ -z $other ]] || encrypted_pauses "$other"
 exit $failed

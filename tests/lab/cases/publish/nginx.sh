@@ -2,25 +2,11 @@
 # Runs the nginx example of examples/README.md with the real nginx, and looks for the client's
 # address in its access log. Host 1 has no container, and host 3 is behind a NAT.
 . "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/nginx.sh"
 . "$LIB/publish.sh"
 . "$LIB/readme.sh"
 document=$REPO/examples/README.md
 HOME_ADDRESS=10.9.0.3
-
-# Builds the image from this machine's nginx, with the official image's logging.
-nginx_image() { # N
-  local root=$WORK/nginx program
-  program=$(command -v nginx) || fail "nginx is missing on this machine: run 'make test-deps'"
-  rm -rf "$root"
-  mkdir -p "$root"/{etc/nginx,run,var/lib/nginx}
-  install -D "$program" "$root/nginx"
-  ldd "$program" | grep -o '/[^ ]*' | xargs cp --parents -L -t "$root"
-  echo 'root:x:0:0::/:' >"$root/etc/passwd"
-  echo 'root:x:0:' >"$root/etc/group"
-  echo 'daemon off; user root; events {} http { access_log /dev/stdout; server { return 200 hello; } }' >"$root/etc/nginx/nginx.conf"
-  tar -C "$root" -c . | d "$1" import --change 'CMD ["/nginx"]' - nginx:alpine >/dev/null
-  rm -rf "$root"
-}
 
 is_logged() { # ADDRESS N: a request to the address appears in the log of host N
   local path=/$RANDOM$RANDOM
