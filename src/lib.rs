@@ -6,7 +6,7 @@
 //! |---|---|
 //! | Entry points | [`cli`], `daemon` |
 //! | Interfaces | `control`, `status`, `proxy`, `reconcile`, `attach`, `plugin`, `docker` |
-//! | Features | [`dns`], [`ipam`], `gateway`, [`policy`], `services`, `multicast`, [`transport`], [`network`] |
+//! | Features | `health`, [`dns`], [`ipam`], `gateway`, [`policy`], `services`, `multicast`, [`transport`], [`network`] |
 //! | Mechanisms | [`firewall`], [`datapath`], [`tunnel`], [`mesh`] |
 //! | Base | [`linux`], [`resolver`], [`config`], [`common`] |
 //!
@@ -29,6 +29,7 @@ pub mod firewall;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod gateway;
+mod health;
 pub mod ipam;
 pub mod linux;
 pub mod mesh;

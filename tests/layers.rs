@@ -7,7 +7,7 @@ use std::path::Path;
 use regex_lite::Regex;
 
 /// The top-level modules, from the lowest layer to the highest.
-const ORDER: [&str; 25] = [
+const ORDER: [&str; 26] = [
     "common",
     "config",
     "resolver",
@@ -24,6 +24,7 @@ const ORDER: [&str; 25] = [
     "gateway",
     "ipam",
     "dns",
+    "health",
     "docker",
     "plugin",
     "attach",

@@ -15,29 +15,53 @@ groups:
           summary: "{{ $labels.instance }} reports {{ $value }} warnings"
           remedy: "Run weave status to see the warnings and their remedies."
       - alert: WeavePeerUnreachable
-        expr: weave_peers{reachable="false"} > 0
-        for: 5m
+        expr: count by (peer, id) (weave_peer_lost)
+        for: 1m
         annotations:
-          summary: "{{ $labels.instance }} cannot reach {{ $value }} peers"
-          remedy: "Run weave status connections to see the cause. Use weave rmpeer for peers that will not return."
+          summary: "{{ $value }} hosts cannot reach {{ $labels.peer }}"
+          remedy: "Check that the host is up, and run weave status there. Use weave rmpeer if it will not return."
+      - alert: WeaveServiceLost
+        expr: count by (service) (weave_service_lost)
+        for: 1m
+        annotations:
+          summary: "Service {{ $labels.service }} is down, because its host is unreachable"
+          remedy: "Run weave status to see the host. Restore it, or start the service on another."
+      - alert: WeaveServiceDiverges
+        expr: max by (service) (weave_service_diverging_hosts)
+        for: 1m
+        annotations:
+          summary: "Service {{ $labels.service }} runs on {{ $value }} hosts, each with a volume of its own"
+          remedy: "Remove the copy that should not run. If all are intended, give them the label works.weave.replicated=true."
       - alert: WeaveMeshInTwo
-        expr: count(count by (id) (weave_mesh_records)) > min(weave_peers{reachable="true"})
+        expr: count(weave_build_info) > min(weave_peers{reachable="true"})
         for: 5m
         annotations:
           summary: "The mesh is partitioned: some hosts cannot reach all known peers"
           remedy: "Reconnect the partitions with weave connect HOST."
       - alert: WeaveNoTransport
-        expr: weave_peer_transport{transport="none"} == 1
-        for: 2m
+        expr: weave_peer_path_fault{fault="down"}
+        for: 1m
         annotations:
           summary: "{{ $labels.instance }} has no working transport to {{ $labels.peer }}"
-          remedy: "Open UDP ports 6783 and 6784 between the hosts. Run weave status peers to see which paths were probed."
-      - alert: WeaveAddressesRunOut
-        expr: weave_ipam_used_addresses / weave_max_ips > 0.9
-        for: 15m
+          remedy: "Open UDP ports 6783 and 6784 between the hosts. Run weave status connections to see which paths were probed."
+      - alert: WeavePathFallback
+        expr: weave_peer_path_fault{fault=~"tcp|relayed"}
+        for: 2m
         annotations:
-          summary: "More than 90% of the address range is in use"
-          remedy: "Remove unused networks and containers, or use a larger IPALLOC_RANGE."
+          summary: "Traffic from {{ $labels.instance }} to {{ $labels.peer }} takes a slower path: {{ $labels.fault }}"
+          remedy: "Allow UDP port 6783 between the hosts. If both are behind a NAT, forward that port to one of them."
+      - alert: WeavePathLossy
+        expr: avg_over_time(weave_peer_loss_ratio[2m]) >= 0.05 and ignoring (fault) weave_peer_path_fault{fault="lossy"}
+        for: 1m
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the probes from {{ $labels.instance }} to {{ $labels.peer }} are lost"
+          remedy: "Look for a saturated or faulty link, with mtr and ip -s link on both hosts."
+      - alert: WeaveAddressesRunOut
+        expr: max by (network) (weave_network_used_addresses / weave_network_usable_addresses) > 0.9
+        for: 2m
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the addresses of network {{ $labels.network }} are in use"
+          remedy: "Stop containers that are not needed, or recreate the network with a larger --subnet or --ip-range."
       - alert: WeaveAddressesUnreachable
         expr: weave_ipam_unreachable_percentage > 10
         for: 1h

@@ -25,6 +25,7 @@ use crate::common::types::{PeerId, Secret};
 use crate::common::warnings::{Warning, Warnings};
 use crate::config::PeerAddress;
 use crate::dns::{Dns, DnsError, NameRequest};
+use crate::health::Health;
 use crate::ipam::{Ipam, IpamError};
 use crate::mesh::password::PasswordKey;
 use crate::mesh::{Mesh, RotateError};
@@ -47,6 +48,7 @@ pub(crate) struct Executor {
     pub(crate) warnings: Warnings,
     pub(crate) toggles: Arc<Toggles>,
     pub(crate) mesh: Mesh,
+    pub(crate) health: Health,
     pub(crate) ipam: Ipam,
     pub(crate) policy: Enforcer,
     /// weaveDNS, if enabled.
@@ -77,8 +79,7 @@ impl Control for Executor {
                 Ok(Vec::new())
             }
             Command::Reset => {
-                self.toggles.leave();
-                self.ipam.reset().await.map_err(ipam_error)?;
+                self.reset().await?;
                 Ok(Vec::new())
             }
             Command::Attachments(command) => self.attach(command).await,
@@ -329,6 +330,16 @@ impl Executor {
         let reason = "weaveDNS is disabled: set WEAVE_DNS=true to enable it";
         let off = || ControlError::Refused(reason.to_owned());
         self.dns.as_ref().ok_or_else(off)
+    }
+
+    async fn reset(&self) -> Result<(), ControlError> {
+        self.toggles.leave();
+
+        // Announced first, so that the news has spread by the time that the transfer is confirmed.
+        self.health.set_leaving(true);
+        let result = self.ipam.reset().await;
+        self.health.set_leaving(result.is_ok());
+        result.map_err(ipam_error)
     }
 
     async fn remove_peer(&self, name: &str) -> Result<(), ControlError> {

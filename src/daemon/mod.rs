@@ -37,6 +37,7 @@ use crate::docker::workloads::Workloads;
 use crate::firewall::port_filter;
 use crate::firewall::reconciler::Firewall;
 use crate::gateway::{self, Gateways};
+use crate::health::Health;
 use crate::ipam::Ipam;
 use crate::linux::open_files;
 use crate::mesh::{Kind, Mesh, MeshConfig};
@@ -77,6 +78,7 @@ struct Daemon {
     policy: Enforcer,
     gateways: Gateways,
     workloads: Workloads,
+    health: Health,
     ipam: Ipam,
     services: Services,
     /// weaveDNS, if enabled.
@@ -268,6 +270,8 @@ async fn build(
         &context.paths,
     );
     let proxy = start_proxy(&context, tasks);
+    let health = Health::new(mesh.clone());
+    tasks.spawn(health.clone().run());
 
     let daemon = Daemon {
         context,
@@ -276,6 +280,7 @@ async fn build(
         policy,
         gateways,
         workloads,
+        health,
         ipam,
         services,
         dns,
@@ -417,6 +422,7 @@ fn reconcile_context(daemon: &Daemon) -> reconcile::Context {
         gateways: daemon.gateways.clone(),
         workloads: daemon.workloads.clone(),
         services: daemon.services.clone(),
+        health: daemon.health.clone(),
         ipam: daemon.ipam.clone(),
         dns: daemon.dns.clone(),
         interceptor: daemon.interceptor.clone(),
@@ -440,6 +446,7 @@ fn status_collector(daemon: &Daemon) -> Collector {
         policy: daemon.policy.clone(),
         gateways: daemon.gateways.clone(),
         services: daemon.services.clone(),
+        health: daemon.health.clone(),
         ipam: daemon.ipam.clone(),
         dns: daemon.dns.clone(),
         proxy: daemon.proxy.clone(),
@@ -472,6 +479,7 @@ fn serve_status(daemon: &Daemon, process: Box<dyn Process>, tasks: &mut JoinSet<
         toggles: context.toggles.clone(),
         policy: daemon.policy.clone(),
         mesh: daemon.mesh.clone(),
+        health: daemon.health.clone(),
         ipam: daemon.ipam.clone(),
         dns: daemon.dns.clone(),
         attachments: daemon.attachments.clone(),

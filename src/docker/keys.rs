@@ -18,6 +18,8 @@ pub(crate) const DNS_OPTION: &str = "works.weave.dns";
 pub(crate) const MULTICAST_OPTION: &str = "works.weave.multicast";
 /// The option that, if false, sends multicast and ARP requests to all hosts.
 pub(crate) const PRUNE_OPTION: &str = "works.weave.prune";
+/// The label that declares that a service with a volume is meant to run on several hosts.
+pub(crate) const REPLICATED: &str = "works.weave.replicated";
 
 const PREFIX: &str = "works.weave.";
 
@@ -31,7 +33,7 @@ const ROLE_LABEL: &str = "works.weave.role";
 const MAX_EDITS: usize = 2;
 
 /// Every key, with the places in which it has an effect.
-const KEYS: [(&str, &[Place]); 10] = [
+const KEYS: [(&str, &[Place]); 11] = [
     (ADDRESSES, &[Place::ContainerLabel]),
     (ALLOW, &[Place::ContainerLabel, Place::NetworkOption]),
     (AUDIT, &[Place::ContainerLabel, Place::NetworkOption]),
@@ -44,6 +46,7 @@ const KEYS: [(&str, &[Place]); 10] = [
     (NAME_OPTION, &[Place::NetworkOption, Place::IpamOption]),
     (PRUNE_OPTION, &[Place::NetworkOption]),
     (PUBLISH, &[Place::ContainerLabel]),
+    (REPLICATED, &[Place::ContainerLabel]),
     (VNI_OPTION, &[Place::NetworkOption]),
 ];
 
@@ -240,7 +243,9 @@ mod tests {
     fn an_invented_key_gets_a_list() {
         assert_eq!(
             hint(Place::ContainerLabel, "works.weave.deny").unwrap(),
-            format!("the known ones are {ADDRESSES}, {ALLOW}, {AUDIT}, {GATEWAY}, {PUBLISH}")
+            format!(
+                "the known ones are {ADDRESSES}, {ALLOW}, {AUDIT}, {GATEWAY}, {PUBLISH}, {REPLICATED}"
+            )
         );
     }
 

@@ -23,7 +23,7 @@ pub(crate) const GATEWAY: &str = "works.weave.gateway";
 pub(crate) const GATEWAY_LABELS: [&str; 2] = [PUBLISH, GATEWAY];
 
 /// The label that is `True` on the containers of `docker compose run`.
-const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
+pub(crate) const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 
 /// Maximum number of entries in a label. Each takes addresses on the uplink, and has its own rules.
 const MAX_ENTRIES: usize = 100;

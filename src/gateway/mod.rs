@@ -67,7 +67,9 @@ use thiserror::Error;
 pub(crate) use self::addresses::loopback_client;
 pub(crate) use self::forwarding::restore_forwarding;
 pub(crate) use self::kernel::{is_gateway_port, remove_all};
-pub(crate) use self::label::{GATEWAY, GATEWAY_LABELS, LabelError, PUBLISH, Request};
+pub(crate) use self::label::{
+    COMPOSE_ONE_OFF, GATEWAY, GATEWAY_LABELS, LabelError, PUBLISH, Request,
+};
 pub(crate) use self::scope::Config;
 pub(crate) use self::shell::{Dependencies, Gateways, NoGateway};
 pub(crate) use self::state::{OutsideAddresses, Running};

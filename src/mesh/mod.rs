@@ -109,6 +109,10 @@ impl Kind {
     pub const ROTATION: Self = Self(19);
     /// The unreachable peers that the peer believes to have lost their membership.
     pub const LAPSED: Self = Self(20);
+    /// The containers of one service on the peer, for status output.
+    pub const PLACEMENT: Self = Self(21);
+    /// The faults that the peer observes, and whether it is leaving the mesh.
+    pub const CONDITION: Self = Self(22);
 }
 
 /// Identifies a record among the records of its owner.

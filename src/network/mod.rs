@@ -36,7 +36,7 @@ pub use self::status::{
     TransportStatus,
 };
 pub(crate) use self::transport::is_within;
-pub use self::transport::{EncryptionSettings, SelectedTransport, Transport};
+pub use self::transport::{EncryptionSettings, PathFault, SelectedTransport, Transport};
 use crate::common::types::{EndpointId, Mac, NetworkId, ParseError, PeerId, SegmentId, Vni};
 
 /// The option that carries a network's VNI from the swarm manager to all nodes.

@@ -387,6 +387,12 @@ impl Networks {
         self.with_state(|state| state.is_used(address))
     }
 
+    /// Returns how many of the IP addresses that the endpoints of all hosts have on a segment
+    /// satisfy `filter`.
+    pub fn count_addresses(&self, segment: &SegmentId, filter: impl Fn(IpAddr) -> bool) -> usize {
+        self.with_state(|state| state.view().count_addresses(segment, filter))
+    }
+
     /// Records the container name of each endpoint, for status output and error messages.
     pub async fn set_container_names(&self, names: BTreeMap<EndpointId, String>) {
         self.with_state(|state| state.handle_containers(&names));

@@ -39,6 +39,34 @@ pub struct SelectedTransport {
     pub transport: Transport,
     /// Why this transport was chosen.
     pub reason: String,
+    /// Why frames cannot take the direct path over UDP, if they cannot.
+    pub fault: Option<PathFault>,
+}
+
+/// What is wrong with the path between two hosts. The order of variants is part of the protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum PathFault {
+    /// No transport works.
+    Down,
+    /// The path works, but loses many packets.
+    Lossy,
+    /// UDP is blocked, so the tunnel uses TCP.
+    Tcp,
+    /// A third host relays the traffic.
+    Relayed,
+}
+
+impl fmt::Display for PathFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Down => "down",
+            Self::Lossy => "lossy",
+            Self::Tcp => "tcp",
+            Self::Relayed => "relayed",
+        })
+    }
 }
 
 /// The settings that decide where frames may be sent in plaintext.
@@ -79,11 +107,13 @@ impl EncryptionSettings {
             SelectedTransport {
                 transport: Transport::Tunnel,
                 reason: "a password is set".to_owned(),
+                fault: None,
             }
         } else {
             SelectedTransport {
                 transport: Transport::Vxlan,
                 reason: "no password is set; no probe response yet".to_owned(),
+                fault: None,
             }
         }
     }

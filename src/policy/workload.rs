@@ -27,7 +27,8 @@ const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 const COMPOSE_CONFIG_HASH: &str = "com.docker.compose.config-hash";
 const STACK: &str = "com.docker.stack.namespace";
 const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
-const SWARM_TASK: &str = "com.docker.swarm.task.id";
+/// The label that Docker gives the containers of swarm tasks.
+pub const SWARM_TASK: &str = "com.docker.swarm.task.id";
 
 /// The name of [`Identity::outside`], which no container can have.
 const OUTSIDE: &str = "(outside)";
@@ -257,6 +258,11 @@ impl Default for Labels {
 }
 
 impl Identity {
+    /// Returns the identity of a container with these labels, as [`Workload::new`] does.
+    pub fn new(name: &str, labels: &LabelMap, image: &LabelMap) -> Self {
+        Merged { all: labels, image }.identity(name)
+    }
+
     /// Returns the stand-in for a party that is known only by its address.
     pub(super) fn of_address(address: IpAddr) -> Self {
         Self::stand_in(&address.to_string())

@@ -16,6 +16,7 @@ use crate::docker::engine::Engine;
 use crate::docker::mirror::Mirror;
 use crate::docker::workloads::Workloads;
 use crate::gateway::Gateways;
+use crate::health::Health;
 use crate::ipam::Ipam;
 use crate::mesh::Mesh;
 use crate::network::Networks;
@@ -51,6 +52,7 @@ pub(crate) struct Context {
     pub(crate) gateways: Gateways,
     pub(crate) workloads: Workloads,
     pub(crate) services: Services,
+    pub(crate) health: Health,
     pub(crate) ipam: Ipam,
     /// weaveDNS, if enabled.
     pub(crate) dns: Option<Dns>,

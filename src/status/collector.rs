@@ -12,7 +12,7 @@ use super::report::{
     MissingFeature, NetworkReport, Report, ScopeReport, SegmentReport, no_password,
 };
 use super::source::ReportSource;
-use super::{transports, vip_conflicts};
+use super::{outages, transports, vip_conflicts};
 use crate::attach::{AttachmentReport, Attachments};
 use crate::common::nicknames::Nicknames;
 use crate::common::task::run_blocking;
@@ -23,6 +23,7 @@ use crate::datapath::{DatapathError, HostDatapath};
 use crate::dns::{Dns, DnsStatus};
 use crate::docker::mirror::Mirror;
 use crate::gateway::Gateways;
+use crate::health::{Health, HealthStatus};
 use crate::ipam::{Ipam, IpamStatus};
 use crate::linux::link::LinkTraffic;
 use crate::linux::tap;
@@ -55,6 +56,7 @@ pub(crate) struct Collector {
     pub(crate) policy: Enforcer,
     pub(crate) gateways: Gateways,
     pub(crate) services: Services,
+    pub(crate) health: Health,
     pub(crate) ipam: Ipam,
     /// weaveDNS, if enabled.
     pub(crate) dns: Option<Dns>,
@@ -108,8 +110,8 @@ impl Wanted<'_> {
     }
 
     fn needs_datapath(self) -> bool {
-        use Section::{Connections, Networks, Peers, Plugin, Tunnel};
-        self.has_any(&[Connections, Peers, Networks, Tunnel, Plugin])
+        use Section::{Connections, Health, Networks, Peers, Plugin, Tunnel};
+        self.has_any(&[Health, Connections, Peers, Networks, Tunnel, Plugin])
     }
 
     /// The datapath's status builds on the transports, which the networks select.
@@ -200,9 +202,14 @@ impl ReportSource for Collector {
             policy,
             flows: Vec::new(),
             ports: Vec::new(),
+            health: HealthStatus::default(),
         };
-        if wanted.has(Section::Ports) {
+        if wanted.has_any(&[Section::Ports, Section::Health]) {
             report.ports = self.gateways.status();
+        }
+        if wanted.has_any(&[Section::Health, Section::Peers]) {
+            report.health = self.health.status();
+            report.warnings = [outages::find(&report), report.warnings].concat();
         }
         if wanted.has(Section::Flows) {
             report.flows = self.flows(&report).await;

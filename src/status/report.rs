@@ -13,9 +13,10 @@ use crate::common::warnings::Warning;
 use crate::config::{EffectiveSetting, Rejected, Scope};
 use crate::dns::{DnsStatus, no_bridge_reason};
 use crate::gateway::PortStatus;
+use crate::health::HealthStatus;
 use crate::ipam::{IpamState, IpamStatus};
 use crate::linux::link::LinkTraffic;
-use crate::mesh::{ConnectionState, ConnectionStatus, MeshStatus};
+use crate::mesh::{ConnectionState, ConnectionStatus, MeshStatus, PeerStatus};
 use crate::network::{EndpointStatus, MulticastStatus, TransportStatus};
 use crate::plugin::sockets::SocketStatus;
 use crate::policy::{Flow, PolicyStatus};
@@ -37,10 +38,14 @@ pub(crate) struct Report {
     pub(crate) settings: Vec<EffectiveSetting>,
     /// Settings that were ignored because they are invalid.
     pub(crate) rejected: Vec<Rejected>,
-    /// Problems that need an operator's attention, other than those in the other sections.
+    /// Problems that need an operator's attention, other than those in the other sections. Outages
+    /// come first.
     ///
     /// [`Report::problems`] has the complete list.
     pub(crate) warnings: Vec<Warning>,
+    /// The services and faults of all hosts.
+    #[serde(default)]
+    pub(crate) health: HealthStatus,
     /// Peers and connections; `None` until the mesh has started.
     pub(crate) mesh: Option<MeshStatus>,
     /// IP address allocation, or `None` if the allocator is not running.
@@ -182,15 +187,20 @@ impl Report {
         Nicknames::new(owners.chain(peers))
     }
 
-    /// Returns the number of endpoints on other hosts, summed over all segments.
-    pub(crate) fn remote_endpoints(&self) -> usize {
-        self.segments.iter().map(|s| s.remote_endpoints).sum()
+    /// Returns the known peers, except those that have left with `weave reset`.
+    pub(crate) fn current_peers(&self) -> impl Iterator<Item = &PeerStatus> {
+        let peers = self.mesh.iter().flat_map(|mesh| &mesh.peers);
+        peers.filter(|peer| !self.health.departed_hosts.contains(&peer.id))
     }
 
     /// Collects the problems from all sections of the report, most urgent first.
     pub(crate) fn problems(&self) -> Vec<Warning> {
         let mut problems = self.warnings.clone();
-        problems.extend(self.mesh.iter().flat_map(mesh_problems));
+        problems.extend(
+            self.mesh
+                .iter()
+                .flat_map(|mesh| mesh_problems(mesh, &self.health)),
+        );
         problems.extend(self.ipam.iter().flat_map(ipam_problems));
         problems.extend(self.dns.iter().filter_map(dns_problem));
         problems.extend(self.proxy.iter().flat_map(proxy_problems));
@@ -210,7 +220,7 @@ impl Report {
     }
 }
 
-fn mesh_problems(mesh: &MeshStatus) -> Vec<Warning> {
+fn mesh_problems(mesh: &MeshStatus, health: &HealthStatus) -> Vec<Warning> {
     let mut problems = Vec::new();
     if let Err(reason) = &mesh.listening {
         problems.push(Warning::new(
@@ -219,7 +229,11 @@ fn mesh_problems(mesh: &MeshStatus) -> Vec<Warning> {
         ));
     }
 
-    problems.extend(isolation_warning(&mesh.connections));
+    // A host is not cut off if all others have left on purpose.
+    let departed = health.departed_hosts.len();
+    if departed == 0 || departed + 1 < mesh.peers.len() {
+        problems.extend(isolation_warning(&mesh.connections));
+    }
     problems.extend_from_slice(&mesh.warnings);
     problems
 }
@@ -333,6 +347,18 @@ mod tests {
     }
 
     #[test]
+    fn the_last_host_is_not_isolated_once_the_others_have_left() {
+        let mut report = examples::report();
+        let mesh = report.mesh.as_mut().unwrap();
+        mesh.connections.remove(0);
+        let other = mesh.peers[1].id;
+
+        let while_missing = report.problems().len();
+        report.health.departed_hosts.push(other);
+        assert_eq!(report.problems().len(), while_missing - 1);
+    }
+
+    #[test]
     fn isolated_host_gets_a_warning() {
         use ConnectionState::{Connecting, Established, Refused, Retrying};
         let warns = |states: &[(ConnectionState, &str)]| {
@@ -369,10 +395,13 @@ pub(crate) mod examples {
     use crate::common::types::{Mac, PeerId};
     use crate::config::{Paths, ProxyAddress, Settings};
     use crate::dns::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry};
+    use crate::health::{
+        AddressUsage, FaultyPath, FullNetwork, LostHost, ServiceHealth, ServiceHost,
+    };
     use crate::ipam::{PeerShare, SubnetStatus};
     use crate::linux::link::Traffic;
-    use crate::mesh::{MeshCounters, PeerStatus, TargetStatus};
-    use crate::network::{FloodedHost, GroupStatus, SelectedTransport, Transport};
+    use crate::mesh::{MeshCounters, TargetStatus};
+    use crate::network::{FloodedHost, GroupStatus, PathFault, SelectedTransport, Transport};
     use crate::policy::{
         FlowKey, Gap, Guard, Identity, Mode, Protected, Reason, Verdict, Violations,
     };
@@ -404,6 +433,7 @@ pub(crate) mod examples {
                 "docker.sock does not answer",
                 "wait, or restart Docker",
             )],
+            health: health(),
             mesh: Some(mesh()),
             ipam: Some(ipam()),
             dns: Some(dns()),
@@ -416,6 +446,7 @@ pub(crate) mod examples {
                 selected: SelectedTransport {
                     transport: Transport::Vxlan,
                     reason: "nothing is encrypted".into(),
+                    fault: None,
                 },
             }],
             tunnel: Some(tunnel()),
@@ -517,6 +548,82 @@ pub(crate) mod examples {
         }
     }
 
+    /// Returns [`report`] with a third host that is lost, and with most other outages.
+    pub(crate) fn report_with_outages() -> Report {
+        let [one, two, three] = [1, 2, 3].map(|byte| PeerId::from_bytes([byte; 16]));
+        let path = |from, to, fault, loss_percent| FaultyPath {
+            from,
+            to,
+            fault,
+            loss_percent,
+        };
+        let mut report = report();
+
+        let peers = &mut report.mesh.as_mut().unwrap().peers;
+        peers.push(PeerStatus {
+            id: three,
+            nickname: "node3".into(),
+            reachable: false,
+            via: None,
+            links: Vec::new(),
+            ..peers[1].clone()
+        });
+
+        report.health = HealthStatus {
+            services: vec![
+                service("shop", &[2, 3]),
+                service("shop/api", &[3]),
+                ServiceHealth {
+                    diverging_hosts: vec![one, two],
+                    ..service("shop/db", &[1, 2])
+                },
+            ],
+            lost_hosts: vec![LostHost {
+                peer: three,
+                unreachable_seconds: 75,
+            }],
+            faulty_paths: vec![
+                path(one, two, PathFault::Lossy, Some(10)),
+                path(two, one, PathFault::Lossy, Some(15)),
+                path(two, one, PathFault::Tcp, None),
+            ],
+            full_networks: vec![FullNetwork {
+                network: "web".into(),
+                peer: two,
+                usable_addresses: 5,
+            }],
+            ..health()
+        };
+        report
+    }
+
+    /// Returns a service with a container on each of these hosts. Host 3 is unreachable.
+    pub(crate) fn service(name: &str, hosts: &[u8]) -> ServiceHealth {
+        let host = |&byte| ServiceHost {
+            peer: PeerId::from_bytes([byte; 16]),
+            reachable: byte != 3,
+            containers: 1,
+            ready: 1,
+        };
+        ServiceHealth {
+            name: name.into(),
+            hosts: hosts.iter().map(host).collect(),
+            diverging_hosts: Vec::new(),
+        }
+    }
+
+    fn health() -> HealthStatus {
+        HealthStatus {
+            services: vec![service("shop", &[1, 2]), service("shop/db", &[1])],
+            addresses: vec![AddressUsage {
+                network: "web".into(),
+                usable_addresses: 65_533,
+                used_addresses: 3,
+            }],
+            ..HealthStatus::default()
+        }
+    }
+
     fn tunnel() -> TunnelStatus {
         let peer = |byte| TunnelPeerStatus {
             peer: PeerId::from_bytes([byte; 16]),
@@ -526,6 +633,8 @@ pub(crate) mod examples {
             via: Some("node2".into()),
             mtu: None,
             settled: false,
+            loss_percent: None,
+            has_heavy_loss: false,
             cipher: None,
             key_age_seconds: None,
             handshakes: 0,
@@ -546,6 +655,7 @@ pub(crate) mod examples {
                     address: "192.0.2.2:6783".parse().ok(),
                     via: None,
                     mtu: Some(1390),
+                    loss_percent: Some(0),
                     cipher: Some("AES-256-GCM".into()),
                     key_age_seconds: Some(75),
                     handshakes: 1,

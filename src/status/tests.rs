@@ -259,6 +259,7 @@ fn report(peers: usize) -> Report {
                 selected: SelectedTransport {
                     transport,
                     reason: reason.into(),
+                    fault: None,
                 },
             }
         })

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use super::Config;
 use super::vxlan_probe::ProbeResult;
 use crate::common::types::PeerId;
-use crate::network::Transport;
+use crate::network::{PathFault, Transport};
 use crate::tunnel::PathState;
 
 /// How long VXLAN must work before traffic switches back to it. Dampens a flapping path.
@@ -138,6 +138,16 @@ pub(super) enum Reason {
 }
 
 impl Reason {
+    /// Returns the fault that an operator should know about. The tunnel over UDP is not one.
+    pub(super) const fn fault(self) -> Option<PathFault> {
+        match self {
+            Self::Unreachable => Some(PathFault::Down),
+            Self::OverTcp => Some(PathFault::Tcp),
+            Self::Relayed(_) => Some(PathFault::Relayed),
+            _ => None,
+        }
+    }
+
     /// Formats the reason for logs and status output.
     ///
     /// `nic` is the interface that leads to the peer, and `name` returns a peer's display name.

@@ -48,6 +48,11 @@ pub struct TunnelPeerStatus {
     /// Whether path MTU discovery has finished.
     #[serde(skip)]
     pub settled: bool,
+    /// The share of the last 100 probes that got no reply, in percent, if the path is up.
+    pub loss_percent: Option<u8>,
+    /// Whether that loss is large and persistent enough to harm applications.
+    #[serde(skip)]
+    pub has_heavy_loss: bool,
     /// Negotiated cipher, once keys are established.
     pub cipher: Option<String>,
     /// Age of the current keys, in seconds.

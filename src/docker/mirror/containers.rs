@@ -15,6 +15,7 @@ use nix::sys::signal::Signal;
 use super::signal;
 use crate::common::types::EndpointId;
 use crate::docker::engine::{self, ContainerDetail, EndpointSettings, Event};
+use crate::policy::SWARM_TASK;
 use crate::services::TaskState;
 
 /// Default for `--health-retries` (moby, `daemon/health.go`, `defaultProbeRetries`).
@@ -27,9 +28,6 @@ const STOP_MARGIN: Duration = Duration::from_secs(30);
 
 /// The same for a swarm task, whose grace period only the managers know.
 const TASK_STOP_MARGIN: Duration = Duration::from_secs(600);
-
-/// The label that Docker gives the containers of swarm tasks.
-const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 /// A running container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,6 +44,8 @@ pub(crate) struct Container {
     pub network_mode: String,
     /// Whether any of the container's ports is published on the host.
     pub publishes_ports: bool,
+    /// Whether the container can write to a volume of the driver `local`.
+    pub has_local_volume: bool,
     /// Fields that lists omit; `None` until the container has been inspected.
     pub detail: Option<Detail>,
 }
@@ -110,6 +110,7 @@ impl Container {
             attachments: attachments(container.network_settings),
             network_mode: container.host_config.network_mode,
             publishes_ports: container.ports.iter().any(|port| port.public_port != 0),
+            has_local_volume: has_local_volume(&container.mounts),
             labels: container.labels,
             image: container.image_id,
             id: container.id,
@@ -128,6 +129,7 @@ impl Container {
             attachments: attachments(container.network_settings),
             network_mode: container.host_config.network_mode,
             publishes_ports,
+            has_local_volume: has_local_volume(&container.mounts),
             labels: container.config.labels,
             image: container.image,
             id: container.id,
@@ -211,6 +213,12 @@ fn attachments(settings: engine::NetworkSettings) -> Vec<EndpointSettings> {
         ..attachment
     };
     settings.networks.into_values().map(plain).collect()
+}
+
+fn has_local_volume(mounts: &[engine::Mount]) -> bool {
+    mounts
+        .iter()
+        .any(|mount| mount.driver == "local" && mount.is_writable)
 }
 
 fn state(state: &str, health: &str) -> TaskState {
@@ -305,7 +313,7 @@ impl Containers {
         };
 
         let own = container.detail.as_ref().map_or(0, |d| d.stop_timeout);
-        let margin = if container.labels.contains_key(TASK_LABEL) {
+        let margin = if container.labels.contains_key(SWARM_TASK) {
             TASK_STOP_MARGIN
         } else {
             STOP_MARGIN

@@ -67,6 +67,7 @@ impl Peers {
             peer.selected = path.transport.map(|transport| SelectedTransport {
                 transport,
                 reason: "restored after a restart; no probe has been answered yet".to_owned(),
+                fault: None,
             });
         }
         peers

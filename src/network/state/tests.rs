@@ -431,6 +431,7 @@ fn only_peers_on_a_common_segment_are_reported() {
 fn selected(transport: Transport) -> SelectedTransport {
     SelectedTransport {
         transport,
+        fault: None,
         reason: String::new(),
     }
 }

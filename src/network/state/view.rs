@@ -18,7 +18,7 @@ use crate::network::status::{
     EndpointStatus, FloodedHost, GroupStatus, MulticastStatus, NetworkStatus, SegmentStatus,
     TransportStatus,
 };
-use crate::network::{NetworkSpec, SelectedTransport, Transport};
+use crate::network::{NetworkSpec, PathFault, SelectedTransport, Transport};
 
 /// Approximate number of remote endpoints listed per batch, which takes about a millisecond.
 const BATCH_SIZE: usize = 1000;
@@ -78,6 +78,17 @@ impl View<'_> {
             }
         }
         (batch, None)
+    }
+
+    /// Returns how many of the IP addresses that endpoints have on a segment satisfy `filter`.
+    pub(in crate::network) fn count_addresses(
+        &self,
+        segment: &SegmentId,
+        filter: impl Fn(IpAddr) -> bool,
+    ) -> usize {
+        let local = self.local.endpoints_on(segment).flat_map(|e| e.addresses());
+        let all = local.chain(self.peers.index(segment).ip_addresses());
+        all.filter(|address| filter(*address)).count()
     }
 
     /// Returns the groups and listeners of each segment.
@@ -153,6 +164,7 @@ impl View<'_> {
             return SelectedTransport {
                 transport: Transport::None,
                 reason: "the peer's address is not known".to_owned(),
+                fault: Some(PathFault::Down),
             };
         }
 

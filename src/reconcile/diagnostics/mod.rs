@@ -2,6 +2,8 @@
 //!
 //! To add a check, write a function that takes the snapshot, and list it in [`CHECKS`]. If the
 //! snapshot lacks a fact, add it there and in [`observer`], which does all of the I/O.
+//!
+//! The loop also passes the facts that concern other hosts to [`health`](crate::health).
 
 mod attachable;
 mod compatibility;
@@ -9,6 +11,7 @@ mod cut_off;
 mod dns_server;
 mod gateway_labels;
 mod observer;
+mod placement;
 mod probes;
 mod route_overlap;
 mod snapshot;
@@ -24,6 +27,7 @@ use super::context::Context;
 use crate::common::suspects::{Grace, Suspects};
 use crate::common::tick;
 use crate::common::warnings::Warning;
+use crate::health::Observations;
 
 /// The time between two rounds of checks.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -75,7 +79,18 @@ pub(super) async fn run(context: Arc<Context>) {
             let warning = lasting(check(snapshot), suspects, now);
             context.warnings.note(topic, warning);
         }
+
+        context.health.set_observations(observations(snapshot));
         tick::sleep(INTERVAL).await;
+    }
+}
+
+fn observations(snapshot: &Snapshot) -> Observations {
+    let is_known = snapshot.containers.is_known();
+    Observations {
+        services: is_known.then(|| placement::services(snapshot)),
+        paths: snapshot.faulty_paths.clone(),
+        addresses: snapshot.addresses.clone(),
     }
 }
 

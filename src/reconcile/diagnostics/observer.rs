@@ -9,13 +9,15 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
-use super::probes::dns_reachability;
 use super::probes::interfaces::InterfaceProbe;
+use super::probes::paths::PathProbe;
 use super::probes::sandboxes::SandboxProbe;
-use super::snapshot::{Labelled, Snapshot};
+use super::probes::{addresses, dns_reachability};
+use super::snapshot::{Connected, Labelled, Snapshot};
 use crate::docker::engine::EngineError;
 use crate::docker::mirror::{Container, Containers, Query};
 use crate::gateway::GATEWAY_LABELS;
+use crate::policy::Identity;
 use crate::reconcile::context::Context;
 
 /// How long an Engine or a kernel that does not respond may hold up a round.
@@ -23,6 +25,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between queries for the Engine's version, which make it execute its components.
 const VERSION_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Minimum interval between the probes whose cost grows with the mesh: every second round.
+const MESH_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Interval between listings of the host's routes, and between failed queries for the version.
 const SLOW_INTERVAL: Duration = Duration::from_secs(30);
@@ -34,6 +39,8 @@ pub(super) struct Observer {
     snapshot: Snapshot,
     interfaces: InterfaceProbe,
     sandboxes: SandboxProbe,
+    paths: PathProbe,
+    mesh_due: Instant,
     version_due: Instant,
     routes_due: Instant,
 }
@@ -51,6 +58,8 @@ impl Observer {
             snapshot,
             interfaces: InterfaceProbe::new(),
             sandboxes: SandboxProbe::new(),
+            paths: PathProbe::new(),
+            mesh_due: Instant::now(),
             version_due: Instant::now(),
             routes_due: Instant::now(),
         }
@@ -59,12 +68,13 @@ impl Observer {
     /// Returns the current state. A fact whose probe fails keeps its previous value.
     pub(super) async fn observe(&mut self) -> &Snapshot {
         self.read_settings();
-        self.read_mirror();
+        let previous = self.read_mirror();
         self.probe_host().await;
+        self.probe_mesh().await;
         if *self.context.docker.is_connected.borrow() {
             self.probe_engine().await;
         }
-        self.probe_containers().await;
+        self.probe_containers(&previous).await;
         &self.snapshot
     }
 
@@ -74,18 +84,20 @@ impl Observer {
         self.snapshot.listens_at = settings.host.filter(|_| settings.peers.is_empty());
     }
 
-    fn read_mirror(&mut self) {
+    /// Returns the containers of the previous round.
+    fn read_mirror(&mut self) -> Containers {
         let (docker, snapshot) = (&self.context.docker, &mut self.snapshot);
 
-        let was_known = snapshot.containers.is_known();
-        snapshot.containers = docker.containers.borrow().clone();
-        if !was_known {
+        let current = docker.containers.borrow().clone();
+        let previous = std::mem::replace(&mut snapshot.containers, current);
+        if !previous.is_known() {
             inspect_listed(&self.context, &snapshot.containers);
         }
 
         snapshot.networks = docker.networks.borrow().clone().unwrap_or_default();
         snapshot.swarm = docker.swarm.borrow().clone().unwrap_or_default().info;
         snapshot.service_keys = docker.service_keys.borrow().clone();
+        previous
     }
 
     async fn probe_host(&mut self) {
@@ -102,6 +114,22 @@ impl Observer {
 
         if let Some(dns) = &context.dns {
             snapshot.dns_obstacles = dns_reachability::probe(dns, &context.paths).await;
+        }
+    }
+
+    async fn probe_mesh(&mut self) {
+        let (context, snapshot) = (&*self.context, &mut self.snapshot);
+        if Instant::now() < self.mesh_due {
+            return;
+        }
+        self.mesh_due = Instant::now() + MESH_INTERVAL;
+
+        let networks = snapshot.networks.iter();
+        snapshot.addresses = networks
+            .filter_map(|n| addresses::usage(context, n))
+            .collect();
+        if let Some(paths) = probe("the paths to other hosts", self.paths.probe(context)).await {
+            snapshot.faulty_paths = paths;
         }
     }
 
@@ -122,21 +150,25 @@ impl Observer {
         }
     }
 
-    async fn probe_containers(&mut self) {
+    async fn probe_containers(&mut self, previous: &Containers) {
         let (context, snapshot) = (&*self.context, &mut self.snapshot);
         let containers = &snapshot.containers;
         let networks = snapshot.own_networks().map(|n| n.id.as_str()).collect();
 
         let interfaces = self.interfaces.probe(context, containers, &networks);
         let sandboxes = self.sandboxes.probe(context, containers);
-        let (interfaces, sandboxes, labelled) = tokio::join!(
+        let (interfaces, sandboxes, labelled, connected) = tokio::join!(
             probe("the interfaces of containers", interfaces),
             probe("the sandboxes of containers", sandboxes),
             probe("the labels of images", labelled(context, containers)),
+            probe("the services", connected(context, containers, previous)),
         );
 
         if let Some(names) = interfaces {
             snapshot.without_interface = names;
+        }
+        if let Some(connected) = connected {
+            snapshot.connected = connected;
         }
         snapshot.without_sandbox = sandboxes.flatten();
 
@@ -207,4 +239,50 @@ async fn labelled(
         });
     }
     Ok(labelled)
+}
+
+/// Returns the containers on our networks. One that was not among the `previous` is left out, so
+/// that neither a short-lived container nor the successor of one on another host is published.
+async fn connected(
+    context: &Context,
+    containers: &Containers,
+    previous: &Containers,
+) -> Result<Vec<Connected>, EngineError> {
+    let mut segments = BTreeMap::<String, BTreeSet<_>>::new();
+    for attached in context.attachments.endpoints().borrow().values() {
+        let owner = attached.owner().to_owned();
+        segments
+            .entry(owner)
+            .or_default()
+            .insert(attached.segment.clone());
+    }
+    let joined = context.networks.joined().borrow().clone();
+    let settled: BTreeSet<_> = previous.running().map(|container| &container.id).collect();
+
+    let mut connected = Vec::new();
+    for container in containers.running() {
+        let Container {
+            id,
+            name,
+            labels,
+            image,
+            ..
+        } = &**container;
+        let mut segments = segments.remove(id).unwrap_or_default();
+        let endpoints = container.endpoints().filter_map(|(id, _)| joined.get(&id));
+        segments.extend(endpoints.map(|endpoint| endpoint.segment.clone()));
+
+        let is_new = previous.is_known() && !settled.contains(id);
+        if segments.is_empty() || is_new || containers.is_stopping(container) {
+            continue;
+        }
+
+        let image = context.workloads.image_labels(labels, image).await?;
+        connected.push(Connected {
+            container: Arc::clone(container),
+            identity: Identity::new(name, labels, image.as_ref().unwrap_or(labels)),
+            segments,
+        });
+    }
+    Ok(connected)
 }

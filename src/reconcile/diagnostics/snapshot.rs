@@ -8,13 +8,15 @@ use ipnet::Ipv4Net;
 
 use super::probes::dns_reachability::Obstacles;
 use super::probes::sandboxes::MissingSandboxes;
-use crate::common::types::{EndpointId, PeerId};
+use crate::common::types::{EndpointId, PeerId, SegmentId};
 use crate::docker::engine::{Network, SwarmInfo, Version};
 use crate::docker::mirror::{Container, Containers, ServiceKeys};
 use crate::gateway::PortStatus;
+use crate::health::AddressUsage;
 use crate::linux::link::Link;
 use crate::linux::route::IpRoute;
-use crate::policy::LabelMap;
+use crate::network::PathFault;
+use crate::policy::{Identity, LabelMap};
 use crate::reconcile::connectivity::is_own;
 
 /// What is known about this host. Facts that are not known yet are empty.
@@ -50,6 +52,20 @@ pub(super) struct Snapshot {
     pub labelled: Vec<Labelled>,
     /// The published ports. Empty unless a container is `labelled`.
     pub ports: Vec<PortStatus>,
+
+    /// The containers on our networks that have been running since the previous round.
+    pub connected: Vec<Connected>,
+    /// The faulty paths to other peers, each with its loss in percent if that is the fault.
+    pub faulty_paths: Vec<(PeerId, PathFault, Option<u8>)>,
+    pub addresses: Vec<AddressUsage>,
+}
+
+/// A container on one of our networks.
+#[derive(Debug)]
+pub(super) struct Connected {
+    pub container: Arc<Container>,
+    pub identity: Identity,
+    pub segments: BTreeSet<SegmentId>,
 }
 
 /// A container with the label `works.weave.publish` or `works.weave.gateway`.

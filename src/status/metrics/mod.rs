@@ -3,6 +3,7 @@
 //! Metrics that existed in Weave Net 2.8 (`prog/weaver/metrics.go`) keep their labels, label values
 //! and meanings, so that existing dashboards and alerts stay correct.
 
+mod health;
 mod snapshot;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ pub(super) fn page(report: &Report) -> Result<String, fmt::Error> {
     let mut metrics = Snapshot::default();
 
     daemon(&mut metrics, report);
+    health::add(&mut metrics, report);
     if let Some(mesh) = &report.mesh {
         connections(&mut metrics, report, mesh);
         peers(&mut metrics, report, mesh);
@@ -71,7 +73,7 @@ fn peers(metrics: &mut Snapshot, report: &Report, mesh: &MeshStatus) {
     let known = [
         (
             labels(&[("reachable", &false)]),
-            mesh.peers.len() - reachable,
+            report.current_peers().count() - reachable,
         ),
         (labels(&[("reachable", &true)]), reachable),
     ];
@@ -195,6 +197,18 @@ fn published_ports(metrics: &mut Snapshot, report: &Report) {
         "weave_published_port_over_limit_total",
         "Packets of new connections that were dropped because a published port had too many",
         samples,
+    );
+
+    let mut ready = BTreeMap::new();
+    for status in &report.ports {
+        let labels = labels(&[("port", &status.port), ("service", &status.service)]);
+        let backends = status.backends.iter().filter(|b| b.ready && b.reachable);
+        *ready.entry(labels).or_insert(0) += backends.count();
+    }
+    metrics.gauges(
+        "weave_published_port_ready_containers",
+        "Ready containers on reachable hosts behind each published port",
+        ready,
     );
 }
 
@@ -688,8 +702,23 @@ mod tests {
     }
 
     #[test]
+    fn each_outage_has_a_metric() {
+        let page = page(&examples::report_with_outages()).unwrap();
+        for line in [
+            r#"weave_peer_lost{peer="node3",id="0303030303"} 1"#,
+            r#"weave_service_lost{service="shop/api"} 1"#,
+            r#"weave_service_diverging_hosts{service="shop/db"} 2"#,
+            r#"weave_peer_path_fault{peer="node2",id="0202020202",fault="lossy"} 1"#,
+            r#"weave_network_used_addresses{network="web"} 3"#,
+            r#"weave_service_containers{service="shop/db",ready="true"} 1"#,
+        ] {
+            assert!(page.lines().any(|l| l == line), "{line}: {page}");
+        }
+    }
+
+    #[test]
     fn dashboard_and_alerts_use_existing_metrics() {
-        let page = page(&examples::report()).unwrap();
+        let page = page(&examples::report_with_outages()).unwrap();
         for document in [
             include_str!("../../../examples/monitoring/grafana.json"),
             include_str!("../../../examples/monitoring/alerts.yml"),

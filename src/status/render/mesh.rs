@@ -1,9 +1,6 @@
 //! The mesh's lines in the overview, `weave status peers` and `weave status targets`.
 
-use std::collections::BTreeMap;
-use std::fmt::Display;
-
-use super::text::{State, Text, cell, counts, list, optional, state_cell};
+use super::text::{State, Text, cell, list, optional, state_cell};
 use crate::common::nicknames::Nicknames;
 use crate::common::types::PeerId;
 use crate::mesh::{DialOutcome, MeshStatus, PeerStatus, RotationStatus};
@@ -12,16 +9,12 @@ use crate::status::Report;
 
 pub(super) fn overview(report: &Report, mesh: &MeshStatus, text: &mut Text) {
     text.add_field("Peer", mesh.id.called(&mesh.nickname), State::Plain);
-    match &mesh.listening {
-        Ok(address) => text.add_field("Listening", address, State::Plain),
-        Err(reason) => text.add_field("Listening", format!("no: {reason}"), State::Bad),
-    }
     text.add_field("Password", password(mesh), State::Plain);
     if let Some(rotation) = &mesh.rotation {
         rotation_fields(mesh, rotation, text);
     }
 
-    let known = mesh.peers.len();
+    let known = report.current_peers().count();
     let reachable = mesh.peers.iter().filter(|peer| peer.reachable).count();
     let state = if reachable == known {
         State::Good
@@ -29,21 +22,6 @@ pub(super) fn overview(report: &Report, mesh: &MeshStatus, text: &mut Text) {
         State::Bad
     };
     text.add_field("Peers", format!("{known} ({reachable} reachable)"), state);
-
-    let states = tally(mesh.connections.iter().map(|c| c.state));
-    text.add_field("Connections", states, State::Plain);
-
-    let targets = mesh.targets.len();
-    let unresolved = mesh.targets.iter().filter(|t| t.error.is_some()).count();
-    if unresolved == 0 {
-        text.add_field("Targets", targets, State::Plain);
-    } else {
-        let value = format!("{targets} ({unresolved} unresolved)");
-        text.add_field("Targets", value, State::Bad);
-    }
-
-    let transports = tally(report.transports.iter().map(|t| t.selected.transport));
-    text.add_field("Transports", transports, State::Plain);
 }
 
 /// Describes whether a password is set, and what follows from that.
@@ -77,7 +55,11 @@ pub(super) fn peers(report: &Report, text: &mut Text) {
     let names = mesh.nicknames();
     for peer in &mesh.peers {
         let transport = transport(report, peer.id);
-        let (reached, state) = reached(mesh, &names, peer);
+        let (reached, state) = if report.health.departed_hosts.contains(&peer.id) {
+            ("no: has left".to_owned(), State::Faint)
+        } else {
+            reached(mesh, &names, peer)
+        };
         text.add_row([
             cell(&peer.nickname),
             cell(peer.id.short()),
@@ -125,12 +107,4 @@ pub(super) fn targets(report: &Report, text: &mut Text) {
 
 pub(super) fn transport(report: &Report, peer: PeerId) -> Option<&TransportStatus> {
     report.transports.iter().find(|t| t.peer == peer)
-}
-
-fn tally<T: Ord + Display>(values: impl Iterator<Item = T>) -> String {
-    let mut tally = BTreeMap::<_, usize>::new();
-    for value in values {
-        *tally.entry(value).or_default() += 1;
-    }
-    counts(tally)
 }

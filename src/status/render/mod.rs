@@ -2,6 +2,7 @@
 
 mod connections;
 mod dns;
+mod health;
 mod ipam;
 mod mesh;
 mod multicast;
@@ -23,7 +24,9 @@ use clap::builder::PossibleValue;
 
 use self::text::{State, Text, state_cell};
 use super::report::Report;
-use crate::ipam::IpamState;
+
+/// The most networks that the overview names.
+const MAX_NETWORKS: usize = 8;
 
 /// Whether the output is coloured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +40,8 @@ pub(crate) enum Style {
 /// A section of the status that can be shown on its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Section {
+    /// The services of all hosts, the paths between hosts, and free addresses.
+    Health,
     /// Peer connections and connection attempts.
     Connections,
     /// All known peers.
@@ -95,10 +100,11 @@ impl fmt::Display for Section {
     }
 }
 
-/// Renders the overview: warnings first, then one line per subsystem.
+/// Renders the overview: warnings first, then services and hosts, and last this host.
 pub(crate) fn overview(report: &Report, style: Style) -> String {
     let mut text = Text::new(style);
     problems(report, &mut text);
+    health::overview(report, &mut text);
 
     let uptime = duration(Duration::from_secs(report.uptime_seconds));
     let version = format!("{}, up {uptime}", report.version);
@@ -110,76 +116,29 @@ pub(crate) fn overview(report: &Report, style: Style) -> String {
     }
 
     network_fields(report, &mut text);
-    listener_fields(report, &mut text);
     text.finish()
 }
 
-/// Adds the overview's lines about networks, their endpoints and their addresses.
+/// Adds the overview's lines about this host's networks and their policy.
 fn network_fields(report: &Report, text: &mut Text) {
-    let scope = match &report.scope {
-        Some(scope) => format!("{} ({})", scope.effective, scope.reason),
-        None => "not determined yet".to_owned(),
-    };
-    text.add_field("Scope", scope, State::Plain);
-
-    let networks: usize = report.segments.iter().map(|s| s.networks.len()).sum();
-    let segments = counted(report.segments.len(), "segment");
-    let value = format!("{networks} local, {segments} known");
-    text.add_field("Networks", value, State::Plain);
-
-    let local = report.endpoints.iter().filter(|e| e.local).count();
-    let value = format!("{local} local, {} remote", report.remote_endpoints());
-    text.add_field("Endpoints", value, State::Plain);
+    let networks = report.segments.iter().flat_map(|segment| &segment.networks);
+    let mut names: Vec<_> = networks
+        .filter_map(|network| network.name.clone())
+        .collect();
+    names.sort();
+    if !names.is_empty() {
+        text.add_field("Networks", abridged(&names, MAX_NETWORKS), State::Plain);
+    }
 
     if let Some(summary) = policy::summary(&report.policy) {
         text.add_field("Policy", summary, State::Plain);
-    }
-
-    if let Some(ipam) = &report.ipam {
-        let state = match ipam.state {
-            IpamState::Ready | IpamState::Idle => State::Plain,
-            IpamState::AwaitingConsensus | IpamState::Fenced | IpamState::DiskFull => State::Bad,
-        };
-        text.add_field("IPAM", format!("{} ({})", ipam.state, ipam.reason), state);
-    }
-}
-
-/// Adds the overview's lines about the sockets of weaveDNS, the proxy and the plugin.
-fn listener_fields(report: &Report, text: &mut Text) {
-    if let Some(dns) = &report.dns {
-        let names = format!("{} in {}", dns.known, dns.domain);
-        match &dns.listening {
-            Ok(address) => {
-                let value = format!("listening on {address}, {names}");
-                text.add_field("DNS", value, State::Plain);
-            }
-            Err(reason) if dns.server_required => {
-                text.add_field("DNS", format!("not listening: {reason}"), State::Bad);
-            }
-            Err(_) => text.add_field("DNS", format!("inside containers, {names}"), State::Plain),
-        }
-    }
-
-    for listener in report.proxy.iter().flat_map(|proxy| &proxy.listeners) {
-        let address = &listener.address;
-        match &listener.error {
-            None => text.add_field("Proxy", address, State::Plain),
-            Some(error) => text.add_field("Proxy", format!("{address}: {error}"), State::Bad),
-        }
-    }
-
-    for socket in &report.plugin_sockets {
-        let path = &socket.path;
-        match &socket.error {
-            None => text.add_field("Plugin", path, State::Plain),
-            Some(error) => text.add_field("Plugin", format!("{path}: {error}"), State::Bad),
-        }
     }
 }
 
 /// Renders one section in full.
 pub(crate) fn section(report: &Report, section: Section, style: Style) -> String {
     let show = match section {
+        Section::Health => health::health,
         Section::Connections => connections::connections,
         Section::Peers => mesh::peers,
         Section::Targets => mesh::targets,
@@ -238,6 +197,14 @@ pub(crate) fn bytes(bytes: u64) -> String {
         value /= 1000.0;
     }
     format!("{value:.1} PB")
+}
+
+/// Joins the first `limit` names with commas, and counts the others.
+pub(crate) fn abridged(names: &[String], limit: usize) -> String {
+    match names.split_at_checked(limit) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
 }
 
 fn problems(report: &Report, text: &mut Text) {

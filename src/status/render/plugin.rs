@@ -1,4 +1,4 @@
-//! `weave status plugin`: the network scope and the plugin sockets.
+//! `weave status plugin`: the network scope and the daemon's sockets.
 
 use super::text::{State, Text, cell, state_cell};
 use crate::status::Report;
@@ -11,6 +11,12 @@ pub(super) fn plugin(report: &Report, text: &mut Text) {
         ),
         None => "network scope is not determined yet".to_owned(),
     });
+
+    match report.mesh.as_ref().map(|mesh| &mesh.listening) {
+        Some(Ok(address)) => text.add_line(format!("listening for peers on {address}")),
+        Some(Err(reason)) => text.add_line(format!("not listening for peers: {reason}")),
+        None => {}
+    }
 
     for lacking in &report.missing_features {
         text.add_line(format!(

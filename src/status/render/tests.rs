@@ -61,23 +61,63 @@ Warnings
   ! WEAVE_MTU=\"99\" is ignored: expected a number of bytes from 576 to 65535; effective value: auto-detected
     correct or remove the setting
 
-      Version:  3.0.0, up 1d 2h
-         Peer:  node1 (0101010101)
-    Listening:  0.0.0.0:6783
-     Password:  set: container traffic is encrypted
-        Peers:  2 (2 reachable)
-  Connections:  1 established, 1 retrying
-      Targets:  1
-   Transports:  1 vxlan
-        Scope:  local (this engine is not part of a swarm)
-     Networks:  1 local, 1 segment known
-    Endpoints:  1 local, 0 remote
-       Policy:  enforced on 0 endpoints, partly on 1; gaps at shop (see `weave status policy`); no container matches backup
-         IPAM:  ready (this host owns 524288 addresses of 10.32.0.0/12)
-          DNS:  listening on 172.17.0.1:53, 2 in weave.local
-        Proxy:  unix:///var/run/weave/weave.sock
-       Plugin:  /run/docker/plugins/weave.sock
+SERVICE  READY  HOSTS         PUBLISHED PORTS
+shop     2/2    node1, node2  443/tcp
+shop/db  1/1    node1         -
+
+HOST   PATH           RTT     LOSS
+node2  direct, VXLAN  412 µs  0 %
+
+ Version:  3.0.0, up 1d 2h
+    Peer:  node1 (0101010101)
+Password:  set: container traffic is encrypted
+   Peers:  2 (2 reachable)
+Networks:  web
+  Policy:  enforced on 0 endpoints, partly on 1; gaps at shop (see `weave status policy`); no container matches backup
 "
+    );
+}
+
+#[test]
+fn health_lists_faults_first() {
+    assert_eq!(
+        section(
+            &examples::report_with_outages(),
+            Section::Health,
+            Style::Plain
+        ),
+        "\
+SERVICE   READY  HOSTS                       PUBLISHED PORTS
+shop      1/2    node3 (unreachable), node2  443/tcp
+shop/api  0/1    node3 (unreachable)         -
+shop/db   2/2    node1, node2                -
+
+HOST   PATH           RTT     LOSS
+node3  unreachable    -       -
+node2  direct, VXLAN  412 µs  0 %
+
+FROM   TO     FAULT
+node1  node2  lossy
+node2  node1  lossy
+node2  node1  tcp
+
+NETWORK  USED ADDRESSES
+web      3 of 65533
+"
+    );
+}
+
+#[test]
+fn the_overview_of_many_services_is_short_and_shows_the_faulty_one() {
+    let mut report = examples::report();
+    let healthy = (0..500).map(|n| examples::service(&format!("a{n}"), &[1]));
+    report.health.services = healthy.chain([examples::service("z", &[3])]).collect();
+
+    let text = overview(&report, Style::Plain);
+    assert!(text.contains("PORTS\nz "), "{text}");
+    assert!(
+        text.contains("and 489 more; see `weave status health`"),
+        "{text}"
     );
 }
 
@@ -226,6 +266,7 @@ fn the_plugin_is_shown_with_its_sockets() {
         shown(Section::Plugin),
         "\
 network scope is local: this engine is not part of a swarm (WEAVE_SCOPE is auto)
+listening for peers on 0.0.0.0:6783
 
 SOCKET                          STATE
 /run/docker/plugins/weave.sock  listening

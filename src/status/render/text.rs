@@ -80,7 +80,7 @@ impl Text {
     /// Adds a row of the overview: a right-aligned label and its value.
     pub(super) fn add_field(&mut self, label: &str, value: impl ToString, state: State) {
         self.add_row([
-            state_cell(format!("{label:>13}:"), State::Heading),
+            state_cell(format!("{label:>8}:"), State::Heading),
             state_cell(value, state),
         ]);
     }

@@ -481,6 +481,7 @@ impl PathSelector {
             reason: choice
                 .reason
                 .text(&self.config, nic, |relay| self.name(relay)),
+            fault: choice.reason.fault(),
         }
     }
 

@@ -128,6 +128,14 @@ impl Peer {
             _ => entry.path,
         };
 
+        // The selected path is the first that is alive.
+        let selected = self
+            .probers
+            .iter()
+            .flatten()
+            .find(|prober| prober.is_alive());
+        let loss = selected.and_then(|prober| prober.loss(now));
+
         let handshakes = keys.counts(entry.id);
         let key_age = keys.established_at(entry.id).map(|since| now - since);
 
@@ -139,6 +147,8 @@ impl Peer {
             via,
             mtu: confirmed.map(|path| path.inner_mtu()),
             settled: confirmed.is_some_and(|path| path.settled),
+            loss_percent: loss.map(|loss| loss.percent),
+            has_heavy_loss: loss.is_some_and(|loss| loss.is_heavy),
             cipher: entry.send.as_ref().map(|key| key.cipher().to_string()),
             key_age_seconds: key_age.map(|age| age.as_secs()),
             handshakes: handshakes.established,

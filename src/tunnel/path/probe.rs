@@ -18,6 +18,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use super::loss::{Loss, LossMeter};
+
 /// Size in bytes that every path is assumed to support (RFC 8899, section 5.1.2).
 pub(crate) const BASE_PLPMTU: u16 = 1200;
 /// Largest size probed, in bytes: the UDP payload of a 9,000-byte jumbo frame over IPv4.
@@ -82,6 +84,7 @@ pub(crate) struct Prober {
     silent_rounds: u32,
     /// Number of consecutive rounds in which only the small probe got through.
     large_lost: u32,
+    loss: LossMeter,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -126,6 +129,7 @@ impl Prober {
             search: None,
             silent_rounds: 0,
             large_lost: 0,
+            loss: LossMeter::default(),
         }
     }
 
@@ -150,6 +154,11 @@ impl Prober {
         self.rtt
     }
 
+    /// Returns the recent packet loss, or `None` if no recent probe has been answered.
+    pub(crate) fn loss(&self, now: Instant) -> Option<Loss> {
+        self.loss.loss(now)
+    }
+
     /// Returns the largest size confirmed to get through, in bytes.
     pub(crate) fn mtu(&self) -> u16 {
         self.mtu
@@ -167,6 +176,8 @@ impl Prober {
 
     /// Handles a probe reply. Replies to the probes of other probers are ignored.
     pub(crate) fn handle_reply(&mut self, seq: u64, now: Instant) {
+        self.loss.handle_reply(seq);
+
         let in_time = self.in_flight.remove(&seq);
         let Some(probe) = in_time.or_else(|| self.late.remove(&seq)) else {
             return;
@@ -389,6 +400,11 @@ impl Prober {
             small_acked: false,
         };
         self.in_flight.insert(seq, probe);
+
+        // The search for a larger MTU is expected to lose its probes.
+        if size <= self.mtu {
+            self.loss.handle_sent(seq, now);
+        }
         ProbeRequest { seq, size }
     }
 

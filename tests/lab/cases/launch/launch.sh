@@ -38,7 +38,7 @@ assert_contains "$(weave 1 status connections)" established
 assert_contains "$(weave 1 ps)" "$one/12"
 assert_contains "$(weave 1 ps --json c1)" "$one/12"
 assert_eq "$(weave 1 ps nobody)" '' 'output for an unknown container'
-for section in targets connections peers networks endpoints multicast services ipam dns tunnel plugin settings; do
+for section in health targets connections peers networks endpoints multicast services ipam dns tunnel plugin settings; do
   weave 1 status $section --json | jq -e . >/dev/null
   weave 1 status $section | matches .
 done

@@ -1,0 +1,73 @@
+//! What each host runs and which faults it observes, shared so that every host can report outages.
+//!
+//! The diagnostics pass this host's [`Observations`] to [`Health`], which publishes them as
+//! [records](record). [`Health::status`] combines them with those of the other hosts. Nothing but
+//! the status depends on them.
+
+mod record;
+mod status;
+mod table;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+pub(crate) use self::record::Placement;
+pub(crate) use self::status::{AddressUsage, FaultyPath, HealthStatus, ServiceHealth};
+#[cfg(test)]
+pub(crate) use self::status::{FullNetwork, LostHost, ServiceHost};
+pub(crate) use self::table::Observations;
+use self::table::Table;
+use crate::mesh::{Kind, Mesh};
+
+/// A cloneable handle to the observations of all hosts.
+#[derive(Debug, Clone)]
+pub(crate) struct Health {
+    mesh: Mesh,
+    table: Arc<Mutex<Table>>,
+}
+
+impl Health {
+    pub(crate) fn new(mesh: Mesh) -> Self {
+        let table = Arc::new(Mutex::new(Table::new(mesh.id())));
+        Self { mesh, table }
+    }
+
+    /// Follows the other hosts until shutdown.
+    pub(crate) async fn run(self) {
+        // Every host has a `PEER` record, even one that has not been reachable since our start.
+        let mut events = self
+            .mesh
+            .subscribe_to(&[Kind::PEER, Kind::PLACEMENT, Kind::CONDITION]);
+        while let Some(event) = events.recv().await {
+            self.table.lock().handle_mesh_event(event, Instant::now());
+        }
+    }
+
+    /// Replaces this host's observations.
+    pub(crate) fn set_observations(&self, observations: Observations) {
+        self.update(|table| table.set_observations(observations));
+    }
+
+    /// Tells the other hosts whether this one is leaving for good, so that they do not miss it.
+    pub(crate) fn set_leaving(&self, is_leaving: bool) {
+        self.update(|table| table.set_leaving(is_leaving));
+    }
+
+    /// Returns the services and faults of all hosts.
+    pub(crate) fn status(&self) -> HealthStatus {
+        self.table.lock().status(Instant::now())
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Table)) {
+        // Publishing under the lock keeps concurrent changes in order.
+        let mut table = self.table.lock();
+        change(&mut table);
+        while let Some((key, value)) = table.poll_publish() {
+            if let Err(error) = self.mesh.publish(key, value) {
+                tracing::warn!(%error, "failed to publish this host's services and faults");
+            }
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The gossip records that carry a host's observations (`docs/protocol.md`).
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::common::types::{PeerId, SegmentId};
+use crate::mesh::codec;
+use crate::network::PathFault;
+
+const FORMAT_VERSION: u8 = 1;
+
+/// The containers of one service on one host. The record's key is the name of the service.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Placement {
+    /// The number of running containers.
+    pub containers: u32,
+    /// How many of them are not starting, unhealthy or paused.
+    pub ready: u32,
+    /// The segments on which the service expects to be the only copy, because it has a volume.
+    pub exclusive_on: BTreeSet<SegmentId>,
+}
+
+/// The faults that one host observes. The record is absent while there is nothing to say.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Condition {
+    /// Whether `weave reset` is removing the host.
+    pub is_leaving: bool,
+    /// The faulty paths to other peers, each with its loss in percent if that is the fault.
+    pub paths: Vec<(PeerId, PathFault, Option<u8>)>,
+    /// The names of the networks without a free address, with the number of their addresses.
+    pub full_networks: Vec<(String, u64)>,
+}
+
+pub(super) fn encode(record: &impl Serialize) -> Bytes {
+    codec::encode(FORMAT_VERSION, record)
+}
+
+/// Returns `None` if the value is malformed or comes from a newer daemon.
+pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
+    codec::decode(FORMAT_VERSION, value).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::common::golden::{assert_bytes, assert_format};
+    use crate::mesh::Kind;
+
+    #[test]
+    fn records_match_the_golden_file() {
+        assert_bytes(
+            "record/kinds-of-health",
+            [Kind::PLACEMENT.0, Kind::CONDITION.0],
+        );
+
+        let placement = Placement {
+            containers: 3,
+            ready: 2,
+            exclusive_on: [SegmentId::of_name("web")].into(),
+        };
+        assert_format("record/placement", &placement, encode, decode);
+
+        let peer = |byte| PeerId::from_bytes([byte; 16]);
+        let condition = Condition {
+            is_leaving: true,
+            paths: vec![
+                (peer(1), PathFault::Down, None),
+                (peer(2), PathFault::Lossy, Some(15)),
+                (peer(3), PathFault::Tcp, None),
+                (peer(4), PathFault::Relayed, None),
+            ],
+            full_networks: vec![("web".to_owned(), 253)],
+        };
+        assert_format("record/condition", &condition, encode, decode);
+    }
+}

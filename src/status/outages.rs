@@ -1,0 +1,233 @@
+//! Warns about the faults that make applications fail, on whichever host they are observed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::render::{abridged, duration};
+use super::report::Report;
+use crate::common::nicknames::Nicknames;
+use crate::common::warnings::Warning;
+use crate::docker::keys::REPLICATED;
+use crate::health::{FaultyPath, HealthStatus, ServiceHealth};
+use crate::network::PathFault;
+
+/// The most hosts, services or paths that one warning names.
+const MAX_NAMES: usize = 5;
+
+/// Returns the warnings, most severe first.
+pub(super) fn find(report: &Report) -> Vec<Warning> {
+    let (health, names) = (&report.health, &report.nicknames());
+    let port = report.setting("WEAVE_PORT").unwrap_or("WEAVE_PORT");
+    let paths = |fault| faulty_paths(health, names, fault, port);
+
+    let warnings = [
+        lost_hosts(health, names),
+        paths(PathFault::Down),
+        diverging_volumes(health, names),
+        full_networks(health, names),
+        paths(PathFault::Lossy),
+        paths(PathFault::Tcp),
+        paths(PathFault::Relayed),
+    ];
+    warnings.into_iter().flatten().collect()
+}
+
+fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
+    let seconds = health
+        .lost_hosts
+        .iter()
+        .map(|h| h.unreachable_seconds)
+        .min()?;
+    let time = duration(Duration::from_secs(seconds));
+    let hosts = list(health.lost_hosts.iter().map(|h| names.unique(h.peer)));
+    let mut message = match health.lost_hosts.len() {
+        1 => format!("host {hosts} has been unreachable for {time}"),
+        _ => format!("hosts {hosts} have been unreachable for at least {time}"),
+    };
+
+    let affected = health.services.iter().filter(|s| health.is_affected(s));
+    let (lost, reduced): (Vec<_>, Vec<_>) = affected.partition(|s| s.ready() == 0);
+    for (services, effect) in [
+        (lost, "services that are down:"),
+        (reduced, "services that still run elsewhere:"),
+    ] {
+        if !services.is_empty() {
+            let services = list(services.iter().map(|service| service.name.clone()));
+            message += &format!("; {effect} {services}");
+        }
+    }
+
+    let remedy = "check that the host is up, and run `weave status` there; if it is gone for good, \
+                  start its services on another host and run `weave rmpeer HOST`";
+    Some(Warning::new(message, remedy))
+}
+
+fn diverging_volumes(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
+    let describe = |service: &ServiceHealth| {
+        let hosts = list(
+            service
+                .diverging_hosts
+                .iter()
+                .map(|peer| names.unique(*peer)),
+        );
+        format!("{} (on {hosts})", service.name)
+    };
+    let diverging = health
+        .services
+        .iter()
+        .filter(|s| !s.diverging_hosts.is_empty());
+    let services = list(diverging.map(describe));
+    if services.is_empty() {
+        return None;
+    }
+
+    Some(Warning::new(
+        format!(
+            "a service with a volume runs on several hosts, so its clients see different data: \
+             {services}"
+        ),
+        format!(
+            "remove the copy that should not run, for example with `docker compose rm --stop \
+             SERVICE` on its host; if all are intended, give them the label {REPLICATED}=true"
+        ),
+    ))
+}
+
+fn full_networks(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
+    let mut hosts = BTreeMap::<_, BTreeSet<_>>::new();
+    for full in &health.full_networks {
+        let key = (&full.network, full.usable_addresses);
+        hosts
+            .entry(key)
+            .or_default()
+            .insert(names.unique(full.peer));
+    }
+    if hosts.is_empty() {
+        return None;
+    }
+
+    let networks = list(hosts.into_iter().map(|((network, size), hosts)| {
+        format!("{network} (all {size} in use; on {})", list(hosts))
+    }));
+    Some(Warning::new(
+        format!("containers cannot start, because a network has no free address: {networks}"),
+        "stop containers that are not needed, or recreate the network with a larger --subnet or \
+         --ip-range",
+    ))
+}
+
+/// Warns about the paths that have `fault`. `port` is that of the tunnel.
+fn faulty_paths(
+    health: &HealthStatus,
+    names: &Nicknames,
+    fault: PathFault,
+    port: &str,
+) -> Option<Warning> {
+    // Both ends of a path usually report its fault.
+    let mut losses = BTreeMap::new();
+    for FaultyPath {
+        from,
+        to,
+        loss_percent,
+        ..
+    } in health
+        .faulty_paths
+        .iter()
+        .filter(|path| path.fault == fault)
+    {
+        let mut ends = [names.unique(*from), names.unique(*to)];
+        ends.sort();
+        let loss = losses.entry(ends).or_default();
+        *loss = (*loss_percent).max(*loss);
+    }
+    if losses.is_empty() {
+        return None;
+    }
+
+    let paths = list(losses.into_iter().map(|([one, other], loss)| match loss {
+        Some(percent) => format!("{one} and {other} (about {percent} %)"),
+        None => format!("{one} and {other}"),
+    }));
+    let open_port =
+        format!("allow UDP port {port} in both directions in the firewalls between them");
+    Some(match fault {
+        PathFault::Down => Warning::new(
+            format!("no container traffic gets through between {paths}"),
+            format!("check that both hosts are up, and {open_port}"),
+        ),
+        PathFault::Lossy => Warning::new(
+            format!("packets are being lost between {paths}"),
+            "look for a saturated or faulty link, with `mtr HOST` and `ip -s link` on both hosts",
+        ),
+        PathFault::Tcp => Warning::new(
+            format!("UDP is blocked, so traffic takes a slower path over TCP between {paths}"),
+            open_port,
+        ),
+        PathFault::Relayed => Warning::new(
+            format!("traffic is relayed, and so depends on a third host, between {paths}"),
+            format!("{open_port}; if both are behind a NAT, forward that port to one of them"),
+        ),
+    })
+}
+
+fn list(names: impl IntoIterator<Item = String>) -> String {
+    let mut names = Vec::from_iter(names);
+    names.sort();
+    abridged(&names, MAX_NAMES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::common::types::PeerId;
+    use crate::status::report::examples;
+
+    fn messages(report: &Report) -> Vec<String> {
+        find(report)
+            .into_iter()
+            .map(|warning| warning.message)
+            .collect()
+    }
+
+    #[test]
+    fn a_healthy_mesh_has_no_outages() {
+        assert_eq!(find(&examples::report()), []);
+    }
+
+    #[test]
+    fn each_outage_names_its_hosts_and_services() {
+        let report = examples::report_with_outages();
+        assert_eq!(
+            messages(&report),
+            [
+                "host node3 has been unreachable for 1m 15s; services that are down: shop/api; \
+                 services that still run elsewhere: shop",
+                "a service with a volume runs on several hosts, so its clients see different \
+                 data: shop/db (on node1, node2)",
+                "containers cannot start, because a network has no free address: web (all 5 in \
+                 use; on node2)",
+                "packets are being lost between node1 and node2 (about 15 %)",
+                "UDP is blocked, so traffic takes a slower path over TCP between node1 and node2",
+            ]
+        );
+        assert!(find(&report)[4].remedy.starts_with("allow UDP port 6783 "));
+    }
+
+    #[test]
+    fn many_faulty_paths_make_one_short_warning() {
+        let mut report = examples::report();
+        for byte in 2..=100 {
+            report.health.faulty_paths.push(FaultyPath {
+                from: PeerId::from_bytes([byte; 16]),
+                to: PeerId::from_bytes([1; 16]),
+                fault: PathFault::Relayed,
+                loss_percent: None,
+            });
+        }
+
+        let [message] = &messages(&report)[..] else {
+            panic!("expected one warning");
+        };
+        assert!(message.ends_with(" and 94 more"), "{message}");
+    }
+}

@@ -1,0 +1,60 @@
+#!/usr/bin/env bash
+# Every host lists the services of all hosts, and reports a second copy of one with a volume, a full
+# subnet and a dead host. Replicas, a restart of the daemon and `weave reset` leave no warning.
+# Long: scheduled first.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/addresses.sh"
+. "$LIB/outages.sh"
+
+replica() { # N SERVICE [ARGS...]
+  run "$1" "$2" shop --label com.docker.compose.project=shop --label "com.docker.compose.service=$2" "${@:3}"
+}
+
+mesh_up 4
+ipam_network 4 shop --subnet 10.90.0.0/24
+replica 1 web -v cache:/cache --label works.weave.replicated=true
+replica 3 web -v cache:/cache --label works.weave.replicated=true
+replica 2 db -v data:/data
+replica 3 api
+replica 4 worker
+wait_for 20 has_row 1 'shop/web 2/2 host1, host3 -'
+wait_for 20 has_row 1 'shop/db 1/1 host2 -'
+wait_for 20 has_row 1 'shop/worker 1/1 host4 -'
+wait_for 20 has_row 1 'host2 direct, VXLAN .* %'
+wait_for 20 is_quiet 1 2 3 4
+assert_report_matches_schema 1
+
+# A second database is reported on a host that runs neither copy.
+replica 3 db -v data:/data
+wait_for 20 warns_first 1 'its clients see different data: shop/db (on host2, host3)'
+has_metric 1 '^weave_service_diverging_hosts\{service="shop/db"\} 2' || fail 'no metric for the second copy'
+d 3 rm -f db >/dev/null
+wait_for 20 is_quiet 1 2 3
+
+# A subnet is reported as full exactly when no container can start, also on a host without it.
+ipam_network 2 tiny --subnet 10.91.0.0/29
+used=0
+while run $((used % 2 + 1)) "filler$used" tiny 2>/dev/null; do used=$((used + 1)); done
+wait_for 20 warns_first 3 "no free address: tiny (all $used in use; on host1, host2)"
+wait_for 20 has_metric 1 "^weave_network_used_addresses\{network=\"tiny\"\} $used"
+d 1 rm -f filler0 >/dev/null
+wait_for 20 is_quiet 1 2 3
+
+# Host 4 leaves on purpose, the daemon of host 2 restarts, and then host 3 dies. By the time that
+# host 3 is reported, the others would be too.
+d 4 rm -f worker >/dev/null
+d 4 network rm shop >/dev/null
+weave 4 reset
+kill_daemon 2
+lab poweroff 3
+for number in 1 2; do
+  wait_for 60 warns_first $number 'host host3 has been unreachable for'
+  wait_for 20 warns_first $number 'services that are down: shop/api; services that still run elsewhere: shop/web'
+done
+wait_for 20 has_row 1 'shop/db 1/1 host2 -'
+has_row 1 'shop/api 0/1 host3 \(unreachable\) -' || fail 'the lost service is not listed'
+has_metric 1 '^weave_service_lost\{service="shop/api"\} 1' || fail 'no metric for the lost service'
+has_metric 1 '^weave_peers\{reachable="false"\} 1' || fail 'the host that has left counts as unreachable'
+
+weave 1 rmpeer host3
+wait_for 20 is_quiet 1 2
