@@ -45,6 +45,7 @@ const INSPECT_SCRIPT: &str = r#"new Promise(done => {
       services: count('#flows .node'), allowed: count('#flows .edge.allowed'),
       audited: count('#flows .edge.audited'), denied: count('#flows .edge.denied'),
       connections: count('#connections tr') - 1, networks: count('#networks tr') - 1,
+      rows: count('#services tr') - 1, first: document.querySelector('#services td').textContent,
       endpoints: count('#endpoints tr') - 1, shares: count('#ipam .share'),
       problems: count('#problems li'), hidden: document.getElementById('problems').hidden,
       inside: box.x >= 0 && box.y >= 0 && box.x + box.width <= view.width && box.y + box.height <= view.height,
@@ -306,6 +307,11 @@ fn report(peers: usize) -> Report {
             local: n == 1,
         }
     }));
+    report.health.services.extend((1..=peers).map(|n| {
+        let mut service = examples::service(&format!("shop/cart{n}"), &[n as u8]);
+        service.hosts[0].reachable = reachable(n);
+        service
+    }));
     report.flows = flows(&segment);
     report
 }
@@ -394,6 +400,7 @@ fn page_renders_small_and_large_meshes_in_both_themes() {
                 ("networks", 2),
                 ("endpoints", peers + 1),
                 ("shares", peers),
+                ("rows", peers + 2),
                 ("problems", problems),
                 ("services", 6),
                 ("allowed", 4),
@@ -404,6 +411,7 @@ fn page_renders_small_and_large_meshes_in_both_themes() {
                 assert_eq!(seen[key], expected, "{key}, {peers} peers, {scheme}");
             }
             assert!(problems > 1);
+            assert_eq!(seen["first"], format!("shop/cart{peers}"));
             for (key, expected) in [("hidden", false), ("inside", true), ("fits", true)] {
                 assert_eq!(seen[key], expected, "{key}, {peers} peers, {scheme}");
             }
@@ -418,6 +426,7 @@ fn page_renders_small_and_large_meshes_in_both_themes() {
     // The page refreshes by itself and escapes names.
     let mut expected_report = report(9);
     expected_report.mesh.as_mut().unwrap().peers[3].nickname = HOSTILE.into();
+    expected_report.health.services[0].name = HOSTILE.into();
     expected_report.endpoints[2].container = Some(HOSTILE.into());
     // This also closes a cycle, and adds a flow between two replicas.
     expected_report.flows[1].key.client.service = Some(HOSTILE.into());
