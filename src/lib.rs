@@ -40,6 +40,7 @@ pub mod policy;
 mod proxy;
 mod reconcile;
 pub mod resolver;
+mod sandbox;
 mod services;
 mod status;
 pub mod transport;

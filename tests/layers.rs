@@ -19,6 +19,7 @@ const ORDER: [&str; 26] = [
     "network",
     "transport",
     "multicast",
+    "sandbox",
     "services",
     "policy",
     "gateway",

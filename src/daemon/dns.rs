@@ -7,6 +7,7 @@ use crate::common::warnings::Warning;
 use crate::dns::{Dns, DnsConfig, Interceptor};
 use crate::mesh::{Kind, Mesh};
 use crate::resolver::Resolver;
+use crate::sandbox::Mounts;
 
 /// Starts weaveDNS, unless the settings disable it.
 pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()>) -> Option<Dns> {
@@ -33,8 +34,12 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()
 }
 
 /// Starts intercepting the queries of containers. Sets a warning if that fails.
-pub(super) fn start_interceptor(context: &DaemonContext, dns: &Dns) -> Option<Interceptor> {
-    match Interceptor::start(dns, context.paths.run()) {
+pub(super) fn start_interceptor(
+    context: &DaemonContext,
+    dns: &Dns,
+    mounts: Mounts,
+) -> Option<Interceptor> {
+    match Interceptor::start(dns, mounts) {
         Ok(interceptor) => Some(interceptor),
         Err(error) => {
             let warning = Warning::new(

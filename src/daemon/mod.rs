@@ -49,6 +49,7 @@ use crate::proxy::{Proxy, bind_mounts};
 use crate::reconcile;
 use crate::reconcile::certificate::Certificates;
 use crate::resolver::Resolver;
+use crate::sandbox::Mounts;
 use crate::services::Services;
 use crate::status::{Collector, http};
 use crate::transport::path_mtu::{self, PathMtus};
@@ -80,6 +81,7 @@ struct Daemon {
     workloads: Workloads,
     health: Health,
     ipam: Ipam,
+    mounts: Mounts,
     services: Services,
     /// weaveDNS, if enabled.
     dns: Option<Dns>,
@@ -234,14 +236,15 @@ async fn build(
         context.paths.clone(),
         context.store.clone(),
     );
-    let services = start_services(&context, &mesh, &networks);
+    let mounts = Mounts::start(context.paths.run(), networks.joined());
+    let services = start_services(&mesh, &networks, mounts.clone());
     let ipam = ipam::start(&context, &mesh)
         .with_networks(networks.clone())
         .with_mesh(mesh.clone());
     let dns = dns::start(&context, &mesh, tasks);
     let interceptor = dns
         .as_ref()
-        .and_then(|dns| dns::start_interceptor(&context, dns));
+        .and_then(|dns| dns::start_interceptor(&context, dns, mounts.clone()));
 
     // Release the requests that Docker has made so far. They need nothing that follows.
     context.drivers.send_replace(Some(Drivers {
@@ -282,6 +285,7 @@ async fn build(
         workloads,
         health,
         ipam,
+        mounts,
         services,
         dns,
         interceptor,
@@ -340,11 +344,11 @@ fn start_forwarding(daemon: &Daemon, transport: transport::Config, tasks: &mut J
     ));
 }
 
-fn start_services(context: &DaemonContext, mesh: &Mesh, networks: &Networks) -> Services {
+fn start_services(mesh: &Mesh, networks: &Networks, mounts: Mounts) -> Services {
     Services::start(
         mesh.id(),
         mesh.instance(),
-        context.paths.run(),
+        mounts,
         networks.joined(),
         mesh.subscribe_to(&[Kind::PEER, Kind::SERVICE, Kind::BACKEND]),
         mesh.publisher(),
@@ -421,6 +425,7 @@ fn reconcile_context(daemon: &Daemon) -> reconcile::Context {
         policy: daemon.policy.clone(),
         gateways: daemon.gateways.clone(),
         workloads: daemon.workloads.clone(),
+        mounts: daemon.mounts.clone(),
         services: daemon.services.clone(),
         health: daemon.health.clone(),
         ipam: daemon.ipam.clone(),

@@ -44,7 +44,7 @@ use self::acl::Client;
 use self::answer::Zone;
 use self::counters::Counters;
 pub(crate) use self::host::no_bridge_reason;
-pub(crate) use self::intercept::{Interceptor, Outcomes};
+pub(crate) use self::intercept::Interceptor;
 use self::local::{AddedName, Local};
 pub use self::local::{LocalChanges, LocalContainer};
 pub use self::record::Binding;
@@ -60,6 +60,7 @@ use crate::common::task::run_blocking;
 use crate::common::types::{DnsName, PeerId};
 use crate::mesh::{Key, MeshEvents};
 use crate::resolver::{DNS_PORT, Resolver};
+use crate::sandbox::Outcomes;
 
 /// Interval at which the host's addresses and DNS servers are polled for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -39,12 +39,14 @@ pub(crate) fn resolve(path: &Path) -> PathBuf {
 
 /// Returns `path` as seen in each of Docker's mount namespaces other than this process's own.
 pub(super) fn alternatives(path: &Path) -> Vec<PathBuf> {
-    let own = namespace("self", "mnt");
-    docker_processes()
-        .into_iter()
-        .filter(|process| Some(process.mount_namespace) != own)
+    in_other_namespaces()
         .map(|process| path_in(process.pid, path))
         .collect()
+}
+
+/// Returns whether Docker uses a mount namespace other than this process's own.
+pub(crate) fn has_other_namespace() -> bool {
+    in_other_namespaces().next().is_some()
 }
 
 /// Device and inode number, which identify a file or a namespace (namespaces(7)).
@@ -119,6 +121,12 @@ impl Scan {
         };
         self.at.elapsed() < max_age && self.processes.iter().all(Process::is_running)
     }
+}
+
+fn in_other_namespaces() -> impl Iterator<Item = Process> {
+    let own = namespace("self", "mnt");
+    let processes = docker_processes().into_iter();
+    processes.filter(move |process| Some(process.mount_namespace) != own)
 }
 
 fn docker_processes() -> Vec<Process> {

@@ -25,6 +25,15 @@ pub struct NetNs {
     fd: Arc<OwnedFd>,
 }
 
+/// The mount namespace in which a container's network namespace is mounted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SandboxMount {
+    /// That of this process.
+    Here,
+    /// Only one of Docker's.
+    Elsewhere,
+}
+
 impl NetNs {
     /// Returns the namespace of the calling thread.
     pub fn current() -> io::Result<Self> {
@@ -62,33 +71,19 @@ impl NetNs {
         Self::open(path)
     }
 
-    /// Calls `visit` with each item inside the namespace of its container, given by Docker's
-    /// `SandboxKey`, and skips the containers that have none. All calls share one thread, which is
-    /// several times cheaper than [`run`](Self::run).
-    ///
-    /// # Errors
-    /// Fails if the thread cannot be spawned.
-    pub fn visit_sandboxes<T: Sync>(
-        run_dir: &Path,
-        sandboxes: &[(PathBuf, T)],
-        mut visit: impl FnMut(&Path, &T) + Send,
-    ) -> io::Result<()> {
-        on_own_thread(|| {
-            for (key, item) in sandboxes {
-                if let Some(path) = find_mounted(sandbox_path(run_dir, key))
-                    && let Ok(file) = File::open(path)
-                    && Self::from_file(file).enter().is_ok()
-                {
-                    visit(key, item);
-                }
-            }
-        })
+    /// Returns where [`open_sandbox`](Self::open_sandbox) would find a namespace, if anywhere.
+    pub(crate) fn find_sandbox(run_dir: &Path, key: &Path) -> Option<SandboxMount> {
+        let path = sandbox_path(run_dir, key);
+        if find_mounted(path.clone())? == path {
+            return Some(SandboxMount::Here);
+        }
+        Some(SandboxMount::Elsewhere)
     }
 
     /// Whether [`open_sandbox`](Self::open_sandbox) would find a namespace. Docker mounts it only
     /// when the container starts.
     pub fn is_sandbox(run_dir: &Path, key: &Path) -> bool {
-        find_mounted(sandbox_path(run_dir, key)).is_some()
+        Self::find_sandbox(run_dir, key).is_some()
     }
 
     /// Opens the namespace mounted at `<run_dir>/netns/<name>`, where `ip netns` lists it.

@@ -1,7 +1,8 @@
-//! Netlink notifications about bridge FDB entries, interfaces, routes and nftables tables.
+//! Notifications about bridge FDB entries, interfaces, routes, nftables tables and mounts.
 
 #![allow(unsafe_code)]
 
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
@@ -106,6 +107,18 @@ impl KernelNotifications {
         Self::new(socket, |kind| kind == NEW_GENERATION)
     }
 
+    /// Subscribes to changes to the nftables ruleset in `namespace`, and keeps that alive.
+    pub(crate) fn of_firewall_in(namespace: &NetNs) -> io::Result<Self> {
+        let socket = namespace.run(|| open(SockProtocol::NetlinkNetFilter, GROUP_NFTABLES))??;
+        Self::new(socket, |kind| kind == NEW_GENERATION)
+    }
+
+    /// Subscribes to interface changes in `namespace`, and keeps that alive.
+    pub(crate) fn of_links_in(namespace: &NetNs) -> io::Result<Self> {
+        let socket = namespace.run(|| open(SockProtocol::NetlinkRoute, GROUP_LINKS))??;
+        Self::new(socket, |_| true)
+    }
+
     fn new(socket: OwnedFd, is_wanted: fn(u16) -> bool) -> io::Result<Self> {
         // SAFETY: an `OwnedFd` keeps the same descriptor open until it is dropped.
         let socket = unsafe { AsyncFd::register(socket) }?;
@@ -135,6 +148,26 @@ impl KernelNotifications {
                 return Ok(messages);
             }
         }
+    }
+}
+
+/// A subscription to changes to this process's mount table (proc_pid_mounts(5)).
+#[derive(Debug)]
+pub(crate) struct MountNotifications(AsyncFd<OwnedFd>);
+
+impl MountNotifications {
+    /// Subscribes. This must be called within the async runtime.
+    pub(crate) fn open() -> io::Result<Self> {
+        let table = OwnedFd::from(File::open("/proc/self/mountinfo")?);
+        // SAFETY: an `OwnedFd` keeps the same descriptor open until it is dropped.
+        Ok(Self(unsafe { AsyncFd::register(table) }?))
+    }
+
+    /// Waits for a mount or an unmount. The first call returns at once.
+    pub(crate) async fn changed(&self) -> io::Result<()> {
+        // The file is always readable, and each change triggers a new edge.
+        self.0.readable().await?.clear_ready();
+        Ok(())
     }
 }
 

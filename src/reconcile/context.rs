@@ -23,6 +23,7 @@ use crate::network::Networks;
 use crate::plugin::scope::ScopeSelector;
 use crate::plugin::sharing::SharingResolver;
 use crate::policy::Enforcer;
+use crate::sandbox::Mounts;
 use crate::services::Services;
 
 /// Delay before listing Docker's plugins again.
@@ -51,6 +52,7 @@ pub(crate) struct Context {
     pub(crate) policy: Enforcer,
     pub(crate) gateways: Gateways,
     pub(crate) workloads: Workloads,
+    pub(crate) mounts: Mounts,
     pub(crate) services: Services,
     pub(crate) health: Health,
     pub(crate) ipam: Ipam,

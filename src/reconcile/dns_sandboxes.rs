@@ -7,11 +7,12 @@ use super::context::Context;
 use crate::attach::AttachedEndpoints;
 use crate::common::types::EndpointId;
 use crate::common::warnings::Warning;
-use crate::dns::{Dns, Interceptor, OtherNames, Outcomes, Sandbox, SandboxNetwork, Sandboxes};
+use crate::dns::{Dns, Interceptor, OtherNames, Sandbox, SandboxNetwork, Sandboxes};
 use crate::docker::engine::Network;
 use crate::docker::mirror::{Container, Containers, EndpointDetail, Query};
 use crate::docker::runtime;
 use crate::network::{Joined, JoinedEndpoints};
+use crate::sandbox::Outcomes;
 
 /// Docker's default network, on which it resolves no names.
 const DEFAULT_BRIDGE: &str = "bridge";

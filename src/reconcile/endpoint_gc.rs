@@ -8,7 +8,7 @@
 //! confirmed that it no longer exists.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
@@ -20,8 +20,8 @@ use crate::common::types::{EndpointId, NetworkId};
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Containers;
 use crate::gateway::is_transit_network;
-use crate::linux::netns::NetNs;
 use crate::network::{EndpointsByNetwork, JoinedEndpoints, Networks};
+use crate::sandbox::Mounts;
 
 /// Interval between scans. A scan costs at most one Engine request for each network on which a
 /// container is starting.
@@ -32,13 +32,11 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 const GRACE: Grace = Grace::Time(Duration::from_secs(60));
 
 /// Removes the endpoints and networks that the Engine no longer knows, until shutdown.
-///
-/// `run_dir` is the host's `/run`.
 pub(super) async fn run(
     engine: Engine,
     networks: Networks,
     containers: watch::Receiver<Containers>,
-    run_dir: PathBuf,
+    mounts: Mounts,
 ) {
     let joined = networks.joined();
     let mut unused_endpoints = Suspects::<(EndpointId, NetworkId)>::new(GRACE);
@@ -48,7 +46,8 @@ pub(super) async fn run(
         tick::sleep(SCAN_INTERVAL).await;
 
         // An endpoint without a sandbox needs no grace period: Docker recorded it before joining.
-        let mut endpoints = without_sandbox(&joined.borrow(), &run_dir);
+        let missing = mounts.missing();
+        let mut endpoints = without_sandbox(&joined.borrow(), &missing);
         let mut all = networks.endpoints_by_network();
 
         // Docker never knows the networks of `weave attach`, which has a collector of its own.
@@ -108,12 +107,15 @@ fn without_container(
     unused
 }
 
-/// Returns the endpoints whose sandbox does not exist, with their networks. Their container is
+/// Returns the endpoints whose sandbox is `missing`, with their networks. Their container is
 /// either gone or still starting, which can take arbitrarily long.
-fn without_sandbox(joined: &JoinedEndpoints, run_dir: &Path) -> BTreeMap<EndpointId, NetworkId> {
+fn without_sandbox(
+    joined: &JoinedEndpoints,
+    missing: &BTreeSet<PathBuf>,
+) -> BTreeMap<EndpointId, NetworkId> {
     joined
         .iter()
-        .filter(|(_, joined)| !NetNs::is_sandbox(run_dir, &joined.sandbox))
+        .filter(|(_, joined)| missing.contains(&joined.sandbox))
         .map(|(id, joined)| (id.clone(), joined.network.clone()))
         .collect()
 }
@@ -186,9 +188,10 @@ mod tests {
             };
             (id.parse().unwrap(), joined)
         };
-        let running = endpoint("e1", "/proc/self/ns/net");
+        let running = endpoint("e1", "/run/docker/netns/app");
         let ended = endpoint("e2", "/run/docker/netns/nobody");
-        let found = without_sandbox(&[running, ended].into(), Path::new("/run"));
+        let missing = [ended.1.sandbox.clone()].into();
+        let found = without_sandbox(&[running, ended].into(), &missing);
         let expected = ("e2".parse().unwrap(), "n1".parse().unwrap());
         assert_eq!(found, [expected].into());
     }

@@ -84,7 +84,7 @@ fn follow_containers(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
         context.engine.clone(),
         context.networks.clone(),
         containers.clone(),
-        context.paths.run(),
+        context.mounts.clone(),
     ));
     tasks.spawn(address_gc::reconcile(Arc::clone(context)));
     tasks.spawn(context.attachments.clone().collect_garbage());

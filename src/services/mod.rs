@@ -9,6 +9,7 @@ mod balancer;
 mod counter;
 #[cfg(test)]
 mod golden;
+mod installation;
 mod reconciler;
 mod record;
 mod sandbox;

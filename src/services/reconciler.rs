@@ -1,62 +1,32 @@
-//! Reconciles the VIP rules in every local container's network namespace.
-//!
-//! Rule changes run on blocking threads, with at most one job per namespace at a time. Failed
-//! changes are retried, and those of other programs are undone.
+//! Decides which VIPs each local container needs, from the mesh's records and the local endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use std::{fmt, io};
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use parking_lot::{Mutex, MutexGuard};
-use thiserror::Error;
-use tokio::sync::{Notify, Semaphore, watch};
-use tracing::{debug, warn, warn_span};
+use tokio::sync::{Notify, watch};
+use tokio::time::sleep_until;
+use tracing::{debug, warn};
 
 use super::balancer::{LoadBalancer, VipTable};
 use super::counter::{Connections, Counter};
+use super::installation::{Shared, VipRules, WantedVips};
 use super::record::{Backend, Service, ServiceId};
-use super::sandbox::Sandbox;
 use super::status::ServicesStatus;
 use super::support::{self, Support};
-use crate::common::task::blocking;
-use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId, PeerId};
 use crate::common::warnings::Warning;
 use crate::linux::conntrack;
 use crate::linux::netns::NetNs;
-use crate::linux::nftables::{Checkpoint, Connection, NftError};
 use crate::mesh::{Key, MeshEvents};
 use crate::network::JoinedEndpoints;
-
-/// Maximum number of namespaces updated concurrently. The kernel serialises rule changes anyway.
-const MAX_CONCURRENT_JOBS: usize = 2;
-
-/// Delay before retrying a failed rule change.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// Retry delay if the kernel lacks a feature that the rules need.
-const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(60);
-
-/// Interval for checking whether another program has changed the rules of a container. A check
-/// takes about ten system calls per container.
-const VERIFY_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Usual upper bound on the time between a container's join and its start.
-const STARTUP_WINDOW: Duration = Duration::from_secs(3);
-
-/// Interval at which a container's namespace is polled for during [`STARTUP_WINDOW`]. Docker sends
-/// no event when it mounts the namespace, and the container runs a few milliseconds later.
-const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(2);
-
-/// Interval at which a container's namespace is polled for after [`STARTUP_WINDOW`].
-const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Delay before removing the rules of a container that has left all our networks. Most such
-/// containers are exiting, and their namespace disappears anyway.
-const CLEANUP_DELAY: Duration = Duration::from_secs(1);
+use crate::sandbox::{self, Mounts, Outcomes};
 
 /// How long rules from a previous run are kept after startup, to give peers time to reconnect. The
 /// longer period applies until the local engine has reported its tasks.
@@ -74,8 +44,8 @@ struct Inner {
     state: Mutex<State>,
     /// Wakes the main loop when the next deadline may have moved earlier.
     changed: Notify,
-    /// Limits the number of concurrent namespace updates.
-    jobs: Arc<Semaphore>,
+    rules: Arc<Shared>,
+    outcomes: watch::Receiver<Outcomes>,
     counter: Counter,
     publish: Box<dyn Fn(Key, Option<Bytes>) + Send + Sync>,
 }
@@ -86,51 +56,29 @@ struct State {
     joined: JoinedEndpoints,
     /// `None` until the engine has reported its tasks.
     tasks: Option<BTreeMap<EndpointId, Backend>>,
-    clients: BTreeMap<PathBuf, Client>,
+    /// The networks of each local container, by the path of its namespace.
+    clients: BTreeMap<PathBuf, BTreeSet<NetworkId>>,
+    /// The containers that predate this run of the daemon, for as long as they keep their rules.
+    inherited: BTreeSet<PathBuf>,
+    /// Copies of the balancer's tables, which the containers share.
+    vip_tables: BTreeMap<NetworkId, Arc<VipTable>>,
+    /// Whether a manager has ever advertised its services. Until then, no container gets rules.
+    has_seen_services: bool,
+    /// Whether [`wanted`](Self::wanted) may have changed.
+    is_dirty: bool,
     support: Support,
     /// Whether rule changes are disabled for shutdown.
     stopped: bool,
 }
 
-/// A local container, identified by the path of its namespace.
-#[derive(Debug)]
-struct Client {
-    networks: BTreeSet<NetworkId>,
-    joined_at: Instant,
-    /// Whether the container predates this run of the daemon, and so may already have rules.
-    inherited: bool,
-    /// The namespace's rule state, or `None` while a job holds it.
-    sandbox: Option<Sandbox>,
-    /// When to update the rules, or `None` if they are up to date.
-    due: Option<Instant>,
-    /// Why the last job failed, if it did.
-    problem: Option<JobError>,
-}
-
-/// A namespace and the backend sets to install in it.
-struct Job {
-    path: PathBuf,
-    sandbox: Sandbox,
-    wanted: VipTable,
-}
-
-#[derive(Debug, Error)]
-enum JobError {
-    #[error("cannot enter the namespace: {0}")]
-    Namespace(#[from] io::Error),
-    #[error(transparent)]
-    Rules(#[from] NftError),
-}
-
 impl Services {
     /// Starts the reconciler and adopts the containers that are already joined.
     ///
-    /// `run_dir` is where the host's `/run` is mounted. `instance` is the mesh's instance number
-    /// for this run of the daemon.
+    /// `instance` is the mesh's instance number for this run of the daemon.
     pub(crate) fn start(
         id: PeerId,
         instance: u64,
-        run_dir: PathBuf,
+        mounts: Mounts,
         mut joined: watch::Receiver<JoinedEndpoints>,
         mesh_events: MeshEvents,
         publish: impl Fn(Key, Option<Bytes>) + Send + Sync + 'static,
@@ -141,16 +89,35 @@ impl Services {
             joined: JoinedEndpoints::new(),
             tasks: None,
             clients: BTreeMap::new(),
+            inherited: BTreeSet::new(),
+            vip_tables: BTreeMap::new(),
+            has_seen_services: false,
+            is_dirty: false,
             support: Support::default(),
             stopped: false,
         };
-        state.handle_joined(joined.borrow_and_update().clone(), true);
+        state.handle_joined(joined.borrow_and_update().clone());
+        state.inherited = state.clients.keys().cloned().collect();
+
+        let rules = Arc::new(Shared::default());
+        let (sender, outcomes) = watch::channel(Outcomes::new());
+        let (shared, inherited) = (Arc::clone(&rules), state.inherited.clone());
+        let create =
+            move |path: &Path| VipRules::new(Arc::clone(&shared), inherited.contains(path));
+        let run_dir = mounts.run_dir().to_owned();
+        tokio::spawn(sandbox::run(
+            mounts,
+            rules.wanted.subscribe(),
+            sender,
+            create,
+        ));
 
         let inner = Inner {
             run_dir,
             state: Mutex::new(state),
             changed: Notify::new(),
-            jobs: Arc::new(Semaphore::new(MAX_CONCURRENT_JOBS)),
+            rules,
+            outcomes,
             counter: Counter::default(),
             publish: Box::new(publish),
         };
@@ -158,14 +125,13 @@ impl Services {
             inner: Arc::new(inner),
         };
 
-        // Nothing waits for the probe. Its result only affects the status, retries and checks.
+        // Nothing waits for the probe. Its result only affects the status and the retries.
         let probing = services.clone();
         tokio::task::spawn_blocking(move || match support::probe() {
-            Ok(support) => probing.update(|state| state.handle_support(support)),
+            Ok(support) => probing.set_support(support),
             Err(error) => warn!(%error, "failed to probe kernel support for service VIPs"),
         });
         tokio::spawn(services.clone().run(joined, mesh_events));
-        tokio::spawn(services.clone().watch_rulesets());
         services
     }
 
@@ -192,12 +158,13 @@ impl Services {
     pub(crate) async fn status(&self) -> ServicesStatus {
         let services = self.clone();
         let count = move || {
-            let clients = services.state().clients_with_tables();
+            let clients = services.state().clients_with_vips();
             count_connections(&services.inner.run_dir, &clients)
         };
 
         let connections = self.inner.counter.get(count).await;
-        self.state().status(&connections)
+        self.state()
+            .status(&connections, &self.inner.outcomes.borrow())
     }
 
     /// Freezes all rules. Call this before stopping the mesh, so that the resulting disconnects are
@@ -213,13 +180,8 @@ impl Services {
         let mut joined_is_open = true;
 
         loop {
-            let deadline = self.deadline();
-            let sleep = async {
-                match deadline {
-                    Some(at) => tokio::time::sleep_until(at.into()).await,
-                    None => std::future::pending().await,
-                }
-            };
+            let deadline = self.state().deadline();
+            let sleep = OptionFuture::from(deadline.map(|at| sleep_until(at.into())));
 
             tokio::select! {
                 event = mesh_events.recv(), if mesh_is_open => {
@@ -237,78 +199,44 @@ impl Services {
                     joined_is_open = result.is_ok();
                     let endpoints = joined.borrow_and_update().clone();
                     self.update(|state| {
-                        state.handle_joined(endpoints, false);
+                        state.handle_joined(endpoints);
                         state.sync_tasks();
                     });
                 }
                 // The next iteration picks up the new deadline.
                 () = self.inner.changed.notified() => {}
-                () = sleep => self.update(|_| ()),
+                Some(()) = sleep => self.update(|_| ()),
             }
         }
     }
 
-    /// Schedules an update of each container in which another program has changed the ruleset.
-    async fn watch_rulesets(self) {
-        loop {
-            tick::sleep(VERIFY_INTERVAL).await;
-            let verified = self.state().checkpoints();
-            if verified.is_empty() {
-                continue;
-            }
-
-            let run_dir = self.inner.run_dir.clone();
-            let changed = blocking(move || changed_rulesets(&run_dir, &verified)).await;
-            if !changed.is_empty() {
-                self.update(|state| state.handle_changed_rulesets(&changed));
-            }
+    fn set_support(&self, support: Support) {
+        let missing = [&support.unsupported, &support.no_conntrack];
+        for reason in missing.into_iter().flatten() {
+            warn!(reason, "kernel support for service VIPs is incomplete");
         }
+
+        let is_unsupported = &self.inner.rules.is_unsupported;
+        is_unsupported.store(support.unsupported.is_some(), Ordering::Relaxed);
+        self.update(|state| state.support = support);
     }
 
-    /// Applies `change`, publishes the resulting records and starts any rule updates that are due.
+    /// Applies `change`, and publishes the resulting records and the VIPs of the containers.
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state();
         change(&mut state);
-        state.rebalance();
+        state.rebalance(Instant::now());
 
         // Publishing under the lock keeps the records in order.
         while let Some((key, value)) = state.balancer.poll_publish() {
             (self.inner.publish)(key, value);
         }
-
-        let free = self.inner.jobs.available_permits();
-        for job in state.next_jobs(free, &self.inner.run_dir, Instant::now()) {
-            self.spawn_job(job);
+        if std::mem::take(&mut state.is_dirty) && !state.stopped {
+            self.inner.rules.wanted.send_replace(state.wanted());
         }
 
         drop(state);
         self.inner.changed.notify_one();
-    }
-
-    fn spawn_job(&self, mut job: Job) {
-        let permit = Arc::clone(&self.inner.jobs).try_acquire_owned();
-        debug_assert!(
-            permit.is_ok(),
-            "permits are counted and taken under the state lock"
-        );
-
-        let services = self.clone();
-        tokio::task::spawn_blocking(move || {
-            let result = job.run(&services.inner.run_dir);
-
-            // Release the permit first, so that the update can start the next job.
-            drop(permit);
-            services.update(|state| state.handle_applied(&job.path, job.sandbox, result));
-        });
-    }
-
-    /// Returns the next deadline, or `None` if all job slots are busy. A finishing job wakes the
-    /// loop.
-    fn deadline(&self) -> Option<Instant> {
-        match self.inner.jobs.available_permits() {
-            0 => None,
-            _ => self.state().deadline(),
-        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -323,42 +251,18 @@ impl fmt::Debug for Inner {
 }
 
 impl State {
-    /// Replaces the joined endpoints, and schedules an update of each container whose networks have
-    /// changed. `inherited` is true for the endpoints that exist at startup.
-    fn handle_joined(&mut self, joined: JoinedEndpoints, inherited: bool) {
+    fn handle_joined(&mut self, joined: JoinedEndpoints) {
         let mut subnets = BTreeMap::new();
-        let mut networks_by_path: BTreeMap<&Path, BTreeSet<NetworkId>> = BTreeMap::new();
+        self.clients.clear();
         for endpoint in joined.values() {
             subnets.insert(endpoint.network.clone(), endpoint.subnets.clone());
-            let networks = networks_by_path.entry(&endpoint.sandbox).or_default();
+            let networks = self.clients.entry(endpoint.sandbox.clone()).or_default();
             networks.insert(endpoint.network.clone());
         }
+
         self.balancer.handle_subnets(subnets);
-
-        // A container that has left its last network is tracked until its rules are gone.
-        let now = Instant::now();
-        for (path, client) in &mut self.clients {
-            if !client.networks.is_empty() && !networks_by_path.contains_key(path.as_path()) {
-                client.networks.clear();
-                client.due = Some(now + CLEANUP_DELAY);
-            }
-        }
-
-        for (path, networks) in networks_by_path {
-            match self.clients.get_mut(path) {
-                Some(client) if client.networks == networks => {}
-                Some(client) => {
-                    client.networks = networks;
-                    client.due = Some(now);
-                }
-                None => {
-                    let client = Client::new(networks, inherited, now);
-                    self.clients.insert(path.to_owned(), client);
-                }
-            }
-        }
-
         self.joined = joined;
+        self.is_dirty = true;
     }
 
     /// Passes the local tasks that are on our networks to the balancer.
@@ -373,87 +277,34 @@ impl State {
         self.balancer.handle_tasks(ours.collect());
     }
 
-    /// Recomputes the backend sets and schedules an update for each affected container.
-    fn rebalance(&mut self) {
-        let changed = self.balancer.poll_changed();
-        if changed.is_empty() {
-            return;
-        }
-        debug!(networks = ?changed, "backends of service VIPs changed");
-
-        let now = Instant::now();
-        for client in self.clients.values_mut() {
-            if !client.networks.is_disjoint(&changed) && !client.is_due(now) {
-                client.due = Some(now);
-            }
-        }
-    }
-
-    /// Returns up to `limit` jobs for namespaces whose rules are due for an update.
-    fn next_jobs(&mut self, limit: usize, run_dir: &Path, now: Instant) -> Vec<Job> {
-        let mut jobs = Vec::new();
-        if self.stopped {
-            return jobs;
-        }
-
-        self.clients
-            .retain(|path, client| !client.is_finished(run_dir, path, now));
-
-        let keeps_inherited = self.held_until().is_none_or(|until| now < until);
-        for (path, client) in &mut self.clients {
-            if jobs.len() >= limit {
-                break;
-            }
-            if !client.is_due(now) || (client.inherited && keeps_inherited) {
-                continue;
-            }
-
-            let wanted = client.wanted(self.balancer.vip_tables());
-            if client.is_up_to_date(&wanted) {
-                client.due = None;
-                continue;
-            }
-
-            // Docker announces the namespace's path before it mounts the namespace there.
-            if !NetNs::is_sandbox(run_dir, path) {
-                client.due = Some(now + client.poll_interval(now));
-                continue;
-            }
-
-            // If a job is still running, the container stays due and gets the next one.
-            let Some(sandbox) = client.sandbox.take() else {
-                continue;
+    /// Recomputes the backend sets, and ends the grace period of inherited rules when it is over.
+    fn rebalance(&mut self, now: Instant) {
+        for network in self.balancer.poll_changed() {
+            debug!(%network, "backends of service VIPs changed");
+            match self.balancer.vip_tables().get(&network) {
+                Some(table) => self.vip_tables.insert(network, Arc::new(table.clone())),
+                None => self.vip_tables.remove(&network),
             };
-            debug!(path = %path.display(), vips = wanted.len(), "updating service rules");
-            client.due = None;
-            jobs.push(Job {
-                path: path.clone(),
-                sandbox,
-                wanted,
-            });
-        }
-        jobs
-    }
-
-    /// Returns when the next job can start.
-    fn deadline(&self) -> Option<Instant> {
-        if self.stopped {
-            return None;
+            self.is_dirty = true;
         }
 
-        let held_until = self.held_until();
-        self.clients
-            .values()
-            .filter_map(|client| client.deadline(held_until))
-            .min()
+        if !self.has_seen_services && self.balancer.knows_services() {
+            self.has_seen_services = true;
+            self.is_dirty = true;
+        }
+        if self.deadline().is_some_and(|at| at <= now) {
+            debug!("replacing the service rules of the previous run");
+            self.inherited.clear();
+            self.is_dirty = true;
+        }
     }
 
-    /// Returns the time until which inherited rules are kept.
+    /// Returns the time until which inherited rules are kept, if there are any.
     ///
-    /// `None` means indefinitely: until a manager advertises its services, the inherited rules are
-    /// the only information available.
-    fn held_until(&self) -> Option<Instant> {
-        if !self.balancer.knows_services() {
+    /// Until a manager advertises its services, they are the only information available, and are
+    /// kept indefinitely.
+    fn deadline(&self) -> Option<Instant> {
+        if self.inherited.is_empty() || !self.balancer.knows_services() {
             return None;
         }
         let hold = match self.tasks {
@@ -463,86 +314,31 @@ impl State {
         self.started.checked_add(hold)
     }
 
-    fn handle_support(&mut self, support: Support) {
-        let missing = [&support.unsupported, &support.no_conntrack];
-        for reason in missing.into_iter().flatten() {
-            warn!(reason, "kernel support for service VIPs is incomplete");
+    fn wanted(&self) -> WantedVips {
+        let mut wanted = WantedVips::new();
+        for (path, networks) in &self.clients {
+            let is_managed = self.has_seen_services && !self.inherited.contains(path);
+            let tables = networks.iter().filter_map(|id| self.vip_tables.get(id));
+            wanted.insert(path.clone(), is_managed.then(|| tables.cloned().collect()));
         }
-        self.support = support;
+        wanted
     }
 
-    /// Records the result of a job and returns the rule state to its container.
-    fn handle_applied(&mut self, path: &Path, sandbox: Sandbox, result: Result<(), JobError>) {
-        let now = Instant::now();
-        let client = self.clients.get_mut(path);
-        debug_assert!(
-            client.is_some(),
-            "a container is tracked while its job runs"
-        );
-        let Some(client) = client else { return };
-        client.sandbox = Some(sandbox);
-
-        match result {
-            Ok(()) => {
-                client.inherited = false;
-                client.problem = None;
-                // A container that has left can be forgotten, or cleaned up, right away.
-                if client.networks.is_empty() {
-                    client.due = Some(now);
-                }
-            }
-            Err(error) => {
-                debug!(%error, path = %path.display(), "failed to update service rules");
-                let delay = match self.support.unsupported {
-                    Some(_) => UNSUPPORTED_RETRY_DELAY,
-                    None => RETRY_DELAY,
-                };
-                client.problem = Some(error);
-                client.due = Some(now + delay);
-            }
-        }
-    }
-
-    /// Returns the idle containers, and when each was last known to have the right rules. Outside a
-    /// swarm there are none, because no container has rules.
-    fn checkpoints(&self) -> Vec<(PathBuf, Option<Checkpoint>)> {
-        let has_services = self.balancer.knows_services() && self.support.unsupported.is_none();
-
-        let mut checkpoints = Vec::new();
-        for (path, client) in &self.clients {
-            if let Some(sandbox) = &client.sandbox
-                && client.due.is_none()
-                && (has_services || sandbox.has_table())
-            {
-                checkpoints.push((path.clone(), sandbox.verified().cloned()));
-            }
-        }
-        checkpoints
-    }
-
-    fn handle_changed_rulesets(&mut self, paths: &[PathBuf]) {
-        for path in paths {
-            // If a job has started in the meantime, the next check finds whatever it has missed.
-            if let Some(client) = self.clients.get_mut(path)
-                && let Some(sandbox) = &mut client.sandbox
-            {
-                debug!(path = %path.display(), "the ruleset of a container has changed");
-                sandbox.mark_suspect();
-                client.due.get_or_insert_with(Instant::now);
-            }
-        }
-    }
-
-    /// Returns the containers that may have rules, with their networks.
-    fn clients_with_tables(&self) -> Vec<(PathBuf, BTreeSet<NetworkId>)> {
+    /// Returns the containers that are on a network with VIPs, with all their networks.
+    fn clients_with_vips(&self) -> Vec<(PathBuf, BTreeSet<NetworkId>)> {
+        let has_vips = |id| {
+            self.vip_tables
+                .get(id)
+                .is_some_and(|table| !table.is_empty())
+        };
         self.clients
             .iter()
-            .filter(|(_, client)| client.has_table())
-            .map(|(path, client)| (path.clone(), client.networks.clone()))
+            .filter(|(_, networks)| networks.iter().any(has_vips))
+            .map(|(path, networks)| (path.clone(), networks.clone()))
             .collect()
     }
 
-    fn status(&self, connections: &Connections) -> ServicesStatus {
+    fn status(&self, connections: &Connections, outcomes: &Outcomes) -> ServicesStatus {
         let mut services = self.balancer.status();
         for service in &mut services {
             for task in &mut service.backends {
@@ -555,19 +351,19 @@ impl State {
             services,
             unsupported: self.support.unsupported.clone(),
             no_flows: self.support.no_conntrack.clone(),
-            problems: self.problems(),
+            problems: self.problems(outcomes),
         }
     }
 
-    fn problems(&self) -> Vec<Warning> {
+    fn problems(&self, outcomes: &Outcomes) -> Vec<Warning> {
         // Without kernel support, every namespace would report the same error.
         if self.support.unsupported.is_some() {
             return Vec::new();
         }
 
         let mut problems = Vec::new();
-        for (path, client) in &self.clients {
-            if let Some(problem) = &client.problem {
+        for (path, outcome) in outcomes {
+            if let Err(problem) = outcome {
                 let path = path.display();
                 problems.push(Warning::new(
                     format!("failed to update service VIPs in namespace {path}: {problem}"),
@@ -577,109 +373,6 @@ impl State {
         }
         problems
     }
-}
-
-impl Client {
-    fn new(networks: BTreeSet<NetworkId>, inherited: bool, now: Instant) -> Self {
-        let sandbox = if inherited {
-            Sandbox::inherited()
-        } else {
-            Sandbox::default()
-        };
-        Self {
-            networks,
-            joined_at: now,
-            inherited,
-            sandbox: Some(sandbox),
-            due: Some(now),
-            problem: None,
-        }
-    }
-
-    /// Returns the VIPs of all the container's networks.
-    fn wanted(&self, vip_tables: &BTreeMap<NetworkId, VipTable>) -> VipTable {
-        self.networks
-            .iter()
-            .filter_map(|network| vip_tables.get(network))
-            .flatten()
-            .map(|(vip, backends)| (*vip, Arc::clone(backends)))
-            .collect()
-    }
-
-    fn is_due(&self, now: Instant) -> bool {
-        self.due.is_some_and(|due| due <= now)
-    }
-
-    /// Returns when the container's next job can start; see [`State::held_until`].
-    fn deadline(&self, held_until: Option<Instant>) -> Option<Instant> {
-        match (&self.sandbox, self.due) {
-            // A running job wakes the main loop when it finishes.
-            (None, _) | (_, None) => None,
-            (Some(_), Some(due)) if self.inherited => Some(due.max(held_until?)),
-            (Some(_), Some(due)) => Some(due),
-        }
-    }
-
-    /// Returns how long to wait before looking for the container's namespace again.
-    fn poll_interval(&self, now: Instant) -> Duration {
-        if now.saturating_duration_since(self.joined_at) < STARTUP_WINDOW {
-            STARTUP_POLL_INTERVAL
-        } else {
-            SLOW_POLL_INTERVAL
-        }
-    }
-
-    /// Returns whether the container has left all our networks and needs no more cleaning up.
-    fn is_finished(&self, run_dir: &Path, path: &Path, now: Instant) -> bool {
-        if !self.networks.is_empty() || self.sandbox.is_none() {
-            return false;
-        }
-        if !self.has_table() {
-            return true;
-        }
-
-        // Either the VIPs have been removed, or they have disappeared with the namespace.
-        self.is_due(now)
-            && (self.is_up_to_date(&VipTable::new()) || !NetNs::is_sandbox(run_dir, path))
-    }
-
-    /// Returns whether the namespace may have rules. Always true while a job is running.
-    fn has_table(&self) -> bool {
-        self.sandbox.as_ref().is_none_or(Sandbox::has_table)
-    }
-
-    fn is_up_to_date(&self, wanted: &VipTable) -> bool {
-        let sandbox = self.sandbox.as_ref();
-        sandbox.is_some_and(|sandbox| sandbox.is_up_to_date(wanted))
-    }
-}
-
-impl Job {
-    /// Enters the namespace and installs the rules. This blocks.
-    fn run(&mut self, run_dir: &Path) -> Result<(), JobError> {
-        let span = warn_span!("container", namespace = %self.path.display());
-
-        // The handle is not cached, since it would keep the namespace alive after its container.
-        let namespace = NetNs::open_sandbox(run_dir, &self.path)?;
-        namespace.run(|| span.in_scope(|| self.sandbox.apply(&self.wanted)))??;
-        Ok(())
-    }
-}
-
-/// Returns the containers in which another program has changed any table since their checkpoint.
-fn changed_rulesets(run_dir: &Path, verified: &[(PathBuf, Option<Checkpoint>)]) -> Vec<PathBuf> {
-    let mut changed = Vec::new();
-    let visited = NetNs::visit_sandboxes(run_dir, verified, |path, verified| {
-        let current = Connection::open().and_then(|connection| connection.checkpoint());
-        if current.is_ok_and(|current| verified.as_ref() != Some(&current)) {
-            changed.push(path.to_owned());
-        }
-    });
-
-    if let Err(error) = visited {
-        debug!(%error, "failed to verify the service rules of containers");
-    }
-    changed
 }
 
 /// Counts the containers' open connections by network, VIP and task address.
@@ -763,7 +456,8 @@ mod tests {
         let (joined_sender, joined) = watch::channel(JoinedEndpoints::new());
         let (_mesh, mesh_events) = mpsc::channel(1);
         let id = PeerId::from_bytes([1; 16]);
-        let services = Services::start(id, 1, "/run".into(), joined, mesh_events, |_, _| ());
+        let mounts = Mounts::start("/run".into(), joined.clone());
+        let services = Services::start(id, 1, mounts, joined, mesh_events, |_, _| ());
         services.set_services(Some(BTreeMap::from([
             service("s1", "n1", [10, 0, 1, 2]),
             service("s2", "n2", [10, 0, 2, 2]),

@@ -19,8 +19,8 @@ use super::balancer::{BackendSet, VipTable};
 use crate::linux::conntrack;
 use crate::linux::nftables::table::Table;
 use crate::linux::nftables::{
-    Batch, ChainKind, Checkpoint, Data, Element, Family, Field, Hook, KeyType, NAT_PRIORITY_STEP,
-    NftError, PRIORITY_DESTINATION_NAT, Rule, Verdict,
+    Batch, ChainKind, Data, Element, Family, Field, Hook, KeyType, NAT_PRIORITY_STEP, NftError,
+    PRIORITY_DESTINATION_NAT, Rule, Verdict,
 };
 
 const TABLE: &str = "weave";
@@ -80,11 +80,6 @@ impl Sandbox {
     /// Returns whether the namespace may contain our table.
     pub(super) fn has_table(&self) -> bool {
         self.applied.is_some() || self.is_suspect
-    }
-
-    /// Returns when the namespace was last known to have the right rules.
-    pub(super) fn verified(&self) -> Option<&Checkpoint> {
-        self.table.verified()
     }
 
     /// Makes the next [`apply`](Self::apply) look for changes by other programs.

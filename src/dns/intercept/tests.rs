@@ -65,10 +65,14 @@ impl Fixture {
         };
         dns.update_containers([("d1".to_owned(), Some(db))].into());
 
+        let path = PathBuf::from(format!("/proc/self/fd/{}", namespace.as_raw_fd()));
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let (mounts, _joined) = runtime.block_on(async { Mounts::for_test(&path) });
+
         let fixture = Self {
-            interceptor: Interceptor::start(&dns, dir.path().to_owned()).unwrap(),
+            interceptor: Interceptor::start(&dns, mounts).unwrap(),
             dns,
-            path: format!("/proc/self/fd/{}", namespace.as_raw_fd()).into(),
+            path,
             _namespace: namespace.clone(),
             _dir: dir,
         };

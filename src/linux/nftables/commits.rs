@@ -1,8 +1,8 @@
 //! Tells cheaply whether another program has committed anything to a namespace's ruleset.
 //!
 //! The kernel increments the ruleset's generation ID with every transaction. This process counts
-//! its own, so the difference changes only with those of other programs. Unlike a subscription to
-//! notifications, this needs no open socket, which would keep a container's namespace alive.
+//! its own, so the difference changes only with those of other programs. A notification does
+//! not tell whose transaction it reports.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;

@@ -8,7 +8,7 @@
 //! Users of a table follow one pattern:
 //!
 //! 1. To change the table, call [`Table::update`], and [`Table::replace`] if that returns `false`.
-//! 2. Every few seconds, call [`Table::verify`], and do the same if that returns `false`.
+//! 2. Every few seconds, or after a notification, call [`Table::verify`], and do the same if that returns `false`.
 
 use tracing::{debug, warn};
 
@@ -194,15 +194,6 @@ impl Table {
             debug!(table = self.name, %error, "failed to verify an nftables table");
         }
         matches!(self.state, State::Written { .. })
-    }
-
-    /// Returns when the table was last known to be intact. [`verify`](Self::verify) has nothing to
-    /// do while this equals [`Connection::checkpoint`].
-    pub fn verified(&self) -> Option<&Checkpoint> {
-        match &self.state {
-            State::Written { verified, .. } => verified.as_ref(),
-            _ => None,
-        }
     }
 
     /// Forgets what was written, as a restart of the daemon does.
@@ -542,7 +533,9 @@ mod tests {
             other.add_table();
             other.apply().unwrap();
             let now = Connection::open().unwrap().checkpoint().unwrap();
-            assert_eq!(table.verified(), Some(&now));
+            assert!(
+                matches!(&table.state, State::Written { verified, .. } if *verified == Some(now))
+            );
 
             nft(&["add chain ip other input; add element ip t seen { 10.0.0.9 }"]);
             assert!(table.verify());

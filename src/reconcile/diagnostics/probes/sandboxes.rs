@@ -1,10 +1,11 @@
 //! Finds the running containers whose sandbox the daemon cannot open.
 //!
-//! A missing sandbox is normal while a container starts or stops, so the code that installs the
-//! rules for virtual IPs just retries. Only Docker can confirm that the sandbox ought to exist.
+//! A missing sandbox is normal while a container starts or stops, so the installations in it just
+//! wait. Only Docker can confirm that the sandbox ought to exist.
 
+use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use crate::common::suspects::{Grace, Suspects};
@@ -41,14 +42,15 @@ impl SandboxProbe {
         context: &Context,
         containers: &Containers,
     ) -> Result<Option<MissingSandboxes>, EngineError> {
-        // Copied, so that the sender does not have to wait for the file system.
-        let joined = context.networks.joined().borrow().clone();
-        let run_dir = context.paths.run();
+        let missing = context.mounts.missing();
+        let mut names = Vec::new();
+        if !missing.is_empty() {
+            names = without_sandbox(containers, &context.networks.joined().borrow(), &missing);
+        }
 
-        let missing = without_sandbox(containers, &joined, &run_dir);
-        self.0.record_check(missing, Instant::now());
+        self.0.record_check(names, Instant::now());
         let lasting = self.0.due().cloned().collect();
-        confirm(&context.engine, &run_dir, lasting).await
+        confirm(&context.engine, context.mounts.run_dir(), lasting).await
     }
 }
 
@@ -56,12 +58,12 @@ impl SandboxProbe {
 fn without_sandbox(
     containers: &Containers,
     joined: &JoinedEndpoints,
-    run_dir: &Path,
+    missing: &BTreeSet<PathBuf>,
 ) -> Vec<String> {
     let mut names = Vec::new();
     for container in containers.running() {
         let mut endpoints = container.endpoints().filter_map(|(id, _)| joined.get(&id));
-        if endpoints.any(|endpoint| !NetNs::is_sandbox(run_dir, &endpoint.sandbox)) {
+        if endpoints.any(|endpoint| missing.contains(&endpoint.sandbox)) {
             names.push(container.name.clone());
         }
     }

@@ -1,0 +1,224 @@
+//! Tracks which of the sandboxes of our endpoints are mounted.
+//!
+//! The kernel reports that the daemon's mount table has changed, but not how. Missing sandboxes are
+//! then looked for at once, and all others a little later. Polling is needed only if Docker mounts
+//! sandboxes in another mount namespace, which a subscription would keep alive.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+use tracing::{debug, warn};
+
+use crate::linux::dockerd_mounts;
+use crate::linux::netns::{NetNs, SandboxMount};
+use crate::linux::notifications::MountNotifications;
+use crate::network::JoinedEndpoints;
+
+/// Batching delay for checking that sandboxes are still mounted, which visits all of them.
+const CHECK_DELAY: Duration = Duration::from_secs(1);
+
+/// Interval between such checks where an unmount causes no event.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The shortest and longest interval at which a missing sandbox is polled for where a mount causes
+/// no event. Before version 28, Docker mounts it at least 80 ms before the entry point runs.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time for which a sandbox has been missing, as a multiple of its polling interval.
+const POLLS_PER_WAIT: u32 = 200;
+
+/// A cloneable handle that tells which sandboxes are mounted.
+#[derive(Debug, Clone)]
+pub(crate) struct Mounts {
+    run_dir: PathBuf,
+    /// Whether each sandbox of a joined endpoint is mounted, by its path.
+    is_mounted: watch::Receiver<BTreeMap<PathBuf, bool>>,
+}
+
+#[derive(Debug)]
+struct Tracker {
+    run_dir: PathBuf,
+    states: BTreeMap<PathBuf, State>,
+    /// When to check the mounted sandboxes.
+    check_at: Option<Instant>,
+    /// `None` if the subscription has failed.
+    notifications: Option<MountNotifications>,
+    is_mounted: watch::Sender<BTreeMap<PathBuf, bool>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Missing { since: Instant },
+    Mounted(SandboxMount),
+}
+
+impl Mounts {
+    /// Spawns the task that tracks the sandboxes of `joined`, until that channel closes. `run_dir`
+    /// is the host's `/run`.
+    pub(crate) fn start(run_dir: PathBuf, joined: watch::Receiver<JoinedEndpoints>) -> Self {
+        let notifications = MountNotifications::open()
+            .inspect_err(|error| warn!(%error, "failed to watch the mount table; polling instead"));
+        let (sender, is_mounted) = watch::channel(BTreeMap::new());
+
+        let tracker = Tracker {
+            run_dir: run_dir.clone(),
+            states: BTreeMap::new(),
+            check_at: None,
+            notifications: notifications.ok(),
+            is_mounted: sender,
+        };
+        tokio::spawn(tracker.run(joined));
+        Self {
+            run_dir,
+            is_mounted,
+        }
+    }
+
+    /// Returns the host's `/run`, below which the sandboxes are mounted.
+    pub(crate) fn run_dir(&self) -> &Path {
+        &self.run_dir
+    }
+
+    /// Returns the sandboxes of joined endpoints that are not mounted. Their container is either
+    /// gone or still starting.
+    pub(crate) fn missing(&self) -> BTreeSet<PathBuf> {
+        let all = self.is_mounted.borrow();
+        let missing = all.iter().filter(|(_, is_mounted)| !**is_mounted);
+        missing.map(|(path, _)| path.clone()).collect()
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<BTreeMap<PathBuf, bool>> {
+        self.is_mounted.clone()
+    }
+}
+
+impl Tracker {
+    async fn run(mut self, mut joined: watch::Receiver<JoinedEndpoints>) {
+        let mut has_changed = self.set_sandboxes(&joined.borrow_and_update());
+        loop {
+            has_changed |= self.check();
+            if std::mem::take(&mut has_changed) {
+                self.publish();
+            }
+
+            let timer = OptionFuture::from(self.deadline().map(sleep_until));
+            let event = self.notifications.as_ref().map(MountNotifications::changed);
+            tokio::select! {
+                changed = joined.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    has_changed = self.set_sandboxes(&joined.borrow_and_update());
+                }
+                Some(result) = OptionFuture::from(event) => {
+                    if let Err(error) = result {
+                        debug!(%error, "failed to wait for a mount event; polling instead");
+                        self.notifications = None;
+                    }
+                    self.check_at.get_or_insert(Instant::now() + CHECK_DELAY);
+                }
+                Some(()) = timer => {}
+            }
+        }
+    }
+
+    /// Replaces the tracked sandboxes. Returns whether they have changed.
+    fn set_sandboxes(&mut self, joined: &JoinedEndpoints) -> bool {
+        let paths: BTreeSet<_> = joined.values().map(|joined| &joined.sandbox).collect();
+        if paths.iter().copied().eq(self.states.keys()) {
+            return false;
+        }
+
+        let since = Instant::now();
+        self.states.retain(|path, _| paths.contains(path));
+        for path in paths {
+            let state = self.states.entry(path.clone());
+            state.or_insert(State::Missing { since });
+        }
+        true
+    }
+
+    /// Looks for the missing sandboxes, and for the others if that is due. Returns whether any has
+    /// been mounted or unmounted.
+    fn check(&mut self) -> bool {
+        let now = Instant::now();
+        let checks_all = self.check_at.take_if(|at| *at <= now).is_some();
+
+        let mut has_changed = false;
+        for (path, state) in &mut self.states {
+            let was_mounted = state.is_mounted();
+            if was_mounted && !checks_all {
+                continue;
+            }
+
+            let mount = NetNs::find_sandbox(&self.run_dir, path);
+            match mount {
+                Some(mount) => *state = State::Mounted(mount),
+                None if was_mounted => *state = State::Missing { since: now },
+                None => {}
+            }
+            if mount.is_some() != was_mounted {
+                debug!(path = %path.display(), ?mount, "the mount of a sandbox has changed");
+                has_changed = true;
+            }
+
+            let is_watched = mount == Some(SandboxMount::Here) && self.notifications.is_some();
+            if mount.is_some() && !is_watched {
+                self.check_at.get_or_insert(now + CHECK_INTERVAL);
+            }
+        }
+        has_changed
+    }
+
+    fn publish(&self) {
+        let states = self.states.iter();
+        let is_mounted = states.map(|(path, state)| (path.clone(), state.is_mounted()));
+        self.is_mounted.send_replace(is_mounted.collect());
+    }
+
+    /// Returns when to [`check`](Self::check) again if there is no event.
+    fn deadline(&self) -> Option<Instant> {
+        let missing = self.states.values().filter_map(|state| match state {
+            State::Missing { since } => Some(*since),
+            State::Mounted(_) => None,
+        });
+        let Some(latest) = missing.max() else {
+            return self.check_at;
+        };
+
+        // The slow polling remains, because dockerd may just have moved to another namespace.
+        let mut interval = MAX_POLL_INTERVAL;
+        if self.notifications.is_none() || dockerd_mounts::has_other_namespace() {
+            interval = (latest.elapsed() / POLLS_PER_WAIT).clamp(MIN_POLL_INTERVAL, interval);
+        }
+        let poll_at = Instant::now() + interval;
+        Some(self.check_at.map_or(poll_at, |at| at.min(poll_at)))
+    }
+}
+
+impl State {
+    fn is_mounted(self) -> bool {
+        matches!(self, Self::Mounted(_))
+    }
+}
+
+#[cfg(test)]
+impl Mounts {
+    /// Tracks one sandbox, for as long as the returned sender exists.
+    pub(crate) fn for_test(sandbox: &Path) -> (Self, watch::Sender<JoinedEndpoints>) {
+        let joined = crate::network::Joined {
+            network: "n1".parse().unwrap(),
+            segment: crate::common::types::SegmentId::of_name("n1"),
+            subnets: Vec::new(),
+            sandbox: sandbox.to_owned(),
+            resolves_names: true,
+        };
+        let (sender, joined) = watch::channel([("e1".parse().unwrap(), joined)].into());
+        (Self::start("/run".into(), joined), sender)
+    }
+}
