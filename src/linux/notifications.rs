@@ -130,6 +130,15 @@ impl KernelNotifications {
         self.messages().await.map(drop)
     }
 
+    /// Discards the queued notifications, and returns whether there were any or some may be lost.
+    pub(crate) fn has_changed(&self) -> bool {
+        let mut messages = Some(Vec::new());
+        let drained = drain(self.socket.get_ref(), self.is_wanted, &mut messages);
+
+        let is_drained = drained.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        !is_drained || messages.is_none_or(|messages| !messages.is_empty())
+    }
+
     /// Waits for notifications and returns all that are queued, or `None` if the queue overflowed.
     pub(super) async fn messages(&self) -> io::Result<Option<Vec<Vec<u8>>>> {
         loop {

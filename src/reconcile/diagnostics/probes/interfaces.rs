@@ -11,6 +11,7 @@ use crate::common::types::EndpointId;
 use crate::datapath::{DatapathError, port_name};
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Containers;
+use crate::linux::notifications::KernelNotifications;
 use crate::reconcile::context::Context;
 
 /// A container that is stopping or being disconnected loses its port before Docker reports that.
@@ -31,6 +32,10 @@ pub(crate) struct InterfaceProbe {
     suspects: Suspects<Interface>,
     /// The suspects that the Engine has confirmed, and need not be asked about again.
     confirmed: BTreeSet<Interface>,
+    /// The working ports, unless they must be listed again. That is slow with many containers.
+    ports: Option<BTreeSet<String>>,
+    /// The changes to the devices. Without a subscription, they are listed every time.
+    links: Option<KernelNotifications>,
 }
 
 impl InterfaceProbe {
@@ -38,6 +43,8 @@ impl InterfaceProbe {
         Self {
             suspects: Suspects::new(GRACE),
             confirmed: BTreeSet::new(),
+            ports: None,
+            links: None,
         }
     }
 
@@ -52,13 +59,32 @@ impl InterfaceProbe {
         containers: &Containers,
         networks: &BTreeSet<&str>,
     ) -> Result<BTreeSet<String>, DatapathError> {
+        if self
+            .links
+            .as_ref()
+            .is_none_or(KernelNotifications::has_changed)
+        {
+            self.ports = None;
+        }
+        if self.links.is_none()
+            && let Ok(namespace) = context.datapath.namespace()
+        {
+            self.links = KernelNotifications::of_links_in(namespace).ok();
+        }
+
         let mut broken = expected(containers, networks);
         if !broken.is_empty() {
-            let ports = context.datapath.connected_ports().await?;
+            let ports = match self.ports.take() {
+                Some(ports) => ports,
+                None => context.datapath.connected_ports().await?,
+            };
             broken.retain(|interface| match &interface.endpoint {
                 Some(endpoint) => !ports.contains(&port_name(endpoint)),
                 None => true,
             });
+
+            // The kernel delays its notifications about a carrier, so suspects get a fresh list.
+            self.ports = broken.is_empty().then_some(ports);
         }
 
         let names = self.update(&context.engine, &broken).await;
