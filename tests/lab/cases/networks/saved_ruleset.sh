@@ -8,9 +8,8 @@
 nft13() { on 1 chroot "$FIREWALLS" nft "$@"; }
 reload() { on 1 sh -c 'chroot "$0" nft -f /run/saved.nft' "$FIREWALLS"; }
 has_peer() { on 1 nft list set ip weave-vxlan peers | matches -F "$1"; }
-is_current() {
-  has_peer $UNDERLAY.2 && ! has_peer 192.0.2.9 && [[ $(on 1 nft list tables) != *weave-expose* ]]
-}
+lacks_table() { local all; all=$(on 1 nft list tables) && [[ $all != *"$1"* ]]; }
+is_current() { has_peer $UNDERLAY.2 && ! has_peer 192.0.2.9 && lacks_table weave-expose; }
 restorations() { weave 1 logs | grep -c 'restored an nftables table' || true; }
 is_logged() { weave 1 logs | grep 'restored an nftables table' | matches -F "$1"; }
 
@@ -29,6 +28,8 @@ assert_eq "$(restorations)" 0 'restorations without a cause'
   nft13 list tables | grep weave- | while read -r table; do nft13 list "$table" </dev/null; done
 } | sed "s/$UNDERLAY.2/192.0.2.9/" | on 1 tee /run/firewalls/run/saved.nft >/dev/null
 weave 1 hide >/dev/null
+# Otherwise this update could overwrite the reloaded table before the daemon has seen it.
+wait_for 5 lacks_table 'inet weave-ports'
 
 reload
 wait_for 5 is_current
