@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::AddressSpace;
 use super::clock::Reading;
 use super::holder::Holder;
 use super::network_pools::NetworkPools;
@@ -93,7 +94,8 @@ pub struct State {
     /// The addresses in use on this host and their holders, by ring subnet. This peer claims those
     /// that it does not own, except for gateways.
     pub used: BTreeMap<IpNet, BTreeMap<u128, Vec<Holder>>>,
-    /// The position at which the search for a free address resumes, per pool.
+    /// The position at which the search for a free address resumes, per pool. It moves back to a
+    /// released address, except in a swarm's pools.
     pub cursors: BTreeMap<(IpNet, Range), u128>,
     /// Outgoing transfers that have not been acknowledged.
     pub transfers: Vec<Transfer>,
@@ -184,6 +186,8 @@ pub enum Entry {
     Started,
     /// A network with several pools was added (`true`) or removed.
     Network(BTreeSet<Pool>, bool),
+    /// Like `Release`, but the search for a free address does not return to this one.
+    Skip(AddressKey, Holder),
 }
 
 impl State {
@@ -254,7 +258,11 @@ impl State {
             // Addresses and networks.
             Entry::Hold(key, holder) => self.hold(*key, holder),
             Entry::Allocate(key, pool, holder) => self.allocate(*key, *pool, holder),
-            Entry::Release(key, holder) => self.release(*key, holder),
+            Entry::Release(key, holder) => {
+                self.release(*key, holder);
+                self.rewind(*key, holder);
+            }
+            Entry::Skip(key, holder) => self.release(*key, holder),
             Entry::Borrow(key, present) => put(&mut self.borrowed, *key, *present),
             Entry::SwarmPool(pool, present) => put(&mut self.swarm_pools, *pool, *present),
             Entry::Subnet(named, present) => put(&mut self.subnets, named.clone(), *present),
@@ -297,7 +305,9 @@ impl State {
             Entry::Hold(key, holder) => {
                 self.leaves || self.opens(key) || holder.is_gateway() || !self.owns(key)
             }
-            Entry::Release(key, holder) => holder.is_gateway() || !self.owns(key),
+            Entry::Release(key, holder) | Entry::Skip(key, holder) => {
+                holder.is_gateway() || !self.owns(key)
+            }
             Entry::Allocate(key, ..) => self.leaves || self.opens(key),
             Entry::Vote(..)
             | Entry::Borrow(..)
@@ -627,7 +637,6 @@ impl State {
         self.leaves = false;
         self.hold(key, holder);
 
-        // Allocation is round-robin, so that a released address is reused as late as possible.
         let (ring_subnet, address) = key;
         self.cursors
             .insert((ring_subnet, pool), address.saturating_add(1));
@@ -642,6 +651,23 @@ impl State {
         holders.retain(|other| other != holder);
         if holders.is_empty() {
             used.remove(&address);
+        }
+    }
+
+    /// Makes the search for a free address resume no later than at a released one.
+    ///
+    /// Docker's request does not identify the container. A restarted one keeps its address because
+    /// Docker's own allocator grants the lowest that is free, except in a swarm, where it reuses
+    /// addresses as late as possible (libnetwork `ipamapi.AllocSerialPrefix`).
+    fn rewind(&mut self, (ring_subnet, address): AddressKey, holder: &Holder) {
+        if holder.space() == AddressSpace::Global {
+            return;
+        }
+
+        for ((subnet, pool), cursor) in &mut self.cursors {
+            if *subnet == ring_subnet && pool.contains(address) {
+                *cursor = address.min(*cursor);
+            }
         }
     }
 
@@ -790,7 +816,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::ipam::AddressSpace;
 
     const ALL: Range = Range::new(0, 99);
     const HOLDER: Holder = Holder::Docker(AddressSpace::Local);
@@ -807,18 +832,32 @@ mod tests {
         (ring_subnet, state)
     }
 
-    #[test]
-    fn released_address_is_reused_last() {
+    /// Allocates three of four addresses, releases the first two, and allocates three more.
+    fn reallocate(holder: &Holder) -> [u128; 3] {
         let (ring_subnet, mut state) = state(&(0..4).collect(), &BTreeSet::new());
-        let mut handed_out = Vec::new();
-        for _ in 0..5 {
-            let cursor = handed_out.last().map_or(0, |last| last + 1);
-            let address = state.next_free(&ring_subnet, ALL, cursor).unwrap();
-            state.apply(&Entry::Hold((ring_subnet, address), HOLDER));
-            state.apply(&Entry::Release((ring_subnet, address), HOLDER));
-            handed_out.push(address);
+        let allocate = |state: &mut State| {
+            let cursor = state.cursors.get(&(ring_subnet, ALL)).copied();
+            let address = state.next_free(&ring_subnet, ALL, cursor.unwrap_or(0));
+            let key = (ring_subnet, address.unwrap());
+            state.apply(&Entry::Allocate(key, ALL, holder.clone()));
+            key.1
+        };
+
+        assert_eq!([(); 3].map(|()| allocate(&mut state)), [0, 1, 2]);
+        for address in [0, 1] {
+            state.apply(&Entry::Release((ring_subnet, address), holder.clone()));
         }
-        assert_eq!(handed_out, [0, 1, 2, 3, 0]);
+        [(); 3].map(|()| allocate(&mut state))
+    }
+
+    #[test]
+    fn containers_get_the_lowest_released_address() {
+        assert_eq!(reallocate(&Holder::Docker(AddressSpace::Local)), [0, 1, 3]);
+    }
+
+    #[test]
+    fn swarm_tasks_get_a_released_address_last() {
+        assert_eq!(reallocate(&Holder::Docker(AddressSpace::Global)), [3, 0, 1]);
     }
 
     #[test]

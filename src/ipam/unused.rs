@@ -39,6 +39,7 @@ impl Ipam {
     ) -> Result<IpNet, IpamError> {
         let deadline = Instant::now() + SEARCH_TIMEOUT;
         let mut skipped = BTreeSet::new();
+        let mut repeats = 0;
 
         loop {
             let granted = self.request_allocation(&submit).await?;
@@ -48,15 +49,18 @@ impl Ipam {
                 return Ok(net);
             }
 
-            // Allocation is round-robin, so a repeated address means that all have been tried.
-            if Instant::now() >= deadline || skipped.contains(&net) {
+            // The search wraps around once all addresses have been tried. It also goes back when
+            // one is released, so a few repeats mean nothing.
+            if !skipped.insert(net) {
+                repeats += 1;
+            }
+            if Instant::now() >= deadline || repeats > skipped.len() {
                 debug!(address = %net, "found no address that is not in use");
                 return Ok(net);
             }
 
             debug!(address = %net, "skipping an address that a container already uses");
-            skipped.insert(net);
-            self.with(|allocator| allocator.roll_back(granted))?;
+            self.with(|allocator| allocator.skip(granted))?;
         }
     }
 

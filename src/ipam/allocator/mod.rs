@@ -506,6 +506,15 @@ impl Allocator {
         }
     }
 
+    /// Rolls back the allocation of an address that is in use, so that the next request gets
+    /// another.
+    pub(super) fn skip(&mut self, granted: Granted) {
+        if let Some(Entry::Release(key, holder)) = granted.undo {
+            self.cx.ledger.persist(Entry::Skip(key, holder));
+            self.retry_pending();
+        }
+    }
+
     /// Allocates an address for a container, or returns its existing address in the subnet.
     ///
     /// `container` is a container ID, or a name that starts with `weave:`.

@@ -1,7 +1,5 @@
 #!/usr/bin/env bash
 # No address is allocated twice when daemons are killed while three hosts allocate at full speed.
-# A restarted daemon frees addresses that no container uses, so the test clients' addresses could be
-# reused once allocation wraps around. The subnet is too large for that to happen during the test.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 
@@ -15,7 +13,7 @@ AT_MOST=500000
 # These clients request addresses on the plugin socket until a file is removed. Some requests are
 # for a specific address, which may have to be transferred from its owner.
 cat >"$WORK/clients.py" <<'PY'
-import glob, http.client, json, os, socket, sys, threading
+import glob, http.client, json, os, socket, sys, threading, time
 until, out, host = sys.argv[1:]
 lock = threading.Lock()
 class Plugin(http.client.HTTPConnection):
@@ -37,7 +35,8 @@ def ask(client):
                 pool = answer.get("PoolID")
             elif "Address" in answer:
                 with lock, open(out, "a") as file:
-                    file.write(f"{host} {answer['Address'].split('/')[0]}\n")
+                    now = time.time()
+                    file.write(f"{now} {now} {answer['Address'].split('/')[0]} {host} client\n")
         except (OSError, IndexError, ValueError, http.client.HTTPException):
             plugin = None
 threads = [threading.Thread(target=ask, args=(client,)) for client in range(4)]
@@ -51,11 +50,11 @@ for number in 1 2 3; do
   on $number python3 "$WORK/clients.py" "$WORK/until" "$WORK/granted$number" "host$number" & pids+=($!)
 done
 containers() { # N: starts containers in a loop
-  local nth=0
+  local begin given
   while [[ -e $WORK/until ]]; do
-    nth=$((nth + 1))
-    d "$1" run --rm --network web lab ip -o -4 addr show 2>/dev/null |
-      awk -v host="host$1" '$2 == "eth0" {split($4, a, "/"); print host, a[1]}' >>"$WORK/containers" || true
+    begin=$EPOCHREALTIME
+    given=$(d "$1" run --rm --network web lab ip -o -4 addr show eth0 2>/dev/null | awk '{print $4}') || continue
+    echo "$begin $EPOCHREALTIME ${given%/*} host$1 container" >>"$WORK/containers"
   done
 }
 rm -f "$WORK/containers"
@@ -67,18 +66,19 @@ for ((round = 1; round <= 6; round++)); do
   wait_for 20 daemon_responds $((round % 3 + 1))
 done
 # Only every hundredth request is for a specific address.
-has_chosen() { grep -q "10\.$((187 + $1))\." "$WORK/granted$1"; }
+has_chosen() { grep -q " 10\.$((187 + $1))\." "$WORK/granted$1"; }
 for number in 1 2 3; do wait_for 20 has_chosen $number; done
 rm "$WORK/until"
 wait "${pids[@]}"
 cat "$WORK"/granted* >"$WORK/granted"
 echo "$(wc -l <"$WORK/granted") addresses granted over 6 kills, $(wc -l <"$WORK/containers") containers ran"
-assert_unique "$WORK/granted" "$(wc -l <"$WORK/granted")"
 for number in 1 2 3; do
   assert_at_most "$(wc -l <"$WORK/granted$number")" $AT_MOST "addresses granted on host$number"
 done
-# Containers may reuse each other's addresses, but never one that a client holds.
-sort -u "$WORK/containers" | while read -r host given; do
-  if grep -qw "$given" "$WORK/granted"; then fail "$given was allocated to both a container on $host and a client"; fi
-done
+# Containers release their addresses, whereas a client holds its own until the daemon notices that no
+# container uses them. That takes at least 40 s. Each line starts with the earliest and the latest
+# time at which the address was granted.
+twice=$(LC_ALL=C sort -n "$WORK/granted" "$WORK/containers" |
+  awk '$3 in held && $2 - held[$3] < 30 {print} $5 == "client" {held[$3] = $1}')
+[[ -z $twice ]] || fail "$(wc -l <<<"$twice") addresses allocated twice, for example: ${twice%%$'\n'*}"
 for number in 1 2 3; do no_conflicts $number || fail "$(ipam $number .ipam.conflicts)"; done
