@@ -15,6 +15,10 @@ pub(super) enum Forecast {
     Broken,
     /// The source has no way to the address. A probe might reach another holder of it.
     Elsewhere,
+    /// The container is on none of the source's networks, so only a router could lead there.
+    Routed,
+    /// A datagram goes to something other than a container, which need not answer pings.
+    Silent,
 }
 
 /// The result for one address, or for the whole trace.
@@ -25,6 +29,8 @@ pub(super) enum Conclusion {
     Unreachable,
     /// Policy denies the connection, but the probe has arrived.
     Unenforced,
+    /// The result of the probe proves nothing either way.
+    Unknown,
 }
 
 impl Conclusion {
@@ -32,7 +38,9 @@ impl Conclusion {
         match forecast {
             Forecast::Denied if response.has_arrived() => Self::Unenforced,
             Forecast::Denied => Self::Denied,
-            Forecast::Open if response.is_success() => Self::Reachable,
+            Forecast::Open | Forecast::Silent if response.is_success() => Self::Reachable,
+            Forecast::Routed if response.is_success() => Self::Unknown,
+            Forecast::Silent if matches!(response, Response::Timeout) => Self::Unknown,
             _ => Self::Unreachable,
         }
     }
@@ -54,6 +62,10 @@ impl Conclusion {
             }
         }
 
+        if results.iter().any(|(_, result)| *result == Self::Unknown) {
+            return Self::Unknown;
+        }
+
         // Tests rely on a denial meaning that there is no way in.
         if Self::are_all(results.iter(), Self::Denied) {
             Self::Denied
@@ -71,7 +83,7 @@ impl Conclusion {
 
 #[cfg(test)]
 mod tests {
-    use super::Conclusion::{Denied, Reachable, Unenforced, Unreachable};
+    use super::Conclusion::{Denied, Reachable, Unenforced, Unknown, Unreachable};
     use super::*;
 
     #[test]
@@ -84,6 +96,10 @@ mod tests {
             (Forecast::Open, Response::Refusal, Unreachable),
             (Forecast::Open, Response::PingOnly, Reachable),
             (Forecast::Broken, Response::PingOnly, Unreachable),
+            (Forecast::Routed, Response::PingOnly, Unknown),
+            (Forecast::Routed, Response::Timeout, Unreachable),
+            (Forecast::Silent, Response::Timeout, Unknown),
+            (Forecast::Silent, Response::Refusal, Unreachable),
         ] {
             assert_eq!(Conclusion::of_probe(forecast, &response), expected);
         }

@@ -20,13 +20,14 @@ use super::client::Client;
 use super::docker_host::DockerHost;
 use super::error::CommandError;
 use super::terminal;
-use crate::common::lookup::{self, Ambiguous};
+use crate::common::lookup::Ambiguous;
+use crate::common::types::DnsName;
 use crate::config::Paths;
 use crate::control::PolicyCommand;
-use crate::docker::engine::Engine;
+use crate::docker::engine::{ContainerDetail, Engine};
 use crate::linux::netns::NetNs;
-use crate::network::{EndpointStatus, Transport};
-use crate::policy::{Decision, Identity, Traffic, Verdict};
+use crate::network::{EndpointStatus, HOST, Transport};
+use crate::policy::{Decision, Identity, Protocol, Traffic, Verdict};
 use crate::resolver::Resolver;
 use crate::status::Report;
 use crate::status::render::Section;
@@ -58,6 +59,9 @@ struct Tracer<'a> {
 /// The endpoints that a name may refer to, under descriptions that tell the meanings apart.
 type Candidates<'a> = BTreeMap<String, Vec<&'a EndpointStatus>>;
 
+/// The addresses of a destination, each with its endpoint if the name has selected one.
+type Addresses<'a> = BTreeMap<IpAddr, Option<&'a EndpointStatus>>;
+
 /// The result of one step of a trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
@@ -79,21 +83,27 @@ impl Trace {
 
         let container = source::find(&docker.engine, &self.from, &report.endpoints).await?;
         let name = container.name.trim_start_matches('/');
+        let owner = source::namespace_owner(&docker.engine, &container).await?;
+        if let Some(owner) = &owner {
+            describe_sharing(&container, owner)?;
+        }
+        let owner = owner.as_ref().unwrap_or(&container);
+
         let process = format!("/proc/{}", container.state.pid);
         let tracer = Tracer {
             client,
             engine: &docker.engine,
             report: &report,
-            sources: endpoints_of(&report, &container.id),
+            sources: endpoints_of(&report, owner),
             namespace: NetNs::open(format!("{process}/ns/net"))?,
             resolver: Resolver::new(Paths::below(format!("{process}/root"))),
             traffic,
         };
 
-        tracer.describe_source(name)?;
+        tracer.describe_source(owner.name.trim_start_matches('/'))?;
         let mut forecasts = Vec::new();
-        for address in tracer.resolve(&host).await? {
-            forecasts.push((address, tracer.follow_address(address).await?));
+        for (address, holder) in tracer.resolve(&host).await? {
+            forecasts.push((address, tracer.follow_address(address, holder).await?));
         }
 
         match tracer.probe(forecasts)? {
@@ -103,6 +113,9 @@ impl Trace {
             ))),
             Conclusion::Unreachable => Err(CommandError::Unreachable(format!(
                 "{name} cannot reach {host} ({traffic})"
+            ))),
+            Conclusion::Unknown => Err(CommandError::Failed(format!(
+                "cannot tell whether {name} reaches {host} ({traffic})"
             ))),
             Conclusion::Unenforced => Err(CommandError::Failed(format!(
                 "network policy should deny {name} access to {host} ({traffic}), but the probe \
@@ -124,15 +137,15 @@ impl<'a> Tracer<'a> {
     }
 
     /// Resolves a name as the source container would, or else as that of a container or service.
-    async fn resolve(&self, host: &str) -> Result<BTreeSet<IpAddr>, CommandError> {
+    async fn resolve(&self, host: &str) -> Result<Addresses<'a>, CommandError> {
         if let Ok(address) = host.parse() {
-            return Ok([address].into());
+            return Ok([(address, None)].into());
         }
 
         // PROJECT/SERVICE is not a name that the source could look up.
         if host.contains('/') {
             let addresses = self.look_up_container(host).await?;
-            let text = format!("{host} has {}", list(&addresses));
+            let text = format!("{host} has {}", list(addresses.keys()));
             print_step(Outcome::Passed, "name", &text)?;
             return Ok(addresses);
         }
@@ -141,9 +154,11 @@ impl<'a> Tracer<'a> {
             Ok(addresses) => {
                 let text = format!("{host} resolves to {}", list(&addresses));
                 print_step(Outcome::Passed, "name", &text)?;
-                Ok(addresses)
+                Ok(addresses.into_iter().map(|to| (to, None)).collect())
             }
             Err(error) => {
+                self.check_withheld_name(host).await?;
+
                 let text = format!("{error}; looking for a container or service with that name");
                 print_step(Outcome::Warning, "name", &text)?;
                 self.look_up_container(host).await
@@ -151,8 +166,38 @@ impl<'a> Tracer<'a> {
         }
     }
 
+    /// Fails if a name does not resolve only because the hosts that have it are unreachable.
+    async fn check_withheld_name(&self, name: &str) -> Result<(), CommandError> {
+        let report = self.client.report(Section::Dns).await?;
+        let (Some(dns), Ok(parsed)) = (&report.dns, name.parse::<DnsName>()) else {
+            return Ok(());
+        };
+        let qualified = parsed.below(&dns.domain).unwrap_or(parsed.clone());
+
+        let nicknames = report.nicknames();
+        let mut hosts = BTreeSet::new();
+        for entry in &dns.entries {
+            let is_near =
+                |source: &&EndpointStatus| entry.segment.as_ref() == Some(&source.segment);
+            let is_visible = entry.segment.is_none() || self.sources.iter().any(is_near);
+            if is_visible && !entry.reachable && [&parsed, &qualified].contains(&&entry.name) {
+                hosts.insert(nicknames.unique(entry.peer));
+            }
+        }
+        if hosts.is_empty() {
+            return Ok(());
+        }
+
+        let hosts = list(hosts);
+        let text = format!("{name} does not resolve, because it is on {hosts} (unreachable)");
+        print_step(Outcome::Failed, "name", &text)?;
+        Err(CommandError::Unreachable(format!(
+            "{name} is only on unreachable hosts: {hosts}; see `weave status connections`"
+        )))
+    }
+
     /// Returns the addresses of the container or service that `name` refers to.
-    async fn look_up_container(&self, name: &str) -> Result<BTreeSet<IpAddr>, CommandError> {
+    async fn look_up_container(&self, name: &str) -> Result<Addresses<'a>, CommandError> {
         let mut candidates = self.candidates(name).await?;
 
         // What shares a network with the source is more likely to be meant.
@@ -170,15 +215,33 @@ impl<'a> Tracer<'a> {
             }));
         }
 
-        let endpoints = candidates.values().flatten();
-        let addresses: BTreeSet<_> = endpoints.flat_map(|to| to.addresses.clone()).collect();
+        let mut addresses = Addresses::new();
+        for endpoint in candidates.into_values().flatten() {
+            addresses.extend(endpoint.addresses.iter().map(|to| (*to, Some(endpoint))));
+        }
         if addresses.is_empty() {
-            return Err(CommandError::Usage(format!(
-                "no container or service named {name} is running on this host's networks; \
-                 `weave status endpoints` lists the containers"
-            )));
+            return Err(self.not_found(name));
         }
         Ok(addresses)
+    }
+
+    /// Returns the error for a name that none of the hosts that respond has.
+    fn not_found(&self, name: &str) -> CommandError {
+        let endpoints = self.report.endpoints.iter();
+        let cut_off = endpoints.filter(|endpoint| self.is_cut_off(endpoint));
+        let hosts: BTreeSet<_> = cut_off.map(|endpoint| &endpoint.host).collect();
+
+        if hosts.is_empty() {
+            return CommandError::Usage(format!(
+                "no container or service named {name} is running on this host's networks; \
+                 `weave status endpoints` lists the containers"
+            ));
+        }
+        CommandError::Failed(format!(
+            "cannot tell where {name} runs: no reachable host has it, but these are unreachable: \
+             {}; `weave status endpoints` lists their containers",
+            list(hosts)
+        ))
     }
 
     /// Interprets a name as that of a container, as a service, or as an ID, in that order.
@@ -213,20 +276,32 @@ impl<'a> Tracer<'a> {
             candidates.retain(|service, _| service == name);
         }
 
+        // A container that shares the namespace of another has no endpoint under its own name.
         if candidates.is_empty()
-            && lookup::could_be_prefix(name)
             && let Some(container) = self.engine.resolve_container(name).await?
+            && container.state.running
         {
-            candidates.insert(name.to_owned(), endpoints_of(self.report, &container.id));
+            let owner = source::namespace_owner(self.engine, &container).await?;
+            let endpoints = endpoints_of(self.report, &owner.unwrap_or(container));
+            candidates.insert(name.to_owned(), endpoints);
         }
         Ok(candidates)
     }
 
     /// Follows an address to the containers behind it, which are several for a virtual IP.
-    async fn follow_address(&self, address: IpAddr) -> Result<Forecast, CommandError> {
+    async fn follow_address(
+        &self,
+        address: IpAddr,
+        holder: Option<&EndpointStatus>,
+    ) -> Result<Forecast, CommandError> {
         let services = &self.report.services;
-        let Some(service) = services.iter().find(|service| service.vip == address) else {
-            return self.follow_container(address).await;
+        let service = services.iter().find(|service| service.vip == address);
+        let (Some(service), None) = (service, holder) else {
+            // The probe takes the same path as a connection, so it has the last word on that path.
+            return match self.follow_container(address, holder).await? {
+                Forecast::Broken => Ok(Forecast::Open),
+                forecast => Ok(forecast),
+            };
         };
 
         let ready = service.backends.iter().filter(|task| task.is_ready());
@@ -243,7 +318,7 @@ impl<'a> Tracer<'a> {
         // A connection may go to any task, so there is a forecast only if they all agree.
         let mut forecasts = Vec::new();
         for task in tasks {
-            forecasts.push(self.follow_container(task).await?);
+            forecasts.push(self.follow_container(task, None).await?);
         }
         if forecasts.iter().all(|forecast| *forecast == forecasts[0]) {
             Ok(forecasts[0])
@@ -253,15 +328,23 @@ impl<'a> Tracer<'a> {
     }
 
     /// Checks the network, the transport and the policy on the way to one container.
-    async fn follow_container(&self, address: IpAddr) -> Result<Forecast, CommandError> {
+    async fn follow_container(
+        &self,
+        address: IpAddr,
+        holder: Option<&EndpointStatus>,
+    ) -> Result<Forecast, CommandError> {
         // Separate networks may use the same addresses.
         let endpoints = self.report.endpoints.iter();
         let holders = endpoints.filter(|endpoint| endpoint.addresses.contains(&address));
-        let Some(to) = holders.max_by_key(|endpoint| self.source_on(endpoint).is_some()) else {
+        let nearest = holders.max_by_key(|endpoint| self.source_on(endpoint).is_some());
+        let Some(to) = holder.or(nearest) else {
             let text =
                 format!("{address} is not the address of a container on this host's networks");
             print_step(Outcome::Warning, "network", &text)?;
-            return Ok(Forecast::Open);
+            return match self.traffic {
+                Traffic::Port(Protocol::Udp, _) => Ok(Forecast::Silent),
+                _ => Ok(Forecast::Open),
+            };
         };
 
         let name = to.container.as_deref().unwrap_or(to.endpoint.short());
@@ -269,7 +352,10 @@ impl<'a> Tracer<'a> {
         let Some(from) = self.source_on(to) else {
             let text = format!("{location}, but the source is not");
             print_step(Outcome::Failed, "network", &text)?;
-            return Ok(Forecast::Elsewhere);
+            if self.is_on_link(address) {
+                return Ok(Forecast::Elsewhere);
+            }
+            return Ok(Forecast::Routed);
         };
         let text = format!("{location}, like the source");
         print_step(Outcome::Passed, "network", &text)?;
@@ -297,6 +383,12 @@ impl<'a> Tracer<'a> {
         }
 
         let host = &to.host;
+        if self.is_cut_off(to) {
+            let text =
+                format!("{host} or its daemon is unreachable; see `weave status connections`");
+            return (Outcome::Failed, text);
+        }
+
         let paths = &self.report.transports;
         let Some(path) = paths.iter().find(|path| Some(path.peer) == to.peer) else {
             let text = format!("no transport to {host} has been selected yet");
@@ -373,9 +465,18 @@ impl<'a> Tracer<'a> {
         let conclusion = Conclusion::of_trace(&results);
 
         // Print only now, because the conclusion decides whether a failed probe matters.
-        for ((address, _), response) in forecasts.iter().zip(&responses) {
+        for ((address, forecast), response) in forecasts.iter().zip(&responses) {
             let mut text = format!("{traffic} to {address}: {response}");
+            let is_unknown = Conclusion::of_probe(*forecast, response) == Conclusion::Unknown;
             let outcome = match response {
+                Response::Timeout if is_unknown => {
+                    text += "; UDP servers and routers may ignore probes";
+                    Outcome::Warning
+                }
+                _ if is_unknown => {
+                    text += "; a route leads to that address, but maybe to another holder of it";
+                    Outcome::Warning
+                }
                 Response::Reply(_) => Outcome::Passed,
                 Response::PingOnly => Outcome::Warning,
                 _ if conclusion == Conclusion::Reachable => {
@@ -397,6 +498,21 @@ impl<'a> Tracer<'a> {
             .find(|source| source.segment == other.segment)
     }
 
+    /// Returns whether `address` is in a subnet of one of the source's networks.
+    fn is_on_link(&self, address: IpAddr) -> bool {
+        let segments = self.report.segments.iter();
+        let own = segments.filter(|segment| self.sources.iter().any(|s| s.segment == segment.id));
+        own.flat_map(|segment| &segment.networks)
+            .flat_map(|network| &network.subnets)
+            .any(|subnet| subnet.contains(&address))
+    }
+
+    /// Returns whether the daemon on the host of an endpoint is unreachable.
+    fn is_cut_off(&self, endpoint: &EndpointStatus) -> bool {
+        let mut peers = self.report.mesh.iter().flat_map(|mesh| &mesh.peers);
+        peers.any(|peer| Some(peer.id) == endpoint.peer && !peer.reachable)
+    }
+
     fn networks(&self, endpoints: &[&EndpointStatus]) -> String {
         list(endpoints.iter().map(|endpoint| {
             let network = self.report.network_name(&endpoint.segment);
@@ -405,9 +521,29 @@ impl<'a> Tracer<'a> {
     }
 }
 
-/// Returns the endpoints of the local container with this ID.
-fn endpoints_of<'a>(report: &'a Report, container: &str) -> Vec<&'a EndpointStatus> {
-    let is_own = |endpoint: &&EndpointStatus| endpoint.container_id.as_deref() == Some(container);
+/// Explains that the source has the network of `owner`, and fails if it has lost that network.
+fn describe_sharing(source: &ContainerDetail, owner: &ContainerDetail) -> Result<(), CommandError> {
+    let [name, other] = [source, owner].map(|container| container.name.trim_start_matches('/'));
+    let text = format!("{name} shares the network of {other}");
+
+    // Docker leaves the source in the old namespace, whose interfaces it has removed.
+    if owner.state.pid == 0 || !source::is_same_namespace(source, owner)? {
+        let text = format!("{text}, which has stopped or restarted since");
+        print_step(Outcome::Failed, "source", &text)?;
+        return Err(CommandError::Unreachable(format!(
+            "{name} has lost its network; restart it while {other} is running"
+        )));
+    }
+    Ok(print_step(Outcome::Passed, "source", &text)?)
+}
+
+/// Returns the endpoints of a local container, which are the host's if it uses the host's network.
+fn endpoints_of<'a>(report: &'a Report, container: &ContainerDetail) -> Vec<&'a EndpointStatus> {
+    let id = match container.host_config.network_mode.as_str() {
+        "host" => HOST,
+        _ => &container.id,
+    };
+    let is_own = |endpoint: &&EndpointStatus| endpoint.container_id.as_deref() == Some(id);
     report.endpoints.iter().filter(is_own).collect()
 }
 

@@ -30,9 +30,10 @@ pub(super) async fn trace(
 
     let report = client.sections(&[Section::Ports]).await?;
     let Some((status, offset)) = find_port(&report, to) else {
-        return Err(CommandError::Unreachable(format!(
-            "{traffic} is not published at {host}; a trace from an address leads to a host's \
-             address or a service with one of the ports in `weave status ports`"
+        return Err(CommandError::Failed(format!(
+            "cannot tell whether {from} reaches {host} ({traffic}): the port is not in `weave \
+             status ports`, and the trace does not see those of Docker's `-p`, its routing mesh \
+             or other programs; see `docker ps` and `docker service ls`"
         )));
     };
     let unreachable =
@@ -107,7 +108,9 @@ pub(super) async fn trace(
             "network policy denies {from} access to {host} ({traffic})"
         )));
     }
-    Ok(())
+
+    let text = format!("none can be sent as {from}, so firewalls and the server are not checked");
+    Ok(print_step(Outcome::Warning, "probe", &text)?)
 }
 
 /// Returns whether the client is at `::1`, or tries to reach a loopback address from elsewhere.

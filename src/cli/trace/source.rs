@@ -1,12 +1,17 @@
 //! Finds the container from which a trace starts.
 
 use std::collections::BTreeMap;
+use std::{fs, io};
 
 use crate::cli::error::CommandError;
 use crate::common::lookup::Ambiguous;
 use crate::docker::engine::{Container, ContainerDetail, Engine, found};
 use crate::network::EndpointStatus;
 use crate::policy::Workload;
+
+/// How many containers in a row may share the namespace of the next. Renaming containers can turn
+/// such a chain into a cycle.
+const MAX_NAMESPACE_DEPTH: usize = 8;
 
 /// Finds a running container by its name, its service, or its ID, in that order.
 ///
@@ -34,6 +39,40 @@ pub(super) async fn find(
              on the host of the source"
         ))),
     }
+}
+
+/// Returns the container that owns the network namespace of `container`, if that is another one,
+/// as with `network_mode: service:vpn`.
+pub(super) async fn namespace_owner(
+    engine: &Engine,
+    container: &ContainerDetail,
+) -> Result<Option<ContainerDetail>, CommandError> {
+    let mut owner: Option<ContainerDetail> = None;
+    for _ in 0..MAX_NAMESPACE_DEPTH {
+        let mode = &owner.as_ref().unwrap_or(container).host_config.network_mode;
+        let Some(reference) = mode.strip_prefix("container:") else {
+            break;
+        };
+
+        let Some(next) = found(engine.container(reference).await)? else {
+            return Err(CommandError::Unreachable(format!(
+                "{} has no network: it shared that of a container which has been removed; \
+                 recreate it",
+                container.name.trim_start_matches('/')
+            )));
+        };
+        owner = Some(next);
+    }
+    Ok(owner)
+}
+
+/// Returns whether two running containers are in the same network namespace.
+pub(super) fn is_same_namespace(
+    one: &ContainerDetail,
+    other: &ContainerDetail,
+) -> io::Result<bool> {
+    let namespace = |pid: u32| fs::read_link(format!("/proc/{pid}/ns/net"));
+    Ok(namespace(one.state.pid)? == namespace(other.state.pid)?)
 }
 
 /// Returns the container with this name, or else the first one of the service with this name.

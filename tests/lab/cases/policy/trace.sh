@@ -1,0 +1,41 @@
+#!/usr/bin/env bash
+# `weave trace` with shared namespaces, routes, Docker's own ports and a dead host.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/policy.sh"
+
+launch_up 2
+server 2 shop-db-1 weave --network-alias db $(member_of shop/db) --label "$ALLOW=vpn:80, 10.32.9.9:81"
+server 1 vpn weave
+run 1 sidecar container:vpn
+
+echo "-- a container in the namespace of another"
+wait_for 15 weave 1 trace sidecar db:80
+assert_exit 4 'shares the network of vpn' weave 1 trace sidecar db:81
+run 1 client weave
+wait_for 15 weave 1 trace client sidecar:80
+d 1 restart -t 0 vpn >/dev/null
+assert_exit 5 'has stopped or restarted since' weave 1 trace sidecar db:80
+
+echo "-- a container in the host's namespace, and one that the host routes"
+weave 1 expose 10.32.9.9/12
+run 1 native host
+wait_for 15 weave 1 trace native shop/db:81
+run 1 routed bridge
+assert_exit 1 'a route leads to that address' weave 1 trace routed shop/db:81
+weave 1 hide
+assert_exit 5 'but the source is not' weave 1 trace routed shop/db:81
+
+echo "-- what the trace cannot see"
+assert_exit 1 'routing mesh' weave 1 trace 203.0.113.7 $UNDERLAY.1:8080
+assert_exit 1 'may ignore probes' weave 1 trace client 203.0.113.7:53/udp
+
+echo "-- a dead host"
+db=$(address 2 shop-db-1 weave)
+lab cut 2
+says() { [[ $("${@:2}" 2>&1) == *"$1"* ]]; } # TEXT CMD...
+wait_for 60 says 'does not resolve, because it is on host2' weave 1 trace vpn db:80
+assert_exit 5 'only on unreachable hosts: host2' weave 1 trace vpn db:80
+assert_exit 5 'host2 or its daemon is unreachable' weave 1 trace vpn "$db:80"
+assert_exit 1 'these are unreachable: host2' weave 1 trace vpn shop/db:80
+lab heal 2
+launch_down
