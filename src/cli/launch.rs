@@ -40,7 +40,7 @@ const PASSWORD_FILE: &str = "/var/lib/weave/password";
 
 #[derive(Debug, Args)]
 pub(super) struct Launch {
-    /// Serve the legacy drivers `weave` and `weavemesh`, and the network `weave` [default: true]
+    /// Serve the network `weave`, and the drivers `weave` and `weavemesh` [default: true]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[arg(hide_possible_values = true)]
@@ -511,7 +511,7 @@ impl<'a> Launcher<'a> {
         print_warnings(&report, &lines, &settings, self.engine).await?;
 
         verify_settings(&settings, &report)?;
-        terminal::print(&next_steps(&peers, drivers, proxy))?;
+        terminal::print(&next_steps(&peers, drivers))?;
         Ok(())
     }
 }
@@ -658,7 +658,7 @@ fn verify_settings(expected: &Settings, report: &Report) -> Result<(), CommandEr
     Ok(())
 }
 
-fn next_steps(peers: &[PeerAddress], drivers: bool, proxy: bool) -> String {
+fn next_steps(peers: &[PeerAddress], drivers: bool) -> String {
     let mut text = format!("weave {VERSION} is running.\n");
 
     if peers.is_empty() {
@@ -668,10 +668,6 @@ fn next_steps(peers: &[PeerAddress], drivers: bool, proxy: bool) -> String {
         text += "  docker run --net=weave ...      run a container on the network `weave`\n";
     } else {
         text += "  weave launch-plugin             enable the network `weave`\n";
-    }
-    if proxy {
-        text +=
-            "  eval $(weave env)               make `weave` the default network in this shell\n";
     }
     text += "  weave status                    show status and warnings\n";
 

@@ -101,7 +101,7 @@ The verdict is that of the current policy, even if the flow has been idle since 
 const TRACE_HELP: &str = "\
 Exit codes:
   0  the destination is reachable
-  1  the trace could not be completed, or the probe contradicts the policy
+  1  the trace cannot tell, or the probe contradicts the policy
   2  invalid arguments: an unknown or ambiguous name, or a source that is not on this host
   3  the daemon is not running
   4  network policy denies the connection
@@ -120,30 +120,58 @@ const WITH_SETTINGS: [&str; 5] = [
 const WITH_HIDDEN_SETTINGS: [&str; 2] = ["launch-plugin", "launch-proxy"];
 
 /// Groups of commands in the top-level help. Hidden commands belong to no group.
-const GROUPS: [(&str, &[&str]); 9] = [
+const GROUPS: [(&str, &[&str]); 3] = [
     (
-        "Daemon",
+        "Common commands",
         &[
             "launch",
-            "stop",
-            "setup",
-            "reset",
-            "daemon",
-            "launch-plugin",
-            "stop-plugin",
+            "status",
+            "trace",
+            "ps",
+            "logs",
+            "flows",
+            "policy",
+            "expose",
+            "dns-lookup",
+            "connect",
+            "remove",
+            "password",
         ],
     ),
-    ("Status", &["status", "report", "logs", "ps", "version"]),
-    ("Network policy", &["flows", "policy", "trace"]),
-    ("Peers", &["connect", "remove", "password", "forget"]),
-    ("Containers", &["attach", "detach", "expose", "hide"]),
-    ("DNS", &["dns-add", "dns-remove", "dns-lookup", "dns-args"]),
     (
-        "Docker API proxy",
-        &["launch-proxy", "stop-proxy", "env", "config"],
+        "Other commands",
+        &[
+            "stop",
+            "reset",
+            "hide",
+            "forget",
+            "rmpeer",
+            "dns-add",
+            "dns-remove",
+            "report",
+            "version",
+            "daemon",
+            "manual",
+            "help",
+        ],
     ),
-    ("IP address management", &["ipam", "prime", "rmpeer"]),
-    ("Help", &["manual", "help"]),
+    (
+        "Commands for compatibility with Weave Net 2",
+        &[
+            "setup",
+            "launch-plugin",
+            "stop-plugin",
+            "launch-proxy",
+            "stop-proxy",
+            "env",
+            "config",
+            "attach",
+            "detach",
+            "dns-args",
+            "ipam",
+            "prime",
+        ],
+    ),
 ];
 
 /// Commands that print addresses and accept `--json`.
@@ -220,9 +248,9 @@ enum Command {
     /// Start the plugin without the legacy drivers and the API proxy
     #[command(hide = true, after_help = EXIT_CODES)]
     LaunchRouter(launch::Launch),
-    /// Enable the legacy drivers `weave` and `weavemesh`
+    /// Enable the network `weave`, and the drivers `weave` and `weavemesh`
     LaunchPlugin(toggle::Enable),
-    /// Disable the legacy drivers
+    /// Disable those drivers; to stop Weave Net, use `weave stop`
     StopPlugin,
     /// Enable the Docker API proxy, which attaches containers to the network `weave`
     LaunchProxy(toggle::Enable),
@@ -438,7 +466,7 @@ mod tests {
         assert!(shown.iter().all(|name| listed.contains(&name)), "{shown:?}");
         let help = parse("weave --help").unwrap_err().to_string();
         assert!(
-            help.contains("\nPeers:\n  connect        Connect"),
+            help.contains("\nCommon commands:\n  launch         Install"),
             "{help}"
         );
         assert!(help.contains("Options:\n  -h, --help"), "{help}");
