@@ -55,7 +55,11 @@ impl Shared {
         specs: Vec<AddressSpec>,
         wanted: &mut Vec<Attachment>,
     ) -> Result<(), AttachError> {
-        let surroundings = self.surroundings().await;
+        // The checks are for addresses that the user has chosen.
+        let surroundings = match request.docker_network {
+            Some(_) => None,
+            None => self.surroundings().await,
+        };
 
         for spec in specs {
             if let Some(surroundings) = &surroundings {

@@ -4,6 +4,7 @@ use clap::{ArgAction, Subcommand};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::target::Target;
 use crate::common::types::DnsName;
 use crate::network::AddressSpec;
 
@@ -35,23 +36,24 @@ pub(crate) enum AttachCommand {
         /// Container name or ID
         container: String,
     },
-    /// Give this host an IP address on a container network
+    /// Let this host reach the containers on a network
     Expose {
         /// Register the addresses in weaveDNS under this name, with or without the domain
         #[arg(short = 'h', long, value_name = "NAME")]
         name: Option<DnsName>,
-        /// Do not masquerade (NAT) traffic between the subnet and other networks
+        /// Do not masquerade (NAT) traffic between an address's subnet and other networks
         #[arg(long = "without-masquerade", action = ArgAction::SetFalse)]
         masquerade: bool,
-        /// Addresses to add: `10.2.1.5/24`, `net:10.2.1.0/24` or `net:default` (the default)
-        #[arg(value_name = "ADDRESS")]
-        addresses: Vec<AddressSpec>,
+        /// Docker networks, or addresses: `10.2.1.5/24`, `net:10.2.1.0/24` or `net:default` (the
+        /// default)
+        #[arg(value_name = "NETWORK")]
+        addresses: Vec<Target>,
     },
-    /// Remove this host's IP addresses from container networks
+    /// Remove this host from a network that it has exposed
     Hide {
-        /// Addresses to remove, as passed to `weave expose` (default: all)
-        #[arg(value_name = "ADDRESS")]
-        addresses: Vec<AddressSpec>,
+        /// Networks or addresses, as passed to `weave expose` (default: all)
+        #[arg(value_name = "NETWORK")]
+        addresses: Vec<Target>,
     },
 }
 

@@ -13,7 +13,7 @@ use crate::datapath::{Datapath, DesiredState, port_name};
 use crate::docker::engine::EngineError;
 use crate::linux::netlink::NetlinkError;
 use crate::linux::netns::NetNs;
-use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool};
+use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool, Sharing};
 use crate::policy::Workload;
 
 impl Shared {
@@ -172,9 +172,10 @@ impl Shared {
             .await
             .map_err(refused)?;
 
+        let network = networks.spec(&attachment.network());
         let record = Attachment {
             attached: true,
-            segment: Some(networks.segment_for_attachments(attachment.address)),
+            segment: network.map(|network| network.segment()),
             routes: joined.connected_routes,
             ..attachment.clone()
         };
@@ -191,8 +192,16 @@ async fn bring_up(namespace: &NetNs, attachment: &Attachment) -> Result<bool, Ne
     blocking(move || interface::bring_up(&namespace, &attachment)).await
 }
 
-/// Describes the network that all attachments in the same subnet share.
+/// Describes the network of an attachment's endpoint.
 fn network_spec(attachment: &Attachment) -> NetworkSpec {
+    if let Some(original) = &attachment.docker_network {
+        let mut spec = original.spec.clone();
+        spec.id = attachment.network();
+        spec.options.for_attachments = true;
+        spec.options.sharing = Sharing::Segment(original.spec.segment());
+        return spec;
+    }
+
     NetworkSpec {
         id: attachment.network(),
         pools: vec![Pool {

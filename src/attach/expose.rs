@@ -1,4 +1,4 @@
-//! Source NAT between exposed subnets and other networks, in a dedicated nftables table.
+//! Source NAT and isolation between exposed and other networks, in a dedicated nftables table.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -7,17 +7,21 @@ use ipnet::{IpNet, Ipv4Net};
 
 use crate::firewall::tables::{self, EXPOSED as TABLE, Rules};
 use crate::linux::nftables::{
-    Batch, ChainKind, Family, Field, Hook, NAT_PRIORITY_STEP, NftError, PRIORITY_SOURCE_NAT, Rule,
-    Verdict,
+    Batch, ChainKind, Family, Field, Hook, NAT_PRIORITY_STEP, NftError, PRIORITY_FILTER,
+    PRIORITY_SOURCE_NAT, Rule, Verdict,
 };
 
 const CHAIN: &str = "postrouting";
+const FORWARD: &str = "forward";
 
 const MULTICAST: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4);
 
 /// Masquerades traffic between `subnets` and other networks, in both directions. Multicast and
-/// traffic within a subnet are exempt.
-pub(super) fn masquerade(subnets: &BTreeSet<IpNet>) -> Result<(), NftError> {
+/// traffic within a subnet are exempt. Nothing is forwarded from or to the `isolated` interfaces.
+pub(super) fn set_rules(
+    subnets: &BTreeSet<IpNet>,
+    isolated: &BTreeSet<String>,
+) -> Result<(), NftError> {
     let ipv4: Vec<Ipv4Net> = subnets
         .iter()
         .filter_map(|subnet| match subnet {
@@ -26,11 +30,33 @@ pub(super) fn masquerade(subnets: &BTreeSet<IpNet>) -> Result<(), NftError> {
         })
         .collect();
     let mut rules = Rules::new(TABLE);
-    if !ipv4.is_empty() {
+    if !ipv4.is_empty() || !isolated.is_empty() {
         rules.begin(Family::Ipv4);
+    }
+    if !ipv4.is_empty() {
         fill(&mut rules.batch, &ipv4);
     }
+    if !isolated.is_empty() {
+        isolate(&mut rules.batch, isolated);
+        rules.begin(Family::Ipv6);
+        isolate(&mut rules.batch, isolated);
+    }
     tables::set(rules)
+}
+
+/// Docker forwards and masquerades whatever its bridges send, so without these rules every
+/// container on the host would reach the network, with the host's address.
+fn isolate(batch: &mut Batch, interfaces: &BTreeSet<String>) {
+    batch.add_base_chain(FORWARD, ChainKind::Filter, Hook::Forward, PRIORITY_FILTER);
+
+    for interface in interfaces {
+        for side in [&Field::INPUT_INTERFACE, &Field::OUTPUT_INTERFACE] {
+            batch.add_rule(
+                FORWARD,
+                &Rule::new().named(side, interface).count_and_drop(),
+            );
+        }
+    }
 }
 
 fn fill(batch: &mut Batch, subnets: &[Ipv4Net]) {
@@ -69,7 +95,8 @@ mod tests {
     fn subnets_are_masqueraded_in_both_directions() {
         let _running = serialise_tests();
         let rules = |subnets: &[&str]| {
-            masquerade(&subnets.iter().map(|s| s.parse().unwrap()).collect()).unwrap();
+            let subnets = subnets.iter().map(|s| s.parse().unwrap()).collect();
+            set_rules(&subnets, &BTreeSet::new()).unwrap();
             nft(&["list ruleset"])
         };
         let in_namespace = || {

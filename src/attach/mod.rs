@@ -1,10 +1,11 @@
 //! Attaches containers and the host to networks outside Docker: `weave attach` and `weave expose`.
 //!
 //! Each attached address is an ordinary endpoint on the segment of its subnet, which it shares with
-//! any Docker network that has the same subnet. The daemon, rather than Docker, moves the veth into
-//! the container. When the container's namespace is destroyed, the veth disappears and the endpoint
-//! is removed. The address stays allocated until the container is removed, so that the container
-//! gets the same address when it is attached again.
+//! any Docker network that has the same subnet. The host can also join the segment of a Docker
+//! network by its name. The daemon, rather than Docker, moves the veth into the container. When the
+//! container's namespace is destroyed, the veth disappears and the endpoint is removed. The address
+//! stays allocated until the container is removed, so that the container gets the same address when
+//! it is attached again.
 
 mod add;
 mod command;
@@ -12,11 +13,13 @@ mod endpoints;
 mod ensure;
 pub(crate) mod expose;
 mod gc;
+mod host;
 mod interface;
 mod pool_conflict;
 mod reconciler;
 mod record;
 mod status;
+mod target;
 mod wrong_subnet;
 
 use std::collections::BTreeSet;
@@ -224,9 +227,9 @@ impl Shared {
                     },
                     ..Attachment::default()
                 };
-                self.add(&request, addresses).await
+                self.expose(&request, addresses).await
             }
-            AttachCommand::Hide { addresses } => self.remove_addresses(HOST, &addresses).await,
+            AttachCommand::Hide { addresses } => self.hide(addresses).await,
         }
     }
 
@@ -347,10 +350,11 @@ impl Shared {
             .map_err(|error| AttachError::Store(error.to_string()))
     }
 
-    /// Updates the masquerading rules to match the host's exposed addresses.
+    /// Updates the masquerading and isolation rules to match the host's exposed addresses.
     async fn sync_nat(&self, all: &[Attachment]) -> Result<(), AttachError> {
         let subnets = masqueraded(all);
-        let translated = blocking(move || expose::masquerade(&subnets)).await;
+        let isolated = isolated(all);
+        let translated = blocking(move || expose::set_rules(&subnets, &isolated)).await;
         translated.map_err(refused)
     }
 }
@@ -400,6 +404,14 @@ fn shares_network(name: &str, mode: &str) -> Option<String> {
 fn masqueraded(all: &[Attachment]) -> BTreeSet<IpNet> {
     let on_host = all.iter().filter(|a| a.is_host() && a.masquerade);
     on_host.map(|a| a.address.trunc()).collect()
+}
+
+/// Returns the interfaces that only the host itself may use: those of networks exposed by name.
+fn isolated(all: &[Attachment]) -> BTreeSet<String> {
+    let named = all
+        .iter()
+        .filter(|a| a.docker_network.is_some() && !a.masquerade);
+    named.map(|a| a.interface.clone()).collect()
 }
 
 fn no_such_container(name: &str) -> AttachError {

@@ -14,9 +14,9 @@ use crate::common::spans;
 use crate::common::types::{DnsName, EndpointId, Mac, NetworkId, SegmentId};
 use crate::common::warnings::Warning;
 use crate::datapath::port_name;
-use crate::network::AddressSpec;
 /// The IPAM holder name for the host's own addresses.
 pub(super) use crate::network::HOST;
+use crate::network::{AddressSpec, NetworkSpec};
 
 /// Prefix of the IDs of attachment networks. Docker's IDs never contain a hyphen.
 const PREFIX: &str = "attach-";
@@ -34,6 +34,9 @@ pub(super) struct Attachment {
     pub(super) address: IpNet,
     /// The segment that the interface has joined, or `None` for that of the address's subnet.
     pub(super) segment: Option<SegmentId>,
+    /// The network that the user has named, or `None` if the subnet selects the segment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) docker_network: Option<DockerNetwork>,
     pub(super) masquerade: bool,
     /// Whether to add the multicast route, unless another interface of the container has it.
     pub(super) multicast: bool,
@@ -50,6 +53,14 @@ pub(super) struct Attachment {
     /// The warning from the last repair, if it failed.
     #[serde(skip)]
     pub(super) failure: Option<Warning>,
+}
+
+/// A copy of a Docker network's definition. The attachment outlives the original, which a swarm
+/// removes from a node together with its last container there.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct DockerNetwork {
+    pub(super) name: String,
+    pub(super) spec: NetworkSpec,
 }
 
 /// The weaveDNS settings of an address.
@@ -77,6 +88,20 @@ impl Attachment {
         self.container == other.container && self.address == other.address
     }
 
+    /// Returns whether the address was requested for the Docker network with this name.
+    pub(super) fn has_network_name(&self, name: &str) -> bool {
+        let network = self.docker_network.as_ref();
+        network.is_some_and(|network| network.name == name)
+    }
+
+    /// Returns the argument with which `weave hide` removes this attachment.
+    pub(super) fn target(&self) -> String {
+        match &self.docker_network {
+            Some(network) => network.name.clone(),
+            None => self.address.to_string(),
+        }
+    }
+
     /// Returns this attachment merged with a repeated request for the same address.
     pub(super) fn updated(&self, request: &Self) -> Self {
         let mut naming = request.naming.clone();
@@ -84,6 +109,7 @@ impl Attachment {
         Self {
             naming,
             segment: self.segment.clone(),
+            docker_network: self.docker_network.clone(),
             attached: self.attached,
             interface: self.interface.clone(),
             routes: self.routes.clone(),
@@ -91,12 +117,15 @@ impl Attachment {
         }
     }
 
-    /// Returns the ID of the network shared by all attachments in this subnet. Docker does not know
-    /// this network.
+    /// Returns the ID of the network shared by all attachments in this subnet, or on this Docker
+    /// network. Docker does not know it.
     pub(super) fn network(&self) -> NetworkId {
-        let subnet = self.address.trunc().to_string();
-        let id = format!("{PREFIX}{}", subnet.replace(['/', ':'], "-"));
-        // After the replacement, only hex digits, dots and hyphens remain.
+        let name = match &self.docker_network {
+            Some(network) => network.spec.id.short().to_owned(),
+            None => self.address.trunc().to_string().replace(['/', ':'], "-"),
+        };
+        let id = format!("{PREFIX}{name}");
+        // After the replacement, a subnet has only hex digits, dots and hyphens.
         id.parse().expect("valid network ID")
     }
 

@@ -28,8 +28,8 @@ pub(super) fn find(
     let subnet = given.trunc();
     if target == subnet {
         return Some(format!(
-            "subnet {subnet} belongs to network {network}, which only its own containers can \
-             reach: use `docker network connect {network} CONTAINER` instead"
+            "subnet {subnet} belongs to network {network}, which its subnet does not select: use \
+             `docker network connect {network} CONTAINER` or `weave expose {network}` instead"
         ));
     }
 

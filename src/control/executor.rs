@@ -21,7 +21,7 @@ use crate::attach::{AttachCommand, AttachError, Attachments};
 use crate::common::lookup;
 use crate::common::store::{Store, StoreError};
 use crate::common::task::run_blocking;
-use crate::common::types::{PeerId, Secret};
+use crate::common::types::{DnsName, PeerId, Secret};
 use crate::common::warnings::{Warning, Warnings};
 use crate::config::PeerAddress;
 use crate::dns::{Dns, DnsError, NameRequest};
@@ -91,7 +91,7 @@ impl Control for Executor {
                 self.dns()?.remove(request(args)?).map_err(dns_error)?;
                 Ok(Vec::new())
             }
-            Command::DnsLookup { name } => Ok(to_strings(self.dns()?.lookup(&name))),
+            Command::DnsLookup { name } => self.look_up(&name).await.map(to_strings),
             Command::Policy(command) => {
                 let json = self.policy(command).await?;
                 Ok(vec![json.to_string()])
@@ -316,6 +316,33 @@ impl Executor {
 
         restart.notify_one();
         std::future::pending().await
+    }
+
+    /// Resolves a name in weaveDNS, or else as that of a service on an exposed swarm network.
+    ///
+    /// Docker resolves a service only inside containers, and its virtual IP works only there. The
+    /// host therefore gets the addresses of the tasks.
+    async fn look_up(&self, name: &DnsName) -> Result<Vec<IpAddr>, ControlError> {
+        let mut addresses = self.dns()?.lookup(name);
+
+        let mut exposed = BTreeSet::new();
+        for attached in self.attachments.endpoints().borrow().values() {
+            if attached.segment.is_swarm() {
+                exposed.insert(attached.segment.clone());
+            }
+        }
+        if !addresses.is_empty() || exposed.is_empty() {
+            return Ok(addresses);
+        }
+
+        let tasks = self.policy.locate(name.as_str()).await;
+        for endpoint in self.status.report(&[Section::Endpoints]).await.endpoints {
+            if exposed.contains(&endpoint.segment) && tasks.contains_key(endpoint.endpoint.short())
+            {
+                addresses.extend(endpoint.addresses);
+            }
+        }
+        Ok(addresses)
     }
 
     fn toggle(&self, component: Component, on: Option<bool>) -> Result<bool, ControlError> {

@@ -86,14 +86,17 @@ pub struct NetworkSpec {
 impl NetworkSpec {
     /// Returns the segment that the network belongs to.
     pub fn segment(&self) -> SegmentId {
-        if self.is_swarm() {
+        if self.is_swarm() && !self.is_copy() {
             return SegmentId::of_swarm_network(&self.id);
         }
-        if let Some(name) = &self.options.segment {
+        if let Some(name) = &self.options.segment
+            && !self.is_swarm()
+        {
             return SegmentId::of_name(name);
         }
 
         match &self.options.sharing {
+            Sharing::Segment(segment) => segment.clone(),
             Sharing::ByName(name) => SegmentId::of_name(name),
             Sharing::HostOnly(network) | Sharing::Undecided { network, .. } => {
                 SegmentId::of_host_network(network)
@@ -105,6 +108,11 @@ impl NetworkSpec {
 
     fn is_swarm(&self) -> bool {
         self.options.vni.is_some()
+    }
+
+    /// Returns whether `weave expose` has copied this network from one of Docker's.
+    fn is_copy(&self) -> bool {
+        matches!(self.options.sharing, Sharing::Segment(_))
     }
 
     fn subnets(&self) -> impl Iterator<Item = IpNet> {
@@ -126,6 +134,8 @@ pub enum Sharing {
     BySubnets,
     /// Those with this name, which the user has passed to our IPAM driver.
     ByName(String),
+    /// Those on this segment, of any scope. It is that of the network named in `weave expose`.
+    Segment(SegmentId),
     /// None, because an allocator chose a subnet of the Docker network with this ID.
     HostOnly(NetworkId),
     /// None so far. Docker's definition of this network decides before it gets its first endpoint.

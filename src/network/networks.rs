@@ -393,6 +393,11 @@ impl Networks {
         self.with_state(|state| state.view().count_addresses(segment, filter))
     }
 
+    /// Returns whether an endpoint on the segment has `address`, even on an unreachable host.
+    pub fn has_address(&self, segment: &SegmentId, address: IpAddr) -> bool {
+        self.with_state(|state| state.has_address(segment, address))
+    }
+
     /// Records the container name of each endpoint, for status output and error messages.
     pub async fn set_container_names(&self, names: BTreeMap<EndpointId, String>) {
         self.with_state(|state| state.handle_containers(&names));

@@ -20,7 +20,7 @@ use crate::docker::address_pools::{self, BUILTIN_IPAM_DRIVER};
 use crate::docker::engine::{Engine, Network};
 use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, subnet_v6};
 use crate::ipam::{Ipam, SubnetOrigin};
-use crate::network::{NetworkError, NetworkSpec, Networks, Sharing};
+use crate::network::{NetworkError, NetworkSpec, Networks, Sharing, VNI_OPTION};
 
 /// The address space of local networks in Docker's built-in IPAM driver.
 const BUILTIN_ADDRESS_SPACE: &str = "LocalDefault";
@@ -120,6 +120,25 @@ impl SharingResolver<'_> {
 
         tracing::debug!(?sharing, "decided which hosts share the network");
         Ok(self.networks.decide(id, sharing).await?)
+    }
+
+    /// Returns the spec of a network that is about to get an endpoint without Docker's involvement,
+    /// or `None` if the network has another driver.
+    ///
+    /// # Errors
+    /// As for [`Self::decide_before_use`].
+    pub(crate) async fn spec_for_use(
+        self,
+        network: &Network,
+    ) -> Result<Option<NetworkSpec>, CallError> {
+        // The driver has a swarm network only while a local container is on it.
+        if network.options.contains_key(VNI_OPTION) {
+            return Ok(Some(network_spec::from_definition(network)?));
+        }
+
+        let id = network_spec::network_id(&network.id)?;
+        self.decide_before_use(&id).await?;
+        Ok(self.networks.spec(&id))
     }
 
     /// Decides the sharing of a network as soon as its definition shows that it spans hosts, so

@@ -4,6 +4,7 @@
 //! release its addresses. If it does come back, the conflict is reported as a warning.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 
@@ -13,7 +14,7 @@ use super::peers::Peers;
 use super::remote::Address;
 use crate::common::types::SegmentId;
 use crate::common::warnings::Warning;
-use crate::network::{EndpointSpec, NetworkError, NetworkSpec, RELOAD_SWARM_ALLOCATOR};
+use crate::network::{EXPOSED, EndpointSpec, NetworkError, NetworkSpec, RELOAD_SWARM_ALLOCATOR};
 
 /// Refuses a new endpoint on a local-scope network if another endpoint has one of its addresses.
 pub(super) fn check_addresses(
@@ -23,14 +24,7 @@ pub(super) fn check_addresses(
     spec: &EndpointSpec,
 ) -> Result<(), NetworkError> {
     for address in spec.addresses() {
-        let mut endpoints = local.endpoints_on(segment);
-        if let Some(holder) = endpoints.find(|endpoint| endpoint.has_address(address)) {
-            return Err(NetworkError::AddressInUse {
-                address,
-                holder: holder.description(),
-                host: local.config.nickname.clone(),
-            });
-        }
+        check_local_address(local, segment, address)?;
 
         if let Some(holder) = peers.holders(segment, Address::Ip(address)).first() {
             return Err(NetworkError::AddressInUse {
@@ -43,15 +37,27 @@ pub(super) fn check_addresses(
     Ok(())
 }
 
-/// Refuses an address that swarm has allocated although a container on a reachable host has it.
-/// Docker itself refuses those of this host's containers.
+/// Refuses an address that swarm has allocated although a container on a reachable host has it,
+/// or a host itself. Swarm then tries the next one.
 pub(super) fn check_swarm_addresses(
+    local: &LocalHost,
     peers: &Peers,
     segment: &SegmentId,
     spec: &EndpointSpec,
 ) -> Result<(), NetworkError> {
     for address in spec.addresses() {
+        check_local_address(local, segment, address)?;
+
         for holder in peers.holders(segment, Address::Ip(address)) {
+            // Swarm does not know the addresses of `weave expose`, so its allocator is not at fault.
+            if holder.description() == EXPOSED {
+                return Err(NetworkError::AddressInUse {
+                    address,
+                    holder: holder.description(),
+                    host: holder.host.to_owned(),
+                });
+            }
+
             // An endpoint without a container may be left over from a failed start.
             if holder.record.container.is_some() {
                 return Err(NetworkError::SwarmAddressInUse {
@@ -63,6 +69,22 @@ pub(super) fn check_swarm_addresses(
         }
     }
     Ok(())
+}
+
+fn check_local_address(
+    local: &LocalHost,
+    segment: &SegmentId,
+    address: IpAddr,
+) -> Result<(), NetworkError> {
+    let mut endpoints = local.endpoints_on(segment);
+    match endpoints.find(|endpoint| endpoint.has_address(address)) {
+        Some(holder) => Err(NetworkError::AddressInUse {
+            address,
+            holder: holder.description(),
+            host: local.config.nickname.clone(),
+        }),
+        None => Ok(()),
+    }
 }
 
 /// Returns whether a new local endpoint with `address` would conflict with an existing one on any

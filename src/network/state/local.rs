@@ -333,7 +333,8 @@ impl LocalHost {
     /// Returns the network whose segment an attachment in `subnet` joins: that of the existing
     /// attachments, or else a Docker network that has the subnet but is not identified by it.
     fn network_selected_by(&self, subnet: IpNet) -> Option<&NetworkSpec> {
-        let candidates = || self.networks().filter(move |spec| spec.has_subnet(subnet));
+        let is_candidate = move |spec: &&NetworkSpec| spec.has_subnet(subnet) && !spec.is_copy();
+        let candidates = || self.networks().filter(is_candidate);
 
         candidates()
             .find(|spec| spec.options.for_attachments)

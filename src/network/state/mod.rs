@@ -33,6 +33,7 @@ mod view;
 mod vni;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
@@ -262,6 +263,13 @@ impl NetworkState {
         conflicts::is_used(&self.local, &self.peers, address)
     }
 
+    /// Returns whether an endpoint on the segment has `address`, even on an unreachable host.
+    pub(super) fn has_address(&self, segment: &SegmentId, address: IpAddr) -> bool {
+        let mut local = self.local.endpoints_on(segment);
+        local.any(|endpoint| endpoint.has_address(address))
+            || !self.peers.index(segment).owners(address).is_empty()
+    }
+
     /// Returns whether `mac` belongs to an endpoint on another host, and to none on this one.
     pub(super) fn is_remote(&self, segment: &SegmentId, mac: Mac) -> bool {
         self.peers.index(segment).has_mac(mac) && !self.local.has_mac(segment, mac)
@@ -335,8 +343,9 @@ impl NetworkState {
         &mut self,
         mut spec: NetworkSpec,
     ) -> Result<bool, NetworkError> {
-        // Attachments name only a subnet, and join the Docker network that has it.
+        // Attachments that name only a subnet join the Docker network that has it.
         if spec.options.for_attachments
+            && !spec.is_copy()
             && let [pool] = &spec.pools[..]
         {
             spec.options.sharing = self.local.sharing_for_attachments(pool.subnet);
@@ -527,7 +536,7 @@ impl NetworkState {
             self.handle_delete_endpoint(&stale);
         }
         if is_swarm {
-            conflicts::check_swarm_addresses(&self.peers, &segment, &spec)?;
+            conflicts::check_swarm_addresses(&self.local, &self.peers, &segment, &spec)?;
         } else {
             conflicts::check_addresses(&self.local, &self.peers, &segment, &spec)?;
         }

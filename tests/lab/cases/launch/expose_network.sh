@@ -1,0 +1,72 @@
+#!/usr/bin/env bash
+# `weave expose NETWORK` for each kind of local network, with policy, and across a reboot.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/policy.sh"
+
+host_echoes() { on "$1" python3 -S "$CLIENTS/echo.py" tcp "$2" "$3"; } # N ADDRESS PORT
+host_reaches() { host_echoes "$1" "$(weave "$1" dns-lookup "$2" | grep -F .)" 80; } # N NAME
+project_network() { # N NAME
+  network "$1" "$2" -o "works.weave.network=$2" --ipam-driver "$PLUGIN" --subnet 10.90.0.0/16
+}
+
+launch_up 2
+for number in 1 2; do project_network $number shop; done
+
+echo "-- a Compose project's network, without a local container"
+host=$(weave 1 expose shop)
+assert_eq "$(weave 1 expose shop)" "$host" 'the address exposed again'
+server 2 db shop --label "$ALLOW=$host:80"
+db=$(address 2 db shop)
+wait_for 15 host_reaches 1 db
+assert_exit 3 '' host_echoes 1 "$db" 81
+
+echo "-- other containers on the host do not get in with its address"
+run 1 stranger bridge
+assert_denied 1 stranger tcp "$db" 80
+
+echo "-- mistakes"
+project_network 1 blog
+assert_refused 'run `weave hide shop` first' weave 1 expose blog
+assert_refused 'no network named nowhere' weave 1 expose nowhere
+assert_refused 'its driver is bridge' weave 1 expose bridge
+assert_refused 'prefix length' weave 1 expose 10.90.0.9
+assert_eq "$(weave 1 hide blog)" '' 'the addresses of a network that is not exposed'
+
+echo "-- the default network has one address, however it is named"
+assert_eq "$(weave 1 expose weave)" "$(weave 1 expose)" 'the address on the default network'
+weave 1 hide weave
+
+echo "-- Docker's allocator, with IPv6"
+for number in 1 2; do
+  network $number ranges --subnet 10.5.0.0/16 --ip-range "10.5.$number.0/24" --gateway 10.5.0.1 \
+    --ipv6 --subnet fd00:5::/64
+done
+server 2 web ranges
+read -r first _ < <(weave 2 expose ranges)
+assert_eq "$first" 10.5.0.1 'the address of the first host'
+knows_first() { weave 1 status endpoints | matches -F 10.5.0.1; }
+wait_for 5 knows_first
+read -r second _ < <(weave 1 expose ranges)
+assert_eq "$second" 10.5.255.254 'the address of the second host'
+wait_for 15 host_reaches 1 web
+wait_for 15 host_echoes 1 "$(weave 1 dns-lookup web | grep -F :)" 80
+weave 1 hide ranges
+
+echo "-- a network that is confined to its host, and its successor"
+for name in old new; do
+  network 2 own
+  weave 2 expose own
+  server 2 $name own
+  wait_for 15 host_reaches 2 $name
+  d 2 rm -f $name >/dev/null
+  d 2 network rm own >/dev/null
+done
+assert_eq "$(weave 2 hide own | wc -w)" 1 'addresses on a network that was recreated'
+
+echo "-- the address outlasts the network and a reboot"
+d 1 network rm shop >/dev/null
+lab reboot 1
+wait_for 60 host_echoes 1 "$db" 80
+assert_eq "$(weave 1 hide shop)" "$host" 'the hidden address'
+[[ $(on 1 ip -o link show type veth) != *' weave'* ]] || fail 'an interface was left behind'
+launch_down
