@@ -10,7 +10,11 @@ FOLDER=$WORK/folder
 mkdir -p "$FOLDER"
 cp "$WEAVE" "$FOLDER/weave-amd64"
 
-typed() { on "$1" env PATH="$PATH:/usr/local/bin" bash -c "cd '$FOLDER'; $2"; } # N COMMAND
+typed() { # N COMMAND
+  on "$1" env PATH="$PATH:/usr/local/bin" bash -c "cd '$FOLDER'; $2" || return
+  # A script types faster than a user, and than a name spreads on a busy machine.
+  [[ $2 != 'docker run -d --name shop --network web'* ]] || wait_for 5 shop_resolves
+}
 
 lab_up 2
 for number in 1 2; do readme_prepare $number; done

@@ -35,7 +35,7 @@ done
       --initial-cluster etcd1=http://etcd1:2380,etcd2=http://etcd2:2380,etcd3=http://etcd3:2380
 YAML
   done
-  sed -n '/^## Run a Compose project across hosts/,/^## /p' "$REPO/README.md" | sed -n '/^```yaml/,/^```$/{/^```/!p}'
+  sed -n '/^## Run a Compose project across hosts/,/^## /p' "$REPO/README.md" | sed -n '/^networks:/,/^```$/{/^```/!p}'
 } >"$WORK/compose.yaml"
 
 for number in 1 2 3; do compose $number up -d "etcd$number"; done
