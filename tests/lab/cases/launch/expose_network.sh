@@ -69,4 +69,7 @@ lab reboot 1
 wait_for 60 host_echoes 1 "$db" 80
 assert_eq "$(weave 1 hide shop)" "$host" 'the hidden address'
 [[ $(on 1 ip -o link show type veth) != *' weave'* ]] || fail 'an interface was left behind'
+
+# Docker would wait for the removed plugin on each network that is left.
+for number in 1 2; do clean_host $number; done
 launch_down
