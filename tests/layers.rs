@@ -7,7 +7,7 @@ use std::path::Path;
 use regex_lite::Regex;
 
 /// The top-level modules, from the lowest layer to the highest.
-const ORDER: [&str; 26] = [
+const ORDER: [&str; 27] = [
     "common",
     "config",
     "resolver",
