@@ -18,26 +18,26 @@ addresses() { # NETWORK CONTAINER...
 
 for network in plain web weave; do
   echo "-- restarts on $network"
-  for name in a b c; do run 1 $name $network; done
-  before=$(addresses $network a b c)
+  for name in one two three; do run 1 $name $network; done
+  before=$(addresses $network one two three)
 
-  d 1 restart -t 0 b >/dev/null
-  assert_eq "$(addresses $network a b c)" "$before" 'addresses after a restart'
+  d 1 restart -t 0 two >/dev/null
+  assert_eq "$(addresses $network one two three)" "$before" 'addresses after a restart'
 
   # As `docker compose up --force-recreate` does.
   d 1 create --name next --network $network lab >/dev/null
-  d 1 rm -f a >/dev/null
+  d 1 rm -f one >/dev/null
   d 1 start next >/dev/null
-  assert_eq "$(addresses $network next b c)" "$before" 'addresses after recreating a container'
+  assert_eq "$(addresses $network next two three)" "$before" 'addresses after recreating a container'
 
-  d 1 kill next b >/dev/null
+  d 1 kill next two >/dev/null
   if [[ $network == web ]]; then
     kill_daemon 1
     wait_for 15 daemon_responds 1
   fi
-  for name in next b; do d 1 start $name >/dev/null; done
-  assert_eq "$(addresses $network next b c)" "$before" 'addresses after stopping two containers'
-  d 1 rm -f next b c >/dev/null
+  for name in next two; do d 1 start $name >/dev/null; done
+  assert_eq "$(addresses $network next two three)" "$before" 'addresses after stopping two containers'
+  d 1 rm -f next two three >/dev/null
 done
 
 echo '-- the next container with the address'
