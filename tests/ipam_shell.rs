@@ -97,7 +97,7 @@ async fn a_local_network_with_subnet_gateway_and_aux_address() {
         ipam.release_address(pool, ip("10.6.0.1")).await.unwrap();
     }
     let third = ipam.request_address(address(pool, None)).await.unwrap();
-    assert_eq!(third, net("10.6.4.2/16"), "freed addresses come last");
+    assert_eq!(third, first, "the lowest free address comes first");
     ipam.release_pool(pool).await.unwrap();
 }
 
