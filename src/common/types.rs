@@ -1,5 +1,6 @@
 //! Value types shared by all layers. They are validated when parsed.
 
+use std::borrow::Borrow;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
@@ -411,6 +412,12 @@ impl SegmentId {
     pub fn tag(&self) -> u32 {
         let digest = Sha256::digest(self.0.as_bytes());
         u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]])
+    }
+}
+
+impl Borrow<str> for SegmentId {
+    fn borrow(&self) -> &str {
+        &self.0
     }
 }
 

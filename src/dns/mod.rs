@@ -435,7 +435,7 @@ impl Dns {
         self.shared.read(|zone| {
             if let Ok(name) = qualify(&zone.domain, name) {
                 zone.table
-                    .find(&tree_key(&name), Client::Host, &mut addresses);
+                    .find(&tree_key(name.as_str()), Client::Host, &mut addresses);
             }
         });
 
@@ -456,21 +456,14 @@ impl Dns {
 
     /// Returns all entries, sorted by their labels from right to left.
     pub(crate) fn entries(&self) -> Vec<DnsEntry> {
-        let mut entries = self.shared.read(|zone| zone.table.entries());
-        entries
-            .sort_by_cached_key(|(entry, _)| (tree_key(&entry.name), entry.address, entry.owner));
+        let mut entries = Vec::new();
+        for (record, reachable) in self.shared.read(|zone| zone.table.records()) {
+            entries.extend(record.status(reachable));
+        }
 
         entries
-            .into_iter()
-            .map(|(entry, reachable)| DnsEntry {
-                name: entry.name.clone(),
-                address: entry.address,
-                container: entry.container.as_deref().map(str::to_owned),
-                segment: entry.segment.clone(),
-                peer: entry.owner,
-                reachable,
-            })
-            .collect()
+            .sort_by_cached_key(|entry| (tree_key(entry.name.as_str()), entry.address, entry.peer));
+        entries
     }
 
     /// Returns the status of weaveDNS. `entries` is left empty, and `tombstones` is left at zero

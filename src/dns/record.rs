@@ -50,6 +50,30 @@ impl Registration {
     }
 }
 
+/// A [`Registration`] that borrows its strings from the encoded record, without validating them.
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct RegistrationRef<'a> {
+    #[serde(borrow)]
+    pub(super) container: Option<&'a str>,
+    pub(super) bindings: Vec<BindingRef<'a>>,
+}
+
+/// A [`Binding`] of a [`RegistrationRef`].
+#[derive(Debug, Deserialize)]
+pub(super) struct BindingRef<'a> {
+    #[serde(borrow)]
+    pub(super) segment: Option<&'a str>,
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) names: Vec<&'a str>,
+}
+
+impl<'a> RegistrationRef<'a> {
+    /// Decodes the output of [`Registration::encode`].
+    pub(super) fn decode(value: &'a [u8]) -> Result<Self, FormatError> {
+        codec::decode(FORMAT_VERSION, value)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -46,9 +46,9 @@ pub(crate) enum OtherNames {
 
 impl Sandbox {
     /// Returns whether one of the networks belongs to `segment`.
-    pub(super) fn is_on(&self, segment: &SegmentId) -> bool {
+    pub(super) fn is_on(&self, segment: &str) -> bool {
         let mut networks = self.networks.iter();
-        networks.any(|network| network.segment == *segment)
+        networks.any(|network| network.segment.as_str() == segment)
     }
 
     /// Returns whether `endpoint` is on one of the networks.

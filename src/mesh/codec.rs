@@ -1,8 +1,7 @@
 //! The encoding of record values: one byte with the format version, followed by postcard.
 
 use bytes::Bytes;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// An error decoding a record value. Callers skip the record and continue.
@@ -35,7 +34,7 @@ pub fn encode<T: Serialize + ?Sized>(format: u8, value: &T) -> Bytes {
 /// # Errors
 ///
 /// Fails if the value has a different format version or is malformed.
-pub fn decode<T: DeserializeOwned>(format: u8, value: &[u8]) -> Result<T, FormatError> {
+pub fn decode<'a, T: Deserialize<'a>>(format: u8, value: &'a [u8]) -> Result<T, FormatError> {
     match value.split_first() {
         Some((got, rest)) if *got == format => {
             postcard::from_bytes(rest).map_err(FormatError::Malformed)

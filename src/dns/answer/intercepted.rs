@@ -239,11 +239,11 @@ impl Zone {
         let Some(qualified) = self.qualify(name) else {
             return Vec::new();
         };
-        let mut entries = self.table.named(&tree_key(&qualified), segment);
+        let mut entries = self.table.named(&tree_key(qualified.as_str()), segment);
 
         // Container names are unique only on each host, so a local container hides its namesakes.
-        let is_named = |entry: &Entry| {
-            let container = entry.container.as_deref();
+        let is_named = |entry: &Entry<'_>| {
+            let container = entry.container;
             container.is_some_and(|container| container.eq_ignore_ascii_case(name))
         };
         if entries
@@ -274,7 +274,7 @@ impl Zone {
             };
 
             let suffix = network.name.as_deref().unwrap_or(self.domain.as_str());
-            if let Some(container) = &entry.container
+            if let Some(container) = entry.container
                 && let Ok(name) = format!("{container}.{suffix}").parse()
             {
                 return Some(name);
@@ -282,7 +282,7 @@ impl Zone {
         }
 
         let names = self.table.names_of(address, Client::Sandbox(sandbox))?;
-        names.first().copied().cloned()
+        names.into_iter().next()
     }
 
     /// Returns the name in the domain under which `name` is registered.

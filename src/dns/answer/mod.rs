@@ -126,7 +126,7 @@ pub(super) struct Zone {
 impl Zone {
     pub(super) fn new(domain: DnsName, ttl: u32, table: Table) -> Self {
         Self {
-            domain_key: tree_key(&domain),
+            domain_key: tree_key(domain.as_str()),
             domain,
             ttl,
             table,
@@ -235,7 +235,7 @@ impl Zone {
     }
 
     /// Looks up the names of an address. Returns `None` if it resolves for no client.
-    fn look_up_address(&self, address: IpAddr, client: Client<'_>) -> Option<LookupResult<'_>> {
+    fn look_up_address(&self, address: IpAddr, client: Client<'_>) -> Option<LookupResult> {
         let names = self.table.names_of(address, client)?;
         if names.is_empty() {
             return Some(LookupResult::NxDomain);
@@ -250,7 +250,7 @@ impl Zone {
         question: &Query,
         client: Client<'_>,
         scratch: &mut Scratch,
-    ) -> Option<LookupResult<'_>> {
+    ) -> Option<LookupResult> {
         let Scratch { key, addresses, .. } = scratch;
         if !self.table.find(key, client, addresses) {
             // An upstream server may know a single-label name.
@@ -273,7 +273,7 @@ impl Zone {
         request: &Request<'_>,
         edns: Option<ClientEdns>,
         transport: Transport,
-        result: LookupResult<'_>,
+        result: LookupResult,
         scratch: &mut Scratch,
     ) -> Outcome {
         let limit = size_limit(transport, edns);
@@ -301,7 +301,7 @@ impl Zone {
             }
             LookupResult::Names(mut names) => {
                 names.shuffle(&mut scratch.random);
-                all_fit = reply.push_all(self.ttl, names.into_iter().map(Data::Name));
+                all_fit = reply.push_all(self.ttl, names.iter().map(Data::Name));
                 (ResponseCode::NoError, Outcome::Found)
             }
         };
@@ -326,13 +326,13 @@ enum Lookup {
     Address(IpAddr),
 }
 
-enum LookupResult<'a> {
+enum LookupResult {
     /// There is no such name.
     NxDomain,
     /// The name exists, and its addresses are in the scratch buffer.
     Addresses,
     /// The result of a reverse lookup.
-    Names(Vec<&'a DnsName>),
+    Names(Vec<DnsName>),
 }
 
 /// Removes the addresses that a query of this type does not ask for.

@@ -1,8 +1,10 @@
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use proptest::prelude::*;
 
 use super::*;
+use crate::dns::DnsEntry;
 use crate::dns::local::LocalContainer;
 use crate::dns::record::Binding;
 
@@ -12,10 +14,6 @@ fn peer(byte: u8) -> PeerId {
 
 fn table(own: PeerId) -> Table {
     Table::new(own, &"weave.local".parse().unwrap())
-}
-
-fn key(name: &str) -> String {
-    tree_key(&name.parse().unwrap())
 }
 
 fn segment(name: &str) -> SegmentId {
@@ -43,7 +41,7 @@ fn registration(on: Option<&str>, names: &[&str], addresses: &[[u8; 4]]) -> Regi
 
 fn found(table: &Table, name: &str, client: Client<'_>) -> Option<BTreeSet<(IpAddr, bool)>> {
     let mut addresses = Vec::new();
-    let found = table.find(&key(name), client, &mut addresses);
+    let found = table.find(&tree_key(name), client, &mut addresses);
     found.then(|| addresses.into_iter().collect())
 }
 
@@ -131,7 +129,7 @@ fn names_outlast_the_reachability_of_their_peer_by_the_grace_period() {
     assert!(there(&two));
     two.handle_mesh_event(MeshEvent::Forgotten { peer: peer(1) }, later);
     assert!(!there(&two));
-    assert_eq!(two.entries().len(), 0);
+    assert_eq!(two.records().len(), 0);
 }
 
 #[test]
@@ -196,24 +194,33 @@ fn whole(all: &BTreeMap<String, Registration>) -> Changes {
     all.map(|(origin, one)| (origin, Some(one))).collect()
 }
 
-/// Returns the table's indexes in a comparable form.
+fn entries(table: &Table) -> Vec<DnsEntry> {
+    let records = table.records().into_iter();
+    records
+        .flat_map(|(record, reachable)| record.status(reachable))
+        .collect()
+}
+
+/// Returns the entries, and the results of looking up the names and addresses that tests use.
 fn contents(table: &Table) -> impl PartialEq + std::fmt::Debug {
-    let sorted = |entries: &Vec<Arc<Entry>>| {
+    fn sorted(entries: Vec<impl std::fmt::Debug>) -> Vec<String> {
         let mut shown: Vec<_> = entries.iter().map(|entry| format!("{entry:?}")).collect();
         shown.sort();
         shown
-    };
-    let names = table
-        .names
-        .iter()
-        .map(|(key, entries)| (key.clone(), sorted(entries)));
-    let addresses = table
-        .addresses
-        .iter()
-        .map(|(key, entries)| (*key, sorted(entries)));
-    let (names, addresses): (BTreeMap<_, _>, BTreeMap<_, _>) =
-        (names.collect(), addresses.collect());
-    (names, addresses, table.deep.clone())
+    }
+
+    let records = &table.records;
+    let mut lookups = Vec::new();
+    let mut parents = Vec::new();
+    for number in 0..4 {
+        let key = format!("local.weave.n{number}");
+        lookups.push(sorted(records.named(&key)));
+        lookups.push(sorted(records.named(&format!("{key}.a"))));
+        lookups.push(sorted(records.with_address([10, 0, 0, number].into())));
+        lookups.push(sorted(records.with_address([10, 0, 1, number].into())));
+        parents.push(records.has_below(&key, |_| true));
+    }
+    (sorted(entries(table)), lookups, parents)
 }
 
 /// One step of a simulation with three peers.
@@ -337,13 +344,13 @@ proptest! {
             }
         }
         for table in &tables {
-            let unreachable = table.entries().iter().filter(|(_, live)| !live).count();
-            assert_eq!(table.count(), (table.entries().len(), unreachable));
-            let known: BTreeSet<_> = table
-                .entries()
+            let entries = entries(table);
+            let unreachable = entries.iter().filter(|entry| !entry.reachable).count();
+            assert_eq!(table.count(), (entries.len(), unreachable));
+            let known: BTreeSet<_> = entries
                 .into_iter()
-                .filter(|(_, live)| *live)
-                .map(|(entry, _)| (entry.owner, entry.name.clone(), entry.address))
+                .filter(|entry| entry.reachable)
+                .map(|entry| (entry.peer, entry.name, entry.address))
                 .collect();
             let expected: BTreeSet<_> = origins
                 .iter()
