@@ -104,17 +104,11 @@ impl Acl {
         }
     }
 
-    /// Returns the source addresses of the containers that are on one of our networks, and have
-    /// `server` among their DNS servers.
-    pub(super) fn clients_of(&self, server: IpAddr) -> BTreeSet<IpAddr> {
-        let is_client = |container: &Arc<LocalContainer>| {
+    /// Returns whether a container on one of our networks has `server` among its DNS servers.
+    pub(super) fn has_clients(&self, server: IpAddr) -> bool {
+        self.containers.values().flatten().any(|container| {
             !container.segments.is_empty() && container.nameservers.contains(&server)
-        };
-        self.containers
-            .iter()
-            .filter(|(_, containers)| containers.iter().any(is_client))
-            .map(|(address, _)| *address)
-            .collect()
+        })
     }
 
     /// Returns the address whose quotas a query counts against. The host has only one, and so have

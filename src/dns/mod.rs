@@ -449,11 +449,6 @@ impl Dns {
         self.shared.listening.lock().clone()
     }
 
-    /// Returns the source addresses of the local containers that query the server at `server`.
-    pub(crate) fn clients_of(&self, server: IpAddr) -> BTreeSet<IpAddr> {
-        self.shared.read(|zone| zone.acl.clients_of(server))
-    }
-
     /// Returns all entries, sorted by their labels from right to left.
     pub(crate) fn entries(&self) -> Vec<DnsEntry> {
         let mut entries = Vec::new();
@@ -474,7 +469,7 @@ impl Dns {
         let has_clients = match &listening {
             Ok(address)
             | Err(ListenError::Bind { address, .. } | ListenError::Stopped(address)) => {
-                !self.clients_of(address.ip()).is_empty()
+                shared.read(|zone| zone.acl.has_clients(address.ip()))
             }
             Err(_) => false,
         };

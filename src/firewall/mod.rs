@@ -8,11 +8,9 @@
 //! - [`gateway_guard`] shields protected containers on `docker_gwbridge`, with the rules in
 //!   `gateway_filter`.
 //! - [`reconciler`] reapplies the rules when interfaces change or another program changes them.
-//! - `host_commands` builds the commands that open a port in the host's own firewall.
 
 mod gateway_filter;
 pub mod gateway_guard;
-pub(crate) mod host_commands;
 pub mod ingress;
 pub mod port_filter;
 pub mod reconciler;

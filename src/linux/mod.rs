@@ -11,7 +11,6 @@ pub(crate) mod conntrack;
 pub(crate) mod dockerd_mounts;
 pub mod fdb;
 pub(crate) mod igmp;
-pub(crate) mod input_probe;
 pub mod interfaces;
 pub mod link;
 pub mod mdb;

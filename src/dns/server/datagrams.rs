@@ -19,7 +19,7 @@ use crate::dns::acl::Source;
 use crate::dns::answer::{Decision, MAX_QUERY_SIZE, Parsed, Scratch, error_reply};
 use crate::dns::counters::{IGNORED, Sample};
 use crate::linux::udp::{ReceiveBuffers, Received, Transmit, UdpSocket};
-use crate::linux::{arrival, input_probe, steering};
+use crate::linux::{arrival, steering};
 use crate::resolver::client::Transport;
 
 /// Receive buffer size per query in bytes. Longer datagrams are not valid queries and are
@@ -261,8 +261,6 @@ impl Datagrams {
                             tag: 0,
                         });
                     }
-                    // The daemon's own firewall probes are not queries.
-                    Decision::Ignore if query.bytes == input_probe::PAYLOAD => {}
                     Decision::Ignore => self.samples.push(IGNORED),
                     decision @ (Decision::Forward(_) | Decision::Wait) => {
                         self.deferred.push((index, decision));

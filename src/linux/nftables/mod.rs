@@ -37,8 +37,8 @@ use self::key_type::interface_name;
 pub use self::rule::{ConntrackStatus, Rule};
 use super::netns::NetNs;
 use super::nfnetlink::{
-    self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, find_number,
-    find_text, message, open, request_ack, set_sequence, skip_netfilter_header,
+    self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, message, open,
+    request_ack, set_sequence, skip_netfilter_header,
 };
 pub(crate) use super::nfnetlink::{address, octets};
 
@@ -193,51 +193,6 @@ const FLAG_APPEND: u16 = libc::NLM_F_APPEND as u16;
 pub fn keys(family: Family, table: &str, set: &str) -> Result<Vec<Vec<u8>>, NftError> {
     let elements = Connection::open()?.counters(family, table, set)?;
     Ok(elements.into_iter().map(|(key, _)| key).collect())
-}
-
-/// A base chain of type `filter`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FilterChain {
-    /// The family of the chain's table.
-    pub family: Family,
-    /// The name of the chain's table.
-    pub table: String,
-    /// The name of the chain.
-    pub name: String,
-}
-
-/// Lists the chains that filter IPv4 packets at `hook`, in the namespace of the calling thread.
-///
-/// # Errors
-/// Fails if the kernel cannot be queried.
-pub fn filter_chains(hook: Hook) -> Result<Vec<FilterChain>, NftError> {
-    let connection = Connection::open()?;
-    let no_filter = Attributes::new();
-
-    let mut chains = Vec::new();
-    for family in [Family::Ipv4, Family::Inet] {
-        connection.dump(NFT_MSG_GETCHAIN, family, &no_filter, "chains", |chain| {
-            if let Some(chain) = parse_filter_chain(chain, family, hook) {
-                chains.push(chain);
-            }
-        })?;
-    }
-    Ok(chains)
-}
-
-/// Parses a dumped chain. Returns `None` unless it filters at `hook`.
-fn parse_filter_chain(chain: &[u8], family: Family, hook: Hook) -> Option<FilterChain> {
-    // Only a base chain has a hook.
-    let hook_number = find_number(find_attribute(chain, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)?;
-    if hook_number != hook as u32 || find_text(chain, NFTA_CHAIN_TYPE)? != "filter" {
-        return None;
-    }
-
-    Some(FilterChain {
-        family,
-        table: find_text(chain, NFTA_CHAIN_TABLE)?.to_owned(),
-        name: find_text(chain, NFTA_CHAIN_NAME)?.to_owned(),
-    })
 }
 
 /// Sends a query and calls `handle` with the attributes of each response message.

@@ -8,7 +8,6 @@
 mod attachable;
 mod compatibility;
 mod cut_off;
-mod dns_server;
 mod gateway_labels;
 mod observer;
 mod placement;
@@ -37,10 +36,6 @@ const AT_ONCE: Grace = Grace::Checks(1);
 /// For problems that also appear briefly while a container starts or stops.
 const SECOND_ROUND: Grace = Grace::Checks(2);
 
-/// A reload of firewalld removes Docker's bridges from their zone, and Docker took up to 14 seconds
-/// to add them again in tests.
-const AFTER_RELOAD: Grace = Grace::Time(Duration::from_secs(30));
-
 /// Returns the problems of one kind. It may have no side effects.
 type Check = fn(&Snapshot) -> Vec<Warning>;
 
@@ -51,9 +46,6 @@ const CHECKS: &[(&str, Grace, Check)] = &[
     ("attachable networks", AT_ONCE, attachable::check),
     ("container interfaces", AT_ONCE, cut_off::interfaces),
     ("container keys", AT_ONCE, unknown_keys::of_containers),
-    ("dns firewall", AT_ONCE, dns_server::firewall),
-    ("dns firewalld", AFTER_RELOAD, dns_server::firewalld),
-    ("dns route", AT_ONCE, dns_server::route),
     ("gateway labels", SECOND_ROUND, gateway_labels::check),
     ("host", AT_ONCE, compatibility::listen_address),
     ("network keys", AT_ONCE, unknown_keys::of_networks),

@@ -9,10 +9,10 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
+use super::probes::addresses;
 use super::probes::interfaces::InterfaceProbe;
 use super::probes::paths::PathProbe;
 use super::probes::sandboxes::SandboxProbe;
-use super::probes::{addresses, dns_reachability};
 use super::snapshot::{Connected, Labelled, Snapshot};
 use crate::docker::engine::EngineError;
 use crate::docker::mirror::{Container, Containers, Query};
@@ -110,10 +110,6 @@ impl Observer {
                 snapshot.routes = routes;
                 snapshot.exposed = context.attachments.host_interfaces();
             }
-        }
-
-        if let Some(dns) = &context.dns {
-            snapshot.dns_obstacles = dns_reachability::probe(dns, &context.paths).await;
         }
     }
 

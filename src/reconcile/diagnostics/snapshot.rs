@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 
-use super::probes::dns_reachability::Obstacles;
 use super::probes::sandboxes::MissingSandboxes;
 use crate::common::types::{EndpointId, PeerId, SegmentId};
 use crate::docker::engine::{Network, SwarmInfo, Version};
@@ -45,8 +44,6 @@ pub(super) struct Snapshot {
     /// The names of the running containers whose interface is missing or down.
     pub without_interface: BTreeSet<String>,
     pub without_sandbox: Option<MissingSandboxes>,
-    /// What keeps containers from reaching the weaveDNS server.
-    pub dns_obstacles: Obstacles,
 
     /// The running containers that have a label for the gateways.
     pub labelled: Vec<Labelled>,

@@ -1,7 +1,6 @@
 //! The observations that take more than a single query.
 
 pub(super) mod addresses;
-pub(super) mod dns_reachability;
 pub(super) mod interfaces;
 pub(super) mod paths;
 pub(super) mod sandboxes;

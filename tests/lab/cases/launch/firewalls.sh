@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The firewall commands that the documentation and `weave status` give work when they are pasted
-# into the real firewalld (host 1) and ufw (host 2).
+# The firewall commands that the documentation gives work when they are pasted into the real
+# firewalld (host 1) and ufw (host 2).
 . "$(dirname "$0")/../../lib/names.sh"
 . "$LIB/launch.sh"
 . "$LIB/firewalls.sh"
@@ -43,13 +43,8 @@ for number in 1 2; do
 done
 
 echo "-- weaveDNS"
-for number in 1 2; do wait_for 35 has_warning $number 'firewall blocks'; done
-administer 1 "$(weave 1 status | sed -n '/firewall blocks/ {n; s/^ *run: //p}')"
 paste_section 2 names.md 'Allow DNS through the host firewall'
-for number in 1 2; do
-  wait_for 5 has_no_warning $number 'firewall blocks'
-  wait_for 5 prints "NOERROR $(address 1 web1 weave)" dns_query_in $number "web$number" web1.weave.local
-done
+wait_for 5 prints "NOERROR $(address 1 web1 weave)" dns_query_in 2 web2 web1.weave.local
 
 echo "-- forwarding to an exposed network"
 for number in 1 2; do
