@@ -36,9 +36,8 @@ use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
-use self::connectivity::{stopped, swarm_leave};
+use self::connectivity::stopped;
 pub(crate) use self::context::Context;
-use crate::common::store::Store;
 use crate::docker::engine::Network;
 
 /// Spawns all reconciliation tasks.
@@ -128,7 +127,7 @@ fn maintain_networks(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
 
     // The network `weave` is recreated only after the stopped containers on it have been repaired.
     let (repaired, networks) = watch::channel(None);
-    tasks.spawn(keep_containers_connected(Arc::clone(context), repaired));
+    tasks.spawn(repair_stopped_containers(Arc::clone(context), repaired));
     if context.settings.default_network {
         tasks.spawn(default_network::reconcile(
             context.engine.clone(),
@@ -156,9 +155,8 @@ async fn retry_swarm_allocations(context: Arc<Context>) {
     }
 }
 
-/// Runs the [`connectivity`] tasks. `repaired` receives Docker's networks as [`stopped::run`]
-/// describes.
-async fn keep_containers_connected(
+/// Runs [`stopped::run`] once the plugin's name is known.
+async fn repair_stopped_containers(
     context: Arc<Context>,
     repaired: watch::Sender<Option<Vec<Network>>>,
 ) {
@@ -169,10 +167,6 @@ async fn keep_containers_connected(
         warnings: context.warnings.clone(),
     };
     let may_create = context.wants_network.clone();
-    let runtime_store = Store::at(context.paths.run().join("weave"));
 
-    tokio::join!(
-        swarm_leave::run(shared.clone(), runtime_store),
-        stopped::run(shared, context.store.clone(), may_create, repaired),
-    );
+    stopped::run(shared, context.store.clone(), may_create, repaired).await;
 }

@@ -7,7 +7,7 @@ use crate::docker::mirror::Containers;
 use crate::services::{Backend, ServiceId, TaskState};
 
 /// The labels in which swarm records a task's service ID, node ID and name.
-pub(super) const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
+const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
 const NODE_LABEL: &str = "com.docker.swarm.node.id";
 const TASK_LABEL: &str = "com.docker.swarm.task.name";
 

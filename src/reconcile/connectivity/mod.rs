@@ -1,11 +1,7 @@
-//! Keeps containers connected across routine Docker operations.
-//!
-//! - [`swarm_leave`] reconnects the containers that `docker swarm leave` has disconnected.
-//! - [`stopped`] lets stopped containers start after their network was removed.
+//! Lets stopped containers start after their network was removed.
 
 mod endpoint;
 pub(super) mod stopped;
-pub(super) mod swarm_leave;
 
 use std::collections::BTreeSet;
 
@@ -14,7 +10,7 @@ use crate::common::warnings::Warnings;
 use crate::docker::engine::{Engine, Network};
 use crate::docker::mirror::Mirror;
 
-/// The handles that the tasks of this module share.
+/// The handles that [`stopped::run`] needs.
 #[derive(Debug, Clone)]
 pub(super) struct Context {
     pub engine: Engine,
@@ -34,12 +30,6 @@ impl Context {
             .filter(|network| is_own(network, self.plugin.as_deref()))
             .cloned()
             .collect()
-    }
-
-    /// Returns whether the Engine was in a swarm when it last responded.
-    fn is_in_swarm(&self) -> bool {
-        let swarm = self.docker.swarm.borrow();
-        swarm.as_ref().and_then(|swarm| swarm.info.is_member()) == Some(true)
     }
 }
 

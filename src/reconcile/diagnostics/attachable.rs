@@ -28,7 +28,7 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
     vec![Warning::new(
         format!(
             "`docker swarm leave` would disconnect all containers from these attachable local \
-             networks: {names}. The daemon would reconnect them, but their IP addresses may change"
+             networks: {names}"
         ),
         format!("recreate {names} without --attachable"),
     )]

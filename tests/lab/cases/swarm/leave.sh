@@ -1,20 +1,18 @@
 #!/usr/bin/env bash
 # Joining and leaving a swarm: no network gets the outdated scope, containers on local networks stay
-# connected, and status names those that lose a swarm network.
+# connected, and status warns beforehand about the attachable ones, which Docker disconnects.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/proxy.sh"
 
 endpoint() { d 1 inspect -f "{{with index .NetworkSettings.Networks \"$2\"}}{{.EndpointID}}{{end}}" "$1"; }
-is_connected() { [[ -n $(endpoint "$1" "$2") ]]; } # CONTAINER NETWORK
+is_disconnected() { local id; id=$(endpoint "$1" "$2") && [[ -z $id ]]; } # CONTAINER NETWORK
 scope_of() { d 1 network inspect -f '{{.Scope}}' "$1"; }
 
 launch_up 1
 network 1 compose --attachable --subnet 10.7.0.0/16
 run 1 plain weave
 p 1 run -d --name cidr -e WEAVE_CIDR=net:10.33.1.0/24 lab >/dev/null
-run 1 db compose --ip 10.7.0.50 --network-alias sql
-run 1 client compose
-run 1 unplugged compose
+run 1 db compose
 before=$(endpoint plain weave)$(endpoint cidr weave-10.33.1.0-24)
 
 d 1 swarm init --advertise-addr $UNDERLAY.1 >/dev/null
@@ -23,24 +21,16 @@ assert_eq "$(scope_of shared)" swarm "scope of a network created right after swa
 wait_for 20 has_warning 1 "recreate compose without --attachable"
 wait_for 40 d 1 run --rm --network shared lab true
 run 1 visitor shared
-d 1 network disconnect compose unplugged
-is_tracking() { # the containers on attachable networks that are still connected
-  [[ $(on 1 jq -r '[.[].network] | sort | join(" ")' /run/weave/attachable-endpoints.json) == "compose compose shared" ]]
-}
-wait_for 20 is_tracking
 
 d 1 swarm leave --force >/dev/null
 wait_for 40 network 1 shared --subnet 10.8.0.0/16
 assert_eq "$(scope_of shared)" local "scope of a network created right after swarm leave"
 assert_eq "$(endpoint plain weave)$(endpoint cidr weave-10.33.1.0-24)" "$before" endpoints
-for container in db client; do wait_for 40 is_connected $container compose; done
-assert_eq "$(lookup 1 client sql)" 10.7.0.50 "address of the alias"
-reaches 1 client 10.7.0.50
-wait_for 20 has_warning 1 "from swarm networks (shared): visitor;"
-assert_eq "$(endpoint unplugged compose)" "" "endpoint of a deliberately disconnected container"
+wait_for 20 is_disconnected db compose
+d 1 network connect compose db
 d 1 network connect shared visitor
 wait_for 20 has_no_warning 1 "swarm leave"
 
-d 1 rm -f plain cidr db client unplugged visitor >/dev/null
+d 1 rm -f plain cidr db visitor >/dev/null
 d 1 network rm compose shared >/dev/null
 launch_down
