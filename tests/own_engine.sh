@@ -50,7 +50,7 @@ readme_hosts() { echo 1; }
 remove_fixtures() {
   docker rm -f "${containers[@]}" >/dev/null 2>&1 || true
   docker rmi "${images[@]}" >/dev/null 2>&1 || true
-  [[ -n $had_gateway_bridge ]] || docker network rm docker_gwbridge >/dev/null 2>&1 || true
+  [[ -n $had_gwbridge ]] || docker network rm docker_gwbridge >/dev/null 2>&1 || true
 }
 
 clean_up_after_failure() {
@@ -87,7 +87,7 @@ for name in "${images[@]}"; do
 done
 
 before=$(docker_state)
-had_gateway_bridge=$(docker network ls -q -f 'name=^docker_gwbridge$')
+had_gwbridge=$(docker network ls -q -f 'name=^docker_gwbridge$')
 cp "$BUNDLE/rootfs/weave" "$WORK/weave"
 trap '(($? == 0)) || clean_up_after_failure; rm -rf "$WORK"' EXIT
 trap 'exit 130' INT TERM

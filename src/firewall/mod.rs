@@ -5,12 +5,12 @@
 //! - [`source_filter`] keeps containers from forging the clients of published ports.
 //! - [`port_filter`] blocks containers from the mesh's ports.
 //! - [`vxlan_filter`] limits VXLAN traffic to known peers.
-//! - [`gateway_guard`] shields protected containers on `docker_gwbridge`, with the rules in
-//!   `gateway_filter`.
+//! - [`gwbridge_guard`] shields protected containers on `docker_gwbridge`, with the rules in
+//!   `gwbridge_filter`.
 //! - [`reconciler`] reapplies the rules when interfaces change or another program changes them.
 
-mod gateway_filter;
-pub mod gateway_guard;
+mod gwbridge_filter;
+pub mod gwbridge_guard;
 pub mod ingress;
 pub mod port_filter;
 pub mod reconciler;

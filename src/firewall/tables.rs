@@ -19,7 +19,7 @@ pub(super) const PORTS: &str = "weave-ports";
 /// Table that restricts VXLAN traffic to peers.
 pub(super) const VXLAN: &str = "weave-vxlan";
 /// Table that shields protected containers on `docker_gwbridge`.
-pub(super) const GATEWAY: &str = "weave-gateway";
+pub(super) const GWBRIDGE_TABLE: &str = "weave-gwbridge";
 /// Table that checks the sources of containers' packets.
 pub(super) const SOURCES: &str = "weave-sources";
 /// Table that performs NAT for segments exposed through this host.
@@ -199,7 +199,7 @@ pub async fn rejected() {
 /// # Errors
 /// Fails if the kernel rejects the deletion.
 pub fn remove() -> Result<(), NftError> {
-    for name in [PORTS, VXLAN, GATEWAY, SOURCES, EXPOSED, PUBLISHED] {
+    for name in [PORTS, VXLAN, GWBRIDGE_TABLE, SOURCES, EXPOSED, PUBLISHED] {
         owner(name).remove()?;
     }
     Ok(())

@@ -69,7 +69,7 @@ pub(super) fn rules(layouts: &[Layout], open: &Translations, conditions: Conditi
         rules.begin(version.family());
         rules.add_ingress_sets();
         let batch = &mut rules.batch;
-        guard_gateways(batch, version);
+        guard_gwbridges(batch, version);
         masquerade_outbound(batch, version);
         if closes_router {
             forward_only_for_containers(batch);
@@ -90,7 +90,7 @@ pub(super) fn rules(layouts: &[Layout], open: &Translations, conditions: Conditi
 
 /// Forwards nothing to a gateway but replies and translated connections. Docker's consent also
 /// covers neighbours that route to the gateways' addresses.
-fn guard_gateways(batch: &mut Batch, version: Version) {
+fn guard_gwbridges(batch: &mut Batch, version: Version) {
     let destination = [version.destination()];
     batch.add_counter_set(PROBES, version.key_type());
     batch.add_base_chain("forward", ChainKind::Filter, Hook::Forward, PRIORITY_LAST);

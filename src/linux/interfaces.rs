@@ -13,7 +13,7 @@ use nix::sys::socket::SockaddrStorage;
 pub const DEFAULT_BRIDGE: &str = "docker0";
 
 /// The bridge, and the network, that Docker adds to containers whose networks have no gateway.
-pub const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+pub const GWBRIDGE: &str = "docker_gwbridge";
 
 /// The bridge that connects our gateways to the host.
 pub const UPLINK_BRIDGE: &str = "weave-gw";
@@ -23,7 +23,7 @@ pub const UPLINK_BRIDGE: &str = "weave-gw";
 pub const HAIRPIN_BRIDGE: &str = "weave-gw-hp";
 
 /// The bridges through which containers reach the host, in order of preference.
-pub const DOCKER_BRIDGES: [&str; 2] = [DEFAULT_BRIDGE, GATEWAY_BRIDGE];
+pub const DOCKER_BRIDGES: [&str; 2] = [DEFAULT_BRIDGE, GWBRIDGE];
 
 /// Docker names the bridge of a user-defined network with this prefix and the first 12 digits of
 /// the network ID.

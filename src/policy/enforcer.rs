@@ -31,7 +31,7 @@ use crate::common::task::{blocking, run_blocking};
 use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId, PeerId, SegmentId};
 use crate::common::warnings::Warning;
-use crate::firewall::gateway_guard::GatewayGuard;
+use crate::firewall::gwbridge_guard::GwbridgeGuard;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::NftError;
 use crate::linux::user_namespace;
@@ -121,7 +121,7 @@ struct Inner {
     state: Mutex<PolicyState>,
     /// Held during a transaction, so that updates reach the kernel in order.
     table: Mutex<Option<Table>>,
-    gateway: GatewayGuard,
+    gwbridge: GwbridgeGuard,
     flows: Mutex<FlowLog>,
     /// `None` until Docker has reported its containers and networks.
     gaps: Mutex<Option<Vec<Gap>>>,
@@ -170,7 +170,7 @@ impl Enforcer {
             state: Mutex::new(state),
             table: Mutex::new(table),
             flows: Mutex::new(flows),
-            gateway: GatewayGuard::default(),
+            gwbridge: GwbridgeGuard::default(),
             gaps: Mutex::default(),
             is_ready: watch::Sender::new(!has_table),
             wake: Notify::new(),
@@ -181,7 +181,7 @@ impl Enforcer {
             store,
             publish: Box::new(publish),
         }));
-        run_blocking(|| enforcer.0.guard_gateway());
+        run_blocking(|| enforcer.0.guard_gwbridge());
 
         let running = enforcer.clone();
         tokio::spawn(async move {
@@ -194,8 +194,8 @@ impl Enforcer {
     }
 
     /// Returns the guard of the protected containers' interfaces on `docker_gwbridge`.
-    pub fn gateway(&self) -> GatewayGuard {
-        self.0.gateway.clone()
+    pub fn gwbridge(&self) -> GwbridgeGuard {
+        self.0.gwbridge.clone()
     }
 
     /// Returns whether a new container on `network` must be identified before it starts, even if it
@@ -624,7 +624,7 @@ impl Inner {
         }
 
         let mut table = self.table.lock();
-        self.guard_gateway();
+        self.guard_gwbridge();
         let (ports, elements) = self.state.lock().take_update();
         let failure = match &mut *table {
             Some(table) => {
@@ -658,14 +658,14 @@ impl Inner {
     }
 
     /// Passes the protected containers to the guard, whose own task retries and warns.
-    fn guard_gateway(&self) {
+    fn guard_gwbridge(&self) {
         if self.namespace.is_none() {
             return;
         }
 
         let sandboxes = self.state.lock().protected_sandboxes();
-        if let Err(error) = self.gateway.protect(sandboxes) {
-            debug!(%error, "failed to update the rules of the gateway bridge");
+        if let Err(error) = self.gwbridge.protect(sandboxes) {
+            debug!(%error, "failed to update the rules of docker_gwbridge");
         }
     }
 

@@ -9,7 +9,7 @@ use serde_json::{Deserializer, Map, Value};
 
 use super::links::BRIDGE;
 use crate::ipam::pools::DEFAULT_NETWORK;
-use crate::linux::interfaces::{self, GATEWAY_BRIDGE};
+use crate::linux::interfaces::{self, GWBRIDGE};
 
 /// The top-level fields that describe the default bridge's endpoint, with their empty values.
 /// Docker 29 and later omit them when there is no such endpoint.
@@ -26,12 +26,12 @@ const SETTINGS: &str = r#""NetworkSettings":{"#;
 const NETWORKS: &str = r#""Networks":"#;
 const NO_GATEWAY: &str = r#""Gateway":"""#;
 
-/// Returns the host's address on the gateway bridge, which containers on networks without a gateway
+/// Returns the host's address on `docker_gwbridge`, which containers on networks without a gateway
 /// use to reach the host.
 pub(super) fn host_address() -> Option<IpAddr> {
     let found = interfaces::addresses()
         .into_iter()
-        .find(|address| address.interface == GATEWAY_BRIDGE && address.net.addr().is_ipv4())?;
+        .find(|address| address.interface == GWBRIDGE && address.net.addr().is_ipv4())?;
     Some(found.net.addr())
 }
 

@@ -15,7 +15,7 @@ mod dns_gc;
 mod dns_names;
 mod dns_sandboxes;
 mod endpoint_gc;
-mod gateway_ports;
+mod gwbridge_ports;
 mod lost_networks;
 mod node_eviction;
 mod peers_file;
@@ -71,7 +71,7 @@ fn follow_containers(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
     tasks.spawn(sync::sync_containers(Arc::clone(context)));
     tasks.spawn(policy_labels::sync(Arc::clone(context)));
     tasks.spawn(context.workloads.clone().store_images());
-    tasks.spawn(gateway_ports::watch(Arc::clone(context)));
+    tasks.spawn(gwbridge_ports::watch(Arc::clone(context)));
 
     // Published ports, and the containers that are routed through our gateways.
     tasks.spawn(published_ports::follow_readiness(Arc::clone(context)));

@@ -26,7 +26,7 @@ pub(crate) use self::swarm::Swarm;
 use self::work_queue::{Outcome, WorkQueue};
 use crate::common::types::NetworkId;
 use crate::docker::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, found};
-use crate::linux::interfaces::GATEWAY_BRIDGE;
+use crate::linux::interfaces::GWBRIDGE;
 use crate::services::{Service, ServiceId};
 
 /// The object types whose events are subscribed to.
@@ -43,16 +43,16 @@ pub(crate) enum Query {
     Swarm,
     /// List the services. Only sent to managers.
     Services,
-    /// Inspect the gateway bridge. The response is bounded by a bridge's limit of about 1,000
+    /// Inspect `docker_gwbridge`. The response is bounded by a bridge's limit of about 1,000
     /// ports.
-    Gateway,
+    Gwbridge,
     /// Inspect the container with this ID.
     Container(String),
 }
 
-/// The containers' addresses on the gateway bridge, by container ID. Docker reports them only when
+/// The containers' addresses on `docker_gwbridge`, by container ID. Docker reports them only when
 /// that network is inspected.
-pub(crate) type Gateway = BTreeMap<String, Vec<IpAddr>>;
+pub(crate) type Gwbridge = BTreeMap<String, Vec<IpAddr>>;
 
 /// A cloneable handle to the cached state of the Engine.
 #[derive(Debug, Clone)]
@@ -70,8 +70,8 @@ pub(crate) struct Mirror {
     pub service_keys: watch::Receiver<ServiceKeys>,
     /// Whether the Engine is sending events. It does not while it restarts its containers.
     pub is_connected: watch::Receiver<bool>,
-    /// The containers' addresses on the gateway bridge. Only refreshed on [request](Self::request).
-    pub gateway: watch::Receiver<Gateway>,
+    /// The containers' addresses on `docker_gwbridge`. Only refreshed on [request](Self::request).
+    pub gwbridge: watch::Receiver<Gwbridge>,
     changes: watch::Sender<Containers>,
     low_priority: watch::Sender<BTreeSet<Query>>,
 }
@@ -91,7 +91,7 @@ impl Mirror {
             services: watch::Sender::default(),
             service_keys: watch::Sender::default(),
             is_connected: watch::Sender::default(),
-            gateway: watch::Sender::default(),
+            gwbridge: watch::Sender::default(),
         };
 
         let mirror = Self {
@@ -101,7 +101,7 @@ impl Mirror {
             services: synchroniser.services.subscribe(),
             service_keys: synchroniser.service_keys.subscribe(),
             is_connected: synchroniser.is_connected.subscribe(),
-            gateway: synchroniser.gateway.subscribe(),
+            gwbridge: synchroniser.gwbridge.subscribe(),
             changes: synchroniser.containers.clone(),
             low_priority: synchroniser.low_priority.clone(),
         };
@@ -149,7 +149,7 @@ enum QueryResult {
     Services((BTreeMap<ServiceId, Service>, ServiceKeys)),
     /// `None` if the container does not exist.
     Container(Option<ContainerDetail>),
-    Gateway(Network),
+    Gwbridge(Network),
 }
 
 /// Sends a query to the Engine.
@@ -161,8 +161,8 @@ async fn execute(engine: &Engine, query: &Query) -> Result<QueryResult, EngineEr
         Query::Services => services::find(engine).await.map(QueryResult::Services),
         Query::Container(id) => found(engine.container(id).await).map(QueryResult::Container),
         // Treat a missing bridge as empty.
-        Query::Gateway => found(engine.network(GATEWAY_BRIDGE).await)
-            .map(|bridge| QueryResult::Gateway(bridge.unwrap_or_default())),
+        Query::Gwbridge => found(engine.network(GWBRIDGE).await)
+            .map(|bridge| QueryResult::Gwbridge(bridge.unwrap_or_default())),
     }
 }
 
@@ -180,7 +180,7 @@ struct Synchroniser {
     services: watch::Sender<KnownServices>,
     service_keys: watch::Sender<ServiceKeys>,
     is_connected: watch::Sender<bool>,
-    gateway: watch::Sender<Gateway>,
+    gwbridge: watch::Sender<Gwbridge>,
 }
 
 impl Synchroniser {
@@ -336,13 +336,13 @@ impl Synchroniser {
                 }
                 Outcome::Done
             }
-            QueryResult::Gateway(bridge) => {
+            QueryResult::Gwbridge(bridge) => {
                 let addresses = bridge
                     .containers
                     .into_iter()
                     .map(|(id, container)| (id, container.addresses()))
                     .collect();
-                replace(&self.gateway, addresses);
+                replace(&self.gwbridge, addresses);
                 Outcome::Done
             }
             QueryResult::Networks(networks) => {

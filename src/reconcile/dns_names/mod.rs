@@ -13,7 +13,7 @@ use crate::common::lookup::short_id;
 use crate::common::types::{DnsName, SegmentId};
 use crate::dns::{Binding, Dns, LocalChanges, LocalContainer};
 use crate::docker::mirror::{
-    Container, ContainerChanges, Containers, Detail, Gateway, Mirror, Query,
+    Container, ContainerChanges, Containers, Detail, Gwbridge, Mirror, Query,
 };
 use crate::gateway::OutsideAddresses;
 use crate::network::JoinedEndpoints;
@@ -65,8 +65,8 @@ pub(super) async fn watch(
         let changed = tokio::select! {
             () = sleep_until(deadline), if !is_publishing => Ok(()),
             changed = docker.containers.changed() => changed,
-            changed = docker.gateway.changed() => {
-                names.handle_gateway(&docker.gateway.borrow_and_update());
+            changed = docker.gwbridge.changed() => {
+                names.handle_gwbridge(&docker.gwbridge.borrow_and_update());
                 changed
             }
             changed = joined.changed() => {
@@ -97,7 +97,7 @@ pub(super) struct Names {
     /// The segments of our networks, by network ID. A network never changes its segment.
     segments: BTreeMap<String, SegmentId>,
     attached: AttachedEndpoints,
-    gateway: Gateway,
+    gwbridge: Gwbridge,
     outside: OutsideAddresses,
     /// The containers that have changed since the last call to `poll_changes`.
     changed: BTreeSet<String>,
@@ -112,7 +112,7 @@ impl Names {
             containers: BTreeMap::new(),
             segments: BTreeMap::new(),
             attached: AttachedEndpoints::new(),
-            gateway: Gateway::new(),
+            gwbridge: Gwbridge::new(),
             outside: OutsideAddresses::new(),
             changed: BTreeSet::new(),
             queries: BTreeSet::new(),
@@ -192,10 +192,10 @@ impl Names {
         }
     }
 
-    /// Replaces the containers' addresses on the gateway bridge.
-    fn handle_gateway(&mut self, gateway: &Gateway) {
-        self.changed.extend(changed_keys(&self.gateway, gateway));
-        self.gateway.clone_from(gateway);
+    /// Replaces the containers' addresses on `docker_gwbridge`.
+    fn handle_gwbridge(&mut self, gwbridge: &Gwbridge) {
+        self.changed.extend(changed_keys(&self.gwbridge, gwbridge));
+        self.gwbridge.clone_from(gwbridge);
     }
 
     /// Returns whether all containers on our networks have been inspected.
@@ -225,7 +225,7 @@ impl Names {
             && self.is_ours(&id, container)
         {
             if self.has_server {
-                self.queries.insert(Query::Gateway);
+                self.queries.insert(Query::Gwbridge);
             }
             if container.detail.is_none() {
                 self.queries.insert(Query::Container(id.clone()));
@@ -262,8 +262,8 @@ impl Names {
         }
 
         // A query can come from any of the container's addresses, also those on other drivers'
-        // networks and on the gateway bridge.
-        if let Some(addresses) = self.gateway.get(id) {
+        // networks and on `docker_gwbridge`.
+        if let Some(addresses) = self.gwbridge.get(id) {
             local.source_addresses.extend(addresses);
         }
         for (endpoint, _) in container.endpoints() {

@@ -42,7 +42,7 @@ fn names_of(joined: &JoinedEndpoints, attached: &AttachedEndpoints) -> Names {
 fn answer_queries(names: &mut Names) {
     for query in names.poll_queries() {
         let Query::Container(id) = query else {
-            names.handle_gateway(&[("c1c1c1".to_owned(), vec![[172, 18, 0, 2].into()])].into());
+            names.handle_gwbridge(&[("c1c1c1".to_owned(), vec![[172, 18, 0, 2].into()])].into());
             continue;
         };
         let mut container = Container::clone(&names.containers[&id]);

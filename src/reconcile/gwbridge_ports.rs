@@ -1,4 +1,4 @@
-//! Tells the [`GatewayGuard`] which container is behind each port of `docker_gwbridge`, and warns
+//! Tells the [`GwbridgeGuard`] which container is behind each port of `docker_gwbridge`, and warns
 //! about protected containers that it cannot guard.
 //!
 //! All of this happens only while the host has a protected container.
@@ -15,8 +15,10 @@ use super::context::Context;
 use crate::common::task::blocking;
 use crate::common::warnings::Warning;
 use crate::docker::engine::{EngineError, NetworkContainer, found};
-use crate::firewall::gateway_guard::{BridgePorts, GatewayEndpoint, GatewayError, GatewayGuard};
-use crate::linux::interfaces::GATEWAY_BRIDGE;
+use crate::firewall::gwbridge_guard::{
+    BridgePorts, GwbridgeEndpoint, GwbridgeError, GwbridgeGuard,
+};
+use crate::linux::interfaces::GWBRIDGE;
 use crate::linux::netns::NetNs;
 use crate::linux::notifications::{self, KernelNotifications};
 
@@ -31,7 +33,7 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before another attempt to identify a container or to install the rules.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-const TOPIC: &str = "gateway bridge";
+const TOPIC: &str = "gwbridge";
 
 /// A container that Docker lists on the bridge.
 #[derive(Debug)]
@@ -39,7 +41,7 @@ struct Listed {
     name: String,
     sandbox: PathBuf,
     /// `None` until its port has been found.
-    endpoint: Option<GatewayEndpoint>,
+    endpoint: Option<GwbridgeEndpoint>,
     /// How often its port has been searched for.
     attempts: u32,
 }
@@ -49,7 +51,7 @@ type Listing = BTreeMap<String, Listed>;
 
 /// Runs until shutdown.
 pub(super) async fn watch(context: Arc<Context>) {
-    let guard = context.policy.gateway();
+    let guard = context.policy.gwbridge();
     let mut protected = guard.protected();
     while protected.wait_for(|all| !all.is_empty()).await.is_ok() {
         tokio::select! {
@@ -62,19 +64,19 @@ pub(super) async fn watch(context: Arc<Context>) {
 }
 
 /// Applies new and deleted ports. This must not wait for Docker, which can take long to respond.
-async fn follow_ports(guard: &GatewayGuard) {
+async fn follow_ports(guard: &GwbridgeGuard) {
     let changes = [KernelNotifications::of_interfaces()];
     loop {
         let guard = guard.clone();
         if let Err(error) = blocking(move || guard.refresh()).await {
-            debug!(%error, "failed to update the rules of {GATEWAY_BRIDGE}");
+            debug!(%error, "failed to update the rules of {GWBRIDGE}");
         }
         sleep(PORTS_INTERVAL).await;
         notifications::wait(&changes).await;
     }
 }
 
-async fn follow_containers(context: &Context, guard: &GatewayGuard) {
+async fn follow_containers(context: &Context, guard: &GwbridgeGuard) {
     let changes = [KernelNotifications::of_interfaces()];
     let mut containers = context.docker.containers.clone();
     let mut protected = guard.protected();
@@ -98,7 +100,7 @@ async fn follow_containers(context: &Context, guard: &GatewayGuard) {
                 let warning = warning(&listing, &sandboxes, installed.err());
                 context.warnings.note(TOPIC, warning);
             }
-            Err(error) => debug!(%error, "failed to list the containers on {GATEWAY_BRIDGE}"),
+            Err(error) => debug!(%error, "failed to list the containers on {GWBRIDGE}"),
         }
 
         sleep(QUERY_INTERVAL).await;
@@ -117,9 +119,9 @@ async fn list(
     protected: &BTreeSet<PathBuf>,
     listing: &mut Listing,
 ) -> Result<String, EngineError> {
-    let Some(network) = found(context.engine.network(GATEWAY_BRIDGE).await)? else {
+    let Some(network) = found(context.engine.network(GWBRIDGE).await)? else {
         listing.clear();
-        return Ok(GATEWAY_BRIDGE.to_owned());
+        return Ok(GWBRIDGE.to_owned());
     };
     let bridge = network.bridge_name();
     let current: BTreeSet<_> = network
@@ -155,7 +157,7 @@ async fn list(
                         .and_modify(|listed| listed.endpoint = Some(endpoint));
                 }
             }
-            Err(error) => debug!(%error, "failed to find the ports of {GATEWAY_BRIDGE}"),
+            Err(error) => debug!(%error, "failed to find the ports of {GWBRIDGE}"),
         }
     }
     Ok(bridge)
@@ -208,7 +210,7 @@ fn locate(
     bridge: &str,
     run_dir: &Path,
     containers: Vec<(String, NetworkContainer, PathBuf)>,
-) -> Result<BTreeMap<String, GatewayEndpoint>, GatewayError> {
+) -> Result<BTreeMap<String, GwbridgeEndpoint>, GwbridgeError> {
     let mut ports = BridgePorts::list(bridge)?;
     let mut located = BTreeMap::new();
     for (id, container, sandbox) in containers {
@@ -218,7 +220,7 @@ fn locate(
         if let Some(port) = ports.leading_to(&namespace)?
             && let Ok(mac) = container.mac_address.parse()
         {
-            let endpoint = GatewayEndpoint {
+            let endpoint = GwbridgeEndpoint {
                 sandbox,
                 port,
                 mac,
@@ -234,7 +236,7 @@ fn locate(
 fn warning(
     listing: &Listing,
     protected: &BTreeSet<PathBuf>,
-    failure: Option<GatewayError>,
+    failure: Option<GwbridgeError>,
 ) -> Option<Warning> {
     let mut names = Vec::new();
     for listed in listing.values() {
@@ -252,12 +254,12 @@ fn warning(
     let names = names.join(" ");
     Some(match failure {
         Some(error) => Warning::new(
-            format!("network policy does not protect {names} on {GATEWAY_BRIDGE}: {error}"),
+            format!("network policy does not protect {names} on {GWBRIDGE}: {error}"),
             "enable NF_TABLES_BRIDGE and NFT_CT in the kernel; the daemon keeps retrying",
         ),
         None => Warning::new(
             format!(
-                "other containers can use the addresses of {names} on {GATEWAY_BRIDGE}: cannot \
+                "other containers can use the addresses of {names} on {GWBRIDGE}: cannot \
                  find their ports on that bridge"
             ),
             format!("run `docker restart {names}`"),

@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::watch;
 
-use super::gateway_filter::Layout;
-use super::tables::{self, GATEWAY, Rules};
+use super::gwbridge_filter::Layout;
+use super::tables::{self, GWBRIDGE_TABLE, Rules};
 use crate::common::types::Mac;
 use crate::linux::fdb::{FdbChange, FdbEntry, FdbWriter, OnMove};
-use crate::linux::interfaces::GATEWAY_BRIDGE;
+use crate::linux::interfaces::GWBRIDGE;
 use crate::linux::link::Link;
 use crate::linux::netlink::{Netlink, NetlinkError};
 use crate::linux::netns::NetNs;
@@ -27,7 +27,7 @@ use crate::linux::nftables::NftError;
 /// The reason why the bridge is not guarded.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-pub enum GatewayError {
+pub enum GwbridgeError {
     /// A network namespace could not be opened.
     #[error("cannot open the network namespace: {0}")]
     Namespace(#[from] io::Error),
@@ -41,7 +41,7 @@ pub enum GatewayError {
 
 /// A container's interface on the bridge.
 #[derive(Debug, Clone)]
-pub struct GatewayEndpoint {
+pub struct GwbridgeEndpoint {
     /// The path of the container's network namespace.
     pub sandbox: PathBuf,
     /// The interface index of its port.
@@ -56,7 +56,7 @@ pub struct GatewayEndpoint {
 
 /// A cloneable handle to the rules. Its methods block, and must be called in the host's namespace.
 #[derive(Debug, Clone, Default)]
-pub struct GatewayGuard(Arc<Inner>);
+pub struct GwbridgeGuard(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -68,7 +68,7 @@ struct Inner {
 #[derive(Debug)]
 struct State {
     bridge: String,
-    endpoints: Vec<GatewayEndpoint>,
+    endpoints: Vec<GwbridgeEndpoint>,
     /// Whether this instance of the daemon has replaced the table of the previous one.
     has_started: bool,
 }
@@ -80,12 +80,12 @@ pub struct BridgePorts {
     links: Vec<Link>,
 }
 
-impl GatewayGuard {
+impl GwbridgeGuard {
     /// Sets the sandboxes of the protected containers, which need not exist yet.
     ///
     /// # Errors
     /// See [`refresh`](Self::refresh).
-    pub fn protect(&self, sandboxes: BTreeSet<PathBuf>) -> Result<(), GatewayError> {
+    pub fn protect(&self, sandboxes: BTreeSet<PathBuf>) -> Result<(), GwbridgeError> {
         let mut state = self.0.state.lock();
         if state.has_started && *self.0.protected.borrow() == sandboxes {
             return Ok(());
@@ -108,8 +108,8 @@ impl GatewayGuard {
     pub fn identify(
         &self,
         bridge: String,
-        endpoints: Vec<GatewayEndpoint>,
-    ) -> Result<(), GatewayError> {
+        endpoints: Vec<GwbridgeEndpoint>,
+    ) -> Result<(), GwbridgeError> {
         let mut state = self.0.state.lock();
         state.bridge = bridge;
         state.endpoints = endpoints;
@@ -120,15 +120,15 @@ impl GatewayGuard {
     ///
     /// # Errors
     /// Fails if the kernel cannot be queried or rejects the rules.
-    pub fn refresh(&self) -> Result<(), GatewayError> {
+    pub fn refresh(&self) -> Result<(), GwbridgeError> {
         self.install(&self.0.state.lock())
     }
 
     /// Writes the rules, and pins the MAC addresses of protected containers to their ports.
-    fn install(&self, state: &State) -> Result<(), GatewayError> {
+    fn install(&self, state: &State) -> Result<(), GwbridgeError> {
         let protected = self.0.protected.borrow().clone();
         if protected.is_empty() {
-            tables::set(Rules::new(GATEWAY))?;
+            tables::set(Rules::new(GWBRIDGE_TABLE))?;
             return Ok(());
         }
 
@@ -186,14 +186,14 @@ impl State {
 impl Default for State {
     fn default() -> Self {
         Self {
-            bridge: GATEWAY_BRIDGE.to_owned(),
+            bridge: GWBRIDGE.to_owned(),
             endpoints: Vec::new(),
             has_started: false,
         }
     }
 }
 
-impl GatewayEndpoint {
+impl GwbridgeEndpoint {
     /// Returns the assigned addresses and, if IPv6 is enabled, the link-local one.
     fn all_addresses(&self) -> Vec<IpAddr> {
         let mut addresses = self.addresses.clone();
@@ -209,7 +209,7 @@ impl BridgePorts {
     ///
     /// # Errors
     /// Fails if the kernel cannot be queried.
-    pub fn list(bridge: &str) -> Result<Self, GatewayError> {
+    pub fn list(bridge: &str) -> Result<Self, GwbridgeError> {
         let mut netlink = Netlink::open(&NetNs::current()?)?;
         let links = match netlink.link(bridge)? {
             Some(bridge) => netlink.links(Some(bridge.index))?,
@@ -223,7 +223,7 @@ impl BridgePorts {
     ///
     /// # Errors
     /// Fails if the kernel cannot be queried.
-    pub fn leading_to(&mut self, sandbox: &NetNs) -> Result<Option<u32>, GatewayError> {
+    pub fn leading_to(&mut self, sandbox: &NetNs) -> Result<Option<u32>, GwbridgeError> {
         let Some(id) = self.netlink.namespace_id(sandbox)? else {
             return Ok(None);
         };
@@ -263,7 +263,7 @@ mod tests {
         fn start(network: u8, number: u8) -> Self {
             let namespace = NetNs::anonymous().unwrap();
             let bridge = if network == INNER {
-                GATEWAY_BRIDGE
+                GWBRIDGE
             } else {
                 "docker0"
             };
@@ -303,9 +303,9 @@ mod tests {
             addresses(self.network, self.number)
         }
 
-        fn endpoint(&self) -> GatewayEndpoint {
-            let mut ports = BridgePorts::list(GATEWAY_BRIDGE).unwrap();
-            GatewayEndpoint {
+        fn endpoint(&self) -> GwbridgeEndpoint {
+            let mut ports = BridgePorts::list(GWBRIDGE).unwrap();
+            GwbridgeEndpoint {
                 sandbox: self.number.to_string().into(),
                 port: ports.leading_to(&self.namespace).unwrap().unwrap(),
                 mac: mac(self.number),
@@ -363,7 +363,7 @@ mod tests {
     }
 
     /// Runs a test on a host that has lost Docker's rules, and does not use `br_netfilter`.
-    fn on_host(test: impl FnOnce(&GatewayGuard) + Send) {
+    fn on_host(test: impl FnOnce(&GwbridgeGuard) + Send) {
         let _running = serialise_tests();
         in_namespace(|| {
             sh("cd /proc/sys/net
@@ -373,7 +373,7 @@ mod tests {
                   [ ! -e $file ] || echo 0 >$file
                 done
                 ip link set lo up");
-            for (bridge, network) in [(GATEWAY_BRIDGE, INNER), ("docker0", OTHER)] {
+            for (bridge, network) in [(GWBRIDGE, INNER), ("docker0", OTHER)] {
                 sh(&format!(
                     "ip link add {bridge} address {} type bridge mcast_snooping 0
                      ip addr add 172.{network}.0.1/16 dev {bridge}
@@ -382,16 +382,14 @@ mod tests {
                     mac(1)
                 ));
             }
-            test(&GatewayGuard::default());
+            test(&GwbridgeGuard::default());
         });
     }
 
     /// Protects container 2.
-    fn protect(guard: &GatewayGuard, endpoints: Vec<GatewayEndpoint>) {
+    fn protect(guard: &GwbridgeGuard, endpoints: Vec<GwbridgeEndpoint>) {
         guard.protect(BTreeSet::from(["2".into()])).unwrap();
-        guard
-            .identify(GATEWAY_BRIDGE.to_owned(), endpoints)
-            .unwrap();
+        guard.identify(GWBRIDGE.to_owned(), endpoints).unwrap();
     }
 
     #[test]
@@ -426,7 +424,7 @@ mod tests {
             outsider.expect(&routed, true);
 
             reload_ruleset();
-            assert_eq!(restored(), [GATEWAY]);
+            assert_eq!(restored(), [GWBRIDGE_TABLE]);
             expect(false);
 
             guard.protect(BTreeSet::new()).unwrap();
@@ -523,7 +521,7 @@ mod tests {
             for address in db.addresses() {
                 assert!(!delivers(&host, (address, 80), &thieves[0].socket, false));
             }
-            assert!(!sh("ip neigh").contains(&format!("2 dev {GATEWAY_BRIDGE} lladdr {}", mac(3))));
+            assert!(!sh("ip neigh").contains(&format!("2 dev {GWBRIDGE} lladdr {}", mac(3))));
 
             let lldp = [
                 &[1, 0x80, 0xc2, 0, 0, 0x0e][..],

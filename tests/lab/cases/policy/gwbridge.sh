@@ -5,8 +5,8 @@
 . "$LIB/policy.sh"
 
 gateway_side() { d 1 network inspect docker_gwbridge | jq -r ".[0].Containers[\"$(d 1 inspect -f '{{.Id}}' "$1")\"].IPv4Address" | cut -d/ -f1; }
-has_element() { on 1 nft list set bridge weave-gateway "$1" | matches -wF "$2"; } # SET ADDRESS
-has_table() { on 1 nft list tables | matches weave-gateway; }
+has_element() { on 1 nft list set bridge weave-gwbridge "$1" | matches -wF "$2"; } # SET ADDRESS
+has_table() { on 1 nft list tables | matches weave-gwbridge; }
 has_no_table() { ! has_table; }
 from_host() { on "$1" python3 -S "$CLIENTS/echo.py" "${@:2}"; } # N tcp|udp ADDRESS PORT
 
@@ -33,7 +33,7 @@ server 2 remote bridge -p 9090:80
 assert_allowed 1 db tcp "$UNDERLAY.2" 9090
 
 # The routing mesh needs IPVS, which not every kernel has, so check only that its sandbox is known.
-knows_ingress() { on 1 nft list chain bridge weave-gateway bridged | matches 'arp accept'; }
+knows_ingress() { on 1 nft list chain bridge weave-gwbridge bridged | matches 'arp accept'; }
 wait_for 15 knows_ingress
 
 assert_shielded() {

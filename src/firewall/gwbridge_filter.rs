@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::slice;
 
-use super::tables::{GATEWAY, Rules};
+use super::tables::{GWBRIDGE_TABLE, Rules};
 use crate::linux::nftables::{
     Batch, ChainKind, ConntrackStatus, Element, Family, Field, Hook, Key, KeyType,
     PRIORITY_BRIDGE_FILTER, PRIORITY_FILTER, PRIORITY_RAW, Rule, octets,
@@ -87,7 +87,7 @@ pub(super) struct Layout {
 impl Layout {
     /// Returns the contents of the table.
     pub(super) fn rules(&self) -> Rules {
-        let mut rules = Rules::new(GATEWAY);
+        let mut rules = Rules::new(GWBRIDGE_TABLE);
 
         rules.begin(Family::Bridge);
         let ports = self.ports.iter().map(|port| Element::interface(port));
