@@ -142,6 +142,10 @@ def _exchange(client, requests, parse):
     `requests` maps keys to (payload, destination). `parse` turns a datagram and its sender into
     (key, value). Returns the value for each key that got a response.
     """
+    # Unlike select, poll accepts descriptors above 1023.
+    readable = select.poll()
+    readable.register(client, select.POLLIN)
+
     responses = {}
     for _ in range(ATTEMPTS):
         for key in requests.keys() - responses.keys():
@@ -149,7 +153,7 @@ def _exchange(client, requests, parse):
                 client.sendto(*requests[key])
         deadline = time.monotonic() + ATTEMPT_TIMEOUT
         while len(responses) < len(requests):
-            if not select.select([client], [], [], max(0, deadline - time.monotonic()))[0]:
+            if not readable.poll(max(0, deadline - time.monotonic()) * 1000):
                 break
             key, value = parse(*client.recvfrom(4096))
             if key in requests:
