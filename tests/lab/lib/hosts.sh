@@ -384,6 +384,13 @@ assert_eq() { [[ $1 == "$2" ]] || fail "${3:-values}: expected '$2', got '$1'"; 
 assert_at_most() { (($1 <= $2)) || fail "${3:-value}: expected at most $2, got $1"; }
 assert_contains() { grep -qiF -- "$2" <<<"$1" || fail "expected '$2' in: $1"; }
 
+# Asserts that the command succeeds, and that no line of its output matches the extended pattern.
+assert_omits() { # PATTERN CMD...
+  local output
+  output=$("${@:2}") || fail "expected the command to succeed: ${*:2}"
+  if grep -E -- "$1" <<<"$output"; then fail "expected no '$1' from: ${*:2}"; fi
+}
+
 # Asserts that the command fails and that its output contains WORDS.
 assert_refused() { # WORDS CMD...
   local words=$1 output
@@ -428,7 +435,9 @@ no_ports_left() {
 
 # An engine takes a moment to reap its child processes.
 no_zombies_left() { # N
-  ! on "$1" ps -eo pid=,stat=,comm= | grep -E '^ *[0-9]+ +Z'
+  local processes
+  processes=$(on "$1" ps -eo pid=,stat=,comm=) || return
+  ! grep -E '^ *[0-9]+ +Z' <<<"$processes"
 }
 
 clean_host() { # N: no containers, no networks of ours

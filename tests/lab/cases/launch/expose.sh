@@ -63,7 +63,7 @@ far() { on 2 socat -t 10 - "TCP:$two:80,connect-timeout=3" </dev/null; }
 sees_host() { [[ $(far) == "$host" ]]; }
 wait_for 5 sees_host
 weave 1 expose --without-masquerade net:10.41.0.0/16
-assert_eq "$(on 1 nft list tables | grep -c weave-expose || true)" 0 'NAT tables'
+assert_omits weave-expose on 1 nft list tables
 if far; then fail 'got a response without a return route'; fi
 weave 1 expose net:10.41.0.0/16
 wait_for 5 sees_host

@@ -97,4 +97,4 @@ assert_refused 'expected true or false' network 1 bad -o works.weave.dns=perhaps
 local_network 2 quiet 10.45 -o works.weave.dns=false
 for number in 1 2; do run $number "quiet$number" quiet; done
 prints $EXTERNAL resolves 1 quiet1 quiet2
-assert_eq "$(in_container 1 quiet1 nft list tables | grep -c weave || true)" 0 'tables in the container'
+assert_omits weave in_container 1 quiet1 nft list tables

@@ -5,7 +5,7 @@
 
 swarm_up 2
 assert_refused 'WEAVE_DNS is not set to true' weave 1 dns-args
-assert_eq "$(on 1 ss -lunH 'sport = :53' | grep -c . || true)" 0 'sockets on port 53'
+assert_omits . on 1 ss -lunH 'sport = :53'
 network 1 web --attachable
 run 1 c1 web
 run 2 c2 web

@@ -95,7 +95,8 @@ wait_for 15 has_flow '(outside) guarded 80/tcp denied'
 assert_exit 0 allowed weave 1 trace $CLIENT $UNDERLAY.1:91
 assert_exit 4 denied weave 1 trace 198.51.100.1 guarded:91
 for number in 1 2 3; do
-  assert_eq "$(warning_lines $number | grep -v -e 'no password' -e '^$' || true)" '' "warnings of host$number"
+  warnings=$(warning_lines $number)
+  assert_eq "$(sed '/no password/d; /^$/d' <<<"$warnings")" '' "warnings of host$number"
 done
 
 echo '-- nothing is left'

@@ -14,7 +14,8 @@ assert_response "web $CLIENT6" outside "udp fd77::2 5001"
 assert_response 'web 169.254.64.1' on 2 'tcp 127.0.0.1 80'
 wait_for 10 lists_port 1 '80/tcp web 1/1 host2'
 assert_response '*refused' outside "tcp $UNDERLAY.1 80"
-assert_eq "$(on 1 sh -c 'ip -o link show; ss -Hanut' | grep -cE 'weave-gw|:(80|2375) ' || true)" 0 'devices and sockets on host1'
+assert_omits weave-gw on 1 ip -o link show
+assert_omits ':(80|2375) ' on 1 ss -Hanut
 assert_exit 5 'host1 has declined the port' weave 2 trace $CLIENT $UNDERLAY.1:80
 
 echo '-- the command from the status opens them, but not where a process has one'

@@ -59,5 +59,5 @@ d 1 service rm both >/dev/null
 gone() { ! inside 2 probe nft list table ip weave | matches -F "$first"; }
 wait_for 10 gone
 client_stop 2 "$WORK/flow"
-assert_eq "$(grep -c failed "$WORK/flow" || true)" 0 "responses lost when another service was removed"
+assert_omits failed cat "$WORK/flow"
 assert_eq "$(cut -d' ' -f2 "$WORK/flow" | sort -u | wc -l)" 1 "tasks that answered one flow"
