@@ -56,7 +56,8 @@ pub(super) struct Attachment {
 }
 
 /// A copy of a Docker network's definition. The attachment outlives the original, which a swarm
-/// removes from a node together with its last container there.
+/// removes from a node together with its last container there. `docker compose down` removes it
+/// too.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct DockerNetwork {
     pub(super) name: String,

@@ -198,6 +198,9 @@ enum Method {
     /// The running daemon reloads its settings. Traffic continues.
     Reload,
     /// The daemon exits, and the plugin's supervisor starts it from the new executable.
+    ///
+    /// An upgrade prefers this to recreating the plugin. Docker cannot create a plugin while
+    /// another has its name, so traffic would pause for the whole upload.
     RestartDaemon,
     /// Docker disables the plugin, recreates it if necessary, sets its variables and enables it.
     RestartPlugin,

@@ -1,4 +1,5 @@
-//! Undoes a launch that failed.
+//! Undoes a failed launch, so that a mistake or a bad upgrade does not leave the host without its
+//! networks.
 //!
 //! The host's identity and addresses are not rolled back. The daemon may already have told its
 //! peers about them.

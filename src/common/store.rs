@@ -9,8 +9,10 @@
 //! A missing file is never an error: the document is empty, as on a new host. For a file that is
 //! corrupt or cannot be read, the document's declaration names one of two treatments:
 //!
-//! - `Discard` logs a warning and continues as if the file were missing.
-//! - `Report` returns the error, which must reach the operator together with a remedy.
+//! - `Discard` logs a warning and continues as if the file were missing. A damaged cache must not
+//!   stop the daemon.
+//! - `Report` returns the error, which must reach the operator together with a remedy. The loss of
+//!   an identity or a setting must not go unnoticed.
 //!
 //! Loading never modifies a file. The next save replaces it.
 

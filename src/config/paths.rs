@@ -72,6 +72,9 @@ impl Paths {
     }
 
     /// Returns the directory for persistent state, `/var/lib/weave`.
+    ///
+    /// The state is kept outside Docker, because after a reboot the daemon needs its peers before
+    /// the Docker API is available.
     pub fn state(&self) -> PathBuf {
         self.state.clone()
     }

@@ -1,6 +1,7 @@
 //! The state that exists from the start of the daemon: settings, shared clients and plugin sockets.
 //!
-//! The sockets accept requests immediately. Those that need a driver wait until it has been built.
+//! The sockets accept requests immediately, because Docker disables a plugin that is slow to
+//! respond. Requests that need a driver wait until it has been built.
 
 use std::path::PathBuf;
 use std::sync::Arc;

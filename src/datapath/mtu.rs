@@ -1,4 +1,6 @@
 //! Derives the container MTU from the underlay MTU and the encapsulation overhead.
+//!
+//! A fixed value would drop large packets on some paths and waste capacity on others.
 
 use std::net::IpAddr;
 

@@ -3,6 +3,7 @@
 //! The host can resolve all names, and a container can resolve the names on its own segments. Other
 //! clients get no response. Neither does anything that arrives on the bridge of an internal
 //! network, whatever its source address, because a forwarded query is a way out of that network.
+//! The interface is checked first, because a container can choose its address but not its bridge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

@@ -4,6 +4,9 @@
 //! Docker passes neither to a network driver, and inspecting a container blocks while it is
 //! starting. Inspecting the network and listing containers do not. Even that is avoided on a host
 //! on which [no container](super::container_files) has any of our labels.
+//!
+//! Endpoint options would reach the driver, but older clients reject or mangle them. The lookup
+//! cannot wait for the `start` event, which arrives when the container is already running.
 
 use std::io;
 use std::sync::Arc;
@@ -190,6 +193,9 @@ impl Workloads {
     }
 
     /// Makes do with Docker's files, because its API has failed for this `reason`.
+    ///
+    /// The port starts closed only if the files cannot rule out a policy, so that hosts without any
+    /// are not affected while dockerd restarts their containers.
     async fn without_api(&self, endpoint: &EndpointId, reason: &str) -> Joining {
         let (this, endpoint) = (self.clone(), endpoint.clone());
         let read_files = move || {

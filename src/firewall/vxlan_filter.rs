@@ -9,6 +9,9 @@
 //! each host keeps its own sockets away from the peers' VXLAN port. The payload is not a reliable
 //! sign, because the rules see only the first datagram of a GSO super-packet.
 //!
+//! VXLAN packets are not exempt from connection tracking. That would gain 3%, but they would no
+//! longer match the host's own rules for `ct state new`, or its NAT.
+//!
 //! The same table records which hosts were recently sent container traffic (see [`used`]).
 
 use std::collections::BTreeSet;

@@ -1,5 +1,8 @@
 //! Decides which service gets a port on this host, and which of its backends get new connections.
 //!
+//! A host opens a port for another host's containers only if its own settings list that port,
+//! because it is the one that bears the risk.
+//!
 //! A host's own containers go first. Among the other services, all hosts decide alike, because they
 //! have the same records, unless the mesh is partitioned.
 

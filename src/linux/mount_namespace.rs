@@ -1,4 +1,7 @@
 //! Leaves the plugin's file system for the one that Docker sees.
+//!
+//! The manifest declares no mounts, because a mount whose source is missing would prevent Docker
+//! from starting.
 
 use std::fs::File;
 use std::io;

@@ -2,6 +2,8 @@
 //!
 //! Of two hosts with the same key, the one with the higher instance number regenerates its
 //! identity. Other peers can report a duplicate, but only a handshake with it counts as proof.
+//!
+//! The daemon restarts to use the new identity, so no component has to handle a change at runtime.
 
 use std::net::SocketAddr;
 use std::time::Instant;

@@ -2,7 +2,8 @@
 //!
 //! In a swarm without a password, only the swarm's nodes may participate. A peer proves its node
 //! with a certificate, both in the handshake and in its [`PeerInfo`] record. One node can have
-//! several peers, for example after its key was replaced. They are admitted and excluded together.
+//! several peers, for example after its key was replaced. They are admitted and excluded together,
+//! because a node could generate additional keys before its removal.
 //!
 //! A removed node keeps a valid certificate, and only the managers know about its removal. They
 //! publish it as a record, and every host remembers it until all certificates of that node must

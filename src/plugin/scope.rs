@@ -1,7 +1,8 @@
 //! Selects the network driver's scope: local (standalone host) or global (swarm).
 //!
-//! A managed plugin has a single scope, which Docker reads only when it starts the plugin. To
-//! change scope, the plugin exits and Docker restarts it.
+//! A managed plugin has a single scope, which Docker reads only when it starts the plugin. Most
+//! users need the scope that matches their Engine, so by default one plugin serves both. To change
+//! scope, the plugin exits and Docker restarts it.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};

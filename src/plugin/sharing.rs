@@ -1,8 +1,8 @@
 //! Decides which networks on other hosts share the segment of a local-scope network.
 //!
-//! Networks are one only if the user gave them the same name option or the same subnets. Each host
-//! chooses subnets independently, so an equal choice means nothing, and such a network is confined
-//! to its host.
+//! Networks are one only if the user gave them the same name option or the same subnets. Every
+//! Engine chooses the same subnets in the same order, so an equal choice would join unrelated
+//! networks. A network with such a subnet is therefore confined to its host.
 //!
 //! Docker tells a network driver neither the network's name nor who chose its subnets, and its API
 //! lists a network only after the driver has created it. A network whose subnet could have been

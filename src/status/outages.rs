@@ -1,4 +1,7 @@
 //! Warns about the faults that make applications fail, on whichever host they are observed.
+//!
+//! Hosts gossip their observations, so an operator can see an outage from any of them. Outages are
+//! derived only when the status is requested, so that an idle daemon does not scan the whole mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

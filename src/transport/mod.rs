@@ -1,5 +1,8 @@
 //! Transport selection: decides for each peer whether frames use VXLAN or the tunnel, and why.
 //!
+//! If one transport cannot be set up, the other is still used where the encryption settings allow
+//! it. Containers then stay connected, although throughput may be lower.
+//!
 //! - `selector` is the sans-IO state machine. It turns mesh events and probe results into actions,
 //!   which `shell` executes. Its submodules implement the fallbacks for peers that cannot be
 //!   reached directly: NAT traversal, relaying through a third peer, and TCP.

@@ -1,6 +1,7 @@
 //! Schedules liveness probes: active peers every second, idle peers round-robin.
 //!
-//! This keeps the cost of idle peers small and independent of the size of the mesh.
+//! A slow or broken path that carries traffic is therefore noticed quickly, while the cost of idle
+//! peers stays small and independent of the size of the mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

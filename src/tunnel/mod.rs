@@ -1,7 +1,9 @@
 //! The tunnel: an encrypted, authenticated user-space transport for container traffic over UDP.
 //!
 //! Each segment's bridge has a TAP port. Frames on it may be GSO super-frames, which hold the
-//! payloads of many packets behind one set of headers. There are two kinds of thread:
+//! payloads of many packets behind one set of headers. Most of the cost is per packet rather than
+//! per byte, so frames stay coalesced for as long as possible, using GSO and GRO on both the TAP
+//! device and the UDP socket. There are two kinds of thread:
 //!
 //! - Workers move frames from the TAPs and packets from the UDP socket into queues, and serve those
 //!   queues fairly. They split, encrypt and send the frames, and they decrypt, coalesce and deliver

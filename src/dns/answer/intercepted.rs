@@ -4,6 +4,9 @@
 //! `daemon/libnetwork/resolver.go` and `sandbox.go`), but they have the zone's short TTL, and
 //! `NAME.NETWORK` wins over an alias. Only names that exist are answered. Every other query is left
 //! to Docker, including malformed ones.
+//!
+//! Whatever resolves without weaveDNS must resolve in the same way with it. Docker is therefore
+//! queried first if another of the container's networks may have the name.
 
 use std::iter;
 use std::net::IpAddr;

@@ -1,5 +1,9 @@
 //! The sockets and the nftables table that divert a container's queries to the daemon.
 //!
+//! Queries are diverted with `tproxy`, which stops matching when its socket closes and leaves no
+//! conntrack entry behind. A table with the `owner` flag would also end with the daemon, but it
+//! needs Linux 5.12, and the kernel would wait for an RCU grace period per container at exit.
+//!
 //! Docker's own rules translate port 53 of its server to the port that it listens on. Ours run
 //! after them, and hand the packet to another socket without changing it.
 //!

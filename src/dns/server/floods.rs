@@ -2,7 +2,8 @@
 //!
 //! A socket's queue is a FIFO, in which everybody would wait behind a flood, or be dropped with it.
 //! The server therefore has one more socket, to which the kernel delivers the queries of the
-//! clients that have caused a backlog. They are still answered, as fast as its one thread can.
+//! clients that have caused a backlog. They are still answered, as fast as its one thread can. A
+//! rate limit would need a number that suits every host.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

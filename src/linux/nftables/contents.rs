@@ -3,6 +3,9 @@
 //! The kernel lists a table with the same messages that create it, so one parser summarises both.
 //! It does not list expressions exactly as they were sent, however. Rules are immutable, so they
 //! are compared by the marker in their user data instead, which `nft` neither lists nor saves.
+//!
+//! Sets and elements carry a marker too, so even a restarted daemon can tell its own tables from
+//! copies that were loaded from a saved ruleset.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};

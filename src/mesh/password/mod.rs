@@ -5,7 +5,8 @@
 //! the [`Keyring`], which neighbours pass to each other within their sessions.
 //!
 //! Once a host has a keyring, it admits two kinds of peers: the listed members, which it recognises
-//! by their identity even if they have missed the rotation, and peers that know the latest key.
+//! by their identity even if they have missed the rotation, and peers that know the latest key. A
+//! list of refused identities alone would miss those that a removed host generates next.
 
 mod key;
 mod keyring;

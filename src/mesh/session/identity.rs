@@ -1,4 +1,6 @@
 //! The identity of this peer: a long-lived key and a start counter.
+//!
+//! Each peer generates its own key, because hostnames and machine IDs are often duplicated.
 
 use std::fmt;
 use std::sync::Arc;

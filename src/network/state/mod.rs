@@ -76,7 +76,7 @@ pub(super) struct Definitions {
 pub(super) struct Attachments {
     endpoints: Vec<Endpoint>,
     /// The endpoints' networks. The [`Definitions`] lack them if they were lost, or restored from
-    /// an older backup.
+    /// an older backup. This copy then keeps the running containers connected.
     networks: Vec<NetworkSpec>,
 }
 

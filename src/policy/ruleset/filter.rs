@@ -1,4 +1,7 @@
 //! Decides on the frames for a container.
+//!
+//! Denied packets are dropped rather than rejected. No way to reject them works on all kernels, and
+//! a client whose grant arrives late succeeds with its retransmission.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -5,8 +5,9 @@
 //! A frame passes two checks, each at the bridge port of a container, which cannot change them:
 //!
 //! 1. As it enters the bridge, [`source`] drops it unless every address that it claims belongs to
-//!    its sender. This happens before the bridge learns its MAC address. If the sender is
-//!    protected, [`replies`] then records the request, so that its replies can pass.
+//!    its sender. This happens before the bridge learns its MAC address, so a container cannot
+//!    attract the frames of another. If the sender is protected, [`replies`] then records the
+//!    request, so that its replies can pass.
 //! 2. As it leaves the bridge, [`source`] checks it again, against the records of all endpoints. For
 //!    a protected container, [`filter`] then drops it unless it is addressed to that container and
 //!    matches a grant or a recorded request.
@@ -24,9 +25,10 @@
 //!   container's requests add to those that admit packets. The shared sets in [`count`] never
 //!   influence a verdict.
 //!
-//! Connection tracking would replace [`replies`], but many kernels lack it for bridges. It would
-//! also make all containers share one table and one reassembly queue, which any of them could fill,
-//! and would still let two protected containers connect by sending datagrams to each other.
+//! Connection tracking would replace [`replies`], but many kernels lack it for bridges, and it
+//! costs a third of the throughput. It would also make all containers share one table and one
+//! reassembly queue, which any of them could fill, and would still let two protected containers
+//! connect by sending datagrams to each other.
 //!
 //! Both base chains dispatch by port name, so a frame's cost does not depend on the number of ports.
 

@@ -1,5 +1,8 @@
 //! The sets that describe the endpoints of all segments, and the matches that use them.
 //!
+//! They are hash sets, because they change whenever a container starts or stops, and deleting from
+//! an interval set takes 32 ms.
+//!
 //! Most endpoints are [pinned](crate::policy::party::Party::is_pinned): their MAC and IP address
 //! identify them together, and [`super::source`] drops a frame that has only one of the two. An IP
 //! address stands alone only for routers, virtual IPs and endpoints whose records have not arrived.

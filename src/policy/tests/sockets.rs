@@ -4,6 +4,9 @@
 //! The verdict on a single frame proves little, because the stack reassembles, forwards and replies.
 //! The listeners accept data in a SYN (TCP Fast Open without a cookie), so one packet shows whether
 //! a TCP port is open.
+//!
+//! Kernels can evaluate the same rule differently, so `make kernel-test` also runs this on older
+//! ones.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

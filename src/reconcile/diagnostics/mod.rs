@@ -1,5 +1,8 @@
 //! Diagnostics: functions from a [`Snapshot`] of this host to warnings, run by one loop.
 //!
+//! A check needs no task, timer or Engine client of its own, so it takes a few lines and a unit
+//! test.
+//!
 //! To add a check, write a function that takes the snapshot, and list it in [`CHECKS`]. If the
 //! snapshot lacks a fact, add it there and in [`observer`], which does all of the I/O.
 //!

@@ -9,6 +9,12 @@
 //! Every worker runs all of these stages. The kernel's queues are FIFOs, so workers read from
 //! them faster than they send, and send no faster than the link. A backlog thus forms only in the
 //! scheduler's fair queues.
+//!
+//! There is one receiving socket, and one kernel queue per TAP device. Spreading connections over
+//! several kernel queues would need a cleartext connection identifier. GRO merges datagrams across
+//! such identifiers, and small frames of different connections could not share a datagram. In
+//! exchange, only one worker at a time can read in each direction, and a single stream costs more
+//! CPU time.
 
 mod budget;
 mod buffers;

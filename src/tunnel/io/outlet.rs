@@ -3,6 +3,9 @@
 //! The kernel charges a datagram to its socket until the network card has sent it. With a socket
 //! for each address, that shows which address is slow, whether the cause is the card, a traffic
 //! class or an unanswered ARP request. It also wakes a worker when there is room again.
+//!
+//! With a single socket, one slow peer would block all others. The sockets share the tunnel's port
+//! (`SO_REUSEPORT`) and only send, so `ss` lists that port once more for each address.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};

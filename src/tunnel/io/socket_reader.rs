@@ -5,7 +5,8 @@
 //! queued while still sealed, and any worker can open them. Queues are therefore invisible on the
 //! wire, and it does not matter how GRO or a relay has merged the datagrams.
 //!
-//! Probes are answered at once, through the main socket, so they never wait behind a backlog.
+//! Probes are answered at once, through the main socket, and handshakes use the mesh. Neither waits
+//! behind a backlog, which would make a working path look dead.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;

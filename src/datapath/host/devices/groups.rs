@@ -1,4 +1,6 @@
 //! Programs the VXLAN devices to send each multicast group only to its next hops.
+//!
+//! The groups go into the MDB, which costs unicast traffic nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
