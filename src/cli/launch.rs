@@ -27,16 +27,13 @@ use crate::common::store::{self, Store};
 use crate::common::types::Secret;
 use crate::config::{
     DockerSocket, ENABLED_BY_LAUNCH, PasswordState, Paths, PeerAddress, ProxyAddress, RawSettings,
-    SettingArgs, Settings, Source, TlsSource,
+    STORED_PASSWORD, SettingArgs, Settings, Source, TlsSource,
 };
 use crate::control::{Command, Component, OVERRIDE_DOCUMENTS, Targets};
 use crate::daemon::failed_start;
 use crate::docker::engine::{Engine, EngineError, Plugin, daemon_tls};
 use crate::status::Report;
 use crate::status::report::no_password;
-
-/// File in which launch stores the password, because `docker plugin inspect` shows all settings.
-const PASSWORD_FILE: &str = "/var/lib/weave/password";
 
 #[derive(Debug, Args)]
 pub(super) struct Launch {
@@ -235,10 +232,10 @@ impl<'a> Launcher<'a> {
             // referred to it is gone.
             let (merged, _) = requested.clone().or(previous.clone()).load(self.paths);
             if merged.password_state == PasswordState::NotSet
-                && self.paths.resolve(Path::new(PASSWORD_FILE)).exists()
+                && self.paths.resolve(Path::new(STORED_PASSWORD)).exists()
             {
-                eprintln!("weave: using the password stored in {PASSWORD_FILE}");
-                previous = previous.with_password_file(PASSWORD_FILE);
+                eprintln!("weave: using the password stored in {STORED_PASSWORD}");
+                previous = previous.with_password_file(STORED_PASSWORD);
             }
         }
 
@@ -414,7 +411,7 @@ impl<'a> Launcher<'a> {
     /// Records everything that [`Self::restart`] and [`Self::verify`] change.
     async fn snapshot(&self) -> Result<Snapshot<'a>, CommandError> {
         let mut files = vec![
-            self.paths.resolve(Path::new(PASSWORD_FILE)),
+            self.paths.resolve(Path::new(STORED_PASSWORD)),
             self.store.path(saved_settings::DOCUMENT.name()),
         ];
         files.extend(OVERRIDE_DOCUMENTS.map(|name| self.store.path(name)));
@@ -538,7 +535,7 @@ impl PasswordFile {
             None => {
                 let old = settings.password_old.as_ref().map_or("", Secret::reveal);
                 let lines = format!("{}\n{old}\n", password.reveal());
-                (Path::new(PASSWORD_FILE), Some(Secret::new(lines)))
+                (Path::new(STORED_PASSWORD), Some(Secret::new(lines)))
             }
         };
 
@@ -596,8 +593,10 @@ fn warn_ignored(requested: &RawSettings) {
         eprintln!("weave: ignoring DOCKER_HOST={docker_host}: launching on this host");
     }
 
+    let file = requested.variables().remove("WEAVE_PASSWORD_FILE");
+    let has_own_file = file.is_some_and(|file| !file.is_empty() && file != STORED_PASSWORD);
     for name in ["WEAVE_PASSWORD", "WEAVE_PASSWORD_OLD"] {
-        if requested.contains(name) && requested.contains("WEAVE_PASSWORD_FILE") {
+        if requested.contains(name) && has_own_file {
             eprintln!("weave: ignoring {name}: the password file takes precedence");
         }
     }

@@ -2,6 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
+use std::path::Path;
 
 use figment::Figment;
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,9 @@ use super::layer::{self, Layer};
 use super::settings::{
     self, EXTRA_ARGS, MAY_BE_EMPTY, PASSWORD, PASSWORD_FILE, PASSWORD_OLD, Setting, Settings, Shape,
 };
-use super::{PasswordState, Paths, Source, daemon_flags, password, quoting, retired};
+use super::{
+    PasswordState, Paths, STORED_PASSWORD, Source, daemon_flags, password, quoting, retired,
+};
 use crate::common::types::Secret;
 
 /// Maximum number of list entries per setting and source.
@@ -79,14 +82,22 @@ impl Settings {
             .admerge(loader.read_flags(Source::ExtraArgs, &extra_args))
             .admerge(loader.read_flags(Source::CommandLine, arguments));
 
+        // Launch clears the password when it stores it, so one that is set as well is newer.
+        let mut given = loader.extract(&figment);
+        if given.password.is_some() {
+            given
+                .password_file
+                .take_if(|file| file == Path::new(STORED_PASSWORD));
+        }
+
         // These two layers depend on the merged values of the others.
-        let given = loader.extract(&figment);
         let figment = figment
             .merge(loader.check_default_subnet(&given))
             .merge(loader.read_password_file(&given, paths));
 
         let mut settings = loader.extract(&figment);
         settings.sources = layer::sources(&figment);
+        settings.password_file = given.password_file;
 
         // Fail closed: running without the intended password would let anybody join the mesh.
         settings.password_state = loader.password_state(&settings);

@@ -40,6 +40,7 @@ pub(crate) use self::load::LoadedSettings;
 pub use self::load::Rejected;
 pub use self::log_filter::LogFilter;
 pub use self::password::PasswordState;
+pub(crate) use self::password::STORED_PASSWORD;
 pub use self::paths::Paths;
 pub(crate) use self::paths::{HOST_ROOT_VARIABLE, MANAGED_SOCKET_NAME};
 pub use self::peers::{Host, PeerAddress};

@@ -295,6 +295,22 @@ fn the_password_file_takes_precedence_and_its_newline_is_stripped() {
 }
 
 #[test]
+fn a_password_overrides_the_one_that_launch_has_stored() {
+    let (settings, rejected) = load(
+        &[
+            ("WEAVE_PASSWORD", "newer"),
+            ("WEAVE_PASSWORD_FILE", super::STORED_PASSWORD),
+        ],
+        &[],
+    );
+
+    assert_eq!(rejected, vec![]);
+    assert_eq!(settings.password.as_ref().unwrap().reveal(), "newer");
+    assert_eq!(settings.password_state, PasswordState::Set);
+    assert_eq!(settings.password_file, None);
+}
+
+#[test]
 fn an_unavailable_password_fails_closed() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
