@@ -13,6 +13,8 @@ pub(super) enum Forecast {
     Denied,
     /// Another step has failed, or policy denies only some tasks of a service.
     Broken,
+    /// The path to the host is down. It may still pass a probe, which is a small packet.
+    PathDown,
     /// The source has no way to the address. A probe might reach another holder of it.
     Elsewhere,
     /// The container is on none of the source's networks, so only a router could lead there.
@@ -39,7 +41,7 @@ impl Conclusion {
             Forecast::Denied if response.has_arrived() => Self::Unenforced,
             Forecast::Denied => Self::Denied,
             Forecast::Open | Forecast::Silent if response.is_success() => Self::Reachable,
-            Forecast::Routed if response.is_success() => Self::Unknown,
+            Forecast::Routed | Forecast::PathDown if response.is_success() => Self::Unknown,
             Forecast::Silent if matches!(response, Response::Timeout) => Self::Unknown,
             _ => Self::Unreachable,
         }
@@ -98,6 +100,8 @@ mod tests {
             (Forecast::Broken, Response::PingOnly, Unreachable),
             (Forecast::Routed, Response::PingOnly, Unknown),
             (Forecast::Routed, Response::Timeout, Unreachable),
+            (Forecast::PathDown, Response::PingOnly, Unknown),
+            (Forecast::PathDown, Response::Timeout, Unreachable),
             (Forecast::Silent, Response::Timeout, Unknown),
             (Forecast::Silent, Response::Refusal, Unreachable),
         ] {

@@ -21,12 +21,12 @@ use super::docker_host::DockerHost;
 use super::error::CommandError;
 use super::terminal;
 use crate::common::lookup::Ambiguous;
-use crate::common::types::DnsName;
+use crate::common::types::{DnsName, PeerId};
 use crate::config::Paths;
 use crate::control::PolicyCommand;
 use crate::docker::engine::{ContainerDetail, Engine};
 use crate::linux::netns::NetNs;
-use crate::network::{EndpointStatus, HOST, Transport};
+use crate::network::{EndpointStatus, HOST, PathFault, Transport};
 use crate::policy::{Decision, Identity, Protocol, Traffic, Verdict};
 use crate::resolver::Resolver;
 use crate::status::Report;
@@ -77,7 +77,12 @@ impl Trace {
         }
 
         let Destination { host, traffic } = self.to;
-        let sections = [Section::Endpoints, Section::Networks, Section::Services];
+        let sections = [
+            Section::Endpoints,
+            Section::Networks,
+            Section::Services,
+            Section::Health,
+        ];
         let report = client.sections(&sections).await?;
         let docker = DockerHost::connect(None, paths, client).await?;
 
@@ -231,17 +236,41 @@ impl<'a> Tracer<'a> {
         let cut_off = endpoints.filter(|endpoint| self.is_cut_off(endpoint));
         let hosts: BTreeSet<_> = cut_off.map(|endpoint| &endpoint.host).collect();
 
-        if hosts.is_empty() {
-            return CommandError::Usage(format!(
-                "no container or service named {name} is running on this host's networks; \
-                 `weave status endpoints` lists the containers"
+        if !hosts.is_empty() {
+            return CommandError::Failed(format!(
+                "cannot tell where {name} runs: no reachable host has it, but these are \
+                 unreachable: {}; `weave status endpoints` lists their containers",
+                list(hosts)
             ));
         }
-        CommandError::Failed(format!(
-            "cannot tell where {name} runs: no reachable host has it, but these are unreachable: \
-             {}; `weave status endpoints` lists their containers",
-            list(hosts)
+
+        let missing =
+            format!("no container or service named {name} is running on this host's networks");
+        let namesakes = self.namesakes(name);
+        if namesakes.is_empty() {
+            return CommandError::Usage(format!(
+                "{missing}; if the name is right, look for a stopped container with `docker ps \
+                 --all` on its host"
+            ));
+        }
+        CommandError::Unreachable(format!(
+            "{missing}, but {}; check that the hosts use the same network and Compose project name",
+            list(namesakes)
         ))
+    }
+
+    /// Says where the services with this name run, on whichever network and in whichever project.
+    fn namesakes(&self, name: &str) -> Vec<String> {
+        let nicknames = self.report.nicknames();
+
+        let mut namesakes = Vec::new();
+        for service in &self.report.health.services {
+            if service.name == name || service.name.rsplit('/').next() == Some(name) {
+                let hosts = service.hosts.iter().map(|host| nicknames.unique(host.peer));
+                namesakes.push(format!("{} runs on {}", service.name, list(hosts)));
+            }
+        }
+        namesakes
     }
 
     /// Interprets a name as that of a container, as a service, or as an ID, in that order.
@@ -357,8 +386,16 @@ impl<'a> Tracer<'a> {
             }
             return Ok(Forecast::Routed);
         };
-        let text = format!("{location}, like the source");
-        print_step(Outcome::Passed, "network", &text)?;
+        if self.is_on_link(address) || !from.addresses.iter().all(|own| self.is_on_link(*own)) {
+            let text = format!("{location}, like the source");
+            print_step(Outcome::Passed, "network", &text)?;
+        } else {
+            let text = format!(
+                "{location}, but the network does not have that subnet on this host; see `weave \
+                 status`"
+            );
+            print_step(Outcome::Warning, "network", &text)?;
+        }
 
         let (transport, text) = self.check_transport(to);
         print_step(transport, "transport", &text)?;
@@ -368,6 +405,7 @@ impl<'a> Tracer<'a> {
             return Ok(Forecast::Open);
         }
         match self.check_policy(from, address).await? {
+            Forecast::Open if self.is_path_down(to) => Ok(Forecast::PathDown),
             Forecast::Open if transport == Outcome::Failed => Ok(Forecast::Broken),
             forecast => Ok(forecast),
         }
@@ -395,6 +433,12 @@ impl<'a> Tracer<'a> {
             return (Outcome::Warning, text);
         };
 
+        if self.is_path_down(to) {
+            let reason = &path.selected.reason;
+            let text = format!("the path to {host} is down: {reason}; see `weave status`");
+            return (Outcome::Failed, text);
+        }
+
         let is_encrypted =
             segment.is_some_and(|segment| segment.networks.iter().any(|network| network.encrypted));
         let text = match (path.selected.transport, &path.selected.reason) {
@@ -406,6 +450,11 @@ impl<'a> Tracer<'a> {
             }
             (transport, reason) => format!("{transport} to {host} ({reason})"),
         };
+
+        if let Some(percent) = self.loss_to(path.peer) {
+            let text = format!("{text}, which loses about {percent} % of round trips");
+            return (Outcome::Warning, text);
+        }
 
         match path.mtu {
             Some(path_mtu) if path_mtu < mtu => (
@@ -473,6 +522,10 @@ impl<'a> Tracer<'a> {
                     text += "; UDP servers and routers may ignore probes";
                     Outcome::Warning
                 }
+                _ if is_unknown && *forecast == Forecast::PathDown => {
+                    text += "; the path may drop larger packets";
+                    Outcome::Warning
+                }
                 _ if is_unknown => {
                     text += "; a route leads to that address, but maybe to another holder of it";
                     Outcome::Warning
@@ -511,6 +564,23 @@ impl<'a> Tracer<'a> {
     fn is_cut_off(&self, endpoint: &EndpointStatus) -> bool {
         let mut peers = self.report.mesh.iter().flat_map(|mesh| &mesh.peers);
         peers.any(|peer| Some(peer.id) == endpoint.peer && !peer.reachable)
+    }
+
+    /// Returns whether no transport reaches the host of an endpoint, although its daemon responds.
+    fn is_path_down(&self, endpoint: &EndpointStatus) -> bool {
+        let mut paths = self.report.transports.iter();
+        let path = paths.find(|path| Some(path.peer) == endpoint.peer);
+        path.is_some_and(|path| path.selected.fault == Some(PathFault::Down))
+            && !self.is_cut_off(endpoint)
+    }
+
+    /// Returns the loss in percent on the path to `peer`, if it is heavy.
+    fn loss_to(&self, peer: PeerId) -> Option<u8> {
+        let own = self.report.mesh.as_ref()?.id;
+        let paths = self.report.health.faulty_paths.iter();
+        paths
+            .filter(|path| (path.from, path.to) == (own, peer))
+            .find_map(|path| path.loss_percent)
     }
 
     fn networks(&self, endpoints: &[&EndpointStatus]) -> String {

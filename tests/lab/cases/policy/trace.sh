@@ -29,10 +29,26 @@ echo "-- what the trace cannot see"
 assert_exit 1 'routing mesh' weave 1 trace 203.0.113.7 $UNDERLAY.1:8080
 assert_exit 1 'may ignore probes' weave 1 trace client 203.0.113.7:53/udp
 
-echo "-- a dead host"
-db=$(address 2 shop-db-1 weave)
-lab cut 2
+echo "-- a service of another project, and a network whose subnets differ"
 says() { [[ $("${@:2}" 2>&1) == *"$1"* ]]; } # TEXT CMD...
+for number in 1 2; do network $number split -o works.weave.network=split --subnet 10.9$number.0.0/16; done
+network 2 other --subnet 10.93.0.0/16
+run 2 other-cache-1 other $(member_of other/cache)
+run 1 near split
+run 2 far split
+wait_for 30 says 'other/cache runs on host2' weave 1 trace client cache:80
+wait_for 30 says 'does not have that subnet on this host' weave 1 trace near far
+
+echo "-- a path that drops large packets"
+db=$(address 2 shop-db-1 weave)
+on 2 nft 'add table inet small; add chain inet small in { type filter hook input priority -300; }
+  add rule inet small in iifname eth0 meta l4proto udp meta length gt 1000 drop'
+wait_for 60 says 'the path to host2 is down' weave 1 trace vpn "$db:80"
+on 2 nft delete table inet small
+wait_for 60 weave 1 trace vpn "$db:80"
+
+echo "-- a dead host"
+lab cut 2
 wait_for 60 says 'does not resolve, because it is on host2' weave 1 trace vpn db:80
 assert_exit 5 'only on unreachable hosts: host2' weave 1 trace vpn db:80
 assert_exit 5 'host2 or its daemon is unreachable' weave 1 trace vpn "$db:80"

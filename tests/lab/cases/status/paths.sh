@@ -20,6 +20,8 @@ wait_for 20 is_quiet 1 2 3
 
 drop_udp 3 "ip saddr $UNDERLAY.2 numgen random mod 100 < 20"
 wait_for 90 has_warning 1 'packets are being lost between host2 and host3 (about '
+shows_loss() { [[ $(weave 2 trace c2 c3 2>&1) == *'which loses about '* ]]; }
+wait_for 60 shows_loss
 wait_for 20 has_metric 2 '^weave_peer_loss_ratio\{peer="host3".* 0\.[0-9]*[1-9]'
 
 drop_udp 3 "ip saddr $UNDERLAY.2"
