@@ -110,9 +110,9 @@ impl Monitor {
                 version.gateway_range()
             )
         });
-        let remedy = "allow that range in DOCKER-USER and the other forwarding rules, as \
-                      docs/publish.md describes; to shield a metadata service, block only \
-                      its address";
+        let remedy = "check `sysctl net.ipv4.ip_forward`, and allow that range in DOCKER-USER and \
+                      the other forwarding rules, as docs/publish.md describes; to shield a \
+                      metadata service, block only its address";
         warnings.note("gateway firewall", combine(blocked, remedy));
     }
 }

@@ -13,6 +13,7 @@ use crate::common::warnings::Warning;
 use crate::docker::keys::REPLICATED;
 use crate::health::{FaultyPath, HealthStatus, ServiceHealth};
 use crate::network::PathFault;
+use crate::tunnel::path::probe::BASE_PLPMTU;
 
 /// The most hosts, services or paths that one warning names.
 const MAX_NAMES: usize = 5;
@@ -26,6 +27,7 @@ pub(super) fn find(report: &Report) -> Vec<Warning> {
     let warnings = [
         lost_hosts(health, names),
         paths(PathFault::Down),
+        closed_ports(report, names),
         diverging_volumes(health, names),
         full_networks(health, names),
         paths(PathFault::Lossy),
@@ -61,8 +63,37 @@ fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
     }
 
     let remedy = "check that the host is up, and run `weave status` there; if it is gone for good, \
-                  start its services on another host and run `weave rmpeer HOST`";
+                  start its services on another host and run `weave rmpeer HOST`, or `weave remove \
+                  HOST` to revoke its password too";
     Some(Warning::new(message, remedy))
+}
+
+/// Warns about the published ports of other hosts that no host accepts. A container's own host has
+/// a warning with the cause.
+fn closed_ports(report: &Report, names: &Nicknames) -> Option<Warning> {
+    let own = report.mesh.as_ref()?.id;
+
+    let mut closed = Vec::new();
+    for status in &report.ports {
+        let serving = status.backends.iter().filter(|b| b.ready && b.reachable);
+        let peers: BTreeSet<_> = serving.map(|backend| backend.peer).collect();
+        let is_closed = status.open_on.is_empty() && status.taken_by.is_none();
+        if is_closed && !peers.is_empty() && !peers.contains(&own) {
+            let hosts = list(peers.into_iter().map(|peer| names.unique(peer)));
+            closed.push(format!(
+                "{} of {} (on {hosts})",
+                status.port, status.service
+            ));
+        }
+    }
+    if closed.is_empty() {
+        return None;
+    }
+
+    Some(Warning::new(
+        format!("no host accepts a published port: {}", list(closed)),
+        "run `weave status` on the host of the container for the cause",
+    ))
 }
 
 fn diverging_volumes(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
@@ -156,7 +187,10 @@ fn faulty_paths(
     Some(match fault {
         PathFault::Down => Warning::new(
             format!("no container traffic gets through between {paths}"),
-            format!("check that both hosts are up, and {open_port}"),
+            format!(
+                "check that both hosts are up, and {open_port}; if it is open, look for a link \
+                 that drops large packets, with `ping -M do -s {BASE_PLPMTU} HOST`"
+            ),
         ),
         PathFault::Lossy => Warning::new(
             format!("packets are being lost between {paths}"),
