@@ -5,7 +5,8 @@
 //!
 //! An unreachable peer may only be restarting its daemon, while its containers keep running. Its
 //! entries therefore remain a fallback for a grace period: they resolve unless a reachable peer has
-//! the same name. After that they are kept, but do not resolve.
+//! the same name, since a name without other replicas has nothing to lose. After that they are
+//! kept, but do not resolve.
 
 mod records;
 
