@@ -453,7 +453,7 @@ impl Dns {
     pub(crate) fn entries(&self) -> Vec<DnsEntry> {
         let mut entries = Vec::new();
         for (record, reachable) in self.shared.read(|zone| zone.table.records()) {
-            entries.extend(record.status(reachable));
+            entries.extend(DnsEntry::all_of(&record, reachable));
         }
 
         entries

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::answer::Outcome;
+use super::table::Record;
 use crate::common::types::{DnsName, PeerId, SegmentId};
 
 /// The status of weaveDNS.
@@ -148,4 +149,26 @@ pub struct DnsEntry {
     /// Whether that peer is reachable. If not, the entry resolves for another 30 seconds, and only
     /// if no reachable peer has the name.
     pub reachable: bool,
+}
+
+impl DnsEntry {
+    /// Returns an entry for each name and address of a record.
+    pub(super) fn all_of(record: &Record, reachable: bool) -> Vec<Self> {
+        let registration = record.registration();
+
+        let mut entries = Vec::new();
+        for binding in &registration.bindings {
+            for name in &binding.names {
+                entries.extend(binding.addresses.iter().map(|&address| Self {
+                    name: name.clone(),
+                    address,
+                    container: registration.container.clone(),
+                    segment: binding.segment.clone(),
+                    peer: record.owner,
+                    reachable,
+                }));
+            }
+        }
+        entries
+    }
 }

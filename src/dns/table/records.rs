@@ -13,7 +13,6 @@ use slab::Slab;
 use super::tree_key;
 use crate::common::types::PeerId;
 use crate::dns::record::{Registration, RegistrationRef};
-use crate::dns::status::DnsEntry;
 
 /// A name with one of its addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,30 +27,15 @@ pub(in crate::dns) struct Entry<'a> {
 /// A peer's registration. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(in crate::dns) struct Record {
-    pub(super) owner: PeerId,
+    pub(in crate::dns) owner: PeerId,
     /// The output of [`Registration::encode`].
     value: Arc<[u8]>,
 }
 
 impl Record {
-    /// Returns the status of each name and address.
-    pub(in crate::dns) fn status(&self, reachable: bool) -> Vec<DnsEntry> {
-        let registration = Registration::decode(&self.value).unwrap_or_default();
-
-        let mut entries = Vec::new();
-        for binding in &registration.bindings {
-            for name in &binding.names {
-                entries.extend(binding.addresses.iter().map(|&address| DnsEntry {
-                    name: name.clone(),
-                    address,
-                    container: registration.container.clone(),
-                    segment: binding.segment.clone(),
-                    peer: self.owner,
-                    reachable,
-                }));
-            }
-        }
-        entries
+    /// Returns a copy of the registration.
+    pub(in crate::dns) fn registration(&self) -> Registration {
+        Registration::decode(&self.value).unwrap_or_default()
     }
 
     fn decode(&self) -> RegistrationRef<'_> {

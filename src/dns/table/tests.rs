@@ -197,7 +197,7 @@ fn whole(all: &BTreeMap<String, Registration>) -> Changes {
 fn entries(table: &Table) -> Vec<DnsEntry> {
     let records = table.records().into_iter();
     records
-        .flat_map(|(record, reachable)| record.status(reachable))
+        .flat_map(|(record, reachable)| DnsEntry::all_of(&record, reachable))
         .collect()
 }
 
