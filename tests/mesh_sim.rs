@@ -1043,6 +1043,28 @@ fn a_change_arrives_once_at_each_peer_of_a_full_mesh() {
 }
 
 #[test]
+fn dropped_deltas_are_requested_again_each_time_a_send_queue_drains() {
+    let mut sim = full_mesh(1, 2);
+    let drain_queue = |sim: &mut Sim| {
+        for conn in Vec::from_iter(sim.nodes[0].pipes.keys().copied()) {
+            sim.nodes[0].state.handle_caught_up(conn);
+        }
+        sim.drain(0);
+    };
+
+    // The queue drops the update, and then the reply to the request for it.
+    sim.nodes[0].hides = true;
+    sim.publish(0, 1, Some(1));
+    drain_queue(&mut sim);
+    sim.run(ms(100));
+    assert!(!sim.converged());
+
+    sim.nodes[0].hides = false;
+    drain_queue(&mut sim);
+    sim.run_until("the second request", ms(200), Sim::converged);
+}
+
+#[test]
 fn a_killed_peer_is_gone_everywhere_within_a_second() {
     for seed in 0..10 {
         let mut sim = full_mesh(seed, 12);

@@ -506,6 +506,12 @@ impl Broadcast {
             self.parents.insert(owner, conn);
         }
 
+        // A neighbour sends a full digest after it has dropped deltas, so no reply is under way.
+        let pending = self.requests.get(&owner);
+        if digest.covers.is_some() && pending.is_some_and(|request| request.conn == conn) {
+            self.requests.remove(&owner);
+        }
+
         match theirs.cmp(&mine) {
             Ordering::Less => {
                 // An owner that is behind on its own records has lost its state or has a duplicate.
