@@ -84,10 +84,9 @@ impl Settings {
 
         // Launch clears the password when it stores it, so one that is set as well is newer.
         let mut given = loader.extract(&figment);
-        if given.password.is_some() {
-            given
-                .password_file
-                .take_if(|file| file == Path::new(STORED_PASSWORD));
+        let names_stored_file = given.password_file.as_deref() == Some(Path::new(STORED_PASSWORD));
+        if given.password.is_some() && names_stored_file {
+            given.password_file = None;
         }
 
         // These two layers depend on the merged values of the others.

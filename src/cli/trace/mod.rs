@@ -386,7 +386,10 @@ impl<'a> Tracer<'a> {
             }
             return Ok(Forecast::Routed);
         };
-        if self.is_on_link(address) || !from.addresses.iter().all(|own| self.is_on_link(*own)) {
+
+        // The subnets prove nothing if the source is outside them too, as after `weave attach`.
+        let source_has_subnet = from.addresses.iter().all(|own| self.is_on_link(*own));
+        if self.is_on_link(address) || !source_has_subnet {
             let text = format!("{location}, like the source");
             print_step(Outcome::Passed, "network", &text)?;
         } else {

@@ -264,11 +264,14 @@ impl Table {
     }
 
     fn handle_record(&mut self, owner: PeerId, id: &[u8], value: Option<&[u8]>) {
-        let registration = value.map(Registration::decode).transpose();
-        let registration = registration.unwrap_or_else(|error| {
-            trace!(%owner, %error, "treating an undecodable name record as absent");
-            None
-        });
+        let registration = match value.map(Registration::decode) {
+            Some(Ok(registration)) => Some(registration),
+            Some(Err(error)) => {
+                trace!(%owner, %error, "treating an undecodable name record as absent");
+                None
+            }
+            None => None,
+        };
         self.store(owner, id, registration.as_ref());
     }
 
