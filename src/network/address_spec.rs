@@ -4,14 +4,12 @@ use std::fmt;
 use std::str::FromStr;
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
 
-use crate::common::types::ParseError;
+use crate::common::types::{ParseError, as_text};
 
 /// An address request: a specific address (`ip:10.2.1.5/24`, where `ip:` is optional), any address
 /// in a subnet (`net:10.2.1.0/24`), or any address in the default subnet (`net:default`).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AddressSpec {
     /// A specific address with its prefix length.
     Exact(IpNet),
@@ -92,19 +90,7 @@ fn has_room_for_hosts(subnet: IpNet) -> bool {
     subnet.max_prefix_len() - subnet.prefix_len() >= 2
 }
 
-impl From<AddressSpec> for String {
-    fn from(spec: AddressSpec) -> Self {
-        spec.to_string()
-    }
-}
-
-impl TryFrom<String> for AddressSpec {
-    type Error = ParseError;
-
-    fn try_from(text: String) -> Result<Self, ParseError> {
-        text.parse()
-    }
-}
+as_text!(AddressSpec);
 
 #[cfg(test)]
 mod tests {
