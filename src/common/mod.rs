@@ -7,6 +7,7 @@ pub(crate) mod golden;
 pub(crate) mod http_client;
 pub(crate) mod http_server;
 pub(crate) mod json;
+pub mod labels;
 pub mod lookup;
 pub(crate) mod nicknames;
 pub mod port_range;

@@ -12,9 +12,10 @@ use std::{fs, io};
 use parking_lot::Mutex;
 use serde_json::Value;
 
+use crate::common::labels::LabelMap;
 use crate::common::types::EndpointId;
 use crate::gateway::GATEWAY_LABELS;
-use crate::policy::{LabelMap, POLICY_LABELS};
+use crate::policy::POLICY_LABELS;
 
 const CONFIG: &str = "config.v2.json";
 

@@ -14,9 +14,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tracing::{debug, warn};
 
 use super::engine::{Engine, EngineError, found};
+use crate::common::labels::LabelMap;
 use crate::common::store::{Discard, Document, Store};
 use crate::common::task::blocking;
-use crate::policy::{LabelMap, Workload};
+use crate::policy::Workload;
 
 /// The labels by image ID. Docker reports them again for the images that still exist.
 const DOCUMENT: Document<BTreeMap<String, LabelMap>, Discard> = Document::new("image-labels");

@@ -20,12 +20,13 @@ use super::data_root::DataRoot;
 use super::engine::{Engine, EngineError};
 use super::images::Images;
 use super::mirror::Swarm;
+use crate::common::labels::{ContainerLabels, LabelMap};
 use crate::common::store::Store;
 use crate::common::task::blocking;
 use crate::common::types::{EndpointId, NetworkId};
 use crate::config::Paths;
 use crate::gateway::{GATEWAY_LABELS, LabelError, Request};
-use crate::policy::{LabelMap, Workload};
+use crate::policy::Workload;
 
 /// Timeout for identifying a starting container. It leaves half of a plugin call's time.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -119,10 +120,9 @@ impl Workloads {
         labels: &LabelMap,
         image: &str,
     ) -> Result<Workload, EngineError> {
-        Ok(match self.image_labels(labels, image).await? {
-            Some(inherited) => Workload::new(name, labels, &inherited),
-            None => Workload::without_image(name, labels),
-        })
+        let image = self.image_labels(labels, image).await?;
+        let labels = ContainerLabels::new(labels, image.as_ref());
+        Ok(Workload::new(name, labels))
     }
 
     /// Returns the labels of a container's image, as far as they matter to a container with these
@@ -184,11 +184,10 @@ impl Workloads {
 
         let labels = &container.labels;
         let image = self.image_labels(labels, &container.image_id).await?;
-        // Without the image, any label may be inherited.
-        let image = image.as_ref().unwrap_or(labels);
+        let labels = ContainerLabels::new(labels, image.as_ref());
         Ok(Some(Joining {
-            workload: Workload::new(name, labels, image),
-            request: Request::new(name, labels, image),
+            workload: Workload::new(name, labels),
+            request: Request::new(name, labels),
         }))
     }
 
@@ -219,7 +218,8 @@ impl Workloads {
             && let Ok(Ok(Some(image))) =
                 timeout(RESTART_LOOKUP_TIMEOUT, self.images.labels(&container.image)).await
         {
-            request = Request::new(&container.name, &container.labels, &image);
+            let labels = ContainerLabels::new(&container.labels, Some(&image));
+            request = Request::new(&container.name, labels);
         }
 
         let mut workload = Workload::default();
@@ -357,7 +357,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let workload = look_up(&Workloads::of_empty_host(fake.engine(), dir.path())).await;
         let labels = [(ALLOW.to_owned(), "api".to_owned())].into();
-        assert_eq!(workload, Workload::new("db", &labels, &LabelMap::new()));
+        assert_eq!(
+            workload,
+            Workload::new("db", ContainerLabels::all_own(&labels))
+        );
     }
 
     #[tokio::test]

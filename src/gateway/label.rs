@@ -8,10 +8,11 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use thiserror::Error;
 
+use crate::common::labels::ContainerLabels;
 use crate::common::port_range::{PortRange, parse_numbers, split_protocol};
 use crate::common::subnet::overlap;
 use crate::common::types::{ParseError, as_text, parse_bool};
-use crate::policy::{LabelMap, Protocol, Workload};
+use crate::policy::{Identity, Protocol};
 
 /// The container label that lists the ports to publish.
 pub(crate) const PUBLISH: &str = "works.weave.publish";
@@ -68,24 +69,22 @@ pub(crate) struct LabelError {
 }
 
 impl Request {
-    /// Interprets a container's labels. Those that its `image` has too are ignored, because the
-    /// author of an image must not be able to open a port on a host.
+    /// Interprets the labels of the container `name`. Inherited ones are ignored.
     ///
     /// # Errors
     /// Fails if a label is malformed, or if the two contradict each other.
-    pub(crate) fn new(name: &str, labels: &LabelMap, image: &LabelMap) -> Result<Self, LabelError> {
-        let own = |key: &str| labels.get(key).filter(|own| image.get(key) != Some(own));
+    pub(crate) fn new(name: &str, labels: ContainerLabels<'_>) -> Result<Self, LabelError> {
         let invalid = |key, source| LabelError {
             key,
             container: name.to_owned(),
             source,
         };
 
-        let ports = own(PUBLISH).map(|text| parse_list(text)).transpose();
+        let ports = labels.own(PUBLISH).map(parse_list).transpose();
         let ports = ports.map_err(|error| invalid(PUBLISH, error))?;
         let mut ports = ports.unwrap_or_default();
 
-        let is_routed = own(GATEWAY).map(|text| parse_bool(text)).transpose();
+        let is_routed = labels.own(GATEWAY).map(parse_bool).transpose();
         let mut is_routed = is_routed.map_err(|error| invalid(GATEWAY, error))?;
         if !ports.is_empty() && is_routed.replace(true) == Some(false) {
             let error = ParseError::new("true, since the container publishes ports", "false");
@@ -94,14 +93,13 @@ impl Request {
 
         // Such a container has its service's labels, but runs another command. Compose withholds
         // the service's `ports` from it too.
-        if own(COMPOSE_ONE_OFF).is_some_and(|value| value == "True") {
+        if labels.own(COMPOSE_ONE_OFF) == Some("True") {
             ports.clear();
         }
 
-        let identity = Workload::new(name, labels, image).identity;
         Ok(Self {
             container: name.to_owned(),
-            service: identity.map_or_else(|| name.to_owned(), |identity| identity.to_string()),
+            service: Identity::new(name, labels).to_string(),
             is_routed,
             ports,
         })
@@ -250,13 +248,15 @@ fn parse_subnet(text: &str) -> Option<IpNet> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::common::labels::LabelMap;
 
     fn request(own: &[(&str, &str)], image: &[(&str, &str)]) -> Result<Request, LabelError> {
         let map = |pairs: &[(&str, &str)]| -> LabelMap {
             let pairs = pairs.iter();
             pairs.map(|(k, v)| (k.to_string(), v.to_string())).collect()
         };
-        Request::new("web", &map(&[image, own].concat()), &map(image))
+        let (all, image) = (map(&[image, own].concat()), map(image));
+        Request::new("web", ContainerLabels::new(&all, Some(&image)))
     }
 
     #[test]

@@ -38,5 +38,5 @@ pub use self::status::{Flow, FlowKey, Gap, PolicyStatus, Protected, Violations};
 pub use self::suggest::Suggestion;
 pub use self::survey::Survey;
 pub use self::workload::{
-    ADDRESSES, ALLOW, AUDIT, Identity, LabelMap, Labels, POLICY_LABELS, SWARM_TASK, Workload,
+    ADDRESSES, ALLOW, AUDIT, Identity, Labels, POLICY_LABELS, SWARM_TASK, Workload,
 };

@@ -284,6 +284,7 @@ pub(super) mod tests {
     use std::net::Ipv6Addr;
 
     use super::*;
+    use crate::common::labels::ContainerLabels;
     use crate::policy::workload::tests::workload;
     use crate::policy::{ALLOW, AUDIT};
 
@@ -354,7 +355,7 @@ pub(super) mod tests {
     #[test]
     fn an_inherited_label_restricts_but_never_grants() {
         let labels = [(ALLOW.to_owned(), "api".to_owned())].into();
-        let inherited = Workload::new("db", &labels, &labels);
+        let inherited = Workload::new("db", ContainerLabels::new(&labels, Some(&labels)));
         let verdict = |option, client| {
             decide(&Party::new(&port(1, option), &inherited), client, "80").verdict
         };

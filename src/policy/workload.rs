@@ -1,6 +1,5 @@
 //! A container's identity and inbound policy, parsed from its labels.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::address_ranges::AddressRanges;
 use super::rule::{Name, Rules};
+use crate::common::labels::{ContainerLabels, LabelMap};
 use crate::common::types::{ParseError, parse_bool};
 
 /// The container label and network option that lists the allowed sources.
@@ -32,9 +32,6 @@ pub const SWARM_TASK: &str = "com.docker.swarm.task.id";
 
 /// The name of [`Identity::outside`], which no container can have.
 const OUTSIDE: &str = "(outside)";
-
-/// The labels of a container or an image.
-pub type LabelMap = BTreeMap<String, String>;
 
 /// The container behind an endpoint. The default has no name and no policy labels.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,12 +76,6 @@ pub enum Labels {
     Unknown,
 }
 
-/// A container's labels, into which Docker has merged those of its image.
-struct Merged<'a> {
-    all: &'a LabelMap,
-    image: &'a LabelMap,
-}
-
 impl Workload {
     /// A container about which nothing is known, so that it may have policy labels.
     pub const UNKNOWN: Self = Self {
@@ -106,36 +97,20 @@ impl Workload {
         key.starts_with("works.weave.") || key.starts_with("com.docker.")
     }
 
-    /// Interprets a container's labels.
-    ///
-    /// Docker merges the image's labels into them, so a label is considered inherited if the image
-    /// has the same value. The author of an image must not be able to choose an identity or open a
-    /// container.
-    pub fn new(name: &str, labels: &LabelMap, image: &LabelMap) -> Self {
-        let merged = Merged { all: labels, image };
+    /// Interprets the labels of the container `name`.
+    pub fn new(name: &str, labels: ContainerLabels<'_>) -> Self {
         Self {
-            identity: Some(merged.identity(name)),
-            labels: merged.policy(name),
+            identity: Some(Identity::new(name, labels)),
+            labels: Labels::new(name, labels),
         }
-    }
-
-    /// Interprets the labels of a container whose image is unknown, so that any may be inherited.
-    pub fn without_image(name: &str, labels: &LabelMap) -> Self {
-        Self::new(name, labels, labels)
     }
 
     /// Returns the policy labels that would grant something if they were not inherited.
     /// `has_option` is whether one of the container's networks has the option [`ALLOW`].
-    pub fn ignored_labels(
-        labels: &LabelMap,
-        image: &LabelMap,
-        has_option: bool,
-    ) -> Vec<&'static str> {
-        let merged = Merged { all: labels, image };
-
+    pub fn ignored_labels(labels: ContainerLabels<'_>, has_option: bool) -> Vec<&'static str> {
         let mut ignored = Vec::new();
         for key in POLICY_LABELS {
-            let (Some(value), None) = (merged.any(key), merged.own(key)) else {
+            let (Some(value), None) = (labels.any(key), labels.own(key)) else {
                 continue;
             };
             let would_grant = match key {
@@ -151,96 +126,40 @@ impl Workload {
     }
 }
 
-impl<'a> Merged<'a> {
-    /// Returns the value of a label, wherever it comes from.
-    fn any(&self, key: &str) -> Option<&'a str> {
-        self.all.get(key).map(String::as_str)
-    }
-
-    /// Returns the value of a label, unless it may be inherited.
-    fn own(&self, key: &str) -> Option<&'a str> {
-        if self.image.get(key) == self.all.get(key) {
-            return None;
-        }
-        self.any(key)
-    }
-
-    fn identity(&self, name: &str) -> Identity {
-        let mut identity = Identity {
-            name: name.into(),
-            project: None,
-            service: None,
-        };
-
-        // Hand-written labels can hold any text, such as `*`, which would read as another rule.
-        if let Some((project, service)) = self.service()
-            && project.is_none_or(Name::is_valid_part)
-            && Name::is_valid_part(service)
-        {
-            identity.project = project.map(Arc::from);
-            identity.service = Some(service.into());
-        }
-        identity
-    }
-
-    /// Returns the container's project and service.
-    ///
-    /// An orchestrator overrides all of its labels, even if the image has the same values. One that
-    /// is not inherited therefore vouches for the others.
-    fn service(&self) -> Option<(Option<&'a str>, &'a str)> {
-        if self.own(SWARM_TASK).is_some()
-            && let Some(full_name) = self.any(SWARM_SERVICE)
-        {
-            // Swarm itself does not set the stack's label.
-            if let Some(stack) = self.own(STACK)
-                && let Some(service) = full_name.strip_prefix(&format!("{stack}_"))
-            {
-                return Some((Some(stack), service));
-            }
-            return Some((None, full_name));
-        }
-
-        let is_compose = self.own(COMPOSE_CONFIG_HASH).is_some()
-            || (self.own(COMPOSE_PROJECT).is_some() && self.own(COMPOSE_SERVICE).is_some());
-        if !is_compose {
-            return None;
-        }
-        Some((Some(self.any(COMPOSE_PROJECT)?), self.any(COMPOSE_SERVICE)?))
-    }
-
-    fn policy(&self, name: &str) -> Labels {
-        let allow = match self.any(ALLOW).map(str::parse::<Rules>).transpose() {
+impl Labels {
+    fn new(name: &str, labels: ContainerLabels<'_>) -> Self {
+        let allow = match labels.any(ALLOW).map(str::parse::<Rules>).transpose() {
             Ok(allow) => allow,
-            Err(error) => return self.invalid(name, ALLOW, &error),
+            Err(error) => return Self::invalid(name, labels, ALLOW, &error),
         };
 
-        let audit = match self.any(AUDIT).map(parse_bool) {
+        let audit = match labels.any(AUDIT).map(parse_bool) {
             // An inherited `false` can only restrict access, and the user may have repeated it.
             Some(Ok(false)) => Some(false),
-            _ if self.own(AUDIT).is_none() => None,
-            Some(Err(error)) => return self.invalid(name, AUDIT, &error),
+            _ if labels.own(AUDIT).is_none() => None,
+            Some(Err(error)) => return Self::invalid(name, labels, AUDIT, &error),
             _ => Some(true),
         };
 
-        let addresses = match self.own(ADDRESSES).map(str::parse).transpose() {
+        let addresses = match labels.own(ADDRESSES).map(str::parse).transpose() {
             Ok(addresses) => addresses,
-            Err(error) => return self.invalid(name, ADDRESSES, &error),
+            Err(error) => return Self::invalid(name, labels, ADDRESSES, &error),
         };
 
-        Labels::Valid {
-            is_inherited: allow.is_some() && self.own(ALLOW).is_none(),
+        Self::Valid {
+            is_inherited: allow.is_some() && labels.own(ALLOW).is_none(),
             allow,
             audit,
             addresses,
         }
     }
 
-    fn invalid(&self, name: &str, key: &str, error: &ParseError) -> Labels {
-        let origin = match self.own(key) {
+    fn invalid(name: &str, labels: ContainerLabels<'_>, key: &str, error: &ParseError) -> Self {
+        let origin = match labels.own(key) {
             Some(_) => "",
             None => " (from the image)",
         };
-        Labels::Invalid(format!(
+        Self::Invalid(format!(
             "invalid label {key}{origin} on container {name}: {error}"
         ))
     }
@@ -258,9 +177,23 @@ impl Default for Labels {
 }
 
 impl Identity {
-    /// Returns the identity of a container with these labels, as [`Workload::new`] does.
-    pub fn new(name: &str, labels: &LabelMap, image: &LabelMap) -> Self {
-        Merged { all: labels, image }.identity(name)
+    /// Returns the identity of the container `name`.
+    pub fn new(name: &str, labels: ContainerLabels<'_>) -> Self {
+        let mut identity = Self {
+            name: name.into(),
+            project: None,
+            service: None,
+        };
+
+        // Hand-written labels can hold any text, such as `*`, which would read as another rule.
+        if let Some((project, service)) = service_of(labels)
+            && project.is_none_or(Name::is_valid_part)
+            && Name::is_valid_part(service)
+        {
+            identity.project = project.map(Arc::from);
+            identity.service = Some(service.into());
+        }
+        identity
     }
 
     /// Returns the stand-in for a party that is known only by its address.
@@ -354,6 +287,34 @@ impl fmt::Display for Identity {
     }
 }
 
+/// Returns a container's project and service.
+///
+/// An orchestrator overrides all of its labels, even if the image has the same values. One that
+/// is not inherited therefore vouches for the others.
+fn service_of(labels: ContainerLabels<'_>) -> Option<(Option<&str>, &str)> {
+    if labels.own(SWARM_TASK).is_some()
+        && let Some(full_name) = labels.any(SWARM_SERVICE)
+    {
+        // Swarm itself does not set the stack's label.
+        if let Some(stack) = labels.own(STACK)
+            && let Some(service) = full_name.strip_prefix(&format!("{stack}_"))
+        {
+            return Some((Some(stack), service));
+        }
+        return Some((None, full_name));
+    }
+
+    let is_compose = labels.own(COMPOSE_CONFIG_HASH).is_some()
+        || (labels.own(COMPOSE_PROJECT).is_some() && labels.own(COMPOSE_SERVICE).is_some());
+    if !is_compose {
+        return None;
+    }
+    Some((
+        Some(labels.any(COMPOSE_PROJECT)?),
+        labels.any(COMPOSE_SERVICE)?,
+    ))
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
@@ -366,10 +327,10 @@ pub(super) mod tests {
             .split_once('/')
             .map(|(project, service)| [(COMPOSE_PROJECT, project), (COMPOSE_SERVICE, service)]);
         let all = map(labels.iter().chain(compose.iter().flatten()));
-        Workload::new(&name.replace('/', "-"), &all, &BTreeMap::new())
+        Workload::new(&name.replace('/', "-"), ContainerLabels::all_own(&all))
     }
 
-    fn map<'a>(pairs: impl Iterator<Item = &'a (&'a str, &'a str)>) -> BTreeMap<String, String> {
+    fn map<'a>(pairs: impl Iterator<Item = &'a (&'a str, &'a str)>) -> LabelMap {
         pairs
             .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
             .collect()
@@ -377,7 +338,8 @@ pub(super) mod tests {
 
     /// Merges the labels as Docker does.
     fn merged(own: Pairs<'_>, image: Pairs<'_>) -> Workload {
-        Workload::new("c", &map(image.iter().chain(own)), &map(image.iter()))
+        let (all, image) = (map(image.iter().chain(own)), map(image.iter()));
+        Workload::new("c", ContainerLabels::new(&all, Some(&image)))
     }
 
     #[test]
@@ -424,7 +386,7 @@ pub(super) mod tests {
     fn inherited_labels_are_reported_if_they_would_grant_something() {
         let ignored = |image: Pairs<'_>, has_option| {
             let labels = map(image.iter());
-            Workload::ignored_labels(&labels, &labels, has_option)
+            Workload::ignored_labels(ContainerLabels::new(&labels, Some(&labels)), has_option)
         };
         let granting = [(ALLOW, "*"), (AUDIT, "true"), (ADDRESSES, "10.0.0.1")];
         assert_eq!(ignored(&granting, true), POLICY_LABELS);

@@ -10,6 +10,7 @@ use tracing::debug;
 
 use super::context::Context;
 use super::policy_gaps::Host;
+use crate::common::labels::ContainerLabels;
 use crate::common::types::EndpointId;
 use crate::common::warnings::Warning;
 use crate::docker::engine::EngineError;
@@ -147,19 +148,16 @@ async fn identify(
             }
         };
 
-        // Only the image tells the container's own labels from inherited ones.
-        let workload = match image {
-            Some(image) => {
-                for key in Workload::ignored_labels(labels, &image, connection.has_option) {
-                    ignored.push(format!("{key} on container {name}"));
-                }
-                Workload::new(name, labels, &image)
+        let labels = ContainerLabels::new(labels, image.as_ref());
+        if image.is_some() {
+            for key in Workload::ignored_labels(labels, connection.has_option) {
+                ignored.push(format!("{key} on container {name}"));
             }
-            None => {
-                without_image.push(name.as_str());
-                Workload::without_image(name, labels)
-            }
-        };
+        } else {
+            without_image.push(name.as_str());
+        }
+
+        let workload = Workload::new(name, labels);
         for endpoint in &connection.endpoints {
             workloads.insert(endpoint.clone(), workload.clone());
         }

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::{fs, io};
 
 use crate::cli::error::CommandError;
+use crate::common::labels::ContainerLabels;
 use crate::common::lookup::Ambiguous;
 use crate::docker::engine::{Container, ContainerDetail, Engine, found};
 use crate::network::EndpointStatus;
-use crate::policy::Workload;
+use crate::policy::Identity;
 
 /// How many containers in a row may share the namespace of the next. Renaming containers can turn
 /// such a chain into a cycle.
@@ -86,10 +87,8 @@ fn by_name<'a>(
 
     let mut services = BTreeMap::new();
     for container in containers {
-        let workload = Workload::new("", &container.labels, &BTreeMap::new());
-        if let Some(identity) = workload.identity
-            && identity.is_of_service(name)
-        {
+        let identity = Identity::new("", ContainerLabels::all_own(&container.labels));
+        if identity.is_of_service(name) {
             services.entry(identity.to_string()).or_insert(container);
         }
     }

@@ -2,10 +2,10 @@
 //! the intended effect.
 
 use super::snapshot::{Labelled, Snapshot};
+use crate::common::labels::ContainerLabels;
 use crate::common::warnings::Warning;
 use crate::docker::mirror::Container;
 use crate::gateway::{GATEWAY, PUBLISH, PortStatus, Request};
-use crate::policy::LabelMap;
 use crate::services::TaskState;
 
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
@@ -22,10 +22,10 @@ fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
     };
 
     let image = &labelled.image;
-    let request = Request::new(name, labels, image.as_ref().unwrap_or(labels));
-    let without_image = Request::new(name, labels, &LabelMap::new());
+    let request = Request::new(name, ContainerLabels::new(labels, image.as_ref()));
+    let if_all_own = Request::new(name, ContainerLabels::all_own(labels));
 
-    let (reason, remedy) = match (request, without_image) {
+    let (reason, remedy) = match (request, if_all_own) {
         (Err(error), _) => return Some(Warning::new(error.to_string(), "correct the label")),
         (Ok(own), Ok(all)) if own.ports != all.ports || own.is_routed < all.is_routed => {
             if image.is_none() {

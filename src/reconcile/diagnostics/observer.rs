@@ -14,6 +14,7 @@ use super::probes::interfaces::InterfaceProbe;
 use super::probes::paths::PathProbe;
 use super::probes::sandboxes::SandboxProbe;
 use super::snapshot::{Connected, Labelled, Snapshot};
+use crate::common::labels::ContainerLabels;
 use crate::docker::engine::EngineError;
 use crate::docker::mirror::{Container, Containers, Query};
 use crate::gateway::GATEWAY_LABELS;
@@ -276,7 +277,7 @@ async fn connected(
         let image = context.workloads.image_labels(labels, image).await?;
         connected.push(Connected {
             container: Arc::clone(container),
-            identity: Identity::new(name, labels, image.as_ref().unwrap_or(labels)),
+            identity: Identity::new(name, ContainerLabels::new(labels, image.as_ref())),
             segments,
         });
     }

@@ -66,9 +66,10 @@ fn expects_one_copy(container: &Container) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::common::labels::ContainerLabels;
     use crate::common::types::SegmentId;
     use crate::docker::mirror::Containers;
-    use crate::policy::{Identity, LabelMap};
+    use crate::policy::Identity;
 
     const VOLUME: &str = r#"{"Driver":"local","RW":true}"#;
     const DB: &str = r#""com.docker.compose.project":"shop","com.docker.compose.service":"db""#;
@@ -85,7 +86,7 @@ mod tests {
 
         let connected = containers.running().map(|container| Connected {
             container: container.clone(),
-            identity: Identity::new(&container.name, &container.labels, &LabelMap::new()),
+            identity: Identity::new(&container.name, ContainerLabels::all_own(&container.labels)),
             segments: [SegmentId::of_name("web")].into(),
         });
         services(&Snapshot {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use ipnet::Ipv4Net;
 
 use super::probes::sandboxes::MissingSandboxes;
+use crate::common::labels::LabelMap;
 use crate::common::types::{EndpointId, PeerId, SegmentId};
 use crate::docker::engine::{Network, SwarmInfo, Version};
 use crate::docker::mirror::{Container, Containers, ServiceKeys};
@@ -15,7 +16,7 @@ use crate::health::AddressUsage;
 use crate::linux::link::Link;
 use crate::linux::route::IpRoute;
 use crate::network::PathFault;
-use crate::policy::{Identity, LabelMap};
+use crate::policy::Identity;
 use crate::reconcile::connectivity::is_own;
 
 /// What is known about this host. Facts that are not known yet are empty.
