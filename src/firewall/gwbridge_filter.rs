@@ -18,12 +18,14 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::slice;
 
+use super::spoofing::{self, Claim, owners_set};
 use super::tables::{GWBRIDGE_TABLE, Rules};
+use crate::linux::ip_version::IpVersion::{self, V4, V6};
 use crate::linux::nftables::{
     Batch, ChainKind, ConntrackStatus, Element, Family, Field, Hook, Key, KeyType,
-    PRIORITY_BRIDGE_FILTER, PRIORITY_FILTER, PRIORITY_RAW, Rule, octets,
+    PRIORITY_BRIDGE_FILTER, PRIORITY_FILTER, PRIORITY_RAW, Rule,
 };
-use crate::tunnel::packet::frame::{ICMP6, NEIGHBOUR_ADVERTISEMENT};
+use crate::tunnel::packet::frame::NEIGHBOUR_ADVERTISEMENT;
 
 const PREROUTING_CHAIN: &str = "prerouting";
 const FORWARD_CHAIN: &str = "forward";
@@ -41,37 +43,6 @@ const TARGET_OWNERS_SET: &str = "target-owners";
 
 /// The target of a neighbour advertisement without extension headers (RFC 4861, section 4.4).
 const TARGET: Field = Field::network(48, KeyType::Ipv6);
-
-/// The header fields and the sets of one IP version.
-struct Version {
-    family: Family,
-    ether_type: i32,
-    key: KeyType,
-    source: Field,
-    destination: Field,
-    protected_set: &'static str,
-    owners_set: &'static str,
-}
-
-const IPV4: Version = Version {
-    family: Family::Ipv4,
-    ether_type: libc::ETH_P_IP,
-    key: KeyType::Ipv4,
-    source: Field::IPV4_SOURCE,
-    destination: Field::IPV4_DESTINATION,
-    protected_set: "protected4",
-    owners_set: "owners4",
-};
-
-const IPV6: Version = Version {
-    family: Family::Ipv6,
-    ether_type: libc::ETH_P_IPV6,
-    key: KeyType::Ipv6,
-    source: Field::IPV6_SOURCE,
-    destination: Field::IPV6_DESTINATION,
-    protected_set: "protected6",
-    owners_set: "owners6",
-};
 
 /// What is known about the bridge. Addresses are paired with the name of their port.
 #[derive(Debug, Default)]
@@ -96,10 +67,10 @@ impl Layout {
         self.add_owner_sets(&mut rules);
         filter_sources_on_bridge(&mut rules.batch);
 
-        for version in [IPV4, IPV6] {
-            rules.begin(version.family);
-            self.filter_routed(&mut rules, &version);
-            self.filter_sources_elsewhere(&mut rules, &version);
+        for version in IpVersion::BOTH {
+            rules.begin(version.family());
+            self.filter_routed(&mut rules, version);
+            self.filter_sources_elsewhere(&mut rules, version);
         }
         rules
     }
@@ -137,10 +108,14 @@ impl Layout {
     }
 
     /// Lets the host forward only replies and published ports to protected containers.
-    fn filter_routed(&self, rules: &mut Rules, version: &Version) {
-        rules.add_set(OPEN_SET, version.key, version.addresses(&self.unprotected));
+    fn filter_routed(&self, rules: &mut Rules, version: IpVersion) {
+        rules.add_set(
+            OPEN_SET,
+            version.key_type(),
+            addresses(version, &self.unprotected),
+        );
 
-        let to_open = Rule::new().in_set(slice::from_ref(&version.destination), OPEN_SET);
+        let to_open = Rule::new().in_set(&[version.destination()], OPEN_SET);
         let translated = Rule::new().has_status(ConntrackStatus::DestinationNat);
         let from_bridge = Rule::new().named(&Field::INPUT_INTERFACE, &self.bridge);
         let reply = Rule::new().is_reply();
@@ -167,28 +142,28 @@ impl Layout {
     /// Adds the sets of the protected addresses, each alone and paired with its port.
     fn add_owner_sets(&self, rules: &mut Rules) {
         let protected = &self.protected;
-        for version in [IPV4, IPV6] {
-            let owner = KeyType::concat([KeyType::Interface, version.key]);
+        for version in IpVersion::BOTH {
+            let owner = spoofing::owner_type(version);
             rules.add_set(
-                version.protected_set,
-                version.key,
-                version.addresses(protected),
+                protected_set(version),
+                version.key_type(),
+                addresses(version, protected),
             );
-            rules.add_set(version.owners_set, owner, version.owners(protected));
+            rules.add_set(owners_set(version), owner, owners(version, protected));
         }
 
         let target_owner = Key::of(&[Field::INPUT_INTERFACE, TARGET]);
-        rules.add_set(TARGETS_SET, Key::of(&[TARGET]), IPV6.addresses(protected));
-        rules.add_set(TARGET_OWNERS_SET, target_owner, IPV6.owners(protected));
+        rules.add_set(TARGETS_SET, Key::of(&[TARGET]), addresses(V6, protected));
+        rules.add_set(TARGET_OWNERS_SET, target_owner, owners(V6, protected));
     }
 
     /// Drops packets with the address of a protected container that come from anywhere else.
-    fn filter_sources_elsewhere(&self, rules: &mut Rules, version: &Version) {
-        let protected = version.addresses(&self.protected);
-        rules.add_set(version.protected_set, version.key, protected);
+    fn filter_sources_elsewhere(&self, rules: &mut Rules, version: IpVersion) {
+        let protected = addresses(version, &self.protected);
+        rules.add_set(protected_set(version), version.key_type(), protected);
 
         let forged = Rule::new()
-            .in_set(slice::from_ref(&version.source), version.protected_set)
+            .in_set(&[version.source()], protected_set(version))
             .not_named(&Field::INPUT_INTERFACE, &self.bridge);
         let batch = &mut rules.batch;
         add_filter_chain(batch, PREROUTING_CHAIN, Hook::Prerouting, PRIORITY_RAW);
@@ -196,29 +171,25 @@ impl Layout {
     }
 }
 
-impl Version {
-    /// Returns the addresses of this version.
-    fn addresses(&self, all: &[(String, IpAddr)]) -> BTreeSet<Element> {
-        let own = all.iter().filter(|(_, address)| self.includes(*address));
-        own.map(|(_, address)| Element::address(*address)).collect()
+/// Returns the name of the set of the protected addresses.
+fn protected_set(version: IpVersion) -> &'static str {
+    match version {
+        V4 => "protected4",
+        V6 => "protected6",
     }
+}
 
-    /// Returns the addresses of this version, each concatenated with its port.
-    fn owners(&self, all: &[(String, IpAddr)]) -> BTreeSet<Element> {
-        let mut owners = BTreeSet::new();
-        for (port, address) in all {
-            if self.includes(*address) {
-                let mut element = Element::interface(port);
-                element.key.extend(octets(*address));
-                owners.insert(element);
-            }
-        }
-        owners
-    }
+/// Returns the addresses of one version.
+fn addresses(version: IpVersion, all: &[(String, IpAddr)]) -> BTreeSet<Element> {
+    let own = all.iter().filter(|(_, address)| version.has(*address));
+    own.map(|(_, address)| Element::address(*address)).collect()
+}
 
-    fn includes(&self, address: IpAddr) -> bool {
-        address.is_ipv6() == (self.key == KeyType::Ipv6)
-    }
+/// Returns the addresses of one version, each concatenated with its port.
+fn owners(version: IpVersion, all: &[(String, IpAddr)]) -> BTreeSet<Element> {
+    let own = all.iter().filter(|(_, address)| version.has(*address));
+    own.map(|(port, address)| spoofing::owner(port, *address))
+        .collect()
 }
 
 /// Reserves the addresses of protected containers for their own ports.
@@ -228,36 +199,21 @@ fn filter_sources_on_bridge(batch: &mut Batch) {
         batch.add_rule(SOURCES_CHAIN, &rule.count_and_drop());
     }
 
-    // A frame can refer to memory that its sender still writes to, so copy the addresses first.
-    for (ether_type, last_field) in [
-        (IPV4.ether_type, Field::IPV4_DESTINATION),
-        (libc::ETH_P_ARP, Field::ARP_TARGET_ADDRESS),
-        (IPV6.ether_type, Field::IPV6_DESTINATION),
-    ] {
-        batch.add_rule(
-            SOURCES_CHAIN,
-            &Rule::new().ether_type(ether_type).store_back(&last_field),
-        );
-    }
-    let is_icmp = Rule::new().ether_type(IPV6.ether_type).protocol(ICMP6);
-    batch.add_rule(SOURCES_CHAIN, &is_icmp.store_back(&TARGET));
+    batch.add_rules(SOURCES_CHAIN, spoofing::copy_addresses(&TARGET));
 
-    for (ether_type, field, version) in [
-        (IPV4.ether_type, IPV4.source, IPV4),
-        (libc::ETH_P_ARP, Field::ARP_SENDER_ADDRESS, IPV4),
-        (IPV6.ether_type, IPV6.source, IPV6),
-    ] {
-        let stolen_source = stolen(field, version.protected_set, version.owners_set);
-        let forged = Rule::new().ether_type(ether_type).and(&stolen_source);
-        batch.add_rule(SOURCES_CHAIN, &forged.count_and_drop());
+    for Claim {
+        frames,
+        address,
+        version,
+    } in spoofing::claims()
+    {
+        let stolen_source = stolen(address, protected_set(version), owners_set(version));
+        batch.add_rule(SOURCES_CHAIN, &frames.and(&stolen_source).count_and_drop());
     }
 
     // A neighbour advertisement also claims its target, which extension headers would move.
-    let advertisement = Rule::new()
-        .ether_type(IPV6.ether_type)
-        .protocol(ICMP6)
-        .equals(&Field::ICMP_TYPE, [NEIGHBOUR_ADVERTISEMENT]);
-    let hidden_target = Rule::new().differs(&Field::IPV6_NEXT_HEADER, [ICMP6]);
+    let advertisement = V6.icmp_type(NEIGHBOUR_ADVERTISEMENT);
+    let hidden_target = Rule::new().differs(&Field::IPV6_NEXT_HEADER, [V6.icmp_protocol()]);
     let stolen_target = stolen(TARGET, TARGETS_SET, TARGET_OWNERS_SET);
     for unwanted in [hidden_target, stolen_target] {
         let forged = advertisement.clone().and(&unwanted);

@@ -15,5 +15,6 @@ pub mod ingress;
 pub mod port_filter;
 pub mod reconciler;
 pub mod source_filter;
+pub(crate) mod spoofing;
 pub mod tables;
 pub mod vxlan_filter;

@@ -15,10 +15,11 @@ use std::slice;
 use super::ingress::is_own;
 use super::tables::{self, PORTS, Rules};
 use crate::linux::interfaces::is_docker_bridge;
+use crate::linux::ip_version::IpVersion;
+use crate::linux::nftables::packet::{TCP, UDP};
 use crate::linux::nftables::{
     ChainKind, Element, Family, Field, Hook, KeyType, NftError, PRIORITY_FILTER, PRIORITY_RAW, Rule,
 };
-use crate::tunnel::packet::frame::{TCP, UDP};
 
 /// Set in the `inet` table: interfaces that receive only container traffic.
 const CONTAINERS_SET: &str = "containers";
@@ -107,12 +108,9 @@ impl Ports {
         // A frame can refer to memory that its sender still writes to, so copy what the rules read.
         // The kernel locates the ports anew in each hook, so the IP header is copied a hook earlier.
         // Most frames need no copy, and finding that out takes less time than checking the sender.
-        for (ether_type, destination) in [
-            (libc::ETH_P_IP, Field::IPV4_DESTINATION),
-            (libc::ETH_P_IPV6, Field::IPV6_DESTINATION),
-        ] {
-            let packet = Rule::new().ether_type(ether_type);
-            batch.add_rule("prerouting", &packet.store_back(&destination));
+        for version in IpVersion::BOTH {
+            let copy = version.packets().store_back(&version.destination());
+            batch.add_rule("prerouting", &copy);
         }
         let loopback = to_loopback().and(&from_container);
         batch.add_rule("prerouting", &loopback.count_and_drop());

@@ -8,25 +8,17 @@
 //! to each other, possibly from addresses for which the host has no route.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv6Addr};
-use std::slice;
-
-use ipnet::IpNet;
+use std::net::IpAddr;
 
 use super::ingress;
 use super::tables::{self, Rules, SOURCES};
 use crate::linux::interfaces::UPLINK_BRIDGE;
-use crate::linux::nftables::{
-    ChainKind, Element, Family, Field, Hook, KeyType, NftError, PRIORITY_RAW, Rule,
-};
+use crate::linux::ip_version::{IpVersion, LINK_LOCAL};
+use crate::linux::nftables::{ChainKind, Element, Field, Hook, NftError, PRIORITY_RAW, Rule};
 
 const HOSTS_SET: &str = "hosts";
 const PREROUTING_CHAIN: &str = "prerouting";
 const CONTAINERS_CHAIN: &str = "from-containers";
-
-/// Neighbour discovery uses these addresses (RFC 4291, section 2.5.6).
-pub(crate) const LINK_LOCAL: IpNet =
-    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
 
 /// Checks what containers send to `hosts` and to this host. Without `hosts`, the table is removed.
 ///
@@ -35,33 +27,28 @@ pub(crate) const LINK_LOCAL: IpNet =
 /// [`tables::restore`] succeeds.
 pub fn protect(hosts: &BTreeSet<IpAddr>) -> Result<(), NftError> {
     let mut rules = Rules::new(SOURCES);
-    for family in [Family::Ipv4, Family::Ipv6] {
-        let own = hosts
-            .iter()
-            .filter(|host| host.is_ipv6() == (family == Family::Ipv6));
+    for version in IpVersion::BOTH {
+        let own = hosts.iter().filter(|host| version.has(**host));
         let own: BTreeSet<_> = own.map(|host| Element::address(*host)).collect();
         if !own.is_empty() {
-            filter(&mut rules, family, own);
+            filter(&mut rules, version, own);
         }
     }
     tables::set(rules)
 }
 
-fn filter(rules: &mut Rules, family: Family, hosts: BTreeSet<Element>) {
+fn filter(rules: &mut Rules, version: IpVersion, hosts: BTreeSet<Element>) {
     let local = u32::from(libc::RTN_LOCAL).to_ne_bytes();
     let mut to_this_host = Rule::new().equals(&Field::DESTINATION_TYPE, local);
-    let (destination, key) = if family == Family::Ipv6 {
-        to_this_host = to_this_host.not_in_subnet(&Field::IPV6_DESTINATION, LINK_LOCAL);
-        (Field::IPV6_DESTINATION, KeyType::Ipv6)
-    } else {
-        (Field::IPV4_DESTINATION, KeyType::Ipv4)
-    };
+    if version == IpVersion::V6 {
+        to_this_host = to_this_host.not_in_subnet(&version.destination(), LINK_LOCAL);
+    }
 
-    rules.begin(family);
+    rules.begin(version.family());
     rules.add_ingress_sets();
-    rules.add_set(HOSTS_SET, key, hosts);
+    rules.add_set(HOSTS_SET, version.key_type(), hosts);
 
-    let to_other_host = Rule::new().in_set(slice::from_ref(&destination), HOSTS_SET);
+    let to_other_host = Rule::new().in_set(&[version.destination()], HOSTS_SET);
     let batch = &mut rules.batch;
     batch.add_chain(CONTAINERS_CHAIN);
     batch.add_rules(

@@ -22,11 +22,11 @@ use std::time::Duration;
 use super::ingress;
 use super::tables::{self, Rules, VXLAN};
 use crate::datapath::probe_io::PROBE_VNI;
+use crate::linux::ip_version::IpVersion;
+use crate::linux::nftables::packet::UDP;
 use crate::linux::nftables::{
-    Batch, ChainKind, Element, Family, Field, Hook, KeyType, NftError, PRIORITY_FILTER, Rule,
-    address, keys,
+    Batch, ChainKind, Element, Field, Hook, KeyType, NftError, PRIORITY_FILTER, Rule, address, keys,
 };
-use crate::tunnel::packet::frame::UDP;
 
 const PEERS_SET: &str = "peers";
 const INPUT_CHAIN: &str = "input";
@@ -85,8 +85,8 @@ pub fn resume(
 /// [`tables::restore`] succeeds.
 pub fn allow(port: u16, addresses: &BTreeSet<IpAddr>) -> Result<(), NftError> {
     let mut rules = Rules::new(VXLAN);
-    for family in [Family::Ipv4, Family::Ipv6] {
-        filter(&mut rules, family, port, addresses);
+    for version in IpVersion::BOTH {
+        filter(&mut rules, version, port, addresses);
     }
     tables::set(rules)
 }
@@ -103,26 +103,24 @@ pub fn used() -> Result<BTreeSet<IpAddr>, NftError> {
 /// Returns the IPv4 and IPv6 addresses in one of the filter's sets.
 fn addresses_in(set: &str) -> Result<BTreeSet<IpAddr>, NftError> {
     let mut addresses = BTreeSet::new();
-    for family in [Family::Ipv4, Family::Ipv6] {
-        let keys = keys(family, VXLAN, set)?;
+    for version in IpVersion::BOTH {
+        let keys = keys(version.family(), VXLAN, set)?;
         addresses.extend(keys.iter().filter_map(|key| address(key)));
     }
     Ok(addresses)
 }
 
-/// Adds the filter for one address family to `rules`.
-fn filter(rules: &mut Rules, family: Family, port: u16, addresses: &BTreeSet<IpAddr>) {
-    let (source, destination, key) = match family {
-        Family::Ipv6 => (Field::IPV6_SOURCE, Field::IPV6_DESTINATION, KeyType::Ipv6),
-        _ => (Field::IPV4_SOURCE, Field::IPV4_DESTINATION, KeyType::Ipv4),
-    };
+/// Adds the filter for one version of IP to `rules`.
+fn filter(rules: &mut Rules, version: IpVersion, port: u16, addresses: &BTreeSet<IpAddr>) {
+    let (source, destination) = (version.source(), version.destination());
+    let key = version.key_type();
     let peers = addresses
         .iter()
-        .filter(|ip| ip.is_ipv6() == (family == Family::Ipv6))
+        .filter(|ip| version.has(**ip))
         .map(|ip| Element::address(*ip))
         .collect();
 
-    rules.begin(family);
+    rules.begin(version.family());
     rules.add_ingress_sets();
     rules.add_set(PEERS_SET, key, peers);
     let batch = &mut rules.batch;

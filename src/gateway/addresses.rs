@@ -6,13 +6,28 @@ use std::ops::RangeInclusive;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::version::Version;
 use crate::common::types::{Mac, PeerId};
 use crate::linux::interfaces::{HAIRPIN_BRIDGE, UPLINK_BRIDGE};
+use crate::linux::ip_version::IpVersion;
 
 /// Returns the address with which a backend sees the clients at 127.0.0.1.
 pub(crate) fn loopback_client() -> IpAddr {
-    Slot::HOST.address(Version::V4)
+    Slot::HOST.address(IpVersion::V4)
+}
+
+/// Returns the subnet that contains those of both [links](Link) to the host.
+///
+/// The link-local range (RFC 3927) conflicts with nobody's networks, and this part of it avoids
+/// the clouds' services from 169.254.169.0 upwards. The unique local prefix (RFC 4193) spells
+/// `weave`.
+pub(super) fn gateway_range(version: IpVersion) -> IpNet {
+    match version {
+        IpVersion::V4 => IpNet::new_assert(Ipv4Addr::new(169, 254, 64, 0).into(), 18),
+        IpVersion::V6 => {
+            let prefix = Ipv6Addr::new(0xfd77, 0x6561, 0x7665, 0, 0, 0, 0, 0);
+            IpNet::new_assert(prefix.into(), 63)
+        }
+    }
 }
 
 /// One of the two bridges that connect the gateways to the host.
@@ -36,9 +51,9 @@ impl Link {
         }
     }
 
-    /// Returns the link's half of the [gateways' range](Version::gateway_range).
-    pub(super) fn subnet(self, version: Version) -> IpNet {
-        let range = version.gateway_range();
+    /// Returns the link's half of the [gateways' range](gateway_range).
+    pub(super) fn subnet(self, version: IpVersion) -> IpNet {
+        let range = gateway_range(version);
         let inside = match self {
             Self::Uplink => range.network(),
             Self::Hairpin => range.broadcast(),
@@ -67,7 +82,7 @@ impl Slot {
     pub(super) const POOL: RangeInclusive<u16> = 256..=8190;
 
     /// Returns the subnet of [`Self::HOST`] and [`Self::GATEWAYS`].
-    pub(super) fn gateway_subnet(version: Version) -> IpNet {
+    pub(super) fn gateway_subnet(version: IpVersion) -> IpNet {
         let start = IpNet::from(Self(0).address(version));
         IpNet::new_assert(start.addr(), start.max_prefix_len() - 8)
     }
@@ -75,7 +90,7 @@ impl Slot {
     /// Returns the slot of an address from [`Self::POOL`] on either link.
     pub(super) fn of(address: IpAddr) -> Option<Self> {
         let mut subnets = Link::ALL
-            .map(|link| link.subnet(Version::of(address)))
+            .map(|link| link.subnet(IpVersion::of(address)))
             .into_iter();
         let subnet = subnets.find(|subnet| subnet.contains(&address))?;
         let number = u16::try_from(bits(address) - bits(subnet.addr())).ok()?;
@@ -83,11 +98,11 @@ impl Slot {
     }
 
     /// Returns the address on the uplink.
-    pub(super) fn address(self, version: Version) -> IpAddr {
+    pub(super) fn address(self, version: IpVersion) -> IpAddr {
         self.address_on(Link::Uplink, version)
     }
 
-    pub(super) fn address_on(self, link: Link, version: Version) -> IpAddr {
+    pub(super) fn address_on(self, link: Link, version: IpVersion) -> IpAddr {
         match link.subnet(version).network() {
             IpAddr::V4(start) => Ipv4Addr::from_bits(start.to_bits() + u32::from(self.0)).into(),
             IpAddr::V6(start) => Ipv6Addr::from_bits(start.to_bits() + u128::from(self.0)).into(),
@@ -95,10 +110,10 @@ impl Slot {
     }
 
     /// Returns the address by which a neighbour on a link routes through this slot.
-    pub(super) fn next_hop(self, link: Link, version: Version) -> IpAddr {
+    pub(super) fn next_hop(self, link: Link, version: IpVersion) -> IpAddr {
         match version {
-            Version::V4 => self.address_on(link, version),
-            Version::V6 => link_local(self.0.into()),
+            IpVersion::V4 => self.address_on(link, version),
+            IpVersion::V6 => link_local(self.0.into()),
         }
     }
 
@@ -141,10 +156,10 @@ impl Station {
 
     /// Returns a placeholder that routes can name as their next hop. It never appears in a packet.
     /// The IPv4 address is in a reserved range (RFC 1112, section 4), which no backend uses.
-    pub(super) fn next_hop(self, version: Version) -> IpAddr {
+    pub(super) fn next_hop(self, version: IpVersion) -> IpAddr {
         match version {
-            Version::V4 => Ipv4Addr::from_bits(self.0).into(),
-            Version::V6 => link_local(self.0),
+            IpVersion::V4 => Ipv4Addr::from_bits(self.0).into(),
+            IpVersion::V6 => link_local(self.0),
         }
     }
 }

@@ -5,10 +5,11 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::addresses::Link;
+use super::addresses::gateway_range;
 use super::label::Port;
 use super::probe::Path;
-use super::version::Version;
 use crate::common::warnings::{Warning, Warnings};
+use crate::linux::ip_version::IpVersion;
 
 /// How long a port is reported after it has last been at its limit.
 const LIMIT_WARNING_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,7 +65,7 @@ impl Monitor {
     }
 
     /// Returns whether the host's firewall keeps outside clients from the ports in a version of IP.
-    pub(super) fn is_blocked(&self, version: Version) -> bool {
+    pub(super) fn is_blocked(&self, version: IpVersion) -> bool {
         let latest = self.latest.as_ref();
         latest.is_some_and(|findings| findings.blocked.contains(&(Link::Hairpin, version)))
     }
@@ -107,7 +108,7 @@ impl Monitor {
             format!(
                 "this host does not forward packets for {}, which cuts off published ports or \
                  containers with a gateway",
-                version.gateway_range()
+                gateway_range(*version)
             )
         });
         let remedy = "check `sysctl net.ipv4.ip_forward`, and allow that range in DOCKER-USER and \

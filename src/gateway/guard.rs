@@ -10,10 +10,11 @@
 
 use super::addresses::Slot;
 use super::layout::Layout;
-use super::version::Version;
 use crate::datapath::GATEWAY_MAC;
+use crate::firewall::spoofing::{self, NEIGHBOUR_TARGET};
+use crate::linux::ip_version::IpVersion::{self, V6};
 use crate::linux::nftables::{
-    Batch, ChainKind, Element, Family, Field, Hook, KeyType, PRIORITY_BRIDGE_FILTER, Rule, octets,
+    Batch, ChainKind, Element, Family, Field, Hook, KeyType, PRIORITY_BRIDGE_FILTER, Rule,
 };
 use crate::tunnel::packet::frame::{
     NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_ADVERTISEMENT,
@@ -27,9 +28,6 @@ pub(super) const PORT_PREFIX: &str = "vg";
 
 const PORTS: &str = "ports";
 
-/// The target of a neighbour solicitation or advertisement (RFC 4861, sections 4.3 and 4.4).
-const TARGET: Field = Field::transport(8, KeyType::Ipv6);
-
 /// Returns the contents of the table, which is empty without gateways that have had containers.
 pub(super) fn table(layouts: &[Layout], has_ports: bool) -> Batch {
     let mut batch = Batch::new(Family::Bridge, TABLE);
@@ -41,7 +39,7 @@ pub(super) fn table(layouts: &[Layout], has_ports: bool) -> Batch {
     add_sets(&mut batch, layouts);
     for (chain, rules) in [("to-gateway", to_gateway()), ("to-routed", to_routed())] {
         batch.add_chain(chain);
-        batch.add_rules(chain, copy_addresses());
+        batch.add_rules(chain, spoofing::copy_addresses(&NEIGHBOUR_TARGET));
         batch.add_rules(chain, rules);
     }
 
@@ -71,45 +69,30 @@ fn add_sets(batch: &mut Batch, layouts: &[Layout]) {
     batch.add_set(PORTS, KeyType::Interface);
     batch.add_elements(PORTS, &Vec::from_iter(ports));
 
-    for version in [Version::V4, Version::V6] {
+    for version in IpVersion::BOTH {
         let mut elements = Vec::new();
         for container in containers() {
             for address in container.addresses.iter().filter(|own| version.has(**own)) {
-                let mut element = Element::interface(&container.port);
-                element.key.extend(octets(*address));
-                elements.push(element);
+                elements.push(spoofing::owner(&container.port, *address));
             }
         }
 
-        let key = KeyType::concat([KeyType::Interface, version.key_type()]);
-        batch.add_set(owners(version), key);
-        batch.add_elements(owners(version), &elements);
+        let set = spoofing::owners_set(version);
+        batch.add_set(set, spoofing::owner_type(version));
+        batch.add_elements(set, &elements);
     }
-}
-
-/// A frame can refer to memory that its sender still writes to, so copy what the rules read.
-fn copy_addresses() -> [Rule; 4] {
-    [
-        packet(Version::V4).store_back(&Field::IPV4_DESTINATION),
-        packet(Version::V6).store_back(&Field::IPV6_DESTINATION),
-        arp().store_back(&Field::ARP_TARGET_ADDRESS),
-        icmp6().store_back(&TARGET),
-    ]
 }
 
 fn to_gateway() -> Vec<Rule> {
     let mut rules = Vec::new();
-    for (frames, version, source) in [
-        (packet(Version::V4), Version::V4, Field::IPV4_SOURCE),
-        (packet(Version::V6), Version::V6, Field::IPV6_SOURCE),
-        (arp(), Version::V4, Field::ARP_SENDER_ADDRESS),
-    ] {
-        let key = [Field::INPUT_INTERFACE, source];
-        rules.push(frames.in_set(&key, owners(version)).accept());
+    for claim in spoofing::claims() {
+        let key = [Field::INPUT_INTERFACE, claim.address];
+        let owners = spoofing::owners_set(claim.version);
+        rules.push(claim.frames.in_set(&key, owners).accept());
     }
 
     // These can come from a link-local address. The gateway forwards none of them.
-    let solicitation = icmp6().equals(&Field::ICMP_TYPE, [NEIGHBOUR_SOLICITATION]);
+    let solicitation = V6.icmp_type(NEIGHBOUR_SOLICITATION);
     rules.push(
         solicitation
             .in_set(&[Field::INPUT_INTERFACE], PORTS)
@@ -120,35 +103,15 @@ fn to_gateway() -> Vec<Rule> {
 }
 
 fn to_routed() -> Vec<Rule> {
-    let advertisement = icmp6().equals(&Field::ICMP_TYPE, [NEIGHBOUR_ADVERTISEMENT]);
-    let gateways = Slot::gateway_subnet;
     let mut forged = Rule::tagged_twice();
-    forged.extend([
-        Rule::new().equals(&Field::SOURCE_MAC, GATEWAY_MAC.octets()),
-        packet(Version::V4).in_subnet(&Field::IPV4_SOURCE, gateways(Version::V4)),
-        packet(Version::V6).in_subnet(&Field::IPV6_SOURCE, gateways(Version::V6)),
-        arp().in_subnet(&Field::ARP_SENDER_ADDRESS, gateways(Version::V4)),
-        advertisement.in_subnet(&TARGET, gateways(Version::V6)),
-        icmp6().equals(&Field::ICMP_TYPE, [ROUTER_ADVERTISEMENT]),
-    ]);
-    forged.into_iter().map(Rule::count_and_drop).collect()
-}
-
-fn owners(version: Version) -> &'static str {
-    match version {
-        Version::V4 => "owners4",
-        Version::V6 => "owners6",
+    forged.push(Rule::new().equals(&Field::SOURCE_MAC, GATEWAY_MAC.octets()));
+    for claim in spoofing::claims() {
+        let gateways = Slot::gateway_subnet(claim.version);
+        forged.push(claim.frames.in_subnet(&claim.address, gateways));
     }
-}
 
-fn packet(version: Version) -> Rule {
-    Rule::new().ether_type(version.ether_type())
-}
-
-fn arp() -> Rule {
-    Rule::new().ether_type(libc::ETH_P_ARP)
-}
-
-fn icmp6() -> Rule {
-    packet(Version::V6).protocol(libc::IPPROTO_ICMPV6 as u8)
+    let advertisement = V6.icmp_type(NEIGHBOUR_ADVERTISEMENT);
+    forged.push(advertisement.in_subnet(&NEIGHBOUR_TARGET, Slot::gateway_subnet(V6)));
+    forged.push(V6.icmp_type(ROUTER_ADVERTISEMENT));
+    forged.into_iter().map(Rule::count_and_drop).collect()
 }

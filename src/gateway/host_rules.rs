@@ -7,15 +7,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::addresses::gateway_range;
 use super::addresses::{Link, Slot, loopback_client};
 use super::layout::Layout;
 use super::limit;
 use super::translations::Translations;
-use super::version::Version;
 use crate::firewall::ingress::{self, EXPOSED_INTERFACE};
-use crate::firewall::source_filter::LINK_LOCAL;
 use crate::firewall::tables::{PUBLISHED, Rules};
 use crate::linux::interfaces::{HAIRPIN_BRIDGE, UPLINK_BRIDGE};
+use crate::linux::ip_version::{IpVersion, LINK_LOCAL};
+use crate::linux::nftables::packet::SYN;
 use crate::linux::nftables::{
     Batch, ChainKind, ConntrackStatus, Data, Field, Hook, KeyType, NAT_PRIORITY_STEP,
     PRIORITY_DESTINATION_NAT, PRIORITY_SOURCE_NAT, Rule, octets,
@@ -60,8 +61,8 @@ pub(super) fn rules(layouts: &[Layout], open: &Translations, conditions: Conditi
     let mut rules = none();
     let has_ipv6 = layouts.iter().any(|layout| layout.has_ipv6);
 
-    for &version in Version::all(has_ipv6 || conditions.owns_ipv6_forwarding) {
-        let closes_router = version == Version::V6 && conditions.owns_ipv6_forwarding;
+    for &version in IpVersion::all(has_ipv6 || conditions.owns_ipv6_forwarding) {
+        let closes_router = version == IpVersion::V6 && conditions.owns_ipv6_forwarding;
         if layouts.is_empty() && !closes_router {
             continue;
         }
@@ -90,7 +91,7 @@ pub(super) fn rules(layouts: &[Layout], open: &Translations, conditions: Conditi
 
 /// Forwards nothing to a gateway but replies and translated connections. Docker's consent also
 /// covers neighbours that route to the gateways' addresses.
-fn guard_gwbridges(batch: &mut Batch, version: Version) {
+fn guard_gwbridges(batch: &mut Batch, version: IpVersion) {
     let destination = [version.destination()];
     batch.add_counter_set(PROBES, version.key_type());
     batch.add_base_chain("forward", ChainKind::Filter, Hook::Forward, PRIORITY_LAST);
@@ -132,7 +133,7 @@ fn forward_only_for_containers(batch: &mut Batch) {
 
 /// Masquerades the routed containers unless Docker or the administrator has done so. Docker omits
 /// that for IPv6 before Engine 27, and with `"iptables": false`.
-fn masquerade_outbound(batch: &mut Batch, version: Version) {
+fn masquerade_outbound(batch: &mut Batch, version: IpVersion) {
     let outbound = Rule::new()
         .named(&Field::INPUT_INTERFACE, UPLINK_BRIDGE)
         .in_subnet(&version.source(), Link::Uplink.subnet(version));
@@ -143,7 +144,7 @@ fn masquerade_outbound(batch: &mut Batch, version: Version) {
 
 /// Adds the chain `requests`, which returns only if a packet opens a connection to a published port
 /// number on this host.
-fn recognise_requests(batch: &mut Batch, open: &Translations, version: Version) {
+fn recognise_requests(batch: &mut Batch, open: &Translations, version: IpVersion) {
     let sockets = open.0.keys().filter(|socket| version.has(socket.address));
     let ports: BTreeSet<_> = sockets.map(|socket| socket.port_element()).collect();
     batch.add_set(PORTS, Field::key_type(&PORT_KEY));
@@ -154,9 +155,9 @@ fn recognise_requests(batch: &mut Batch, open: &Translations, version: Version) 
         Rule::new().not_in_set(&PORT_KEY, PORTS),
         Rule::new().differs(&Field::DESTINATION_TYPE, local),
         // Conntrack also picks up connections that a process had before it tracked them.
-        Rule::new().is_tcp_without_syn(),
+        Rule::new().tcp_flags(SYN, 0),
     ];
-    if version == Version::V6 {
+    if version == IpVersion::V6 {
         others.push(Rule::new().in_subnet(&version.destination(), LINK_LOCAL));
     }
     batch.add_chain("requests");
@@ -164,7 +165,7 @@ fn recognise_requests(batch: &mut Batch, open: &Translations, version: Version) 
 }
 
 /// Adds the chain that translates requests to the frontends' addresses on a link.
-fn translate(batch: &mut Batch, open: &Translations, link: Link, version: Version) {
+fn translate(batch: &mut Batch, open: &Translations, link: Link, version: IpVersion) {
     let mut maps = BTreeMap::<_, Vec<_>>::new();
     for (socket, to) in open.0.iter().filter(|(s, _)| version.has(s.address)) {
         if socket.address.is_loopback() && link == Link::Uplink {
@@ -206,7 +207,7 @@ fn translate(batch: &mut Batch, open: &Translations, link: Link, version: Versio
 
 /// Sends the requests of the host and of Docker's bridges over the hairpin link, and all others
 /// over the uplink. The translations of Docker and of the administrator come first.
-fn choose_link(batch: &mut Batch, version: Version) {
+fn choose_link(batch: &mut Batch, version: IpVersion) {
     let [uplink, hairpin] = Link::ALL.map(chain_to);
     let priority = PRIORITY_DESTINATION_NAT + NAT_PRIORITY_STEP;
 
@@ -233,7 +234,7 @@ fn choose_link(batch: &mut Batch, version: Version) {
         // Backends take these addresses for the host and its containers. Others are not checked,
         // because the routes of a host with several uplinks can be asymmetric.
         Rule::new()
-            .in_subnet(&version.source(), version.gateway_range())
+            .in_subnet(&version.source(), gateway_range(version))
             .not_named(&Field::INPUT_INTERFACE, UPLINK_BRIDGE)
             .count_and_drop(),
         // Docker lets nothing but its own bridges out through the hairpin link.
@@ -250,7 +251,7 @@ fn choose_link(batch: &mut Batch, version: Version) {
 
 /// Adds the chains [`DIVERTED`] and [`REDIRECTED`], which record where the clients of other
 /// translations were going, and where they have ended up.
-fn notice_diversions(batch: &mut Batch, version: Version) {
+fn notice_diversions(batch: &mut Batch, version: IpVersion) {
     let original = [
         version.original_destination(),
         Field::PROTOCOL,
@@ -275,9 +276,9 @@ fn notice_diversions(batch: &mut Batch, version: Version) {
 }
 
 /// Limits the translated connections, and replaces the sources that no reply would reach.
-fn finish_requests(batch: &mut Batch, version: Version, limit: u32) {
+fn finish_requests(batch: &mut Batch, version: IpVersion, limit: u32) {
     let destination = version.destination();
-    let range = version.gateway_range();
+    let range = gateway_range(version);
     let by_others = Rule::new()
         .has_status(ConntrackStatus::DestinationNat)
         .not_in_subnet(&destination, range);
@@ -293,7 +294,7 @@ fn finish_requests(batch: &mut Batch, version: Version, limit: u32) {
     let mut rules = vec![diverted, to_gateway.and(&over_limit)];
 
     let hairpin = Rule::new().named(&Field::OUTPUT_INTERFACE, HAIRPIN_BRIDGE);
-    if version == Version::V4 {
+    if version == IpVersion::V4 {
         let from_loopback = hairpin
             .clone()
             .in_subnet(&version.source(), version.loopback());

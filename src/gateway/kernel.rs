@@ -16,11 +16,11 @@ use super::probe::{self, Probes};
 use super::state::Outcome;
 use super::translations::Translations;
 use super::uplink::Bridge;
-use super::version::Version;
 use super::{GatewayError, guard, rules, transit};
 use crate::firewall::port_filter::Ports;
 use crate::firewall::tables::{PUBLISHED, Rules};
 use crate::linux::fdb::FdbWriter;
+use crate::linux::ip_version::IpVersion;
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::table::Table;
@@ -288,7 +288,7 @@ fn counts(
     set: &str,
 ) -> Result<Vec<(Vec<u8>, u64)>, NftError> {
     let mut counts = Vec::new();
-    for version in [Version::V4, Version::V6] {
+    for version in IpVersion::BOTH {
         let elements = match connection.counters(version.family(), table, set) {
             Err(error) if error.is_missing() => continue,
             elements => elements?.into_iter(),

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Type};
 use tempfile::TempDir;
 
+use super::addresses::gateway_range;
 use super::addresses::{Link, Slot, Station, loopback_client};
 use super::findings::Findings;
 use super::host_rules::Conditions;
@@ -21,12 +22,12 @@ use super::kernel::{self, Kernel};
 use super::label::Port;
 use super::layout::{Arrival, Choices, Container, Frontend, Layout, Socket, Transit};
 use super::transit;
-use super::version::Version;
 use crate::common::types::{Mac, PeerId, SegmentId};
 use crate::datapath::{bridge_name, host_name};
 use crate::firewall::port_filter::Ports;
 use crate::firewall::tables::{PUBLISHED, Rules};
 use crate::linux::conntrack::{self, Tuples};
+use crate::linux::ip_version::IpVersion;
 use crate::linux::link::VethSpec;
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
@@ -138,10 +139,10 @@ impl Host {
         }
     }
 
-    fn frontend(&self, version: Version) -> SocketAddr {
+    fn frontend(&self, version: IpVersion) -> SocketAddr {
         let address = match version {
-            Version::V4 => format!("10.0.{}.1", self.number),
-            Version::V6 => format!("2001:db8:{}::1", self.number),
+            IpVersion::V4 => format!("10.0.{}.1", self.number),
+            IpVersion::V6 => format!("2001:db8:{}::1", self.number),
         };
         SocketAddr::new(address.parse().unwrap(), PUBLISHED_PORT)
     }
@@ -149,7 +150,7 @@ impl Host {
     fn layout(&self) -> Layout {
         let mut layout = Layout::new(GATEWAY, segment());
         layout.has_ipv6 = true;
-        for version in [Version::V4, Version::V6] {
+        for version in IpVersion::BOTH {
             for (protocol, slot) in FRONTENDS {
                 let port = Port {
                     first: PUBLISHED_PORT,
@@ -185,7 +186,7 @@ impl Host {
             }
         }
 
-        let addresses = [Version::V4, Version::V6].map(container_address);
+        let addresses = IpVersion::BOTH.map(container_address);
         let mut transit = Transit::default();
         if self.number == 1 {
             transit.backends = addresses.map(|a| (a, (station(2), MTU))).into();
@@ -278,7 +279,7 @@ fn add_container(host: &Host) -> NetNs {
     };
     netlink.add_veth(&spec).unwrap();
 
-    let [ipv4, ipv6] = [Version::V4, Version::V6].map(|version| GATEWAY.address(version));
+    let [ipv4, ipv6] = IpVersion::BOTH.map(|version| GATEWAY.address(version));
     let script = format!(
         "ip link set eth0 up
         ip address add 10.40.0.1/24 dev eth0
@@ -317,10 +318,10 @@ fn station(host: u8) -> Station {
     Station::of(PeerId::from_bytes([host; 16]))
 }
 
-fn container_address(version: Version) -> IpAddr {
+fn container_address(version: IpVersion) -> IpAddr {
     match version {
-        Version::V4 => [10, 40, 0, 1].into(),
-        Version::V6 => "fd00::1".parse().unwrap(),
+        IpVersion::V4 => [10, 40, 0, 1].into(),
+        IpVersion::V6 => "fd00::1".parse().unwrap(),
     }
 }
 
@@ -394,7 +395,7 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 
 /// Returns each host's frontend for each version of IP.
 fn frontends(lab: &Lab) -> Vec<SocketAddr> {
-    let of_host = |host: &Host| [Version::V4, Version::V6].map(|version| host.frontend(version));
+    let of_host = |host: &Host| IpVersion::BOTH.map(|version| host.frontend(version));
     lab.hosts.iter().flat_map(of_host).collect()
 }
 
@@ -445,7 +446,7 @@ fn outbound_traffic_has_the_outside_address() {
     let mesh = udp_socket(&host.namespace, ANY, MESH.vxlan);
     let client = udp_socket(&lab.container, ANY, 0);
 
-    for version in [Version::V4, Version::V6] {
+    for version in IpVersion::BOTH {
         let address = host.frontend(version).ip();
         let server = udp_socket(&host.namespace, address, 7000);
         let payload = address.to_string().into_bytes();
@@ -478,7 +479,7 @@ fn a_refused_connection_goes_to_a_farther_backend() {
     }
     lab.hosts[1].apply(&[layout]);
 
-    for version in [Version::V4, Version::V6] {
+    for version in IpVersion::BOTH {
         lab.tcp_client(lab.hosts[1].frontend(version));
     }
 }
@@ -488,7 +489,7 @@ fn a_refused_connection_goes_to_a_farther_backend() {
 fn other_gateways_reach_only_transit_ports() {
     let lab = Lab::new();
     let server = udp_socket(&lab.container, ANY, TARGET_PORT);
-    let frontend = lab.hosts[0].frontend(Version::V4);
+    let frontend = lab.hosts[0].frontend(IpVersion::V4);
     let client = udp_socket(&lab.client, ANY, 5000);
     deliver(&client, b"current", frontend, &server);
 
@@ -508,7 +509,7 @@ fn other_gateways_reach_only_transit_ports() {
 fn a_request_from_a_broadcast_address_or_the_host_s_own_is_dropped() {
     let lab = Lab::new();
     let server = udp_socket(&lab.container, ANY, TARGET_PORT);
-    let [ipv4, ipv6] = [Version::V4, Version::V6].map(|version| lab.hosts[1].frontend(version));
+    let [ipv4, ipv6] = IpVersion::BOTH.map(|version| lab.hosts[1].frontend(version));
     let client = udp_socket(&lab.client, ANY, 0);
     let script = format!(
         "nft add table inet test
@@ -535,8 +536,8 @@ fn a_neighbour_can_route_neither_to_a_frontend_nor_through_the_host() {
     let server = udp_socket(&lab.container, ANY, TARGET_PORT);
     let client = udp_socket(&lab.client, ANY, 0);
 
-    for version in [Version::V4, Version::V6] {
-        let (frontend, range) = (host.frontend(version), version.gateway_range());
+    for version in IpVersion::BOTH {
+        let (frontend, range) = (host.frontend(version), gateway_range(version));
         run(
             &lab.client,
             &format!("ip route add {range} via {}", frontend.ip()),
@@ -600,7 +601,7 @@ fn the_host_reaches_a_range_at_its_loopback_address() {
 fn a_flow_follows_a_port_that_closes_and_opens() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
-    let frontend = host.frontend(Version::V4);
+    let frontend = host.frontend(IpVersion::V4);
     let server = udp_socket(&lab.container, ANY, TARGET_PORT);
     let client = udp_socket(&lab.client, ANY, 0);
     deliver(&client, b"open", frontend, &server);
@@ -631,7 +632,7 @@ fn a_port_at_its_limit_leaves_the_others_open() {
         host.apply(&[host.layout()]);
 
         // The limit is rounded up to one connection in each of its buckets.
-        let frontend = lab.hosts[0].frontend(Version::V4);
+        let frontend = lab.hosts[0].frontend(IpVersion::V4);
         let _servers = (
             lab.tcp_server(),
             udp_socket(&lab.container, ANY, TARGET_PORT),
@@ -664,11 +665,11 @@ fn rules_of_others_that_cut_off_or_take_a_port_are_found() {
 
     let process = udp_socket(&host.namespace, ANY, 7000);
     let client = udp_socket(&lab.client, ANY, 0);
-    let frontend = host.frontend(Version::V4);
+    let frontend = host.frontend(IpVersion::V4);
     deliver(&client, b"diverted", frontend, &process);
 
     host.wait_for_findings(|findings| {
-        findings.blocked == Link::ALL.map(|link| (link, Version::V4)).into()
+        findings.blocked == Link::ALL.map(|link| (link, IpVersion::V4)).into()
             && findings.diverted == [("443/udp".parse().unwrap(), frontend.ip())].into()
     });
 }
@@ -685,7 +686,7 @@ fn a_redirect_to_a_published_port_is_found() {
 
     let reservation = udp_socket(&host.namespace, ANY, 443);
     let client = udp_socket(&lab.client, ANY, 0);
-    let address = host.frontend(Version::V4).ip();
+    let address = host.frontend(IpVersion::V4).ip();
     deliver(&client, b"redirected", (address, 7000).into(), &reservation);
 
     host.wait_for_findings(|findings| {
@@ -732,7 +733,7 @@ fn lost_routes_and_forwarding_are_restored() {
     });
 
     let _server = lab.tcp_server();
-    for version in [Version::V4, Version::V6] {
+    for version in IpVersion::BOTH {
         lab.tcp_client(host.frontend(version));
     }
 }
@@ -754,7 +755,7 @@ fn a_connection_does_not_pass_to_the_next_container_with_the_address() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
     let _server = lab.tcp_server();
-    let frontend = host.frontend(Version::V4);
+    let frontend = host.frontend(IpVersion::V4);
     let _client = lab.tcp_client(frontend);
 
     let is_tracked = || {
@@ -807,7 +808,7 @@ fn a_routed_container_gets_no_router_advertisements() {
     // The messages are empty but for their types (RFC 4861 and RFC 4443), and arrive in order.
     let create = || socket2::Socket::new(Domain::IPV6, Type::RAW, Some(socket2::Protocol::ICMPV6));
     let sender = neighbour.run(create).unwrap().unwrap();
-    let to = SocketAddr::new(container_address(Version::V6), 0).into();
+    let to = SocketAddr::new(container_address(IpVersion::V6), 0).into();
     eventually(|| {
         for kind in [134, 128] {
             sender.send_to(&[kind, 0, 0, 0, 0, 0, 0, 0], &to).unwrap();
@@ -841,7 +842,7 @@ fn a_backend_cannot_open_a_connection_to_its_client() {
         socket
     };
 
-    let _request = start_connecting(&lab.client, 5000, lab.hosts[1].frontend(Version::V4));
+    let _request = start_connecting(&lab.client, 5000, lab.hosts[1].frontend(IpVersion::V4));
     eventually(|| has_seen_syn(&lab.container));
 
     let _response = start_connecting(&lab.container, TARGET_PORT, ([10, 0, 2, 7], 5000).into());

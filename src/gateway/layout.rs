@@ -7,8 +7,8 @@ use ipnet::IpNet;
 
 use super::addresses::{Link, Slot, Station};
 use super::label::Port;
-use super::version::Version;
 use crate::common::types::{Mac, SegmentId};
+use crate::linux::ip_version::IpVersion;
 use crate::linux::nftables::{Element, address, octets};
 use crate::linux::routing::{Entry, MAIN_TABLE};
 use crate::policy::Protocol;
@@ -52,7 +52,7 @@ pub(super) struct Layout {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Frontend {
     pub slot: Slot,
-    pub version: Version,
+    pub version: IpVersion,
     pub port: Port,
     /// The port to which the host translates the first. It is the container's, as with `-p`, so
     /// that the same rules in `DOCKER-USER` match.
@@ -132,7 +132,7 @@ impl Socket {
         })
     }
 
-    /// Returns the socket as an element of a set with the key [`Version::destination_socket`].
+    /// Returns the socket as an element of a set with the key [`IpVersion::destination_socket`].
     pub(super) fn element(&self) -> Element {
         let key = [octets(self.address), self.port_element().key].concat();
         Element { key, data: None }
@@ -181,8 +181,8 @@ impl Layout {
         }
     }
 
-    pub(super) fn versions(&self) -> &'static [Version] {
-        Version::all(self.has_ipv6)
+    pub(super) fn versions(&self) -> &'static [IpVersion] {
+        IpVersion::all(self.has_ipv6)
     }
 
     /// Returns the frontends that get new connections.
@@ -202,7 +202,7 @@ impl Layout {
         let mut outside = BTreeMap::new();
         for container in &self.containers {
             for address in &container.addresses {
-                outside.insert(*address, container.outside.address(Version::of(*address)));
+                outside.insert(*address, container.outside.address(IpVersion::of(*address)));
             }
         }
         outside
@@ -303,7 +303,7 @@ fn host_route(device: u32, address: IpAddr, mac: Mac, mtu: u16) -> [Entry; 2] {
 }
 
 /// Returns the entries that send the packets with a station's mark to that station.
-fn way_back(device: u32, station: Station, version: Version, mtu: u16) -> [Entry; 3] {
+fn way_back(device: u32, station: Station, version: IpVersion, mtu: u16) -> [Entry; 3] {
     let address = station.next_hop(version);
     [
         Entry::Neighbour {
@@ -319,16 +319,16 @@ fn way_back(device: u32, station: Station, version: Version, mtu: u16) -> [Entry
 fn default_route(table: u32, device: u32, via: IpAddr, mtu: Option<u16>) -> Entry {
     Entry::Route {
         table,
-        destination: Version::of(via).everything(),
+        destination: IpVersion::of(via).everything(),
         device,
         via: Some(via),
         mtu,
     }
 }
 
-fn rule(version: Version, priority: u32, mark: u32, table: u32) -> Entry {
+fn rule(version: IpVersion, priority: u32, mark: u32, table: u32) -> Entry {
     Entry::Rule {
-        is_ipv6: version == Version::V6,
+        is_ipv6: version == IpVersion::V6,
         priority,
         mark,
         table,

@@ -58,7 +58,6 @@ mod tests;
 mod transit;
 mod translations;
 mod uplink;
-mod version;
 
 use std::io;
 

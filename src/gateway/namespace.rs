@@ -12,13 +12,13 @@ use super::layout::{Interfaces, Layout, transport_protocol};
 use super::rules::{self, SEGMENT, TRANSIT};
 use super::translations::socket;
 use super::uplink::MAX_MTU;
-use super::version::Version;
 use super::{GatewayError, guard, transit};
 use crate::common::types::Mac;
 use crate::datapath::{GATEWAY_MAC, bridge_name, host_name};
 use crate::firewall::port_filter::Ports;
 use crate::linux::conntrack::{self, Tuples};
 use crate::linux::fdb::{FdbChange, FdbEntry, FdbWriter, OnMove};
+use crate::linux::ip_version::IpVersion;
 use crate::linux::link::{self, VethSpec};
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
@@ -165,7 +165,7 @@ impl Namespace {
             self.add_address(name, self.slot.address_on(link, version).into())?;
         }
         if layout.has_ipv6 {
-            let link_local = self.slot.next_hop(link, Version::V6);
+            let link_local = self.slot.next_hop(link, IpVersion::V6);
             self.add_address(name, IpNet::new_assert(link_local, 64))?;
         }
         Ok(inner.index)

@@ -12,9 +12,9 @@ use std::net::IpAddr;
 use super::label::Port;
 use super::layout::{Choices, Socket};
 use super::record::{Backend, Claim};
-use super::version::Version;
 use crate::common::port_range::PortRange;
 use crate::common::types::{PeerId, SegmentId};
+use crate::linux::ip_version::IpVersion;
 
 /// A backend, and where it is.
 #[derive(Debug, Clone, Copy)]
@@ -146,13 +146,16 @@ impl<'a> Publication<'a> {
     }
 
     /// Returns whether any backend has an address of this version.
-    pub(super) fn has_version(&self, version: Version) -> bool {
+    pub(super) fn has_version(&self, version: IpVersion) -> bool {
         self.sockets(version).next().is_some()
     }
 
     /// Returns the sockets to which this host sends the connections for each backend. For a range,
     /// they have its first port.
-    pub(super) fn sockets(&self, version: Version) -> impl Iterator<Item = (Located<'a>, Socket)> {
+    pub(super) fn sockets(
+        &self,
+        version: IpVersion,
+    ) -> impl Iterator<Item = (Located<'a>, Socket)> {
         self.backends.iter().filter_map(move |(located, claim)| {
             let mut addresses = located.backend.addresses.iter().copied();
             let address: IpAddr = addresses.find(|address| version.has(*address))?;
@@ -173,7 +176,7 @@ impl<'a> Publication<'a> {
     /// connections only if there are no others.
     pub(super) fn choices(
         &self,
-        version: Version,
+        version: IpVersion,
         is_current: impl Fn(Distance, &Socket) -> bool,
     ) -> Choices {
         let mut ready = Vec::new();

@@ -13,7 +13,7 @@ use tracing::debug;
 
 use super::addresses::{Link, Slot};
 use super::layout::{self, Layout};
-use super::version::Version;
+use crate::linux::ip_version::IpVersion;
 use crate::linux::netns::NetNs;
 
 /// The port of the discard service (RFC 863).
@@ -23,7 +23,7 @@ const PORT: u16 = 9;
 const MAX_LOST: u32 = 3;
 
 /// The link into which a probe is sent, and its version of IP.
-pub(super) type Path = (Link, Version);
+pub(super) type Path = (Link, IpVersion);
 
 /// The probes that have been sent.
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ pub(super) fn needed(layouts: &[Layout]) -> BTreeMap<Path, Slot> {
     let mut paths = BTreeMap::new();
     for layout in layouts {
         for address in layout.outside_addresses().into_keys() {
-            paths.insert((Link::Uplink, Version::of(address)), layout.slot);
+            paths.insert((Link::Uplink, IpVersion::of(address)), layout.slot);
         }
         for frontend in layout.open_frontends().filter(|f| !f.is_loopback) {
             paths.insert((Link::Hairpin, frontend.version), layout.slot);

@@ -10,15 +10,15 @@ use std::time::Duration;
 use super::addresses::{Link, Station};
 use super::layout::{self, Layout, Socket};
 use super::limit;
-use super::version::Version;
 use crate::firewall::port_filter::Ports;
+use crate::linux::ip_version::IpVersion;
+use crate::linux::nftables::packet::{ACK, RST, SYN, TCP, UDP};
 use crate::linux::nftables::{
     Batch, ChainKind, ConntrackStatus, Data, Element, Family, Field, Hook, KeyType,
     PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, PRIORITY_MANGLE, PRIORITY_RAW, PRIORITY_SOURCE_NAT,
     Rule, Verdict,
 };
 use crate::linux::user_namespace;
-use crate::policy::Protocol;
 
 pub(super) const TABLE: &str = "weave-router";
 pub(super) const FAMILIES: &[Family] = &[Family::Ipv4, Family::Ipv6];
@@ -49,14 +49,8 @@ const ESTABLISHED: u32 = 1 << 1;
 const RELATED: u32 = 1 << 2;
 const NEW: u32 = 1 << 3;
 
-const TCP: u8 = Protocol::Tcp as u8;
-const UDP: u8 = Protocol::Udp as u8;
-const TCP_SYN: u8 = 0x02;
-const TCP_RESET: u8 = 0x04;
-const TCP_ACK: u8 = 0x10;
-
 /// The flags of the response to a SYN for a closed port (RFC 9293, section 3.10.7.1).
-const TCP_REFUSAL: [u8; 1] = [TCP_RESET | TCP_ACK];
+const REFUSAL: u8 = RST | ACK;
 
 /// Returns the name of a gateway's interface on a link.
 pub(super) fn interface(link: Link) -> &'static str {
@@ -112,7 +106,7 @@ fn remember_senders(batch: &mut Batch) {
 }
 
 /// Sends each new connection from the host to a random one of its frontend's backends.
-fn choose_backends(batch: &mut Batch, layout: &Layout, version: Version) {
+fn choose_backends(batch: &mut Batch, layout: &Layout, version: IpVersion) {
     let socket = Field::key_type(&version.destination_socket());
     batch.add_verdict_map(FRONTENDS, version.key_type());
     batch.add_dynamic_set(REFUSED, socket, REFUSED_TIMEOUT, Some(MAX_REFUSED));
@@ -161,7 +155,7 @@ fn random_choice(backends: &[Socket], is_range: bool) -> Vec<Rule> {
 
 /// Translates the transit ports of the local backends, and drops all other new connections from
 /// other gateways.
-fn deliver_arrivals(batch: &mut Batch, layout: &Layout, version: Version, limit: u32) {
+fn deliver_arrivals(batch: &mut Batch, layout: &Layout, version: IpVersion, limit: u32) {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for (socket, arrival) in &layout.arrivals {
         if version.has(socket.address) {
@@ -196,7 +190,7 @@ fn deliver_arrivals(batch: &mut Batch, layout: &Layout, version: Version, limit:
     batch.add_rule("destinations", &from(TRANSIT).count_and_drop());
 }
 
-fn filter(batch: &mut Batch, layout: &Layout, version: Version) {
+fn filter(batch: &mut Batch, layout: &Layout, version: IpVersion) {
     add_sockets(batch, TARGETS, &layout.targets, version);
     add_sockets(batch, REPLACEABLE, &layout.replaceable, version);
 
@@ -205,8 +199,7 @@ fn filter(batch: &mut Batch, layout: &Layout, version: Version) {
     // client's retransmission is free to go to another backend.
     let refusal = Rule::new()
         .lacks_status(ConntrackStatus::Assured)
-        .protocol(TCP)
-        .bits_equal(&Field::TCP_FLAGS, &TCP_REFUSAL, &TCP_REFUSAL)
+        .tcp_flags(REFUSAL, REFUSAL)
         .in_set(&version.source_socket(), REPLACEABLE);
     batch.add_chain("to-client");
     batch.add_rules(
@@ -254,7 +247,7 @@ fn filter(batch: &mut Batch, layout: &Layout, version: Version) {
     batch.add_rules("forward", rules);
 }
 
-fn translate_sources(batch: &mut Batch, layout: &Layout, version: Version) {
+fn translate_sources(batch: &mut Batch, layout: &Layout, version: IpVersion) {
     let mut elements = Vec::new();
     for (address, outside) in layout.outside_addresses() {
         if version.has(address) {
@@ -302,9 +295,7 @@ fn close_mesh_ports(batch: &mut Batch, mesh: Ports) {
         request.destination_port(TCP, mesh.control),
         // Conntrack takes this for a simultaneous open, with which a backend could connect to
         // whichever port a forged request has come from.
-        reply()
-            .protocol(TCP)
-            .bits_equal(&Field::TCP_FLAGS, &[TCP_SYN | TCP_ACK], &[TCP_SYN]),
+        reply().tcp_flags(SYN | ACK, SYN),
     ];
 
     let priority = PRIORITY_SOURCE_NAT + 10;
@@ -316,20 +307,20 @@ fn close_mesh_ports(batch: &mut Batch, mesh: Ports) {
 /// A cloud's metadata service sends with just enough hops for a container on a bridge.
 ///
 /// The host has counted a hop and will count the next, so a loop still ends.
-fn hide_hop(batch: &mut Batch, version: Version) {
+fn hide_hop(batch: &mut Batch, version: IpVersion) {
     // RFC 791, section 3.1, and RFC 8200, section 3.
-    let offset = if version == Version::V4 { 8 } else { 7 };
+    let offset = if version == IpVersion::V4 { 8 } else { 7 };
     let hops = Field::network(offset, KeyType::Integer(1));
 
     let expires = from(UPLINK).equals(&hops, [1]);
     let rule = match version {
-        Version::V4 => expires.set_ipv4_field(&hops, [2]),
-        Version::V6 => expires.set_ipv6_field(&hops, [2]),
+        IpVersion::V4 => expires.set_ipv4_field(&hops, [2]),
+        IpVersion::V6 => expires.set_ipv6_field(&hops, [2]),
     };
     batch.add_rule("raw", &rule);
 }
 
-fn add_sockets(batch: &mut Batch, set: &str, sockets: &BTreeSet<Socket>, version: Version) {
+fn add_sockets(batch: &mut Batch, set: &str, sockets: &BTreeSet<Socket>, version: IpVersion) {
     let own = sockets.iter().filter(|socket| version.has(socket.address));
     batch.add_set(set, Field::key_type(&version.destination_socket()));
     batch.add_elements(set, &Vec::from_iter(own.map(Socket::element)));

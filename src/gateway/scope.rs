@@ -6,10 +6,10 @@ use ipnet::IpNet;
 
 use super::ports::Publication;
 use super::sockets::Wanted;
-use super::version::Version;
 use crate::common::port_range::PortRange;
 use crate::common::types::PeerId;
 use crate::linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE};
+use crate::linux::ip_version::IpVersion;
 
 const DNS_PORT: u16 = 53;
 
@@ -81,7 +81,7 @@ impl Config {
                 wanted.addresses.insert(address);
             }
         }
-        for &version in Version::all(self.has_ipv6) {
+        for &version in IpVersion::all(self.has_ipv6) {
             if !needs_dns && is_selected(version.everything()) {
                 wanted.everywhere.insert(version);
             }
@@ -91,7 +91,7 @@ impl Config {
         // a process that has the other.
         if !publication.is_local() {
             for own in own.iter().filter(|own| own.is_external()) {
-                let version = Version::of(own.address);
+                let version = IpVersion::of(own.address);
                 if !wanted.addresses.iter().any(|other| version.has(*other)) {
                     wanted.must_be_free.insert(own.address);
                 }

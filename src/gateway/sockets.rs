@@ -12,7 +12,7 @@ use thiserror::Error;
 
 use super::label::Port;
 use super::layout::Socket;
-use super::version::Version;
+use crate::linux::ip_version::IpVersion;
 use crate::policy::Protocol;
 
 /// Where this host would like to open a port.
@@ -23,7 +23,7 @@ pub(super) struct Wanted {
     /// Whether a container of this host asks for it.
     pub is_local: bool,
     /// The versions of IP in which it is meant for all addresses.
-    pub everywhere: BTreeSet<Version>,
+    pub everywhere: BTreeSet<IpVersion>,
     /// The known addresses for which it is meant.
     pub addresses: BTreeSet<IpAddr>,
     /// Further addresses at which no process or local container may have it.
@@ -87,7 +87,7 @@ impl<T> Reservations<T> {
     ) -> Result<(), BindError> {
         for &address in &wanted[&port].must_be_free {
             // These entries are for other hosts' containers too.
-            let covering = [address, Version::of(address).unspecified()];
+            let covering = [address, IpVersion::of(address).unspecified()];
             let mut shared = BTreeSet::new();
             for (other, bound) in &self.0 {
                 if !wanted[other].is_local
@@ -135,7 +135,7 @@ impl<T> Reservations<T> {
         let mut addresses: BTreeSet<_> = bound.keys().copied().collect();
         let mut loopback_error = None;
         for &address in &wanted.addresses {
-            if bound.contains_key(&Version::of(address).unspecified()) {
+            if bound.contains_key(&IpVersion::of(address).unspecified()) {
                 addresses.extend(Some(address).filter(IpAddr::is_loopback));
                 continue;
             }
@@ -208,7 +208,7 @@ mod tests {
         Wanted {
             container: "web".to_owned(),
             is_local: true,
-            everywhere: [Version::V4, Version::V6].into(),
+            everywhere: IpVersion::BOTH.into(),
             addresses: addresses(&["127.0.0.1", "192.0.2.1", "2001:db8::1"]),
             must_be_free: BTreeSet::new(),
         }
@@ -240,7 +240,7 @@ mod tests {
         }
 
         let only_ipv6 = Wanted {
-            everywhere: [Version::V6].into(),
+            everywhere: [IpVersion::V6].into(),
             must_be_free: addresses(&["192.0.2.1"]),
             ..Wanted::default()
         };
@@ -273,8 +273,8 @@ mod tests {
             let mut is_open = |is_ipv4_local| {
                 let ipv4 = "0.0.0.0/0:80/udp".parse().unwrap();
                 let wanted = BTreeMap::from([
-                    (ipv4, only(Version::V4, &[], is_ipv4_local)),
-                    (ipv6, only(Version::V6, &["192.0.2.1"], false)),
+                    (ipv4, only(IpVersion::V4, &[], is_ipv4_local)),
+                    (ipv6, only(IpVersion::V6, &["192.0.2.1"], false)),
                 ]);
                 reservations.reserve(&wanted, bind);
                 reservations.reserve(&wanted, bind).0.contains_key(&ipv6)

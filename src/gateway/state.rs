@@ -27,10 +27,10 @@ use super::scope::{Config, OwnAddress};
 use super::sockets::{Reserved, Wanted};
 use super::status::{BackendStatus, DeclinedStatus, PortStatus};
 use super::uplink::UplinkNetwork;
-use super::version::Version;
 use crate::common::port_range::PortRange;
 use crate::common::types::{EndpointId, Mac, PeerId, SegmentId};
 use crate::datapath::port_name;
+use crate::linux::ip_version::IpVersion;
 use crate::mesh::MeshEvent;
 use crate::network::record::Record;
 use crate::network::{self, Ports};
@@ -644,7 +644,7 @@ impl State {
             publication.is_winner()
                 && address.is_loopback() == is_loopback
                 && (address.is_ipv4() || uses_ipv6)
-                && permitted.has_version(Version::of(*address))
+                && permitted.has_version(IpVersion::of(*address))
         };
         reserved.iter().copied().filter(is_open).collect()
     }
@@ -730,7 +730,7 @@ impl State {
             transit.is_encrypted |= backend.is_encrypted;
             for address in &backend.addresses {
                 if let Some(mtu) = mtus.get(peer)
-                    && layout.versions().contains(&Version::of(*address))
+                    && layout.versions().contains(&IpVersion::of(*address))
                     && !local.contains_key(address)
                 {
                     let way = (Station::of(*peer), backend.mtu.min(*mtu));
@@ -849,7 +849,7 @@ fn add_frontends(
     let publication = publication.permitted(is_loopback);
     let (port, target) = (publication.port, publication.target());
 
-    for &version in Version::all(layout.has_ipv6 && !is_loopback) {
+    for &version in IpVersion::all(layout.has_ipv6 && !is_loopback) {
         let addresses = addresses.iter().copied().filter(|own| version.has(*own));
         let addresses: BTreeSet<_> = addresses.collect();
 
@@ -893,6 +893,6 @@ fn transit_ports(endpoint: &EndpointId, request: &Request) -> impl Iterator<Item
 
 /// Returns a slot's address for the IP version of each of `addresses`.
 fn addresses_like(slot: Slot, addresses: &[IpAddr]) -> Vec<IpAddr> {
-    let versions = addresses.iter().copied().map(Version::of);
+    let versions = addresses.iter().copied().map(IpVersion::of);
     versions.map(|version| slot.address(version)).collect()
 }

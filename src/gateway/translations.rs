@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use super::addresses::Slot;
 use super::label::Port;
 use super::layout::{Layout, Socket, transport_protocol};
-use super::version::Version;
 use crate::linux::conntrack::Tuples;
+use crate::linux::ip_version::IpVersion;
 use crate::policy::Protocol;
 
 /// The host's open sockets, where the unspecified address stands for all but the loopback
@@ -53,7 +53,7 @@ impl Translations {
         }
 
         let anywhere = Socket {
-            address: Version::of(socket.address).unspecified(),
+            address: IpVersion::of(socket.address).unspecified(),
             ..socket
         };
         self.0.get(&anywhere)

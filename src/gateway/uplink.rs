@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use super::GatewayError;
 use super::addresses::{Link, Slot};
 use super::layout::Layout;
-use super::version::Version;
 use crate::linux::interfaces::UPLINK_BRIDGE;
+use crate::linux::ip_version::IpVersion;
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
 use crate::linux::routing::{Entry, MAIN_TABLE};
@@ -58,16 +58,16 @@ impl UplinkNetwork {
         });
 
         let mut pools = Vec::new();
-        for &version in Version::all(has_ipv6) {
+        for &version in IpVersion::all(has_ipv6) {
             let gateway = Slot::HOST.address(version);
             pools.push(json!({ "Subnet": Link::Uplink.subnet(version), "Gateway": gateway }));
             if is_unprotected {
-                let number = if version == Version::V4 { 4 } else { 6 };
+                let number = if version == IpVersion::V4 { 4 } else { 6 };
                 options[format!("{GATEWAY_MODE}{number}")] = json!(UNPROTECTED);
             }
         }
         // This range has no free address, so no container can be connected among the gateways.
-        pools[0]["IPRange"] = json!(IpNet::new_assert(Slot(0).address(Version::V4), 31));
+        pools[0]["IPRange"] = json!(IpNet::new_assert(Slot(0).address(IpVersion::V4), 31));
 
         json!({
             "Name": UPLINK_NETWORK,
@@ -127,7 +127,7 @@ impl Bridge {
             self.configure(host, in_host, bridge.index, has_ipv6)?;
         }
 
-        for &version in Version::all(has_ipv6) {
+        for &version in IpVersion::all(has_ipv6) {
             let subnet = self.link.subnet(version);
             let own = Slot::HOST.next_hop(self.link, version);
             in_host.bring_up(name, IpNet::new_assert(own, subnet.prefix_len()), &[subnet])?;
@@ -191,7 +191,7 @@ impl Bridge {
                 table: MAIN_TABLE,
                 destination: address.into(),
                 device,
-                via: Some(layout.slot.next_hop(self.link, Version::of(address))),
+                via: Some(layout.slot.next_hop(self.link, IpVersion::of(address))),
                 mtu: None,
             }));
         }

@@ -15,6 +15,7 @@ use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 
+use super::ip_version::IpVersion;
 use super::netlink::{Message, Netlink, NetlinkError, Request, Result};
 use super::netns::NetNs;
 use crate::common::types::{Mac, Vni};
@@ -99,15 +100,6 @@ pub struct LinkTraffic {
     /// Drops and errors in both directions.
     #[serde(rename = "dropped_packets")]
     pub dropped: u64,
-}
-
-/// The underlay address family of a VXLAN device. Each device supports only one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Family {
-    /// Outer packets are IPv4 (RFC 791).
-    Ipv4,
-    /// Outer packets are IPv6 (RFC 8200).
-    Ipv6,
 }
 
 /// The parameters of a new veth pair.
@@ -288,7 +280,7 @@ impl Netlink {
         &mut self,
         name: &str,
         spec: &VxlanSpec,
-        family: Family,
+        version: IpVersion,
         home: &NetNs,
     ) -> Result<()> {
         let mut data = vec![
@@ -302,7 +294,7 @@ impl Netlink {
         ];
 
         // The unspecified address selects IPv6 without fixing a source address.
-        if family == Family::Ipv6 {
+        if version == IpVersion::V6 {
             data.push(InfoVxlan::Local6(Ipv6Addr::UNSPECIFIED));
         }
 

@@ -12,6 +12,7 @@ pub(crate) mod dockerd_mounts;
 pub mod fdb;
 pub(crate) mod igmp;
 pub mod interfaces;
+pub mod ip_version;
 pub mod link;
 pub mod mdb;
 pub(crate) mod memory;

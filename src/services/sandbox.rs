@@ -17,6 +17,7 @@ use tracing::debug;
 
 use super::balancer::{BackendSet, VipTable};
 use crate::linux::conntrack;
+use crate::linux::nftables::packet::SYN;
 use crate::linux::nftables::table::Table;
 use crate::linux::nftables::{
     Batch, ChainKind, Data, Element, Family, Field, Hook, KeyType, NAT_PRIORITY_STEP, NftError,
@@ -30,9 +31,6 @@ const VIRTUAL: &str = "virtual";
 /// The set of all VIPs. It mirrors the keys of the `virtual` map.
 const ADDRESSES: &str = "addresses";
 const TRACKING: &str = "tracking";
-
-/// The SYN bit of the TCP flags (RFC 9293, section 3.1).
-const TCP_SYN: u8 = 2;
 
 /// The rules installed in one container's namespace.
 #[derive(Debug)]
@@ -307,8 +305,7 @@ fn create_table(batch: &mut Batch) {
     // Forwarded packets cannot be redirected to loopback, so for those the backend resets the
     // connection.
     let reset = Rule::new()
-        .protocol(libc::IPPROTO_TCP as u8)
-        .bits_equal(&Field::TCP_FLAGS, &[TCP_SYN], &[0])
+        .tcp_flags(SYN, 0)
         .in_set(&destination, ADDRESSES)
         .dnat(Ipv4Addr::LOCALHOST);
     batch.add_rule(OUTPUT, &reset);

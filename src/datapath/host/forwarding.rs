@@ -11,7 +11,7 @@ use crate::common::forwarding::{Forwarding, Via};
 use crate::common::types::Mac;
 use crate::datapath::{GATEWAY_MAC, tap_name};
 use crate::linux::fdb::{FLOOD, FdbChange, FdbEntry, OnMove};
-use crate::linux::link::Family;
+use crate::linux::ip_version::IpVersion;
 
 /// A bridge port that leads to other hosts.
 ///
@@ -20,23 +20,23 @@ use crate::linux::link::Family;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RemotePort {
     /// A kernel VXLAN device over IPv4 or IPv6.
-    Vxlan(Family),
+    Vxlan(IpVersion),
     /// The tunnel's TAP device.
     Tap,
 }
 
 impl RemotePort {
     pub(super) const ALL: [Self; 3] = [
-        Self::Vxlan(Family::Ipv4),
-        Self::Vxlan(Family::Ipv6),
+        Self::Vxlan(IpVersion::V4),
+        Self::Vxlan(IpVersion::V6),
         Self::Tap,
     ];
 
     /// Returns the device name for the segment with this tag.
     pub(super) fn name(self, tag: u32) -> String {
         match self {
-            Self::Vxlan(Family::Ipv4) => format!("vx-{tag:08x}"),
-            Self::Vxlan(Family::Ipv6) => format!("vy-{tag:08x}"),
+            Self::Vxlan(IpVersion::V4) => format!("vx-{tag:08x}"),
+            Self::Vxlan(IpVersion::V6) => format!("vy-{tag:08x}"),
             Self::Tap => tap_name(tag),
         }
     }
@@ -45,8 +45,8 @@ impl RemotePort {
     /// own lookup.
     pub(super) fn towards(via: Via) -> (Self, Option<IpAddr>) {
         match via {
-            Via::Vxlan(host @ IpAddr::V4(_)) => (Self::Vxlan(Family::Ipv4), Some(host)),
-            Via::Vxlan(host @ IpAddr::V6(_)) => (Self::Vxlan(Family::Ipv6), Some(host)),
+            Via::Vxlan(host @ IpAddr::V4(_)) => (Self::Vxlan(IpVersion::V4), Some(host)),
+            Via::Vxlan(host @ IpAddr::V6(_)) => (Self::Vxlan(IpVersion::V6), Some(host)),
             Via::Tunnel(_) => (Self::Tap, None),
         }
     }
@@ -96,7 +96,7 @@ pub(super) fn ports_used(forwarding: &Forwarding) -> BTreeSet<RemotePort> {
         .collect();
 
     if forwarding.receives_ipv6_vxlan {
-        ports.insert(RemotePort::Vxlan(Family::Ipv6));
+        ports.insert(RemotePort::Vxlan(IpVersion::V6));
     }
     ports
 }

@@ -21,12 +21,14 @@ use crate::common::types::PeerId;
 use crate::datapath::DatapathError;
 use crate::datapath::probe_io::{MAX_PROBE_SIZE, Message, PROBE_VNI, ProbeIo};
 use crate::linux::fdb::{FdbChange, FdbEntry};
-use crate::linux::link::{Family, VxlanSpec};
+use crate::linux::ip_version::IpVersion;
+use crate::linux::link::VxlanSpec;
 use crate::linux::netns::NetNs;
 use crate::linux::packet::PacketSocket;
 
-/// Name of the probe device for each address family.
-const DEVICE_NAMES: [(Family, &str); 2] = [(Family::Ipv4, "vx-probe"), (Family::Ipv6, "vy-probe")];
+/// Name of the probe device for each version of IP.
+const DEVICE_NAMES: [(IpVersion, &str); 2] =
+    [(IpVersion::V4, "vx-probe"), (IpVersion::V6, "vy-probe")];
 
 /// Receive buffer size in bytes. Both frames of an offloaded probe may arrive as one frame.
 const BUFFER_SIZE: usize = 2 * MAX_PROBE_SIZE as usize + 256;
@@ -36,7 +38,7 @@ const BUFFER_SIZE: usize = 2 * MAX_PROBE_SIZE as usize + 256;
 pub(super) struct ProbeTargets {
     /// Interface indexes of the probe devices. `None` before the first update, when devices from a
     /// previous daemon instance may still exist.
-    devices: Option<BTreeMap<Family, u32>>,
+    devices: Option<BTreeMap<IpVersion, u32>>,
     peers: BTreeMap<PeerId, IpAddr>,
     /// Whether every peer is known to have an FDB entry.
     is_complete: bool,
@@ -74,8 +76,8 @@ impl ProbeSockets {
     /// Returns the interface index of the device used to probe `peer`.
     fn device_to(&self, peer: PeerId) -> io::Result<u32> {
         let probed = self.probed.lock();
-        let family = probed.peers.get(&peer).map(family_of);
-        let device = family.and_then(|family| probed.devices.as_ref()?.get(&family).copied());
+        let version = probed.peers.get(&peer).copied().map(IpVersion::of);
+        let device = version.and_then(|version| probed.devices.as_ref()?.get(&version).copied());
         device.ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 
@@ -189,36 +191,40 @@ impl Devices {
         Ok(())
     }
 
-    /// Keeps a probe device for each address family among `peers`, and returns their indexes.
+    /// Keeps a probe device for each version of IP among `peers`, and returns their indexes.
     fn ensure_probe_devices(
         &mut self,
-        known: Option<&BTreeMap<Family, u32>>,
+        known: Option<&BTreeMap<IpVersion, u32>>,
         peers: &BTreeMap<PeerId, IpAddr>,
-    ) -> Result<BTreeMap<Family, u32>, DatapathError> {
+    ) -> Result<BTreeMap<IpVersion, u32>, DatapathError> {
         let mut devices = known.cloned().unwrap_or_default();
-        for (family, name) in DEVICE_NAMES {
-            let is_wanted = peers.values().any(|address| family_of(address) == family);
-            let exists = devices.contains_key(&family);
+        for (version, name) in DEVICE_NAMES {
+            let is_wanted = peers.values().any(|address| version.has(*address));
+            let exists = devices.contains_key(&version);
             // Before the first update, the previous daemon's device may still be there.
             let may_exist = exists || known.is_none();
 
             if is_wanted && !exists {
-                devices.insert(family, self.create_probe_device(name, family)?);
+                devices.insert(version, self.create_probe_device(name, version)?);
             } else if !is_wanted && may_exist {
                 debug!(name, "no peer needs this probe device");
                 self.remove_probe_device(name)?;
-                devices.remove(&family);
+                devices.remove(&version);
             }
         }
         Ok(devices)
     }
 
-    fn create_probe_device(&mut self, name: &str, family: Family) -> Result<u32, DatapathError> {
+    fn create_probe_device(
+        &mut self,
+        name: &str,
+        version: IpVersion,
+    ) -> Result<u32, DatapathError> {
         let spec = VxlanSpec {
             vni: PROBE_VNI,
             port: self.vxlan_port,
         };
-        let link = self.create_vxlan(name, &spec, family)?;
+        let link = self.create_vxlan(name, &spec, version)?;
 
         // Bringing the device up binds its UDP port, which may be in use.
         self.in_weave
@@ -238,21 +244,23 @@ impl Devices {
 fn fdb_changes(
     previous: &ProbeTargets,
     peers: &BTreeMap<PeerId, IpAddr>,
-    devices: &BTreeMap<Family, u32>,
+    devices: &BTreeMap<IpVersion, u32>,
 ) -> Vec<FdbChange> {
     // A device that has been removed took its entries with it.
     let entry = |peer: &PeerId, address: &IpAddr| {
         Some(FdbEntry::Vxlan {
             mac: probe_frame::mac_of(*peer),
-            device: *devices.get(&family_of(address))?,
+            device: *devices.get(&IpVersion::of(*address))?,
             host: *address,
         })
     };
     let mut changes = Vec::new();
 
-    // A new address of the same family is on the same device, and replaces the old entry.
+    // A new address of the same version is on the same device, and replaces the old entry.
     for (peer, old) in &previous.peers {
-        let is_replaced = peers.get(peer).map(family_of) == Some(family_of(old));
+        let is_replaced = peers
+            .get(peer)
+            .is_some_and(|new| IpVersion::of(*old).has(*new));
         if !is_replaced && let Some(entry) = entry(peer, old) {
             changes.push(FdbChange::Remove(entry));
         }
@@ -266,11 +274,4 @@ fn fdb_changes(
         }
     }
     changes
-}
-
-fn family_of(address: &IpAddr) -> Family {
-    match address {
-        IpAddr::V4(_) => Family::Ipv4,
-        IpAddr::V6(_) => Family::Ipv6,
-    }
 }

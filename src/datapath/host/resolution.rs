@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::common::forwarding::Neighbours;
+use crate::linux::ip_version::IpVersion::V6;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::table::Table;
 use crate::linux::nftables::{
@@ -176,12 +177,9 @@ fn rules() -> Batch {
     NDP.add(&mut batch, [duplicate_detection]);
 
     let chain = "prerouting";
-    let arp = Rule::new().ether_type(libc::ETH_P_ARP);
-    let icmpv6 = Rule::new()
-        .ether_type(libc::ETH_P_IPV6)
-        .equals(&Field::IPV6_NEXT_HEADER, [libc::IPPROTO_ICMPV6 as u8]);
+    let icmpv6 = V6.packets().equals(&V6.next_header(), [V6.icmp_protocol()]);
     batch.add_base_chain(chain, ChainKind::Filter, Hook::Prerouting, PRIORITY_RAW);
-    batch.add_rules(chain, [arp.goto(ARP.chain), icmpv6.goto(NDP.chain)]);
+    batch.add_rules(chain, [Rule::arp().goto(ARP.chain), icmpv6.goto(NDP.chain)]);
     batch
 }
 

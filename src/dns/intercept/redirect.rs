@@ -31,6 +31,7 @@ use tokio::sync::Mutex;
 
 use crate::common::task::blocking;
 use crate::linux::netns::NetNs;
+use crate::linux::nftables::packet::{ACK, SYN, TCP, UDP};
 use crate::linux::nftables::table::Table;
 use crate::linux::nftables::{
     Batch, ChainKind, Family, Field, Hook, KeyType, NftError, PRIORITY_MANGLE, PRIORITY_RAW, Rule,
@@ -58,13 +59,6 @@ const UDP_CHECKSUM: Field = Field::transport(6, KeyType::Integer(2));
 /// experiments (RFC 3692).
 const RENEWAL_PROTOCOL: u8 = 253;
 const RELEASE_PROTOCOL: u8 = 254;
-
-/// The bits of the TCP flags that tell a connection request (RFC 9293, section 3.1).
-const TCP_SYN: u8 = 0x02;
-const TCP_ACK: u8 = 0x10;
-
-const TCP: u8 = libc::IPPROTO_TCP as u8;
-const UDP: u8 = libc::IPPROTO_UDP as u8;
 
 /// The priorities of our chains, just ahead of the standard ones that a container's own rules use.
 /// Chains of equal priority would run in the order of their last replacement. This way, the
@@ -306,10 +300,7 @@ fn contents(ports: Ports) -> Batch {
 
     // These rules are reached if the sockets are gone. A connection that Docker has accepted
     // reaches them too, and must go on.
-    let syn =
-        Rule::new()
-            .protocol(TCP)
-            .bits_equal(&Field::TCP_FLAGS, &[TCP_SYN | TCP_ACK], &[TCP_SYN]);
+    let syn = Rule::new().tcp_flags(SYN | ACK, SYN);
     for rule in [udp, query(syn)] {
         batch.add_rule("divert", &rule.then(Verdict::Drop));
     }

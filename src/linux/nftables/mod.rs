@@ -11,6 +11,7 @@ mod expr;
 mod field;
 mod key;
 mod key_type;
+pub mod packet;
 mod rule;
 pub mod table;
 

@@ -173,12 +173,6 @@ impl Rule {
         self.any_bit(&Field::CONNTRACK_STATE, &0b110_u32.to_ne_bytes())
     }
 
-    /// Matches the TCP segments that do not open a connection, because they lack SYN.
-    pub fn is_tcp_without_syn(self) -> Self {
-        self.protocol(libc::IPPROTO_TCP as u8)
-            .bits_equal(&Field::TCP_FLAGS, &[0x02], &[0])
-    }
-
     /// Matches the packets of a tracked connection that has this status.
     pub fn has_status(self, status: ConntrackStatus) -> Self {
         self.any_bit(&Field::CONNTRACK_STATUS, &(status as u32).to_ne_bytes())

@@ -2,10 +2,10 @@
 //! daemon deletes from them.
 
 use super::chains::Chains;
-use super::packet::{
-    ACK, Direction, FIRST_EPHEMERAL_PORT, IPV4, Ip, SYN, TCP, UDP, VERSIONS, tcp_flags,
-};
+use super::packet::{Direction, FIRST_EPHEMERAL_PORT, IcmpTypes, View};
 use crate::datapath::GATEWAY_MAC;
+use crate::linux::ip_version::IpVersion::{self, V4};
+use crate::linux::nftables::packet::{ACK, SYN, TCP, UDP};
 use crate::linux::nftables::{Batch, Field, KeyType, Rule, Verdict};
 use crate::policy::counters::{CounterSet, FlowSet, Reason, TOTALS};
 
@@ -20,14 +20,14 @@ struct Frames {
 pub(super) fn add_sets(batch: &mut Batch) {
     batch.add_counter_set(TOTALS, KeyType::concat([KeyType::Interface, KeyType::Mark]));
 
-    for ip in VERSIONS {
+    for ip in IpVersion::BOTH {
         for set in FlowSet::ALL {
             let flow = Frames::direct(Direction::Sent).key(ip, set, Field::SOURCE_PORT);
-            batch.add_counter_set(&set.name(ip.version), Field::key_type(&flow));
+            batch.add_counter_set(&set.name(ip.number()), Field::key_type(&flow));
         }
 
-        let spoofed = KeyType::concat([KeyType::Interface, ip.address_type]);
-        batch.add_counter_set(&CounterSet::Spoofed(ip.version).name(), spoofed);
+        let spoofed = KeyType::concat([KeyType::Interface, ip.key_type()]);
+        batch.add_counter_set(&CounterSet::Spoofed(ip.number()).name(), spoofed);
     }
 }
 
@@ -80,7 +80,7 @@ fn add_split_chain(
     let gateway_rules = rules(chains, &via_gateway, frames);
     let via_gateway = chains.add(via_gateway, gateway_rules);
 
-    let peer_mac = IPV4.view(direction).peer_mac;
+    let peer_mac = View::of(V4, direction).peer_mac;
     let is_gateway = Rule::new().equals(&peer_mac, GATEWAY_MAC.octets());
     let mut direct_rules = skip_later_fragments();
     direct_rules.push(is_gateway.goto(&via_gateway));
@@ -90,11 +90,11 @@ fn add_split_chain(
 
 fn count_violations(frames: Frames, set: FlowSet) -> Vec<Rule> {
     let mut rules = Vec::new();
-    for ip in VERSIONS {
+    for ip in IpVersion::BOTH {
         let flow = frames.key(ip, set, Field::DESTINATION_PORT);
         for protocol in [TCP, UDP] {
-            let rule = ip.rule().protocol(protocol);
-            rules.push(rule.count(&flow, &set.name(ip.version)));
+            let rule = ip.packets().protocol(protocol);
+            rules.push(rule.count(&flow, &set.name(ip.number())));
         }
         rules.extend(count_portless(ip, frames, set));
     }
@@ -105,7 +105,7 @@ fn count_allowed(chains: &mut Chains, name: &str, frames: Frames) -> Vec<Rule> {
     let (requests, replies) = flow_sets(frames.direction);
 
     let mut with_ports = Vec::new();
-    for ip in VERSIONS {
+    for ip in IpVersion::BOTH {
         for rule in count_with_ports(ip, frames) {
             with_ports.push(rule.then(Verdict::Return));
         }
@@ -116,64 +116,68 @@ fn count_allowed(chains: &mut Chains, name: &str, frames: Frames) -> Vec<Rule> {
     for protocol in [TCP, UDP] {
         rules.push(Rule::new().protocol(protocol).goto(&with_ports));
     }
-    for ip in VERSIONS {
+    for ip in IpVersion::BOTH {
         rules.extend(count_portless(ip, frames, requests));
 
         let flow = frames.key(ip, replies, Field::zero(KeyType::Port));
-        let echo_reply = ip.icmp_type(ip.echo_reply);
-        rules.push(echo_reply.in_set(&flow, &replies.name(ip.version)));
+        let echo_reply = ip.icmp_type(IcmpTypes::of(ip).echo_reply);
+        rules.push(echo_reply.in_set(&flow, &replies.name(ip.number())));
     }
     rules
 }
 
 /// Returns the rules of which the first that matches counts a TCP segment or UDP datagram.
-fn count_with_ports(ip: &Ip, frames: Frames) -> Vec<Rule> {
+fn count_with_ports(ip: IpVersion, frames: Frames) -> Vec<Rule> {
     let (requests, replies) = flow_sets(frames.direction);
     let request = frames.key(ip, requests, Field::DESTINATION_PORT);
     let reply = frames.key(ip, replies, Field::SOURCE_PORT);
-    let requests = requests.name(ip.version);
-    let replies = replies.name(ip.version);
+    let requests = requests.name(ip.number());
+    let replies = replies.name(ip.number());
 
     // A lookup also updates the element's counter.
     let mut rules = vec![
-        ip.rule().in_set(&request, &requests),
-        ip.rule().in_set(&reply, &replies),
-        ip.rule()
-            .and(&tcp_flags(SYN | ACK, SYN))
+        ip.packets().in_set(&request, &requests),
+        ip.packets().in_set(&reply, &replies),
+        ip.packets()
+            .and(&Rule::new().tcp_flags(SYN | ACK, SYN))
             .count(&request, &requests),
     ];
     if frames.direction == Direction::Sent {
-        rules.push(ip.rule().in_set(&reply, &FlowSet::Audited.name(ip.version)));
+        rules.push(
+            ip.packets()
+                .in_set(&reply, &FlowSet::Audited.name(ip.number())),
+        );
     }
 
     // A flow that is older than its counter has no first packet, so the ports decide.
     let to_client = ip
-        .rule()
+        .packets()
         .within(
             &Field::SOURCE_PORT,
             [0; 2]..=(FIRST_EPHEMERAL_PORT - 1).to_be_bytes(),
         )
         .at_least(&Field::DESTINATION_PORT, FIRST_EPHEMERAL_PORT.to_be_bytes());
     rules.push(to_client.count(&reply, &replies));
-    rules.push(ip.rule().count(&request, &requests));
+    rules.push(ip.packets().count(&request, &requests));
     rules
 }
 
 /// Returns the rules that count pings and protocols without ports. Other ICMP and IGMP are not
 /// flows.
-fn count_portless(ip: &Ip, frames: Frames, set: FlowSet) -> [Rule; 2] {
-    let mut other = ip.rule();
-    for known in [TCP, UDP, ip.icmp, libc::IPPROTO_IGMP as u8] {
+fn count_portless(ip: IpVersion, frames: Frames, set: FlowSet) -> [Rule; 2] {
+    let mut other = ip.packets();
+    for known in [TCP, UDP, ip.icmp_protocol(), libc::IPPROTO_IGMP as u8] {
         other = other.differs(&Field::PROTOCOL, [known]);
     }
 
     let flow = frames.key(ip, set, Field::zero(KeyType::Port));
-    [ip.icmp_type(ip.echo_request), other].map(|rule| rule.count(&flow, &set.name(ip.version)))
+    [ip.icmp_type(IcmpTypes::of(ip).echo_request), other]
+        .map(|rule| rule.count(&flow, &set.name(ip.number())))
 }
 
 /// Older kernels would read their payload as ports, and every fragment would be a new flow.
 fn skip_later_fragments() -> Vec<Rule> {
-    Vec::from(VERSIONS.map(|ip| ip.later_fragment().then(Verdict::Return)))
+    Vec::from(IpVersion::BOTH.map(|ip| ip.later_fragment().then(Verdict::Return)))
 }
 
 /// Returns the sets in which the requests and the replies in this direction are counted.
@@ -195,10 +199,10 @@ impl Frames {
     /// Returns the key of `set`, given the field that has the server's port.
     ///
     /// The clients of a published port share one element, so that no number of them fills the set.
-    fn key(self, ip: &Ip, set: FlowSet, server_port: Field) -> [Field; 5] {
-        let view = ip.view(self.direction);
+    fn key(self, ip: IpVersion, set: FlowSet, server_port: Field) -> [Field; 5] {
+        let view = View::of(ip, self.direction);
         let peer_address = if self.via_gateway && set != FlowSet::Outbound {
-            Field::zero(ip.address_type)
+            Field::zero(ip.key_type())
         } else {
             view.peer_address
         };

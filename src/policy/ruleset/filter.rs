@@ -11,9 +11,11 @@ use ipnet::IpNet;
 use super::chains::Chains;
 use super::count;
 use super::headers::IPV6_FRAGMENT;
-use super::packet::{Direction, IPV6, Ip, TCP, VERSIONS, View, to_group};
+use super::packet::{Direction, IcmpTypes, View, port_name, to_group, versions};
 use super::peers::Peers;
 use super::replies::Replies;
+use crate::linux::ip_version::IpVersion::{self, V6};
+use crate::linux::nftables::packet::TCP;
 use crate::linux::nftables::{Field, Rule, Verdict, octets};
 use crate::policy::compiler::{Filter, PortRules};
 use crate::policy::counters::{FlowSet, Reason};
@@ -30,7 +32,7 @@ struct IpFilter<'a> {
     name: &'a str,
     port: &'a PortRules,
     filter: &'a Filter,
-    ip: &'static Ip,
+    ip: IpVersion,
     peers: Peers,
     replies: Replies<'a>,
     /// The chains that count the packet and apply the verdict.
@@ -47,7 +49,7 @@ pub(super) fn add_chains(chains: &mut Chains, name: &str, port: &PortRules) -> V
     let denied = chains.add(format!("denied-{name}"), deny(port, filter));
 
     let mut rules = Vec::new();
-    for ip in VERSIONS.into_iter().filter(|ip| ip.is_used_by(port)) {
+    for ip in versions(port) {
         let ip_filter = IpFilter {
             name,
             port,
@@ -82,10 +84,10 @@ impl IpFilter<'_> {
         let mut rules = Vec::new();
 
         for address in self.port.addresses.iter().filter(|own| ip.has(**own)) {
-            rules.push(ip.rule().equals(&destination, octets(*address)));
+            rules.push(ip.packets().equals(&destination, octets(*address)));
         }
         for range in self.port.ranges.iter().filter(|own| ip.has(own.addr())) {
-            rules.push(ip.rule().in_subnet(&destination, *range));
+            rules.push(ip.packets().in_subnet(&destination, *range));
         }
 
         // Linux never forwards a frame that was sent to a group.
@@ -95,7 +97,7 @@ impl IpFilter<'_> {
             groups.push(subnet.broadcast().into());
         }
         for group in groups.into_iter().filter(|group| ip.has(group.addr())) {
-            rules.push(ip.rule().and(&to_group()).in_subnet(&destination, group));
+            rules.push(ip.packets().and(&to_group()).in_subnet(&destination, group));
         }
         rules
     }
@@ -103,8 +105,8 @@ impl IpFilter<'_> {
     /// Adds the chains for packets that are addressed to the container, and returns the first.
     fn add_chains(&self, chains: &mut Chains) -> String {
         let ip = self.ip;
-        let received = ip.view(Direction::Received);
-        let chain = |purpose| ip.port_name(purpose, self.name);
+        let received = View::of(ip, Direction::Received);
+        let chain = |purpose| port_name(ip, purpose, self.name);
 
         let mut rules = self.replies.record_client();
         rules.push(Rule::new().goto(self.allowed));
@@ -147,18 +149,22 @@ impl IpFilter<'_> {
         let ip = self.ip;
         let mut rules = Vec::new();
 
-        for client in self.listed_sources(&ip.view(Direction::Received)) {
-            let ping = ip.icmp_type(ip.echo_request);
+        for client in self.listed_sources(&View::of(ip, Direction::Received)) {
+            let ping = ip.icmp_type(IcmpTypes::of(ip).echo_request);
             rules.push(ping.and(&client).goto(self.allowed));
         }
-        for types in ip.errors {
-            rules.push(ip.icmp(types).jump(errors));
+        for types in IcmpTypes::of(ip).errors {
+            rules.push(ip.icmp_types(types).jump(errors));
         }
 
         // Without a fragment header, so that it cannot occupy the reassembly queue.
-        if ip.version == IPV6.version {
-            let discovery = ip.icmp(&(NEIGHBOUR_SOLICITATION..=NEIGHBOUR_ADVERTISEMENT));
-            rules.push(discovery.equals(&ip.next_header(), [ip.icmp]).accept());
+        if ip == V6 {
+            let discovery = ip.icmp_types(&(NEIGHBOUR_SOLICITATION..=NEIGHBOUR_ADVERTISEMENT));
+            rules.push(
+                discovery
+                    .equals(&ip.next_header(), [ip.icmp_protocol()])
+                    .accept(),
+            );
         }
 
         if self.filter.is_audited {
@@ -174,7 +180,7 @@ impl IpFilter<'_> {
     /// Returns the rules for later fragments. They have no ports, so they pass if their sender may
     /// send any first fragment. Others could fill the container's reassembly queue.
     fn later_fragments(&self) -> Vec<Rule> {
-        let received = self.ip.view(Direction::Received);
+        let received = View::of(self.ip, Direction::Received);
         let mut senders = self.listed_sources(&received);
         senders.extend(self.replies.is_reassembling(&received));
 
@@ -186,12 +192,12 @@ impl IpFilter<'_> {
     /// Returns the rules that accept an ICMP error if the packet that it quotes belongs to a grant
     /// or a request, and the error comes from where that packet was sent.
     fn errors(&self) -> Vec<Rule> {
-        let quoted = self.ip.quoted();
+        let quoted = View::quoted(self.ip);
         let mut rules = self.quoted_flows(&quoted);
 
-        if self.ip.version == IPV6.version {
+        if self.ip == V6 {
             let is_fragment = Rule::new().equals(&quoted.protocol, [IPV6_FRAGMENT]);
-            for rule in self.quoted_flows(&self.ip.quoted_fragment()) {
+            for rule in self.quoted_flows(&View::quoted_fragment()) {
                 rules.push(is_fragment.clone().and(&rule));
             }
         }
@@ -203,7 +209,7 @@ impl IpFilter<'_> {
         rules.extend(self.replies.errors(quoted));
 
         // The container's reply to a ping has no port.
-        let is_icmp = Rule::new().equals(&quoted.protocol, [self.ip.icmp]);
+        let is_icmp = Rule::new().equals(&quoted.protocol, [self.ip.icmp_protocol()]);
         for client in self.listed_sources(quoted) {
             rules.push(is_icmp.clone().and(&client));
         }

@@ -10,7 +10,8 @@
 
 use super::chains::Chains;
 use super::count;
-use super::packet::{Direction, IPV4, IPV4_WITHOUT_OPTIONS, IPV6, Ip, VERSIONS};
+use super::packet::{Direction, IPV4_WITHOUT_OPTIONS};
+use crate::linux::ip_version::IpVersion::{self, V4, V6};
 use crate::linux::nftables::{Field, KeyType, Rule, Verdict};
 
 /// The chains that copy the headers of any IP packet, and that check what follows an IPv6 header.
@@ -47,12 +48,12 @@ pub(super) fn check_tags(direction: Direction) -> Rule {
 
 /// Copies a packet up to where its TCP flags would be if it has no options. Does not match if that
 /// fails. This is much cheaper than [`copy`], because a packet of the kernel's own needs no copy.
-pub(super) fn copy_plain(ip: &Ip) -> Rule {
-    if ip.version == IPV4.version {
-        return ip.rule().store_back(&Field::TCP_FLAGS);
+pub(super) fn copy_plain(ip: IpVersion) -> Rule {
+    if ip == V4 {
+        return ip.packets().store_back(&Field::TCP_FLAGS);
     }
     // The packet must be long enough for `prepare_plain` to have had an effect.
-    ip.rule()
+    ip.packets()
         .has(&END_OF_IPV6_FLAGS)
         .store_back(&Field::TCP_FLAGS)
 }
@@ -62,13 +63,13 @@ pub(super) fn copy_plain(ip: &Ip) -> Rule {
 /// Older kernels put the transport header of what looks like a later fragment at offset 0. Newer
 /// ones do not, and refuse this store.
 pub(super) fn prepare_plain() -> Rule {
-    IPV6.rule().store_back(&END_OF_IPV6_FLAGS)
+    V6.packets().store_back(&END_OF_IPV6_FLAGS)
 }
 
 /// Matches the packets without options, extension headers or fragmentation that are not ICMP. It
 /// reads nothing but the IP header.
-pub(super) fn is_plain(ip: &Ip) -> Vec<Rule> {
-    if ip.version == IPV6.version {
+pub(super) fn is_plain(ip: IpVersion) -> Vec<Rule> {
+    if ip == V6 {
         let protocols = [libc::IPPROTO_TCP, libc::IPPROTO_UDP];
         return Vec::from(
             protocols.map(|number| Rule::new().equals(&ip.next_header(), [number as u8])),
@@ -81,21 +82,20 @@ pub(super) fn is_plain(ip: &Ip) -> Vec<Rule> {
             [IPV4_WITHOUT_OPTIONS],
         )
         .bits_equal(&ip.fragment_field(), &[0x3f, 0xff], &[0, 0])
-        .differs(&ip.next_header(), [ip.icmp]);
+        .differs(&ip.next_header(), [ip.icmp_protocol()]);
     vec![plain]
 }
 
 /// Returns the rules that copy the headers of any frame, and drop it if that is not possible.
 pub(super) fn copy() -> Vec<Rule> {
-    let arp = Rule::new().ether_type(libc::ETH_P_ARP);
-    let mut rules = vec![arp.jump(&format!("{COPY}-arp"))];
-    for ip in VERSIONS {
-        rules.push(ip.rule().jump(COPY));
+    let mut rules = vec![Rule::arp().jump(&format!("{COPY}-arp"))];
+    for ip in IpVersion::BOTH {
+        rules.push(ip.packets().jump(COPY));
     }
     for header in IPV6_OPTIONS {
         rules.push(
-            IPV6.rule()
-                .equals(&IPV6.next_header(), [header])
+            V6.packets()
+                .equals(&V6.next_header(), [header])
                 .jump(EXTENSIONS),
         );
     }
@@ -134,9 +134,9 @@ fn copy_ip(malformed: &str) -> Vec<Rule> {
 
     // Newer kernels refuse all of these for a later fragment, of which the rules read no more than
     // the IP header. The newest also refuse to store into a fragment header, which then stays shared.
-    rules.push(IPV6.rule().store_back(&END_OF_FRAGMENT_HEADER));
-    for ip in VERSIONS {
-        let copied = ip.rule().store_back(&ip.destination());
+    rules.push(V6.packets().store_back(&END_OF_FRAGMENT_HEADER));
+    for ip in IpVersion::BOTH {
+        let copied = ip.packets().store_back(&ip.destination());
         rules.push(copied.and(&ip.later_fragment()).then(Verdict::Return));
     }
     rules.push(Rule::new().goto(malformed));

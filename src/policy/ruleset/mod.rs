@@ -43,7 +43,7 @@ mod replies;
 mod source;
 
 use self::chains::Chains;
-use self::packet::{Direction, VERSIONS};
+use self::packet::{Direction, versions};
 pub(super) use self::peers::encode;
 pub(super) use self::replies::{DATAGRAM_TIMEOUT, MAX_REQUESTS, TCP_TIMEOUT};
 use super::compiler::PortRules;
@@ -131,9 +131,9 @@ fn port_chains(name: &str, port: &PortRules) -> Chains {
         sent.push(Rule::new().jump(&count::allowed_chain(Direction::Sent)));
     }
     if let Some(filter) = &port.filter {
-        for ip in VERSIONS.into_iter().filter(|ip| ip.is_used_by(port)) {
+        for ip in versions(port) {
             let record = replies::Replies::new(name, port, ip).add_recording(&mut chains, filter);
-            sent.push(ip.rule().goto(&record));
+            sent.push(ip.packets().goto(&record));
         }
     }
     let sent = chains.add(format!("sent-{name}"), sent);

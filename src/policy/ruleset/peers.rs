@@ -7,8 +7,9 @@
 //! identify them together, and [`super::source`] drops a frame that has only one of the two. An IP
 //! address stands alone only for routers, virtual IPs and endpoints whose records have not arrived.
 
-use super::packet::{Ip, VERSIONS, View, in_range};
+use super::packet::{View, in_range};
 use crate::common::types::Mac;
+use crate::linux::ip_version::IpVersion;
 use crate::linux::nftables::{Batch, Element, Field, KeyType, Rule, octets};
 use crate::policy::compiler::{Callees, Clients, Grant, SetElement};
 
@@ -22,12 +23,12 @@ pub(super) fn add_sets(batch: &mut Batch) {
         batch.add_set(set, KeyType::concat([KeyType::Mark, KeyType::Mac]));
     }
 
-    for ip in VERSIONS {
+    for ip in IpVersion::BOTH {
         for is_pinned in [true, false] {
-            let key = KeyType::concat([KeyType::Mark, ip.address_type]);
+            let key = KeyType::concat([KeyType::Mark, ip.key_type()]);
             batch.add_set(&addresses(ip, is_pinned), key);
         }
-        let key = KeyType::concat([KeyType::Mark, KeyType::Mac, ip.address_type]);
+        let key = KeyType::concat([KeyType::Mark, KeyType::Mac, ip.key_type()]);
         batch.add_set(&ip.name(CLIENTS), key);
         batch.add_set(&owners(ip), key);
     }
@@ -52,11 +53,11 @@ pub(in crate::policy) fn encode(element: SetElement) -> (String, Element) {
             is_pinned,
         } => {
             let key = [tag.to_ne_bytes().into(), octets(address)].concat();
-            (addresses(Ip::of(address), is_pinned), key)
+            (addresses(IpVersion::of(address), is_pinned), key)
         }
         SetElement::Owner { tag, mac, address } => {
             let key = [with_mac(tag, mac), octets(address)].concat();
-            (owners(Ip::of(address)), key)
+            (owners(IpVersion::of(address)), key)
         }
         SetElement::Client {
             selector,
@@ -64,7 +65,7 @@ pub(in crate::policy) fn encode(element: SetElement) -> (String, Element) {
             address,
         } => {
             let key = [with_mac(selector, mac), octets(address)].concat();
-            (Ip::of(address).name(CLIENTS), key)
+            (IpVersion::of(address).name(CLIENTS), key)
         }
     };
     (set, Element { key, data: None })
@@ -80,12 +81,12 @@ pub(super) const fn macs(is_pinned: bool) -> &'static str {
 }
 
 /// Like [`macs`], but for IP addresses.
-pub(super) fn addresses(ip: &Ip, is_pinned: bool) -> String {
+pub(super) fn addresses(ip: IpVersion, is_pinned: bool) -> String {
     ip.name(if is_pinned { "pinned-ip" } else { "other-ip" })
 }
 
 /// Returns the set with the pairs of MAC and IP address of all endpoints, by segment.
-pub(super) fn owners(ip: &Ip) -> String {
+pub(super) fn owners(ip: IpVersion) -> String {
     ip.name("owners")
 }
 
@@ -93,7 +94,7 @@ pub(super) fn owners(ip: &Ip) -> String {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Peers {
     pub tag: u32,
-    pub ip: &'static Ip,
+    pub ip: IpVersion,
 }
 
 impl Peers {

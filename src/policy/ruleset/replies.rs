@@ -13,11 +13,10 @@ use std::time::Duration;
 
 use super::chains::Chains;
 use super::count;
-use super::packet::{
-    ACK, Direction, FIN, FIRST_EPHEMERAL_PORT, Ip, RST, SYN, TCP, UDP, VERSIONS, View, in_range,
-    tcp_flags,
-};
+use super::packet::{Direction, FIRST_EPHEMERAL_PORT, View, in_range, port_name, versions};
 use super::peers::Peers;
+use crate::linux::ip_version::IpVersion;
+use crate::linux::nftables::packet::{ACK, FIN, RST, SYN, TCP, UDP};
 use crate::linux::nftables::{Batch, Element, Field, KeyType, Rule};
 use crate::policy::compiler::{Filter, PortRules};
 use crate::policy::counters::Reason;
@@ -53,7 +52,7 @@ const PROTOCOLS_WITH_PORTS: [i32; 4] = [
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Replies<'a> {
     port: &'a str,
-    ip: &'static Ip,
+    ip: IpVersion,
     peers: Peers,
 }
 
@@ -118,9 +117,9 @@ pub(super) fn sets(name: &str, port: &PortRules) -> Vec<DynamicSet> {
         return sets;
     }
 
-    for ip in VERSIONS.into_iter().filter(|ip| ip.is_used_by(port)) {
+    for ip in versions(port) {
         let replies = Replies::new(name, port, ip);
-        let view = ip.view(Direction::Sent);
+        let view = View::of(ip, Direction::Sent);
         let keys = [
             (Set::Connections, connection_key(&view, Binding::Pinned)),
             (Set::Closing, connection_key(&view, Binding::Pinned)),
@@ -152,7 +151,7 @@ impl DynamicSet {
 }
 
 impl<'a> Replies<'a> {
-    pub(super) fn new(name: &'a str, port: &PortRules, ip: &'static Ip) -> Self {
+    pub(super) fn new(name: &'a str, port: &PortRules, ip: IpVersion) -> Self {
         Self {
             port: name,
             ip,
@@ -162,7 +161,7 @@ impl<'a> Replies<'a> {
 
     /// Adds the chains that record sent packets, and returns the first. They drop nothing.
     pub(super) fn add_recording(&self, chains: &mut Chains, filter: &Filter) -> String {
-        let sent = self.ip.view(Direction::Sent);
+        let sent = View::of(self.ip, Direction::Sent);
         let resume = chains.add(self.chain("resume"), self.resume_connection(filter));
         let pinned = chains.add(
             self.chain("tcp-pinned"),
@@ -219,7 +218,7 @@ impl<'a> Replies<'a> {
 
     /// Returns the rules that shorten the timeout of a connection that the peer closes or resets.
     pub(super) fn record_close(&self) -> Vec<Rule> {
-        let received = self.ip.view(Direction::Received);
+        let received = View::of(self.ip, Direction::Received);
         let closes = Rule::new()
             .protocol(TCP)
             .any_bit(&Field::TCP_FLAGS, &[FIN | RST]);
@@ -241,7 +240,7 @@ impl<'a> Replies<'a> {
 
     /// Returns the rules that record the sender of a received datagram as a client.
     pub(super) fn record_client(&self) -> Vec<Rule> {
-        let received = self.ip.view(Direction::Received);
+        let received = View::of(self.ip, Direction::Received);
         let mut rules = Vec::new();
         for kind in self.services(&received) {
             let key = served_key(&received, &kind.port);
@@ -262,7 +261,7 @@ impl<'a> Replies<'a> {
 
     /// Returns the rule that admits the later fragments of a reply, given its first one.
     pub(super) fn record_first_fragment(&self) -> Rule {
-        let key = peer_key(&self.ip.view(Direction::Received), Binding::Pinned);
+        let key = peer_key(&View::of(self.ip, Direction::Received), Binding::Pinned);
         self.ip
             .fragment()
             .update(&key, &self.set(Set::Reassembling), DATAGRAM_TIMEOUT)
@@ -271,7 +270,7 @@ impl<'a> Replies<'a> {
     /// Matches the TCP segments of the container's own connections, except for one that opens a
     /// connection in the other direction.
     pub(super) fn tcp_replies(&self) -> Vec<Rule> {
-        let received = self.ip.view(Direction::Received);
+        let received = View::of(self.ip, Direction::Received);
         let continues =
             Rule::new()
                 .protocol(TCP)
@@ -288,7 +287,7 @@ impl<'a> Replies<'a> {
 
     /// Matches the replies to the container's other requests, and renews their timeout.
     pub(super) fn datagram_replies(&self) -> Vec<Rule> {
-        let received = self.ip.view(Direction::Received);
+        let received = View::of(self.ip, Direction::Received);
         let mut rules = Vec::new();
         for kind in self.datagrams(&received) {
             for binding in Binding::BOTH {
@@ -331,8 +330,8 @@ impl<'a> Replies<'a> {
     /// Returns the rules that count a denied packet if it looks like the reply to a request whose
     /// record has expired.
     pub(super) fn count_late(&self) -> Vec<Rule> {
-        let received = self.ip.view(Direction::Received);
-        let data = tcp_flags(SYN | ACK | RST | FIN, ACK);
+        let received = View::of(self.ip, Direction::Received);
+        let data = Rule::new().tcp_flags(SYN | ACK | RST | FIN, ACK);
 
         let mut rules = Vec::new();
         for packets in [data, Rule::new().protocol(UDP)] {
@@ -351,15 +350,15 @@ impl<'a> Replies<'a> {
     /// Only sent segments renew a connection. The container acknowledges whatever it receives, so
     /// that suffices, and a peer cannot keep an entry alive on its own.
     fn record_segment(&self, binding: Binding, resume: &str) -> Vec<Rule> {
-        let sent = self.ip.view(Direction::Sent);
+        let sent = View::of(self.ip, Direction::Sent);
         let key = connection_key(&sent, binding);
         let connections = self.set(Set::Connections);
         let closing = self.set(Set::Closing);
         let renew = |rule: Rule, timeout| rule.update(&key, &connections, timeout).accept();
 
         // A new connection may reuse the ports of one that is still closing.
-        let opens = tcp_flags(SYN | ACK, SYN);
-        let accepts = tcp_flags(SYN | ACK, SYN | ACK);
+        let opens = Rule::new().tcp_flags(SYN | ACK, SYN);
+        let accepts = Rule::new().tcp_flags(SYN | ACK, SYN | ACK);
         vec![
             opens.clone().and(&self.record_contact()),
             renew(opens.delete(&key, &closing), TRANSIENT_TIMEOUT),
@@ -368,9 +367,9 @@ impl<'a> Replies<'a> {
                 .add(&listening_key(&sent), &self.set(Set::Listening)),
             accepts.accept(),
             Rule::new().not_in_set(&key, &connections).jump(resume),
-            renew(tcp_flags(RST, RST), TRANSIENT_TIMEOUT),
+            renew(Rule::new().tcp_flags(RST, RST), TRANSIENT_TIMEOUT),
             renew(Rule::new().in_set(&key, &closing), TRANSIENT_TIMEOUT),
-            renew(tcp_flags(FIN, FIN), HALF_CLOSED_TIMEOUT),
+            renew(Rule::new().tcp_flags(FIN, FIN), HALF_CLOSED_TIMEOUT),
             renew(Rule::new(), TCP_TIMEOUT),
             // The update fails only if the set is full.
             count::total(Direction::Sent, Reason::Unrecorded),
@@ -382,12 +381,12 @@ impl<'a> Replies<'a> {
     ///
     /// A connection thus resumes after its entry has expired or the table has been deleted.
     fn resume_connection(&self, filter: &Filter) -> Vec<Rule> {
-        let sent = self.ip.view(Direction::Sent);
+        let sent = View::of(self.ip, Direction::Sent);
         let mut rules = vec![
             Rule::new()
                 .in_set(&listening_key(&sent), &self.set(Set::Listening))
                 .accept(),
-            tcp_flags(RST, RST).accept(),
+            Rule::new().tcp_flags(RST, RST).accept(),
         ];
 
         // `listening` is lost with the table, but a port in a grant is known to be a server's. A
@@ -402,7 +401,7 @@ impl<'a> Replies<'a> {
         ranges.dedup();
         for range in ranges {
             // A SYN gets here if its update has failed.
-            let continues = tcp_flags(SYN, 0);
+            let continues = Rule::new().tcp_flags(SYN, 0);
             let granted = in_range(&sent.protocol, &sent.own_port, range);
             rules.push(continues.and(&granted).accept());
         }
@@ -411,7 +410,7 @@ impl<'a> Replies<'a> {
 
     /// Returns the rules that record a sent packet other than TCP.
     fn record_datagram(&self) -> Vec<Rule> {
-        let sent = self.ip.view(Direction::Sent);
+        let sent = View::of(self.ip, Direction::Sent);
         let mut rules = Vec::new();
         for kind in self.datagrams(&sent) {
             rules.push(kind.matches.clone().and(&self.record_contact()));
@@ -442,7 +441,7 @@ impl<'a> Replies<'a> {
     }
 
     fn record_contact(&self) -> Rule {
-        let key = contact_key(&self.ip.view(Direction::Sent));
+        let key = contact_key(&View::of(self.ip, Direction::Sent));
         Rule::new().update(&key, &self.set(Set::Contacted), CONTACT_TIMEOUT)
     }
 
@@ -476,7 +475,7 @@ impl<'a> Replies<'a> {
         };
         let without_ports = Datagram {
             matches: not_tcp
-                .differs(&view.protocol, [self.ip.icmp])
+                .differs(&view.protocol, [self.ip.icmp_protocol()])
                 .not_in_set(protocol, WITH_PORTS),
             port: Field::zero(KeyType::Port),
         };
@@ -494,11 +493,11 @@ impl<'a> Replies<'a> {
             Set::Callers => "callers",
             Set::Contacted => "contacted",
         };
-        self.ip.port_name(purpose, self.port)
+        port_name(self.ip, purpose, self.port)
     }
 
     fn chain(&self, purpose: &str) -> String {
-        self.ip.port_name(purpose, self.port)
+        port_name(self.ip, purpose, self.port)
     }
 }
 

@@ -8,15 +8,18 @@
 //! of the frame's MAC address, because the sender's host may be out of date, and because offloads
 //! can still change a frame after it has left the sender's port.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
 
 use super::chains::Chains;
 use super::headers::{IPV6_FRAGMENT, IPV6_OPTIONS};
-use super::packet::{Direction, ICMP_HEADER_LEN, IPV4, IPV4_WITHOUT_OPTIONS, IPV6, Ip, VERSIONS};
+use super::packet::{Direction, ICMP_HEADER_LEN, IPV4_WITHOUT_OPTIONS, IcmpTypes, View, versions};
 use super::{count, fragments, headers, peers};
+use crate::firewall::spoofing::{self, NEIGHBOUR_TARGET};
+use crate::linux::ip_version::IpVersion::{self, V4, V6};
+use crate::linux::ip_version::LINK_LOCAL;
 use crate::linux::nftables::{Field, KeyType, Rule, Verdict, octets};
 use crate::policy::compiler::PortRules;
 use crate::policy::counters::{CounterSet, Reason};
@@ -31,8 +34,7 @@ const UNVERIFIED: &str = "unverified";
 /// The sender's MAC address in an ARP packet (RFC 826).
 const ARP_SENDER_MAC: Field = Field::network(8, KeyType::Mac);
 
-/// RFC 4861, sections 4.3, 4.4 and 4.6.1.
-const TARGET_ADDRESS: Field = Field::transport(8, KeyType::Ipv6);
+/// RFC 4861, section 4.6.1.
 const OPTION_TYPE: Field = Field::transport(24, KeyType::Integer(1));
 const OPTION_MAC: Field = Field::transport(26, KeyType::Mac);
 /// The options with the link-layer address of the source and of the target.
@@ -43,10 +45,6 @@ const NEIGHBOUR_MESSAGE_LEN: u16 = 32;
 /// The ICMPv6 types that an interface sends before it has an address: MLD reports (RFC 3590 and
 /// RFC 3810), and router and neighbour solicitations (RFC 4861).
 const TYPES_WITHOUT_SOURCE: [u8; 5] = [131, 132, 143, 133, NEIGHBOUR_SOLICITATION];
-
-/// RFC 4291, section 2.5.6.
-const LINK_LOCAL: IpNet =
-    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
 
 /// The check of the frames that a local container sends, or of those that it receives.
 struct Check<'a> {
@@ -67,7 +65,7 @@ pub(super) fn validate(port: &PortRules, direction: Direction, next: &str) -> Ve
 
     // Most traffic leaves the chain here.
     let mut rules = vec![headers::check_tags(direction)];
-    if direction == Direction::Sent && IPV6.is_used_by(port) {
+    if direction == Direction::Sent && versions(port).contains(&V6) {
         rules.push(headers::prepare_plain());
     }
     for rule in check.ordinary_packets() {
@@ -82,7 +80,7 @@ pub(super) fn validate(port: &PortRules, direction: Direction, next: &str) -> Ve
     }
 
     // The remaining rules read the transport header.
-    for ip in VERSIONS {
+    for ip in IpVersion::BOTH {
         rules.push(fragments::check(ip, direction));
         rules.push(ip.later_fragment().goto(next));
     }
@@ -102,15 +100,14 @@ pub(super) fn validate(port: &PortRules, direction: Direction, next: &str) -> Ve
 }
 
 pub(super) fn add_shared_chains(chains: &mut Chains) {
-    let claims = [
-        (IPV4, IPV4.rule(), IPV4.source()),
-        (IPV4, arp(), Field::ARP_SENDER_ADDRESS),
-        (IPV6, IPV6.rule(), IPV6.source()),
-    ];
     let mut rules = vec![count::total(Direction::Sent, Reason::Spoofed)];
-    for (ip, rule, address) in claims {
-        let set = CounterSet::Spoofed(ip.version).name();
-        rules.push(rule.count(&[Field::INPUT_INTERFACE, address], &set));
+    for claim in spoofing::claims() {
+        let set = CounterSet::Spoofed(claim.version.number()).name();
+        rules.push(
+            claim
+                .frames
+                .count(&[Field::INPUT_INTERFACE, claim.address], &set),
+        );
     }
     rules.push(Rule::new().then(Verdict::Drop));
     chains.add(SPOOFED.to_owned(), rules);
@@ -126,11 +123,11 @@ impl Check<'_> {
     /// Matches the packets from their sender's own addresses to which no other check applies.
     fn ordinary_packets(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
-        for ip in VERSIONS.into_iter().filter(|ip| ip.is_used_by(self.port)) {
+        for ip in versions(self.port) {
             for plain in headers::is_plain(ip) {
                 if self.direction == Direction::Received {
                     let key = self.owner_key(&ip.source());
-                    rules.push(ip.rule().and(&plain).in_set(&key, &peers::owners(ip)));
+                    rules.push(ip.packets().and(&plain).in_set(&key, &peers::owners(ip)));
                     continue;
                 }
 
@@ -151,24 +148,24 @@ impl Check<'_> {
 
         // An interface without an address sends ARP probes (RFC 5227) and IGMP (RFC 3376).
         let unspecified = Ipv4Addr::UNSPECIFIED.octets();
-        let announcing = arp().differs(&Field::ARP_SENDER_ADDRESS, unspecified);
-        rules.extend(self.foreign_mac(&arp(), &ARP_SENDER_MAC));
-        rules.extend(self.foreign_address(IPV4, &announcing, &Field::ARP_SENDER_ADDRESS));
+        let announcing = Rule::arp().differs(&Field::ARP_SENDER_ADDRESS, unspecified);
+        rules.extend(self.foreign_mac(&Rule::arp(), &ARP_SENDER_MAC));
+        rules.extend(self.foreign_address(V4, &announcing, &Field::ARP_SENDER_ADDRESS));
 
-        let specified = IPV4.rule().differs(&IPV4.source(), unspecified);
-        let not_igmp = IPV4
-            .rule()
-            .equals(&IPV4.source(), unspecified)
-            .differs(&IPV4.next_header(), [libc::IPPROTO_IGMP as u8]);
+        let specified = V4.packets().differs(&V4.source(), unspecified);
+        let not_igmp = V4
+            .packets()
+            .equals(&V4.source(), unspecified)
+            .differs(&V4.next_header(), [libc::IPPROTO_IGMP as u8]);
         for frames in [specified, not_igmp] {
-            rules.extend(self.foreign_address(IPV4, &frames, &IPV4.source()));
+            rules.extend(self.foreign_address(V4, &frames, &V4.source()));
         }
 
         let unspecified = Ipv6Addr::UNSPECIFIED.octets();
-        let specified = IPV6.rule().differs(&IPV6.source(), unspecified);
-        rules.extend(self.foreign_address(IPV6, &specified, &IPV6.source()));
-        rules.push(without_source().differs(&Field::PROTOCOL, [IPV6.icmp]));
-        rules.push(without_source().and(&IPV6.fragment()));
+        let specified = V6.packets().differs(&V6.source(), unspecified);
+        rules.extend(self.foreign_address(V6, &specified, &V6.source()));
+        rules.push(without_source().differs(&Field::PROTOCOL, [V6.icmp_protocol()]));
+        rules.push(without_source().and(&V6.fragment()));
         rules
     }
 
@@ -176,10 +173,10 @@ impl Check<'_> {
     /// abort the connections between two others.
     fn spoofed_errors(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
-        for ip in VERSIONS {
-            let quoted_destination = ip.quoted().peer_address;
-            for types in ip.errors {
-                rules.extend(self.foreign_address(ip, &ip.icmp(types), &quoted_destination));
+        for ip in IpVersion::BOTH {
+            let quoted_destination = View::quoted(ip).peer_address;
+            for types in IcmpTypes::of(ip).errors {
+                rules.extend(self.foreign_address(ip, &ip.icmp_types(types), &quoted_destination));
             }
         }
         rules
@@ -187,12 +184,12 @@ impl Check<'_> {
 
     /// Matches neighbour discovery that would change how others reach an address of someone else.
     fn spoofed_discovery(&self) -> Vec<Rule> {
-        let advertisement = IPV6.icmp_type(NEIGHBOUR_ADVERTISEMENT);
-        let mut rules = self.foreign_address(IPV6, &advertisement, &TARGET_ADDRESS);
+        let advertisement = V6.icmp_type(NEIGHBOUR_ADVERTISEMENT);
+        let mut rules = self.foreign_address(V6, &advertisement, &NEIGHBOUR_TARGET);
 
         // Duplicate address detection makes a container that is starting give up the target.
-        let detection = without_source().and(&IPV6.icmp_type(NEIGHBOUR_SOLICITATION));
-        rules.extend(self.foreign_address(IPV6, &detection, &TARGET_ADDRESS));
+        let detection = without_source().and(&V6.icmp_type(NEIGHBOUR_SOLICITATION));
+        rules.extend(self.foreign_address(V6, &detection, &NEIGHBOUR_TARGET));
 
         let mut needs_source = without_source();
         for icmp_type in TYPES_WITHOUT_SOURCE {
@@ -201,10 +198,14 @@ impl Check<'_> {
         rules.push(needs_source);
 
         // Only the first option is at a known offset, so there must be no room for another.
-        let discovery = IPV6.icmp(&(NEIGHBOUR_SOLICITATION..=NEIGHBOUR_ADVERTISEMENT));
+        let discovery = V6.icmp_types(&(NEIGHBOUR_SOLICITATION..=NEIGHBOUR_ADVERTISEMENT));
         let with_mac = discovery.clone().within(&OPTION_TYPE, MAC_OPTIONS);
         rules.extend(self.foreign_mac(&with_mac, &OPTION_MAC));
-        rules.push(discovery.clone().differs(&IPV6.next_header(), [IPV6.icmp]));
+        rules.push(
+            discovery
+                .clone()
+                .differs(&V6.next_header(), [V6.icmp_protocol()]),
+        );
         let payload_length = Field::network(4, KeyType::Integer(2));
         rules.push(discovery.at_least(&payload_length, (NEIGHBOUR_MESSAGE_LEN + 1).to_be_bytes()));
 
@@ -214,7 +215,7 @@ impl Check<'_> {
 
     /// A router advertisement claims the default route, and thus every address.
     fn foreign_router_advertisement(&self) -> Option<Rule> {
-        let advertisement = IPV6.icmp_type(ROUTER_ADVERTISEMENT);
+        let advertisement = V6.icmp_type(ROUTER_ADVERTISEMENT);
         if self.direction == Direction::Received {
             return Some(advertisement.and(&self.has_pinned_mac()));
         }
@@ -247,7 +248,7 @@ impl Check<'_> {
     }
 
     /// Matches the `frames` whose `field` has an IP address that the sender must not use.
-    fn foreign_address(&self, ip: &Ip, frames: &Rule, field: &Field) -> Vec<Rule> {
+    fn foreign_address(&self, ip: IpVersion, frames: &Rule, field: &Field) -> Vec<Rule> {
         match self.direction {
             Direction::Sent => self.not_permitted(ip, frames, field),
             Direction::Received => self.not_owned(ip, frames, field),
@@ -255,7 +256,7 @@ impl Check<'_> {
     }
 
     /// Matches an address that is neither the local container's own nor in its ranges.
-    fn not_permitted(&self, ip: &Ip, frames: &Rule, field: &Field) -> Vec<Rule> {
+    fn not_permitted(&self, ip: IpVersion, frames: &Rule, field: &Field) -> Vec<Rule> {
         let port = self.port;
 
         // An interface can have a link-local address even on a network without IPv6.
@@ -295,7 +296,7 @@ impl Check<'_> {
 
     /// Matches an address that does not belong with the frame's MAC address, although one of the
     /// two is that of a pinned endpoint.
-    fn not_owned(&self, ip: &Ip, frames: &Rule, field: &Field) -> Vec<Rule> {
+    fn not_owned(&self, ip: IpVersion, frames: &Rule, field: &Field) -> Vec<Rule> {
         let not_owned = frames
             .clone()
             .not_in_set(&self.owner_key(field), &peers::owners(ip));
@@ -306,7 +307,7 @@ impl Check<'_> {
 
         // The records of a network without IPv6 have no link-local addresses.
         let mut of_nobody = not_owned.and(&self.has_pinned_mac());
-        if ip.version == IPV6.version {
+        if ip == V6 {
             of_nobody = of_nobody.not_in_subnet(field, LINK_LOCAL);
         }
         vec![of_other, of_nobody]
@@ -329,25 +330,25 @@ impl Check<'_> {
 /// Matches the ICMP messages whose claims the rules cannot check. Hosts send them in good faith,
 /// and work without them, so they are not violations.
 fn unverifiable_messages() -> Vec<Rule> {
-    let mut rules = Vec::from(VERSIONS.map(|ip| ip.icmp_type(ip.redirect)));
+    let mut rules = Vec::from(IpVersion::BOTH.map(|ip| ip.icmp_type(IcmpTypes::of(ip).redirect)));
 
     // Options would move the ports of a quoted packet.
     let quoted_first_byte = Field::transport(ICMP_HEADER_LEN, KeyType::Integer(1));
-    for types in IPV4.errors {
+    for types in IcmpTypes::of(V4).errors {
         rules.push(
-            IPV4.icmp(types)
+            V4.icmp_types(types)
                 .differs(&quoted_first_byte, [IPV4_WITHOUT_OPTIONS]),
         );
     }
 
     // An extension header of a quoted packet can name its real destination.
-    let quoted_header = IPV6.quoted().protocol;
-    let after_fragment_header = IPV6.quoted_fragment().protocol;
+    let quoted_header = View::quoted(V6).protocol;
+    let after_fragment_header = View::quoted_fragment().protocol;
     let extensions = IPV6_OPTIONS.into_iter().chain([libc::IPPROTO_AH as u8]);
-    for types in IPV6.errors {
-        let quotes_fragment = IPV6.icmp(types).equals(&quoted_header, [IPV6_FRAGMENT]);
+    for types in IcmpTypes::of(V6).errors {
+        let quotes_fragment = V6.icmp_types(types).equals(&quoted_header, [IPV6_FRAGMENT]);
         for header in extensions.clone() {
-            rules.push(IPV6.icmp(types).equals(&quoted_header, [header]));
+            rules.push(V6.icmp_types(types).equals(&quoted_header, [header]));
             rules.push(
                 quotes_fragment
                     .clone()
@@ -359,11 +360,7 @@ fn unverifiable_messages() -> Vec<Rule> {
     rules
 }
 
-fn arp() -> Rule {
-    Rule::new().ether_type(libc::ETH_P_ARP)
-}
-
 fn without_source() -> Rule {
-    IPV6.rule()
-        .equals(&IPV6.source(), Ipv6Addr::UNSPECIFIED.octets())
+    V6.packets()
+        .equals(&V6.source(), Ipv6Addr::UNSPECIFIED.octets())
 }

@@ -12,7 +12,7 @@ use super::{Devices, Errors, tagged};
 use crate::common::forwarding::{Groups, MLD_ROUTERS, Via};
 use crate::datapath::DatapathError;
 use crate::datapath::host::forwarding::RemotePort;
-use crate::linux::link::Family;
+use crate::linux::ip_version::IpVersion;
 use crate::linux::mdb::MdbEntry;
 use crate::linux::netlink;
 
@@ -124,14 +124,14 @@ fn entries(groups: Option<&Groups>, ports: &BTreeMap<RemotePort, u32>) -> BTreeS
     ];
 
     let mut entries = BTreeSet::new();
-    for family in [Family::Ipv4, Family::Ipv6] {
-        let Some(&device) = ports.get(&RemotePort::Vxlan(family)) else {
+    for version in IpVersion::BOTH {
+        let Some(&device) = ports.get(&RemotePort::Vxlan(version)) else {
             continue;
         };
 
         let defaults = default_groups.iter().map(|group| (group, default));
         for (&group, next_hops) in listed.iter().chain(defaults) {
-            for host in destinations(next_hops, family) {
+            for host in destinations(next_hops, version) {
                 entries.insert(MdbEntry {
                     group,
                     device,
@@ -143,12 +143,12 @@ fn entries(groups: Option<&Groups>, ports: &BTreeMap<RemotePort, u32>) -> BTreeS
     entries
 }
 
-/// Returns the hosts to which the VXLAN device for `family` sends a group with these next hops.
-fn destinations(next_hops: &BTreeSet<Via>, family: Family) -> Vec<IpAddr> {
+/// Returns the hosts to which the VXLAN device for `version` sends a group with these next hops.
+fn destinations(next_hops: &BTreeSet<Via>, version: IpVersion) -> Vec<IpAddr> {
     let mut hosts = Vec::new();
     for via in next_hops {
         if let (port, Some(host)) = RemotePort::towards(*via)
-            && port == RemotePort::Vxlan(family)
+            && port == RemotePort::Vxlan(version)
         {
             hosts.push(host);
         }
@@ -156,10 +156,7 @@ fn destinations(next_hops: &BTreeSet<Via>, family: Family) -> Vec<IpAddr> {
 
     // A group without an entry would be flooded. The unspecified address discards it instead.
     if hosts.is_empty() {
-        hosts.push(match family {
-            Family::Ipv4 => Ipv4Addr::UNSPECIFIED.into(),
-            Family::Ipv6 => Ipv6Addr::UNSPECIFIED.into(),
-        });
+        hosts.push(version.unspecified());
     }
     hosts
 }

@@ -28,7 +28,8 @@ use crate::datapath::{
     port_name,
 };
 use crate::linux::fdb::{self, FdbChange, FdbEntry, FdbWriter, OnMove};
-use crate::linux::link::{Family, Link, VethSpec};
+use crate::linux::ip_version::IpVersion;
+use crate::linux::link::{Link, VethSpec};
 use crate::linux::netlink::{self, Netlink};
 use crate::linux::netns::NetNs;
 use crate::linux::tap::Tap;
@@ -615,7 +616,7 @@ fn segment_tag(name: &str) -> Option<u32> {
 /// Parses the segment tag from the name of a VXLAN device.
 pub(super) fn vxlan_tag(name: &str) -> Option<u32> {
     let tag = segment_tag(name)?;
-    let names = [Family::Ipv4, Family::Ipv6].map(|family| RemotePort::Vxlan(family).name(tag));
+    let names = IpVersion::BOTH.map(|version| RemotePort::Vxlan(version).name(tag));
     names.iter().any(|known| known == name).then_some(tag)
 }
 

@@ -10,7 +10,8 @@ use crate::common::forwarding::Forwarding;
 use crate::datapath::host::forwarding::{self, RemotePort};
 use crate::datapath::host::{step, unsupported};
 use crate::datapath::{DatapathError, SegmentSpec, tap_name};
-use crate::linux::link::{Family, Link, VxlanSpec};
+use crate::linux::ip_version::IpVersion;
+use crate::linux::link::{Link, VxlanSpec};
 use crate::linux::netlink::NetlinkError;
 use crate::linux::tap::Tap;
 use crate::tunnel::Tunnel;
@@ -72,8 +73,8 @@ impl Devices {
                 RemotePort::Tap => self.ensure_tap(name, link, spec, bridge),
                 // `ensure_segment` has already removed these devices.
                 RemotePort::Vxlan(_) if !spec.vxlan => continue,
-                RemotePort::Vxlan(family) if needs_vxlan(family, forwarding, link.is_some()) => {
-                    self.ensure_vxlan(family, name, link, spec, bridge)
+                RemotePort::Vxlan(version) if needs_vxlan(version, forwarding, link.is_some()) => {
+                    self.ensure_vxlan(version, name, link, spec, bridge)
                         .map(Some)
                 }
                 RemotePort::Vxlan(_) => self.remove_vxlan_device(name).map(|()| None),
@@ -93,7 +94,7 @@ impl Devices {
     /// Creates or adopts a VXLAN device, attaches it to the bridge and returns its interface index.
     fn ensure_vxlan(
         &mut self,
-        family: Family,
+        version: IpVersion,
         name: &str,
         existing: Option<Link>,
         spec: &SegmentSpec,
@@ -106,7 +107,7 @@ impl Devices {
         };
         let link = match existing {
             Some(link) if link.vxlan == Some(wanted) => link,
-            _ => self.create_vxlan(name, &wanted, family)?,
+            _ => self.create_vxlan(name, &wanted, version)?,
         };
 
         // Bringing the device up binds its UDP port, which may be in use.
@@ -118,8 +119,8 @@ impl Devices {
     /// Removes the segment's VXLAN devices, if it has any.
     pub(super) fn remove_vxlan(&mut self, tag: u32) -> Result<(), DatapathError> {
         // Try both devices even if removing the first one fails.
-        let ipv4 = self.remove_vxlan_device(&RemotePort::Vxlan(Family::Ipv4).name(tag));
-        let ipv6 = self.remove_vxlan_device(&RemotePort::Vxlan(Family::Ipv6).name(tag));
+        let ipv4 = self.remove_vxlan_device(&RemotePort::Vxlan(IpVersion::V4).name(tag));
+        let ipv6 = self.remove_vxlan_device(&RemotePort::Vxlan(IpVersion::V6).name(tag));
         ipv4.and(ipv6)
     }
 
@@ -133,7 +134,7 @@ impl Devices {
         &mut self,
         name: &str,
         spec: &VxlanSpec,
-        family: Family,
+        version: IpVersion,
     ) -> Result<Link, DatapathError> {
         debug!(name, vni = %spec.vni, "creating a VXLAN device");
         let failed = || format!("set up VXLAN device {name}");
@@ -141,7 +142,7 @@ impl Devices {
 
         // The device's socket stays in the namespace that the request comes from: the host's.
         self.in_host
-            .add_vxlan(name, spec, family, &self.weave)
+            .add_vxlan(name, spec, version, &self.weave)
             .map_err(|error| self.vxlan_failed(name, &error))?;
 
         self.created_link(name, failed)
@@ -216,14 +217,14 @@ impl Segment {
     }
 }
 
-/// Returns whether a segment that allows plaintext needs a VXLAN device for `family`.
-fn needs_vxlan(family: Family, forwarding: Option<&Forwarding>, exists: bool) -> bool {
-    match (family, forwarding) {
-        (Family::Ipv4, _) => true,
-        (Family::Ipv6, Some(forwarding)) => {
-            forwarding::ports_used(forwarding).contains(&RemotePort::Vxlan(family))
+/// Returns whether a segment that allows plaintext needs a VXLAN device for `version`.
+fn needs_vxlan(version: IpVersion, forwarding: Option<&Forwarding>, exists: bool) -> bool {
+    match (version, forwarding) {
+        (IpVersion::V4, _) => true,
+        (IpVersion::V6, Some(forwarding)) => {
+            forwarding::ports_used(forwarding).contains(&RemotePort::Vxlan(version))
         }
         // Until the forwarding is known, keep a device that may be carrying traffic.
-        (Family::Ipv6, None) => exists,
+        (IpVersion::V6, None) => exists,
     }
 }

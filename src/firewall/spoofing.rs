@@ -1,0 +1,68 @@
+//! What the rules against spoofing on a bridge have in common.
+//!
+//! Network policy, the gateways and the shield on `docker_gwbridge` each decide which port may use
+//! which address. This module says where a frame claims an address, so that all three check the
+//! same places.
+
+use std::net::IpAddr;
+
+use crate::linux::ip_version::IpVersion::{self, V4, V6};
+use crate::linux::nftables::{Element, Field, KeyType, Rule, octets};
+
+/// The target of a neighbour solicitation or advertisement (RFC 4861, sections 4.3 and 4.4).
+pub(crate) const NEIGHBOUR_TARGET: Field = Field::transport(8, KeyType::Ipv6);
+
+/// A kind of frame, and the field in which it names the address of its sender.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    pub frames: Rule,
+    pub address: Field,
+    pub version: IpVersion,
+}
+
+/// Returns the claims in the headers of IP packets and in ARP.
+pub(crate) fn claims() -> [Claim; 3] {
+    let claim = |frames, address, version| Claim {
+        frames,
+        address,
+        version,
+    };
+    [
+        claim(V4.packets(), V4.source(), V4),
+        claim(Rule::arp(), Field::ARP_SENDER_ADDRESS, V4),
+        claim(V6.packets(), V6.source(), V6),
+    ]
+}
+
+/// Returns the rules that copy a frame up to its last address. That of neighbour discovery is at
+/// `target`.
+///
+/// A frame can refer to memory that its sender still writes to, so these must precede the checks.
+pub(crate) fn copy_addresses(target: &Field) -> [Rule; 4] {
+    [
+        V4.packets().store_back(&V4.destination()),
+        Rule::arp().store_back(&Field::ARP_TARGET_ADDRESS),
+        V6.packets().store_back(&V6.destination()),
+        V6.icmp().store_back(target),
+    ]
+}
+
+/// Returns the name of the set that pairs each port with its addresses.
+pub(crate) fn owners_set(version: IpVersion) -> &'static str {
+    match version {
+        V4 => "owners4",
+        V6 => "owners6",
+    }
+}
+
+/// Returns the type of that set's keys.
+pub(crate) fn owner_type(version: IpVersion) -> KeyType {
+    KeyType::concat([KeyType::Interface, version.key_type()])
+}
+
+/// Returns the element of that set which lets `port` use `address`.
+pub(crate) fn owner(port: &str, address: IpAddr) -> Element {
+    let mut element = Element::interface(port);
+    element.key.extend(octets(address));
+    element
+}
