@@ -133,6 +133,51 @@ impl<T: DeserializeOwned> Document<T, Report> {
     }
 }
 
+/// A document that is saved whenever its content changes. A file is never created for the default
+/// content.
+#[derive(Debug)]
+pub(crate) struct Saved<T: 'static> {
+    document: &'static Document<T, Discard>,
+    store: Store,
+    content: T,
+    has_failed: bool,
+}
+
+impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
+    /// Loads the document.
+    pub(crate) fn load(document: &'static Document<T, Discard>, store: &Store) -> Self {
+        Self {
+            document,
+            store: store.clone(),
+            content: document.load(store),
+            has_failed: false,
+        }
+    }
+
+    /// Returns what the file holds.
+    pub(crate) fn content(&self) -> &T {
+        &self.content
+    }
+
+    /// Saves `content` if it differs, and returns whether the file now holds it. A failure is
+    /// logged, and the next call retries.
+    pub(crate) fn update(&mut self, content: T) -> bool {
+        if content == self.content {
+            return true;
+        }
+
+        match self.document.save(&self.store, &content) {
+            Ok(()) => (self.content, self.has_failed) = (content, false),
+            Err(_) if self.has_failed => {}
+            Err(error) => {
+                tracing::warn!(%error, "failed to save a state file; retrying");
+                self.has_failed = true;
+            }
+        }
+        !self.has_failed
+    }
+}
+
 /// A directory with one file per document. Clones refer to the same directory.
 ///
 /// Writes are atomic: after a power failure, a file holds either the old or the new document.

@@ -11,12 +11,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::engine::{Engine, EngineError, found};
 use crate::common::labels::LabelMap;
-use crate::common::store::{Discard, Document, Store};
-use crate::common::task::blocking;
+use crate::common::store::{Discard, Document, Saved, Store};
 use crate::policy::Workload;
 
 /// The labels by image ID. Docker reports them again for the images that still exist.
@@ -29,7 +28,7 @@ const GC_INTERVAL: Duration = Duration::from_secs(300);
 #[derive(Debug)]
 pub(super) struct Images {
     engine: Engine,
-    store: Store,
+    saved: Mutex<Saved<BTreeMap<String, LabelMap>>>,
     state: Mutex<State>,
     added: Notify,
 }
@@ -39,20 +38,18 @@ struct State {
     labels: BTreeMap<String, LabelMap>,
     /// The images that have not been looked up since the last garbage collection began.
     idle: BTreeSet<String>,
-    /// Whether `labels` differs from the stored document.
-    is_dirty: bool,
 }
 
 impl Images {
     pub(super) fn load(engine: Engine, store: Store) -> Self {
+        let saved = Saved::load(&DOCUMENT, &store);
         let state = State {
-            labels: DOCUMENT.load(&store),
+            labels: saved.content().clone(),
             idle: BTreeSet::new(),
-            is_dirty: false,
         };
         Self {
             engine,
-            store,
+            saved: Mutex::new(saved),
             state: Mutex::new(state),
             added: Notify::new(),
         }
@@ -77,7 +74,6 @@ impl Images {
 
         let mut state = self.state.lock();
         state.labels.insert(id.to_owned(), labels.clone());
-        state.is_dirty = true;
         self.added.notify_one();
         Ok(Some(labels))
     }
@@ -97,7 +93,7 @@ impl Images {
                     }
                 }
             }
-            self.save().await;
+            self.save();
         }
     }
 
@@ -121,26 +117,13 @@ impl Images {
         for image in std::mem::take(&mut state.idle) {
             debug!(image, "forgetting the labels of an unused image");
             state.labels.remove(&image);
-            state.is_dirty = true;
         }
         Ok(())
     }
 
-    async fn save(&self) {
-        let labels = {
-            let mut state = self.state.lock();
-            if !state.is_dirty {
-                return;
-            }
-            state.is_dirty = false;
-            state.labels.clone()
-        };
-
-        let store = self.store.clone();
-        if let Err(error) = blocking(move || DOCUMENT.save(&store, &labels)).await {
-            warn!(%error, "failed to store the labels of images for network policy; retrying later");
-            self.state.lock().is_dirty = true;
-        }
+    fn save(&self) {
+        let labels = self.state.lock().labels.clone();
+        self.saved.lock().update(labels);
     }
 }
 
@@ -166,14 +149,14 @@ mod tests {
         for id in ["i1", "i2"] {
             assert_eq!(images.labels(id).await.unwrap(), Some(expected.clone()));
         }
-        images.save().await;
+        images.save();
 
         // Both images are gone, and only the first still has a container.
         let containers = r#"[{"ImageID":"i1","State":"exited"}]"#;
         let after = FakeEngine::start(Some("1.41"), [("/containers/json", containers)]);
         let images = start(&after);
         images.collect_garbage().await.unwrap();
-        images.save().await;
+        images.save();
 
         let images = start(&after);
         assert_eq!(images.labels("i1").await.unwrap(), Some(expected));

@@ -26,7 +26,7 @@ use crate::common::types::{Mac, PeerId, SegmentId};
 use crate::datapath::{bridge_name, host_name};
 use crate::firewall::port_filter::Ports;
 use crate::firewall::tables::{PUBLISHED, Rules};
-use crate::linux::conntrack::{self, Tuples};
+use crate::linux::conntrack;
 use crate::linux::ip_version::IpVersion;
 use crate::linux::link::VethSpec;
 use crate::linux::netlink::Netlink;
@@ -759,13 +759,10 @@ fn a_connection_does_not_pass_to_the_next_container_with_the_address() {
     let _client = lab.tcp_client(frontend);
 
     let is_tracked = || {
-        let found = Cell::new(false);
-        let keep = |tuples: &Tuples| {
-            found.set(found.get() || tuples.reply_source.port() == TARGET_PORT);
-            false
-        };
-        conntrack::delete_if(keep).unwrap();
-        found.get()
+        let entries = conntrack::entries().unwrap();
+        entries
+            .iter()
+            .any(|entry| entry.reply_source.port() == TARGET_PORT)
     };
     host.apply(&[host.layout()]);
     assert!(host.gateway().run(is_tracked).unwrap());

@@ -16,7 +16,7 @@ use super::{GatewayError, guard, transit};
 use crate::common::types::Mac;
 use crate::datapath::{GATEWAY_MAC, bridge_name, host_name};
 use crate::firewall::port_filter::Ports;
-use crate::linux::conntrack::{self, Tuples};
+use crate::linux::conntrack;
 use crate::linux::fdb::{FdbChange, FdbEntry, FdbWriter, OnMove};
 use crate::linux::ip_version::IpVersion;
 use crate::linux::link::{self, VethSpec};
@@ -295,13 +295,13 @@ impl Namespace {
             let departed: BTreeSet<_> = departed.flat_map(|c| &c.addresses).collect();
 
             let outside = layout.outside_addresses();
-            let is_stale = |tuples: &Tuples| {
-                let (source, translated) = (tuples.source.ip(), tuples.reply_destination.ip());
-                if departed.contains(&tuples.reply_source.ip()) {
+            let is_stale = |entry: &conntrack::Entry| {
+                let (source, translated) = (entry.source.ip(), entry.reply_destination.ip());
+                if departed.contains(&entry.reply_source.ip()) {
                     return true;
                 }
-                if tuples.destination != tuples.reply_source {
-                    return must_move(tuples, layout);
+                if entry.destination != entry.reply_source {
+                    return must_move(entry, layout);
                 }
                 Slot::of(translated).is_some()
                     && source != translated
@@ -316,13 +316,13 @@ impl Namespace {
 
 /// Returns whether a connection to a published port should get another backend. An established TCP
 /// connection may finish.
-fn must_move(tuples: &Tuples, layout: &Layout) -> bool {
-    let Some(protocol) = transport_protocol(tuples.protocol) else {
+fn must_move(entry: &conntrack::Entry, layout: &Layout) -> bool {
+    let Some(protocol) = transport_protocol(entry.protocol) else {
         return false;
     };
     let [destination, backend] =
-        [tuples.destination, tuples.reply_source].map(|address| socket(address, protocol));
-    (protocol == Protocol::Udp || !tuples.is_answered) && layout.must_move(&destination, &backend)
+        [entry.destination, entry.reply_source].map(|address| socket(address, protocol));
+    (protocol == Protocol::Udp || !entry.is_answered) && layout.must_move(&destination, &backend)
 }
 
 fn name(slot: Slot) -> String {

@@ -13,8 +13,6 @@ use std::{io, mem};
 use bytes::Bytes;
 use ipnet::IpNet;
 use parking_lot::Mutex;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use thiserror::Error;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{MissedTickBehavior, timeout};
@@ -35,7 +33,7 @@ use super::status::PortStatus;
 use super::uplink::UplinkNetwork;
 use super::{GatewayError, forwarding, limit, transit};
 use crate::common::port_range::PortRange;
-use crate::common::store::{Discard, Document, Store};
+use crate::common::store::{Discard, Document, Saved, Store};
 use crate::common::task::blocking;
 use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId, SegmentId};
@@ -130,13 +128,6 @@ struct Worker<P> {
     protected: Option<BTreeSet<IpAddr>>,
     owns_ipv6_forwarding: bool,
     next_inspection: Instant,
-}
-
-/// A document with its content, so that a host without gateways never creates the file.
-struct Saved<T: 'static> {
-    document: &'static Document<T, Discard>,
-    store: Store,
-    content: T,
 }
 
 impl Gateways {
@@ -366,7 +357,7 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
             }
 
             let needs_repairs = self.has_leftovers
-                || !self.saved_claimants.content.is_empty()
+                || !self.saved_claimants.content().is_empty()
                 || !shared.state.lock().is_idle();
             is_changed = tokio::select! {
                 () = shared.wake.notified() => true,
@@ -606,28 +597,6 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
         if record != self.published_accepted {
             (self.dependencies.publish)(AcceptedRecord::key(), record.as_ref().map(Record::encode));
             self.published_accepted = record;
-        }
-    }
-}
-
-impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
-    fn load(document: &'static Document<T, Discard>, store: &Store) -> Self {
-        Self {
-            document,
-            store: store.clone(),
-            content: document.load(store),
-        }
-    }
-
-    /// Writes the document if its content has changed. The next call retries after a failure.
-    fn update(&mut self, content: T) {
-        if content == self.content {
-            return;
-        }
-
-        match self.document.save(&self.store, &content) {
-            Ok(()) => self.content = content,
-            Err(error) => warn!(%error, "failed to store the state of the gateways; retrying"),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::addresses::Slot;
 use super::label::Port;
 use super::layout::{Layout, Socket, transport_protocol};
-use crate::linux::conntrack::Tuples;
+use crate::linux::conntrack;
 use crate::linux::ip_version::IpVersion;
 use crate::policy::Protocol;
 
@@ -74,23 +74,27 @@ impl Translations {
 
     /// Returns whether a connection that the host tracks would keep going to the wrong place.
     /// Conntrack remembers both that a flow was translated and that it was not.
-    pub(super) fn is_stale(&self, tuples: &Tuples, is_local: impl Fn(IpAddr) -> bool) -> bool {
-        let Some(protocol) = transport_protocol(tuples.protocol) else {
+    pub(super) fn is_stale(
+        &self,
+        entry: &conntrack::Entry,
+        is_local: impl Fn(IpAddr) -> bool,
+    ) -> bool {
+        let Some(protocol) = transport_protocol(entry.protocol) else {
             return false;
         };
-        let wanted = self.get(socket(tuples.destination, protocol));
+        let wanted = self.get(socket(entry.destination, protocol));
 
-        if tuples.destination == tuples.reply_source {
+        if entry.destination == entry.reply_source {
             let is_open = protocol == Protocol::Udp && wanted.is_some();
-            return is_open && is_local(tuples.destination.ip());
+            return is_open && is_local(entry.destination.ip());
         }
 
         // An established TCP connection may finish.
-        let Some(slot) = Slot::of(tuples.reply_source.ip()) else {
+        let Some(slot) = Slot::of(entry.reply_source.ip()) else {
             return false;
         };
-        let actual = (slot, tuples.reply_source.port());
-        (protocol == Protocol::Udp || !tuples.is_answered)
+        let actual = (slot, entry.reply_source.port());
+        (protocol == Protocol::Udp || !entry.is_answered)
             && wanted.is_none_or(|wanted| (wanted.slot, wanted.target) != actual)
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::common::store::{Discard, Document, Store};
+use crate::common::store::{Discard, Document, Saved, Store};
 use crate::docker::mirror::Swarm;
 
 /// The current nodes.
@@ -18,21 +18,22 @@ type Nodes = BTreeMap<String, BTreeSet<IpAddr>>;
 /// The swarm's nodes, and the removed ones whose IP ranges have yet to be taken over.
 #[derive(Debug)]
 pub(super) struct SwarmNodes {
-    store: Store,
     nodes: Nodes,
     removed: BTreeSet<IpAddr>,
-    /// Whether the last save failed.
-    is_dirty: bool,
+    saved_nodes: Saved<Nodes>,
+    saved_removed: Saved<BTreeSet<IpAddr>>,
 }
 
 impl SwarmNodes {
     /// Loads the stored nodes. A document that is missing or unreadable counts as empty.
     pub(super) fn load(store: Store) -> Self {
+        let (saved_nodes, saved_removed) =
+            (Saved::load(&NODES, &store), Saved::load(&REMOVED, &store));
         Self {
-            nodes: NODES.load(&store),
-            removed: REMOVED.load(&store),
-            is_dirty: false,
-            store,
+            nodes: saved_nodes.content().clone(),
+            removed: saved_removed.content().clone(),
+            saved_nodes,
+            saved_removed,
         }
     }
 
@@ -69,8 +70,9 @@ impl SwarmNodes {
 
     /// Replaces the list of nodes. `own` is the ID of this host's node.
     fn update(&mut self, current: Nodes, own: &str) {
-        if current == self.nodes && !self.is_dirty {
-            return;
+        if current == self.nodes {
+            // The last attempt may have failed.
+            return self.save();
         }
         let mut previous = std::mem::replace(&mut self.nodes, current);
 
@@ -91,15 +93,9 @@ impl SwarmNodes {
 
     fn save(&mut self) {
         // In this order, a removed node is always in at least one of the documents.
-        let saved = REMOVED
-            .save(&self.store, &self.removed)
-            .and_then(|()| NODES.save(&self.store, &self.nodes));
-        if let Err(error) = &saved
-            && !self.is_dirty
-        {
-            tracing::warn!(%error, "failed to save the swarm's nodes");
+        if self.saved_removed.update(self.removed.clone()) {
+            self.saved_nodes.update(self.nodes.clone());
         }
-        self.is_dirty = saved.is_err();
     }
 }
 

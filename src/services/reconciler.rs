@@ -389,9 +389,10 @@ fn count_connections(run_dir: &Path, clients: &[(PathBuf, BTreeSet<NetworkId>)])
 
         // An entry does not name its network, so count it on all of them. The status looks up only
         // the combinations that exist.
-        for entry in entries.iter().filter(|entry| entry.open) {
+        let open = entries.iter().filter(|entry| entry.is_open);
+        for (vip, task) in open.filter_map(conntrack::Entry::ipv4_destinations) {
             for network in networks {
-                let key = (network.clone(), entry.destination, entry.reply_source);
+                let key = (network.clone(), vip, task);
                 *connections.entry(key).or_default() += 1;
             }
         }

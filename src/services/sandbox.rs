@@ -174,23 +174,19 @@ impl Sandbox {
         if vips.is_empty() {
             return;
         }
-        // If conntrack cannot be listed, entries expire after their idle timeout.
-        let Ok(entries) = conntrack::entries() else {
-            return;
-        };
 
-        let stale = entries
-            .iter()
-            .filter(|entry| vips.contains(&entry.destination) && self.is_stale(entry));
-        if let Err(error) = conntrack::delete(stale) {
+        // If this fails, the entries expire after their idle timeout.
+        if let Err(error) = conntrack::delete_if(|entry| self.is_stale(entry, vips)) {
             debug!(%error, "failed to delete conntrack entries of removed tasks");
         }
     }
 
-    /// Returns whether a conntrack entry for a VIP should be deleted.
-    fn is_stale(&self, entry: &conntrack::Entry) -> bool {
-        let vip = entry.destination;
-        let task = entry.reply_source;
+    /// Returns whether a conntrack entry is for one of `vips`, and should be deleted.
+    fn is_stale(&self, entry: &conntrack::Entry, vips: &BTreeSet<Ipv4Addr>) -> bool {
+        let destinations = entry.ipv4_destinations();
+        let Some((vip, task)) = destinations.filter(|(vip, _)| vips.contains(vip)) else {
+            return false;
+        };
 
         if let Some(installed) = self.applied.as_ref().and_then(|applied| applied.get(&vip)) {
             if installed.backends.contains(task) {
@@ -209,7 +205,7 @@ impl Sandbox {
         // The task may just be unreachable for a while, so established connections are kept.
         // Connectionless traffic would never recover, and an unanswered connection attempt moves to
         // another task when it is retransmitted.
-        !entry.answered || !entry.is_connection()
+        !entry.is_answered || !entry.is_connection()
     }
 }
 
