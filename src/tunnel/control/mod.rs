@@ -64,8 +64,10 @@ pub(super) struct Control {
     /// Number of probers created so far. It forms the upper half of each prober's sequence numbers,
     /// so a reply can match only one prober.
     probers_created: u64,
-    /// Peers whose paths need re-evaluating or that have probes in flight.
-    active: BTreeSet<PeerId>,
+    /// Peers whose paths need re-evaluating.
+    outdated: BTreeSet<PeerId>,
+    /// The [`Peer::timer`] of each peer that has one. Idle peers cost nothing.
+    timers: BTreeSet<(Instant, PeerId)>,
     /// When the key state machine next needs to run.
     keys_deadline: Option<Instant>,
     /// Whether peers or keys have changed since the table was last published.
@@ -91,7 +93,8 @@ impl Control {
             streams,
             outlets: Outlets::default(),
             probers_created: 0,
-            active: BTreeSet::new(),
+            outdated: BTreeSet::new(),
+            timers: BTreeSet::new(),
             keys_deadline: None,
             dirty: false,
         }
@@ -139,7 +142,7 @@ impl Control {
     pub(super) fn set_peer(&mut self, id: PeerId, paths: PeerPaths, now: Instant) {
         self.keys.want(id, now);
         self.keys_deadline = Some(now);
-        self.active.insert(id);
+        self.outdated.insert(id);
 
         let peer = self.ensure_peer(id);
         if peer.paths == Some(paths) {
@@ -169,7 +172,7 @@ impl Control {
         debug!(peer = %id.short(), %stream, "probing the tunnel over a new TCP connection");
         peer.entry.stream = Some(stream);
         peer.probers[OVER_TCP] = None;
-        self.active.insert(id);
+        self.outdated.insert(id);
         self.dirty = true;
     }
 
@@ -186,7 +189,7 @@ impl Control {
         for (id, peer) in &mut self.peers {
             if peer.paths.is_none() || peers.contains(id) {
                 peer.verify(now);
-                self.active.insert(*id);
+                self.outdated.insert(*id);
             }
         }
 
@@ -216,27 +219,40 @@ impl Control {
             self.keys_deadline = self.keys.poll_timeout();
         }
 
-        let active = mem::take(&mut self.active);
-        for &id in &active {
+        while let Some(&(at, id)) = self.timers.first()
+            && at <= now
+        {
+            self.timers.pop_first();
+            self.outdated.insert(id);
+        }
+
+        for id in mem::take(&mut self.outdated) {
             self.forget_closed_stream(id);
             let candidates = self.candidates(id);
             self.send_probes(id, &candidates, now);
             self.update_path(id, &candidates);
             self.handle_silence(id, now);
+            self.update_timer(id);
         }
         if self.dirty {
             self.publish_peers();
         }
 
-        // A peer stays active only while it has a timer running, so idle peers cost nothing.
-        let mut deadline = self.keys_deadline.unwrap_or(now + IDLE_TIMEOUT);
-        for id in active {
-            if let Some(timeout) = self.peers.get(&id).and_then(Peer::poll_timeout) {
-                deadline = deadline.min(timeout);
-                self.active.insert(id);
-            }
+        let next_timer = self.timers.first().map(|(at, _)| *at);
+        let deadlines = next_timer.into_iter().chain(self.keys_deadline);
+        deadlines.min().unwrap_or(now + IDLE_TIMEOUT)
+    }
+
+    fn update_timer(&mut self, id: PeerId) {
+        let Some(peer) = self.peers.get_mut(&id) else {
+            return;
+        };
+
+        if let Some(old) = peer.timer {
+            self.timers.remove(&(old, id));
         }
-        deadline
+        peer.timer = peer.poll_timeout();
+        self.timers.extend(peer.timer.map(|at| (at, id)));
     }
 
     fn handle_event(&mut self, event: Event, now: Instant) {
@@ -258,7 +274,7 @@ impl Control {
             Event::ProbeNeeded(id) => {
                 if let Some(peer) = self.peers.get_mut(&id) {
                     peer.verify(now);
-                    self.active.insert(id);
+                    self.outdated.insert(id);
                 }
             }
         }
@@ -293,7 +309,7 @@ impl Control {
         for prober in peer.probers.iter_mut().flatten() {
             prober.handle_reply(reply.seq, now);
         }
-        self.active.insert(id);
+        self.outdated.insert(id);
 
         // A loopback address is the peer's stand-in for a TCP connection, not our NAT mapping.
         if let Some(seen) = reply.seen
@@ -310,10 +326,10 @@ impl Control {
     fn handle_address_change(&mut self, id: PeerId) {
         for (other, peer) in &self.peers {
             if peer.relay() == Some(id) {
-                self.active.insert(*other);
+                self.outdated.insert(*other);
             }
         }
-        self.active.insert(id);
+        self.outdated.insert(id);
         self.dirty = true;
     }
 
@@ -344,7 +360,7 @@ impl Control {
                     peer.entry.send = Some(key);
                     peer.renew_at = None;
                     peer.verify(now);
-                    self.active.insert(id);
+                    self.outdated.insert(id);
                     has_new_keys = true;
                 }
                 KeyEvent::Retire(index) => {
@@ -376,7 +392,7 @@ impl Control {
 
         info!(peer = %id.short(), "the tunnel's keys have expired; waiting for the mesh to renew them");
         peer.entry.send = None;
-        self.active.insert(id);
+        self.outdated.insert(id);
     }
 
     fn forget_closed_stream(&mut self, id: PeerId) {

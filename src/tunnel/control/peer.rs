@@ -43,6 +43,8 @@ pub(super) struct Peer {
     pub(super) observed_address: Option<SocketAddr>,
     /// When to give up on the current keys. Set while all paths are down.
     pub(super) renew_at: Option<Instant>,
+    /// The result of [`poll_timeout`](Self::poll_timeout) when the paths were last evaluated.
+    pub(super) timer: Option<Instant>,
 }
 
 impl Peer {
@@ -53,6 +55,7 @@ impl Peer {
             probers: [const { None }; PATH_COUNT],
             observed_address: None,
             renew_at: None,
+            timer: None,
         }
     }
 
