@@ -83,7 +83,8 @@ spent() { # [IDLE]
 
 profile() { # FILE CMD...
   [[ -n ${PROFILES:-} ]] || { "${@:2}"; return; }
-  install -D "$binary" "$PROFILES/weave"
+  # perf looks for the binary under the path that it has on the lab's host.
+  install -D "$binary" "$PROFILES$(awk '/r-xp.*weave$/ {print $6; exit}' "/proc/$daemon/maps")"
   perf record -q -e cpu-clock -F 4999 -p "$daemon" -o "$PROFILES/$1" 2>/dev/null &
   local profiler=$!
   "${@:2}"
