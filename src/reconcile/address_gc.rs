@@ -1,17 +1,19 @@
 //! Reclaims the IP addresses and pools that Docker no longer uses.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
 
 use super::addresses_in_use;
-use super::context::Context;
-use crate::docker::engine::EngineError;
-use crate::docker::mirror::{Containers, Swarm};
+use super::plugin_name::PluginName;
+use crate::attach::Attachments;
+use crate::config::LegacySocket;
+use crate::docker::engine::{Engine, EngineError};
+use crate::docker::mirror::{Containers, Mirror, Swarm};
 use crate::ipam::gc::SNAPSHOT_INTERVAL;
-use crate::ipam::{InUse, SwarmUsage};
+use crate::ipam::{InUse, Ipam, SwarmUsage};
+use crate::network::Networks;
 
 /// Delay before retrying a failed Docker request.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -20,16 +22,28 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// the allocator's grace period, a leaked address is reclaimed within 70 s.
 const IDLE_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(30);
 
+/// What [`reconcile`] needs.
+#[derive(Debug)]
+pub(super) struct Dependencies {
+    pub attachments: Attachments,
+    pub docker: Mirror,
+    pub engine: Engine,
+    pub ipam: Ipam,
+    pub legacy_sockets: Vec<LegacySocket>,
+    pub networks: Networks,
+    pub plugin_name: PluginName,
+}
+
 /// Periodically reconciles the allocator with the addresses that Docker uses.
-pub(super) async fn reconcile(context: Arc<Context>) {
-    let ipam = &context.ipam;
+pub(super) async fn reconcile(deps: Dependencies) {
+    let ipam = &deps.ipam;
     if !ipam.is_available() {
         return;
     }
 
-    let drivers = driver_names(&context).await;
+    let drivers = driver_names(&deps).await;
     loop {
-        let in_use = match snapshot(&context, &drivers).await {
+        let in_use = match snapshot(&deps, &drivers).await {
             Ok(in_use) => in_use,
             Err(error) => {
                 tracing::debug!(%error, "failed to list the addresses that Docker uses");
@@ -63,13 +77,13 @@ pub(super) async fn reconcile(context: Arc<Context>) {
 }
 
 /// Returns every name under which a network may refer to our IPAM driver.
-async fn driver_names(context: &Context) -> BTreeSet<String> {
+async fn driver_names(deps: &Dependencies) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    for socket in &context.legacy_sockets {
+    for socket in &deps.legacy_sockets {
         names.insert(socket.name().to_owned());
     }
 
-    if let Some(managed) = context.plugin_name().await {
+    if let Some(managed) = deps.plugin_name.get().await {
         // Users may omit the default tag.
         if let Some(untagged) = managed.strip_suffix(":latest") {
             names.insert(untagged.to_owned());
@@ -80,9 +94,9 @@ async fn driver_names(context: &Context) -> BTreeSet<String> {
 }
 
 /// Takes a snapshot of the addresses that Docker, attachments and endpoints use.
-async fn snapshot(context: &Context, drivers: &BTreeSet<String>) -> Result<InUse, EngineError> {
+async fn snapshot(deps: &Dependencies, drivers: &BTreeSet<String>) -> Result<InUse, EngineError> {
     // Before the mirror has its first responses, every address would look unused.
-    let mut docker = context.docker.clone();
+    let mut docker = deps.docker.clone();
     let swarm = match docker.swarm.wait_for(Option::is_some).await {
         Ok(swarm) => swarm.clone().unwrap_or_default(),
         Err(_) => Swarm::default(),
@@ -93,12 +107,11 @@ async fn snapshot(context: &Context, drivers: &BTreeSet<String>) -> Result<InUse
         return std::future::pending().await;
     };
 
-    let mut in_use =
-        addresses_in_use::snapshot(&context.engine, &containers, &swarm, drivers).await?;
+    let mut in_use = addresses_in_use::snapshot(&deps.engine, &containers, &swarm, drivers).await?;
 
     // Docker knows neither the attachments, nor the endpoints whose deletion we have missed.
-    in_use.containers.extend(context.attachments.holders());
-    let endpoints = context.networks.status().endpoints.into_iter();
+    in_use.containers.extend(deps.attachments.holders());
+    let endpoints = deps.networks.status().endpoints.into_iter();
     in_use.driver_endpoints = endpoints.flat_map(|endpoint| endpoint.addresses).collect();
     Ok(in_use)
 }

@@ -1,11 +1,10 @@
-//! The handles that the reconciliation tasks share.
+//! The handles from which the reconciliation tasks are started.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::sleep;
 
+use super::plugin_name::PluginName;
 use crate::attach::Attachments;
 use crate::common::store::Store;
 use crate::common::warnings::Warnings;
@@ -21,13 +20,9 @@ use crate::ipam::Ipam;
 use crate::mesh::Mesh;
 use crate::network::Networks;
 use crate::plugin::scope::ScopeSelector;
-use crate::plugin::sharing::SharingResolver;
 use crate::policy::Enforcer;
 use crate::sandbox::Mounts;
 use crate::services::Services;
-
-/// Delay before listing Docker's plugins again.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Docker's state, and the subsystems that must follow it.
 #[derive(Debug)]
@@ -63,29 +58,10 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Returns the resolver that decides which hosts share a network.
-    pub(super) fn sharing(&self) -> SharingResolver<'_> {
-        SharingResolver {
-            engine: &self.engine,
-            ipam: &self.ipam,
-            networks: &self.networks,
-        }
-    }
-
-    /// Returns the name of the managed plugin, which is also the name of its drivers, or `None` if
-    /// the daemon does not run as one. Retries until Docker lists the plugin.
-    pub(super) async fn plugin_name(&self) -> Option<String> {
-        let id = self.plugin.as_ref()?;
-
-        loop {
-            match self.engine.plugins().await {
-                Ok(plugins) => match plugins.into_iter().find(|plugin| plugin.id == *id) {
-                    Some(plugin) => return Some(plugin.name),
-                    None => tracing::debug!("Docker does not list this plugin"),
-                },
-                Err(error) => tracing::debug!(%error, "failed to list Docker's plugins"),
-            }
-            sleep(RETRY_DELAY).await;
+    pub(super) fn plugin_name(&self) -> PluginName {
+        PluginName {
+            engine: self.engine.clone(),
+            id: self.plugin.clone(),
         }
     }
 }

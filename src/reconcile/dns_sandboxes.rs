@@ -3,15 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::context::Context;
-use crate::attach::AttachedEndpoints;
+use crate::attach::{AttachedEndpoints, Attachments};
 use crate::common::types::EndpointId;
-use crate::common::warnings::Warning;
+use crate::common::warnings::{Warning, Warnings};
 use crate::dns::{Dns, Interceptor, OtherNames, Sandbox, SandboxNetwork, Sandboxes};
 use crate::docker::engine::Network;
-use crate::docker::mirror::{Container, Containers, EndpointDetail, Query};
+use crate::docker::mirror::{Container, Containers, EndpointDetail, Mirror, Query};
 use crate::docker::runtime;
-use crate::network::{Joined, JoinedEndpoints};
+use crate::network::{Joined, JoinedEndpoints, Networks};
 use crate::sandbox::Outcomes;
 
 /// Docker's default network, on which it resolves no names.
@@ -23,11 +22,18 @@ const TOPIC: &str = "dns interception";
 ///
 /// A container's entry point runs before Docker reports the container, so this must not wait for
 /// the mirror.
-pub(super) async fn watch(context: Arc<Context>, dns: Dns, interceptor: Interceptor) {
-    let mut joined = context.networks.joined();
-    let mut attached = context.attachments.endpoints();
-    let mut containers = context.docker.containers.clone();
-    let mut networks = context.docker.networks.clone();
+pub(super) async fn watch(
+    docker: Mirror,
+    networks: Networks,
+    attachments: Attachments,
+    warnings: Warnings,
+    dns: Dns,
+    interceptor: Interceptor,
+) {
+    let mut joined = networks.joined();
+    let mut attached = attachments.endpoints();
+    let mut containers = docker.containers.clone();
+    let mut networks = docker.networks.clone();
     let mut outcomes = interceptor.outcomes();
 
     loop {
@@ -41,9 +47,9 @@ pub(super) async fn watch(context: Arc<Context>, dns: Dns, interceptor: Intercep
         let known_outcomes = outcomes.borrow_and_update().clone();
 
         interceptor.set_sandboxes(state.sandboxes());
-        context.docker.request(state.queries());
+        docker.request(state.queries());
         let warning = state.warning(&known_outcomes, &dns);
-        context.warnings.note(TOPIC, warning);
+        warnings.note(TOPIC, warning);
 
         let changed = tokio::select! {
             changed = joined.changed() => changed,

@@ -5,22 +5,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::context::Context;
 use crate::common::task::blocking;
-use crate::common::warnings::Warning;
-use crate::docker::engine::{EngineError, NetworkContainer, found};
+use crate::common::warnings::{Warning, Warnings};
+use crate::config::Paths;
+use crate::docker::engine::{Engine, EngineError, NetworkContainer, found};
+use crate::docker::mirror::Mirror;
 use crate::firewall::gwbridge_guard::{
     BridgePorts, GwbridgeEndpoint, GwbridgeError, GwbridgeGuard,
 };
 use crate::linux::interfaces::GWBRIDGE;
 use crate::linux::netns::NetNs;
 use crate::linux::notifications::{self, KernelNotifications};
+use crate::policy::Enforcer;
 
 /// How Docker lists the sandbox of swarm's ingress load balancer, and the name of its file.
 const INGRESS_ID: &str = "ingress-sbox";
@@ -49,17 +50,27 @@ struct Listed {
 /// The listed containers, by endpoint ID.
 type Listing = BTreeMap<String, Listed>;
 
+/// What [`watch`] needs.
+#[derive(Debug)]
+pub(super) struct Dependencies {
+    pub docker: Mirror,
+    pub engine: Engine,
+    pub paths: Paths,
+    pub policy: Enforcer,
+    pub warnings: Warnings,
+}
+
 /// Runs until shutdown.
-pub(super) async fn watch(context: Arc<Context>) {
-    let guard = context.policy.gwbridge();
+pub(super) async fn watch(deps: Dependencies) {
+    let guard = deps.policy.gwbridge();
     let mut protected = guard.protected();
     while protected.wait_for(|all| !all.is_empty()).await.is_ok() {
         tokio::select! {
             () = follow_ports(&guard) => {}
-            () = follow_containers(&context, &guard) => {}
+            () = follow_containers(&deps, &guard) => {}
             () = async { _ = protected.wait_for(BTreeSet::is_empty).await } => {}
         }
-        context.warnings.clear(TOPIC);
+        deps.warnings.clear(TOPIC);
     }
 }
 
@@ -76,9 +87,9 @@ async fn follow_ports(guard: &GwbridgeGuard) {
     }
 }
 
-async fn follow_containers(context: &Context, guard: &GwbridgeGuard) {
+async fn follow_containers(deps: &Dependencies, guard: &GwbridgeGuard) {
     let changes = [KernelNotifications::of_interfaces()];
-    let mut containers = context.docker.containers.clone();
+    let mut containers = deps.docker.containers.clone();
     let mut protected = guard.protected();
     let mut listing = Listing::new();
     loop {
@@ -86,7 +97,7 @@ async fn follow_containers(context: &Context, guard: &GwbridgeGuard) {
         let sandboxes = protected.borrow_and_update().clone();
 
         let mut must_retry = true;
-        match list(context, &sandboxes, &mut listing).await {
+        match list(deps, &sandboxes, &mut listing).await {
             Ok(bridge) => {
                 let endpoints = listing
                     .values()
@@ -98,7 +109,7 @@ async fn follow_containers(context: &Context, guard: &GwbridgeGuard) {
                 let installed = blocking(move || guard.identify(bridge, endpoints)).await;
                 must_retry = !is_complete || installed.is_err();
                 let warning = warning(&listing, &sandboxes, installed.err());
-                context.warnings.note(TOPIC, warning);
+                deps.warnings.note(TOPIC, warning);
             }
             Err(error) => debug!(%error, "failed to list the containers on {GWBRIDGE}"),
         }
@@ -115,11 +126,11 @@ async fn follow_containers(context: &Context, guard: &GwbridgeGuard) {
 
 /// Brings `listing` up to date, and returns the name of the bridge's device.
 async fn list(
-    context: &Context,
+    deps: &Dependencies,
     protected: &BTreeSet<PathBuf>,
     listing: &mut Listing,
 ) -> Result<String, EngineError> {
-    let Some(network) = found(context.engine.network(GWBRIDGE).await)? else {
+    let Some(network) = found(deps.engine.network(GWBRIDGE).await)? else {
         listing.clear();
         return Ok(GWBRIDGE.to_owned());
     };
@@ -134,7 +145,7 @@ async fn list(
     let mut unlocated = Vec::new();
     for (id, container) in &network.containers {
         if !listing.contains_key(&container.endpoint_id)
-            && let Some(listed) = inspect(context, id, protected).await?
+            && let Some(listed) = inspect(deps, id, protected).await?
         {
             listing.insert(container.endpoint_id.clone(), listed);
         }
@@ -148,7 +159,7 @@ async fn list(
 
     if !unlocated.is_empty() {
         let bridge = bridge.clone();
-        let run_dir = context.paths.run();
+        let run_dir = deps.paths.run();
         match blocking(move || locate(&bridge, &run_dir, unlocated)).await {
             Ok(located) => {
                 for (id, endpoint) in located {
@@ -165,7 +176,7 @@ async fn list(
 
 /// Looks up the name and the sandbox of a container, unless it is starting or gone.
 async fn inspect(
-    context: &Context,
+    deps: &Dependencies,
     id: &str,
     protected: &BTreeSet<PathBuf>,
 ) -> Result<Option<Listed>, EngineError> {
@@ -185,7 +196,7 @@ async fn inspect(
     }
 
     // Docker does not respond about a container until it has started.
-    let is_running = context
+    let is_running = deps
         .docker
         .containers
         .borrow()
@@ -194,7 +205,7 @@ async fn inspect(
     if !is_running {
         return Ok(None);
     }
-    let Some(container) = found(context.engine.container(id).await)? else {
+    let Some(container) = found(deps.engine.container(id).await)? else {
         return Ok(None);
     };
     let sandbox = container.network_settings.sandbox_key;

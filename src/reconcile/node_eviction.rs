@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
-use super::context::Context;
 use super::swarm_nodes::SwarmNodes;
+use crate::common::store::Store;
 use crate::common::types::PeerId;
-use crate::mesh::PeerStatus;
+use crate::docker::mirror::Mirror;
+use crate::ipam::Ipam;
+use crate::mesh::{Mesh, PeerStatus};
 
 /// Interval between checks while a removal is pending.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,10 +34,9 @@ const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Takes over the IP ranges of nodes that were removed from the swarm and are unreachable.
 ///
 /// Only managers can list nodes, so this has no effect on a worker.
-pub(super) async fn retire_nodes(context: Arc<Context>) {
-    let mesh = &context.mesh;
-    let mut swarm = context.docker.swarm.clone();
-    let mut nodes = SwarmNodes::load(context.store.clone());
+pub(super) async fn retire_nodes(docker: Mirror, mesh: Mesh, ipam: Ipam, store: Store) {
+    let mut swarm = docker.swarm;
+    let mut nodes = SwarmNodes::load(store);
     let mut removals = Removals::default();
 
     // A node that was removed while the daemon was down will be missing from the next list.
@@ -64,7 +64,7 @@ pub(super) async fn retire_nodes(context: Arc<Context>) {
         let may_return = !status.swarm;
         for action in removals.poll(nodes.removed(), &status.peers, may_return, Instant::now()) {
             match action {
-                Action::Evict(peer, address) => match context.ipam.remove_peer(peer).await {
+                Action::Evict(peer, address) => match ipam.remove_peer(peer).await {
                     Ok(()) => {
                         tracing::debug!(%peer, %address, "evicted a removed node");
                         mesh.forget(peer);

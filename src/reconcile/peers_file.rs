@@ -5,13 +5,13 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
-use super::context::Context;
+use crate::common::store::Store;
 use crate::common::tick;
-use crate::common::warnings::Warning;
+use crate::common::warnings::{Warning, Warnings};
 use crate::config::PeerAddress;
+use crate::mesh::Mesh;
 
 const FILE_NAME: &str = "peers";
 
@@ -27,9 +27,8 @@ const MAX_SIZE: u64 = 1 << 20;
 const TOPIC: &str = "peers file";
 
 /// Keeps the mesh's targets in sync with the file until shutdown.
-pub(super) async fn watch(context: Arc<Context>) {
-    let warnings = &context.warnings;
-    let file = context.store.dir().join(FILE_NAME);
+pub(super) async fn watch(mesh: Mesh, store: Store, warnings: Warnings) {
+    let file = store.dir().join(FILE_NAME);
     let mut previous_read = None;
     let mut applied = None;
 
@@ -48,7 +47,7 @@ pub(super) async fn watch(context: Arc<Context>) {
                 Ok(peers) => {
                     tracing::debug!(count = peers.len(), "read the peers file");
                     warnings.clear(TOPIC);
-                    context.mesh.set_targets(SOURCE, peers.clone());
+                    mesh.set_targets(SOURCE, peers.clone());
                 }
                 Err(error) => {
                     let message = format!("failed to read peers from {}: {error}", file.display());

@@ -8,14 +8,16 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::context::Context;
 use super::policy_gaps::Host;
+use crate::attach::Attachments;
 use crate::common::labels::ContainerLabels;
 use crate::common::types::EndpointId;
-use crate::common::warnings::Warning;
+use crate::common::warnings::{Warning, Warnings};
 use crate::docker::engine::EngineError;
-use crate::docker::mirror::{Container, Containers};
-use crate::policy::Workload;
+use crate::docker::mirror::{Container, Containers, Mirror};
+use crate::docker::workloads::Workloads;
+use crate::network::Networks;
+use crate::policy::{Enforcer, Workload};
 
 /// Delay before an image is inspected again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -31,11 +33,22 @@ struct Connection {
 /// The containers that have bridge ports, by ID.
 type Connections<'a> = BTreeMap<&'a str, Connection>;
 
+/// What [`sync`] needs.
+#[derive(Debug)]
+pub(super) struct Dependencies {
+    pub attachments: Attachments,
+    pub docker: Mirror,
+    pub networks: Networks,
+    pub policy: Enforcer,
+    pub warnings: Warnings,
+    pub workloads: Workloads,
+}
+
 /// Identifies the containers that could not be identified when they joined, or were renamed since.
-pub(super) async fn sync(context: Arc<Context>) {
-    let mut running = context.docker.containers.clone();
-    let mut networks = context.docker.networks.clone();
-    let mut attached = context.attachments.endpoints();
+pub(super) async fn sync(deps: Dependencies) {
+    let mut running = deps.docker.containers.clone();
+    let mut networks = deps.docker.networks.clone();
+    let mut attached = deps.attachments.endpoints();
     let mut seen = BTreeSet::new();
     if running.wait_for(Containers::is_known).await.is_err() {
         return;
@@ -46,10 +59,10 @@ pub(super) async fn sync(context: Arc<Context>) {
         networks.mark_unchanged();
         attached.mark_unchanged();
 
-        let connections = connections(&context, &containers);
-        report_gaps(&context, &containers, &connections);
-        let is_identified = identify(&context, &containers, &connections).await;
-        let remembered = remember_images(&context, &containers, &mut seen).await;
+        let connections = connections(&deps, &containers);
+        report_gaps(&deps, &containers, &connections);
+        let is_identified = identify(&deps, &containers, &connections).await;
+        let remembered = remember_images(&deps, &containers, &mut seen).await;
         if let Err(error) = &remembered {
             debug!(%error, "failed to inspect an image; retrying");
         }
@@ -69,14 +82,14 @@ pub(super) async fn sync(context: Arc<Context>) {
 }
 
 /// Finds the bridge ports of `containers`, whether Docker or `weave attach` has created them.
-fn connections<'a>(context: &Context, containers: &'a [Arc<Container>]) -> Connections<'a> {
+fn connections<'a>(deps: &Dependencies, containers: &'a [Arc<Container>]) -> Connections<'a> {
     let mut attached = BTreeMap::<_, Vec<_>>::new();
-    for (endpoint, attachment) in context.attachments.endpoints().borrow().iter() {
+    for (endpoint, attachment) in deps.attachments.endpoints().borrow().iter() {
         let endpoints = attached.entry(attachment.owner().to_owned()).or_default();
         endpoints.push(endpoint.clone());
     }
 
-    let ports = context.networks.ports();
+    let ports = deps.networks.ports();
     let ports = ports.borrow();
     let mut connections = Connections::new();
     for container in containers {
@@ -95,8 +108,8 @@ fn connections<'a>(context: &Context, containers: &'a [Arc<Container>]) -> Conne
 }
 
 /// Publishes the ways around network policy, once Docker's networks are known.
-fn report_gaps(context: &Context, containers: &[Arc<Container>], connections: &Connections<'_>) {
-    let Some(networks) = context.docker.networks.borrow().clone() else {
+fn report_gaps(deps: &Dependencies, containers: &[Arc<Container>], connections: &Connections<'_>) {
+    let Some(networks) = deps.docker.networks.borrow().clone() else {
         return;
     };
 
@@ -104,7 +117,7 @@ fn report_gaps(context: &Context, containers: &[Arc<Container>], connections: &C
     let mut own_networks: BTreeSet<_> = attachments.map(|a| a.network_id.as_str()).collect();
     own_networks.retain(|id| {
         id.parse()
-            .is_ok_and(|id| context.networks.access(&id).is_some())
+            .is_ok_and(|id| deps.networks.access(&id).is_some())
     });
 
     let connected = connections.iter().map(|(id, c)| (*id, c.has_option));
@@ -116,14 +129,14 @@ fn report_gaps(context: &Context, containers: &[Arc<Container>], connections: &C
     };
 
     let gaps = host.find_gaps();
-    context.warnings.note("policy gaps", gaps.warning());
-    context.policy.set_gaps(gaps.all);
+    deps.warnings.note("policy gaps", gaps.warning());
+    deps.policy.set_gaps(gaps.all);
 }
 
 /// Passes the workloads of the connected containers to policy, and warns about the labels that it
 /// must disregard. Returns whether Docker has answered all questions.
 async fn identify(
-    context: &Context,
+    deps: &Dependencies,
     containers: &[Arc<Container>],
     connections: &Connections<'_>,
 ) -> bool {
@@ -138,7 +151,7 @@ async fn identify(
         };
         let Container { name, labels, .. } = &**container;
 
-        let lookup = context.workloads.image_labels(labels, &container.image);
+        let lookup = deps.workloads.image_labels(labels, &container.image);
         let image = match lookup.await {
             Ok(image) => image,
             Err(error) => {
@@ -163,8 +176,8 @@ async fn identify(
         }
     }
 
-    context.policy.identify(&workloads);
-    let warnings = &context.warnings;
+    deps.policy.identify(&workloads);
+    let warnings = &deps.warnings;
     warnings.note("removed images", removed_images(&without_image));
     warnings.note("inherited labels", inherited_labels(&ignored));
     is_complete
@@ -173,7 +186,7 @@ async fn identify(
 /// Looks up the image of every container that is not in `seen`. A container may be connected to one
 /// of our networks after its image has gone.
 async fn remember_images(
-    context: &Context,
+    deps: &Dependencies,
     containers: &[Arc<Container>],
     seen: &mut BTreeSet<String>,
 ) -> Result<(), EngineError> {
@@ -183,7 +196,7 @@ async fn remember_images(
     for container in containers {
         if !seen.contains(&container.id) {
             let Container { labels, image, .. } = &**container;
-            context.workloads.image_labels(labels, image).await?;
+            deps.workloads.image_labels(labels, image).await?;
             seen.insert(container.id.clone());
         }
     }

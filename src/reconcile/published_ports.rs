@@ -1,27 +1,25 @@
 //! Tells the gateways about Docker's containers, and the firewall about its bridges.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-use super::context::Context;
 use crate::common::task::blocking;
 use crate::common::types::EndpointId;
 use crate::docker::engine::Network;
-use crate::docker::mirror::Containers;
+use crate::docker::mirror::{Containers, Mirror};
 use crate::firewall::tables;
-use crate::gateway::{PUBLISH, Running};
+use crate::gateway::{Gateways, PUBLISH, Running};
 use crate::services::TaskState;
 
 /// Follows the containers' readiness until shutdown.
-pub(super) async fn follow_readiness(context: Arc<Context>) {
-    let mut containers = context.docker.containers.clone();
+pub(super) async fn follow_readiness(docker: Mirror, gateways: Gateways) {
+    let mut containers = docker.containers;
     if containers.wait_for(Containers::is_known).await.is_err() {
         return;
     }
 
     loop {
         let running = publishers(&containers.borrow_and_update());
-        context.gateways.set_running(&running);
+        gateways.set_running(&running);
 
         if containers.changed().await.is_err() {
             return;
@@ -30,8 +28,8 @@ pub(super) async fn follow_readiness(context: Arc<Context>) {
 }
 
 /// Follows Docker's bridge networks until shutdown.
-pub(super) async fn follow_bridges(context: Arc<Context>) {
-    let mut networks = context.docker.networks.clone();
+pub(super) async fn follow_bridges(docker: Mirror) {
+    let mut networks = docker.networks;
     loop {
         let bridges = networks.borrow_and_update().as_deref().map(bridges);
         if let Some(bridges) = bridges {

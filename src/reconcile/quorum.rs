@@ -2,17 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::context::Context;
-use crate::config::{AllocationInit, Host, PeerAddress, Scope, Settings};
-use crate::docker::mirror::Swarm;
-use crate::ipam::Init;
+use crate::config::{AllocationInit, Host, LoadedSettings, Paths, PeerAddress, Scope, Settings};
+use crate::docker::mirror::{Mirror, Swarm};
+use crate::ipam::{Init, Ipam};
 use crate::linux::interfaces;
+use crate::plugin::scope::ScopeSelector;
 use crate::resolver::Resolver;
 
 /// Delay before resolving the names of peers again. DNS may not work yet when the host boots.
@@ -21,21 +21,31 @@ const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The addresses of the configured peers whose names have been resolved.
 type Resolved = BTreeMap<String, BTreeSet<IpAddr>>;
 
+/// What [`sync_quorum`] needs.
+#[derive(Debug)]
+pub(super) struct Dependencies {
+    pub docker: Mirror,
+    pub ipam: Ipam,
+    pub loaded: watch::Receiver<LoadedSettings>,
+    pub paths: Paths,
+    pub scope: ScopeSelector,
+}
+
 /// Configures the quorum for ring bootstrap, unless the operator has done so.
 ///
 /// In a swarm the managers vote, because every node knows how many there are and because they
 /// allocate addresses for the other nodes. A standalone host forms a quorum by itself.
-pub(super) async fn sync_quorum(context: Arc<Context>) {
-    if context.settings.ipalloc_init != AllocationInit::Consensus(None) {
+pub(super) async fn sync_quorum(deps: Dependencies) {
+    if deps.loaded.borrow().settings.ipalloc_init != AllocationInit::Consensus(None) {
         return;
     }
 
     // Start again whenever a reload changes the peers.
-    let mut loaded = context.loaded.clone();
+    let mut loaded = deps.loaded.clone();
     loop {
         let settings = loaded.borrow_and_update().settings.clone();
         let derive = async {
-            derive_quorum(&context, &settings).await;
+            derive_quorum(&deps, &settings).await;
             std::future::pending::<()>().await;
         };
 
@@ -51,24 +61,24 @@ pub(super) async fn sync_quorum(context: Arc<Context>) {
 }
 
 /// Derives the quorum from the configured peers or, if there are none, from the swarm.
-async fn derive_quorum(context: &Context, settings: &Settings) {
+async fn derive_quorum(deps: &Dependencies, settings: &Settings) {
     if let Some(init) = init(settings) {
         // A quorum that was derived from the list of peers may count a host twice.
-        if context.ipam.set_init(init).is_ok() {
-            recount_peers(context, settings).await;
+        if deps.ipam.set_init(init).is_ok() {
+            recount_peers(deps, settings).await;
         }
         return;
     }
 
-    let mut scope = context.scope.subscribe();
-    let mut swarm = context.docker.swarm.clone();
+    let mut scope = deps.scope.subscribe();
+    let mut swarm = deps.docker.swarm.clone();
     let Ok(Some(scope)) = scope.wait_for(Option::is_some).await.map(|scope| *scope) else {
         return;
     };
 
     loop {
         let init = init_of_swarm(scope, swarm.borrow_and_update().as_ref());
-        if context.ipam.set_init(init).is_err() || swarm.changed().await.is_err() {
+        if deps.ipam.set_init(init).is_err() || swarm.changed().await.is_err() {
             return;
         }
     }
@@ -109,8 +119,8 @@ pub(crate) fn init(settings: &Settings) -> Option<Init> {
 }
 
 /// Lowers the expected cluster size as the names of peers turn out to refer to the same hosts.
-async fn recount_peers(context: &Context, settings: &Settings) {
-    let resolver = Resolver::new(context.paths.clone());
+async fn recount_peers(deps: &Dependencies, settings: &Settings) {
+    let resolver = Resolver::new(deps.paths.clone());
 
     let mut resolved = Resolved::new();
     let mut pending = BTreeSet::new();
@@ -121,7 +131,7 @@ async fn recount_peers(context: &Context, settings: &Settings) {
     }
 
     // The quorum no longer matters once the ring exists.
-    while !pending.is_empty() && context.ipam.status().is_ok_and(|ipam| ipam.ring.is_none()) {
+    while !pending.is_empty() && deps.ipam.status().is_ok_and(|ipam| ipam.ring.is_none()) {
         let results = join_all(pending.iter().map(|name| resolver.look_up(name))).await;
         for (name, result) in pending.iter().zip(results) {
             if let Ok(addresses) = result {
@@ -137,7 +147,7 @@ async fn recount_peers(context: &Context, settings: &Settings) {
             &resolved,
         );
         tracing::debug!(expected, "counted the configured peers");
-        if context.ipam.set_init(Init::Consensus { expected }).is_err() {
+        if deps.ipam.set_init(Init::Consensus { expected }).is_err() {
             return;
         }
         sleep(RESOLVE_RETRY_DELAY).await;

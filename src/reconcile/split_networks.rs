@@ -2,18 +2,19 @@
 //! reach those on another host's network of the same name.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::context::Context;
 use super::default_network::is_automatic;
 use crate::common::types::NetworkId;
-use crate::common::warnings::Warning;
-use crate::docker::engine::Network;
-use crate::mesh::{Key, Kind, MeshEvent};
-use crate::network::NetworkRecord;
+use crate::common::warnings::{Warning, Warnings};
+use crate::docker::engine::{Engine, Network};
+use crate::docker::mirror::Mirror;
+use crate::ipam::Ipam;
+use crate::mesh::{Key, Kind, Mesh, MeshEvent};
+use crate::network::{NetworkRecord, Networks};
+use crate::plugin::sharing::SharingResolver;
 
 /// The topic of the warning.
 const TOPIC: &str = "networks of the same name";
@@ -21,14 +22,26 @@ const TOPIC: &str = "networks of the same name";
 /// This host's local networks with their records, by name.
 type LocalNetworks = BTreeMap<String, (Network, NetworkRecord)>;
 
+/// What [`watch`] needs.
+#[derive(Debug)]
+pub(super) struct Dependencies {
+    pub docker: Mirror,
+    pub engine: Engine,
+    pub ipam: Ipam,
+    pub mesh: Mesh,
+    pub networks: Networks,
+    pub nickname: String,
+    pub warnings: Warnings,
+}
+
 /// Keeps the records and the warning up to date, until shutdown.
 ///
 /// Signals `loaded` once the directory has the records that the previous daemon knew.
-pub(super) async fn watch(context: Arc<Context>, loaded: oneshot::Sender<()>) {
-    let directory = context.networks.directory();
-    let mut docker = context.docker.networks.clone();
-    let mut joined = context.networks.joined();
-    let mut updates = context.mesh.subscribe_to(&[Kind::NETWORK]);
+pub(super) async fn watch(deps: Dependencies, loaded: oneshot::Sender<()>) {
+    let directory = deps.networks.directory();
+    let mut docker = deps.docker.networks.clone();
+    let mut joined = deps.networks.joined();
+    let mut updates = deps.mesh.subscribe_to(&[Kind::NETWORK]);
     let mut local = LocalNetworks::new();
 
     while let Some(event) = updates.recv().await
@@ -60,36 +73,46 @@ pub(super) async fn watch(context: Arc<Context>, loaded: oneshot::Sender<()>) {
 
         if is_local_change {
             let listed = docker.borrow_and_update().clone().unwrap_or_default();
-            let current = local_networks(&context, listed).await;
-            publish_changes(&context, &local, &current);
+            let current = local_networks(&deps, listed).await;
+            publish_changes(&deps, &local, &current);
             local = current;
         }
-        context.warnings.note(TOPIC, warning(&context, &local));
+        deps.warnings.note(TOPIC, warning(&deps, &local));
+    }
+}
+
+impl Dependencies {
+    fn sharing(&self) -> SharingResolver<'_> {
+        SharingResolver {
+            engine: &self.engine,
+            ipam: &self.ipam,
+            networks: &self.networks,
+        }
     }
 }
 
 /// Returns the local networks of our driver that the user has created.
-async fn local_networks(context: &Context, listed: Vec<Network>) -> LocalNetworks {
+async fn local_networks(deps: &Dependencies, listed: Vec<Network>) -> LocalNetworks {
     let mut local = LocalNetworks::new();
 
     for network in listed {
         if network.scope == "swarm" || is_automatic(&network) {
             continue;
         }
-        if let Err(error) = context.sharing().decide_if_shared(&network).await {
+        if let Err(error) = deps.sharing().decide_if_shared(&network).await {
             tracing::warn!(%error, network = network.name, "failed to select a network's segment");
         }
 
         // Other drivers' networks have no spec.
         let id = network.id.parse::<NetworkId>().ok();
-        let Some(spec) = id.and_then(|id| context.networks.spec(&id)) else {
+        let Some(spec) = id.and_then(|id| deps.networks.spec(&id)) else {
             continue;
         };
         let mut subnets: Vec<_> = spec.pools.iter().map(|pool| pool.subnet).collect();
         subnets.sort();
 
         let record = NetworkRecord {
-            host: context.settings.nickname.clone(),
+            host: deps.nickname.clone(),
             segment: spec.segment(),
             subnets,
         };
@@ -99,10 +122,10 @@ async fn local_networks(context: &Context, listed: Vec<Network>) -> LocalNetwork
 }
 
 /// Withdraws the records of removed networks, and publishes those of new or changed ones.
-fn publish_changes(context: &Context, previous: &LocalNetworks, current: &LocalNetworks) {
+fn publish_changes(deps: &Dependencies, previous: &LocalNetworks, current: &LocalNetworks) {
     let publish = |name: &String, value: Option<Bytes>| {
         let key = Key::new(Kind::NETWORK, name.clone());
-        if let Err(error) = context.mesh.publish(key, value) {
+        if let Err(error) = deps.mesh.publish(key, value) {
             tracing::debug!(%error, network = name, "failed to publish a network");
         }
     };
@@ -120,8 +143,8 @@ fn publish_changes(context: &Context, previous: &LocalNetworks, current: &LocalN
 }
 
 /// Returns a warning about the first network that is cut off from another of the same name.
-fn warning(context: &Context, local: &LocalNetworks) -> Option<Warning> {
-    let directory = context.networks.directory();
+fn warning(deps: &Dependencies, local: &LocalNetworks) -> Option<Warning> {
+    let directory = deps.networks.directory();
     let mut cut_off = local.values().filter_map(|(network, own)| {
         let other = directory.find(&network.name, |other| is_cut_off(own, other))?;
         Some((network, own, other))
@@ -139,7 +162,7 @@ fn warning(context: &Context, local: &LocalNetworks) -> Option<Warning> {
              subnet of at least one is assigned automatically{more}",
             network.name, other.host
         );
-        return Some(Warning::new(message, context.sharing().remedy(network)));
+        return Some(Warning::new(message, deps.sharing().remedy(network)));
     }
 
     let message = format!(

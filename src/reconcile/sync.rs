@@ -1,16 +1,24 @@
 //! Forwards Docker's containers, services and swarm nodes to the subsystems that depend on them.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use super::context::Context;
 use super::service_tasks::tasks;
+use crate::attach::Attachments;
 use crate::config::PeerAddress;
+use crate::docker::mirror::Mirror;
+use crate::mesh::Mesh;
+use crate::network::Networks;
+use crate::services::Services;
 
 /// Forwards the running containers and the attachments to the networks and the load balancer.
-pub(super) async fn sync_containers(context: Arc<Context>) {
-    let mut running = context.docker.containers.clone();
-    let mut attached = context.attachments.endpoints();
+pub(super) async fn sync_containers(
+    docker: Mirror,
+    attachments: Attachments,
+    networks: Networks,
+    services: Services,
+) {
+    let mut running = docker.containers;
+    let mut attached = attachments.endpoints();
 
     loop {
         let changed = tokio::select! {
@@ -28,36 +36,35 @@ pub(super) async fn sync_containers(context: Arc<Context>) {
             }
             (containers.names(), tasks(&containers))
         };
-        context.services.set_tasks(tasks);
+        services.set_tasks(tasks);
 
         // Docker does not list the endpoints of `weave attach` and `weave expose`.
         for (endpoint, attachment) in attached.borrow_and_update().iter() {
             names.insert(endpoint.clone(), attachment.name.clone());
         }
-        context.networks.set_container_names(names).await;
+        networks.set_container_names(names).await;
     }
 }
 
 /// Forwards a manager's list of swarm services to the load balancer.
-pub(super) async fn sync_services(context: Arc<Context>) {
-    let mut known = context.docker.services.clone();
+pub(super) async fn sync_services(docker: Mirror, services: Services) {
+    let mut known = docker.services;
     while known.changed().await.is_ok() {
-        let services = known.borrow_and_update().clone();
-        context.services.set_services(services);
+        let listed = known.borrow_and_update().clone();
+        services.set_services(listed);
     }
 }
 
 /// Forwards the swarm's node addresses to the mesh, and its down nodes to the load balancer.
-pub(super) async fn sync_swarm(context: Arc<Context>) {
-    let mesh = &context.mesh;
-    let mut known = context.docker.swarm.clone();
+pub(super) async fn sync_swarm(docker: Mirror, mesh: Mesh, services: Services) {
+    let mut known = docker.swarm;
     let mut others = BTreeSet::new();
 
     while known.changed().await.is_ok() {
         let Some(swarm) = known.borrow_and_update().clone() else {
             continue;
         };
-        context.services.set_down_nodes(swarm.down());
+        services.set_down_nodes(swarm.down());
 
         // A manager without a quorum cannot list nodes, so it keeps the previous addresses.
         if swarm.nodes.is_some() || !swarm.info.control_available {

@@ -1,18 +1,17 @@
 //! Keeps the Docker network on the uplink bridge in existence for as long as this host has
 //! gateways in use. `docker network prune` removes it, since it has no containers.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use thiserror::Error;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use super::context::Context;
 use crate::common::task::blocking;
 use crate::common::tick;
-use crate::common::warnings::Warning;
-use crate::docker::engine::{EngineError, Network, found, parse_version};
+use crate::common::warnings::{Warning, Warnings};
+use crate::docker::engine::{Engine, EngineError, Network, found, parse_version};
+use crate::docker::mirror::Mirror;
 use crate::gateway::{Gateways, UPLINK_NETWORK, UplinkNetwork, iptables};
 use crate::linux::interfaces::UPLINK_BRIDGE;
 
@@ -36,12 +35,21 @@ enum UplinkError {
     NameInUse,
 }
 
+/// What [`maintain`] needs.
+#[derive(Debug)]
+pub(super) struct Dependencies {
+    pub docker: Mirror,
+    pub engine: Engine,
+    pub gateways: Gateways,
+    pub warnings: Warnings,
+}
+
 /// Runs until shutdown.
-pub(super) async fn maintain(context: Arc<Context>) {
-    let mut needed = context.gateways.needed_uplink();
-    let mut networks = context.docker.networks.clone();
+pub(super) async fn maintain(deps: Dependencies) {
+    let mut needed = deps.gateways.needed_uplink();
+    let mut networks = deps.docker.networks.clone();
     // The Engine may have been upgraded when it returns.
-    let mut is_connected = context.docker.is_connected.clone();
+    let mut is_connected = deps.docker.is_connected.clone();
     if networks.wait_for(Option::is_some).await.is_err() {
         return;
     }
@@ -60,20 +68,20 @@ pub(super) async fn maintain(context: Arc<Context>) {
         is_connected.mark_unchanged();
         let mut needs_rule = false;
         if wanted == UplinkNetwork::Absent && !may_exist {
-            context.gateways.set_uplink(UplinkNetwork::Absent);
+            deps.gateways.set_uplink(UplinkNetwork::Absent);
         } else {
-            match reconcile(&context, wanted).await {
+            match reconcile(&deps, wanted).await {
                 Ok(is_unprotected) => needs_rule = !is_unprotected,
                 Err(error) => {
                     debug!(%error, "failed to update the network {UPLINK_NETWORK}");
-                    context.warnings.note(TOPIC, warning(wanted, &error));
+                    deps.warnings.note(TOPIC, warning(wanted, &error));
                     sleep(RETRY_DELAY).await;
                     continue;
                 }
             }
         }
         may_exist = wanted != UplinkNetwork::Absent;
-        context.warnings.clear(TOPIC);
+        deps.warnings.clear(TOPIC);
 
         let changed = tokio::select! {
             changed = needed.changed() => changed,
@@ -93,10 +101,10 @@ pub(crate) fn is_ours(network: &Network) -> bool {
 }
 
 /// Creates, replaces or removes the network. Returns whether the Engine can make it unprotected.
-async fn reconcile(context: &Context, wanted: UplinkNetwork) -> Result<bool, UplinkError> {
-    let Context {
+async fn reconcile(deps: &Dependencies, wanted: UplinkNetwork) -> Result<bool, UplinkError> {
+    let Dependencies {
         engine, gateways, ..
-    } = context;
+    } = deps;
 
     // Engine 26 accepts the option for that and ignores it, also after an upgrade.
     let version = parse_version(&engine.version().await?.version);

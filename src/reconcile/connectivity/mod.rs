@@ -12,7 +12,7 @@ use crate::docker::mirror::Mirror;
 
 /// The handles that [`stopped::run`] needs.
 #[derive(Debug, Clone)]
-pub(super) struct Context {
+pub(super) struct Dependencies {
     pub engine: Engine,
     pub docker: Mirror,
     /// The name of the managed plugin, which is also a driver name; `None` for a systemd service.
@@ -20,7 +20,7 @@ pub(super) struct Context {
     pub warnings: Warnings,
 }
 
-impl Context {
+impl Dependencies {
     /// Returns the networks that use one of our drivers.
     fn own_networks(&self) -> Vec<Network> {
         let networks = self.docker.networks.borrow();

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{Context, arguments, endpoint, is_own};
+use super::{Dependencies, arguments, endpoint, is_own};
 use crate::common::store::{Discard, Document, Store};
 use crate::common::warnings::Warning;
 use crate::docker::engine::{Container, Engine, EngineError, Network, found};
@@ -44,26 +44,26 @@ struct Dangling<'a> {
 /// is sent on `repaired` after each pass. The task that recreates the network `weave` waits for it,
 /// so stopped containers can start as soon as that network exists.
 pub(in crate::reconcile) async fn run(
-    context: Context,
+    deps: Dependencies,
     store: Store,
     may_create: watch::Receiver<bool>,
     repaired: watch::Sender<Option<Vec<Network>>>,
 ) {
-    let mut networks = context.docker.networks.clone();
+    let mut networks = deps.docker.networks.clone();
     let mut drivers: Drivers = DOCUMENT.load(&store);
     // The networks as of the last pass that left nothing to retry.
     let mut settled = None;
 
     while networks.wait_for(Option::is_some).await.is_ok() {
         let list = networks.borrow_and_update().clone();
-        let current = local_drivers(&context);
+        let current = local_drivers(&deps);
 
         if settled.as_ref() != Some(&current) {
             let before = drivers.clone();
             drivers.extend(current.clone());
 
             let may_create = *may_create.borrow();
-            settled = match repair_all(&context, &mut drivers, may_create).await {
+            settled = match repair_all(&deps, &mut drivers, may_create).await {
                 Ok(true) => Some(current),
                 Ok(false) => None,
                 Err(error) => {
@@ -90,9 +90,9 @@ pub(in crate::reconcile) async fn run(
 }
 
 /// Returns the drivers of our local networks that currently exist.
-fn local_drivers(context: &Context) -> Drivers {
+fn local_drivers(deps: &Dependencies) -> Drivers {
     let mut drivers = Drivers::new();
-    for network in context.own_networks() {
+    for network in deps.own_networks() {
         if network.scope != "swarm" {
             drivers.insert(network.id, network.driver);
         }
@@ -103,11 +103,11 @@ fn local_drivers(context: &Context) -> Drivers {
 /// Repairs the containers that can be repaired and warns of the others. Returns whether all are
 /// able to start.
 async fn repair_all(
-    context: &Context,
+    deps: &Dependencies,
     drivers: &mut Drivers,
     may_create: bool,
 ) -> Result<bool, EngineError> {
-    let engine = &context.engine;
+    let engine = &deps.engine;
     // In this order, so that a network that a listed container refers to cannot be too new.
     let containers = engine.stopped_containers().await?;
     let networks = engine.all_networks().await?;
@@ -125,7 +125,7 @@ async fn repair_all(
         let container = reference.container.name();
         let name = reference.network;
 
-        if is_repairable(context, name, &networks) {
+        if is_repairable(deps, name, &networks) {
             match repair(engine, reference, &networks, may_create).await {
                 Ok(is_repaired) => is_done &= is_repaired,
                 Err(error) => {
@@ -142,18 +142,14 @@ async fn repair_all(
         }
     }
 
-    context
-        .warnings
-        .note("removed networks", warning(&problems));
+    deps.warnings.note("removed networks", warning(&problems));
     Ok(is_done && problems.is_empty())
 }
 
 /// Returns whether a local network of ours has this name, or the daemon would create one.
-fn is_repairable(context: &Context, name: &str, networks: &[Network]) -> bool {
+fn is_repairable(deps: &Dependencies, name: &str, networks: &[Network]) -> bool {
     match networks.iter().find(|network| network.name == name) {
-        Some(successor) => {
-            successor.scope != "swarm" && is_own(successor, context.plugin.as_deref())
-        }
+        Some(successor) => successor.scope != "swarm" && is_own(successor, deps.plugin.as_deref()),
         None => default_network::is_automatic_name(name),
     }
 }

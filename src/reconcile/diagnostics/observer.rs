@@ -134,7 +134,7 @@ impl Observer {
         let (context, snapshot) = (&*self.context, &mut self.snapshot);
 
         if snapshot.plugin.is_none() {
-            let name = async { Ok::<_, Infallible>(context.plugin_name().await) };
+            let name = async { Ok::<_, Infallible>(context.plugin_name().get().await) };
             snapshot.plugin = probe("the plugin's name", name).await.flatten();
         }
 
