@@ -64,6 +64,11 @@ reason() { # LOG
   grep -m 1 -E '^(failed:|lab:|Error |docker:)' "$1" || grep -m 1 '^failed' "$1" || echo 'see its log'
 }
 
+# Prints the result of each scenario. They build on each other, so a failure ends the case.
+scenarios() { # LOG RESULT-OF-THE-LAST
+  sed -n 's/^scenario: //p' "$1" | sed -e "\$s/^/  $2: /" -e '$!s/^/  passed: /'
+}
+
 # Runs one case in a fresh lab, then checks for leaks.
 run_case() { # FILE LOG
   local code
@@ -101,15 +106,20 @@ lane() { # N
   while name=$(next_case); do
     log=$logs/${name//\//-}.log begin=$SECONDS
     if run_case "$HERE/cases/$name.sh" "$log"; then
-      echo "ok $name ($((SECONDS - begin)) s)" | tee -a "$logs/verdicts"
+      { echo "ok $name ($((SECONDS - begin)) s)"; scenarios "$log" passed; } >"$log.shown"
     else
       show_hosts >>"$log" 2>&1
-      # Print the result in one piece, since other lanes write concurrently.
-      { echo "not ok $name: $(reason "$log") ($((SECONDS - begin)) s)"; sed 's/^/    /' "$log"; } >"$log.shown"
-      cat "$log.shown"
-      head -n 1 "$log.shown" >>"$logs/verdicts"
-      rm "$log.shown"
+      {
+        echo "not ok $name: $(reason "$log") ($((SECONDS - begin)) s)"
+        scenarios "$log" 'failed in or after'
+        sed 's/^/    /' "$log"
+      } >"$log.shown"
     fi
+
+    # Print the result in one piece, since other lanes write concurrently.
+    cat "$log.shown"
+    head -n 1 "$log.shown" >>"$logs/verdicts"
+    rm "$log.shown"
   done
 }
 

@@ -19,6 +19,9 @@ set -o errtrace
 fail() { echo "failed: $*" >&2; exit 1; }
 . "$LIB/enter.sh"
 
+# Starts the next part of a long case. run.sh reports each part by this name.
+scenario() { echo "scenario: $*"; } # NAME
+
 # Replaces `grep -q` at the end of a pipeline. That exits at the first match, so the writer may get
 # SIGPIPE and fail the pipeline under `pipefail`. Without -q, grep drains its input.
 matches() { grep "$@" >/dev/null; } # GREP-ARGS...

@@ -17,7 +17,7 @@ addresses() { # NETWORK CONTAINER...
 }
 
 for network in plain web weave; do
-  echo "-- restarts on $network"
+  scenario "restarts on $network"
   for name in one two three; do run 1 $name $network; done
   before=$(addresses $network one two three)
 
@@ -40,7 +40,7 @@ for network in plain web weave; do
   d 1 rm -f next two three >/dev/null
 done
 
-echo '-- the next container with the address'
+scenario 'the next container with the address'
 server 2 db web --label "$ALLOW=old"
 run 2 client web
 server 1 old web --label "$PUBLISH=8080:80"

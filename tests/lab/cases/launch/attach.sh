@@ -7,7 +7,7 @@
 launch_up 2
 for number in 1 2; do plain $number c$number; done
 
-# A static address, one from a given subnet, and one from the default subnet.
+scenario 'a static address, one from a given subnet, and one from the default subnet'
 manual1=$(weave 1 attach 10.99.1.1/24 c1) manual2=$(weave 2 attach ip:10.99.1.2/24 c2)
 assert_eq "$manual1 $manual2" '10.99.1.1 10.99.1.2'
 subnet1=$(weave 1 attach net:10.60.0.0/16 c1) subnet2=$(weave 2 attach net:10.60.0.0/16 c2)
@@ -20,14 +20,14 @@ for pair in "$manual1 $manual2" "$subnet1 $subnet2" "$default1 $default2"; do
 done
 assert_contains "$(d 1 exec c1 /usr/bin/ip route)" '224.0.0.0/4 dev ethwe'
 
-# Attaching is idempotent, accepts several addresses, and `weave ps` lists them all.
+scenario 'attaching is idempotent, accepts several addresses, and `weave ps` lists them all'
 assert_eq "$(weave 1 attach net:default c1)" "$default1"
 assert_eq "$(weave 1 attach 10.99.1.1/24 net:10.60.0.0/16 c1)" "10.99.1.1 $subnet1"
 assert_eq "$(attached 1 c1 | wc -w)" 3 'addresses of c1'
 assert_contains "$(attached 1 c1)" "$default1/12"
 assert_eq "$(weave 1 attach --json net:default c1 | jq -r '.[0]')" "$default1/12"
 
-# Invalid requests.
+scenario 'invalid requests'
 assert_refused "subnet's own" weave 1 attach net:10.60.0.1/16 c1
 assert_refused '/30 or larger' weave 1 attach net:10.60.0.0/31 c1
 assert_refused 'no container' weave 1 attach nobody
@@ -37,17 +37,17 @@ assert_refused 'already used' weave 1 attach 10.99.1.2/24 c3
 d 1 run -d --name c4 --network host lab >/dev/null
 assert_refused 'weave expose' weave 1 attach c4
 
-# Attached containers can reach containers on the Docker network `weave`.
+scenario 'attached containers can reach containers on the Docker network `weave`'
 run 2 c5 weave
 wait_for 5 reaches 1 c1 "$(address 2 c5 weave)"
 
-# Attachments survive a daemon crash.
+scenario 'attachments survive a daemon crash'
 on 1 kill -9 "$(daemon_pid 1)"
 wait_for 15 has_connections 1 1
 reaches 2 c2 "$default1"
 assert_eq "$(attached 1 c1 | wc -w)" 3 'addresses of c1'
 
-# Stopping the container removes the attachment, but its addresses stay reserved for it.
+scenario 'stopping the container removes the attachment, but its addresses stay reserved for it'
 d 1 stop -t 3 c1 >/dev/null
 gone_from_ps() { [[ -z $(attached 1 c1) ]]; }
 wait_for 1 gone_from_ps
@@ -59,8 +59,8 @@ d 1 start c1 >/dev/null
 assert_eq "$(weave 1 attach c1)" "$default1" 'the address after a restart'
 wait_for 5 reaches 2 c2 "$default1"
 
-# External changes to the interface are reverted. A renamed interface is assumed to be deliberate:
-# it is left alone and reported in the status.
+scenario 'external changes to the interface are reverted'
+# A renamed interface is assumed to be deliberate: it is left alone and reported in the status.
 inside() { on 1 nsenter -t "$(container_pid 1 c1)" -n "$@"; }
 has_all() {
   reaches 2 c2 "$default1" && [[ $(inside ip route) == *"224.0.0.0/4 dev ethwe"* ]]
@@ -80,7 +80,7 @@ wait_for 30 named
 assert_eq "$(weave 1 attach c1)" "$default1" 'the address attached again'
 wait_for 5 reaches 2 c2 "$default1"
 
-# Detach one address, several, then all.
+scenario 'detach one address, several, then all'
 weave 1 attach 10.99.1.1/24 c1
 within 1 weave 1 detach 10.99.1.1/24 c1
 assert_eq "$(attached 1 c1)" "$default1/12"
@@ -92,7 +92,7 @@ assert_eq "$(attached 1 c1)" '' 'addresses of c1'
 [[ $(d 1 exec c1 /usr/bin/ip -o link) != *ethwe* ]] || fail 'an interface was left behind'
 weave 1 detach c1
 
-# Removing a container releases its addresses.
+scenario 'removing a container releases its addresses'
 third=$(d 1 inspect -f '{{.Id}}' c3)
 assert_contains "$(weave 1 ipam lookup "$third")" "$new"
 d 1 rm -f c3 >/dev/null

@@ -12,7 +12,7 @@ for number in 2 3; do launch $number --nickname vm $UNDERLAY.1 >/dev/null; done
 mesh_ready 3
 for number in 1 2 3; do wait_for 15 has_weave_network $number; done
 
-echo '-- containers'
+scenario 'containers'
 run 1 first weave
 first=$(d 1 inspect -f '{{.Id}}' first)
 short=${first:0:2} prefix=${first:0:6}
@@ -35,7 +35,7 @@ assert_eq "$(weave 1 dns-lookup chosen)" "$second" 'address of the added name'
 assert_contains "$(weave 1 ps "$prefix")" "$second/"
 assert_eq "$(weave 1 ps "$prefix" | wc -l)" 1 'containers selected by an exact name'
 
-echo '-- hosts'
+scenario 'hosts'
 for number in 2 3; do
   wait_for 10 weave $number expose
   id=$(value $number '{{.mesh.id}}')

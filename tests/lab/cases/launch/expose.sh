@@ -18,7 +18,8 @@ assert_contains "$(on 1 ip -o -4 addr show weave)" "$host/16"
 assert_contains "$(weave 1 ps weave:expose)" "$host/16"
 assert_contains "$(on 1 ip -details link show weave)" 'gso_max_segs 65535'
 
-# The host ignores a container's router advertisement. The ping follows it on the same path.
+scenario "the host ignores a container's router advertisement"
+# The ping follows it on the same path.
 on 2 nsenter -t "$(container_pid 2 c2)" -n python3 - "$(interface 2 c2 "${two%/*}")" <<'PY'
 import socket, struct, sys
 everybody, router = socket.inet_pton(socket.AF_INET6, "ff02::1"), socket.inet_pton(socket.AF_INET6, "fe80::bad")
@@ -37,7 +38,7 @@ PY
 wait_for 5 on 1 ping -c 1 -W 5 "$two"
 assert_eq "$(on 1 ip -6 route show dev weave | grep -v ^fe80)" '' 'host routes from a router advertisement'
 
-# External changes to the interface and the firewall are reverted.
+scenario 'external changes to the interface and the firewall are reverted'
 translates() { on 1 nft list table ip weave-expose; }
 for taken in 'ip addr flush dev weave' 'ip link del weave' 'nft delete table ip weave-expose'; do
   on 1 $taken
@@ -50,12 +51,12 @@ on 1 ip link set weave down
 assert_eq "$(weave 1 expose net:10.41.0.0/16)" "$host" 'the address exposed again'
 wait_for 5 on 1 ping -c 1 -W 5 "$two"
 
-# The host cannot reach containers in other subnets.
+scenario 'the host cannot reach containers in other subnets'
 if on 1 ping -c 1 -W 1 "$other" >/dev/null; then fail 'another subnet is reachable'; fi
 reaches_not 2 c3 "$host"
 
-# Traffic routed from another host. Docker's firewall needs explicit forwarding rules, and replies
-# depend on masquerading.
+scenario 'traffic routed from another host'
+# Docker's firewall needs explicit forwarding rules, and replies depend on masquerading.
 on 1 iptables -I DOCKER-USER -o weave -j ACCEPT
 on 1 iptables -I DOCKER-USER -i weave -j ACCEPT
 on 2 ip route add 10.41.0.0/16 via $UNDERLAY.1
@@ -68,7 +69,7 @@ if far; then fail 'got a response without a return route'; fi
 weave 1 expose net:10.41.0.0/16
 wait_for 5 sees_host
 
-# The exposed address survives a daemon restart and a reboot.
+scenario 'the exposed address survives a daemon restart and a reboot'
 restart_plugin 1
 wait_for 15 has_connections 1 1
 wait_for 5 sees_host
@@ -77,7 +78,7 @@ wait_for 60 has_connections 1 1
 exposed() { on 1 ping -c 1 -W 1 "$two" && [[ $(on 1 ip -o -4 addr show weave) == *"$host/16"* ]]; }
 wait_for 10 exposed
 
-# Hiding is idempotent, and also works with a static address.
+scenario 'hiding is idempotent, and also works with a static address'
 within 2 weave 1 hide "$host/16"
 within 2 weave 1 hide
 if on 1 ping -c 1 -W 1 "$two" >/dev/null; then fail 'still reachable after weave hide'; fi

@@ -12,7 +12,7 @@ project_network() { # N NAME
 launch_up 2
 for number in 1 2; do project_network $number shop; done
 
-echo "-- a Compose project's network, without a local container"
+scenario "a Compose project's network, without a local container"
 host=$(weave 1 expose shop)
 assert_eq "$(weave 1 expose shop)" "$host" 'the address exposed again'
 server 2 db shop --label "$ALLOW=$host:80"
@@ -20,11 +20,11 @@ db=$(address 2 db shop)
 wait_for 15 host_reaches 1 db
 assert_exit 3 '' host_echoes 1 "$db" 81
 
-echo "-- other containers on the host do not get in with its address"
+scenario "other containers on the host do not get in with its address"
 run 1 stranger bridge
 assert_denied 1 stranger tcp "$db" 80
 
-echo "-- mistakes"
+scenario "mistakes"
 project_network 1 blog
 assert_refused 'run `weave hide shop` first' weave 1 expose blog
 assert_refused 'no network named nowhere' weave 1 expose nowhere
@@ -32,11 +32,11 @@ assert_refused 'its driver is bridge' weave 1 expose bridge
 assert_refused 'prefix length' weave 1 expose 10.90.0.9
 assert_eq "$(weave 1 hide blog)" '' 'the addresses of a network that is not exposed'
 
-echo "-- the default network has one address, however it is named"
+scenario "the default network has one address, however it is named"
 assert_eq "$(weave 1 expose weave)" "$(weave 1 expose)" 'the address on the default network'
 weave 1 hide weave
 
-echo "-- Docker's allocator, with IPv6"
+scenario "Docker's allocator, with IPv6"
 for number in 1 2; do
   network $number ranges --subnet 10.5.0.0/16 --ip-range "10.5.$number.0/24" --gateway 10.5.0.1 \
     --ipv6 --subnet fd00:5::/64
@@ -52,7 +52,7 @@ wait_for 15 host_reaches 1 web
 wait_for 15 host_echoes 1 "$(weave 1 dns-lookup web | grep -F :)" 80
 weave 1 hide ranges
 
-echo "-- a network that is confined to its host, and its successor"
+scenario "a network that is confined to its host, and its successor"
 for name in old new; do
   network 2 own
   weave 2 expose own
@@ -63,7 +63,7 @@ for name in old new; do
 done
 assert_eq "$(weave 2 hide own | wc -w)" 1 'addresses on a network that was recreated'
 
-echo "-- the address outlasts the network and a reboot"
+scenario "the address outlasts the network and a reboot"
 d 1 network rm shop >/dev/null
 lab reboot 1
 wait_for 60 host_echoes 1 "$db" 80

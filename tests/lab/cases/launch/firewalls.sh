@@ -31,7 +31,7 @@ done
 start_firewalld 1
 start_ufw 2
 
-echo "-- the mesh's ports are open to the hosts only"
+scenario "the mesh's ports are open to the hosts only"
 for number in 1 2; do
   paste_section $number settings.md Ports
   launch $number >/dev/null
@@ -42,11 +42,11 @@ for number in 1 2; do
   if connects "$UNDERLAY.$number:6783"; then fail "host$number accepts sessions from any source"; fi
 done
 
-echo "-- weaveDNS"
+scenario "weaveDNS"
 paste_section 2 names.md 'Allow DNS through the host firewall'
 wait_for 5 prints "NOERROR $(address 1 web1 weave)" dns_query_in 2 web2 web1.weave.local
 
-echo "-- forwarding to an exposed network"
+scenario "forwarding to an exposed network"
 for number in 1 2; do
   web=$(address $number "web$number" weave)
   outside ip route add "$web" via "$UNDERLAY.$number"

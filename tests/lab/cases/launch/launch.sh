@@ -25,12 +25,12 @@ one=$(address 1 c1 weave) two=$(address 2 c2 weave)
 all_reach_all "1:c1:$one" "2:c2:$two"
 plugin_enabled 1
 
-# Launching again does not restart the daemon.
+scenario 'launching again does not restart the daemon'
 daemon=$(daemon_pid 1)
 launch 1 >/dev/null
 assert_eq "$(daemon_pid 1)" "$daemon" 'pid of the daemon'
 
-# Status commands.
+scenario 'status commands'
 assert_contains "$(weave 1 version)" 'daemon  3.'
 assert_contains "$(weave 1 status)" host1
 assert_contains "$(weave 1 status)" 'no password is set'
@@ -64,7 +64,7 @@ done
 assert_contains "$(on 1 curl -sf http://127.0.0.1:6782/)" '<!doctype html>'
 assert_contains "$(on 1 curl -s -X POST -d '{}' http://127.0.0.1:6782/connect)" 'read-only'
 
-# Containers keep their connectivity and addresses across stop and relaunch.
+scenario 'containers keep their connectivity and addresses across stop and relaunch'
 ping=$WORK/ping
 ping_start 2 c2 "$one" "$ping"
 weave 1 stop
@@ -75,7 +75,7 @@ assert_eq "$(address 1 c1 weave)" "$one"
 assert_nothing_lost 2 "$ping" 'while the daemon was stopped and launched'
 assert_contains "$(weave 1 ps)" "$one/12"
 
-# Removed commands point to their replacements.
+scenario 'removed commands point to their replacements'
 assert_refused 'docker run --net=weave' weave 1 run 10.2.1.1/24 -ti lab
 assert_refused 'weave status dns' weave 1 --local status dns
 # The commands require root.
@@ -85,7 +85,7 @@ assert_refused 'requires root' nobody status
 assert_refused 'requires root' nobody daemon
 assert_refused 'requires root' nobody launch
 
-# Components can be toggled, and the choice persists across restarts.
+scenario 'components can be toggled, and the choice persists across restarts'
 weave 1 stop-plugin
 wait_for 5 on 1 test ! -e /run/docker/plugins/weavemesh.sock
 restart_plugin 1
@@ -98,12 +98,12 @@ wait_for 5 on 1 test -S /run/docker/plugins/weavemesh.sock
 run 1 c3 weave
 reaches 1 c3 "$two"
 
-# `weave setup` only installs the plugin.
+scenario '`weave setup` only installs the plugin'
 assert_contains "$(on 1 timeout 60 "$WEAVE" setup)" 'is ready'
 
 mesh_ready 2
 
-# The password is hidden from users of the host and of Docker.
+scenario 'the password is hidden from users of the host and of Docker'
 launch 1 --password=hunter2 >/dev/null
 assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is set'
 d 1 plugin inspect "$PLUGIN" | grep hunter2 && fail 'docker shows the password'
@@ -117,7 +117,7 @@ d 1 plugin set "$PLUGIN" WEAVE_PASSWORD_FILE=
 launch 1 >/dev/null
 mesh_ready 2
 
-# Reset leaves nothing behind.
+scenario 'reset leaves nothing behind'
 launch_down
 for number in 1 2; do
   assert_eq "$(d $number plugin ls -q)" '' plugins

@@ -12,14 +12,15 @@ stop_helper() {
   wait_for 5 on 1 test ! -e "/proc/$(on 1 cat /run/helper.pid)"
 }
 
-# Unsupported engines. Podman responds to /plugins with 404.
+scenario 'unsupported engines'
+# Podman responds to /plugins with 404.
 start_helper python3 "$CLIENTS/fake_engine.py" /run/podman.sock /run/rootless.sock
 wait_for 10 on 1 test -S /run/rootless.sock
 assert_exit 1 'has no plugin API; Podman' with DOCKER_HOST=unix:///run/podman.sock
 assert_exit 1 'runs in rootless mode' with DOCKER_HOST=unix:///run/rootless.sock
 stop_helper
 
-# A network of another driver has the default network's name.
+scenario "a network of another driver has the default network's name"
 docker_state() { d 1 plugin ls; d 1 network ls -q; on 1 sh -c 'ip -br link; nft list tables; ip netns list'; }
 d 1 network create weave >/dev/null
 before=$(docker_state)
@@ -28,7 +29,8 @@ assert_eq "$(docker_state)" "$before" 'Docker after a failed first launch'
 on 1 test ! -e /var/lib/weave/password
 d 1 network rm weave >/dev/null
 
-# A file blocks the directory of the plugin's log. This host has no journal to refer to.
+scenario "a file blocks the directory of the plugin's log"
+# This host has no journal to refer to.
 on 1 touch /run/weave
 before=$(docker_state)
 if output=$(launch 1 2>&1); then fail 'the launch succeeded'; fi
@@ -36,7 +38,7 @@ assert_contains "$output" 'the plugin failed to start: cannot create the log /ru
 [[ $output != *journalctl* && $output != *'dial unix'* ]] || fail "misleading advice: $output"
 assert_eq "$(docker_state)" "$before" 'Docker after a failed start'
 
-# Without `weave launch`, every command that needs the daemon shows the cause.
+scenario 'without `weave launch`, every command that needs the daemon shows the cause'
 weave 1 setup >/dev/null
 lab plugin 1 enable
 assert_refused 'cannot create the log' network 1 web --subnet 10.40.0.0/16
@@ -44,13 +46,13 @@ assert_exit 3 'cannot create the log' weave 1 status
 assert_exit 0 'cannot create the log' weave 1 logs
 on 1 rm /run/weave
 
-# A directory blocks the control socket.
+scenario 'a directory blocks the control socket'
 on 1 mkdir -p /run/weave/control.sock/blocked
 assert_exit 1 'failed to listen on the control socket' launch 1
 remove_plugin 1
 on 1 rm -rf /run/weave
 
-# The tunnel could not carry any traffic.
+scenario 'the tunnel could not carry any traffic'
 start_helper socat -u UDP6-RECV:6783 /dev/null
 wait_for 10 eval 'on 1 ss -Hlun | matches :6783'
 assert_exit 1 'another program uses UDP port 6783' launch 1 --password=second
@@ -61,6 +63,7 @@ on 1 umount /dev/net
 
 launch 1 --port 7000 --password=second --mtu=1300 >/dev/null
 
+scenario 'invalid settings change nothing'
 before="$(plugin_settings 1) $(daemon_pid 1)"
 assert_exit 2 "invalid value '70000' for '--port" launch 1 --port 70000
 assert_exit 2 "invalid value '70000' for 'WEAVE_PORT'" with WEAVE_PORT=70000
@@ -79,7 +82,7 @@ wait_for 10 is_listening
 assert_exit 1 'another program uses TCP port 7100' launch 1 --port 7100
 assert_eq "$(plugin_settings 1) $(daemon_pid 1)" "$before" 'settings and pid of the daemon'
 
-# A failed reconfiguration and a failed upgrade both leave the previous plugin running.
+scenario 'a failed reconfiguration and a failed upgrade both leave the previous plugin running'
 plugin_state() { plugin_settings 1; on 1 sh -c 'cat /var/lib/weave/password; cksum /var/lib/docker/plugins/*/rootfs/weave | cut -d" " -f1'; }
 other_build "$WORK/next"
 run 1 bystander weave
@@ -94,7 +97,7 @@ for program in "$WEAVE" "$WORK/next"; do
   d 1 restart bystander >/dev/null
 done
 
-# A launch that only enables a component is undone too, with the settings that were reloaded.
+scenario 'a launch that only enables a component is undone too, with the settings that were reloaded'
 launch 1 -H tcp://127.0.0.1:7100 --proxy=false >/dev/null
 [[ $(plugin_settings 1) != *WEAVE_MTU=1300* ]] || fail 'a cleared setting has returned'
 before="$(plugin_state) $(weave 1 password) $(setting 1 WEAVE_DNS_TTL)" daemon=$(daemon_pid 1)
@@ -108,7 +111,7 @@ done
 rm "$WORK/next"
 stop_helper
 
-# Configuring the proxy enables it.
+scenario 'configuring the proxy enables it'
 weave 1 stop-proxy
 launch 1 --no-dns -H unix:///run/weave/other.sock >/dev/null
 d 1 -H unix:///run/weave/other.sock version >/dev/null

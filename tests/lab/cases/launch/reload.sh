@@ -13,7 +13,7 @@ launch 1 --password=first $UNDERLAY.8 $UNDERLAY.9 >/dev/null
 launch 2 --password=first $UNDERLAY.9 >/dev/null
 before=$(daemons)
 
-echo '-- peers, which also decide on the quorum'
+scenario 'peers, which also decide on the quorum'
 launch 1 $UNDERLAY.2 >/dev/null
 mesh_ready 2
 assert_eq "$(value 1 '{{range .mesh.targets}}{{.target}}{{end}}')" $UNDERLAY.2 targets
@@ -23,12 +23,12 @@ backend 2 c2 weave --label $PUBLISH=80
 one=$(address 1 c1 weave) two=$(address 2 c2 weave)
 wait_for 10 reaches 1 c1 "$two"
 
-echo '-- the log level and the TTL'
+scenario 'the log level and the TTL'
 if log_contains 1 DEBUG; then fail 'the daemon logs at debug'; fi
 launch 1 --log-level info,transport=debug --dns-ttl 7 >/dev/null
 assert_eq "$(ttl)" 7 TTL
 
-echo '-- trusted subnets'
+scenario 'trusted subnets'
 for number in 1 2; do launch $number --trusted-subnets $UNDERLAY.0/24 >/dev/null; done
 log_contains 1 'the trusted subnets have changed'
 wait_for 20 both_use vxlan
@@ -39,7 +39,7 @@ reaches 1 c1 "$two"
 accepts_no_vxlan() { on "$1" nft list set ip weave-vxlan peers >"$WORK/set" && ! grep elements "$WORK/set"; } # N
 for number in 1 2; do wait_for 10 accepts_no_vxlan $number; done
 
-echo '-- published ports'
+scenario 'published ports'
 launch 1 --publish-ports 80 >/dev/null
 assert_response 'c2 *' on 1 "tcp $UNDERLAY.1 80"
 launch 1 --publish-addresses none >/dev/null
@@ -47,7 +47,7 @@ assert_response '*refused' on 1 "tcp $UNDERLAY.1 80"
 launch 1 --publish-addresses $UNDERLAY.0/24 >/dev/null
 assert_response 'c2 *' on 1 "tcp $UNDERLAY.1 80"
 
-echo '-- a host with another password is shut out until it has the right one'
+scenario 'a host with another password is shut out until it has the right one'
 launch 1 --password=second >/dev/null
 wait_for 15 reaches_not 2 c2 "$one"
 assert_contains "$(weave 1 status peers)" 'shut out'
@@ -57,13 +57,13 @@ wait_for 15 reaches 2 c2 "$one"
 assert_eq "$(daemons)" "$before" "the daemons' processes"
 assert_eq "$(weave 1 logs | grep -c 'Docker API proxy listening')" 1 'starts of the proxy'
 
-echo '-- the settings outlive the daemon'
+scenario 'the settings outlive the daemon'
 settings=$(weave 1 status settings)
 restart_plugin 1
 mesh_ready 2
 assert_eq "$(weave 1 status settings)" "$settings" settings
 
-echo '-- docker plugin set wins, even with the empty value that the plugin was first launched with'
+scenario 'docker plugin set wins, even with the empty value that the plugin was first launched with'
 lab plugin 1 disable -f
 lab plugin 1 set WEAVE_TRUSTED_SUBNETS= WEAVE_DNS_TTL=3
 lab plugin 1 enable
@@ -73,12 +73,12 @@ launch 1 --log-level info >/dev/null
 assert_eq "$(setting 1 WEAVE_TRUSTED_SUBNETS) $(ttl) $(setting 1 WEAVE_PUBLISH_PORTS)" 'none 3 80' settings
 assert_eq "$(daemon_pid 1)" "$daemon" 'pid of the daemon'
 
-echo '-- launch names the settings that need a restart'
+scenario 'launch names the settings that need a restart'
 assert_exit 0 'restarting the plugin to change --no-multicast-route, WEAVE_DNS_TTL, WEAVE_MTU' \
   launch 1 --mtu 1300 --dns-ttl 4 --no-multicast-route --log-level warning
 assert_eq "$(ttl)" 4 TTL
 
-echo '-- without its record, the daemon has the settings of the last restart, and says so'
+scenario 'without its record, the daemon has the settings of the last restart, and says so'
 launch 1 --dns-ttl 5 >/dev/null
 on 1 truncate -s 10 /var/lib/weave/launch.json
 restart_plugin 1

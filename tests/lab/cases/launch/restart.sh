@@ -9,7 +9,8 @@ for number in 1 2; do run $number c$number weave; done
 one=$(address 1 c1 weave) two=$(address 2 c2 weave)
 all_reach_all "1:c1:$one" "2:c2:$two"
 
-# Kill the daemon repeatedly. Our supervisor restarts it, whereas Docker would disable the plugin.
+scenario 'kill the daemon repeatedly'
+# Our supervisor restarts it, whereas Docker would disable the plugin.
 wait_for_preferred_transports
 ping=$WORK/ping
 ping_start 2 c2 "$one" "$ping"
@@ -28,7 +29,7 @@ wait_for 10 named
 run 1 c3 weave
 [[ $(address 1 c3 weave) != "$one" ]] || fail 'an address was allocated twice'
 
-# An upgrade restarts only the daemon.
+scenario 'an upgrade restarts only the daemon'
 other=$WORK/weave-other
 other_build "$other"
 wait_for_preferred_transports
@@ -45,7 +46,7 @@ restart_plugin 1
 wait_for 15 runs_program 1 "$other"
 mesh_ready 2
 
-# A version with another manifest needs a new plugin.
+scenario 'a version with another manifest needs a new plugin'
 plugin_id() { d 1 plugin inspect -f '{{.Id}}' "$PLUGIN"; }
 LC_ALL=C sed 's/"See weave --help and/"SEE weave --help and/' "$WEAVE" >"$other"
 wait_for_preferred_transports
@@ -57,8 +58,8 @@ mesh_ready 2
 assert_nothing_lost 2 "$ping" 'while the plugin was replaced'
 assert_contains "$(plugin_settings 1)" "WEAVE_PEERS=$UNDERLAY.1 $UNDERLAY.2"
 
-# Kill launch between removing the old plugin and creating the new one. The next launch restores the
-# settings.
+scenario 'kill launch between removing the old plugin and creating the new one'
+# The next launch restores the settings.
 other_build "$other"
 on 1 timeout 60 bash -c 'id=$(docker plugin ls -q --no-trunc)
   "$0" launch >/dev/null 2>&1 &
@@ -69,7 +70,7 @@ mesh_ready 2
 assert_contains "$(plugin_settings 1)" "WEAVE_PEERS=$UNDERLAY.1 $UNDERLAY.2"
 assert_eq "$(setting 1 WEAVE_DNS_TTL)" 7 'the TTL'
 
-# New settings are merged with existing ones, including those from `docker plugin set`.
+scenario 'new settings are merged with existing ones, including those from `docker plugin set`'
 name=$(report 1 | jq -r .mesh.id)
 WEAVE_PASSWORD=new PROGRAM=$other launch 1 --ipalloc-takeover-after=never >/dev/null
 settings=$(weave 1 status settings)
@@ -84,7 +85,7 @@ mesh_ready 2
 assert_contains "$(weave 2 status peers)" one
 assert_eq "$(report 1 | jq -r .mesh.id)" "$name" 'the peer'
 
-# A reset gives the host a new identity.
+scenario 'a reset gives the host a new identity'
 d 1 rm -f c1 c3 >/dev/null
 on 1 timeout 30 "$WEAVE" reset >/dev/null
 launch 1 $UNDERLAY.2 >/dev/null

@@ -43,7 +43,7 @@ wait_for 30 etcdctl 1 put greeting hello
 wait_for 10 prints hello etcdctl 3 get --print-value-only greeting
 wait_for 10 etcdctl 2 endpoint health --cluster
 
-echo "-- another project with the same snippet is a separate network"
+scenario "another project with the same snippet is a separate network"
 for number in 1 2; do project=other compose $number run -d --name "other$number" --entrypoint idle "etcd$number" true; done
 wait_for 5 prints "$(address 2 other2 other_default)" resolves 1 other1 other2
 wait_for 5 reaches 1 other1 "$(address 2 other2 other_default)"

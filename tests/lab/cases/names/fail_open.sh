@@ -46,12 +46,12 @@ NGINX
 in_container 1 proxy nginx -e "$WORK/nginx.log" -c "$WORK/nginx.conf" &
 wait_for 5 prints 'shop on host1' page shop
 
-echo "-- the backend moves"
+scenario "the backend moves"
 d 1 rm -f shop >/dev/null
 backend 2 shop
 wait_for 5 prints 'shop on host2' page shop
 
-echo "-- the daemon is killed, and its supervisor cannot restart it"
+scenario "the daemon is killed, and its supervisor cannot restart it"
 daemon=$(daemon_pid 1)
 supervisor=$(on 1 ps -o ppid= -p "$daemon")
 on 1 kill -STOP $supervisor
@@ -62,7 +62,7 @@ wait_for 5 prints 'near on host1' page near
 on 1 kill -CONT $supervisor
 wait_for 10 prints 'shop on host2' page shop
 
-echo "-- the daemon hangs"
+scenario "the daemon hangs"
 wait_for 5 prints "$(address 2 shop web)" resolves 1 proxy shop
 daemon=$(daemon_pid 1)
 on 1 kill -STOP "$daemon"
@@ -71,14 +71,14 @@ wait_for 5 prints 'near on host1' page near
 on 1 kill -CONT "$daemon"
 wait_for 10 prints 'shop on host2' page shop
 
-echo "-- the plugin is disabled"
+scenario "the plugin is disabled"
 lab plugin 1 disable -f
 docker_answers
 lab plugin 1 enable
 wait_for 10 prints "$(address 2 shop web)" resolves 1 proxy shop
 on 1 kill "$(<"$WORK/nginx.pid")"
 
-echo "-- another container floods and stalls its queries"
+scenario "another container floods and stalls its queries"
 run 1 noisy web
 in_container 1 noisy python3 -S "$CLIENTS/dns.py" flood 127.0.0.11 "$WORK/flooding" &
 wait_for 5 test -e "$WORK/flooding"
@@ -87,7 +87,7 @@ wait_for 3 prints $EXTERNAL resolves 1 proxy example.org
 rm "$WORK/flooding"
 wait $!
 
-echo "-- a container that leaves keeps nothing of ours, and we keep nothing of it"
+scenario "a container that leaves keeps nothing of ours, and we keep nothing of it"
 sandbox=$(d 1 inspect -f '{{.NetworkSettings.SandboxKey}}' noisy)
 wait_for 3 prints 1 held_namespaces "$sandbox"
 d 1 network disconnect web noisy

@@ -38,7 +38,7 @@ answers_without_host3() {
 has_written() { [[ $(tail -n 1 "$answers") == *" $1" ]]; }
 answers_all() { prints "$everybody" dns_query "$1" all.weave.local; }
 
-echo "-- host 3 is cut off"
+scenario "host 3 is cut off"
 lab cut 3
 wait_for 10 has_connections 1 1
 answers_without_host3
@@ -46,7 +46,7 @@ wait_for 5 prints "NOERROR $three" dns_query 3 all.weave.local
 lab heal 3
 for number in 1 2 3; do wait_for 15 answers_all $number; done
 
-echo "-- records are added and removed during a partition"
+scenario "records are added and removed during a partition"
 dns_run 3 old web
 wait_for 5 prints "NOERROR $(address 3 old web)" dns_query 1 old.weave.local
 lab cut 3
@@ -62,7 +62,7 @@ for number in 1 2 3; do
 done
 for number in 1 2 3; do wait_for 15 answers_all $number; done
 
-echo "-- host 3 loses its power"
+scenario "host 3 loses its power"
 lab poweroff 3
 wait_for 10 has_connections 1 1
 answers_without_host3
@@ -74,14 +74,14 @@ three=$(address 3 c3 web)
 everybody="NOERROR $(printf '%s\n' "$one" "$two" "$three" | sort | paste -sd' ')"
 for number in 1 2 3; do wait_for 20 answers_all $number; done
 
-echo "-- host 2's daemon is killed"
+scenario "host 2's daemon is killed"
 begin=$(now_ms)
 on 2 kill -9 "$(daemon_pid 2)"
 wait_for 20 answers_all 2
 wait_for 20 answers_all 1
 echo "back after $(($(now_ms) - begin)) ms"
 
-echo "-- host 2's engine restarts"
+scenario "host 2's engine restarts"
 lab dockerd 2 restart
 wait_for 30 dns_serves 2
 wait_for 30 d 2 exec c2 true

@@ -17,7 +17,7 @@ is_cured_by() { # COMMANDS
 lab_up 1
 serve_external_names
 
-echo "-- iptables; a rule for docker0 is not enough"
+scenario "iptables; a rule for docker0 is not enough"
 on 1 sh -ec 'iptables -A INPUT -i lo -j ACCEPT
   iptables -A INPUT -i docker0 -j ACCEPT
   iptables -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT
@@ -29,7 +29,7 @@ dns_run 1 plain weave
 wait_for 5 names 1 proxied plain.weave.local "$(address 1 plain weave)"
 is_cured_by 'iptables -I INPUT -d 172.17.0.1 -p udp --dport 53 -j ACCEPT'
 
-echo "-- nftables"
+scenario "nftables"
 on 1 nft 'add table inet site
   add chain inet site incoming { type filter hook input priority 10; }
   add rule inet site incoming iifname lo accept
@@ -37,7 +37,7 @@ on 1 nft 'add table inet site
   add rule inet site incoming reject'
 is_cured_by "nft insert rule inet site incoming ip daddr 172.17.0.1 meta l4proto '{ udp, tcp }' th dport 53 accept"
 
-echo "-- a VPN routes everything to its exit node"
+scenario "a VPN routes everything to its exit node"
 on 1 sh -ec 'ip link add vpn0 up type veth peer name vpn1
   ip link set vpn1 up
   ip route add default dev vpn0 table 52
@@ -45,11 +45,11 @@ on 1 sh -ec 'ip link add vpn0 up type veth peer name vpn1
 is_cured_by "ip rule add to $(d 1 network inspect -f '{{(index .IPAM.Config 0).Subnet}}' docker_gwbridge) lookup main"
 on 1 ip link delete vpn0
 
-echo "-- the daemon is stopped"
+scenario "the daemon is stopped"
 weave 1 stop
 for container in proxied plain; do wait_for 5 names 1 $container example.org $EXTERNAL; done
 
-echo "-- another server has the default address"
+scenario "another server has the default address"
 on 1 python3 "$CLIENTS/dns.py" serve 172.17.0.1 2>/dev/null &
 wait_for 5 on 1 python3 -S "$CLIENTS/dns.py" ask 172.17.0.1 example.org A tcp
 d 1 kill plain >/dev/null

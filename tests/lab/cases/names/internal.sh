@@ -30,15 +30,15 @@ only_open_is_served() { # CONTAINER SERVER
   assert_eq "$(grep -o '^[a-z]*\.logged' "$WORK/dns-upstream" | sort -u)" open.logged 'forwarded names'
 }
 
-echo "-- the default address"
+scenario "the default address"
 for container in sealed named; do only_open_is_served $container 172.17.0.1; done
 
-echo "-- the source address of a container on another bridge"
+scenario "the source address of a container on another bridge"
 on 1 sh -c 'for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 >$file; done'
 in_container 1 sealed sh -ec 'ip address add 10.41.0.2/32 dev lo; ip route replace default via 10.42.0.1 src 10.41.0.2'
 only_open_is_served sealed 172.17.0.1
 
-echo "-- another container floods the server and holds connections"
+scenario "another container floods the server and holds connections"
 run 1 noisy bridge
 in_container 1 noisy python3 -S "$CLIENTS/dns.py" flood 172.17.0.1 "$WORK/flooding" &
 flooder=$!
@@ -49,7 +49,7 @@ held=$(on 1 ss -Htn state established "sport = :53 and dst $(address 1 noisy bri
 rm "$WORK/flooding"
 wait $flooder
 
-echo "-- IPv6"
+scenario "IPv6"
 lab plugin 1 disable -f
 lab plugin 1 set 'WEAVE_DNS_LISTEN_ADDRESS=[fd41::1]:53'
 lab plugin 1 enable

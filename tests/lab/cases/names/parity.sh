@@ -57,7 +57,7 @@ containers 1 2 3
 wait_for 10 matches_one_host
 echo "$(wc -l <"$WORK/one-host") responses are the same"
 
-echo "-- the first query of an entry point"
+scenario "the first query of an entry point"
 first_query() { # N NAME ARGS...
   d "$1" run --rm -e RES_OPTIONS=attempts:1 "${@:3}" lab getent ahostsv4 "$2" | awk '$2 == "STREAM" {print $1}'
 }
@@ -65,7 +65,7 @@ wait_for 2 prints 10.42.0.14 first_query 3 db --network back.end
 # Docker has not reported the container yet, and another host has one of its name.
 wait_for 2 prints 10.41.0.30 first_query 1 web-2 --name web-2 --network front --ip 10.41.0.30
 
-echo "-- a local container hides its namesake, and so does one on a bridge network"
+scenario "a local container hides its namesake, and so does one on a bridge network"
 front 1 web-2 31
 wait_for 3 prints 10.41.0.31 resolves 1 client web-2
 d 1 network create --subnet 10.44.0.0/24 plain >/dev/null
@@ -76,7 +76,7 @@ wait_for 3 prints 10.42.0.14 resolves 1 insider db
 d 1 network disconnect plain client
 wait_for 3 prints 10.42.0.14 resolves 1 client db
 
-echo "-- an alias does not capture NAME.NETWORK, nor a hostname a public name on other hosts"
+scenario "an alias does not capture NAME.NETWORK, nor a hostname a public name on other hosts"
 front 2 rival 32 --hostname www.example.org --network-alias db.back.end --network-alias rival.example.org
 front 2 neighbour 33
 wait_for 3 prints 10.41.0.32 resolves 1 client rival.example.org
@@ -84,7 +84,7 @@ prints 10.42.0.14 resolves 1 client db.back.end
 prints $EXTERNAL resolves 1 client www.example.org
 wait_for 3 prints 10.41.0.32 resolves 2 neighbour www.example.org
 
-echo "-- names follow renames, disconnects and stops"
+scenario "names follow renames, disconnects and stops"
 d 2 rename db store
 wait_for 3 prints 10.42.0.14 resolves 1 client store
 d 1 network disconnect back.end client
@@ -92,7 +92,7 @@ wait_for 3 prints $EXTERNAL resolves 1 client store
 d 3 stop Web_3 >/dev/null
 wait_for 3 prints '10.41.0.11 10.41.0.12' resolves 1 client web
 
-echo "-- the network option turns it off"
+scenario "the network option turns it off"
 assert_refused 'expected true or false' network 1 bad -o works.weave.dns=perhaps
 local_network 2 quiet 10.45 -o works.weave.dns=false
 for number in 1 2; do run $number "quiet$number" quiet; done

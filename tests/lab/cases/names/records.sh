@@ -38,10 +38,11 @@ for name in "$reverse" "${reverse^^}"; do
   prints "NOERROR c1.weave.local. foo.weave.local. shop.weave.local." dns_query 3 "$name" PTR
 done
 
-# The first query of a newly started container succeeds.
+scenario 'the first query of a newly started container succeeds'
 assert_eq "$(d 3 run --rm --network web $(weave 3 dns-args) lab getent ahostsv4 foo.weave.local | awk '{print $1; exit}')" "$foo" "first query"
 
-# Containers only see records of their own segments. The host sees all records.
+scenario 'containers only see records of their own segments'
+# The host sees all records.
 local_network 3 db 10.41
 dns_run 3 other db
 prints NXDOMAIN dns_query_in 3 other foo.weave.local
@@ -52,7 +53,7 @@ wait_for 3 prints "NOERROR $(address 3 other db)" dns_query_in 2 asker other.wea
 d 2 network disconnect db asker
 wait_for 3 prints NXDOMAIN dns_query_in 2 asker other.weave.local
 
-# Manual records for a container, for a container's address and for external addresses.
+scenario "manual records for a container, for a container's address and for external addresses"
 weave 1 dns-add c1 -h www
 weave 1 dns-add "$foo" c1 -h one.weave.local
 weave 1 dns-add 203.0.113.1 203.0.113.2 -h out
@@ -78,11 +79,11 @@ for metric in 'queries_total{type="A",outcome="found"} [1-9]' 'queries_total{typ
   grep -q "^weave_dns_$metric" <<<"$metrics" || fail "expected $metric in: $(grep dns <<<"$metrics")"
 done
 
-# The server survives malformed queries.
+scenario 'the server survives malformed queries'
 on 2 python3 "$CLIENTS/dns.py" nonsense "$(dns_server 2)" 20000
 wait_for 3 prints "NOERROR $foo" dns_query_in 2 asker foo.weave.local
 
-# When a container is repeatedly replaced, the old records are removed each time.
+scenario 'when a container is repeatedly replaced, the old records are removed each time'
 for round in 1 2 3 4 5; do
   d 1 rm -f c1 >/dev/null
   wait_for 2 prints NXDOMAIN dns_query 2 c1.weave.local
@@ -92,7 +93,7 @@ for round in 1 2 3 4 5; do
   wait_for 2 prints "NOERROR 10.40.1.$((100 + round))" dns_query 2 c1.weave.local
 done
 
-# A restarted daemon rebuilds container records from the engine and keeps manual address records.
+scenario "a restarted daemon rebuilds the containers' records and keeps manual ones"
 dns_run 1 gone web
 wait_for 2 prints "NOERROR $(address 1 gone web)" dns_query 2 gone.weave.local
 lab plugin 1 disable -f

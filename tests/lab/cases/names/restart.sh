@@ -18,7 +18,7 @@ wait_for 5 prints "NOERROR $near" ask 2 far near
 wait_for 5 prints "NOERROR $far" ask 1 near far
 wait_for 5 on 1 grep -rqa far.weave.local /run/weave/peer-records
 
-echo "-- the daemon is killed, and its supervisor cannot restart it yet"
+scenario "the daemon is killed, and its supervisor cannot restart it yet"
 daemon=$(daemon_pid 1)
 supervisor=$(on 1 ps -o ppid= -p "$daemon")
 on 1 kill -STOP $supervisor
@@ -36,7 +36,7 @@ wait_for 10 prints "NOERROR $far" ask 2 far both
 prints "NOERROR $near" ask 2 far near
 if TIMEOUT=1 ask 1 near far 2>/dev/null; then fail "Docker answered in place of the daemon"; fi
 
-echo "-- it is back"
+scenario "it is back"
 on 1 kill -CONT $supervisor
 wait_for 20 test -s "$WORK/udp" -a -s "$WORK/tcp"
 wait $over_udp $over_tcp

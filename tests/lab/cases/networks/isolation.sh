@@ -17,7 +17,7 @@ reaches 1 blue1 "$blue2"
 assert_isolated 1 red1 1 blue1 "$blue1"
 assert_isolated 1 red1 2 blue2 "$blue2"
 
-# Spoof an address from the other subnet.
+scenario 'spoof an address from the other subnet'
 dev=$(interface 1 red1 "$(address 1 red1 red)")
 d 1 exec red1 /usr/bin/ip addr add 10.41.99.99/16 dev "$dev"
 mac_of() { d "$1" exec "$2" cat "/sys/class/net/$(interface "$1" "$2" "$3")/address"; }
@@ -27,12 +27,13 @@ for target in "1 blue1 $blue1" "2 blue2 $blue2"; do
   assert_isolated 1 red1 "$number" "$container" "$address" -I "$dev"
 done
 
-# Spoof the other container's address to attract its traffic.
+scenario "spoof the other container's address to attract its traffic"
 d 1 exec red1 /usr/bin/ip addr add "$blue2/16" dev "$dev"
 reaches 1 blue1 "$blue2"
 assert_isolated 1 red1 1 blue1 "$blue1" -I "$blue2"
 reaches 1 red1 "$red2"
 
+scenario "Docker's bridges cannot reach the mesh port"
 # Docker's bridges can reach other ports but not the mesh port, on this host or on the peer, which
 # sees container traffic as coming from this host.
 d 1 network create -o com.docker.network.bridge.name=shop shop >/dev/null
@@ -54,14 +55,14 @@ wait_for 5 on 2 socat -u OPEN:/dev/null "TCP:$UNDERLAY.1:8080"
 for number in 1 2; do on $number pkill -f TCP-LISTEN:6785; done
 on 1 socat -u OPEN:/dev/null "TCP:$UNDERLAY.2:6783" || fail 'the mesh port is blocked for the hosts too'
 
-# A user of a peer cannot send to the VXLAN port.
+scenario 'a user of a peer cannot send to the VXLAN port'
 user_drops() { on 1 nft -j list chain ip weave-vxlan from-sockets | jq '[.. | .counter? // empty | .packets] | add'; }
 before=$(user_drops)
 assert_refused 'not permitted' on 1 setpriv --reuid 65534 --regid 65534 --clear-groups /usr/bin/python3 -c \
   "import socket; socket.socket(type=socket.SOCK_DGRAM).sendto(b'', ('$UNDERLAY.2', 6784))"
 assert_eq "$(user_drops)" $((before + 1)) 'dropped datagrams of local sockets'
 
-# Inject a VXLAN frame for red2 from a container (via its host) and from a non-peer.
+scenario 'inject a VXLAN frame for red2 from a container (via its host) and from a non-peer'
 there=$(interface 2 red2 "$red2")
 vni=$(report 2 | jq ".segments[] | select(.networks[].name == \"red\") | .vni")
 on 2 nsenter -t "$(container_pid 2 red2)" -n tcpdump -Uni "$there" -w "$WORK/inside.pcap" ether proto 0x88b6 >/dev/null 2>"$WORK/dump" &
@@ -86,8 +87,8 @@ on 2 pkill -INT -f inside.pcap
 wait $dump || true
 grep -qaE 'stranger|container' "$WORK/inside.pcap" && fail 'an injected frame reached the container'
 
-# The hosts' NICs join bridges that Docker also uses, so containers get underlay addresses. The
-# hosts stay connected, and these containers are still blocked.
+scenario "the hosts' NICs join bridges that Docker also uses, so containers get underlay addresses"
+# The hosts stay connected, and these containers are still blocked.
 for number in 1 2; do
   on $number sh -c "ip link add br1 type bridge && ip link set br1 up && ip link set eth0 master br1 &&
     ip addr flush dev eth0 && ip addr add $UNDERLAY.$number/24 dev br1"
@@ -108,7 +109,7 @@ for address in "$UNDERLAY.1" "$UNDERLAY.2"; do
 done
 for number in 1 2; do on $number pkill -f TCP-LISTEN:6785; done
 
-# The rules are restored after another program flushes the firewall.
+scenario 'the rules are restored after another program flushes the firewall'
 on 1 nft flush ruleset
 are_back() { is_closed 1 plain "$UNDERLAY.1" 6783 && [[ $(on 1 nft list table ip weave-vxlan) == *"$UNDERLAY.2"* ]]; }
 wait_for 10 are_back

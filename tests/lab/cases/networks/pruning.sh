@@ -70,6 +70,7 @@ for_each() { # CMD [ARGS...]: runs CMD CONTAINER GROUP ARGS for both transports 
 listen_on_2() { listen 2 "$@"; }
 is_heard_on_2() { is_heard 2 "$@"; }
 
+scenario 'groups go only to hosts with listeners'
 for_each goes_to ''
 for_each listen_on_2
 for_each is_heard_on_2
@@ -84,13 +85,13 @@ grep -qE '^clear +239.1.2.3 +host2$' <<<"$status" || fail "the listener is not l
 grep -qE '^flooded +multicast +all hosts +pruning is disabled' <<<"$status" || fail "no reason: $status"
 assert_contains "$(weave 1 status multicast --json)" '"ff15::123"'
 
-# A multicast router receives all groups.
+scenario 'a multicast router receives all groups'
 listen 3 clear 224.0.0.22
 wait_for 5 goes_to clear ff15::999 3
 d 3 exec clear killall socat
 wait_for 10 goes_to clear ff15::999 ''
 
-# A join is not missed while the listener's daemon or the sender's daemon is stopped.
+scenario "a join is not missed while the listener's daemon or the sender's daemon is stopped"
 lab plugin 3 disable -f
 listen 3 clear 239.3.3.3
 wait_for 10 is_heard 3 clear 239.3.3.3

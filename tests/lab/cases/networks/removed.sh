@@ -21,14 +21,14 @@ assert_contains "$(d 1 exec fixed ip link)" 02:aa:bb:cc:dd:ee
 assert_contains "$(address 1 cidr weave-10.2.1.0-24)" 10.2.1.
 reaches 1 cidr 10.32.0.77
 
-echo "-- a user's own network is not recreated"
+scenario "a user's own network is not recreated"
 wait_for 20 has_warning 1 "network was removed: user; recreate it with \`docker network create -d $PLUGIN own\`"
 network 1 own --subnet 10.7.0.0/16
 wait_for 20 has_no_warning 1 "network was removed"
 d 1 start user >/dev/null
 assert_eq "$(lookup 1 user sql)" "$(address 1 user own)" "address of the alias"
 
-echo "-- the network is pruned while a container waits for its restart policy"
+scenario "the network is pruned while a container waits for its restart policy"
 p 1 run -d --name crashing --restart always -e WEAVE_CIDR=net:10.2.2.0/24 lab false >/dev/null
 is_pruned() { d 1 network prune -f | matches weave-10.2.2.0-24; }
 wait_for 20 is_pruned
@@ -37,7 +37,7 @@ runs_again() { [[ $(network_id) == "$(d 1 network inspect -f '{{.Id}}' weave-10.
 wait_for 30 runs_again
 d 1 rm -f crashing >/dev/null
 
-echo "-- interfaces are deleted"
+scenario "interfaces are deleted"
 plain 1 isolated
 run 1 unplugged own
 d 1 network disconnect own unplugged

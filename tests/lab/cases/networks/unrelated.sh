@@ -7,7 +7,7 @@
 
 launch_up 2
 
-echo "-- unrelated networks with the same subnet"
+scenario "unrelated networks with the same subnet"
 network 1 private --internal
 network 2 blog
 assert_eq "$(subnet 2 blog)" "$(subnet 1 private)" "subnet that both engines chose"
@@ -18,12 +18,12 @@ assert_eq "$(address 2 wordpress blog)" "$(address 1 first private)" "first addr
 assert_isolated 2 wordpress 1 db "$(address 1 db private)"
 reaches 1 first "$(address 1 db private)"
 
-echo "-- a subnet from Docker's pools with --ip-range is the user's"
+scenario "a subnet from Docker's pools with --ip-range is the user's"
 local_network 2 given 172.29
 for number in 1 2; do run $number given given; done
 wait_for 5 reaches 1 given "$(address 2 given given)"
 
-echo "-- only the driver was changed"
+scenario "only the driver was changed"
 rm -rf "$WORK/examples"
 mkdir "$WORK/examples"
 cat >"$WORK/examples/docker-compose.yml" <<YAML
@@ -46,7 +46,7 @@ d 2 network rm shop_default >/dev/null
 error=$(compose 2 up -d 2>&1) && fail "the second host started a container on a separate network"
 assert_contains "$error" 'network shop_default is separate from the network of the same name on host host1'
 
-echo "-- the lines and the flags from the error work"
+scenario "the lines and the flags from the error work"
 grep -oE '`(driver_opts|ipam): [^`]*`' <<<"$error" | sort -u | tr -d '`' | sed 's/^/    /' \
   >>"$WORK/examples/docker-compose.yml"
 read -ra flags < <(grep -oE '`-o [^`]*`' <<<"$error" | tr -d '`')
@@ -57,7 +57,7 @@ run 2 web shop_default
 wait_for 5 reaches 2 web "$(address 1 web shop_default)"
 for number in 1 2; do wait_for 10 has_no_warning $number shop_default; done
 
-echo "-- the lines avoid the subnets of other networks"
+scenario "the lines avoid the subnets of other networks"
 suggested() { warning_lines 1 | grep -oP -- '--subnet \K[0-9./]+'; }
 for number in 1 2; do network $number proxy_default; done
 wait_for 10 has_warning 1 'network proxy_default is separate'
@@ -66,11 +66,11 @@ network 2 nextcloud_default --ipam-driver "$PLUGIN" --ipam-opt works.weave.netwo
 suggests_another() { [[ $(suggested) == 10.* && $(suggested) != "$first" ]]; }
 wait_for 10 suggests_another
 
-echo "-- exposing a network that only another host has is refused"
+scenario "exposing a network that only another host has is refused"
 assert_refused 'create that network on this host first' weave 1 expose "net:$first"
 for number in 1 2; do d $number network rm proxy_default >/dev/null; done
 
-echo "-- configured address pools"
+scenario "configured address pools"
 d 2 rm -f wordpress given web >/dev/null
 network 2 earlier
 on 2 sh -c 'echo "{\"default-address-pools\": [{\"base\": \"10.200.0.0/16\", \"size\": 24}]}" >/etc/docker/daemon.json'

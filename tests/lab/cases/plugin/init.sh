@@ -47,15 +47,15 @@ for number in 1 3; do wait_for 10 reaches $number c$number "$two"; done
 
 reaches_c2() { reaches 1 c1 "$(address 2 c2 weave)"; }
 
-echo '-- the devices outlive the plugin'
+scenario 'the devices outlive the plugin'
 restart_plugin 2
 wait_for 15 reaches_c2
 
-echo '-- the devices are recreated when dockerd gets a new mount namespace'
+scenario 'the devices are recreated when dockerd gets a new mount namespace'
 restart_dockerd_in_namespace 2 "$WORK/snap"
 wait_for 30 reaches_c2
 
-echo '-- the command sees that the devices are in use'
+scenario 'the command sees that the devices are in use'
 assert_exit 0 'they have endpoints' weave 2 uninstall
 launch 2 >/dev/null
 wait_for 30 reaches_c2

@@ -49,7 +49,7 @@ typed() { on "$1" bash -c "cd '$release'; ${2//amd64/$arch}"; } # N COMMAND
 readme_hosts() { echo 1; }
 container_has_network() { assert_contains "$(d 1 run --rm --net=weave lab /usr/bin/ip -4 addr)" 'inet 10.'; }
 
-echo '-- installation starts nothing'
+scenario 'installation starts nothing'
 assert_contains "$(readme_follow 'Install the Debian package')" 'weave launch'
 assert_eq "$(d 1 plugin ls -q)" '' plugins
 assert_contains "$(on 1 dpkg --listfiles weave-net)" /usr/share/man/man1/weave-launch.1.gz
@@ -58,7 +58,7 @@ container_has_network
 name=$(value 1 '{{.mesh.id}}') daemon=$(daemon_pid 1)
 [[ -n $name ]] || fail 'the report has no peer ID'
 
-echo '-- an upgrade leaves the plugin running until the next launch'
+scenario 'an upgrade leaves the plugin running until the next launch'
 dpkg-deb --raw-extract "$release"/weave-net_*.deb "$sources/next"
 sed -i 's/^Version: .*/&+next/' "$sources/next/DEBIAN/control"
 echo next >>"$sources/next/usr/bin/weave"
@@ -68,7 +68,7 @@ assert_eq "$(daemon_pid 1)" "$daemon" 'PID of the daemon'
 typed 1 'weave launch'
 runs_program 1 /usr/bin/weave || fail 'the plugin was not replaced'
 
-echo '-- removal stops the plugin, and keeps the identity and the password'
+scenario 'removal stops the plugin, and keeps the identity and the password'
 # The scripts ignore the environment, which may select another host's Engine.
 on 1 env DOCKER_HOST=tcp://127.0.0.1:1 DOCKER_CONTEXT=other dpkg --remove weave-net
 assert_eq "$(d 1 plugin ls -q)" '' plugins
@@ -80,7 +80,7 @@ assert_eq "$(value 1 '{{.mesh.id}}')" "$name" 'peer ID'
 assert_contains "$(plugin_settings 1)" WEAVE_PASSWORD_FILE=/var/lib/weave/password
 container_has_network
 
-echo '-- purging keeps the state if it is in use, or may be'
+scenario 'purging keeps the state if it is in use, or may be'
 keeps_state() { # REASON
   assert_exit 0 "keeping /var/lib/weave: $1" on 1 dpkg --purge weave-net
   on 1 test -e /var/lib/weave/identity.json
@@ -95,7 +95,7 @@ keeps_state 'the plugin alias:latest is installed'
 d 1 plugin rm alias >/dev/null
 typed 1 'weave launch'
 
-echo '-- purging leaves no files'
+scenario 'purging leaves no files'
 on 1 env DOCKER_HOST=unix:///var/run/weave/weave.sock dpkg --purge weave-net
 assert_eq "$(d 1 plugin ls -q)" '' plugins
 assert_eq "$(on 1 find /run/upper -type f)" '' 'files left in /usr'

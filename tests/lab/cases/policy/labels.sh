@@ -12,13 +12,13 @@ run 2 api web $(at 3) $(member_of shop/api)
 run 2 other web $(at 4) $(member_of blog/api)
 for number in 1 2; do has_no_policy_table $number; done
 
-# A trace finds a service on another host without a policy, and one address family is enough.
+scenario 'a trace finds a service on another host without a policy, and one address family is enough'
 d 1 run -d --init --name ipv4only --network web $(at 6) $(member_of shop/old) lab /usr/bin/socat TCP4-LISTEN:80,fork PIPE >/dev/null
 wait_for 15 weave 2 trace shop/api shop/old:80
 assert_exit 0 'clients fall back' weave 2 trace shop/api shop/old:80
 d 1 rm -f ipv4only >/dev/null
 
-# Flows are visible without a policy, for as long as the command runs.
+scenario 'flows are visible without a policy, for as long as the command runs'
 server 1 open web $(at 5)
 weave 1 flows --watch --json >"$WORK/watch" &
 wait_for 5 test -s "$WORK/watch"
@@ -28,9 +28,11 @@ assert_exit 1 'open has no policy' weave 1 policy suggest
 on 1 pkill -f 'weave flows --watch'
 wait_for 15 has_no_policy_table 1
 
+scenario 'invalid labels are refused'
 assert_refused "invalid label $ALLOW on container bad: expected a port" run 1 bad web --label "$ALLOW=api:http"
 assert_refused "$ALLOW: expected" network 1 bad -o "$ALLOW=api 80"
 
+scenario 'a label admits only the service that it names'
 # The client `near` has the same project, and `other` has the same service name in another one.
 server 1 db web $(at 10) $(member_of shop/db) --label "$ALLOW=shop/api:80, shop/api:81/udp, late, 10.40.9.0/24:81"
 check() {
@@ -53,11 +55,12 @@ wait_for 5 mentions_missing_source
 wait_for 5 has_flow 1 'blog/api shop/db 80/tcp denied'
 wait_for 5 has_violations 1 denied
 
-# A client that starts after the server is allowed too.
+scenario 'a client that starts after the server is allowed too'
 run 2 late web $(at 20)
 assert_allowed 2 late udp 10.40.0.10 80
 
-# A free address needs a label and then matches only subnets. That of an endpoint cannot be used.
+scenario 'a free address needs a label and then matches only subnets'
+# That of an endpoint cannot be used.
 ADDRESSES=works.weave.addresses
 assert_refused "invalid label $ADDRESSES" run 2 bad web --label $ADDRESSES=yes
 run 2 router web $(at 6) --label $ADDRESSES=10.40.0.0/20
@@ -74,6 +77,7 @@ wait_for 5 has_violations 2 spoofed
 d 2 rm -f router >/dev/null
 inside 2 other ip address del 10.40.0.3/32 dev eth0
 
+scenario 'trace and status explain the verdicts'
 assert_exit 0 '`shop/api:80` in the label matches' weave 2 trace api db:80
 assert_exit 0 'ping to fd00:40::10: replied' weave 2 trace shop/api fd00:40::10
 assert_exit 4 'policy denies' weave 2 trace blog/api shop/db:80
@@ -93,7 +97,7 @@ assert_exit 1 'flows to shop/db were lost on host1, because the daemon has resta
 d 1 rm -f db >/dev/null
 for number in 1 2; do wait_for 20 has_no_policy_table $number; done
 
-# The network's options apply to containers without labels, and a label overrides its audit mode.
+scenario "the network's options apply unless a label overrides them"
 network 1 trial --subnet 10.41.0.0/16 -o "$ALLOW=none" -o works.weave.audit=true
 run 1 visitor trial
 server 1 observed trial --ip 10.41.0.10
@@ -102,7 +106,7 @@ assert_allowed 1 visitor tcp 10.41.0.10 80
 wait_for 5 has_flow 1 'visitor observed 80/tcp audited'
 assert_denied 1 visitor tcp 10.41.0.11 80
 
-# An idle flow gets the verdict of the recreated server.
+scenario 'an idle flow gets the verdict of the recreated server'
 d 1 rm -f observed >/dev/null
 server 1 observed trial --ip 10.41.0.12 --label "$ALLOW=visitor:80"
 wait_for 5 has_flow 1 'visitor observed 80/tcp allowed'

@@ -8,7 +8,7 @@ server 2 shop-db-1 weave --network-alias db $(member_of shop/db) --label "$ALLOW
 server 1 vpn weave
 run 1 sidecar container:vpn
 
-echo "-- a container in the namespace of another"
+scenario "a container in the namespace of another"
 wait_for 15 weave 1 trace sidecar db:80
 assert_exit 4 'shares the network of vpn' weave 1 trace sidecar db:81
 run 1 client weave
@@ -16,7 +16,7 @@ wait_for 15 weave 1 trace client sidecar:80
 d 1 restart -t 0 vpn >/dev/null
 assert_exit 5 'has stopped or restarted since' weave 1 trace sidecar db:80
 
-echo "-- a container in the host's namespace, and one that the host routes"
+scenario "a container in the host's namespace, and one that the host routes"
 weave 1 expose 10.32.9.9/12
 run 1 native host
 wait_for 15 weave 1 trace native shop/db:81
@@ -25,11 +25,11 @@ assert_exit 1 'a route leads to that address' weave 1 trace routed shop/db:81
 weave 1 hide
 assert_exit 5 'but the source is not' weave 1 trace routed shop/db:81
 
-echo "-- what the trace cannot see"
+scenario "what the trace cannot see"
 assert_exit 1 'routing mesh' weave 1 trace 203.0.113.7 $UNDERLAY.1:8080
 assert_exit 1 'may ignore probes' weave 1 trace client 203.0.113.7:53/udp
 
-echo "-- a service of another project, and a network whose subnets differ"
+scenario "a service of another project, and a network whose subnets differ"
 says() { [[ $("${@:2}" 2>&1) == *"$1"* ]]; } # TEXT CMD...
 for number in 1 2; do network $number split -o works.weave.network=split --subnet 10.9$number.0.0/16; done
 network 2 other --subnet 10.93.0.0/16
@@ -39,7 +39,7 @@ run 2 far split
 wait_for 30 says 'other/cache runs on host2' weave 1 trace client cache:80
 wait_for 30 says 'does not have that subnet on this host' weave 1 trace near far
 
-echo "-- a path that drops large packets"
+scenario "a path that drops large packets"
 db=$(address 2 shop-db-1 weave)
 on 2 nft 'add table inet small; add chain inet small in { type filter hook input priority -300; }
   add rule inet small in iifname eth0 meta l4proto udp meta length gt 1000 drop'
@@ -47,7 +47,7 @@ wait_for 60 says 'the path to host2 is down' weave 1 trace vpn "$db:80"
 on 2 nft delete table inet small
 wait_for 60 weave 1 trace vpn "$db:80"
 
-echo "-- a dead host"
+scenario "a dead host"
 lab cut 2
 wait_for 60 says 'does not resolve, because it is on host2' weave 1 trace vpn db:80
 assert_exit 5 'only on unreachable hosts: host2' weave 1 trace vpn db:80

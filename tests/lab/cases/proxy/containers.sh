@@ -13,7 +13,7 @@ launch 1 --ipalloc-range 10.32.0.0/28 >/dev/null
 wait_for 15 has_weave_network 1
 wait_for 5 p 1 version
 
-# Command, arguments, mounts and image are the same with and without the proxy.
+scenario 'command, arguments, mounts and image are the same with and without the proxy'
 made() { # WHERE(p|d) ARGS...
   "$1" 1 create --name made "${@:2}" >/dev/null
   d 1 inspect -f '{{.Path}} {{.Args}} {{.Config.Entrypoint}} {{.Config.Cmd}} {{.Mounts}} {{.HostConfig.Binds}} {{.Config.User}} {{.Config.Env}} {{.HostConfig.RestartPolicy}}' made
@@ -38,19 +38,19 @@ assert_eq "$code" 9 'exit code of the entry point'
 assert_refused 'nonsense' p 1 run --rm lab /nonsense
 assert_refused 'No such image' p 1 create --pull never nobody
 
-# The container's address is in /etc/hosts.
+scenario "the container's address is in /etc/hosts"
 p 1 run -d --name hosts -u 1000 lab >/dev/null
 assert_eq "$(d 1 exec hosts getent ahostsv4 hosts.weave.local | awk '$2 == "STREAM" {print $1}')" "$(address 1 hosts weave)"
 assert_contains "$(d 1 exec hosts cat /etc/hosts)" "$(address 1 hosts weave)"
 p 1 rm -f hosts >/dev/null
 
-# A chunked request with unknown fields and no API version.
+scenario 'a chunked request with unknown fields and no API version'
 id=$(echo '{"Image": "lab", "Unknown": {"deep": [1, null]}, "hostconfig": null}' |
   on 1 curl -sf --unix-socket /run/weave/weave.sock -H 'Content-Type: application/json' -H 'Transfer-Encoding: chunked' \
     -d @- http://d/containers/create | jq -r .Id)
 assert_eq "$(d 1 inspect -f '{{.HostConfig.NetworkMode}}' "$id")" weave
 
-# The engine validates start bodies, so responses match with and without the proxy.
+scenario 'the engine validates start bodies, so responses match with and without the proxy'
 answer() { # SOCKET BODY
   on 1 curl -s -o - -w ' %{http_code}' --unix-socket "$1" -H 'Content-Type: application/json' -d "$2" "http://d/containers/$id/start"
   d 1 stop -t 0 "$id" >/dev/null
@@ -61,8 +61,8 @@ for body in '' '{}' 'null' '{"HostConfig": null}' '{"HostConfig": {}}' '{"HostCo
 done
 d 1 rm -f "$id" >/dev/null
 
-# With API 1.23, old clients send HostConfig on start, replacing the one from create. The container
-# must stay on its network regardless.
+scenario 'with API 1.23, old clients send HostConfig on start, replacing the one from create'
+# The container must stay on its network regardless.
 old() { on 1 curl -s -w ' %{http_code}' --unix-socket "$1" -H 'Content-Type: application/json' "${@:3}" "http://d/v1.23$2"; }
 started() { # BODY: prints the response and the container's network settings
   old /run/weave/weave.sock '/containers/create?name=old' -d '{"Image": "lab", "Hostname": "a.b.weave.local", "Env": ["WEAVE_CIDR=10.32.0.9/28"]}' >/dev/null
@@ -81,7 +81,7 @@ if [[ $(old /run/docker.sock /_ping -o /dev/null) == ' 200' ]]; then
   assert_contains "$(started '{"Links": ["weave:x"]}')" 'links on a user-defined network must be set when the container is created'
 fi
 
-# Fourteen addresses for fifty containers, ten at a time.
+scenario 'fourteen addresses for fifty containers, ten at a time'
 for ((round = 1; round <= 5; round++)); do
   pids=()
   for ((number = 1; number <= 10; number++)); do
@@ -93,7 +93,7 @@ done
 p 1 run -d --name stays --restart always lab >/dev/null
 address 1 stays weave >/dev/null
 
-# While the daemon is down.
+scenario 'while the daemon is down'
 weave 1 stop >/dev/null
 assert_refused 'connect' p 1 run --rm lab true
 assert_refused 'weave' d 1 restart -t 0 stays
@@ -104,7 +104,7 @@ wait_for 15 d 1 start stays
 assert_contains "$(address 1 stays weave)" 10.32.0.
 wait_for 5 running 1 stays
 
-# Without weaveDNS, containers keep Docker's DNS configuration.
+scenario "without weaveDNS, containers keep Docker's DNS configuration"
 weave 1 stop >/dev/null
 launch 1 --ipalloc-range 10.32.0.0/28 --without-dns >/dev/null
 wait_for 15 p 1 version

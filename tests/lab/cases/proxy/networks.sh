@@ -28,11 +28,11 @@ for number in 1 2; do
 done
 for number in 1 2; do d $number rm -f same >/dev/null; done
 
-# Networking is ready when the first process starts.
+scenario 'networking is ready when the first process starts'
 first=$(p 1 run --rm --name first lab sh -c 'ip -o -4 addr; ip route; cat /etc/hosts; getent ahostsv4 c2')
 for words in 'eth0    inet 10.' '224.0.0.0/4' "first.weave.local" "$two"; do assert_contains "$first" "$words"; done
 
-# WEAVE_CIDR with a static address, another subnet, several addresses, and none.
+scenario 'WEAVE_CIDR with a static address, another subnet, several addresses, and none'
 p 1 run -d --name exact -e WEAVE_CIDR=10.32.200.1/12 lab >/dev/null
 assert_eq "$(address 1 exact weave)" 10.32.200.1
 p 1 run -d --name other -e WEAVE_CIDR=net:10.60.0.0/16 lab >/dev/null
@@ -47,7 +47,7 @@ p 1 run -d --name blank -e WEAVE_CIDR= lab >/dev/null
 assert_contains "$(address 1 blank weave)" .
 assert_contains 'bridge default' "$(mode 1 none -e WEAVE_CIDR=none)"
 
-# Failed requests leave nothing behind.
+scenario 'failed requests leave nothing behind'
 assert_refused 'prefix length' p 1 run -d --name bad -e WEAVE_CIDR=10.2.1.5 lab
 assert_refused 'one address in each subnet' p 1 run -d --name bad -e 'WEAVE_CIDR=10.2.1.5/24 10.2.1.6/24' lab
 assert_refused 'IPv4' p 1 run -d --name bad -e WEAVE_CIDR=fd00::5/64 lab
@@ -58,14 +58,14 @@ holder() { weave 2 ipam lookup "$(d 2 inspect -f '{{.Id}}' taken)"; }
 assert_eq "$(holder)" ''
 d 2 rm taken >/dev/null
 
-# Containers with an explicit network.
+scenario 'containers with an explicit network'
 d 1 network create web >/dev/null
 for network in host none web; do assert_eq "$(mode 1 left --network $network)" $network; done
 assert_contains "$(mode 1 left --network container:c1)" container:
 d 1 network rm web >/dev/null
 assert_contains "$(weave 1 status proxy)" 'serving unix://'
 
-# Docker restores the attachment without the proxy after container, daemon and engine restarts.
+scenario 'Docker restores the attachment without the proxy after all kinds of restart'
 p 1 update --restart always c1 >/dev/null
 weave 1 stop-proxy
 assert_refused 'connect' p 1 ps

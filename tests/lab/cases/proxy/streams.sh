@@ -7,7 +7,7 @@
 launch_up 1
 p 1 run -d --name c1 lab >/dev/null
 
-# Stdin closes while output is still pending.
+scenario 'stdin closes while output is still pending'
 count=$(seq 200000 | p 1 run -i --rm lab sh -c 'sleep 0.2; md5sum')
 assert_eq "$count" "$(seq 200000 | md5sum)" 'input of run -i'
 assert_eq "$(seq 100000 | p 1 exec -i c1 md5sum)" "$(seq 100000 | md5sum)" 'input of exec -i'
@@ -19,14 +19,14 @@ p 1 exec c1 sh -c 'exit 7' || code=$?
 assert_eq "$code" 7 'exit code of exec'
 assert_contains "$(on 1 script -qec 'docker -H unix:///var/run/weave/weave.sock exec -t c1 sh -c "tty; sleep 0.3"' /dev/null)" /dev/pts/
 
-# Hijacking without an Upgrade header, as the oldest clients do.
+scenario 'hijacking without an Upgrade header, as the oldest clients do'
 hijacked=$(on 1 bash -c 'id=$(curl -s --unix-socket /run/weave/weave.sock -H "Content-Type: application/json" \
   -d "{\"AttachStdin\":true,\"AttachStdout\":true,\"Cmd\":[\"cat\"]}" http://d/containers/c1/exec | jq -r .Id)
   { printf "POST /exec/$id/start HTTP/1.1\r\nHost: d\r\nContent-Type: application/json\r\nContent-Length: 16\r\n\r\n{\"Detach\":false}"
     sleep 0.5; echo hello; } | timeout 10 socat -t 5 - UNIX-CONNECT:/run/weave/weave.sock')
 assert_contains "$hijacked" hello
 
-# Endless streams close when the client disconnects.
+scenario 'endless streams close when the client disconnects'
 p 1 run -d --name ticks lab sh -c 'while :; do date; sleep 0.1; done' >/dev/null
 assert_eq "$(on 1 timeout 30 bash -c 'docker -H unix:///var/run/weave/weave.sock logs -f ticks | head -n 20' | wc -l)" 20
 on 1 timeout 300 docker -H unix:///var/run/weave/weave.sock events --since "$(date +%s)" --filter container=ticks >"$WORK/events" &
@@ -38,7 +38,7 @@ wait $events || true
 no_clients() { weave 1 status proxy | matches -x 'clients: 0'; }
 wait_for 5 no_clients
 
-# Copies in both directions, large images and a build.
+scenario 'copies in both directions, large images and a build'
 on 1 bash -c "head -c 100000000 /dev/urandom >/tmp/big"
 sum=$(on 1 md5sum /tmp/big | cut -d' ' -f1)
 p 1 cp /tmp/big c1:/tmp/big
@@ -53,6 +53,7 @@ on 1 bash -c 'mkdir -p /tmp/build && printf "FROM lab\nCOPY big /\nRUN md5sum /b
 assert_contains "$(on 1 env DOCKER_BUILDKIT=0 docker -H unix:///var/run/weave/weave.sock build /tmp/build 2>&1)" "$sum"
 on 1 rm -rf /tmp/build /tmp/large.tar
 
+scenario "responses are the same as Docker's"
 # Responses are identical except for time-dependent fields, framing headers (rewritten responses are
 # buffered) and the Connection header. Containers on the `weave` network also get an extra address
 # field and a gateway.
@@ -69,7 +70,7 @@ for path in /_ping /version /v1.24/info "$list" /v1.41/containers/past/json /ima
   assert_eq "$through" "$past" "$path"
 done
 
-# Proxy overhead: median request latency and the duration of a large stream.
+scenario 'proxy overhead: median request latency and the duration of a large stream'
 on 1 python3 - <<'PY'
 import socket, statistics, time
 def call(path, request, size=0):
@@ -92,7 +93,7 @@ times = medians(5, "GET /containers/c1/export HTTP/1.1", 20000000)
 print(f"export: {times[0]:.0f} ms past the proxy, {times[1]:.0f} ms through it")
 PY
 
-# Malicious clients get a clear error and do not block other clients.
+scenario 'malicious clients get a clear error and do not block other clients'
 on 1 python3 - <<'PY'
 import socket, time
 def client():

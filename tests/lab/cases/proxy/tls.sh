@@ -39,13 +39,15 @@ only_clients_with_certificates() {
   assert_contains "$(on 1 curl -s http://$UNDERLAY.1:12375/_ping)" 'this port requires TLS'
 }
 
-# Settings from the command line. The listener type follows the launching client's DOCKER_HOST.
+scenario 'settings from the command line'
+# The listener type follows the launching client's DOCKER_HOST.
 lab dockerd 1 restart --host unix:///run/docker.sock --host tcp://0.0.0.0:2376 --tlsverify $files
 on 1 env DOCKER_HOST=tcp://host1:2376 timeout 300 "$WEAVE" launch >/dev/null
 wait_for 15 has_weave_network 1
 wait_for 10 t version
 only_clients_with_certificates
 
+scenario 'the proxy accepts the same clients as Docker'
 # The proxy accepts the same clients as Docker, including X.509 v1 certificates (the default of
 # `openssl x509`) and the CA's own certificate.
 on 1 bash -ec 'cd /etc/docker/tls; mkdir version1 authority; cp ca.pem authority/cert.pem; cp ca.key authority/key.pem
@@ -62,7 +64,7 @@ for tls in 1.2 1.3; do
 done
 log_contains 1 "TLS handshake with a Docker API client failed"
 
-# Through TLS, input can end before output, errors keep their text, and large bodies pass both ways.
+scenario 'half-closed streams, errors and large bodies pass through TLS'
 t run -d --name c1 lab >/dev/null
 assert_eq "$(seq 300000 | t exec -i c1 sh -c 'sleep 0.2; md5sum')" "$(seq 300000 | md5sum)" 'input of exec -i'
 on 1 bash -c "head -c 50000000 /dev/urandom >'$WORK/big'"
@@ -71,7 +73,7 @@ t cp "$WORK/big" c1:/tmp/big
 assert_eq "$(t cp c1:/tmp/big - | tar -xO | md5sum | cut -d' ' -f1)" "$sum" 'copied in and out'
 assert_refused 'No such container' t start nobody
 
-# `weave env` and `weave config` set and restore the TLS options.
+scenario '`weave env` and `weave config` set and restore the TLS options'
 environment=$(on 1 env DOCKER_HOST=tcp://host1:2376 "$WEAVE" env)
 assert_contains "$environment" 'DOCKER_HOST=tcp://host1:12375'
 assert_contains "$environment" DOCKER_TLS_VERIFY=1
@@ -81,7 +83,7 @@ assert_eq "$(on 1 env DOCKER_HOST=tcp://host1:2376 DOCKER_CERT_PATH=/etc/docker/
   'c1 tcp://host1:2376'
 assert_contains "$(on 1 env DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH=/etc/docker/tls/client bash -c "eval \"\$($WEAVE env)\"; docker ps")" c1
 
-# Renewal at run time: first only the key, then key and certificate, then the CA.
+scenario 'renewal at run time: first only the key, then key and certificate, then the CA'
 serial() { on 1 bash -c "openssl s_client -connect $UNDERLAY.1:12375 </dev/null 2>/dev/null | openssl x509 -noout -serial"; }
 stream() { t exec c1 sh -c 'sleep 4; echo still here'; }
 stream >"$WORK/stream" &
@@ -103,7 +105,7 @@ on 1 cp /etc/docker/tls/ca.pem /etc/docker/tls/stranger/ca.pem
 assert_contains "$(on 1 curl -sS -k --cert /etc/docker/tls/stranger/cert.pem --key /etc/docker/tls/stranger/key.pem https://$UNDERLAY.1:12375/_ping)" OK
 on 1 cp /tmp/ca.pem /etc/docker/tls/ca.pem
 
-# Stalled TLS handshakes do not block other clients.
+scenario 'stalled TLS handshakes do not block other clients'
 on 1 python3 - <<PY
 import socket, ssl, time
 def client():
@@ -132,7 +134,8 @@ PY
 d 1 rm -f c1 >/dev/null
 weave 1 stop >/dev/null
 
-# Settings from the configuration file. As in Docker, `tls` alone enables client verification.
+scenario 'settings from the configuration file'
+# As in Docker, `tls` alone enables client verification.
 lab dockerd 1 stop
 on 1 sh -c 'cat >/etc/docker/daemon.json' <<'JSON'
 {"tls": true, "tlscacert": "/etc/docker/tls/ca.pem", "tlscert": "/etc/docker/tls/cert.pem", "tlskey": "/etc/docker/tls/key.pem"}
@@ -154,6 +157,7 @@ both_verify() { # Docker and the proxy both require a client certificate
 both_verify
 weave 1 stop >/dev/null
 
+scenario "settings from dockerd's environment"
 # Settings from dockerd's environment: the certificate path, and verification whenever a TLS flag is
 # present.
 lab dockerd 1 stop
@@ -172,14 +176,14 @@ launch 1 -H $socket -H tcp://127.0.0.1:12375 >/dev/null
 for port in 2376 12375; do wait_for 10 on 1 curl -sf "http://127.0.0.1:$port/_ping"; done
 weave 1 stop >/dev/null
 
-# `weave launch` undoes settings that do not work, whereas `docker plugin` keeps them.
+scenario '`weave launch` undoes settings that do not work, whereas `docker plugin` keeps them'
 enable_with() { # FLAGS
   lab plugin 1 set EXTRA_ARGS="$1"
   lab plugin 1 enable
   wait_for 10 weave 1 status
 }
 
-# Without verification, only loopback listeners are allowed unless --proxy-insecure is set.
+scenario 'without verification, only loopback listeners are allowed unless --proxy-insecure is set'
 lab dockerd 1 stop
 on 1 sh -c 'cat >/etc/docker/daemon.json' <<'JSON'
 {"tlsverify": false, "tlscert": "/etc/docker/tls/cert.pem", "tlskey": "/etc/docker/tls/key.pem"}
@@ -197,7 +201,8 @@ launch 1 -H tcp://127.0.0.1:12375 --no-detect-tls >/dev/null
 wait_for 10 on 1 curl -sf http://127.0.0.1:12375/_ping
 weave 1 stop >/dev/null
 
-# Explicit settings. Symlinks are resolved on the host, and an error only affects its own listener.
+scenario 'explicit settings'
+# Symlinks are resolved on the host, and an error only affects its own listener.
 on 1 sh -c 'mkdir -p /root/live && ln -sf /etc/docker/tls/cert.pem /root/live/cert.pem'
 launch 1 -H $socket -H tcp://127.0.0.1:12375 --tlsverify --tlscacert=/etc/docker/tls/ca.pem --tlscert=/root/live/cert.pem \
   --tlskey=/etc/docker/tls/key.pem >/dev/null
@@ -212,7 +217,7 @@ assert_contains "$(weave 1 status proxy)" 'not serving tcp://127.0.0.1:12375: --
 on 1 rm -rf /root/live
 launch_down
 
-# The same for a plugin configured with `docker plugin set`.
+scenario 'the same for a plugin configured with `docker plugin set`'
 given() { # DIR
   echo "-H $socket -H tcp://$UNDERLAY.1:12375 --tlsverify --tlscacert=$1/ca.pem --tlscert=$1/cert.pem --tlskey=$1/key.pem"
 }

@@ -15,11 +15,11 @@ bridge() { # N NAME NUMBER OPTION
 for number in 1 2; do bridge $number named 2 --opt=com.docker.network.bridge.name=own0; done
 bridge 1 closed 3 --internal
 
-echo '-- an internal network reaches no published port'
+scenario 'an internal network reaches no published port'
 assert_response 'web 169.254.96.1' inside 1 named 'udp 172.30.2.1 80'
 for protocol in tcp udp; do assert_no_response inside 1 closed "$protocol 172.30.3.1 80"; done
 
-echo "-- a container's own host drops its forged requests, whichever host they are for"
+scenario "a container's own host drops its forged requests, whichever host they are for"
 assert_response "web $UNDERLAY.2" inside 2 named "udp $UNDERLAY.1 80"
 has_dropped() { # N
   probe inside "$1" named "udp $UNDERLAY.1 80" >/dev/null

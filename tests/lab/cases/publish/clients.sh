@@ -14,7 +14,7 @@ wait_for_preferred_transports
 run 1 bridged bridge
 has_no_gateway 1 || fail 'a host without labels has a gateway'
 
-echo '-- every host that lists the port accepts it, and the container sees the client'
+scenario 'every host that lists the port accepts it, and the container sees the client'
 backend 2 web web --label "$PUBLISH=443:80, 53:80/udp, 127.0.0.1:81:80, $UNDERLAY.0/31:82:80" $(weave 2 dns-args)
 assert_eq "$(interfaces 2 web)" eth0
 for number in 1 2 3; do
@@ -30,7 +30,7 @@ assert_response '*refused' outside "tcp $UNDERLAY.2 82"
 assert_response '*refused' outside "tcp $UNDERLAY.1 81"
 assert_report_matches_schema 1
 
-echo '-- large packets, and a small path MTU of which only ICMP tells'
+scenario 'large packets, and a small path MTU of which only ICMP tells'
 forget_mtus() {
   outside sh -c 'ip route flush cache; ip -6 route flush cache'
   inside 2 web sh -c 'ip route flush cache; ip -6 route flush cache'
@@ -48,7 +48,7 @@ for address in $UNDERLAY.1 fd77::1; do
   assert_response 'web *' outside "tcp $address 443 down=300000"
 done
 
-echo '-- hosts and containers as clients'
+scenario 'hosts and containers as clients'
 assert_response 'web 169.254.64.1' on 2 'tcp 127.0.0.1 81'
 for port in 81 443; do assert_response '*refused' on 1 "tcp 127.0.0.1 $port"; done
 for number in 1 2; do
@@ -59,7 +59,7 @@ assert_response 'web 169.254.96.1' inside 2 web "tcp $UNDERLAY.2 443"
 assert_response 'web fd77:6561:7665:1::1' inside 2 web 'udp fd77::2 53'
 assert_response "web $UNDERLAY.2" inside 2 web "tcp $UNDERLAY.1 443"
 
-echo '-- the way out, the host and weaveDNS'
+scenario 'the way out, the host and weaveDNS'
 serve outside 7000 outside
 assert_response "outside $UNDERLAY.2" inside 2 web "tcp $CLIENT 7000 up=300000 down=300000"
 assert_response 'outside fd77::2' inside 2 web "udp $CLIENT6 7000"
@@ -76,14 +76,14 @@ backend 3 classic single -p 8080:80
 assert_eq "$(d 3 port classic 80 | head -n 1)" 0.0.0.0:8080
 assert_response "classic $CLIENT" outside "tcp $UNDERLAY.3 8080"
 
-echo '-- replicas share a port, and a host prefers its own'
+scenario 'replicas share a port, and a host prefers its own'
 for number in 2 3; do
   backend $number "app$number" web --label "$PUBLISH=90:80" --label com.docker.compose.project=shop --label com.docker.compose.service=app
 done
 assert_response 'app2 app3' outside "names $UNDERLAY.1 90"
 for number in 2 3; do assert_response "app$number" outside "names $UNDERLAY.$number 90"; done
 
-echo '-- network policy'
+scenario 'network policy'
 backend 2 guarded web --label "$PUBLISH=91:80" --label works.weave.allow=203.0.113.0/24:80
 assert_response "guarded $CLIENT" outside "tcp $UNDERLAY.1 91 down=300000"
 assert_response "outside $UNDERLAY.2" inside 2 guarded "tcp $CLIENT 7000"
@@ -99,7 +99,7 @@ for number in 1 2 3; do
   assert_eq "$(sed '/no password/d; /^$/d' <<<"$warnings")" '' "warnings of host$number"
 done
 
-echo '-- nothing is left'
+scenario 'nothing is left'
 for number in 1 2 3; do d $number rm -f $(d $number ps -aq) >/dev/null; done
 for number in 1 2 3; do wait_for 15 has_no_gateway $number; done
 assert_response '*refused' outside "tcp $UNDERLAY.1 443"

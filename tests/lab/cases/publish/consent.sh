@@ -8,7 +8,7 @@ outside_up
 network 2 web --subnet 10.40.0.0/16 --ipv6 --subnet fd40::/64
 backend 2 web web --label "$PUBLISH=22:80, 80, 2375:80, 5000-5001:79-80/udp"
 
-echo '-- by default, only on its own host'
+scenario 'by default, only on its own host'
 assert_response "web $CLIENT" outside "tcp $UNDERLAY.2 80"
 assert_response "web $CLIENT6" outside "udp fd77::2 5001"
 assert_response 'web 169.254.64.1' on 2 'tcp 127.0.0.1 80'
@@ -18,7 +18,7 @@ assert_omits weave-gw on 1 ip -o link show
 assert_omits ':(80|2375) ' on 1 ss -Hanut
 assert_exit 5 'host1 has declined the port' weave 2 trace $CLIENT $UNDERLAY.1:80
 
-echo '-- the command from the status opens them, but not where a process has one'
+scenario 'the command from the status opens them, but not where a process has one'
 on 1 socat TCP4-LISTEN:22,fork,reuseaddr 'SYSTEM:read _; echo sshd' >/dev/null 2>&1 &
 wait_for 5 is_serving 22 on 1
 command=$(weave 2 status ports | sed -n 's/.*  weave launch \(.*\)  host1$/\1/p')
@@ -34,7 +34,7 @@ assert_response '*refused' on 1 'tcp 127.0.0.1 2375'
 wait_for 10 lists_port 2 '80/tcp web 1/1 host1 host2'
 assert_report_matches_schema 2
 
-echo '-- the host withdraws its consent, and stops forwarding IPv6'
+scenario 'the host withdraws its consent, and stops forwarding IPv6'
 launch 1 --publish-ports none >/dev/null
 assert_response '*refused' outside "tcp $UNDERLAY.1 80"
 is_router() { [[ $(on 1 sysctl -n net.ipv6.conf.all.forwarding) == "$1" ]]; }

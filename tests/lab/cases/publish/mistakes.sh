@@ -8,7 +8,7 @@ launch_up 2 --publish-ports 70-74,80-82,83/udp
 outside_up
 local_network 2 web 10.40
 
-echo '-- labels'
+scenario 'labels'
 assert_refused "invalid label $PUBLISH on container typo" run 1 typo web --label "$PUBLISH=80:http"
 run 1 both web --label "$PUBLISH=70" -p 8070:70
 assert_eq "$(d 1 port both 70 | head -n 1)" 0.0.0.0:8070
@@ -28,7 +28,7 @@ d 1 network disconnect aaa diverted
 assert_response "diverted $CLIENT" outside "tcp $UNDERLAY.2 74"
 d 1 rm -f typo both bridged nowhere inherits diverted >/dev/null
 
-echo '-- conflicts with a process, with Docker and with another service'
+scenario 'conflicts with a process, with Docker and with another service'
 serve process 80 on 2
 backend 2 classic bridge -p 81:80
 backend 1 web web --label "$PUBLISH=80, 81:80, 82:80, 83:80/udp"
@@ -48,7 +48,7 @@ wait_for 10 has_warning 1 'port 82/tcp of container a-rival is not published on 
 assert_eq "$(probe outside "names $UNDERLAY.1 82")" web
 assert_response a-rival outside "names $UNDERLAY.2 82"
 
-echo '-- a hostile container'
+scenario 'a hostile container'
 network 1 secret --subnet 10.41.0.0/16
 backend 1 hidden secret --label works.weave.gateway=true
 backend 1 bridged bridge
@@ -77,7 +77,7 @@ inside 1 hostile sh -ec "ip address add 10.40.9.9/32 dev eth0; ip route add $CLI
 assert_no_response inside 1 hostile "udp $CLIENT 7000"
 inside 1 hostile ip route del $CLIENT
 
-echo '-- the host setting'
+scenario 'the host setting'
 launch 2 --publish-addresses=127.0.0.1 >/dev/null
 for port in 81 82; do assert_response '*refused' outside "tcp $UNDERLAY.2 $port"; done
 assert_response 'a-rival *' on 2 'tcp 127.0.0.1 82'
@@ -86,7 +86,7 @@ assert_response '*refused' on 2 'tcp 127.0.0.1 82'
 d 1 rm -f web >/dev/null
 assert_response "a-rival $CLIENT" outside "tcp $UNDERLAY.1 82"
 
-echo '-- weave reset removes everything, also while a port is published'
+scenario 'weave reset removes everything, also while a port is published'
 d 1 rm -f $(d 1 ps -aq) >/dev/null
 remove_networks 1
 assert_response "a-rival $CLIENT" outside "tcp $UNDERLAY.1 82"

@@ -7,7 +7,7 @@ launch_up 3 --publish-ports 80,81
 outside_up
 local_network 3 web 10.40
 
-echo '-- a restart, a reboot and a new name'
+scenario 'a restart, a reboot and a new name'
 backend 3 owner web --restart always --label "$PUBLISH=80"
 wait_for 10 lists_port 2 '80/tcp owner 1/1 host1 host2 host3'
 backend 2 a-rival web --label "$PUBLISH=80"
@@ -23,7 +23,7 @@ serve owner 80 inside 3 owner
 d 3 rename owner renamed
 wait_for 10 lists_port 1 "80/tcp renamed host3 $(address 3 renamed web) 80 ready"
 
-echo '-- a replica that does not listen'
+scenario 'a replica that does not listen'
 shop=(--label "$PUBLISH=81:80" --label com.docker.compose.project=shop --label com.docker.compose.service=app)
 backend 3 app web "${shop[@]}"
 run 2 deaf web "${shop[@]}"
@@ -33,7 +33,7 @@ wait_for 60 responds "app $CLIENT" outside "tcp $UNDERLAY.2 81 wait=10"
 d 2 rm -f deaf >/dev/null
 d 1 rm -f one-off >/dev/null
 
-echo '-- a host that fails'
+scenario 'a host that fails'
 lab cut 3
 wait_for 60 responds "a-rival $CLIENT" outside "tcp $UNDERLAY.1 80 wait=2"
 wait_for 10 has_warning 1 'port 81/tcp of container app has no ready container'
@@ -42,7 +42,7 @@ assert_exit 5 'not open on host3' weave 1 trace $CLIENT $UNDERLAY.3:80
 lab heal 3
 wait_for 60 responds "owner $CLIENT" outside "tcp $UNDERLAY.1 80 wait=2"
 
-echo '-- a stopped daemon does not reach the next container with the same address'
+scenario 'a stopped daemon does not reach the next container with the same address'
 assert_response "app $CLIENT" outside "tcp $UNDERLAY.1 81"
 weave 1 stop
 reused=$(address 3 app web)

@@ -52,7 +52,7 @@ for address in "${addresses[@]}"; do
   all_serve on 1 "tcp $address PORT"
 done
 
-echo '-- bans'
+scenario 'bans'
 for program in "${programs[@]}"; do
   address=$UNDERLAY.1 banned=$CLIENT
   [[ $program == iptables ]] || address=fd77::1 banned=$CLIENT6
@@ -67,7 +67,7 @@ none_serves $UNDERLAY.1
 ! has_ip6tables 1 || none_serves fd77::1
 on 1 nft delete table inet bans
 
-echo '-- hardening in prerouting'
+scenario 'hardening in prerouting'
 has_no_connection() { [[ -z $(inside "$1" "$2" ss -Htn state established) ]]; }
 on 1 nft 'table inet hardening { chain in { type filter hook prerouting priority mangle
   ct state invalid drop; ct state new tcp flags & syn == 0 drop; }; }'
@@ -75,7 +75,7 @@ for address in "${addresses[@]}"; do all_serve outside "tcp $address PORT down=3
 for container in '1 docker' '1 local' '2 remote'; do wait_for 5 has_no_connection $container; done
 on 1 nft delete table inet hardening
 
-echo '-- addresses that no interface lists, and new ones'
+scenario 'addresses that no interface lists, and new ones'
 router ip route add 198.51.100.0/24 via $UNDERLAY.1
 on 1 ip route add local 198.51.100.1 dev eth0
 all_serve outside 'tcp 198.51.100.1 PORT'
@@ -84,13 +84,13 @@ on 1 sh -ec 'ip address add 198.51.100.2/32 dev eth0; ip address add fd77::100/6
 for address in 198.51.100.2 fd77::100; do assert_response "local *" outside "tcp $address 8080"; done
 launch 1 >/dev/null
 
-echo '-- containers as clients'
+scenario 'containers as clients'
 for container in neighbour local; do
   all_serve inside 1 $container "tcp $UNDERLAY.1 PORT wait=5"
 done
 for name in docker local; do assert_response "$name *" on 1 "tcp 127.0.1.1 ${ports[$name]}"; done
 
-echo '-- source ports'
+scenario 'source ports'
 outside python3 -c 'import socket
 s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 s.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, 3)  # Two are left after the router, as from a metadata service.
@@ -100,12 +100,12 @@ assert_response 'port 5062' inside 1 docker "udp $CLIENT 7000 source=5062"
 assert_response 'port 5060' inside 1 local "udp $CLIENT 7000 source=5060"
 for port in "${ports[@]}"; do assert_response "port $port" inside 1 neighbour "udp $CLIENT 7000 source=$port"; done
 
-echo '-- replies without "do not fragment" on a path with a small MTU'
+scenario 'replies without "do not fragment" on a path with a small MTU'
 for container in '1 docker' '1 local' '2 remote'; do inside $container sysctl -qw net.ipv4.ip_no_pmtu_disc=1; done
 router ip route add $CLIENT dev client mtu lock 1280
 all_serve outside "udp $UNDERLAY.1 PORT down=1300"
 
-echo '-- differences'
+scenario 'differences'
 assert_response '*refused' on 1 'tcp 127.0.0.1 8081'
 assert_response '*refused' on 1 'tcp ::1 8080'
 is_reported() {
@@ -124,7 +124,7 @@ is_redirected() {
 }
 with_rule iptables nat 'PREROUTING -p tcp --dport 18080 -j REDIRECT --to-ports 8080' is_redirected
 
-echo '-- another rule takes the port'
+scenario 'another rule takes the port'
 is_diverted() {
   assert_response 'docker *' outside "tcp $UNDERLAY.1 8080"
   wait_for 10 has_warning 1 "clients of port 8080/tcp at $UNDERLAY.1 do not reach"

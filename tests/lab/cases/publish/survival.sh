@@ -19,7 +19,7 @@ backend 2 echo web --label "$PUBLISH=81:80"
 assert_response "echo $CLIENT" outside "tcp $UNDERLAY.1 81"
 wait_for_preferred_transports
 
-echo '-- connections outlive the daemons, docker network prune and a flushed firewall'
+scenario 'connections outlive the daemons, docker network prune and a flushed firewall'
 probe outside "hold $UNDERLAY.1 81 $WORK/stop" >"$WORK/inbound" &
 inbound=$!
 probe inside 2 echo "hold $CLIENT 7000 $WORK/stop" >"$WORK/outbound" &
@@ -48,7 +48,7 @@ on 1 sh -ec 'nft delete table ip weave-publish; ip link delete weave-gw; ip netn
 assert_response "echo $CLIENT" outside "tcp $UNDERLAY.1 81 wait=2"
 d 2 rm -f echo >/dev/null
 
-echo "-- a dead host's backends leave, and its UDP flows move"
+scenario "a dead host's backends leave, and its UDP flows move"
 assert_response "web2 $CLIENT" outside "udp $UNDERLAY.1 80 source=5000"
 replica 3
 assert_response '10.40.2.10 10.40.3.10' outside "names $UNDERLAY.1 80"
@@ -57,7 +57,7 @@ wait_for 15 lists_port 1 '80/tcp web 1/2 host1 host3'
 assert_response 10.40.3.10 outside "names $UNDERLAY.1 80"
 assert_response "web3 $CLIENT" outside "udp $UNDERLAY.1 80 source=5000"
 
-echo '-- Docker restarts the container while its API is unavailable'
+scenario 'Docker restarts the container while its API is unavailable'
 lab poweron 2
 assert_response 10.40.2.10 outside "names $UNDERLAY.2 80"
 assert_response '10.40.2.10 10.40.3.10' outside "names $UNDERLAY.1 80"
@@ -68,7 +68,7 @@ for number in 2 3; do
   assert_response "outside $UNDERLAY.$number" inside $number web "tcp $CLIENT 7000 wait=2"
 done
 
-echo "-- Docker keeps its port, although it starts its containers after the daemon"
+scenario "Docker keeps its port, although it starts its containers after the daemon"
 lab reboot 1
 assert_response '10.40.2.10 10.40.3.10' outside "names $UNDERLAY.1 80"
 assert_response '172.17.0.*' outside "names $UNDERLAY.1 82"

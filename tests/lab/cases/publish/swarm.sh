@@ -33,7 +33,7 @@ done
 # Docker's routing mesh needs ip_vs, and hides the client.
 if [[ -e /proc/net/ip_vs ]]; then assert_response '10.0.0.* 10.0.0.*' outside "tcp $UNDERLAY.1 8080 wait=2"; fi
 
-echo '-- a rolling update'
+scenario 'a rolling update'
 clients=()
 for number in 1 2; do
   probe outside "repeat $UNDERLAY.$number 443 $WORK/stop" >"$WORK/client$number" &

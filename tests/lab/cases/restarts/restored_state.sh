@@ -28,7 +28,7 @@ d 1 stop -t 0 one-0.10 one-15.10 >/dev/null
 knows_idle_network() { on 1 grep -q 10.78.0.0/24 /var/lib/weave/networks.json; }
 
 for restore in 'tar -C /var/lib -xf /run/backup.tar' true; do
-  echo "-- $restore"
+  scenario "$restore"
   weave 1 stop
   on 1 sh -c "rm -rf /var/lib/weave && $restore"
   launch 1 $(peer_list 2) >/dev/null

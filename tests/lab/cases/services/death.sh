@@ -28,7 +28,8 @@ for number in 1 2 3; do
   wait_for_rules "health check passes on host $number" with 2 probe "$vip" "${task[$number]}"
 done
 
-# A task fails its health check. Swarm only stops it later.
+scenario 'a task fails its health check'
+# Swarm only stops it later.
 d 1 service create -d --no-resolve-image --name frail --network web --health-cmd 'test ! -e /tmp/ill' \
   --health-interval 1s --health-retries 1 --stop-grace-period 20s --constraint node.hostname==host3 lab answer 20 >/dev/null
 wait_for 60 has_ready_tasks 2 frail 1
@@ -41,6 +42,7 @@ wait_for_rules "health check fails" without 2 probe "$(vip frail)" "$(address 3 
 assert_eq "$(d 3 inspect -f '{{.State.Running}}' "$frail")" true "the container with the failing health check runs"
 d 1 service rm frail >/dev/null
 
+scenario 'a paused task'
 # Docker reports a container as unhealthy from a pause until its next check. Only the first check of
 # this task ever completes, so it must return to service without another one.
 vip_service napping web 1 --constraint node.hostname==host3 --health-interval 1s --health-timeout 1h \
@@ -80,7 +82,7 @@ longest_gap() { # FILE
   grep -v failed "$1" | awk 'NR > 1 && $1 - last > gap {gap = $1 - last} {last = $1} END {printf "%d\n", gap * 1000}'
 }
 
-# The flow's task dies, and swarm replaces it.
+scenario "the flow's task dies, and swarm replaces it"
 flow_to 3
 d 3 kill -s KILL "$(task_container 3 sick)" >/dev/null
 wait_for_rules "death of a task" without 2 probe "$vip" "${task[3]}"
@@ -93,7 +95,8 @@ echo "figure: a flow of datagrams whose task died waits $gap ms"
 # Waiting for conntrack expiry would take at least 30 s (nf_conntrack_udp_timeout).
 assert_at_most "$gap" 25000 "longest gap in the flow, in ms"
 
-# A host dies. Its peers notice when the sessions close or time out.
+scenario 'a host dies'
+# Its peers notice when the sessions close or time out.
 renewed() { container=$(task_container 3 sick) && [[ -n $container ]] && d 3 exec "$container" touch /tmp/well; }
 wait_for 40 renewed
 task[3]=$(address 3 "$container" web)
@@ -119,7 +122,7 @@ client_stop 2 "$WORK/hold"
 echo "figure: an established connection to another task: $(wc -l <"$WORK/hold") answers, $(grep -c failed "$WORK/hold" || true) failed"
 assert_eq "$(cut -d' ' -f2 "$WORK/hold" | sort -u)" "${task[2]}" "answers on an established connection"
 
-# Once swarm marks the host as down, connections to its task are reset rather than left to time out.
+scenario 'once swarm marks the host as down, connections to its task are reset'
 is_reset() { grep -q 'reset by peer' "$WORK/lost/hold"; }
 wait_for 120 is_reset
 client_stop 1 "$WORK/lost/hold"

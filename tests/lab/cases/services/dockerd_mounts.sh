@@ -14,12 +14,12 @@ exec "$@"
 SCRIPT
 restart_dockerd_in_namespace 2 "$WORK/private" --exec-root /var/run/snap.docker --data-root /var/lib/private
 
-echo "-- the swarm's certificate is found"
+scenario "the swarm's certificate is found"
 swarm_make 2
 for number in 1 2; do launch $number >/dev/null; done
 mesh_ready 2
 
-echo "-- virtual IPs and weave attach work"
+scenario "virtual IPs and weave attach work"
 for number in 1 2; do wait_for 40 plugin_known_to_swarm $number; done
 network 1 web --attachable
 vip_service site web 1 --constraint node.hostname==host1
@@ -30,7 +30,7 @@ weave 2 attach 10.99.1.2/24 probe >/dev/null
 [[ -n $(interface 2 probe 10.99.1.2) ]] || fail 'the attached interface is missing'
 weave 2 detach probe >/dev/null
 
-echo "-- a sandbox that cannot be opened is reported"
+scenario "a sandbox that cannot be opened is reported"
 warns() { [[ $(weave 2 status) == *'docker restart probe'* ]]; }
 is_quiet() { [[ $(weave 2 status) != *'cannot open the network namespace'* ]]; }
 is_quiet

@@ -22,6 +22,7 @@ kill_daemon() { # N: also waits for the supervisor to restart it
   wait_for 10 renewed "$1"
 }
 
+scenario 'daemons restart under load'
 load_start 200
 kill_daemon 2
 wait_for 20 has_ready_tasks 2 site 6
@@ -29,7 +30,7 @@ sleep 4
 load_stop "the client's plugin killed"
 assert_eq "$lost" 0 "connections lost during a daemon crash"
 
-# Without a manager, the client's daemon can still restart and detect dead tasks.
+scenario "without a manager, the client's daemon can still restart and detect dead tasks"
 load_start 200
 lab dockerd 1 stop
 alone() { has_connections 2 1; }
@@ -45,7 +46,7 @@ dead=$(address 3 "$gone" web)
 d 3 kill -s KILL "$gone" >/dev/null
 wait_for_rules "death of a task without a manager" without 2 probe "$vip" "$dead"
 
-# The manager returns, then all managers restart at once.
+scenario 'the manager returns, then all managers restart at once'
 lab dockerd 1 start
 wait_for 30 has_ready_tasks 2 site 6
 manages() { d "$1" node ls >/dev/null; }
@@ -74,7 +75,7 @@ load_stop "all managers killed and started again, tasks on one of them"
 assert_eq "$(tasks_of_3 | comm -12 - "$WORK/before")" "" "tasks on host 3 that survived the engine restart"
 assert_eq "$lost" 0 "connections lost while all managers, and the tasks on one, restarted"
 
-# Updates from a different manager are applied.
+scenario 'updates from a different manager are applied'
 d 3 node demote host1 >/dev/null
 # Demotion takes a while.
 works_for_another() { [[ $(d 1 info -f '{{.Swarm.ControlAvailable}}') == false ]]; }

@@ -26,7 +26,7 @@ for name in builtin shared; do
   for number in 1 2; do weave $number hide $name; done
 done
 
-echo "-- a task that is given the address of a host is replaced"
+scenario "a task that is given the address of a host is replaced"
 network 1 small --subnet 10.7.0.0/29
 service app small 1 --constraint node.hostname==host2 --restart-delay 1s
 weave 1 expose small

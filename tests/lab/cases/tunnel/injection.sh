@@ -87,7 +87,7 @@ declare -A before
 for cause in vxlan replayed forged garbage unknown_key; do before[$cause]=$(counted $cause); done
 daemon=$(daemon_pid 2)
 
-# Host 3 sends the captured packets to host 2, the only host for which they are valid.
+scenario 'host 3 sends the captured packets to host 2, the only host for which they are valid'
 on 3 python3 "$WORK/inject.py" "$UNDERLAY.2" "$UNDERLAY.1" "$mac" "$vni" "$WORK/tunnel.pcap" >"$WORK/sent"
 assert_eq "$(wc -l <"$WORK/sent")" 5 "kinds of injected packets"
 while read -r cause count; do
@@ -96,7 +96,7 @@ while read -r cause count; do
   echo "$cause: $count sent, $(($(counted "$cause") - before[$cause])) counted"
 done <"$WORK/sent"
 
-# Positive control: a real frame from a container must be captured.
+scenario 'positive control: a real frame from a container must be captured'
 on 1 nsenter -t "$(container_pid 1 c1)" -n python3 -c '
 import socket, sys
 link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)

@@ -28,7 +28,7 @@ mtu=$(d 1 exec c1 cat "/sys/class/net/$(interface 1 c1 "${there[1]}")/mtu")
 assert_eq "$mtu" 1418 "MTU"
 reaches_with_mtu 1 c1 "${there[2]}" "$mtu"
 
-# Send the secret text over TCP and by broadcast.
+scenario 'send the secret text over TCP and by broadcast'
 secret=the-quick-brown-fox-jumps-over-the-lazy-dog
 d 2 exec -d c2 sh -c "while :; do yes $secret | head -c 300000 | socat -u - TCP-LISTEN:7000,reuseaddr; done"
 fetch() { d 1 exec c1 sh -c "socat -u TCP:${there[2]}:7000,connect-timeout=2 - | grep -c ." >"$WORK/lines"; }
@@ -38,8 +38,8 @@ d 1 exec -d c1 sh -c "socat -u UDP-RECV:7001 - >/tmp/heard"
 heard() { shout "$1" && d 1 exec c1 grep -q "$secret by c$1" /tmp/heard; }
 wait_for 10 heard 3
 
-# Block UDP between hosts 1 and 2 during a bulk transfer, so that host 3 relays. The rate is limited
-# because the capture must not drop packets.
+scenario 'block UDP between hosts 1 and 2 during a bulk transfer, so that host 3 relays'
+# The rate is limited because the capture must not drop packets.
 d 2 exec -d c2 iperf3 -s
 wait_for 5 d 1 exec c1 iperf3 -c "${there[2]}" -n 1K
 transfer 1 c1 "${there[2]}" --bidir -b 20M -t 20 >"$WORK/iperf" 2>&1 &
@@ -57,7 +57,7 @@ wait_for 15 direct
 wait_for 10 fetch
 wait $bulk || fail "bulk data: $(<"$WORK/iperf")"
 
-# A deleted tunnel device is recreated when the next container joins on another host.
+scenario 'a deleted tunnel device is recreated when the next container joins on another host'
 on 3 ip -n weave link delete "$(links_in_weave_namespace 3 | grep '^vt-')"
 reaches_not 1 c1 "${there[3]}"
 run 1 d1 secretnet
