@@ -27,6 +27,10 @@ use crate::sandbox::Mounts;
 /// container is starting.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Interval between scans while no sandbox is missing. They visit every endpoint, but find only what
+/// has to outlast [`GRACE`] anyway.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+
 /// How long an endpoint or network must be unused before it is checked, and between checks. The
 /// Engine records an object only after the driver has created it, and that requires a disk write.
 const GRACE: Grace = Grace::Time(Duration::from_secs(60));
@@ -41,12 +45,17 @@ pub(super) async fn run(
     let joined = networks.joined();
     let mut unused_endpoints = Suspects::<(EndpointId, NetworkId)>::new(GRACE);
     let mut empty_networks = Suspects::<NetworkId>::new(GRACE);
+    let mut next_scan = Instant::now();
 
     loop {
         tick::sleep(SCAN_INTERVAL).await;
+        let (missing, now) = (mounts.missing(), Instant::now());
+        if missing.is_empty() && now < next_scan {
+            continue;
+        }
+        next_scan = now + IDLE_INTERVAL;
 
         // An endpoint without a sandbox needs no grace period: Docker recorded it before joining.
-        let missing = mounts.missing();
         let mut endpoints = without_sandbox(&joined.borrow(), &missing);
         let mut all = networks.endpoints_by_network();
 
@@ -55,7 +64,6 @@ pub(super) async fn run(
         all.retain(|network, _| !is_attachment_network(network) && !is_transit_network(network));
         endpoints.retain(|_, network| !is_attachment_network(network));
 
-        let now = Instant::now();
         unused_endpoints.record_check(without_container(&all, &containers.borrow()), now);
         endpoints.extend(unused_endpoints.take_due());
 

@@ -6,6 +6,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
@@ -14,10 +16,12 @@ use super::probes::interfaces::InterfaceProbe;
 use super::probes::paths::PathProbe;
 use super::probes::sandboxes::SandboxProbe;
 use super::snapshot::{Connected, Labelled, Snapshot};
+use crate::attach::AttachedEndpoints;
 use crate::common::labels::ContainerLabels;
-use crate::docker::engine::EngineError;
+use crate::docker::engine::{EngineError, Network};
 use crate::docker::mirror::{Container, Containers, Query};
 use crate::gateway::GATEWAY_LABELS;
+use crate::network::JoinedEndpoints;
 use crate::policy::Identity;
 use crate::reconcile::context::Context;
 
@@ -33,17 +37,44 @@ const MESH_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between listings of the host's routes, and between failed queries for the version.
 const SLOW_INTERVAL: Duration = Duration::from_secs(30);
 
+/// For how many rounds after a change the containers are examined. A container counts as connected
+/// from its second round.
+const ROUNDS_PER_CHANGE: u8 = 2;
+
 /// The snapshot, and the state of the probes that fill it.
 #[derive(Debug)]
 pub(super) struct Observer {
     context: Arc<Context>,
     snapshot: Snapshot,
+    inputs: Inputs,
+    /// The rounds in which the containers must still be examined. That is most of an idle daemon's
+    /// work otherwise.
+    rounds_left: u8,
     interfaces: InterfaceProbe,
     sandboxes: SandboxProbe,
     paths: PathProbe,
     mesh_due: Instant,
     version_due: Instant,
     routes_due: Instant,
+}
+
+/// Subscriptions to everything that decides which containers are on our networks.
+#[derive(Debug)]
+struct Inputs {
+    containers: watch::Receiver<Containers>,
+    networks: watch::Receiver<Option<Vec<Network>>>,
+    joined: watch::Receiver<JoinedEndpoints>,
+    attached: watch::Receiver<AttachedEndpoints>,
+}
+
+impl Inputs {
+    /// Returns whether any has changed since the last call.
+    fn take_change(&mut self) -> bool {
+        self.containers.borrow_and_update().has_changed()
+            | self.networks.borrow_and_update().has_changed()
+            | self.joined.borrow_and_update().has_changed()
+            | self.attached.borrow_and_update().has_changed()
+    }
 }
 
 impl Observer {
@@ -54,9 +85,18 @@ impl Observer {
             ..Snapshot::default()
         };
 
+        let inputs = Inputs {
+            containers: context.docker.containers.clone(),
+            networks: context.docker.networks.clone(),
+            joined: context.networks.joined(),
+            attached: context.attachments.endpoints(),
+        };
+
         Self {
             context,
             snapshot,
+            inputs,
+            rounds_left: ROUNDS_PER_CHANGE,
             interfaces: InterfaceProbe::new(),
             sandboxes: SandboxProbe::new(),
             paths: PathProbe::new(),
@@ -68,6 +108,10 @@ impl Observer {
 
     /// Returns the current state. A fact whose probe fails keeps its previous value.
     pub(super) async fn observe(&mut self) -> &Snapshot {
+        if self.inputs.take_change() {
+            self.rounds_left = ROUNDS_PER_CHANGE;
+        }
+
         self.read_settings();
         let previous = self.read_mirror();
         self.probe_host().await;
@@ -136,6 +180,11 @@ impl Observer {
         if snapshot.plugin.is_none() {
             let name = async { Ok::<_, Infallible>(context.plugin_name().get().await) };
             snapshot.plugin = probe("the plugin's name", name).await.flatten();
+
+            // The name decides which networks are ours.
+            if snapshot.plugin.is_some() {
+                self.rounds_left = ROUNDS_PER_CHANGE;
+            }
         }
 
         if Instant::now() >= self.version_due {
@@ -152,20 +201,26 @@ impl Observer {
         let containers = &snapshot.containers;
         let networks = snapshot.own_networks().map(|n| n.id.as_str()).collect();
 
-        let interfaces = self.interfaces.probe(context, containers, &networks);
+        let has_changed = self.rounds_left > 0;
+        let interfaces = self
+            .interfaces
+            .probe(context, containers, &networks, has_changed);
+        let connected =
+            has_changed.then(|| probe("the services", connected(context, containers, previous)));
         let sandboxes = self.sandboxes.probe(context, containers);
         let (interfaces, sandboxes, labelled, connected) = tokio::join!(
             probe("the interfaces of containers", interfaces),
             probe("the sandboxes of containers", sandboxes),
             probe("the labels of images", labelled(context, containers)),
-            probe("the services", connected(context, containers, previous)),
+            OptionFuture::from(connected),
         );
 
         if let Some(names) = interfaces {
             snapshot.without_interface = names;
         }
-        if let Some(connected) = connected {
+        if let Some(connected) = connected.flatten() {
             snapshot.connected = connected;
+            self.rounds_left -= 1;
         }
         snapshot.without_sandbox = sandboxes.flatten();
 

@@ -52,12 +52,14 @@ impl InterfaceProbe {
     /// given by ID.
     ///
     /// `containers` must have been read before the call, because a port exists before Docker
-    /// reports its endpoint.
+    /// reports its endpoint. `has_changed` is whether they or the networks may differ from those
+    /// of the last call.
     pub(crate) async fn probe(
         &mut self,
         context: &Context,
         containers: &Containers,
         networks: &BTreeSet<&str>,
+        has_changed: bool,
     ) -> Result<BTreeSet<String>, DatapathError> {
         if self
             .links
@@ -70,6 +72,11 @@ impl InterfaceProbe {
             && let Ok(namespace) = context.datapath.namespace()
         {
             self.links = KernelNotifications::of_links_in(namespace).ok();
+        }
+
+        // The ports are kept only if all interfaces were working.
+        if self.ports.is_some() && !has_changed {
+            return Ok(BTreeSet::new());
         }
 
         let mut broken = expected(containers, networks);
