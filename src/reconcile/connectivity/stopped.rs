@@ -227,7 +227,15 @@ async fn repair(
 fn has_failed_to_restart(container: &Value) -> bool {
     let restart_policy = container["HostConfig"]["RestartPolicy"]["Name"].as_str();
     let error = container["State"]["Error"].as_str().unwrap_or_default();
-    !matches!(restart_policy, None | Some("" | "no")) && error.contains("not found")
+    !matches!(restart_policy, None | Some("" | "no")) && is_missing_network(error)
+}
+
+/// Returns whether an error of Docker says `network ID not found` (moby, `libnetwork/error.go`).
+fn is_missing_network(error: &str) -> bool {
+    let words: Vec<_> = error.split([' ', ':']).collect();
+    words
+        .windows(4)
+        .any(|words| matches!(words, ["network", _, "not", "found"]))
 }
 
 /// Starts a container whose restart failed, as soon as its networks exist again.
@@ -275,5 +283,22 @@ mod tests {
         let dangling = dangling(&containers, &networks);
         let names: Vec<_> = dangling.iter().map(|reference| reference.network).collect();
         assert_eq!(names, ["recreated", "removed"]);
+    }
+
+    #[test]
+    fn only_a_missing_network_is_a_reason_to_start_a_container() {
+        for (error, expected) in [
+            ("network 4f2a not found", true),
+            (
+                "failed to set up container networking: network 4f2a not found",
+                true,
+            ),
+            (
+                "exec: \"serve\": executable file not found in $PATH: unknown",
+                false,
+            ),
+        ] {
+            assert_eq!(is_missing_network(error), expected, "{error}");
+        }
     }
 }
