@@ -3,6 +3,7 @@
 use ipnet::IpNet;
 use tracing::debug;
 
+use super::ensure::IfBroken;
 use super::record::{Attachment, holder};
 use super::{AttachError, LOAD_TOPIC, Shared, pool_conflict, refused, wrong_subnet};
 use crate::common::types::NetworkId;
@@ -235,7 +236,8 @@ impl Shared {
                 None => request.clone(),
             };
             let has_port = attachment.has_port(ports.as_ref());
-            self.ensure(&mut attachment, has_port, true).await?;
+            self.ensure(&mut attachment, has_port, IfBroken::Replace)
+                .await?;
 
             match index {
                 Some(index) => all[index] = attachment,

@@ -16,16 +16,22 @@ use crate::linux::netns::NetNs;
 use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool, Sharing};
 use crate::policy::Workload;
 
+/// What to do about an interface that exists, but cannot be repaired.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfBroken {
+    Replace,
+    Fail,
+}
+
 impl Shared {
     /// Creates or repairs an attachment's interface. Returns whether anything was missing.
     ///
-    /// `has_port` is `None` if the bridge ports could not be listed. An interface that cannot be
-    /// repaired is recreated only if `may_replace` is set.
+    /// `has_port` is `None` if the bridge ports could not be listed.
     pub(super) async fn ensure(
         &self,
         attachment: &mut Attachment,
         has_port: Option<bool>,
-        may_replace: bool,
+        if_broken: IfBroken,
     ) -> Result<bool, AttachError> {
         let namespace = self.namespace(attachment)?;
 
@@ -36,7 +42,7 @@ impl Shared {
                 Some(false) => debug!(address = %attachment.address, "recreating a lost interface"),
                 Some(true) => match bring_up(&namespace, attachment).await {
                     Ok(was_missing) => return Ok(was_missing),
-                    Err(error) if may_replace => {
+                    Err(error) if if_broken == IfBroken::Replace => {
                         debug!(%error, address = %attachment.address, "replacing an interface");
                     }
                     // The container may have renamed or moved the interface and still be using it.

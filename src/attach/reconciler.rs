@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::ensure::IfBroken;
 use super::record::Attachment;
 use super::{AttachError, Attachments, Shared};
 use crate::common::warnings::Warning;
@@ -206,7 +207,12 @@ impl Shared {
         let repair = Repair::of(attachment);
         let is_host = attachment.is_host();
 
-        match self.ensure(attachment, has_port, is_host).await {
+        let if_broken = if is_host {
+            IfBroken::Replace
+        } else {
+            IfBroken::Fail
+        };
+        match self.ensure(attachment, has_port, if_broken).await {
             Ok(was_missing) => {
                 let interval = if is_host {
                     Duration::ZERO

@@ -11,6 +11,7 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use serde_json::Value;
+use tracing::warn;
 
 use crate::common::labels::LabelMap;
 use crate::common::types::EndpointId;
@@ -81,8 +82,20 @@ impl ContainerFiles {
         root: &Path,
         endpoint: &EndpointId,
     ) -> Option<StoredContainer> {
-        let database = fs::read(root.join(NETWORK_DATABASE)).ok()?;
-        let name = endpoint_name(&database, endpoint)?;
+        let path = root.join(NETWORK_DATABASE);
+        let database = fs::read(&path);
+        let name = database
+            .as_ref()
+            .ok()
+            .and_then(|bytes| endpoint_name(bytes, endpoint));
+        let Some(name) = name else {
+            warn!(
+                path = %path.display(),
+                error = database.err().map(display),
+                "failed to find the endpoint in Docker's database; if its container publishes ports, restart it"
+            );
+            return None;
+        };
 
         let known = self.0.lock().clone();
         for (id, _) in known.iter().filter(|(_, mentions)| mentions.gateway) {

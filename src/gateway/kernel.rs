@@ -24,7 +24,7 @@ use crate::linux::ip_version::IpVersion;
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::table::Table;
-use crate::linux::nftables::{self, Batch, Connection, NftError};
+use crate::linux::nftables::{self, Connection, NftError};
 use crate::linux::{conntrack, interfaces};
 
 /// Installs the host's table.
@@ -41,7 +41,6 @@ pub(super) struct Kernel {
     tracked: Option<Translations>,
     probes: Probes,
     guard: Table,
-    guard_rules: Option<Batch>,
     /// The gateways that exist, with `None` for those of a previous daemon.
     gateways: BTreeMap<Slot, Option<Namespace>>,
     /// The gateways that have a port on their segment's bridge.
@@ -114,7 +113,6 @@ impl Kernel {
             tracked: None,
             probes: Probes::default(),
             guard: Table::new(guard::TABLE, guard::FAMILIES).in_namespace(weave.clone()),
-            guard_rules: None,
             on_segment: BTreeSet::new(),
         })
     }
@@ -258,12 +256,7 @@ impl Kernel {
 
     fn apply_guard(&mut self, layouts: &[Layout]) -> Result<(), NftError> {
         let rules = guard::table(layouts, !self.on_segment.is_empty());
-        if self.guard_rules.as_ref() != Some(&rules) || !self.guard.verify() {
-            self.guard_rules = None;
-            self.guard.replace(&rules)?;
-            self.guard_rules = Some(rules);
-        }
-        Ok(())
+        self.guard.ensure(rules)
     }
 
     fn apply_gateway(

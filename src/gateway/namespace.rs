@@ -22,7 +22,6 @@ use crate::linux::ip_version::IpVersion;
 use crate::linux::link::{self, VethSpec};
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
-use crate::linux::nftables::Batch;
 use crate::linux::nftables::table::Table;
 use crate::linux::routing::Entry;
 use crate::linux::sysctl;
@@ -67,7 +66,6 @@ pub(super) struct Namespace {
     pub namespace: NetNs,
     netlink: Netlink,
     table: Table,
-    rules: Option<Batch>,
     routing: BTreeSet<Entry>,
     /// The layout that the tracked connections agree with.
     tracked: Option<Layout>,
@@ -93,7 +91,6 @@ impl Namespace {
             netlink: Netlink::open(&namespace)?,
             table: Table::new(rules::TABLE, rules::FAMILIES).in_namespace(namespace.clone()),
             namespace,
-            rules: None,
             routing: BTreeSet::new(),
             tracked: None,
             transit_mtu: None,
@@ -134,11 +131,7 @@ impl Namespace {
         self.transit_mtu = interfaces.transit.map(|(_, mtu)| mtu);
 
         let rules = rules::table(layout, around.mesh_ports, limit);
-        if self.rules.as_ref() != Some(&rules) || !self.table.verify() {
-            self.rules = None;
-            self.table.replace(&rules)?;
-            self.rules = Some(rules);
-        }
+        self.table.ensure(rules)?;
 
         let routing = layout.routing(interfaces);
         if routing == self.routing {
@@ -280,6 +273,24 @@ impl Namespace {
         Ok(())
     }
 
+    /// Logs the frontends that have changed since the last call.
+    fn log_backends(&self, layout: &Layout) {
+        let previous = self.tracked.as_ref().map_or(&[][..], |old| &old.frontends);
+        for frontend in layout
+            .frontends
+            .iter()
+            .filter(|new| !previous.contains(new))
+        {
+            debug!(
+                segment = %layout.segment,
+                port = %frontend.port,
+                addresses = ?frontend.addresses,
+                backends = ?frontend.choices,
+                "chose the backends of a port"
+            );
+        }
+    }
+
     /// Deletes the tracked connections that would keep leading to a container that has left.
     fn forget_stale_connections(&mut self, layout: &Layout) -> Result<(), GatewayError> {
         // Listing the connections takes milliseconds even if there are none.
@@ -289,6 +300,8 @@ impl Namespace {
         });
 
         if !has_lost_nothing {
+            self.log_backends(layout);
+
             // Even an established connection must not reach the next container with the address.
             let previous = self.tracked.iter().flat_map(|old| &old.containers);
             let departed = previous.filter(|container| !layout.containers.contains(container));

@@ -8,7 +8,10 @@
 //! Users of a table follow one pattern:
 //!
 //! 1. To change the table, call [`Table::update`], and [`Table::replace`] if that returns `false`.
-//! 2. Every few seconds, or after a notification, call [`Table::verify`], and do the same if that returns `false`.
+//! 2. Every few seconds, or after a notification, call [`Table::verify`], and do the same if that
+//!    returns `false`.
+//!
+//! [`Table::ensure`] does both for a table that is small enough to be written as a whole.
 
 use tracing::{debug, warn};
 
@@ -33,6 +36,8 @@ pub struct Table {
     /// An idle connection to `namespace`.
     connection: Option<Connection>,
     state: State,
+    /// What [`ensure`](Self::ensure) has written, unless anything was written since.
+    ensured: Option<Batch>,
 }
 
 #[derive(Debug)]
@@ -60,6 +65,7 @@ impl Table {
             namespace: None,
             connection: None,
             state: State::Unknown,
+            ensured: None,
         }
     }
 
@@ -105,6 +111,7 @@ impl Table {
             return true;
         }
 
+        self.ensured = None;
         if let Err(error) = self.connected(|_, connection| connection.apply(&batch)) {
             // If another program is the cause, `replace` reports that instead.
             if self.verify() {
@@ -129,6 +136,7 @@ impl Table {
     /// # Errors
     /// Fails if the kernel rejects the contents. The table is then unchanged.
     pub fn replace(&mut self, contents: &Batch) -> Result<(), NftError> {
+        self.ensured = None;
         let mut wanted = Contents::default();
         record(&mut wanted, contents);
 
@@ -165,6 +173,19 @@ impl Table {
             contents: wanted,
             verified,
         };
+        Ok(())
+    }
+
+    /// [Replaces](Self::replace) the table, unless it still is what the last call has written with
+    /// the same `contents`.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the contents. The table is then unchanged.
+    pub fn ensure(&mut self, contents: Batch) -> Result<(), NftError> {
+        if self.ensured.as_ref() != Some(&contents) || !self.verify() {
+            self.replace(&contents)?;
+            self.ensured = Some(contents);
+        }
         Ok(())
     }
 

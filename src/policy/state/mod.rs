@@ -147,6 +147,7 @@ impl PolicyState {
     /// Adds or updates a local endpoint.
     pub(super) fn handle_admit(&mut self, endpoint: &EndpointId, port: &Port, workload: Workload) {
         let party = Arc::new(Party::new(port, &workload));
+        debug!(endpoint = endpoint.short(), identity = ?party.identity, guard = ?party.guard, "admitting an endpoint");
         self.set_party((self.me, endpoint.short().into()), Some(Arc::clone(&party)));
 
         let local = Local {
