@@ -48,3 +48,20 @@ jobs:
         with:
           name: lab-logs-${{ matrix.engine }}
           path: /tmp/weave-lab-tests/test/*.log
+
+  kernels:
+    name: Tests on Debian's kernels
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: make test-deps kernel-test
