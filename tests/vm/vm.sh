@@ -73,6 +73,9 @@ wait_for() { # N: waits for SSH
   done
 }
 
+# A lab host that has started meanwhile keeps a copy of the mount, and then `umount` writes nothing.
+unmount() { sync -f "$1"; umount "$1"; } # DIRECTORY
+
 image() { # [ARCH]
   local arch=${1:-$OWN} mirror
   local root=$STATE/root-$arch
@@ -96,7 +99,7 @@ image() { # [ARCH]
     >"$root/etc/systemd/network/10-ssh.network"
   cp "$root"/boot/vmlinuz-* "$STATE/vmlinuz-$arch"
   cp "$root"/boot/initrd.img-* "$STATE/initrd-$arch"
-  umount "$root"
+  unmount "$root"
   trap - EXIT
   mv "$STATE/base-$arch.new" "$STATE/base-$arch.img"
 }
@@ -110,7 +113,7 @@ disk() { # N
   { echo '127.0.0.1 localhost'; printf "$UNDERLAY.%s vm%s\n" 1 1 2 2 3 3 4 4; } >"$root/etc/hosts"
   printf '[Match]\nMACAddress=52:54:00:aa:01:0%s\n\n[Network]\nAddress=%s.%s/24\n' "$1" $UNDERLAY "$1" \
     >"$root/etc/systemd/network/20-wire.network"
-  umount "$root"
+  unmount "$root"
   mv "$STATE/vm$1.new" "$STATE/vm$1.img"
 }
 
