@@ -30,6 +30,7 @@ def parse_arguments():
         "hosts, or three managers in a swarm (default: %(default)s)",
     )
     add("--minutes", type=float, default=15, help="start no round later (default: %(default)s)")
+    add("--faults", type=int, default=math.inf, help="start no round after this many faults")
     add("--mode", choices=["standalone", "swarm"], default="standalone")
     add(
         "--engine",
@@ -59,7 +60,9 @@ def run_rounds(lab, arguments):
     try:
         for steps in rounds:
             print(report.round_line(runner.run_round(steps)))
-            if not runner.can_continue or time.monotonic() - start >= minutes * 60:
+            faults = sum(len(result.faults) for result in runner.rounds)
+            is_done = faults >= arguments.faults or time.monotonic() - start >= minutes * 60
+            if is_done or not runner.can_continue:
                 break
     finally:
         heading = f"==== {title}, {(time.monotonic() - start) / 60:.1f} minutes"

@@ -14,6 +14,9 @@ INVARIANTS = (FILE_DESCRIPTORS, MEMORY, NO_CRASHES)
 # that the workload causes; the summary's trend shows slower leaks.
 MAX_MEMORY_GROWTH_KB = 8192
 MAX_DESCRIPTOR_GROWTH = 40
+# The daemon holds these for each container whose queries it intercepts: the namespace, and a UDP, a
+# TCP and a raw socket (src/dns/intercept/redirect.rs).
+DESCRIPTORS_PER_CONTAINER = 4
 # Seconds between two samples of the memory trend.
 TREND_INTERVAL = 10
 
@@ -25,6 +28,7 @@ class Usage(NamedTuple):
     process: tuple
     # RssAnon. Unlike VmRSS, it does not depend on which pages of the binary the kernel has cached.
     memory_kb: int
+    # Without the share of the running containers, whose number varies.
     descriptors: int
 
 
@@ -90,6 +94,7 @@ def _read_usage(host):
         start_time = (process / "stat").read_text().rpartition(")")[2].split()[19]
         memory = re.search(r"RssAnon:\s+(\d+)", (process / "status").read_text())
         descriptors = len(list((process / "fd").iterdir()))
+        descriptors -= DESCRIPTORS_PER_CONTAINER * len(host.docker("/containers/json"))
     except OSError:
         return None
     return Usage((pid, start_time), int(memory[1]), descriptors) if memory else None
