@@ -29,7 +29,7 @@ ifneq ($(findstring command line,$(foreach name,$(DAEMON_SETTINGS),$(origin $(na
 $(error make takes no settings. After `make install`, run: WEAVE_PASSWORD='...' weave launch PEER...)
 endif
 
-.PHONY: help root deps demo-deps kernel-deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests-build other-tests clients engines lab-test own-engine-test test test-all test-rest page-test upgrade-test kernel-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-names bench-mesh bench-multicast bench-crowd bench-policy bench-publish bench-recovery fuzz
+.PHONY: help root deps demo-deps kernel-deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests-build other-tests clients engines lab-test own-engine-test test test-all test-rest page-test upgrade-test kernel-test vm-test chaos-test chaos-self-check release-check lab lab-down demo figures bench bench-ipam bench-dns bench-names bench-mesh bench-multicast bench-crowd bench-policy bench-publish bench-recovery fuzz
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
@@ -153,6 +153,10 @@ chaos-test: $(if $(BUNDLE),,plugin) ## random operations and faults on four engi
 chaos-self-check: $(if $(BUNDLE),,plugin) ## prove that every invariant of chaos-test can fail (as root)
 	python3 -m tests.chaos --self-check
 
+release-check: export PROFILE := release
+release-check: root test-deps $(if $(BUNDLE),,plugin) ## run everything that test-all leaves out, and write docs/verification.md (ONLY=parts of names, ENGINE_29=its directory)
+	python3 -m tests.release_check $(ONLY)
+
 figures: plugin ## compare performance with Docker's overlay driver
 	tests/lab/measure/figures.sh
 	tests/lab/measure/services_figures.sh
@@ -188,9 +192,11 @@ bench-multicast: plugin ## count the packets sent for multicast and ARP, and mea
 bench: plugin ## compare with other container networks and write benches/RESULTS.md (as root; OTHER=another binary to compare with, OTHER_NAME=its commit, OPTIONS=--help)
 	python3 -m benches.datapath plugin/rootfs/weave $(if $(OTHER),--other $(OTHER)) $(if $(OTHER_NAME),--other-name '$(OTHER_NAME)') $(OPTIONS)
 
-fuzz: ## run every fuzz target for FUZZ_SECONDS (60) each, with at most 1 s per input (needs nightly Rust and cargo-fuzz)
-	cd fuzz && for target in $$(cargo +nightly fuzz list); do \
-	  cargo +nightly fuzz run "$$target" -- -timeout=1 -max_len=65535 -max_total_time=$(or $(FUZZ_SECONDS),60) || exit 1; done
+# RUSTC_BOOTSTRAP lets the stable compiler accept the sanitiser's flags.
+fuzz: ## run each of FUZZ_TARGETS (all) for FUZZ_SECONDS (60), with at most 1 s per input
+	@command -v cargo-fuzz >/dev/null || cargo install --locked cargo-fuzz
+	cd fuzz && for target in $(or $(FUZZ_TARGETS),$$(cargo fuzz list)); do \
+	  RUSTC_BOOTSTRAP=1 cargo fuzz run "$$target" -- -timeout=1 -max_len=65535 -max_total_time=$(or $(FUZZ_SECONDS),60) || exit 1; done
 
 lab: plugin ## start a local lab of HOSTS engines with the plugin
 	$(LAB_SH) up $(HOSTS)

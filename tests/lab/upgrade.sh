@@ -5,7 +5,7 @@
 # every host must be able to start another one.
 #
 # Lost replies are counted for each step. Only encrypted traffic of the host being upgraded may be
-# interrupted.
+# interrupted. Finally, no request or lookup of an application may fail during such an upgrade.
 export LAB=${LAB:-upgrade}
 . "$(dirname "$0")/lib/names.sh"
 . "$LIB/launch.sh"
@@ -109,4 +109,6 @@ trap 'lab down' EXIT
 printf '%-9s %-9s %-16s %5s %5s\n' password upgraded 'pings, 20 per s' sent lost
 upgrade_mesh ''
 upgrade_mesh secret
+lab down
+FROM_BINARY=$old "$LIB/../cases/restarts/unnoticed.sh"
 echo "ok: upgraded from ${FROM_BINARY:-$FROM}"

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # No request to a real nginx fails during a rolling upgrade of three encrypted hosts, a change of
 # their password and a crash of each daemon. The clients resolve the name for each request.
+# FROM_BINARY selects the version from which to upgrade.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/nginx.sh"
 . "$LIB/publish.sh"
@@ -31,7 +32,7 @@ assert_unnoticed() { # WHAT
   if grep -vx ok "${logs[@]}"; then fail "requests failed during $1"; fi
 }
 
-launch_up 3 --password=first --publish-ports 80
+PROGRAM=${FROM_BINARY:-} launch_up 3 --password=first --publish-ports 80
 outside_up
 for number in 1 2 3; do nginx_image $number; done
 d 1 run -d --name web1 --network weave nginx:alpine >/dev/null
