@@ -274,6 +274,22 @@ mod tests {
     use crate::linux::netns::tests::in_namespace;
     use crate::linux::nftables::tests::{nft, reload_ruleset};
 
+    /// The lab checks the other tables (`tests/lab/lib/listing.sh`), but has too few hosts for this
+    /// one.
+    #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    fn rules_match_their_listing() {
+        in_namespace(|| {
+            Resolution::new(NetNs::current().unwrap()).set(1, Some(Neighbours::default()));
+
+            // Other versions print some expressions differently.
+            if nft(&["--version"]).contains(" v1.0.6 ") {
+                let listing = include_str!("../../../tests/golden/nftables/weave-resolution.nft");
+                assert_eq!(nft(&["--stateless", "--terse", "list ruleset"]), listing);
+            }
+        });
+    }
+
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn table_can_be_saved_and_is_restored_after_a_reload() {

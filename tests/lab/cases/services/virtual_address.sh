@@ -3,6 +3,7 @@
 # preserves the client's source address.
 # Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/listing.sh"
 . "$LIB/services.sh"
 
 swarm_up 3
@@ -12,10 +13,11 @@ vip_service site web 3
 wait_for 60 has_ready_tasks 2 site 3
 vip=$(vip site)
 
-# By name through Docker's embedded DNS, and by address.
+scenario "by name through Docker's embedded DNS, and by address"
 assert_eq "$(lookup 2 probe site)" "$vip" "the address behind the service's name"
 own=$(address 2 probe web)
 wait_for 10 has_answers 2 probe "$vip" 60 3
+RENAME="s/\\b$vip\\b/VIP/g" assert_listing weave inside 2 probe
 for protocol in count udp; do
   client 2 probe $protocol "$vip" 80 200 | tee "$WORK/answers"
   assert_eq "$(wc -l <"$WORK/answers")" 3 "tasks that answered"
@@ -31,11 +33,11 @@ for _ in {1..20}; do inside 2 probe ping -q -c 1 -w 10 "$vip" >/dev/null; done
 wait $capture
 assert_contains "$(cat "$WORK/echo")" "IP $own > "
 
-# The virtual IP is never resolved with ARP, and the client has no extra address.
+scenario 'the virtual IP is never resolved with ARP, and the client has no extra address'
 assert_eq "$(inside 2 probe ip -o -4 address show | grep -cF "${own%.*}.")" 1 "addresses of the client on the network"
 inside 2 probe ip neighbour show | grep -wF "$vip" && fail "the virtual IP has a neighbour entry"
 
-# SCTP, where the kernel tracks it.
+scenario 'SCTP, where the kernel tracks it'
 for number in 1 2 3; do
   task=$(task_container $number site)
   client $number "$task" sctp-server "$(address $number "$task" web)" 80 - >"$WORK/sctp$number" &
@@ -47,13 +49,13 @@ assert_eq "$(wc -l <"$WORK/sctp")" 3 "tasks that answered by SCTP"
 assert_eq "$(sort -u "$WORK"/sctp[123])" "$own" "SCTP source address seen by the tasks"
 for number in 1 2 3; do on $number pkill -f sctp-server; done
 
-# From tasks, including hairpin connections to themselves.
+scenario 'from tasks, including hairpin connections to themselves'
 for number in 1 2 3; do
   task=$(task_container $number site)
   has_answers $number "$task" "$vip" 60 3 || fail "not all tasks answer those on host $number"
 done
 
-# From behind a container, as with a VPN server's clients or Docker-in-Docker.
+scenario "from behind a container, as with a VPN server's clients or Docker-in-Docker"
 on 2 ip netns add behind
 inside 2 probe sh -ec 'ip link add behind type veth peer name eth0 netns behind
   ip address add 10.99.0.1/24 dev behind
@@ -70,10 +72,10 @@ for protocol in count udp; do
 done
 on 2 ip netns delete behind
 
-# From a container that has just started.
+scenario 'from a container that has just started'
 assert_contains "$(d 3 run --rm --network web lab socat -t 10 - "TCP:$vip:80" </dev/null)" "10."
 
-# Connections are distributed evenly.
+scenario 'connections are distributed evenly'
 d 1 service scale -d site=10 >/dev/null
 wait_for 60 has_ready_tasks 2 site 10
 # A task is ready once it is running, which is before it listens.
@@ -86,7 +88,7 @@ for protocol in count udp; do
   assert_at_most "${uneven%.*}" 19 "deviation from the mean in per cent"
 done
 
-# Status and metrics.
+scenario 'status and metrics'
 client_start 2 probe "$WORK/flow" "$vip" 20
 shown=$(weave 2 status services)
 metrics=$(on 2 curl -sf --max-time 5 http://127.0.0.1:6782/metrics)
