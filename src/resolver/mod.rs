@@ -73,7 +73,7 @@ impl Resolver {
     /// Fails if the name has no addresses, or if the DNS servers fail or do not respond.
     pub(crate) async fn look_up(&self, name: &str) -> Result<BTreeSet<IpAddr>, ResolveError> {
         // An entry in the hosts file overrides DNS for both address families.
-        let from_hosts = files::addresses_in(&self.read(HOSTS), name);
+        let from_hosts = self.in_hosts_file(name);
         if !from_hosts.is_empty() {
             return Ok(from_hosts);
         }
@@ -81,6 +81,11 @@ impl Resolver {
         let hostname = nix::unistd::gethostname().unwrap_or_default();
         let configuration = Configuration::parse(&self.resolv_conf(), &hostname.to_string_lossy());
         look_up_in_dns(&configuration, name).await
+    }
+
+    /// Returns the addresses that the hosts file has for `name`.
+    pub(crate) fn in_hosts_file(&self, name: &str) -> BTreeSet<IpAddr> {
+        files::addresses_in(&self.read(HOSTS), name)
     }
 
     /// Reads a file on the host. Returns an empty string if it cannot be read.

@@ -9,7 +9,7 @@ use tokio::sync::{Mutex, watch};
 use super::cache::StatusCache;
 use super::render::Section;
 use super::report::{
-    MissingFeature, NetworkReport, Report, ScopeReport, SegmentReport, no_password,
+    MissingFeature, Namesake, NetworkReport, Report, ScopeReport, SegmentReport, no_password,
 };
 use super::source::ReportSource;
 use super::{outages, transports, vip_conflicts};
@@ -28,7 +28,9 @@ use crate::ipam::{Ipam, IpamStatus};
 use crate::linux::link::LinkTraffic;
 use crate::linux::tap;
 use crate::mesh::{Mesh, MeshStatus};
-use crate::network::{EndpointStatus, MulticastStatus, NetworkStatus, Networks, TransportStatus};
+use crate::network::{
+    EndpointStatus, MulticastStatus, NetworkDirectory, NetworkStatus, Networks, TransportStatus,
+};
 use crate::plugin::scope::ScopeSelector;
 use crate::plugin::sockets::Sockets;
 use crate::policy::{Enforcer, Flow, NetworkView, PolicyStatus};
@@ -164,7 +166,13 @@ impl ReportSource for Collector {
 
         // The subsystems know only IDs. Everything below adds the names that users know.
         let network_names = self.docker.network_names();
-        let segments = segment_reports(&network, &datapath, &network_names, &nicknames);
+        let segments = segment_reports(
+            &network,
+            &datapath,
+            &network_names,
+            &nicknames,
+            self.networks.directory(),
+        );
 
         let views = network_views(&network, &segments, &nicknames);
         let mut policy = self.policy_status(wanted, views).await;
@@ -466,6 +474,7 @@ fn segment_reports(
     datapath: &DatapathStatus,
     names: &NetworkNames,
     nicknames: &Nicknames,
+    directory: &NetworkDirectory,
 ) -> Vec<SegmentReport> {
     let mut reports = Vec::new();
     for status in &network.segments {
@@ -474,12 +483,20 @@ fn segment_reports(
         } else {
             Scope::Local
         };
+        let namesake = |id| {
+            let other = directory.find(names.get(id)?, |other| other.segment != status.segment)?;
+            Some(Namesake {
+                host: other.host,
+                subnets: other.subnets,
+            })
+        };
         let networks = status.networks.iter().map(|id| NetworkReport {
             id: id.clone(),
             name: names.get(id).cloned(),
             subnets: status.subnets.clone(),
             scope,
             encrypted: status.encrypted,
+            namesake: namesake(id),
         });
         let peers = status.peers.iter().map(|peer| nicknames.unique(*peer));
         let remote_endpoints = network.remote_endpoint_counts.get(&status.segment);

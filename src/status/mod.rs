@@ -18,5 +18,5 @@ mod transports;
 mod vip_conflicts;
 
 pub(crate) use self::collector::Collector;
-pub(crate) use self::report::Report;
+pub(crate) use self::report::{NetworkReport, Report};
 pub(crate) use self::source::ReportSource;

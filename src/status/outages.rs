@@ -184,13 +184,14 @@ fn faulty_paths(
     }));
     let open_port =
         format!("allow UDP port {port} in both directions in the firewalls between them");
+    let check_size = format!(
+        "{open_port}; if it is open, look for a link that drops large packets, with `ping -M do -s \
+         {BASE_PLPMTU} HOST`"
+    );
     Some(match fault {
         PathFault::Down => Warning::new(
             format!("no container traffic gets through between {paths}"),
-            format!(
-                "check that both hosts are up, and {open_port}; if it is open, look for a link \
-                 that drops large packets, with `ping -M do -s {BASE_PLPMTU} HOST`"
-            ),
+            format!("check that both hosts are up, and {check_size}"),
         ),
         PathFault::Lossy => Warning::new(
             format!("packets are being lost between {paths}"),
@@ -198,7 +199,7 @@ fn faulty_paths(
         ),
         PathFault::Tcp => Warning::new(
             format!("UDP is blocked, so traffic takes a slower path over TCP between {paths}"),
-            open_port,
+            check_size,
         ),
         PathFault::Relayed => Warning::new(
             format!("traffic is relayed, and so depends on a third host, between {paths}"),

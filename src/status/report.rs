@@ -129,6 +129,19 @@ pub(crate) struct NetworkReport {
     pub(crate) scope: Scope,
     /// Whether all of the network's traffic between hosts is encrypted.
     pub(crate) encrypted: bool,
+    /// A local network of the same name on another host that is separate from this one, if any.
+    pub(crate) namesake: Option<Namesake>,
+}
+
+/// A local network on another host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct Namesake {
+    /// The nickname of the host.
+    pub(crate) host: String,
+    /// The network's subnets.
+    #[cfg_attr(test, schemars(with = "Vec<String>"))]
+    pub(crate) subnets: Vec<IpNet>,
 }
 
 /// A kernel feature that this host lacks.
@@ -460,6 +473,7 @@ pub(crate) mod examples {
                     subnets: vec!["10.1.0.0/16".parse().unwrap()],
                     scope: Scope::Local,
                     encrypted: false,
+                    namesake: None,
                 }],
                 peers: vec!["node1".into(), "node2".into()],
                 remote_endpoints: 0,

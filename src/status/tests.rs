@@ -287,6 +287,7 @@ fn report(peers: usize) -> Report {
             subnets: vec!["10.5.0.0/16".parse().unwrap()],
             scope: Scope::Local,
             encrypted: false,
+            namesake: None,
         }],
         peers: others().map(name).collect(),
         remote_endpoints: peers - 1,

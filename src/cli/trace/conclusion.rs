@@ -15,6 +15,8 @@ pub(super) enum Forecast {
     Broken,
     /// The path to the host is down. It may still pass a probe, which is a small packet.
     PathDown,
+    /// The container is paused, unhealthy or starting. Its kernel may still accept a probe.
+    NotReady,
     /// The source has no way to the address. A probe might reach another holder of it.
     Elsewhere,
     /// The container is on none of the source's networks, so only a router could lead there.
@@ -41,7 +43,9 @@ impl Conclusion {
             Forecast::Denied if response.has_arrived() => Self::Unenforced,
             Forecast::Denied => Self::Denied,
             Forecast::Open | Forecast::Silent if response.is_success() => Self::Reachable,
-            Forecast::Routed | Forecast::PathDown if response.is_success() => Self::Unknown,
+            Forecast::Routed | Forecast::PathDown | Forecast::NotReady if response.is_success() => {
+                Self::Unknown
+            }
             Forecast::Silent if matches!(response, Response::Timeout) => Self::Unknown,
             _ => Self::Unreachable,
         }

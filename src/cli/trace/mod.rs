@@ -2,6 +2,7 @@
 
 mod conclusion;
 mod destination;
+mod firewall;
 mod probe;
 mod published;
 mod source;
@@ -25,12 +26,14 @@ use crate::common::types::{DnsName, PeerId};
 use crate::config::Paths;
 use crate::control::PolicyCommand;
 use crate::docker::engine::{ContainerDetail, Engine};
+use crate::health::ServiceHealth;
+use crate::linux::ip_version::IpVersion;
 use crate::linux::netns::NetNs;
 use crate::network::{EndpointStatus, HOST, PathFault, Transport};
 use crate::policy::{Decision, Identity, Protocol, Traffic, Verdict};
 use crate::resolver::Resolver;
-use crate::status::Report;
 use crate::status::render::Section;
+use crate::status::{NetworkReport, Report};
 
 #[derive(Debug, Args)]
 pub(super) struct Trace {
@@ -53,6 +56,8 @@ struct Tracer<'a> {
     namespace: NetNs,
     /// Resolves names with the files of the source container.
     resolver: Resolver,
+    /// The name or address that is being traced.
+    destination: &'a str,
     traffic: Traffic,
 }
 
@@ -102,6 +107,7 @@ impl Trace {
             sources: endpoints_of(&report, owner),
             namespace: NetNs::open(format!("{process}/ns/net"))?,
             resolver: Resolver::new(Paths::below(format!("{process}/root"))),
+            destination: &host,
             traffic,
         };
 
@@ -157,8 +163,7 @@ impl<'a> Tracer<'a> {
 
         match probe::in_namespace(&self.namespace, self.resolver.look_up(host))? {
             Ok(addresses) => {
-                let text = format!("{host} resolves to {}", list(&addresses));
-                print_step(Outcome::Passed, "name", &text)?;
+                self.describe_resolution(host, &addresses).await?;
                 Ok(addresses.into_iter().map(|to| (to, None)).collect())
             }
             Err(error) => {
@@ -169,6 +174,32 @@ impl<'a> Tracer<'a> {
                 self.look_up_container(host).await
             }
         }
+    }
+
+    /// Prints what a name resolves to, and whether the hosts file hides a container of that name.
+    async fn describe_resolution(
+        &self,
+        name: &str,
+        addresses: &BTreeSet<IpAddr>,
+    ) -> Result<(), CommandError> {
+        let text = format!("{name} resolves to {}", list(addresses));
+
+        let mut hidden = BTreeSet::new();
+        if !self.resolver.in_hosts_file(name).is_empty() {
+            let endpoints = self.candidates(name).await?.into_values().flatten();
+            let near = endpoints.filter(|endpoint| self.source_on(endpoint).is_some());
+            hidden.extend(near.flat_map(|endpoint| &endpoint.addresses));
+        }
+        if hidden.is_empty() || !hidden.is_disjoint(addresses) {
+            return Ok(print_step(Outcome::Passed, "name", &text)?);
+        }
+
+        let text = format!(
+            "{text} in the source's /etc/hosts, but the container has {}; see `--add-host` or \
+             `extra_hosts`",
+            list(hidden)
+        );
+        Ok(print_step(Outcome::Warning, "name", &text)?)
     }
 
     /// Fails if a name does not resolve only because the hosts that have it are unreachable.
@@ -247,16 +278,53 @@ impl<'a> Tracer<'a> {
         let missing =
             format!("no container or service named {name} is running on this host's networks");
         let namesakes = self.namesakes(name);
-        if namesakes.is_empty() {
-            return CommandError::Usage(format!(
-                "{missing}; if the name is right, look for a stopped container with `docker ps \
-                 --all` on its host"
+        if !namesakes.is_empty() {
+            let advice = "check that the hosts use the same network and Compose project name";
+            let advice = self.separate_network().unwrap_or_else(|| advice.to_owned());
+            return CommandError::Unreachable(format!(
+                "{missing}, but {}; {advice}",
+                list(namesakes)
             ));
         }
-        CommandError::Unreachable(format!(
-            "{missing}, but {}; check that the hosts use the same network and Compose project name",
-            list(namesakes)
+
+        // Nothing is known about the containers of a host that has lost its right to be a peer.
+        let hosts = self.unreachable_hosts();
+        if !hosts.is_empty() {
+            return CommandError::Failed(format!(
+                "cannot tell where {name} runs: no reachable host has it, but these are \
+                 unreachable: {}; see `weave status`",
+                list(hosts)
+            ));
+        }
+
+        CommandError::Usage(format!(
+            "{missing}; if the name is right, look for a stopped container with `docker ps --all` \
+             on its host"
         ))
+    }
+
+    /// Returns the names of the unreachable hosts, except those that have left for good.
+    fn unreachable_hosts(&self) -> Vec<String> {
+        let nicknames = self.report.nicknames();
+        let departed = &self.report.health.departed_hosts;
+
+        let peers = self.report.mesh.iter().flat_map(|mesh| &mesh.peers);
+        let missing = peers.filter(|peer| !peer.reachable && !departed.contains(&peer.id));
+        missing.map(|peer| nicknames.unique(peer.id)).collect()
+    }
+
+    /// Describes a network of the source that only shares its name with one on another host.
+    fn separate_network(&self) -> Option<String> {
+        self.own_networks().find_map(|network| {
+            let (name, other) = (network.name.as_ref()?, network.namesake.as_ref()?);
+            Some(format!(
+                "network {name} ({}) is separate from the network {name} on {} ({}), so recreate \
+                 one of them with the subnets and options of the other",
+                list(&network.subnets),
+                other.host,
+                list(&other.subnets)
+            ))
+        })
     }
 
     /// Says where the services with this name run, on whichever network and in whichever project.
@@ -265,7 +333,7 @@ impl<'a> Tracer<'a> {
 
         let mut namesakes = Vec::new();
         for service in &self.report.health.services {
-            if service.name == name || service.name.rsplit('/').next() == Some(name) {
+            if is_named(service, name) {
                 let hosts = service.hosts.iter().map(|host| nicknames.unique(host.peer));
                 namesakes.push(format!("{} runs on {}", service.name, list(hosts)));
             }
@@ -407,9 +475,20 @@ impl<'a> Tracer<'a> {
         if self.sources.contains(&to) {
             return Ok(Forecast::Open);
         }
+
+        let is_unready = self.is_unready(to);
+        if is_unready {
+            let text = format!(
+                "{name} is paused, unhealthy or starting; see `docker ps` on {}",
+                to.host
+            );
+            print_step(Outcome::Warning, "container", &text)?;
+        }
+
         match self.check_policy(from, address).await? {
             Forecast::Open if self.is_path_down(to) => Ok(Forecast::PathDown),
             Forecast::Open if transport == Outcome::Failed => Ok(Forecast::Broken),
+            Forecast::Open if is_unready => Ok(Forecast::NotReady),
             forecast => Ok(forecast),
         }
     }
@@ -529,6 +608,10 @@ impl<'a> Tracer<'a> {
                     text += "; the path may drop larger packets";
                     Outcome::Warning
                 }
+                _ if is_unknown && *forecast == Forecast::NotReady => {
+                    text += "; the kernel responds even while the server does not";
+                    Outcome::Warning
+                }
                 _ if is_unknown => {
                     text += "; a route leads to that address, but maybe to another holder of it";
                     Outcome::Warning
@@ -542,6 +625,11 @@ impl<'a> Tracer<'a> {
                 _ => Outcome::Failed,
             };
             print_step(outcome, "probe", &text)?;
+
+            // Only what leaves our networks passes the host's firewall.
+            if outcome == Outcome::Failed && !self.is_on_link(*address) {
+                print_firewall(*address)?;
+            }
         }
         Ok(conclusion)
     }
@@ -556,11 +644,31 @@ impl<'a> Tracer<'a> {
 
     /// Returns whether `address` is in a subnet of one of the source's networks.
     fn is_on_link(&self, address: IpAddr) -> bool {
+        let mut subnets = self.own_networks().flat_map(|network| &network.subnets);
+        subnets.any(|subnet| subnet.contains(&address))
+    }
+
+    /// Returns the networks on the source's segments.
+    fn own_networks(&self) -> impl Iterator<Item = &NetworkReport> {
         let segments = self.report.segments.iter();
         let own = segments.filter(|segment| self.sources.iter().any(|s| s.segment == segment.id));
         own.flat_map(|segment| &segment.networks)
-            .flat_map(|network| &network.subnets)
-            .any(|subnet| subnet.contains(&address))
+    }
+
+    /// Returns whether the host of an endpoint reports that no container of its service is ready.
+    /// The service is recognised by the container's name, or by the one that was traced.
+    fn is_unready(&self, endpoint: &EndpointStatus) -> bool {
+        let services = self.report.health.services.iter();
+        let own = services.filter(|service| {
+            endpoint.container.as_ref() == Some(&service.name)
+                || is_named(service, self.destination)
+        });
+
+        let hosts = own.flat_map(|service| &service.hosts);
+        let ready = hosts
+            .filter(|host| Some(host.peer) == endpoint.peer)
+            .map(|host| host.ready);
+        ready.max() == Some(0)
     }
 
     /// Returns whether the daemon on the host of an endpoint is unreachable.
@@ -620,12 +728,25 @@ fn endpoints_of<'a>(report: &'a Report, container: &ContainerDetail) -> Vec<&'a 
     report.endpoints.iter().filter(is_own).collect()
 }
 
+/// Returns whether `name` is that of a service, with or without its project.
+fn is_named(service: &ServiceHealth, name: &str) -> bool {
+    service.name == name || service.name.rsplit('/').next() == Some(name)
+}
+
 fn summarise(verdict: Verdict) -> (Outcome, &'static str) {
     match verdict {
         Verdict::Allowed => (Outcome::Passed, "allowed"),
         Verdict::Audited => (Outcome::Warning, "allowed only because of audit mode"),
         Verdict::Denied => (Outcome::Failed, "denied"),
     }
+}
+
+/// Quotes the rules that may have dropped the packets from or to `address`.
+fn print_firewall(address: IpAddr) -> io::Result<()> {
+    for rule in firewall::dropping_rules(IpVersion::of(address)) {
+        print_step(Outcome::Warning, "firewall", &rule)?;
+    }
+    Ok(())
 }
 
 fn print_step(outcome: Outcome, step: &str, text: &str) -> io::Result<()> {

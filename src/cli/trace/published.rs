@@ -109,6 +109,7 @@ pub(super) async fn trace(
         )));
     }
 
+    super::print_firewall(from)?;
     let text = format!("none can be sent as {from}, so firewalls and the server are not checked");
     Ok(print_step(Outcome::Warning, "probe", &text)?)
 }

@@ -100,8 +100,9 @@ fn closed_ports(snapshot: &Snapshot) -> Vec<Warning> {
 
 fn why_closed(status: &PortStatus, container: &Container) -> Option<(&'static str, &'static str)> {
     if status.open_on.is_empty() && status.taken_by.is_none() {
-        let remedy = "check that a host has a matching address, that the port is free there, and \
-                      that WEAVE_PUBLISH_ADDRESSES includes the address";
+        let remedy = "unless another warning names the cause, check that a host has a matching \
+                      address, that the port is free there, and that WEAVE_PUBLISH_ADDRESSES \
+                      includes the address";
         return Some(("is open on no host", remedy));
     }
     if status.backends.iter().any(|b| b.ready && b.reachable) {

@@ -39,6 +39,30 @@ run 2 far split
 wait_for 30 says 'other/cache runs on host2' weave 1 trace client cache:80
 wait_for 30 says 'does not have that subnet on this host' weave 1 trace near far
 
+scenario "a network that shares only its name with another"
+for number in 1 2; do network $number twin --subnet 10.8$number.0.0/16; run $number twin$number twin; done
+wait_for 30 says 'separate from the network twin on host2 (10.82.0.0/16)' weave 1 trace twin1 twin2
+
+scenario "an outdated entry in the hosts file"
+run 1 stale weave --add-host db:10.32.9.99
+assert_exit 5 "/etc/hosts, but the container has $(address 2 shop-db-1 weave)" weave 1 trace stale db:80
+
+scenario "a paused container"
+d 2 pause shop-db-1 >/dev/null
+wait_for 30 says 'is paused, unhealthy or starting' weave 1 trace vpn db:80
+assert_exit 1 'cannot tell' weave 1 trace vpn db:80
+d 2 unpause shop-db-1 >/dev/null
+wait_for 30 weave 1 trace vpn db:80
+
+scenario "the administrator's firewall in front of a published port"
+server 1 site weave --label works.weave.publish=8000:80
+wait_for 30 on 2 python3 -S "$CLIENTS/echo.py" tcp $UNDERLAY.1 8000
+on 1 iptables -I DOCKER-USER -i eth0 -j DROP
+assert_exit 3 '' on 2 python3 -S "$CLIENTS/echo.py" tcp $UNDERLAY.1 8000
+assert_exit 0 '`-A DOCKER-USER -i eth0 -j DROP` has dropped packets' weave 1 trace $UNDERLAY.2 site:8000
+on 1 iptables -D DOCKER-USER 1
+d 1 rm -f site >/dev/null
+
 scenario "a path that drops large packets"
 db=$(address 2 shop-db-1 weave)
 on 2 nft 'add table inet small; add chain inet small in { type filter hook input priority -300; }
@@ -54,4 +78,9 @@ assert_exit 5 'only on unreachable hosts: host2' weave 1 trace vpn db:80
 assert_exit 5 'host2 or its daemon is unreachable' weave 1 trace vpn "$db:80"
 assert_exit 1 'these are unreachable: host2' weave 1 trace vpn shop/db:80
 lab heal 2
+
+scenario "a host with another password"
+wait_for 60 weave 1 trace vpn db:80
+for number in 1 2; do WEAVE_PASSWORD=password-$number launch $number >/dev/null 2>&1 || true; done
+wait_for 60 says 'unreachable' weave 1 trace vpn shop/db:80
 launch_down
