@@ -1,6 +1,7 @@
 //! Sends commands to the daemon and prints their results.
 
 use std::io;
+use std::net::Ipv4Addr;
 
 use super::client::Client;
 use super::error::CommandError;
@@ -27,6 +28,11 @@ pub(super) async fn run(
     let response = client.command(&command).await?;
     let text = if json {
         serde_json::to_string(&response).map_err(io::Error::from)? + "\n"
+    } else if let (Command::DnsLookup { name }, []) = (&command, &response[..]) {
+        // With an empty host name, a client such as `psql` would connect to this host instead.
+        return Err(CommandError::Failed(format!(
+            "{name} has no address; to list the names, run `weave status dns`"
+        )));
     } else {
         format_response(&command, &response)
     };
@@ -51,6 +57,15 @@ fn format_response(command: &Command, response: &[String]) -> String {
             // Print the addresses on one line, without prefix lengths.
             let addresses = response.iter().filter_map(|net| net.split('/').next());
             addresses.collect::<Vec<_>>().join(" ") + "\n"
+        }
+        Command::DnsLookup { .. } => {
+            // A container on a dual-stack network must yield one address, so that `$(...)` works.
+            let is_ipv4 = |address: &&String| address.parse::<Ipv4Addr>().is_ok();
+            let has_ipv4 = response.iter().any(|address| is_ipv4(&address));
+            let addresses = response
+                .iter()
+                .filter(|address| is_ipv4(address) == has_ipv4);
+            addresses.map(|address| format!("{address}\n")).collect()
         }
         _ => response.iter().map(|text| format!("{text}\n")).collect(),
     }
@@ -110,5 +125,15 @@ mod tests {
             format_response(&Command::Prime, &response),
             "10.32.0.5/12\n10.2.0.1/16\n"
         );
+    }
+
+    #[test]
+    fn a_lookup_prints_ipv6_addresses_only_if_there_are_no_others() {
+        let name = "db".parse().unwrap();
+        let lookup = Command::DnsLookup { name };
+        let response = ["fd00::5", "10.32.0.5"].map(str::to_owned);
+
+        assert_eq!(format_response(&lookup, &response), "10.32.0.5\n");
+        assert_eq!(format_response(&lookup, &response[..1]), "fd00::5\n");
     }
 }

@@ -78,6 +78,8 @@ pub(crate) enum Command {
     /// Remove a weaveDNS entry that was added with `dns-add`
     DnsRemove(DnsEntryArgs),
     /// Look up a name in weaveDNS
+    ///
+    /// Prints its IPv4 addresses or, if it has none, its IPv6 addresses. With --json, prints both.
     DnsLookup {
         /// Name to look up, with or without the domain
         name: DnsName,

@@ -4,7 +4,7 @@
 . "$LIB/policy.sh"
 
 host_echoes() { on "$1" python3 -S "$CLIENTS/echo.py" tcp "$2" "$3"; } # N ADDRESS PORT
-host_reaches() { host_echoes "$1" "$(weave "$1" dns-lookup "$2" | grep -F .)" 80; } # N NAME
+host_reaches() { host_echoes "$1" "$(weave "$1" dns-lookup "$2")" 80; } # N NAME
 project_network() { # N NAME
   network "$1" "$2" -o "works.weave.network=$2" --ipam-driver "$PLUGIN" --subnet 10.90.0.0/16
 }
@@ -27,6 +27,7 @@ assert_denied 1 stranger tcp "$db" 80
 scenario "mistakes"
 project_network 1 blog
 assert_refused 'run `weave hide shop` first' weave 1 expose blog
+assert_refused 'nobody has no address' weave 1 dns-lookup nobody
 assert_refused 'no network named nowhere' weave 1 expose nowhere
 assert_refused 'its driver is bridge' weave 1 expose bridge
 assert_refused 'prefix length' weave 1 expose 10.90.0.9
@@ -49,7 +50,7 @@ wait_for 5 knows_first
 read -r second _ < <(weave 1 expose ranges)
 assert_eq "$second" 10.5.255.254 'the address of the second host'
 wait_for 15 host_reaches 1 web
-wait_for 15 host_echoes 1 "$(weave 1 dns-lookup web | grep -F :)" 80
+wait_for 15 host_echoes 1 "$(weave 1 dns-lookup --json web | jq -r '.[] | select(contains(":"))')" 80
 weave 1 hide ranges
 
 scenario "a network that is confined to its host, and its successor"

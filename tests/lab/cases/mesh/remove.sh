@@ -5,7 +5,7 @@
 . "$LIB/launch.sh"
 . "$LIB/addresses.sh"
 
-has_no_name() { local found; found=$(weave "$1" dns-lookup "$2") && [[ -z $found ]]; } # N NAME
+has_no_name() { [[ $(weave "$1" dns-lookup --json "$2") == '[]' ]]; } # N NAME
 has_name() { weave "$1" dns-lookup "$2" | matches .; } # N NAME
 vxlan_senders() { on "$1" nft list set ip weave-vxlan peers; } # N
 is_shut_out_by() { # N: host 3
