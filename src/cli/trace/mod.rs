@@ -26,7 +26,6 @@ use crate::common::types::{DnsName, PeerId};
 use crate::config::Paths;
 use crate::control::PolicyCommand;
 use crate::docker::engine::{ContainerDetail, Engine};
-use crate::health::ServiceHealth;
 use crate::linux::ip_version::IpVersion;
 use crate::linux::netns::NetNs;
 use crate::network::{EndpointStatus, HOST, PathFault, Transport};
@@ -56,8 +55,6 @@ struct Tracer<'a> {
     namespace: NetNs,
     /// Resolves names with the files of the source container.
     resolver: Resolver,
-    /// The name or address that is being traced.
-    destination: &'a str,
     traffic: Traffic,
 }
 
@@ -107,7 +104,6 @@ impl Trace {
             sources: endpoints_of(&report, owner),
             namespace: NetNs::open(format!("{process}/ns/net"))?,
             resolver: Resolver::new(Paths::below(format!("{process}/root"))),
-            destination: &host,
             traffic,
         };
 
@@ -279,10 +275,10 @@ impl<'a> Tracer<'a> {
             format!("no container or service named {name} is running on this host's networks");
         let namesakes = self.namesakes(name);
         if !namesakes.is_empty() {
-            let advice = "check that the hosts use the same network and Compose project name";
-            let advice = self.separate_network().unwrap_or_else(|| advice.to_owned());
+            let separate = self.separate_network().unwrap_or_default();
             return CommandError::Unreachable(format!(
-                "{missing}, but {}; {advice}",
+                "{missing}, but {}; check that the hosts use the same network and Compose project \
+                 name{separate}",
                 list(namesakes)
             ));
         }
@@ -313,13 +309,13 @@ impl<'a> Tracer<'a> {
         missing.map(|peer| nicknames.unique(peer.id)).collect()
     }
 
-    /// Describes a network of the source that only shares its name with one on another host.
+    /// Returns a clause about a network of the source that shares only its name with one on another
+    /// host.
     fn separate_network(&self) -> Option<String> {
         self.own_networks().find_map(|network| {
             let (name, other) = (network.name.as_ref()?, network.namesake.as_ref()?);
             Some(format!(
-                "network {name} ({}) is separate from the network {name} on {} ({}), so recreate \
-                 one of them with the subnets and options of the other",
+                "; network {name} ({}) is separate from the network {name} on {} ({})",
                 list(&network.subnets),
                 other.host,
                 list(&other.subnets)
@@ -333,7 +329,7 @@ impl<'a> Tracer<'a> {
 
         let mut namesakes = Vec::new();
         for service in &self.report.health.services {
-            if is_named(service, name) {
+            if service.name == name || service.name.rsplit('/').next() == Some(name) {
                 let hosts = service.hosts.iter().map(|host| nicknames.unique(host.peer));
                 namesakes.push(format!("{} runs on {}", service.name, list(hosts)));
             }
@@ -360,8 +356,7 @@ impl<'a> Tracer<'a> {
             return Ok(candidates);
         }
 
-        let locate = PolicyCommand::Locate(name.to_owned());
-        let located: BTreeMap<String, Identity> = self.client.policy(locate).await?;
+        let located = self.locate(name).await?;
         for endpoint in &self.report.endpoints {
             if let Some(identity) = located.get(endpoint.endpoint.short()) {
                 let service = identity.to_string();
@@ -415,7 +410,11 @@ impl<'a> Tracer<'a> {
         // A connection may go to any task, so there is a forecast only if they all agree.
         let mut forecasts = Vec::new();
         for task in tasks {
-            forecasts.push(self.follow_container(task, None).await?);
+            // The load balancer knows sooner than the health records that a task is ready.
+            forecasts.push(match self.follow_container(task, None).await? {
+                Forecast::NotReady => Forecast::Open,
+                forecast => forecast,
+            });
         }
         if forecasts.iter().all(|forecast| *forecast == forecasts[0]) {
             Ok(forecasts[0])
@@ -476,7 +475,7 @@ impl<'a> Tracer<'a> {
             return Ok(Forecast::Open);
         }
 
-        let is_unready = self.is_unready(to);
+        let is_unready = self.is_unready(to).await?;
         if is_unready {
             let text = format!(
                 "{name} is paused, unhealthy or starting; see `docker ps` on {}",
@@ -656,19 +655,31 @@ impl<'a> Tracer<'a> {
     }
 
     /// Returns whether the host of an endpoint reports that no container of its service is ready.
-    /// The service is recognised by the container's name, or by the one that was traced.
-    fn is_unready(&self, endpoint: &EndpointStatus) -> bool {
-        let services = self.report.health.services.iter();
-        let own = services.filter(|service| {
-            endpoint.container.as_ref() == Some(&service.name)
-                || is_named(service, self.destination)
-        });
+    async fn is_unready(&self, endpoint: &EndpointStatus) -> Result<bool, CommandError> {
+        for service in &self.report.health.services {
+            let mut unready = service.hosts.iter().filter(|host| host.ready == 0);
+            if !unready.any(|host| Some(host.peer) == endpoint.peer) {
+                continue;
+            }
 
-        let hosts = own.flat_map(|service| &service.hosts);
-        let ready = hosts
-            .filter(|host| Some(host.peer) == endpoint.peer)
-            .map(|host| host.ready);
-        ready.max() == Some(0)
+            // A container that belongs to no service is listed under its own name.
+            if endpoint.container.as_ref() == Some(&service.name) {
+                return Ok(true);
+            }
+            let located = self.locate(&service.name).await?;
+            let identity = located.get(endpoint.endpoint.short());
+            if identity.is_some_and(|identity| identity.to_string() == service.name) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns the containers of a service on all hosts, by the short ID of their endpoints.
+    async fn locate(&self, service: &str) -> Result<BTreeMap<String, Identity>, CommandError> {
+        self.client
+            .policy(PolicyCommand::Locate(service.to_owned()))
+            .await
     }
 
     /// Returns whether the daemon on the host of an endpoint is unreachable.
@@ -728,11 +739,6 @@ fn endpoints_of<'a>(report: &'a Report, container: &ContainerDetail) -> Vec<&'a 
     report.endpoints.iter().filter(is_own).collect()
 }
 
-/// Returns whether `name` is that of a service, with or without its project.
-fn is_named(service: &ServiceHealth, name: &str) -> bool {
-    service.name == name || service.name.rsplit('/').next() == Some(name)
-}
-
 fn summarise(verdict: Verdict) -> (Outcome, &'static str) {
     match verdict {
         Verdict::Allowed => (Outcome::Passed, "allowed"),
@@ -741,12 +747,14 @@ fn summarise(verdict: Verdict) -> (Outcome, &'static str) {
     }
 }
 
-/// Quotes the rules that may have dropped the packets from or to `address`.
-fn print_firewall(address: IpAddr) -> io::Result<()> {
-    for rule in firewall::dropping_rules(IpVersion::of(address)) {
-        print_step(Outcome::Warning, "firewall", &rule)?;
+/// Quotes the rules that may have dropped the packets from or to `address`. Returns whether there
+/// are any.
+fn print_firewall(address: IpAddr) -> io::Result<bool> {
+    let rules = firewall::dropping_rules(IpVersion::of(address));
+    for rule in &rules {
+        print_step(Outcome::Warning, "firewall", rule)?;
     }
-    Ok(())
+    Ok(!rules.is_empty())
 }
 
 fn print_step(outcome: Outcome, step: &str, text: &str) -> io::Result<()> {

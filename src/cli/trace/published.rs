@@ -103,13 +103,22 @@ pub(super) async fn trace(
         print_step(Outcome::Failed, "backend", &text)?;
         return Err(unreachable());
     }
-    if verdicts.contains(&Verdict::Denied) {
+    if verdicts.iter().all(|verdict| *verdict == Verdict::Denied) {
         return Err(CommandError::Denied(format!(
             "network policy denies {from} access to {host} ({traffic})"
         )));
     }
 
-    super::print_firewall(from)?;
+    if verdicts.contains(&Verdict::Denied) {
+        return Err(unreachable());
+    }
+
+    if super::print_firewall(from)? {
+        return Err(CommandError::Failed(format!(
+            "cannot tell whether {from} reaches {host} ({traffic}): check whether the quoted rules \
+             apply to it"
+        )));
+    }
     let text = format!("none can be sent as {from}, so firewalls and the server are not checked");
     Ok(print_step(Outcome::Warning, "probe", &text)?)
 }

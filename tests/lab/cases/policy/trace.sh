@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `weave trace` with shared namespaces, routes, Docker's own ports and a dead host.
+# `weave trace` names the cause of each kind of failure, or says that it cannot tell.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/policy.sh"
 
@@ -50,7 +50,7 @@ assert_exit 5 "/etc/hosts, but the container has $(address 2 shop-db-1 weave)" w
 scenario "a paused container"
 d 2 pause shop-db-1 >/dev/null
 wait_for 30 says 'is paused, unhealthy or starting' weave 1 trace vpn db:80
-assert_exit 1 'cannot tell' weave 1 trace vpn db:80
+assert_exit 1 'cannot tell' weave 1 trace vpn shop-db-1:80
 d 2 unpause shop-db-1 >/dev/null
 wait_for 30 weave 1 trace vpn db:80
 
@@ -59,7 +59,7 @@ server 1 site weave --label works.weave.publish=8000:80
 wait_for 30 on 2 python3 -S "$CLIENTS/echo.py" tcp $UNDERLAY.1 8000
 on 1 iptables -I DOCKER-USER -i eth0 -j DROP
 assert_exit 3 '' on 2 python3 -S "$CLIENTS/echo.py" tcp $UNDERLAY.1 8000
-assert_exit 0 '`-A DOCKER-USER -i eth0 -j DROP` has dropped packets' weave 1 trace $UNDERLAY.2 site:8000
+assert_exit 1 '`-A DOCKER-USER -i eth0 -j DROP` has dropped packets' weave 1 trace $UNDERLAY.2 site:8000
 on 1 iptables -D DOCKER-USER 1
 d 1 rm -f site >/dev/null
 
@@ -79,8 +79,8 @@ assert_exit 5 'host2 or its daemon is unreachable' weave 1 trace vpn "$db:80"
 assert_exit 1 'these are unreachable: host2' weave 1 trace vpn shop/db:80
 lab heal 2
 
-scenario "a host with another password"
+scenario "a host with another password, whose containers are no longer known"
 wait_for 60 weave 1 trace vpn db:80
 for number in 1 2; do WEAVE_PASSWORD=password-$number launch $number >/dev/null 2>&1 || true; done
-wait_for 60 says 'unreachable' weave 1 trace vpn shop/db:80
+wait_for 90 says 'unreachable: host2; see `weave status`' weave 1 trace vpn shop/db:80
 launch_down
