@@ -64,9 +64,11 @@ reason() { # LOG
   grep -m 1 -E '^(failed:|lab:|Error |docker:)' "$1" || grep -m 1 '^failed' "$1" || echo 'see its log'
 }
 
-# Prints the result of each scenario. They build on each other, so a failure ends the case.
+# Prints the result of each scenario, and what was skipped. A failure ends the case, because the
+# scenarios build on each other.
 scenarios() { # LOG RESULT-OF-THE-LAST
   sed -n 's/^scenario: //p' "$1" | sed -e "\$s/^/  $2: /" -e '$!s/^/  passed: /'
+  sed -n 's/^skipped: /  &/p' "$1"
 }
 
 # Runs one case in a fresh lab, then checks for leaks.

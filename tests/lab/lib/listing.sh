@@ -22,14 +22,16 @@ for head, body in sorted(tables):
 
 matches_listing() { listing "$@" | diff -u "$LISTINGS/$1.nft" -; } # TABLE WHERE...
 
-# With GOLDEN=add, rewrites the file instead.
+# With GOLDEN=add, first rewrites the file, once the table has stopped changing.
 assert_listing() { # TABLE WHERE...
   if [[ $(nft --version) != *" $LISTING_VERSION "* ]]; then
     echo "skipped: the listing of $1 needs nftables $LISTING_VERSION"
     return
   fi
 
-  [[ ${GOLDEN:-} != add ]] || listing "$@" >"$LISTINGS/$1.nft"
+  if [[ ${GOLDEN:-} == add ]]; then
+    until listing "$@" >"$LISTINGS/$1.nft" && pause 1 && matches_listing "$@"; do :; done
+  fi
   [[ -s $LISTINGS/$1.nft ]] || fail "there is no listing of $1"
   wait_for 15 matches_listing "$@"
 }
