@@ -153,8 +153,9 @@ chaos-test: $(if $(BUNDLE),,plugin) ## random operations and faults on four engi
 chaos-self-check: $(if $(BUNDLE),,plugin) ## prove that every invariant of chaos-test can fail (as root)
 	python3 -m tests.chaos --self-check
 
-release-check: export PROFILE := release
+release-check: export override PROFILE := release
 release-check: root test-deps $(if $(BUNDLE),,plugin) ## run everything that test-all leaves out, and write docs/verification.md (ONLY=parts of names, ENGINE_29=its directory)
+	@rootfs-build/deps.sh checks
 	python3 -m tests.release_check $(ONLY)
 
 figures: plugin ## compare performance with Docker's overlay driver

@@ -1,9 +1,9 @@
 """Runs the checks that the gate leaves out, and records them in docs/verification.md.
 
 Needs root, and a working tree without uncommitted changes to the product. A check that has passed
-with the current product is skipped, so an interrupted run can be repeated. Runs with different
-patterns can share a machine. BUNDLE selects a bundle that was built from this commit.
-Exit code 0: all selected checks have passed; 1: some have failed; 2: nothing could be run.
+with the current product is skipped, so an interrupted run can be repeated.
+BUNDLE selects a bundle that was built from this commit.
+Exit code 0: no selected check has failed; 1: some have; 2: the checks could not be run.
 """
 
 import argparse
@@ -12,8 +12,10 @@ import fcntl
 import json
 import os
 import platform
+import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 from ..chaos.lab import REPOSITORY
@@ -25,6 +27,9 @@ PAGE = REPOSITORY / "docs/verification.md"
 LOGS = REPOSITORY / "target/release-check"
 # The files from which the plugin is built.
 PRODUCT = ["src", "Cargo.toml", "Cargo.lock", "config.json"]
+# These would narrow a check, or make it test something else. make passes its variables in MAKEFLAGS.
+OVERRIDES = """ARCH BINARIES BINARY BUNDLES CASES ENGINE FROM_BINARY GOLDEN KERNEL MAKEFLAGS MFLAGS
+    OPTIONS PARTS TEST""".split()
 
 
 def git(*arguments):
@@ -55,7 +60,8 @@ def run(check, commit, bundle):
 
     # A lab's name becomes part of the names of devices and cgroups.
     lab = check.name.replace(".", "").replace("standalone", "alone")
-    environment = os.environ | {"BUNDLE": str(bundle), "LAB": lab} | check.environment
+    environment = {name: value for name, value in os.environ.items() if name not in OVERRIDES}
+    environment |= {"BUNDLE": str(bundle), "LAB": lab, "PROFILE": "release"} | check.environment
     with open(log, "w") as output:
         process = subprocess.run(
             check.command,
@@ -95,9 +101,16 @@ def main():
         return refuse(f"commit the changes to {', '.join(PRODUCT)} first")
 
     commit = git("rev-parse", "--short=8", "HEAD").stdout.strip()
-    bundle = Path(os.environ.get("BUNDLE") or REPOSITORY / "plugin").resolve()
     LOGS.mkdir(parents=True, exist_ok=True)
 
+    # Some checks rebuild plugin/, one of them for another architecture.
+    with tempfile.TemporaryDirectory(dir=LOGS) as bundle:
+        shutil.copytree(os.environ.get("BUNDLE") or REPOSITORY / "plugin", bundle, dirs_exist_ok=True)
+        return run_all(checks, selected, commit, bundle)
+
+
+def run_all(checks, selected, commit, bundle):
+    """Runs those of the `selected` checks that are due, and returns the exit code."""
     failed = []
     for check in selected:
         previous = update_results(checks, {}).get(check.name)
@@ -109,6 +122,9 @@ def main():
             continue
 
         result = run(check, commit, bundle)
+        if not has_same_product(commit):
+            return refuse(f"the product has changed during {check.name}, whose result is dropped")
+
         update_results(checks, {check.name: result})
         print(f"{check.name}: {'passed' if result['passed'] else 'FAILED'} {result['summary']}")
         if not result["passed"]:

@@ -73,7 +73,7 @@ def _machines():
     description = "The kernel-facing tests on Debian's kernels"
     yield Check("kernels", description, "make kernel-test", r"^==== (Linux \S+)")
     description = "Stock Debian machines, amd64 and arm64, with the routing mesh"
-    yield Check("machines", description, "make vm-test")
+    yield Check("machines", description, "rm -rf target/vm/bundles && make vm-test")
 
 
 def _fuzz():
