@@ -163,11 +163,15 @@ host_start() { # N: namespaces, cgroups, link
 }
 
 host_stop() { # N: as if its power were cut
-  local pid
+  local pid state
   if running "$1"; then
     pid=$(<"$RUN/host$1/init.pid")
     # Killing pid 1 of the namespace takes everything with it.
     kill -9 "$pid" 2>/dev/null || true
+    # With cgroup v1, the processes of a paused container do not die until they are thawed.
+    for state in "/sys/fs/cgroup/freezer/$CGROUP/host$1"/*/freezer.state; do
+      { echo THAWED >"$state"; } 2>/dev/null || true
+    done
     while [[ -d /proc/$pid ]]; do pause 0.01; done
   fi
   ip -n "$SWITCH" link del "host$1" 2>/dev/null || true

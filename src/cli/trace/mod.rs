@@ -656,9 +656,13 @@ impl<'a> Tracer<'a> {
 
     /// Returns whether the host of an endpoint reports that no container of its service is ready.
     async fn is_unready(&self, endpoint: &EndpointStatus) -> Result<bool, CommandError> {
+        // A local endpoint names no peer.
+        let own = self.report.mesh.as_ref().map(|mesh| mesh.id);
+        let peer = endpoint.peer.or(own);
+
         for service in &self.report.health.services {
             let mut unready = service.hosts.iter().filter(|host| host.ready == 0);
-            if !unready.any(|host| Some(host.peer) == endpoint.peer) {
+            if !unready.any(|host| Some(host.peer) == peer) {
                 continue;
             }
 

@@ -50,7 +50,11 @@ assert_exit 5 "/etc/hosts, but the container has $(address 2 shop-db-1 weave)" w
 scenario "a paused container"
 d 2 pause shop-db-1 >/dev/null
 wait_for 30 says 'is paused, unhealthy or starting' weave 1 trace vpn db:80
-assert_exit 1 'cannot tell' weave 1 trace vpn shop-db-1:80
+# The exit code depends on whether the probes have filled the server's backlog.
+assert_refused 'is paused' weave 1 trace vpn shop-db-1:80
+run 2 neighbour weave
+assert_refused 'is paused' weave 2 trace neighbour db:80
+d 2 rm -f neighbour >/dev/null
 d 2 unpause shop-db-1 >/dev/null
 wait_for 30 weave 1 trace vpn db:80
 
