@@ -7,6 +7,9 @@
 . "$LIB/publish.sh"
 template=plugin
 
+# The listings are those for one Engine. The oldest also fails to set the fixed MAC addresses.
+[[ ${ENGINE:-28} == 28 ]] || export ENGINE=28 LAB_TEMPLATES=
+
 mesh_up 2 WEAVE_PUBLISH_PORTS=80
 for number in 1 2; do on $number ip address add fd77::$number/64 dev eth0 nodad; done
 local_network 2 shop 10.50 --ipv6 --subnet fd40::/64
