@@ -11,6 +11,7 @@ use tracing::debug;
 
 use super::uplink::UplinkNetwork;
 use crate::linux::interfaces::UPLINK_BRIDGE;
+use crate::linux::ip_version::IpVersion;
 
 const CHAIN: &str = "DOCKER";
 const RULE: [&str; 8] = [
@@ -25,13 +26,13 @@ const RULE: [&str; 8] = [
 ];
 
 /// How long `iptables` waits for another instance to finish, in seconds.
-const LOCK_TIMEOUT: &str = "2";
+pub(crate) const LOCK_TIMEOUT: &str = "2";
 
 /// Adds the rule wherever Docker's chain exists and lacks it. This blocks.
 ///
 /// Failures are only logged, since the [probes](super::probe) tell whether the rule was needed.
 pub(crate) fn allow(network: UplinkNetwork) {
-    for program in programs(network) {
+    for program in programs(IpVersion::all(network == UplinkNetwork::DualStack)) {
         if !run(&program, "-C") && run(&program, "-I") {
             debug!(program, "allowed connections to the gateways");
         }
@@ -40,20 +41,19 @@ pub(crate) fn allow(network: UplinkNetwork) {
 
 /// Removes the rule wherever it exists. This blocks.
 pub(crate) fn revoke() {
-    for program in programs(UplinkNetwork::DualStack) {
+    for program in programs(&IpVersion::BOTH) {
         run(&program, "-D");
     }
 }
 
 /// Returns the programs for the filter tables that Docker may be using.
-fn programs(network: UplinkNetwork) -> Vec<String> {
-    let mut families = vec!["ip"];
-    if network == UplinkNetwork::DualStack {
-        families.push("ip6");
-    }
-
+pub(crate) fn programs(versions: &[IpVersion]) -> Vec<String> {
     let mut programs = Vec::new();
-    for family in families {
+    for version in versions {
+        let family = match version {
+            IpVersion::V4 => "ip",
+            IpVersion::V6 => "ip6",
+        };
         programs.push(format!("{family}tables"));
 
         // Docker may have another `PATH`. Calling the legacy program would create its table.

@@ -5,6 +5,7 @@
 
 use std::process::{Command, Stdio};
 
+use crate::gateway::iptables;
 use crate::linux::ip_version::IpVersion;
 
 /// The chain that Docker leaves to the administrator.
@@ -16,19 +17,21 @@ const MAX_RULES: usize = 3;
 /// Describes the rules that have dropped the most packets. Returns nothing if the host lacks the
 /// chain or the program, as with Docker's nftables backend.
 pub(super) fn dropping_rules(version: IpVersion) -> Vec<String> {
-    let program = match version {
-        IpVersion::V4 => "iptables",
-        IpVersion::V6 => "ip6tables",
-    };
-    let output = Command::new(program)
-        .args(["-w", "2", "-v", "-S", CHAIN])
-        .stdin(Stdio::null())
-        .output();
+    for program in iptables::programs(&[version]) {
+        let output = Command::new(program)
+            .args(["-w", iptables::LOCK_TIMEOUT, "-v", "-S", CHAIN])
+            .stdin(Stdio::null())
+            .output();
+        let Ok(output) = output else {
+            continue;
+        };
 
-    match output {
-        Ok(output) => describe(&String::from_utf8_lossy(&output.stdout)),
-        Err(_) => Vec::new(),
+        let rules = describe(&String::from_utf8_lossy(&output.stdout));
+        if !rules.is_empty() {
+            return rules;
+        }
     }
+    Vec::new()
 }
 
 /// Interprets the output of `iptables -v -S`, in which each rule has `-c PACKETS BYTES`.
