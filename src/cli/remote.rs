@@ -60,12 +60,12 @@ fn format_response(command: &Command, response: &[String]) -> String {
         }
         Command::DnsLookup { .. } => {
             // A container on a dual-stack network must yield one address, so that `$(...)` works.
-            let is_ipv4 = |address: &&String| address.parse::<Ipv4Addr>().is_ok();
-            let has_ipv4 = response.iter().any(|address| is_ipv4(&address));
-            let addresses = response
-                .iter()
-                .filter(|address| is_ipv4(address) == has_ipv4);
-            addresses.map(|address| format!("{address}\n")).collect()
+            let is_ipv4 = |address: &String| address.parse::<Ipv4Addr>().is_ok();
+            let mut addresses = response.to_vec();
+            if addresses.iter().any(is_ipv4) {
+                addresses.retain(is_ipv4);
+            }
+            addresses.iter().map(|text| format!("{text}\n")).collect()
         }
         _ => response.iter().map(|text| format!("{text}\n")).collect(),
     }

@@ -166,15 +166,17 @@ impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
             return true;
         }
 
-        match self.document.save(&self.store, &content) {
-            Ok(()) => (self.content, self.has_failed) = (content, false),
-            Err(_) if self.has_failed => {}
-            Err(error) => {
+        if let Err(error) = self.document.save(&self.store, &content) {
+            if !self.has_failed {
                 tracing::warn!(%error, "failed to save a state file; retrying");
-                self.has_failed = true;
             }
+            self.has_failed = true;
+            return false;
         }
-        !self.has_failed
+
+        self.content = content;
+        self.has_failed = false;
+        true
     }
 }
 

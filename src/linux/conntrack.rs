@@ -109,8 +109,8 @@ impl Entry {
         let (mut is_answered, mut is_open) = (false, true);
         for attribute in &attributes {
             match attribute {
-                ConntrackAttribute::CtaTupleOrig(tuple) => original = Endpoints::of(tuple),
-                ConntrackAttribute::CtaTupleReply(tuple) => reply = Endpoints::of(tuple),
+                ConntrackAttribute::CtaTupleOrig(tuple) => original = FiveTuple::parse(tuple),
+                ConntrackAttribute::CtaTupleReply(tuple) => reply = FiveTuple::parse(tuple),
                 ConntrackAttribute::CtaStatus(status) => {
                     is_answered = status.contains(Status::SeenReply);
                 }
@@ -142,36 +142,43 @@ impl Entry {
 }
 
 /// The contents of the tuple of one direction.
-struct Endpoints {
+struct FiveTuple {
     protocol: u8,
     source: SocketAddr,
     destination: SocketAddr,
 }
 
-impl Endpoints {
-    fn of(tuple: &[Tuple]) -> Option<Self> {
-        let (mut protocol, mut source, mut destination) = (None, None, None);
-        let (mut source_port, mut destination_port) = (0, 0);
-
+impl FiveTuple {
+    fn parse(tuple: &[Tuple]) -> Option<Self> {
+        let mut addresses: &[IPTuple] = &[];
+        let mut fields: &[ProtoTuple] = &[];
         for part in tuple {
-            if let Tuple::Ip(addresses) = part {
-                for address in addresses {
-                    match address {
-                        IPTuple::SourceAddress(address) => source = Some(*address),
-                        IPTuple::DestinationAddress(address) => destination = Some(*address),
-                        _ => {}
-                    }
-                }
+            match part {
+                Tuple::Ip(nested) => addresses = nested,
+                Tuple::Proto(nested) => fields = nested,
+                _ => {}
             }
-            if let Tuple::Proto(fields) = part {
-                for field in fields {
-                    match field {
-                        ProtoTuple::Protocol(number) => protocol = Some(u8::from(*number)),
-                        ProtoTuple::SourcePort(port) => source_port = *port,
-                        ProtoTuple::DestinationPort(port) => destination_port = *port,
-                        _ => {}
-                    }
-                }
+        }
+
+        let mut source = None;
+        let mut destination = None;
+        for address in addresses {
+            match address {
+                IPTuple::SourceAddress(address) => source = Some(*address),
+                IPTuple::DestinationAddress(address) => destination = Some(*address),
+                _ => {}
+            }
+        }
+
+        let mut protocol = None;
+        let mut source_port = 0;
+        let mut destination_port = 0;
+        for field in fields {
+            match field {
+                ProtoTuple::Protocol(number) => protocol = Some(u8::from(*number)),
+                ProtoTuple::SourcePort(port) => source_port = *port,
+                ProtoTuple::DestinationPort(port) => destination_port = *port,
+                _ => {}
             }
         }
 

@@ -259,38 +259,36 @@ impl<'a> Tracer<'a> {
 
     /// Returns the error for a name that none of the hosts that respond has.
     fn not_found(&self, name: &str) -> CommandError {
-        let endpoints = self.report.endpoints.iter();
-        let cut_off = endpoints.filter(|endpoint| self.is_cut_off(endpoint));
-        let hosts: BTreeSet<_> = cut_off.map(|endpoint| &endpoint.host).collect();
-
-        if !hosts.is_empty() {
-            return CommandError::Failed(format!(
-                "cannot tell where {name} runs: no reachable host has it, but these are \
-                 unreachable: {}; `weave status endpoints` lists their containers",
-                list(hosts)
-            ));
-        }
-
         let missing =
             format!("no container or service named {name} is running on this host's networks");
         let namesakes = self.namesakes(name);
-        if !namesakes.is_empty() {
-            let separate = self.separate_network().unwrap_or_default();
-            return CommandError::Unreachable(format!(
-                "{missing}, but {}; check that the hosts use the same network and Compose project \
-                 name{separate}",
-                list(namesakes)
-            ));
-        }
+
+        let endpoints = self.report.endpoints.iter();
+        let cut_off = endpoints.filter(|endpoint| self.is_cut_off(endpoint));
+        let mut hosts: BTreeSet<_> = cut_off.map(|endpoint| endpoint.host.clone()).collect();
 
         // Nothing is known about the containers of a host that has lost its right to be a peer.
-        let hosts = self.unreachable_hosts();
+        if hosts.is_empty() && namesakes.is_empty() {
+            hosts.extend(self.unreachable_hosts());
+        }
         if !hosts.is_empty() {
             return CommandError::Failed(format!(
                 "cannot tell where {name} runs: no reachable host has it, but these are \
-                 unreachable: {}; see `weave status`",
+                 unreachable: {}; see `weave status` and `weave status endpoints`",
                 list(hosts)
             ));
+        }
+
+        if !namesakes.is_empty() {
+            let mut message = format!(
+                "{missing}, but {}; check that the hosts use the same network and Compose project \
+                 name",
+                list(namesakes)
+            );
+            if let Some(separate) = self.separate_network() {
+                message = format!("{message}; {separate}");
+            }
+            return CommandError::Unreachable(message);
         }
 
         CommandError::Usage(format!(
@@ -309,13 +307,12 @@ impl<'a> Tracer<'a> {
         missing.map(|peer| nicknames.unique(peer.id)).collect()
     }
 
-    /// Returns a clause about a network of the source that shares only its name with one on another
-    /// host.
+    /// Describes a network of the source that shares only its name with one on another host.
     fn separate_network(&self) -> Option<String> {
         self.own_networks().find_map(|network| {
             let (name, other) = (network.name.as_ref()?, network.namesake.as_ref()?);
             Some(format!(
-                "; network {name} ({}) is separate from the network {name} on {} ({})",
+                "network {name} ({}) is separate from the network {name} on {} ({})",
                 list(&network.subnets),
                 other.host,
                 list(&other.subnets)
