@@ -40,6 +40,11 @@ prepare() {
     apt-get -qq install -y --no-install-recommends mmdebstrap arch-test qemu-user-static binfmt-support \
       qemu-system-x86 qemu-system-arm ipxe-qemu seabios openssh-client </dev/null
   fi
+
+  # Without systemd, nothing has registered the emulator that builds the other architecture's image.
+  arch-test arm64 >/dev/null || update-binfmts --enable qemu-aarch64
+  arch-test amd64 >/dev/null || update-binfmts --enable qemu-x86_64
+
   for arch in amd64 arm64; do
     [[ -s $STATE/base-$arch.img ]] || vm image $arch
     [[ ! -d $BUNDLES/$arch ]] || continue
