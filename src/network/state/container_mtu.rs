@@ -41,15 +41,15 @@ pub(super) fn of_network(
         mtu::through_vxlan(underlay.into(), destination)
     };
 
+    if let Some(configured) = network.options.mtu.or(local.config.mtu) {
+        largest = largest.min(configured);
+    }
+
     // IPv6 has a minimum MTU. Packets that then exceed the underlay MTU are fragmented.
     if network.subnets().any(|subnet| subnet.addr().is_ipv6()) {
         largest = largest.max(mtu::MIN_IPV6);
     }
-
-    match network.options.mtu.or(local.config.mtu) {
-        Some(configured) => configured.min(largest),
-        None => largest,
-    }
+    largest
 }
 
 /// Returns the MTU of a segment's devices, which must suit all its networks, or `None` if this host

@@ -33,3 +33,8 @@ stays 5 uses_transport 1 2 vxlan
 local_network 2 small 10.41 --opt com.docker.network.driver.mtu=1234
 run 1 s1 small
 assert_eq "$(d 1 exec s1 cat "/sys/class/net/$(interface 1 s1 "$(address 1 s1 small)")/mtu")" 1234 "MTU of the network's option"
+
+# Below 1280, the kernel would refuse the container's IPv6 address.
+local_network 1 dual 10.43 --ipv6 --subnet fd00:43::/64 --opt com.docker.network.driver.mtu=1234
+run 1 d1 dual
+assert_eq "$(d 1 exec d1 cat "/sys/class/net/$(interface 1 d1 "$(address 1 d1 dual)")/mtu")" 1280 'MTU with IPv6'
