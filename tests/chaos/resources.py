@@ -17,6 +17,9 @@ MAX_DESCRIPTOR_GROWTH = 40
 # The daemon holds these for each container whose queries it intercepts: the namespace, and a UDP, a
 # TCP and a raw socket (src/dns/intercept/redirect.rs).
 DESCRIPTORS_PER_CONTAINER = 4
+# And these for each gateway: the namespace, an nftables socket, an rtnetlink socket with the four
+# descriptors of its runtime (src/linux/netlink.rs), and the TAP device of the transit segment.
+DESCRIPTORS_PER_GATEWAY = 8
 # Seconds between two samples of the memory trend.
 TREND_INTERVAL = 10
 
@@ -28,7 +31,7 @@ class Usage(NamedTuple):
     process: tuple
     # RssAnon. Unlike VmRSS, it does not depend on which pages of the binary the kernel has cached.
     memory_kb: int
-    # Without the share of the running containers, whose number varies.
+    # Without the share of the running containers and the gateways, whose numbers vary.
     descriptors: int
 
 
@@ -95,6 +98,7 @@ def _read_usage(host):
         memory = re.search(r"RssAnon:\s+(\d+)", (process / "status").read_text())
         descriptors = len(list((process / "fd").iterdir()))
         descriptors -= DESCRIPTORS_PER_CONTAINER * len(host.docker("/containers/json"))
+        descriptors -= DESCRIPTORS_PER_GATEWAY * len(list(host.root.glob("run/netns/weave-gw*")))
     except OSError:
         return None
     return Usage((pid, start_time), int(memory[1]), descriptors) if memory else None
