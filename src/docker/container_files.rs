@@ -10,11 +10,10 @@ use std::path::Path;
 use std::{fs, io};
 
 use parking_lot::Mutex;
+use serde::Deserialize;
 use serde_json::Value;
-use tracing::warn;
 
 use crate::common::labels::LabelMap;
-use crate::common::types::EndpointId;
 use crate::gateway::GATEWAY_LABELS;
 use crate::policy::POLICY_LABELS;
 
@@ -37,6 +36,27 @@ pub(super) struct StoredContainer {
     pub labels: LabelMap,
     /// The ID of its image.
     pub image: String,
+}
+
+impl StoredContainer {
+    /// Reads the container whose network namespace is at `sandbox` from the data root.
+    pub(super) fn of_sandbox(root: &Path, sandbox: &Path) -> io::Result<Self> {
+        let sandbox = sandbox.file_name().unwrap_or_default().to_string_lossy();
+        let database = fs::read(root.join(NETWORK_DATABASE))?;
+        let Some(id) = sandbox_owner(&database, &sandbox) else {
+            let message = format!("{NETWORK_DATABASE} has no sandbox {sandbox}");
+            return Err(io::Error::other(message));
+        };
+
+        let text = fs::read(root.join("containers").join(id).join(CONFIG))?;
+        let config: Value = serde_json::from_slice(&text)?;
+        let name = String::deserialize(&config["Name"])?;
+        Ok(Self {
+            name: name.trim_start_matches('/').to_owned(),
+            labels: Option::deserialize(&config["Config"]["Labels"])?.unwrap_or_default(),
+            image: String::deserialize(&config["Image"])?,
+        })
+    }
 }
 
 /// A cache of what each container mentions. Labels never change, so each file is read only once.
@@ -74,55 +94,41 @@ impl ContainerFiles {
             gateway: all.gateway || one.gateway,
         }))
     }
-
-    /// Returns the container behind an endpoint, if the last scan has found a label of the gateways
-    /// in its configuration.
-    pub(super) fn with_gateway_label(
-        &self,
-        root: &Path,
-        endpoint: &EndpointId,
-    ) -> Option<StoredContainer> {
-        let path = root.join(NETWORK_DATABASE);
-        let database = fs::read(&path);
-        let name = database
-            .as_ref()
-            .ok()
-            .and_then(|bytes| endpoint_name(bytes, endpoint));
-        let Some(name) = name else {
-            warn!(
-                path = %path.display(),
-                error = database.err().map(display),
-                "failed to find the endpoint in Docker's database; if its container publishes ports, restart it"
-            );
-            return None;
-        };
-
-        let known = self.0.lock().clone();
-        for (id, _) in known.iter().filter(|(_, mentions)| mentions.gateway) {
-            let path = root.join("containers").join(id).join(CONFIG);
-            if let Ok(text) = fs::read(path)
-                && let Ok(mut config) = serde_json::from_slice::<Value>(&text)
-                && config["Name"] == format!("/{name}")
-            {
-                return Some(StoredContainer {
-                    name,
-                    labels: serde_json::from_value(config["Config"]["Labels"].take()).ok()?,
-                    image: config["Image"].as_str()?.to_owned(),
-                });
-            }
-        }
-        None
-    }
 }
 
-/// Finds an endpoint's name, which is that of its container.
+/// Finds the ID of the container that owns a sandbox, given the start of the sandbox's ID.
 ///
-/// Nothing else links the two before the container has started. The database has the format of
-/// bbolt, which stores each value in one piece. An endpoint is a JSON object with sorted keys, of
-/// which no nested one is called `name` (moby, `libnetwork/endpoint.go`, `MarshalJSON`).
-fn endpoint_name(database: &[u8], endpoint: &EndpointId) -> Option<String> {
+/// Nothing else links the two before the container has started. The endpoint would not do, because
+/// Docker does not store those of swarm networks. The database has the format of bbolt, which stores
+/// each value in one piece. A sandbox is a JSON object that starts with `ID` and `Cid` (moby,
+/// `libnetwork/sandbox_store.go`, `sbState`).
+fn sandbox_owner(database: &[u8], sandbox: &str) -> Option<String> {
     let text = String::from_utf8_lossy(database);
-    let (_, rest) = text.split_once(&format!(r#""id":"{endpoint}","#))?;
-    let (_, rest) = rest.split_once(r#""name":""#)?;
-    Some(rest.split_once('"')?.0.to_owned())
+    let (_, rest) = text.split_once(&format!(r#"{{"ID":"{sandbox}"#))?;
+    let (_, rest) = rest.split_once('"')?;
+    let (owner, _) = rest.strip_prefix(r#","Cid":""#)?.split_once('"')?;
+    Some(owner.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sandbox_is_found_among_the_entries_of_real_engines() {
+        // The starts of an entry of Engine 20.10, and of one of Engine 28.
+        let database = concat!(
+            r#"{"ID":"ingress_sbox","Cid":"ingress-sbox","Eps":["#,
+            r#"{"ID":"5a77d5de7b3a4be852a6700ad6ab425eeb17074c0c40d10929ecf14685e66aad","#,
+            r#""Cid":"4d4276f3f24df4847270789c18434a6c03dbc91b7d781f406aa23cd2f85f9e65","Eps":["#,
+        );
+        let owner = |sandbox| sandbox_owner(database.as_bytes(), sandbox);
+
+        assert_eq!(owner("ingress_sbox").unwrap(), "ingress-sbox");
+        assert_eq!(
+            owner("5a77d5de7b3a").unwrap(),
+            "4d4276f3f24df4847270789c18434a6c03dbc91b7d781f406aa23cd2f85f9e65"
+        );
+        assert_eq!(owner("4d4276f3f24d"), None);
+    }
 }

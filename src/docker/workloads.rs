@@ -9,13 +9,14 @@
 //! cannot wait for the `start` event, which arrives when the container is already running.
 
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::container_files::{ContainerFiles, Mentions};
+use super::container_files::{ContainerFiles, Mentions, StoredContainer};
 use super::data_root::DataRoot;
 use super::engine::{Engine, EngineError};
 use super::images::Images;
@@ -78,7 +79,8 @@ impl Workloads {
         }
     }
 
-    /// Looks up the container of an endpoint, during Docker's `Join` call.
+    /// Looks up the container of an endpoint, during Docker's `Join` call. `sandbox` is the path of
+    /// its network namespace.
     ///
     /// Unless `needs_identity` is set, a container without our labels may be left unnamed. If
     /// Docker does not respond, the policy is unknown, unless no container on this host has one.
@@ -86,6 +88,7 @@ impl Workloads {
         &self,
         network: &NetworkId,
         endpoint: &EndpointId,
+        sandbox: Option<&Path>,
         needs_identity: bool,
     ) -> Joining {
         let is_connected = *self.is_connected.borrow();
@@ -107,7 +110,7 @@ impl Workloads {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("Docker did not respond within {limit:?}"),
         };
-        self.without_api(endpoint, &reason).await
+        self.without_api(sandbox, &reason).await
     }
 
     /// Returns the workload of a container, given its name, its labels and the ID of its image.
@@ -135,8 +138,7 @@ impl Workloads {
         labels: &LabelMap,
         image: &str,
     ) -> Result<Option<LabelMap>, EngineError> {
-        let has_gateway_label = GATEWAY_LABELS.iter().any(|key| labels.contains_key(*key));
-        if !has_gateway_label && !Workload::depends_on_image(labels) {
+        if !has_gateway_label(labels) && !Workload::depends_on_image(labels) {
             return Ok(Some(LabelMap::new()));
         }
         self.images.labels(image).await
@@ -195,8 +197,9 @@ impl Workloads {
     ///
     /// The port starts closed only if the files cannot rule out a policy, so that hosts without any
     /// are not affected while dockerd restarts their containers.
-    async fn without_api(&self, endpoint: &EndpointId, reason: &str) -> Joining {
-        let (this, endpoint) = (self.clone(), endpoint.clone());
+    async fn without_api(&self, sandbox: Option<&Path>, reason: &str) -> Joining {
+        let this = self.clone();
+        let sandbox = sandbox.map(PathBuf::from);
         let read_files = move || {
             let reported = DataRoot::load(&this.store);
             let root = reported.clone().unwrap_or_default().resolve(&this.paths);
@@ -207,14 +210,27 @@ impl Workloads {
             };
 
             let mentions = mentions.unwrap_or_default();
-            let find = || this.files.with_gateway_label(&root, &endpoint);
-            io::Result::Ok((mentions.policy, mentions.gateway.then(find).flatten()))
+            let mut container = None;
+            if mentions.gateway
+                && let Some(sandbox) = sandbox
+            {
+                match StoredContainer::of_sandbox(&root, &sandbox) {
+                    Ok(stored) => container = Some(stored),
+                    Err(error) => tracing::warn!(
+                        root = %root.display(),
+                        %error,
+                        "failed to find the container in Docker's files; if it publishes ports, restart it"
+                    ),
+                }
+            }
+            io::Result::Ok((mentions.policy, container))
         };
         let (may_have_policy, container) = blocking(read_files).await.unwrap_or((true, None));
 
         // A policy can be applied once Docker responds, but a default route cannot.
         let mut request = Ok(Request::default());
         if let Some(container) = container
+            && has_gateway_label(&container.labels)
             && let Ok(Ok(Some(image))) =
                 timeout(RESTART_LOOKUP_TIMEOUT, self.images.labels(&container.image)).await
         {
@@ -234,10 +250,14 @@ impl Workloads {
     }
 }
 
+fn has_gateway_label(labels: &LabelMap) -> bool {
+    GATEWAY_LABELS.iter().any(|key| labels.contains_key(*key))
+}
+
 #[cfg(test)]
 impl Workloads {
     /// Returns a handle for a host without containers, whose state is in `dir`.
-    pub(crate) fn of_empty_host(engine: Engine, dir: &std::path::Path) -> Self {
+    pub(crate) fn of_empty_host(engine: Engine, dir: &Path) -> Self {
         let (paths, store) = (Paths::below(dir), Store::at(dir));
         DataRoot::default().save(&store).unwrap();
         let containers = DataRoot::default().resolve(&paths).join("containers");
@@ -255,7 +275,6 @@ impl Workloads {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::path::Path;
 
     use super::*;
     use crate::docker::engine::tests::FakeEngine;
@@ -264,7 +283,12 @@ mod tests {
 
     async fn join(workloads: &Workloads) -> Joining {
         workloads
-            .of_endpoint(&"n1".parse().unwrap(), &"e1".parse().unwrap(), false)
+            .of_endpoint(
+                &"n1".parse().unwrap(),
+                &"e1".parse().unwrap(),
+                Some(Path::new("/run/docker/netns/s1")),
+                false,
+            )
             .await
     }
 
@@ -323,7 +347,7 @@ mod tests {
             let path = format!("containers/{name}/config.v2.json");
             write(dir.path(), &path, config.to_string());
         }
-        let database = br#"{"id":"e0","name":"other"}{"id":"e1","joinInfo":null,"name":"web"}"#;
+        let database = br#"{"ID":"s0ff","Cid":"other"}{"ID":"s1ff","Cid":"web"}"#;
         write(
             dir.path(),
             "network/files/local-kv.db",

@@ -155,9 +155,9 @@ impl Drivers {
                 .join(network.clone(), endpoint.clone(), sandbox.clone())
         };
         let needs_identity = self.policy.needs_identity(&network);
-        let identify = self
-            .workloads
-            .of_endpoint(&network, &endpoint, needs_identity);
+        let identify =
+            self.workloads
+                .of_endpoint(&network, &endpoint, sandbox.as_deref(), needs_identity);
         let (joined, joining) = tokio::join!(self.with_definition(join), identify);
         let attachment = joined?;
 

@@ -19,7 +19,7 @@ services:
       placement: {constraints: [node.role == worker]}
       update_config: {order: start-first}
 networks:
-  default: {driver: "$PLUGIN", driver_opts: {encrypted: ""}}
+  default: {driver: "$PLUGIN", attachable: true, driver_opts: {encrypted: ""}}
 END
 d 1 stack deploy --resolve-image never -c "$WORK/stack.yaml" shop >/dev/null
 wait_for 60 lists_port 1 '443/tcp shop/web 2/2 host1 host2 host3'
@@ -46,6 +46,15 @@ wait_for 60 is_updated
 touch "$WORK/stop"
 wait "${clients[@]}"
 for number in 1 2; do assert_eq "$(tail -n 1 "$WORK/client$number")" '0 failed' "connections through host$number"; done
+
+scenario 'Docker restarts a container on the swarm network while its API is unavailable'
+d 1 run -d --name single --network shop_default --restart always --label "$PUBLISH=81:80" lab answer 0 >/dev/null
+assert_response "* $CLIENT" outside "tcp $UNDERLAY.1 81"
+lab dockerd 1 restart
+wait_for 30 d 1 exec single true
+assert_eq "$(interfaces 1 single)" eth0
+assert_response "* $CLIENT" outside "tcp $UNDERLAY.1 81"
+d 1 rm -f single >/dev/null
 
 d 1 stack rm shop >/dev/null
 for number in 1 2 3; do wait_for 30 has_no_gateway $number; done
