@@ -231,16 +231,14 @@ class Host:
         return self.in_netns(1, http_get, socket.AF_INET, STATUS_ADDRESS, path)
 
     def in_netns(self, pid, function, *arguments):
-        """Calls a function on a new thread in the network namespace of a process."""
-
-        def enter_and_call():
-            with open(self.root / f"proc/{pid}/ns/net") as namespace:
-                if LIBC.setns(namespace.fileno(), 0) != 0:
-                    raise OSError(ctypes.get_errno(), f"setns to process {pid} of {self} failed")
-            return function(*arguments)
-
-        with futures.ThreadPoolExecutor(1) as thread:
-            return thread.submit(enter_and_call).result()
+        """Calls a function in the network namespace of a process."""
+        own = open("/proc/thread-self/ns/net", "rb", buffering=0)
+        with own, open(f"{self.root}/proc/{pid}/ns/net", "rb", buffering=0) as other:
+            _enter(other)
+            try:
+                return function(*arguments)
+            finally:
+                _enter(own)
 
     def daemon_pid(self):
         """The daemon's process id, or None. Its supervisor has no argument after `plugin`."""
@@ -283,3 +281,9 @@ class Process:
 def underlay_address(number):
     """The address that lab.sh gives a host."""
     return f"192.168.77.{number}"
+
+
+def _enter(namespace):
+    """Moves the calling thread into the namespace that is open as this file."""
+    if LIBC.setns(namespace.fileno(), 0) != 0:
+        raise OSError(ctypes.get_errno(), f"setns to {namespace.name} failed")
