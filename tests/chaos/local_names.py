@@ -14,6 +14,8 @@ class LocalNames(ContainerWatcher):
     """Resolves each container's own name, and compares that with asking Docker directly."""
 
     INVARIANT = "local_names"
+    # A failure must last for LIMIT anyway, and each query occupies Docker and a conntrack entry.
+    CHECK_INTERVAL = 1
 
     def check(self, name, state):
         if name not in CONTAINERS:

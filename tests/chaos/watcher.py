@@ -5,8 +5,8 @@ import threading
 
 from .invariants import Violation
 
-# Seconds between two checks of a container, and between two searches for containers.
-CHECK_INTERVAL, SEARCH_INTERVAL = 0.2, 1
+# Seconds between two searches for containers.
+SEARCH_INTERVAL = 1
 
 
 class ContainerWatcher:
@@ -14,6 +14,8 @@ class ContainerWatcher:
 
     # The name under which the violations are reported.
     INVARIANT = None
+    # Seconds between two checks of a container.
+    CHECK_INTERVAL = 0.2
 
     def __init__(self, lab):
         # The number of checks that could have failed.
@@ -72,4 +74,4 @@ class ContainerWatcher:
                     self._lab.log(f"WATCHER {violation}")
                     with self._lock:
                         self._violations.add(violation)
-                self._lab.sleep(CHECK_INTERVAL)
+                self._lab.sleep(self.CHECK_INTERVAL)
