@@ -193,11 +193,14 @@ bench-multicast: plugin ## count the packets sent for multicast and ARP, and mea
 bench: plugin ## compare with other container networks and write benches/RESULTS.md (as root; OTHER=another binary to compare with, OTHER_NAME=its commit, OPTIONS=--help)
 	python3 -m benches.datapath plugin/rootfs/weave $(if $(OTHER),--other $(OTHER)) $(if $(OTHER_NAME),--other-name '$(OTHER_NAME)') $(OPTIONS)
 
-# RUSTC_BOOTSTRAP lets the stable compiler accept the sanitiser's flags.
+# RUSTC_BOOTSTRAP lets the stable compiler accept the sanitiser's flags. The copy of Cargo.lock selects
+# the shipped versions of the parsers. New inputs go to the first corpus, which git ignores.
 fuzz: ## run each of FUZZ_TARGETS (all) for FUZZ_SECONDS (60), with at most 1 s per input
 	@command -v cargo-fuzz >/dev/null || cargo install --locked cargo-fuzz
+	cp Cargo.lock fuzz/
 	cd fuzz && for target in $(or $(FUZZ_TARGETS),$$(cargo fuzz list)); do \
-	  RUSTC_BOOTSTRAP=1 cargo fuzz run "$$target" -- -timeout=1 -max_len=65535 -max_total_time=$(or $(FUZZ_SECONDS),60) || exit 1; done
+	  mkdir -p "target/corpus/$$target"; \
+	  RUSTC_BOOTSTRAP=1 cargo fuzz run "$$target" {target/,}"corpus/$$target" -- -timeout=1 -max_len=65535 -max_total_time=$(or $(FUZZ_SECONDS),60) || exit 1; done
 
 lab: plugin ## start a local lab of HOSTS engines with the plugin
 	$(LAB_SH) up $(HOSTS)
