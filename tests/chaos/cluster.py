@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 from ipaddress import ip_network
 
-from . import upstream
 from .lab import HOST_COUNT, parallel
 
 PLUGIN = "weaveworks/net-plugin:latest"
@@ -104,7 +103,6 @@ class Cluster:
 
     def set_up(self, lab):
         """Launches the plugin on all hosts and waits until they can run containers."""
-        upstream.start(lab)
         if self.swarm:
             self._form_swarm(lab)
             arguments = ""

@@ -338,7 +338,13 @@ def names_without_flags(context):
     def probe(source):
         client = source.container
         networks = {interface.network for interface in client.interfaces}
-        answers = probes.resolve(probes.DOCKER_DNS, [c.name for c in containers])
+
+        # On a dual-stack swarm network, Engine 20.10 forwards AAAA queries (libnetwork, network.go,
+        # ResolveName). The lab has no server for them, so it never responds.
+        forwarded = networks & left_to_docker & {DUAL_STACK_NETWORK}
+        ipv4_only = [i.container.name for i in context.snapshot.interfaces if i.network in forwarded]
+        answers = probes.resolve(probes.DOCKER_DNS, [c.name for c in containers], ipv4_only=ipv4_only)
+
         for container in containers:
             shared = [i for i in container.interfaces if i.network in networks]
             if shared and all(interface.network in left_to_docker for interface in shared):

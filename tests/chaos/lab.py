@@ -103,7 +103,6 @@ class Lab:
         self.scratch = WORK_DIRECTORY / f"{name}.scratch"
         self.hosts = [Host(self, number) for number in range(1, HOST_COUNT + 1)]
         self.closing = threading.Event()
-        self._switch = f"weave-lab-{name}"
         self._environment = dict(os.environ, LAB=name, ENGINE=engine)
         self._pool = futures.ThreadPoolExecutor(max_workers=100)
         self._jobs = []
@@ -144,11 +143,7 @@ class Lab:
 
     def switch_nft(self, commands):
         """Runs nft on the switch that connects the hosts."""
-        return run("ip", "netns", "exec", self._switch, "nft", commands)
-
-    def on_switch(self, function, *arguments):
-        """Calls a function in the network namespace of the switch."""
-        return _in_netns(f"/run/netns/{self._switch}", function, *arguments)
+        return run("ip", "netns", "exec", f"weave-lab-{self.name}", "nft", commands)
 
     def background(self, function, *arguments):
         """Calls a function on another thread and returns its future."""
@@ -237,7 +232,13 @@ class Host:
 
     def in_netns(self, pid, function, *arguments):
         """Calls a function in the network namespace of a process."""
-        return _in_netns(f"{self.root}/proc/{pid}/ns/net", function, *arguments)
+        own = open("/proc/thread-self/ns/net", "rb", buffering=0)
+        with own, open(f"{self.root}/proc/{pid}/ns/net", "rb", buffering=0) as other:
+            _enter(other)
+            try:
+                return function(*arguments)
+            finally:
+                _enter(own)
 
     def daemon_pid(self):
         """The daemon's process id, or None. Its supervisor has no argument after `plugin`."""
@@ -280,15 +281,6 @@ class Process:
 def underlay_address(number):
     """The address that lab.sh gives a host."""
     return f"192.168.77.{number}"
-
-
-def _in_netns(path, function, *arguments):
-    with open("/proc/thread-self/ns/net", "rb") as own, open(path, "rb") as other:
-        _enter(other)
-        try:
-            return function(*arguments)
-        finally:
-            _enter(own)
 
 
 def _enter(namespace):

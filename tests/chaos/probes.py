@@ -95,9 +95,13 @@ def tcp_listeners(addresses, port):
         }
 
 
-def resolve(server, names, source="0.0.0.0"):
-    """Queries A and AAAA records. Returns the addresses of each name that got both responses."""
-    questions = [(name, version) for name in names for version in DNS_TYPES]
+def resolve(server, names, source="0.0.0.0", ipv4_only=()):
+    """Queries A and AAAA records. Returns the addresses of each name that got both responses.
+
+    The names in `ipv4_only` get no AAAA query.
+    """
+    questions = [(name, 4) for name in names]
+    questions += [(name, 6) for name in names if name not in ipv4_only]
     requests = {
         number: (_dns_query(number, name, DNS_TYPES[version]), (server, 53))
         for number, (name, version) in enumerate(questions)
@@ -106,6 +110,7 @@ def resolve(server, names, source="0.0.0.0"):
         client.bind((source, 0))
         responses = _exchange(client, requests, lambda data, _sender: _dns_response(data))
     answers = {questions[number]: addresses for number, addresses in responses.items()}
+    answers |= {(name, 6): [] for name in ipv4_only}
     complete = [name for name in names if (name, 4) in answers and (name, 6) in answers]
     return {name: answers[name, 4] + answers[name, 6] for name in complete}
 
