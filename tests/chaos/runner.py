@@ -13,6 +13,7 @@ from .forgotten_addresses import ForgottenAddresses
 from .intruder import Intruder
 from .local_names import LocalNames
 from .resources import ResourceMonitor
+from .restart_loops import RestartLoops
 from .workload import Workload
 
 # Seconds after which a task counts as lost by swarm's scheduler, which normally needs under one.
@@ -51,6 +52,7 @@ class Runner:
         self._workload = Workload(lab)
         self._injector = FaultInjector(lab)
         self._forgotten_addresses = ForgottenAddresses(lab)
+        self._restart_loops = RestartLoops(lab)
         # Lasting violations that are still present. A leak is reported once, not in every round.
         self._known = set()
         self._snapshot = None
@@ -140,6 +142,8 @@ class Runner:
             self._remove_inconsistent_containers()
             self._replace_unscheduled_tasks()
             self._interventions += self._forgotten_addresses.repair(self._snapshot)
+            if violations:
+                self._interventions += self._restart_loops.repair()
         return violations
 
     def _replace_unscheduled_tasks(self):
