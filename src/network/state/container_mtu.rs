@@ -45,8 +45,9 @@ pub(super) fn of_network(
         largest = largest.min(configured);
     }
 
-    // IPv6 has a minimum MTU. Packets that then exceed the underlay MTU are fragmented.
-    if network.subnets().any(|subnet| subnet.addr().is_ipv6()) {
+    // IPv6 has a minimum MTU. Packets that then exceed the underlay MTU are fragmented. A
+    // network without subnets, such as a transit segment, can carry either version.
+    if network.pools.is_empty() || network.subnets().any(|subnet| subnet.addr().is_ipv6()) {
         largest = largest.max(mtu::MIN_IPV6);
     }
     largest

@@ -5,7 +5,8 @@
 . "$LIB/publish.sh"
 . "$LIB/partial_mesh.sh"
 template=image
-export LAB_MTU=1400
+# As with Tailscale. What the tunnel leaves of this is too little for IPv6.
+export LAB_MTU=1280
 
 chain=([1]=2 [2]='1 3' [3]=2)
 partial_mesh chain WEAVE_PASSWORD=a-long-enough-password WEAVE_PUBLISH_PORTS=443,53/udp
