@@ -47,7 +47,9 @@ def _lab():
     # Debian does not package Engine 29.
     engine = {"ENGINE": os.environ.get("ENGINE_29", "")}
     description = "The core lab cases on Engine 29"
-    yield Check("lab-29", description, "make lab-test CASES=core", totals, engine, "ENGINE_29")
+    command = '"$ENGINE/dockerd" --version && make lab-test CASES=core'
+    summary = r"^(Docker version [\d.]+|\d+ passed, \d+ failed$)"
+    yield Check("lab-29", description, command, summary, engine, "ENGINE_29")
 
 
 def _chaos():
