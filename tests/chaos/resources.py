@@ -10,9 +10,10 @@ from .lab import parallel
 
 MEMORY, FILE_DESCRIPTORS, NO_CRASHES = "bounded_memory", "bounded_descriptors", "no_crashes"
 INVARIANTS = (FILE_DESCRIPTORS, MEMORY, NO_CRASHES)
-# How much the witness may grow after its first sample. Both limits are far above the variation
-# that the workload causes; the summary's trend shows slower leaks.
-MAX_MEMORY_GROWTH_KB = 8192
+# How much the witness may grow after its first sample. The summary's trend shows slower leaks.
+# glibc can account for 8 MB: its caches (tcache), which hold up to 240 kB for each of some thirty
+# threads, were measured at 4 MB, and so was freed memory that it had not returned yet.
+MAX_MEMORY_GROWTH_KB = 12288
 MAX_DESCRIPTOR_GROWTH = 40
 # The daemon holds these for each container whose queries it intercepts: the namespace, and a UDP, a
 # TCP and a raw socket (src/dns/intercept/redirect.rs).
