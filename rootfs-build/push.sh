@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Pushes the bundle to a registry. With ARCH set, the tag gets an architecture suffix, because a
-# plugin tag holds only one architecture.
+# plugin tag holds only one architecture. BUNDLE selects another bundle than plugin/.
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
@@ -16,6 +16,6 @@ if grep -qxF "$registry/$name" <<<"$plugins"; then
   exit 1
 fi
 
-docker plugin create "$registry/$name" plugin >/dev/null
+docker plugin create "$registry/$name" "${BUNDLE:-plugin}" >/dev/null
 trap 'docker plugin rm -f "$registry/$name" >/dev/null' EXIT
 docker plugin push "$registry/$name"
