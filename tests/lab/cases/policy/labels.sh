@@ -29,7 +29,7 @@ on 1 pkill -f 'weave flows --watch'
 wait_for 15 has_no_policy_table 1
 
 scenario 'invalid labels are refused'
-assert_refused "invalid label $ALLOW on container bad: expected a port" run 1 bad web --label "$ALLOW=api:http"
+assert_refused "invalid label $ALLOW on container bad: expected a port" run 1 bad web $(at 99) --label "$ALLOW=api:http"
 assert_refused "$ALLOW: expected" network 1 bad -o "$ALLOW=api 80"
 
 scenario 'a label admits only the service that it names'
@@ -62,7 +62,7 @@ assert_allowed 2 late udp 10.40.0.10 80
 scenario 'a free address needs a label and then matches only subnets'
 # That of an endpoint cannot be used.
 ADDRESSES=works.weave.addresses
-assert_refused "invalid label $ADDRESSES" run 2 bad web --label $ADDRESSES=yes
+assert_refused "invalid label $ADDRESSES" run 2 bad web $(at 99) --label $ADDRESSES=yes
 run 2 router web $(at 6) --label $ADDRESSES=10.40.0.0/20
 for name in other router; do
   for address in 10.40.9.1 10.40.0.3; do inside 2 $name ip address add $address/32 dev eth0; done
