@@ -1,11 +1,12 @@
-"""The documented remedy for a swarm leader that has forgotten which addresses are in use.
+"""The documented remedy for a swarm leader that does not know which addresses are in use.
 
-See findings/swarm_forgets_addresses_without_the_driver.sh. Any other duplicate is a violation.
+docs/troubleshooting.md describes the two causes. Any other duplicate is a violation.
 """
 
 from collections import Counter
 
 from .cluster import DUAL_STACK_NETWORK, MANAGER
+from .snapshot import task_addresses
 
 
 class ForgottenAddresses:
@@ -39,14 +40,15 @@ class ForgottenAddresses:
         for interface in snapshot.interfaces:
             address, container = interface.ipv4, interface.container
             named = f"address {address} of container {container.name} "
-            if (
-                allocations[address] > 1
-                # The plugin's own allocator does not depend on the leader's memory.
-                and interface.network != DUAL_STACK_NETWORK
-                and any(named in warning for warning in warnings)
-                and self._restoration_failed(interface)
-                and (address not in victims or not container.service)
-            ):
+            # The plugin's own allocator does not depend on the leader's memory.
+            if interface.network == DUAL_STACK_NETWORK:
+                continue
+            if not any(named in warning for warning in warnings):
+                continue
+
+            is_forgotten = allocations[address] > 1 and self._restoration_failed(interface)
+            is_affected = is_forgotten or _started_without_task(snapshot, interface)
+            if is_affected and (address not in victims or not container.service):
                 victims[address] = container
         return victims
 
@@ -73,3 +75,20 @@ class ForgottenAddresses:
                 self._lab.log(f"{host} RECOVER restart: {host.script('dockerd', 'restart')}")
                 break
         return "restarted the leader after swarm had forgotten addresses"
+
+
+def _started_without_task(snapshot, interface):
+    """Whether Docker has started a container without asking the leader for its address.
+
+    Docker keeps its record of an attachment that has timed out, and takes it for a successful one
+    at the next start (moby, daemon/cluster/networks.go, AttachNetwork).
+    """
+    container = interface.container
+    if container.service:
+        return False
+
+    for task in snapshot.tasks:
+        owner = task["Spec"].get("NetworkAttachmentSpec", {}).get("ContainerID")
+        if owner == container.details["Id"] and interface.ipv4 in task_addresses(task):
+            return False
+    return "attaching to network failed" in container.host.script("log").output

@@ -158,8 +158,7 @@ class Snapshot:
         addresses = [address for service in self.services for address in virtual_ips(service)]
         for task in self.tasks:
             if task["Status"]["State"] not in FINISHED_TASK_STATES:
-                for attachment in task.get("NetworksAttachments", []):
-                    addresses += (ip_interface(text).ip for text in attachment.get("Addresses", []))
+                addresses += task_addresses(task)
         return addresses
 
 
@@ -175,6 +174,15 @@ def take(lab, cluster):
         return Snapshot(
             hosts, manager.docker("/services"), manager.docker(f"/tasks?filters={runtimes}")
         )
+
+
+def task_addresses(task):
+    """The addresses that the swarm has assigned to a task."""
+    return [
+        ip_interface(text).ip
+        for attachment in task.get("NetworksAttachments", [])
+        for text in attachment.get("Addresses", [])
+    ]
 
 
 def virtual_ips(service):

@@ -7,9 +7,18 @@ from dataclasses import dataclass, field
 from ..chaos.lab import REPOSITORY
 
 ENGINES = ["20.10", "26", "28"]
-# Eight runs make 2,000 faults. An odd seed selects a password, or three managers.
-FAULTS_PER_RUN = 250
-CHAOS_RUNS = [(1, "28"), (2, "28"), (3, "26"), (4, "20.10")]
+# The seed, Engine and number of faults of each mode's runs, which make 2,000 faults in all. Each
+# Engine gets an even seed and an odd one, which selects a password or three managers. The long run
+# shows slow leaks.
+CHAOS_RUNS = [
+    (1, "28", 250),
+    (2, "28", 125),
+    (3, "26", 125),
+    (4, "20.10", 125),
+    (5, "20.10", 125),
+    (6, "26", 125),
+    (7, "28", 125),
+]
 FUZZ_SECONDS = 300
 # The last commit that added a feature to 3.0.0. After the release, this is the previous version.
 UPGRADE_FROM = "23dee375"
@@ -54,12 +63,12 @@ def _lab():
 
 def _chaos():
     for mode in ["standalone", "swarm"]:
-        for seed, engine in CHAOS_RUNS:
+        for seed, engine, faults in CHAOS_RUNS:
             yield Check(
                 f"chaos-{mode}-{seed}",
                 f"Random faults: {mode}, seed {seed}, Engine {engine}",
                 f"python3 -m tests.chaos --mode {mode} --seed {seed} --engine {engine} "
-                f"--faults {FAULTS_PER_RUN} --minutes inf",
+                f"--faults {faults} --minutes inf",
                 r"^(faults: +\d+|interventions: +\d+|lasting violations: \d+)",
             )
     yield Check("chaos-self-check", "Every invariant of that test can fail", "make chaos-self-check")
