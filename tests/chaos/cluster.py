@@ -1,5 +1,6 @@
 """The system under test: its networks, its containers and its initial setup."""
 
+import functools
 from dataclasses import dataclass
 from ipaddress import ip_network
 
@@ -51,6 +52,7 @@ PRIVATE_PORT = 81
 PUBLISHED_PORTS = {name: 8000 + host for name, host in _container_names("b").items()}
 
 
+@functools.cache
 def network_of(address):
     """The name of the network that contains an address, or None."""
     for name, subnets in SUBNETS.items():

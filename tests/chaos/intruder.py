@@ -27,5 +27,9 @@ class Intruder(ContainerWatcher):
                 self._targets |= own
             targets = self._targets - own
             self.attempts += len(targets)
-        accepted = probes.tcp_listeners(targets, PRIVATE_PORT) - snapshot.own_addresses()
+
+        accepted = probes.tcp_listeners(targets, PRIVATE_PORT)
+        # The container may have got one of the addresses meanwhile.
+        if accepted:
+            accepted -= snapshot.own_addresses()
         return [(f"{name} -> {address}", f"connected to port {PRIVATE_PORT}") for address in accepted]
