@@ -1,6 +1,7 @@
 """The faults: choosing them at random, injecting them, and reverting them."""
 
 import contextlib
+import re
 import signal
 import threading
 import time
@@ -94,10 +95,22 @@ def _recover(host):
     if host.dockerd_pid() is None:
         host.lab.log(f"{host} RECOVER start dockerd: {host.script('dockerd', 'start')}")
         steps.append("started dockerd")
+    if _has_lost_gwbridge(host):
+        host.lab.log(f"{host} RECOVER restart dockerd: {host.script('dockerd', 'restart')}")
+        steps.append("restarted a dockerd whose chains were flushed while it started")
     if host.run(f"docker plugin inspect -f '{{{{.Enabled}}}}' {PLUGIN}").output != "true":
         host.lab.log(f"{host} RECOVER weave launch: {host.run('weave launch')}")
         steps.append("ran `weave launch` because the plugin was disabled")
     return steps
+
+
+def _has_lost_gwbridge(host):
+    """Whether dockerd has started without docker_gwbridge, because its own chains had vanished.
+
+    It tries to restore a bridge network only once, and continues without it.
+    """
+    since_start = host.script("log").output.rpartition('msg="Starting up"')[2]
+    return bool(re.search("docker_gwbridge while booting up .*iptables failed", since_start))
 
 
 def _log_failure(host, result):
