@@ -26,7 +26,7 @@ use crate::common::store::Store;
 use crate::common::task::blocking;
 use crate::common::types::{EndpointId, NetworkId};
 use crate::config::Paths;
-use crate::gateway::{GATEWAY_LABELS, LabelError, Request};
+use crate::gateway::{LabelError, Request, has_gateway_label};
 use crate::policy::Workload;
 
 /// Timeout for identifying a starting container. It leaves half of a plugin call's time.
@@ -248,10 +248,6 @@ impl Workloads {
         }
         Joining { workload, request }
     }
-}
-
-fn has_gateway_label(labels: &LabelMap) -> bool {
-    GATEWAY_LABELS.iter().any(|key| labels.contains_key(*key))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use thiserror::Error;
 
-use crate::common::labels::ContainerLabels;
+use crate::common::labels::{ContainerLabels, LabelMap};
 use crate::common::port_range::{PortRange, parse_numbers, split_protocol};
 use crate::common::subnet::overlap;
 use crate::common::types::{ParseError, as_text, parse_bool};
@@ -31,6 +31,11 @@ const MAX_ENTRIES: usize = 100;
 
 /// Maximum number of ports in a label. Each costs a host that opens it at least two sockets.
 const MAX_PORTS: usize = 1024;
+
+/// Returns whether `labels` has one of [`GATEWAY_LABELS`].
+pub(crate) fn has_gateway_label(labels: &LabelMap) -> bool {
+    GATEWAY_LABELS.iter().any(|key| labels.contains_key(*key))
+}
 
 const ENTRY_FORMAT: &str = "[ADDRESS|SUBNET:]PUBLISHED[:TARGET][/tcp|udp], with ports from 1 to \
                             65535 or ranges of equal length up to 1,024, and IPv6 addresses in \
@@ -248,7 +253,6 @@ fn parse_subnet(text: &str) -> Option<IpNet> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::common::labels::LabelMap;
 
     fn request(own: &[(&str, &str)], image: &[(&str, &str)]) -> Result<Request, LabelError> {
         let map = |pairs: &[(&str, &str)]| -> LabelMap {

@@ -67,7 +67,7 @@ pub(crate) use self::addresses::loopback_client;
 pub(crate) use self::forwarding::restore_forwarding;
 pub(crate) use self::kernel::{is_gateway_port, remove_all};
 pub(crate) use self::label::{
-    COMPOSE_ONE_OFF, GATEWAY, GATEWAY_LABELS, LabelError, PUBLISH, Request,
+    COMPOSE_ONE_OFF, GATEWAY, GATEWAY_LABELS, LabelError, PUBLISH, Request, has_gateway_label,
 };
 pub(crate) use self::scope::Config;
 pub(crate) use self::shell::{Dependencies, Gateways, NoGateway};

@@ -20,7 +20,7 @@ use crate::attach::AttachedEndpoints;
 use crate::common::labels::ContainerLabels;
 use crate::docker::engine::{EngineError, Network};
 use crate::docker::mirror::{Container, Containers, Query};
-use crate::gateway::GATEWAY_LABELS;
+use crate::gateway::has_gateway_label;
 use crate::network::JoinedEndpoints;
 use crate::policy::Identity;
 use crate::reconcile::context::Context;
@@ -267,8 +267,7 @@ async fn labelled(
     let mut labelled = Vec::new();
     for container in containers.running() {
         let Container { labels, image, .. } = &**container;
-        let has_label = GATEWAY_LABELS.iter().any(|key| labels.contains_key(*key));
-        if !has_label || containers.is_stopping(container) {
+        if !has_gateway_label(labels) || containers.is_stopping(container) {
             continue;
         }
 
