@@ -759,10 +759,9 @@ fn a_connection_does_not_pass_to_the_next_container_with_the_address() {
     let _client = lab.tcp_client(frontend);
 
     let is_tracked = || {
-        let entries = conntrack::entries().unwrap();
-        entries
-            .iter()
-            .any(|entry| entry.reply_source.port() == TARGET_PORT)
+        let mut found = false;
+        conntrack::for_each(|entry| found |= entry.reply_source.port() == TARGET_PORT).unwrap();
+        found
     };
     host.apply(&[host.layout()]);
     assert!(host.gateway().run(is_tracked).unwrap());

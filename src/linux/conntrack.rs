@@ -60,12 +60,14 @@ pub(crate) struct Entry {
     key: Vec<ConntrackAttribute>,
 }
 
-/// Returns all entries in the calling thread's network namespace.
+/// Calls `visit` with each entry in the calling thread's network namespace.
+///
+/// A busy namespace has hundreds of thousands of entries, so don't collect them all.
 ///
 /// # Errors
 /// Fails if the table cannot be dumped.
-pub(crate) fn entries() -> io::Result<Vec<Entry>> {
-    select(&nfnetlink::open()?, |_| true)
+pub(crate) fn for_each(visit: impl FnMut(Entry)) -> io::Result<()> {
+    dump(&nfnetlink::open()?, visit)
 }
 
 /// Deletes the entries for which `is_stale` holds in the calling thread's network namespace, so that
@@ -75,7 +77,14 @@ pub(crate) fn entries() -> io::Result<Vec<Entry>> {
 /// Stops at the first failure. Earlier deletions remain in effect.
 pub(crate) fn delete_if(is_stale: impl Fn(&Entry) -> bool) -> io::Result<()> {
     let socket = nfnetlink::open()?;
-    for entry in select(&socket, is_stale)? {
+    let mut stale = Vec::new();
+    dump(&socket, |entry| {
+        if is_stale(&entry) {
+            stale.push(entry);
+        }
+    })?;
+
+    for entry in stale {
         let family = match entry.source {
             SocketAddr::V4(_) => NetfilterProtoFamily::IPv4,
             SocketAddr::V6(_) => NetfilterProtoFamily::IPv6,
@@ -190,22 +199,21 @@ impl FiveTuple {
     }
 }
 
-/// Returns the entries for which `is_wanted` holds. The host's table can be too large to collect.
-fn select(socket: &OwnedFd, is_wanted: impl Fn(&Entry) -> bool) -> io::Result<Vec<Entry>> {
+fn dump(socket: &OwnedFd, mut visit: impl FnMut(Entry)) -> io::Result<()> {
     // Avoid the dump if possible. It walks a table shared by all namespaces, which takes
     // milliseconds.
     if is_empty(socket).is_ok_and(|empty| empty) {
-        return Ok(Vec::new());
+        return Ok(());
     }
 
-    let mut entries = Vec::new();
     let get = ConntrackMessage::Get(Vec::new());
     request(socket, ANY_FAMILY, get, NLM_F_DUMP, |response| {
-        if let ConntrackMessage::New(attributes) = response {
-            entries.extend(Entry::from_attributes(attributes).filter(&is_wanted));
+        if let ConntrackMessage::New(attributes) = response
+            && let Some(entry) = Entry::from_attributes(attributes)
+        {
+            visit(entry);
         }
-    })?;
-    Ok(entries)
+    })
 }
 
 /// Returns whether the namespace has no entries.
@@ -272,6 +280,12 @@ mod tests {
     use crate::linux::netns::tests::in_namespace;
     use crate::linux::nftables::tests::nft;
 
+    fn entries() -> Vec<Entry> {
+        let mut entries = Vec::new();
+        for_each(|entry| entries.push(entry)).unwrap();
+        entries
+    }
+
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn entries_are_listed_and_deleted() {
@@ -291,7 +305,7 @@ mod tests {
             let port = server.local_addr().unwrap().port();
             client.send_to(b"hello", ("127.0.0.9", port)).unwrap();
 
-            let found = entries().unwrap();
+            let found = entries();
             assert_eq!(found.len(), 1);
             let entry = &found[0];
             assert_eq!(entry.protocol, 17);
@@ -302,7 +316,7 @@ mod tests {
             server
                 .send_to(b"hello", client.local_addr().unwrap())
                 .unwrap();
-            assert!(entries().unwrap()[0].is_answered);
+            assert!(entries()[0].is_answered);
             // Protocols without ports have entries too, in both versions of IP.
             nft(&[
                 "table ip6 t { chain c { type filter hook output priority 0; ct state new; }; }",
@@ -311,9 +325,9 @@ mod tests {
                 let ping = Command::new("ping").args(["-c", "1", address]).output();
                 assert!(ping.unwrap().status.success());
             }
-            assert_eq!(entries().unwrap().len(), 3);
+            assert_eq!(entries().len(), 3);
             delete_if(|_| true).unwrap();
-            assert_eq!(entries().unwrap(), []);
+            assert_eq!(entries(), []);
 
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let address = ("127.0.0.9", listener.local_addr().unwrap().port());
@@ -324,20 +338,20 @@ mod tests {
             socket2::SockRef::from(&aborted).set_linger(linger).unwrap();
             drop(aborted);
             // A process that another test is spawning may briefly hold a copy of the socket.
-            let mut found = entries().unwrap();
+            let mut found = entries();
             for _ in 0..600 {
                 if found.iter().any(|entry| !entry.is_open) {
                     break;
                 }
                 std::thread::sleep(std::time::Duration::from_millis(100));
-                found = entries().unwrap();
+                found = entries();
             }
             assert!(found.iter().all(Entry::is_connection));
             let (open, closed): (Vec<_>, Vec<_>) =
                 found.into_iter().partition(|entry| entry.is_open);
             assert_eq!((open.len(), closed.len()), (1, 1));
             delete_if(|entry| !entry.is_open).unwrap();
-            assert_eq!(entries().unwrap(), open);
+            assert_eq!(entries(), open);
         });
     }
 }

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::io;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -383,21 +385,35 @@ fn count_connections(run_dir: &Path, clients: &[(PathBuf, BTreeSet<NetworkId>)])
         let Ok(namespace) = NetNs::open_sandbox(run_dir, path) else {
             continue;
         };
-        let Ok(Ok(entries)) = namespace.run(conntrack::entries) else {
+        let Ok(Ok(counts)) = namespace.run(count_translated) else {
             continue;
         };
 
         // An entry does not name its network, so count it on all of them. The status looks up only
         // the combinations that exist.
-        let open = entries.iter().filter(|entry| entry.is_open);
-        for (vip, task) in open.filter_map(conntrack::Entry::ipv4_destinations) {
+        for ((vip, task), count) in counts {
             for network in networks {
                 let key = (network.clone(), vip, task);
-                *connections.entry(key).or_default() += 1;
+                *connections.entry(key).or_default() += count;
             }
         }
     }
     connections
+}
+
+/// Counts the current namespace's open connections by their destination before and after NAT.
+/// Leaves out those without NAT, which can have any number of destinations.
+fn count_translated() -> io::Result<BTreeMap<(Ipv4Addr, Ipv4Addr), usize>> {
+    let mut counts = BTreeMap::new();
+    conntrack::for_each(|entry| {
+        if entry.is_open
+            && let Some((before, after)) = entry.ipv4_destinations()
+            && before != after
+        {
+            *counts.entry((before, after)).or_default() += 1;
+        }
+    })?;
+    Ok(counts)
 }
 
 #[cfg(test)]

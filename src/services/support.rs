@@ -36,7 +36,7 @@ pub(super) fn probe() -> io::Result<Support> {
 
     NetNs::anonymous()?.run(|| {
         let installed = Sandbox::default().apply(&sample);
-        let listed = conntrack::entries();
+        let listed = conntrack::for_each(drop);
 
         // Conntrack is irrelevant if the rules cannot be installed.
         let mut support = Support::default();
