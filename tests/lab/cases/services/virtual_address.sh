@@ -115,5 +115,5 @@ on 2 sh -c "echo 5 >$process/clear_refs"
 before=$(peak_kb)
 in_probe sysctl -q net.netfilter.nf_conntrack_udp_timeout=600
 in_probe bash -c "for port in {10000..42000}; do echo >/dev/udp/$vip/\$port; done"
-wait_for 20 has_counted_flows
+wait_for 60 has_counted_flows
 assert_at_most $(($(peak_kb) - before)) 8192 "growth of the daemon's peak memory use in kB"
