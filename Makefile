@@ -131,7 +131,7 @@ test-rest: root test-deps
 	@$(MAKE) --no-print-directory own-engine-test; own=$$?; $(PARALLEL) 'lab-test CASES=rest' check && exit $$own
 
 page-test: ## render the status page in Chromium; screenshots go to target/page
-	cargo test --locked --lib status::tests -- --include-ignored --nocapture
+	cargo $(UNIT) status::tests -- --include-ignored --nocapture
 
 upgrade-test: $(if $(BUNDLE),,plugin) ## upgrade three hosts one at a time under traffic (as root; FROM=git ref, or FROM_BINARY=its static binary)
 	tests/lab/upgrade.sh
