@@ -75,6 +75,8 @@ class FaultInjector:
             try:
                 with INJECTORS[fault.kind](host, fault):
                     self._lab.log(f"{label} injected")
+                    if fault.kind in RESTARTING or fault.kind == "pause daemon":
+                        host.interrupted_at = time.monotonic()
                     self._lab.sleep(fault.duration)
             except LabError as error:
                 self._lab.log(f"{label} skipped: {error}")

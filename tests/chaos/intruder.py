@@ -18,7 +18,7 @@ class Intruder(ContainerWatcher):
         # Every address that a protected container has had. A restarted one often gets it again.
         self._targets = set()
 
-    def check(self, name, state):
+    def check(self, host, name, state):
         if name in TRUSTED:
             return []
         own = snapshot.own_addresses()

@@ -200,6 +200,8 @@ class Host:
         self.address = underlay_address(number)
         # Holds /var/lib/weave. It survives reboots and is small enough to be filled.
         self.disk = lab.scratch / f"disk{number}"
+        # When a fault last stopped or paused the daemon, by `time.monotonic`.
+        self.interrupted_at = 0
 
     def __str__(self):
         return f"host{self.number}"

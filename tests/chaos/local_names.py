@@ -6,7 +6,8 @@ from . import probes
 from .cluster import CONTAINERS
 from .watcher import ContainerWatcher
 
-# Seconds for which a name may fail although Docker has it: twice the lease of a paused daemon.
+# Seconds for which a name may fail although Docker has it. Each interruption of the daemon can cost
+# the lease of 5 s, and 4 s in which its successor restores the names (src/dns/intercept/).
 LIMIT = 10
 
 
@@ -17,7 +18,7 @@ class LocalNames(ContainerWatcher):
     # A failure must last for LIMIT anyway, and each query occupies Docker and a conntrack entry.
     CHECK_INTERVAL = 1
 
-    def check(self, name, state):
+    def check(self, host, name, state):
         if name not in CONTAINERS:
             return []
         with self._lock:
@@ -30,7 +31,9 @@ class LocalNames(ContainerWatcher):
         if resolves() or not resolves(source=probes.DOCKER_DNS):
             state.clear()
             return []
-        if time.monotonic() - state.setdefault("failing since", time.monotonic()) < LIMIT:
+
+        failing_since = state.setdefault("failing since", time.monotonic())
+        if time.monotonic() - max(failing_since, host.interrupted_at) < LIMIT:
             return []
         state.clear()
         return [(name, f"has not resolved its own name for {LIMIT} s, although Docker does")]

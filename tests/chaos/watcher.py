@@ -33,7 +33,7 @@ class ContainerWatcher:
             violations, self._violations = self._violations, set()
         return violations
 
-    def check(self, name, state):
+    def check(self, host, name, state):
         """Returns a list of subjects and details. `state` lasts as long as the container runs."""
         raise NotImplementedError
 
@@ -65,7 +65,7 @@ class ContainerWatcher:
             # The pid may have been reused by another container.
             if container_id not in (host.root / f"proc/{pid}/cgroup").read_text():
                 raise ProcessLookupError
-            return self.check(name, state)
+            return self.check(host, name, state)
 
         with contextlib.suppress(OSError):
             while not self._lab.closing.is_set():
