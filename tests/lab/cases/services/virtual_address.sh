@@ -108,12 +108,11 @@ assert_eq "$connections" 0 "connections of a host without clients"
 scenario 'counting many connections takes little memory'
 process=/proc/$(daemon_pid 2)
 peak_kb() { on 2 awk '/^VmHWM:/ {print $2}' "$process/status"; }
-in_probe() { on 2 nsenter -t "$(container_pid 2 probe)" -n "$@"; }
 has_counted_flows() { report 2 | jq -e '[.services[].tasks[].connections] | add >= 30000' >/dev/null; }
 # This resets the peak (proc_pid_clear_refs(5)).
 on 2 sh -c "echo 5 >$process/clear_refs"
 before=$(peak_kb)
-in_probe sysctl -q net.netfilter.nf_conntrack_udp_timeout=600
-in_probe bash -c "for port in {10000..42000}; do echo >/dev/udp/$vip/\$port; done"
+inside 2 probe sysctl -q net.netfilter.nf_conntrack_udp_timeout=600
+inside 2 probe bash -c "for port in {10000..42000}; do echo >/dev/udp/$vip/\$port; done"
 wait_for 60 has_counted_flows
 assert_at_most $(($(peak_kb) - before)) 8192 "growth of the daemon's peak memory use in kB"
