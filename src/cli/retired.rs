@@ -27,9 +27,8 @@ pub(super) fn explain(args: &[OsString]) -> Option<String> {
         "start" | "restart" => {
             "use `docker start` or `docker restart`, which reattach containers automatically"
         }
-        "setup-cni" | "attach-bridge" | "bridge-type" => {
-            "this version does not support Kubernetes or Open vSwitch"
-        }
+        "setup-cni" | "bridge-type" => "this version does not support Kubernetes or Open vSwitch",
+        "attach-bridge" => "to route to a network from the host, use: weave expose",
         "docker-bridge-ip" => "use: docker network inspect bridge",
         _ => return None,
     };
@@ -56,6 +55,7 @@ mod tests {
                 .unwrap()
                 .contains("--net=weave")
         );
+        assert!(hint("weave attach-bridge").unwrap().contains("expose"));
         assert!(
             hint("weave --local status dns")
                 .unwrap()
