@@ -91,7 +91,11 @@ scenario "a container that leaves keeps nothing of ours, and we keep nothing of 
 sandbox=$(d 1 inspect -f '{{.NetworkSettings.SandboxKey}}' noisy)
 wait_for 3 prints 1 held_namespaces "$sandbox"
 d 1 network disconnect web noisy
-wait_for 5 eval '! in_container 1 noisy nft list tables | matches weave'
+has_no_table() {
+  local tables
+  tables=$(in_container 1 noisy nft list tables) && [[ $tables != *weave* ]]
+}
+wait_for 5 has_no_table
 wait_for 3 prints 0 held_namespaces "$sandbox"
 d 1 network connect web noisy
 wait_for 3 prints "$(address 2 shop web)" resolves 1 noisy shop
