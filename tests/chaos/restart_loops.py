@@ -1,14 +1,19 @@
-"""Removes the containers that Engine 28 keeps restarting although they never exit.
+"""Repairs the containers that Engine 28 keeps restarting although they never exit.
 
 Docker takes the exit of a container's previous task for that of the current one, and so replaces
-that too. Its endpoints then change faster than a snapshot can be taken. No driver is involved.
+that too. Its endpoints then change faster than a snapshot can be taken.
+
+After each false exit, Docker first deletes the endpoints and then records the exit (moby,
+daemon/monitor.go, handleContainerExit). If it is killed in between, live restore finds a running
+container that has addresses but no interfaces. Both also happen with Docker's bridge driver.
 """
 
 import re
-from collections import Counter
+from collections import defaultdict
+from datetime import datetime
 
 # Docker logs this when it cleans up after an exit, but the container is still running.
-FALSE_EXIT = re.compile(r"([0-9a-f]{64}) cleanup: .* cannot delete running task")
+FALSE_EXIT = re.compile(r'time="(\S+)" .*"([0-9a-f]{64}) cleanup: .* cannot delete running task')
 # How many false exits make a loop.
 MIN_REPETITIONS = 3
 
@@ -20,17 +25,41 @@ class RestartLoops:
         self._lab = lab
         self._removed = set()
 
-    def repair(self):
+    def repair(self, snapshot):
         """Returns a description of each intervention."""
         interventions = []
-        for host in self._lab.hosts:
-            for id, count in Counter(FALSE_EXIT.findall(host.script("log").output)).items():
-                if count < MIN_REPETITIONS or id in self._removed:
+        for state in snapshot.hosts:
+            for id, times in _false_exits(state.host).items():
+                if id in self._removed:
                     continue
 
-                result = host.run(f"docker rm -f {id}")
-                self._lab.log(f"{host} RECOVER remove {id}: {result}")
-                if result.ok:
-                    self._removed.add(id)
-                    interventions.append("removed a container that Docker kept restarting")
+                if len(times) >= MIN_REPETITIONS:
+                    if self._run(state.host, f"docker rm -f {id}"):
+                        self._removed.add(id)
+                        interventions.append("removed a container that Docker kept restarting")
+                elif _is_cut_off_by_exit(state, id, times[-1]):
+                    if self._run(state.host, f"docker restart -t 1 {id}"):
+                        interventions.append("restarted a container that Docker had cut off")
         return interventions
+
+    def _run(self, host, command):
+        result = host.run(command)
+        self._lab.log(f"{host} RECOVER {command}: {result}")
+        return result.ok
+
+
+def _false_exits(host):
+    """Returns the times of each container's false exits, oldest first, by container ID."""
+    exits = defaultdict(list)
+    for time, id in FALSE_EXIT.findall(host.script("log").output):
+        exits[id].append(datetime.fromisoformat(time))
+    return exits
+
+
+def _is_cut_off_by_exit(state, id, exited_at):
+    """Whether a container has not started since a false exit, and `weave status` reports it."""
+    container = next((c for c in state.containers if c.details["Id"] == id), None)
+    if not container or datetime.fromisoformat(container.details["State"]["StartedAt"]) > exited_at:
+        return False
+
+    return any("containers are cut off" in line and container.name in line for line in state.warnings)

@@ -143,7 +143,7 @@ class Runner:
             self._replace_unscheduled_tasks()
             self._interventions += self._forgotten_addresses.repair(self._snapshot)
             if violations:
-                self._interventions += self._restart_loops.repair()
+                self._interventions += self._restart_loops.repair(self._snapshot)
                 self._interventions += surplus_tasks.repair(self._lab, self._snapshot)
         return violations
 
