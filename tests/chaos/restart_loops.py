@@ -10,7 +10,9 @@ container that has addresses but no interfaces. Both also happen with Docker's b
 
 import re
 from collections import defaultdict
-from datetime import datetime
+from datetime import datetime, timezone
+
+from .invariants import address_mismatch
 
 # Docker logs this when it cleans up after an exit, but the container is still running.
 FALSE_EXIT = re.compile(r'time="(\S+)" .*"([0-9a-f]{64}) cleanup: .* cannot delete running task')
@@ -24,6 +26,11 @@ class RestartLoops:
     def __init__(self, lab):
         self._lab = lab
         self._removed = set()
+        self._round_start = None
+
+    def start_round(self):
+        """From now on, the false exits of earlier rounds no longer explain a missing interface."""
+        self._round_start = datetime.now(timezone.utc)
 
     def repair(self, snapshot):
         """Returns a description of each intervention."""
@@ -37,7 +44,7 @@ class RestartLoops:
                     if self._run(state.host, f"docker rm -f {id}"):
                         self._removed.add(id)
                         interventions.append("removed a container that Docker kept restarting")
-                elif _is_cut_off_by_exit(state, id, times[-1]):
+                elif times[-1] > self._round_start and _is_cut_off_by_exit(state, id, times[-1]):
                     if self._run(state.host, f"docker restart -t 1 {id}"):
                         interventions.append("restarted a container that Docker had cut off")
         return interventions
@@ -57,9 +64,11 @@ def _false_exits(host):
 
 
 def _is_cut_off_by_exit(state, id, exited_at):
-    """Whether a container has not started since a false exit, and `weave status` reports it."""
+    """Whether a container has lacked an interface since a false exit, and status reports it."""
     container = next((c for c in state.containers if c.details["Id"] == id), None)
     if not container or datetime.fromisoformat(container.details["State"]["StartedAt"]) > exited_at:
         return False
 
-    return any("containers are cut off" in line and container.name in line for line in state.warnings)
+    missing, _ = address_mismatch(container)
+    warnings = [line for line in state.warnings if "containers are cut off" in line]
+    return bool(missing) and any(container.name in line for line in warnings)

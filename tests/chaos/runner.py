@@ -77,6 +77,7 @@ class Runner:
         self._lab.log(f"ROUND {number}")
         plan.append(self._lab.logs / "plan.jsonl", number, steps)
         self._workload.failed_links.clear()
+        self._restart_loops.start_round()
         removal = self._schedule_removal(steps)
         operations, faults = self._run_steps(steps)
         self._engines_killed = {fault.host for fault in faults if fault.kind == "kill dockerd"}
