@@ -15,6 +15,8 @@ PARALLEL := tests/parallel.sh
 BUILD := nice cargo
 # Without root, the tests that need it are reported as ignored.
 ROOT_TESTS := $(if $(filter 0,$(shell id -u)),--features root-tests)
+# Until it calls exec, the child process of one test keeps the sockets and TAP devices of another open.
+export RUST_TEST_THREADS := 1
 UNIT := test --locked $(ROOT_TESTS) --lib --config profile.test.package.weave-net.opt-level=0
 OTHERS := test --locked $(ROOT_TESTS) --bins --test '*'
 # Builds the tests that these arguments of cargo select, and prints the paths of their binaries.
@@ -91,9 +93,8 @@ findings-index: ## regenerate findings/README.md
 # stay optimised.
 unit: unit-tests other-tests ## unit tests, simulations and tests in network namespaces (as root)
 
-# One at a time: until it calls exec, the child process of one test keeps the sockets of another open.
 unit-tests:
-	@$(PART) 'unit tests' cargo $(UNIT) -- --test-threads 1
+	@$(PART) 'unit tests' cargo $(UNIT)
 
 other-tests-build:
 	@$(PART) 'build of the other tests' $(BUILD) $(OTHERS) --no-run
