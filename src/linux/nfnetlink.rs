@@ -1,7 +1,7 @@
 //! Low-level encoding and transport of netlink(7) messages.
 //!
 //! Used for the netfilter subsystems (`linux/netfilter/nfnetlink.h`), which the rtnetlink client
-//! does not cover, and for bulk FDB and MDB updates.
+//! does not cover, for bulk FDB and MDB updates, and for single route lookups.
 
 use std::io;
 use std::net::IpAddr;
@@ -115,8 +115,8 @@ pub(super) fn query(
         let length = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
         for (kind, _, body) in messages(&buffer[..length]) {
             match i32::from(kind) {
-                libc::NLMSG_DONE => return Ok(()),
-                libc::NLMSG_ERROR => {
+                // A dump that fails halfway has the error number in its final message.
+                libc::NLMSG_DONE | libc::NLMSG_ERROR => {
                     return match error_number(body) {
                         0 => Ok(()),
                         number => Err(io::Error::from_raw_os_error(number)),
@@ -161,7 +161,7 @@ pub(super) fn send_all(
     }
 }
 
-/// Returns the errno in a `struct nlmsgerr`, or 0 for an ACK.
+/// Returns the errno in a `struct nlmsgerr` or at the end of a dump, or 0 for success.
 fn error_number(body: &[u8]) -> i32 {
     let code = body.first_chunk::<4>();
     code.map_or(0, |bytes| i32::from_ne_bytes(*bytes).saturating_neg())
@@ -246,6 +246,8 @@ pub(crate) fn address(payload: &[u8]) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::net::UnixDatagram;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -270,6 +272,22 @@ mod tests {
         let whole = message(2, 0, 0, 0, &[0; 8]);
         assert_eq!(messages(&whole).count(), 1);
         assert_eq!(messages(&whole[..20]).count(), 0);
+    }
+
+    #[test]
+    fn dump_that_ends_with_an_error_fails() {
+        let dump_ending_with = |code: i32| {
+            let mut done = message(libc::NLMSG_DONE as u16, 0, 0, 0, &[]);
+            done[HEADER_LEN..].copy_from_slice(&code.to_ne_bytes());
+
+            let (client, kernel) = UnixDatagram::pair().unwrap();
+            kernel.send(&done).unwrap();
+            query(&client.into(), b"request", |_, _| {})
+        };
+
+        dump_ending_with(0).unwrap();
+        let error = dump_ending_with(-libc::ENOMEM).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::ENOMEM));
     }
 
     proptest! {
