@@ -25,7 +25,7 @@ use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::table::Table;
 use crate::linux::nftables::{self, Connection, NftError};
-use crate::linux::{conntrack, interfaces};
+use crate::linux::{conntrack, interfaces, route};
 
 /// Installs the host's table.
 pub(super) type InstallRules = fn(Rules) -> Result<(), NftError>;
@@ -208,7 +208,7 @@ impl Kernel {
         ] {
             for (socket, _) in sockets(on_host(set)?) {
                 if let Some(wanted) = self.tracked.as_ref().and_then(|open| open.get(socket))
-                    && interfaces::is_local(socket.address)
+                    && route::is_local(socket.address)
                 {
                     ports.insert(wanted.port, socket.address);
                 }
@@ -247,7 +247,7 @@ impl Kernel {
             .tracked
             .as_ref()
             .is_none_or(|before| open.outdates(before))
-            && let Err(error) = conntrack::delete_if(|t| open.is_stale(t, interfaces::is_local))
+            && let Err(error) = conntrack::delete_if(|t| open.is_stale(t, route::is_local))
         {
             warn!(%error, "failed to delete the host's outdated conntrack entries");
         }

@@ -40,8 +40,8 @@ use crate::common::types::{EndpointId, NetworkId, SegmentId};
 use crate::common::warnings::{Warning, Warnings};
 use crate::firewall::port_filter::Ports;
 use crate::firewall::{source_filter, tables};
-use crate::linux::interfaces;
 use crate::linux::netns::NetNs;
+use crate::linux::{interfaces, route};
 use crate::mesh::{Key, MeshEvent, MeshEvents};
 use crate::network::Networks;
 use crate::network::record::Record;
@@ -573,11 +573,7 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
     }
 
     fn publish(&mut self, applied: &[(&Layout, Outcome)]) {
-        let records = self
-            .shared
-            .state
-            .lock()
-            .records(applied, interfaces::is_local);
+        let records = self.shared.state.lock().records(applied, route::is_local);
         let publish = &self.dependencies.publish;
         for segment in self.published.keys() {
             if !records.contains_key(segment) {

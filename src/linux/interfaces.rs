@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 use nix::ifaddrs::{self, getifaddrs};
@@ -86,12 +86,6 @@ pub fn addresses() -> Vec<InterfaceAddress> {
 /// Fails if the kernel cannot be queried, for example for lack of file descriptors.
 pub fn try_addresses() -> io::Result<Vec<InterfaceAddress>> {
     Ok(getifaddrs()?.filter_map(parse).collect())
-}
-
-/// Returns whether this host accepts packets for `address`, which may also be due to a `local`
-/// route. With the sysctl `ip_nonlocal_bind`, every address counts.
-pub fn is_local(address: IpAddr) -> bool {
-    UdpSocket::bind((address, 0)).is_ok()
 }
 
 /// Returns `None` for an entry without an IP address, such as that of the link layer.

@@ -1,17 +1,21 @@
 //! Route and path MTU lookups.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::io;
+use std::net::{IpAddr, UdpSocket};
 
 use ipnet::IpNet;
+use netlink_packet_core::{NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType,
 };
 use nix::errno::Errno;
+use nix::sys::socket::SockProtocol;
 
 use super::link::Link;
 use super::netlink::{Message, Netlink, NetlinkError, Result};
+use super::nfnetlink;
 
 /// A unicast route other than a default route.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,6 +108,36 @@ impl Netlink {
     }
 }
 
+/// Returns whether the calling thread's network namespace accepts packets for `address`, because an
+/// interface has it or a `local` route covers it. Returns `false` if the lookup fails.
+pub fn is_local(address: IpAddr) -> bool {
+    // For IPv4, `bind` and nftables consult only the local table, whereas a route lookup also
+    // follows policy rules, such as those of a transparent proxy.
+    if address.is_ipv4() && UdpSocket::bind((address, 0)).is_err() {
+        return false;
+    }
+
+    // Binding is not enough, because the sysctl `ip_nonlocal_bind` allows any address.
+    matches!(route_type(address), Ok(Some(RouteType::Local)))
+}
+
+/// Looks up the type of the route to an address, without the thread that a [`Netlink`] needs.
+fn route_type(to: IpAddr) -> io::Result<Option<RouteType>> {
+    let mut request = NetlinkMessage::from(route_request(to));
+    request.header.flags = NLM_F_REQUEST | NLM_F_ACK;
+    request.finalize();
+
+    let mut bytes = vec![0; request.buffer_len()];
+    request.serialize(&mut bytes);
+
+    let socket = nfnetlink::connect(SockProtocol::NetlinkRoute)?;
+    let mut kind = None;
+    nfnetlink::query(&socket, &bytes, |_, body| {
+        kind = RouteHeader::parse(body).ok().map(|header| header.kind);
+    })?;
+    Ok(kind)
+}
+
 fn route_request(to: IpAddr) -> Message {
     let (family, prefix_length) = match to {
         IpAddr::V4(_) => (AddressFamily::Inet, 32),
@@ -182,4 +216,46 @@ fn parse_egress(message: &Message) -> Option<Egress> {
         interface: interface?,
         mtu,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::linux::netns::tests::{in_namespace, sh};
+
+    #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    fn nonlocal_bind_does_not_make_addresses_local() {
+        in_namespace(|| {
+            sh("ip link set lo up");
+            sh("ip link add lan up type veth peer name peer");
+            sh("ip link set peer up");
+            sh("ip address add 192.0.2.1/24 dev lan");
+            sh("ip route add local 198.51.100.0/24 dev lo");
+            sh("ip route add fd00:1::/64 dev lan");
+            sh("ip route add local fd00:2::/64 dev lo");
+            for version in ["ipv4", "ipv6"] {
+                std::fs::write(format!("/proc/sys/net/{version}/ip_nonlocal_bind"), "1").unwrap();
+            }
+
+            for own in ["127.0.1.1", "192.0.2.1", "198.51.100.7", "fd00:2::7"] {
+                assert!(is_local(own.parse().unwrap()), "{own}");
+            }
+            for foreign in ["192.0.2.2", "203.0.113.1", "fd00:1::2", "fd00:3::1"] {
+                assert!(!is_local(foreign.parse().unwrap()), "{foreign}");
+            }
+        });
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    fn transparent_proxy_does_not_make_addresses_local() {
+        in_namespace(|| {
+            sh("ip link set lo up");
+            sh("ip route add local default dev lo table 100");
+            sh("ip rule add iif lo lookup 100");
+
+            assert!(!is_local("203.0.113.1".parse().unwrap()));
+        });
+    }
 }

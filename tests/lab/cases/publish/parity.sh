@@ -125,9 +125,14 @@ is_redirected() {
 with_rule iptables nat 'PREROUTING -p tcp --dport 18080 -j REDIRECT --to-ports 8080' is_redirected
 
 scenario 'another rule takes the port'
+# A rule for another machine's address takes nothing, even if the host can bind to that address.
+on 1 sysctl -qw net.ipv4.ip_nonlocal_bind=1
+with_rule iptables nat "PREROUTING -d 198.51.100.9 -p tcp -j DNAT --to $(address 1 docker classic):80" \
+  assert_response 'docker *' outside 'tcp 198.51.100.9 8081'
 is_diverted() {
   assert_response 'docker *' outside "tcp $UNDERLAY.1 8080"
   wait_for 10 has_warning 1 "clients of port 8080/tcp at $UNDERLAY.1 do not reach"
+  has_no_warning 1 'clients of port 8081/tcp'
 }
 with_rule iptables nat "PREROUTING -p tcp --dport 8080 -j DNAT --to $(address 1 docker classic):80" is_diverted
 
