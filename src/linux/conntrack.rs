@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 
 use netlink_packet_core::{
-    DefaultNla, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, Nla, ParseableParametrized,
+    DefaultNla, NLM_F_ACK, NLM_F_DUMP, NetlinkMessage, Nla, ParseableParametrized,
 };
 use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute, ConntrackMessage, IPTuple, ProtoInfo, ProtoInfoTCP, ProtoTuple, Status,
@@ -248,12 +248,8 @@ fn request(
     mut handle: impl FnMut(ConntrackMessage),
 ) -> io::Result<()> {
     let header = NetfilterHeader::new(family, libc::NFNETLINK_V0 as u8, 0);
-    let mut message = NetlinkMessage::from(NetfilterMessage::new(header, message));
-    message.header.flags = NLM_F_REQUEST | flags;
-    message.finalize();
-
-    let mut bytes = vec![0; message.buffer_len()];
-    message.serialize(&mut bytes);
+    let message = NetlinkMessage::from(NetfilterMessage::new(header, message));
+    let bytes = nfnetlink::encode_request(message, flags);
 
     nfnetlink::query(socket, &bytes, |kind, body| {
         let response = NetfilterMessage::parse_with_param(body, kind);

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::os::fd::OwnedFd;
 
 use netlink_packet_core::{
-    NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE, NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::neighbour::{
@@ -263,13 +263,7 @@ impl FdbChange {
 
     fn encode(&self) -> Vec<u8> {
         let (message, flags) = self.request();
-        let mut message = NetlinkMessage::from(message);
-        message.header.flags = NLM_F_REQUEST | flags;
-        message.finalize();
-
-        let mut bytes = vec![0; message.buffer_len()];
-        message.serialize(&mut bytes);
-        bytes
+        nfnetlink::encode_request(NetlinkMessage::from(message), flags)
     }
 
     fn request(&self) -> Request {

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, OwnedFd};
 
+use netlink_packet_core::{NetlinkMessage, NetlinkSerializable};
 use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, send,
     setsockopt, socket, sockopt,
@@ -67,6 +68,19 @@ pub(super) fn message(kind: u16, flags: u16, family: u8, resource: u16, body: &[
     bytes.extend(resource.to_be_bytes());
 
     bytes.extend(body);
+    bytes
+}
+
+/// Encodes a message of a `netlink-packet` crate as a request, with these additional `flags`.
+pub(super) fn encode_request(
+    mut message: NetlinkMessage<impl NetlinkSerializable>,
+    flags: u16,
+) -> Vec<u8> {
+    message.header.flags = FLAG_REQUEST | flags;
+    message.finalize();
+
+    let mut bytes = vec![0; message.buffer_len()];
+    message.serialize(&mut bytes);
     bytes
 }
 

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, UdpSocket};
 
 use ipnet::IpNet;
-use netlink_packet_core::{NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage};
+use netlink_packet_core::{NLM_F_ACK, NetlinkMessage};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType,
@@ -123,12 +123,8 @@ pub fn is_local(address: IpAddr) -> bool {
 
 /// Looks up the type of the route to an address, without the thread that a [`Netlink`] needs.
 fn route_type(to: IpAddr) -> io::Result<Option<RouteType>> {
-    let mut request = NetlinkMessage::from(route_request(to));
-    request.header.flags = NLM_F_REQUEST | NLM_F_ACK;
-    request.finalize();
-
-    let mut bytes = vec![0; request.buffer_len()];
-    request.serialize(&mut bytes);
+    let request = NetlinkMessage::from(route_request(to));
+    let bytes = nfnetlink::encode_request(request, NLM_F_ACK);
 
     let socket = nfnetlink::connect(SockProtocol::NetlinkRoute)?;
     let mut kind = None;
