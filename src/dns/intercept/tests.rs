@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
-use std::os::fd::AsRawFd;
 use std::process::Command;
 use std::thread;
 
@@ -33,8 +32,7 @@ struct Fixture {
     dns: Dns,
     interceptor: Interceptor,
     path: PathBuf,
-    _namespace: NetNs,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Fixture {
@@ -65,7 +63,9 @@ impl Fixture {
         };
         dns.update_containers([("d1".to_owned(), Some(db))].into());
 
-        let path = PathBuf::from(format!("/proc/self/fd/{}", namespace.as_raw_fd()));
+        // The interceptor outlives the test, so its path must never lead to another namespace.
+        namespace.keep(dir.path(), "sandbox").unwrap();
+        let path = dir.path().join("netns/sandbox");
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let (mounts, _joined) = runtime.block_on(async { Mounts::for_test(&path) });
 
@@ -73,8 +73,7 @@ impl Fixture {
             interceptor: Interceptor::start(&dns, mounts).unwrap(),
             dns,
             path,
-            _namespace: namespace.clone(),
-            _dir: dir,
+            dir,
         };
         let inside = || {
             start_docker();
@@ -98,6 +97,13 @@ impl Fixture {
         };
         let sandboxes = [(self.path.clone(), sandbox)].into();
         self.interceptor.set_sandboxes(sandboxes);
+    }
+}
+
+impl Drop for Fixture {
+    fn drop(&mut self) {
+        self.interceptor.set_sandboxes(Sandboxes::new());
+        NetNs::forget(self.dir.path(), "sandbox").unwrap();
     }
 }
 
