@@ -61,6 +61,8 @@ pub(crate) struct Mirror {
     pub containers: watch::Receiver<Containers>,
     /// The networks; `None` until the first response.
     pub networks: watch::Receiver<Option<Vec<Network>>>,
+    /// Notified when a network is removed, even one that was too short-lived to be in `networks`.
+    pub network_removals: watch::Receiver<()>,
     /// The swarm state; `None` until the first response. Receivers are notified after every
     /// response, even if nothing has changed.
     pub swarm: watch::Receiver<Option<Swarm>>,
@@ -87,6 +89,7 @@ impl Mirror {
             low_priority: watch::Sender::default(),
             containers: watch::Sender::default(),
             networks: watch::Sender::default(),
+            network_removals: watch::Sender::default(),
             swarm: watch::Sender::default(),
             services: watch::Sender::default(),
             service_keys: watch::Sender::default(),
@@ -97,6 +100,7 @@ impl Mirror {
         let mirror = Self {
             containers: synchroniser.containers.subscribe(),
             networks: synchroniser.networks.subscribe(),
+            network_removals: synchroniser.network_removals.subscribe(),
             swarm: synchroniser.swarm.subscribe(),
             services: synchroniser.services.subscribe(),
             service_keys: synchroniser.service_keys.subscribe(),
@@ -176,6 +180,7 @@ struct Synchroniser {
     low_priority: watch::Sender<BTreeSet<Query>>,
     containers: watch::Sender<Containers>,
     networks: watch::Sender<Option<Vec<Network>>>,
+    network_removals: watch::Sender<()>,
     swarm: watch::Sender<Option<Swarm>>,
     services: watch::Sender<KnownServices>,
     service_keys: watch::Sender<ServiceKeys>,
@@ -271,7 +276,12 @@ impl Synchroniser {
                     self.handle_container_event(id, event, now);
                 }
             }
-            ("network", _) => self.queries.request(Query::Networks, now),
+            ("network", action) => {
+                self.queries.request(Query::Networks, now);
+                if action == "destroy" {
+                    self.network_removals.send_replace(());
+                }
+            }
             ("service", _) => self.queries.request(Query::Services, now),
             _ => {}
         }

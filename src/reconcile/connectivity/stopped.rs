@@ -29,13 +29,23 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// container refers to it, because Docker keeps no record of whose network it was.
 type Drivers = BTreeMap<String, String>;
 
-/// A stopped container's reference to a network that does not exist.
+/// A container's reference to a network that does not exist.
 #[derive(Debug)]
 struct Dangling<'a> {
     container: &'a Container,
     network: &'a str,
     /// Empty if the container refers to the network by name.
     network_id: &'a str,
+}
+
+/// The containers that the next pass has to check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Pending {
+    Nothing,
+    Stopped,
+    /// Docker lists an exiting container as running for a while after it has left its networks, so
+    /// these can be removed meanwhile (moby, `daemon/monitor.go`, `handleContainerExit`).
+    All,
 }
 
 /// Repairs stopped containers whenever one of our networks is created or removed, until shutdown.
@@ -46,31 +56,32 @@ struct Dangling<'a> {
 pub(in crate::reconcile) async fn run(
     deps: Dependencies,
     store: Store,
-    may_create: watch::Receiver<bool>,
+    mut may_create: watch::Receiver<bool>,
     repaired: watch::Sender<Option<Vec<Network>>>,
 ) {
     let mut networks = deps.docker.networks.clone();
+    let mut removals = deps.docker.network_removals.clone();
     let mut drivers: Drivers = DOCUMENT.load(&store);
-    // The networks as of the last pass that left nothing to retry.
-    let mut settled = None;
+    let mut previous = Drivers::new();
+    let mut pending = Pending::All;
 
     while networks.wait_for(Option::is_some).await.is_ok() {
         let list = networks.borrow_and_update().clone();
         let current = local_drivers(&deps);
+        if current != previous {
+            previous.clone_from(&current);
+            pending = Pending::All;
+        }
 
-        if settled.as_ref() != Some(&current) {
+        if pending != Pending::Nothing {
             let before = drivers.clone();
-            drivers.extend(current.clone());
+            drivers.extend(current);
 
-            let may_create = *may_create.borrow();
-            settled = match repair_all(&deps, &mut drivers, may_create).await {
-                Ok(true) => Some(current),
-                Ok(false) => None,
-                Err(error) => {
-                    tracing::debug!(%error, "failed to list stopped containers");
-                    None
-                }
-            };
+            let may_create = *may_create.borrow_and_update();
+            match repair_all(&deps, pending, &mut drivers, may_create).await {
+                Ok(remaining) => pending = remaining,
+                Err(error) => tracing::debug!(%error, "failed to list stopped containers"),
+            }
 
             if drivers != before
                 && let Err(error) = DOCUMENT.save(&store, &drivers)
@@ -84,7 +95,9 @@ pub(in crate::reconcile) async fn run(
             changed = networks.changed() => if changed.is_err() {
                 return;
             },
-            () = sleep(POLL_INTERVAL), if settled.is_none() => {}
+            Ok(()) = removals.changed() => pending = Pending::All,
+            Ok(()) = may_create.changed() => pending = Pending::All,
+            () = sleep(POLL_INTERVAL), if pending != Pending::Nothing => {}
         }
     }
 }
@@ -100,40 +113,60 @@ fn local_drivers(deps: &Dependencies) -> Drivers {
     drivers
 }
 
-/// Repairs the containers that can be repaired and warns of the others. Returns whether all are
-/// able to start.
+/// Repairs the containers that can be repaired and warns of the others. Returns which have to be
+/// checked again.
 async fn repair_all(
     deps: &Dependencies,
+    pending: Pending,
     drivers: &mut Drivers,
     may_create: bool,
-) -> Result<bool, EngineError> {
+) -> Result<Pending, EngineError> {
     let engine = &deps.engine;
     // In this order, so that a network that a listed container refers to cannot be too new.
-    let containers = engine.stopped_containers().await?;
+    let containers = if pending == Pending::All {
+        engine.all_containers().await?
+    } else {
+        engine.stopped_containers().await?
+    };
     let networks = engine.all_networks().await?;
     let dangling = dangling(&containers, &networks);
 
     // A removed network is remembered for as long as a container refers to it.
-    drivers.retain(|id, _| {
-        networks.iter().any(|network| network.id == *id)
-            || dangling.iter().any(|reference| reference.network_id == id)
-    });
+    if pending == Pending::All {
+        drivers.retain(|id, _| {
+            networks.iter().any(|network| network.id == *id)
+                || dangling.iter().any(|reference| reference.network_id == id)
+        });
+    }
 
-    let mut is_done = true;
+    let mut remaining = Pending::Nothing;
     let mut problems = Vec::new();
     for reference in &dangling {
         let container = reference.container.name();
         let name = reference.network;
+        let is_repairable = is_repairable(deps, name, &networks);
+        let former_driver = drivers.get(reference.network_id);
 
-        if is_repairable(deps, name, &networks) {
+        match reference.container.state.as_str() {
+            "created" | "restarting" | "exited" => {}
+            "running" | "paused" if is_repairable || former_driver.is_some() => {
+                tracing::debug!(container, network = name, "waiting for a container to exit");
+                remaining = Pending::All;
+                continue;
+            }
+            _ => continue,
+        }
+
+        if is_repairable {
             match repair(engine, reference, &networks, may_create).await {
-                Ok(is_repaired) => is_done &= is_repaired,
+                Ok(true) => {}
+                Ok(false) => remaining = remaining.max(Pending::Stopped),
                 Err(error) => {
                     let problem = format!("reconnecting to {name} failed: {error}");
                     problems.push((container.to_owned(), problem));
                 }
             }
-        } else if let Some(driver) = drivers.get(reference.network_id) {
+        } else if let Some(driver) = former_driver {
             // The network was ours, but only the user knows its options.
             let problem = format!(
                 "recreate it with `docker network create -d {driver} {name}` and its former options"
@@ -143,7 +176,10 @@ async fn repair_all(
     }
 
     deps.warnings.note("removed networks", warning(&problems));
-    Ok(is_done && problems.is_empty())
+    if !problems.is_empty() {
+        remaining = remaining.max(Pending::Stopped);
+    }
+    Ok(remaining)
 }
 
 /// Returns whether a local network of ours has this name, or the daemon would create one.
@@ -190,34 +226,34 @@ async fn repair(
     let id = &reference.container.id;
     let network = reference.network;
 
-    // Replace the ID of the removed network with its name.
-    let mut needs_start = false;
-    if !reference.network_id.is_empty() {
-        let Some(container) = found(engine.container_json(id).await)? else {
-            return Ok(true);
-        };
-
-        // Docker treats a container as running while it waits for its restart policy. That restart
-        // fails for lack of the network, after which Docker gives up and we take over.
-        if container["State"]["Running"] == true {
-            return Ok(false);
-        }
-        needs_start = has_failed_to_restart(&container);
-
-        let config = endpoint::config(&container, network);
-        engine.connect_container(network, id, &config).await?;
-        let container = reference.container.name();
-        tracing::info!(container, network, "reconnected stopped container");
-    }
-
     // The network `weave` has a task of its own, but nothing else recreates those for `WEAVE_CIDR`.
+    // This comes first, so that a failure leaves the whole repair to be repeated.
     if may_create && let Some(subnet) = default_network::subnet_of_name(network) {
         let default = networks.iter().find(|other| other.name == DEFAULT_NETWORK);
         let driver = default.map_or(LEGACY_DRIVER, |default| &default.driver);
         default_network::ensure(engine, network, driver, subnet).await?;
     }
 
-    if needs_start {
+    if reference.network_id.is_empty() {
+        return Ok(true);
+    }
+    let Some(container) = found(engine.container_json(id).await)? else {
+        return Ok(true);
+    };
+
+    // Docker treats a container as running while it waits for its restart policy. That restart
+    // fails for lack of the network, after which Docker gives up and we take over.
+    if container["State"]["Running"] == true {
+        return Ok(false);
+    }
+
+    // Replace the ID of the removed network with its name.
+    let config = endpoint::config(&container, network);
+    engine.connect_container(network, id, &config).await?;
+    let name = reference.container.name();
+    tracing::info!(container = name, network, "reconnected stopped container");
+
+    if has_failed_to_restart(&container) {
         tokio::spawn(start(engine.clone(), id.clone()));
     }
     Ok(true)

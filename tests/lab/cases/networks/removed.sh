@@ -37,6 +37,39 @@ runs_again() { [[ $(network_id) == "$(d 1 network inspect -f '{{.Id}}' weave-10.
 wait_for 30 runs_again
 d 1 rm -f crashing >/dev/null
 
+scenario "the networks are pruned while Docker still lists an exiting container as running"
+mkdir "$WORK/volume"
+on 1 python3 "$CLIENTS/slow_volume.py" "$WORK/volume" &
+wait_for 20 on 1 test -S /run/docker/plugins/slow.sock
+network 1 brief --subnet 10.8.0.0/16
+p 1 run -d --name exiting -e WEAVE_CIDR=net:10.2.2.0/24 \
+  --mount source=slow,target=/data,volume-driver=slow,volume-nocopy lab >/dev/null
+d 1 network connect brief exiting
+on 1 kill -KILL "$(container_pid 1 exiting)"
+wait_for 20 d 1 network rm brief
+wait_for 20 is_pruned
+# The daemon needs time to see this state.
+pause 2
+touch "$WORK/volume/release"
+wait_for 20 d 1 network inspect weave-10.2.2.0-24
+wait_for 20 has_warning 1 "network was removed: exiting; recreate it"
+d 1 rm exiting >/dev/null
+d 1 volume rm slow >/dev/null
+on 1 pkill -f slow_volume.py
+on 1 rm /run/docker/plugins/slow.sock
+
+scenario "a network is removed before the daemon has listed it"
+wait_for 20 has_no_warning 1 "network was removed"
+daemon=$(daemon_pid 1)
+on 1 kill -STOP "$daemon"
+# Only another driver can create a network meanwhile.
+d 1 network create weave-10.2.3.0-24 >/dev/null
+d 1 create --name unseen --net weave-10.2.3.0-24 lab >/dev/null
+d 1 network rm weave-10.2.3.0-24 >/dev/null
+on 1 kill -CONT "$daemon"
+wait_for 20 d 1 network inspect weave-10.2.3.0-24
+d 1 rm unseen >/dev/null
+
 scenario "interfaces are deleted"
 plain 1 isolated
 run 1 unplugged own
