@@ -113,7 +113,10 @@ impl Netlink {
 pub fn is_local(address: IpAddr) -> bool {
     // For IPv4, `bind` and nftables consult only the local table, whereas a route lookup also
     // follows policy rules, such as those of a transparent proxy.
-    if address.is_ipv4() && UdpSocket::bind((address, 0)).is_err() {
+    if address.is_ipv4()
+        && let Err(error) = UdpSocket::bind((address, 0))
+        && error.kind() == io::ErrorKind::AddrNotAvailable
+    {
         return false;
     }
 
@@ -240,6 +243,19 @@ mod tests {
             for foreign in ["192.0.2.2", "203.0.113.1", "fd00:1::2", "fd00:3::1"] {
                 assert!(!is_local(foreign.parse().unwrap()), "{foreign}");
             }
+        });
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    fn address_without_a_free_port_is_local() {
+        in_namespace(|| {
+            sh("ip link set lo up");
+            std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "40000 40000").unwrap();
+            let _last_port = UdpSocket::bind("0.0.0.0:0").unwrap();
+            assert!(UdpSocket::bind("127.0.0.1:0").is_err());
+
+            assert!(is_local("127.0.0.1".parse().unwrap()));
         });
     }
 
