@@ -25,7 +25,7 @@ const DOCUMENT: Document<Drivers, Discard> = Document::new("network-drivers");
 /// The interval between checks while a container cannot be repaired.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The drivers of our local networks, by network ID. A removed network stays listed while a
+/// The drivers of our local networks, by both ID and name. A removed network stays listed while a
 /// container refers to it, because Docker keeps no record of whose network it was.
 type Drivers = BTreeMap<String, String>;
 
@@ -48,6 +48,27 @@ enum Pending {
     All,
 }
 
+/// The result of repairing a reference.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Repaired,
+    /// The reference will be valid once the network is created, which causes another pass.
+    AwaitsNetwork,
+    /// Docker treats a container as running while it waits for its restart policy. That restart
+    /// fails for lack of the network, after which Docker gives up and we take over.
+    AwaitsRestart,
+}
+
+/// The state that lasts from one pass to the next.
+#[derive(Debug)]
+struct Repairer {
+    deps: Dependencies,
+    may_create: watch::Receiver<bool>,
+    drivers: Drivers,
+    /// The IDs of the containers that lack one of our networks.
+    affected: BTreeSet<String>,
+}
+
 /// Repairs stopped containers whenever one of our networks is created or removed, until shutdown.
 ///
 /// Networks for `WEAVE_CIDR` are recreated only while `may_create` is true. The list of networks
@@ -56,35 +77,39 @@ enum Pending {
 pub(in crate::reconcile) async fn run(
     deps: Dependencies,
     store: Store,
-    mut may_create: watch::Receiver<bool>,
+    may_create: watch::Receiver<bool>,
     repaired: watch::Sender<Option<Vec<Network>>>,
 ) {
     let mut networks = deps.docker.networks.clone();
     let mut removals = deps.docker.network_removals.clone();
-    let mut drivers: Drivers = DOCUMENT.load(&store);
+    let mut repairer = Repairer {
+        deps,
+        may_create,
+        drivers: DOCUMENT.load(&store),
+        affected: BTreeSet::new(),
+    };
     let mut previous = Drivers::new();
     let mut pending = Pending::All;
 
     while networks.wait_for(Option::is_some).await.is_ok() {
         let list = networks.borrow_and_update().clone();
-        let current = local_drivers(&deps);
+        let current = local_drivers(&repairer.deps);
         if current != previous {
             previous.clone_from(&current);
             pending = Pending::All;
         }
 
         if pending != Pending::Nothing {
-            let before = drivers.clone();
-            drivers.extend(current);
+            let before = repairer.drivers.clone();
+            repairer.drivers.extend(current);
 
-            let may_create = *may_create.borrow_and_update();
-            match repair_all(&deps, pending, &mut drivers, may_create).await {
+            match repairer.repair_all(pending).await {
                 Ok(remaining) => pending = remaining,
                 Err(error) => tracing::debug!(%error, "failed to list stopped containers"),
             }
 
-            if drivers != before
-                && let Err(error) = DOCUMENT.save(&store, &drivers)
+            if repairer.drivers != before
+                && let Err(error) = DOCUMENT.save(&store, &repairer.drivers)
             {
                 tracing::warn!(%error, "failed to save the drivers of networks");
             }
@@ -96,7 +121,7 @@ pub(in crate::reconcile) async fn run(
                 return;
             },
             Ok(()) = removals.changed() => pending = Pending::All,
-            Ok(()) = may_create.changed() => pending = Pending::All,
+            Ok(()) = repairer.may_create.changed() => pending = Pending::All,
             () = sleep(POLL_INTERVAL), if pending != Pending::Nothing => {}
         }
     }
@@ -107,79 +132,148 @@ fn local_drivers(deps: &Dependencies) -> Drivers {
     let mut drivers = Drivers::new();
     for network in deps.own_networks() {
         if network.scope != "swarm" {
-            drivers.insert(network.id, network.driver);
+            drivers.insert(network.id, network.driver.clone());
+            drivers.insert(network.name, network.driver);
         }
     }
     drivers
 }
 
-/// Repairs the containers that can be repaired and warns of the others. Returns which have to be
-/// checked again.
-async fn repair_all(
-    deps: &Dependencies,
-    pending: Pending,
-    drivers: &mut Drivers,
-    may_create: bool,
-) -> Result<Pending, EngineError> {
-    let engine = &deps.engine;
-    // In this order, so that a network that a listed container refers to cannot be too new.
-    let containers = if pending == Pending::All {
-        engine.all_containers().await?
-    } else {
-        engine.stopped_containers().await?
-    };
-    let networks = engine.all_networks().await?;
-    let dangling = dangling(&containers, &networks);
+impl Repairer {
+    /// Repairs the containers that can be repaired and warns of the others. Returns which have to
+    /// be checked again.
+    async fn repair_all(&mut self, pending: Pending) -> Result<Pending, EngineError> {
+        let engine = &self.deps.engine;
+        // In this order, so that a network that a listed container refers to cannot be too new.
+        let containers = if pending == Pending::All {
+            engine.all_containers().await?
+        } else {
+            engine.stopped_containers().await?
+        };
+        let networks = engine.all_networks().await?;
+        let dangling = dangling(&containers, &networks);
+        if pending == Pending::All {
+            self.forget_unused_drivers(&networks, &dangling);
+        }
 
-    // A removed network is remembered for as long as a container refers to it.
-    if pending == Pending::All {
-        drivers.retain(|id, _| {
-            networks.iter().any(|network| network.id == *id)
-                || dangling.iter().any(|reference| reference.network_id == id)
-        });
-    }
+        let mut remaining = Pending::Nothing;
+        let mut problems = Vec::new();
+        let mut unrepaired = BTreeSet::new();
+        for reference in &dangling {
+            let container = reference.container.name();
+            let state = reference.container.state.as_str();
+            let name = reference.network;
 
-    let mut remaining = Pending::Nothing;
-    let mut problems = Vec::new();
-    for reference in &dangling {
-        let container = reference.container.name();
-        let name = reference.network;
-        let is_repairable = is_repairable(deps, name, &networks);
-        let former_driver = drivers.get(reference.network_id);
-
-        match reference.container.state.as_str() {
-            "created" | "restarting" | "exited" => {}
-            "running" | "paused" if is_repairable || former_driver.is_some() => {
-                tracing::debug!(container, network = name, "waiting for a container to exit");
-                remaining = Pending::All;
+            let is_repairable = is_repairable(&self.deps, name, &networks);
+            let former_driver = self.drivers.get(reference.key());
+            let is_ours = is_repairable || former_driver.is_some();
+            if !is_ours || matches!(state, "removing" | "dead") {
                 continue;
             }
-            _ => continue,
-        }
+            self.affected.insert(reference.container.id.clone());
 
-        if is_repairable {
-            match repair(engine, reference, &networks, may_create).await {
-                Ok(true) => {}
-                Ok(false) => remaining = remaining.max(Pending::Stopped),
-                Err(error) => {
-                    let problem = format!("reconnecting to {name} failed: {error}");
-                    problems.push((container.to_owned(), problem));
+            if matches!(state, "running" | "paused") {
+                tracing::debug!(container, network = name, "waiting for a container to exit");
+                remaining = Pending::All;
+            } else if is_repairable {
+                match self.repair(reference, &networks).await {
+                    Ok(Outcome::Repaired) => continue,
+                    Ok(Outcome::AwaitsNetwork) => {}
+                    Ok(Outcome::AwaitsRestart) => remaining = remaining.max(Pending::Stopped),
+                    Err(error) => {
+                        let problem = format!("reconnecting to {name} failed: {error}");
+                        problems.push((container.to_owned(), problem));
+                    }
                 }
+            } else if let Some(driver) = former_driver {
+                // The network was ours, but only the user knows its options.
+                let problem = format!(
+                    "recreate it with `docker network create -d {driver} {name}` and its former \
+                     options"
+                );
+                problems.push((container.to_owned(), problem));
             }
-        } else if let Some(driver) = former_driver {
-            // The network was ours, but only the user knows its options.
-            let problem = format!(
-                "recreate it with `docker network create -d {driver} {name}` and its former options"
-            );
-            problems.push((container.to_owned(), problem));
+            unrepaired.insert(&reference.container.id);
         }
+
+        // Once per container and not per network, or else a short job could run twice.
+        for id in self.affected.extract_if(.., |id| !unrepaired.contains(id)) {
+            tokio::spawn(resume_restart(self.deps.engine.clone(), id));
+        }
+
+        self.deps
+            .warnings
+            .note("removed networks", warning(&problems));
+        if !problems.is_empty() {
+            remaining = remaining.max(Pending::Stopped);
+        }
+        Ok(remaining)
     }
 
-    deps.warnings.note("removed networks", warning(&problems));
-    if !problems.is_empty() {
-        remaining = remaining.max(Pending::Stopped);
+    /// Forgets the removed networks that no container refers to.
+    fn forget_unused_drivers(&mut self, networks: &[Network], dangling: &[Dangling<'_>]) {
+        let mut used: BTreeSet<_> = dangling.iter().map(Dangling::key).collect();
+        for network in networks {
+            if self.drivers.contains_key(&network.id) {
+                used.extend([network.id.as_str(), network.name.as_str()]);
+            }
+        }
+        self.drivers.retain(|key, _| used.contains(key.as_str()));
     }
-    Ok(remaining)
+
+    /// Repairs one reference of a stopped container.
+    async fn repair(
+        &self,
+        reference: &Dangling<'_>,
+        networks: &[Network],
+    ) -> Result<Outcome, EngineError> {
+        let engine = &self.deps.engine;
+        let id = &reference.container.id;
+        let network = reference.network;
+        let mut exists = networks.iter().any(|other| other.name == network);
+
+        // The network `weave` has a task of its own, but nothing else recreates those for
+        // `WEAVE_CIDR`. `weave reset` can forbid that in the middle of a pass.
+        let may_create = *self.may_create.borrow();
+        if !exists
+            && may_create
+            && let Some(subnet) = default_network::subnet_of_name(network)
+        {
+            let default = networks.iter().find(|other| other.name == DEFAULT_NETWORK);
+            let driver = default.map_or(LEGACY_DRIVER, |default| &default.driver);
+            default_network::ensure(engine, network, driver, subnet).await?;
+            exists = true;
+        }
+
+        // Replace the ID of the removed network with its name.
+        if !reference.network_id.is_empty()
+            && let Some(container) = found(engine.container_json(id).await)?
+        {
+            if container["State"]["Running"] == true {
+                return Ok(Outcome::AwaitsRestart);
+            }
+
+            let config = endpoint::config(&container, network);
+            engine.connect_container(network, id, &config).await?;
+            let container = reference.container.name();
+            tracing::info!(container, network, "reconnected stopped container");
+        }
+
+        if !exists {
+            return Ok(Outcome::AwaitsNetwork);
+        }
+        Ok(Outcome::Repaired)
+    }
+}
+
+impl Dangling<'_> {
+    /// Returns the ID or name by which Docker looks the network up.
+    fn key(&self) -> &str {
+        if self.network_id.is_empty() {
+            return self.network;
+        }
+        self.network_id
+    }
 }
 
 /// Returns whether a local network of ours has this name, or the daemon would create one.
@@ -216,51 +310,13 @@ fn dangling<'a>(containers: &'a [Container], networks: &[Network]) -> Vec<Dangli
     dangling
 }
 
-/// Repairs one reference. Returns false if that has to be tried again later.
-async fn repair(
-    engine: &Engine,
-    reference: &Dangling<'_>,
-    networks: &[Network],
-    may_create: bool,
-) -> Result<bool, EngineError> {
-    let id = &reference.container.id;
-    let network = reference.network;
-
-    // The network `weave` has a task of its own, but nothing else recreates those for `WEAVE_CIDR`.
-    // This comes first, so that a failure leaves the whole repair to be repeated.
-    if may_create && let Some(subnet) = default_network::subnet_of_name(network) {
-        let default = networks.iter().find(|other| other.name == DEFAULT_NETWORK);
-        let driver = default.map_or(LEGACY_DRIVER, |default| &default.driver);
-        default_network::ensure(engine, network, driver, subnet).await?;
-    }
-
-    if reference.network_id.is_empty() {
-        return Ok(true);
-    }
-    let Some(container) = found(engine.container_json(id).await)? else {
-        return Ok(true);
-    };
-
-    // Docker treats a container as running while it waits for its restart policy. That restart
-    // fails for lack of the network, after which Docker gives up and we take over.
-    if container["State"]["Running"] == true {
-        return Ok(false);
-    }
-
-    // Replace the ID of the removed network with its name.
-    let config = endpoint::config(&container, network);
-    engine.connect_container(network, id, &config).await?;
-    let name = reference.container.name();
-    tracing::info!(container = name, network, "reconnected stopped container");
-
-    if has_failed_to_restart(&container) {
-        tokio::spawn(start(engine.clone(), id.clone()));
-    }
-    Ok(true)
-}
-
 /// Returns whether Docker has given up restarting an inspected container for lack of a network.
 fn has_failed_to_restart(container: &Value) -> bool {
+    // After a failed `docker run`, the user may have created another container instead.
+    if container["State"]["Status"] != "exited" {
+        return false;
+    }
+
     let restart_policy = container["HostConfig"]["RestartPolicy"]["Name"].as_str();
     let error = container["State"]["Error"].as_str().unwrap_or_default();
     !matches!(restart_policy, None | Some("" | "no")) && is_missing_network(error)
@@ -274,12 +330,19 @@ fn is_missing_network(error: &str) -> bool {
         .any(|words| matches!(words, ["network", _, "not", "found"]))
 }
 
-/// Starts a container whose restart failed, as soon as its networks exist again.
-async fn start(engine: Engine, container: String) {
-    default_network::wait_until_startable(&engine, &container).await;
-    match engine.start_container(&container).await {
+/// Starts a repaired container if its restart has failed.
+async fn resume_restart(engine: Engine, container: String) {
+    let result = match found(engine.container_json(&container).await) {
+        Ok(Some(details)) if has_failed_to_restart(&details) => {
+            engine.start_container(&container).await
+        }
+        Ok(_) => return,
+        Err(error) => Err(error),
+    };
+
+    match result {
         Ok(()) => tracing::info!(container, "started container whose restart had failed"),
-        Err(error) => tracing::warn!(container, %error, "failed to start container"),
+        Err(error) => tracing::warn!(container, %error, "failed to check or restart container"),
     }
 }
 

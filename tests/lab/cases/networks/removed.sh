@@ -38,10 +38,14 @@ wait_for 30 runs_again
 d 1 rm -f crashing >/dev/null
 
 scenario "the networks are pruned while Docker still lists an exiting container as running"
+rm -rf "$WORK/volume"
 mkdir "$WORK/volume"
 on 1 python3 "$CLIENTS/slow_volume.py" "$WORK/volume" &
 wait_for 20 on 1 test -S /run/docker/plugins/slow.sock
 network 1 brief --subnet 10.8.0.0/16
+# The daemon warns only of networks that it has seen.
+remembers() { on 1 grep -q "$(d 1 network inspect -f '{{.Id}}' "$1")" /var/lib/weave/network-drivers.json; }
+wait_for 20 remembers brief
 p 1 run -d --name exiting -e WEAVE_CIDR=net:10.2.2.0/24 \
   --mount source=slow,target=/data,volume-driver=slow,volume-nocopy lab >/dev/null
 d 1 network connect brief exiting
@@ -69,6 +73,24 @@ d 1 network rm weave-10.2.3.0-24 >/dev/null
 on 1 kill -CONT "$daemon"
 wait_for 20 d 1 network inspect weave-10.2.3.0-24
 d 1 rm unseen >/dev/null
+
+scenario "a container that refers to its networks by name is reported, and restarted once"
+network 1 first --subnet 10.8.1.0/24
+network 1 second --subnet 10.8.2.0/24
+wait_for 20 remembers second
+d 1 run --name job --restart on-failure --net first lab echo ran >/dev/null
+d 1 network connect second job
+d 1 network rm second >/dev/null
+wait_for 20 has_warning 1 "removed: job; recreate it with \`docker network create -d $PLUGIN second\`"
+wait_for 20 d 1 network rm first
+assert_refused "not found" d 1 start job
+network 1 first --subnet 10.8.1.0/24
+network 1 second --subnet 10.8.2.0/24
+has_run_twice() { [[ $(d 1 logs job) == $'ran\nran' ]]; }
+wait_for 20 has_run_twice
+stays 2 has_run_twice
+d 1 rm -f job >/dev/null
+d 1 network rm first second >/dev/null
 
 scenario "interfaces are deleted"
 plain 1 isolated
