@@ -207,6 +207,7 @@ async fn build(
     let firewall = Firewall::start(settings, warnings.clone()).await;
     tasks.spawn(firewall.run());
     let mesh = start_mesh(&context, &certificates);
+    Gateways::withdraw_lost(&context.runtime_store, mesh.publisher());
     tasks.spawn(certificates.watch(
         context.docker.swarm.clone(),
         context.engine.clone(),

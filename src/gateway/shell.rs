@@ -42,7 +42,7 @@ use crate::firewall::port_filter::Ports;
 use crate::firewall::{source_filter, tables};
 use crate::linux::netns::NetNs;
 use crate::linux::{interfaces, route};
-use crate::mesh::{Key, MeshEvent, MeshEvents};
+use crate::mesh::{Key, Kind, MeshEvent, MeshEvents};
 use crate::network::Networks;
 use crate::network::record::Record;
 
@@ -124,6 +124,8 @@ struct Worker<P> {
     saved_claimants: Saved<BTreeSet<Claimant>>,
     published: BTreeMap<SegmentId, GatewayRecord>,
     published_accepted: Option<AcceptedRecord>,
+    /// Whether the other hosts have been told to drop the records of a previous daemon.
+    is_complete: bool,
     /// The addresses for which the sources of containers are checked, once that has been set.
     protected: Option<BTreeSet<IpAddr>>,
     owns_ipv6_forwarding: bool,
@@ -168,6 +170,16 @@ impl Gateways {
         }))
     }
 
+    /// Withdraws the records of a previous daemon if none of its gateways is left, as after a reboot.
+    ///
+    /// Call this as soon as the mesh has started. A host that reconnects earlier would send
+    /// connections to the dead backends again.
+    pub(crate) fn withdraw_lost(runtime_store: &Store, publish: impl Fn(Key, Option<Bytes>)) {
+        if !DOCUMENT.load(runtime_store).has_gateways() {
+            mark_complete(publish);
+        }
+    }
+
     /// Maintains the gateways until the mesh shuts down.
     pub(crate) async fn run<P: Fn(Key, Option<Bytes>)>(self, dependencies: Dependencies<P>) {
         let worker = Worker {
@@ -181,6 +193,7 @@ impl Gateways {
             reservations: Reservations::new(),
             published: BTreeMap::new(),
             published_accepted: None,
+            is_complete: false,
             protected: None,
             next_inspection: Instant::now(),
         };
@@ -586,6 +599,11 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
             }
         }
         self.published = records;
+
+        if !self.is_complete {
+            self.is_complete = true;
+            mark_complete(publish);
+        }
     }
 
     fn publish_accepted(&mut self) {
@@ -595,6 +613,10 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
             self.published_accepted = record;
         }
     }
+}
+
+fn mark_complete(publish: impl Fn(Key, Option<Bytes>)) {
+    publish(Key::complete(Kind::GATEWAY), Some(Bytes::new()));
 }
 
 fn own_addresses() -> io::Result<Vec<OwnAddress>> {

@@ -61,6 +61,12 @@ pub(super) struct Stored {
     failed: BTreeSet<PeerId>,
 }
 
+impl Stored {
+    pub(super) fn has_gateways(&self) -> bool {
+        !self.gateways.is_empty()
+    }
+}
+
 /// What the frontends with one slot are for. They keep it for as long as the service claims the
 /// port, so that their connections can finish.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -398,7 +404,7 @@ impl State {
 
     /// Returns whether there is nothing to maintain, on this host or for another.
     pub(super) fn is_idle(&self) -> bool {
-        self.stored.gateways.is_empty() && self.remote.is_empty()
+        !self.stored.has_gateways() && self.remote.is_empty()
     }
 
     /// Returns whether there is any port that this host may open.
