@@ -102,5 +102,5 @@ publish_a_port
 readme_follow Uninstall
 
 remove_fixtures
-assert_eq "$(traces)" '' 'traces of Weave Net'
+assert_empty traces
 assert_eq "$(docker_state)" "$before" "Docker's plugins, networks, images and containers"

@@ -2,7 +2,7 @@
 # Runs the cases whose path below cases/ contains one of the PATTERNs (default: all), each in a
 # fresh lab with the engine selected by ENGINE, and checks for leaks after each. Cases mostly wait,
 # so LANES of them run in parallel. Logs go to TEST_LOGS (default: /tmp/weave-lab-tests/$LAB).
-# CASES=core selects only the cases that core-cases.txt lists, and CASES=rest only the others.
+# CASES=core selects only the cases in core-cases.txt, and CASES=gate omits those in release-cases.txt.
 set -uo pipefail
 
 HERE=$(cd "$(dirname "$0")" && pwd)
@@ -18,24 +18,22 @@ flock -n 9 || { echo "tests are already running in lab '$LAB': choose another na
 
 lab() { "$HERE/lab.sh" "$@"; }
 
-[[ ${CASES:-} =~ ^(core|rest|)$ ]] || { echo "expected CASES=core or CASES=rest, got '$CASES'" >&2; exit 2; }
-core=$(grep -v '^#' "$HERE/core-cases.txt")
-for name in $core; do
-  [[ -e $HERE/cases/$name.sh ]] || { echo "core-cases.txt lists $name, which does not exist" >&2; exit 2; }
+[[ ${CASES:-} =~ ^(core|gate|)$ ]] || { echo "expected CASES=core or CASES=gate, got '$CASES'" >&2; exit 2; }
+declare -A set_of
+for set in core release; do
+  while read -r name; do
+    [[ -e $HERE/cases/$name.sh ]] || { echo "$set-cases.txt lists $name, which does not exist" >&2; exit 2; }
+    set_of[$name]=$set
+  done < <(grep -v '^#' "$HERE/$set-cases.txt")
 done
-
-is_in_selected_set() { # NAME
-  local set=rest
-  ! grep -qxF "$1" <<<"$core" || set=core
-  [[ ${CASES:-$set} == "$set" ]]
-}
 
 # Lists the selected cases, long ones first so that the lanes finish at about the same time.
 cases() { # [PATTERN...]
   local file name pattern rank
   for file in "$HERE"/cases/*/*.sh; do
     name=${file#"$HERE/cases/"} name=${name%.sh}
-    is_in_selected_set "$name" || continue
+    [[ ${CASES:-} != core || ${set_of[$name]:-} == core ]] || continue
+    [[ ${CASES:-} != gate || ${set_of[$name]:-} != release ]] || continue
     for pattern in "${@:-}"; do
       [[ $name == *"$pattern"* ]] || continue
       rank=1
@@ -85,6 +83,11 @@ run_case() { # FILE LOG
     grep -q '^failed' "$2" || { echo 'failed: exited inside wait_for; last output:'; tail -n 5 "/tmp/weave-lab-tests/$LAB/wait"; } >>"$2" 2>&1
     return $code
   fi
+
+  # A failure inside `$(...)` or in the background does not end the case, but it has been logged.
+  # Cases stop their background commands with SIGINT, SIGKILL or SIGTERM.
+  ! grep -qP '^failed(: | with exit code (?!130|137|143))' "$2" || return 1
+
   timeout 600 bash -c ". '$HERE/lib/hosts.sh'; residue_check" >>"$2" 2>&1 </dev/null
 }
 

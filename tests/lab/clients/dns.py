@@ -88,7 +88,9 @@ def exchange(server, asked, over):
         with socket.create_connection((server, 53), TIMEOUT) as stream:
             stream.sendall(struct.pack(">H", len(asked)) + asked)
             file = stream.makefile("rb")
-            answer = file.read(struct.unpack(">H", file.read(2))[0])
+            if not (length := file.read(2)):
+                raise ConnectionError("Connection closed without a response")
+            answer = file.read(struct.unpack(">H", length)[0])
     else:
         with socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM) as sock:
             sock.settimeout(TIMEOUT)

@@ -4,7 +4,7 @@
   tcp|udp ADDRESS PORT [KEY=N...]  prints NAME and the address that the server saw, or the error.
                                    `up` and `down` are sizes in bytes, `source` is the own port,
                                    `df` is IP_MTU_DISCOVER, and `wait` the timeout in seconds
-  names ADDRESS PORT               prints the first words of 40 greetings or responses, once each
+  names ADDRESS PORT [wait=N]      prints the first words of 40 greetings or responses, once each
   hold ADDRESS PORT FILE           uses one connection until FILE exists, and prints its responses
   repeat ADDRESS PORT FILE         connects until FILE exists, and prints the number of failures
 """
@@ -72,10 +72,14 @@ def ask(client, up=0, down=0):
     return data.split(b"\n")[0].decode()
 
 
-def names(address, port):
+def parse(settings):
+    return {key: int(value) for key, value in (setting.split("=") for setting in settings)}
+
+
+def names(address, port, *settings):
     found = set()
     for _ in range(40):
-        with connect("tcp", address, port, wait=2) as client:
+        with connect("tcp", address, port, **parse(["wait=2", *settings])) as client:
             found.add(ask(client).split()[0])
     print(*sorted(found))
 
@@ -104,7 +108,7 @@ def repeat(address, port, stop_file):
 
 
 def once(protocol, address, port, *settings):
-    options = {key: int(value) for key, value in (setting.split("=") for setting in settings)}
+    options = parse(settings)
     sizes = {key: options.pop(key) for key in ("up", "down") if key in options}
     with connect(protocol, address, port, **options) as client:
         print(ask(client, **sizes))

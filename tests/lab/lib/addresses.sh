@@ -17,7 +17,7 @@ owned() { # M N
 }
 
 owns_something() { [[ $(owned "$1" "$2") -gt 0 ]]; }
-owns_nothing() { local has; has=$(owned "$1" "$2"); [[ ${has:-0} == 0 ]]; }
+owns_nothing() { local has; has=$(owned "$1" "$2") && [[ ${has:-0} == 0 ]]; }
 
 ring() { ipam "$1" .ipam.ring; }
 has_ring() { [[ -n $(ring "$1") ]]; }
@@ -27,11 +27,14 @@ nothing_lost() { # N
   [[ $(report "$1" | jq '.ipam.subnets[0] | .unreachable_addresses + .unaccounted_addresses') == 0 ]]
 }
 
+# Succeeds if host N responds, and does not list host M as reachable.
+has_lost() { omits true ipam "$1" ".mesh.peers[] | select(.nickname == \"host$2\").reachable"; } # N M
+
 conflicts_contain() { # N WORDS
   ipam "$1" '.ipam.conflicts[]' | matches -iF -- "$2"
 }
 
-no_conflicts() { [[ -z $(ipam "$1" '.ipam.conflicts[]') ]]; }
+no_conflicts() { prints '' ipam "$1" '.ipam.conflicts[]'; }
 
 # Prints the address and prefix length as seen inside the container.
 own_address() { # N CONTAINER

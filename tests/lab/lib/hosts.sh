@@ -12,8 +12,11 @@ UNDERLAY=192.168.77
 # Scratch directory. run.sh also stores its logs here.
 WORK=/tmp/weave-lab-tests/$LAB
 mkdir -p "$WORK"
+# How long a recovery must last. The daemon's repairs run every 2 s, so this includes one.
+STABLE_SECONDS=3
 
-trap 'echo "failed at $(basename "${BASH_SOURCE[0]}"):$LINENO: $BASH_COMMAND" >&2' ERR
+# This also reports a failure inside `$(...)`, which does not stop the case. run.sh looks for it.
+trap 'echo "failed with exit code $? at ${BASH_SOURCE[0]##*/}:$LINENO: $BASH_COMMAND" >&2' ERR
 set -o errtrace
 
 fail() { echo "failed: $*" >&2; exit 1; }
@@ -24,7 +27,10 @@ scenario() { echo "scenario: $*"; } # NAME
 
 # Replaces `grep -q` at the end of a pipeline. That exits at the first match, so the writer may get
 # SIGPIPE and fail the pipeline under `pipefail`. Without -q, grep drains its input.
-matches() { grep "$@" >/dev/null; } # GREP-ARGS...
+matches() { # GREP-ARGS... PATTERN
+  [[ -n ${*: -1} ]] || fail 'matches: an empty pattern would match every line'
+  grep "$@" >/dev/null
+}
 
 # ---- hosts ------------------------------------------------------------------------------------------
 
@@ -115,6 +121,10 @@ warning_lines() { value "$1" '{{range .warnings}}{{.message}}; {{.remedy}}{{"\n"
 has_warning() { warning_lines "$1" | matches -F -- "$2"; } # N TEXT
 has_no_warning() { local all; all=$(warning_lines "$1") && [[ $all != *"$2"* ]]; } # N TEXT
 
+# Asserts that host N has no warning but that about the password.
+assert_no_warnings() { assert_empty unexpected_warnings "$1"; } # N
+unexpected_warnings() { warning_lines "$1" | sed '/no password/d; /^$/d'; }
+
 # Like the above for all of `weave status`, which also has the warnings of the mesh and of IPAM.
 status_shows() { weave "$1" status | matches -F -- "$2"; } # N TEXT
 status_omits() { local all; all=$(weave "$1" status) && [[ $all != *"$2"* ]]; } # N TEXT
@@ -196,6 +206,24 @@ interface() { # N CONTAINER ADDRESS: the interface that has the address
 
 reaches() { # N CONTAINER ADDRESS: tries five pings, as replies may be late
   d "$1" exec "$2" sh -c 'for try in 1 2 3 4 5; do ping -c 1 -W 2 "$0" && exit; done; exit 1' "$3" >/dev/null
+}
+
+# Like `recovers`, for pings: waits for a reply, and then asserts that the replies keep coming.
+assert_reachable_again() { # N CONTAINER ADDRESS
+  local pings=$WORK/stable
+  wait_for 10 reaches "$@"
+  # With -w, ping continues until it has that many replies, however late they are.
+  on "$1" nsenter -t "$(container_pid "$1" "$2")" -n ping -n -i 0.1 -c $((STABLE_SECONDS * 10)) -w 120 "$3" >"$pings" ||
+    fail "$2 lost $3 again: $(tail -n 4 "$pings")"
+  assert_at_most "$(missing_replies "$pings")" 1 "replies from $3 that $2 lost after the recovery"
+}
+
+# Prints how many replies are missing from the output of ping, up to the last one that it has.
+missing_replies() { # FILE
+  awk '/bytes from/ && match($0, /icmp_seq=[0-9]+/) {seq = substr($0, RSTART + 9, RLENGTH - 9) + 0
+      if (!seen[seq]++) answered++
+      if (seq > last) last = seq}
+    END {print last - answered}' "$1"
 }
 
 # Succeeds if pings get no reply or have no route. Any other error, such as a missing container or
@@ -291,10 +319,8 @@ ping_stop() { # N FILE
   on "$1" pkill -INT -x ping
   wait_for 5 grep -q 'packets transmitted' "$2"
   # Packets sent in the last second may still be in flight.
-  awk '/bytes from/ && match($0, /icmp_seq=[0-9]+/) {seq = substr($0, RSTART + 9, RLENGTH - 9) + 0
-      if (!seen[seq]++) answered++
-      if (seq > last) last = seq}
-    /packets transmitted/ {late = $1 - last; print last - answered + (late > 20 ? late : 0)}' "$2"
+  awk -v missing="$(missing_replies "$2")" \
+    '/packets transmitted/ {late = $1 - $4 - missing; print missing + (late > 20 ? late : 0)}' "$2"
 }
 
 running_tasks() { # SERVICE
@@ -310,7 +336,7 @@ service() { # NAME NETWORK REPLICAS [ARGS...]
 }
 
 # Prints the ID of a container on host N that runs a task of the service.
-task_container() { d "$1" ps -q -f "label=com.docker.swarm.service.name=$2" | head -n 1; }
+task_container() { d "$1" ps -q -f "label=com.docker.swarm.service.name=$2" | sed -n 1p; }
 
 lookup() { # N CONTAINER NAME: all addresses, sorted
   d "$1" exec "$2" getent ahostsv4 "$3" | awk '$2 == "STREAM" {print $1}' | sort -u
@@ -364,6 +390,13 @@ stays() { # SECONDS CMD...
   done
 }
 
+# Replaces wait_for after a fault, because one success does not show that an outage is over. The
+# command must make a single attempt, with a timeout that a busy machine can meet.
+recovers() { # SECONDS CMD...
+  wait_for "$@"
+  stays $STABLE_SECONDS "${@:2}" >/dev/null
+}
+
 now_ms() { echo $((${EPOCHREALTIME/[.,]/} / 1000)); }
 
 # The clock for timeouts. It runs at a quarter speed while any process is waiting for a CPU (Linux,
@@ -385,16 +418,39 @@ within() { # SECONDS CMD...
   ((took <= $(patience_ms "$seconds"))) || fail "took $took ms (nominal limit $seconds s): $*"
 }
 
-assert_eq() { [[ $1 == "$2" ]] || fail "${3:-values}: expected '$2', got '$1'"; }
-assert_at_most() { (($1 <= $2)) || fail "${3:-value}: expected at most $2, got $1"; }
-assert_contains() { grep -qiF -- "$2" <<<"$1" || fail "expected '$2' in: $1"; }
-
-# Asserts that the command succeeds, and that no line of its output matches the extended pattern.
-assert_omits() { # PATTERN CMD...
-  local output
-  output=$("${@:2}") || fail "expected the command to succeed: ${*:2}"
-  if grep -E -- "$1" <<<"$output"; then fail "expected no '$1' from: ${*:2}"; fi
+# The output of a failed command is usually empty, so none of these accepts an empty value.
+assert_eq() { # ACTUAL EXPECTED [WHAT]
+  [[ -n $2 ]] || fail "${3:-values}: the expected value is empty; use assert_empty if that is intended"
+  [[ $1 == "$2" ]] || fail "${3:-values}: expected '$2', got '$1'"
 }
+assert_ne() { [[ -n $1 && -n $2 && $1 != "$2" ]] || fail "${3:-values}: expected two different values, got '$1' and '$2'"; }
+assert_at_most() { [[ $1 =~ ^-?[0-9]+$ && $1 -le $2 ]] || fail "${3:-value}: expected at most $2, got '$1'"; }
+assert_contains() { [[ -n $2 && $1 == *"$2"* ]] || fail "expected '$2' in: $1"; }
+
+# These run the command themselves, so that its failure cannot pass for an absence.
+prints() { # EXPECTED CMD...
+  local output
+  output=$("${@:2}") || { echo "exit code $? from: ${*:2}"; return 1; }
+  [[ $output == "$1" ]] || { echo "expected '$1', got '$output'"; return 1; }
+}
+
+# Succeeds if the command prints something, and something else than before.
+has_changed() { # OLD CMD...
+  local output
+  output=$("${@:2}") && [[ -n $1 && -n $output && $output != "$1" ]]
+}
+
+# Succeeds if the command succeeds, and no line of its output matches the extended pattern.
+omits() { # PATTERN CMD...
+  local output code=0
+  output=$("${@:2}") || { echo "exit code $? from: ${*:2}"; return 1; }
+  grep -E -- "$1" <<<"$output" || code=$?
+  # With an invalid pattern, grep exits with 2.
+  ((code == 1))
+}
+
+assert_empty() { prints '' "$@" || fail "expected success without output from: $*"; } # CMD...
+assert_omits() { omits "$@" || fail "expected success without '$1' from: ${*:2}"; } # PATTERN CMD...
 
 # Asserts that the command fails and that its output contains WORDS.
 assert_refused() { # WORDS CMD...
@@ -410,18 +466,8 @@ links_in_weave_namespace() { # N
   on "$1" sh -c '[ ! -e /run/netns/weave ] || ip -n weave -o link show' | awk -F': ' '$2 !~ /^lo(@|$)/ {print $2}'
 }
 
-assert_no_vxlan_device() { # N
-  local links
-  links=$(links_in_weave_namespace "$1")
-  if grep -E '^v[xy]-' <<<"$links"; then fail "host$1 has a VXLAN device"; fi
-}
-
-# Fails if the namespace cannot be entered, since its contents are then unknown.
-no_links_left() {
-  local links
-  links=$(links_in_weave_namespace "$1") || return 1
-  [[ -z $links ]]
-}
+assert_no_vxlan_device() { assert_omits '^v[xy]-' links_in_weave_namespace "$1"; } # N
+no_links_left() { prints '' links_in_weave_namespace "$1"; } # N
 
 # Checks the host namespace. A veth on a Docker bridge belongs to Docker, which attaches it shortly
 # after creating it.
@@ -432,18 +478,10 @@ no_veths_left() { # N
 }
 
 # Checks only ports, since bridges remain as long as their networks exist.
-no_ports_left() {
-  local links
-  links=$(links_in_weave_namespace "$1") || return 1
-  ! grep -q '^vp' <<<"$links"
-}
+no_ports_left() { omits '^vp' links_in_weave_namespace "$1"; } # N
 
 # An engine takes a moment to reap its child processes.
-no_zombies_left() { # N
-  local processes
-  processes=$(on "$1" ps -eo pid=,stat=,comm=) || return
-  ! grep -E '^ *[0-9]+ +Z' <<<"$processes"
-}
+no_zombies_left() { omits '^ *[0-9]+ +Z' on "$1" ps -eo pid=,stat=,comm=; } # N
 
 clean_host() { # N: no containers, no networks of ours
   local ids
@@ -471,7 +509,7 @@ residue_check() {
     [[ -z $services ]] || d 1 service rm $services >/dev/null
   fi
   for number in "${engines[@]}"; do wait_for 20 clean_host "$number"; done
-  [[ -z $services ]] || wait_for 20 no_tasks_left
+  [[ -z $services ]] || wait_for 20 no_tasks_left "${engines[@]}"
   [[ $is_manager != true ]] || wait_for 20 remove_networks 1
   for number in "${engines[@]}"; do
     wait_for 5 no_links_left "$number"
@@ -480,9 +518,9 @@ residue_check() {
   done
 }
 
-no_tasks_left() {
+no_tasks_left() { # [N...]: all hosts by default
   local number
-  for number in $(host_numbers); do [[ -z $(d "$number" ps -aq) ]] || return 1; done
+  for number in ${*:-$(host_numbers)}; do prints '' d "$number" ps -aq || return 1; done
 }
 
 # ---- restarts -------------------------------------------------------------------------------------------
@@ -514,13 +552,14 @@ assert_nothing_lost() { # N FILE WHO
   assert_at_most "$lost" 1 "replies lost $3"
 }
 
-# Waits until host N has reconnected to its peers and its container is reachable.
+# Waits until host N has reconnected to its peers and its container is reachable, and stays so.
 wait_for_recovery() { # N
   local begin peers
   begin=$(now_ms)
   wait_for 10 has_connections "$1" 2
   peers=$(($(now_ms) - begin))
   wait_for 10 reaches 2 c2 "10.40.0.$1"0
-  reaches "$1" "c$1" 10.40.0.20
   echo "host$1: peers back after $peers ms, its container after $(($(now_ms) - begin)) ms"
+  assert_reachable_again "$1" "c$1" 10.40.0.20
+  has_connections "$1" 2 || fail "host$1 has lost a peer again"
 }

@@ -24,7 +24,9 @@ matches_listing() { listing "$@" | diff -u "$LISTINGS/$1.nft" -; } # TABLE WHERE
 
 # With GOLDEN=add, first rewrites the file, once the table has stopped changing.
 assert_listing() { # TABLE WHERE...
-  if [[ $(nft --version) != *" $LISTING_VERSION "* ]]; then
+  local version
+  version=$(nft --version)
+  if [[ $version != *" $LISTING_VERSION "* ]]; then
     echo "skipped: the listing of $1 needs nftables $LISTING_VERSION"
     return
   fi

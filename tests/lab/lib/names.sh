@@ -40,10 +40,11 @@ dns_query_in() { # N CONTAINER NAME [TYPE...]: from the container, bypassing Doc
   in_container "$1" "$2" timeout 60 python3 -S "$CLIENTS/dns.py" ask "$(dns_server "$1")" "${@:3}"
 }
 
-prints() { # EXPECTED CMD...
+# Asserts that a query of clients/dns.py fails on the network, and not for another reason.
+assert_unanswered() { # CMD...
   local output
-  output=$("${@:2}") || return 1
-  [[ $output == "$1" ]] || { echo "expected '$1', got '$output'"; return 1; }
+  if output=$("$@" 2>&1); then fail "expected no response to $*, got: $output"; fi
+  [[ $output =~ 'timed out'|'Connection '(closed|refused|reset)|'No route to host' ]] || fail "$*: $output"
 }
 
 # Resolves a name inside the container, and prints all addresses on one line.

@@ -10,9 +10,6 @@ warns_first() { weave "$1" status | sed -n 2p | matches -F -- "$2"; } # N TEXT
 has_row() { weave "$1" status | tr -s ' ' | matches -xE -- "$2"; } # N REGEX
 
 is_quiet() { # N...: no warning but that about the password
-  local number all
-  for number; do
-    all=$(warning_lines "$number") || return
-    ! grep -v -e 'no password' -e '^$' <<<"$all" || return
-  done
+  local number
+  for number; do prints '' unexpected_warnings "$number" || return; done
 }

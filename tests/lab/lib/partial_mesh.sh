@@ -73,10 +73,11 @@ assert_delivered_once() { # N
   for ((number = 1; number <= $1; number++)); do wait_for 5 complete $number "$1"; done
   stays 1 complete "$1" "$1"
   for ((number = 1; number <= $1; number++)); do
-    [[ -z $(received_by $number | uniq -d) ]] || fail "c$number received a duplicate"
+    assert_empty duplicates_received_by $number
   done
 }
 
+duplicates_received_by() { received_by "$1" | uniq -d; } # N
 knows_listeners() { weave "$1" status multicast | matches -E "^web +239.1.2.3( +host[0-9]+){$2}$"; } # N OF
 forget() { d "$1" exec "c$1" truncate -s 0 /tmp/heard; } # N
 say() { # N

@@ -26,15 +26,18 @@ echoes() { # N CONTAINER tcp|udp ADDRESS PORT [SIZE [SOURCE]]
 
 assert_allowed() { wait_for 15 echoes "$@"; } # as for echoes
 
-# A refusal or a missing route would mean that the test is wrong, so this insists on a timeout.
-assert_denied() { # as for echoes
+assert_allowed_again() { TIMEOUT=10 recovers 15 echoes "$@"; } # as for echoes
+
+# A refusal or a missing route would mean that the test is wrong, so these insist on a timeout.
+assert_denied() { assert_times_out echoes "$@"; } # as for echoes
+assert_times_out() { # CMD... that runs clients/echo.py
   local code=0
-  echoes "$@" || code=$?
+  "$@" || code=$?
   assert_eq $code 3 "exit code of the denied connection $*"
 }
 
 has_policy_table() { on "$1" ip netns exec weave nft list tables | matches weave-policy; } # N
-has_no_policy_table() { ! has_policy_table "$1"; }
+has_no_policy_table() { omits weave-policy on "$1" ip netns exec weave nft list tables; } # N
 
 has_flow() { weave "$1" status flows | tr -s ' ' | matches -F "$2 "; } # N 'FROM TO PORT VERDICT'
 
@@ -68,5 +71,5 @@ assert_shop_is_protected() { # N
   assert_contains "$(weave "$1" flows --denied | tr -s ' ')" 'shop/web shop/db 5432/tcp denied'
   wait_for 30 has_no_audited_flows "$1"
 }
-has_no_audited_flows() { ! weave "$1" status flows | matches audited; } # N
+has_no_audited_flows() { omits audited weave "$1" status flows; } # N
 shop_works() { d "$1" exec "$(d "$1" ps -q -f name=shop.web)" cat /tmp/index.html | matches 'Hello from db'; } # N

@@ -66,12 +66,27 @@ backend() { # N NAME NETWORK [ARGS...]
 
 responds() { # PATTERN WHERE... 'ARGUMENTS'
   local output
-  output=$(probe "${@:2}")
+  output=$(probe "${@:2}") || return
   echo "$output"
   # shellcheck disable=SC2053 # The pattern is a glob.
   [[ $output == $1 ]]
 }
-assert_response() { wait_for 10 responds "$@"; } # as for responds
+
+# Waits for the response, and asserts that the next attempts get it too: with a dead backend among
+# the live ones, some attempt would succeed. Their timeout only has to detect a loss.
+assert_response() { # as for responds
+  local output
+  wait_for 10 responds "$@"
+  for _ in 1 2 3 4; do
+    output=$(responds "${@:1:$#-1}" "${*: -1} wait=20") || fail "got '$output' after the expected response: $*"
+  done
+}
+
+# The same after a fault.
+assert_response_again() { # as for responds
+  wait_for 10 responds "$@"
+  stays $STABLE_SECONDS responds "${@:1:$#-1}" "${*: -1} wait=20"
+}
 
 # A single attempt, because it must never succeed.
 assert_no_response() { # WHERE... 'ARGUMENTS'

@@ -49,7 +49,8 @@ rules() { # N CONTAINER VIP
 }
 
 rules_with() { rules "$1" "$2" "$3" | matches -xF "$4"; }
-rules_without() { ! rules_with "$@"; }
+# The last task takes the map with it, so this cannot tell an absent map from an error by listing it.
+rules_without() { omits " : ${4//./\\.}\\b" inside "$1" "$2" nft list ruleset; }
 
 # Waits until a task is added to or removed from a container's rules, and logs how long that took.
 wait_for_rules() { # WHAT with|without N CONTAINER VIP TASK

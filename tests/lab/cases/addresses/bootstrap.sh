@@ -72,4 +72,4 @@ wait_for 15 conflicts_contain 1 "weave reset"
 assert_contains "$(weave 1 status)" "bootstrapped separately"
 run 1 c9 web
 run 3 c9 other
-[[ $(ring 1) != "$(ring 3)" ]] || fail "a ring was overwritten"
+assert_ne "$(ring 1)" "$(ring 3)" 'the two rings'

@@ -19,8 +19,7 @@ on 1 tar -C /var/lib/weave -c identity.json ipam | on 3 sh -c 'mkdir -p /var/lib
 assert_eq "$(identity 3)" "$original" "identity of the clone"
 lab plugin 3 install "WEAVE_PEERS=$(peer_list 3)" WEAVE_DNS=true
 # The clone opens sessions, regenerates its identity and then has to reconnect.
-is_another() { [[ $(identity 3) != "$original" ]]; }
-wait_for 20 is_another
+wait_for 20 has_changed "$original" identity 3
 for number in 1 2 3; do wait_for 20 has_connections $number 2; done
 wait_for 20 has_ring 3
 assert_eq "$(identity 1)" "$original" "identity of the original host"

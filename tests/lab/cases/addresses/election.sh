@@ -9,7 +9,7 @@ lab plugin 1 install
 lab plugin 2 install "EXTRA_ARGS=--ipalloc-init=observer" WEAVE_PEERS=$UNDERLAY.1
 wait_for 15 has_connections 2 1
 for number in 1 2; do
-  [[ -z $(ring $number) ]] || fail "the ring was bootstrapped before any request on host$number"
+  assert_empty ring $number
   assert_contains "$(weave $number status ipam)" "idle:"
 done
 for number in 1 2; do network $number web --ipam-driver "$PLUGIN" --subnet 10.40.0.0/16; done

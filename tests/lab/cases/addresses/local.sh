@@ -23,7 +23,7 @@ for number in 2 3; do
   assert_eq "$(subnet $number app)" "$(subnet 1 app)" "subnet of app on host$number"
   assert_eq "$(subnet $number db)" "$(subnet 1 db)" "subnet of db on host$number"
 done
-[[ $(subnet 1 app) != "$(subnet 1 db)" ]] || fail "two networks share a subnet"
+assert_ne "$(subnet 1 app)" "$(subnet 1 db)" 'subnets of two networks'
 [[ $(subnet 1 app) == 10.[456]?.*/20 ]] || fail "subnet outside the spare range: $(subnet 1 app)"
 for number in 1 2 3; do run_many $number a app 2; done >"$WORK/app"
 assert_unique "$WORK/app" 6
@@ -32,7 +32,8 @@ reaches 2 a1 "$(address 3 a2 app)"
 # A network without the name option gets a separate subnet.
 network 1 lone --ipam-driver "$PLUGIN"
 run 1 lone lone
-[[ $(subnet 1 lone) != "$(subnet 1 app)" && -n $(address 1 lone lone) ]] || fail "the network did not get a separate subnet"
+assert_ne "$(subnet 1 lone)" "$(subnet 1 app)" 'subnets of two networks'
+[[ -n $(address 1 lone lone) ]] || fail 'the container has no address'
 
 # A static address can be used by only one container.
 run 1 chosen web --ip 10.40.200.1
@@ -71,6 +72,7 @@ wait_for 5 grep -qF "tgt is $(six 2)," "$received"
 on 1 pkill -x tcpdump
 # Addresses in the upper half of the subnet may be printed without zero compression.
 subnet6='^fd00:40:(:|0:0:)'
-[[ $(six 1) =~ $subnet6 && $(six 2) =~ $subnet6 && $(six 1) != "$(six 2)" ]] || fail "IPv6: $(six 1), $(six 2)"
+[[ $(six 1) =~ $subnet6 && $(six 2) =~ $subnet6 ]] || fail "IPv6: $(six 1), $(six 2)"
+assert_ne "$(six 1)" "$(six 2)" 'IPv6 addresses'
 wait_for 5 d 1 exec six ping -6 -c 1 -W 2 "$(six 2)"
 for number in 1 2 3; do no_conflicts $number || fail "$(ipam $number .ipam.conflicts)"; done

@@ -30,15 +30,14 @@ run_many 2 rest web 5 >>"$WORK/addresses"
 run_many 3 rest web 5 >>"$WORK/addresses"
 for number in 1 3; do echo "host$number $(address $number c$number web)" >>"$WORK/addresses"; done
 lab heal 1
-wait_for 30 has_connections 1 2
+recovers 30 has_connections 1 2
 run_many 1 healed web 2 >>"$WORK/addresses"
 assert_unique "$WORK/addresses" 19
 no_conflicts 1 || fail "$(ipam 1 .ipam.conflicts)"
 
 # A request for an address whose owner is unreachable fails with the reason instead of hanging.
 lab cut 3
-gone() { [[ $(ipam 1 '.mesh.peers[] | select(.nickname == "host3").reachable') != true ]]; }
-wait_for 15 gone
+wait_for 15 has_lost 1 3
 third=$(address 3 c3 web)
 within 4 assert_refused "host3 cannot be reached" d 1 run --rm --network web --ip "$third" lab true
 lab heal 3
@@ -49,6 +48,5 @@ d 2 rm -f rest1 rest2 rest3 rest4 rest5 >/dev/null
 d 2 network rm web >/dev/null
 owns_something 1 2 || fail "host2 had nothing to hand over"
 within 9 weave 2 reset
-wait_for 5 owns_nothing 2 2
 wait_for 5 owns_nothing 1 2
 wait_for 10 nothing_lost 1

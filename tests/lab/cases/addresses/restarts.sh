@@ -50,6 +50,7 @@ wait_for 15 has_address 3
 lab reboot 2
 wait_for 15 has_connections 2 2
 wait_for 15 has_address 2
+assert_reachable_again 2 fixed 10.40.0.201
 for number in 1 2 3; do
   assert_eq "$(ring $number)" "$ring" "ring of host$number"
   no_conflicts $number || fail "$(ipam $number .ipam.conflicts)"

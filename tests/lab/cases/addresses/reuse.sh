@@ -55,15 +55,15 @@ d 1 rm -f old >/dev/null
 server 1 new web
 assert_eq "$(address 1 new web)" "$reused" 'address of the next container'
 assert_denied 1 new tcp "$db" 80
-if is_published; then fail "the old container's port leads to the new one"; fi
+# The old container's port must not lead to the new one.
+assert_refused ConnectionRefusedError is_published
 
 # Without traffic, only an announcement can update the client's neighbour cache.
 has_cached() { d 2 exec client /usr/bin/ip neigh show | matches -F "$1"; } # MAC
 wait_for 5 has_cached "$(d 1 inspect -f '{{.NetworkSettings.Networks.web.MacAddress}}' new)"
 assert_allowed 2 client tcp "$reused" 80
 wait_for 10 prints "$reused" lookup 2 client new
-is_forgotten() { local all; all=$(weave 2 status dns) && ! matches -w old <<<"$all"; }
-wait_for 10 is_forgotten
+wait_for 10 omits '\bold\b' weave 2 status dns
 
 for number in 1 2; do clean_host $number; done
 wait_for 15 has_no_gateway 1

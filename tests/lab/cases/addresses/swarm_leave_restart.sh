@@ -17,7 +17,7 @@ wait_for 30 has_stored_host3
 lab plugin 2 disable -f
 lab poweroff 3
 d 1 node rm -f host3 >/dev/null
-wait_for 10 eval '! has_stored_host3'
+wait_for 10 omits "$UNDERLAY.3" on 1 cat /var/lib/weave/swarm-nodes.json
 kill_daemon 1
 lab plugin 2 enable
 wait_for 15 has_connections 1 1

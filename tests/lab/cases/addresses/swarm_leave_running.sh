@@ -7,6 +7,7 @@
 swarm_up 2 WEAVE_PASSWORD=a-long-test-password
 for number in 1 2; do wait_for 10 weave $number ipam allocate "weave:$number"; done
 is_listed() { on 1 grep -qF "$UNDERLAY.2" "/var/lib/weave/$1.json"; } # DOCUMENT
+is_unlisted() { omits "$UNDERLAY.2" on 1 cat "/var/lib/weave/$1.json"; } # DOCUMENT
 wait_for 30 is_listed swarm-nodes
 
 # The plugin restarts to change its scope. That must be over, however long it takes.
@@ -15,6 +16,6 @@ wait_for 30 has_scope 2 local
 mesh_ready 2
 
 d 1 node rm -f host2 >/dev/null
-wait_for 10 eval '! is_listed swarm-nodes'
-wait_for 40 eval '! is_listed removed-swarm-nodes'
+wait_for 10 is_unlisted swarm-nodes
+wait_for 40 is_unlisted removed-swarm-nodes
 owns_something 1 2 || fail 'host2 was evicted'

@@ -48,8 +48,7 @@ d 1 service rm site >/dev/null
 # A node deletes its copy of the network after stopping the last task, and before removing that task's
 # container. If a new task starts meanwhile, dockerd starts it twice and may lose its interface.
 for number in 1 2 3; do
-  gone() { [[ -z $(d $number ps -aq -f label=com.docker.swarm.service.name=site) ]]; }
-  wait_for 30 gone
+  wait_for 30 prints '' d $number ps -aq -f label=com.docker.swarm.service.name=site
 done
 service other web 12
 assert_tasks_unique 12

@@ -51,8 +51,7 @@ assert_contains "$(weave 1 status ipam)" host2
 lab cut 2
 for pair in "1 2" "2 1"; do
   read -r here there <<<"$pair"
-  gone() { [[ $(ipam "$here" ".mesh.peers[] | select(.nickname == \"host$there\").reachable") != true ]]; }
-  wait_for 60 gone
+  wait_for 60 has_lost "$here" "$there"
   wait_for 60 weave "$here" rmpeer "host$there"
   run "$here" twice web --ip 10.33.0.99
 done
@@ -62,8 +61,8 @@ for number in 1 2; do
   assert_contains "$(weave $number status 2>&1)" "10.33.0.99 is used by"
 done
 d 1 rm -f twice >/dev/null
-has_settled() { ! conflicts_contain 1 10.33.0.99 && ! conflicts_contain 2 10.33.0.99 && nothing_lost 1 && nothing_lost 2; }
-wait_for 60 has_settled
+has_settled() { omits 10.33.0.99 ipam "$1" '.ipam.conflicts[]' && nothing_lost "$1"; } # N
+for number in 1 2; do wait_for 60 has_settled $number; done
 run_many 1 after web 3 >"$WORK/after"
 run_many 2 after web 3 >>"$WORK/after"
 echo "host2 10.33.0.99" >>"$WORK/after"

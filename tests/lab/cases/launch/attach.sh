@@ -45,16 +45,16 @@ scenario 'attachments survive a daemon crash'
 on 1 kill -9 "$(daemon_pid 1)"
 wait_for 15 has_connections 1 1
 reaches 2 c2 "$default1"
+assert_reachable_again 2 c2 "$default1"
 assert_eq "$(attached 1 c1 | wc -w)" 3 'addresses of c1'
 
 scenario 'stopping the container removes the attachment, but its addresses stay reserved for it'
 # Match the first column only, because a random MAC address can end with c1.
 is_listed() { weave 2 status endpoints | matches '^c1 '; }
-is_unlisted() { weave 2 status endpoints >"$WORK/endpoints" && ! grep '^c1 ' "$WORK/endpoints"; }
+is_unlisted() { omits '^c1 ' weave 2 status endpoints; }
 wait_for 10 is_listed
 d 1 stop -t 3 c1 >/dev/null
-gone_from_ps() { [[ -z $(attached 1 c1) ]]; }
-wait_for 1 gone_from_ps
+wait_for 1 prints '' attached 1 c1
 wait_for 5 is_unlisted
 new=$(weave 1 attach c3)
 [[ $new != "$default1" ]] || fail "the address of a stopped container was reallocated"
@@ -103,14 +103,13 @@ weave 1 attach 10.99.1.1/24 net:10.60.0.0/16 c1 >/dev/null
 weave 1 detach 10.99.1.1/24 net:10.60.0.0/16 c1
 assert_eq "$(attached 1 c1)" "$default1/12"
 weave 1 detach c1
-assert_eq "$(attached 1 c1)" '' 'addresses of c1'
-[[ $(d 1 exec c1 /usr/bin/ip -o link) != *ethwe* ]] || fail 'an interface was left behind'
+assert_empty attached 1 c1
+assert_omits ethwe d 1 exec c1 /usr/bin/ip -o link
 weave 1 detach c1
 
 scenario 'removing a container releases its addresses'
 third=$(d 1 inspect -f '{{.Id}}' c3)
 assert_contains "$(weave 1 ipam lookup "$third")" "$new"
 d 1 rm -f c3 >/dev/null
-free() { [[ -z $(weave 1 ipam lookup "$third") ]]; }
-wait_for 10 free
+wait_for 10 prints '' weave 1 ipam lookup "$third"
 launch_down

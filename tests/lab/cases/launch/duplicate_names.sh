@@ -18,12 +18,12 @@ first=$(d 1 inspect -f '{{.Id}}' first)
 short=${first:0:2} prefix=${first:0:6}
 assert_exit 2 'running on this host' weave 1 trace "$short" first
 assert_refused 'no container' weave 1 attach "$short"
-assert_eq "$(weave 1 ps "$short")" '' 'containers selected by a short name'
+assert_empty weave 1 ps "$short"
 wait_for 5 weave 1 trace "$prefix" "$(address 1 first weave)"
 assert_contains "$(weave 1 ps "$prefix")" first
 
 d 1 create --name "$prefix" lab >/dev/null
-assert_eq "$(weave 1 ps "$prefix")" '' 'containers selected by the name of a stopped one'
+assert_empty weave 1 ps "$prefix"
 assert_refused 'is running on this host' weave 1 dns-add "$prefix" -h chosen
 d 1 rm "$prefix" >/dev/null
 

@@ -15,7 +15,7 @@ lab_up 2
 for number in 1 2; do readme_prepare $number; done
 assert_eq "$(readme_follow 'Run a Compose project across two hosts')" 'Hello from Compose'
 for number in 1 2; do typed $number 'docker compose -f compose/compose.yaml down'; done
-assert_eq "$(d 1 ps -aq)$(d 2 ps -aq)" '' 'containers left'
+for number in 1 2; do assert_empty d $number ps -aq; done
 launch_down
 
 swarm_make 2

@@ -36,7 +36,8 @@ link.send(b"\x33\x33\0\0\0\1" + link.getsockname()[4] + b"\x86\xdd" +
           struct.pack("!IHBB", 6 << 28, len(message), 58, 255) + router + everybody + message)
 PY
 wait_for 5 on 1 ping -c 1 -W 5 "$two"
-assert_eq "$(on 1 ip -6 route show dev weave | grep -v ^fe80)" '' 'host routes from a router advertisement'
+advertised_routes() { on 1 ip -6 route show dev weave | sed /^fe80/d; }
+assert_empty advertised_routes
 
 scenario 'external changes to the interface and the firewall are reverted'
 translates() { on 1 nft list table ip weave-expose; }
@@ -52,7 +53,7 @@ assert_eq "$(weave 1 expose net:10.41.0.0/16)" "$host" 'the address exposed agai
 wait_for 5 on 1 ping -c 1 -W 5 "$two"
 
 scenario 'the host cannot reach containers in other subnets'
-if on 1 ping -c 1 -W 1 "$other" >/dev/null; then fail 'another subnet is reachable'; fi
+assert_refused ' 0 received' on 1 ping -c 1 -W 1 "$other"
 reaches_not 2 c3 "$host"
 
 scenario 'traffic routed from another host'
@@ -65,7 +66,7 @@ sees_host() { [[ $(far) == "$host" ]]; }
 wait_for 5 sees_host
 weave 1 expose --without-masquerade net:10.41.0.0/16
 assert_omits weave-expose on 1 nft list tables
-if far; then fail 'got a response without a return route'; fi
+assert_refused 'timed out' far
 weave 1 expose net:10.41.0.0/16
 wait_for 5 sees_host
 
@@ -75,13 +76,13 @@ wait_for 15 has_connections 1 1
 wait_for 5 sees_host
 lab reboot 1
 wait_for 60 has_connections 1 1
-exposed() { on 1 ping -c 1 -W 1 "$two" && [[ $(on 1 ip -o -4 addr show weave) == *"$host/16"* ]]; }
-wait_for 10 exposed
+exposed() { on 1 ping -c 1 -W 10 "$two" && [[ $(on 1 ip -o -4 addr show weave) == *"$host/16"* ]]; }
+recovers 10 exposed
 
 scenario 'hiding is idempotent, and also works with a static address'
 within 2 weave 1 hide "$host/16"
 within 2 weave 1 hide
-if on 1 ping -c 1 -W 1 "$two" >/dev/null; then fail 'still reachable after weave hide'; fi
+assert_refused ' 0 received' on 1 ping -c 1 -W 1 "$two"
 weave 1 expose 10.99.7.1/24 10.99.8.1/24
 assert_eq "$(weave 1 ps weave:expose | wc -w)" 4 'fields in the weave:expose line'
 weave 1 expose net:10.43.0.0/16 net:default >/dev/null
@@ -91,5 +92,5 @@ assert_eq "$(weave 1 ps weave:expose | wc -w)" 4 'fields in the weave:expose lin
 assert_refused 'address of a host' weave 1 expose 10.41.0.0/16
 assert_refused '/30 or larger' weave 1 expose net:10.41.0.0/31
 weave 1 hide
-[[ $(on 1 ip -o link show type veth) != *' weave'* ]] || fail 'an interface was left behind'
+assert_omits ' weave' on 1 ip -o link show type veth
 launch_down

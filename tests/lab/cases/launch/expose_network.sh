@@ -18,7 +18,7 @@ assert_eq "$(weave 1 expose shop)" "$host" 'the address exposed again'
 server 2 db shop --label "$ALLOW=$host:80"
 db=$(address 2 db shop)
 wait_for 15 host_reaches 1 db
-assert_exit 3 '' host_echoes 1 "$db" 81
+assert_times_out host_echoes 1 "$db" 81
 
 scenario "other containers on the host do not get in with its address"
 run 1 stranger bridge
@@ -31,7 +31,7 @@ assert_refused 'nobody has no address' weave 1 dns-lookup nobody
 assert_refused 'no network named nowhere' weave 1 expose nowhere
 assert_refused 'its driver is bridge' weave 1 expose bridge
 assert_refused 'prefix length' weave 1 expose 10.90.0.9
-assert_eq "$(weave 1 hide blog)" '' 'the addresses of a network that is not exposed'
+assert_empty weave 1 hide blog
 
 scenario "the default network has one address, however it is named"
 assert_eq "$(weave 1 expose weave)" "$(weave 1 expose)" 'the address on the default network'
@@ -67,9 +67,9 @@ assert_eq "$(weave 2 hide own | wc -w)" 1 'addresses on a network that was recre
 scenario "the address outlasts the network and a reboot"
 d 1 network rm shop >/dev/null
 lab reboot 1
-wait_for 60 host_echoes 1 "$db" 80
+TIMEOUT=10 recovers 60 host_echoes 1 "$db" 80
 assert_eq "$(weave 1 hide shop)" "$host" 'the hidden address'
-[[ $(on 1 ip -o link show type veth) != *' weave'* ]] || fail 'an interface was left behind'
+assert_omits ' weave' on 1 ip -o link show type veth
 
 # Docker would wait for the removed plugin on each network that is left.
 for number in 1 2; do clean_host $number; done

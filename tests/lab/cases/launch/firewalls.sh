@@ -14,6 +14,7 @@ paste_section() { # N PAGE HEADING
 }
 outside() { ip netns exec "weave-lab-$LAB" "$@"; }
 connects() { outside socat -u /dev/null "TCP:$1,connect-timeout=2"; } # ADDRESS:PORT
+assert_blocked() { assert_refused 'connect' connects "$1"; } # ADDRESS:PORT
 
 lab_up 2
 for number in 1 2; do
@@ -39,7 +40,7 @@ done
 mesh_ready 2
 wait_for_preferred_transports
 for number in 1 2; do
-  if connects "$UNDERLAY.$number:6783"; then fail "host$number accepts sessions from any source"; fi
+  assert_blocked "$UNDERLAY.$number:6783"
 done
 
 scenario "weaveDNS"
@@ -50,7 +51,7 @@ scenario "forwarding to an exposed network"
 for number in 1 2; do
   web=$(address $number "web$number" weave)
   outside ip route add "$web" via "$UNDERLAY.$number"
-  if connects "$web:80"; then fail "host$number forwards without rules"; fi
+  assert_blocked "$web:80"
   paste_section $number attach.md 'Forward traffic from other machines'
   # Reloading a firewall can reset the policy that Docker sets at every boot.
   on $number iptables -P FORWARD DROP

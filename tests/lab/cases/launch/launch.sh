@@ -16,7 +16,7 @@ has_weave_network 1 || fail 'there is no network `weave`'
 # Cleanup jobs prune unused networks. The default network is recreated automatically.
 first=$(d 1 network inspect -f '{{.Id}}' weave)
 assert_contains "$(d 1 system prune -f)" weave
-is_another() { has_weave_network 1 && [[ $(d 1 network inspect -f '{{.Id}}' weave) != "$first" ]]; }
+is_another() { has_weave_network 1 && has_changed "$first" d 1 network inspect -f '{{.Id}}' weave; }
 wait_for 10 is_another
 for number in 1 2; do
   within 20 run $number c$number weave
@@ -37,7 +37,7 @@ assert_contains "$(weave 1 status)" 'no password is set'
 assert_contains "$(weave 1 status connections)" established
 assert_contains "$(weave 1 ps)" "$one/12"
 assert_contains "$(weave 1 ps --json c1)" "$one/12"
-assert_eq "$(weave 1 ps nobody)" '' 'output for an unknown container'
+assert_empty weave 1 ps nobody
 for section in health targets connections peers networks endpoints multicast services ipam dns tunnel plugin settings; do
   weave 1 status $section --json | jq -e . >/dev/null
   weave 1 status $section | matches .
@@ -45,7 +45,7 @@ done
 assert_contains "$(weave 1 status peers)" 1450
 assert_contains "$(weave 1 status connections)" 1450
 weave 1 status plugin | matches -E '^/run/docker/plugins/weavemesh.sock +listening' || fail 'the driver socket is not listening'
-[[ $(weave 1 status plugin) != */host/run* ]] || fail 'status shows paths that do not exist on the host'
+assert_omits /host/run weave 1 status plugin
 # Networks are shown by name.
 assert_eq "$(weave 1 status networks --json | jq -r '.[].networks[].name')" weave
 weave 1 status endpoints | matches -E "^c1 +weave +$one " || fail 'c1 is not listed on the network weave'
@@ -106,8 +106,8 @@ mesh_ready 2
 scenario 'the password is hidden from users of the host and of Docker'
 launch 1 --password=hunter2 >/dev/null
 assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is set'
-d 1 plugin inspect "$PLUGIN" | grep hunter2 && fail 'docker shows the password'
-on 1 sh -c 'cat /proc/[0-9]*/cmdline' | grep -a 'hunter[2]' && fail 'a process shows the password'
+assert_omits hunter2 d 1 plugin inspect "$PLUGIN"
+assert_omits hunter2 on 1 ps -eww -o args=
 assert_eq "$(on 1 stat -c %a /var/lib/weave/password)" 600 'mode of the password file'
 launch 1 >/dev/null
 assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is still set'
@@ -120,9 +120,9 @@ mesh_ready 2
 scenario 'reset leaves nothing behind'
 launch_down
 for number in 1 2; do
-  assert_eq "$(d $number plugin ls -q)" '' plugins
-  assert_eq "$(d $number network ls -q -f driver=weavemesh)" '' networks
+  assert_empty d $number plugin ls -q
+  assert_empty d $number network ls -q -f driver=weavemesh
   on $number test ! -e /var/lib/weave/identity.json
   on $number test ! -e /run/netns/weave
-  [[ $(on $number nft list tables) != *weave* ]] || fail "host$number has rules left"
+  assert_omits weave on $number nft list tables
 done

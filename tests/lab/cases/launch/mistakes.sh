@@ -99,7 +99,7 @@ done
 
 scenario 'a launch that only enables a component is undone too, with the settings that were reloaded'
 launch 1 -H tcp://127.0.0.1:7100 --proxy=false >/dev/null
-[[ $(plugin_settings 1) != *WEAVE_MTU=1300* ]] || fail 'a cleared setting has returned'
+assert_omits WEAVE_MTU=1300 plugin_settings 1
 before="$(plugin_state) $(weave 1 password) $(setting 1 WEAVE_DNS_TTL)" daemon=$(daemon_pid 1)
 for program in "$WEAVE" "$WORK/next"; do
   PROGRAM=$program assert_exit 1 'API proxy on tcp://127.0.0.1:7100' launch 1 --proxy --dns-ttl 9 --password=fourth

@@ -24,7 +24,7 @@ one=$(address 1 c1 weave) two=$(address 2 c2 weave)
 wait_for 10 reaches 1 c1 "$two"
 
 scenario 'the log level and the TTL'
-if log_contains 1 DEBUG; then fail 'the daemon logs at debug'; fi
+assert_omits DEBUG weave 1 logs
 launch 1 --log-level info,transport=debug --dns-ttl 7 >/dev/null
 assert_eq "$(ttl)" 7 TTL
 
@@ -36,7 +36,7 @@ reaches 1 c1 "$two"
 launch 1 --trusted-subnets 192.0.2.0/24 >/dev/null
 wait_for 10 both_use tunnel
 reaches 1 c1 "$two"
-accepts_no_vxlan() { on "$1" nft list set ip weave-vxlan peers >"$WORK/set" && ! grep elements "$WORK/set"; } # N
+accepts_no_vxlan() { omits elements on "$1" nft list set ip weave-vxlan peers; } # N
 for number in 1 2; do wait_for 10 accepts_no_vxlan $number; done
 
 scenario 'published ports'

@@ -18,7 +18,7 @@ before=$(daemon_pid 1)
 kill_again() { on 1 kill -9 "$(daemon_pid 1)"; }
 for _ in 1 2 3 4 5; do wait_for 10 kill_again; done
 wait_for 20 has_connections 1 1
-[[ $(daemon_pid 1) != "$before" ]] || fail 'the daemon was not killed'
+assert_ne "$(daemon_pid 1)" "$before" 'PIDs of the daemon'
 plugin_enabled 1
 assert_nothing_lost 2 "$ping" 'while the daemon was killed'
 knows() { weave 1 status endpoints | matches "c1.*$one"; }
@@ -27,7 +27,7 @@ named() { [[ "$(weave 1 dns-lookup c1) $(weave 2 dns-lookup c1)" == "$one $one" 
 wait_for 10 named
 # The container's address is not allocated twice.
 run 1 c3 weave
-[[ $(address 1 c3 weave) != "$one" ]] || fail 'an address was allocated twice'
+assert_ne "$(address 1 c3 weave)" "$one" 'addresses of two containers'
 
 scenario 'an upgrade restarts only the daemon'
 other=$WORK/weave-other
@@ -53,7 +53,7 @@ wait_for_preferred_transports
 ping_start 2 c2 "$one" "$ping"
 id=$(plugin_id)
 PROGRAM=$other launch 1 >/dev/null
-[[ $(plugin_id) != "$id" ]] || fail 'the plugin was not replaced'
+assert_ne "$(plugin_id)" "$id" 'IDs of the old and the new plugin'
 mesh_ready 2
 assert_nothing_lost 2 "$ping" 'while the plugin was replaced'
 assert_contains "$(plugin_settings 1)" "WEAVE_PEERS=$UNDERLAY.1 $UNDERLAY.2"
@@ -90,5 +90,5 @@ d 1 rm -f c1 c3 >/dev/null
 on 1 timeout 30 "$WEAVE" reset >/dev/null
 launch 1 $UNDERLAY.2 >/dev/null
 mesh_ready 2
-[[ $(report 1 | jq -r .mesh.id) != "$name" ]] || fail 'the peer ID did not change after a reset'
+assert_ne "$(report 1 | jq -r .mesh.id)" "$name" 'peer IDs before and after a reset'
 launch_down

@@ -15,7 +15,7 @@ start() { # N
 }
 stop() { # N
   on "$1" pkill -TERM -f 'weave daemon$'
-  wait_for 10 eval "! on $1 pgrep -f 'weave daemon\$'"
+  wait_for 10 omits 'weave daemon$' on "$1" ps -eww -o args=
 }
 
 lab_up 2
@@ -27,7 +27,7 @@ for number in 1 2; do
 done
 one=$(address 1 c1 weave) two=$(address 2 c2 weave)
 all_reach_all "1:c1:$one" "2:c2:$two"
-[[ $(weave 1 status) != *lacks* ]] || fail 'capabilities are missing'
+assert_omits lacks weave 1 status
 assert_restricted 1 "$(on 1 pgrep -f 'weave daemon$')"
 manual=$(weave 1 attach 10.99.1.1/24 c1) other=$(weave 2 attach 10.99.1.2/24 c2)
 wait_for 5 reaches 1 c1 "$other"
@@ -64,6 +64,7 @@ reaches 2 c2 "$manual"
 lab dockerd 1 restart
 back() { [[ $(d 1 inspect -f '{{.State.Running}}' c1) == true ]] && reaches 1 c1 "$two"; }
 wait_for 20 back
+assert_reachable_again 1 c1 "$two"
 
 for number in 1 2; do
   d $number rm -f c$number >/dev/null

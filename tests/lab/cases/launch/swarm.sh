@@ -24,6 +24,6 @@ answers() { d 2 exec client sh -c 'echo | socat -t 10 - TCP4:shop:80,connect-tim
 wait_for 20 answers
 d 2 rm -f client >/dev/null
 d 1 service rm shop >/dev/null
-wait_for 30 eval '[[ -z $(d 1 ps -q -f label=com.docker.swarm.service.name) ]]'
+wait_for 30 prints '' d 1 ps -q -f label=com.docker.swarm.service.name
 wait_for 30 d 1 network rm web
 launch_down

@@ -21,7 +21,7 @@ assert_isolated 1 c1 2 c2 "$(address 2 c2 web)"
 assert_isolated 3 c3 1 c1 "$(address 1 c1 web)"
 on 1 pkill -x tcpdump
 wait $sniffer
-if grep . "$WORK/sniffed"; then fail "VXLAN in the clear from a host with a password"; fi
+assert_empty cat "$WORK/sniffed"
 
 # Set the correct password from a file on the host.
 on 2 sh -c 'umask 077; printf correct-horse >/var/lib/weave/password'
@@ -31,12 +31,11 @@ lab plugin 2 enable
 wait_for 15 has_connections 1 1
 wait_for 15 has_connections 2 1
 # Traffic uses the encrypted tunnel.
-wait_for 10 reaches 1 c1 "$(address 2 c2 web)"
+assert_reachable_again 1 c1 "$(address 2 c2 web)"
 assert_contains "$(weave 1 status connections)" tunnel
 # The password does not appear in any output.
 for number in 1 2; do
-  weave $number status | matches correct-horse && fail "status shows the password"
-  report $number | matches correct-horse && fail "the report shows the password"
-  lab log $number | matches correct-horse && fail "the log shows the password"
+  assert_omits correct-horse weave $number status
+  assert_omits correct-horse report $number
+  assert_omits correct-horse lab log $number
 done
-true

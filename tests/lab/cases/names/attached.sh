@@ -53,12 +53,12 @@ prints "NOERROR door.weave.local. gate.weave.local." dns_query 2 "$reverse" PTR
 # Records survive a daemon crash and a reboot.
 on 1 kill -9 "$(daemon_pid 1)"
 wait_for 15 has_connections 1 1
-wait_for 10 prints "NOERROR $one" dns_query_in 2 c2 c1.weave.local
+recovers 10 prints "NOERROR $one" dns_query_in 2 c2 c1.weave.local
 wait_for 10 prints "NOERROR $host" answered 2 gate
 lab reboot 1
 wait_for 60 has_connections 1 1
-wait_for 10 prints "NOERROR $host" answered 2 gate
-wait_for 10 prints NXDOMAIN answered 2 c1
+recovers 10 prints "NOERROR $host" answered 2 gate
+recovers 10 prints NXDOMAIN answered 2 c1
 
 # Detach and hide remove the records.
 d 1 start c1 >/dev/null
@@ -74,7 +74,8 @@ weave 1 stop
 launch 1 --dns-listen-address $UNDERLAY.1 $UNDERLAY.2 >/dev/null
 wait_for 10 dns_serves 1
 prints "NOERROR 10.60.9.9" answered 1 marker
-if on 2 timeout 8 python3 "$CLIENTS/dns.py" ask $UNDERLAY.1 marker.weave.local 2>/dev/null; then fail 'a query from another host was answered'; fi
-if on 2 timeout 8 python3 "$CLIENTS/dns.py" ask $UNDERLAY.1 marker.weave.local A tcp 2>/dev/null; then fail 'a query from another host was answered'; fi
+for over in udp tcp; do
+  TIMEOUT=3 assert_unanswered on 2 python3 -S "$CLIENTS/dns.py" ask $UNDERLAY.1 marker.weave.local A $over
+done
 weave 1 dns-remove 10.60.9.9 -h marker
 launch_down

@@ -49,6 +49,4 @@ wait_for 5 prints "$(address 2 other2 other_default)" resolves 1 other1 other2
 wait_for 5 reaches 1 other1 "$(address 2 other2 other_default)"
 member=$(d 3 ps -q)
 assert_isolated 1 other1 3 "$member" "$(address 3 "$member" store_default)"
-for number in 1 2 3; do
-  if warning_lines $number | grep -v password | grep .; then fail "host$number has a warning"; fi
-done
+for number in 1 2 3; do assert_no_warnings $number; done

@@ -56,7 +56,7 @@ daemon=$(daemon_pid 1)
 supervisor=$(on 1 ps -o ppid= -p "$daemon")
 on 1 kill -STOP $supervisor
 on 1 kill -KILL "$daemon"
-wait_for 5 eval '! in_container 1 proxy ss -wanH | matches .'
+wait_for 5 prints '' in_container 1 proxy ss -wanH
 docker_answers
 wait_for 5 prints 'near on host1' page near
 on 1 kill -CONT $supervisor

@@ -37,6 +37,8 @@ answers_without_host3() {
 }
 has_written() { [[ $(tail -n 1 "$answers") == *" $1" ]]; }
 answers_all() { prints "$everybody" dns_query "$1" all.weave.local; }
+all_answer_all() { answers_all 1 && answers_all 2 && answers_all 3; }
+assert_all_recover() { TIMEOUT=20 recovers 20 all_answer_all; }
 
 scenario "host 3 is cut off"
 lab cut 3
@@ -44,7 +46,7 @@ wait_for 10 has_connections 1 1
 answers_without_host3
 wait_for 5 prints "NOERROR $three" dns_query 3 all.weave.local
 lab heal 3
-for number in 1 2 3; do wait_for 15 answers_all $number; done
+assert_all_recover
 
 scenario "records are added and removed during a partition"
 dns_run 3 old web
@@ -60,7 +62,7 @@ for number in 1 2 3; do
   wait_for 15 prints "NOERROR $(address 3 new web)" dns_query $number new.weave.local
   wait_for 15 prints "NOERROR 203.0.113.1" dns_query $number meanwhile.weave.local
 done
-for number in 1 2 3; do wait_for 15 answers_all $number; done
+assert_all_recover
 
 scenario "host 3 loses its power"
 lab poweroff 3
@@ -72,7 +74,7 @@ wait_for 30 dns_serves 3
 wait_for 30 d 3 exec c3 true
 three=$(address 3 c3 web)
 everybody="NOERROR $(printf '%s\n' "$one" "$two" "$three" | sort | paste -sd' ')"
-for number in 1 2 3; do wait_for 20 answers_all $number; done
+assert_all_recover
 
 scenario "host 2's daemon is killed"
 begin=$(now_ms)
@@ -80,6 +82,7 @@ on 2 kill -9 "$(daemon_pid 2)"
 wait_for 20 answers_all 2
 wait_for 20 answers_all 1
 echo "back after $(($(now_ms) - begin)) ms"
+assert_all_recover
 
 scenario "host 2's engine restarts"
 lab dockerd 2 restart
@@ -87,7 +90,7 @@ wait_for 30 dns_serves 2
 wait_for 30 d 2 exec c2 true
 two=$(address 2 c2 web)
 everybody="NOERROR $(printf '%s\n' "$one" "$two" "$three" | sort | paste -sd' ')"
-for number in 1 2 3; do wait_for 20 answers_all $number; done
+assert_all_recover
 
 kill -0 $watcher || fail "the query generator exited: $(cat "$WORK/dns-watch")"
 kill $watcher

@@ -9,7 +9,7 @@ asks_server() { prints "NOERROR $(address 1 proxied weave)" dns_query_in 1 plain
 
 # Shows that the server is out of reach until the commands have run.
 is_cured_by() { # COMMANDS
-  if asks_server; then fail "the server is reachable without: $1"; fi
+  assert_unanswered dns_query_in 1 plain proxied.weave.local
   on 1 sh -ec "$1"
   wait_for 5 asks_server
 }

@@ -23,7 +23,7 @@ only_open_is_served() { # CONTAINER SERVER
   local over name
   for over in udp tcp; do
     for name in printer.weave.local "$1.logged.example"; do
-      if ask "$1" "$2" "$name" $over 2>/dev/null; then fail "$1 got an answer from $2 over $over"; fi
+      assert_unanswered ask "$1" "$2" "$name" $over
     done
     wait_for 10 prints "NOERROR $EXTERNAL" ask open "$2" open.logged.example $over
   done

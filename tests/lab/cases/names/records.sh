@@ -7,7 +7,7 @@
 dns_up 3
 local_network 3 web 10.40
 assert_eq "$(weave 1 dns-args)" "--dns=172.17.0.1 --dns=$UNDERLAY.254 --dns-search=weave.local --dns-option=ndots:1"
-assert_eq "$(weave 1 dns-args --without-dns)" ''
+assert_empty weave 1 dns-args --without-dns
 assert_eq "$(weave 1 dns-args --name foo)" \
   "--dns=172.17.0.1 --dns=$UNDERLAY.254 --hostname=foo --domainname=weave.local --dns-search=weave.local --dns-option=ndots:1"
 
@@ -39,7 +39,7 @@ for name in "$reverse" "${reverse^^}"; do
 done
 
 scenario 'the first query of a newly started container succeeds'
-assert_eq "$(d 3 run --rm --network web $(weave 3 dns-args) lab getent ahostsv4 foo.weave.local | awk '{print $1; exit}')" "$foo" "first query"
+assert_eq "$(d 3 run --rm --network web $(weave 3 dns-args) lab getent ahostsv4 foo.weave.local | awk 'NR == 1 {print $1}')" "$foo" "first query"
 
 scenario 'containers only see records of their own segments'
 # The host sees all records.
@@ -88,7 +88,7 @@ for round in 1 2 3 4 5; do
   d 1 rm -f c1 >/dev/null
   wait_for 2 prints NXDOMAIN dns_query 2 c1.weave.local
   wait_for 2 prints NXDOMAIN dns_query 3 one.weave.local
-  [[ $(dns_query 3 "$reverse" PTR) != *c1.weave* ]] || fail 'a dead container has a name'
+  assert_omits c1.weave dns_query 3 "$reverse" PTR
   dns_run 1 c1 web --ip "10.40.1.$((100 + round))"
   wait_for 2 prints "NOERROR 10.40.1.$((100 + round))" dns_query 2 c1.weave.local
 done
@@ -100,6 +100,6 @@ lab plugin 1 disable -f
 d 1 rm -f gone >/dev/null
 lab plugin 1 enable
 wait_for 10 prints NXDOMAIN dns_query 2 gone.weave.local
-wait_for 10 prints "NOERROR 10.40.1.105" dns_query 2 c1.weave.local
+recovers 10 prints "NOERROR 10.40.1.105" dns_query 2 c1.weave.local
 wait_for 10 prints "NOERROR 203.0.113.2" dns_query 2 out.weave.local
 wait_for 10 prints "NOERROR 203.0.113.2" dns_query 1 out.weave.local

@@ -23,7 +23,7 @@ daemon=$(daemon_pid 1)
 supervisor=$(on 1 ps -o ppid= -p "$daemon")
 on 1 kill -STOP $supervisor
 on 1 kill -KILL "$daemon"
-wait_for 5 eval '! in_container 1 near ss -wanH | matches .'
+wait_for 5 prints '' in_container 1 near ss -wanH
 # On a busy machine, the steps below outlast the lease. fail_open.sh covers its expiry.
 in_container 1 near nft 'flush set ip weave-dns lease; add element ip weave-dns lease { 127.0.0.11 timeout 10m }'
 
@@ -34,7 +34,8 @@ over_tcp=$!
 
 wait_for 10 prints "NOERROR $far" ask 2 far both
 prints "NOERROR $near" ask 2 far near
-if TIMEOUT=1 ask 1 near far 2>/dev/null; then fail "Docker answered in place of the daemon"; fi
+# Docker must not answer in place of the daemon.
+TIMEOUT=1 assert_unanswered ask 1 near far
 
 scenario "it is back"
 on 1 kill -CONT $supervisor
@@ -42,4 +43,4 @@ wait_for 20 test -s "$WORK/udp" -a -s "$WORK/tcp"
 wait $over_udp $over_tcp
 prints "NOERROR $far" cat "$WORK/udp"
 prints "NOERROR $far" cat "$WORK/tcp"
-wait_for 10 prints "NOERROR $(printf '%s\n' "$near" "$far" | sort | paste -sd' ')" ask 2 far both
+recovers 10 prints "NOERROR $(printf '%s\n' "$near" "$far" | sort | paste -sd' ')" ask 2 far both

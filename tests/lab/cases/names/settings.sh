@@ -18,7 +18,7 @@ trap 'kill $upstream 2>/dev/null || true' EXIT
 on 1 sh -c "printf 'nameserver $UNDERLAY.99\nnameserver 172.17.0.1\nnameserver $UNDERLAY.2\n' >/etc/resolv.conf"
 has_upstream() { report 1 | jq -e --arg s "$UNDERLAY.2:53" '.dns.upstreams | index($s)' >/dev/null; }
 wait_for 10 has_upstream
-[[ $(report 1 | jq -c .dns.upstreams) != *172.17.0.1* ]] || fail "the server lists itself as an upstream"
+assert_omits 172.17.0.1 value 1 '{{json .dns.upstreams}}'
 dns_run 1 asker web --hostname asker.sub.my.test
 wait_for 10 prints "NOERROR 203.0.113.7" dns_query_in 1 asker example.org
 for kind in A MX TXT PTR; do
@@ -69,7 +69,7 @@ lab plugin 1 set EXTRA_ARGS=--no-dns
 lab plugin 1 enable
 answers() { report "$1" >/dev/null; }
 wait_for 10 answers 1
-assert_eq "$(weave 1 dns-args)" ""
+assert_empty weave 1 dns-args
 assert_contains "$(weave 1 status dns)" "weaveDNS is disabled"
 assert_refused "WEAVE_DNS" weave 1 dns-lookup asker
 on 1 sh -c "echo 'nameserver $UNDERLAY.2' >/etc/resolv.conf"

@@ -43,8 +43,8 @@ d 1 exec -d plain socat TCP-LISTEN:80,fork,reuseaddr EXEC:hostname
 for number in 1 2; do
   on $number socat -u TCP-LISTEN:6785,fork,reuseaddr OPEN:/dev/null >/dev/null 2>&1 &
 done
-connects() { d "$1" exec "$2" timeout 2 socat -u OPEN:/dev/null "TCP:$3:$4,connect-timeout=1" 2>/dev/null; } # N CONTAINER HOST PORT
-is_closed() { ! connects "$@"; }
+connects() { d "$1" exec "$2" timeout 2 socat -u OPEN:/dev/null "TCP:$3:$4,connect-timeout=1"; } # N CONTAINER HOST PORT
+is_closed() { { connects "$@" 2>&1 || true; } | matches -E 'refused|timed out'; }
 for container in plain named; do
   for address in "$UNDERLAY.1" "$UNDERLAY.2"; do
     wait_for 5 connects 1 $container "$address" 6785
@@ -85,7 +85,7 @@ inject peer ip netns exec "weave-lab-$LAB" env "SOURCE=$UNDERLAY.1"
 wait_for 5 grep -qa peer "$WORK/inside.pcap"
 on 2 pkill -INT -f inside.pcap
 wait $dump || true
-grep -qaE 'stranger|container' "$WORK/inside.pcap" && fail 'an injected frame reached the container'
+assert_omits 'stranger|container' tr -d '\0' <"$WORK/inside.pcap"
 
 scenario "the hosts' NICs join bridges that Docker also uses, so containers get underlay addresses"
 # The hosts stay connected, and these containers are still blocked.

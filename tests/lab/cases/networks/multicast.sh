@@ -8,7 +8,7 @@ local_network 2 plain 10.42
 
 multicast_route() { d "$1" exec "$2" /usr/bin/ip route show | grep -E '^(multicast )?224\.0\.0\.0/4'; }
 run 1 plain1 plain
-multicast_route 1 plain1 && fail "unexpected multicast route"
+assert_omits 224.0.0.0/4 d 1 exec plain1 /usr/bin/ip route show
 
 run 1 sender one
 run 2 receiver one

@@ -33,4 +33,5 @@ send "$(mac 2 stranger blue)" to-other
 # Frames are delivered in order, so this one proves that the previous one was dropped.
 send "$(mac 2 receiver red)" the-last
 wait_for 5 has_received receiver the-last
-! has_received stranger to- || fail "a frame left its network"
+frames() { d 2 exec "$1" cat /tmp/frames | tr -d '\0'; } # CONTAINER
+assert_omits to- frames stranger

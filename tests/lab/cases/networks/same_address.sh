@@ -21,7 +21,7 @@ for round in 1 2 3; do
   d 1 rm -f c1 >/dev/null
   run 1 c1 web --ip 10.40.0.10
   # Tools that recreate a container pass its MAC address on, so it must not come with the IP address.
-  [[ $(mac 1 c1) != "$old_mac" ]] || fail "the MAC address $old_mac was reused"
+  assert_ne "$(mac 1 c1)" "$old_mac" 'MAC addresses of the old and the new container'
   # Without traffic, only an announcement can update the neighbour's cache.
   wait_for 5 has_cached 2 c2 "$(mac 1 c1)"
   reaches 2 c2 10.40.0.10 || fail "not reachable after the address was reused, round $round"

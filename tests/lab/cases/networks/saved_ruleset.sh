@@ -8,9 +8,9 @@
 nft13() { on 1 chroot "$FIREWALLS" nft "$@"; }
 reload() { on 1 sh -c 'chroot "$0" nft -f /run/saved.nft' "$FIREWALLS"; }
 has_peer() { on 1 nft list set ip weave-vxlan peers | matches -F "$1"; }
-lacks_table() { local all; all=$(on 1 nft list tables) && [[ $all != *"$1"* ]]; }
-is_current() { has_peer $UNDERLAY.2 && ! has_peer 192.0.2.9 && lacks_table weave-expose; }
-restorations() { weave 1 logs | grep -c 'restored an nftables table' || true; }
+lacks_table() { omits "$1" on 1 nft list tables; }
+is_current() { has_peer $UNDERLAY.2 && omits 192.0.2.9 on 1 nft list set ip weave-vxlan peers && lacks_table weave-expose; }
+restorations() { weave 1 logs | awk '/restored an nftables table/ {count++} END {if (NR) print count + 0}'; }
 is_logged() { weave 1 logs | grep 'restored an nftables table' | matches -F "$1"; }
 
 launch_up 2

@@ -63,7 +63,7 @@ for number in 1 2; do network $number proxy_default; done
 wait_for 10 has_warning 1 'network proxy_default is separate'
 first=$(suggested)
 network 2 nextcloud_default --ipam-driver "$PLUGIN" --ipam-opt works.weave.network=nextcloud --subnet "$first"
-suggests_another() { [[ $(suggested) == 10.* && $(suggested) != "$first" ]]; }
+suggests_another() { [[ $(suggested) == 10.* ]] && has_changed "$first" suggested; }
 wait_for 10 suggests_another
 
 scenario "exposing a network that only another host has is refused"

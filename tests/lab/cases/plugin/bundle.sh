@@ -43,7 +43,7 @@ on 1 env DOCKER_HOST=tcp://127.0.0.1:1 make -s -C "$sources" uninstall
 assert_contains "$(made uninstall)" 'is not installed'
 on 1 truncate -s 10 /var/lib/weave/launch.json
 assert_refused 'cannot tell whether it is in use' weave 1 purge
-assert_eq "$(d 1 plugin ls -q)" "" "plugins left"
-assert_eq "$(on 1 find /usr/local -type f)" "" "files left"
+assert_empty d 1 plugin ls -q
+assert_empty on 1 find /usr/local -type f
 assert_eq "$(on 1 nft list tables | grep -E 'weave|others')" "table ip others" "firewall tables left"
 rm -rf "$sources"

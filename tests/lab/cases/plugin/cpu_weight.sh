@@ -11,13 +11,14 @@ else
   cgroup=/sys/fs/cgroup${cgroups##*0::} file=cpu.weight default=100
 fi
 is_raised() { [[ $(on 1 cat "$cgroup/$file") == $((default * 10)) ]]; }
-has_failed() { weave 1 logs | matches -F "failed to raise the plugin's CPU weight"; }
+FAILURE="failed to raise the plugin's CPU weight"
+has_failed() { weave 1 logs | matches -F "$FAILURE"; }
 
 # This machine may have no CPU controller.
 if on 1 test -e "$cgroup/$file"; then
   wait_for 2 is_raised
   on 1 test ! -e "$cgroup/../$file" || assert_eq "$(on 1 cat "$cgroup/../$file")" $default "the parent's weight"
-  ! has_failed || fail "a failure was logged"
+  assert_omits "$FAILURE" weave 1 logs
 
   on 1 sh -c "echo $default >$cgroup/$file"
   wait_for 10 is_raised

@@ -4,7 +4,7 @@
 
 lab_up 3
 swarm_make 3
-assert_eq "$(on 2 iptables -S FORWARD | head -n 1)" "-P FORWARD DROP" "the policy that dockerd sets on fresh hosts"
+assert_eq "$(on 2 iptables -S FORWARD | sed -n 1p)" "-P FORWARD DROP" "the policy that dockerd sets on fresh hosts"
 
 d 1 network create -d overlay --attachable over >/dev/null
 run 1 one over

@@ -16,7 +16,7 @@ weave 1 logs | grep -qE 'received an IP range from a peer peer="host2 .* range=1
 weave 2 logs | grep -qE 'transferred an IP range to a peer peer="host1 .* range=10\.99\.0\.(7|207)$'
 ids=$(d 1 inspect -f '{{with .NetworkSettings.Networks.web}}{{.NetworkID}} {{.EndpointID}}{{end}}' low)
 log_contains 1 "DEBUG network{id=${ids:0:12}}:endpoint{id=${ids:65:12}}: plugin call succeeded"
-[[ $(weave 1 logs) != *'DEBUG'*'finished setting up segment'* ]] || fail 'the network module logs at debug'
+assert_omits 'DEBUG.*finished setting up segment' weave 1 logs
 assert_eq "$(weave 1 logs -n 2 | wc -l)" 2 lines
 assert_exit 2 'one of these modules' launch 1 --log-level ipman=debug
 
@@ -38,5 +38,5 @@ log_contains 1 'joined the IPAM ring'
 d 1 plugin set "$PLUGIN" EXTRA_ARGS=--unknown-flag
 lab plugin 1 enable
 wait $follower || fail "weave logs -f: $(<"$WORK/errors")"
-assert_eq "$(<"$WORK/errors")" '' 'errors of weave logs -f'
+assert_empty cat "$WORK/errors"
 assert_contains "$(tail -n 1 "$WORK/followed")" unknown-flag

@@ -10,6 +10,6 @@ supervisor=$(on 1 ps -o ppid= -p "$daemon")
 for process in $supervisor $daemon; do assert_restricted 1 "$process"; done
 
 on 1 kill -9 "$daemon"
-has_restarted() { [[ $(daemon_pid 1) != "$daemon" ]] && weave 1 status; }
+has_restarted() { has_changed "$daemon" daemon_pid 1 && weave 1 status; }
 wait_for 15 has_restarted
 assert_restricted 1 "$(daemon_pid 1)"

@@ -23,11 +23,11 @@ run 2 heir web --ip 10.40.0.2
 assert_denied 2 heir tcp 10.40.0.10 80
 lab plugin 1 enable
 run 2 friend web --ip 10.40.0.4
-assert_allowed 2 friend tcp 10.40.0.10 80
+assert_allowed_again 2 friend tcp 10.40.0.10 80
 assert_denied 2 heir tcp 10.40.0.10 80
 
 lab dockerd 1 restart
-assert_allowed 2 friend tcp 10.40.0.10 80
+assert_allowed_again 2 friend tcp 10.40.0.10 80
 
 # A real power cut has no such moment, but when a lab host is killed, the kernel removes the rules
 # of its namespaces a few milliseconds before their devices.
@@ -35,7 +35,7 @@ on 2 pkill -STOP -x ping
 lab poweroff 1
 on 2 pkill -CONT -x ping
 lab poweron 1
-assert_allowed 2 friend tcp 10.40.0.10 80
+assert_allowed_again 2 friend tcp 10.40.0.10 80
 
 d 1 restart -t 0 db >/dev/null
 assert_allowed 2 friend tcp 10.40.0.10 80

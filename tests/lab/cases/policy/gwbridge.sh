@@ -7,7 +7,7 @@
 gateway_side() { d 1 network inspect docker_gwbridge | jq -r ".[0].Containers[\"$(d 1 inspect -f '{{.Id}}' "$1")\"].IPv4Address" | cut -d/ -f1; }
 has_element() { on 1 nft list set bridge weave-gwbridge "$1" | matches -wF "$2"; } # SET ADDRESS
 has_table() { on 1 nft list tables | matches weave-gwbridge; }
-has_no_table() { ! has_table; }
+has_no_table() { omits weave-gwbridge on 1 nft list tables; }
 from_host() { on "$1" python3 -S "$CLIENTS/echo.py" "${@:2}"; } # N tcp|udp ADDRESS PORT
 
 swarm_up 2

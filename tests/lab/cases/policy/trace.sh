@@ -62,7 +62,7 @@ scenario "the administrator's firewall in front of a published port"
 server 1 site weave --label works.weave.publish=8000:80
 wait_for 30 on 2 python3 -S "$CLIENTS/echo.py" tcp $UNDERLAY.1 8000
 on 1 iptables -I DOCKER-USER -i eth0 -j DROP
-assert_exit 3 '' on 2 python3 -S "$CLIENTS/echo.py" tcp $UNDERLAY.1 8000
+assert_times_out on 2 python3 -S "$CLIENTS/echo.py" tcp $UNDERLAY.1 8000
 assert_exit 1 '`-A DOCKER-USER -i eth0 -j DROP` has dropped packets' weave 1 trace $UNDERLAY.2 site:8000
 on 1 iptables -D DOCKER-USER 1
 d 1 rm -f site >/dev/null

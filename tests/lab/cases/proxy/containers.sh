@@ -111,5 +111,5 @@ wait_for 15 p 1 version
 p 1 run -d --name nameless lab >/dev/null
 # Docker 29 and later clients omit empty lists.
 assert_eq "$(d 1 inspect nameless | jq -c '.[0].HostConfig | [.NetworkMode, .Dns // [], .DnsSearch // []]')" '["weave",[],[]]'
-[[ $(d 1 exec nameless hostname -f) != *weave.local ]] || fail 'it has a name in weaveDNS'
+assert_omits 'weave.local$' d 1 exec nameless hostname -f
 launch_down

@@ -31,7 +31,7 @@ echo "$((($(now_ms) - begin) / CYCLES)) ms for each of $CYCLES cycles; memory $b
 assert_at_most "$(memory)" $((before + 8192)) 'memory in KiB'
 nothing_left() {
   report 1 | jq -e '(.endpoints | length) == 0 and ([.ipam.subnets[].peers[].used_addresses] | add) == 0' &&
-    [[ $(weave 1 status dns) != *cycle* ]]
+    omits cycle weave 1 status dns
 }
 wait_for 5 nothing_left
 assert_eq "$(report 1 | jq .proxy.attached)" $((CYCLES + warm)) 'containers attached'

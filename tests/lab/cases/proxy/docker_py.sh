@@ -28,7 +28,8 @@ for name in db shop; do reaches 2 front "$(address 1 $name weave)"; done
 assert_contains "$(compose 1 exec -T db hostname -f)" db.weave.local
 compose 1 down >/dev/null
 compose 2 down >/dev/null
-assert_eq "$(d 1 ps -aq -f name=db -f name=shop)$(d 2 ps -aq -f name=front)" ''
+assert_empty d 1 ps -aq -f name=db -f name=shop
+assert_empty d 2 ps -aq -f name=front
 
 library_calls() { on 1 "$python" "$CLIENTS/client_calls.py" "$1"; }
 assert_same_through_proxy library_calls

@@ -14,7 +14,7 @@ p 1 run -d --name shop --link db:sql --link db:other lab >/dev/null
 assert_eq "$(networks shop)" 'weave '
 names 1 shop sql "$db"
 reaches 1 shop "$db"
-[[ $(d 1 exec shop env) != *SQL_* ]] || fail 'a link set environment variables'
+assert_omits SQL_ d 1 exec shop env
 
 # `old` is only on Docker's default bridge.
 p 1 run -d --name both --link old --link db:sql lab >/dev/null
@@ -24,10 +24,11 @@ names 1 both sql "$db"
 for address in $old $db; do reaches 1 both "$address"; done
 
 p 1 rm --link shop/sql >/dev/null
-if d 1 exec shop getent hosts sql; then fail 'a removed link still resolves'; fi
+# getent exits with 2 for an unknown name.
+assert_eq "$(d 1 exec shop sh -c 'getent hosts sql; echo $?')" 2 'the lookup of a removed link'
 names 1 shop other "$db"
 reaches 1 shop "$db"
 # Docker itself removes links on the default bridge.
 p 1 rm --link both/old >/dev/null
-[[ $(d 1 inspect -f '{{json .HostConfig.Links}}' both) != *old* ]] || fail 'a link on the bridge is still there'
+assert_omits old d 1 inspect -f '{{json .HostConfig.Links}}' both
 launch_down

@@ -51,11 +51,11 @@ scenario 'failed requests leave nothing behind'
 assert_refused 'prefix length' p 1 run -d --name bad -e WEAVE_CIDR=10.2.1.5 lab
 assert_refused 'one address in each subnet' p 1 run -d --name bad -e 'WEAVE_CIDR=10.2.1.5/24 10.2.1.6/24' lab
 assert_refused 'IPv4' p 1 run -d --name bad -e WEAVE_CIDR=fd00::5/64 lab
-assert_eq "$(d 1 ps -aq -f name=bad)" ''
+assert_empty d 1 ps -aq -f name=bad
 assert_refused 'already used' p 2 run -d --name taken -e 'WEAVE_CIDR=net:default 10.60.9.9/16' lab
 assert_eq "$(d 2 inspect -f '{{.State.Running}}' taken)" false
 holder() { weave 2 ipam lookup "$(d 2 inspect -f '{{.Id}}' taken)"; }
-assert_eq "$(holder)" ''
+assert_empty holder
 d 2 rm taken >/dev/null
 
 scenario 'containers with an explicit network'

@@ -22,7 +22,8 @@ assert_contains 'bridge default' "$(d 1 inspect -f '{{.HostConfig.NetworkMode}}'
 tcp run -d --name c1 -e WEAVE_CIDR= --label host=aws-12798186823-foo lab >/dev/null
 assert_eq "$(d 1 exec c1 hostname -f)" my-app-foo.weave.local
 assert_eq "$(tcp inspect -f '{{.NetworkSettings.IPAddress}}' c1)" "$(address 1 c1 weave)"
-assert_eq "$(d 1 inspect c1 | jq -r '.[0].NetworkSettings.IPAddress // ""')" ''
+bridge_address() { d 1 inspect "$1" | jq -r '.[0].NetworkSettings.IPAddress // ""'; }
+assert_empty bridge_address c1
 # Docker reports no gateway for this network, but programs use it to find the host's address.
 gateway=$(on 1 ip -o -4 addr show docker_gwbridge | awk '{sub("/.*", "", $4); print $4}')
 assert_eq "$(tcp inspect -f '{{.NetworkSettings.Networks.weave.Gateway}}' c1)" "$gateway" 'gateway of one container'

@@ -94,9 +94,9 @@ assert_eq "$(serial)" "$former" 'serial while the key does not match the certifi
 assert_contains "$(weave 1 status proxy)" 'previous certificates: --tlskey=/etc/docker/tls/key.pem'
 assert_contains "$(weave 1 status)" 'is still using its previous certificates'
 certificate . host1 serverAuth ca
-[[ $(serial) != "$former" ]] || fail 'the renewed certificate is not used'
+assert_ne "$(serial)" "$former" 'serial numbers after the renewal'
 t version >/dev/null
-[[ $(weave 1 status proxy) != *previous* ]] || fail 'status still mentions the previous certificates'
+assert_omits previous weave 1 status proxy
 wait $!
 assert_eq "$(<"$WORK/stream")" 'still here'
 on 1 sh -c 'cp /etc/docker/tls/ca.pem /tmp/ca.pem; cp /etc/docker/tls/other.pem /etc/docker/tls/ca.pem'

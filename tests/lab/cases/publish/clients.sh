@@ -73,7 +73,7 @@ resolves_other() { [[ $(lookup 2 web other.weave.local) == "$(address 3 other we
 wait_for 10 resolves_other
 assert_eq "$(interfaces 3 other)" 'eth0 eth1'
 backend 3 classic single -p 8080:80
-assert_eq "$(d 3 port classic 80 | head -n 1)" 0.0.0.0:8080
+assert_eq "$(d 3 port classic 80 | sed -n 1p)" 0.0.0.0:8080
 assert_response "classic $CLIENT" outside "tcp $UNDERLAY.3 8080"
 
 scenario 'replicas share a port, and a host prefers its own'
@@ -94,10 +94,7 @@ wait_for 15 has_flow '(outside) guarded 80/tcp allowed'
 wait_for 15 has_flow '(outside) guarded 80/tcp denied'
 assert_exit 0 allowed weave 1 trace $CLIENT $UNDERLAY.1:91
 assert_exit 4 denied weave 1 trace 198.51.100.1 guarded:91
-for number in 1 2 3; do
-  warnings=$(warning_lines $number)
-  assert_eq "$(sed '/no password/d; /^$/d' <<<"$warnings")" '' "warnings of host$number"
-done
+for number in 1 2 3; do assert_no_warnings $number; done
 
 scenario 'nothing is left'
 for number in 1 2 3; do d $number rm -f $(d $number ps -aq) >/dev/null; done

@@ -17,7 +17,7 @@ plugin_up 1
 
 network 1 web --subnet 10.40.0.0/16
 d 1 run -d --name web --network web --restart always --label "$PUBLISH=80" lab answer 0 >/dev/null
-is_open() { assert_response "10.40.* $UNDERLAY.254" router "tcp $UNDERLAY.1 80 wait=2"; }
+is_open() { assert_response_again "10.40.* $UNDERLAY.254" router "tcp $UNDERLAY.1 80 wait=2"; }
 has_rule() { on 1 iptables-legacy -S DOCKER | matches -e '-o weave-gw .*DNAT'; }
 is_open
 has_rule

@@ -11,7 +11,7 @@ local_network 2 web 10.40
 scenario 'labels'
 assert_refused "invalid label $PUBLISH on container typo" run 1 typo web --label "$PUBLISH=80:http"
 run 1 both web --label "$PUBLISH=70" -p 8070:70
-assert_eq "$(d 1 port both 70 | head -n 1)" 0.0.0.0:8070
+assert_eq "$(d 1 port both 70 | sed -n 1p)" 0.0.0.0:8070
 run 1 bridged bridge --label "$PUBLISH=71"
 run 1 nowhere web --label "$PUBLISH=198.51.100.0/24:72"
 d 1 commit --change "LABEL $PUBLISH=73" typo labelled >/dev/null

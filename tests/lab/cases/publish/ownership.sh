@@ -41,6 +41,7 @@ assert_exit 5 'no reachable host' weave 1 trace $CLIENT app:81
 assert_exit 5 'not open on host3' weave 1 trace $CLIENT $UNDERLAY.3:80
 lab heal 3
 wait_for 60 responds "owner $CLIENT" outside "tcp $UNDERLAY.1 80 wait=2"
+assert_response_again "owner $CLIENT" outside "tcp $UNDERLAY.1 80"
 
 scenario 'a stopped daemon does not reach the next container with the same address'
 assert_response "app $CLIENT" outside "tcp $UNDERLAY.1 81"

@@ -68,7 +68,7 @@ none_serves $UNDERLAY.1
 on 1 nft delete table inet bans
 
 scenario 'hardening in prerouting'
-has_no_connection() { [[ -z $(inside "$1" "$2" ss -Htn state established) ]]; }
+has_no_connection() { prints '' inside "$1" "$2" ss -Htn state established; }
 on 1 nft 'table inet hardening { chain in { type filter hook prerouting priority mangle
   ct state invalid drop; ct state new tcp flags & syn == 0 drop; }; }'
 for address in "${addresses[@]}"; do all_serve outside "tcp $address PORT down=300000"; done

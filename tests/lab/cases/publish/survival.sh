@@ -26,7 +26,7 @@ probe inside 2 echo "hold $CLIENT 7000 $WORK/stop" >"$WORK/outbound" &
 outbound=$!
 for file in inbound outbound; do wait_for 5 test -s "$WORK/$file"; done
 
-is_restarted() { local new; new=$(daemon_pid "$1") && [[ $new != "$2" ]] && has_connections "$1" 2; } # N OLD-PID
+is_restarted() { has_changed "$2" daemon_pid "$1" && has_connections "$1" 2; } # N OLD-PID
 for number in 1 2; do
   old=$(daemon_pid $number)
   on $number kill -9 "$old"
@@ -45,7 +45,7 @@ assert_response "echo $CLIENT" outside "tcp $UNDERLAY.2 81 wait=2"
 
 on 1 sh -ec 'nft list table ip weave-publish >/run/saved.nft; unshare -n nft -f /run/saved.nft'
 on 1 sh -ec 'nft delete table ip weave-publish; ip link delete weave-gw; ip netns exec weave-gw2 nft flush ruleset'
-assert_response "echo $CLIENT" outside "tcp $UNDERLAY.1 81 wait=2"
+assert_response_again "echo $CLIENT" outside "tcp $UNDERLAY.1 81 wait=2"
 d 2 rm -f echo >/dev/null
 
 scenario "a dead host's backends leave, and its UDP flows move"
@@ -54,15 +54,15 @@ replica 3
 assert_response '10.40.2.10 10.40.3.10' outside "names $UNDERLAY.1 80"
 lab poweroff 2
 wait_for 15 lists_port 1 '80/tcp web 1/2 host1 host3'
-assert_response 10.40.3.10 outside "names $UNDERLAY.1 80"
-assert_response "web3 $CLIENT" outside "udp $UNDERLAY.1 80 source=5000"
+assert_response_again 10.40.3.10 outside "names $UNDERLAY.1 80"
+assert_response_again "web3 $CLIENT" outside "udp $UNDERLAY.1 80 source=5000"
 
 scenario 'Docker restarts the container while its API is unavailable'
 lab poweron 2
-assert_response 10.40.2.10 outside "names $UNDERLAY.2 80"
-assert_response '10.40.2.10 10.40.3.10' outside "names $UNDERLAY.1 80"
+assert_response_again 10.40.2.10 outside "names $UNDERLAY.2 80"
+assert_response_again '10.40.2.10 10.40.3.10' outside "names $UNDERLAY.1 80"
 lab dockerd 3 restart
-assert_response 10.40.3.10 outside "names $UNDERLAY.3 80"
+assert_response_again 10.40.3.10 outside "names $UNDERLAY.3 80"
 for number in 2 3; do
   assert_eq "$(interfaces $number web)" eth0
   assert_response "outside $UNDERLAY.$number" inside $number web "tcp $CLIENT 7000 wait=2"
@@ -70,8 +70,17 @@ done
 
 scenario "Docker keeps its port, although it starts its containers after the daemon"
 lab reboot 1
-assert_response '10.40.2.10 10.40.3.10' outside "names $UNDERLAY.1 80"
+assert_response_again '10.40.2.10 10.40.3.10' outside "names $UNDERLAY.1 80"
 assert_response '172.17.0.*' outside "names $UNDERLAY.1 82"
+
+scenario 'a host that returns without its container does not revive that backend'
+d 3 update --restart no web >/dev/null
+lab poweroff 3
+wait_for 15 lists_port 1 '80/tcp web 1/2 host1 host2'
+assert_response 10.40.2.10 outside "names $UNDERLAY.1 80"
+lab poweron 3
+wait_for 15 has_connections 1 2
+stays $STABLE_SECONDS responds 10.40.2.10 outside "names $UNDERLAY.1 80 wait=20"
 
 for number in 1 2 3; do clean_host $number; done
 for number in 1 2 3; do wait_for 15 has_no_gateway $number; done

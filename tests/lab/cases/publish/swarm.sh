@@ -27,7 +27,7 @@ wait_for 60 lists_port 1 '443/tcp shop/web 2/2 host1 host2 host3'
 for number in 1 2 3; do
   assert_response "* $CLIENT" outside "tcp $UNDERLAY.$number 443"
   assert_response "* $CLIENT" outside "udp $UNDERLAY.$number 53"
-  on $number ip -n weave -o link show type vxlan | { ! grep master; } || fail "host$number can send plaintext"
+  assert_omits master on $number ip -n weave -o link show type vxlan
 done
 
 # Docker's routing mesh needs ip_vs, and hides the client.
@@ -53,7 +53,7 @@ assert_response "* $CLIENT" outside "tcp $UNDERLAY.1 81"
 lab dockerd 1 restart
 wait_for 30 d 1 exec single true
 assert_eq "$(interfaces 1 single)" eth0
-assert_response "* $CLIENT" outside "tcp $UNDERLAY.1 81"
+assert_response_again "* $CLIENT" outside "tcp $UNDERLAY.1 81"
 d 1 rm -f single >/dev/null
 
 d 1 stack rm shop >/dev/null

@@ -9,8 +9,7 @@ wait_for 20 on 1 ip -n weave link show lo
 for round in 1 2 3; do
   old=$(daemon_pid 1)
   on 1 kill -9 "$old"
-  renewed() { local new; new=$(daemon_pid 1) && [[ -n $new && $new != "$old" ]]; }
-  wait_for 10 renewed
+  wait_for 10 has_changed "$old" daemon_pid 1
   wait_for_recovery 1
   within 5 d 1 run --rm --network web lab true
 done
@@ -23,9 +22,7 @@ assert_nothing_lost 3 "$ping32" "between other hosts"
 lab plugin 1 disable -f
 on 1 ip -all netns delete
 lab plugin 1 enable
-is_cut_off() { weave 1 status | matches 'docker restart c1'; }
-wait_for 20 is_cut_off
+wait_for 20 status_shows 1 'docker restart c1'
 d 1 restart -t 1 c1 >/dev/null
-wait_for 10 reaches 2 c2 10.40.0.10
-is_not_cut_off() { ! is_cut_off; }
-wait_for 10 is_not_cut_off
+assert_reachable_again 2 c2 10.40.0.10
+wait_for 10 status_omits 1 'docker restart c1'

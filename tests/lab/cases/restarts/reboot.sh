@@ -19,7 +19,6 @@ for number in 1 2 3; do lab poweron $number & pids+=($!); done
 wait "${pids[@]}"
 mesh_ready 3
 for number in 1 2 3; do wait_for 10 plugin_enabled $number; done
-everybody() { all_reach_all 1:c1:10.40.0.10 2:c2:10.40.0.20 3:c3:10.40.0.30; }
-wait_for 10 reaches 1 c1 10.40.0.20
-wait_for 10 reaches 2 c2 10.40.0.30
-everybody
+assert_reachable_again 1 c1 10.40.0.20
+assert_reachable_again 2 c2 10.40.0.30
+all_reach_all 1:c1:10.40.0.10 2:c2:10.40.0.20 3:c3:10.40.0.30

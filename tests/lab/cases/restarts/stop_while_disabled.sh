@@ -21,6 +21,7 @@ mesh_ready 2
 # The container can restart, and its address is freed.
 d 1 start c1 >/dev/null
 reaches 2 c2 "$(address 1 c1 web)"
+assert_reachable_again 2 c2 "$(address 1 c1 web)"
 d 1 rm -f c1 >/dev/null
 wait_for 10 no_ports_left 1
 # Retry until the removal has propagated. A container that failed to start still holds its name.

@@ -108,8 +108,7 @@ client_to 1 third "$WORK/lost/hold" "${task[3]}"
 # Cut the link first so that, as in a power failure, no connection is closed cleanly.
 lab cut 3
 lab poweroff 3
-unreachable() { ! has_connections "$1" 2; }
-wait_for 20 unreachable 2
+wait_for 20 has_connections 2 1
 wait_for_rules "host failure detected by the mesh" without 2 probe "$vip" "${task[3]}"
 wait_for_rules "the same event" without 1 third "$vip" "${task[3]}"
 client 2 probe count "$vip" 80 200 | tee "$WORK/answers"

@@ -32,7 +32,7 @@ weave 2 detach probe >/dev/null
 
 scenario "a sandbox that cannot be opened is reported"
 warns() { [[ $(weave 2 status) == *'docker restart probe'* ]]; }
-is_quiet() { [[ $(weave 2 status) != *'cannot open the network namespace'* ]]; }
+is_quiet() { status_omits 2 'cannot open the network namespace'; }
 is_quiet
 key=$(d 2 inspect -f '{{.NetworkSettings.SandboxKey}}' probe)
 on 2 nsenter -m -t "$(on 2 cat /run/docker.pid)" umount -l "$key"

@@ -40,4 +40,4 @@ ticks() { on 2 cut -d' ' -f14,15 "/proc/$(daemon_pid 2)/stat" | awk '{print $1 +
 before=$(ticks)
 sleep 10
 echo "figure: the daemon's processor time with $((SERVICES + 1)) services and nothing to do: $((($(ticks) - before) * 10)) ms in 10 s"
-weave 2 status services | head -n 5
+weave 2 status services | sed -n 1,5p

@@ -18,8 +18,7 @@ kill_daemon() { # N: also waits for the supervisor to restart it
   local old
   old=$(daemon_pid "$1")
   on "$1" kill -9 "$old"
-  renewed() { local new; new=$(daemon_pid "$1") && [[ -n $new && $new != "$old" ]]; }
-  wait_for 10 renewed "$1"
+  wait_for 10 has_changed "$old" daemon_pid "$1"
 }
 
 scenario 'daemons restart under load'
@@ -72,7 +71,8 @@ wait_for 60 has_connections 2 2
 wait_for 60 has_running_tasks site 6
 wait_for 60 has_ready_tasks 2 site 6
 load_stop "all managers killed and started again, tasks on one of them"
-assert_eq "$(tasks_of_3 | comm -12 - "$WORK/before")" "" "tasks on host 3 that survived the engine restart"
+survivors() { tasks_of_3 | comm -12 - "$WORK/before"; }
+assert_empty survivors
 assert_eq "$lost" 0 "connections lost while all managers, and the tasks on one, restarted"
 
 scenario 'updates from a different manager are applied'

@@ -34,7 +34,7 @@ assert_eq "$lost" 0 "connections lost while scaling"
 # Draining a node moves its tasks without losing connections.
 load_start 500
 d 1 node update --availability drain host3 >/dev/null
-drained() { [[ -z $(d 3 ps -q -f label=com.docker.swarm.service.name=site) ]]; }
+drained() { prints '' d 3 ps -q -f label=com.docker.swarm.service.name=site; }
 wait_for 60 drained
 load_stop "draining a node under 500 connections/s"
 assert_eq "$lost" 0 "connections lost by draining"

@@ -35,7 +35,7 @@ assert_contains "$(cat "$WORK/echo")" "IP $own > "
 
 scenario 'the virtual IP is never resolved with ARP, and the client has no extra address'
 assert_eq "$(inside 2 probe ip -o -4 address show | grep -cF "${own%.*}.")" 1 "addresses of the client on the network"
-inside 2 probe ip neighbour show | grep -wF "$vip" && fail "the virtual IP has a neighbour entry"
+assert_omits "^$vip " inside 2 probe ip neighbour show
 
 scenario 'SCTP, where the kernel tracks it'
 for number in 1 2 3; do

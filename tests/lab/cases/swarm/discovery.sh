@@ -25,8 +25,8 @@ d 3 swarm leave >/dev/null
 lab dockerd 3 restart
 joins 3
 mesh_ready 3
-wait_for 10 frames_go_to 1 $data.2 $data.3
+recovers 10 frames_go_to 1 $data.2 $data.3
 # Restart only the plugin. The engine does not repeat its discovery notifications.
 on 2 pkill -KILL -f '^/weave plugin'
 wait_for 15 has_connections 2 2
-wait_for 10 frames_go_to 1 $data.2 $data.3
+recovers 10 frames_go_to 1 $data.2 $data.3

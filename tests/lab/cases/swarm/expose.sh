@@ -4,7 +4,7 @@
 
 host_reaches() { on "$1" ping -c 1 -W 2 "$(weave "$1" dns-lookup "$2")"; } # N SERVICE
 knows_address() { weave "$1" status endpoints | matches -F " $2 "; } # N ADDRESS
-has_no_network() { ! d "$1" network inspect "$2"; } # N NETWORK
+has_no_network() { omits "^$2\$" d "$1" network ls --format '{{.Name}}'; } # N NETWORK
 
 swarm_up 2 WEAVE_DNS=true
 network 1 builtin -o encrypted --subnet 10.6.0.0/24

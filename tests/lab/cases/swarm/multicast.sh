@@ -9,7 +9,7 @@ multicast_route() { d "$1" exec "$2" /usr/bin/ip route show | matches -E '^(mult
 run 2 c2 cast
 multicast_route 2 c2
 run 2 p2 plain
-multicast_route 2 p2 && fail "unexpected multicast route"
+assert_omits 224.0.0.0/4 d 2 exec p2 /usr/bin/ip route show
 d 2 rm -f c2 p2 >/dev/null
 
 lab plugin 2 disable -f

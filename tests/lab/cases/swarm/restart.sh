@@ -37,6 +37,7 @@ done
 # Names depend on the engines' gossip, which retries lost nodes once a minute (libnetwork,
 # networkdb, rejoinClusterDuration and rejoinInterval).
 wait_for 90 names_all_tasks
+for address in $(task_addresses); do assert_reachable_again 3 probe "$address"; done
 assert_eq "$(d 1 network inspect -f '{{.Scope}}' web)" swarm scope
 network 1 after --attachable
 run 2 late after

@@ -78,6 +78,7 @@ wait_for 2 answers_all
 took=$(($(limit_ms) - meshed))
 echo "killed daemon: sessions after $((meshed - begin)) ms, connectivity $took ms later"
 ping_stop 1 "$WORK/ping12" >/dev/null
+assert_reachable_again 1 c1 "${there[2]}"
 wait_for 10 fetch
 all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}"
 
@@ -85,11 +86,11 @@ for number in 1 3; do on $number pkill -INT -x tcpdump; done
 wait "${dumps[@]}" || true
 finds() { tcpdump -nr "$wire" -c 1 "$1" 2>/dev/null; } # FILTER: the first packet
 # Searches the capture for consecutive binary addresses. grep would treat byte 10 as a newline.
-holds() { # ADDRESS...
+lacks() { # ADDRESS...
   python3 -c '
 import sys
 raw = [bytes.fromhex(a.replace(":", "")) if ":" in a else bytes(map(int, a.split("."))) for a in sys.argv[2:]]
-sys.exit(b"".join(raw) not in open(sys.argv[1], "rb").read())' "$wire" "$@"
+sys.exit(b"".join(raw) in open(sys.argv[1], "rb").read())' "$wire" "$@"
 }
 for number in 1 2 3; do mac[number]=$(d $number exec c$number cat "/sys/class/net/$(interface $number c$number "${there[number]}")/address"); done
 for number in 1 3; do
@@ -97,23 +98,21 @@ for number in 1 3; do
   grep -qx '0 packets dropped by kernel' "$WORK/dump$number" || fail "the capture at host$number is incomplete: $(<"$WORK/dump$number")"
   [[ -n $(finds 'udp port 6783 and udp[8] = 0x11') ]] || fail "nothing went through host$number's tunnel"
   [[ -n $(finds 'udp port 6783 and udp[8] = 0x12') ]] || fail "nothing was relayed at host$number"
-  [[ -z $(finds 'udp port 6784') ]] || fail "VXLAN from or to host$number"
-  open='udp port 6783 and udp[8] != 0x11 and udp[8] != 0x12'
-  [[ -z $(finds "$open") ]] || fail "unencrypted packet at host$number: $(finds "$open")"
-  # ICMP and IGMP are the hosts' own traffic.
-  others='ip and not port 6783 and not icmp and not igmp'
-  [[ -z $(finds "$others") ]] || fail "neither tunnel nor mesh at host$number: $(finds "$others")"
+  # No VXLAN, nothing unencrypted, and nothing but the tunnel, the mesh and the hosts' own ICMP and IGMP.
+  assert_empty finds 'udp port 6784'
+  assert_empty finds 'udp port 6783 and udp[8] != 0x11 and udp[8] != 0x12'
+  assert_empty finds 'ip and not port 6783 and not icmp and not igmp'
   ! grep -qaF brown-fox "$wire" || fail "a container's bytes in the clear at host$number"
   ! grep -qaF secretnet "$wire" || fail "the network's name in the clear at host$number"
   for peer in 1 2 3; do
-    ! holds "${mac[peer]}" || fail "the MAC address of c$peer in the clear at host$number"
+    lacks "${mac[peer]}" || fail "the MAC address of c$peer in the clear at host$number"
     ! grep -qaF "${there[peer]}" "$wire" || fail "the address of c$peer as text at host$number"
     # Four bytes occur by chance in this much ciphertext, so search for source and destination
     # pairs.
     for to in 1 2 3; do
-      ! holds "${there[peer]}" "${there[to]}" || fail "a packet from c$peer to c$to in the clear at host$number"
+      lacks "${there[peer]}" "${there[to]}" || fail "a packet from c$peer to c$to in the clear at host$number"
     done
-    ! holds "${there[peer]}" 10.40.255.255 || fail "a broadcast of c$peer in the clear at host$number"
+    lacks "${there[peer]}" 10.40.255.255 || fail "a broadcast of c$peer in the clear at host$number"
   done
 done
 rm -f "$WORK"/wire?.pcap

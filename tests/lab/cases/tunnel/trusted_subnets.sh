@@ -36,5 +36,4 @@ wait_for 5 counted
 on 1 nft flush ruleset
 is_filtered() { on 1 nft list table ip weave-vxlan | matches "$UNDERLAY.2" && on 1 nft list table ip6 weave-vxlan; }
 wait_for 10 is_filtered
-on 3 ip -n weave -br link | grep -E '^v[xy]-' && fail "host3 has a VXLAN device"
-true
+assert_no_vxlan_device 3

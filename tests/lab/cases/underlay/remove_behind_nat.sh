@@ -5,7 +5,7 @@
 . "$LIB/underlay.sh"
 
 reaches_from() { inside "$1" ping -n -c 1 -W 2 "$2" >/dev/null; } # HOST ADDRESS
-is_cut_off() { ! inside t ping -n -c 5 -i 0.2 -W 2 "$1" >/dev/null; } # ADDRESS
+is_cut_off() { { inside t ping -n -c 5 -i 0.2 -W 2 "$1" || true; } | matches ' 0 received'; } # ADDRESS
 has_lost() { daemon a status peers | matches -E "^$1 +[0-9a-f]+ +no"; } # HOST
 is_refused() { daemon t status connections | matches 'this host was removed from the mesh'; }
 
