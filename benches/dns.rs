@@ -3,7 +3,7 @@
 //! Two peers form a mesh on the loopback interface. Throughput is measured with eight dnsperf
 //! clients, and latency with one synchronous client.
 //!
-//! Run with `cargo bench --bench dns`; dnsperf must be installed. The thresholds assume an idle
+//! Run with `make bench NAME=dns`; dnsperf must be installed. The thresholds assume an idle
 //! machine. With `DNS_BENCH_BOUNDS=off`, missing them is reported but is not a failure.
 
 use std::collections::BTreeSet;

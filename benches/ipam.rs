@@ -3,7 +3,7 @@
 //! Concurrent clients call a real daemon over its plugin socket, as the Docker Engine does. The
 //! daemon keeps its state on disk.
 //!
-//! Run as root with `cargo bench --bench ipam`. The thresholds assume an idle machine. With
+//! Run as root with `make bench NAME=ipam`. The thresholds assume an idle machine. With
 //! `IPAM_BENCH_BOUNDS=off`, missing them is not a failure.
 
 use std::io::{BufRead, BufReader, Read, Write};

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the static binary and assembles the bundle for `docker plugin create` in plugin/.
 # BINARY=path uses a prebuilt static binary. ARCH=amd64 or arm64 selects the target (default:
-# native). PROFILE=quick builds without optimisation (default: release).
+# native). PROFILE selects a profile of Cargo.toml (default: release).
 set -euo pipefail
 shopt -s inherit_errexit
 
@@ -10,17 +10,23 @@ cd "$(dirname "$0")/.."
 fail() { echo "plugin: $*" >&2; exit 1; }
 
 build() {
-  local cargo_version target host profile=${PROFILE:-release}
+  local cargo_version needed target host profile=${PROFILE:-release} directory with_tests=()
+  directory=$profile
   case $profile in
-    release) echo 'Building the optimised binary. The first build takes 10 to 30 minutes on two cores.' >&2 ;;
-    quick) echo 'Building an unoptimised binary. The first build takes 3 to 6 minutes on two cores.' >&2 ;;
-    *) fail "expected PROFILE=release or PROFILE=quick, got '$profile'" ;;
+    release) echo 'Building the optimised binary. The first build takes 5 to 10 minutes on two cores.' >&2 ;;
+    dev) echo 'Building an unoptimised binary. The first build takes 2 to 5 minutes on two cores.' >&2 && directory=debug ;;
+    gate) ;;
+    *) fail "expected PROFILE=release, dev or gate, got '$profile'" ;;
   esac
+  # The tests' own dependencies enable more features in ours. Selecting any test does so here too,
+  # or else the tests would build everything again.
+  [[ $profile == release ]] || with_tests=(--test documents)
 
   command -v cargo >/dev/null || fail "cargo is missing: run 'make deps'"
   cargo_version=$(cargo --version | cut -d' ' -f2)
-  [[ $(printf '%s\n' 1.95 "$cargo_version" | sort -V | head -n 1) == 1.95 ]] ||
-    fail "cargo $cargo_version is too old, 1.95 or newer is needed: run 'rustup update stable'"
+  needed=$(sed -n 's/^channel = "\(.*\)"$/\1/p' rust-toolchain.toml)
+  [[ $(printf '%s\n' "$needed" "$cargo_version" | sort -V | head -n 1) == "$needed" ]] ||
+    fail "cargo $cargo_version is too old, $needed is needed: install rustup, which selects that version"
   host=$(rustc -vV | sed -n 's/^host: //p')
   case ${ARCH:-} in
     '') target=$host ;;
@@ -35,10 +41,10 @@ build() {
     fi
     export "CARGO_TARGET_${variable//-/_}_LINKER=$gcc"
   fi
-  # An explicit target keeps the flag from applying to build scripts and procedural macros.
-  RUSTFLAGS="-C target-feature=+crt-static" \
-    cargo build --profile "$profile" --locked --bin weave --target "$target" >&2
-  echo "${CARGO_TARGET_DIR:-target}/$target/$profile/weave"
+  # RUSTFLAGS would replace the flags of .cargo/config.toml.
+  [[ ! -v RUSTFLAGS ]] || RUSTFLAGS+=' -C target-feature=+crt-static'
+  cargo build --profile "$profile" --locked --bin weave "${with_tests[@]}" --target "$target" >&2
+  echo "${CARGO_TARGET_DIR:-target}/$target/$directory/weave"
 }
 
 binary=${BINARY:-}
@@ -50,6 +56,8 @@ fi
 
 rm -rf plugin.new
 install -D -m 755 "$binary" plugin.new/rootfs/weave
+# Docker compresses the file for every plugin that the lab creates, and half of it would be symbols.
+[[ ${PROFILE:-release} == release || -n ${BINARY:-}${ARCH:-} ]] || strip plugin.new/rootfs/weave
 install -m 644 config.json plugin.new/config.json
 
 size=$(du -sb plugin.new | cut -f1)

@@ -7,6 +7,9 @@
 set -euo pipefail
 export DEBIAN_FRONTEND=noninteractive
 
+cd "$(dirname "$0")/.."
+rust=$(sed -n 's/^channel = "\(.*\)"$/\1/p' rust-toolchain.toml)
+
 packages=(
   gcc libc6-dev make ca-certificates # to build and install
   docker.io iproute2 iptables           # to run
@@ -18,7 +21,7 @@ for_tests=(
 )
 # Tools that Debian does not package are installed here.
 tools=/opt/weave-net-tools
-from_conda_forge=(actionlint=1.7.12 cargo-deny=0.19.0)
+from_conda_forge=(actionlint=1.7.12 cargo-deny=0.19.0 cargo-nextest=0.9.132)
 # These stay out of PATH, where Debian's Compose 1.29 serves the oldest engine.
 for_cases=(docker-compose=5.5.1 etcd=3.4.16)
 case ${1:-} in
@@ -32,7 +35,7 @@ case ${1:-} in
 esac
 
 if ! command -v apt-get >/dev/null; then
-  echo "deps: this system has no apt, so nothing is installed. You need Rust 1.95 and the equivalents of: ${packages[*]}" >&2
+  echo "deps: this system has no apt, so nothing is installed. You need Rust $rust and the equivalents of: ${packages[*]}" >&2
   exit 0
 fi
 
@@ -66,33 +69,38 @@ if [[ ${#missing[@]} -gt 0 ]] || ! command -v docker >/dev/null; then
   apt-get -qq install -y --no-install-recommends --no-upgrade "${missing[@]}" </dev/null >/dev/null
 fi
 
-# After an interrupted attempt, cargo may exist without a toolchain.
+# rustup provides cargo before it has the toolchain.
 if ! cargo --version >/dev/null 2>&1; then
-  # Debian's cargo is older than the required 1.95. Debian 13 and later package rustup.
-  apt-get -qq update
-  apt-cache show rustup >/dev/null 2>&1 ||
-    { echo "deps: Rust 1.95 or newer is missing, and this Debian has no rustup: install it from rust-lang.org, then repeat" >&2; exit 1; }
-  echo "Installing Rust with rustup, which takes about a minute."
-  apt-get -qq install -y --no-install-recommends rustup </dev/null
-  rustup toolchain install stable --profile minimal
+  if ! command -v rustup >/dev/null; then
+    # Debian's cargo is too old. Debian 13 and later package rustup.
+    apt-get -qq update
+    apt-cache show rustup >/dev/null 2>&1 ||
+      { echo "deps: Rust $rust is missing, and this Debian has no rustup: install it from rust-lang.org, then repeat" >&2; exit 1; }
+    apt-get -qq install -y --no-install-recommends rustup </dev/null
+  fi
+  echo "Installing Rust $rust with rustup, which takes about a minute."
+  rustup toolchain install "$rust" --profile minimal
 fi
 
-requirements=$(dirname "$0")/requirements.txt
+requirements=rootfs-build/requirements.txt
 if [[ ${1:-} == release || ${1:-} == tests ]] && ! cmp -s "$requirements" $tools/python/requirements.txt; then
   /usr/bin/python3 -m venv --clear $tools/python
   $tools/python/bin/pip install --quiet --disable-pip-version-check --only-binary :all: --requirement "$requirements"
   cp "$requirements" $tools/python/
 fi
 
-# Only `make check` and a few lab cases need these, so the rest must remain usable without them.
+# `make test` must remain usable without these.
 if [[ ${1:-} == tests && $(cat $tools/conda/installed 2>/dev/null) != "${from_conda_forge[*]} ${for_cases[*]}" ]]; then
   if command -v micromamba >/dev/null; then
     rm -rf $tools/conda
     micromamba create --quiet --yes --prefix $tools/conda --override-channels --channel conda-forge "${from_conda_forge[@]}" "${for_cases[@]}"
-    for tool in "${from_conda_forge[@]}"; do ln -sf "$tools/conda/bin/${tool%=*}" /usr/local/bin/; done
+    for tool in "${from_conda_forge[@]%=*}"; do
+      # Keep a version that the administrator has installed.
+      [[ -e /usr/local/bin/$tool ]] || ln -sf "$tools/conda/bin/$tool" /usr/local/bin/
+    done
     echo "${from_conda_forge[*]} ${for_cases[*]}" >$tools/conda/installed
   elif ! hash "${from_conda_forge[@]%=*}" 2>/dev/null; then
-    echo "deps: 'make check' needs ${from_conda_forge[*]}, which Debian does not package." >&2
+    echo "deps: 'make test-all' uses ${from_conda_forge[*]}, which Debian does not package." >&2
     echo "deps: install micromamba and repeat this command, or put the tools' own release binaries in /usr/local/bin" >&2
   fi
 fi

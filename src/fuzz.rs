@@ -288,7 +288,7 @@ mod tests {
     /// and can be set with `FUZZ_SEED`.
     #[test]
     #[ignore = "runs for FUZZ_SECONDS per target"]
-    fn mutated_inputs_pass() {
+    fn manual_mutated_inputs_pass() {
         let setting = |name: &str, default: u64| {
             std::env::var(name).map_or(default, |text| text.parse().unwrap())
         };

@@ -344,7 +344,7 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn full_disk_rejects_changes_but_serves_lookups() {
     let disk = SmallDisk::mount();
     let dir = disk.0.path();
@@ -434,39 +434,4 @@ async fn large_ring_state_reaches_other_peers() {
         // Status changes have no notification, so poll.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-}
-
-/// `cargo test --release --test ipam_shell -- --ignored --nocapture speed`
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow, and meaningless on a busy machine"]
-async fn speed() {
-    let dir = tempfile::tempdir_in(".").unwrap();
-    let host = start(dir.path(), config());
-    let request = pool(AddressSpace::Local, None, Some("weave"));
-    let pool = host.ipam.request_pool(request).await.unwrap();
-    let measure = async |count: usize, clients: usize| {
-        let begin = Instant::now();
-        let tasks: Vec<_> = (0..clients)
-            .map(|_| {
-                let ipam = host.ipam.clone();
-                tokio::spawn(async move {
-                    for _ in 0..count / clients {
-                        ipam.request_address(address(pool, None)).await.unwrap();
-                    }
-                })
-            })
-            .collect();
-        for task in tasks {
-            task.await.unwrap();
-        }
-        count as f64 / begin.elapsed().as_secs_f64()
-    };
-    println!("first 100: {:.0}/s", measure(100, 1).await);
-    println!("8 clients, 100 owned: {:.0}/s", measure(20_000, 8).await);
-    measure(80_000, 64).await;
-    println!(
-        "8 clients, 100,000 owned: {:.0}/s",
-        measure(20_000, 8).await
-    );
-    println!("1 client: {:.0}/s", measure(2_000, 1).await);
 }

@@ -5,7 +5,7 @@
 //! and every peer can allocate once the faults stop (liveness).
 //!
 //! `IPAM_SIM_SEED=N` replays one schedule and prints each host's journal entries.
-//! `IPAM_SIM_SCHEDULES=N` sets the number of schedules.
+//! `EFFORT` scales the number of schedules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,6 +23,9 @@ use weave_net::ipam::ring::Incarnation;
 use weave_net::ipam::state::{Entry, State};
 use weave_net::ipam::{Config, Init, MeshCommand, Response};
 
+use effort::scaled;
+
+mod effort;
 mod ipam_ring;
 #[path = "ipam_sim/partition.rs"]
 mod partition;
@@ -823,12 +826,11 @@ fn schedule(seed: u64, is_traced: bool) -> World {
 
 #[test]
 fn no_schedule_allocates_an_address_twice() {
-    let number = |name| std::env::var(name).ok().and_then(|n| n.parse::<u64>().ok());
-    if let Some(seed) = number("IPAM_SIM_SEED") {
-        schedule(seed, true);
+    if let Ok(seed) = std::env::var("IPAM_SIM_SEED") {
+        schedule(seed.parse().expect("IPAM_SIM_SEED must be a number"), true);
         return;
     }
-    let schedules = number("IPAM_SIM_SCHEDULES").unwrap_or(10_000);
+    let schedules = scaled(10_000);
     let next = AtomicU64::new(0);
     let work = || {
         let mut sums = [0u64; 3];
@@ -948,7 +950,7 @@ fn assert_nothing_is_lost(world: &World, lost: usize) {
 /// The host starts a new incarnation, and the ranges of the old one are recovered.
 #[test]
 fn a_host_that_lost_its_disk_keeps_its_containers_addresses() {
-    for seed in 0..200 {
+    for seed in 0..scaled(200) {
         let mut world = settled(seed);
         let lost = world.rng.random_range(0..world.peers.len());
         for _ in 0..5 {
@@ -974,7 +976,7 @@ fn a_host_that_lost_its_disk_keeps_its_containers_addresses() {
 /// The host's clock suggests a short downtime, but its ranges were taken over in the meantime.
 #[test]
 fn host_without_rtc_allocates_no_duplicates_after_an_outage() {
-    for seed in 0..30 {
+    for seed in 0..scaled(30) {
         let mut world = settled(seed);
         let off = world.rng.random_range(0..world.peers.len());
         world.crash(off);
@@ -1000,7 +1002,7 @@ fn host_without_rtc_allocates_no_duplicates_after_an_outage() {
 /// The other hosts must be able to restart as soon as they have learned of the takeover.
 #[test]
 fn takeover_survives_loss_of_the_takers_disk() {
-    for seed in 0..100 {
+    for seed in 0..scaled(100) {
         let mut world = settled(seed);
         let dead = world.rng.random_range(0..world.peers.len());
         world.crash(dead);
@@ -1031,8 +1033,8 @@ fn takeover_survives_loss_of_the_takers_disk() {
 }
 
 #[test]
-fn a_thousand_peers_converge_within_bounds() {
-    let ring = ipam_ring::converge(1000, 100);
+fn a_large_ring_converges_within_bounds() {
+    let ring = ipam_ring::converge(scaled(1000).min(1000) as usize, 100);
     println!("{ring}");
     assert!(ring.within_bounds(), "{ring}");
 }

@@ -186,7 +186,7 @@ fn chain(number: usize) -> usize {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn twelve_hosts_form_a_full_mesh_and_notice_a_killed_peer() {
     let network = Network::new();
     for target_of in [star, chain].into_iter().cycle().take(LAUNCHES) {
@@ -205,7 +205,7 @@ async fn twelve_hosts_form_a_full_mesh_and_notice_a_killed_peer() {
 
 /// The heartbeat would notice too, but takes eight times as long. The log tells the two apart.
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn a_cut_link_is_detected_by_keepalives_before_the_heartbeat_times_out() {
     let log = NamedTempFile::new().unwrap();
     tracing_subscriber::fmt()

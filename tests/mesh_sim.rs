@@ -23,6 +23,9 @@ use weave_net::mesh::{
 };
 use x25519_dalek::{PublicKey, StaticSecret};
 
+use effort::scaled;
+
+mod effort;
 #[path = "mesh_sim/removal.rs"]
 mod removal;
 #[path = "mesh_sim/scale.rs"]
@@ -40,6 +43,11 @@ const DEAD_AFTER: Duration = Duration::from_secs(4);
 /// Parses an environment variable as a number.
 fn number(variable: &str) -> Option<usize> {
     std::env::var(variable).ok()?.parse().ok()
+}
+
+/// Returns 200 peers at full effort, and never so few that they would form a full mesh.
+fn large_mesh_size() -> usize {
+    scaled(200).clamp(30, 200) as usize
 }
 
 fn ms(milliseconds: u64) -> Duration {
@@ -1016,7 +1024,7 @@ fn a_refused_host_is_reported_until_it_stops_retrying() {
 
 #[test]
 fn twelve_peers_with_one_target_each_connect_within_three_seconds() {
-    for seed in 0..20 {
+    for seed in 0..scaled(20) {
         let sim = full_mesh(seed, 12);
         let flaps: usize = sim.nodes.iter().map(|node| node.flaps).sum();
         assert_eq!(
@@ -1066,7 +1074,7 @@ fn dropped_deltas_are_requested_again_each_time_a_send_queue_drains() {
 
 #[test]
 fn a_killed_peer_is_gone_everywhere_within_a_second() {
-    for seed in 0..10 {
+    for seed in 0..scaled(10) {
         let mut sim = full_mesh(seed, 12);
         sim.run(ms(1000));
         sim.kill(3);
@@ -1077,7 +1085,7 @@ fn a_killed_peer_is_gone_everywhere_within_a_second() {
 /// The simulator closes cut connections itself. `mesh_netns.rs` checks that real ones are closed.
 #[test]
 fn a_cut_off_peer_is_gone_within_a_second_of_its_sessions_and_later_rejoins() {
-    for seed in 0..10 {
+    for seed in 0..scaled(10) {
         let mut sim = full_mesh(seed, 12);
         sim.run(ms(1000 + 100 * seed));
         sim.partition(|index| u32::from(index == 3));
@@ -1093,7 +1101,7 @@ fn a_cut_off_peer_is_gone_within_a_second_of_its_sessions_and_later_rejoins() {
 #[test]
 fn a_small_mesh_heals_after_a_long_partition() {
     let mut longest = Duration::ZERO;
-    for seed in 0..40 {
+    for seed in 0..scaled(40) {
         let mut sim = full_mesh(seed, 4);
         sim.partition(|index| index as u32 % 2);
         sim.run(ms(600_000 + 1000 * seed));
@@ -1230,7 +1238,7 @@ fn an_unreachable_peer_is_eventually_forgotten() {
 
 #[test]
 fn exactly_one_of_two_clones_regenerates_its_identity() {
-    for seed in 0..20 {
+    for seed in 0..scaled(20) {
         let setup = Setup::default();
         let mut sim = Sim::new(seed, 5, &setup);
         seed_one_each(&mut sim);
@@ -1403,7 +1411,7 @@ fn a_new_identity_is_kept_for_an_hour() {
 
 #[test]
 fn a_malicious_peer_cannot_corrupt_honest_replicas() {
-    for seed in 0..number("SEEDS").unwrap_or(40) as u64 {
+    for seed in 0..scaled(40) {
         let mut sim = signed_mesh(seed, 6);
         sim.run(ms(2000));
         sim.nodes[0].is_malicious = true;
@@ -1511,7 +1519,7 @@ fn churn(seed: u64, count: usize, setup: &Setup, rounds: usize) -> (Sim, Duratio
 
 #[test]
 fn the_mesh_converges_after_random_failures() {
-    for seed in 0..60 {
+    for seed in 0..scaled(60) {
         let signed = seed % 10 == 0;
         let setup = Setup {
             signed,
@@ -1527,19 +1535,19 @@ fn the_mesh_converges_after_random_failures_with_few_connections() {
         conn_limit: 5,
         ..Setup::default()
     };
-    for seed in 100..120 {
+    for seed in 100..100 + scaled(20) {
         churn(seed, 16, &setup, 20);
     }
 }
 
 #[test]
-fn two_hundred_peers_agree_after_failures() {
+fn a_large_mesh_agrees_after_failures() {
     let setup = Setup {
         conn_limit: 8,
         ..Setup::default()
     };
-    let (sim, agreed) = churn(8, 200, &setup, 8);
+    let (sim, agreed) = churn(8, large_mesh_size(), &setup, 8);
     let bytes = sim.received();
-    println!("200 peers after failures: agreed in {agreed:?}, {bytes} bytes per peer in all");
+    println!("agreed in {agreed:?} after failures, {bytes} bytes per peer in all");
     assert!(agreed < ms(60_000) && bytes < 20_000_000);
 }

@@ -410,12 +410,6 @@ impl Lab {
             .unwrap()
     }
 
-    /// Runs iperf3 between two containers and returns the received throughput in Gb/s.
-    fn iperf(&self, from: u8, to: u8, options: &str) -> f64 {
-        let sum = self.iperf_sum(&format!("10.0.0.{}", to + 1), from, to, options);
-        sum["bits_per_second"].as_f64().unwrap() / 1e9
-    }
-
     /// Sends 24 MB over TCP between two containers. Fails if the stream stalls, but does not check
     /// throughput, which is meaningless on a busy machine.
     fn assert_stream(&self, from: u8, to: u8, options: &str) {
@@ -525,7 +519,7 @@ fn open_when_free<T, E: std::error::Error>(mut open: impl FnMut() -> Result<T, E
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn pings_and_streams_get_through() {
     let lab = Lab::full(2, 1500, 1400);
     assert!(lab.ping(0, 1, "-c 20"));
@@ -536,7 +530,7 @@ fn pings_and_streams_get_through() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn every_kind_of_frame_gets_through() {
     let lab = Lab::full(2, 1500, 1400);
     let drops = || {
@@ -554,7 +548,7 @@ fn every_kind_of_frame_gets_through() {
 
 /// An extra TAP on each bridge stands in for a container that sends hand-crafted frames.
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn vlan_tagged_and_non_ip_frames_arrive_unchanged() {
     let lab = Lab::full(2, 1500, 1400);
     let port = |at| {
@@ -589,7 +583,7 @@ fn vlan_tagged_and_non_ip_frames_arrive_unchanged() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn works_without_container_offloads() {
     let lab = Lab::full(2, 1500, 1400);
     for at in 0..2 {
@@ -604,7 +598,7 @@ fn works_without_container_offloads() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn works_without_udp_gso_and_gro_on_the_underlay() {
     let lab = Lab::full(2, 1500, 1400);
     for at in 0..2 {
@@ -618,7 +612,7 @@ fn works_without_udp_gso_and_gro_on_the_underlay() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn discovers_underlay_mtus_from_1280_to_9000() {
     for (underlay, expected) in [(1280, 1198), (1400, 1318), (9000, 8918)] {
         // The container MTU exceeds what the smaller underlays can carry.
@@ -654,7 +648,7 @@ fn discovers_underlay_mtus_from_1280_to_9000() {
 /// Small frames are packed, large ones are fragmented, and the rest are sent as they are. No frame
 /// may be reordered, even with traffic in both directions.
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn frames_of_all_sizes_stay_in_order() {
     const DATAGRAMS: u32 = 5000;
     /// Maximum number of datagrams in flight, which limits losses from full queues.
@@ -724,7 +718,7 @@ fn frames_of_all_sizes_stay_in_order() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn stream_survives_a_path_mtu_reduction() {
     let lab = Lab::full(3, 1500, 1400);
     thread::scope(|scope| {
@@ -742,7 +736,7 @@ fn stream_survives_a_path_mtu_reduction() {
 
 /// Every frame is flooded to both other hosts, one of which is behind a slow traffic class.
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn slow_or_dead_peer_neither_fills_the_kernels_queue_nor_holds_up_another() {
     let lab = Lab::full(3, 1500, 1400);
     let host = lab.ns("h", 0);
@@ -784,7 +778,7 @@ fn slow_or_dead_peer_neither_fills_the_kernels_queue_nor_holds_up_another() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn restarted_host_reconnects() {
     let lab = Lab::full(2, 1500, 1400);
     assert!(lab.ping(0, 1, "-c 3"));
@@ -799,7 +793,7 @@ fn restarted_host_reconnects() {
 /// its next regular probe, which is due a second later.
 #[test]
 #[ignore = "benchmark; needs an idle machine"]
-fn both_sides_confirm_the_path_right_after_the_handshake() {
+fn manual_both_sides_confirm_the_path_right_after_the_handshake() {
     let lab = Lab::new(2, 1500, 1400);
     lab.mesh.slow.store(true, Ordering::Relaxed);
     let took = fastest_of(Duration::from_millis(800), || {
@@ -814,7 +808,7 @@ fn both_sides_confirm_the_path_right_after_the_handshake() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn responder_drops_the_session_after_the_initiator_does() {
     let lab = Lab::new(2, 1500, 1400);
     (0..2).for_each(|at| lab.start(at));
@@ -830,7 +824,7 @@ fn responder_drops_the_session_after_the_initiator_does() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn peer_roams_while_the_mesh_is_stalled() {
     let lab = Lab::full(2, 1500, 1400);
     lab.mesh.stalled.store(true, Ordering::Relaxed);
@@ -845,7 +839,7 @@ fn peer_roams_while_the_mesh_is_stalled() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn survives_nat_rebinding() {
     let lab = Lab::full(2, 1500, 1400);
     let host = lab.ns("h", 0);
@@ -864,7 +858,7 @@ fn survives_nat_rebinding() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn traffic_continues_while_the_control_thread_is_blocked() {
     let lab = Lab::full(2, 1500, 1400);
     let gate = lab.mesh.gate.lock();
@@ -880,7 +874,7 @@ fn traffic_continues_while_the_control_thread_is_blocked() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn unreachable_peer_is_reached_through_a_relay() {
     let lab = Lab::new(3, 1500, 1350);
     (0..3).for_each(|at| lab.start(at));
@@ -915,7 +909,7 @@ fn unreachable_peer_is_reached_through_a_relay() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn fails_over_to_a_relay_and_back() {
     let lab = Lab::new(3, 1500, 1350);
     (0..3).for_each(|at| lab.start(at));
@@ -951,7 +945,7 @@ fn fails_over_to_a_relay_and_back() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn eavesdropper_cannot_read_or_replay_frames() {
     let lab = Lab::full(2, 1500, 1400);
     let capture = format!("/tmp/{}.pcap", lab.name);
@@ -1059,7 +1053,7 @@ fn replay(lab: &Lab, capture: &[u8]) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn garbage_is_counted_and_dropped() {
     let lab = Lab::full(2, 1500, 1400);
     let to = lab.hosts[0].address;
@@ -1078,108 +1072,4 @@ fn garbage_is_counted_and_dropped() {
     let drops = lab.status(0).drops;
     let total: u64 = drops.values().sum();
     assert!(total >= 2000 - 10, "{drops:?}");
-}
-
-/// Benchmark that prints throughput and CPU cost. `SECONDS` sets the duration of each run.
-///
-/// ```sh
-/// cargo test --release --test tunnel_netns measure -- --ignored --nocapture
-/// ```
-#[test]
-#[ignore = "benchmark; takes a minute"]
-fn measure() {
-    let seconds: u32 = std::env::var("SECONDS").map_or(5, |text| text.parse().unwrap());
-    let lab = Lab::full(2, 1500, 1400);
-    measure_underlay(&lab, "plain", seconds);
-    for at in 0..2 {
-        sh(&format!(
-            "ip netns exec {} ethtool -K eth0 tx-udp-segmentation off",
-            lab.ns("h", at)
-        ));
-    }
-    measure_underlay(&lab, "wire", seconds);
-    let memory = std::fs::read_to_string("/proc/self/status").unwrap();
-    let peak = memory.lines().find(|line| line.starts_with("VmHWM"));
-    println!("both tunnels, {}", peak.unwrap());
-    println!("{:#?}", lab.status(1));
-}
-
-/// Benchmark that prints throughput under random packet loss.
-///
-/// ```sh
-/// cargo test --release --test tunnel_netns lossy -- --ignored --nocapture
-/// ```
-#[test]
-#[ignore = "benchmark; takes a minute"]
-fn measure_lossy_underlay() {
-    let seconds: u32 = std::env::var("SECONDS").map_or(5, |text| text.parse().unwrap());
-    let lab = Lab::full(3, 1500, 1400);
-    let underlay = lab.ns("u", 0);
-    for at in 0..3 {
-        let host = lab.ns("h", at);
-        sh(&format!(
-            "ip netns exec {host} ethtool -K eth0 tx-udp-segmentation off gro on"
-        ));
-        sh(&format!(
-            "ip netns exec {underlay} ethtool -K p{at} tx-udp-segmentation off gro off tso off"
-        ));
-    }
-    sh(&format!(
-        "ip netns exec {underlay} nft 'add table netdev t; add chain netdev t c {{ type filter hook ingress device p0 priority 0; }}'"
-    ));
-    for lost in [0, 1, 10] {
-        sh(&format!(
-            "ip netns exec {underlay} nft 'flush chain netdev t c; add rule netdev t c numgen random mod 1000 < {lost} counter drop'"
-        ));
-        for options in ["", "-P 4"] {
-            let rate = lab.iperf(0, 1, &format!("-t {seconds} {options}"));
-            println!("loss {lost} per mille, TCP {options:5} {rate:.2} Gb/s");
-        }
-        println!(
-            "{}",
-            sh(&format!(
-                "ip netns exec {underlay} nft list chain netdev t c"
-            ))
-        );
-    }
-    println!("{:#?}", lab.status(1));
-}
-
-fn measure_underlay(lab: &Lab, name: &str, seconds: u32) {
-    for options in ["", "-P 4", "-R"] {
-        let before = cpu_seconds();
-        let rate = lab.iperf(0, 1, &format!("-t {seconds} {options}"));
-        let gigabytes = rate * f64::from(seconds) / 8.0;
-        let cost = (cpu_seconds() - before) / gigabytes;
-        println!("{name} TCP {options:5} {rate:6.2} Gb/s {cost:6.2} s/GB");
-    }
-    let before = (datagrams(lab), cpu_seconds());
-    let rate = lab.iperf(0, 1, &format!("-u -l 64 -b 0 -t {seconds}"));
-    let reached = (datagrams(lab) - before.0) / f64::from(seconds) / 1e3;
-    let cost = (cpu_seconds() - before.1) / f64::from(seconds);
-    println!(
-        "{name} UDP 64 B: {reached:.0} kpps reached the container, the application got {:.0}, {cost:.2} CPUs",
-        rate * 1e6 / 512.0
-    );
-    println!(
-        "{name} {}",
-        lab.in_container(0, "ping -q -c 200 -i 0.01 10.0.0.2")
-            .lines()
-            .last()
-            .unwrap()
-    );
-}
-
-/// Returns the number of datagrams that reached the second container's UDP layer, read or not.
-fn datagrams(lab: &Lab) -> f64 {
-    let counted = |counter| lab.snmp(1, "Udp", counter);
-    (counted("InDatagrams") + counted("RcvbufErrors")) as f64
-}
-
-/// Returns the CPU time, in seconds, of this process, which runs the tunnels of all hosts.
-fn cpu_seconds() -> f64 {
-    use nix::sys::resource::{UsageWho, getrusage};
-    use nix::sys::time::TimeValLike;
-    let usage = getrusage(UsageWho::RUSAGE_SELF).unwrap();
-    (usage.user_time() + usage.system_time()).num_microseconds() as f64 / 1e6
 }

@@ -28,7 +28,7 @@ jobs:
     # The gate needs Debian and root. The lab's Engines create cgroups, load kernel modules, and
     # keep their data in /var/lib, which must not be on overlayfs.
     container:
-      image: rust:1.95-bookworm
+      image: rust:bookworm
       options: --privileged --init --cgroupns=host
       volumes:
         - /var/lib
@@ -55,7 +55,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: rust:1.95-bookworm
+      image: rust:bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

@@ -15,7 +15,7 @@ jobs:
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    container: rust:1.95-bookworm
+    container: rust:bookworm
     steps:
       - uses: actions/checkout@v5
         with:
@@ -37,8 +37,32 @@ jobs:
           path: release/
           if-no-files-found: error
 
+  # The gate tests another build. See ci.yml for the container's options.
+  lab:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: rust:bookworm
+      options: --privileged --init --cgroupns=host
+      volumes:
+        - /var/lib
+        - /lib/modules:/lib/modules:ro
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+          path: release
+      - run: BINARY=release/weave-amd64 make test-deps lab-test
+
   draft:
-    needs: [gate, build]
+    needs: [gate, lab]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

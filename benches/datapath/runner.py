@@ -107,7 +107,7 @@ def measure_starts(binary, results):
     with tempfile.TemporaryDirectory() as bundle:
         script = f"""install -D {shlex.quote(str(binary))} {bundle}/rootfs/weave
             cp config.json {bundle}
-            BUNDLE={bundle} RUNS={results.rounds} exec tests/lab/measure/attach_figures.sh"""
+            BUNDLE={bundle} RUNS={results.rounds} exec benches/datapath/starts.sh"""
         try:
             output = sh(script, timeout=STARTS_TIMEOUT, cwd=REPOSITORY)
         except BenchError as error:

@@ -91,7 +91,7 @@ mod tests {
     use crate::linux::nftables::tests::{nft, reload_ruleset};
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn subnets_are_masqueraded_in_both_directions() {
         let _running = serialise_tests();
         let rules = |subnets: &[&str]| {

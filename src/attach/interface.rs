@@ -84,7 +84,7 @@ mod tests {
     use crate::linux::netns::tests::in_namespace;
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn router_advertisements_and_redirects_are_disabled() {
         in_namespace(|| {
             let namespace = NetNs::anonymous().unwrap();

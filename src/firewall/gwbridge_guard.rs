@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn protected_container_is_neither_bridged_nor_routed_to_from_its_start() {
         on_host(|guard| {
             let [bridged, routed] = [3, 4].map(|number| Container::start(INNER, number));
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn host_replies_and_published_ports_reach_a_protected_container() {
         on_host(|guard| {
             let db = Container::start(INNER, 2);
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn ingress_sandbox_replies_but_does_not_forward() {
         on_host(|guard| {
             let [db, ingress, intruder] = [2, 3, 4].map(|number| Container::start(INNER, number));
@@ -492,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn addresses_of_a_protected_container_cannot_be_taken() {
         on_host(|guard| {
             let db = Container::start(INNER, 2);

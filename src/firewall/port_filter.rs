@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn containers_cannot_reach_host_loopback_addresses() {
         let _running = serialise_tests();
         in_namespace(|| {
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn blocks_containers_but_not_other_machines_on_their_bridge() {
         let _running = serialise_tests();
         in_namespace(|| {
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn rules_follow_the_first_and_last_interface_that_needs_them() {
         let _running = serialise_tests();
         in_namespace(|| {
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn priority_tags_do_not_hide_the_port() {
         let _running = serialise_tests();
         in_namespace(|| {

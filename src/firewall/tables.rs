@@ -247,7 +247,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn rejected_table_is_retried_and_others_are_still_restored() {
         let _running = serialise_tests();
         let in_namespace = || {

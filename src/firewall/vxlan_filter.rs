@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn used_reports_recent_destinations_but_not_probes_or_broadcasts() {
         let _running = serialise_tests();
         in_namespace(|| {
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn devices_send_only_to_peers() {
         let _running = serialise_tests();
         in_namespace(|| {
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn sockets_send_no_vxlan_and_users_nothing_to_peers() {
         let _running = serialise_tests();
         in_namespace(|| {
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn containers_send_no_vxlan_to_any_port_of_a_peer() {
         let _running = serialise_tests();
         in_namespace(|| {
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn datagrams_from_this_host_and_broadcasts_are_dropped() {
         let _running = serialise_tests();
         in_namespace(|| {
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn resume_keeps_the_previous_allowlist_minus_untrusted_peers() {
         let _running = serialise_tests();
         in_namespace(|| {
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn resume_falls_back_to_known_peers_without_the_original_filter() {
         let _running = serialise_tests();
         in_namespace(|| {
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn only_allowed_hosts_get_through() {
         let _running = serialise_tests();
         in_namespace(|| {

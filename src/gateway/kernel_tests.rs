@@ -391,7 +391,7 @@ fn frontends(lab: &Lab) -> Vec<SocketAddr> {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn connections_keep_their_source_and_outlive_the_daemon() {
     let lab = Lab::new();
     let server = lab.tcp_server();
@@ -414,7 +414,7 @@ fn connections_keep_their_source_and_outlive_the_daemon() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn large_datagrams_keep_their_addresses() {
     let lab = Lab::new();
     let server = udp_socket(&lab.container, ANY, TARGET_PORT);
@@ -430,7 +430,7 @@ fn large_datagrams_keep_their_addresses() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn outbound_traffic_has_the_outside_address() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
@@ -455,7 +455,7 @@ fn outbound_traffic_has_the_outside_address() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_refused_connection_goes_to_a_farther_backend() {
     let lab = Lab::new();
     let _server = lab.tcp_server();
@@ -476,7 +476,7 @@ fn a_refused_connection_goes_to_a_farther_backend() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn other_gateways_reach_only_transit_ports() {
     let lab = Lab::new();
     let server = udp_socket(&lab.container, ANY, TARGET_PORT);
@@ -496,7 +496,7 @@ fn other_gateways_reach_only_transit_ports() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_request_from_a_broadcast_address_or_the_host_s_own_is_dropped() {
     let lab = Lab::new();
     let server = udp_socket(&lab.container, ANY, TARGET_PORT);
@@ -520,7 +520,7 @@ fn a_request_from_a_broadcast_address_or_the_host_s_own_is_dropped() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_neighbour_can_route_neither_to_a_frontend_nor_through_the_host() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
@@ -563,7 +563,7 @@ fn a_neighbour_can_route_neither_to_a_frontend_nor_through_the_host() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn the_host_reaches_a_range_at_its_loopback_address() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
@@ -588,7 +588,7 @@ fn the_host_reaches_a_range_at_its_loopback_address() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_flow_follows_a_port_that_closes_and_opens() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
@@ -610,7 +610,7 @@ fn a_flow_follows_a_port_that_closes_and_opens() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_port_at_its_limit_leaves_the_others_open() {
     // The first has the limit on the host, and the second that in the backend's gateway.
     for limited in 0..2 {
@@ -644,7 +644,7 @@ fn a_port_at_its_limit_leaves_the_others_open() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn rules_of_others_that_cut_off_or_take_a_port_are_found() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
@@ -666,7 +666,7 @@ fn rules_of_others_that_cut_off_or_take_a_port_are_found() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_redirect_to_a_published_port_is_found() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
@@ -687,7 +687,7 @@ fn a_redirect_to_a_published_port_is_found() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_gateway_costs_a_reply_no_hop() {
     let lab = Lab::new();
     let client = udp_socket(&lab.container, ANY, 0);
@@ -704,7 +704,7 @@ fn a_gateway_costs_a_reply_no_hop() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn lost_routes_and_forwarding_are_restored() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
@@ -730,7 +730,7 @@ fn lost_routes_and_forwarding_are_restored() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn the_host_s_table_can_be_saved_and_loaded() {
     let lab = Lab::new();
     let saved = run(&lab.hosts[1].namespace, "nft list ruleset");
@@ -741,7 +741,7 @@ fn the_host_s_table_can_be_saved_and_loaded() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_connection_does_not_pass_to_the_next_container_with_the_address() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
@@ -764,7 +764,7 @@ fn a_connection_does_not_pass_to_the_next_container_with_the_address() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_routed_container_gets_no_router_advertisements() {
     let lab = Lab::new();
     let weave = &lab.hosts[1].weave;
@@ -806,7 +806,7 @@ fn a_routed_container_gets_no_router_advertisements() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_backend_cannot_open_a_connection_to_its_client() {
     let lab = Lab::new();
     let counter = "add table inet test; add counter inet test syn";
@@ -838,7 +838,7 @@ fn a_backend_cannot_open_a_connection_to_its_client() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_gateway_forwards_super_frames_of_any_size() {
     let lab = Lab::new();
     let links = run(&lab.hosts[1].gateway(), "ip -details link show type veth");
@@ -846,7 +846,7 @@ fn a_gateway_forwards_super_frames_of_any_size() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_restarted_daemon_removes_an_unused_gateway() {
     let lab = Lab::new();
     let host = &lab.hosts[1];

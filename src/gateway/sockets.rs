@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn a_remote_container_leaves_the_other_version_of_a_local_port_alone() {
         in_namespace(|| {
             let only = |version, free: &[&str], is_local| Wanted {
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn conflicts_show_in_both_directions() {
         in_namespace(|| {
             sh("ip link set lo up");

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn a_device_is_moved_renamed_and_has_its_address_and_routes() {
         let [host, container] = [(); 2].map(|()| NetNs::anonymous().unwrap());
         let mut in_host = Netlink::open(&host).unwrap();

@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn entries_of_every_zone_are_deleted_throughout_a_long_dump() {
         in_namespace(|| {
             sh("ip link set lo up");
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn entries_are_listed_and_deleted() {
         in_namespace(|| {
             let rules = "table ip t {

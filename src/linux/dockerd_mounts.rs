@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn only_files_that_differ_are_resolved_through_the_process() {
         let dir = tempfile::tempdir().unwrap();
         let [private, link] = ["private", "link"].map(|name| dir.path().join(name));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn a_process_in_a_container_cannot_pose_as_dockerd() {
         for (flags, is_accepted) in [("-m", true), ("-mn", false)] {
             let mut child = unshared(flags, "printf dockerd >/proc/self/comm");

@@ -419,7 +419,7 @@ mod tests {
     use crate::linux::netns::tests::{eventually, in_namespace, sh};
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn only_learned_entries_are_reported() {
         in_namespace(|| {
             let run = |line: &str| {

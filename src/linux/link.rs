@@ -608,7 +608,7 @@ mod tests {
     use crate::linux::packet::PacketSocket;
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn spoofed_addresses_do_not_exceed_the_learning_limit() {
         in_namespace(|| {
             let [here, container] =

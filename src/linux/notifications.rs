@@ -262,7 +262,7 @@ mod tests {
     use crate::linux::netns::tests::in_namespace;
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn link_and_ruleset_changes_are_reported() {
         in_namespace(|| {
             let runtime = tokio::runtime::Builder::new_current_thread()

@@ -223,7 +223,7 @@ mod tests {
     use crate::linux::netns::tests::{in_namespace, sh};
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn nonlocal_bind_does_not_make_addresses_local() {
         in_namespace(|| {
             sh("ip link set lo up");
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn address_without_a_free_port_is_local() {
         in_namespace(|| {
             sh("ip link set lo up");
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn transparent_proxy_does_not_make_addresses_local() {
         in_namespace(|| {
             sh("ip link set lo up");

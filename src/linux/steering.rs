@@ -79,7 +79,7 @@ mod tests {
     use crate::linux::netns::tests::{eventually, in_namespace, sh};
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn only_the_given_sources_reach_the_last_socket() {
         in_namespace(|| {
             sh("ip link set lo up; ip address add fd00::2/128 dev lo nodad");

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     async fn an_installation_follows_the_mount_of_its_sandbox() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("netns/app");

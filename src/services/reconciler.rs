@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[tokio::test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     async fn each_container_translates_the_addresses_of_its_own_networks() {
         let (one, two) = (Container::start(), Container::start());
         let (joined_sender, joined) = watch::channel(JoinedEndpoints::new());

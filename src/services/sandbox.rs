@@ -395,7 +395,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(30);
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn rules_follow_the_backends() {
         in_namespace(|| {
             let mut sandbox = Sandbox::default();
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn connections_outlive_the_last_task_unless_swarm_gives_it_up() {
         in_namespace(|| {
             ip_commands(&[
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn forwarded_traffic_is_balanced() {
         in_namespace(|| {
             // `ip` identifies the namespace by the ID of a thread inside it.
@@ -529,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn flows_without_connections_leave_a_task_that_is_gone() {
         in_namespace(|| {
             for last in [2, 3, 4] {
@@ -576,7 +576,7 @@ mod tests {
 
     /// Also prints the time taken to install and update the rules.
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn hundreds_of_services_are_installed_in_one_batch() {
         in_namespace(|| {
             let ip = |n: u32| Ipv4Addr::from(0x0a00_0000 + n);

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn this_kernel_supports_service_vips() {
         assert_eq!(probe().unwrap(), Support::default());
     }

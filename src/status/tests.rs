@@ -371,7 +371,7 @@ fn dense_flows(flows: &[Flow]) -> Vec<Flow> {
 
 #[test]
 #[ignore = "needs Chromium"]
-fn page_renders_small_and_large_meshes_in_both_themes() {
+fn manual_page_renders_small_and_large_meshes_in_both_themes() {
     let profile = tempfile::tempdir().unwrap();
     let mut browser = Browser::start(profile.path()).expect("Chromium is not installed");
     let free = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -5,7 +5,7 @@ use std::fs;
 use crate::process::Daemon;
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn state_of_earlier_versions_is_loaded() {
     let captures = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/state");
     for capture in fs::read_dir(captures).unwrap() {

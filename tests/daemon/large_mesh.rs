@@ -12,7 +12,7 @@ const PEERS: usize = 100;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn commands_succeed_in_a_mesh_of_a_hundred_peers() {
     let args = ["--port", "7783", "--conn-limit", "0"];
     let daemon = Daemon::start(&args, &[]);

@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_CONNECTIONS: usize = 100;
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn docker_is_served_under_status_load() {
     let sockets = [("WEAVE_LEGACY_SOCKETS", "weavemesh")];
     let daemon = Daemon::start(&[], &sockets);

@@ -7,7 +7,7 @@ use crate::process::{Daemon, get};
 const PASSWORD: &str = "correct horse battery staple";
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn status_output_contains_no_secrets() {
     let daemon = Daemon::start(&[], &[("WEAVE_PASSWORD", PASSWORD)]);
     let identity = fs::read_to_string(daemon.path("var/lib/weave/identity.json")).unwrap();

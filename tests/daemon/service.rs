@@ -9,7 +9,7 @@ use crate::process::{Daemon, post};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn readiness_is_signalled_once_plugin_sockets_listen() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");

@@ -55,7 +55,7 @@ fn remove_other_side(world: &mut World, side: u8) {
 /// must keep their ranges.
 #[test]
 fn peer_keeps_its_ranges_when_its_records_expire() {
-    for seed in 0..100 {
+    for seed in 0..scaled(100) {
         let mut world = settled(seed);
         world.takeover_after = None;
         for at in world.live() {
@@ -81,7 +81,7 @@ fn peer_keeps_its_ranges_when_its_records_expire() {
 /// This includes subnets from which no peer has allocated yet.
 #[test]
 fn departing_peer_hands_over_all_ranges() {
-    for seed in 0..100 {
+    for seed in 0..scaled(100) {
         let mut world = settled(seed);
         let leaves = world.rng.random_range(0..world.peers.len());
         world.request(leaves, String::new(), Allocator::reset);
@@ -105,7 +105,7 @@ fn departing_peer_hands_over_all_ranges() {
 /// the first, and the status would report a spurious eviction.
 #[test]
 fn joining_after_a_takeover_needs_one_incarnation() {
-    for seed in 0..100 {
+    for seed in 0..scaled(100) {
         let mut world = settled(seed);
         for leaves in world.live() {
             world.request(leaves, String::new(), Allocator::reset);
@@ -141,7 +141,7 @@ fn joining_after_a_takeover_needs_one_incarnation() {
 /// nothing to report.
 #[test]
 fn eviction_without_ranges_is_not_reported() {
-    for seed in 0..20 {
+    for seed in 0..scaled(20) {
         let mut world = settled(seed);
         let joined = world.add();
         world.run(Duration::from_secs(10));
@@ -164,7 +164,7 @@ fn eviction_without_ranges_is_not_reported() {
 fn mutual_eviction_converges() {
     use Meanwhile::{Forget, Nothing, Reset, Restart};
     let mut duplicates = 0;
-    for seed in 0..200 {
+    for seed in 0..scaled(200) {
         let meanwhile = [Nothing, Restart, Forget, Reset][seed as usize % 4];
         let mut world = settled(seed);
         cut(&mut world);

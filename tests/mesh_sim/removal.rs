@@ -254,7 +254,7 @@ fn hosts_that_join_later_are_admitted_everywhere() {
 
 #[test]
 fn concurrent_removals_of_different_hosts_both_take_effect() {
-    for seed in 0..10 {
+    for seed in 0..scaled(10) {
         let mut sim = mesh(seed, 6);
         if seed % 2 == 0 {
             sim.partition(|node| node as u32 % 2);
@@ -312,7 +312,7 @@ fn a_removed_host_cannot_harm_the_mesh_through_an_offline_member() {
 
 #[test]
 fn a_host_cannot_outrun_its_removal_by_changing_the_password() {
-    for seed in 0..5 {
+    for seed in 0..scaled(5) {
         let mut sim = mesh(seed, 5);
         for round in 0..20 {
             sim.remove(4, &[]);
@@ -344,7 +344,7 @@ fn a_peer_that_published_nothing_loses_its_tunnel_with_its_session() {
 #[test]
 fn removals_hold_under_random_faults() {
     const NODES: usize = 7;
-    for seed in 0..number("SEEDS").unwrap_or(25) as u64 {
+    for seed in 0..scaled(25) {
         let mut sim = mesh(seed, NODES);
         let mut victims = BTreeSet::new();
 

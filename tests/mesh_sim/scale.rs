@@ -56,7 +56,7 @@ fn large_mesh(seed: u64, count: usize, names: u16) -> Sim {
 
 #[test]
 fn sixty_peers_detect_failures_as_fast_as_a_small_mesh() {
-    for seed in 0..3 {
+    for seed in 0..scaled(3) {
         let mut sim = large_mesh(seed, 60, 1);
         sim.kill(3);
         let took = sim.run_until("noticing a killed peer", ms(1000), Sim::converged);
@@ -146,13 +146,13 @@ fn survives_failures(count: usize, names: u16) {
 }
 
 #[test]
-fn two_hundred_peers_survive_failures() {
-    survives_failures(200, 1);
+fn a_large_mesh_survives_failures() {
+    survives_failures(large_mesh_size(), 1);
 }
 
 #[test]
 #[ignore = "takes many minutes and gigabytes"]
-fn a_thousand_peers_survive_failures() {
+fn manual_a_thousand_peers_survive_failures() {
     survives_failures(
         number("PEERS").unwrap_or(1000),
         number("NAMES").unwrap_or(10) as u16,
@@ -168,7 +168,7 @@ fn resident_bytes() -> usize {
 
 #[test]
 #[ignore = "run on its own: measures the memory of the whole process"]
-fn many_records_take_less_than_fifty_megabytes() {
+fn manual_many_records_take_less_than_fifty_megabytes() {
     let mut sim = Sim::new(1, 2, &Setup::default());
     sim.target(0, &[1]);
     sim.run(ms(2000));

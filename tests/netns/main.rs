@@ -47,7 +47,7 @@ fn forwarding_state(spec: &SegmentSpec, forwarding: &Forwarding) -> DesiredState
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn containers_communicate_locally_and_across_hosts() {
     let (lab, web) = (Lab::new(2), segment("web", 100));
     lab.ensure(&web).await;
@@ -86,7 +86,7 @@ async fn containers_communicate_locally_and_across_hosts() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn works_over_an_ipv6_underlay() {
     let (lab, web) = (Lab::with_underlay(2, 1500, true), segment("web", 101));
     lab.ensure(&web).await;
@@ -97,7 +97,7 @@ async fn works_over_an_ipv6_underlay() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn frames_from_one_host_are_never_forwarded_to_another() {
     let (lab, web) = (Lab::new(3), segment("web", 115));
     for (number, host) in (1..).zip(&lab.hosts) {
@@ -139,7 +139,7 @@ async fn frames_from_one_host_are_never_forwarded_to_another() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn segments_with_the_same_subnet_are_isolated_even_for_spoofed_frames() {
     let lab = Lab::new(2);
     let (red, blue) = (segment("red", 102), segment("blue", 103));
@@ -169,7 +169,7 @@ async fn segments_with_the_same_subnet_are_isolated_even_for_spoofed_frames() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn mtu_sized_packet_fits_any_underlay() {
     for underlay in [1400, 1500, 9000] {
         let lab = Lab::with_underlay(2, underlay, false);
@@ -200,7 +200,7 @@ async fn mtu_sized_packet_fits_any_underlay() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn senders_get_an_icmp_error_when_the_path_mtu_is_smaller() {
     let (lab, web) = (Lab::new(2), segment("web", 105));
     lab.ensure(&web).await;
@@ -227,7 +227,7 @@ async fn senders_get_an_icmp_error_when_the_path_mtu_is_smaller() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn moved_container_is_reachable_immediately() {
     let (lab, web) = (Lab::new(3), segment("web", 106));
     lab.ensure(&web).await;
@@ -276,7 +276,7 @@ fn wait_for_neighbour(container: &Container, address: &str, mac: Mac) {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn known_unicast_is_never_flooded() {
     let (lab, web) = (Lab::new(3), segment("web", 107));
     lab.ensure(&web).await;
@@ -308,7 +308,7 @@ async fn known_unicast_is_never_flooded() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn learned_address_follows_its_traffic() {
     let (lab, web) = (Lab::new(3), segment("web", 120));
     lab.ensure(&web).await;
@@ -372,7 +372,7 @@ async fn learned_address_follows_its_traffic() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn restart_loses_no_packets_and_reconciles_changes() {
     let (mut lab, web) = (Lab::new(2), segment("web", 108));
     lab.ensure(&web).await;
@@ -445,7 +445,7 @@ async fn restart_loses_no_packets_and_reconciles_changes() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn vni_change_takes_effect_without_reattaching_containers() {
     let (lab, web) = (Lab::new(2), segment("web", 109));
     lab.ensure(&web).await;
@@ -465,7 +465,7 @@ async fn vni_change_takes_effect_without_reattaching_containers() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn without_vxlan_nothing_is_sent_or_accepted() {
     let (lab, web) = (Lab::new(2), segment("web", 111));
     lab.ensure(&web).await;
@@ -490,7 +490,7 @@ async fn without_vxlan_nothing_is_sent_or_accepted() {
 
 /// Simulates enabling encryption when the kernel fails to remove the existing VXLAN device.
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn port_is_refused_while_the_segment_can_send_plaintext() {
     let (lab, web) = (Lab::new(1), segment("web", 121));
     let datapath = &lab.hosts[0].datapath;
@@ -535,7 +535,7 @@ async fn port_is_refused_while_the_segment_can_send_plaintext() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn local_containers_stay_connected_when_the_vxlan_port_is_in_use() {
     let (lab, web) = (Lab::new(2), segment("web", 116));
     let host = &lab.hosts[0];
@@ -568,7 +568,7 @@ async fn retry_until_ok<F: Future<Output = Result<(), DatapathError>>>(attempt: 
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn tunnel_entries_are_installed_when_vxlan_fails() {
     let (lab, web) = (Lab::new(1), segment("web", 120));
     // Weave Net 2.x leaves this device behind.
@@ -601,7 +601,7 @@ async fn tunnel_entries_are_installed_when_vxlan_fails() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn probes_detect_vxlan_state() {
     let lab = Lab::new(2);
     let peers = [1, 2].map(|number| PeerId::from_bytes([number; 16]));
@@ -641,7 +641,7 @@ async fn probes_detect_vxlan_state() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn burst_of_a_thousand_probes_is_received() {
     let lab = Lab::new(2);
     let peers = [1, 2].map(|number| PeerId::from_bytes([number; 16]));
@@ -671,7 +671,7 @@ async fn burst_of_a_thousand_probes_is_received() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn deleted_tap_is_recreated() {
     let (lab, web) = (Lab::new(1), segment("web", 119));
     let datapath = &lab.hosts[0].datapath;
@@ -701,7 +701,7 @@ async fn deleted_tap_is_recreated() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn nothing_is_left_behind() {
     let (lab, web) = (Lab::new(1), segment("web", 112));
     let host = &lab.hosts[0];
@@ -731,7 +731,7 @@ async fn nothing_is_left_behind() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn pinned_namespace_outlives_its_handles() {
     let dir = tempfile::tempdir().unwrap();
     let namespace = || {
@@ -755,7 +755,7 @@ fn pinned_namespace_outlives_its_handles() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn stale_veth_pair_is_replaced() {
     let (lab, web) = (Lab::new(1), segment("web", 113));
     let datapath = &lab.hosts[0].datapath;
@@ -782,7 +782,7 @@ async fn stale_veth_pair_is_replaced() {
 
 /// Dumping an FDB of 100,000 entries takes half a second of CPU time.
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn attach_does_not_wait_for_the_fdb_dump_after_a_restart() {
     let (mut lab, web) = (Lab::new(1), segment("web", 115));
     lab.ensure(&web).await;
@@ -832,7 +832,7 @@ async fn attach_does_not_wait_for_the_fdb_dump_after_a_restart() {
 
 /// Prints the latency of attaching, detaching and updating the forwarding table.
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn measure_attach_latency() {
     let (lab, web) = (Lab::new(1), segment("web", 114));
     lab.ensure(&web).await;

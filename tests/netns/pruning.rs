@@ -140,7 +140,7 @@ fn sees(tap: &PacketSocket, needle: &[u8], limit: Duration) -> bool {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn groups_go_to_their_next_hops_until_the_daemon_stops() {
     for ipv6_underlay in [false, true] {
         let mut network = Network::new(ipv6_underlay).await;
@@ -187,7 +187,7 @@ async fn groups_go_to_their_next_hops_until_the_daemon_stops() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn requests_for_a_known_address_go_to_its_owner() {
     let network = Network::new(false).await;
     network.prune(None, Some(network.neighbours())).await;
@@ -222,7 +222,7 @@ async fn requests_for_a_known_address_go_to_its_owner() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 async fn an_address_that_has_moved_is_found_by_a_repeated_request() {
     let network = Network::new(false).await;
     let [sender, previous, owner] = &network.containers[..] else {

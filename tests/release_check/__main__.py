@@ -26,7 +26,7 @@ RESULTS = Path(__file__).with_name("results.json")
 PAGE = REPOSITORY / "docs/verification.md"
 LOGS = REPOSITORY / "target/release-check"
 # The files from which the plugin is built.
-PRODUCT = ["src", "Cargo.toml", "Cargo.lock", "config.json"]
+PRODUCT = ["src", "Cargo.toml", "Cargo.lock", "config.json", ".cargo", "rust-toolchain.toml"]
 # These would narrow a check, or make it test something else. make passes its variables in MAKEFLAGS.
 OVERRIDES = """ARCH BINARIES BINARY BUNDLES CASES ENGINE FROM_BINARY GOLDEN KERNEL MAKEFLAGS MFLAGS
     OPTIONS PARTS TEST""".split()

@@ -22,7 +22,7 @@ CHAOS_RUNS = [
 FUZZ_SECONDS = 300
 # The last commit that added a feature to 3.0.0. After the release, this is the previous version.
 UPGRADE_FROM = "23dee375"
-BENCHMARKS = ["bench", "bench-recovery", "bench-names", "bench-policy", "bench-publish"]
+BENCHMARKS = ["datapath", "recovery", "names", "policy", "publish"]
 
 
 @dataclass(frozen=True)
@@ -99,5 +99,5 @@ def _fuzz():
 
 def _others():
     yield Check("page", "The status page in Chromium", "make page-test")
-    for target in BENCHMARKS:
-        yield Check(target, f"The benchmarks of `make {target}`", f"make {target}")
+    for name in BENCHMARKS:
+        yield Check(f"bench-{name}", f"The benchmark `{name}`", f"make bench NAME={name}")

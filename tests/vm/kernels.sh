@@ -55,7 +55,7 @@ archive() { (cd "$1" && find . | busybox cpio -o -H newc 2>/dev/null); } # DIREC
 # Fills the directory that the guest shares. Its script `job` leaves the file `passed` on success.
 prepare() { # BINARY...
   local binary filters name
-  read -ra filters <<<"${TEST:-${FILTERS[*]}}"
+  read -ra filters <<<"--include-ignored --skip manual_ ${TEST:-${FILTERS[*]}}"
   mkdir -p "$scratch"/{shared/tests,root/bin}
   install "$(command -v busybox)" "$scratch/root/bin/"
   install "$HERE/kernel_init.sh" "$scratch/root/init"

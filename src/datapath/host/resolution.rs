@@ -277,7 +277,7 @@ mod tests {
     /// The lab checks the other tables (`tests/lab/lib/listing.sh`), but has too few hosts for this
     /// one.
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn rules_match_their_listing() {
         in_namespace(|| {
             Resolution::new(NetNs::current().unwrap()).set(1, Some(Neighbours::default()));
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn table_can_be_saved_and_is_restored_after_a_reload() {
         in_namespace(|| {
             let mac = "02:00:00:00:00:07".parse().unwrap();

@@ -201,7 +201,7 @@ fn over_tcp(name: &str) -> String {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn known_names_are_answered_and_the_others_reach_docker() {
     Fixture::run(|fixture| {
         // The container's own server can still use the port.
@@ -221,7 +221,7 @@ fn known_names_are_answered_and_the_others_reach_docker() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn the_sockets_are_bound_to_loopback_and_have_a_short_backlog() {
     Fixture::run(|_| {
         let sockets = Command::new("ss").arg("-Hlntu").output().unwrap().stdout;
@@ -235,7 +235,7 @@ fn the_sockets_are_bound_to_loopback_and_have_a_short_backlog() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn only_a_packet_that_meets_the_rule_renews_the_lease() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _guard = runtime.enter();
@@ -251,7 +251,7 @@ fn only_a_packet_that_meets_the_rule_renews_the_lease() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn docker_answers_once_the_sandbox_has_left() {
     Fixture::run(|fixture| {
         let socket = client();
@@ -266,7 +266,7 @@ fn docker_answers_once_the_sandbox_has_left() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn queries_wait_until_a_restarted_daemon_has_restored_the_names() {
     let started = Instant::now();
     Fixture::run_idle(|fixture| {
@@ -288,7 +288,7 @@ fn queries_wait_until_a_restarted_daemon_has_restored_the_names() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn the_lease_ends_with_the_redirect() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _guard = runtime.enter();
@@ -301,7 +301,7 @@ fn the_lease_ends_with_the_redirect() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn docker_answers_while_the_daemon_hangs() {
     Fixture::run(|fixture| {
         let socket = client();
@@ -314,7 +314,7 @@ fn docker_answers_while_the_daemon_hangs() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn rules_survive_the_firewall_tools_of_the_container() {
     Fixture::run(|_| {
         let socket = client();
@@ -327,7 +327,7 @@ fn rules_survive_the_firewall_tools_of_the_container() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_later_chain_at_the_standard_priority_does_not_stop_renewals() {
     Fixture::run(|_| {
         nft(&["add table ip own
@@ -339,7 +339,7 @@ fn a_later_chain_at_the_standard_priority_does_not_stop_renewals() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn queries_reach_docker_whatever_the_container_does_to_marks() {
     Fixture::run(|_| {
         nft(&["add table ip own
@@ -351,7 +351,7 @@ fn queries_reach_docker_whatever_the_container_does_to_marks() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_firewall_that_drops_our_packets_ends_the_interception() {
     Fixture::run(|fixture| {
         nft(&["add table ip own

@@ -580,31 +580,4 @@ mod tests {
         wait_for_running(&mut mirror, "b").await;
         assert_eq!(mirror.containers.borrow().running().count(), 1);
     }
-
-    /// Measures how quickly a container start is noticed on a host with many containers. Run with
-    /// `cargo test --lib -- --ignored --nocapture` and this test's name.
-    #[tokio::test]
-    #[ignore = "measures"]
-    async fn one_start_among_fifty_thousand_containers() {
-        let container = |number: u32| {
-            let labels = format!(r#"{{"of":"{}"}}"#, "x".repeat(500));
-            format!(
-                r#"{{"Id":"{number:064x}","Names":["/c{number}"],"State":"running","Labels":{labels},
-                "NetworkSettings":{{"Networks":{{"web":{{"EndpointID":"{number:064x}"}}}}}}}}"#
-            )
-        };
-        let list: Vec<_> = (0..50_000).map(container).collect();
-        let (mut engine, mut mirror, mut events, _tasks) = subscribed_mirror().await;
-        let query = engine.requested("/containers/json").await;
-        let begin = std::time::Instant::now();
-        respond(query, &format!("[{}]", list.join(","))).await;
-        wait_for_running(&mut mirror, &format!("{:064x}", 0)).await;
-        println!("all: {:?}", begin.elapsed());
-        let begin = std::time::Instant::now();
-        send_event(&mut events, "start", "new").await;
-        let query = engine.requested("/containers/new/json").await;
-        respond(query, &RUNNING.replacen('{', r#"{"Id":"new","#, 1)).await;
-        wait_for_running(&mut mirror, "new").await;
-        println!("one more: {:?}", begin.elapsed());
-    }
 }

@@ -747,7 +747,7 @@ pub(crate) mod tests {
     use crate::linux::netns::tests::in_namespace;
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn load_balancer_rules_appear_in_nft_list() {
         in_namespace(|| {
             let mut batch = Batch::new(Family::Ipv4, "weave");
@@ -786,7 +786,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn rejected_batch_names_the_cause_and_has_no_effect() {
         in_namespace(|| {
             let mut batch = Batch::new(Family::Ipv4, "weave");
@@ -799,7 +799,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn many_elements_fit() {
         in_namespace(|| {
             let mut batch = Batch::new(Family::Ipv4, "weave");

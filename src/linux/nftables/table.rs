@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn every_kind_of_change_is_noticed_and_undone() {
         in_namespace(|| {
             let mut table = owner();
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn own_update_does_not_hide_a_foreign_change() {
         in_namespace(|| {
             let mut table = owner();
@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn unrelated_changes_leave_the_table_intact() {
         in_namespace(|| {
             let mut table = owner();
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn dynamic_sets_survive_unless_they_are_copies() {
         in_namespace(|| {
             let seen = || keys(Family::Ipv4, "t", "seen").unwrap().len();
@@ -586,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn removed_table_stays_removed() {
         in_namespace(|| {
             let mut table = owner();

@@ -475,7 +475,7 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn no_socket_on_a_denied_port_receives_data() {
     let world = RefCell::new(World::new());
     let mut runner = TestRunner::new(config(48));

@@ -81,7 +81,7 @@ fn any_traffic() -> impl Strategy<Value = Traffic> {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn the_kernel_agrees_with_the_reference_model() {
     let label = option::weighted(0.7, any_entries());
     let containers = vec((label, prop::bool::weighted(0.1)), usize::from(STRANGER));
@@ -158,7 +158,7 @@ fn the_kernel_agrees_with_the_reference_model() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn replies_pass_only_after_their_request_and_survive_a_rebuild() {
     let mut bench = Bench::with_labels(&[(1, "none")]);
     for is_ipv6 in VERSIONS {
@@ -178,7 +178,7 @@ fn replies_pass_only_after_their_request_and_survive_a_rebuild() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_request_opens_only_the_port_that_it_came_from() {
     let mut bench = Bench::with_labels(&[(1, "none")]);
     for (traffic, may_change_port) in [("80", false), ("69/udp", true), ("ip/132", true)] {
@@ -203,7 +203,7 @@ fn a_request_opens_only_the_port_that_it_came_from() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn only_a_virtual_router_may_reply_from_another_mac_address() {
     let mut bench = Bench::with_labels(&[(1, "none")]);
     for traffic in ["80", "53/udp"] {
@@ -223,7 +223,7 @@ fn only_a_virtual_router_may_reply_from_another_mac_address() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_connection_resumes_after_the_table_was_lost() {
     let mut bench = Bench::with_labels(&[(1, "web:80")]);
     let request = bench.packet(1, 4, false, "5432");
@@ -240,7 +240,7 @@ fn a_connection_resumes_after_the_table_was_lost() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn the_next_holder_of_an_address_cannot_continue_a_clients_flow() {
     for label in ["web", "web:80, web:80/udp"] {
         let mut bench = Bench::with_labels(&[(1, label)]);
@@ -264,7 +264,7 @@ fn the_next_holder_of_an_address_cannot_continue_a_clients_flow() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_closed_connection_expires_soon_and_its_ports_can_be_reused() {
     let mut bench = Bench::with_labels(&[(1, "web")]);
     let lasts_days = |bench: &Bench| {
@@ -284,7 +284,7 @@ fn a_closed_connection_expires_soon_and_its_ports_can_be_reused() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_reply_whose_request_has_expired_raises_a_warning() {
     let mut bench = Bench::with_labels(&[(1, "none")]);
     let request = bench.packet(1, 3, false, "53/udp");
@@ -297,7 +297,7 @@ fn a_reply_whose_request_has_expired_raises_a_warning() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_full_set_raises_a_warning_and_affects_no_other_protocol_or_container() {
     let mut bench = Bench::with_labels(&[(0, "none"), (1, "none")]);
 
@@ -321,7 +321,7 @@ fn a_full_set_raises_a_warning_and_affects_no_other_protocol_or_container() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn protected_containers_do_not_connect_by_sending_to_each_other() {
     let mut bench = Bench::with_labels(&[(1, "none")]);
     for (label, expected) in [
@@ -350,7 +350,7 @@ fn protected_containers_do_not_connect_by_sending_to_each_other() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn errors_pass_only_from_where_the_quoted_packet_went() {
     let mut bench = Bench::with_labels(&[(1, "web:80")]);
     for is_ipv6 in VERSIONS {
@@ -397,7 +397,7 @@ fn errors_pass_only_from_where_the_quoted_packet_went() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn later_fragments_pass_only_from_clients_and_peers_and_have_no_ports() {
     let mut bench = Bench::with_labels(&[(1, "web:80/udp")]);
     for is_ipv6 in VERSIONS {
@@ -429,7 +429,7 @@ fn later_fragments_pass_only_from_clients_and_peers_and_have_no_ports() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn discovery_passes_and_multicast_needs_a_rule() {
     let mut bench = Bench::with_labels(&[(1, "web:5353/udp")]);
     let [ipv4, ipv6] = VERSIONS.map(|is_ipv6| bench.addresses(4, is_ipv6));
@@ -479,7 +479,7 @@ fn claims(bench: &Bench, owner: u8) -> Vec<Vec<u8>> {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_container_sends_only_from_its_own_addresses_and_those_in_its_label() {
     // The only policy is on another host.
     let mut bench = Bench::with_labels(&[(5, "none")]);
@@ -518,7 +518,7 @@ fn a_container_sends_only_from_its_own_addresses_and_those_in_its_label() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn the_receivers_host_checks_the_claims_of_other_hosts_containers() {
     let mut bench = Bench::with_labels(&[(5, "none")]);
     for is_ipv6 in VERSIONS {
@@ -544,7 +544,7 @@ fn the_receivers_host_checks_the_claims_of_other_hosts_containers() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn frames_whose_headers_are_out_of_reach_are_dropped() {
     let mut bench = Bench::with_labels(&[(5, "none")]);
     let packet = bench.packet(0, 2, true, "80");
@@ -573,7 +573,7 @@ fn frames_whose_headers_are_out_of_reach_are_dropped() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn an_interface_without_an_address_can_join_groups() {
     let mut bench = Bench::with_labels(&[(5, "none")]);
     let mut report = bench.packet(0, 2, false, "ip/2");
@@ -586,7 +586,7 @@ fn an_interface_without_an_address_can_join_groups() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn tftp_works_between_two_protected_containers() {
     let mut bench = Bench::with_labels(&[(0, "none"), (1, "api:69/udp")]);
     assert!(bench.passes(0, 1, &bench.packet(0, 1, false, "69/udp")));
@@ -598,7 +598,7 @@ fn tftp_works_between_two_protected_containers() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn the_bridge_does_not_learn_a_spoofed_mac_address() {
     let mut bench = Bench::with_labels(&[(5, "none")]);
     ip(
@@ -617,7 +617,7 @@ fn the_bridge_does_not_learn_a_spoofed_mac_address() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn a_flow_has_a_verdict_for_each_ip_version() {
     let mut bench = Bench::with_labels(&[(1, "10.40.0.3:80")]);
     for is_ipv6 in VERSIONS {
@@ -630,7 +630,7 @@ fn a_flow_has_a_verdict_for_each_ip_version() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn flows_are_counted_in_both_directions_and_named() {
     let mut bench = Bench::with_labels(&[(1, "web:50051"), (4, "none")]);
     bench.start(2, None, &[(AUDIT, "true")]);
@@ -662,7 +662,7 @@ fn flows_are_counted_in_both_directions_and_named() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+#[ignore = "needs root"]
 fn the_clients_behind_a_gateway_are_one_source() {
     let mut bench = Bench::with_labels(&[(1, "*:80, 198.51.100.0/29:443")]);
     bench.start(2, None, &[(AUDIT, "true")]);

@@ -1,8 +1,6 @@
 use std::path::PathBuf;
 
 use super::*;
-use crate::common::store::Store;
-use crate::dns::{Dns, DnsConfig};
 use crate::docker::mirror::{Containers, EndpointDetail};
 use crate::network::Joined;
 
@@ -234,67 +232,6 @@ fn incremental_updates_converge_in_any_order() {
         apply_changes(&mut names, &mut known);
         assert_eq!(known, BTreeMap::new());
     }
-}
-
-/// Measures the cost of one change on a host with many containers. Run with `cargo test --lib --
-/// --ignored --nocapture` and this test's name.
-#[test]
-#[ignore = "measures"]
-fn one_change_among_fifty_thousand_containers() {
-    const CONTAINERS: u32 = 50_000;
-    let container = |number: u32| {
-        let [_, a, b, c] = number.to_be_bytes();
-        format!(
-            r#"{{"Id":"{number:064x}","Names":["/c{number}"],"NetworkSettings":{{"Networks":{{
-            "web":{{"NetworkID":"n1","EndpointID":"{number:064x}","IPAddress":"10.{a}.{b}.{c}"}}}}}}}}"#
-        )
-    };
-    let list: Vec<_> = (0..CONTAINERS).map(container).collect();
-    let containers = Containers::of_list(&format!("[{}]", list.join(",")));
-    let all = containers.running();
-    let all: ContainerChanges = all.map(|c| (c.id.clone(), Some(Arc::clone(c)))).collect();
-    let mut joined: JoinedEndpoints = (0..CONTAINERS)
-        .map(|number| {
-            let joined = Joined {
-                network: "n1".parse().unwrap(),
-                segment: SegmentId::of_name("web"),
-                subnets: Vec::new(),
-                sandbox: PathBuf::new(),
-                resolves_names: true,
-            };
-            (format!("{number:064x}").parse().unwrap(), joined)
-        })
-        .collect();
-    let dir = tempfile::tempdir().unwrap();
-    let config = DnsConfig::for_test(dir.path());
-    let dns = Dns::start(&config, Store::at(dir.path()), |_, _| ());
-    let mut names = Names::new(config.domain, true);
-    let timed = |what: &str, step: &mut dyn FnMut()| {
-        let begin = std::time::Instant::now();
-        step();
-        println!("{what}: {:?}", begin.elapsed());
-    };
-    timed("all", &mut || {
-        names.handle_joined(&joined);
-        names.handle_containers(all.clone());
-        dns.update_containers(names.poll_changes());
-    });
-    let one = format!("{:064x}", 4711);
-    let one = (one.clone(), all[&one].clone());
-    let endpoint = one.0.parse().unwrap();
-    timed("the end of one", &mut || {
-        names.handle_containers([(one.0.clone(), None)].into());
-        dns.update_containers(names.poll_changes());
-    });
-    let left = joined.remove(&endpoint).unwrap();
-    timed("its endpoint left", &mut || names.handle_joined(&joined));
-    joined.insert(endpoint, left);
-    timed("its endpoint joined", &mut || names.handle_joined(&joined));
-    timed("the start of one", &mut || {
-        names.handle_containers([one.clone()].into());
-        dns.update_containers(names.poll_changes());
-    });
-    assert_eq!(dns.lookup(&"c4711".parse().unwrap()).len(), 1);
 }
 
 #[test]

@@ -389,7 +389,9 @@ mod tests {
             let cipher = if aes { Cipher::Aes256Gcm } else { Cipher::ChaCha20Poly1305 };
             let (send, receive) = keys(cipher);
             let mut packet = seal(&send, &body);
-            prop_assert!(!packet.windows(16).any(|seen| body.windows(16).any(|part| part == seen)));
+            let mut parts: Vec<_> = body.windows(16).collect();
+            parts.sort_unstable();
+            prop_assert!(packet.windows(16).all(|seen| parts.binary_search(&seen).is_err()));
             prop_assert_eq!(&receive.open(&mut packet).unwrap().plaintext[BODY_HEADER..], &body[..]);
         }
 

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    #[ignore = "needs root"]
     fn only_a_deleted_device_is_no_longer_polled() {
         let namespace = NetNs::anonymous().unwrap();
         let tap = Tap::open("tap0", &namespace).unwrap();

@@ -11,7 +11,7 @@ document=$REPO/docs/install.md
 sources=$WORK/sources release=$WORK/sources/release arch=$(dpkg --print-architecture)
 rm -rf "$sources"
 mkdir -p "$sources"
-cp -r "$REPO"/{Makefile,Cargo.*,config.json,LICENSE,*.md,rootfs-build,docs,examples,src,benches} "$sources/"
+cp -r "$REPO"/{Makefile,Cargo.*,rust-toolchain.toml,config.json,LICENSE,*.md,rootfs-build,docs,examples,src,benches} "$sources/"
 ln -s "$REPO/tests" "$sources/tests"
 MAINTAINER='Lab <lab@example.com>' BINARY=$WEAVE make -s -C "$sources" release
 
@@ -51,7 +51,7 @@ container_has_network() { assert_contains "$(d 1 run --rm --net=weave lab /usr/b
 
 scenario 'installation starts nothing'
 assert_contains "$(readme_follow 'Install the Debian package')" 'weave launch'
-assert_eq "$(d 1 plugin ls -q)" '' plugins
+assert_empty d 1 plugin ls -q
 assert_contains "$(on 1 dpkg --listfiles weave-net)" /usr/share/man/man1/weave-launch.1.gz
 typed 1 'WEAVE_PASSWORD=choose-a-long-one weave launch'
 container_has_network
@@ -71,8 +71,8 @@ runs_program 1 /usr/bin/weave || fail 'the plugin was not replaced'
 scenario 'removal stops the plugin, and keeps the identity and the password'
 # The scripts ignore the environment, which may select another host's Engine.
 on 1 env DOCKER_HOST=tcp://127.0.0.1:1 DOCKER_CONTEXT=other dpkg --remove weave-net
-assert_eq "$(d 1 plugin ls -q)" '' plugins
-! daemon_pid 1 || fail 'the daemon is still running'
+assert_empty d 1 plugin ls -q
+assert_omits '^/weave plugin .' on 1 ps -eo args=
 on 1 test ! -e /usr/bin/weave
 on 1 dpkg --install "$sources/next.deb"
 typed 1 'weave launch'
@@ -97,7 +97,7 @@ typed 1 'weave launch'
 
 scenario 'purging leaves no files'
 on 1 env DOCKER_HOST=unix:///var/run/weave/weave.sock dpkg --purge weave-net
-assert_eq "$(d 1 plugin ls -q)" '' plugins
-assert_eq "$(on 1 find /run/upper -type f)" '' 'files left in /usr'
+assert_empty d 1 plugin ls -q
+assert_empty on 1 find /run/upper -type f
 for path in /var/lib/weave{,-net} /run/weave /run/netns/weave; do on 1 test ! -e $path; done
 rm -rf "$sources"

@@ -4,9 +4,10 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
-cargo build --quiet --locked --manifest-path "$CLIENTS/bollard/Cargo.toml" --target-dir "$CLIENTS/bollard/target"
+program=$(cargo build --quiet --locked --manifest-path "$CLIENTS/bollard/Cargo.toml" --target-dir "$CLIENTS/bollard/target" \
+  --message-format json-render-diagnostics | jq -r '.executable // empty')
 launch_up 1
-library_calls() { on 1 "$CLIENTS/bollard/target/debug/weave-lab-bollard" "${1#unix://}"; }
+library_calls() { on 1 "$program" "${1#unix://}"; }
 assert_same_through_proxy library_calls
 input=$(head -c 300000 /dev/zero | tr '\0' x | md5sum)
 assert_outcomes 'run: "hi\n"' "attach: (\"$input\\n\", 0)" 'attach tty: ("hello\r\nhello\r\n", 0)' \

@@ -2,7 +2,7 @@
 # shellcheck shell=bash
 
 if [[ -z ${CROWD:-} ]]; then
-  CROWD=$(cargo test --locked --no-run --bench crowd --message-format=json 2>/dev/null |
+  CROWD=$(cargo test --locked --profile gate --no-run --bench crowd --message-format=json 2>/dev/null |
     jq -r 'select(.target.name == "crowd").executable // empty')
   [[ -n $CROWD ]] || { echo 'benches/crowd cannot be built: see `cargo test --no-run --bench crowd`' >&2; exit 1; }
   export CROWD

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Measures `docker run --rm` on each kind of network, interleaved, for `make bench`. Prints
 # `NETWORK<TAB>MS` with the median of RUNS runs.
-export LAB=${LAB:-figures}
-. "$(dirname "$0")/../lib/hosts.sh"
+export LAB=${LAB:-starts}
+. "$(dirname "$0")/../../tests/lab/lib/hosts.sh"
 RUNS=${RUNS:-20}
 work=$(mktemp -d)
 trap 'rm -rf "$work"; lab down >&2' EXIT

@@ -10,9 +10,9 @@
 #   PROFILES=DIR     record for `perf report -i DIR/FILE --symfs DIR`; needs perf and symbols
 set -euo pipefail
 (($# > 0)) || { sed -n '2,11s/^# //p' "$0" >&2; exit 2; }
-cd "$(dirname "$0")/../../.."
+cd "$(dirname "$0")/.."
 CONTAINERS=${CONTAINERS:-0 1000 10000 100000}
-. tests/lab/lib/crowd.sh
+. benches/lib/crowd.sh
 if (($# > 1)) || [[ $CONTAINERS == *' '* ]]; then
   for count in $CONTAINERS; do
     for binary; do

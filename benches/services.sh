@@ -1,8 +1,13 @@
 #!/usr/bin/env bash
 # Compares virtual IPs on this network with dnsrr services on Docker's overlay, interleaved, and
-# prints a table. Fails if a row is out of bounds. ROUNDS, RUNS and SERVICES set the duration.
-export LAB=${LAB:-figures}
-. "$(dirname "$0")/../lib/hosts.sh"
+# prints a table. Fails if a row is out of bounds.
+# usage: services.sh BINARY    a static `weave` binary
+#   ROUNDS=10 RUNS=30 SERVICES=300
+export LAB=${LAB:-services}
+. "$(dirname "$0")/../tests/lab/lib/hosts.sh"
+. "$REPO/benches/lib/compare.sh"
+(($# == 1)) || fail 'usage: services.sh BINARY'
+select_binary "$1"
 . "$LIB/services.sh"
 ROUNDS=${ROUNDS:-10}
 # A client has 28,000 ephemeral ports per server, each in TIME_WAIT for a minute after use. They

@@ -1,4 +1,4 @@
-# Helpers for measurements that compare two builds. Source after hosts.sh.
+# Helpers for benchmarks that compare builds or networks. Source after hosts.sh.
 # shellcheck shell=bash
 
 export BUNDLE=$WORK/bundle

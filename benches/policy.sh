@@ -7,12 +7,12 @@
 set -euo pipefail
 (($# > 0)) || { sed -n '2,6s/^# //p' "$0" >&2; exit 2; }
 binaries=("$(realpath "$1")" "$(realpath "${2:-$1}")")
-cd "$(dirname "$0")/../../.."
+cd "$(dirname "$0")/.."
 export LAB=${LAB:-policy}
 . tests/lab/lib/hosts.sh
 . tests/lab/lib/policy.sh
-. tests/lab/lib/crowd.sh
-. tests/lab/lib/measure.sh
+. benches/lib/crowd.sh
+. benches/lib/compare.sh
 trap 'crowd_stop; lab down >/dev/null 2>&1; rm -rf "$WORK"' EXIT
 
 # One program has all the names. Debian's redis-server package would also start a service.

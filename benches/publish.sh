@@ -6,11 +6,11 @@
 set -euo pipefail
 (($# == 1)) || { sed -n '2,5s/^# //p' "$0" >&2; exit 2; }
 binary=$(realpath "$1")
-cd "$(dirname "$0")/../../.."
+cd "$(dirname "$0")/.."
 export LAB=${LAB:-publish}
 . tests/lab/lib/hosts.sh
 . tests/lab/lib/publish.sh
-. tests/lab/lib/measure.sh
+. benches/lib/compare.sh
 
 # The host's ports for iperf3. Those for Redis are one higher.
 declare -A ports=([label]=7000 [docker]=8000)

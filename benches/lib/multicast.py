@@ -1,4 +1,4 @@
-"""Prints one row of measure/multicast.sh. Runs in the namespace of the switch.
+"""Prints one row of multicast.sh. Runs in the namespace of the switch.
 
 usage: multicast.py SENDER-NAMESPACE LISTENER-NAMESPACE LISTENER-IPV4 LISTENER-IPV6
 """

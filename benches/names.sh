@@ -6,10 +6,10 @@
 set -euo pipefail
 (($# > 0)) || { sed -n '2,5s/^# //p' "$0" >&2; exit 2; }
 binaries=("$(realpath "$1")" "$(realpath "${2:-$1}")")
-cd "$(dirname "$0")/../../.."
+cd "$(dirname "$0")/.."
 export LAB=${LAB:-names}
 . tests/lab/lib/names.sh
-. tests/lab/lib/measure.sh
+. benches/lib/compare.sh
 
 # Prints the median response time in microseconds.
 latency() { in_container "$1" client python3 -S "$CLIENTS/dns.py" time 127.0.0.11 "${@:2}"; } # N NAME TRANSPORT

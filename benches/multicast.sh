@@ -10,7 +10,7 @@ if (($# > 1)); then
   exit
 fi
 binary=$(realpath "$1") hosts=${HOSTS:-20} work=$(mktemp -d) name=multicast-$$ pids=()
-traffic=$(dirname "$0")/../clients/multicast.py
+traffic=$(dirname "$0")/lib/multicast.py
 transports=(vxlan tunnel)
 
 clean() {

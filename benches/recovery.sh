@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
 # Measures the failure detection and restart times that the documentation states, on three real
 # engines, and fails if one is not met. Takes about two minutes, and needs an idle machine.
-# usage: recovery.sh [ANOTHER-BINARY], whose pauses are measured too
+# usage: recovery.sh BINARY [OTHER]    static `weave` binaries; of OTHER, only the pauses are measured
 export LAB=${LAB:-recovery}
-. "$(dirname "$0")/../lib/hosts.sh"
+. "$(dirname "$0")/../tests/lab/lib/hosts.sh"
+. "$REPO/benches/lib/compare.sh"
+select_binary "${1:?usage: recovery.sh BINARY [OTHER]}"
 . "$LIB/launch.sh"
 . "$LIB/services.sh"
 ROUNDS=${ROUNDS:-3}
-other=${1:+$(realpath -e "$1")}
+other=${2:+$(realpath -e "$2")}
 # The interval of ping_start.
 PING_MS=50
 failed=0
