@@ -7,7 +7,7 @@ if (($#)); then exec shellcheck "$@"; fi
 find . \( -name .git -o -name target -o -path ./plugin -o -path ./release \) -prune -o \
   -type f \( -name '*.sh' -o -path ./.ci/run -o -path "./rootfs-build/debian/p*" \) -exec shellcheck {} +
 
-# shellcheck does not know that these forms hide the failure of a command in a test.
+# These forms hide the failure of a command in a test.
 if grep -rnE --include='*.sh' -e '-z "?\$\(' -e '\$\([^<].*\)"? != \*' -e '\| (grep|matches) .*&& fail' -e "eval ['\"]!" \
   tests/lab/cases tests/lab/lib; then
   echo 'These checks pass if their command fails: use prints, omits, assert_empty or assert_omits.' >&2

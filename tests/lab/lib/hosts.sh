@@ -519,8 +519,8 @@ residue_check() {
 }
 
 no_tasks_left() { # [N...]: all hosts by default
-  local number
-  for number in ${*:-$(host_numbers)}; do prints '' d "$number" ps -aq || return 1; done
+  local number numbers=${*:-$(host_numbers)}
+  for number in $numbers; do prints '' d "$number" ps -aq || return 1; done
 }
 
 # ---- restarts -------------------------------------------------------------------------------------------

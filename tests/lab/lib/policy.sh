@@ -26,7 +26,7 @@ echoes() { # N CONTAINER tcp|udp ADDRESS PORT [SIZE [SOURCE]]
 
 assert_allowed() { wait_for 15 echoes "$@"; } # as for echoes
 
-assert_allowed_again() { TIMEOUT=10 recovers 15 echoes "$@"; } # as for echoes
+assert_allowed_again() { TIMEOUT=5 recovers 15 echoes "$@"; } # as for echoes
 
 # A refusal or a missing route would mean that the test is wrong, so these insist on a timeout.
 assert_denied() { assert_times_out echoes "$@"; } # as for echoes

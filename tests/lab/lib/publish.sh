@@ -5,6 +5,9 @@
 
 PUBLISH=works.weave.publish
 CLIENT=203.0.113.7 CLIENT6=2001:db8::7
+# The timeout of an attempt that must succeed, in seconds. It leaves room for a busy machine, but not
+# for TCP to retransmit through an outage.
+STABLE_WAIT=5
 SWITCH=weave-lab-$LAB OUTSIDE=weave-lab-$LAB-outside
 
 router() { ip netns exec "$SWITCH" "$@"; }
@@ -73,19 +76,19 @@ responds() { # PATTERN WHERE... 'ARGUMENTS'
 }
 
 # Waits for the response, and asserts that the next attempts get it too: with a dead backend among
-# the live ones, some attempt would succeed. Their timeout only has to detect a loss.
+# the live ones, some attempt would succeed.
 assert_response() { # as for responds
   local output
   wait_for 10 responds "$@"
   for _ in 1 2 3 4; do
-    output=$(responds "${@:1:$#-1}" "${*: -1} wait=20") || fail "got '$output' after the expected response: $*"
+    output=$(responds "${@:1:$#-1}" "${*: -1} wait=$STABLE_WAIT") || fail "got '$output' after the expected response: $*"
   done
 }
 
 # The same after a fault.
 assert_response_again() { # as for responds
   wait_for 10 responds "$@"
-  stays $STABLE_SECONDS responds "${@:1:$#-1}" "${*: -1} wait=20"
+  stays $STABLE_SECONDS responds "${@:1:$#-1}" "${*: -1} wait=$STABLE_WAIT"
 }
 
 # A single attempt, because it must never succeed.

@@ -67,7 +67,7 @@ assert_eq "$(weave 2 hide own | wc -w)" 1 'addresses on a network that was recre
 scenario "the address outlasts the network and a reboot"
 d 1 network rm shop >/dev/null
 lab reboot 1
-TIMEOUT=10 recovers 60 host_echoes 1 "$db" 80
+TIMEOUT=5 recovers 60 host_echoes 1 "$db" 80
 assert_eq "$(weave 1 hide shop)" "$host" 'the hidden address'
 assert_omits ' weave' on 1 ip -o link show type veth
 

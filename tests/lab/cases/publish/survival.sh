@@ -80,7 +80,7 @@ wait_for 15 lists_port 1 '80/tcp web 1/2 host1 host2'
 assert_response 10.40.2.10 outside "names $UNDERLAY.1 80"
 lab poweron 3
 wait_for 15 has_connections 1 2
-stays $STABLE_SECONDS responds 10.40.2.10 outside "names $UNDERLAY.1 80 wait=20"
+stays $STABLE_SECONDS responds 10.40.2.10 outside "names $UNDERLAY.1 80 wait=$STABLE_WAIT"
 
 for number in 1 2 3; do clean_host $number; done
 for number in 1 2 3; do wait_for 15 has_no_gateway $number; done

@@ -24,6 +24,8 @@ wait_for 10 frames_go_to 2 $data.1 $data.3
 d 3 swarm leave >/dev/null
 lab dockerd 3 restart
 joins 3
+# The plugin restarts to change its scope.
+wait_for 30 has_scope 3 global
 mesh_ready 3
 recovers 10 frames_go_to 1 $data.2 $data.3
 # Restart only the plugin. The engine does not repeat its discovery notifications.
