@@ -121,7 +121,7 @@ test: root test-deps $(if $(BUNDLE),,plugin) ## the Rust tests with short simula
 test-all: export PROFILE ?= gate
 test-all: export EFFORT ?= 100
 test-all: root test-deps ## what CI runs: make test with full simulations, the other cases, and make check
-	@$(PARALLEL) own-engine-test check; first=$$?; $(MAKE) --no-print-directory test CASES=gate && exit $$first
+	@$(PARALLEL) 'own-engine-test test CASES=gate' check
 
 page-test: ## render the status page in Chromium; screenshots go to target/page
 	cargo test --locked --lib status::tests -- --include-ignored --nocapture
