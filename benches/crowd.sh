@@ -1,15 +1,17 @@
 #!/usr/bin/env bash
 # Measures the cost of many remote containers to one host. A real daemon and engine connect to
-# simulated hosts (benches/crowd), and all containers share one network with the real host.
+# simulated hosts (benches/crowd), and by default all containers share its network.
 # usage: crowd.sh BINARY...      static `weave` binaries, measured in sequence
 #   CONTAINERS="0 1000 10000 100000"   numbers of remote containers
 #   HOSTS=1000       number of simulated hosts
 #   NAMES=1          enable weaveDNS on all hosts
+#   POLICY=1         give every container a network policy
+#   NETWORKS=100     spread the containers over networks, of which the real host has one
 #   CHANGES=30       number of container starts and stops, one per second
 #   ENCRYPTED=1      encrypt the network, so that frames use the tunnel
 #   PROFILES=DIR     record for `perf report -i DIR/FILE --symfs DIR`; needs perf and symbols
 set -euo pipefail
-(($# > 0)) || { sed -n '2,11s/^# //p' "$0" >&2; exit 2; }
+(($# > 0)) || { sed -n '2,13s/^# //p' "$0" >&2; exit 2; }
 cd "$(dirname "$0")/.."
 CONTAINERS=${CONTAINERS:-0 1000 10000 100000}
 . benches/lib/crowd.sh
@@ -23,7 +25,7 @@ if (($# > 1)) || [[ $CONTAINERS == *' '* ]]; then
   exit
 fi
 binary=$(realpath "$1") count=$CONTAINERS
-hosts=${HOSTS:-1000} changes=${CHANGES:-30}
+hosts=${HOSTS:-1000} changes=${CHANGES:-30} networks=${NETWORKS:-1}
 export LAB=${LAB:-crowd} PLUGIN=weaveworks/net-plugin:latest
 work=$(mktemp -d)
 export BUNDLE=$work/bundle
@@ -52,7 +54,7 @@ lab image
 lab plugin 1 install ${NAMES:+WEAVE_DNS=true}
 for pid in $(pgrep -f '^/weave plugin'); do ! grep -q "/weave-lab/$LAB/host1/" "/proc/$pid/cgroup" || daemon=$pid; done
 
-crowd_start "$work" "$hosts" "$count" ${NAMES:+names}
+crowd_start "$work" "$hosts" "$count" ${NAMES:+names} ${POLICY:+policy} "networks=$networks"
 crowd_route 1
 echo "$count containers on $hosts hosts, which know each other after $ready s"
 
@@ -120,17 +122,18 @@ took() { # CMD...: milliseconds
 run() { took on 1 docker run --rm --network "$1" lab true; }
 weave() { took on 1 "$BUNDLE/rootfs/weave" "$@"; }
 
-# Checks the FDB for every 97th container. A full dump would block the daemon for seconds.
+# Checks the FDB for a sample of the containers on the first network. A full dump would block
+# the daemon for seconds.
 in_bridge() {
   local bridge
   bridge=$(nsenter --net="$namespace" ip -br link show type bridge | cut -d' ' -f1)
-  awk -v count="$count" -v bridge="$bridge" 'BEGIN {for (n = count + 2; n >= 2; n -= 97)
+  awk -v count="$count" -v step=$((networks > 1 ? 4 * networks : 97)) -v bridge="$bridge" 'BEGIN {for (n = 2; n <= count + 2; n += step)
     printf "fdb get 02:77:0a:%02x:%02x:%02x br %s\n", int(n / 65536), int(n / 256) % 256, n % 256, bridge}' |
     nsenter --net="$namespace" bridge -batch - >/dev/null 2>&1
 }
 
 on 1 docker network create -d "$PLUGIN" ${ENCRYPTED:+-o encrypted} --subnet 10.0.0.0/8 --ip-range 10.255.0.0/16 crowd >/dev/null
-on 1 docker run -d --name here --network crowd lab >/dev/null
+on 1 docker run -d --name here --network crowd ${POLICY:+--label works.weave.allow=crowd/api1:80} lab >/dev/null
 namespace=/proc/$(<"$RUN/host1/pid")/root/run/netns/weave
 take_in() {
   ask meet 192.168.77.1

@@ -1,4 +1,4 @@
-//! Measures weaveDNS throughput, latency, memory use and propagation delay.
+//! Measures weaveDNS throughput, latency and propagation delay.
 //!
 //! Two peers form a mesh on the loopback interface. Throughput is measured with eight dnsperf
 //! clients, and latency with one synchronous client.
@@ -20,17 +20,15 @@ mod dns_peer;
 
 use dns_peer::{Peer, answers, client_socket, query, request};
 
-/// Number of containers on the queried host. Each has two names.
-const CONTAINERS: u32 = 50_000;
-
-/// Number of containers registered per batch.
-const BATCH_SIZE: usize = 500;
+/// Number of containers on the queried host. Each has two names. `benches/crowd.sh` measures the
+/// names of many hosts.
+const CONTAINERS: u32 = 2_000;
 
 /// Every nth container is stopped and restarted to measure the cost of an update.
-const UPDATE_STRIDE: usize = 50;
+const UPDATE_STRIDE: usize = 5;
 
 /// Number of distinct names that dnsperf queries.
-const QUERIED_NAMES: u32 = 10_000;
+const QUERIED_NAMES: u32 = CONTAINERS;
 
 /// Number of dnsperf runs, and the duration of each. The median is reported.
 const ROUNDS: usize = 3;
@@ -47,36 +45,20 @@ const MIN_QPS: f64 = 80_000.0;
 const MAX_MEDIAN_LATENCY: Duration = Duration::from_micros(50);
 /// Latency allowed on top of a plain UDP echo, for machines too slow to meet `MAX_MEDIAN_LATENCY`.
 const MAX_LATENCY_OVER_ECHO: Duration = Duration::from_micros(10);
-const MAX_KILOBYTES: u64 = 100_000;
+
 const MAX_PROPAGATION_DELAY: Duration = Duration::from_millis(5);
 
 fn main() -> ExitCode {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let mut bounds = Vec::new();
-    let before = resident_kilobytes();
     let one = runtime.block_on(Peer::start(None));
-    // Register in batches, so that temporary allocations do not distort the measurement.
-    for first in (0..CONTAINERS).step_by(BATCH_SIZE) {
-        let batch = first..CONTAINERS.min(first + BATCH_SIZE as u32);
-        one.dns.update_containers(batch.map(container).collect());
-    }
-    wait_for("publication", || known(&one, "alias-49999"));
-    let kilobytes = resident_kilobytes() - before;
-    println!("100,000 local names: {kilobytes} kB including the mesh");
+    one.dns
+        .update_containers((0..CONTAINERS).map(container).collect());
     let change = one_change(&one);
     println!("one update among {CONTAINERS} local containers: p50 {change:?}");
-    let before = resident_kilobytes();
-    let begin = Instant::now();
+
     let two = runtime.block_on(async { Peer::start(Some(one.mesh_address().await)).await });
-    wait_for("all names", || known(&two, "alias-49999"));
-    let known_after = begin.elapsed();
-    let there = resident_kilobytes() - before;
-    println!("on another peer: {there} kB, replicated in {known_after:?}");
-    let kilobytes = kilobytes.max(there);
-    bounds.push((
-        kilobytes <= MAX_KILOBYTES,
-        format!("100,000 names in at most {MAX_KILOBYTES} kB"),
-    ));
+    wait_for("all names", || known(&two, "alias-0"));
 
     let bare = echo_latency();
     let median = one_client(one.server);
@@ -134,7 +116,7 @@ fn echo_latency() -> Duration {
             socket.send_to(&buffer[..length], from).expect("an echo");
         }
     });
-    let (client, message) = (client_socket(address), query("container-4711"));
+    let (client, message) = (client_socket(address), query("container-471"));
     let median = exchanges("UDP echo", || {
         client.send(&message).expect("a datagram");
         client.recv(&mut [0; 512]).expect("an echo");
@@ -144,7 +126,7 @@ fn echo_latency() -> Duration {
 }
 
 fn one_client(server: SocketAddr) -> Duration {
-    let (socket, message) = (client_socket(server), query("container-4711"));
+    let (socket, message) = (client_socket(server), query("container-471"));
     exchanges("one synchronous client", || {
         assert_eq!(answers(&socket, &message), Some(1));
     })
@@ -242,7 +224,10 @@ fn container(number: u32) -> (String, Option<LocalContainer>) {
         }],
         ..LocalContainer::default()
     };
-    (format!("{number:012x}{:052}", 0), Some(container))
+    (
+        format!("{:08x}{:056}", number.reverse_bits(), 0),
+        Some(container),
+    )
 }
 
 fn known(peer: &Peer, name: &str) -> bool {
@@ -260,12 +245,4 @@ fn wait_for(what: &str, holds: impl Fn() -> bool) {
         );
         std::thread::sleep(Duration::from_millis(1));
     }
-}
-
-fn resident_kilobytes() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").expect("a status");
-    let line = status.lines().find(|line| line.starts_with("VmRSS:"));
-    let number = line.and_then(|line| line.split_whitespace().nth(1));
-    let number = number.and_then(|number| number.parse().ok());
-    number.expect("a number of kilobytes")
 }

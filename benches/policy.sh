@@ -73,7 +73,7 @@ traffic() { # ENDPOINTS
   for ((round = 0; round < ${ROUNDS:-9}; round++)); do
     for number in 1 2; do wait_for 20 has_no_policy_table $number; done
     measure open
-    measure policy 'crowd/client:443, client:5201, client:6379' 'crowd/*'
+    measure policy 'crowd/*:443, client:5201, client:6379' 'crowd/*'
   done
   compare "first protected container with $1 endpoints" ms first-policy first-open
   compare "TCP with $1 endpoints" Gb/s tcp-policy tcp-open

@@ -5,10 +5,10 @@
 //! | Layer | Modules |
 //! |---|---|
 //! | Entry points | [`cli`], `daemon` |
-//! | Interfaces | `control`, `status`, `proxy`, `reconcile`, `attach`, `plugin`, `docker` |
-//! | Features | `health`, [`dns`], [`ipam`], `gateway`, [`policy`], `services`, `multicast`, [`transport`], [`network`] |
+//! | Interfaces | `control`, `status`, `reconcile`, `subsystems`, `proxy`, `attach`, `plugin`, `labels` |
+//! | Features | `health`, [`dns`], [`ipam`], `gateway`, [`policy`], `services`, `sandbox`, `multicast`, [`transport`], [`network`] |
 //! | Mechanisms | [`firewall`], [`datapath`], [`tunnel`], [`mesh`] |
-//! | Base | [`linux`], [`resolver`], [`config`], [`common`] |
+//! | Base | `docker`, [`linux`], [`resolver`], [`config`], [`common`] |
 //!
 //! Protocols are sans-IO state machines: they take events and the current time, and return actions
 //! and a deadline. Thin shells around them own the sockets, clocks, randomness and tasks.
@@ -31,6 +31,7 @@ pub mod fuzz;
 mod gateway;
 mod health;
 pub mod ipam;
+mod labels;
 pub mod linux;
 pub mod mesh;
 mod multicast;
@@ -43,5 +44,6 @@ pub mod resolver;
 mod sandbox;
 mod services;
 mod status;
+mod subsystems;
 pub mod transport;
 pub mod tunnel;

@@ -18,7 +18,7 @@ use weave_net::ipam::{
     AddressRequest, AddressSpace, Config, InUse, Init, Ipam, IpamError, IpamState, MeshCommand,
     Pool, PoolRequest,
 };
-use weave_net::mesh::{Key, Kind, Mesh, MeshConfig, MeshEvent};
+use weave_net::mesh::{Kind, Mesh, MeshConfig, MeshEvent};
 
 fn config() -> Config {
     let me = PeerId::from_bytes([1; 16]);
@@ -397,9 +397,7 @@ async fn start_in_mesh(
     };
     let carrier = mesh.clone();
     let send_command = move |command| match command {
-        MeshCommand::Publish { key, value } => {
-            carrier.publish(Key::new(Kind::RING, key), value).unwrap();
-        }
+        MeshCommand::Publish(records) => carrier.set_records(Kind::RING, &records),
         MeshCommand::Send { to, payload } => carrier.send(to, Kind::RING, payload).unwrap(),
     };
     let ipam = Ipam::start(config, dir, send_command, mesh.subscribe()).unwrap();

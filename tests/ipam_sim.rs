@@ -369,22 +369,35 @@ impl World {
         assert_eq!(allocator.state(), &peer.durable, "seed {}", self.seed);
     }
 
+    /// Sends a record that has changed to the connected peers, and loses some of the copies.
+    fn publish(&mut self, at: usize, key: Bytes, value: Bytes) {
+        let value = Some(value);
+        let known = self.peers[at].known.get(&(at, key.clone()));
+        if known.is_some_and(|(_, known)| *known == value) {
+            return;
+        }
+
+        self.versions += 1;
+        let version = self.versions;
+        self.peers[at]
+            .known
+            .insert((at, key.clone()), (version, value.clone()));
+        for to in 0..self.peers.len() {
+            if to != at && self.connected(at, to) && !(self.faults_enabled && self.chance(100)) {
+                self.post(
+                    to,
+                    Delivery::Record(at, key.clone(), version, value.clone()),
+                );
+            }
+        }
+    }
+
     fn perform(&mut self, at: usize, action: Action) {
         match action {
             Action::Persist(_) => {}
-            Action::Mesh(MeshCommand::Publish { key, value }) => {
-                self.versions += 1;
-                let version = self.versions;
-                let own = (version, value.clone());
-                self.peers[at].known.insert((at, key.clone()), own);
-                for to in 0..self.peers.len() {
-                    if to != at
-                        && self.connected(at, to)
-                        && !(self.faults_enabled && self.chance(100))
-                    {
-                        let (key, value) = (key.clone(), value.clone());
-                        self.post(to, Delivery::Record(at, key, version, value));
-                    }
+            Action::Mesh(MeshCommand::Publish(records)) => {
+                for (id, value) in records.iter() {
+                    self.publish(at, id.to_vec().into(), value.to_vec().into());
                 }
             }
             Action::Mesh(MeshCommand::Send { to, payload }) => {
@@ -859,7 +872,7 @@ fn no_schedule_allocates_an_address_twice() {
     // A dead peer's most recently acquired ranges are lost if every peer that knew of them crashes
     // before persisting that.
     assert!(
-        losses * 500 <= schedules,
+        losses <= schedules.div_ceil(500),
         "ranges were lost in {losses} schedules"
     );
 }

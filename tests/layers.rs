@@ -7,11 +7,12 @@ use std::path::Path;
 use regex_lite::Regex;
 
 /// The top-level modules, from the lowest layer to the highest.
-const ORDER: [&str; 27] = [
+const ORDER: [&str; 29] = [
     "common",
     "config",
     "resolver",
     "linux",
+    "docker",
     "mesh",
     "tunnel",
     "datapath",
@@ -26,11 +27,12 @@ const ORDER: [&str; 27] = [
     "ipam",
     "dns",
     "health",
-    "docker",
+    "labels",
     "plugin",
     "attach",
-    "reconcile",
     "proxy",
+    "subsystems",
+    "reconcile",
     "status",
     "control",
     "daemon",

@@ -15,7 +15,7 @@ use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use weave_net::common::types::PeerId;
-use weave_net::mesh::{Key, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents};
+use weave_net::mesh::{Kind, Mesh, MeshConfig, MeshEvent, MeshEvents};
 
 /// Small enough for the mesh to be fully connected (see `mesh::dial::view`).
 const HOSTS: usize = 12;
@@ -224,8 +224,8 @@ async fn a_cut_link_is_detected_by_keepalives_before_the_heartbeat_times_out() {
 
     // Put data in flight in both directions, which suspends the kernel's keepalive probes.
     for launched in meshes.iter().chain([&victim]) {
-        let key = Key::new(Kind::NAME, "published meanwhile");
-        launched.mesh.publish(key, Some("value".into())).unwrap();
+        let records = [("published meanwhile", "value")].into_iter().collect();
+        launched.mesh.set_records(Kind::NAME, &records);
     }
     wait_until_lost_by_all(subscriptions, victim.mesh.id()).await;
 

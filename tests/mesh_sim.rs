@@ -19,13 +19,16 @@ use weave_net::mesh::state::{
     Action, ConnId, KnownPeer, Lapse, MeshState, MeshStateConfig, Session,
 };
 use weave_net::mesh::{
-    CacheWrite, ConnectionState, Key, Kind, Membership, MeshEvent, Refusal, TargetStatus,
+    CacheWrite, ConnectionState, Key, Kind, Membership, MeshEvent, Presence, Records, Refusal,
+    TargetStatus,
 };
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use effort::scaled;
 
 mod effort;
+#[path = "mesh_sim/presence.rs"]
+mod presence;
 #[path = "mesh_sim/removal.rs"]
 mod removal;
 #[path = "mesh_sim/scale.rs"]
@@ -73,6 +76,8 @@ struct Node {
     reachable: BTreeSet<PeerId>,
     view: BTreeMap<(PeerId, Key), Bytes>,
     truth: BTreeMap<Key, Bytes>,
+    /// The records that were delivered since a test last took them.
+    delivered: Vec<(PeerId, Kind, Records, Presence)>,
     pipes: BTreeMap<ConnId, (usize, usize)>,
     received: usize,
     /// The number of messages received from each other node.
@@ -102,6 +107,17 @@ struct Node {
     has_rotated: bool,
     /// The number of connection attempts to the node.
     dialled: usize,
+}
+
+impl Node {
+    fn publish_names(&mut self, now: Instant) {
+        let names = self
+            .truth
+            .iter()
+            .map(|(key, value)| (&key.id, value))
+            .collect();
+        self.state.set_records(Kind::NAME, &names, now).unwrap();
+    }
 }
 
 /// What one side of a handshake learns about the other's password.
@@ -150,6 +166,8 @@ struct Sim {
     latency: (u64, u64),
     loss: f64,
     count_entries: bool,
+    /// Whether to fill [`Node::delivered`].
+    logs_records: bool,
 }
 
 #[derive(Clone)]
@@ -189,6 +207,7 @@ impl Sim {
             latency: (1, 20),
             loss: 0.0,
             count_entries: false,
+            logs_records: false,
         };
         for _ in 0..count {
             sim.add(setup, None);
@@ -217,6 +236,7 @@ impl Sim {
             reachable: BTreeSet::new(),
             view: BTreeMap::new(),
             truth: BTreeMap::new(),
+            delivered: Vec::new(),
             pipes: BTreeMap::new(),
             received: 0,
             received_from: BTreeMap::new(),
@@ -292,7 +312,7 @@ impl Sim {
             Some(value) => node.truth.insert(key.clone(), value.clone()),
             None => node.truth.remove(&key),
         };
-        node.state.publish(key, value, now).unwrap();
+        node.publish_names(now);
         self.drain(index);
     }
 
@@ -330,8 +350,8 @@ impl Sim {
         node.view.clear();
         let now = self.now;
         node.state.handle_passwords(node.passwords.clone(), now);
-        for (key, value) in node.truth.clone() {
-            node.state.publish(key, Some(value), now).unwrap();
+        if !node.truth.is_empty() {
+            node.publish_names(now);
         }
         for cached in node.cached.values().flatten() {
             // Skip the length prefix.
@@ -561,19 +581,22 @@ impl Sim {
     fn record_event(&mut self, index: usize, event: MeshEvent) {
         let node = &mut self.nodes[index];
         match event {
-            MeshEvent::Record { owner, key, value } => {
-                if key.kind != Kind::NAME {
-                    return;
+            MeshEvent::Records {
+                owner,
+                kind,
+                records,
+                presence,
+            } => {
+                if kind == Kind::NAME {
+                    let all = (owner, Key::new(kind, ""))..(owner, Key::new(Kind(kind.0 + 1), ""));
+                    node.view.extract_if(all, |_, _| true).for_each(drop);
+                    for (id, value) in records.iter() {
+                        node.view
+                            .insert((owner, Key::new(kind, id.to_vec())), value.to_vec().into());
+                    }
                 }
-                match value {
-                    Some(value) => {
-                        let before = node.view.insert((owner, key), value.clone());
-                        assert_ne!(before, Some(value), "redundant record event");
-                    }
-                    None => {
-                        let before = node.view.remove(&(owner, key));
-                        assert!(before.is_some(), "deletion of an unknown record");
-                    }
+                if self.logs_records {
+                    node.delivered.push((owner, kind, records, presence));
                 }
             }
             MeshEvent::Reachable { peer, .. } => {
@@ -855,11 +878,11 @@ impl Sim {
         };
         for node in honest() {
             for other in honest().filter(|other| other.id != node.id) {
-                let of_other = |node: &Node| -> BTreeMap<Key, Bytes> {
+                let of_other = |node: &Node| -> BTreeMap<Kind, Records> {
                     node.state
                         .records()
                         .filter(|(owner, ..)| *owner == other.id)
-                        .map(|(_, key, value)| (key, Bytes::copy_from_slice(value)))
+                        .map(|(_, kind, records)| (kind, records.clone()))
                         .collect()
                 };
                 if of_other(node) != of_other(other) || !node.reachable.contains(&other.id) {
@@ -1045,7 +1068,8 @@ fn a_change_arrives_once_at_each_peer_of_a_full_mesh() {
     sim.run(ms(5000));
     assert!(sim.converged());
     for node in &sim.nodes {
-        assert_eq!(node.entries.len(), 11);
+        // Each of the other peers has sent a record and the marker of its kind.
+        assert_eq!(node.entries.len(), 2 * 11);
         assert!(node.entries.values().all(|times| *times == 1));
     }
 }

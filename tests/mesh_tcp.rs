@@ -12,9 +12,7 @@ use tokio::time::timeout;
 use weave_net::common::store::Store;
 use weave_net::common::types::{PeerId, Secret};
 use weave_net::config::PeerAddress;
-use weave_net::mesh::{
-    ConnectionState, Key, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents, MeshStatus,
-};
+use weave_net::mesh::{ConnectionState, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents, MeshStatus};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -80,20 +78,13 @@ fn has_record(
     id: &'static str,
     value: Option<&'static str>,
 ) -> impl Fn(&MeshEvent) -> bool {
-    let wanted = MeshEvent::Record {
-        owner,
-        key: Key::new(Kind::NAME, id),
-        value: value.map(Bytes::from),
-    };
-    move |event| *event == wanted
+    let (wanted, value) = (owner, value.map(str::as_bytes));
+    move |event| matches!(event, MeshEvent::Records { owner, kind: Kind::NAME, records, .. } if *owner == wanted && records.get(id) == value)
 }
 
-fn name(id: &'static str) -> Key {
-    Key::new(Kind::NAME, id)
-}
-
+/// Replaces the names of a peer with one record, or with none.
 fn publish(mesh: &Mesh, id: &'static str, value: Option<&'static str>) {
-    mesh.publish(name(id), value.map(Bytes::from)).unwrap();
+    mesh.set_records(Kind::NAME, &value.iter().map(|value| (id, value)).collect());
 }
 
 #[tokio::test]

@@ -44,13 +44,18 @@ type TransportsByPeer = Arc<Mutex<BTreeMap<PeerId, Transports>>>;
 pub async fn start(hosts: Vec<Host>, hubs: &[(IpAddr, Mesh)]) {
     let identities: Vec<_> = hosts.iter().map(|_| Identity::generate()).collect();
     let addresses = hosts.iter().map(|host| host.address);
-    let peers: Vec<_> = identities.iter().map(Identity::id).zip(addresses).collect();
+    let peers: Vec<_> = identities
+        .iter()
+        .zip(addresses)
+        .map(|(identity, address)| (identity.id(), address, identity.instance()))
+        .collect();
     let all = TransportsByPeer::default();
     for (number, (host, identity)) in hosts.into_iter().zip(identities).enumerate() {
         let (hub_address, hub) = &hubs[number % hubs.len()];
         let mut links = peers[number.saturating_sub(LINKS)..number].to_vec();
         links.extend(peers[number + 1..].iter().take(LINKS));
-        links.push((hub.id(), *hub_address));
+        // The hub is a neighbour of the host under test, which need not check its instance.
+        links.push((hub.id(), *hub_address, 0));
         let first = all_records(&host, &identity, &links);
 
         let (outbox, queue) = mpsc::unbounded_channel();
@@ -66,26 +71,30 @@ pub async fn start(hosts: Vec<Host>, hubs: &[(IpAddr, Mesh)]) {
 }
 
 /// Builds a delta that contains all of a host's records.
-fn all_records(host: &Host, identity: &Identity, links: &[(PeerId, IpAddr)]) -> Message {
+fn all_records(host: &Host, identity: &Identity, links: &[(PeerId, IpAddr, u64)]) -> Message {
     let info = PeerInfo {
         nickname: host.nickname.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         addresses: vec![SocketAddr::new(host.address, PORT)],
-        instance: 1,
+        instance: identity.instance(),
         data_path: Some(host.address),
         proof: None,
     };
     let mut records = vec![(PeerInfo::key(), info.encode())];
-    for (peer, address) in links {
+    for (peer, address, instance) in links {
         let link = LinkInfo {
             address: SocketAddr::new(*address, PORT),
             dialled: true,
+            instance: *instance,
         };
         records.push((LinkInfo::key(*peer), link.encode()));
     }
     let mut replica = Replica::new(identity.id(), EPOCH, Some(Arc::clone(identity.signer())));
-    for (key, value) in records.iter().chain(&host.records) {
+    for (key, value) in &records {
         replica.publish(key, Some(value), Instant::now());
+    }
+    for (kind, records) in &host.records {
+        replica.set_records(*kind, records, Instant::now());
     }
     let delta = replica.delta(identity.id(), Position::default());
     Message::Delta(delta.expect("some records"))

@@ -1,11 +1,11 @@
 //! Simulates a large mesh, for measuring one real host that joins it.
 //!
-//! Usage: `crowd FIRST-ADDRESS HOSTS CONTAINERS [names] [policy]`
+//! Usage: `crowd FIRST-ADDRESS HOSTS CONTAINERS [names] [policy] [networks=COUNT]`
 //!
 //! The hosts use consecutive addresses, all of which must be local. Their containers exist only as
-//! records, on one unnamed network with the subnet 10.0.0.0/8. With `names`, the hosts also publish
-//! DNS records, as they would with `WEAVE_DNS=true`. With `policy`, they publish the
-//! records of network policy, in which every container belongs to the service `crowd/client`.
+//! records. They are the replicas of 20,000 Compose services, with one project for each network. The
+//! first network has the subnet 10.0.0.0/8 and the project `crowd`. With `names`, each container has
+//! three DNS names. With `policy`, it has a label that allows another service.
 //!
 //! Containers are distributed evenly, except that the last host has at most 100, like a typical
 //! host. All later changes happen there. This matters because a peer signs all its records, so a
@@ -28,23 +28,23 @@
 //! seconds since midnight UTC.
 
 mod distant;
+mod records;
 mod transports;
 
+use std::collections::BTreeMap;
 use std::io::BufRead;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use bytes::Bytes;
 use nix::time::ClockId;
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use tokio::time::sleep;
-use weave_net::common::types::{Mac, SegmentId};
-use weave_net::mesh::{Key, Kind, Mesh, MeshConfig, MeshEvent, codec};
+use weave_net::mesh::{Kind, Mesh, MeshConfig, MeshEvent, Records};
 
+use self::records::{Container, Options, records};
 use self::transports::Transports;
-
-/// The format version of the records (`docs/protocol.md`).
-const RECORD_VERSION: u8 = 1;
 
 /// Delay between creating a container's endpoint and learning its name.
 const NAME_DELAY: Duration = Duration::from_millis(400);
@@ -58,112 +58,11 @@ const NEIGHBOURS: u32 = 12;
 /// The port of the mesh and of the tunnel.
 const PORT: u16 = 6783;
 
-/// The optional records that the hosts publish.
-#[derive(Clone, Copy)]
-struct Options {
-    names: bool,
-    policy: bool,
-}
-
-/// A simulated container. All its properties are derived from its global index.
-#[derive(Clone, Copy)]
-struct Container(u32);
-
-impl Container {
-    fn address(self) -> Ipv4Addr {
-        (u32::from(Ipv4Addr::new(10, 0, 0, 2)) + self.0).into()
-    }
-
-    fn mac(self) -> Mac {
-        Mac::of_ip(self.address().into())
-    }
-
-    fn name(self) -> String {
-        format!("container-{}", self.0)
-    }
-
-    /// Returns the endpoint record, which has no name until the engine has reported one.
-    fn endpoint(self, named: bool) -> (Key, Bytes) {
-        let name = named.then(|| self.name());
-        let (ipv4, ipv6) = (Some(self.address()), None::<Ipv6Addr>);
-        let record = (segment(), self.mac(), ipv4, ipv6, name, 1_u64);
-        let key = Key::new(Kind::ENDPOINT, format!("{:012x}", self.0));
-        (key, codec::encode(RECORD_VERSION, &record))
-    }
-
-    /// Returns the records that `options` select.
-    fn optional(self, options: Options) -> impl Iterator<Item = (Key, Bytes)> {
-        let names = options.names.then(|| self.names());
-        names
-            .into_iter()
-            .chain(options.policy.then(|| self.party()))
-    }
-
-    /// Returns the record for network policy.
-    fn party(self) -> (Key, Bytes) {
-        let identity = Some((self.name(), Some("crowd"), Some("client")));
-        let addresses = vec![IpAddr::from(self.address())];
-        let guard = None::<()>;
-        let has_ranges = false;
-        let siblings = Vec::<IpAddr>::new();
-        let record = (
-            segment(),
-            self.mac(),
-            addresses,
-            identity,
-            guard,
-            has_ranges,
-            siblings,
-        );
-        let key = Key::new(Kind::PARTY, format!("{:012x}", self.0));
-        (key, codec::encode(RECORD_VERSION, &record))
-    }
-
-    /// Returns the DNS record.
-    fn names(self) -> (Key, Bytes) {
-        let addresses = vec![IpAddr::from(self.address())];
-        let names = vec![format!("{}.weave.local", self.name())];
-        let bindings = vec![(Some(segment()), addresses, names)];
-        let record = (Some(self.name()), bindings);
-        let key = Key::new(Kind::NAME, format!("{:012x}", self.0));
-        (key, codec::encode(RECORD_VERSION, &record))
-    }
-}
-
-fn segment() -> SegmentId {
-    SegmentId::of_subnets(["10.0.0.0/8".parse().expect("a subnet")])
-}
-
-/// Returns the initial records of a host with these containers.
-fn records(
-    host: &str,
-    containers: impl Iterator<Item = Container>,
-    options: Options,
-) -> Vec<(Key, Bytes)> {
-    let (underlay_mtu, mtu, encrypted) = (1500_u16, 1450_u16, false);
-    let membership = codec::encode(RECORD_VERSION, &(underlay_mtu, mtu, host, encrypted));
-    let mut records = vec![(
-        Key::new(Kind::SEGMENT, segment().as_str().to_owned()),
-        membership,
-    )];
-    let support = codec::encode(RECORD_VERSION, &None::<String>);
-    records.extend(
-        options
-            .policy
-            .then(|| (Key::new(Kind::POLICY, ""), support)),
-    );
-    for container in containers {
-        records.push(container.endpoint(true));
-        records.extend(container.optional(options));
-    }
-    records
-}
-
 /// A simulated host.
 struct Host {
     nickname: String,
     address: IpAddr,
-    records: Vec<(Key, Bytes)>,
+    records: BTreeMap<Kind, Records>,
     /// Total number of simulated hosts.
     mesh_size: u32,
 }
@@ -181,8 +80,8 @@ fn start(host: Host, others: &[(IpAddr, Mesh)]) -> Mesh {
         ..MeshConfig::default()
     };
     let mesh = Mesh::start(config, None);
-    for (key, value) in host.records {
-        publish(&mesh, key, Some(value));
+    for (kind, records) in &host.records {
+        mesh.set_records(*kind, records);
     }
     let sender = mesh.clone();
     let send = move |to, payload| {
@@ -217,80 +116,94 @@ async fn wait_for_convergence(neighbours: &[(IpAddr, Mesh)], hosts: usize, recor
     }
 }
 
-fn publish(host: &Mesh, key: Key, value: Option<Bytes>) {
-    host.publish(key, value).expect("a short record");
-}
-
-/// Publishes the records of a new container. Returns its start time in seconds since midnight UTC.
-async fn start_container(host: &Mesh, container: Container, options: Options) -> f64 {
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .expect("a time after 1970");
-    let (key, value) = container.endpoint(false);
-    publish(host, key, Some(value));
-    let host = host.clone();
-    tokio::spawn(async move {
-        sleep(NAME_DELAY).await;
-        let (key, value) = container.endpoint(true);
-        publish(&host, key, Some(value));
-        for (key, value) in container.optional(options) {
-            publish(&host, key, Some(value));
-        }
-    });
-    now.as_secs_f64() % 86400.0
-}
-
-/// State of the container churn on the last host.
+/// The last host, on which containers start and stop.
 struct Churn {
-    /// Index of the next container to start.
-    next: u32,
-    /// Whether the next change stops a container.
-    stops: bool,
+    mesh: Mesh,
+    nickname: String,
+    options: Options,
+    /// The running containers by index.
+    containers: Mutex<BTreeMap<u32, Container>>,
 }
 
-/// Executes the `change` command.
-async fn change(
-    host: &Mesh,
-    pause: Duration,
-    count: u32,
-    churn: &mut Churn,
-    options: Options,
-) -> String {
-    let mut starts = Vec::new();
-    let mut due = Instant::now();
-    for _ in 0..count {
-        if churn.stops {
-            // Stop an older container, because the newest has not published its name yet.
-            let ended = Container(churn.next - SPARE_CONTAINERS);
-            publish(host, ended.endpoint(true).0, None);
-            for (key, _) in ended.optional(options) {
-                publish(host, key, None);
+impl Churn {
+    /// Executes the `change` command.
+    async fn change(self: &Arc<Self>, pause: Duration, count: u32) -> String {
+        let mut starts = Vec::new();
+        let mut due = Instant::now();
+        for number in 0..count {
+            if number % 2 == 0 {
+                starts.push(self.start());
+            } else {
+                self.stop();
             }
-        } else {
-            let container = Container(churn.next);
-            churn.next += 1;
-            let at = start_container(host, container, options).await;
-            starts.push(format!("{} {at:.6}", container.mac()));
+            due += pause;
+            sleep(due.saturating_duration_since(Instant::now())).await;
         }
-        churn.stops = !churn.stops;
-        due += pause;
-        sleep(due.saturating_duration_since(Instant::now())).await;
+        sleep(NAME_DELAY * 2).await;
+        starts.join(" ")
     }
-    sleep(NAME_DELAY * 2).await;
-    starts.join(" ")
+
+    /// Starts a container. Returns its MAC address, and the time in seconds since midnight UTC.
+    fn start(self: &Arc<Self>) -> String {
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .expect("a time after 1970");
+        let index = self.next_index();
+        let mut container = Container {
+            index,
+            network: 0,
+            is_named: false,
+        };
+        self.update(|all| _ = all.insert(index, container));
+
+        let host = Arc::clone(self);
+        tokio::spawn(async move {
+            sleep(NAME_DELAY).await;
+            container.is_named = true;
+            host.update(|all| _ = all.insert(index, container));
+        });
+        format!("{} {:.6}", container.mac(), now.as_secs_f64() % 86400.0)
+    }
+
+    /// Stops an older container, because the newest have not published their names yet.
+    fn stop(&self) {
+        let index = self.next_index() - SPARE_CONTAINERS;
+        self.update(|all| _ = all.remove(&index));
+    }
+
+    fn next_index(&self) -> u32 {
+        self.containers
+            .lock()
+            .keys()
+            .next_back()
+            .map_or(0, |last| last + 1)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut BTreeMap<u32, Container>)) {
+        let mut containers = self.containers.lock();
+        change(&mut containers);
+        for (kind, records) in records(&self.nickname, containers.values().copied(), self.options) {
+            self.mesh.set_records(kind, &records);
+        }
+    }
 }
 
 #[tokio::main]
 async fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [first, hosts, containers, options @ ..] = &arguments[..] else {
-        eprintln!("usage: crowd FIRST-ADDRESS HOSTS CONTAINERS [names] [policy]");
+        eprintln!("usage: crowd FIRST-ADDRESS HOSTS CONTAINERS [names] [policy] [networks=COUNT]");
         std::process::exit(2);
     };
     let first: Ipv4Addr = first.parse().expect("an IPv4 address");
     let hosts: u32 = hosts.parse().expect("a number of hosts");
     let containers: u32 = containers.parse().expect("a number of containers");
     let has = |name: &str| options.iter().any(|option| option == name);
+    let networks = options
+        .iter()
+        .find_map(|option| option.strip_prefix("networks="));
+    let networks = networks.map_or(1, |count| count.parse().expect("a number of networks"));
+    let container = |index| Container::new(index, networks);
     let options = Options {
         names: has("names"),
         policy: has("policy"),
@@ -310,7 +223,7 @@ async fn main() {
         };
         Host {
             address: Ipv4Addr::from(u32::from(first) + number).into(),
-            records: records(&nickname, (share(number)..end).map(Container), options),
+            records: records(&nickname, (share(number)..end).map(container), options),
             nickname,
             mesh_size: hosts,
         }
@@ -323,20 +236,24 @@ async fn main() {
     }
     // Connect the last host to only one neighbour. In a large mesh, most changes come from distant
     // hosts.
-    let last = &start(host(others), &neighbours[..1]);
+    let last = start(host(others), &neighbours[..1]);
     distant::start((0..distant).map(host).collect(), &neighbours).await;
-    let records = containers as usize * (1 + Container(0).optional(options).count());
+    let records =
+        containers as usize * (2 + usize::from(options.names) + usize::from(options.policy));
     wait_for_convergence(&neighbours, hosts as usize, records).await;
     println!("ready {:.1}", began.elapsed().as_secs_f64());
 
-    let mut churn = Churn {
-        next: containers,
-        stops: false,
-    };
+    let running = (of_others..containers).map(|index| (index, container(index)));
+    let churn = Arc::new(Churn {
+        mesh: last,
+        nickname: format!("crowd{others}"),
+        options,
+        containers: Mutex::new(running.collect()),
+    });
     for _ in 0..SPARE_CONTAINERS {
-        start_container(last, Container(churn.next), options).await;
-        churn.next += 1;
+        churn.start();
     }
+
     for line in std::io::stdin().lock().lines().map_while(Result::ok) {
         let words: Vec<&str> = line.split_whitespace().collect();
         let answer = match words[..] {
@@ -349,7 +266,7 @@ async fn main() {
             ["change", pause, count] => {
                 let pause = Duration::from_millis(pause.parse().expect("milliseconds"));
                 let count = count.parse().expect("a number of changes");
-                change(last, pause, count, &mut churn, options).await
+                churn.change(pause, count).await
             }
             ["cpu", pid] => {
                 let pid = Pid::from_raw(pid.parse().expect("a process"));

@@ -101,7 +101,13 @@ impl Shared {
 
         let attached = || all.iter().filter(|attachment| attachment.attached);
         let wanted: BTreeSet<_> = attached().map(Attachment::endpoint).collect();
-        let on_host = interfaces::names();
+        let on_host = match interfaces::names() {
+            Ok(names) => names,
+            Err(error) => {
+                tracing::debug!(%error, "failed to list the interfaces; keeping all endpoints for now");
+                return;
+            }
+        };
 
         for (network, endpoints) in networks {
             for endpoint in endpoints {

@@ -131,8 +131,15 @@ impl Shared {
 
     /// Rejects a subnet whose route would compete with that of another interface of the host.
     fn check_overlap(&self, name: &str, subnet: IpNet) -> Result<(), AttachError> {
-        let mut addresses = interfaces::addresses().into_iter();
-        let Some(other) = addresses.find(|other| overlap(&subnet, &other.net.trunc())) else {
+        let addresses = interfaces::addresses().map_err(|error| {
+            refused(format!(
+                "cannot expose {name}: failed to list this host's addresses: {error}; try again"
+            ))
+        })?;
+        let Some(other) = addresses
+            .into_iter()
+            .find(|other| overlap(&subnet, &other.net.trunc()))
+        else {
             return Ok(());
         };
 

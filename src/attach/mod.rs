@@ -45,8 +45,8 @@ use crate::config::Paths;
 use crate::datapath::HostDatapath;
 use crate::docker::engine::{ContainerDetail, Engine};
 use crate::docker::runtime;
-use crate::docker::workloads::Workloads;
 use crate::ipam::Ipam;
+use crate::labels::workloads::Workloads;
 use crate::network::{AddressSpec, Networks};
 use crate::policy::Enforcer;
 

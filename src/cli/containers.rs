@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use super::client::Client;
-use super::docker_host::DockerHost;
-use super::install;
+use super::lifecycle::docker_host::DockerHost;
+use super::lifecycle::install;
 use crate::common::lookup;
 use crate::config::Paths;
 use crate::datapath::NAMESPACE;
 use crate::docker::engine::{Engine, EngineError};
 use crate::network::HOST;
-use crate::reconcile::connectivity::is_own;
+use crate::reconcile::networks::connectivity::is_own;
 use crate::status::render::Section;
 
 /// Replaces each container name that looks like an ID prefix with that container's ID.

@@ -4,38 +4,14 @@
 //! run the daemon itself.
 
 mod advice;
-mod bundle;
 mod client;
-mod components;
+mod commands;
 mod containers;
-mod dns_args;
-mod docker_env;
-mod docker_host;
 mod error;
-mod flows;
-#[cfg(test)]
-mod golden;
-mod install;
-mod launch;
-mod logging;
-mod logs;
-mod manual;
-mod peer_report;
-mod preflight;
-mod ps;
-mod remote;
-mod remove;
-mod reset;
-mod retired;
-mod rollback;
-mod saved_settings;
-mod start;
-mod status;
-mod template;
+mod lifecycle;
+mod process;
 mod terminal;
-mod toggle;
 mod trace;
-mod uninstall;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -43,7 +19,12 @@ use std::process::ExitCode;
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use self::client::Client;
+use self::commands::{
+    dns_args, docker_env, flows, logs, manual, ps, remote, remove, retired, status,
+};
 use self::error::CommandError;
+use self::lifecycle::{launch, reset, toggle, uninstall};
+use self::process::start;
 use crate::config::{HOST_ROOT_VARIABLE, Paths, SettingArgs};
 use crate::control::{self, Component};
 

@@ -17,6 +17,7 @@ pub(crate) mod spans;
 pub mod store;
 pub(crate) mod subnet;
 pub(crate) mod suspects;
+pub(crate) mod swarm;
 pub mod task;
 pub(crate) mod tick;
 pub mod types;

@@ -17,21 +17,20 @@ use super::command::{
 use super::reload::Reloader;
 use super::targets::Targets;
 use super::toggles::Toggles;
-use crate::attach::{AttachCommand, AttachError, Attachments};
+use crate::attach::{AttachCommand, AttachError};
 use crate::common::lookup;
-use crate::common::store::{Store, StoreError};
+use crate::common::store::StoreError;
 use crate::common::task::run_blocking;
 use crate::common::types::{DnsName, PeerId, Secret};
-use crate::common::warnings::{Warning, Warnings};
+use crate::common::warnings::Warning;
 use crate::config::PeerAddress;
 use crate::dns::{Dns, DnsError, NameRequest};
-use crate::health::Health;
-use crate::ipam::{Ipam, IpamError};
+use crate::ipam::IpamError;
+use crate::mesh::RotateError;
 use crate::mesh::password::PasswordKey;
-use crate::mesh::{Mesh, RotateError};
-use crate::policy::Enforcer;
 use crate::status::render::Section;
 use crate::status::{Collector, Report, ReportSource};
+use crate::subsystems::Subsystems;
 
 /// How long to wait until a new password is on disk. Less than the timeout of a command, so that
 /// the operator learns that it is in effect nevertheless.
@@ -40,20 +39,12 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Executes commands by calling the subsystems.
 #[derive(Debug)]
 pub(crate) struct Executor {
+    pub(crate) daemon: Arc<Subsystems>,
     pub(crate) status: Arc<Collector>,
     pub(crate) reloader: Reloader,
     /// Makes the daemon exit for a restart. `None` if there is no supervisor to start it again.
     pub(crate) restart: Option<Arc<Notify>>,
-    pub(crate) store: Store,
-    pub(crate) warnings: Warnings,
     pub(crate) toggles: Arc<Toggles>,
-    pub(crate) mesh: Mesh,
-    pub(crate) health: Health,
-    pub(crate) ipam: Ipam,
-    pub(crate) policy: Enforcer,
-    /// weaveDNS, if enabled.
-    pub(crate) dns: Option<Dns>,
-    pub(crate) attachments: Attachments,
     /// Serialises updates to the stored targets.
     pub(crate) targets: Mutex<()>,
 }
@@ -75,7 +66,7 @@ impl Control for Executor {
                 Ok(Vec::new())
             }
             Command::Prime => {
-                self.ipam.prime().await.map_err(ipam_error)?;
+                self.daemon.ipam.prime().await.map_err(ipam_error)?;
                 Ok(Vec::new())
             }
             Command::Reset => {
@@ -183,7 +174,7 @@ impl Executor {
         })?;
 
         for peer in &peers {
-            self.mesh.unblock_target(peer);
+            self.daemon.mesh.unblock_target(peer);
         }
         Ok(Vec::new())
     }
@@ -200,16 +191,16 @@ impl Executor {
     async fn addresses(&self, command: AddressCommand) -> Result<Vec<String>, ControlError> {
         let result = match command {
             AddressCommand::Allocate { container, subnet } => {
-                let allocated = self.ipam.allocate(container, subnet).await;
+                let allocated = self.daemon.ipam.allocate(container, subnet).await;
                 allocated.map(|address| vec![address])
             }
             AddressCommand::Claim { container, address } => {
-                let claimed = self.ipam.claim(container, address, false).await;
+                let claimed = self.daemon.ipam.claim(container, address, false).await;
                 claimed.map(|()| vec![address])
             }
-            AddressCommand::Lookup { container } => self.ipam.lookup(&container),
+            AddressCommand::Lookup { container } => self.daemon.ipam.lookup(&container),
             AddressCommand::Release { container, address } => {
-                let released = self.ipam.release(&container, address).await;
+                let released = self.daemon.ipam.release(&container, address).await;
                 released.map(|()| Vec::new())
             }
         };
@@ -219,33 +210,37 @@ impl Executor {
 
     async fn policy(&self, command: PolicyCommand) -> Result<Value, ControlError> {
         match command {
-            PolicyCommand::Monitor => match self.policy.monitor().await {
+            PolicyCommand::Monitor => match self.daemon.policy.monitor().await {
                 Ok(is_new) => Ok(is_new.into()),
                 Err(error) => Err(ControlError::Refused(error.to_string())),
             },
-            PolicyCommand::Locate(service) => Ok(json!(self.policy.locate(&service).await)),
-            PolicyCommand::Violations => Ok(json!(self.policy.violation_warnings().await)),
+            PolicyCommand::Locate(service) => Ok(json!(self.daemon.policy.locate(&service).await)),
+            PolicyCommand::Violations => Ok(json!(self.daemon.policy.violation_warnings().await)),
             PolicyCommand::Survey => {
-                let names = self.mesh.status().nicknames();
-                Ok(json!(self.policy.survey(|peer| names.unique(peer)).await))
+                let names = self.daemon.mesh.status().nicknames();
+                Ok(json!(
+                    self.daemon.policy.survey(|peer| names.unique(peer)).await
+                ))
             }
             PolicyCommand::Decide {
                 segment,
                 from,
                 to,
                 traffic,
-            } => Ok(json!(self.policy.decide(&segment, from, to, traffic))),
+            } => Ok(json!(
+                self.daemon.policy.decide(&segment, from, to, traffic)
+            )),
         }
     }
 
     async fn password(&self, command: PasswordCommand) -> Result<Vec<String>, ControlError> {
         match command {
             PasswordCommand::Show => {
-                let password = self.mesh.password().map_err(rotate_error)?;
+                let password = self.daemon.mesh.password().map_err(rotate_error)?;
                 Ok(vec![password.reveal().to_owned()])
             }
             PasswordCommand::Candidates => {
-                let candidates = self.mesh.candidates().map_err(rotate_error)?;
+                let candidates = self.daemon.mesh.candidates().map_err(rotate_error)?;
                 Ok(vec![json!(candidates).to_string()])
             }
             PasswordCommand::Rotate {
@@ -257,8 +252,12 @@ impl Executor {
                 Ok(Vec::new())
             }
             PasswordCommand::Reclaim(peers) => {
-                let removed = &peers & &self.mesh.removed();
-                self.ipam.remove_peers(&removed).await.map_err(ipam_error)?;
+                let removed = &peers & &self.daemon.mesh.removed();
+                self.daemon
+                    .ipam
+                    .remove_peers(&removed)
+                    .await
+                    .map_err(ipam_error)?;
                 Ok(Vec::new())
             }
         }
@@ -278,8 +277,14 @@ impl Executor {
         };
 
         // Unlike other commands, this one takes effect first: a full disk must not keep a thief in.
-        self.mesh.rotate(key, keep, remove).map_err(rotate_error)?;
-        if timeout(STORE_TIMEOUT, self.mesh.stored()).await.is_err() {
+        self.daemon
+            .mesh
+            .rotate(key, keep, remove)
+            .map_err(rotate_error)?;
+        if timeout(STORE_TIMEOUT, self.daemon.mesh.stored())
+            .await
+            .is_err()
+        {
             return Err(ControlError::Refused(
                 "the change is in effect, but this host has not stored it, and would have to learn \
                  of it from another member after a restart; see `weave status` for the cause"
@@ -297,7 +302,7 @@ impl Executor {
             *name = self.dns()?.qualify(name).map_err(dns_error)?;
         }
 
-        let addresses = self.attachments.command(command).await;
+        let addresses = self.daemon.attachments.command(command).await;
         addresses.map(to_strings).map_err(attach_error)
     }
 
@@ -326,7 +331,7 @@ impl Executor {
         let mut addresses = self.dns()?.lookup(name);
 
         let mut exposed = BTreeSet::new();
-        for attached in self.attachments.endpoints().borrow().values() {
+        for attached in self.daemon.attachments.endpoints().borrow().values() {
             if attached.segment.is_swarm() {
                 exposed.insert(attached.segment.clone());
             }
@@ -335,7 +340,7 @@ impl Executor {
             return Ok(addresses);
         }
 
-        let tasks = self.policy.locate(name.as_str()).await;
+        let tasks = self.daemon.policy.locate(name.as_str()).await;
         for endpoint in self.status.report(&[Section::Endpoints]).await.endpoints {
             if exposed.contains(&endpoint.segment) && tasks.contains_key(endpoint.endpoint.short())
             {
@@ -349,30 +354,34 @@ impl Executor {
         let is_on = self.toggles.switch(component, on)?;
 
         // Saving has replaced the document if it was unreadable.
-        self.warnings.clear("components");
+        self.daemon.warnings.clear("components");
         Ok(is_on)
     }
 
     fn dns(&self) -> Result<&Dns, ControlError> {
         let reason = "weaveDNS is disabled: set WEAVE_DNS=true to enable it";
         let off = || ControlError::Refused(reason.to_owned());
-        self.dns.as_ref().ok_or_else(off)
+        self.daemon.dns.as_ref().ok_or_else(off)
     }
 
     async fn reset(&self) -> Result<(), ControlError> {
         self.toggles.leave();
 
         // Announced first, so that the news has spread by the time that the transfer is confirmed.
-        self.health.set_leaving(true);
-        let result = self.ipam.reset().await;
-        self.health.set_leaving(result.is_ok());
+        self.daemon.health.set_leaving(true);
+        let result = self.daemon.ipam.reset().await;
+        self.daemon.health.set_leaving(result.is_ok());
         result.map_err(ipam_error)
     }
 
     async fn remove_peer(&self, name: &str) -> Result<(), ControlError> {
         let peer = self.find_dead_peer(name)?;
-        self.ipam.remove_peer(peer).await.map_err(ipam_error)?;
-        self.mesh.forget(peer);
+        self.daemon
+            .ipam
+            .remove_peer(peer)
+            .await
+            .map_err(ipam_error)?;
+        self.daemon.mesh.forget(peer);
         Ok(())
     }
 
@@ -401,7 +410,7 @@ impl Executor {
                 "no such peer: {name}; run `weave status ipam` to list the peers that own addresses"
             )));
         };
-        if peer == self.mesh.id() {
+        if peer == self.daemon.mesh.id() {
             return Err(ControlError::Refused(format!(
                 "cannot remove {name}: it is this host; run `weave reset` to transfer its addresses"
             )));
@@ -418,7 +427,7 @@ impl Executor {
     /// Returns the mesh's peers and the owners of IP ranges. A peer may occur several times.
     fn known_peers(&self) -> Vec<KnownPeer> {
         let mut known = Vec::new();
-        for peer in self.mesh.status().peers {
+        for peer in self.daemon.mesh.status().peers {
             known.push(KnownPeer {
                 id: peer.id,
                 nickname: peer.nickname,
@@ -426,7 +435,7 @@ impl Executor {
             });
         }
 
-        let Ok(ipam) = self.ipam.status() else {
+        let Ok(ipam) = self.daemon.ipam.status() else {
             return known;
         };
         for owner in ipam.subnets.into_iter().flat_map(|status| status.peers) {
@@ -446,28 +455,29 @@ impl Executor {
     ) -> Result<Vec<String>, ControlError> {
         let write = || -> Result<_, StoreError> {
             let _guard = self.targets.lock();
-            let configured = self.reloader.loaded.borrow().settings.peers.clone();
-            let stored = Targets::load(&self.store)?;
+            let configured = self.daemon.loaded.borrow().settings.peers.clone();
+            let stored = Targets::load(&self.daemon.store)?;
             let mut overrides = stored.clone();
             let output = change(&mut overrides, &configured);
             if overrides != stored {
-                overrides.save(&self.store)?;
+                overrides.save(&self.daemon.store)?;
             }
 
             // The mesh is told only after saving, so that a failed command changes nothing.
             for (source, targets) in overrides.by_source(&configured) {
-                self.mesh.set_targets(source, targets);
+                self.daemon.mesh.set_targets(source, targets);
             }
             Ok(output)
         };
 
         let output = run_blocking(write).map_err(|error| {
             let remedy = "free up disk space or repair the file, then repeat the command";
-            self.warnings
+            self.daemon
+                .warnings
                 .set("targets", Warning::new(error.to_string(), remedy));
             ControlError::Store(error.to_string())
         })?;
-        self.warnings.clear("targets");
+        self.daemon.warnings.clear("targets");
         Ok(output)
     }
 }

@@ -1,16 +1,15 @@
 //! Applies changed settings to the running daemon.
 
 use std::fmt::Debug;
+use std::sync::Arc;
 
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 use tracing::info;
 
 use super::command::ControlError;
 use crate::common::task::run_blocking;
 use crate::config::{LoadedSettings, LogFilter, PasswordState, Settings};
-use crate::dns::Dns;
-use crate::gateway::Gateways;
-use crate::mesh::Mesh;
+use crate::subsystems::Subsystems;
 
 /// What a reload needs from the process that runs the daemon.
 pub(crate) trait Process: Debug + Send + Sync {
@@ -25,13 +24,8 @@ pub(crate) trait Process: Debug + Send + Sync {
 /// from the environment and the arguments of the process, which cannot change.
 #[derive(Debug)]
 pub(crate) struct Reloader {
+    pub(crate) daemon: Arc<Subsystems>,
     pub(crate) process: Box<dyn Process>,
-    /// The settings in effect. The transports, the status and the reconcilers subscribe to them.
-    pub(crate) loaded: watch::Sender<LoadedSettings>,
-    pub(crate) mesh: Mesh,
-    pub(crate) gateways: Gateways,
-    /// weaveDNS, if enabled.
-    pub(crate) dns: Option<Dns>,
     /// Serialises reloads.
     pub(crate) lock: Mutex<()>,
 }
@@ -43,7 +37,7 @@ impl Reloader {
     /// Fails without changing anything if the password cannot be applied.
     pub(super) async fn reload(&self) -> Result<(), ControlError> {
         let _guard = self.lock.lock().await;
-        let previous = self.loaded.borrow().settings.clone();
+        let previous = self.daemon.loaded.borrow().settings.clone();
         let mut loaded = run_blocking(|| self.process.load_settings());
 
         // The default follows the hostname, but peers know this instance by its first name.
@@ -52,16 +46,17 @@ impl Reloader {
 
         self.apply_password(&previous, &settings)?;
         self.process.set_log_filter(&settings.log_level);
-        if let Some(dns) = &self.dns {
+        if let Some(dns) = &self.daemon.dns {
             dns.set_ttl(settings.dns_ttl);
         }
-        self.loaded.send_replace(loaded);
+        self.daemon.loaded.send_replace(loaded);
         info!("reloaded the settings");
 
         if settings.publish_addresses != previous.publish_addresses
             || settings.publish_ports != previous.publish_ports
         {
-            self.gateways
+            self.daemon
+                .gateways
                 .set_consent(settings.publish_addresses, settings.publish_ports)
                 .await;
         }
@@ -83,7 +78,7 @@ impl Reloader {
         }
 
         let old = settings.password_old.as_ref();
-        run_blocking(|| self.mesh.set_passwords(password, old))
+        run_blocking(|| self.daemon.mesh.set_passwords(password, old))
             .map_err(|error| ControlError::Refused(error.to_string()))
     }
 }

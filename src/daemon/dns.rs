@@ -5,7 +5,7 @@ use tokio::task::JoinSet;
 use super::context::DaemonContext;
 use crate::common::warnings::Warning;
 use crate::dns::{Dns, DnsConfig, Interceptor};
-use crate::mesh::{Kind, Mesh};
+use crate::mesh::{Kind, Mesh, Records};
 use crate::resolver::Resolver;
 use crate::sandbox::Mounts;
 
@@ -13,6 +13,7 @@ use crate::sandbox::Mounts;
 pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()>) -> Option<Dns> {
     let settings = &context.settings;
     if !settings.resolves_names() {
+        mesh.set_records(Kind::NAME, &Records::default());
         return None;
     }
 

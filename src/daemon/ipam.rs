@@ -6,8 +6,8 @@ use super::context::DaemonContext;
 use crate::common::warnings::Warning;
 use crate::ipam::watermark::Watermark;
 use crate::ipam::{Config, Init, Ipam, MeshCommand};
-use crate::mesh::{Key, Kind, Mesh};
-use crate::reconcile::quorum;
+use crate::mesh::{Kind, Mesh};
+use crate::reconcile::membership::quorum;
 
 /// Directory of the allocator's journal, relative to the state directory.
 const DIRECTORY: &str = "ipam";
@@ -54,11 +54,7 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh) -> Ipam {
 
 fn execute_mesh_command(mesh: &Mesh, command: MeshCommand) {
     match command {
-        MeshCommand::Publish { key, value } => {
-            if let Err(error) = mesh.publish(Key::new(Kind::RING, key), value) {
-                tracing::error!(%error, "failed to send an IPAM update to the mesh");
-            }
-        }
+        MeshCommand::Publish(records) => mesh.set_records(Kind::RING, &records),
         MeshCommand::Send { to, payload } => {
             if let Err(error) = mesh.send(to, Kind::RING, payload) {
                 tracing::error!(%error, %to, "failed to send an IPAM update to the mesh");

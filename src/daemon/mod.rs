@@ -32,13 +32,11 @@ use crate::common::warnings::Warning;
 use crate::config::{LoadedSettings, Paths};
 use crate::control::{Executor, Process, Reloader, Targets, socket};
 use crate::datapath::{self, DatapathConfig, HostDatapath, namespace_pin};
-use crate::dns::{Dns, Interceptor};
-use crate::docker::workloads::Workloads;
 use crate::firewall::port_filter;
 use crate::firewall::reconciler::Firewall;
 use crate::gateway::{self, Gateways};
 use crate::health::Health;
-use crate::ipam::Ipam;
+use crate::labels::workloads::Workloads;
 use crate::linux::open_files;
 use crate::mesh::{Kind, Mesh, MeshConfig};
 use crate::multicast;
@@ -47,12 +45,13 @@ use crate::plugin::calls::Drivers;
 use crate::policy::{self, Enforcer};
 use crate::proxy::{Proxy, bind_mounts};
 use crate::reconcile;
-use crate::reconcile::certificate::Certificates;
+use crate::reconcile::membership::certificate::Certificates;
 use crate::resolver::Resolver;
 use crate::sandbox::Mounts;
 use crate::services::Services;
 use crate::status::{Collector, http};
-use crate::transport::path_mtu::{self, PathMtus};
+use crate::subsystems::Subsystems;
+use crate::transport::path_mtu;
 use crate::transport::{self, vxlan_senders};
 
 /// Underlay MTU to assume if the kernel does not report one: that of Ethernet (RFC 894).
@@ -68,28 +67,6 @@ pub(crate) enum Exit {
     Stop,
     /// The supervisor starts the plugin's current executable.
     Restart,
-}
-
-/// Handles to all subsystems.
-#[derive(Debug)]
-struct Daemon {
-    context: DaemonContext,
-    mesh: Mesh,
-    networks: Networks,
-    policy: Enforcer,
-    gateways: Gateways,
-    workloads: Workloads,
-    health: Health,
-    ipam: Ipam,
-    mounts: Mounts,
-    services: Services,
-    /// weaveDNS, if enabled.
-    dns: Option<Dns>,
-    interceptor: Option<Interceptor>,
-    proxy: Proxy,
-    datapath: Arc<HostDatapath>,
-    path_mtus: Arc<Mutex<PathMtus>>,
-    attachments: Attachments,
 }
 
 /// Runs the daemon until it receives SIGTERM or SIGINT, or the command to restart.
@@ -129,12 +106,12 @@ pub(crate) async fn run(
     );
 
     // The control socket comes last, so that nothing misses a reload.
-    let (daemon, transport) = build(context, certificates, &mut tasks).await;
+    let (daemon, transport) = build(&context, certificates, &mut tasks).await;
     start_forwarding(&daemon, transport, &mut tasks);
-    reconcile::start(reconcile_context(&daemon), &mut tasks);
-    serve_status(&daemon, process, &mut tasks);
+    reconcile::start(&daemon, &mut tasks);
+    serve_status(&context, &daemon, process, &mut tasks);
 
-    let result = wait_for_exit(&daemon, terminate, interrupt).await;
+    let result = wait_for_exit(&context, &daemon, terminate, interrupt).await;
 
     info!("the daemon is shutting down");
     drop(close_sockets);
@@ -151,21 +128,22 @@ pub(crate) async fn run(
 
 /// Waits for a reason to exit. Returns an error if the supervisor must restart the daemon.
 async fn wait_for_exit(
-    daemon: &Daemon,
+    context: &DaemonContext,
+    daemon: &Subsystems,
     mut terminate: Signal,
     mut interrupt: Signal,
 ) -> io::Result<Exit> {
     // Only a managed plugin can change its scope, because Docker restarts nothing else.
-    let is_managed = daemon.context.plugin.is_some();
+    let is_managed = daemon.plugin.is_some();
 
     tokio::select! {
         _ = terminate.recv() => debug!("received SIGTERM"),
         _ = interrupt.recv() => debug!("received SIGINT"),
-        () = daemon.context.scope.outdated(), if is_managed => warn!(
+        () = daemon.scope.outdated(), if is_managed => warn!(
             "the engine joined or left a swarm; exiting so that Docker restarts the plugin and \
              queries its scope again"
         ),
-        () = daemon.context.restart.notified() => return Ok(Exit::Restart),
+        () = context.restart.notified() => return Ok(Exit::Restart),
         () = daemon.mesh.replaced() => {
             return Err(io::Error::other(
                 "another machine has the same peer identity, probably a clone; restarting with a \
@@ -177,7 +155,7 @@ async fn wait_for_exit(
 }
 
 /// Prepares the kernel to keep forwarding without the daemon, and stops the mesh and all tasks.
-async fn shut_down(daemon: &Daemon, tasks: &mut JoinSet<()>) {
+async fn shut_down(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
     if daemon.datapath.is_available() {
         // The namespace may have been deleted since the last periodic check.
         if let Err(error) = daemon.datapath.pin_namespace().await {
@@ -195,19 +173,19 @@ async fn shut_down(daemon: &Daemon, tasks: &mut JoinSet<()>) {
 /// Constructs the subsystems, starting from the datapath. Docker's requests are served as soon as
 /// the drivers exist.
 async fn build(
-    context: DaemonContext,
+    context: &DaemonContext,
     certificates: Certificates,
     tasks: &mut JoinSet<()>,
-) -> (Daemon, transport::Config) {
+) -> (Arc<Subsystems>, transport::Config) {
     let settings = &context.settings;
     let warnings = &context.warnings;
-    let datapath = Arc::new(open_datapath(&context).await);
+    let datapath = Arc::new(open_datapath(context).await);
 
     // Block containers from the mesh's ports before opening them.
     let firewall = Firewall::start(settings, warnings.clone()).await;
     tasks.spawn(firewall.run());
-    let mesh = start_mesh(&context, &certificates);
-    Gateways::withdraw_lost(&context.runtime_store, mesh.publisher());
+    let mesh = start_mesh(context, &certificates);
+
     tasks.spawn(certificates.watch(
         context.docker.swarm.clone(),
         context.engine.clone(),
@@ -220,16 +198,16 @@ async fn build(
         durable: context.store.clone(),
         runtime: context.runtime_store.clone(),
     };
-    let transport = prepare_transport(&context, &stores).await;
+    let transport = prepare_transport(context, &stores).await;
     tasks.spawn(namespace_pin::keep_namespace_pinned(
         Arc::clone(&datapath),
         warnings.clone(),
     ));
 
     let encryption = transport.encryption.clone();
-    let networks = start_networks(&context, encryption, stores, &mesh, &datapath).await;
+    let networks = start_networks(context, encryption, stores, &mesh, &datapath).await;
     let policy = start_policy(context.runtime_store.clone(), &mesh, &networks, &datapath);
-    let gateways = start_gateways(&context, &mesh, &networks, &datapath, tasks);
+    let gateways = start_gateways(context, &mesh, &networks, &datapath, tasks);
     let workloads = Workloads::new(
         context.engine.clone(),
         context.docker.is_connected.clone(),
@@ -239,13 +217,13 @@ async fn build(
     );
     let mounts = Mounts::start(context.paths.run(), networks.joined());
     let services = start_services(&mesh, &networks, mounts.clone());
-    let ipam = ipam::start(&context, &mesh)
+    let ipam = ipam::start(context, &mesh)
         .with_networks(networks.clone())
         .with_mesh(mesh.clone());
-    let dns = dns::start(&context, &mesh, tasks);
+    let dns = dns::start(context, &mesh, tasks);
     let interceptor = dns
         .as_ref()
-        .and_then(|dns| dns::start_interceptor(&context, dns, mounts.clone()));
+        .and_then(|dns| dns::start_interceptor(context, dns, mounts.clone()));
 
     // Release the requests that Docker has made so far. They need nothing that follows.
     context.drivers.send_replace(Some(Drivers {
@@ -273,12 +251,24 @@ async fn build(
         },
         &context.paths,
     );
-    let proxy = start_proxy(&context, tasks);
+    let proxy = start_proxy(context, tasks);
     let health = Health::new(mesh.clone());
     tasks.spawn(health.clone().run());
 
-    let daemon = Daemon {
-        context,
+    let daemon = Subsystems {
+        started: context.started,
+        settings: settings.clone(),
+        loaded: context.loaded.clone(),
+        paths: context.paths.clone(),
+        store: context.store.clone(),
+        warnings: warnings.clone(),
+        engine: context.engine.clone(),
+        docker: context.docker.clone(),
+        plugin: context.plugin.clone(),
+        legacy_sockets: context.toggles.sockets().to_vec(),
+        sockets: Arc::clone(&context.sockets),
+        scope: context.scope.clone(),
+        wants_network: context.toggles.network(),
         mesh,
         networks,
         policy,
@@ -295,7 +285,7 @@ async fn build(
         path_mtus: Arc::default(),
         attachments,
     };
-    (daemon, transport)
+    (Arc::new(daemon), transport)
 }
 
 /// Restores the filter for VXLAN senders, and returns the configuration of the transports.
@@ -324,14 +314,14 @@ async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> transpor
 }
 
 /// Spawns the tasks that select transports, track multicast listeners and discover path MTUs.
-fn start_forwarding(daemon: &Daemon, transport: transport::Config, tasks: &mut JoinSet<()>) {
+fn start_forwarding(daemon: &Subsystems, transport: transport::Config, tasks: &mut JoinSet<()>) {
     tasks.spawn(transport::run(
         transport,
-        daemon.context.loaded.subscribe(),
+        daemon.loaded.subscribe(),
         daemon.mesh.clone(),
         daemon.networks.clone(),
         Arc::clone(&daemon.datapath),
-        daemon.context.warnings.clone(),
+        daemon.warnings.clone(),
     ));
     tasks.spawn(multicast::run(
         Arc::clone(&daemon.datapath),
@@ -348,10 +338,9 @@ fn start_forwarding(daemon: &Daemon, transport: transport::Config, tasks: &mut J
 fn start_services(mesh: &Mesh, networks: &Networks, mounts: Mounts) -> Services {
     Services::start(
         mesh.id(),
-        mesh.instance(),
         mounts,
         networks.joined(),
-        mesh.subscribe_to(&[Kind::PEER, Kind::SERVICE, Kind::BACKEND]),
+        mesh.subscribe_to(&[Kind::SERVICE, Kind::BACKEND]),
         mesh.publisher(),
     )
 }
@@ -406,89 +395,30 @@ fn start_proxy(context: &DaemonContext, tasks: &mut JoinSet<()>) -> Proxy {
     proxy
 }
 
-fn reconcile_context(daemon: &Daemon) -> reconcile::Context {
-    let context = &daemon.context;
-    reconcile::Context {
-        settings: context.settings.clone(),
-        loaded: context.loaded.subscribe(),
-        paths: context.paths.clone(),
-        store: context.store.clone(),
-        warnings: context.warnings.clone(),
-        engine: context.engine.clone(),
-        docker: context.docker.clone(),
-        plugin: context.plugin.clone(),
-        legacy_sockets: context.toggles.sockets().to_vec(),
-        scope: context.scope.clone(),
-        wants_network: context.toggles.network(),
-        mesh: daemon.mesh.clone(),
-        datapath: daemon.datapath.clone(),
-        networks: daemon.networks.clone(),
-        policy: daemon.policy.clone(),
-        gateways: daemon.gateways.clone(),
-        workloads: daemon.workloads.clone(),
-        mounts: daemon.mounts.clone(),
-        services: daemon.services.clone(),
-        health: daemon.health.clone(),
-        ipam: daemon.ipam.clone(),
-        dns: daemon.dns.clone(),
-        interceptor: daemon.interceptor.clone(),
-        attachments: daemon.attachments.clone(),
-    }
-}
-
-fn status_collector(daemon: &Daemon) -> Collector {
-    let context = &daemon.context;
-    Collector {
-        started: context.started,
-        loaded: context.loaded.subscribe(),
-        warnings: context.warnings.clone(),
-        docker: context.docker.clone(),
-        scope: context.scope.clone(),
-        sockets: context.sockets.clone(),
-        mesh: daemon.mesh.clone(),
-        datapath: daemon.datapath.clone(),
-        path_mtus: daemon.path_mtus.clone(),
-        networks: daemon.networks.clone(),
-        policy: daemon.policy.clone(),
-        gateways: daemon.gateways.clone(),
-        services: daemon.services.clone(),
-        health: daemon.health.clone(),
-        ipam: daemon.ipam.clone(),
-        dns: daemon.dns.clone(),
-        proxy: daemon.proxy.clone(),
-        attachments: daemon.attachments.clone(),
-        caches: Default::default(),
-    }
-}
-
 /// Starts the control socket and the HTTP status server.
-fn serve_status(daemon: &Daemon, process: Box<dyn Process>, tasks: &mut JoinSet<()>) {
-    let context = &daemon.context;
+fn serve_status(
+    context: &DaemonContext,
+    daemon: &Arc<Subsystems>,
+    process: Box<dyn Process>,
+    tasks: &mut JoinSet<()>,
+) {
     let warnings = &context.warnings;
-    let status = Arc::new(status_collector(daemon));
+    let status = Arc::new(Collector {
+        daemon: Arc::clone(daemon),
+        caches: Default::default(),
+    });
 
-    let reloader = Reloader {
-        process,
-        loaded: context.loaded.clone(),
-        mesh: daemon.mesh.clone(),
-        gateways: daemon.gateways.clone(),
-        dns: daemon.dns.clone(),
-        lock: Mutex::default(),
-    };
     let is_supervised = context.plugin.is_some();
     let executor = Executor {
+        daemon: Arc::clone(daemon),
         status: Arc::clone(&status),
-        reloader,
+        reloader: Reloader {
+            daemon: Arc::clone(daemon),
+            process,
+            lock: Mutex::default(),
+        },
         restart: is_supervised.then(|| Arc::clone(&context.restart)),
-        warnings: warnings.clone(),
-        store: context.store.clone(),
         toggles: context.toggles.clone(),
-        policy: daemon.policy.clone(),
-        mesh: daemon.mesh.clone(),
-        health: daemon.health.clone(),
-        ipam: daemon.ipam.clone(),
-        dns: daemon.dns.clone(),
-        attachments: daemon.attachments.clone(),
         targets: Default::default(),
     };
     let path = context.paths.control_socket();

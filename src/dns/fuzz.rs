@@ -98,7 +98,7 @@ fn zone() -> Zone {
     // The literal is a valid name.
     let domain = "weave.local".parse().expect("a domain");
     let mut table = Table::new(PeerId::from_bytes([1; 16]), &domain);
-    table.handle_registrations(BTreeMap::from([("c".to_owned(), Some(registration))]));
+    table.set_local([("c", registration.encode())].into_iter().collect());
     let mut zone = Zone::new(domain, 1, table);
     zone.acl.is_internal = [(Source::TEST_INTERFACE, false)].into();
     zone.acl.own = [HOST.into()].into();

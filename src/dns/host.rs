@@ -1,6 +1,7 @@
 //! Reads the host's interfaces, addresses and Docker bridge subnets.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -16,31 +17,31 @@ pub(super) struct Interfaces {
 }
 
 /// Reads the current interfaces.
-pub(super) fn interfaces() -> Interfaces {
+pub(super) fn interfaces() -> io::Result<Interfaces> {
     let mut interfaces = Interfaces {
-        names: names_by_index(),
+        names: names_by_index()?,
         ..Interfaces::default()
     };
-    for address in addresses() {
+    for address in addresses()? {
         interfaces.own.insert(address.net.addr());
         if address.is_of_docker() || address.interface == UPLINK_BRIDGE {
             interfaces.bridges.push(address.net.trunc());
         }
     }
-    interfaces
+    Ok(interfaces)
 }
 
 /// Returns the IPv4 address of Docker's bridge, at which containers reach the host.
-pub(super) fn bridge_address() -> Option<IpAddr> {
-    let addresses = addresses();
+pub(super) fn bridge_address() -> io::Result<Option<IpAddr>> {
+    let addresses = addresses()?;
     for bridge in DOCKER_BRIDGES {
         for address in &addresses {
             if address.interface == bridge && address.net.addr().is_ipv4() {
-                return Some(address.net.addr());
+                return Ok(Some(address.net.addr()));
             }
         }
     }
-    None
+    Ok(None)
 }
 
 /// Returns the reason that weaveDNS reports while no Docker bridge has an address.
@@ -57,7 +58,7 @@ mod tests {
 
     #[test]
     fn the_host_has_its_loopback_address() {
-        let own = interfaces().own;
+        let own = interfaces().unwrap().own;
         assert!(own.contains(&IpAddr::from([127, 0, 0, 1])), "{own:?}");
     }
 }

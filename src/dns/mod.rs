@@ -28,15 +28,13 @@ mod upstream;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use thiserror::Error;
 use tokio::sync::watch;
-use tokio::time::sleep_until;
+
 use tracing::{debug, info, warn};
 
 pub(crate) use self::acl::Bridges;
@@ -58,7 +56,7 @@ use crate::common::quota::Quota;
 use crate::common::store::{Discard, Document, Store, StoreError};
 use crate::common::task::run_blocking;
 use crate::common::types::{DnsName, PeerId};
-use crate::mesh::{Key, MeshEvents};
+use crate::mesh::{Kind, MeshEvents, Records};
 use crate::resolver::{DNS_PORT, Resolver};
 use crate::sandbox::Outcomes;
 
@@ -80,8 +78,9 @@ const MAX_FORWARDED: usize = 1024;
 /// How many of the held queries, and how many of the forwarded ones, can be from one client.
 const MAX_QUERIES_PER_CLIENT: usize = 128;
 
-/// Maximum number of updates applied per write lock, since queries are blocked in the meantime.
-const BATCH_SIZE: usize = 512;
+/// Maximum number of hosts whose names are updated per write lock, since queries are blocked in the
+/// meantime.
+const BATCH_SIZE: usize = 4;
 
 /// The resolver option that makes short names use the search domains first (resolv.conf(5)).
 ///
@@ -135,7 +134,9 @@ impl DnsConfig {
         if let Some(address) = self.listen {
             return Ok(address);
         }
-        let bridge = host::bridge_address().ok_or(ListenError::NoBridge)?;
+        let bridge =
+            host::bridge_address().map_err(|error| ListenError::Interfaces(error.to_string()))?;
+        let bridge = bridge.ok_or(ListenError::NoBridge)?;
         Ok(SocketAddr::new(bridge, DNS_PORT))
     }
 
@@ -201,6 +202,9 @@ pub enum ListenError {
     /// No address is configured, and Docker's bridge has none.
     #[error("{}", no_bridge_reason())]
     NoBridge,
+    /// No address is configured, and that of Docker's bridge could not be read.
+    #[error("failed to list this host's addresses: {0}")]
+    Interfaces(String),
     /// The sockets could not be set up.
     #[error("{address}: {cause}")]
     Bind {
@@ -231,8 +235,8 @@ pub struct Dns {
     shared: Arc<Shared>,
 }
 
-/// Publishes a record in the mesh.
-type Publish = Box<dyn Fn(Key, Option<Bytes>) + Send>;
+/// Replaces the records of this host in the mesh.
+type Publish = Box<dyn Fn(Kind, Records) + Send>;
 
 /// The state that handles and sockets share.
 struct Shared {
@@ -271,7 +275,7 @@ impl Dns {
     pub fn start(
         config: &DnsConfig,
         store: Store,
-        publish: impl Fn(Key, Option<Bytes>) + Send + 'static,
+        publish: impl Fn(Kind, Records) + Send + 'static,
     ) -> Self {
         let added = DOCUMENT.load(&store);
 
@@ -300,33 +304,19 @@ impl Dns {
             shared: Arc::new(shared),
         };
 
-        dns.change(|zone| zone.handle_added(added));
+        dns.change(|zone| zone.local.handle_added(added));
         dns
     }
 
     /// Applies mesh events until the mesh shuts down.
     pub async fn follow(self, mut mesh_events: MeshEvents) {
         let mut batch = Vec::new();
-        loop {
-            let deadline = self.shared.read(|zone| zone.table.poll_timeout());
-            let expiry = OptionFuture::from(deadline.map(|at| sleep_until(at.into())));
-
-            tokio::select! {
-                count = mesh_events.recv_many(&mut batch, BATCH_SIZE) => {
-                    if count == 0 {
-                        return;
-                    }
-                    self.shared.write(|zone| {
-                        let now = Instant::now();
-                        for event in batch.drain(..) {
-                            zone.table.handle_mesh_event(event, now);
-                        }
-                    });
+        while mesh_events.recv_many(&mut batch, BATCH_SIZE).await > 0 {
+            self.shared.write(|zone| {
+                for event in batch.drain(..) {
+                    zone.table.handle_mesh_event(event);
                 }
-                Some(()) = expiry => {
-                    self.shared.write(|zone| zone.table.handle_timeout(Instant::now()));
-                }
-            }
+            });
             self.shared.changes.send_replace(());
         }
     }
@@ -360,7 +350,11 @@ impl Dns {
         let bound = server.address();
         self.set_listening(Ok(bound));
 
-        while server.is_healthy() && config.listen_address() == Ok(address) {
+        let is_right = || match config.listen_address() {
+            Err(ListenError::Interfaces(_)) => true,
+            wanted => wanted == Ok(address),
+        };
+        while server.is_healthy() && is_right() {
             tokio::time::sleep(POLL_INTERVAL).await;
             self.poll_host(&config.resolver, Some(address));
         }
@@ -377,17 +371,12 @@ impl Dns {
             self.refresh_interfaces();
         }
 
-        // Release the lock between batches, so that queries are answered during a large update.
-        let mut changes = changes.into_iter();
-        while changes.len() > 0 {
-            self.change(|zone| {
-                for (id, container) in changes.by_ref().take(BATCH_SIZE) {
-                    zone.handle_container(id, container);
-                }
-            });
-        }
-
-        self.change(|zone| zone.table.handle_complete());
+        self.change(|zone| {
+            for (id, container) in changes {
+                zone.handle_container(id, container);
+            }
+            zone.table.handle_complete();
+        });
     }
 
     /// Replaces Docker's bridges. The server ignores those of internal networks.
@@ -452,10 +441,11 @@ impl Dns {
     /// Returns all entries, sorted by their labels from right to left.
     pub(crate) fn entries(&self) -> Vec<DnsEntry> {
         let mut entries = Vec::new();
-        for (record, reachable) in self.shared.read(|zone| zone.table.records()) {
-            entries.extend(DnsEntry::all_of(&record, reachable));
+        for (owner, records, reachable) in self.shared.read(|zone| zone.table.records()) {
+            for (_, value) in records.iter() {
+                entries.extend(DnsEntry::all_of(owner, value, reachable));
+            }
         }
-
         entries
             .sort_by_cached_key(|entry| (tree_key(entry.name.as_str()), entry.address, entry.peer));
         entries
@@ -506,7 +496,7 @@ impl Dns {
             let store = self.shared.store.lock();
             let added = self.shared.read(|zone| plan(&zone.local, &zone.domain))?;
             DOCUMENT.save(&store, &added)?;
-            self.change(|zone| zone.handle_added(added));
+            self.change(|zone| zone.local.handle_added(added));
             Ok(())
         })
     }
@@ -514,13 +504,16 @@ impl Dns {
     /// Applies a local change, publishes the resulting records and wakes held queries.
     fn change(&self, change: impl FnOnce(&mut Zone)) {
         let publish = self.shared.publish.lock();
-        let published: Vec<_> = self.shared.write(|zone| {
+        let (records, is_complete) = self.shared.write(|zone| {
             change(zone);
-            std::iter::from_fn(|| zone.table.poll_publish()).collect()
+            let records = zone.local.records();
+            zone.table.set_local(records.clone());
+            (records, zone.table.is_complete())
         });
 
-        for (key, value) in published {
-            publish(key, value);
+        // Until Docker has listed its containers, other hosts keep the names of the previous daemon.
+        if is_complete {
+            publish(Kind::NAME, records);
         }
         self.shared.changes.send_replace(());
     }
@@ -545,7 +538,13 @@ impl Dns {
 
     fn refresh_interfaces(&self) {
         let bridges = self.shared.bridges.lock();
-        let interfaces = host::interfaces();
+        let interfaces = match host::interfaces() {
+            Ok(interfaces) => interfaces,
+            Err(error) => {
+                debug!(%error, "failed to list the interfaces; keeping the last ones");
+                return;
+            }
+        };
 
         let set = |zone: &mut Zone| zone.acl.set_interfaces(interfaces, &bridges);
         if self.shared.write(set) {

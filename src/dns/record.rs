@@ -6,8 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::common::types::{DnsName, SegmentId};
-use crate::mesh::codec::FormatError;
-use crate::mesh::{Key, Kind, codec};
+use crate::mesh::codec::{self, FormatError};
 
 /// Format version of these records. Values with another version come from a newer daemon and are
 /// ignored.
@@ -25,6 +24,7 @@ pub struct Binding {
 }
 
 /// All names from one origin, which is either a container or a `weave dns-add` entry.
+/// Keyed by the origin.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Registration {
     /// The container's name, for display.
@@ -34,11 +34,6 @@ pub(super) struct Registration {
 }
 
 impl Registration {
-    /// Returns the record key for an origin.
-    pub(super) fn key(origin: &str) -> Key {
-        Key::new(Kind::NAME, origin.to_owned())
-    }
-
     /// Encodes the record for the wire.
     pub(super) fn encode(&self) -> Bytes {
         codec::encode(FORMAT_VERSION, self)

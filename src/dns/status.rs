@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::answer::Outcome;
-use super::table::Record;
+use super::record::Registration;
 use crate::common::types::{DnsName, PeerId, SegmentId};
 
 /// The status of weaveDNS.
@@ -153,8 +153,8 @@ pub struct DnsEntry {
 
 impl DnsEntry {
     /// Returns an entry for each name and address of a record.
-    pub(super) fn all_of(record: &Record, reachable: bool) -> Vec<Self> {
-        let registration = record.registration();
+    pub(super) fn all_of(owner: PeerId, value: &[u8], reachable: bool) -> Vec<Self> {
+        let registration = Registration::decode(value).unwrap_or_default();
 
         let mut entries = Vec::new();
         for binding in &registration.bindings {
@@ -164,7 +164,7 @@ impl DnsEntry {
                     address,
                     container: registration.container.clone(),
                     segment: binding.segment.clone(),
-                    peer: record.owner,
+                    peer: owner,
                     reachable,
                 }));
             }

@@ -357,7 +357,7 @@ mod tests {
                 }");
             let long = Duration::from_secs(20);
             assert!(container.connects("127.0.0.1", 6785, long));
-            close(MESH, &interfaces::names(), true).unwrap();
+            close(MESH, &interfaces::names().unwrap(), true).unwrap();
             assert!(!container.connects("127.0.0.1", 6785, Duration::from_millis(150)));
             assert!(host.connects("127.0.0.1", 8080, long));
         });
@@ -383,7 +383,7 @@ mod tests {
             };
             container.expect(&host, true);
 
-            let close_now = || close(MESH, &interfaces::names(), true).unwrap();
+            let close_now = || close(MESH, &interfaces::names().unwrap(), true).unwrap();
             close_now();
             for _ in 0..2 {
                 assert_allowed_traffic();
@@ -402,7 +402,7 @@ mod tests {
             assert_eq!(run("nft", &["list", "ruleset"]), "");
 
             // Without bridge port filtering, Docker's bridges are blocked entirely.
-            close(MESH, &interfaces::names(), false).unwrap();
+            close(MESH, &interfaces::names().unwrap(), false).unwrap();
             container.expect(&host, false);
             tables::remove().unwrap();
         });
@@ -417,7 +417,7 @@ mod tests {
             let peer = Machine::plug("eth0", "10.9.0.2");
             let container = Machine::plug("veth0123abc", "10.9.0.4");
             let second = Machine::plug("vethfedcba9", "10.9.0.5");
-            let close_now = || close(MESH, &interfaces::names(), true).unwrap();
+            let close_now = || close(MESH, &interfaces::names().unwrap(), true).unwrap();
             let assert_plain_host = || {
                 close_now();
                 assert_eq!(run("nft", &["list tables"]), "table bridge weave-ports\n");
@@ -474,7 +474,7 @@ mod tests {
                 })
             };
 
-            close(MESH, &interfaces::names(), true).unwrap();
+            close(MESH, &interfaces::names().unwrap(), true).unwrap();
             container.expect(&host, false);
             for tags in 0..4 {
                 assert!(!arrives(tags, 1), "{tags} tags");

@@ -1,6 +1,7 @@
 //! Maintains the daemon's nftables rules: blocks containers from the mesh's ports, and restores
 //! tables that another program has changed.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -49,6 +50,8 @@ impl Firewall {
             by_port: true,
             warnings,
         };
+
+        // The warning tells of a failure, and `run` tries again.
         firewall.close_ports().await;
         firewall
     }
@@ -61,7 +64,7 @@ impl Firewall {
         ];
 
         loop {
-            self.close_ports().await;
+            let knows_interfaces = self.close_ports().await;
 
             if let Err(error) = blocking(tables::restore).await {
                 self.report_failed_restore(&error);
@@ -73,6 +76,7 @@ impl Firewall {
             tokio::select! {
                 () = notifications::wait(&changes) => {}
                 () = tables::rejected() => {}
+                () = sleep(RETRY_DELAY), if !knows_interfaces => {}
             }
             sleep(DEBOUNCE_DELAY).await;
         }
@@ -91,11 +95,24 @@ impl Firewall {
     }
 
     /// Blocks containers from the ports as precisely as the kernel allows, and warns about any gap.
-    async fn close_ports(&mut self) {
-        let mut closed = self.try_to_close_ports(self.by_port).await;
+    ///
+    /// Returns false if the interfaces could not be listed. The rules then stay as they are.
+    async fn close_ports(&mut self) -> bool {
+        let names = match blocking(interfaces::names).await {
+            Ok(names) => names,
+            Err(error) => {
+                let message =
+                    format!("failed to list the host's interfaces for its firewall rules: {error}");
+                let remedy = "raise the daemon's limit on open files; the daemon keeps retrying";
+                self.warnings.set(TOPIC, Warning::new(message, remedy));
+                return false;
+            }
+        };
+
+        let mut closed = self.try_to_close_ports(names.clone(), self.by_port).await;
         if self.by_port && closed.as_ref().is_err_and(NftError::is_unsupported) {
             debug!("the kernel cannot filter by bridge port; filtering by bridge instead");
-            closed = self.try_to_close_ports(false).await;
+            closed = self.try_to_close_ports(names, false).await;
 
             // If nftables is missing altogether, bridge support may still appear later.
             self.by_port = closed.is_err();
@@ -106,12 +123,16 @@ impl Firewall {
             Ok(()) => self.warnings.set(TOPIC, custom_bridges_warning()),
             Err(error) => self.warnings.set(TOPIC, open_ports_warning(&error)),
         }
+        true
     }
 
-    async fn try_to_close_ports(&self, by_port: bool) -> Result<(), NftError> {
+    async fn try_to_close_ports(
+        &self,
+        names: BTreeSet<String>,
+        by_port: bool,
+    ) -> Result<(), NftError> {
         let ports = self.ports;
         let close = move || {
-            let names = interfaces::names();
             tables::update_ingress(|ingress| ingress.interfaces.clone_from(&names));
             port_filter::close(ports, &names, by_port)
         };

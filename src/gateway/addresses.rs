@@ -74,7 +74,7 @@ impl Slot {
     /// container the same gateway address on two interfaces.
     pub(super) const GATEWAYS: RangeInclusive<u16> = 2..=254;
 
-    /// The destination of [probes](super::probe), which no interface has.
+    /// The destination of [probes](crate::gateway::kernel::probe), which no interface has.
     pub(super) const PROBE: Self = Self(255);
 
     /// The outside addresses of routed containers and the addresses of frontends, up to the end of

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use super::addresses::Link;
 use super::addresses::gateway_range;
+use super::kernel::probe::Path;
 use super::label::Port;
-use super::probe::Path;
 use crate::common::warnings::{Warning, Warnings};
 use crate::linux::ip_version::IpVersion;
 

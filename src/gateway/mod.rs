@@ -29,54 +29,37 @@
 //! those, and [`Gateways`] is the entry point.
 
 mod addresses;
+mod applied;
 mod findings;
-mod forwarding;
 #[cfg(test)]
 mod golden;
-mod guard;
-mod host_rules;
-pub(crate) mod iptables;
 mod kernel;
-#[cfg(test)]
-mod kernel_tests;
 mod label;
 mod layout;
-mod limit;
-mod namespace;
-mod ports;
-mod probe;
-mod ranks;
 mod record;
-mod rules;
-mod scope;
 mod shell;
 mod sockets;
 mod state;
 mod status;
-#[cfg(test)]
-mod tests;
-mod transit;
-mod translations;
-mod uplink;
 
 use std::io;
 
 use thiserror::Error;
 
 pub(crate) use self::addresses::loopback_client;
-pub(crate) use self::forwarding::restore_forwarding;
-pub(crate) use self::kernel::{is_gateway_port, remove_all};
+pub(crate) use self::kernel::forwarding::restore_forwarding;
+pub(crate) use self::kernel::transit::is_transit_network;
+pub(crate) use self::kernel::uplink::{UPLINK_NETWORK, UplinkNetwork};
+pub(crate) use self::kernel::{iptables, is_gateway_port, remove_all};
 pub(crate) use self::label::{
     COMPOSE_ONE_OFF, GATEWAY, GATEWAY_LABELS, LabelError, PUBLISH, Request, has_gateway_label,
 };
-pub(crate) use self::scope::Config;
 pub(crate) use self::shell::{Dependencies, Gateways, NoGateway};
+pub(crate) use self::state::scope::Config;
 pub(crate) use self::state::{OutsideAddresses, Running};
 pub(crate) use self::status::PortStatus;
 #[cfg(test)]
 pub(crate) use self::status::{BackendStatus, DeclinedStatus};
-pub(crate) use self::transit::is_transit_network;
-pub(crate) use self::uplink::{UPLINK_NETWORK, UplinkNetwork};
 use crate::linux::netlink::NetlinkError;
 use crate::linux::nftables::NftError;
 use crate::network::NetworkError;

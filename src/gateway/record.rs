@@ -7,12 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::label::Port;
 use crate::common::port_range::PortRange;
-use crate::common::types::SegmentId;
-use crate::mesh::{Key, Kind};
 
 /// A host's gateway for one network. Keyed by the network's segment.
-///
-/// One record holds all backends, so that the first record of a rebooted host replaces them all.
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GatewayRecord {
     /// The MTU of its interface on the transit segment in bytes, or `None` while it has none.
@@ -24,7 +21,7 @@ pub(super) struct GatewayRecord {
     pub backends: Vec<Backend>,
 }
 
-/// The ports that a host opens for other hosts' containers, if there are any. Its key has no ID.
+/// The ports that a host opens for other hosts' containers, if there are any. Its ID is empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AcceptedRecord {
     pub ports: Vec<PortRange>,
@@ -61,17 +58,7 @@ pub(super) struct Claim {
     pub transit_port: u16,
 }
 
-impl AcceptedRecord {
-    pub(super) fn key() -> Key {
-        Key::new(Kind::GATEWAY, "")
-    }
-}
-
 impl GatewayRecord {
-    pub(super) fn key(segment: &SegmentId) -> Key {
-        Key::new(Kind::GATEWAY, segment.as_str().to_owned())
-    }
-
     /// Drops the addresses for which the kernel must not get a route.
     pub(super) fn validated(mut self) -> Self {
         for backend in &mut self.backends {

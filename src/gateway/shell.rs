@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
-use bytes::Bytes;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -19,32 +18,33 @@ use tokio::time::{MissedTickBehavior, timeout};
 use tracing::{debug, warn};
 
 use super::addresses::Station;
+use super::applied::{Failures, LastApplied};
 use super::findings::{Findings, combine};
-use super::host_rules::{self, Conditions};
+use super::kernel::host_rules::{self, Conditions};
 use super::kernel::{self, Kernel, Results};
 use super::label::Request;
 use super::layout::Layout;
-use super::ranks::{Claimant, Ranks};
-use super::record::{AcceptedRecord, GatewayRecord};
-use super::scope::{Config, OwnAddress};
+use super::state::ranks::{Claimant, Ranks};
+
+use super::GatewayError;
+use super::kernel::uplink::UplinkNetwork;
+use super::kernel::{forwarding, limit, transit};
 use super::sockets::{Reservations, Reserved, bind};
+use super::state::scope::{Config, OwnAddress};
 use super::state::{Admission, LINGER, Outcome, OutsideAddresses, Running, State, Stored};
 use super::status::PortStatus;
-use super::uplink::UplinkNetwork;
-use super::{GatewayError, forwarding, limit, transit};
 use crate::common::port_range::PortRange;
 use crate::common::store::{Discard, Document, Saved, Store};
 use crate::common::task::blocking;
 use crate::common::tick;
-use crate::common::types::{EndpointId, NetworkId, SegmentId};
+use crate::common::types::{EndpointId, NetworkId};
 use crate::common::warnings::{Warning, Warnings};
 use crate::firewall::port_filter::Ports;
 use crate::firewall::{source_filter, tables};
 use crate::linux::netns::NetNs;
 use crate::linux::{interfaces, route};
-use crate::mesh::{Key, Kind, MeshEvent, MeshEvents};
+use crate::mesh::{Kind, MeshEvent, MeshEvents, Records};
 use crate::network::Networks;
-use crate::network::record::Record;
 
 /// The gateways and their containers. Without it, the containers must be restarted.
 const DOCUMENT: Document<Stored, Discard> = Document::new("gateways");
@@ -83,7 +83,7 @@ pub(crate) struct Dependencies<P> {
     pub mesh_ports: Ports,
     /// The records of the kind `GATEWAY`.
     pub mesh_events: MeshEvents,
-    /// Publishes or withdraws a record.
+    /// Replaces this host's records.
     pub publish: P,
     pub warnings: Warnings,
 }
@@ -108,9 +108,6 @@ struct Shared {
     actual_uplink: watch::Sender<Option<UplinkNetwork>>,
 }
 
-/// The gateways that do not work, with the reasons.
-type Failures = BTreeMap<SegmentId, String>;
-
 /// The task that owns everything outside the process.
 struct Worker<P> {
     shared: Arc<Shared>,
@@ -122,10 +119,8 @@ struct Worker<P> {
     reservations: Reservations<socket2::Socket>,
     saved: Saved<Stored>,
     saved_claimants: Saved<BTreeSet<Claimant>>,
-    published: BTreeMap<SegmentId, GatewayRecord>,
-    published_accepted: Option<AcceptedRecord>,
-    /// Whether the other hosts have been told to drop the records of a previous daemon.
-    is_complete: bool,
+    /// What the kernel got in the last update that reached all gateways.
+    last_applied: LastApplied,
     /// The addresses for which the sources of containers are checked, once that has been set.
     protected: Option<BTreeSet<IpAddr>>,
     owns_ipv6_forwarding: bool,
@@ -170,18 +165,8 @@ impl Gateways {
         }))
     }
 
-    /// Withdraws the records of a previous daemon if none of its gateways is left, as after a reboot.
-    ///
-    /// Call this as soon as the mesh has started. A host that reconnects earlier would send
-    /// connections to the dead backends again.
-    pub(crate) fn withdraw_lost(runtime_store: &Store, publish: impl Fn(Key, Option<Bytes>)) {
-        if !DOCUMENT.load(runtime_store).has_gateways() {
-            mark_complete(publish);
-        }
-    }
-
     /// Maintains the gateways until the mesh shuts down.
-    pub(crate) async fn run<P: Fn(Key, Option<Bytes>)>(self, dependencies: Dependencies<P>) {
+    pub(crate) async fn run<P: Fn(Kind, Records)>(self, dependencies: Dependencies<P>) {
         let worker = Worker {
             has_leftovers: !kernel::existing(&dependencies.run_dir).is_empty(),
             saved: Saved::load(&DOCUMENT, &self.0.runtime_store),
@@ -191,9 +176,7 @@ impl Gateways {
             dependencies,
             kernel: None,
             reservations: Reservations::new(),
-            published: BTreeMap::new(),
-            published_accepted: None,
-            is_complete: false,
+            last_applied: LastApplied::default(),
             protected: None,
             next_inspection: Instant::now(),
         };
@@ -223,20 +206,27 @@ impl Gateways {
             return Ok(Vec::new());
         }
 
-        let Some(port) = shared.networks.ports().borrow().get(endpoint).cloned() else {
-            return Err(NoGateway(format!("endpoint {endpoint} has left")));
-        };
-        let admission = Admission {
-            endpoint,
-            port: &port,
-            mtu,
-            is_encrypted: options.encrypted,
-            request,
-        };
-        let admitted = shared.change(|state| state.handle_admit(&admission));
-        let addresses = admitted.map_err(|error| NoGateway(error.to_string()))?;
+        // The ports are read under the lock, or they could lack an endpoint that was admitted meanwhile.
+        let (segment, addresses) = shared.change(|state| {
+            let ports = shared.networks.ports().borrow().clone();
+            let Some(port) = ports.get(endpoint) else {
+                return Err(NoGateway(format!("endpoint {endpoint} has left")));
+            };
+            let admission = Admission {
+                endpoint,
+                ports: &ports,
+                port,
+                mtu,
+                is_encrypted: options.encrypted,
+                request,
+            };
+            match state.handle_admit(&admission) {
+                Ok(addresses) => Ok((port.segment.clone(), addresses)),
+                Err(error) => Err(NoGateway(error.to_string())),
+            }
+        })?;
 
-        if let Some(reason) = shared.update().await.remove(&port.segment) {
+        if let Some(reason) = shared.update().await.remove(&segment) {
             return Err(NoGateway(reason));
         }
 
@@ -330,10 +320,8 @@ impl Shared {
     }
 }
 
-impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
+impl<P: Fn(Kind, Records)> Worker<P> {
     async fn run(mut self) {
-        self.publish_accepted();
-
         // The gateways of a previous daemon keep working until the cached records are replayed.
         loop {
             match self.dependencies.mesh_events.recv().await {
@@ -391,38 +379,27 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
         let layouts = self.shared.state.lock().plan(&reserved, Instant::now());
         self.save();
 
-        let mut problems = self.join_transit(&layouts).await;
-        let mut failures = Failures::new();
-        let mut applied = Vec::new();
+        let transit_failures = self.join_transit(&layouts).await;
         let limit = limit::connections_per_port();
-        match self.apply(&layouts, limit).await {
-            Ok(results) => {
-                for (layout, (outcome, result)) in layouts.iter().zip(results) {
-                    if let Err(error) = result {
-                        failures.insert(layout.segment.clone(), error.to_string());
-                    }
-                    applied.push((layout, outcome));
-                }
-            }
-            Err(error) => {
-                debug!(%error, "failed to update the gateways");
-                for layout in &layouts {
-                    failures.insert(layout.segment.clone(), error.to_string());
-                    applied.push((layout, Outcome::default()));
-                }
-            }
-        }
+        let results = self.apply(&layouts, limit).await;
+        let (applied, failures, mut problems) = self.last_applied.update(&layouts, results);
+
         self.release_transit(&layouts, &applied).await;
         self.inspect(&layouts).await;
-        self.publish(&applied);
-        self.publish_accepted();
+        let records = self.shared.state.lock().records(&applied, route::is_local);
+        (self.dependencies.publish)(Kind::GATEWAY, records);
+
         self.protect_sources().await;
 
-        problems.extend(failures.clone());
+        for (segment, reason) in transit_failures.iter().chain(&failures) {
+            problems.push(format!(
+                "the gateway of segment {segment} does not work: {reason}"
+            ));
+        }
         let state = self.shared.state.lock();
         port_problems.extend(state.problems());
         let warnings = &self.dependencies.warnings;
-        warnings.note("gateways", gateway_warning(&problems));
+        warnings.note("gateways", gateway_warning(problems));
         warnings.note("published ports", port_warning(port_problems));
         state.monitor.report(warnings, limit);
         failures
@@ -536,7 +513,7 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
             self.owns_ipv6_forwarding = false;
         }
 
-        let mut results = Results::new();
+        let mut results = Results::default();
         let needs_kernel = !layouts.is_empty() || self.owns_ipv6_forwarding;
         if needs_kernel || self.has_leftovers {
             self.has_leftovers = true;
@@ -546,17 +523,20 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
             };
             results = self.apply_to_kernel(layouts.to_vec(), conditions).await?;
         }
+        if results.host_rules.is_some() {
+            return Ok(results);
+        }
 
         // Docker may open the host's firewall only now that our rules are in place.
         let needed_uplink = &self.shared.needed_uplink;
         needed_uplink.send_if_modified(|sent| mem::replace(sent, needed) != needed);
 
-        if !needs_kernel {
+        if !needs_kernel && results.leftovers.is_empty() {
             self.has_leftovers = false;
             let kernel = self.kernel.take();
             blocking(move || drop(kernel)).await;
         }
-        if is_unused {
+        if is_unused && results.leftovers.is_empty() {
             blocking(kernel::remove_bridges).await?;
         }
         Ok(results)
@@ -584,44 +564,11 @@ impl<P: Fn(Key, Option<Bytes>)> Worker<P> {
         self.kernel = Some(kernel);
         results
     }
-
-    fn publish(&mut self, applied: &[(&Layout, Outcome)]) {
-        let records = self.shared.state.lock().records(applied, route::is_local);
-        let publish = &self.dependencies.publish;
-        for segment in self.published.keys() {
-            if !records.contains_key(segment) {
-                publish(GatewayRecord::key(segment), None);
-            }
-        }
-        for (segment, record) in &records {
-            if self.published.get(segment) != Some(record) {
-                publish(GatewayRecord::key(segment), Some(record.encode()));
-            }
-        }
-        self.published = records;
-
-        if !self.is_complete {
-            self.is_complete = true;
-            mark_complete(publish);
-        }
-    }
-
-    fn publish_accepted(&mut self) {
-        let record = self.shared.state.lock().accepted();
-        if record != self.published_accepted {
-            (self.dependencies.publish)(AcceptedRecord::key(), record.as_ref().map(Record::encode));
-            self.published_accepted = record;
-        }
-    }
-}
-
-fn mark_complete(publish: impl Fn(Key, Option<Bytes>)) {
-    publish(Key::complete(Kind::GATEWAY), Some(Bytes::new()));
 }
 
 fn own_addresses() -> io::Result<Vec<OwnAddress>> {
     let ingress = tables::ingress();
-    let addresses = interfaces::try_addresses()?.into_iter();
+    let addresses = interfaces::addresses()?.into_iter();
     let own = addresses.map(|own| OwnAddress {
         address: own.net.addr(),
         leads_to_containers: ingress.leads_to_containers(&own.interface),
@@ -630,14 +577,7 @@ fn own_addresses() -> io::Result<Vec<OwnAddress>> {
     Ok(own.collect())
 }
 
-fn gateway_warning(failures: &Failures) -> Option<Warning> {
-    let mut problems = Vec::new();
-    for (segment, reason) in failures {
-        problems.push(format!(
-            "the gateway of segment {segment} does not work: {reason}"
-        ));
-    }
-
+fn gateway_warning(problems: Vec<String>) -> Option<Warning> {
     let remedy = "check that the kernel has the features that docs/publish.md lists; the daemon \
                   keeps retrying";
     combine(problems, remedy)

@@ -2,7 +2,7 @@
 //!
 //! The diagnostics pass this host's [`Observations`] to [`Health`], which publishes them as
 //! [records](record). [`Health::status`] combines them with those of the other hosts. Nothing but
-//! the status depends on them.
+//! the status depends on those records.
 
 mod record;
 mod status;
@@ -47,6 +47,7 @@ impl Health {
 
     /// Replaces this host's observations.
     pub(crate) fn set_observations(&self, observations: Observations) {
+        self.mesh.set_silent(observations.silent_peers());
         self.update(|table| table.set_observations(observations));
     }
 
@@ -64,10 +65,8 @@ impl Health {
         // Publishing under the lock keeps concurrent changes in order.
         let mut table = self.table.lock();
         change(&mut table);
-        while let Some((key, value)) = table.poll_publish() {
-            if let Err(error) = self.mesh.publish(key, value) {
-                tracing::warn!(%error, "failed to publish this host's services and faults");
-            }
+        for (kind, records) in table.records() {
+            self.mesh.set_records(kind, &records);
         }
     }
 }

@@ -1,9 +1,8 @@
 //! The observations of all hosts, as a sans-IO state machine.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
-use bytes::Bytes;
 use tracing::info;
 
 use super::record::{self, Condition, Placement};
@@ -11,12 +10,8 @@ use super::status::{
     AddressUsage, FaultyPath, FullNetwork, HealthStatus, LostHost, ServiceHealth, ServiceHost,
 };
 use crate::common::types::{PeerId, SegmentId};
-use crate::mesh::{Key, Kind, MeshEvent};
+use crate::mesh::{Kind, MeshEvent, Presence, Records};
 use crate::network::PathFault;
-
-/// How long a host may be unreachable before it counts as lost. This covers a restart or an upgrade
-/// of its daemon on a busy machine.
-const LOST_AFTER: Duration = Duration::from_secs(30);
 
 /// The most faults of each kind that a host reports. One that has more is itself the cause.
 const MAX_FAULTS: usize = 32;
@@ -34,65 +29,65 @@ pub(crate) struct Observations {
 #[derive(Debug)]
 pub(super) struct Table {
     own_id: PeerId,
-    own: Host,
-    others: BTreeMap<PeerId, Host>,
+    /// All hosts, including this one.
+    hosts: BTreeMap<PeerId, Host>,
     addresses: Vec<AddressUsage>,
-    /// Whether the other hosts have been told to drop the records of our previous run.
-    is_complete: bool,
-    outbox: VecDeque<(Key, Option<Bytes>)>,
+    /// Whether Docker has listed the local services since the daemon started.
+    knows_services: bool,
 }
 
 #[derive(Debug, Default)]
 struct Host {
-    /// `None` while the host is reachable.
-    absence: Option<Absence>,
-    /// The encoded [`Placement`]s by name, which share their memory with the mesh's replica.
-    services: BTreeMap<Bytes, Bytes>,
-    condition: Condition,
+    presence: Presence,
+    /// Since when the host is unreachable, at most since this daemon started.
+    absent_since: Option<Instant>,
+    /// The [`Placement`]s by name.
+    services: (Records, Presence),
+    condition: (Condition, Presence),
 }
 
-#[derive(Debug, Clone, Copy)]
-struct Absence {
-    since: Instant,
-    /// Whether the path to the host failed before its session did, which no restart causes.
-    was_silent: bool,
+impl Observations {
+    /// Returns the peers to which no path works.
+    pub(super) fn silent_peers(&self) -> BTreeSet<PeerId> {
+        let down = self
+            .paths
+            .iter()
+            .filter(|(_, fault, _)| *fault == PathFault::Down);
+        down.map(|(peer, ..)| *peer).collect()
+    }
 }
 
 impl Table {
     pub(super) fn new(own_id: PeerId) -> Self {
+        let own = Host {
+            presence: Presence::Reachable,
+            absent_since: None,
+            services: (Records::default(), Presence::Reachable),
+            condition: (Condition::default(), Presence::Reachable),
+        };
         Self {
             own_id,
-            own: Host::default(),
-            others: BTreeMap::new(),
+            hosts: BTreeMap::from([(own_id, own)]),
             addresses: Vec::new(),
-            is_complete: false,
-            outbox: VecDeque::new(),
+            knows_services: false,
         }
     }
 
     pub(super) fn handle_mesh_event(&mut self, event: MeshEvent, now: Instant) {
         match event {
-            MeshEvent::Record { owner, key, value } if owner != self.own_id => {
-                self.handle_record(owner, key, value, now);
-            }
-            MeshEvent::Reachable { peer, .. } if peer != self.own_id => {
-                self.others.entry(peer).or_default().absence = None;
-            }
-            MeshEvent::Unreachable { peer } => {
-                let was_silent = self
-                    .own
-                    .condition
-                    .paths
-                    .contains(&(peer, PathFault::Down, None));
-                if let Some(host) = self.others.get_mut(&peer) {
-                    host.absence.get_or_insert(Absence {
-                        since: now,
-                        was_silent,
-                    });
-                }
+            MeshEvent::Records {
+                owner,
+                kind,
+                records,
+                presence,
+            } => {
+                self.hosts
+                    .entry(owner)
+                    .or_default()
+                    .set(kind, records, presence, now);
             }
             MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => {
-                self.others.remove(&peer);
+                self.hosts.remove(&peer);
             }
             _ => {}
         }
@@ -109,29 +104,39 @@ impl Table {
         paths.truncate(MAX_FAULTS);
         let full = addresses.iter().filter(|usage| usage.is_full());
         let full = full.map(|usage| (usage.network.clone(), usage.usable_addresses));
-        self.set_condition(Condition {
-            is_leaving: self.own.condition.is_leaving,
+        let condition = Condition {
+            is_leaving: self.own().condition.0.is_leaving,
             paths,
             full_networks: full.take(MAX_FAULTS).collect(),
-        });
+        };
+        log_changes(&self.own().condition.0, &condition);
+        self.own().condition.0 = condition;
         self.addresses = addresses;
 
         if let Some(services) = services {
-            self.set_services(services);
+            let encoded = services
+                .iter()
+                .map(|(name, placement)| (name, record::encode(placement)));
+            self.own().services.0 = encoded.collect();
+            self.knows_services = true;
         }
     }
 
     pub(super) fn set_leaving(&mut self, is_leaving: bool) {
-        self.set_condition(Condition {
-            is_leaving,
-            ..self.own.condition.clone()
-        });
+        self.own().condition.0.is_leaving = is_leaving;
     }
 
-    /// Returns the next record to publish or delete.
-    #[must_use]
-    pub(super) fn poll_publish(&mut self) -> Option<(Key, Option<Bytes>)> {
-        self.outbox.pop_front()
+    /// Returns this host's records of each kind that it knows by now.
+    pub(super) fn records(&self) -> Vec<(Kind, Records)> {
+        let own = &self.hosts[&self.own_id];
+        let (condition, _) = &own.condition;
+        let record = (*condition != Condition::default()).then(|| ("", record::encode(condition)));
+
+        let mut records = vec![(Kind::CONDITION, Records::from_iter(record))];
+        if self.knows_services {
+            records.push((Kind::PLACEMENT, own.services.0.clone()));
+        }
+        records
     }
 
     pub(super) fn status(&self, now: Instant) -> HealthStatus {
@@ -141,17 +146,19 @@ impl Table {
             ..HealthStatus::default()
         };
 
-        for (peer, host) in self.hosts() {
-            let Some(Absence { since, was_silent }) = host.absence else {
-                self.add_faults(peer, &host.condition, &mut status);
+        for (&peer, host) in &self.hosts {
+            let (condition, presence) = &host.condition;
+            let Some(since) = host.absent_since else {
+                if *presence == Presence::Reachable {
+                    self.add_faults(peer, condition, &mut status);
+                }
                 continue;
             };
 
-            let absent_for = now.saturating_duration_since(since);
-            if host.condition.is_leaving {
+            if condition.is_leaving {
                 status.departed_hosts.push(peer);
-            } else if was_silent || absent_for >= LOST_AFTER {
-                let unreachable_seconds = absent_for.as_secs();
+            } else if host.presence == Presence::Failed {
+                let unreachable_seconds = now.saturating_duration_since(since).as_secs();
                 status.lost_hosts.push(LostHost {
                     peer,
                     unreachable_seconds,
@@ -161,92 +168,18 @@ impl Table {
         status
     }
 
-    fn handle_record(&mut self, owner: PeerId, key: Key, value: Option<Bytes>, now: Instant) {
-        if value.is_none() && !self.others.contains_key(&owner) {
-            return;
-        }
-
-        // A host's records arrive before it is reachable, and after our restart even if it is dead.
-        let host = self.others.entry(owner).or_insert_with(|| Host {
-            absence: Some(Absence {
-                since: now,
-                was_silent: false,
-            }),
-            ..Host::default()
-        });
-        match (key.kind, value) {
-            (Kind::PLACEMENT, Some(value)) => _ = host.services.insert(key.id, value),
-            (Kind::PLACEMENT, None) => _ = host.services.remove(&key.id),
-            (Kind::CONDITION, value) => {
-                let condition = value.and_then(|value| record::decode(&value));
-                host.condition = condition.unwrap_or_default();
-            }
-            _ => {}
-        }
-    }
-
-    fn set_condition(&mut self, condition: Condition) {
-        if condition == self.own.condition {
-            return;
-        }
-
-        let Condition {
-            paths,
-            full_networks,
-            ..
-        } = &condition;
-        if *paths != self.own.condition.paths {
-            let paths = paths
-                .iter()
-                .map(|(peer, fault, _)| format!("{} {fault}", peer.short()));
-            info!(faulty = ?Vec::from_iter(paths), "the paths to other hosts have changed");
-        }
-        if *full_networks != self.own.condition.full_networks {
-            info!(full = ?full_networks, "the networks without a free address have changed");
-        }
-
-        let value = (condition != Condition::default()).then(|| record::encode(&condition));
-        self.outbox
-            .push_back((Key::new(Kind::CONDITION, Bytes::new()), value));
-        self.own.condition = condition;
-    }
-
-    fn set_services(&mut self, services: BTreeMap<String, Placement>) {
-        let key = |name: &Bytes| Key::new(Kind::PLACEMENT, name.clone());
-        let mut previous = std::mem::take(&mut self.own.services);
-
-        for (name, placement) in services {
-            let (name, value) = (Bytes::from(name), record::encode(&placement));
-            if previous.remove(&name).as_ref() != Some(&value) {
-                self.outbox.push_back((key(&name), Some(value.clone())));
-            }
-            self.own.services.insert(name, value);
-        }
-        for name in previous.keys() {
-            self.outbox.push_back((key(name), None));
-        }
-
-        if !self.is_complete {
-            self.is_complete = true;
-            self.outbox
-                .push_back((Key::complete(Kind::PLACEMENT), Some(Bytes::new())));
-        }
-    }
-
-    fn hosts(&self) -> impl Iterator<Item = (PeerId, &Host)> {
-        let others = self.others.iter().map(|(peer, host)| (*peer, host));
-        [(self.own_id, &self.own)].into_iter().chain(others)
+    fn own(&mut self) -> &mut Host {
+        self.hosts.entry(self.own_id).or_default()
     }
 
     /// Adds the faults that a reachable host reports.
     fn add_faults(&self, peer: PeerId, condition: &Condition, status: &mut HealthStatus) {
         // The path to an unreachable host is not a fault of its own.
         for &(to, fault, loss_percent) in condition.paths.iter().take(MAX_FAULTS) {
-            if to == self.own_id
-                || self
-                    .others
-                    .get(&to)
-                    .is_some_and(|host| host.absence.is_none())
+            if self
+                .hosts
+                .get(&to)
+                .is_some_and(|host| host.presence == Presence::Reachable)
             {
                 status.faulty_paths.push(FaultyPath {
                     from: peer,
@@ -267,11 +200,16 @@ impl Table {
     }
 
     fn services(&self) -> Vec<ServiceHealth> {
-        let mut by_name = BTreeMap::<&Bytes, Vec<_>>::new();
-        for (peer, host) in self.hosts().filter(|(_, host)| !host.condition.is_leaving) {
-            for (name, value) in &host.services {
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        for (&peer, host) in self
+            .hosts
+            .iter()
+            .filter(|(_, host)| !host.condition.0.is_leaving)
+        {
+            let (services, presence) = &host.services;
+            for (name, value) in services.iter() {
                 if let Some(placement) = record::decode(value) {
-                    let reachable = host.absence.is_none();
+                    let reachable = *presence == Presence::Reachable;
                     by_name
                         .entry(name)
                         .or_default()
@@ -284,6 +222,40 @@ impl Table {
         services
             .map(|(name, placements)| service(name, placements))
             .collect()
+    }
+}
+
+impl Host {
+    fn set(&mut self, kind: Kind, records: Records, presence: Presence, now: Instant) {
+        match kind {
+            Kind::PEER if presence == Presence::Reachable => {
+                self.presence = presence;
+                self.absent_since = None;
+            }
+            Kind::PEER => {
+                self.presence = presence;
+                self.absent_since.get_or_insert(now);
+            }
+            Kind::PLACEMENT => self.services = (records, presence),
+            Kind::CONDITION => {
+                let condition = records.get("").and_then(record::decode);
+                self.condition = (condition.unwrap_or_default(), presence);
+            }
+            _ => {}
+        }
+    }
+}
+
+fn log_changes(old: &Condition, new: &Condition) {
+    if new.paths != old.paths {
+        let paths = new
+            .paths
+            .iter()
+            .map(|(peer, fault, _)| format!("{} {fault}", peer.short()));
+        info!(faulty = ?Vec::from_iter(paths), "the paths to other hosts have changed");
+    }
+    if new.full_networks != old.full_networks {
+        info!(full = ?new.full_networks, "the networks without a free address have changed");
     }
 }
 
@@ -333,46 +305,36 @@ mod tests {
     const OWN: PeerId = PeerId::from_bytes([1; 16]);
     const OTHER: PeerId = PeerId::from_bytes([2; 16]);
 
-    /// This host's table and that of another, which is reachable.
+    /// This host's table and that of another.
     struct Pair {
         own: Table,
         other: Table,
-        now: Instant,
     }
 
     impl Pair {
         fn new() -> Self {
-            let mut pair = Self {
+            Self {
                 own: Table::new(OWN),
                 other: Table::new(OTHER),
-                now: Instant::now(),
-            };
-            pair.handle(MeshEvent::Reachable {
-                peer: OTHER,
-                address: None,
-            });
-            pair
-        }
-
-        fn handle(&mut self, event: MeshEvent) {
-            self.own.handle_mesh_event(event, self.now);
-        }
-
-        /// Delivers the other host's records, and returns our status after `delay`.
-        fn status_after(&mut self, delay: Duration) -> HealthStatus {
-            while let Some((key, value)) = self.other.poll_publish() {
-                self.handle(MeshEvent::Record {
-                    owner: OTHER,
-                    key,
-                    value,
-                });
             }
-            self.now += delay;
-            self.own.status(self.now)
         }
 
-        fn status(&mut self) -> HealthStatus {
-            self.status_after(Duration::ZERO)
+        /// Delivers the other host's records with a verdict, and returns our status.
+        fn status(&mut self, presence: Presence) -> HealthStatus {
+            let now = Instant::now();
+            let of_host = match presence {
+                Presence::Unconfirmed => Presence::Reachable,
+                presence => presence,
+            };
+            self.own.handle_mesh_event(
+                MeshEvent::records(OTHER, Kind::PEER, &Records::default(), of_host),
+                now,
+            );
+            for (kind, records) in self.other.records() {
+                self.own
+                    .handle_mesh_event(MeshEvent::records(OTHER, kind, &records, presence), now);
+            }
+            self.own.status(now)
         }
     }
 
@@ -396,43 +358,38 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_lost_with_its_services_unless_it_returns_in_time() {
+    fn a_host_is_lost_with_its_services_once_it_has_failed() {
         let mut pair = Pair::new();
         pair.other.set_observations(database_on("web"));
 
-        for _ in 0..3 {
-            pair.handle(MeshEvent::Unreachable { peer: OTHER });
-            let status = pair.status_after(LOST_AFTER / 2);
+        for (presence, ready, lost) in [
+            (Presence::Reachable, 1, 0),
+            (Presence::Missing, 0, 0),
+            (Presence::Unconfirmed, 0, 0),
+            (Presence::Failed, 0, 1),
+        ] {
+            let status = pair.status(presence);
+            assert_eq!(status.services[0].ready(), ready);
             assert_eq!(
                 (status.lost_hosts.len(), status.lost_services().count()),
-                (0, 0)
+                (lost, lost)
             );
-            pair.handle(MeshEvent::Reachable {
-                peer: OTHER,
-                address: None,
-            });
         }
 
-        pair.handle(MeshEvent::Unreachable { peer: OTHER });
-        let status = pair.status_after(LOST_AFTER);
-        assert_eq!(
-            (status.lost_hosts.len(), status.lost_services().count()),
-            (1, 1)
-        );
-
-        pair.handle(MeshEvent::Forgotten { peer: OTHER });
-        assert_eq!(pair.status(), HealthStatus::default());
+        pair.own
+            .handle_mesh_event(MeshEvent::Forgotten { peer: OTHER }, Instant::now());
+        assert_eq!(pair.own.status(Instant::now()), HealthStatus::default());
     }
 
     #[test]
-    fn a_host_whose_path_failed_first_is_lost_at_once() {
+    fn the_path_to_an_unreachable_host_is_no_fault_of_its_own() {
         let mut pair = Pair::new();
-        pair.own.set_observations(path_to(OTHER, PathFault::Down));
-        assert_eq!(pair.status().faulty_paths.len(), 1);
+        let observations = path_to(OTHER, PathFault::Down);
+        assert_eq!(observations.silent_peers(), [OTHER].into());
+        pair.own.set_observations(observations);
 
-        pair.handle(MeshEvent::Unreachable { peer: OTHER });
-        let status = pair.status();
-        assert_eq!((status.faulty_paths.len(), status.lost_hosts.len()), (0, 1));
+        assert_eq!(pair.status(Presence::Reachable).faulty_paths.len(), 1);
+        assert_eq!(pair.status(Presence::Failed).faulty_paths.len(), 0);
     }
 
     #[test]
@@ -440,13 +397,12 @@ mod tests {
         let mut pair = Pair::new();
         pair.other.set_leaving(true);
         pair.other.set_observations(database_on("web"));
-        pair.handle(MeshEvent::Unreachable { peer: OTHER });
 
         let expected = HealthStatus {
             departed_hosts: vec![OTHER],
             ..HealthStatus::default()
         };
-        assert_eq!(pair.status_after(LOST_AFTER), expected);
+        assert_eq!(pair.status(Presence::Failed), expected);
     }
 
     #[test]
@@ -455,25 +411,32 @@ mod tests {
         pair.own.set_observations(database_on("web"));
 
         pair.other.set_observations(database_on("staging"));
-        assert_eq!(pair.status().services[0].diverging_hosts, []);
+        assert_eq!(
+            pair.status(Presence::Reachable).services[0].diverging_hosts,
+            []
+        );
 
         pair.other.set_observations(database_on("web"));
-        assert_eq!(pair.status().services[0].diverging_hosts, [OWN, OTHER]);
+        assert_eq!(
+            pair.status(Presence::Reachable).services[0].diverging_hosts,
+            [OWN, OTHER]
+        );
 
-        pair.handle(MeshEvent::Unreachable { peer: OTHER });
-        assert_eq!(pair.status().services[0].diverging_hosts, []);
+        assert_eq!(
+            pair.status(Presence::Missing).services[0].diverging_hosts,
+            []
+        );
     }
 
     #[test]
     fn the_faults_of_other_hosts_are_shown_until_they_end() {
         let mut pair = Pair::new();
         pair.other.set_observations(path_to(OWN, PathFault::Tcp));
-        assert_eq!(pair.status().faulty_paths[0].from, OTHER);
+        assert_eq!(pair.status(Presence::Reachable).faulty_paths[0].from, OTHER);
 
-        pair.other.set_observations(path_to(OWN, PathFault::Tcp));
-        assert_eq!(pair.other.poll_publish(), None);
+        assert_eq!(pair.status(Presence::Unconfirmed).faulty_paths, []);
 
         pair.other.set_observations(Observations::default());
-        assert_eq!(pair.status(), HealthStatus::default());
+        assert_eq!(pair.status(Presence::Reachable), HealthStatus::default());
     }
 }

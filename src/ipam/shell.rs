@@ -21,7 +21,8 @@ use super::clock::{Clock, unix_time};
 use super::journal::{self, Journal};
 use super::state::State;
 use super::{Config, Granted, Ipam, IpamError, Response};
-use crate::mesh::{Kind, MeshEvent, MeshEvents};
+use crate::common::types::PeerId;
+use crate::mesh::{Kind, MeshEvent, MeshEvents, Presence, Records};
 
 /// Maximum number of mesh events processed per lock acquisition.
 const MAX_EVENT_BATCH: usize = 256;
@@ -44,6 +45,16 @@ struct Shell {
     /// The callers waiting for a response, by request ID.
     callers: BTreeMap<u64, oneshot::Sender<Response>>,
     last_request: u64,
+    /// The records of the other peers, as the allocator has last seen them.
+    remote: BTreeMap<PeerId, Remote>,
+}
+
+#[derive(Debug, Default)]
+struct Remote {
+    records: Records,
+    is_reachable: bool,
+    /// Whether the peer has records that its running daemon has not published.
+    is_outdated: bool,
 }
 
 /// A guard that makes waiting for a response cancellation-safe.
@@ -202,6 +213,7 @@ impl Shared {
             clock,
             callers: BTreeMap::new(),
             last_request: 0,
+            remote: BTreeMap::new(),
         };
 
         let (wake_writer, wake_ups) = sync_channel(1);
@@ -256,23 +268,58 @@ impl Shell {
         let now = self.update_clock();
 
         match event {
-            MeshEvent::Record { owner, key, value } if key.kind == Kind::RING => {
-                self.allocator
-                    .handle_record(owner, &key.id, value.as_deref(), now);
+            MeshEvent::Records {
+                owner,
+                kind: Kind::RING,
+                records,
+                presence,
+            } => {
+                let old = &self.remote.entry(owner).or_default().records;
+                for change in records.changes_since(old) {
+                    self.allocator
+                        .handle_record(owner, change.id, change.new, now);
+                }
+                self.update_remote(owner, now, |remote| {
+                    // The allocator keeps a ring state whose record has expired.
+                    remote.is_outdated = if records.is_empty() {
+                        remote.is_outdated || !remote.records.is_empty()
+                    } else {
+                        presence != Presence::Reachable
+                    };
+                    remote.records = records;
+                });
             }
-            MeshEvent::Reachable { peer, .. } => self.allocator.handle_reachable(peer, now),
-            MeshEvent::Unreachable { peer } => self.allocator.handle_unreachable(peer, now),
+            MeshEvent::Reachable { peer, .. } => {
+                self.update_remote(peer, now, |remote| remote.is_reachable = true);
+            }
+            MeshEvent::Unreachable { peer } => {
+                self.update_remote(peer, now, |remote| remote.is_reachable = false);
+            }
             MeshEvent::Message {
                 from,
                 kind: Kind::RING,
                 payload,
             } => self.allocator.handle_message(from, &payload, now),
             // A peer that the mesh drops still owns its ranges.
-            MeshEvent::Forgotten { .. }
-            | MeshEvent::Excluded { .. }
-            | MeshEvent::Record { .. }
+            MeshEvent::Forgotten { peer } => _ = self.remote.remove(&peer),
+            MeshEvent::Excluded { .. }
+            | MeshEvent::Records { .. }
             | MeshEvent::Current
             | MeshEvent::Message { .. } => {}
+        }
+    }
+
+    /// Applies `update` to a peer. The allocator relies on the records of those that it can reach, so
+    /// a peer counts as unreachable while they are outdated.
+    fn update_remote(&mut self, peer: PeerId, now: Instant, update: impl FnOnce(&mut Remote)) {
+        let remote = self.remote.entry(peer).or_default();
+        let was_current = remote.is_reachable && !remote.is_outdated;
+        update(remote);
+
+        match (was_current, remote.is_reachable && !remote.is_outdated) {
+            (false, true) => self.allocator.handle_reachable(peer, now),
+            (true, false) => self.allocator.handle_unreachable(peer, now),
+            _ => {}
         }
     }
 

@@ -40,11 +40,8 @@ impl Watermark {
 
     /// Advances the watermark if `command` publishes the ring state, which is on disk by then.
     pub(crate) fn observe(&self, command: &MeshCommand) {
-        if let MeshCommand::Publish {
-            key,
-            value: Some(value),
-        } = command
-            && key == wire::RING_STATE_KEY
+        if let MeshCommand::Publish(records) = command
+            && let Some(value) = records.get(wire::RING_STATE_KEY)
             && let Some(published) = wire::decode::<PeerRingState>(value)
         {
             self.save(published.generation, published.revision);

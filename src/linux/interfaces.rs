@@ -60,31 +60,31 @@ pub fn generated_bridge_name(network_id: &str) -> String {
     format!("{USER_BRIDGE}{network_id:.USER_BRIDGE_DIGITS$}")
 }
 
-/// Returns the names of all interfaces, or an empty set on error.
-pub fn names() -> BTreeSet<String> {
-    names_by_index().into_values().collect()
+/// Returns the names of all interfaces.
+///
+/// # Errors
+/// Fails if the kernel cannot be queried, for example for lack of file descriptors.
+pub fn names() -> io::Result<BTreeSet<String>> {
+    Ok(names_by_index()?.into_values().collect())
 }
 
-/// Returns the names of all interfaces by their index, or an empty map on error.
-pub fn names_by_index() -> BTreeMap<u32, String> {
-    let Ok(interfaces) = if_nameindex() else {
-        return BTreeMap::new();
-    };
+/// Returns the names of all interfaces by their index.
+///
+/// # Errors
+/// Fails like [`names`].
+pub fn names_by_index() -> io::Result<BTreeMap<u32, String>> {
+    let interfaces = if_nameindex()?;
     let all = interfaces.iter();
-    all.map(|i| (i.index(), i.name().to_string_lossy().into_owned()))
-        .collect()
-}
-
-/// Returns the addresses of all interfaces, or an empty list on error.
-pub fn addresses() -> Vec<InterfaceAddress> {
-    try_addresses().unwrap_or_default()
+    Ok(all
+        .map(|i| (i.index(), i.name().to_string_lossy().into_owned()))
+        .collect())
 }
 
 /// Returns the addresses of all interfaces.
 ///
 /// # Errors
-/// Fails if the kernel cannot be queried, for example for lack of file descriptors.
-pub fn try_addresses() -> io::Result<Vec<InterfaceAddress>> {
+/// Fails like [`names`].
+pub fn addresses() -> io::Result<Vec<InterfaceAddress>> {
     Ok(getifaddrs()?.filter_map(parse).collect())
 }
 

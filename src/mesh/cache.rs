@@ -286,10 +286,10 @@ mod tests {
         }
     }
 
-    fn records(state: &MeshState) -> Vec<(PeerId, Key, Vec<u8>)> {
+    fn records(state: &MeshState) -> Vec<(PeerId, Kind, crate::mesh::Records)> {
         let records = state
             .records()
-            .map(|(id, key, value)| (id, key, value.to_vec()));
+            .map(|(id, kind, records)| (id, kind, records.clone()));
         records.filter(|(id, ..)| *id == OWNER).collect()
     }
 
@@ -309,7 +309,7 @@ mod tests {
         owner.publish(&key(3), None, now);
         replicate(&mut state, &mut owner, dir.path(), now);
         let expected = records(&state);
-        assert_eq!(expected.len(), 4);
+        assert_eq!(expected[0].2.len(), 4);
         let again = || {
             let mut state = isolated(now);
             for delta in read(dir.path()) {
@@ -322,7 +322,7 @@ mod tests {
         let path = file(dir.path(), OWNER);
         let bytes = fs::read(&path).unwrap();
         fs::write(&path, &bytes[..bytes.len() - 1]).unwrap();
-        assert_eq!(again().len(), 5);
+        assert_eq!(again()[0].2.len(), 5);
 
         now += MIN_FLUSH_INTERVAL;
         state.forget(OWNER, now);

@@ -1,5 +1,7 @@
 //! Event subscriptions, with backpressure for slow subscribers.
 
+use std::collections::VecDeque;
+
 use tokio::sync::{Semaphore, mpsc};
 
 use super::{Kind, MeshEvent};
@@ -7,6 +9,10 @@ use super::{Kind, MeshEvent};
 /// Maximum backlog of a subscriber. Above it, the mesh stops reading from its sessions, so that a
 /// peer cannot exhaust this host's memory.
 const MAX_BACKLOG: usize = 100_000;
+
+/// Like [`MAX_BACKLOG`], for the total size of the records and messages in it, in bytes. Each event
+/// keeps a version of its owner's records alive.
+const MAX_BACKLOG_BYTES: usize = 64 << 20;
 
 /// A subscriber's stream of events. The stream ends when the mesh stops.
 pub type MeshEvents = mpsc::Receiver<MeshEvent>;
@@ -18,26 +24,51 @@ pub(super) struct Subscriber {
     events: mpsc::Sender<MeshEvent>,
     /// The kinds of records and messages to deliver, or `None` for all.
     kinds: Option<&'static [Kind]>,
+    /// The sizes of the events that were unread at the last check, oldest first, and their sum.
+    sizes: VecDeque<usize>,
+    bytes: usize,
 }
 
 impl Subscriber {
     /// Creates both halves of a subscription.
     pub(super) fn new(kinds: Option<&'static [Kind]>) -> (Self, MeshEvents) {
         let (events, reader) = mpsc::channel(Semaphore::MAX_PERMITS);
-        (Self { events, kinds }, reader)
+        let subscriber = Self {
+            events,
+            kinds,
+            sizes: VecDeque::new(),
+            bytes: 0,
+        };
+        (subscriber, reader)
     }
 
     /// Delivers an event if it matches the filter. Returns false if the receiver was dropped.
-    pub(super) fn deliver(&self, event: &MeshEvent) -> bool {
+    pub(super) fn deliver(&mut self, event: &MeshEvent) -> bool {
         if !self.wants(event) {
             return !self.events.is_closed();
         }
+
+        let size = match event {
+            MeshEvent::Records { records, .. } => records.size(),
+            MeshEvent::Message { payload, .. } => payload.len(),
+            _ => 0,
+        };
+        self.forget_read_events();
+        self.sizes.push_back(size);
+        self.bytes += size;
         self.events.try_send(event.clone()).is_ok()
     }
 
-    /// Returns whether the backlog exceeds [`MAX_BACKLOG`].
-    pub(super) fn is_behind(&self) -> bool {
-        self.events.max_capacity() - self.events.capacity() > MAX_BACKLOG
+    /// Returns whether the backlog exceeds [`MAX_BACKLOG`] or [`MAX_BACKLOG_BYTES`].
+    pub(super) fn is_behind(&mut self) -> bool {
+        self.forget_read_events();
+        self.sizes.len() > MAX_BACKLOG || self.bytes > MAX_BACKLOG_BYTES
+    }
+
+    fn forget_read_events(&mut self) {
+        let unread = self.events.max_capacity() - self.events.capacity();
+        let read = self.sizes.len().saturating_sub(unread);
+        self.bytes -= self.sizes.drain(..read).sum::<usize>();
     }
 
     fn wants(&self, event: &MeshEvent) -> bool {
@@ -45,8 +76,9 @@ impl Subscriber {
             return true;
         };
         match event {
-            MeshEvent::Record { key, .. } => kinds.contains(&key.kind),
-            MeshEvent::Message { kind, .. } => kinds.contains(kind),
+            MeshEvent::Records { kind, .. } | MeshEvent::Message { kind, .. } => {
+                kinds.contains(kind)
+            }
             _ => true,
         }
     }
@@ -54,15 +86,13 @@ impl Subscriber {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
     use crate::common::types::PeerId;
-    use crate::mesh::Key;
+    use crate::mesh::{Presence, Records};
 
     #[tokio::test]
     async fn a_subscriber_lags_until_its_backlog_shrinks() {
-        let (subscriber, mut events) = Subscriber::new(None);
+        let (mut subscriber, mut events) = Subscriber::new(None);
         let peer = PeerId::from_bytes([1; 16]);
         for _ in 0..=MAX_BACKLOG {
             assert!(subscriber.deliver(&MeshEvent::Forgotten { peer }));
@@ -76,13 +106,33 @@ mod tests {
     }
 
     #[test]
+    fn a_few_large_events_are_a_backlog() {
+        let (mut subscriber, mut events) = Subscriber::new(None);
+        let event = MeshEvent::Records {
+            owner: PeerId::from_bytes([1; 16]),
+            kind: Kind::NAME,
+            records: Records::from_iter([([1], vec![0; MAX_BACKLOG_BYTES / 64])]),
+            presence: Presence::Reachable,
+        };
+        for _ in 0..64 {
+            assert!(!subscriber.is_behind());
+            assert!(subscriber.deliver(&event));
+        }
+        assert!(subscriber.is_behind());
+
+        assert!(events.try_recv().is_ok());
+        assert!(!subscriber.is_behind());
+    }
+
+    #[test]
     fn a_subscriber_receives_only_the_requested_kinds() {
-        let (subscriber, mut events) = Subscriber::new(Some(&[Kind::NAME]));
+        let (mut subscriber, mut events) = Subscriber::new(Some(&[Kind::NAME]));
         let owner = PeerId::from_bytes([1; 16]);
-        let record = |kind| MeshEvent::Record {
+        let record = |kind| MeshEvent::Records {
             owner,
-            key: Key::new(kind, Bytes::new()),
-            value: None,
+            kind,
+            records: Records::default(),
+            presence: Presence::Reachable,
         };
         for event in [
             record(Kind::ENDPOINT),

@@ -22,6 +22,7 @@ use super::signature::{Signer, x25519_key};
 use super::{Key, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents, codec, lapsed};
 use crate::common::golden::{LATER_FIELDS, assert_bytes, assert_format};
 use crate::common::types::{PeerId, Secret};
+use crate::mesh::{Presence, Records};
 
 const SEED: [u8; 32] = [7; 32];
 const ONE: PeerId = PeerId::from_bytes([1; 16]);
@@ -132,7 +133,11 @@ fn signed_messages() {
     for (key, value) in [(&kept, Some("a")), (&deleted, Some("b")), (&deleted, None)] {
         replica.publish(key, value.map(str::as_bytes), Instant::now());
     }
-    replica.publish(&Key::complete(Kind::NAME), Some(&[]), Instant::now());
+    replica.publish(
+        &Key::new(Kind::COMPLETE, vec![Kind::NAME.0]),
+        Some(&[]),
+        Instant::now(),
+    );
     let delta: Delta = replica.delta(signer_id(), Position::default()).unwrap();
     assert_message("message/delta", &Message::Delta(delta));
 }
@@ -153,6 +158,7 @@ fn records() {
     let link = LinkInfo {
         address: address("192.0.2.1:6783"),
         dialled: true,
+        instance: 300,
     };
     assert_format("record/link", &link, LinkInfo::encode, LinkInfo::decode);
     assert_format(
@@ -307,10 +313,9 @@ async fn unknown_kinds_and_fields_are_forwarded() {
     let extended = Bytes::from([&codec::encode(1, "known")[..], LATER_FIELDS].concat());
 
     for kind in [UNKNOWN, Kind::NAME] {
-        let (key, value) = (Key::new(kind, "id"), Some(extended.clone()));
-        sender.publish(key.clone(), value.clone()).unwrap();
-        let owner = sender.id();
-        let record = MeshEvent::Record { owner, key, value };
+        let records = Records::from_iter([("id", &extended)]);
+        sender.set_records(kind, &records);
+        let record = MeshEvent::records(sender.id(), kind, &records, Presence::Reachable);
         wait_for(&mut events, |event| *event == record).await;
     }
 

@@ -19,8 +19,8 @@ use super::events::Subscriber;
 use super::password::{PasswordKey, SetPasswordsError};
 use super::router::SendError;
 use super::shell::Shell;
-use super::state::{PublishError, RotateError};
-use super::{CacheWrite, Candidate, Key, Kind, MeshEvents, MeshStatus, cache};
+use super::state::RotateError;
+use super::{CacheWrite, Candidate, Kind, MeshEvents, MeshStatus, Records, cache};
 use crate::common::store::Store;
 use crate::common::task::run_blocking;
 use crate::common::types::{PeerId, Secret};
@@ -75,15 +75,10 @@ impl fmt::Debug for Mesh {
 }
 
 impl Mesh {
-    /// Returns a function that publishes a record of this peer, or removes it with `None`, and
-    /// logs failures.
-    pub fn publisher(&self) -> impl Fn(Key, Option<Bytes>) + Send + Sync + use<> {
+    /// Returns a function that calls [`set_records`](Self::set_records).
+    pub fn publisher(&self) -> impl Fn(Kind, Records) + Send + Sync + use<> {
         let mesh = self.clone();
-        move |key, value| {
-            if let Err(error) = mesh.publish(key, value) {
-                tracing::error!(%error, "failed to publish a record to the mesh");
-            }
-        }
+        move |kind, records| mesh.set_records(kind, &records)
     }
 
     /// Starts the mesh.
@@ -123,27 +118,33 @@ impl Mesh {
         self.0.id
     }
 
-    /// Returns this daemon's instance number. Other peers read it from the [`Kind::PEER`] record,
-    /// which is among the first records they receive.
-    pub fn instance(&self) -> u64 {
-        self.lock().credentials.identity.instance()
-    }
-
     /// Waits until this host has stored a new key to resolve a duplicate identity. The new key
     /// takes effect when the daemon restarts.
     pub async fn replaced(&self) {
         self.0.replaced.notified().await;
     }
 
-    /// Publishes one of this peer's records, or deletes it if `value` is `None`.
+    /// Replaces all of this peer's records of one kind. Only the differences are sent.
     ///
-    /// Peers that are currently unreachable receive the change when they reconnect.
-    ///
-    /// # Errors
-    ///
-    /// Fails without changing anything if the key or the value is too long.
-    pub fn publish(&self, key: Key, value: Option<Bytes>) -> Result<(), PublishError> {
-        self.change(|shell| shell.state.publish(key, value, Instant::now()))
+    /// The first call also replaces the records of the previous daemon on all other hosts, so wait
+    /// until the set is complete. Peers that are unreachable receive it when they reconnect. A record
+    /// that is too long is left out, and logged.
+    pub fn set_records(&self, kind: Kind, records: &Records) {
+        let result = self.lock().state.set_records(kind, records, Instant::now());
+        if let Err(error) = &result {
+            tracing::error!(%error, ?kind, "failed to publish a record to the mesh");
+        }
+
+        // Most calls change nothing, and need not wake the driver task.
+        if result != Ok(false) {
+            self.0.changed.notify_one();
+        }
+    }
+
+    /// Sets the peers whose containers do not respond to this host. If such a peer becomes
+    /// unreachable, it has [failed](super::Presence::Failed) at once.
+    pub fn set_silent(&self, peers: BTreeSet<PeerId>) {
+        self.lock().state.handle_silent(peers);
     }
 
     /// Sends a best-effort unicast message, relayed by other peers if necessary. The message is

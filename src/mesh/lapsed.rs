@@ -25,7 +25,7 @@ const FORMAT: u8 = 1;
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// How long a lapsed peer must stay reachable to be cleared. Outdated link records can make it look
-/// reachable until the end of their grace period of 20 s.
+/// reachable until its former neighbours have noticed that their sessions are dead.
 const PROBATION: Duration = Duration::from_secs(25);
 
 /// How long peers have to authenticate again after a running host has dropped a password. It covers
@@ -84,16 +84,11 @@ impl Lapsed {
         Some(self.peers.get(&peer)?.cause)
     }
 
-    /// Lets `peer` lapse. Returns whether its records were visible until now.
-    pub(super) fn insert(&mut self, peer: PeerId, cause: Lapse, now: Instant) -> bool {
-        if self.contains(peer) {
-            return false;
-        }
-
+    /// Lets `peer` lapse.
+    pub(super) fn insert(&mut self, peer: PeerId, cause: Lapse, now: Instant) {
         let back_since = None;
         self.peers.insert(peer, Entry { cause, back_since });
         self.schedule_report(now);
-        true
     }
 
     /// Starts the probation of a peer that is reachable. Returns whether it had lapsed.

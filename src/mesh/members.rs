@@ -148,13 +148,13 @@ impl Members {
     }
 
     /// Applies a node removal record, provided that its owner is an authorised manager.
-    pub(super) fn apply_removal(&mut self, owner: PeerId, key: &Key, value: &[u8], now: Instant) {
+    pub(super) fn apply_removal(&mut self, owner: PeerId, id: &[u8], value: &[u8], now: Instant) {
         let is_manager = self.nodes.get(&owner).is_some_and(|node| node.is_manager);
         if !is_manager || !self.admits(owner) {
             return;
         }
 
-        if let Ok(node) = str::from_utf8(&key.id)
+        if let Ok(node) = str::from_utf8(id)
             && let Ok(until) = codec::decode::<u64>(FORMAT, value)
         {
             self.remove(node.to_owned(), until, now);

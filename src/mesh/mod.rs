@@ -3,6 +3,11 @@
 //! Each record has a single owner, which versions and signs its changes. Gossip replicates the
 //! records, so that every peer eventually holds the records of all peers. Most values are opaque to
 //! the mesh: higher layers define the format of each [`Kind`].
+//!
+//! A subsystem passes all its [`Records`] of a kind to [`Mesh::set_records`], whenever they may have
+//! changed. Its counterparts on other hosts receive the whole set again, together with the
+//! [`Presence`] that says how far they can rely on it. They keep that set, whose memory the replica
+//! shares, and at most an [`Index`] of it.
 
 mod action;
 mod cache;
@@ -18,6 +23,7 @@ pub mod fuzz;
 mod golden;
 pub mod gossip;
 mod handle;
+mod index;
 mod lapsed;
 mod members;
 pub mod password;
@@ -25,6 +31,7 @@ mod peers;
 mod persistence;
 mod problems;
 mod rate_limit;
+mod records;
 pub mod relay_auth;
 mod router;
 pub mod session;
@@ -46,7 +53,10 @@ pub use self::cache::CacheWrite;
 pub use self::config::MeshConfig;
 pub use self::events::MeshEvents;
 pub use self::handle::Mesh;
+pub use self::index::{Found, Index};
 pub use self::password::RemovedHost;
+pub use self::peers::FAILURE_TIMEOUT;
+pub use self::records::{Change, Records};
 pub use self::router::SendError;
 pub use self::state::{PublishError, RotateError};
 use crate::common::nicknames::Nicknames;
@@ -92,10 +102,7 @@ impl Kind {
     /// Addresses that the peer's containers use on a segment in addition to their endpoint
     /// addresses.
     pub const LEARNED: Self = Self(13);
-    /// Marks another kind as fully published; see [`Key::complete`].
-    ///
-    /// When a peer republishes its records, the markers follow all lower kinds. Records of a higher
-    /// kind may be missing briefly, so their absence must be harmless.
+    /// Marks another kind as published since the daemon started, even if it has no records.
     pub const COMPLETE: Self = Self(14);
     /// The multicast groups that the peer's containers listen to on a segment.
     pub const LISTENERS: Self = Self(15);
@@ -113,6 +120,19 @@ impl Kind {
     pub const PLACEMENT: Self = Self(21);
     /// The faults that the peer observes, and whether it is leaving the mesh.
     pub const CONDITION: Self = Self(22);
+
+    /// Returns whether the records describe the mesh itself. Those never outlive their epoch.
+    fn is_internal(self) -> bool {
+        matches!(
+            self,
+            Self::PEER
+                | Self::LINK
+                | Self::REMOVED
+                | Self::COMPLETE
+                | Self::ROTATION
+                | Self::LAPSED
+        )
+    }
 }
 
 /// Identifies a record among the records of its owner.
@@ -132,30 +152,43 @@ impl Key {
             id: id.into(),
         }
     }
+}
 
-    /// Returns the key of the end-of-records marker for `kind`.
-    ///
-    /// A peer publishes the marker, with an empty value, once it has republished all records of
-    /// that kind after a restart. Other peers then immediately drop any records of that kind left
-    /// over from the previous instance. Without the marker, they keep them for a grace period.
-    pub fn complete(kind: Kind) -> Self {
-        Self::new(Kind::COMPLETE, vec![kind.0])
-    }
+/// The mesh's verdict on a host's records of one kind, from the most to the least reliable.
+///
+/// A host's containers keep running while its daemon restarts, so its records are kept in any case.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Presence {
+    /// The host is reachable, and its running daemon has published the records.
+    Reachable,
+    /// The host is reachable, but the records are from before its daemon restarted. They are only a
+    /// fallback.
+    Unconfirmed,
+    /// The host is unreachable, and may be restarting its daemon. The records are only a fallback.
+    #[default]
+    Missing,
+    /// The host has been unreachable for [`FAILURE_TIMEOUT`], or its containers stopped responding
+    /// before its daemon did. If it has returned with a new daemon, that has not published records
+    /// of this kind yet.
+    Failed,
 }
 
 /// An event that the mesh delivers to its subscribers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MeshEvent {
-    /// Another peer added, changed or deleted a record.
+    /// Another peer's records of one kind, or the verdict on them, have changed.
     ///
-    /// Link records are not reported; `Reachable` and `Unreachable` report their effect.
-    Record {
-        /// The owner of the record.
+    /// Of the records that describe the mesh itself, only [`Kind::PEER`] is reported. Every host has
+    /// it, so its presence is that of the host.
+    Records {
+        /// The owner of the records.
         owner: PeerId,
-        /// The record's key.
-        key: Key,
-        /// The new value, or `None` if the record was deleted.
-        value: Option<Bytes>,
+        /// Their kind.
+        kind: Kind,
+        /// All of them. They replace those of the previous event, and are empty if none is left.
+        records: Records,
+        /// How far they can be relied on.
+        presence: Presence,
     },
     /// A peer became reachable, directly or through other peers, or its address changed.
     Reachable {
@@ -195,6 +228,25 @@ pub enum MeshEvent {
         /// The message body.
         payload: Bytes,
     },
+}
+
+#[cfg(test)]
+impl MeshEvent {
+    /// Returns the event that delivers the records of a peer.
+    pub(crate) fn records(
+        owner: PeerId,
+        kind: Kind,
+        records: &Records,
+        presence: Presence,
+    ) -> Self {
+        let records = records.clone();
+        Self::Records {
+            owner,
+            kind,
+            records,
+            presence,
+        }
+    }
 }
 
 /// The state of a connection to another host.

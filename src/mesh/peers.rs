@@ -1,17 +1,21 @@
-//! The directory of other peers: their metadata, and their reachability as reported to subscribers.
+//! The directory of other peers: their metadata, and whether each is reachable, missing or failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use super::MeshEvent;
 use super::action::Actions;
 use super::dial::dialer::Dialer;
 use super::dial::view::is_same_network;
 use super::gossip::records::PeerInfo;
 use super::session::membership::Proof;
 use super::session::table::Sessions;
+use super::{Kind, MeshEvent, Presence};
 use crate::common::types::PeerId;
+
+/// How long a host may be unreachable before it counts as failed. A restart of its daemon takes
+/// about a second, and the rest is a margin for busy hosts and for the backoff of redialling.
+pub const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the tombstone of a forgotten peer is kept.
 const FORGOTTEN_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -25,12 +29,87 @@ pub(super) struct Peers {
     /// The peers whose reachability or address must be evaluated again.
     dirty: BTreeSet<PeerId>,
     unreachable_since: BTreeMap<PeerId, Instant>,
+    /// No unreachable peer fails before this time.
+    next_failure: Option<Instant>,
+    failed: BTreeSet<PeerId>,
+    /// The stale records of peers that had failed when they returned.
+    failed_records: BTreeSet<(PeerId, Kind)>,
+    /// The peers whose containers do not respond. No restart of a daemon causes that.
+    silent: BTreeSet<PeerId>,
     forgotten_at: BTreeMap<PeerId, Instant>,
     /// The peers that were reported as excluded, and have not been reachable since.
     excluded: BTreeSet<PeerId>,
 }
 
 impl Peers {
+    /// Starts with the peers that had failed when the previous instance stopped.
+    pub(super) fn new(failed: BTreeSet<PeerId>) -> Self {
+        Self {
+            failed,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the verdict on a peer's records of one kind.
+    pub(super) fn presence(&self, peer: PeerId, kind: Kind, is_stale: bool) -> Presence {
+        if self.has_failed(peer) || (is_stale && self.failed_records.contains(&(peer, kind))) {
+            Presence::Failed
+        } else if !self.is_reachable(peer) {
+            Presence::Missing
+        } else if is_stale {
+            Presence::Unconfirmed
+        } else {
+            Presence::Reachable
+        }
+    }
+
+    pub(super) fn is_reachable(&self, peer: PeerId) -> bool {
+        self.reachable.contains_key(&peer)
+    }
+
+    pub(super) fn has_failed(&self, peer: PeerId) -> bool {
+        self.failed.contains(&peer)
+    }
+
+    pub(super) fn set_silent(&mut self, peers: BTreeSet<PeerId>) {
+        self.silent = peers;
+    }
+
+    /// Ends the failure of a peer that has returned, except for its records of the `stale` kinds.
+    pub(super) fn end_failure(&mut self, peer: PeerId, stale: impl Iterator<Item = Kind>) {
+        self.failed.remove(&peer);
+        self.failed_records.extend(stale.map(|kind| (peer, kind)));
+    }
+
+    /// Notes that a peer's stale records of one kind were replaced or dropped.
+    pub(super) fn handle_confirmed(&mut self, peer: PeerId, kind: Kind) {
+        self.failed_records.remove(&(peer, kind));
+    }
+
+    /// Returns the peers that have been unreachable for [`FAILURE_TIMEOUT`], once.
+    pub(super) fn take_failed(&mut self, now: Instant) -> Vec<PeerId> {
+        let mut failed = Vec::new();
+        if self.next_failure.take_if(|at| *at <= now).is_none() {
+            return failed;
+        }
+
+        for (peer, since) in &self.unreachable_since {
+            let deadline = *since + FAILURE_TIMEOUT;
+            if deadline > now {
+                self.next_failure = Some(deadline.min(self.next_failure.unwrap_or(deadline)));
+            } else if self.failed.insert(*peer) {
+                tracing::debug!(%peer, "peer has failed");
+                failed.push(*peer);
+            }
+        }
+        failed
+    }
+
+    /// Returns the deadline for [`take_failed`](Self::take_failed).
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.next_failure
+    }
+
     pub(super) fn info(&self, peer: PeerId) -> Option<&PeerInfo> {
         self.infos.get(&peer)
     }
@@ -97,16 +176,21 @@ impl Peers {
     pub(super) fn set_unreachable(&mut self, peer: PeerId, actions: &mut Actions) -> bool {
         let has_changed = self.reachable.remove(&peer).is_some();
         if has_changed {
-            tracing::debug!(%peer, "peer is unreachable");
+            let is_silent = self.silent.contains(&peer);
+            tracing::debug!(%peer, is_silent, "peer is unreachable");
+            if is_silent {
+                self.failed.insert(peer);
+            }
             actions.event(MeshEvent::Unreachable { peer });
         }
         has_changed
     }
 
-    /// Starts the time after which an unreachable peer has [`expired`](Self::expired), unless it
-    /// is already running.
+    /// Starts the times after which an unreachable peer fails and [expires](Self::expired), unless
+    /// they are already running.
     pub(super) fn start_expiry(&mut self, peer: PeerId, now: Instant) {
         self.unreachable_since.entry(peer).or_insert(now);
+        self.next_failure.get_or_insert(now + FAILURE_TIMEOUT);
     }
 
     pub(super) fn cancel_expiry(&mut self, peer: PeerId) {
@@ -129,14 +213,14 @@ impl Peers {
         self.excluded.remove(&peer);
         self.forgotten_at.insert(peer, now);
         self.set_unreachable(peer, actions);
+        self.failed.remove(&peer);
         tracing::debug!(%peer, "peer was forgotten");
         actions.event(MeshEvent::Forgotten { peer });
     }
 
-    /// Reports a peer as excluded.
+    /// Reports an unreachable peer as excluded.
     pub(super) fn exclude(&mut self, peer: PeerId, actions: &mut Actions) {
         self.mark_dirty(peer);
-        self.set_unreachable(peer, actions);
         self.excluded.insert(peer);
         tracing::debug!(%peer, "peer was excluded");
         actions.event(MeshEvent::Excluded { peer });

@@ -254,6 +254,7 @@ mod tests {
         let (identity, persistent, writer) = start(&store, &warnings);
         let epoch = identity.epoch() + 5;
         let peers = vec![KnownPeer {
+            has_failed: true,
             id: PeerId::from_bytes([1; 16]),
             addresses: vec!["10.0.0.1:6783".parse().unwrap()],
         }];

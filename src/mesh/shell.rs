@@ -6,7 +6,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
@@ -217,7 +216,7 @@ impl Shell {
     /// Delivers an event to all subscribers, and removes those whose receiver was dropped.
     fn deliver(&mut self, event: &MeshEvent) {
         self.subscribers
-            .retain(|subscriber| subscriber.deliver(event));
+            .retain_mut(|subscriber| subscriber.deliver(event));
     }
 
     /// Passes the state machine's persistent state to the writer task, if it has changed.
@@ -317,25 +316,15 @@ impl Shell {
     }
 
     /// Returns whether any subscriber's backlog exceeds the limit.
-    pub(super) fn has_slow_subscribers(&self) -> bool {
-        self.subscribers.iter().any(Subscriber::is_behind)
+    pub(super) fn has_slow_subscribers(&mut self) -> bool {
+        self.subscribers.iter_mut().any(Subscriber::is_behind)
     }
 
     /// Sends the current state to a new subscriber and registers it for future events.
-    pub(super) fn subscribe(&mut self, subscriber: Subscriber) {
+    pub(super) fn subscribe(&mut self, mut subscriber: Subscriber) {
         // The results are ignored, because a closed subscriber is removed at the next event.
-        let own = self.credentials.identity.id();
-        for (owner, key, value) in self.state.records() {
-            if owner != own && !self.state.withholds(owner, key.kind) {
-                let value = Some(Bytes::copy_from_slice(value));
-                subscriber.deliver(&MeshEvent::Record { owner, key, value });
-            }
-        }
-        for peer in self.state.excluded() {
-            subscriber.deliver(&MeshEvent::Excluded { peer });
-        }
-        for (peer, address) in self.state.reachable() {
-            subscriber.deliver(&MeshEvent::Reachable { peer, address });
+        for event in self.state.initial_events() {
+            subscriber.deliver(&event);
         }
         if self.is_current {
             subscriber.deliver(&MeshEvent::Current);
@@ -816,7 +805,7 @@ mod tests {
     use crate::mesh::gossip::message::Delta;
     use crate::mesh::session::handshake::Handshake;
     use crate::mesh::session::handshake::tests::credentials;
-    use crate::mesh::{Key, Kind, Mesh};
+    use crate::mesh::{Key, Kind, Mesh, Presence, Records};
 
     fn peer(address: SocketAddr) -> PeerAddress {
         address.to_string().parse().unwrap()
@@ -879,22 +868,24 @@ mod tests {
         }
         let (records, changes) = (20_u32, 800_u32);
         let mut at_two = two.subscribe();
+        let mut all = BTreeMap::new();
         for number in 0..changes {
-            let key = Key::new(Kind::NAME, (number % records).to_be_bytes().to_vec());
-            let value = Bytes::from(vec![(number / records) as u8; 32 * 1024]);
-            one.publish(key, Some(value)).unwrap();
+            all.insert(
+                (number % records).to_be_bytes(),
+                vec![(number / records) as u8; 32 * 1024],
+            );
+            one.set_records(Kind::NAME, &all.iter().collect());
             // Yield so that the changes are not coalesced into a single delta.
             tokio::task::yield_now().await;
         }
         let arrive = async {
-            let mut arrived = BTreeSet::new();
-            while arrived.len() < records as usize {
-                if let Some(MeshEvent::Record { key, .. }) = at_two.recv().await
-                    && key.kind == Kind::NAME
-                {
-                    arrived.insert(key);
-                }
-            }
+            let last = MeshEvent::records(
+                one.id(),
+                Kind::NAME,
+                &all.iter().collect(),
+                Presence::Reachable,
+            );
+            while at_two.recv().await != Some(last.clone()) {}
         };
         timeout(Duration::from_secs(60), arrive).await.unwrap();
         let end = async {
@@ -920,7 +911,8 @@ mod tests {
         };
         let two = Mesh::start(config(None), None);
         let key = Key::new(Kind::NAME, "a");
-        two.publish(key.clone(), Some(Bytes::new())).unwrap();
+        let records = Records::from_iter([("a", "")]);
+        two.set_records(Kind::NAME, &records);
         let one = start(two.status().listening.ok());
         let files = cache::directory(&cache, one.id());
         let is_cached = async {
@@ -938,11 +930,12 @@ mod tests {
         while received.last() != Some(&MeshEvent::Current) {
             received.push(events.recv().await.unwrap());
         }
-        assert!(received.contains(&MeshEvent::Record {
-            owner: two.id(),
-            key,
-            value: Some(Bytes::new()),
-        }));
+        assert!(received.contains(&MeshEvent::records(
+            two.id(),
+            Kind::NAME,
+            &records,
+            Presence::Missing
+        )));
     }
 
     #[tokio::test]

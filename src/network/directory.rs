@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::common::subnet::overlap;
 use crate::common::types::{PeerId, SegmentId};
-use crate::mesh::{MeshEvent, codec};
+use crate::mesh::{MeshEvent, Records, codec};
 
 /// Format version of [`NetworkRecord`].
 const FORMAT_VERSION: u8 = 2;
@@ -43,24 +43,21 @@ impl NetworkRecord {
 /// The [`NetworkRecord`]s of other hosts. Clones share the same table.
 #[derive(Debug, Clone, Default)]
 pub struct NetworkDirectory {
-    by_name: Arc<Mutex<BTreeMap<Bytes, BTreeMap<PeerId, NetworkRecord>>>>,
+    hosts: Arc<Mutex<BTreeMap<PeerId, Records>>>,
 }
 
 impl NetworkDirectory {
     /// Applies an event of a subscription to [`Kind::NETWORK`](crate::mesh::Kind::NETWORK).
     pub fn handle_mesh_event(&self, event: MeshEvent) {
-        let MeshEvent::Record { owner, key, value } = event else {
+        let MeshEvent::Records { owner, records, .. } = event else {
             return;
         };
-        let mut by_name = self.by_name.lock();
 
-        if let Some(record) = value.and_then(|value| NetworkRecord::decode(&value)) {
-            by_name.entry(key.id).or_default().insert(owner, record);
-        } else if let Some(records) = by_name.get_mut(&key.id) {
-            records.remove(&owner);
-            if records.is_empty() {
-                by_name.remove(&key.id);
-            }
+        let mut hosts = self.hosts.lock();
+        if records.is_empty() {
+            hosts.remove(&owner);
+        } else {
+            hosts.insert(owner, records);
         }
     }
 
@@ -70,19 +67,19 @@ impl NetworkDirectory {
         name: &str,
         predicate: impl Fn(&NetworkRecord) -> bool,
     ) -> Option<NetworkRecord> {
-        let by_name = self.by_name.lock();
-        let mut records = by_name.get(name.as_bytes())?.values();
-        records.find(|record| predicate(record)).cloned()
+        let hosts = self.hosts.lock();
+        let values = hosts.values().filter_map(|records| records.get(name));
+        values.filter_map(NetworkRecord::decode).find(predicate)
     }
 
     /// Returns the networks on other hosts whose subnets overlap `subnet`, with their names.
     pub fn overlapping(&self, subnet: &IpNet) -> Vec<(String, NetworkRecord)> {
         let mut found = Vec::new();
-        for (name, records) in self.by_name.lock().iter() {
-            for record in records.values() {
-                if record.subnets.iter().any(|other| overlap(other, subnet)) {
-                    found.push((String::from_utf8_lossy(name).into_owned(), record.clone()));
-                }
+        for (name, value) in self.hosts.lock().values().flat_map(Records::iter) {
+            if let Some(record) = NetworkRecord::decode(value)
+                && record.subnets.iter().any(|other| overlap(other, subnet))
+            {
+                found.push((String::from_utf8_lossy(name).into_owned(), record));
             }
         }
         found
@@ -94,7 +91,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::mesh::{Key, Kind};
+    use crate::mesh::{Kind, Presence};
 
     fn record() -> NetworkRecord {
         NetworkRecord {
@@ -117,18 +114,21 @@ mod tests {
     #[test]
     fn a_network_is_found_until_it_is_withdrawn() {
         let directory = NetworkDirectory::default();
-        let event = |value| MeshEvent::Record {
-            owner: PeerId::from_bytes([2; 16]),
-            key: Key::new(Kind::NETWORK, "web".to_owned()),
-            value,
+        let event = |value: Option<_>| {
+            let records = value.into_iter().map(|value| ("web", value)).collect();
+            MeshEvent::records(
+                PeerId::from_bytes([2; 16]),
+                Kind::NETWORK,
+                &records,
+                Presence::Reachable,
+            )
         };
-
         directory.handle_mesh_event(event(Some(record().encode())));
         assert_eq!(directory.find("web", |_| true), Some(record()));
         assert_eq!(directory.find("other", |_| true), None);
 
         directory.handle_mesh_event(event(None));
-        assert!(directory.by_name.lock().is_empty());
+        assert!(directory.hosts.lock().is_empty());
     }
 
     proptest! {

@@ -10,8 +10,7 @@ pub fn record(bytes: &[u8]) {
     if let Ok(record) = LearnedRecord::decode(bytes) {
         assert_eq!(LearnedRecord::decode(&record.encode()), Ok(record));
     }
-    if let Ok(record) = EndpointRecord::decode(bytes) {
-        let _ = record.addresses();
-        assert_eq!(EndpointRecord::decode(&record.encode()), Ok(record));
+    if let Some(record) = EndpointRecord::decode(bytes) {
+        assert_eq!(EndpointRecord::decode(&record.encode()), Some(record));
     }
 }

@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use super::record::{EndpointRecord, LearnedRecord, Listeners, Record, SegmentRecord};
 use crate::common::golden::{assert_bytes, assert_format};
 use crate::common::types::{Mac, SegmentId};
+use crate::mesh::Kind;
 
 const MAC: Mac = Mac::new([2, 0, 0, 0, 0, 1]);
 
@@ -25,7 +26,7 @@ fn subnets() -> Vec<IpNet> {
 #[test]
 fn segment_names() {
     let segment = SegmentId::of_subnets(subnets());
-    assert_bytes("segment/id", SegmentRecord::key(&segment).id);
+    assert_bytes("segment/id", segment.as_str());
     assert_bytes("segment/tag", segment.tag().to_be_bytes());
 }
 
@@ -39,22 +40,24 @@ fn records() {
     };
     assert_record("record/segment", &segment);
     let endpoint = EndpointRecord {
-        segment: SegmentId::of_name("web"),
+        segment: "name:web",
         mac: MAC,
         ipv4: Some([10, 40, 0, 1].into()),
         ipv6: Some("fd00::1".parse().unwrap()),
-        container: Some("c1".into()),
+        container: Some("c1"),
         claim: 300,
     };
-    assert_record("record/endpoint", &endpoint);
+    assert_bytes("record/endpoint", endpoint.encode());
+    let extended = [&endpoint.encode(), b"trailing".as_slice()].concat();
+    assert_eq!(EndpointRecord::decode(&extended), Some(endpoint));
     let addresses = [(MAC, 300)].into();
     assert_record("record/learned", &LearnedRecord { addresses });
     let groups = ["239.1.1.1", "ff15::123"].map(|group| group.parse().unwrap());
     assert_record("record/listeners", &Listeners::Groups(groups.into()));
     assert_record("record/listeners-router", &Listeners::Router);
     assert_record("record/listeners-too-many", &Listeners::TooMany);
-    let kind = Listeners::key(&endpoint.segment).kind;
-    assert_bytes("record/listeners-kind", [kind.0]);
+
+    assert_bytes("record/listeners-kind", [Kind::LISTENERS.0]);
     assert_record("record/trust", &subnets());
     assert_record("record/mapping", &SocketAddr::from(([192, 0, 2, 1], 6783)));
 }

@@ -7,13 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::poll_fn;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
 use ipnet::IpNet;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
@@ -33,7 +32,7 @@ use crate::common::store::{Discard, Document, Store, StoreError};
 use crate::common::task::run_blocking;
 use crate::common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId};
 use crate::datapath::{Datapath, host_name};
-use crate::mesh::{Key, MeshEvents};
+use crate::mesh::{Kind, MeshEvents, Records};
 
 /// The networks, in the durable store. Lost ones are restored from Docker's definitions.
 const DEFINITIONS: Document<Definitions, Discard> = Document::new("networks");
@@ -53,9 +52,9 @@ const ADDRESS_REUSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between attempts during [`ADDRESS_REUSE_TIMEOUT`].
 const ADDRESS_REUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Maximum number of mesh events processed per lock acquisition, so that a backlog of 100,000 does
-/// not stall Docker's calls.
-const MESH_BATCH_SIZE: usize = 1000;
+/// Maximum number of mesh events processed per lock acquisition, so that a backlog does not stall
+/// Docker's calls. Each event can replace all endpoints of a host.
+const MESH_BATCH_SIZE: usize = 256;
 
 /// Delay between batches of mesh events. The lock is not fair, so reacquiring it immediately could
 /// starve other callers.
@@ -130,7 +129,7 @@ struct Inner {
     ports: watch::Sender<Ports>,
     pruned_ports: watch::Sender<PrunedPorts>,
     shared_peers: watch::Sender<SharedPeers>,
-    publish: Box<dyn Fn(Key, Option<Bytes>) + Send + Sync>,
+    publish: Box<dyn Fn(Kind, Records) + Send + Sync>,
 }
 
 /// The state, and the events that are yet to be applied to it. They share a lock so that events are
@@ -158,7 +157,7 @@ impl Networks {
         datapath: Arc<D>,
         stores: Stores,
         mesh_events: MeshEvents,
-        publish: impl Fn(Key, Option<Bytes>) + Send + Sync + 'static,
+        publish: impl Fn(Kind, Records) + Send + Sync + 'static,
     ) -> Self {
         let definitions = Writer::load(&stores.durable, DEFINITIONS);
         let attachments = Writer::load(&stores.runtime, ENDPOINTS);
@@ -176,7 +175,6 @@ impl Networks {
             Ok(inventory) => state.handle_inventory(&inventory),
             Err(error) => warn!(%error, "failed to list existing network devices"),
         }
-        state.handle_started();
 
         let inner = Inner {
             joined: watch::Sender::new(state.local().joined()),
@@ -387,9 +385,9 @@ impl Networks {
         self.with_state(|state| state.is_used(address))
     }
 
-    /// Returns how many of the IP addresses that the endpoints of all hosts have on a segment
+    /// Returns how many of the IPv4 addresses that the endpoints of all hosts have on a segment
     /// satisfy `filter`.
-    pub fn count_addresses(&self, segment: &SegmentId, filter: impl Fn(IpAddr) -> bool) -> usize {
+    pub fn count_addresses(&self, segment: &SegmentId, filter: impl Fn(Ipv4Addr) -> bool) -> usize {
         self.with_state(|state| state.view().count_addresses(segment, filter))
     }
 
@@ -578,7 +576,7 @@ impl Networks {
 
     fn perform(&self, action: Action) {
         match action {
-            Action::Publish(key, value) => (self.inner.publish)(key, value),
+            Action::Publish(kind, records) => (self.inner.publish)(kind, records),
             Action::Devices(desired) => self.inner.devices.add(desired),
             Action::Share(peers) => send_if_changed(&self.inner.shared_peers, peers),
             Action::SavePaths => {
@@ -712,11 +710,12 @@ mod tests {
     use futures_util::FutureExt;
     use tokio::sync::mpsc;
 
-    use super::super::record::{EndpointRecord, Record};
+    use super::super::record::EndpointRecord;
     use super::super::{NetworkOptions, Pool};
     use super::*;
     use crate::datapath::Arrival;
     use crate::datapath::tests::MemoryDatapath;
+    use crate::mesh::Presence;
     use crate::mesh::{Kind, MeshEvent};
     use crate::network::EncryptionSettings;
 
@@ -728,9 +727,13 @@ mod tests {
 
         /// Simulates a container with `address` on another host.
         pub(crate) fn add_remote_endpoint(&self, address: IpNet) {
-            let peer = PeerId::from_bytes([9; 16]);
+            // Each container has its own host.
+            let mut id = [9; 16];
+            id[..6].copy_from_slice(&Mac::of_ip(address.addr()).octets());
+            let peer = PeerId::from_bytes(id);
+            let segment = SegmentId::of_subnets([address.trunc()]);
             let record = EndpointRecord {
-                segment: SegmentId::of_subnets([address.trunc()]),
+                segment: segment.as_str(),
                 mac: Mac::of_ip(address.addr()),
                 ipv4: match address {
                     IpNet::V4(net) => Some(net.addr()),
@@ -740,22 +743,23 @@ mod tests {
                 container: None,
                 claim: 1,
             };
-            let id = address
-                .addr()
-                .to_string()
-                .replace('.', "x")
-                .parse()
-                .unwrap();
             self.with_state(|state| {
                 state.handle_mesh_event(MeshEvent::Reachable {
                     peer,
                     address: None,
                 });
-                state.handle_mesh_event(MeshEvent::Record {
-                    owner: peer,
-                    key: EndpointRecord::key(&id),
-                    value: Some(record.encode()),
-                });
+                for (kind, id, value) in [
+                    (Kind::SEGMENT, segment.as_str(), Default::default()),
+                    (Kind::ENDPOINT, "e9", record.encode()),
+                ] {
+                    let records = Records::from_iter([(id, value)]);
+                    state.handle_mesh_event(MeshEvent::records(
+                        peer,
+                        kind,
+                        &records,
+                        Presence::Reachable,
+                    ));
+                }
             });
         }
     }
@@ -763,7 +767,7 @@ mod tests {
     fn start(
         dir: &std::path::Path,
         datapath: Arc<MemoryDatapath>,
-        publish: impl Fn(Key, Option<Bytes>) + Send + Sync + 'static,
+        publish: impl Fn(Kind, Records) + Send + Sync + 'static,
     ) -> Networks {
         let config = Config {
             id: PeerId::from_bytes([1; 16]),
@@ -819,19 +823,19 @@ mod tests {
         let Some(IpNet::V4(address)) = new.ipv4 else {
             panic!("{new:?}");
         };
+        let segment = SegmentId::of_swarm_network(&id("n1"));
         let old = EndpointRecord {
-            segment: SegmentId::of_swarm_network(&id("n1")),
+            segment: segment.as_str(),
             mac: Mac::of_ip(address.addr().into()),
             ipv4: Some(address.addr()),
             ipv6: None,
-            container: Some("db".into()),
+            container: Some("db"),
             claim: 1,
         };
         let gossip = |event| networks.with_state(|state| state.handle_mesh_event(event));
-        let record = |value| MeshEvent::Record {
-            owner: peer,
-            key: EndpointRecord::key(&"e9".parse().unwrap()),
-            value,
+        let record = |value: Option<_>| {
+            let records = value.into_iter().map(|value| ("e9", value)).collect();
+            MeshEvent::records(peer, Kind::ENDPOINT, &records, Presence::Reachable)
         };
         gossip(MeshEvent::Reachable {
             peer,
@@ -873,8 +877,8 @@ mod tests {
         let host = Host::new();
         let (sender, mut records) = mpsc::unbounded_channel();
         let datapath = Arc::clone(&host.datapath);
-        let networks = start(host.dir.path(), datapath, move |key, value| {
-            let _ = sender.send((key, value));
+        let networks = start(host.dir.path(), datapath, move |kind, all| {
+            let _ = sender.send((kind, all));
         });
         networks.create(network("n1")).await.unwrap();
         host.until(|devices| !devices.segments.is_empty()).await;
@@ -883,16 +887,16 @@ mod tests {
         let learned = [(machine, Arrival::New)].into();
         host.datapath.learn([(tag, learned)].into());
         let published = async {
-            while let Some((key, value)) = records.recv().await {
-                if key.kind == Kind::LEARNED {
-                    return value;
+            while let Some((kind, all)) = records.recv().await {
+                if kind == Kind::LEARNED && !all.is_empty() {
+                    return true;
                 }
             }
-            None
+            false
         };
         let limit = std::time::Duration::from_secs(60);
         let published = tokio::time::timeout(limit, published).await.unwrap();
-        assert!(published.is_some());
+        assert!(published);
     }
 
     #[tokio::test]

@@ -9,9 +9,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::common::forwarding::Groups;
-use crate::common::types::{EndpointId, Mac, SegmentId};
-use crate::mesh::codec::FormatError;
-use crate::mesh::{Key, Kind, codec};
+use crate::common::types::Mac;
+use crate::mesh::codec::{self, FormatError};
 
 /// Format version of these records. Values with another version come from a newer daemon and are
 /// ignored.
@@ -67,42 +66,30 @@ pub enum Listeners {
 }
 
 /// Advertises one of a peer's endpoints. Keyed by the short endpoint ID.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct EndpointRecord {
-    pub segment: SegmentId,
+///
+/// It borrows its strings, because remote records are decoded again whenever they are needed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct EndpointRecord<'a> {
+    pub segment: &'a str,
     pub mac: Mac,
     pub ipv4: Option<Ipv4Addr>,
     pub ipv6: Option<Ipv6Addr>,
     /// The container's name, once Docker has reported it.
-    pub container: Option<Box<str>>,
+    pub container: Option<&'a str>,
     /// Logical clock that resolves address conflicts. It is higher than any other claim to the
     /// endpoint's addresses that was known at creation.
     pub claim: u64,
-}
-
-impl SegmentRecord {
-    pub(super) fn key(segment: &SegmentId) -> Key {
-        Key::new(Kind::SEGMENT, segment.as_str().to_owned())
-    }
 }
 
 impl LearnedRecord {
     /// Maximum number of addresses advertised or accepted per peer and segment. A container can
     /// generate any number of them; frames for the excess are flooded.
     pub(super) const MAX_ADDRESSES: usize = 1024;
-
-    pub(super) fn key(segment: &SegmentId) -> Key {
-        Key::new(Kind::LEARNED, segment.as_str().to_owned())
-    }
 }
 
 impl Listeners {
     /// Maximum number of groups per peer and segment. The record then has up to 17 KiB.
     pub const MAX_GROUPS: usize = 1024;
-
-    pub(super) fn key(segment: &SegmentId) -> Key {
-        Key::new(Kind::LISTENERS, segment.as_str().to_owned())
-    }
 
     /// Enforces the limit, and drops addresses for which the kernel must not get an entry.
     pub(super) fn validated(mut self) -> Self {
@@ -116,14 +103,19 @@ impl Listeners {
     }
 }
 
-impl EndpointRecord {
-    pub(super) fn key(endpoint: &EndpointId) -> Key {
-        Key::new(Kind::ENDPOINT, endpoint.short().to_owned())
+impl<'a> EndpointRecord<'a> {
+    pub(super) fn encode(&self) -> Bytes {
+        codec::encode(FORMAT_VERSION, self)
     }
 
-    pub(super) fn addresses(&self) -> Vec<IpAddr> {
+    /// Returns `None` if the value is malformed or comes from a newer daemon.
+    pub(super) fn decode(value: &'a [u8]) -> Option<Self> {
+        codec::decode(FORMAT_VERSION, value).ok()
+    }
+
+    pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         let ipv4 = self.ipv4.map(IpAddr::V4);
-        ipv4.into_iter().chain(self.ipv6.map(IpAddr::V6)).collect()
+        ipv4.into_iter().chain(self.ipv6.map(IpAddr::V6))
     }
 }
 
@@ -146,14 +138,15 @@ mod tests {
             claim: u64,
         ) {
             let record = EndpointRecord {
-                segment: SegmentId::of_name(&name),
+                segment: &name,
                 mac: Mac::new(mac),
                 ipv4,
                 ipv6,
-                container: container.map(Box::from),
+                container: container.as_deref(),
                 claim,
             };
-            prop_assert_eq!(EndpointRecord::decode(&record.encode()), Ok(record));
+            let encoded = record.encode();
+            prop_assert_eq!(EndpointRecord::decode(&encoded), Some(record));
         }
 
         #[test]

@@ -18,9 +18,9 @@ use crate::common::types::{EndpointId, NetworkId};
 use crate::config::Scope;
 use crate::dns::Interceptor;
 use crate::docker::engine::Engine;
-use crate::docker::workloads::Workloads;
 use crate::gateway::Gateways;
 use crate::ipam::{Ipam, Pool};
+use crate::labels::workloads::Workloads;
 use crate::network::Networks;
 use crate::policy::Enforcer;
 

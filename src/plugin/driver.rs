@@ -18,8 +18,8 @@ use super::network_spec::{self, string_options};
 use super::sharing::SharingResolver;
 use super::wire;
 use crate::common::types::{EndpointId, Mac, NetworkId};
-use crate::docker::keys::MULTICAST_OPTION;
-use crate::docker::workloads::Joining;
+use crate::labels::keys::MULTICAST_OPTION;
+use crate::labels::workloads::Joining;
 use crate::network::{Attachment, EndpointSpec, NetworkError};
 
 /// Default prefix of interface names in containers.

@@ -7,9 +7,9 @@ use thiserror::Error;
 
 use crate::common::types::{NetworkId, ParseError};
 use crate::docker::engine::EngineError;
-use crate::docker::keys::UnknownKey;
 use crate::gateway::{LabelError, NoGateway};
 use crate::ipam::IpamError;
+use crate::labels::keys::UnknownKey;
 use crate::linux::interfaces::InterfaceAddress;
 use crate::network::NetworkError;
 use crate::policy::AdmitError;
@@ -111,6 +111,11 @@ pub(crate) enum CallError {
         /// How to join or separate the networks.
         remedy: String,
     },
+    /// The subnet could not be compared with those of Docker's bridges.
+    #[error(
+        "failed to list this host's addresses, which the subnet must not overlap: {0}; try again"
+    )]
+    Interfaces(#[source] std::io::Error),
     /// Containers would have two interfaces on the same subnet.
     #[error(
         "subnet {subnet} overlaps {} on this host's Docker bridge {}; choose another subnet with \

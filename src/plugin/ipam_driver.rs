@@ -12,8 +12,8 @@ use super::wire;
 use crate::common::subnet::overlap;
 use crate::docker::address_pools::UNSPECIFIED_SUBNET_SINCE;
 use crate::docker::engine::parse_version;
-use crate::docker::keys::{self, Place};
 use crate::ipam::{AddressRequest, AddressSpace, Pool, PoolRequest};
+use crate::labels::keys::{self, Place};
 use crate::linux::interfaces::{self, InterfaceAddress};
 
 /// The name of [`AddressSpace::Local`].
@@ -172,7 +172,10 @@ fn check_local_pool(subnet: Option<IpNet>, options: &wire::Options) -> Result<()
     keys::check(Place::IpamOption, options.keys())?;
 
     if let Some(subnet) = subnet
-        && let Some(bridge) = overlapping_bridge(subnet, interfaces::addresses())
+        && let Some(bridge) = overlapping_bridge(
+            subnet,
+            interfaces::addresses().map_err(CallError::Interfaces)?,
+        )
     {
         return Err(CallError::BridgeOverlap { subnet, bridge });
     }

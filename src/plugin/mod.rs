@@ -5,6 +5,7 @@
 //! local or global (swarm) scope.
 
 pub(crate) mod calls;
+pub(crate) mod default_network;
 pub(crate) mod driver;
 mod error;
 mod ipam_driver;

@@ -9,9 +9,9 @@ use serde_json::Value;
 use super::wire;
 use crate::common::types::{self, NetworkId, ParseError};
 use crate::docker::engine;
-use crate::docker::keys::{self, DNS_OPTION, MULTICAST_OPTION, PRUNE_OPTION, Place, UnknownKey};
 use crate::gateway::GATEWAY;
 use crate::ipam::pools::NAME_OPTION;
+use crate::labels::keys::{self, DNS_OPTION, MULTICAST_OPTION, PRUNE_OPTION, Place, UnknownKey};
 use crate::network::{
     AccessOptions, NetworkError, NetworkOptions, NetworkSpec, Pool, Sharing, VNI_OPTION,
 };

@@ -6,16 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use ipnet::IpNet;
 
+use super::parties::{Located, Parties, Query};
 use super::party::{Mode, Party};
 use super::rule::{Name, PortRange, Source};
-use crate::common::types::{Mac, PeerId};
-
-/// A host and the short ID of one of its endpoints.
-pub(super) type PartyId = (PeerId, Arc<str>);
+use crate::common::types::{Mac, PeerId, SegmentId};
+use crate::mesh::Records;
 
 /// The number that stands for a [`Selector`] in the kernel. It is unique across segments.
 pub(super) type SelectorId = u32;
@@ -118,9 +116,7 @@ pub(super) struct Callees {
 #[derive(Debug)]
 pub(super) struct Compiler {
     tag: u32,
-    parties: BTreeMap<Mac, Vec<(PartyId, Arc<Party>)>>,
-    /// The number of pinned and of other endpoints that have each address.
-    holders: BTreeMap<(IpAddr, bool), u32>,
+    parties: Parties,
     /// The number of endpoints that have each [grant for datagrams](datagram_grants).
     datagram_grants: BTreeMap<(Source, Option<PortRange>), u32>,
     /// The selectors in use, or `None` while the kernel needs no elements for this segment.
@@ -134,22 +130,17 @@ type Selectors = BTreeMap<Selector, SelectorId>;
 
 /// The endpoints that share a MAC address. There are several only if the address was chosen by the
 /// user, or if the record of a failed host has not been removed yet.
-type Group = [(PartyId, Arc<Party>)];
+type Group = [Party];
 
 impl Compiler {
-    pub(super) fn new(tag: u32) -> Self {
+    pub(super) fn new(segment: &SegmentId) -> Self {
         Self {
-            tag,
-            parties: BTreeMap::new(),
-            holders: BTreeMap::new(),
+            tag: segment.tag(),
+            parties: Parties::new(segment.clone()),
             datagram_grants: BTreeMap::new(),
             selectors: None,
             is_selection_stale: false,
         }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.parties.is_empty() && self.selectors.is_none()
     }
 
     /// Returns whether an endpoint has changed the selectors that local ports may need.
@@ -157,34 +148,40 @@ impl Compiler {
         self.is_selection_stale
     }
 
-    pub(super) fn parties(&self) -> impl Iterator<Item = &(PartyId, Arc<Party>)> {
-        self.parties.values().flatten()
+    pub(super) fn parties(&self) -> &Parties {
+        &self.parties
     }
 
-    pub(super) fn with_mac(&self, mac: Mac) -> &Group {
-        self.parties.get(&mac).map_or(&[], Vec::as_slice)
+    /// Replaces the endpoints of a host, and returns those that have been removed or changed.
+    pub(super) fn set_parties(
+        &mut self,
+        host: PeerId,
+        records: &Records,
+        changes: &mut ElementChanges,
+    ) -> Vec<Party> {
+        let update = self.parties.compare(host, records);
+        let changed = || update.changes.iter().map(|(_, party, _)| party);
+
+        // The elements that the change does not affect cancel out.
+        changes.extend(self.elements_near(changed()), false);
+        self.parties.apply(&update);
+        changes.extend(self.elements_near(changed()), true);
+
+        let mut removed = Vec::new();
+        for (_, party, is_added) in update.changes {
+            for grant in datagram_grants(&party) {
+                self.is_selection_stale |=
+                    count_reference(&mut self.datagram_grants, grant, is_added);
+            }
+            if !is_added {
+                removed.push(party);
+            }
+        }
+        removed
     }
 
-    /// Adds an endpoint, which must not be present.
-    pub(super) fn insert(&mut self, id: PartyId, party: Arc<Party>, changes: &mut ElementChanges) {
-        self.count(&party, true, changes);
-        self.change_group(party.mac, changes, |group| {
-            // Nearly every group has one endpoint, and the default growth would reserve four.
-            group.reserve_exact(1);
-            group.push((id, party));
-        });
-    }
-
-    /// Removes an endpoint that was inserted before.
-    pub(super) fn remove(&mut self, id: &PartyId, party: &Party, changes: &mut ElementChanges) {
-        self.count(party, false, changes);
-        self.change_group(party.mac, changes, |group| {
-            group.retain(|(other, _)| other != id);
-        });
-    }
-
-    /// Sets the selectors that local ports need, or unloads the segment if `wanted` is `None`. Any
-    /// change visits every endpoint.
+    /// Sets the selectors that local ports need, or unloads the segment if `wanted` is `None`.
+    /// Loading and unloading visit every endpoint.
     pub(super) fn select(
         &mut self,
         wanted: Option<BTreeSet<Selector>>,
@@ -212,18 +209,15 @@ impl Compiler {
             self.selectors = Some(selectors);
         }
 
-        if !removed.is_empty() {
-            changes.extend(self.selected_elements(&removed), false);
-        }
-        if !added.is_empty() {
-            changes.extend(self.selected_elements(&added), true);
-        }
+        changes.extend(self.selected_elements(&removed), false);
+        changes.extend(self.selected_elements(&added), true);
     }
 
     /// Returns all elements that the kernel needs.
     pub(super) fn elements(&self) -> impl Iterator<Item = SetElement> {
         self.selectors.iter().flat_map(|selectors| {
             self.address_elements()
+                .into_iter()
                 .chain(self.selected_elements(selectors))
         })
     }
@@ -272,7 +266,7 @@ impl Compiler {
 
         let mut grants = Vec::new();
         for entry in party.entries() {
-            for source in resolve(party, &entry.source) {
+            for source in party.resolve_source(&entry.source) {
                 let clients = match source {
                     Source::Named(name) => id(&Selector::Client(name)).map(Clients::Selected),
                     Source::Subnet(subnet) => Some(Clients::Subnet(subnet)),
@@ -309,76 +303,75 @@ impl Compiler {
         })
     }
 
-    /// Counts the addresses and grants of an endpoint that is added or removed.
-    fn count(&mut self, party: &Party, is_added: bool, changes: &mut ElementChanges) {
-        let is_pinned = party.is_pinned();
-        for address in party.all_addresses() {
-            let is_changed = count_reference(&mut self.holders, (address, is_pinned), is_added);
-            if is_changed && self.is_loaded() {
-                let element = SetElement::Address {
-                    tag: self.tag,
-                    address,
-                    is_pinned,
-                };
-                changes.extend([element], is_added);
-            }
-        }
-
-        for grant in datagram_grants(party) {
-            self.is_selection_stale |= count_reference(&mut self.datagram_grants, grant, is_added);
-        }
-    }
-
-    fn change_group(
-        &mut self,
-        mac: Mac,
-        changes: &mut ElementChanges,
-        change: impl FnOnce(&mut Vec<(PartyId, Arc<Party>)>),
-    ) {
-        let mut group = self.parties.remove(&mac).unwrap_or_default();
-
-        // The elements that the change does not affect cancel out.
-        changes.extend(self.group_elements(mac, &group), false);
-        change(&mut group);
-        changes.extend(self.group_elements(mac, &group), true);
-
-        if !group.is_empty() {
-            self.parties.insert(mac, group);
-        }
-    }
-
-    /// Returns the elements with one MAC address that the kernel needs.
-    fn group_elements(&self, mac: Mac, group: &Group) -> BTreeSet<SetElement> {
+    /// Returns the elements that the kernel needs for the MAC and IP addresses of `parties`.
+    fn elements_near<'a>(&self, parties: impl Iterator<Item = &'a Party>) -> BTreeSet<SetElement> {
+        let mut elements = BTreeSet::new();
         let Some(selectors) = &self.selectors else {
-            return BTreeSet::new();
+            return elements;
         };
-        let mut elements = selected(mac, group, selectors);
-        elements.extend(mac_elements(self.tag, mac, group));
+
+        let mut macs = BTreeSet::new();
+        let mut addresses = BTreeSet::new();
+        for party in parties {
+            macs.insert(party.mac);
+            addresses.extend(party.all_addresses());
+        }
+
+        for mac in macs {
+            let group = self.group(mac);
+            elements.extend(mac_elements(self.tag, mac, &group));
+            elements.extend(selected(mac, &group, selectors));
+        }
+        for address in addresses {
+            let holders = self.parties.find(Query::Address(address));
+            elements.extend(holders.map(|holder| self.address_element(&holder.party, address)));
+        }
         elements
     }
 
     /// Returns the elements that do not depend on selectors.
-    fn address_elements(&self) -> impl Iterator<Item = SetElement> {
-        let tag = self.tag;
-        let macs = self
-            .parties
-            .iter()
-            .flat_map(move |(mac, group)| mac_elements(tag, *mac, group));
-        let addresses = self
-            .holders
-            .keys()
-            .map(move |&(address, is_pinned)| SetElement::Address {
-                tag,
-                address,
-                is_pinned,
-            });
-        macs.chain(addresses)
+    fn address_elements(&self) -> BTreeSet<SetElement> {
+        let mut elements = BTreeSet::new();
+        let mut macs = BTreeSet::new();
+        for Located { party, .. } in self.parties.all() {
+            if macs.insert(party.mac) {
+                elements.extend(mac_elements(self.tag, party.mac, &self.group(party.mac)));
+            }
+            elements.extend(
+                party
+                    .all_addresses()
+                    .map(|address| self.address_element(&party, address)),
+            );
+        }
+        elements
     }
 
-    fn selected_elements(&self, selectors: &Selectors) -> impl Iterator<Item = SetElement> {
-        self.parties
-            .iter()
-            .flat_map(|(mac, group)| selected(*mac, group, selectors))
+    fn selected_elements(&self, selectors: &Selectors) -> BTreeSet<SetElement> {
+        let mut macs = BTreeSet::new();
+        for selector in selectors.keys() {
+            let query = match selector.clone() {
+                Selector::Callee(source, _) => Query::Allows(source),
+                Selector::Client(name) => Query::Name(name),
+            };
+            macs.extend(self.parties.find(query).map(|found| found.party.mac));
+        }
+
+        let macs = macs.into_iter();
+        macs.flat_map(|mac| selected(mac, &self.group(mac), selectors))
+            .collect()
+    }
+
+    fn address_element(&self, party: &Party, address: IpAddr) -> SetElement {
+        SetElement::Address {
+            tag: self.tag,
+            address,
+            is_pinned: party.is_pinned(),
+        }
+    }
+
+    fn group(&self, mac: Mac) -> Vec<Party> {
+        let found = self.parties.find(Query::Mac(mac));
+        found.map(|found| found.party).collect()
     }
 }
 
@@ -411,7 +404,7 @@ fn count_reference<K: Ord>(counts: &mut BTreeMap<K, u32>, key: K, is_added: bool
 
 fn mac_elements(tag: u32, mac: Mac, group: &Group) -> BTreeSet<SetElement> {
     let mut elements = BTreeSet::new();
-    for (_, party) in group {
+    for party in group {
         let is_pinned = party.is_pinned();
         elements.insert(SetElement::Mac {
             tag,
@@ -423,7 +416,7 @@ fn mac_elements(tag: u32, mac: Mac, group: &Group) -> BTreeSet<SetElement> {
         }
     }
 
-    if !group.is_empty() && group.iter().all(|(_, party)| is_closed(party)) {
+    if !group.is_empty() && group.iter().all(is_closed) {
         elements.insert(SetElement::Closed { tag, mac });
     }
     elements
@@ -433,7 +426,7 @@ fn mac_elements(tag: u32, mac: Mac, group: &Group) -> BTreeSet<SetElement> {
 fn selected(mac: Mac, group: &Group, selectors: &Selectors) -> BTreeSet<SetElement> {
     let mut elements = BTreeSet::new();
 
-    for (_, party) in group {
+    for party in group {
         for name in party.names() {
             let Some(&selector) = selectors.get(&Selector::Client(name.clone())) else {
                 continue;
@@ -441,7 +434,7 @@ fn selected(mac: Mac, group: &Group, selectors: &Selectors) -> BTreeSet<SetEleme
             for address in party.source_addresses() {
                 // The kernel cannot distinguish endpoints with the same addresses, so they get only
                 // the names that all of them have.
-                let is_unambiguous = group.iter().all(|(_, other)| {
+                let is_unambiguous = group.iter().all(|other| {
                     other.source_addresses().all(|its| its != address)
                         || other.names().any(|its| its == name)
                 });
@@ -479,20 +472,12 @@ fn datagram_grants(party: &Party) -> BTreeSet<(Source, Option<PortRange>)> {
 
     for entry in party.entries() {
         if PortRange::has_udp(entry.ports) {
-            for source in resolve(party, &entry.source) {
+            for source in party.resolve_source(&entry.source) {
                 grants.insert((source, entry.ports));
             }
         }
     }
     grants
-}
-
-/// Returns what `source` stands for in the rules of `party`.
-fn resolve(party: &Party, source: &Source) -> Vec<Source> {
-    match source {
-        Source::Named(_) => party.resolve(source).map(Source::Named).collect(),
-        Source::Subnet(_) | Source::Any => vec![source.clone()],
-    }
 }
 
 #[cfg(test)]
@@ -503,13 +488,15 @@ mod tests {
 
     use super::*;
     use crate::policy::party::tests::party;
+    use crate::policy::record::encode;
 
-    fn id(number: u8) -> PartyId {
-        (PeerId::from_bytes([number; 16]), "e".into())
+    fn set(compiler: &mut Compiler, host: u8, party: Option<Party>, changes: &mut ElementChanges) {
+        let records = party.iter().map(|party| ("e", encode(party))).collect();
+        compiler.set_parties(PeerId::from_bytes([host; 16]), &records, changes);
     }
 
     fn serving(server: &Party) -> Compiler {
-        let mut compiler = Compiler::new(7);
+        let mut compiler = Compiler::new(&SegmentId::of_name("web"));
         let selectors = compiler.selectors_of(server);
         compiler.select(Some(selectors), &mut 0, &mut ElementChanges::default());
         compiler
@@ -526,10 +513,10 @@ mod tests {
     fn endpoints_with_the_same_addresses_get_only_their_common_names() {
         let mut compiler = serving(&party(1, "shop/db", Some("api")));
         let changes = &mut ElementChanges::default();
-        compiler.insert(id(1), party(2, "shop/api", None).into(), changes);
-        compiler.insert(id(2), party(2, "shop/api", None).into(), changes);
+        set(&mut compiler, 1, Some(party(2, "shop/api", None)), changes);
+        set(&mut compiler, 2, Some(party(2, "shop/api", None)), changes);
         assert_eq!(clients(&compiler), 3);
-        compiler.insert(id(3), party(2, "intruder", None).into(), changes);
+        set(&mut compiler, 3, Some(party(2, "intruder", None)), changes);
         assert_eq!(clients(&compiler), 0);
     }
 
@@ -539,9 +526,10 @@ mod tests {
         let mut changes = ElementChanges::default();
         for number in 2..200 {
             changes = ElementChanges::default();
-            compiler.insert(
-                id(number),
-                party(number, "shop/api", None).into(),
+            set(
+                &mut compiler,
+                number,
+                Some(party(number, "shop/api", None)),
                 &mut changes,
             );
         }
@@ -571,21 +559,14 @@ mod tests {
         fn incremental_changes_equal_a_full_compilation(
             steps in vec((0_u8..5, proptest::option::of(any_party()), any::<bool>()), 1..30),
         ) {
-            let (mut compiler, mut last_id) = (Compiler::new(7), 0);
-            let mut present = BTreeMap::<u8, Arc<Party>>::new();
+            let (mut compiler, mut last_id) = (Compiler::new(&SegmentId::of_name("web")), 0);
             let (mut kernel, mut changes) = (BTreeSet::new(), ElementChanges::default());
             for (number, party, is_applied) in steps {
                 if number == 0 {
                     let wanted = party.map(|party| compiler.selectors_of(&party));
                     compiler.select(wanted, &mut last_id, &mut changes);
                 } else {
-                    if let Some(old) = present.remove(&number) {
-                        compiler.remove(&id(number), &old, &mut changes);
-                    }
-                    if let Some(new) = party.map(Arc::new) {
-                        present.insert(number, Arc::clone(&new));
-                        compiler.insert(id(number), new, &mut changes);
-                    }
+                    set(&mut compiler, number, party, &mut changes);
                 }
                 if is_applied {
                     for (element, is_added) in std::mem::take(&mut changes).0 {

@@ -35,7 +35,7 @@ use crate::firewall::gwbridge_guard::GwbridgeGuard;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::NftError;
 use crate::linux::user_namespace;
-use crate::mesh::{Key, MeshEvent, MeshEvents};
+use crate::mesh::{Kind, MeshEvent, MeshEvents, Records};
 use crate::network::{AccessOptions, Networks, Ports};
 
 /// The local workloads. Without them, ports stay closed until Docker reports their labels.
@@ -64,8 +64,8 @@ const DELETION_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for checking whether another program has changed the table.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Maximum number of mesh events per transaction.
-const MESH_BATCH_SIZE: usize = 1000;
+/// Maximum number of mesh events per transaction. Each can replace all endpoints of a host.
+const MESH_BATCH_SIZE: usize = 32;
 
 /// The reason why a container must not start.
 #[derive(Debug, Error)]
@@ -105,7 +105,7 @@ pub struct Dependencies<P, S> {
     pub store: Store,
     /// The records and messages of the kinds `POLICY` and `PARTY`.
     pub mesh_events: MeshEvents,
-    /// Publishes or withdraws a record.
+    /// Replaces this host's records of one kind.
     pub publish: P,
     /// Sends a message of the kind `POLICY`.
     pub send: S,
@@ -135,14 +135,14 @@ struct Inner {
     ports: watch::Receiver<Ports>,
     namespace: Option<NetNs>,
     store: Store,
-    publish: Box<dyn Fn(Key, Option<Bytes>) + Send + Sync>,
+    publish: Box<dyn Fn(Kind, Records) + Send + Sync>,
 }
 
 impl Enforcer {
     /// Adopts the existing ports and starts the background task.
     pub fn start<P, S>(dependencies: Dependencies<P, S>) -> Self
     where
-        P: Fn(Key, Option<Bytes>) + Send + Sync + 'static,
+        P: Fn(Kind, Records) + Send + Sync + 'static,
         S: Fn(PeerId, Bytes) + Send + Sync + 'static,
     {
         let Dependencies {
@@ -447,8 +447,10 @@ impl Enforcer {
                             messages.push((from, message));
                         }
                     }
-                    MeshEvent::Current => is_current = true,
-                    event => state.handle_mesh_event(event, now),
+                    event => {
+                        is_current |= event == MeshEvent::Current;
+                        state.handle_mesh_event(event, now);
+                    }
                 }
             }
         });
@@ -486,9 +488,8 @@ impl Enforcer {
     /// Responds once the kernel's table includes another host's endpoint. The request may have
     /// overtaken the endpoint's record.
     async fn confirm(self, host: PeerId, id: u64, endpoint: String) {
-        let party = (host, endpoint.into());
         let arrival = async {
-            while !self.0.state.lock().has_party(&party) {
+            while !self.0.state.lock().has_party(host, &endpoint) {
                 sleep(CONFIRM_POLL_INTERVAL).await;
             }
         };
@@ -526,8 +527,10 @@ impl Inner {
 
         let now = Instant::now();
         let result = change(&mut state, now);
-        for (key, value) in state.refresh(now) {
-            (self.publish)(key, value);
+        if state.refresh(now) {
+            for (kind, records) in state.records() {
+                (self.publish)(kind, records);
+            }
         }
         result
     }
@@ -711,7 +714,7 @@ impl Inner {
 
         let state = self.state.lock();
         if flows.has_flows() {
-            let replicas = state.replicas();
+            let mut replicas = state.replicas();
             for sighting in flows.sightings_mut() {
                 replicas.review(sighting);
             }
@@ -773,7 +776,7 @@ impl Enforcer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mesh::Kind;
+    use crate::mesh::Presence;
     use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool};
     use crate::policy::ALLOW;
     use crate::policy::party::Party;
@@ -847,22 +850,15 @@ mod tests {
             segment: segment.clone(),
             ..party(9, "db", Some("api"))
         };
-        let records = [
-            (Support::key(), encode(&Support::default())),
-            (
-                Interest::key(&segment),
-                encode(&Interest { is_enforcing: true }),
-            ),
-            (Key::new(Kind::PARTY, "e9"), encode(&server)),
+        let policy = Records::from_iter([
+            ("", encode(&Support::default())),
+            (segment.as_str(), encode(&Interest { is_enforcing: true })),
+        ]);
+        let parties = Records::from_iter([("e9", encode(&server))]);
+        let events = vec![
+            MeshEvent::records(owner, Kind::POLICY, &policy, Presence::Reachable),
+            MeshEvent::records(owner, Kind::PARTY, &parties, Presence::Reachable),
         ];
-        let mut events = vec![MeshEvent::Reachable {
-            peer: owner,
-            address: None,
-        }];
-        for (key, value) in records {
-            let value = Some(value);
-            events.push(MeshEvent::Record { owner, key, value });
-        }
         enforcer.handle_mesh_events(events);
 
         // The clock now advances only to the deadline of a timer that is being awaited.

@@ -15,7 +15,7 @@ use crate::common::golden::{assert_bytes, assert_format};
 use crate::mesh::Kind;
 
 fn assert_record<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, record: &T) {
-    assert_format(name, record, encode, decode);
+    assert_format(name, record, encode, |bytes| decode(bytes));
 }
 
 #[test]

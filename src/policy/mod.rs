@@ -13,6 +13,7 @@ mod flows;
 #[cfg(test)]
 mod golden;
 mod losses;
+mod parties;
 mod party;
 mod port_ranges;
 mod record;
@@ -37,6 +38,4 @@ pub use self::state::NetworkView;
 pub use self::status::{Flow, FlowKey, Gap, PolicyStatus, Protected, Violations};
 pub use self::suggest::Suggestion;
 pub use self::survey::Survey;
-pub use self::workload::{
-    ADDRESSES, ALLOW, AUDIT, Identity, Labels, POLICY_LABELS, SWARM_TASK, Workload,
-};
+pub use self::workload::{ADDRESSES, ALLOW, AUDIT, Identity, Labels, POLICY_LABELS, Workload};

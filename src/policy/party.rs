@@ -157,8 +157,22 @@ impl Party {
         names.into_iter()
     }
 
+    /// Like [`resolve`](Self::resolve), but also returns the sources that are not names.
+    pub(super) fn resolve_source(&self, source: &Source) -> Vec<Source> {
+        match source {
+            Source::Named(_) => self.resolve(source).map(Source::Named).collect(),
+            Source::Subnet(_) | Source::Any => vec![source.clone()],
+        }
+    }
+
+    /// Returns the sources in the rules, with their names resolved.
+    pub(super) fn sources(&self) -> impl Iterator<Item = Source> {
+        self.entries()
+            .flat_map(|entry| self.resolve_source(&entry.source))
+    }
+
     /// Returns whether `source` refers to `client` by name.
-    pub(super) fn refers_to(&self, source: &Source, client: &Self) -> bool {
+    fn refers_to(&self, source: &Source, client: &Self) -> bool {
         self.resolve(source)
             .any(|name| client.names().any(|own| own == name))
     }

@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
+
 use serde::{Deserialize, Serialize};
 
 use super::survey::Findings;
 use super::workload::Identity;
-use crate::common::types::SegmentId;
+
+use crate::mesh::codec;
 use crate::mesh::gossip::message::MAX_PAYLOAD;
-use crate::mesh::{Key, Kind, codec};
 
 const FORMAT_VERSION: u8 = 1;
 
 /// The room for the elements of [`Findings`] in a message, beside its ID, lengths and flag.
 pub(super) const MAX_FINDINGS_LEN: usize = MAX_PAYLOAD - 32;
 
-/// Advertises whether a host has installed its rules. Every host publishes it.
+/// Advertises whether a host has installed its rules. Every host publishes it, with an empty ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Support {
     /// Why the host has failed to install its rules.
@@ -25,7 +25,7 @@ pub(super) struct Support {
 }
 
 /// Asks all hosts to publish their [parties](super::party::Party) on a segment. Segments without
-/// any such record cost nothing.
+/// any such record cost nothing. Keyed by segment ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Serialize, Deserialize)]
 pub(super) struct Interest {
     /// Whether the host has protected endpoints there, so that all hosts must validate source
@@ -56,23 +56,11 @@ pub(super) enum Body {
     Located(BTreeMap<String, Identity>),
 }
 
-impl Support {
-    pub(super) fn key() -> Key {
-        Key::new(Kind::POLICY, Bytes::new())
-    }
-}
-
-impl Interest {
-    pub(super) fn key(segment: &SegmentId) -> Key {
-        Key::new(Kind::POLICY, segment.as_str().to_owned())
-    }
-}
-
 pub(super) fn encode(value: &impl Serialize) -> Bytes {
     codec::encode(FORMAT_VERSION, value)
 }
 
 /// Returns `None` for a malformed value, or one from a newer version.
-pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
+pub(super) fn decode<'a, T: Deserialize<'a>>(value: &'a [u8]) -> Option<T> {
     codec::decode(FORMAT_VERSION, value).ok()
 }

@@ -36,7 +36,7 @@ pub struct Entry {
 }
 
 /// The clients that an [`Entry`] applies to.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Source {
     /// The containers with a name.
     Named(Name),
@@ -50,7 +50,7 @@ pub enum Source {
 ///
 /// A name that would be mistaken for a port, a subnet or a keyword is written with a leading slash,
 /// as in `/2048`. An IP address always denotes that address.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Name {
     /// The name of a container, or of a service outside any project. In a rule, it also denotes the
     /// service of that name in the protected container's project.

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::address_ranges::AddressRanges;
 use super::rule::{Name, Rules};
 use crate::common::labels::{ContainerLabels, LabelMap};
+use crate::common::swarm::SWARM_TASK;
 use crate::common::types::{ParseError, parse_bool};
 
 /// The container label and network option that lists the allowed sources.
@@ -27,8 +28,6 @@ const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 const COMPOSE_CONFIG_HASH: &str = "com.docker.compose.config-hash";
 const STACK: &str = "com.docker.stack.namespace";
 const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
-/// The label that Docker gives the containers of swarm tasks.
-pub const SWARM_TASK: &str = "com.docker.swarm.task.id";
 
 /// The name of [`Identity::outside`], which no container can have.
 const OUTSIDE: &str = "(outside)";

@@ -11,7 +11,7 @@ use super::hostname::hostname;
 use super::links::{BRIDGE, Link};
 use crate::config::Settings;
 use crate::dns::{SEARCH_FIRST, search_domains};
-use crate::docker::keys::MULTICAST_OPTION;
+use crate::labels::keys::MULTICAST_OPTION;
 
 /// The network names that clients send when the user has specified no network.
 pub(super) const DEFAULT_NETWORK_MODES: [&str; 3] = ["", "default", "bridge"];

@@ -29,7 +29,9 @@ const NO_GATEWAY: &str = r#""Gateway":"""#;
 /// Returns the host's address on `docker_gwbridge`, which containers on networks without a gateway
 /// use to reach the host.
 pub(super) fn host_address() -> Option<IpAddr> {
-    let found = interfaces::addresses()
+    let addresses = interfaces::addresses().inspect_err(|error| { tracing::warn!(%error, "failed to list the addresses; passing the response on without a gateway"); });
+    let found = addresses
+        .ok()?
         .into_iter()
         .find(|address| address.interface == GWBRIDGE && address.net.addr().is_ipv4())?;
     Some(found.net.addr())

@@ -10,7 +10,7 @@ use super::create::Placement;
 use crate::docker::engine::{Engine, Network, found};
 use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
 use crate::network::AddressSpec;
-use crate::reconcile::default_network::{self, LEGACY_DRIVERS, name_of_subnet};
+use crate::plugin::default_network::{self, LEGACY_DRIVERS, name_of_subnet};
 
 /// Returns a placement for each of `specs`, creating networks as needed. The first is the
 /// container's primary network.

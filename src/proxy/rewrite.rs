@@ -18,7 +18,7 @@ use super::links::{Link, without_link};
 use super::{ApiError, create, inspect, networks, selection, start};
 use crate::config::{Paths, Settings};
 use crate::docker::engine::{Engine, EngineError, found, parse_version};
-use crate::reconcile::default_network;
+use crate::plugin::default_network;
 
 /// First API version in which `start` has no body.
 const START_WITHOUT_BODY: (u16, u16) = (1, 24);

@@ -6,6 +6,7 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use crate::docker::engine::Engine;
+use crate::subsystems::Subsystems;
 
 /// Delay before listing Docker's plugins again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -19,6 +20,13 @@ pub(super) struct PluginName {
 }
 
 impl PluginName {
+    pub(super) fn of(daemon: &Subsystems) -> Self {
+        Self {
+            engine: daemon.engine.clone(),
+            id: daemon.plugin.clone(),
+        }
+    }
+
     /// Returns the name, if there is a plugin. Retries until Docker lists it.
     pub(super) async fn get(&self) -> Option<String> {
         let id = self.id.as_ref()?;

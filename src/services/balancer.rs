@@ -4,21 +4,18 @@
 //! outputs are the records to publish and the backend set of each VIP. Updates are incremental:
 //! changing one service does not recompute the others.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use ipnet::IpNet;
-use tracing::{debug, trace};
+use tracing::debug;
 
-use super::record::{
-    Backend, BackendRecord, DOWN, MANAGER, Service, ServiceId, TaskState, down_key, manager_key,
-};
+use super::record::{Backend, DOWN, MANAGER};
 use super::status::{BackendStatus, Certainty, ServiceStatus};
+use crate::common::swarm::{Service, ServiceId, TaskState};
 use crate::common::types::{EndpointId, NetworkId, PeerId};
-use crate::mesh::gossip::records::PeerInfo;
-use crate::mesh::{Key, Kind, MeshEvent};
+use crate::mesh::{Index, Kind, MeshEvent, Presence, Records};
 use crate::network::record::Record;
 
 /// The addresses of the tasks behind a VIP.
@@ -39,27 +36,28 @@ pub(super) type VipTable = BTreeMap<Ipv4Addr, Arc<BackendSet>>;
 type NetworkVip = (NetworkId, Ipv4Addr);
 
 /// A task of a service, as this host sees it.
-struct Task<'a> {
+struct Task {
     peer: PeerId,
     certainty: Certainty,
-    backend: &'a Backend,
+    /// Whether its host has [failed](Presence::Failed).
+    has_failed: bool,
+    backend: Backend,
 }
 
 /// What one peer, possibly this one, has advertised.
 #[derive(Debug, Default)]
 struct Peer {
-    reachable: bool,
-    /// Number of services that the peer lists, or `None` if it is not a manager.
-    listed: Option<usize>,
+    /// Whether the peer is a manager, and the verdict on what it says as one.
+    is_manager: bool,
+    list_presence: Presence,
+    /// The services that the peer listed when it last was a manager. They stay in use while no
+    /// manager is reachable, because one whose Engine is restarting lists none.
     services: BTreeMap<ServiceId, Service>,
-    /// Services that the peer has withdrawn since its list was last complete. They stay in use
-    /// while no complete list exists, because a restarting manager first withdraws them all.
-    retired: BTreeMap<ServiceId, Service>,
     /// The swarm nodes that this manager reports as down.
     down: BTreeSet<String>,
-    /// The instance number of the peer's running daemon, once advertised.
-    instance: Option<u64>,
-    backends: BTreeMap<Bytes, BackendRecord>,
+    /// The peer's [`Backend`]s, and the verdict on them.
+    tasks: Records,
+    task_presence: Presence,
 }
 
 /// The services whose backend sets must be recomputed.
@@ -73,12 +71,11 @@ struct Dirty {
 #[derive(Debug)]
 pub(super) struct LoadBalancer {
     id: PeerId,
-    instance: u64,
     peers: BTreeMap<PeerId, Peer>,
     /// The subnets of each network that has local containers.
     subnets: BTreeMap<NetworkId, Vec<IpNet>>,
-    /// The peer and record ID of each service's tasks.
-    task_index: BTreeMap<ServiceId, BTreeSet<(PeerId, Bytes)>>,
+    /// The tasks by service.
+    task_index: Index,
     vip_tables: BTreeMap<NetworkId, VipTable>,
     /// The service that owns each VIP in `vip_tables`.
     owners: BTreeMap<NetworkVip, ServiceId>,
@@ -87,29 +84,21 @@ pub(super) struct LoadBalancer {
     dirty: Dirty,
     /// Whether a complete service list existed at the last recomputation.
     had_complete_list: bool,
-    outbox: VecDeque<(Key, Option<Bytes>)>,
 }
 
 impl LoadBalancer {
-    /// Creates the state for peer `id`. `instance` identifies this run of its daemon.
-    pub(super) fn new(id: PeerId, instance: u64) -> Self {
-        let own = Peer {
-            reachable: true,
-            instance: Some(instance),
-            ..Peer::default()
-        };
+    /// Creates the state for peer `id`.
+    pub(super) fn new(id: PeerId) -> Self {
         Self {
             id,
-            instance,
-            peers: BTreeMap::from([(id, own)]),
+            peers: BTreeMap::new(),
             subnets: BTreeMap::new(),
-            task_index: BTreeMap::new(),
+            task_index: Index::default(),
             vip_tables: BTreeMap::new(),
             owners: BTreeMap::new(),
             assigned: BTreeMap::new(),
             dirty: Dirty::default(),
             had_complete_list: false,
-            outbox: VecDeque::new(),
         }
     }
 
@@ -125,101 +114,60 @@ impl LoadBalancer {
         }
     }
 
-    /// Replaces the set of local tasks, keyed by endpoint.
-    pub(super) fn handle_tasks(&mut self, tasks: BTreeMap<EndpointId, Backend>) {
-        let mut records = BTreeMap::new();
-        for (endpoint, backend) in tasks {
-            let instance = self.instance;
-            records.insert(
-                Backend::key(&endpoint).id,
-                BackendRecord { instance, backend },
+    /// Replaces the set of local tasks, keyed by endpoint, and returns the [`Kind::BACKEND`] records.
+    pub(super) fn handle_tasks(&mut self, tasks: &BTreeMap<EndpointId, Backend>) -> Records {
+        let records: Records = tasks
+            .iter()
+            .map(|(endpoint, task)| (endpoint.short(), task.encode()))
+            .collect();
+        self.set_tasks(self.id, records.clone(), Presence::Reachable);
+        records
+    }
+
+    /// Replaces what the local engine says about the swarm, and returns the [`Kind::SERVICE`] records.
+    ///
+    /// `services` is `None` if it is not a manager. `down` are the nodes that it reports as down.
+    pub(super) fn handle_services(
+        &mut self,
+        services: Option<&BTreeMap<ServiceId, Service>>,
+        down: &BTreeSet<String>,
+    ) -> Records {
+        let mut records = Vec::new();
+        if let Some(services) = services {
+            records.extend(
+                services
+                    .iter()
+                    .map(|(id, service)| (&*id.0, service.encode())),
             );
+            records.push((MANAGER, ().encode()));
+        }
+        if !down.is_empty() {
+            records.push((DOWN, down.encode()));
         }
 
-        let own = self.peers.entry(self.id).or_default();
-        let (changed, removed) = difference(&own.backends, records);
-
-        for id in removed {
-            self.publish(Key::new(Kind::BACKEND, id.clone()), None);
-            self.set_backend(self.id, id, None);
-        }
-        for (id, record) in changed {
-            debug!(task = ?record.backend, "advertising a local task");
-            self.publish(Key::new(Kind::BACKEND, id.clone()), Some(record.encode()));
-            self.set_backend(self.id, id, Some(record));
-        }
-    }
-
-    /// Replaces the services known to the local engine. `None` means that it is not a manager.
-    pub(super) fn handle_services(&mut self, services: Option<BTreeMap<ServiceId, Service>>) {
-        let own = self.peers.entry(self.id).or_default();
-        let listed = services.as_ref().map(BTreeMap::len);
-        let count_changed = listed != own.listed;
-        let (changed, removed) = difference(&own.services, services.unwrap_or_default());
-
-        // Peers apply records one at a time. Publishing additions, then the count, then removals
-        // keeps the list complete at every step.
-        for (id, service) in changed {
-            debug!(service = service.name, vips = ?service.vips, "advertising a service");
-            self.publish(Service::key(&id), Some(service.encode()));
-            self.set_service(self.id, id, Some(service));
-        }
-
-        if count_changed {
-            self.publish(manager_key(), listed.map(|listed| listed.encode()));
-            self.set_listed(self.id, listed);
-        }
-
-        for id in removed {
-            debug!(service = id.0, "withdrawing a service");
-            self.publish(Service::key(&id), None);
-            self.set_service(self.id, id, None);
-        }
-    }
-
-    /// Replaces the set of swarm nodes that the local manager reports as down.
-    pub(super) fn handle_down(&mut self, nodes: BTreeSet<String>) {
-        if self
-            .peers
-            .get(&self.id)
-            .is_some_and(|own| own.down == nodes)
-        {
-            return;
-        }
-
-        debug!(?nodes, "advertising the swarm nodes that are down");
-        let value = if nodes.is_empty() {
-            None
-        } else {
-            Some(nodes.encode())
-        };
-        self.publish(down_key(), value);
-        self.set_down(self.id, nodes);
+        let records = Records::from_iter(records);
+        self.set_services(self.id, &records, Presence::Reachable);
+        records
     }
 
     /// Applies a mesh event.
     pub(super) fn handle_mesh_event(&mut self, event: MeshEvent) {
         match event {
-            MeshEvent::Record { owner, key, value } if owner != self.id => match key.kind {
-                Kind::PEER => {
-                    let info = value.and_then(|value| PeerInfo::decode(&value));
-                    self.set_instance(owner, info.map(|info| info.instance));
-                }
-                Kind::SERVICE => self.handle_service_record(owner, &key.id, value.as_deref()),
-                Kind::BACKEND => self.handle_backend_record(owner, key.id, value.as_deref()),
+            MeshEvent::Records {
+                owner,
+                kind,
+                records,
+                presence,
+            } => match kind {
+                Kind::SERVICE => self.set_services(owner, &records, presence),
+                Kind::BACKEND => self.set_tasks(owner, records, presence),
                 _ => {}
             },
-            MeshEvent::Reachable { peer, .. } => self.set_reachable(peer, true),
-            MeshEvent::Unreachable { peer } => self.set_reachable(peer, false),
-            MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => self.forget(peer),
-            MeshEvent::Record { .. } | MeshEvent::Current | MeshEvent::Message { .. } => {}
+            MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => {
+                self.dirty.all |= self.peers.remove(&peer).is_some();
+            }
+            _ => {}
         }
-    }
-
-    /// Returns the next record to publish.
-    #[must_use]
-    pub(super) fn poll_publish(&mut self) -> Option<(Key, Option<Bytes>)> {
-        self.outbox.pop_front()
     }
 
     /// Recomputes the affected backend sets and returns the networks on which any changed.
@@ -274,7 +222,7 @@ impl LoadBalancer {
     /// Returns whether any manager has advertised its services.
     pub(super) fn knows_services(&self) -> bool {
         let mut peers = self.peers.values();
-        peers.any(|peer| peer.listed.is_some() || !peer.services.is_empty())
+        peers.any(|peer| peer.is_manager || !peer.services.is_empty())
     }
 
     /// Returns each service on each of its networks. The caller fills in names and connections.
@@ -306,10 +254,6 @@ impl LoadBalancer {
         statuses
     }
 
-    fn publish(&mut self, key: Key, value: Option<Bytes>) {
-        self.outbox.push_back((key, value));
-    }
-
     /// Returns the services to recompute, and marks them as clean.
     fn take_dirty(&mut self, has_complete_list: bool) -> BTreeSet<ServiceId> {
         let dirty = std::mem::take(&mut self.dirty);
@@ -327,7 +271,7 @@ impl LoadBalancer {
 
         self.peers
             .values()
-            .flat_map(|peer| peer.services.keys().chain(peer.retired.keys()))
+            .flat_map(|peer| peer.services.keys())
             .chain(self.assigned.keys())
             .cloned()
             .collect()
@@ -358,163 +302,104 @@ impl LoadBalancer {
         released
     }
 
-    fn handle_service_record(&mut self, owner: PeerId, id: &[u8], value: Option<&[u8]>) {
-        let Ok(id) = str::from_utf8(id) else {
-            return;
-        };
-
-        // Any of these values may come from a newer version and fail to decode.
-        match id {
-            MANAGER => {
-                let listed = value.map(|value| usize::decode(value).unwrap_or(0));
-                self.set_listed(owner, listed);
-            }
-            DOWN => {
-                let nodes = value.and_then(|value| BTreeSet::decode(value).ok());
-                self.set_down(owner, nodes.unwrap_or_default());
-            }
-            _ => match value.map(Service::decode).transpose() {
-                Ok(service) => self.set_service(owner, ServiceId(id.to_owned()), service),
-                Err(error) => trace!(%owner, %error, "ignoring an undecodable service record"),
-            },
-        }
-    }
-
-    fn handle_backend_record(&mut self, owner: PeerId, id: Bytes, value: Option<&[u8]>) {
-        match value.map(BackendRecord::decode).transpose() {
-            Ok(record) => self.set_backend(owner, id, record),
-            // It may come from a newer version.
-            Err(error) => trace!(%owner, %error, "ignoring an undecodable task record"),
-        }
-    }
-
-    fn set_listed(&mut self, peer: PeerId, listed: Option<usize>) {
-        self.peers.entry(peer).or_default().listed = listed;
-        self.forget_retired(peer);
-    }
-
-    fn set_down(&mut self, peer: PeerId, nodes: BTreeSet<String>) {
-        self.peers.entry(peer).or_default().down = nodes;
-        self.dirty.all = true;
-    }
-
-    fn set_service(&mut self, peer: PeerId, id: ServiceId, service: Option<Service>) {
-        let known = self.peers.entry(peer).or_default();
-        if let Some(service) = service {
-            known.services.insert(id.clone(), service);
-        } else if let Some(withdrawn) = known.services.remove(&id) {
-            known.retired.insert(id.clone(), withdrawn);
-        }
-
-        self.dirty.services.insert(id);
-        self.forget_retired(peer);
-    }
-
-    /// Drops a peer's retired services once its list is complete again.
-    fn forget_retired(&mut self, peer: PeerId) {
-        let known = self.peers.entry(peer).or_default();
-        if known.is_complete() {
-            let gone = std::mem::take(&mut known.retired);
-            self.dirty.services.extend(gone.into_keys());
-        }
-    }
-
-    /// Stores a task's record, or removes it if `record` is `None`.
-    fn set_backend(&mut self, peer: PeerId, id: Bytes, record: Option<BackendRecord>) {
-        let known = self.peers.entry(peer).or_default();
-        let index_key = (peer, id.clone());
-
-        // The old record may belong to another service than the new one.
-        if let Some(old) = known.backends.remove(&id) {
-            let service = old.backend.service;
-            if let Some(tasks) = self.task_index.get_mut(&service) {
-                tasks.remove(&index_key);
-                if tasks.is_empty() {
-                    self.task_index.remove(&service);
-                }
-            }
-            self.dirty.services.insert(service);
-        }
-
-        if let Some(new) = record {
-            let service = &new.backend.service;
-            self.task_index
-                .entry(service.clone())
-                .or_default()
-                .insert(index_key);
-            self.dirty.services.insert(service.clone());
-            known.backends.insert(id, new);
-        }
-    }
-
-    fn set_instance(&mut self, peer: PeerId, instance: Option<u64>) {
-        let known = self.peers.entry(peer).or_default();
-        known.instance = instance;
-        self.dirty.services.extend(known.services_with_tasks());
-    }
-
-    fn set_reachable(&mut self, peer: PeerId, reachable: bool) {
-        let known = self.peers.entry(peer).or_default();
-        if known.reachable == reachable {
-            return;
-        }
-        known.reachable = reachable;
-        self.dirty.services.extend(known.services_with_tasks());
+    fn set_services(&mut self, id: PeerId, records: &Records, presence: Presence) {
+        let peer = self.peers.entry(id).or_default();
+        let is_manager = records.get(MANAGER).is_some();
+        let down = records
+            .get(DOWN)
+            .and_then(|value| BTreeSet::decode(value).ok())
+            .unwrap_or_default();
 
         // What a manager says counts for more while it is reachable, and that affects any service.
-        if known.listed.is_some() || !known.services.is_empty() || !known.down.is_empty() {
-            self.dirty.all = true;
-        }
-    }
-
-    fn forget(&mut self, peer: PeerId) {
-        let Some(known) = self.peers.get(&peer) else {
+        let was_believed = peer.is_believed();
+        peer.is_manager = is_manager;
+        peer.list_presence = presence;
+        self.dirty.all |= peer.is_believed() != was_believed || down != peer.down;
+        peer.down = down;
+        if !is_manager {
             return;
-        };
-
-        // Remove the tasks one by one, so that they leave the index too.
-        let tasks: Vec<_> = known.backends.keys().cloned().collect();
-        for id in tasks {
-            self.set_backend(peer, id, None);
         }
 
-        self.peers.remove(&peer);
-        self.dirty.all = true;
+        // A value may come from a newer version and fail to decode.
+        let mut services = BTreeMap::new();
+        for (id, value) in records.iter() {
+            if let Ok(id) = str::from_utf8(id)
+                && ![MANAGER, DOWN].contains(&id)
+                && let Ok(service) = Service::decode(value)
+            {
+                services.insert(ServiceId(id.to_owned()), service);
+            }
+        }
+
+        let ids = services.keys().chain(peer.services.keys());
+        self.dirty.services.extend(
+            ids.filter(|id| services.get(id) != peer.services.get(id))
+                .cloned(),
+        );
+        peer.services = services;
     }
 
-    /// Returns whether a reachable manager has a complete service list.
+    fn set_tasks(&mut self, id: PeerId, records: Records, presence: Presence) {
+        let peer = self.peers.entry(id).or_default();
+        for change in records.changes_since(&peer.tasks) {
+            for (value, is_added) in change.values() {
+                if let Ok(task) = Backend::decode(value) {
+                    debug!(peer = %id.short(), ?task, is_added, "a task has changed");
+                    self.task_index
+                        .update(&task.service, id, change.id, is_added);
+                    self.dirty.services.insert(task.service);
+                }
+            }
+        }
+
+        if presence != peer.task_presence {
+            let tasks = records
+                .iter()
+                .filter_map(|(_, value)| Backend::decode(value).ok());
+            self.dirty.services.extend(tasks.map(|task| task.service));
+        }
+        peer.tasks = records;
+        peer.task_presence = presence;
+    }
+
+    /// Returns whether a reachable manager lists the services.
     fn has_complete_list(&self) -> bool {
-        let mut peers = self.peers.values();
-        peers.any(|peer| peer.reachable && peer.is_complete())
+        self.peers.values().any(Peer::is_believed)
     }
 
     /// Looks up a service. If managers disagree, the one with the highest peer ID wins.
     fn service(&self, id: &ServiceId, has_complete_list: bool) -> Option<&Service> {
         let peers = || self.peers.values().rev();
+        let find = |is_source: fn(&Peer) -> bool| {
+            peers()
+                .filter(|peer| is_source(peer))
+                .find_map(|peer| peer.services.get(id))
+        };
 
         // An unreachable manager may still list a deleted service whose VIP has been reassigned.
         if has_complete_list {
-            return peers()
-                .filter(|peer| peer.reachable)
-                .find_map(|peer| peer.services.get(id));
+            return find(Peer::is_believed);
         }
 
         // Without a complete list, outdated knowledge is better than none.
-        let listed = peers().find_map(|peer| peer.services.get(id));
-        listed.or_else(|| peers().find_map(|peer| peer.retired.get(id)))
+        find(|peer| peer.is_manager).or_else(|| find(|_| true))
     }
 
     /// Computes a service's backend set on one network from the tasks with the highest certainty.
     ///
     /// A host that is unreachable or has not confirmed its tasks may only be restarting its daemon,
-    /// so its tasks are used as a last resort.
+    /// so its tasks are used as a last resort, before those of a failed host.
     fn backend_set(&self, network: &NetworkId, service: &ServiceId) -> BackendSet {
         let mut set = BackendSet::default();
-        let mut ready_by_certainty: BTreeMap<Certainty, BTreeSet<Ipv4Addr>> = BTreeMap::new();
+        let mut ready_by_certainty: BTreeMap<(Certainty, bool), BTreeSet<Ipv4Addr>> =
+            BTreeMap::new();
         let mut paused = BTreeSet::new();
 
         for Task {
-            certainty, backend, ..
+            certainty,
+            has_failed,
+            backend,
+            ..
         } in self.tasks(service)
         {
             if backend.network != *network || !self.is_in_subnets(network, backend.address) {
@@ -523,7 +408,9 @@ impl LoadBalancer {
 
             let group = match (backend.state, certainty) {
                 (_, Certainty::Abandoned) => &mut set.abandoned,
-                (TaskState::Ready, _) => ready_by_certainty.entry(certainty).or_default(),
+                (TaskState::Ready, _) => ready_by_certainty
+                    .entry((certainty, has_failed))
+                    .or_default(),
                 (TaskState::Paused, _) => &mut paused,
                 (TaskState::Stopping, Certainty::Confirmed) => &mut set.stopping,
                 (TaskState::Stopping | TaskState::Starting | TaskState::Unhealthy, _) => continue,
@@ -545,32 +432,37 @@ impl LoadBalancer {
     }
 
     /// Returns the tasks of a service on all networks, each with how certain it is to be running.
-    fn tasks(&self, service: &ServiceId) -> Vec<Task<'_>> {
+    fn tasks(&self, service: &ServiceId) -> Vec<Task> {
         let down_lists: Vec<_> = self
             .peers
             .values()
-            .filter(|peer| peer.reachable && !peer.down.is_empty())
+            .filter(|peer| peer.is_believed() && !peer.down.is_empty())
             .map(|manager| &manager.down)
             .collect();
         let is_down = |node: &String| down_lists.iter().any(|nodes| nodes.contains(node));
 
         let mut tasks = Vec::new();
-        for (peer_id, record_id) in self.task_index.get(service).into_iter().flatten() {
-            // `set_backend` keeps the index in step with the records.
-            let peer = &self.peers[peer_id];
-            let record = &peer.backends[record_id];
+        for found in self.task_index.find(service, &self.peers) {
+            let Some(backend) = Backend::decode(found.value)
+                .ok()
+                .filter(|task| task.service == *service)
+            else {
+                continue;
+            };
 
-            let certainty = match peer.certainty(record) {
+            let certainty = match (found.host.task_presence, is_down(&backend.node)) {
+                (Presence::Reachable, false) => Certainty::Confirmed,
                 // The host's daemon outlives its engine and keeps advertising stale tasks.
-                Certainty::Confirmed if is_down(&record.backend.node) => Certainty::Remembered,
+                (Presence::Reachable, true) | (Presence::Unconfirmed, _) => Certainty::Remembered,
+                (Presence::Missing | Presence::Failed, false) => Certainty::Unreachable,
                 // The mesh and swarm agree that the host is gone.
-                Certainty::Unreachable if is_down(&record.backend.node) => Certainty::Abandoned,
-                certainty => certainty,
+                (Presence::Missing | Presence::Failed, true) => Certainty::Abandoned,
             };
             tasks.push(Task {
-                peer: *peer_id,
+                peer: found.owner,
                 certainty,
-                backend: &record.backend,
+                has_failed: found.host.task_presence == Presence::Failed,
+                backend,
             });
         }
 
@@ -579,7 +471,7 @@ impl LoadBalancer {
     }
 }
 
-impl Task<'_> {
+impl Task {
     fn is_confirmed(&self) -> bool {
         self.certainty == Certainty::Confirmed
     }
@@ -597,41 +489,30 @@ impl Task<'_> {
 }
 
 impl Peer {
-    /// Returns whether the peer is a manager and all its service records have arrived.
-    fn is_complete(&self) -> bool {
-        self.listed
-            .is_some_and(|listed| self.services.len() >= listed)
+    /// Returns whether the peer is a reachable manager whose running daemon has listed the services.
+    fn is_believed(&self) -> bool {
+        self.is_manager && self.list_presence == Presence::Reachable
     }
+}
 
-    fn certainty(&self, record: &BackendRecord) -> Certainty {
-        if !self.reachable {
-            Certainty::Unreachable
-        } else if self.instance == Some(record.instance) {
-            Certainty::Confirmed
-        } else {
-            Certainty::Remembered
-        }
-    }
-
-    /// Returns the services that have tasks on this peer.
-    fn services_with_tasks(&self) -> impl Iterator<Item = ServiceId> {
-        let tasks = self.backends.values();
-        tasks.map(|record| record.backend.service.clone())
+impl AsRef<Records> for Peer {
+    fn as_ref(&self) -> &Records {
+        &self.tasks
     }
 }
 
 /// Marks each unconfirmed task as abandoned if a confirmed one has taken its slot.
 ///
 /// Two confirmed tasks can share a slot, because a rolling update may start the new task first.
-fn abandon_replaced(tasks: &mut [Task<'_>]) {
+fn abandon_replaced(tasks: &mut [Task]) {
     if tasks.iter().all(Task::is_confirmed) {
         return;
     }
 
-    let taken_slots: BTreeSet<&str> = tasks
+    let taken_slots: BTreeSet<String> = tasks
         .iter()
         .filter(|task| task.is_confirmed() && task.backend.state != TaskState::Stopping)
-        .map(|task| task.backend.slot.as_str())
+        .map(|task| task.backend.slot.clone())
         .collect();
 
     for task in tasks {
@@ -641,31 +522,16 @@ fn abandon_replaced(tasks: &mut [Task<'_>]) {
     }
 }
 
-/// Returns the entries of `new` that are missing or different in `old`, and the keys that only
-/// `old` has.
-fn difference<K: Ord + Clone, V: PartialEq>(
-    old: &BTreeMap<K, V>,
-    mut new: BTreeMap<K, V>,
-) -> (BTreeMap<K, V>, Vec<K>) {
-    let removed = old
-        .keys()
-        .filter(|key| !new.contains_key(key))
-        .cloned()
-        .collect();
-    new.retain(|key, value| old.get(key) != Some(value));
-    (new, removed)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn a_service_is_balanced_over_the_tasks_of_all_hosts() {
-        let (mut manager, mut worker) = (balancer(1), balancer(2));
-        manager.handle_services(Some(web()));
-        manager.handle_tasks(tasks(&[("e1", 3)]));
-        worker.handle_tasks(tasks(&[("e2", 4)]));
+        let (mut manager, mut worker) = (host(1), host(2));
+        manager.set_services(Some(web()));
+        manager.set_tasks(tasks(&[("e1", 3)]));
+        worker.set_tasks(tasks(&[("e2", 4)]));
         exchange(&mut manager, &mut worker);
         assert_eq!(addresses(&mut manager), [3, 4]);
         assert_eq!(addresses(&mut worker), [3, 4]);
@@ -673,82 +539,86 @@ mod tests {
 
     #[test]
     fn losing_the_complete_list_right_after_a_full_pass_recomputes_all_services() {
-        let mut manager = balancer(1);
-        manager.handle_services(Some(web()));
-        manager.dirty.all = true;
-        let all = manager.take_dirty(true);
+        let mut manager = host(1);
+        manager.set_services(Some(web()));
+        manager.balancer.dirty.all = true;
+        let all = manager.balancer.take_dirty(true);
         assert!(!all.is_empty());
-        assert_eq!(manager.take_dirty(false), all);
+        assert_eq!(manager.balancer.take_dirty(false), all);
     }
 
     #[test]
     fn addresses_outside_the_network_are_ignored() {
-        let (mut rogue, mut host) = (balancer(1), balancer(2));
+        let (mut rogue, mut other) = (host(1), host(2));
         let mut services = web();
         let service = services.values_mut().next().unwrap();
         for outside in [[8, 8, 8, 8], [127, 0, 0, 11], [10, 0, 2, 2]] {
             service.vips.push((network(), outside.into()));
         }
-        rogue.handle_services(Some(services));
+        rogue.set_services(Some(services));
         let mut tasks = tasks(&[("e1", 3), ("e2", 4)]);
         let redirected = tasks.values_mut().next_back().unwrap();
         redirected.address = [203, 0, 113, 66].into();
-        rogue.handle_tasks(tasks);
-        exchange(&mut rogue, &mut host);
-        assert_eq!(addresses(&mut host), [3]);
-        let translated = |balancer: &LoadBalancer| -> Vec<_> {
-            let of_network = balancer.vip_tables().get(&network()).into_iter().flatten();
+        rogue.set_tasks(tasks);
+        exchange(&mut rogue, &mut other);
+        assert_eq!(addresses(&mut other), [3]);
+        let translated = |one: &Host| -> Vec<_> {
+            let of_network = one
+                .balancer
+                .vip_tables()
+                .get(&network())
+                .into_iter()
+                .flatten();
             of_network.map(|(vip, _)| *vip).collect()
         };
-        assert_eq!(translated(&host), [ip(2)]);
-        host.handle_subnets(subnets("127.0.0.0/8"));
-        assert_eq!(host.poll_changed(), [network()].into());
-        assert!(translated(&host).is_empty());
-        host.handle_subnets(subnets("10.0.0.0/16"));
-        assert_eq!(host.poll_changed(), [network()].into());
-        assert_eq!(translated(&host), [ip(2), [10, 0, 2, 2].into()]);
+        assert_eq!(translated(&other), [ip(2)]);
+        other.balancer.handle_subnets(subnets("127.0.0.0/8"));
+        assert_eq!(other.balancer.poll_changed(), [network()].into());
+        assert!(translated(&other).is_empty());
+        other.balancer.handle_subnets(subnets("10.0.0.0/16"));
+        assert_eq!(other.balancer.poll_changed(), [network()].into());
+        assert_eq!(translated(&other), [ip(2), [10, 0, 2, 2].into()]);
     }
 
     #[test]
     fn stopped_tasks_and_dead_hosts_are_removed() {
-        let (mut manager, mut worker) = (balancer(1), balancer(2));
-        manager.handle_services(Some(web()));
-        manager.handle_tasks(tasks(&[("e1", 3), ("e3", 5)]));
-        worker.handle_tasks(tasks(&[("e2", 4)]));
+        let (mut manager, mut worker) = (host(1), host(2));
+        manager.set_services(Some(web()));
+        manager.set_tasks(tasks(&[("e1", 3), ("e3", 5)]));
+        worker.set_tasks(tasks(&[("e2", 4)]));
         exchange(&mut manager, &mut worker);
-        manager.handle_tasks(tasks(&[("e3", 5)]));
+        manager.set_tasks(tasks(&[("e3", 5)]));
         assert_eq!(addresses(&mut manager), [4, 5]);
-        manager.handle_mesh_event(MeshEvent::Unreachable { peer: worker.id });
+        manager.hear(&worker, Presence::Missing);
         assert_eq!(addresses(&mut manager), [5]);
-        manager.handle_tasks(BTreeMap::new());
+        manager.set_tasks(BTreeMap::new());
         // No other task is left, and the host may only be restarting its daemon.
         assert_eq!(addresses(&mut manager), [4]);
     }
 
     #[test]
     fn a_task_is_abandoned_when_its_node_is_down_or_another_one_has_its_slot() {
-        let (mut manager, mut worker, mut client) = (balancer(1), balancer(2), balancer(3));
-        manager.handle_services(Some(web()));
+        let (mut manager, mut worker, mut client) = (host(1), host(2), host(3));
+        manager.set_services(Some(web()));
         let mut record = tasks(&[("e1", 3), ("e2", 4)]);
         record
             .values_mut()
             .for_each(|task| task.node = "n2".to_owned());
-        worker.handle_tasks(record);
+        worker.set_tasks(record);
         exchange(&mut manager, &mut client);
         exchange(&mut worker, &mut client);
-        let abandoned = |balancer: &mut LoadBalancer| {
-            let _ = balancer.poll_changed();
-            let backends = &balancer.vip_tables()[&network()][&ip(2)];
+        let abandoned = |one: &mut Host| {
+            let _ = one.balancer.poll_changed();
+            let backends = &one.balancer.vip_tables()[&network()][&ip(2)];
             (backends.ready.len(), backends.abandoned.clone())
         };
         // A down node's tasks are only abandoned if its host is also unreachable.
-        manager.handle_down(["n2".to_owned()].into());
+        manager.set_down(["n2".to_owned()].into());
         exchange(&mut manager, &mut client);
         assert_eq!(abandoned(&mut client), (2, [].into()));
-        let peer = worker.id;
-        client.handle_mesh_event(MeshEvent::Unreachable { peer });
+        client.hear(&worker, Presence::Missing);
         assert_eq!(abandoned(&mut client), (0, [ip(3), ip(4)].into()));
-        manager.handle_down(BTreeSet::new());
+        manager.set_down(BTreeSet::new());
         exchange(&mut manager, &mut client);
         assert_eq!(abandoned(&mut client), (2, [].into()));
         // Swarm has rescheduled one of the tasks.
@@ -756,35 +626,35 @@ mod tests {
         renewed
             .values_mut()
             .for_each(|task| task.slot = "3".to_owned());
-        manager.handle_tasks(renewed);
+        manager.set_tasks(renewed);
         exchange(&mut manager, &mut client);
         assert_eq!(abandoned(&mut client), (1, [ip(3)].into()));
         // A rolling update starts a slot's new task before it stops the old one.
         exchange(&mut worker, &mut client);
         assert_eq!(abandoned(&mut client), (3, [].into()));
         // A restarted daemon has not confirmed its previous tasks.
-        exchange(&mut LoadBalancer::new(peer, 99), &mut client);
+        client.hear(&worker, Presence::Unconfirmed);
         assert_eq!(abandoned(&mut client), (1, [ip(3)].into()));
     }
 
     #[test]
     fn tasks_of_a_node_whose_engine_is_dead_are_not_relied_on() {
-        let (mut manager, mut worker) = (balancer(1), balancer(2));
-        manager.handle_services(Some(web()));
+        let (mut manager, mut worker) = (host(1), host(2));
+        manager.set_services(Some(web()));
         let mut record = tasks(&[("e1", 3), ("e2", 4)]);
         record
             .values_mut()
             .for_each(|task| task.node = "n2".to_owned());
-        worker.handle_tasks(record);
+        worker.set_tasks(record);
         exchange(&mut manager, &mut worker);
         let mut balanced = |down: &[&str], here: &[(&str, u8)]| {
-            manager.handle_down(down.iter().map(|node| (*node).to_owned()).collect());
+            manager.set_down(down.iter().map(|node| (*node).to_owned()).collect());
             let mut here = tasks(here);
             here.values_mut()
                 .for_each(|task| task.slot = "3".to_owned());
-            manager.handle_tasks(here);
+            manager.set_tasks(here);
             let ready = addresses(&mut manager);
-            let backends = &manager.vip_tables()[&network()][&ip(2)];
+            let backends = &manager.balancer.vip_tables()[&network()][&ip(2)];
             (ready, backends.abandoned.clone())
         };
         // The engine may only be down briefly, and there are no other tasks.
@@ -796,35 +666,34 @@ mod tests {
 
     #[test]
     fn unconfirmed_tasks_are_the_last_resort() {
-        let (mut manager, mut worker) = (balancer(1), balancer(2));
-        manager.handle_services(Some(web()));
-        manager.handle_tasks(tasks(&[("e1", 3)]));
-        worker.handle_tasks(tasks(&[("e2", 4), ("e3", 5)]));
+        let (mut manager, mut worker) = (host(1), host(2));
+        manager.set_services(Some(web()));
+        manager.set_tasks(tasks(&[("e1", 3)]));
+        worker.set_tasks(tasks(&[("e2", 4), ("e3", 5)]));
         exchange(&mut manager, &mut worker);
         assert_eq!(addresses(&mut manager), [3, 4, 5]);
         // The mesh still holds the records from before the restart.
-        let mut again = LoadBalancer::new(worker.id, 99);
-        exchange(&mut manager, &mut again);
+        manager.hear(&worker, Presence::Unconfirmed);
         assert_eq!(addresses(&mut manager), [3]);
-        manager.handle_tasks(BTreeMap::new());
+        manager.set_tasks(BTreeMap::new());
         assert_eq!(addresses(&mut manager), [4, 5]);
         assert_eq!(addresses(&mut worker), [3, 4, 5]);
-        again.handle_tasks(tasks(&[("e3", 5)]));
-        exchange(&mut manager, &mut again);
+        worker.set_tasks(tasks(&[("e3", 5)]));
+        exchange(&mut manager, &mut worker);
         assert_eq!(addresses(&mut manager), [5]);
         // Unconfirmed tasks rank above those on unreachable hosts.
-        let mut third = balancer(3);
-        third.handle_tasks(tasks(&[("e4", 6)]));
+        let mut third = host(3);
+        third.set_tasks(tasks(&[("e4", 6)]));
         exchange(&mut manager, &mut third);
-        manager.handle_mesh_event(MeshEvent::Unreachable { peer: third.id });
-        exchange(&mut manager, &mut LoadBalancer::new(worker.id, 100));
-        assert_eq!(addresses(&mut manager), [4, 5]);
+        manager.hear(&third, Presence::Missing);
+        manager.hear(&worker, Presence::Unconfirmed);
+        assert_eq!(addresses(&mut manager), [5]);
     }
 
     #[test]
     fn tasks_that_are_not_ready_are_shown_and_left_alone() {
-        let mut balancer = balancer(1);
-        balancer.handle_services(Some(web()));
+        let mut one = host(1);
+        one.set_services(Some(web()));
         let mut tasks = tasks(&[("e1", 3), ("e2", 4), ("e3", 5), ("e4", 6)]);
         let states = [
             TaskState::Ready,
@@ -835,164 +704,168 @@ mod tests {
         for (task, state) in tasks.values_mut().zip(states) {
             task.state = state;
         }
-        balancer.handle_tasks(tasks);
-        assert_eq!(addresses(&mut balancer), [3]);
-        let backends = &balancer.vip_tables()[&network()][&ip(2)];
+        one.set_tasks(tasks);
+        assert_eq!(addresses(&mut one), [3]);
+        let backends = &one.balancer.vip_tables()[&network()][&ip(2)];
         assert_eq!(backends.stopping, [ip(6)].into());
-        assert_eq!(balancer.status()[0].backends.len(), 4);
+        assert_eq!(one.balancer.status()[0].backends.len(), 4);
     }
 
     #[test]
     fn a_paused_task_gets_connections_only_if_no_task_is_ready() {
-        let mut balancer = balancer(1);
-        balancer.handle_services(Some(web()));
+        let mut one = host(1);
+        one.set_services(Some(web()));
         let mut tasks = tasks(&[("e1", 3), ("e2", 4)]);
         for (paused, expected) in [("e1", &[4][..]), ("e2", &[3, 4])] {
             tasks.get_mut(&paused.parse().unwrap()).unwrap().state = TaskState::Paused;
-            balancer.handle_tasks(tasks.clone());
-            assert_eq!(addresses(&mut balancer), expected);
+            one.set_tasks(tasks.clone());
+            assert_eq!(addresses(&mut one), expected);
         }
     }
 
     #[test]
     fn services_keep_working_without_managers() {
-        let (mut manager, mut worker) = (balancer(1), balancer(2));
-        manager.handle_services(Some(web()));
-        worker.handle_tasks(tasks(&[("e2", 4)]));
+        let (mut manager, mut worker) = (host(1), host(2));
+        manager.set_services(Some(web()));
+        worker.set_tasks(tasks(&[("e2", 4)]));
         exchange(&mut manager, &mut worker);
-        worker.handle_mesh_event(MeshEvent::Unreachable { peer: manager.id });
+        worker.hear(&manager, Presence::Missing);
         assert_eq!(addresses(&mut worker), [4]);
     }
 
     #[test]
     fn a_reachable_manager_overrides_an_unreachable_one() {
-        let (mut old, mut new, mut worker) = (balancer(1), balancer(2), balancer(3));
-        old.handle_services(Some(web()));
+        let (mut old, mut new, mut worker) = (host(1), host(2), host(3));
+        old.set_services(Some(web()));
         exchange(&mut old, &mut worker);
-        new.handle_services(Some(BTreeMap::new()));
+        new.set_services(Some(BTreeMap::new()));
         exchange(&mut new, &mut worker);
-        worker.handle_mesh_event(MeshEvent::Unreachable { peer: old.id });
-        let _ = worker.poll_changed();
-        assert!(worker.vip_tables().is_empty());
+        worker.hear(&old, Presence::Missing);
+        let _ = worker.balancer.poll_changed();
+        assert!(worker.balancer.vip_tables().is_empty());
+    }
+
+    #[test]
+    fn a_missing_host_is_preferred_to_a_failed_one() {
+        let (mut manager, mut missing, mut failed) = (host(1), host(2), host(3));
+        manager.set_services(Some(web()));
+        missing.set_tasks(tasks(&[("e2", 4)]));
+        failed.set_tasks(tasks(&[("e3", 5)]));
+
+        manager.hear(&missing, Presence::Missing);
+        manager.hear(&failed, Presence::Failed);
+        assert_eq!(addresses(&mut manager), [4]);
     }
 
     #[test]
     fn a_manager_that_restarts_takes_nothing_away() {
-        let (mut manager, mut worker) = (balancer(1), balancer(2));
-        manager.handle_services(Some(web()));
-        worker.handle_tasks(tasks(&[("e2", 4)]));
+        let (mut manager, mut worker) = (host(1), host(2));
+        manager.set_services(Some(web()));
+        worker.set_tasks(tasks(&[("e2", 4)]));
         exchange(&mut manager, &mut worker);
         // The restarted manager has no services yet, and its old records expire.
-        manager.handle_services(None);
+        manager.set_services(None);
         exchange(&mut manager, &mut worker);
         assert_eq!(addresses(&mut worker), [4]);
         // A complete list that omits the service removes it.
-        manager.handle_services(Some(BTreeMap::new()));
+        manager.set_services(Some(BTreeMap::new()));
         exchange(&mut manager, &mut worker);
-        let _ = worker.poll_changed();
-        assert!(worker.vip_tables().is_empty());
-        worker.handle_mesh_event(MeshEvent::Unreachable { peer: manager.id });
-        let _ = worker.poll_changed();
-        assert!(worker.vip_tables().is_empty());
-    }
-
-    #[test]
-    fn vips_survive_every_intermediate_record() {
-        // These IDs sort before and after the key of the manager record.
-        let named = |names: &[&str]| {
-            let all = names.iter().zip(2..).map(|(name, last)| {
-                let mut service = web().pop_first().unwrap().1;
-                service.vips[0].1 = ip(last);
-                (ServiceId((*name).to_owned()), service)
-            });
-            all.collect::<BTreeMap<_, _>>()
-        };
-        let (mut manager, mut worker) = (balancer(1), balancer(2));
-        manager.handle_services(Some(named(&["a", "z"])));
-        exchange(&mut manager, &mut worker);
-        let owner = manager.id;
-        let mut take = |records: Vec<(Key, Option<Bytes>)>| {
-            for (key, value) in records {
-                let record = format!("{key:?}");
-                worker.handle_mesh_event(MeshEvent::Record { owner, key, value });
-                let _ = worker.poll_changed();
-                let vips: Vec<_> = worker.vip_tables()[&network()].keys().copied().collect();
-                assert!(vips.starts_with(&[ip(2), ip(3)]), "{vips:?} after {record}");
-            }
-        };
-        // The manager's daemon restarts, and its old records expire in key order.
-        let kept = named(&["a", "z"]);
-        let names = kept.keys().map(Service::key).chain([manager_key()]);
-        let names: BTreeSet<_> = names.collect();
-        take(names.into_iter().map(|key| (key, None)).collect());
-        let mut manager = balancer(1);
-        manager.handle_services(Some(kept));
-        take(published(&mut manager));
-        manager.handle_services(Some(named(&["a", "z", "b", "c"])));
-        take(published(&mut manager));
-        manager.handle_services(Some(named(&["a", "z", "d"])));
-        take(published(&mut manager));
-        manager.handle_services(None);
-        take(published(&mut manager));
+        let _ = worker.balancer.poll_changed();
+        assert!(worker.balancer.vip_tables().is_empty());
+        worker.hear(&manager, Presence::Missing);
+        let _ = worker.balancer.poll_changed();
+        assert!(worker.balancer.vip_tables().is_empty());
     }
 
     #[test]
     fn only_changed_services_are_recomputed() {
-        let mut balancer = balancer(1);
+        let mut one = host(1);
         let service = |n: u8| Service {
             name: n.to_string(),
             vips: vec![(network(), ip(n))],
         };
         let id = |n: u8| ServiceId(format!("s{n}"));
-        balancer.handle_services(Some((1..200).map(|n| (id(n), service(n))).collect()));
-        assert_eq!(balancer.poll_changed(), [network()].into());
-        let before = balancer.vip_tables()[&network()].clone();
-        balancer.handle_tasks(tasks(&[("e1", 220)]));
-        assert_eq!(balancer.dirty.services, [id(1)].into());
-        assert_eq!(balancer.poll_changed(), [network()].into());
-        let after = &balancer.vip_tables()[&network()];
+        one.set_services(Some((1..200).map(|n| (id(n), service(n))).collect()));
+        assert_eq!(one.balancer.poll_changed(), [network()].into());
+        let before = one.balancer.vip_tables()[&network()].clone();
+        one.set_tasks(tasks(&[("e1", 220)]));
+        assert_eq!(one.balancer.dirty.services, [id(1)].into());
+        assert_eq!(one.balancer.poll_changed(), [network()].into());
+        let after = &one.balancer.vip_tables()[&network()];
         let same = |vip: &u8| Arc::ptr_eq(&before[&ip(*vip)], &after[&ip(*vip)]);
         assert_eq!((1..200).filter(|n| !same(n)).collect::<Vec<_>>(), [1]);
-        assert!(balancer.poll_changed().is_empty());
+        assert!(one.balancer.poll_changed().is_empty());
     }
 
     #[test]
     fn a_reassigned_vip_belongs_to_its_new_service() {
-        let mut balancer = balancer(1);
+        let mut one = host(1);
         let named = |id: &str| {
             let mut services = web();
             let service = services.pop_first().unwrap().1;
             BTreeMap::from([(ServiceId(id.to_owned()), service)])
         };
-        balancer.handle_services(Some(web()));
-        let _ = balancer.poll_changed();
-        balancer.handle_tasks(tasks(&[("e1", 3)]));
-        balancer.handle_services(Some(named("s2")));
-        assert_eq!(addresses(&mut balancer), [0; 0]);
-        balancer.handle_services(Some(web()));
-        assert_eq!(addresses(&mut balancer), [3]);
+        one.set_services(Some(web()));
+        let _ = one.balancer.poll_changed();
+        one.set_tasks(tasks(&[("e1", 3)]));
+        one.set_services(Some(named("s2")));
+        assert_eq!(addresses(&mut one), [0; 0]);
+        one.set_services(Some(web()));
+        assert_eq!(addresses(&mut one), [3]);
     }
 
-    #[test]
-    fn nothing_is_published_twice() {
-        let mut manager = balancer(1);
-        manager.handle_services(Some(web()));
-        manager.handle_tasks(tasks(&[("e1", 3)]));
-        assert_eq!(published(&mut manager).len(), 3);
-        manager.handle_services(Some(web()));
-        manager.handle_tasks(tasks(&[("e1", 3)]));
-        assert_eq!(published(&mut manager), []);
-        manager.handle_services(None);
-        manager.handle_tasks(BTreeMap::new());
-        let gone = published(&mut manager);
-        assert!(gone.iter().all(|(_, value)| value.is_none()) && gone.len() == 3);
+    /// A balancer with its inputs and its records.
+    struct Host {
+        balancer: LoadBalancer,
+        services: Option<BTreeMap<ServiceId, Service>>,
+        down: BTreeSet<String>,
+        published: BTreeMap<Kind, Records>,
     }
 
-    fn balancer(number: u8) -> LoadBalancer {
-        let id = PeerId::from_bytes([number; 16]);
-        let mut balancer = LoadBalancer::new(id, number.into());
+    impl Host {
+        fn set_tasks(&mut self, tasks: BTreeMap<EndpointId, Backend>) {
+            self.published
+                .insert(Kind::BACKEND, self.balancer.handle_tasks(&tasks));
+        }
+
+        fn set_services(&mut self, services: Option<BTreeMap<ServiceId, Service>>) {
+            self.services = services;
+            self.set_down(self.down.clone());
+        }
+
+        fn set_down(&mut self, down: BTreeSet<String>) {
+            let records = self.balancer.handle_services(self.services.as_ref(), &down);
+            self.published.insert(Kind::SERVICE, records);
+            self.down = down;
+        }
+
+        /// Receives the records of another host, with the mesh's verdict on them.
+        fn hear(&mut self, other: &Self, presence: Presence) {
+            for (kind, records) in &other.published {
+                self.balancer.handle_mesh_event(MeshEvent::records(
+                    other.balancer.id,
+                    *kind,
+                    records,
+                    presence,
+                ));
+            }
+        }
+    }
+
+    fn exchange(one: &mut Host, two: &mut Host) {
+        one.hear(two, Presence::Reachable);
+        two.hear(one, Presence::Reachable);
+    }
+
+    fn host(number: u8) -> Host {
+        let mut balancer = LoadBalancer::new(PeerId::from_bytes([number; 16]));
         balancer.handle_subnets(subnets("10.0.1.0/24"));
-        balancer
+        Host {
+            balancer,
+            services: None,
+            down: BTreeSet::new(),
+            published: BTreeMap::new(),
+        }
     }
 
     fn subnets(subnet: &str) -> BTreeMap<NetworkId, Vec<IpNet>> {
@@ -1030,44 +903,10 @@ mod tests {
             .collect()
     }
 
-    fn addresses(balancer: &mut LoadBalancer) -> Vec<u8> {
-        let _ = balancer.poll_changed();
-        let backends = &balancer.vip_tables()[&network()][&ip(2)];
+    fn addresses(one: &mut Host) -> Vec<u8> {
+        let _ = one.balancer.poll_changed();
+        let backends = &one.balancer.vip_tables()[&network()][&ip(2)];
         let ready = backends.ready.iter();
         ready.map(|address| address.octets()[3]).collect()
-    }
-
-    fn published(balancer: &mut LoadBalancer) -> Vec<(Key, Option<Bytes>)> {
-        std::iter::from_fn(|| balancer.poll_publish()).collect()
-    }
-
-    fn exchange(one: &mut LoadBalancer, two: &mut LoadBalancer) {
-        for (from, to) in [(one.id, two.id), (two.id, one.id)] {
-            let (sender, receiver) = if from == one.id {
-                (&mut *one, &mut *two)
-            } else {
-                (&mut *two, &mut *one)
-            };
-            assert_eq!(receiver.id, to);
-            let address = None;
-            receiver.handle_mesh_event(MeshEvent::Reachable {
-                peer: from,
-                address,
-            });
-            let info = PeerInfo {
-                nickname: String::new(),
-                version: String::new(),
-                addresses: Vec::new(),
-                instance: sender.instance,
-                data_path: None,
-                proof: None,
-            };
-            let (first, value) = (PeerInfo::key(), info.encode());
-            let records = published(sender);
-            for (key, value) in [(first, Some(value))].into_iter().chain(records) {
-                let owner = from;
-                receiver.handle_mesh_event(MeshEvent::Record { owner, key, value });
-            }
-        }
     }
 }

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 
-use super::record::{Backend, BackendRecord, Service, ServiceId, TaskState, down_key, manager_key};
+use super::record::{Backend, DOWN, MANAGER};
 use crate::common::golden::{assert_bytes, assert_format};
+use crate::common::swarm::{Service, ServiceId, TaskState};
 use crate::network::record::Record;
 
 fn assert_record<T: Record + PartialEq + Debug>(name: &str, record: &T) {
@@ -18,9 +19,8 @@ fn service_records() {
         vips: vec![("network1".parse().unwrap(), [10, 0, 1, 2].into())],
     };
     assert_record("record/service", &service);
-    assert_bytes("record/service-count-key", manager_key().id);
-    assert_record("record/service-count", &300_usize);
-    assert_bytes("record/service-down-key", down_key().id);
+    assert_bytes("record/service-manager-key", MANAGER);
+    assert_bytes("record/service-down-key", DOWN);
     assert_record("record/service-down", &BTreeSet::from(["node1".to_owned()]));
 }
 
@@ -41,8 +41,7 @@ fn backend_records() {
             node: "node1".to_owned(),
             slot: "2".to_owned(),
         };
-        let instance = 300;
-        let record = BackendRecord { instance, backend };
-        assert_record(&format!("record/backend-{name}"), &record);
+
+        assert_record(&format!("record/backend-{name}"), &backend);
     }
 }

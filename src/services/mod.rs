@@ -17,5 +17,6 @@ mod status;
 mod support;
 
 pub(crate) use self::reconciler::Services;
-pub(crate) use self::record::{Backend, Service, ServiceId, TaskState};
+pub(crate) use self::record::Backend;
+
 pub(crate) use self::status::{BackendStatus, Certainty, ServiceStatus, ServicesStatus};

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
@@ -19,14 +18,15 @@ use tracing::{debug, warn};
 use super::balancer::{LoadBalancer, VipTable};
 use super::counter::{Connections, Counter};
 use super::installation::{Shared, VipRules, WantedVips};
-use super::record::{Backend, Service, ServiceId};
+use super::record::Backend;
 use super::status::ServicesStatus;
 use super::support::{self, Support};
+use crate::common::swarm::{Service, ServiceId};
 use crate::common::types::{EndpointId, NetworkId, PeerId};
 use crate::common::warnings::Warning;
 use crate::linux::conntrack;
 use crate::linux::netns::NetNs;
-use crate::mesh::{Key, MeshEvents};
+use crate::mesh::{Kind, MeshEvents, Records};
 use crate::network::JoinedEndpoints;
 use crate::sandbox::{self, Mounts, Outcomes};
 
@@ -49,7 +49,7 @@ struct Inner {
     rules: Arc<Shared>,
     outcomes: watch::Receiver<Outcomes>,
     counter: Counter,
-    publish: Box<dyn Fn(Key, Option<Bytes>) + Send + Sync>,
+    publish: Box<dyn Fn(Kind, Records) + Send + Sync>,
 }
 
 struct State {
@@ -58,6 +58,10 @@ struct State {
     joined: JoinedEndpoints,
     /// `None` until the engine has reported its tasks.
     tasks: Option<BTreeMap<EndpointId, Backend>>,
+    /// `None` until the engine has reported whether it is a manager, and its services if it is.
+    services: Option<Option<BTreeMap<ServiceId, Service>>>,
+    /// The swarm nodes that the engine reports as down.
+    down: BTreeSet<String>,
     /// The networks of each local container, by the path of its namespace.
     clients: BTreeMap<PathBuf, BTreeSet<NetworkId>>,
     /// The containers that predate this run of the daemon, for as long as they keep their rules.
@@ -75,21 +79,21 @@ struct State {
 
 impl Services {
     /// Starts the reconciler and adopts the containers that are already joined.
-    ///
-    /// `instance` is the mesh's instance number for this run of the daemon.
+
     pub(crate) fn start(
         id: PeerId,
-        instance: u64,
         mounts: Mounts,
         mut joined: watch::Receiver<JoinedEndpoints>,
         mesh_events: MeshEvents,
-        publish: impl Fn(Key, Option<Bytes>) + Send + Sync + 'static,
+        publish: impl Fn(Kind, Records) + Send + Sync + 'static,
     ) -> Self {
         let mut state = State {
-            balancer: LoadBalancer::new(id, instance),
+            balancer: LoadBalancer::new(id),
             started: Instant::now(),
             joined: JoinedEndpoints::new(),
             tasks: None,
+            services: None,
+            down: BTreeSet::new(),
             clients: BTreeMap::new(),
             inherited: BTreeSet::new(),
             vip_tables: BTreeMap::new(),
@@ -142,18 +146,24 @@ impl Services {
     pub(crate) fn set_tasks(&self, tasks: BTreeMap<EndpointId, Backend>) {
         self.update(|state| {
             state.tasks = Some(tasks);
-            state.sync_tasks();
+            self.publish_tasks(state);
         });
     }
 
     /// Replaces the services known to the local engine. `None` means that it is not a manager.
     pub(crate) fn set_services(&self, services: Option<BTreeMap<ServiceId, Service>>) {
-        self.update(|state| state.balancer.handle_services(services));
+        self.update(|state| {
+            state.services = Some(services);
+            self.publish_services(state);
+        });
     }
 
     /// Replaces the set of swarm nodes that the local engine reports as down.
     pub(crate) fn set_down_nodes(&self, nodes: BTreeSet<String>) {
-        self.update(|state| state.balancer.handle_down(nodes));
+        self.update(|state| {
+            state.down = nodes;
+            self.publish_services(state);
+        });
     }
 
     /// Returns the status of all services. Connection counts may come from a cache.
@@ -202,7 +212,7 @@ impl Services {
                     let endpoints = joined.borrow_and_update().clone();
                     self.update(|state| {
                         state.handle_joined(endpoints);
-                        state.sync_tasks();
+                        self.publish_tasks(state);
                     });
                 }
                 // The next iteration picks up the new deadline.
@@ -223,16 +233,30 @@ impl Services {
         self.update(|state| state.support = support);
     }
 
-    /// Applies `change`, and publishes the resulting records and the VIPs of the containers.
+    /// Passes the local tasks that are on our networks to the balancer and to the mesh.
+    fn publish_tasks(&self, state: &mut State) {
+        if let Some(mut tasks) = state.tasks.clone() {
+            tasks.retain(|id, _| state.joined.contains_key(id));
+            (self.inner.publish)(Kind::BACKEND, state.balancer.handle_tasks(&tasks));
+        }
+    }
+
+    /// Passes what the engine says about the swarm to the balancer and to the mesh.
+    fn publish_services(&self, state: &mut State) {
+        if let Some(services) = &state.services {
+            let records = state
+                .balancer
+                .handle_services(services.as_ref(), &state.down);
+            (self.inner.publish)(Kind::SERVICE, records);
+        }
+    }
+
+    /// Applies `change` under the lock, and passes on the VIPs of the containers.
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state();
         change(&mut state);
         state.rebalance(Instant::now());
 
-        // Publishing under the lock keeps the records in order.
-        while let Some((key, value)) = state.balancer.poll_publish() {
-            (self.inner.publish)(key, value);
-        }
         if std::mem::take(&mut state.is_dirty) && !state.stopped {
             self.inner.rules.wanted.send_replace(state.wanted());
         }
@@ -265,18 +289,6 @@ impl State {
         self.balancer.handle_subnets(subnets);
         self.joined = joined;
         self.is_dirty = true;
-    }
-
-    /// Passes the local tasks that are on our networks to the balancer.
-    fn sync_tasks(&mut self) {
-        let Some(tasks) = &self.tasks else {
-            return;
-        };
-        let ours = tasks
-            .iter()
-            .filter(|(id, _)| self.joined.contains_key(*id))
-            .map(|(id, task)| (id.clone(), task.clone()));
-        self.balancer.handle_tasks(ours.collect());
     }
 
     /// Recomputes the backend sets, and ends the grace period of inherited rules when it is over.
@@ -425,9 +437,9 @@ mod tests {
     use tokio::sync::{mpsc, oneshot};
 
     use super::*;
+    use crate::common::swarm::TaskState;
     use crate::common::types::SegmentId;
     use crate::network::Joined;
-    use crate::services::TaskState;
 
     /// A network namespace, held by a thread that runs `nft` commands on request.
     struct Container {
@@ -474,7 +486,7 @@ mod tests {
         let (_mesh, mesh_events) = mpsc::channel(1);
         let id = PeerId::from_bytes([1; 16]);
         let mounts = Mounts::start("/run".into(), joined.clone());
-        let services = Services::start(id, 1, mounts, joined, mesh_events, |_, _| ());
+        let services = Services::start(id, mounts, joined, mesh_events, |_, _| ());
         services.set_services(Some(BTreeMap::from([
             service("s1", "n1", [10, 0, 1, 2]),
             service("s2", "n2", [10, 0, 2, 2]),

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
-use super::record::TaskState;
+use crate::common::swarm::TaskState;
 use crate::common::types::{NetworkId, PeerId};
 use crate::common::warnings::Warning;
 

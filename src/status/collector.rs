@@ -2,9 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
-
-use tokio::sync::{Mutex, watch};
 
 use super::cache::StatusCache;
 use super::render::Section;
@@ -13,30 +10,25 @@ use super::report::{
 };
 use super::source::ReportSource;
 use super::{outages, transports, vip_conflicts};
-use crate::attach::{AttachmentReport, Attachments};
+use crate::attach::AttachmentReport;
 use crate::common::nicknames::Nicknames;
 use crate::common::task::run_blocking;
 use crate::common::types::{EndpointId, NetworkId, SegmentId};
-use crate::common::warnings::{Warning, Warnings};
-use crate::config::{LoadedSettings, Scope};
+use crate::common::warnings::Warning;
+use crate::config::Scope;
 use crate::datapath::{DatapathError, HostDatapath};
-use crate::dns::{Dns, DnsStatus};
-use crate::docker::mirror::Mirror;
-use crate::gateway::Gateways;
-use crate::health::{Health, HealthStatus};
-use crate::ipam::{Ipam, IpamStatus};
+use crate::dns::DnsStatus;
+use crate::health::HealthStatus;
+use crate::ipam::IpamStatus;
 use crate::linux::link::LinkTraffic;
 use crate::linux::tap;
-use crate::mesh::{Mesh, MeshStatus};
+use crate::mesh::MeshStatus;
 use crate::network::{
-    EndpointStatus, MulticastStatus, NetworkDirectory, NetworkStatus, Networks, TransportStatus,
+    EndpointStatus, MulticastStatus, NetworkDirectory, NetworkStatus, TransportStatus,
 };
-use crate::plugin::scope::ScopeSelector;
-use crate::plugin::sockets::Sockets;
-use crate::policy::{Enforcer, Flow, NetworkView, PolicyStatus};
-use crate::proxy::Proxy;
-use crate::services::{ServiceStatus, Services, ServicesStatus};
-use crate::transport::path_mtu::PathMtus;
+use crate::policy::{Flow, NetworkView, PolicyStatus};
+use crate::services::{ServiceStatus, ServicesStatus};
+use crate::subsystems::Subsystems;
 use crate::tunnel::TunnelStatus;
 
 /// The names of this host's Docker networks.
@@ -45,25 +37,7 @@ type NetworkNames = BTreeMap<NetworkId, String>;
 /// Builds status reports by querying the subsystems.
 #[derive(Debug)]
 pub(crate) struct Collector {
-    pub(crate) started: Instant,
-    pub(crate) loaded: watch::Receiver<LoadedSettings>,
-    pub(crate) warnings: Warnings,
-    pub(crate) docker: Mirror,
-    pub(crate) scope: ScopeSelector,
-    pub(crate) sockets: Arc<Sockets>,
-    pub(crate) mesh: Mesh,
-    pub(crate) datapath: Arc<HostDatapath>,
-    pub(crate) path_mtus: Arc<Mutex<PathMtus>>,
-    pub(crate) networks: Networks,
-    pub(crate) policy: Enforcer,
-    pub(crate) gateways: Gateways,
-    pub(crate) services: Services,
-    pub(crate) health: Health,
-    pub(crate) ipam: Ipam,
-    /// weaveDNS, if enabled.
-    pub(crate) dns: Option<Dns>,
-    pub(crate) proxy: Proxy,
-    pub(crate) attachments: Attachments,
+    pub(crate) daemon: Arc<Subsystems>,
     pub(crate) caches: StatusCaches,
 }
 
@@ -148,10 +122,11 @@ impl ReportSource for Collector {
         let ((services, services_warning), (attachments, attachments_warning)) = tokio::join!(
             self.caches
                 .services
-                .get_or_stale(wanted.has(Section::Services), self.services.status()),
-            self.caches
-                .attachments
-                .get_or_stale(wanted.has(Section::Networks), self.attachments.report()),
+                .get_or_stale(wanted.has(Section::Services), self.daemon.services.status()),
+            self.caches.attachments.get_or_stale(
+                wanted.has(Section::Networks),
+                self.daemon.attachments.report()
+            ),
         );
         let services = services.unwrap_or_default();
         let transports = std::mem::take(&mut network.transports);
@@ -165,13 +140,13 @@ impl ReportSource for Collector {
         warnings.extend(self.all_warnings(&network, &services));
 
         // The subsystems know only IDs. Everything below adds the names that users know.
-        let network_names = self.docker.network_names();
+        let network_names = self.daemon.docker.network_names();
         let segments = segment_reports(
             &network,
             &datapath,
             &network_names,
             &nicknames,
-            self.networks.directory(),
+            self.daemon.networks.directory(),
         );
 
         let views = network_views(&network, &segments, &nicknames);
@@ -189,15 +164,15 @@ impl ReportSource for Collector {
 
         let mut report = Report {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            uptime_seconds: self.started.elapsed().as_secs(),
+            uptime_seconds: self.daemon.started.elapsed().as_secs(),
             scope: self.scope_report(),
-            settings: self.loaded.borrow().settings.effective(),
-            rejected: self.loaded.borrow().rejected.clone(),
+            settings: self.daemon.loaded.borrow().settings.effective(),
+            rejected: self.daemon.loaded.borrow().rejected.clone(),
             warnings,
             dns: self.dns_status(wanted, mesh.as_ref()),
             mesh,
             ipam,
-            proxy: self.proxy.status(),
+            proxy: self.daemon.proxy.status(),
             transports: datapath.transports,
             tunnel: datapath.tunnel,
             segments,
@@ -206,17 +181,17 @@ impl ReportSource for Collector {
             attachments: attachments.unwrap_or_default(),
             services: name_services(services.services, &network_names, &nicknames),
             missing_features: datapath.missing_features,
-            plugin_sockets: self.sockets.report(),
+            plugin_sockets: self.daemon.sockets.report(),
             policy,
             flows: Vec::new(),
             ports: Vec::new(),
             health: HealthStatus::default(),
         };
         if wanted.has_any(&[Section::Ports, Section::Health]) {
-            report.ports = self.gateways.status();
+            report.ports = self.daemon.gateways.status();
         }
         if wanted.has_any(&[Section::Health, Section::Peers]) {
-            report.health = self.health.status();
+            report.health = self.daemon.health.status();
             report.warnings = [outages::find(&report), report.warnings].concat();
         }
         if wanted.has(Section::Flows) {
@@ -231,21 +206,21 @@ impl Collector {
         if !wanted.needs_mesh() {
             return None;
         }
-        Some(self.mesh.status())
+        Some(self.daemon.mesh.status())
     }
 
     fn network_status(&self, wanted: Wanted<'_>) -> NetworkStatus {
         if !wanted.needs_networks() {
             return NetworkStatus::default();
         }
-        self.networks.status()
+        self.daemon.networks.status()
     }
 
     fn ipam_status(&self, wanted: Wanted<'_>) -> Option<IpamStatus> {
         if !wanted.has(Section::Ipam) {
             return None;
         }
-        self.ipam.status().ok()
+        self.daemon.ipam.status().ok()
     }
 
     /// Returns the status of the datapath, and a warning if it is stale.
@@ -276,11 +251,11 @@ impl Collector {
         mut transports: Vec<TransportStatus>,
         nicknames: &Nicknames,
     ) -> DatapathStatus {
-        let tunnel = transports::tunnel(&self.datapath, nicknames).await;
+        let tunnel = transports::tunnel(&self.daemon.datapath, nicknames).await;
         transports::add_mtus(
             &mut transports,
-            &self.path_mtus,
-            &self.datapath,
+            &self.daemon.path_mtus,
+            &self.daemon.datapath,
             tunnel.as_ref(),
         )
         .await;
@@ -288,14 +263,19 @@ impl Collector {
         DatapathStatus {
             tunnel,
             transports,
-            vxlan: self.datapath.vxlan_traffic().await.unwrap_or_default(),
-            missing_features: missing_features(&self.datapath).await,
+            vxlan: self
+                .daemon
+                .datapath
+                .vxlan_traffic()
+                .await
+                .unwrap_or_default(),
+            missing_features: missing_features(&self.daemon.datapath).await,
         }
     }
 
     /// Returns the status of network policy. If it is stale, its warnings say so.
     async fn policy_status(&self, wanted: Wanted<'_>, views: Vec<NetworkView>) -> PolicyStatus {
-        let query = self.policy.status(views);
+        let query = self.daemon.policy.status(views);
         let cache = &self.caches.policy;
         let (status, warning) = cache.get_or_stale(wanted.has(Section::Policy), query).await;
 
@@ -307,7 +287,7 @@ impl Collector {
     /// Returns the flows, with their networks named as in `report`.
     async fn flows(&self, report: &Report) -> Vec<Flow> {
         let mut flows = Vec::new();
-        for mut flow in self.policy.flows().await {
+        for mut flow in self.daemon.policy.flows().await {
             flow.network = report.network_name(&flow.key.segment);
             flows.push(flow);
         }
@@ -315,7 +295,7 @@ impl Collector {
     }
 
     fn dns_status(&self, wanted: Wanted<'_>, mesh: Option<&MeshStatus>) -> Option<DnsStatus> {
-        let dns = self.dns.as_ref()?;
+        let dns = self.daemon.dns.as_ref()?;
 
         let mut status = dns.status();
         if wanted.has(Section::Dns) {
@@ -344,7 +324,7 @@ impl Collector {
             .map(|segment| (&segment.id, segment.name()))
             .collect();
 
-        let mut endpoints = run_blocking(|| self.networks.remote_endpoints());
+        let mut endpoints = run_blocking(|| self.daemon.networks.remote_endpoints());
         for endpoint in &mut endpoints {
             endpoint.network = segment_names.get(&endpoint.segment).cloned();
         }
@@ -355,7 +335,7 @@ impl Collector {
     fn disambiguate_hosts(&self, endpoints: &mut [EndpointStatus], nicknames: &Nicknames) {
         for endpoint in endpoints {
             if nicknames.is_shared(&endpoint.host) {
-                let peer = endpoint.peer.unwrap_or(self.mesh.id());
+                let peer = endpoint.peer.unwrap_or(self.daemon.mesh.id());
                 endpoint.host = nicknames.unique(peer);
             }
         }
@@ -364,7 +344,7 @@ impl Collector {
     /// Warns if all traffic must be encrypted but none can be. The datapath would notice only when
     /// the first container needs the tunnel.
     fn tap_warning(&self) -> Option<Warning> {
-        self.loaded.borrow().settings.password.as_ref()?;
+        self.daemon.loaded.borrow().settings.password.as_ref()?;
         let error = tap::check_support().err()?;
 
         let message = format!("{}{error}", crate::datapath::WARNING_PREFIX);
@@ -376,12 +356,12 @@ impl Collector {
     /// Returns the ID of the container behind each local endpoint.
     fn container_ids(&self) -> BTreeMap<EndpointId, String> {
         let mut ids = BTreeMap::new();
-        for container in self.docker.containers.borrow().running() {
+        for container in self.daemon.docker.containers.borrow().running() {
             for (endpoint, _) in container.endpoints() {
                 ids.insert(endpoint, container.id.clone());
             }
         }
-        for (endpoint, attachment) in self.attachments.endpoints().borrow().iter() {
+        for (endpoint, attachment) in self.daemon.attachments.endpoints().borrow().iter() {
             ids.insert(endpoint.clone(), attachment.owner().to_owned());
         }
         ids
@@ -392,8 +372,8 @@ impl Collector {
             return Vec::new();
         }
 
-        let limits = self.datapath.pruning_limits();
-        let mut segments = run_blocking(|| self.networks.multicast_status());
+        let limits = self.daemon.datapath.pruning_limits();
+        let mut segments = run_blocking(|| self.daemon.networks.multicast_status());
         for segment in &mut segments {
             let ids = segment.networks.iter();
             segment.networks = ids.filter_map(|id| network_name(names, id)).collect();
@@ -412,8 +392,8 @@ impl Collector {
     }
 
     fn scope_report(&self) -> Option<ScopeReport> {
-        let effective = (*self.scope.subscribe().borrow())?;
-        let configured = self.loaded.borrow().settings.scope;
+        let effective = (*self.daemon.scope.subscribe().borrow())?;
+        let configured = self.daemon.loaded.borrow().settings.scope;
         let reason = match (configured, effective) {
             (Scope::Auto, Scope::Local) => "the engine was not in a swarm at startup",
             (Scope::Auto, _) => "the engine was in a swarm at startup",
@@ -428,16 +408,16 @@ impl Collector {
     }
 
     fn all_warnings(&self, network: &NetworkStatus, services: &ServicesStatus) -> Vec<Warning> {
-        let mut warnings = self.warnings.all();
+        let mut warnings = self.daemon.warnings.all();
 
         // A swarm authenticates its nodes, so it needs no password.
-        let is_standalone = *self.scope.subscribe().borrow() == Some(Scope::Local);
-        let settings = self.loaded.borrow().settings.clone();
+        let is_standalone = *self.daemon.scope.subscribe().borrow() == Some(Scope::Local);
+        let settings = self.daemon.loaded.borrow().settings.clone();
         if settings.password.is_none() && is_standalone {
             warnings.push(no_password(settings.port.control()));
         }
 
-        warnings.extend(self.scope.warning());
+        warnings.extend(self.daemon.scope.warning());
         warnings.extend_from_slice(&network.warnings);
         warnings.extend_from_slice(&services.problems);
         warnings.extend(vip_conflicts::find(&network.endpoints, &services.services));

@@ -10,8 +10,8 @@ use super::render::{abridged, duration};
 use super::report::Report;
 use crate::common::nicknames::Nicknames;
 use crate::common::warnings::Warning;
-use crate::docker::keys::REPLICATED;
 use crate::health::{FaultyPath, HealthStatus, ServiceHealth};
+use crate::labels::keys::REPLICATED;
 use crate::network::PathFault;
 use crate::tunnel::path::probe::BASE_PLPMTU;
 

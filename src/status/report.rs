@@ -405,6 +405,7 @@ pub(crate) mod examples {
     use std::time::Duration;
 
     use super::*;
+    use crate::common::swarm::TaskState;
     use crate::common::types::{Mac, PeerId};
     use crate::config::{Paths, ProxyAddress, Settings};
     use crate::dns::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry};
@@ -419,7 +420,7 @@ pub(crate) mod examples {
         FlowKey, Gap, Guard, Identity, Mode, Protected, Reason, Verdict, Violations,
     };
     use crate::proxy::ListenerStatus;
-    use crate::services::{BackendStatus, Certainty, TaskState};
+    use crate::services::{BackendStatus, Certainty};
     use crate::tunnel::TunnelPeerStatus;
 
     /// Returns a report whose settings have the password `hunter2`, an invalid MTU and one peer.

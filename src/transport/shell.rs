@@ -27,7 +27,7 @@ use crate::config::LoadedSettings;
 use crate::datapath::{DatapathError, HostDatapath};
 use crate::firewall::vxlan_filter;
 use crate::mesh::datagrams::{self, ConnectionLimiter};
-use crate::mesh::{Key, Kind, Mesh, MeshEvent, MeshEvents};
+use crate::mesh::{Kind, Mesh, MeshEvent, MeshEvents};
 use crate::network::record::Record;
 use crate::network::{EncryptionSettings, Networks, SharedPeers};
 use crate::tunnel::io::stream::DatagramStream;
@@ -235,7 +235,9 @@ impl Shell {
                     }
                 }
                 Action::PublishMapping(mapping) => {
-                    publish(&self.mesh, Key::new(Kind::MAPPING, "udp"), mapping.as_ref());
+                    let record = mapping.map(|mapping| ("udp", mapping.encode()));
+                    self.mesh
+                        .set_records(Kind::MAPPING, &record.into_iter().collect());
                 }
                 Action::SetTransport(peer, choice) => self.set_transport(peer, choice).await,
             }
@@ -440,13 +442,6 @@ async fn wait_for(deadline: Option<Instant>) {
 
 /// Advertises the trusted subnets. Peers send plaintext only if this host trusts their subnet too.
 fn publish_trust(mesh: &Mesh, trusted: &[IpNet]) {
-    let record = (!trusted.is_empty()).then(|| trusted.to_vec());
-    publish(mesh, Key::new(Kind::TRUST, "subnets"), record.as_ref());
-}
-
-/// Publishes a record about how to reach this host, or withdraws it if `value` is `None`.
-fn publish(mesh: &Mesh, key: Key, value: Option<&impl Record>) {
-    if let Err(error) = mesh.publish(key, value.map(Record::encode)) {
-        error!(%error, "failed to advertise this host's trusted subnets or NAT mapping");
-    }
+    let record = (!trusted.is_empty()).then(|| ("subnets", trusted.to_vec().encode()));
+    mesh.set_records(Kind::TRUST, &record.into_iter().collect());
 }

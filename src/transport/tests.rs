@@ -13,7 +13,7 @@ use super::probe_schedule::ActivePeers;
 use super::selector::{Action, PathSelector};
 use super::vxlan_probe::{ProbeResult, Target};
 use crate::common::types::PeerId;
-use crate::mesh::{Key, Kind, MeshEvent, MeshStatus, PeerStatus};
+use crate::mesh::{Kind, MeshEvent, MeshStatus, PeerStatus, Presence};
 use crate::network::record::Record;
 use crate::network::{EncryptionSettings, SelectedTransport, SharedPeers, Transport};
 use crate::tunnel::{PathState, PeerPaths};
@@ -84,11 +84,8 @@ impl Host {
 
     /// Delivers a record published by the peer.
     fn receive_record(&mut self, kind: Kind, value: Bytes) {
-        let event = MeshEvent::Record {
-            owner: PEER,
-            key: Key::new(kind, "any"),
-            value: Some(value),
-        };
+        let records = [("any", value)].into_iter().collect();
+        let event = MeshEvent::records(PEER, kind, &records, Presence::Reachable);
         self.selector.handle_mesh_event(event, self.now);
         self.run_actions();
     }

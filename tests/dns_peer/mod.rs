@@ -3,13 +3,12 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use bytes::Bytes;
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
 use weave_net::common::store::Store;
 use weave_net::config::Paths;
 use weave_net::dns::{Dns, DnsConfig, LocalChanges, NameRequest};
-use weave_net::mesh::{Key, Mesh, MeshConfig};
+use weave_net::mesh::{Mesh, MeshConfig};
 use weave_net::resolver::Resolver;
 
 /// Generous, to tolerate a heavily loaded machine.
@@ -51,11 +50,7 @@ impl Peer {
             listen: Some(server),
             resolver: Resolver::new(Paths::below(dir.path())),
         };
-        let published = mesh.clone();
-        let publish = move |key: Key, value: Option<Bytes>| {
-            published.publish(key, value).unwrap();
-        };
-        let dns = Dns::start(&config, Store::at(dir.path()), publish);
+        let dns = Dns::start(&config, Store::at(dir.path()), mesh.publisher());
         tokio::spawn(dns.clone().follow(mesh.subscribe()));
         tokio::spawn(dns.clone().serve(config));
         dns.update_containers(LocalChanges::new());

@@ -116,11 +116,19 @@ pub fn converge(count: usize, each: usize) -> Ring {
             }
             while let Some(action) = allocator.poll_action() {
                 match action {
-                    Action::Mesh(MeshCommand::Publish { key, value }) => {
-                        let value = value.unwrap();
-                        sent += value.len();
-                        assert!(value.len() <= MAX_VALUE, "{}", value.len());
-                        updates.insert((n, key), value);
+                    Action::Mesh(MeshCommand::Publish(new)) => {
+                        for (key, value) in new.iter() {
+                            let (name, value) = (
+                                (n, Bytes::copy_from_slice(key)),
+                                Bytes::copy_from_slice(value),
+                            );
+                            assert!(value.len() <= MAX_VALUE, "{}", value.len());
+                            // The mesh sends only the records that have changed.
+                            if updates.get(&name).or(records.get(&name)) != Some(&value) {
+                                sent += value.len();
+                                updates.insert(name, value);
+                            }
+                        }
                     }
                     Action::Mesh(MeshCommand::Send { to, payload }) => {
                         largest = largest.max(payload.len());

@@ -53,7 +53,7 @@ impl Sim {
             let records = node
                 .state
                 .records()
-                .filter(|(_, key, _)| key.kind != Kind::RING);
+                .filter(|(_, kind, _)| *kind != Kind::RING);
             let owners = records.map(|(owner, ..)| owner);
             let connections = node.state.status(self.now).connections;
             let connected = connections

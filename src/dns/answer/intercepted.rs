@@ -347,7 +347,6 @@ fn text_of(name: &Name) -> Option<String> {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
     use std::sync::Arc;
-    use std::time::Instant;
 
     use hickory_proto::op::{Message, MessageType, OpCode, Query};
     use proptest::prelude::*;
@@ -357,7 +356,7 @@ mod tests {
     use crate::dns::record::{Binding, Registration};
     use crate::dns::sandbox::OtherNames;
     use crate::dns::table::Table;
-    use crate::mesh::MeshEvent;
+    use crate::mesh::{Kind, MeshEvent, Presence};
 
     const LOCAL: u8 = 1;
     const REMOTE: u8 = 2;
@@ -384,14 +383,7 @@ mod tests {
         let domain: DnsName = "weave.local".parse().unwrap();
         let mut table = Table::new(PeerId::from_bytes([LOCAL; 16]), &domain);
         let peer = PeerId::from_bytes([REMOTE; 16]);
-        table.handle_mesh_event(
-            MeshEvent::Reachable {
-                peer,
-                address: None,
-            },
-            Instant::now(),
-        );
-
+        let (mut local, mut remote) = (Vec::new(), Vec::new());
         for (host, id, segment, names, addresses) in CONTAINERS {
             let qualify = |name: &str| format!("{name}.weave.local").parse().unwrap();
             let mut registration = Registration {
@@ -407,19 +399,22 @@ mod tests {
                 registration.bindings[0].segment = Some(SegmentId::of_name(segment));
             }
 
-            if host == LOCAL {
-                table.handle_registrations([(id.to_owned(), Some(registration))].into());
+            let records = if host == LOCAL {
+                &mut local
             } else {
-                table.handle_mesh_event(
-                    MeshEvent::Record {
-                        owner: peer,
-                        key: Registration::key(id),
-                        value: Some(registration.encode()),
-                    },
-                    Instant::now(),
-                );
-            }
+                &mut remote
+            };
+            records.push((id, registration.encode()));
         }
+
+        table.set_local(local.into_iter().collect());
+        let remote = remote.into_iter().collect();
+        table.handle_mesh_event(MeshEvent::records(
+            peer,
+            Kind::NAME,
+            &remote,
+            Presence::Reachable,
+        ));
         Zone::new(domain, 1, table)
     }
 

@@ -21,7 +21,7 @@ use self::reply::{Data, Reply};
 use self::request::{ClientEdns, QueryError, Request};
 pub(super) use self::request::{MAX_QUERY_SIZE, Parsed};
 use super::acl::{Acl, Client, Origin, Source};
-use super::local::{AddedName, Local, LocalContainer};
+use super::local::{Local, LocalContainer};
 use super::table::{Table, tree_key};
 use crate::common::types::DnsName;
 use crate::resolver::client::Transport;
@@ -145,14 +145,7 @@ impl Zone {
             self.acl.insert(container);
         }
 
-        let registrations = self.local.handle_container(id, container);
-        self.table.handle_registrations(registrations);
-    }
-
-    /// Replaces the set of names added on this host.
-    pub(super) fn handle_added(&mut self, added: Vec<AddedName>) {
-        let registrations = self.local.handle_added(added);
-        self.table.handle_registrations(registrations);
+        self.local.handle_container(id, container);
     }
 
     /// Handles a query from `source`. Any response is appended to `scratch.out`.

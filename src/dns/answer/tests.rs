@@ -1,4 +1,4 @@
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode};
@@ -9,6 +9,7 @@ use super::*;
 use crate::common::types::{PeerId, SegmentId};
 use crate::dns::local::LocalContainer;
 use crate::dns::record::{Binding, Registration};
+use crate::mesh::{Kind, MeshEvent, Presence};
 
 const HOST: [u8; 4] = [172, 17, 0, 1];
 const ON_WEB: [u8; 4] = [172, 18, 0, 2];
@@ -38,7 +39,7 @@ fn zone() -> Zone {
             binding(None, "many.weave.local", &many),
         ],
     };
-    table.handle_registrations(BTreeMap::from([("c1".to_owned(), Some(registration))]));
+    table.set_local([("c1", registration.encode())].into_iter().collect());
     let mut zone = Zone::new(domain(), 1, table);
     zone.acl.is_internal = [(Source::TEST_INTERFACE, false)].into();
     zone.acl.own = [HOST.into()].into();
@@ -171,26 +172,18 @@ fn large_responses_are_truncated_without_edns_or_tcp() {
 #[test]
 fn local_addresses_come_first_and_all_in_random_order() {
     let mut zone = zone();
-    zone.table.handle_mesh_event(
-        crate::mesh::MeshEvent::Reachable {
-            peer: PeerId::from_bytes([2; 16]),
-            address: None,
-        },
-        std::time::Instant::now(),
-    );
-    let mut other = Table::new(PeerId::from_bytes([2; 16]), &domain());
     let remote = Registration {
         container: None,
         bindings: vec![binding(None, "many.weave.local", &["10.8.0.1", "10.8.0.2"])],
     };
-    other.handle_registrations(BTreeMap::from([("c2".to_owned(), Some(remote))]));
-    other.handle_complete();
-    while let Some((key, value)) = other.poll_publish() {
-        let owner = PeerId::from_bytes([2; 16]);
-        let event = crate::mesh::MeshEvent::Record { owner, key, value };
-        zone.table
-            .handle_mesh_event(event, std::time::Instant::now());
-    }
+    let records = [("c2", remote.encode())].into_iter().collect();
+    let other = PeerId::from_bytes([2; 16]);
+    zone.table.handle_mesh_event(MeshEvent::records(
+        other,
+        Kind::NAME,
+        &records,
+        Presence::Reachable,
+    ));
     let message = query("many.weave.local.", RecordType::A).to_vec().unwrap();
     let (message, host) = (Parsed::new(&message), Source::for_test(HOST));
     let mut scratch = Scratch::new([7; 32]);

@@ -279,8 +279,7 @@ fn queries_wait_until_a_restarted_daemon_has_restored_the_names() {
         assert!(early.is_empty() || started.elapsed() >= RESTORE_TIMEOUT);
 
         let loaded = |zone: &mut Zone| {
-            let now = std::time::Instant::now();
-            zone.table.handle_mesh_event(MeshEvent::Current, now);
+            zone.table.handle_mesh_event(MeshEvent::Current);
         };
         fixture.dns.change(loaded);
         eventually(|| over_udp(&socket, "other") == DOCKERS);

@@ -10,6 +10,7 @@ use super::record::{Binding, Registration};
 use super::{DnsError, NameRequest, qualify};
 use crate::common::lookup::{self, short_id};
 use crate::common::types::{DnsName, SegmentId};
+use crate::mesh::Records;
 
 /// Maximum length of an added name in bytes. The name has to fit in a record key.
 pub(super) const MAX_ADDED_NAME_LEN: usize = 230;
@@ -42,9 +43,6 @@ pub(super) struct AddedName {
     addresses: BTreeSet<IpAddr>,
 }
 
-/// Changed registrations by origin. `None` means that the registration was removed.
-pub(super) type Registrations = BTreeMap<String, Option<Registration>>;
-
 /// The local containers and added names.
 #[derive(Debug, Default)]
 pub(super) struct Local {
@@ -60,24 +58,38 @@ impl Local {
     }
 
     /// Adds or updates a container, or removes it if `container` is `None`.
-    pub(super) fn handle_container(
-        &mut self,
-        id: String,
-        container: Option<Arc<LocalContainer>>,
-    ) -> Registrations {
-        let before = self.registrations_of(&id);
+    pub(super) fn handle_container(&mut self, id: String, container: Option<Arc<LocalContainer>>) {
         match container {
-            Some(container) => self.containers.insert(id.clone(), container),
+            Some(container) => self.containers.insert(id, container),
             None => self.containers.remove(&id),
         };
-        difference(before, self.registrations_of(&id))
     }
 
     /// Replaces the set of added names.
-    pub(super) fn handle_added(&mut self, added: Vec<AddedName>) -> Registrations {
-        let before = self.added_registrations();
+    pub(super) fn handle_added(&mut self, added: Vec<AddedName>) {
         self.added = added;
-        difference(before, self.added_registrations())
+    }
+
+    /// Returns the [`Registration`]s of the containers' own names, and of the added names that resolve.
+    pub(super) fn records(&self) -> Records {
+        let mut records = Vec::new();
+        for (id, container) in &self.containers {
+            if !container.bindings.is_empty() {
+                let own = Registration {
+                    container: Some(container.name.clone()),
+                    bindings: container.bindings.clone(),
+                };
+                records.push((short_id(id).to_owned(), own.encode()));
+            }
+        }
+        for (origin, added) in self
+            .added
+            .iter()
+            .filter_map(|entry| self.registration(entry))
+        {
+            records.push((origin, added.encode()));
+        }
+        Records::from_iter(records)
     }
 
     /// Returns the IDs of containers that have added names but are not running.
@@ -170,38 +182,6 @@ impl Local {
         Ok(kept)
     }
 
-    /// Returns the registrations for a container's own and added names.
-    fn registrations_of(&self, id: &str) -> Vec<(String, Registration)> {
-        let mut registrations = Vec::new();
-        let Some(container) = self.containers.get(id) else {
-            return registrations;
-        };
-
-        if !container.bindings.is_empty() {
-            let own = Registration {
-                container: Some(container.name.clone()),
-                bindings: container.bindings.clone(),
-            };
-            registrations.push((short_id(id).to_owned(), own));
-        }
-
-        for entry in &self.added {
-            if entry.container.as_deref() == Some(id)
-                && let Some(registration) = self.registration(entry)
-            {
-                registrations.push(registration);
-            }
-        }
-        registrations
-    }
-
-    fn added_registrations(&self) -> Vec<(String, Registration)> {
-        self.added
-            .iter()
-            .filter_map(|entry| self.registration(entry))
-            .collect()
-    }
-
     /// Returns the registration for an added name, or `None` if its container is not running.
     fn registration(&self, entry: &AddedName) -> Option<(String, Registration)> {
         let id = entry.container.as_deref();
@@ -282,21 +262,6 @@ impl AddedName {
             })
             .collect()
     }
-}
-
-/// Returns the changes that replace `before` with `after`, including those that have no effect.
-fn difference(
-    before: Vec<(String, Registration)>,
-    after: Vec<(String, Registration)>,
-) -> Registrations {
-    let mut changes = Registrations::new();
-    for (origin, _) in before {
-        changes.insert(origin, None);
-    }
-    for (origin, registration) in after {
-        changes.insert(origin, Some(registration));
-    }
-    changes
 }
 
 /// Returns the container's name in `domain`.

@@ -32,16 +32,10 @@ fn request(name: &str, container: &str, addresses: &[[u8; 4]]) -> NameRequest {
 }
 
 fn shown(local: &Local) -> Vec<String> {
-    let ids = local.containers.keys();
-    let standalone = local
-        .added
+    let records = local.records();
+    let bindings = records
         .iter()
-        .filter(|entry| entry.container.is_none())
-        .filter_map(|entry| local.registration(entry));
-    let all = ids
-        .flat_map(|id| local.registrations_of(id))
-        .chain(standalone);
-    let bindings = all.flat_map(|(_, registration)| registration.bindings);
+        .flat_map(|(_, value)| Registration::decode(value).unwrap().bindings);
     let lines = bindings.map(|b| {
         let segment = b
             .segment
@@ -79,12 +73,11 @@ fn names_are_added_and_removed_for_containers_and_for_addresses() {
     assert_eq!(shown(&local), all);
     // After a restart, the names return once their containers are reported.
     let mut again = Local::default();
-    assert_eq!(again.handle_added(local.added.clone()).len(), 1);
-    let updates = local.containers.iter().map(|(id, container)| {
-        let updates = again.handle_container(id.clone(), Some(Arc::clone(container)));
-        updates.len()
-    });
-    assert_eq!(updates.collect::<Vec<_>>(), [3, 0]);
+    again.handle_added(local.added.clone());
+    assert_eq!(again.records().len(), 1);
+    for (id, container) in &local.containers {
+        again.handle_container(id.clone(), Some(Arc::clone(container)));
+    }
     assert_eq!(shown(&again), all);
     for removed in [
         request("", "shop", &[]),
@@ -135,9 +128,11 @@ fn added_names_go_with_their_container() {
         .unwrap();
     local.handle_added(added);
     assert!(local.absent_containers().is_empty());
-    let updates = local.handle_container("c0ffee".repeat(4), None);
-    let gone = ["c0ffeec0ffee", "c0ffeec0ffee+www.weave.local"];
-    assert_eq!(updates, gone.map(|origin| (origin.to_owned(), None)).into());
+    let records = local.records();
+    let ids = Vec::from_iter(records.iter().map(|(id, _)| str::from_utf8(id).unwrap()));
+    assert_eq!(ids, ["c0ffeec0ffee", "c0ffeec0ffee+www.weave.local"]);
+
+    local.handle_container("c0ffee".repeat(4), None);
     assert_eq!(shown(&local), [""; 0]);
     let absent = local.absent_containers();
     assert_eq!(absent, ["c0ffee".repeat(4)].into());

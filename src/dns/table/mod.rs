@@ -1,57 +1,31 @@
 //! The replicated name table.
 //!
-//! This sans-IO state machine takes local registrations and mesh events, queues records to publish,
-//! and serves forward and reverse lookups.
+//! This sans-IO state machine takes the local records and mesh events, and serves forward and reverse
+//! lookups.
 //!
-//! An unreachable peer may only be restarting its daemon, while its containers keep running. Its
-//! entries therefore remain a fallback for a grace period: they resolve unless a reachable peer has
-//! the same name, since a name without other replicas has nothing to lose. After that they are
-//! kept, but do not resolve.
+//! The entries of a peer that is [missing or unconfirmed](Presence) are a fallback: they resolve
+//! unless a reachable peer has the same name, since a name without other replicas has nothing to
+//! lose. Those of a failed peer are kept, but do not resolve.
 
 mod records;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use tracing::{debug, trace};
-
-use self::records::Records;
-pub(super) use self::records::{Entry, Record};
+pub(super) use self::records::Entry;
+use self::records::Names;
 use super::acl::Client;
-use super::record::Registration;
 use crate::common::types::{DnsName, PeerId, SegmentId};
-use crate::mesh::{Key, Kind, MeshEvent};
-
-/// How long the entries of an unreachable peer remain a fallback. A restart takes about a second on
-/// an idle host, and the rest is a margin for busy hosts and for the backoff of redialling.
-const GRACE_PERIOD: Duration = Duration::from_secs(30);
-
-/// Whether the entries of a peer resolve.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Presence {
-    /// They do.
-    Reachable,
-    /// They are a fallback until this time.
-    Missing(Instant),
-    /// They do not.
-    Gone,
-}
+use crate::mesh::{Kind, MeshEvent, Presence, Records};
 
 /// The names registered by all peers.
 #[derive(Debug)]
 pub(super) struct Table {
     own: PeerId,
-    /// Whether the completion marker has been published.
+    /// Whether the local containers have been registered since the daemon started.
     complete: bool,
     /// Whether the mesh has delivered the records that it has cached.
     is_current: bool,
-    peers: BTreeMap<PeerId, Presence>,
-    /// No grace period ends before this time.
-    next_expiry: Option<Instant>,
-    records: Records,
-    outbox: VecDeque<(Key, Option<Bytes>)>,
+    records: Names,
 }
 
 impl Table {
@@ -61,91 +35,32 @@ impl Table {
             own,
             complete: false,
             is_current: false,
-            peers: BTreeMap::from([(own, Presence::Reachable)]),
-            next_expiry: None,
-            records: Records::new(domain.labels().count()),
-            outbox: VecDeque::new(),
+            records: Names::new(domain.labels().count()),
         }
     }
 
-    /// Applies changes to the local registrations, keyed by origin.
-    pub(super) fn handle_registrations(&mut self, changes: BTreeMap<String, Option<Registration>>) {
-        for (origin, registration) in changes {
-            let key = Registration::key(&origin);
-            if self.store(self.own, &key.id, registration.as_ref()) {
-                let value = registration.map(|registration| registration.encode());
-                self.outbox.push_back((key, value));
-            }
-        }
+    /// Replaces the records of this host.
+    pub(super) fn set_local(&mut self, records: Records) {
+        self.records.set(self.own, records, Presence::Reachable);
     }
 
-    /// Publishes the marker that declares the local registrations complete.
-    ///
-    /// It follows all other records, and makes peers discard any from a previous run that were not
-    /// republished.
+    /// Notes that the local containers have been registered.
     pub(super) fn handle_complete(&mut self) {
-        if self.complete {
-            return;
-        }
         self.complete = true;
-
-        debug!(entries = self.local_count(), "local DNS names are complete");
-        let marker = (Key::complete(Kind::NAME), Some(Bytes::new()));
-        self.outbox.push_back(marker);
     }
 
     /// Applies a mesh event.
-    pub(super) fn handle_mesh_event(&mut self, event: MeshEvent, now: Instant) {
+    pub(super) fn handle_mesh_event(&mut self, event: MeshEvent) {
         match event {
-            MeshEvent::Record { owner, key, value }
-                if owner != self.own && key.kind == Kind::NAME =>
-            {
-                // After a restart, the cached records arrive before any peer is reachable.
-                if !self.peers.contains_key(&owner) {
-                    self.start_grace_period(owner, now);
-                }
-                self.handle_record(owner, &key.id, value.as_deref());
-            }
-            MeshEvent::Reachable { peer, .. } => {
-                self.peers.insert(peer, Presence::Reachable);
-            }
-            MeshEvent::Unreachable { peer } => self.start_grace_period(peer, now),
-            MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => {
-                self.peers.remove(&peer);
-                let records = self.records.remove_owner(peer);
-                debug!(%peer, records, "dropping a peer's DNS names");
-            }
+            MeshEvent::Records {
+                owner,
+                kind: Kind::NAME,
+                records,
+                presence,
+            } => self.records.set(owner, records, presence),
             MeshEvent::Current => self.is_current = true,
-            MeshEvent::Record { .. } | MeshEvent::Message { .. } => {}
+            _ => {}
         }
-    }
-
-    /// Ends the grace periods that have expired.
-    pub(super) fn handle_timeout(&mut self, now: Instant) {
-        self.next_expiry = None;
-        for (id, presence) in &mut self.peers {
-            let Presence::Missing(until) = *presence else {
-                continue;
-            };
-
-            if until <= now {
-                debug!(peer = %id, "the DNS names of an unreachable peer no longer resolve");
-                *presence = Presence::Gone;
-            } else if self.next_expiry.is_none_or(|next| until < next) {
-                self.next_expiry = Some(until);
-            }
-        }
-    }
-
-    /// Returns the deadline for [`handle_timeout`](Self::handle_timeout).
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.next_expiry
-    }
-
-    /// Returns the next record to publish.
-    #[must_use]
-    pub(super) fn poll_publish(&mut self) -> Option<(Key, Option<Bytes>)> {
-        self.outbox.pop_front()
     }
 
     /// Replaces `addresses` with those for a [`tree_key`], each with a flag that is true if it is
@@ -159,7 +74,7 @@ impl Table {
         addresses: &mut Vec<(IpAddr, bool)>,
     ) -> bool {
         addresses.clear();
-        for entry in self.resolving(self.records.named(key), |entry| is_visible(entry, client)) {
+        for entry in resolving(self.records.named(key), |entry| is_visible(entry, client)) {
             addresses.push((entry.address, self.is_local(&entry)));
         }
 
@@ -174,11 +89,11 @@ impl Table {
     /// resolves for no client.
     pub(super) fn names_of(&self, address: IpAddr, client: Client<'_>) -> Option<Vec<DnsName>> {
         let entries = self.records.with_address(address);
-        if entries.iter().all(|entry| self.is_gone(&entry.owner)) {
+        if entries.iter().all(has_failed) {
             return None;
         }
 
-        let visible = self.resolving(entries, |entry| is_visible(entry, client));
+        let visible = resolving(entries, |entry| is_visible(entry, client));
         let names = visible.iter().filter_map(|entry| entry.name.parse().ok());
         let mut names: Vec<_> = names.collect();
         names.sort_unstable();
@@ -189,13 +104,13 @@ impl Table {
     /// Returns the entries that resolve for a [`tree_key`] on exactly this segment.
     pub(super) fn named(&self, key: &str, segment: Option<&SegmentId>) -> Vec<Entry<'_>> {
         let segment = segment.map(SegmentId::as_str);
-        self.resolving(self.records.named(key), |entry| entry.segment == segment)
+        resolving(self.records.named(key), |entry| entry.segment == segment)
     }
 
     /// Returns an entry that resolves for an address on `segment`.
     pub(super) fn with_address(&self, address: IpAddr, segment: &SegmentId) -> Option<Entry<'_>> {
         let entries = self.records.with_address(address);
-        let entries = self.resolving(entries, |entry| entry.segment == Some(segment.as_str()));
+        let entries = resolving(entries, |entry| entry.segment == Some(segment.as_str()));
         entries.first().copied()
     }
 
@@ -206,7 +121,7 @@ impl Table {
     pub(super) fn addresses_of_container(&self, id: &str, segment: &SegmentId) -> Vec<IpAddr> {
         let mut addresses = Vec::new();
         for entry in self.records.with_id(id.as_bytes()) {
-            if entry.segment == Some(segment.as_str()) && !self.is_gone(&entry.owner) {
+            if entry.segment == Some(segment.as_str()) && !has_failed(&entry) {
                 addresses.push(entry.address);
             }
         }
@@ -228,92 +143,65 @@ impl Table {
         self.is_current
     }
 
-    /// Returns all records, each with whether its owner is reachable.
+    /// Returns the records of each peer, with whether they are current.
     ///
     /// The caller can decode and sort them after releasing the lock.
-    pub(super) fn records(&self) -> Vec<(Record, bool)> {
-        self.records
-            .iter()
-            .map(|record| (record.clone(), self.is_reachable(&record.owner)))
-            .collect()
+    pub(super) fn records(&self) -> Vec<(PeerId, Records, bool)> {
+        let mut all = Vec::new();
+        for (id, owner) in self.records.owners() {
+            all.push((
+                id,
+                owner.records.clone(),
+                owner.presence == Presence::Reachable,
+            ));
+        }
+        all
     }
 
     /// Returns the number of entries registered on this host.
     pub(super) fn local_count(&self) -> usize {
-        let own = self.records.counts().find(|(peer, _)| *peer == self.own);
-        own.map_or(0, |(_, count)| count)
+        let own = self.records.owners().find(|(id, _)| *id == self.own);
+        own.map_or(0, |(_, owner)| owner.entries)
     }
 
-    /// Returns the total number of entries, and the number owned by unreachable peers.
+    /// Returns the total number of entries, and the number of those that are not current.
     pub(super) fn count(&self) -> (usize, usize) {
         let mut total = 0;
         let mut unreachable = 0;
-        for (peer, count) in self.records.counts() {
-            total += count;
-            if !self.is_reachable(&peer) {
-                unreachable += count;
+        for (_, owner) in self.records.owners() {
+            total += owner.entries;
+            if owner.presence != Presence::Reachable {
+                unreachable += owner.entries;
             }
         }
         (total, unreachable)
     }
 
-    fn start_grace_period(&mut self, peer: PeerId, now: Instant) {
-        let until = now + GRACE_PERIOD;
-        self.peers.insert(peer, Presence::Missing(until));
-        self.next_expiry.get_or_insert(until);
-    }
-
-    fn handle_record(&mut self, owner: PeerId, id: &[u8], value: Option<&[u8]>) {
-        let registration = match value.map(Registration::decode) {
-            Some(Ok(registration)) => Some(registration),
-            Some(Err(error)) => {
-                trace!(%owner, %error, "treating an undecodable name record as absent");
-                None
-            }
-            None => None,
-        };
-        self.store(owner, id, registration.as_ref());
-    }
-
-    /// Stores a record, or removes it if `new` is `None`. Returns whether anything changed.
-    fn store(&mut self, owner: PeerId, id: &[u8], new: Option<&Registration>) -> bool {
-        match new {
-            Some(new) => self.records.insert(owner, id, new),
-            None => self.records.remove(owner, id),
-        }
-    }
-
-    /// Keeps the relevant entries of reachable peers or, if there are none, the fallbacks.
-    fn resolving<'a>(
-        &self,
-        mut entries: Vec<Entry<'a>>,
-        is_relevant: impl Fn(&Entry<'a>) -> bool,
-    ) -> Vec<Entry<'a>> {
-        entries.retain(is_relevant);
-
-        if entries.iter().any(|entry| self.is_reachable(&entry.owner)) {
-            entries.retain(|entry| self.is_reachable(&entry.owner));
-        } else {
-            entries.retain(|entry| !self.is_gone(&entry.owner));
-        }
-        entries
-    }
-
-    fn is_reachable(&self, peer: &PeerId) -> bool {
-        self.peers.get(peer) == Some(&Presence::Reachable)
-    }
-
-    fn is_gone(&self, peer: &PeerId) -> bool {
-        matches!(self.peers.get(peer), None | Some(Presence::Gone))
-    }
-
     /// Returns whether the client can see a name below `key` (RFC 8020). Not valid for the zone
     /// apex.
     fn has_below(&self, key: &str, client: Client<'_>) -> bool {
-        self.records.has_below(key, |entry| {
-            is_visible(entry, client) && !self.is_gone(&entry.owner)
-        })
+        let mut below = self.records.below(key);
+        below.any(|entry| is_visible(&entry, client) && !has_failed(&entry))
     }
+}
+
+/// Keeps the relevant entries of reachable peers or, if there are none, the fallbacks.
+fn resolving<'a>(
+    mut entries: Vec<Entry<'a>>,
+    is_relevant: impl Fn(&Entry<'a>) -> bool,
+) -> Vec<Entry<'a>> {
+    entries.retain(|entry| is_relevant(entry) && !has_failed(entry));
+    if entries
+        .iter()
+        .any(|entry| entry.presence == Presence::Reachable)
+    {
+        entries.retain(|entry| entry.presence == Presence::Reachable);
+    }
+    entries
+}
+
+fn has_failed(entry: &Entry<'_>) -> bool {
+    entry.presence == Presence::Failed
 }
 
 fn is_visible(entry: &Entry<'_>, client: Client<'_>) -> bool {

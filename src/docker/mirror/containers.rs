@@ -14,10 +14,10 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 
 use super::signal;
+use crate::common::swarm::SWARM_TASK;
+use crate::common::swarm::TaskState;
 use crate::common::types::EndpointId;
 use crate::docker::engine::{self, ContainerDetail, EndpointSettings, Event};
-use crate::policy::SWARM_TASK;
-use crate::services::TaskState;
 
 /// Default for `--health-retries` (moby, `daemon/health.go`, `defaultProbeRetries`).
 const DEFAULT_HEALTH_RETRIES: u32 = 3;

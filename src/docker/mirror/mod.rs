@@ -24,10 +24,10 @@ pub(crate) use self::containers::{
 pub(crate) use self::services::{KnownServices, ServiceKeys};
 pub(crate) use self::swarm::Swarm;
 use self::work_queue::{Outcome, WorkQueue};
+use crate::common::swarm::{Service, ServiceId};
 use crate::common::types::NetworkId;
 use crate::docker::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, found};
 use crate::linux::interfaces::GWBRIDGE;
-use crate::services::{Service, ServiceId};
 
 /// The object types whose events are subscribed to.
 const EVENT_TYPES: [&str; 4] = ["container", "network", "node", "service"];
@@ -68,7 +68,7 @@ pub(crate) struct Mirror {
     pub swarm: watch::Receiver<Option<Swarm>>,
     /// The swarm's services.
     pub services: watch::Receiver<KnownServices>,
-    /// Our labels on services instead of on their containers. Only managers know them.
+    /// The keys of the labels on services, not on their containers. Only managers know them.
     pub service_keys: watch::Receiver<ServiceKeys>,
     /// Whether the Engine is sending events. It does not while it restarts its containers.
     pub is_connected: watch::Receiver<bool>,
@@ -360,8 +360,8 @@ impl Synchroniser {
                 Outcome::Settled
             }
             QueryResult::Swarm(swarm) => self.apply_swarm(swarm, now),
-            QueryResult::Services((services, misplaced)) => {
-                replace(&self.service_keys, misplaced);
+            QueryResult::Services((services, keys)) => {
+                replace(&self.service_keys, keys);
                 if replace(&self.services, Some(services)) {
                     Outcome::Changed
                 } else {

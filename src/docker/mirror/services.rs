@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::docker::engine::{Engine, EngineError, parse_address};
-use crate::docker::keys::{self, Place, UnknownKey};
-use crate::services::{Service, ServiceId};
+
+use crate::common::swarm::{Service, ServiceId};
 
 /// The driver for which Docker implements virtual IPs itself.
 const OVERLAY: &str = "overlay";
@@ -13,11 +13,11 @@ const OVERLAY: &str = "overlay";
 /// The services by ID; `None` unless the Engine is a manager.
 pub(crate) type KnownServices = Option<BTreeMap<ServiceId, Service>>;
 
-/// The labels of services that are meant for Weave Net, by service name. None has an effect.
-pub(crate) type ServiceKeys = BTreeMap<String, Vec<UnknownKey>>;
+/// The keys of the services' own labels, by service name.
+pub(crate) type ServiceKeys = BTreeMap<String, Vec<String>>;
 
 /// Fetches the services that have an IPv4 virtual IP on a network other than an overlay, and the
-/// misplaced labels of all services.
+/// label keys of all services.
 pub(super) async fn find(
     engine: &Engine,
 ) -> Result<(BTreeMap<ServiceId, Service>, ServiceKeys), EngineError> {
@@ -25,10 +25,10 @@ pub(super) async fn find(
 
     let mut labelled = ServiceKeys::new();
     for service in &services {
-        let unknown = keys::unknown(Place::ServiceLabel, service.spec.labels.keys());
-        if !unknown.is_empty() {
-            labelled.insert(service.spec.name.clone(), unknown);
-        }
+        labelled.insert(
+            service.spec.name.clone(),
+            service.spec.labels.keys().cloned().collect(),
+        );
     }
 
     let overlays = engine.networks(OVERLAY).await?.into_iter();

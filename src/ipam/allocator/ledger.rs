@@ -10,6 +10,7 @@ use crate::ipam::Response;
 use crate::ipam::holder::Holder;
 use crate::ipam::state::{AddressKey, Entry, State};
 use crate::ipam::wire::{self, Message};
+use crate::mesh::Records;
 
 /// An I/O operation that the shell must perform for the allocator.
 #[derive(Debug, Clone, PartialEq)]
@@ -31,13 +32,8 @@ pub enum Action {
 /// [`Config::me`](crate::ipam::Config::me).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MeshCommand {
-    /// Publish or withdraw one of this peer's ring records.
-    Publish {
-        /// The record's key.
-        key: Bytes,
-        /// The record's value; `None` removes the record.
-        value: Option<Bytes>,
-    },
+    /// Replace this peer's ring records.
+    Publish(Records),
     /// Send a message. Delivery is not guaranteed.
     Send {
         /// The recipient.
@@ -126,12 +122,9 @@ impl Ledger {
         self.command(MeshCommand::Send { to, payload });
     }
 
-    /// Publishes one of this peer's records.
-    pub(super) fn publish(&mut self, key: &'static [u8], value: Bytes) {
-        self.command(MeshCommand::Publish {
-            key: Bytes::from_static(key),
-            value: Some(value),
-        });
+    /// Replaces this peer's records.
+    pub(super) fn publish(&mut self, records: Records) {
+        self.command(MeshCommand::Publish(records));
     }
 
     fn command(&mut self, command: MeshCommand) {

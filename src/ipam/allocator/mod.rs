@@ -341,8 +341,7 @@ impl Allocator {
 
         // Publishing only now spares the other peers the intermediate states.
         let votes = self.bootstrap.votes_to_publish(&self.cx);
-        self.publisher.publish_votes(&mut self.cx, votes);
-        self.publisher.publish_ring_state(&mut self.cx, is_tick);
+        self.publisher.publish(&mut self.cx, votes, is_tick);
 
         self.tick_at = if is_tick && self.is_idle() {
             // Only the time of the last contact with a majority needs to be kept fresh.

@@ -13,16 +13,24 @@ pub(super) struct Publisher {
 }
 
 impl Publisher {
-    pub(super) fn publish_votes(&mut self, cx: &mut Context, votes: PaxosRecord) {
-        if self.votes.as_ref() != Some(&votes) {
-            cx.ledger.publish(wire::PAXOS_KEY, wire::encode(&votes));
-            self.votes = Some(votes);
+    /// Publishes new votes and a new revision of the ring state. With `refresh`, also publishes
+    /// changes to the fields that may lag behind.
+    pub(super) fn publish(&mut self, cx: &mut Context, votes: PaxosRecord, refresh: bool) {
+        let has_new_state = self.update_ring_state(cx, refresh);
+        if !has_new_state && self.votes.as_ref() == Some(&votes) {
+            return;
         }
+
+        let mut records = vec![(wire::PAXOS_KEY, wire::encode(&votes))];
+        if let Some(ring_state) = &self.ring_state {
+            records.push((wire::RING_STATE_KEY, wire::encode(ring_state)));
+        }
+        cx.ledger.publish(records.into_iter().collect());
+        self.votes = Some(votes);
     }
 
-    /// Publishes a new revision of the ring state. With `refresh`, also publishes changes to the
-    /// fields that may lag behind.
-    pub(super) fn publish_ring_state(&mut self, cx: &mut Context, refresh: bool) {
+    /// Returns whether the ring state has changed.
+    fn update_ring_state(&mut self, cx: &Context, refresh: bool) -> bool {
         let state = cx.state();
         let published = self.ring_state.as_ref();
 
@@ -31,21 +39,20 @@ impl Publisher {
             published.generation == state.generation && published.revision == state.revision
         });
         if is_revision_published && !refresh {
-            return;
+            return false;
         }
         let Some(mut peer_state) = state.to_peer_state(&cx.config().nickname) else {
-            return;
+            return false;
         };
 
         // The sequence number advances only if some other field has changed.
         peer_state.sequence = published.map_or(0, |published| published.sequence);
         if published == Some(&peer_state) {
-            return;
+            return false;
         }
         peer_state.sequence += 1;
 
-        cx.ledger
-            .publish(wire::RING_STATE_KEY, wire::encode(&peer_state));
         self.ring_state = Some(peer_state);
+        true
     }
 }

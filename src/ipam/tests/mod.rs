@@ -67,10 +67,10 @@ impl Peer {
         let me = self.allocator.incarnation().peer;
         for action in &self.actions {
             match action {
-                Action::Mesh(MeshCommand::Publish { key, value }) => {
-                    other
-                        .allocator
-                        .handle_record(me, key, value.as_deref(), now);
+                Action::Mesh(MeshCommand::Publish(records)) => {
+                    for (id, value) in records.iter() {
+                        other.allocator.handle_record(me, id, Some(value), now);
+                    }
                 }
                 Action::Mesh(MeshCommand::Send { payload, .. }) => {
                     other.allocator.handle_message(me, payload, now);

@@ -795,7 +795,11 @@ impl Dialer {
         for &id in self.view.known.keys() {
             let addresses = self.addresses(id);
             if !addresses.is_empty() {
-                peers.push(KnownPeer { id, addresses });
+                peers.push(KnownPeer {
+                    id,
+                    addresses,
+                    has_failed: false,
+                });
             }
         }
         peers

@@ -18,6 +18,9 @@ pub struct KnownPeer {
     pub id: PeerId,
     /// The peer's addresses, in order of preference.
     pub addresses: Vec<SocketAddr>,
+    /// Whether the peer has failed. A restart of this daemon must not give it another chance.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed: bool,
 }
 
 /// How an address of a peer was learned, from most to least reliable.

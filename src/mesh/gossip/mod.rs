@@ -4,9 +4,10 @@ pub(super) mod broadcast;
 pub(super) mod epoch;
 pub(super) mod link_advertiser;
 pub mod message;
-mod packed_record;
+
 mod record_set;
 pub mod records;
 pub mod replica;
 mod summary;
 pub(super) mod topology;
+mod versioned;

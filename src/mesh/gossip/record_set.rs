@@ -1,12 +1,9 @@
 //! The replicated records of a single owner.
 //!
-//! Every peer stores the records of all other peers, and most records are small. The storage is
-//! therefore optimised for memory, at the cost of copying keys and values on the way out.
-//!
-//! When the owner starts a new epoch, its existing records become *stale*: they have version 0 and
-//! stay visible for a grace period, but are neither signed nor replicated.
+//! When the owner starts a new epoch, its existing records become *stale*: they are neither signed
+//! nor replicated, but stay visible until the owner publishes their kind again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::mem;
 use std::time::{Duration, Instant};
 
@@ -15,20 +12,19 @@ use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use super::message::{Delta, Entry, Position};
-use super::packed_record::{PackedRecord, name};
+use super::versioned::Versioned;
 use crate::common::types::PeerId;
 use crate::mesh::signature::{Signature, Signer};
-use crate::mesh::{Key, Kind};
+use crate::mesh::{Key, Kind, Records};
 
-/// How long stale records stay visible while the owner republishes its records. This keeps records
-/// from flapping when a daemon restarts. Stale records of a kind that the owner marks as
-/// [complete](Key::complete) are dropped immediately.
+/// How long stale records stay visible if the owner does not publish their kind again. Some kinds
+/// have to wait for its Docker Engine.
 pub(super) const STALE_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 /// Maximum lifetime of stale records, however many further epochs start in the meantime.
 const MAX_STALE_LIFETIME: Duration = Duration::from_secs(60);
 
-/// Worst-case memory overhead per record and per owner, in bytes. B-tree nodes may be half empty.
+/// Worst-case memory overhead per record and per owner, in bytes, including the subscribers' indexes.
 pub(super) const RECORD_COST: usize = 250;
 pub(super) const OWNER_COST: usize = 500;
 
@@ -61,14 +57,29 @@ pub(super) struct RecordSet {
     /// The owner's signature over the records at `position`.
     pub(super) signature: Option<Signature>,
     collected: u64,
-    /// Live records, tombstones and stale records.
-    records: BTreeSet<PackedRecord>,
-    /// The total size of all identifiers and values.
-    bytes: usize,
-    /// The number of tombstones in `records`, by kind.
-    tombstones: BTreeMap<Kind, usize>,
-    stale_since: Option<Instant>,
-    stale_until: Option<Instant>,
+    /// The records of this epoch.
+    live: Versioned,
+    /// The records that were deleted in this epoch, with empty values.
+    tombstones: Versioned,
+    /// The kinds that the owner has not published in this epoch.
+    stale: BTreeMap<Kind, Stale>,
+}
+
+/// The records of one kind from an earlier epoch.
+#[derive(Debug)]
+struct Stale {
+    records: Records,
+    /// When the first and the latest epoch without them started, or `None` while the owner is
+    /// suspended.
+    epochs: Option<(Instant, Instant)>,
+}
+
+/// The records of one kind, as the subscribers see them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Visible {
+    pub(crate) records: Records,
+    /// Whether they are from an earlier epoch.
+    pub(crate) is_stale: bool,
 }
 
 impl RecordSet {
@@ -85,206 +96,152 @@ impl RecordSet {
         self.collected
     }
 
-    /// Returns the current records in key order, followed by the stale ones.
-    pub(super) fn visible(&self) -> impl Iterator<Item = (Key, &[u8])> {
-        let current = self.records.iter().filter(|record| !record.is_stale());
-        let stale = self.records.iter().filter(|record| record.is_stale());
-        current
-            .chain(stale)
-            .filter_map(|record| Some((record.key(), record.value()?)))
+    /// Returns the records of this epoch.
+    pub(super) fn live(&self) -> &Versioned {
+        &self.live
     }
 
-    /// Returns the value of a record.
+    /// Returns the current or stale records of each kind that has any.
+    pub(super) fn kinds(&self) -> impl Iterator<Item = (Kind, &Records)> {
+        let stale = self
+            .stale
+            .iter()
+            .map(|(kind, stale)| (*kind, &stale.records));
+        self.live.kinds().chain(stale)
+    }
+
+    /// Like [`kinds`](Self::kinds), but also tells which are stale.
+    pub(super) fn visible(&self) -> BTreeMap<Kind, Visible> {
+        let mut visible = BTreeMap::new();
+        for (kind, records) in self.kinds() {
+            let is_stale = self.stale.contains_key(&kind);
+            visible.insert(
+                kind,
+                Visible {
+                    records: records.clone(),
+                    is_stale,
+                },
+            );
+        }
+        visible
+    }
+
+    /// Returns the value of a record of this epoch.
     pub(super) fn get(&self, key: &Key) -> Option<&[u8]> {
-        self.records.get(name(key).as_slice())?.value()
+        self.live.get(key.kind)?.get(&key.id)
     }
 
     /// Returns the number of records, excluding tombstones.
     pub(super) fn count(&self) -> usize {
-        self.records.len() - self.tombstones.values().sum::<usize>()
+        totals(self.kinds()).0
     }
 
     /// Returns the number of tombstones for each kind that has any.
-    pub(super) fn tombstones(&self) -> impl Iterator<Item = (&Kind, &usize)> {
-        self.tombstones.iter().filter(|(_, count)| **count > 0)
+    pub(super) fn tombstones(&self) -> impl Iterator<Item = (Kind, usize)> {
+        self.tombstones
+            .kinds()
+            .map(|(kind, records)| (kind, records.len()))
     }
 
     /// Returns the approximate memory usage, in bytes.
     pub(super) fn cost(&self) -> usize {
-        OWNER_COST + self.bytes + RECORD_COST * self.records.len()
+        let (count, bytes) = totals(self.kinds().chain(self.tombstones.kinds()));
+        OWNER_COST + bytes + RECORD_COST * count
     }
 
-    /// Sets or deletes one of this peer's own records, and returns the new version.
-    pub(super) fn change(&mut self, key: &Key, value: Option<&[u8]>) -> u64 {
-        self.position.version += 1;
+    /// Applies changes to this peer's own records, whose versions follow the current one.
+    pub(super) fn change(&mut self, entries: &[Entry]) {
+        self.position.version += entries.len() as u64;
         self.signature = None;
-        self.insert(PackedRecord::new(key, self.position.version, value));
-        self.position.version
+        self.merge(entries, with_entries(&self.live, entries));
     }
 
     /// Starts a new epoch for this peer's own records, carrying all of them over.
     pub(super) fn rebase(&mut self, epoch: u64) {
-        self.renew(Position { epoch, version: 1 });
-        for record in mem::take(&mut self.records) {
-            self.position.version += 1;
-            self.records
-                .insert(record.with_version(self.position.version));
-        }
+        let mut live = self.renew(Position { epoch, version: 1 });
+        self.position.version = live.renumber(self.position.version);
+        self.live = live;
     }
 
     /// Starts a new epoch for another peer's records, which become stale.
-    ///
-    /// If the set is over its quota, the records that were already stale are dropped and returned.
-    pub(super) fn begin(&mut self, epoch: u64, now: Instant) -> Vec<(Key, Option<Bytes>)> {
+    pub(super) fn begin(&mut self, epoch: u64, now: Instant) {
         // Stale records do not count against the quota, so repeated epochs could pile them up.
-        let is_full = self.records.len() > MAX_RECORDS || self.bytes > MAX_OWNER_BYTES;
-        let gone = if is_full {
-            self.drop_stale()
-        } else {
-            Vec::new()
-        };
-
-        self.renew(Position { epoch, version: 0 });
-        if !self.records.is_empty() {
-            let since = *self.stale_since.get_or_insert(now);
-            self.stale_until = Some((now + STALE_GRACE_PERIOD).min(since + MAX_STALE_LIFETIME));
+        let (count, bytes) = totals(self.kinds());
+        if count > MAX_RECORDS || bytes > MAX_OWNER_BYTES {
+            self.stale.clear();
         }
 
-        gone.into_iter().map(|key| (key, None)).collect()
+        self.make_stale(Position { epoch, version: 0 });
+        for stale in self.stale.values_mut() {
+            let first = stale.epochs.map_or(now, |(first, _)| first);
+            stale.epochs = Some((first, now));
+        }
     }
 
-    /// Moves to `position`, drops all tombstones and marks all records as stale.
-    fn renew(&mut self, position: Position) {
-        self.remove(PackedRecord::is_tombstone);
-        let records = mem::take(&mut self.records).into_iter();
-        self.records = records.map(|record| record.with_version(0)).collect();
-
-        self.position = position;
-        self.collected = 0;
-        self.signature = None;
+    /// Resets the position and drops all records, except those of the kind `kept`.
+    pub(super) fn suspend(&mut self, kept: Kind) {
+        self.make_stale(Position::default());
+        self.stale.retain(|kind, _| *kind == kept);
+        for stale in self.stale.values_mut() {
+            stale.epochs = None;
+        }
     }
 
-    /// Returns whether the grace period for stale records has expired.
+    /// Returns whether the grace period of any stale records has expired.
     pub(super) fn has_expired_stale(&self, now: Instant) -> bool {
-        self.stale_until.is_some_and(|at| at <= now)
+        self.stale.values().any(|stale| stale.has_expired(now))
     }
 
-    /// Drops the stale records and returns their keys.
-    pub(super) fn drop_stale(&mut self) -> Vec<Key> {
-        self.stale_since = None;
-        self.stale_until = None;
-        self.remove(PackedRecord::is_stale)
-    }
-
-    /// Resets the position and drops all records except those for which `keep` returns true.
-    /// Returns the dropped keys.
-    pub(super) fn suspend(&mut self, keep: impl Fn(&Key) -> bool) -> Vec<Key> {
-        self.renew(Position::default());
-        self.stale_since = None;
-        self.stale_until = None;
-        self.remove(|record| !keep(&record.key()))
+    /// Drops the stale records whose grace period has expired.
+    pub(super) fn drop_stale(&mut self, now: Instant) {
+        self.stale.retain(|_, stale| !stale.has_expired(now));
     }
 
     /// Checks that applying `delta` stays within the owner's quota. A snapshot replaces the
     /// existing records, so they are not counted.
     pub(super) fn check_quota(&self, delta: &Delta, snapshot: bool) -> Result<(), QuotaError> {
-        let mut records = delta.entries.len();
-        let mut bytes: usize = delta.entries.iter().map(size).sum();
-        if !snapshot {
-            for record in &self.records {
-                if !record.is_stale() {
-                    records += 1;
-                    bytes += record.size();
-                }
-            }
-        }
+        let (records, bytes) = if snapshot {
+            (0, 0)
+        } else {
+            totals(self.live.kinds().chain(self.tombstones.kinds()))
+        };
 
-        if records > MAX_RECORDS {
+        if records + delta.entries.len() > MAX_RECORDS {
             return Err(QuotaError::Records);
         }
-        if bytes > MAX_OWNER_BYTES {
+        if bytes + delta.entries.iter().map(size).sum::<usize>() > MAX_OWNER_BYTES {
             return Err(QuotaError::Bytes);
         }
         Ok(())
     }
 
-    /// Merges the entries of a delta, and returns the records whose value changed.
-    pub(super) fn merge(&mut self, entries: Vec<Entry>) -> Vec<(Key, Option<Bytes>)> {
-        let mut changes = Vec::new();
-        let mut complete_kinds = Vec::new();
-        for entry in entries {
-            // A delta may overlap with what has already been applied.
-            let record = PackedRecord::new(&entry.key, entry.version, entry.value.as_deref());
-            let known = self.records.get(record.name());
-            if known.is_some_and(|known| known.version() >= entry.version) {
-                continue;
-            }
+    /// Applies the entries of a delta. `live` is the result of [`with_entries`] for them.
+    pub(super) fn merge(&mut self, entries: &[Entry], live: Versioned) {
+        self.tombstones = self
+            .tombstones
+            .with(entries, |entry| entry.value.is_none().then_some(&[]));
 
-            // A record that is republished after a restart has a new version but the same value.
-            let has_changed = known.and_then(PackedRecord::value) != record.value();
-            self.insert(record);
-
-            if entry.key.kind == Kind::COMPLETE
-                && entry.value.is_some()
-                && let Some(&kind) = entry.key.id.first()
-            {
-                complete_kinds.push(Kind(kind));
-            }
-            if has_changed {
-                changes.push((entry.key, entry.value));
-            }
-        }
-
-        // The owner has republished all records of these kinds, so those still stale are gone.
-        if !complete_kinds.is_empty() {
-            let gone =
-                self.remove(|record| record.is_stale() && complete_kinds.contains(&record.kind()));
-            changes.extend(gone.into_iter().map(|key| (key, None)));
-        }
-        changes
-    }
-
-    /// Adds or replaces a record, and keeps the totals up to date.
-    fn insert(&mut self, record: PackedRecord) {
-        let tombstones = self.tombstones.entry(record.kind()).or_default();
-        self.bytes += record.size();
-        if record.is_tombstone() {
-            *tombstones += 1;
-        }
-
-        if let Some(old) = self.records.replace(record) {
-            self.bytes -= old.size();
-            if old.is_tombstone() {
-                *tombstones -= 1;
-            }
-        }
-    }
-
-    /// Removes the matching records without leaving tombstones, and returns their keys.
-    fn remove(&mut self, is_gone: impl Fn(&PackedRecord) -> bool) -> Vec<Key> {
-        let mut keys = Vec::new();
-        for record in self.records.extract_if(.., is_gone) {
-            self.bytes -= record.size();
-            if record.is_tombstone() {
-                *self.tombstones.entry(record.kind()).or_default() -= 1;
-            }
-            keys.push(record.key());
-        }
-        keys
+        // An owner publishes all records of a kind at once. Only an empty set needs the marker.
+        self.stale.retain(|kind, _| {
+            let markers = live.get(Kind::COMPLETE);
+            let is_marked = markers.is_some_and(|markers| markers.get([kind.0]).is_some());
+            !is_marked && live.get(*kind).is_none()
+        });
+        self.live = live;
     }
 
     /// Garbage collects the tombstones up to version `collected`.
     pub(super) fn collect(&mut self, collected: u64) {
         if collected > self.collected {
             self.collected = collected;
-            self.remove(|record| record.is_tombstone() && record.version() <= collected);
+            self.tombstones = self.tombstones.after(collected);
         }
     }
 
     /// Signs the records if they have changed since they were last signed.
     pub(super) fn sign(&mut self, signer: &Signer) {
         if self.signature.is_none() {
-            let signed_hash = signed_hash(self.position, self.collected, Some(self), &[]);
+            let signed_hash = signed_hash(self.position, self.collected, &self.live);
             self.signature = Some(signer.sign(&signed_hash));
         }
     }
@@ -292,16 +249,16 @@ impl RecordSet {
     /// Returns the changes after version `from`. This scans all records, which is still cheaper
     /// than signing or verifying them.
     pub(super) fn since(&self, id: PeerId, from: u64) -> Delta {
-        let mut entries: Vec<_> = self
-            .records
-            .iter()
-            .filter(|record| record.version() > from)
-            .map(|record| Entry {
-                key: record.key(),
-                version: record.version(),
-                value: record.value().map(Bytes::copy_from_slice),
-            })
-            .collect();
+        let mut entries = Vec::new();
+        for (records, is_live) in [(&self.live, true), (&self.tombstones, false)] {
+            for (kind, record) in records.iter().filter(|(_, record)| record.version > from) {
+                entries.push(Entry {
+                    key: Key::new(kind, Bytes::copy_from_slice(record.id)),
+                    version: record.version,
+                    value: is_live.then(|| Bytes::copy_from_slice(record.value)),
+                });
+            }
+        }
         entries.sort_unstable_by_key(|entry| entry.version);
 
         Delta {
@@ -314,55 +271,61 @@ impl RecordSet {
             signature: self.signature,
         }
     }
-}
 
-/// Returns the hash that an owner signs. It covers the position and all live records that result
-/// from applying `changes` to `before`.
-pub(super) fn signed_hash(
-    position: Position,
-    collected: u64,
-    before: Option<&RecordSet>,
-    changes: &[Entry],
-) -> [u8; 32] {
-    let changed: BTreeMap<_, _> = changes
-        .iter()
-        .map(|entry| (name(&entry.key), entry))
-        .collect();
-
-    // Tombstones and stale records are left out, because replicas differ in which they hold.
-    let mut live = Vec::new();
-    if let Some(before) = before {
-        for record in &before.records {
-            if !record.is_stale()
-                && !changed.contains_key(record.name())
-                && let Some(value) = record.value()
-            {
-                live.push((record.name(), record.version(), value));
+    /// Moves to `position`, and keeps the records of the subsystems as stale ones.
+    fn make_stale(&mut self, position: Position) {
+        for (kind, records) in self.renew(position).kinds() {
+            if !kind.is_internal() {
+                let records = records.clone();
+                self.stale.insert(
+                    kind,
+                    Stale {
+                        records,
+                        epochs: None,
+                    },
+                );
             }
         }
     }
-    for (name, entry) in &changed {
-        if let Some(value) = entry.value.as_deref() {
-            live.push((name.as_slice(), entry.version, value));
-        }
+
+    /// Moves to `position`, drops all tombstones and takes the records out.
+    fn renew(&mut self, position: Position) -> Versioned {
+        self.position = position;
+        self.collected = 0;
+        self.signature = None;
+        self.tombstones = Versioned::default();
+        mem::take(&mut self.live)
     }
+}
 
-    // Both halves are already sorted, and the stable sort exploits sorted runs.
-    live.sort_by_key(|(name, ..)| *name);
+impl Stale {
+    fn has_expired(&self, now: Instant) -> bool {
+        self.epochs.is_some_and(|(first, latest)| {
+            first + MAX_STALE_LIFETIME <= now || latest + STALE_GRACE_PERIOD <= now
+        })
+    }
+}
 
+/// Returns the live records that result from applying `entries` to `live`.
+pub(super) fn with_entries(live: &Versioned, entries: &[Entry]) -> Versioned {
+    live.with(entries, |entry| entry.value.as_deref())
+}
+
+/// Returns the hash that an owner signs. Tombstones and stale records are left out, because
+/// replicas differ in which they hold.
+pub(super) fn signed_hash(position: Position, collected: u64, live: &Versioned) -> [u8; 32] {
     let mut hash = Sha256::new();
     hash.update(b"weave records 1");
     for number in [position.epoch, position.version, collected] {
         hash.update(number.to_be_bytes());
     }
-    for (name, version, value) in live {
+    for (kind, record) in live.iter() {
         // The casts cannot truncate: IDs are at most 255 bytes and values at most `MAX_VALUE`.
-        let (kind, id) = (name[0], &name[1..]);
-        hash.update([kind, id.len() as u8]);
-        hash.update(id);
-        hash.update(version.to_be_bytes());
-        hash.update((value.len() as u32).to_be_bytes());
-        hash.update(value);
+        hash.update([kind.0, record.id.len() as u8]);
+        hash.update(record.id);
+        hash.update(record.version.to_be_bytes());
+        hash.update((record.value.len() as u32).to_be_bytes());
+        hash.update(record.value);
     }
     hash.finalize().into()
 }
@@ -372,16 +335,12 @@ pub(super) fn size(entry: &Entry) -> usize {
     ENTRY_OVERHEAD + entry.key.id.len() + entry.value.as_ref().map_or(0, Bytes::len)
 }
 
-#[cfg(test)]
-impl RecordSet {
-    /// Returns whether the cached totals match the records.
-    pub(super) fn is_consistent(&self) -> bool {
-        let sizes = self.records.iter().map(PackedRecord::size);
-        self.bytes == sizes.sum::<usize>() && self.count() == self.visible().count()
+/// Returns the number of records, and the size of their IDs and values in bytes.
+fn totals<'a>(kinds: impl Iterator<Item = (Kind, &'a Records)>) -> (usize, usize) {
+    let (mut count, mut bytes) = (0, 0);
+    for (_, records) in kinds {
+        count += records.len();
+        bytes += records.size();
     }
-
-    /// Returns the number of stored records, including tombstones.
-    pub(super) fn stored_count(&self) -> usize {
-        self.records.len()
-    }
+    (count, bytes)
 }

@@ -53,6 +53,8 @@ pub struct LinkInfo {
     pub address: SocketAddr,
     /// Whether the owner dialled `address`. Otherwise it is inferred from an inbound connection.
     pub dialled: bool,
+    /// The instance number of the daemon at the other end.
+    pub instance: u64,
 }
 
 impl LinkInfo {
@@ -71,8 +73,8 @@ impl LinkInfo {
         codec::decode(FORMAT, value).ok()
     }
 
-    /// Extracts the neighbour from the key of a link record.
-    pub fn neighbour(key: &Key) -> Option<PeerId> {
-        Some(PeerId::from_bytes(key.id.as_ref().try_into().ok()?))
+    /// Extracts the neighbour from the ID of a link record.
+    pub fn neighbour(id: &[u8]) -> Option<PeerId> {
+        Some(PeerId::from_bytes(id.try_into().ok()?))
     }
 }

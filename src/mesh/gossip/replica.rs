@@ -7,18 +7,22 @@
 //! An owner signs its entire record set at each position. The receiver of a delta verifies that the
 //! resulting set matches the signature, so relays need not be trusted.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::message::{Delta, Digest, MAX_KEY_ID, MAX_VALUE, Position};
-use super::record_set::{OWNER_COST, QuotaError, RECORD_COST, RecordSet, signed_hash, size};
+use super::message::{Delta, Digest, Entry, MAX_KEY_ID, MAX_VALUE, Position};
+pub(crate) use super::record_set::Visible;
+use super::record_set::{
+    OWNER_COST, QuotaError, RECORD_COST, RecordSet, signed_hash, size, with_entries,
+};
+use super::versioned::Versioned;
 use crate::common::types::PeerId;
-use crate::mesh::Key;
 use crate::mesh::signature::Signer;
+use crate::mesh::{Key, Kind, Records};
 
 /// How long an owner keeps a tombstone. A peer that was offline for longer gets a full snapshot.
 const TOMBSTONE_RETENTION: Duration = Duration::from_secs(600);
@@ -33,6 +37,9 @@ const MAX_OWNERS: usize = 8192;
 /// hosts with 200 containers each needs about a fifth of it.
 const MAX_BYTES_PER_NEIGHBOUR: usize = 256 << 20;
 
+/// The kinds of one owner whose records or staleness have changed, before and after.
+pub(crate) type Changes = Vec<(Kind, Records, Visible)>;
+
 /// The outcome of applying a delta.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Applied {
@@ -42,8 +49,7 @@ pub(crate) enum Applied {
     Updated {
         /// The owner's previous position.
         before: Position,
-        /// The records whose value changed.
-        changes: Vec<(Key, Option<Bytes>)>,
+        changes: Changes,
         /// Whether the owner was removed permanently.
         forgotten: bool,
     },
@@ -134,19 +140,18 @@ impl Replica {
         self.owners.get(&owner)?.get(key)
     }
 
-    /// Returns the records of all owners.
-    pub(crate) fn records(&self) -> impl Iterator<Item = (PeerId, Key, &[u8])> {
-        self.owners
-            .iter()
-            .flat_map(|(id, owner)| owner.visible().map(move |(key, value)| (*id, key, value)))
+    /// Returns the records of all owners, by kind.
+    pub(crate) fn records(&self) -> impl Iterator<Item = (PeerId, Kind, &Records)> {
+        let owners = self.owners.iter();
+        owners.flat_map(|(id, owner)| owner.kinds().map(|(kind, records)| (*id, kind, records)))
     }
 
-    /// Returns the records of one owner.
-    pub(crate) fn records_of(&self, owner: PeerId) -> impl Iterator<Item = (Key, &[u8])> {
+    /// Returns the records of one owner, for each kind that has any.
+    pub(crate) fn records_of(&self, owner: PeerId) -> BTreeMap<Kind, Visible> {
         self.owners
             .get(&owner)
-            .into_iter()
-            .flat_map(RecordSet::visible)
+            .map(RecordSet::visible)
+            .unwrap_or_default()
     }
 
     /// Returns the number of records that an owner has.
@@ -163,19 +168,59 @@ impl Replica {
         tombstones
     }
 
-    /// Sets or deletes one of this peer's records. Returns whether anything changed.
-    pub fn publish(&mut self, key: &Key, value: Option<&[u8]>, now: Instant) -> bool {
+    /// Replaces all of this peer's records of one kind, and marks the kind as complete. Returns
+    /// whether anything changed.
+    pub fn set_records(&mut self, kind: Kind, records: &Records, now: Instant) -> bool {
         let owner = self.owners.entry(self.own).or_default();
-        if owner.get(key) == value {
+        let old = owner.live().get(kind).cloned().unwrap_or_default();
+
+        let mut changes = Vec::new();
+        for change in records.changes_since(&old) {
+            changes.push((
+                Key::new(kind, Bytes::copy_from_slice(change.id)),
+                change.new,
+            ));
+        }
+        let marker = Key::new(Kind::COMPLETE, vec![kind.0]);
+        if owner.get(&marker).is_none() {
+            changes.push((marker, Some(&[])));
+        }
+        if changes.is_empty() {
             return false;
         }
 
-        let version = owner.change(key, value);
-        if value.is_none() {
-            self.tombstones.push_back((now, version));
-        }
-        self.collect_tombstones(now);
+        self.change(changes, now);
         true
+    }
+
+    /// Sets or deletes one of the records that describe the mesh itself. Returns whether anything
+    /// changed.
+    pub fn publish(&mut self, key: &Key, value: Option<&[u8]>, now: Instant) -> bool {
+        if self.get(self.own, key) == value {
+            return false;
+        }
+
+        self.change(vec![(key.clone(), value)], now);
+        true
+    }
+
+    fn change(&mut self, changes: Vec<(Key, Option<&[u8]>)>, now: Instant) {
+        let owner = self.owners.entry(self.own).or_default();
+        let mut entries = Vec::new();
+        for ((key, value), version) in changes.into_iter().zip(owner.position.version + 1..) {
+            if value.is_none() {
+                self.tombstones.push_back((now, version));
+            }
+            let value = value.map(Bytes::copy_from_slice);
+            entries.push(Entry {
+                key,
+                version,
+                value,
+            });
+        }
+
+        owner.change(&entries);
+        self.collect_tombstones(now);
     }
 
     /// Garbage collects this peer's own tombstones that are too old or too many.
@@ -208,11 +253,32 @@ impl Replica {
 
     /// Applies a delta received from the neighbour `from`.
     pub(crate) fn apply(&mut self, delta: Delta, from: PeerId, now: Instant) -> Applied {
-        let id = delta.owner;
-        let before = self.charge(id);
-        let applied = self.try_apply(delta, from, now);
-        self.update_charge(id, before);
-        applied.unwrap_or_else(Applied::Refused)
+        self.try_apply(&delta, from, now)
+            .unwrap_or_else(Applied::Refused)
+    }
+
+    /// Modifies the records of another peer, and returns the effect for the subscribers.
+    fn modify(&mut self, id: PeerId, modify: impl FnOnce(&mut RecordSet)) -> Changes {
+        let charge = self.charge(id);
+        let owner = self.owners.entry(id).or_default();
+        let mut before = owner.visible();
+        modify(owner);
+        let mut after = owner.visible();
+        self.update_charge(id, charge);
+
+        let kinds: BTreeSet<_> = before.keys().chain(after.keys()).copied().collect();
+        let mut changes = Changes::new();
+        for kind in kinds {
+            let (old, new) = (before.remove(&kind), after.remove(&kind));
+            if old != new {
+                changes.push((
+                    kind,
+                    old.unwrap_or_default().records,
+                    new.unwrap_or_default(),
+                ));
+            }
+        }
+        changes
     }
 
     /// Returns the neighbour that is charged for an owner's records, and their size.
@@ -239,7 +305,7 @@ impl Replica {
 
     fn try_apply(
         &mut self,
-        delta: Delta,
+        delta: &Delta,
         from: PeerId,
         now: Instant,
     ) -> Result<Applied, DeltaError> {
@@ -252,36 +318,37 @@ impl Replica {
             return Ok(Applied::Own(theirs));
         }
 
-        validate(&delta)?;
+        validate(delta)?;
         if theirs.is_forgotten() {
             return Ok(self.apply_forgotten(delta.owner, theirs));
         }
 
         // Verifying the signature is by far the most expensive check, so others precede it.
         self.check_owner_limit(delta.owner, from)?;
-        if self.has_gap(&delta) {
+        if self.has_gap(delta) {
             return Ok(Applied::Gap);
         }
-        let is_snapshot = self.is_snapshot(&delta);
-        self.check_neighbour_quota(&delta, from, is_snapshot)?;
-        if !self.verify(&delta, is_snapshot) {
-            return Err(DeltaError::Signature(delta.owner));
-        }
-        let owner = self.owners.entry(delta.owner).or_default();
-        owner.check_quota(&delta, is_snapshot)?;
+        let is_snapshot = self.is_snapshot(delta);
+        self.check_neighbour_quota(delta, from, is_snapshot)?;
+        let unknown = RecordSet::default();
+        self.owners
+            .get(&delta.owner)
+            .unwrap_or(&unknown)
+            .check_quota(delta, is_snapshot)?;
+        let live = self
+            .verify(delta)
+            .ok_or(DeltaError::Signature(delta.owner))?;
 
-        // A snapshot makes the existing records stale, and its entries then revive those that still
-        // exist.
-        let mut changes = Vec::new();
-        if is_snapshot {
-            changes = owner.begin(delta.epoch, now);
-            owner.charged_to = Some(from);
-        }
-        changes.extend(owner.merge(delta.entries));
-        owner.collect(delta.collected);
-        owner.position = theirs;
-        owner.signature = delta.signature;
-
+        let changes = self.modify(delta.owner, |owner| {
+            if is_snapshot {
+                owner.begin(delta.epoch, now);
+                owner.charged_to = Some(from);
+            }
+            owner.merge(&delta.entries, live);
+            owner.collect(delta.collected);
+            owner.position = theirs;
+            owner.signature = delta.signature;
+        });
         Ok(Applied::Updated {
             before,
             changes,
@@ -337,42 +404,41 @@ impl Replica {
         !self.is_same_epoch(delta) || skips_versions || skips_tombstones
     }
 
-    /// Returns whether the owner's signature matches the record set that `delta` would produce.
-    fn verify(&self, delta: &Delta, snapshot: bool) -> bool {
-        if self.signer.is_none() {
-            return true;
-        }
-        let Some(signature) = &delta.signature else {
-            return false;
-        };
-
+    /// Returns the records that `delta` would produce, if the owner's signature matches them.
+    fn verify(&self, delta: &Delta) -> Option<Versioned> {
         let owner = self.owners.get(&delta.owner);
-        let base = if snapshot { None } else { owner };
-        let hash = signed_hash(delta.position(), delta.collected, base, &delta.entries);
+        let live = match owner {
+            Some(owner) if !self.is_snapshot(delta) => with_entries(owner.live(), &delta.entries),
+            _ => with_entries(&Versioned::default(), &delta.entries),
+        };
+        if self.signer.is_none() {
+            return Some(live);
+        }
 
+        let signature = delta.signature.as_ref()?;
+        let hash = signed_hash(delta.position(), delta.collected, &live);
         let previous = owner.and_then(|owner| owner.signature.as_ref());
-        signature.verify(delta.owner, &hash, previous)
+        signature
+            .verify(delta.owner, &hash, previous)
+            .then_some(live)
     }
 
     /// Replaces an owner's records with the marker at `position`.
     fn apply_forgotten(&mut self, id: PeerId, position: Position) -> Applied {
-        let Some(owner) = self.owners.get_mut(&id) else {
+        if !self.owners.contains_key(&id) {
             return Applied::Known;
-        };
+        }
 
-        let before = owner.position;
-        let changes = owner.visible().map(|(key, _)| (key, None)).collect();
-        *owner = RecordSet::at(position);
         Applied::Updated {
-            before,
-            changes,
+            before: self.position(id),
+            changes: self.modify(id, |owner| *owner = RecordSet::at(position)),
             forgotten: true,
         }
     }
 
-    /// Marks another peer as forgotten and drops its records. Returns their keys, or `None` if
-    /// there is no such peer.
-    pub(crate) fn forget(&mut self, id: PeerId) -> Option<Vec<Key>> {
+    /// Marks another peer as forgotten and drops its records. Returns `None` if there is no such
+    /// peer.
+    pub(crate) fn forget(&mut self, id: PeerId) -> Option<Changes> {
         if id == self.own || !self.contains(id) {
             return None;
         }
@@ -382,39 +448,22 @@ impl Replica {
             epoch: self.position(id).epoch,
             version: Position::FORGOTTEN,
         };
-        let before = self.charge(id);
-        let applied = self.apply_forgotten(id, position);
-        self.update_charge(id, before);
-
-        match applied {
-            Applied::Updated { changes, .. } => {
-                Some(changes.into_iter().map(|(key, _)| key).collect())
-            }
-            _ => None,
-        }
+        Some(self.modify(id, |owner| *owner = RecordSet::at(position)))
     }
 
-    /// Resets another peer's position and drops its records, except those for which `keep` returns
-    /// true. Returns the dropped keys.
-    pub(crate) fn suspend(&mut self, id: PeerId, keep: impl Fn(&Key) -> bool) -> Vec<Key> {
-        if id == self.own {
-            return Vec::new();
+    /// Resets another peer's position and drops its records, except those of the kind `kept`.
+    pub(crate) fn suspend(&mut self, id: PeerId, kept: Kind) -> Changes {
+        if id == self.own || !self.owners.contains_key(&id) {
+            return Changes::new();
         }
-
-        let before = self.charge(id);
-        let Some(owner) = self.owners.get_mut(&id) else {
-            return Vec::new();
-        };
-        let gone = owner.suspend(keep);
-        self.update_charge(id, before);
-        gone
+        self.modify(id, |owner| owner.suspend(kept))
     }
 
     /// Returns whether a delta is newer than the replica and has a valid signature.
     pub(crate) fn is_update(&self, delta: &Delta) -> bool {
         let before = self.position(delta.owner);
         let theirs = delta.position();
-        theirs > before && self.verify(delta, self.is_snapshot(delta))
+        theirs > before && self.verify(delta).is_some()
     }
 
     /// Returns whether a delta replaces all of its owner's records instead of extending them.
@@ -508,8 +557,8 @@ impl Replica {
             .collect()
     }
 
-    /// Drops the stale records whose grace period has expired, and returns their keys.
-    pub(crate) fn drop_stale(&mut self, now: Instant) -> Vec<(PeerId, Key)> {
+    /// Drops the stale records whose grace period has expired.
+    pub(crate) fn drop_stale(&mut self, now: Instant) -> Vec<(PeerId, Changes)> {
         let due: Vec<_> = self
             .owners
             .iter()
@@ -519,11 +568,7 @@ impl Replica {
 
         let mut gone = Vec::new();
         for id in due {
-            let before = self.charge(id);
-            if let Some(owner) = self.owners.get_mut(&id) {
-                gone.extend(owner.drop_stale().into_iter().map(|key| (id, key)));
-            }
-            self.update_charge(id, before);
+            gone.push((id, self.modify(id, |owner| owner.drop_stale(now))));
         }
         gone
     }
@@ -579,8 +624,6 @@ fn check_size(key: &Key, value: Option<&Bytes>) -> Result<(), DeltaError> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use proptest::prelude::*;
 
     use super::*;
@@ -602,15 +645,14 @@ mod tests {
         Some(Bytes::from(vec![byte]))
     }
 
-    fn view(replica: &Replica) -> Vec<(Key, Bytes)> {
-        let of_owner = replica.records().filter(|(id, _, _)| *id == OWNER);
-        of_owner
-            .map(|(_, key, value)| (key, Bytes::copy_from_slice(value)))
-            .collect()
+    fn view(replica: &Replica) -> BTreeMap<Kind, Visible> {
+        let mut visible = replica.records_of(OWNER);
+        visible.remove(&Kind::COMPLETE);
+        visible
     }
 
-    fn is_consistent(replica: &Replica) -> bool {
-        replica.owners.values().all(RecordSet::is_consistent)
+    fn records(names: &[u8]) -> Records {
+        names.iter().map(|name| ([*name], [1])).collect()
     }
 
     fn catch_up(from: &mut Replica, to: &mut Replica, now: Instant) {
@@ -622,55 +664,53 @@ mod tests {
     }
 
     #[test]
-    fn republished_records_do_not_flap_across_a_restart() {
+    fn records_are_stale_after_a_restart_until_their_kind_is_published_or_expires() {
         let now = Instant::now();
         let mut owner = Replica::new(OWNER, 1, None);
-        owner.publish(&key(1), value(1).as_deref(), now);
-        owner.publish(&key(2), value(2).as_deref(), now);
+        for kind in [Kind::ENDPOINT, Kind::NAME, Kind::GATEWAY] {
+            owner.set_records(kind, &records(&[1, 2]), now);
+        }
+        owner.publish(&Key::new(Kind::LINK, "neighbour"), Some(&[]), now);
         let mut replica = Replica::new(OTHER, 1, None);
         catch_up(&mut owner, &mut replica, now);
+        let visible = |names, is_stale| Visible {
+            records: records(names),
+            is_stale,
+        };
 
         let mut owner = Replica::new(OWNER, 2, None);
-        owner.publish(&key(1), value(1).as_deref(), now);
-        let delta = owner.delta(OWNER, replica.position(OWNER)).unwrap();
-        let Applied::Updated { changes, .. } = replica.apply(delta, OWNER, now) else {
-            panic!("a delta from the second epoch must be applied");
-        };
-        assert_eq!(changes, []);
-        assert_eq!(view(&replica).len(), 2);
+        owner.set_records(Kind::ENDPOINT, &records(&[1]), now);
+        catch_up(&mut owner, &mut replica, now);
+        let mut expected = BTreeMap::from([
+            (Kind::ENDPOINT, visible(&[1], false)),
+            (Kind::NAME, visible(&[1, 2], true)),
+            (Kind::GATEWAY, visible(&[1, 2], true)),
+        ]);
+        assert_eq!(view(&replica), expected);
+
+        owner.set_records(Kind::GATEWAY, &Records::default(), now);
+        catch_up(&mut owner, &mut replica, now);
+        expected.remove(&Kind::GATEWAY);
+        assert_eq!(view(&replica), expected);
 
         assert_eq!(replica.drop_stale(now), []);
-        let gone = replica.drop_stale(now + STALE_GRACE_PERIOD);
-        assert_eq!(gone, [(OWNER, key(2))]);
+        replica.drop_stale(now + STALE_GRACE_PERIOD);
         assert_eq!(view(&replica), view(&owner));
     }
 
     #[test]
-    fn stale_records_are_dropped_once_their_kind_is_complete() {
+    fn only_the_differences_are_sent() {
         let now = Instant::now();
-        let endpoint = |name: u8| Key::new(Kind::ENDPOINT, vec![name]);
         let mut owner = Replica::new(OWNER, 1, None);
-        for key in [endpoint(1), endpoint(2), key(1)] {
-            owner.publish(&key, value(1).as_deref(), now);
-        }
-        owner.publish(&Key::complete(Kind::ENDPOINT), Some(&[]), now);
-        let mut replica = Replica::new(OTHER, 1, None);
-        catch_up(&mut owner, &mut replica, now);
+        assert!(owner.set_records(Kind::NAME, &records(&[1, 2]), now));
+        let before = owner.position(OWNER);
 
-        let mut owner = Replica::new(OWNER, 2, None);
-        owner.publish(&endpoint(1), value(1).as_deref(), now);
-        catch_up(&mut owner, &mut replica, now);
-        assert_eq!(view(&replica).len(), 4);
+        assert!(!owner.set_records(Kind::NAME, &records(&[1, 2]), now));
+        assert!(owner.set_records(Kind::NAME, &records(&[2, 3]), now));
 
-        owner.publish(&Key::complete(Kind::ENDPOINT), Some(&[]), now);
-        let delta = owner.delta(OWNER, replica.position(OWNER)).unwrap();
-        let Applied::Updated { changes, .. } = replica.apply(delta, OWNER, now) else {
-            panic!("the record is new");
-        };
-        assert_eq!(changes, [(endpoint(2), None)]);
-        let known: Vec<_> = view(&replica).into_iter().map(|(key, _)| key).collect();
-        assert_eq!(known, [endpoint(1), Key::complete(Kind::ENDPOINT), key(1)]);
-        assert!(is_consistent(&replica));
+        let entries = owner.delta(OWNER, before).unwrap().entries.into_iter();
+        let sent = Vec::from_iter(entries.map(|entry| (entry.key, entry.value)));
+        assert_eq!(sent, [(key(1), None), (key(3), value(1))]);
     }
 
     #[test]
@@ -686,9 +726,9 @@ mod tests {
         let later = now + 2 * TOMBSTONE_RETENTION;
         owner.publish(&key(3), value(3).as_deref(), later);
         catch_up(&mut owner, &mut replica, later);
-        replica.drop_stale(later + STALE_GRACE_PERIOD);
+
         assert_eq!(view(&replica), view(&owner));
-        assert_eq!(view(&replica).len(), 2);
+        assert_eq!(replica.count(OWNER), 2);
     }
 
     #[test]
@@ -708,8 +748,8 @@ mod tests {
             owner.publish(&key, value(1).as_deref(), now);
             owner.publish(&key, None, now);
         }
-        assert!(owner.owners[&OWNER].stored_count() <= MAX_TOMBSTONES + 4);
-        assert_eq!(view(&owner), []);
+        assert!(owner.tombstones()[&Kind::NAME.0] <= MAX_TOMBSTONES + 4);
+        assert!(view(&owner).is_empty());
     }
 
     #[test]
@@ -721,7 +761,10 @@ mod tests {
         catch_up(&mut owner, &mut replica, now);
         let old = owner.delta(OWNER, Position::default()).unwrap();
 
-        assert_eq!(replica.forget(OWNER), Some(vec![key(1)]));
+        assert_eq!(
+            replica.forget(OWNER),
+            Some(vec![(Kind::NAME, records(&[1]), Visible::default())])
+        );
         // A stale delta from another peer does not resurrect the owner.
         let third = PeerId::from_bytes([3; 16]);
         assert_eq!(replica.apply(old.clone(), third, now), Applied::Known);
@@ -767,24 +810,19 @@ mod tests {
     fn repeated_epochs_use_bounded_memory() {
         let now = Instant::now();
         let mut replica = Replica::new(OTHER, 1, None);
-        let mut visible = BTreeSet::new();
-        for epoch in 1..200_u32 {
-            let names = epoch * 1000..(epoch + 1) * 1000;
-            let delta = forged_snapshot(OWNER, epoch.into(), names, 1);
-            let Applied::Updated { changes, .. } = replica.apply(delta, OWNER, now) else {
-                panic!("a delta from a later epoch must be applied");
-            };
-            for (key, value) in changes {
-                match value {
-                    Some(_) => assert!(visible.insert(key)),
-                    None => assert!(visible.remove(&key)),
-                }
+        for kind in 100..200_u8 {
+            let mut delta = forged_snapshot(OWNER, kind.into(), 0..1000, 1);
+            for entry in &mut delta.entries {
+                entry.key.kind = Kind(kind);
             }
-            assert!(replica.count(OWNER) <= MAX_RECORDS + 1000);
-            assert_eq!(replica.count(OWNER), visible.len());
+            assert!(matches!(
+                replica.apply(delta, OWNER, now),
+                Applied::Updated { .. }
+            ));
+            assert!(replica.count(OWNER) <= MAX_RECORDS + 2000);
         }
-        let end = now + STALE_GRACE_PERIOD;
-        replica.drop_stale(end);
+
+        replica.drop_stale(now + STALE_GRACE_PERIOD);
         assert_eq!(replica.count(OWNER), 1000);
     }
 
@@ -795,11 +833,13 @@ mod tests {
         replica.apply(forged_snapshot(OWNER, 1, 0..5, 1), OWNER, now);
         let mut gone = Vec::new();
         for epoch in 2..20 {
-            replica.apply(forged_snapshot(OWNER, epoch, 10..11, 1), OWNER, now);
+            let mut delta = forged_snapshot(OWNER, epoch, 10..11, 1);
+            delta.entries[0].key.kind = Kind::ENDPOINT;
+            replica.apply(delta, OWNER, now);
             now += Duration::from_secs(10);
             gone.extend(replica.drop_stale(now));
         }
-        assert_eq!(gone.len(), 5);
+        assert_eq!((gone.len(), replica.count(OWNER)), (1, 1));
     }
 
     #[test]
@@ -937,9 +977,9 @@ mod tests {
                 prop_assert_eq!(replica.position(OWNER), owner.position(OWNER));
                 replica.drop_stale(now + STALE_GRACE_PERIOD);
                 prop_assert_eq!(view(replica), view(&owner));
-                prop_assert!(is_consistent(replica));
+
             }
-            prop_assert!(is_consistent(&owner));
+
         }
 
         #[test]

@@ -177,7 +177,7 @@ impl Identity {
     ///
     /// The high half is the Unix time in seconds and the low half is random, so the host that
     /// started later has the higher number as long as their clocks agree.
-    pub(crate) fn instance(&self) -> u64 {
+    pub fn instance(&self) -> u64 {
         self.instance
     }
 

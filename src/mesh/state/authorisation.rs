@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use bytes::Bytes;
 use tracing::debug;
 
 use super::{Action, CloseCause, MeshState};
 use crate::common::types::PeerId;
 use crate::mesh::gossip::message::Delta;
+use crate::mesh::gossip::replica::Visible;
 use crate::mesh::lapsed::Lapse;
 use crate::mesh::members::Authorisation;
 use crate::mesh::password::{PasswordKey, Passwords};
-use crate::mesh::{Key, Kind, MeshEvent, Refusal};
+use crate::mesh::{Kind, Refusal};
 
 impl MeshState {
     /// Handles a handshake that failed after `peer` had proved its identity.
@@ -71,9 +71,6 @@ impl MeshState {
             let reason = "this host's password has changed";
             self.disconnect(conn, reason, CloseCause::Deliberate, now);
         }
-
-        // The links of the previous instance would keep its neighbours reachable for a while.
-        self.publish_own(Key::complete(Kind::LINK), Some(Bytes::new()), now);
     }
 
     fn doubt_all_peers(&mut self, cause: Lapse, now: Instant) {
@@ -88,9 +85,6 @@ impl MeshState {
         for peer in self.known_peers() {
             self.lapse(peer, cause, now);
         }
-
-        // The links of the previous instance would keep its neighbours reachable for a while.
-        self.publish_own(Key::complete(Kind::LINK), Some(Bytes::new()), now);
     }
 
     /// Applies pending changes to the table of members: publishes removals and reauthorises peers.
@@ -174,9 +168,9 @@ impl MeshState {
     /// Drops a peer's records. Its IPAM ring records are kept, because it may be readmitted.
     pub(in crate::mesh) fn exclude(&mut self, peer: PeerId, now: Instant) {
         self.cache.mark_dirty(peer, now);
-        for key in self.replica.suspend(peer, |key| key.kind == Kind::RING) {
-            self.process_record(peer, key, None, now);
-        }
+        let changes = self.replica.suspend(peer, Kind::RING);
+        self.process_changes(peer, changes, now);
+        self.report_unreachable(peer);
         self.peers.exclude(peer, &mut self.actions);
     }
 
@@ -199,28 +193,29 @@ impl MeshState {
 
     /// Withholds a peer's records from the subscribers, which ends its traffic.
     pub(super) fn lapse(&mut self, peer: PeerId, cause: Lapse, now: Instant) {
-        if peer == self.config.id || !self.lapsed.insert(peer, cause, now) {
+        if peer == self.config.id || self.lapsed.contains(peer) {
             return;
         }
         debug!(%peer, ?cause, "peer has lapsed");
 
-        for (key, _) in self.replica.records_of(peer) {
-            if is_withheld_if_lapsed(key.kind) {
-                let event = MeshEvent::Record {
-                    owner: peer,
-                    key,
-                    value: None,
-                };
-                self.actions.event(event);
+        for kind in self.replica.records_of(peer).into_keys() {
+            if kind != Kind::RING
+                && let Some(deletion) = self.record_event(peer, kind, Visible::default())
+            {
+                self.actions.event(deletion);
             }
         }
+        self.lapsed.insert(peer, cause, now);
+        self.report_unreachable(peer);
         self.peers.exclude(peer, &mut self.actions);
         self.schedule_persist(now);
     }
 
-    /// Delivers the withheld records of a lapsed peer that is reachable again.
+    /// Stops withholding the records of a lapsed peer that is reachable again.
     pub(super) fn end_lapse(&mut self, peer: PeerId, now: Instant) {
-        let had_lapsed = self.lapsed.handle_reachable(peer, now);
+        if self.lapsed.handle_reachable(peer, now) {
+            debug!(%peer, "a lapsed peer is reachable again");
+        }
 
         // A session is proof, unlike a route, so the peer needs no probation. The next instance
         // must know that too, or it would start without the peer's records.
@@ -228,27 +223,6 @@ impl MeshState {
             self.lapsed.forget(peer, now);
             self.persist();
         }
-        if !had_lapsed {
-            return;
-        }
-        debug!(%peer, "a lapsed peer is reachable again");
-
-        for (key, value) in self.replica.records_of(peer) {
-            if is_withheld_if_lapsed(key.kind) {
-                let value = Some(Bytes::copy_from_slice(value));
-                let event = MeshEvent::Record {
-                    owner: peer,
-                    key,
-                    value,
-                };
-                self.actions.event(event);
-            }
-        }
-    }
-
-    /// Returns whether the subscribers must not see the records of this owner and kind.
-    pub(in crate::mesh) fn withholds(&self, owner: PeerId, kind: Kind) -> bool {
-        is_withheld_if_lapsed(kind) && self.lapsed.contains(owner)
     }
 
     /// Returns this peer and all others that have records or a session, or that the previous
@@ -264,10 +238,4 @@ impl MeshState {
         }
         peers
     }
-}
-
-/// Subscribers never see links. A peer keeps its IP ranges until they are taken over, because it
-/// may return.
-fn is_withheld_if_lapsed(kind: Kind) -> bool {
-    kind != Kind::LINK && kind != Kind::RING
 }

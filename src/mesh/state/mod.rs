@@ -5,6 +5,7 @@
 //! this module only passes events between them.
 
 mod authorisation;
+mod presence;
 mod rotation;
 
 use std::collections::BTreeSet;
@@ -35,7 +36,7 @@ use super::gossip::message::{
     Delta, Digest, Goodbye, MAX_KEY_ID, MAX_PAYLOAD, MAX_VALUE, Message, Position, Routed,
 };
 use super::gossip::records::{LinkInfo, PeerInfo};
-use super::gossip::replica::{Applied, Replica};
+use super::gossip::replica::{Applied, Changes, Replica};
 pub use super::lapsed::Lapse;
 use super::lapsed::Lapsed;
 use super::members::Members;
@@ -47,7 +48,7 @@ use super::session::membership::Membership;
 use super::session::table::{Link, Sessions};
 pub use super::session::{ConnId, Session};
 use super::status::StatusView;
-use super::{Key, Kind, MeshEvent, MeshStatus, Refusal, TargetStatus};
+use super::{Change, Key, Kind, MeshEvent, MeshStatus, Records, Refusal, TargetStatus};
 use crate::common::types::PeerId;
 use crate::common::warnings::Warning;
 
@@ -128,6 +129,9 @@ impl MeshState {
             lapsed.insert(*peer, *cause, now);
         }
 
+        let failed = config.known.iter().filter(|known| known.has_failed);
+        let peers = Peers::new(failed.map(|known| known.id).collect());
+
         let mut state = Self {
             rng,
             actions: Actions::default(),
@@ -144,7 +148,7 @@ impl MeshState {
             cache: Cache::default(),
             link_advertiser: LinkAdvertiser::default(),
             router: Router::new(config.id, relay_auth, now),
-            peers: Peers::default(),
+            peers,
             problems: Problems::default(),
             persist_at: None,
             housekeeping_at: now + HOUSEKEEPING_INTERVAL,
@@ -303,9 +307,11 @@ impl MeshState {
         self.dialer.reset_backoff(now);
 
         // Reprocess removals that arrived before this host could verify the manager's certificate.
-        for (owner, key, value) in self.replica.records() {
-            if key.kind == Kind::REMOVED {
-                self.members.apply_removal(owner, &key, value, now);
+        for (owner, kind, records) in self.replica.records() {
+            if kind == Kind::REMOVED {
+                for (id, value) in records.iter() {
+                    self.members.apply_removal(owner, id, value, now);
+                }
             }
         }
     }
@@ -322,6 +328,12 @@ impl MeshState {
     /// Call this periodically, even if the list has not changed.
     pub fn handle_swarm_nodes(&mut self, nodes: BTreeSet<String>, now: Instant) {
         self.members.handle_swarm_nodes(nodes, now);
+    }
+
+    /// Sets the peers whose containers do not respond to this host. If such a peer becomes
+    /// unreachable, it has failed at once.
+    pub fn handle_silent(&mut self, peers: BTreeSet<PeerId>) {
+        self.peers.set_silent(peers);
     }
 
     /// Applies a delta from the cache, with the same checks as a delta from the network.
@@ -360,6 +372,8 @@ impl MeshState {
             self.peers.mark_dirty(peer);
         }
 
+        self.report_failures(now);
+
         self.publish_due_links(now);
         if let Some((key, value)) = self.lapsed.poll_report(now) {
             self.publish_own(key, value, now);
@@ -380,27 +394,34 @@ impl MeshState {
         }
     }
 
-    /// Publishes one of this peer's records, or deletes it if `value` is `None`.
+    /// Replaces all of this peer's records of one kind. Returns whether anything changed.
     ///
     /// # Errors
     ///
-    /// Fails without changing anything if the key or the value is too long.
-    pub fn publish(
+    /// Fails if an ID or a value is too long. The other records are published nevertheless.
+    pub fn set_records(
         &mut self,
-        key: Key,
-        value: Option<Bytes>,
+        kind: Kind,
+        records: &Records,
         now: Instant,
-    ) -> Result<(), PublishError> {
-        if key.id.len() > MAX_KEY_ID {
-            return Err(PublishError::NameTooLong(key.id.len()));
-        }
-        let length = value.as_ref().map_or(0, Bytes::len);
-        if length > MAX_VALUE {
-            return Err(PublishError::ValueTooLong(length));
+    ) -> Result<bool, PublishError> {
+        debug_assert!(!kind.is_internal(), "only the mesh publishes {kind:?}");
+        if let Some(error) = records.iter().find_map(size_error) {
+            let valid = records
+                .iter()
+                .filter(|record| size_error(*record).is_none());
+            return self
+                .set_records(kind, &valid.collect(), now)
+                .and(Err(error));
         }
 
-        self.publish_own(key, value, now);
-        Ok(())
+        let own = self.config.id;
+        let before = self.replica.position(own);
+        let has_changed = self.replica.set_records(kind, records, now);
+        if has_changed {
+            self.broadcast.mark_changed(own, before);
+        }
+        Ok(has_changed)
     }
 
     /// Sends a best-effort unicast message, relayed by other peers if necessary.
@@ -451,7 +472,7 @@ impl MeshState {
         }
 
         let before = self.replica.position(peer);
-        let Some(keys) = self.replica.forget(peer) else {
+        let Some(changes) = self.replica.forget(peer) else {
             // The peer is unknown or already forgotten, so housekeeping need not try again.
             self.peers.cancel_expiry(peer);
             return;
@@ -459,8 +480,7 @@ impl MeshState {
 
         // The replica now holds a marker in place of the records, which spreads like any change.
         self.broadcast.mark_changed(peer, before);
-        let deletions = keys.into_iter().map(|key| (key, None)).collect();
-        self.handle_forgotten(peer, deletions, now);
+        self.handle_forgotten(peer, changes, now);
     }
 
     /// Closes all sessions gracefully before the daemon stops.
@@ -509,6 +529,7 @@ impl MeshState {
             (self.broadcast.forward_timeout(), "forward updates"),
             (self.broadcast.announce_timeout(), "announce updates"),
             (self.router.poll_timeout(), "compute routes"),
+            (self.peers.poll_timeout(), "fail unreachable peers"),
             (self.lapsed.poll_timeout(), "report lapsed peers"),
             (self.lapsed.reauthentication_deadline(), "reauthenticate"),
             (self.persist_at, "persist peers"),
@@ -522,24 +543,9 @@ impl MeshState {
             .min()
     }
 
-    /// Returns the records of all peers, including this one.
-    pub fn records(&self) -> impl Iterator<Item = (PeerId, Key, &[u8])> {
+    /// Returns the records of all peers by kind, including those of this one.
+    pub fn records(&self) -> impl Iterator<Item = (PeerId, Kind, &Records)> {
         self.replica.records()
-    }
-
-    /// Returns all other reachable peers with their underlay addresses.
-    pub(super) fn reachable(&self) -> impl Iterator<Item = (PeerId, Option<IpAddr>)> {
-        self.peers
-            .reachable()
-            .iter()
-            .map(|(peer, address)| (*peer, *address))
-    }
-
-    /// Returns the peers that this instance has excluded, and that have not returned.
-    pub(super) fn excluded(&self) -> impl Iterator<Item = PeerId> {
-        self.peers
-            .excluded()
-            .filter(|peer| self.lapsed.contains(*peer) || !self.members.admits(*peer))
     }
 
     /// Returns the status of the mesh. The shell fills in `listening`, `password` and `counters`,
@@ -672,7 +678,8 @@ impl MeshState {
         self.dialer.handle_connected(peer);
 
         // This peer can route over a new link at once. The others learn of it after a delay.
-        if selection.previous.is_none() {
+        // A link also names the instance at its other end, which changes if that has restarted.
+        if selection.previous.is_none() || self.is_link_outdated(peer) {
             self.router.advertise(self.config.id, peer);
             let reachable = self.peers.reachable().len();
             self.link_advertiser
@@ -691,6 +698,18 @@ impl MeshState {
         }
 
         Some(selection.active)
+    }
+
+    /// Returns whether the link record for a neighbour names another instance than its session.
+    fn is_link_outdated(&self, peer: PeerId) -> bool {
+        let published = self.replica.get(self.config.id, &LinkInfo::key(peer));
+        match (
+            published.and_then(LinkInfo::decode),
+            self.sessions.link_to(peer),
+        ) {
+            (Some(published), Some(link)) => published.instance != link.session().instance,
+            _ => false,
+        }
     }
 
     fn handle_routed(&mut self, conn: ConnId, routed: Routed) {
@@ -849,6 +868,7 @@ impl MeshState {
             let info = self.sessions.link_to(peer).map(|link| LinkInfo {
                 address: link.address(),
                 dialled: link.is_outbound(),
+                instance: link.session().instance,
             });
             self.publish_own(LinkInfo::key(peer), info.map(|info| info.encode()), now);
         }
@@ -974,9 +994,7 @@ impl MeshState {
             self.handle_forgotten(owner, changes, now);
             return applied;
         }
-        for (key, value) in changes {
-            self.process_record(owner, key, value, now);
-        }
+        self.process_changes(owner, changes, now);
 
         // A new or returning owner must be reported as reachable, or else start to expire.
         if *before == Position::default() || before.is_forgotten() {
@@ -985,26 +1003,36 @@ impl MeshState {
         applied
     }
 
-    /// Updates the mesh's own state for a changed record, and emits the corresponding event.
-    fn process_record(&mut self, owner: PeerId, key: Key, value: Option<Bytes>, now: Instant) {
-        match (key.kind, &value) {
-            (Kind::LINK, _) => {
-                // Subscribers see only the effect of links on reachability.
-                self.process_link_record(owner, &key, value.is_some(), now);
-                return;
+    /// Updates the mesh's own state for a peer's changed records, and delivers them.
+    fn process_changes(&mut self, owner: PeerId, changes: Changes, now: Instant) {
+        for (kind, old, new) in changes {
+            if kind.is_internal() {
+                for change in new.records.changes_since(&old) {
+                    self.process_record(owner, kind, change, now);
+                }
             }
-            (Kind::PEER, _) => self.process_peer_record(owner, value.as_deref(), now),
-            (Kind::REMOVED, Some(value)) => self.members.apply_removal(owner, &key, value, now),
+            if !new.is_stale {
+                self.peers.handle_confirmed(owner, kind);
+            }
+            if let Some(event) = self.record_event(owner, kind, new) {
+                self.actions.event(event);
+            }
+        }
+    }
+
+    /// Applies a change to a record that describes the mesh itself.
+    fn process_record(&mut self, owner: PeerId, kind: Kind, change: Change<'_>, now: Instant) {
+        let Change { id, new: value, .. } = change;
+        match (kind, value) {
+            (Kind::LINK, _) => self.process_link_record(owner, id, value.is_some(), now),
+            (Kind::PEER, _) => self.process_peer_record(owner, value, now),
+            (Kind::REMOVED, Some(value)) => self.members.apply_removal(owner, id, value, now),
             (Kind::ROTATION, _) => {
-                self.members.roster.handle_record(owner, value.as_deref());
+                self.members.roster.handle_record(owner, value);
                 self.peers.mark_dirty(owner);
             }
-            (Kind::LAPSED, _) => self.lapsed.handle_record(owner, value.as_deref()),
+            (Kind::LAPSED, _) => self.lapsed.handle_record(owner, value),
             _ => {}
-        }
-
-        if !self.withholds(owner, key.kind) {
-            self.actions.event(MeshEvent::Record { owner, key, value });
         }
     }
 
@@ -1017,8 +1045,8 @@ impl MeshState {
         self.peers.set_info(owner, info);
     }
 
-    fn process_link_record(&mut self, owner: PeerId, key: &Key, is_up: bool, now: Instant) {
-        let Some(neighbour) = LinkInfo::neighbour(key) else {
+    fn process_link_record(&mut self, owner: PeerId, id: &[u8], is_up: bool, now: Instant) {
+        let Some(neighbour) = LinkInfo::neighbour(id) else {
             return;
         };
         self.broadcast.mark_urgent(owner);
@@ -1055,56 +1083,10 @@ impl MeshState {
         }
     }
 
-    // Reachability and housekeeping.
+    // Housekeeping.
 
-    /// Emits events for peers whose reachability or address changed.
-    fn report_reachability(&mut self, now: Instant) {
-        let mut dirty = self.peers.take_dirty();
-        dirty.extend(self.router.take_changed());
-        dirty.remove(&self.config.id);
-
-        for peer in dirty {
-            // Which peers the dialer wants depends on which are reachable.
-            if self.update_reachability(peer, now) {
-                self.dialer.schedule_scan(now);
-            }
-        }
-    }
-
-    /// Reports `peer` as reachable or unreachable. Returns whether that differs from the last
-    /// report.
-    fn update_reachability(&mut self, peer: PeerId, now: Instant) -> bool {
-        if self.router.topology().reaches(peer) && self.members.admits(peer) {
-            self.end_lapse(peer, now);
-            let address =
-                self.peers
-                    .address_of(peer, &self.config.addresses, &self.sessions, &self.dialer);
-            return self.peers.set_reachable(peer, address, &mut self.actions);
-        }
-
-        if self.replica.contains(peer) {
-            self.peers.start_expiry(peer, now);
-        }
-        let has_changed = self.peers.set_unreachable(peer, &mut self.actions);
-
-        // A peer without records is on no list, so its tunnel keys could not be revoked later.
-        if has_changed && !self.replica.contains(peer) {
-            self.actions.event(MeshEvent::Excluded { peer });
-        }
-
-        // A peer on probation may only have looked reachable.
-        if let Some(cause) = self.lapsed.cause(peer)
-            && self.lapsed.reauthentication_deadline().is_none()
-        {
-            self.lapse(peer, cause, now);
-        }
-        has_changed
-    }
-
-    fn handle_forgotten(&mut self, peer: PeerId, gone: Vec<(Key, Option<Bytes>)>, now: Instant) {
-        for (key, value) in gone {
-            self.process_record(peer, key, value, now);
-        }
+    fn handle_forgotten(&mut self, peer: PeerId, gone: Changes, now: Instant) {
+        self.process_changes(peer, gone, now);
 
         self.members.forget(peer);
         self.members.roster.forget(peer);
@@ -1160,8 +1142,8 @@ impl MeshState {
             self.schedule_persist(now);
         }
 
-        for (owner, key) in self.replica.drop_stale(now) {
-            self.process_record(owner, key, None, now);
+        for (owner, changes) in self.replica.drop_stale(now) {
+            self.process_changes(owner, changes, now);
         }
 
         for peer in self.peers.expired(self.config.forget_after, now) {
@@ -1190,6 +1172,9 @@ impl MeshState {
         // Keep the peers of the previous instance too, whose records may not have arrived yet.
         let mut peers = self.dialer.known();
         peers.retain(|known| self.replica.contains(known.id) || self.was_known(known.id));
+        for known in &mut peers {
+            known.has_failed = self.peers.has_failed(known.id);
+        }
         peers
     }
 
@@ -1197,6 +1182,14 @@ impl MeshState {
     fn was_known(&self, peer: PeerId) -> bool {
         self.config.known.iter().any(|known| known.id == peer)
     }
+}
+
+/// Returns why a record cannot be replicated, if it cannot.
+fn size_error((id, value): (&[u8], &[u8])) -> Option<PublishError> {
+    if id.len() > MAX_KEY_ID {
+        return Some(PublishError::NameTooLong(id.len()));
+    }
+    (value.len() > MAX_VALUE).then_some(PublishError::ValueTooLong(value.len()))
 }
 
 /// Creates a dialer that knows the addresses persisted by the previous instance.

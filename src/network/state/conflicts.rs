@@ -26,11 +26,11 @@ pub(super) fn check_addresses(
     for address in spec.addresses() {
         check_local_address(local, segment, address)?;
 
-        if let Some(holder) = peers.holders(segment, Address::Ip(address)).first() {
+        if let Some(holder) = peers.current_holders(segment, Address::Ip(address)).first() {
             return Err(NetworkError::AddressInUse {
                 address,
                 holder: holder.description(),
-                host: holder.host.to_owned(),
+                host: holder.host().to_owned(),
             });
         }
     }
@@ -48,13 +48,13 @@ pub(super) fn check_swarm_addresses(
     for address in spec.addresses() {
         check_local_address(local, segment, address)?;
 
-        for holder in peers.holders(segment, Address::Ip(address)) {
+        for holder in peers.current_holders(segment, Address::Ip(address)) {
             // Swarm does not know the addresses of `weave expose`, so its allocator is not at fault.
             if holder.description() == EXPOSED {
                 return Err(NetworkError::AddressInUse {
                     address,
                     holder: holder.description(),
-                    host: holder.host.to_owned(),
+                    host: holder.host().to_owned(),
                 });
             }
 
@@ -63,7 +63,7 @@ pub(super) fn check_swarm_addresses(
                 return Err(NetworkError::SwarmAddressInUse {
                     address,
                     holder: holder.description(),
-                    host: holder.host.to_owned(),
+                    host: holder.host().to_owned(),
                 });
             }
         }
@@ -103,7 +103,7 @@ pub(super) fn is_used(local: &LocalHost, peers: &Peers, address: IpNet) -> bool 
     segments.iter().any(|segment| {
         let mut endpoints = local.endpoints_on(segment);
         endpoints.any(|endpoint| endpoint.has_address(ip))
-            || !peers.holders(segment, Address::Ip(ip)).is_empty()
+            || !peers.current_holders(segment, Address::Ip(ip)).is_empty()
     })
 }
 
@@ -123,22 +123,21 @@ pub(super) fn warnings(local: &LocalHost, peers: &Peers) -> Vec<Warning> {
         }
 
         for address in endpoint.spec.addresses() {
-            for other in peers.holders(&segment, Address::Ip(address)) {
+            for other in peers.current_holders(&segment, Address::Ip(address)) {
                 let conflict = format!(
                     "address {address} of {} is also used by {} on host {}",
                     endpoint.description(),
                     other.description(),
-                    other.host,
+                    other.host(),
                 );
                 warnings.push(duplicate_ip(conflict, &segment));
             }
         }
 
-        for other in peers.holders(&segment, Address::Mac(mac)) {
+        for other in peers.current_holders(&segment, Address::Mac(mac)) {
             // An endpoint that also has the same IP address has been reported above.
-            let addresses = other.record.addresses();
-            if !addresses.iter().any(|ip| endpoint.has_address(*ip)) {
-                warnings.push(duplicate_mac(endpoint, &other.description(), other.host));
+            if !other.record.addresses().any(|ip| endpoint.has_address(ip)) {
+                warnings.push(duplicate_mac(endpoint, &other.description(), other.host()));
             }
         }
     }

@@ -79,7 +79,7 @@ impl Endpoint {
     }
 
     /// Returns the record that advertises the endpoint to other hosts.
-    pub(super) fn record(&self, segment: SegmentId) -> EndpointRecord {
+    pub(super) fn record<'a>(&'a self, segment: &'a SegmentId) -> EndpointRecord<'a> {
         let ipv4 = match self.spec.ipv4 {
             Some(IpNet::V4(net)) => Some(net.addr()),
             _ => None,
@@ -90,11 +90,11 @@ impl Endpoint {
         };
 
         EndpointRecord {
-            segment,
+            segment: segment.as_str(),
             mac: self.assigned_mac,
             ipv4,
             ipv6,
-            container: self.container.as_deref().map(Box::from),
+            container: self.container.as_deref(),
             claim: self.claim,
         }
     }

@@ -19,6 +19,7 @@ use super::peers::{EndpointChange, Peers};
 use super::remote::Address;
 use crate::common::forwarding::{Forwarding, Via};
 use crate::common::types::{Mac, PeerId, SegmentId};
+use crate::mesh::Kind;
 
 /// The forwarding of each local segment, and the parts of it that are out of date.
 ///
@@ -117,10 +118,14 @@ impl Forwarder {
     }
 
     /// Marks what depends on a remote endpoint.
-    pub(super) fn invalidate_remote_endpoint(&mut self, change: EndpointChange<'_>) {
+    pub(super) fn invalidate_remote_endpoint(
+        &mut self,
+        segment: &SegmentId,
+        change: EndpointChange<'_>,
+    ) {
         let record = change.record;
-        let tracks_owners = self.prunes_resolution(&record.segment);
-        let Some(changes) = self.changes(&record.segment) else {
+        let tracks_owners = self.prunes_resolution(segment);
+        let Some(changes) = self.changes(segment) else {
             return;
         };
 
@@ -263,7 +268,12 @@ impl Table {
             let mut unicast = None;
             let mut learned = None;
             if !local_macs.contains(&mac) {
-                unicast = self.winner(remote.claims(Address::Mac(mac)));
+                let holders = inputs.peers.holders(inputs.segment, Address::Mac(mac));
+                unicast = self.winner(
+                    holders
+                        .iter()
+                        .map(|holder| (holder.owner, holder.record.claim)),
+                );
                 if unicast.is_none() && !inputs.learned.is_claimed(inputs.segment, mac) {
                     learned = self.winner(remote.learners(mac));
                 }
@@ -323,7 +333,7 @@ impl Inputs<'_> {
             debug_assert!(!is_limited || via == Via::Tunnel(id));
             let hop = NextHop {
                 via,
-                reachable: peer.reachable,
+                reachable: peer.is_current(Kind::ENDPOINT),
                 sends_ipv6_vxlan: matches!(selected, Some(Via::Vxlan(IpAddr::V6(_)))),
                 limit: is_limited.then_some(theirs.mtu),
             };
@@ -339,8 +349,7 @@ impl Inputs<'_> {
         let of_endpoints = peers
             .on_segment(segment)
             .filter(|(id, _)| is_selected(*id))
-            .flat_map(|(_, peer)| peer.endpoints())
-            .filter(|(_, record)| record.segment == *segment)
+            .flat_map(|(_, peer)| peer.endpoints_on(segment))
             .map(|(_, record)| record.mac);
         let learned = peers
             .index(segment)

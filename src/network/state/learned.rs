@@ -10,11 +10,13 @@ use std::collections::BTreeMap;
 use tracing::debug;
 
 use super::local::LocalHost;
-use super::outbox::Outbox;
+
 use super::peers::Peers;
 use crate::common::types::{Mac, PeerId, SegmentId};
 use crate::datapath::Arrival;
-use crate::network::record::LearnedRecord;
+use crate::mesh::Kind;
+use crate::mesh::Records;
+use crate::network::record::{LearnedRecord, Record};
 
 /// Learned MAC addresses with their claim numbers.
 type Claims = BTreeMap<Mac, u64>;
@@ -24,8 +26,7 @@ type ClaimRank = (bool, u64, PeerId);
 
 /// This host's claims to the MAC addresses that its bridges have learned from containers.
 ///
-/// The methods that change the claims publish them, and return the addresses whose forwarding must
-/// be recomputed.
+/// The methods that change the claims return the addresses whose forwarding must be recomputed.
 #[derive(Debug, Default)]
 pub(super) struct LearnedMacs {
     /// Has no entry for a segment without claims.
@@ -38,6 +39,15 @@ impl LearnedMacs {
         claims.is_some_and(|claims| claims.contains_key(&mac))
     }
 
+    pub(super) fn records(&self) -> Records {
+        let mut records = Vec::new();
+        for (segment, claims) in &self.claims {
+            let addresses = claims.clone();
+            records.push((segment.as_str(), LearnedRecord { addresses }.encode()));
+        }
+        Records::from_iter(records)
+    }
+
     /// Updates the claims on a segment, given all the addresses that its bridge has learned.
     pub(super) fn observe(
         &mut self,
@@ -45,7 +55,6 @@ impl LearnedMacs {
         peers: &Peers,
         segment: &SegmentId,
         seen: &BTreeMap<Mac, Arrival>,
-        outbox: &mut Outbox,
     ) -> Vec<Mac> {
         // Existing claims keep their number, and their place within the limit.
         let mut claims = self.claims.get(segment).cloned().unwrap_or_default();
@@ -67,12 +76,12 @@ impl LearnedMacs {
             };
 
             // A container cannot take over an endpoint's address by sending from it.
-            if !local.has_mac(segment, mac) && !peers.index(segment).has_mac(mac) {
+            if !local.has_mac(segment, mac) && !peers.has_mac(segment, mac) {
                 claims.insert(mac, claim);
             }
         }
 
-        self.replace(segment, claims, outbox)
+        self.replace(segment, claims)
     }
 
     /// Withdraws the claims of this host, `me`, that another peer has superseded.
@@ -81,7 +90,6 @@ impl LearnedMacs {
         me: PeerId,
         peers: &Peers,
         segment: &SegmentId,
-        outbox: &mut Outbox,
     ) -> Vec<Mac> {
         let mut claims = self.claims.get(segment).cloned().unwrap_or_default();
         claims.retain(|mac, claim| {
@@ -89,33 +97,24 @@ impl LearnedMacs {
             best_remote_claim(peers, segment, *mac).is_none_or(|theirs| theirs < ours)
         });
 
-        self.replace(segment, claims, outbox)
+        self.replace(segment, claims)
     }
 
     /// Withdraws all claims on a segment that this host has left.
-    pub(super) fn remove(&mut self, segment: &SegmentId, outbox: &mut Outbox) {
-        self.replace(segment, Claims::new(), outbox);
+    pub(super) fn remove(&mut self, segment: &SegmentId) {
+        self.claims.remove(segment);
     }
 
-    fn replace(&mut self, segment: &SegmentId, claims: Claims, outbox: &mut Outbox) -> Vec<Mac> {
+    fn replace(&mut self, segment: &SegmentId, claims: Claims) -> Vec<Mac> {
         let old = self.claims.remove(segment).unwrap_or_default();
-        let record = LearnedRecord { addresses: claims };
 
         let mut affected = Vec::new();
-        if old != record.addresses {
-            debug!(%segment, count = record.addresses.len(), "learned MAC addresses changed");
-            affected.extend(old.keys().chain(record.addresses.keys()));
-
-            let key = LearnedRecord::key(segment);
-            if record.addresses.is_empty() {
-                outbox.withdraw(key);
-            } else {
-                outbox.publish(key, &record);
-            }
+        if old != claims {
+            debug!(%segment, count = claims.len(), "learned MAC addresses changed");
+            affected.extend(old.keys().chain(claims.keys()));
         }
-
-        if !record.addresses.is_empty() {
-            self.claims.insert(segment.clone(), record.addresses);
+        if !claims.is_empty() {
+            self.claims.insert(segment.clone(), claims);
         }
         affected
     }
@@ -125,7 +124,7 @@ fn best_remote_claim(peers: &Peers, segment: &SegmentId, mac: Mac) -> Option<Cla
     peers
         .index(segment)
         .learners(mac)
-        .filter_map(|(id, claim)| Some((peers.get(id)?.reachable, claim, id)))
+        .filter_map(|(id, claim)| Some((peers.get(id)?.is_current(Kind::LEARNED), claim, id)))
         .max()
 }
 
@@ -136,7 +135,7 @@ mod tests {
     use super::*;
     use crate::common::forwarding::{MacTable, Via};
     use crate::datapath::Learned;
-    use crate::mesh::MeshEvent;
+    use crate::mesh::{Kind, MeshEvent};
     use crate::network::record::Record;
 
     const VM_MAC: Mac = Mac::new([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
@@ -230,12 +229,8 @@ mod tests {
             addresses: [(theirs, u64::MAX), (ours, u64::MAX)].into(),
         };
         let liar = hosts[0].id;
-        let lie = MeshEvent::Record {
-            owner: liar,
-            key: LearnedRecord::key(&name),
-            value: Some(record.encode()),
-        };
-        hosts[2].state.handle_mesh_event(lie);
+        let lie = Records::from_iter([(name.as_str(), record.encode())]);
+        hosts[2].receive(liar, Kind::LEARNED, &lie);
         let two = hosts[1].via();
         let forwarding = hosts[2].forwarding();
         assert_eq!(forwarding.learned, MacTable::default());

@@ -8,14 +8,14 @@
 //! [`LocalHost`] has what Docker has told us, and [`Peers`] what the mesh has. The others remember
 //! what has been derived from those, so that only changes cause work:
 //!
-//! - [`Segments`] configures each segment's devices and publishes its record.
+//! - [`Segments`] configures each segment's devices.
 //! - [`Forwarder`] computes the forwarding tables.
-//! - [`LearnedMacs`] and [`LocalListeners`] advertise what the local bridges have observed.
+//! - [`LearnedMacs`] and [`LocalListeners`] hold what the local bridges have observed.
 //!
 //! The `handle_*` methods return their results immediately and queue side effects. After each call,
 //! drain [`NetworkState::poll_action`] until it returns `None`.
 
-mod claims;
+mod action;
 mod conflicts;
 mod container_mtu;
 mod endpoint;
@@ -24,7 +24,7 @@ mod learned;
 mod local;
 mod multicast;
 mod neighbours;
-mod outbox;
+
 mod peers;
 mod remote;
 mod routes;
@@ -38,29 +38,29 @@ use std::path::PathBuf;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use tracing::{debug, trace};
+use tracing::debug;
 
+pub(super) use self::action::Action;
+use self::action::Actions;
 use self::endpoint::{Endpoint, mac_of_endpoint};
 use self::forwarding::{Forwarder, Inputs};
 use self::learned::LearnedMacs;
 use self::local::LocalHost;
 use self::multicast::LocalListeners;
-pub(super) use self::outbox::Action;
-use self::outbox::Outbox;
 use self::peers::Peers;
 pub(super) use self::peers::SavedPaths;
 use self::remote::Address;
 use self::segments::Segments;
 use self::view::View;
 use self::vni::VniAllocator;
-use super::record::{EndpointRecord, LearnedRecord, Listeners, Record, SegmentRecord};
+use super::record::Listeners;
 use super::{
     Config, EndpointSpec, ListenersUnknown, NetworkError, NetworkSpec, SelectedTransport, Sharing,
     VNI_OPTION,
 };
 use crate::common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId};
 use crate::datapath::{DesiredState, Inventory, Learned, PortSpec, SegmentSpec, port_name};
-use crate::mesh::{Key, Kind, MeshEvent};
+use crate::mesh::{Kind, MeshEvent, Presence, Records};
 
 /// State that survives a reboot: the networks, and the VNIs allocated as a swarm manager.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,7 +100,12 @@ pub(super) struct NetworkState {
     forwarder: Forwarder,
     learned: LearnedMacs,
     listeners: LocalListeners,
-    outbox: Outbox,
+    actions: Actions,
+    /// Whether this host's records may have changed since they were last published.
+    records_dirty: bool,
+    /// Whether the bridges have reported their learned addresses since startup. Until then, other
+    /// hosts keep those of the previous daemon.
+    has_learned: bool,
     /// Whether the set of peers that share a segment may have changed since it was last reported.
     shared_peers_dirty: bool,
     /// Whether the mesh has replayed all its records since startup. Until then, the forwarding
@@ -130,7 +135,9 @@ impl NetworkState {
             forwarder: Forwarder::default(),
             learned: LearnedMacs::default(),
             listeners: LocalListeners::default(),
-            outbox: Outbox::default(),
+            actions: Actions::default(),
+            records_dirty: true,
+            has_learned: false,
             shared_peers_dirty: false,
             is_synced: false,
             is_path_save_pending: false,
@@ -170,7 +177,7 @@ impl NetworkState {
         for port in &inventory.ports {
             if expected_ports.remove(port).is_none() {
                 debug!(port, "removing a port that belongs to no endpoint");
-                self.outbox
+                self.actions
                     .request_devices(DesiredState::NoPort(port.clone()));
             }
         }
@@ -184,19 +191,8 @@ impl NetworkState {
 
         let expected_tags: BTreeSet<_> = self.local.segments().map(SegmentId::tag).collect();
         for tag in inventory.segments.difference(&expected_tags) {
-            self.outbox.request_devices(DesiredState::NoSegment(*tag));
+            self.actions.request_devices(DesiredState::NoSegment(*tag));
         }
-    }
-
-    /// Publishes the markers that declare this host's segment and endpoint records complete.
-    ///
-    /// Peers then discard any records from the previous run that were not republished. After a
-    /// reboot, that includes every endpoint. It also includes all multicast listeners, so peers
-    /// send this host every group until it has queried its containers again.
-    pub(super) fn handle_started(&mut self) {
-        self.outbox.publish_complete(Kind::SEGMENT);
-        self.outbox.publish_complete(Kind::ENDPOINT);
-        self.outbox.publish_complete(Kind::LISTENERS);
     }
 
     /// Returns the next pending action. Call this until it returns `None` after every other call.
@@ -204,9 +200,10 @@ impl NetworkState {
     pub(super) fn poll_action(&mut self) -> Option<Action> {
         if std::mem::take(&mut self.shared_peers_dirty) {
             let shared = container_mtu::shared_peers(&self.local, &self.peers);
-            self.outbox.push(Action::Share(shared));
+            self.actions.push(Action::Share(shared));
         }
-        if let Some(action) = self.outbox.pop() {
+        self.publish();
+        if let Some(action) = self.actions.pop() {
             return Some(action);
         }
 
@@ -218,7 +215,33 @@ impl NetworkState {
         }
 
         // Recomputing the forwarding may have withdrawn learned addresses.
-        self.outbox.pop()
+        self.publish();
+        self.actions.pop()
+    }
+
+    /// Queues all records of this host, if any may have changed.
+    fn publish(&mut self) {
+        if !std::mem::take(&mut self.records_dirty) {
+            return;
+        }
+
+        let mut endpoints = Vec::new();
+        for endpoint in self.local.endpoints() {
+            let segment = self.local.segment_of(endpoint);
+            endpoints.push((endpoint.id().short(), endpoint.record(&segment).encode()));
+        }
+
+        for (kind, records) in [
+            (Kind::SEGMENT, self.segments.records(&self.local)),
+            (Kind::ENDPOINT, Records::from_iter(endpoints)),
+            (Kind::LISTENERS, self.listeners.records()),
+        ] {
+            self.actions.push(Action::Publish(kind, records));
+        }
+        if self.has_learned {
+            self.actions
+                .push(Action::Publish(Kind::LEARNED, self.learned.records()));
+        }
     }
 
     /// Returns the next forwarding table that differs from what the datapath has.
@@ -226,9 +249,8 @@ impl NetworkState {
         while let Some(segment) = self.forwarder.next_outdated() {
             // An address that has moved to another host only gets an entry once we give it up.
             let me = self.local.config.id;
-            let affected =
-                self.learned
-                    .withdraw_superseded(me, &self.peers, &segment, &mut self.outbox);
+            let affected = self.learned.withdraw_superseded(me, &self.peers, &segment);
+            self.records_dirty |= !affected.is_empty();
             self.forwarder.invalidate_macs(&segment, affected);
 
             let inputs = Inputs {
@@ -267,12 +289,12 @@ impl NetworkState {
     pub(super) fn has_address(&self, segment: &SegmentId, address: IpAddr) -> bool {
         let mut local = self.local.endpoints_on(segment);
         local.any(|endpoint| endpoint.has_address(address))
-            || !self.peers.index(segment).owners(address).is_empty()
+            || !self.peers.holders(segment, Address::Ip(address)).is_empty()
     }
 
     /// Returns whether `mac` belongs to an endpoint on another host, and to none on this one.
     pub(super) fn is_remote(&self, segment: &SegmentId, mac: Mac) -> bool {
-        self.peers.index(segment).has_mac(mac) && !self.local.has_mac(segment, mac)
+        self.peers.has_mac(segment, mac) && !self.local.has_mac(segment, mac)
     }
 
     /// Returns a counter that increases whenever the path to a peer may have changed.
@@ -442,15 +464,16 @@ impl NetworkState {
         let none = BTreeMap::new();
         for segment in self.local.segments() {
             let seen = learned.get(&segment.tag()).unwrap_or(&none);
-            let affected =
-                self.learned
-                    .observe(&self.local, &self.peers, segment, seen, &mut self.outbox);
+            let affected = self
+                .learned
+                .observe(&self.local, &self.peers, segment, seen);
             if !affected.is_empty() {
+                self.records_dirty = true;
                 self.forwarder.invalidate_macs(segment, affected);
             }
         }
 
-        self.outbox.publish_complete(Kind::LEARNED);
+        self.records_dirty |= !std::mem::replace(&mut self.has_learned, true);
     }
 
     /// Sets the listeners among the local containers, or the reason why they are not known.
@@ -461,13 +484,15 @@ impl NetworkState {
     ) {
         // The segment's querier may not have noticed its removal yet.
         if self.local.has_segment(segment) {
-            self.listeners.set(segment, listeners, &mut self.outbox);
+            self.listeners.set(segment, listeners);
+            self.records_dirty = true;
         }
     }
 
     fn add_network(&mut self, spec: NetworkSpec) {
         let segment = spec.segment();
         self.local.insert_network(spec);
+        self.peers.join(&segment);
 
         self.refresh_segment(&segment);
         self.forwarder.invalidate_next_hops(&segment);
@@ -496,9 +521,11 @@ impl NetworkState {
 
     /// Updates a segment's devices and record if they are out of date.
     fn refresh_segment(&mut self, segment: &SegmentId) {
+        self.records_dirty = true;
+
         let devices_changed =
             self.segments
-                .refresh(&self.local, &self.peers, segment, &mut self.outbox);
+                .refresh(&self.local, &self.peers, segment, &mut self.actions);
         if devices_changed {
             self.shared_peers_dirty = true;
             // Recreated devices start with an empty forwarding table.
@@ -509,10 +536,12 @@ impl NetworkState {
     /// Removes the devices and records of a segment whose last local network is gone.
     fn leave_segment(&mut self, segment: &SegmentId) {
         debug!(%segment, "leaving a segment");
-        self.learned.remove(segment, &mut self.outbox);
-        self.listeners.remove(segment, &mut self.outbox);
-        self.segments.remove(segment, &mut self.outbox);
+        self.peers.leave(segment);
+        self.learned.remove(segment);
+        self.listeners.remove(segment);
+        self.segments.remove(segment, &mut self.actions);
         self.forwarder.remove(segment);
+        self.records_dirty = true;
         self.shared_peers_dirty = true;
     }
 }
@@ -580,10 +609,7 @@ impl NetworkState {
         };
 
         // Other hosts must not send larger packets than the smallest local MTU.
-        let published_mtu = self.segments.published_mtu(&segment);
-        if published_mtu.is_some_and(|published| published > mtu) {
-            self.refresh_segment(&segment);
-        }
+        self.refresh_segment(&segment);
         Ok(info)
     }
 
@@ -601,17 +627,17 @@ impl NetworkState {
         if let Some(current) = segments::device_spec(&self.local, &self.peers, &initial.id) {
             if current != *initial {
                 debug!(segment = %initial.id, "a segment changed during a join");
-                self.outbox.request_devices(DesiredState::Segment(current));
+                self.actions.request_devices(DesiredState::Segment(current));
             }
         } else if !self.local.segments().any(|segment| segment.tag() == tag) {
             debug!(segment = %initial.id, "a segment was removed during a join");
-            self.outbox.request_devices(DesiredState::NoSegment(tag));
+            self.actions.request_devices(DesiredState::NoSegment(tag));
         }
 
         // If the container has left, its port may not have existed yet when it was to be removed.
         if !self.local.endpoint(id).is_some_and(Endpoint::has_port) {
             debug!(endpoint = %id, "a container left during its join");
-            self.outbox
+            self.actions
                 .request_devices(DesiredState::NoPort(port_name(id)));
             return Err(NetworkError::UnknownEndpoint(id.clone()));
         }
@@ -624,7 +650,7 @@ impl NetworkState {
         if let Some(endpoint) = self.local.endpoint(id)
             && endpoint.has_port()
         {
-            self.outbox.request_devices(DesiredState::Announced(
+            self.actions.request_devices(DesiredState::Announced(
                 self.local.segment_of(endpoint),
                 endpoint.assigned_mac,
                 endpoint.addresses(),
@@ -635,7 +661,7 @@ impl NetworkState {
     /// Removes the port of an endpoint that the container no longer uses.
     pub(super) fn handle_leave(&mut self, id: &EndpointId) {
         if self.local.leave(id) {
-            self.outbox
+            self.actions
                 .request_devices(DesiredState::NoPort(port_name(id)));
         }
     }
@@ -662,9 +688,7 @@ impl NetworkState {
     /// Records the container name of each endpoint, as reported by Docker.
     pub(super) fn handle_containers(&mut self, names: &BTreeMap<EndpointId, String>) {
         for (id, name) in names {
-            if self.local.set_container_name(id, name) {
-                self.publish_endpoint(id);
-            }
+            self.records_dirty |= self.local.set_container_name(id, name);
         }
     }
 
@@ -686,11 +710,10 @@ impl NetworkState {
 
     /// Returns a claim number above all known claims to the addresses of a new endpoint.
     fn winning_claim(&self, segment: &SegmentId, spec: &EndpointSpec, mac: Mac) -> u64 {
-        let remote = self.peers.index(segment);
         let addresses = spec.addresses().map(Address::Ip).chain([Address::Mac(mac)]);
         let highest = addresses
-            .flat_map(|address| remote.claims(address))
-            .map(|(_, claim)| claim)
+            .flat_map(|address| self.peers.holders(segment, address))
+            .map(|holder| holder.record.claim)
             .max();
 
         // A faulty peer may have claimed `u64::MAX`.
@@ -698,31 +721,21 @@ impl NetworkState {
     }
 
     fn add_endpoint(&mut self, endpoint: Endpoint) {
-        let id = endpoint.id().clone();
-        self.local.insert_endpoint(endpoint);
-        self.publish_endpoint(&id);
-    }
-
-    fn publish_endpoint(&mut self, id: &EndpointId) {
-        let endpoint = self
-            .local
-            .endpoint(id)
-            .expect("only existing endpoints are published");
-        let record = endpoint.record(self.local.segment_of(endpoint));
-
-        self.outbox.publish(EndpointRecord::key(id), &record);
+        let segment = self.local.segment_of(&endpoint);
         self.forwarder
-            .invalidate_local_endpoint(&record.segment, record.mac);
+            .invalidate_local_endpoint(&segment, endpoint.assigned_mac);
+        self.local.insert_endpoint(endpoint);
+        self.records_dirty = true;
     }
 
     /// Removes the port and the record of a deleted endpoint.
     fn withdraw_endpoint(&mut self, endpoint: &Endpoint) {
         let id = endpoint.id();
         if endpoint.has_port() {
-            self.outbox
+            self.actions
                 .request_devices(DesiredState::NoPort(port_name(id)));
         }
-        self.outbox.withdraw(EndpointRecord::key(id));
+        self.records_dirty = true;
     }
 }
 
@@ -730,9 +743,12 @@ impl NetworkState {
 impl NetworkState {
     pub(super) fn handle_mesh_event(&mut self, event: MeshEvent) {
         match event {
-            MeshEvent::Record { owner, key, value } => {
-                self.handle_record(owner, &key, value.as_deref());
-            }
+            MeshEvent::Records {
+                owner,
+                kind,
+                records,
+                presence,
+            } => self.handle_records(owner, kind, &records, presence),
             MeshEvent::Reachable { peer, address } => {
                 let known = self.peers.get_or_insert(peer);
                 known.reachable = true;
@@ -772,105 +788,77 @@ impl NetworkState {
         }
     }
 
-    fn handle_record(&mut self, owner: PeerId, key: &Key, value: Option<&[u8]>) {
-        if key.kind == Kind::ENDPOINT {
-            self.handle_endpoint_record(owner, &key.id, value);
-            return;
+    fn handle_records(&mut self, owner: PeerId, kind: Kind, records: &Records, presence: Presence) {
+        let was_current = self.peers.get_or_insert(owner).is_current(kind);
+
+        if kind == Kind::ENDPOINT {
+            self.peers
+                .set_endpoints(owner, records, presence, |segment, change| {
+                    self.forwarder.invalidate_remote_endpoint(segment, change);
+                });
+        } else {
+            for segment in self
+                .peers
+                .set_segment_records(owner, kind, records, presence)
+            {
+                self.handle_segment_change(owner, kind, &segment);
+            }
         }
 
-        // All other kinds are keyed by segment.
-        let Some(segment) = parse_segment_id(&key.id) else {
-            return;
-        };
-        match key.kind {
-            Kind::SEGMENT => self.handle_segment_record(owner, &segment, value),
-            Kind::LEARNED => self.handle_learned_record(owner, &segment, value),
-            Kind::LISTENERS => self.handle_listeners_record(owner, &segment, value),
+        let peer = self.peers.get_or_insert(owner);
+        if peer.is_current(kind) != was_current {
+            let segments: Vec<_> = peer.segments.keys().cloned().collect();
+            for segment in segments {
+                self.handle_presence_change(owner, kind, &segment);
+            }
+        }
+    }
+
+    /// Handles a peer's records of one kind becoming current, or ceasing to be.
+    fn handle_presence_change(&mut self, owner: PeerId, kind: Kind, segment: &SegmentId) {
+        match kind {
+            Kind::ENDPOINT => self.forwarder.invalidate_next_hops(segment),
+            // Only the MTUs of reachable peers count, and a daemon that is restarting keeps its own.
+            Kind::SEGMENT if self.peers.get_or_insert(owner).is_current(kind) => {
+                self.refresh_segment(segment)
+            }
+            Kind::LEARNED => {
+                let learned = self.peers.get_or_insert(owner).learned(segment);
+                self.forwarder.invalidate_macs(segment, learned.into_keys());
+            }
+            Kind::LISTENERS => self.forwarder.invalidate_groups(segment),
             _ => {}
         }
     }
 
-    /// Applies a peer's record of a segment. A record that cannot be decoded is ignored.
-    fn handle_segment_record(&mut self, owner: PeerId, segment: &SegmentId, value: Option<&[u8]>) {
-        // A clone of this host has the same network IDs, and must not share their segments.
-        if segment.is_host_only() {
-            return;
+    /// Handles a change of a peer's record of one kind on a joined segment.
+    fn handle_segment_change(&mut self, owner: PeerId, kind: Kind, segment: &SegmentId) {
+        match kind {
+            // The peer's MTUs affect our own, and decide with its encryption which transport it needs.
+            Kind::SEGMENT => {
+                self.shared_peers_dirty = true;
+                self.refresh_segment(segment);
+                self.forwarder.invalidate_next_hops(segment);
+            }
+            Kind::LEARNED => {
+                let changed = self.peers.index_learned(owner, segment);
+                self.forwarder.invalidate_macs(segment, changed);
+            }
+            Kind::LISTENERS => self.forwarder.invalidate_groups(segment),
+            _ => {}
         }
-
-        let records = &mut self.peers.get_or_insert(owner).segments;
-        match value.map(SegmentRecord::decode) {
-            Some(Ok(record)) => records.insert(segment.clone(), record),
-            None => records.remove(segment),
-            Some(Err(error)) => {
-                trace!(%owner, %segment, %error, "ignoring an invalid segment record");
-                return;
-            }
-        };
-
-        // The peer's MTUs affect our own, and decide with its encryption which transport it needs.
-        self.shared_peers_dirty = true;
-        self.refresh_segment(segment);
-        self.forwarder.invalidate_next_hops(segment);
-    }
-
-    /// Applies a peer's record of an endpoint. A record that cannot be decoded counts as absent.
-    fn handle_endpoint_record(&mut self, owner: PeerId, id: &[u8], value: Option<&[u8]>) {
-        let record = value
-            .and_then(|value| EndpointRecord::decode(value).ok())
-            .filter(|record| !record.segment.is_host_only());
-
-        self.peers.set_endpoint(owner, id, record, |change| {
-            self.forwarder.invalidate_remote_endpoint(change);
-        });
-    }
-
-    /// Applies a peer's record of learned addresses. A record that cannot be decoded is ignored.
-    fn handle_learned_record(&mut self, owner: PeerId, segment: &SegmentId, value: Option<&[u8]>) {
-        let record = match value.map(LearnedRecord::decode) {
-            Some(Ok(record)) => record,
-            None => LearnedRecord::default(),
-            Some(Err(error)) => {
-                trace!(%owner, %segment, %error, "ignoring an invalid record of learned addresses");
-                return;
-            }
-        };
-
-        let addresses = record.addresses.into_iter();
-        let accepted = addresses.take(LearnedRecord::MAX_ADDRESSES).collect();
-        let changed = self.peers.set_learned(owner, segment, &accepted);
-        self.forwarder.invalidate_macs(segment, changed);
-    }
-
-    /// Applies a peer's record of listeners. A record that cannot be decoded counts as absent.
-    fn handle_listeners_record(
-        &mut self,
-        owner: PeerId,
-        segment: &SegmentId,
-        value: Option<&[u8]>,
-    ) {
-        let records = &mut self.peers.get_or_insert(owner).listeners;
-        match value.and_then(|value| Listeners::decode(value).ok()) {
-            Some(record) => records.insert(segment.clone(), record.validated()),
-            None => records.remove(segment),
-        };
-
-        self.forwarder.invalidate_groups(segment);
     }
 
     fn remove_peer(&mut self, id: PeerId) {
-        self.peers.remove(id, |change| {
-            self.forwarder.invalidate_remote_endpoint(change);
-        });
-
-        let segments: Vec<_> = self
-            .peers
-            .indexes()
-            .map(|(segment, _)| segment.clone())
-            .collect();
-        for segment in segments {
-            self.handle_learned_record(id, &segment, None);
+        for kind in [
+            Kind::ENDPOINT,
+            Kind::LEARNED,
+            Kind::LISTENERS,
+            Kind::SEGMENT,
+        ] {
+            self.handle_records(id, kind, &Records::default(), Presence::Failed);
         }
-
+        self.peers.remove(id);
         self.schedule_path_save();
         self.shared_peers_dirty = true;
     }
@@ -891,14 +879,9 @@ impl NetworkState {
 
         if !self.is_path_save_pending {
             self.is_path_save_pending = true;
-            self.outbox.push(Action::SavePaths);
+            self.actions.push(Action::SavePaths);
         }
     }
-}
-
-fn parse_segment_id(id: &[u8]) -> Option<SegmentId> {
-    let text = std::str::from_utf8(id).ok()?;
-    SegmentId::parse(text).ok()
 }
 
 #[cfg(test)]

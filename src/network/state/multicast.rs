@@ -9,12 +9,14 @@ use std::net::IpAddr;
 use thiserror::Error;
 
 use super::local::LocalHost;
-use super::outbox::Outbox;
+
 use super::peers::{Peer, Peers};
 use crate::common::forwarding::{Groups, Via};
 use crate::common::types::{PeerId, SegmentId};
+use crate::mesh::Kind;
+use crate::mesh::Records;
 use crate::network::ListenersUnknown;
-use crate::network::record::Listeners;
+use crate::network::record::{Listeners, Record};
 
 /// Maximum number of pairs of a group and a next hop per segment. Above it, multicast is flooded.
 /// Each pair takes about 250 bytes in the kernel, and a change of listeners visits them all.
@@ -59,29 +61,27 @@ pub(super) type NeededGroups<'a> = Result<&'a BTreeSet<IpAddr>, NeedsAllGroups<'
 pub(super) struct LocalListeners(BTreeMap<SegmentId, Result<Listeners, ListenersUnknown>>);
 
 impl LocalListeners {
-    /// Advertises a segment's listeners, or withdraws them if they are no longer known.
     pub(super) fn set(
         &mut self,
         segment: &SegmentId,
         listeners: Result<Listeners, ListenersUnknown>,
-        outbox: &mut Outbox,
     ) {
-        let advertised = self.0.get(segment).and_then(|old| old.as_ref().ok());
-        if listeners.as_ref().ok() != advertised {
-            match &listeners {
-                Ok(listeners) => outbox.publish(Listeners::key(segment), listeners),
-                Err(_) => outbox.withdraw(Listeners::key(segment)),
-            }
-        }
-
         self.0.insert(segment.clone(), listeners);
     }
 
-    /// Withdraws the listeners of a segment that this host has left.
-    pub(super) fn remove(&mut self, segment: &SegmentId, outbox: &mut Outbox) {
-        if let Some(Ok(_)) = self.0.remove(segment) {
-            outbox.withdraw(Listeners::key(segment));
+    pub(super) fn remove(&mut self, segment: &SegmentId) {
+        self.0.remove(segment);
+    }
+
+    /// Returns a record for each segment whose listeners are known.
+    pub(super) fn records(&self) -> Records {
+        let mut records = Vec::new();
+        for (segment, listeners) in &self.0 {
+            if let Ok(listeners) = listeners {
+                records.push((segment.as_str(), listeners.encode()));
+            }
         }
+        Records::from_iter(records)
     }
 
     pub(super) fn needed_groups(&self, local: &LocalHost, segment: &SegmentId) -> NeededGroups<'_> {
@@ -150,8 +150,8 @@ pub(super) fn needed_by<'a>(peer: &'a Peer, segment: &SegmentId) -> NeededGroups
     }
 
     match peer.listeners.get(segment) {
-        Some(listeners) => listed_groups(listeners),
-        None => Err(NeedsAllGroups::NoRecord),
+        Some(listeners) if peer.is_current(Kind::LISTENERS) => listed_groups(listeners),
+        _ => Err(NeedsAllGroups::NoRecord),
     }
 }
 
@@ -169,7 +169,7 @@ mod tests {
 
     use super::super::tests::{Host, exchange};
     use super::*;
-    use crate::mesh::{Key, Kind, MeshEvent};
+    use crate::mesh::{Kind, MeshEvent, Presence};
     use crate::network::{NetworkOptions, PrunedPorts};
 
     const GROUP: IpAddr = IpAddr::V4(Ipv4Addr::new(239, 1, 1, 1));
@@ -216,16 +216,23 @@ mod tests {
 
     #[test]
     fn a_peer_gets_every_group_when_in_doubt() {
-        let doubts: [fn(&mut Host, &mut Host); 5] = [
+        let doubts: [fn(&mut Host, &mut Host); 6] = [
             |one, three| {
                 one.state
                     .handle_mesh_event(MeshEvent::Unreachable { peer: three.id })
             },
             |one, three| {
-                let (owner, key) = (three.id, Listeners::key(&segment()));
-                let value = Some(vec![99].into());
-                one.state
-                    .handle_mesh_event(MeshEvent::Record { owner, key, value });
+                let malformed = Records::from_iter([(segment().as_str(), [99])]);
+                one.receive(three.id, Kind::LISTENERS, &malformed);
+            },
+            |one, three| {
+                let stale = &three.published[&Kind::LISTENERS];
+                one.state.handle_mesh_event(MeshEvent::records(
+                    three.id,
+                    Kind::LISTENERS,
+                    stale,
+                    Presence::Unconfirmed,
+                ));
             },
             |one, three| {
                 three
@@ -267,9 +274,9 @@ mod tests {
     #[test]
     fn a_restarted_daemon_withdraws_its_previous_listeners() {
         let mut one = host(1);
-        one.state.handle_started();
+
         one.actions();
-        assert!(one.published.contains_key(&Key::complete(Kind::LISTENERS)));
+        assert!(one.published[&Kind::LISTENERS].is_empty());
     }
 
     #[test]

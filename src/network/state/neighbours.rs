@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::local::LocalHost;
 use super::peers::Peers;
-use super::remote::RemoteIndex;
+use super::remote::Address;
 use crate::common::forwarding::Neighbours;
 use crate::common::types::{Mac, SegmentId};
 use crate::datapath::port_name;
@@ -52,7 +52,7 @@ impl OwnerTracker {
         changed.extend(std::mem::take(&mut self.local_owners).into_keys());
         let mut ports = BTreeMap::new();
         for endpoint in local.endpoints_on(segment) {
-            let record = endpoint.record(segment.clone());
+            let record = endpoint.record(segment);
             ports.insert(port_name(endpoint.id()), record.ipv4);
             for address in record.addresses() {
                 self.add_local(address, record.mac);
@@ -64,16 +64,20 @@ impl OwnerTracker {
             is_changed = true;
         }
 
-        let remote = peers.index(segment);
-        for address in changed {
-            is_changed |= neighbours.owners.set(address, self.owner(remote, address));
-        }
-
         // Changes of remote addresses are only recorded while requests are pruned.
         if is_new {
-            for address in remote.ip_addresses() {
-                neighbours.owners.set(address, self.owner(remote, address));
+            for (_, peer) in peers.on_segment(segment) {
+                changed.extend(
+                    peer.endpoints_on(segment)
+                        .flat_map(|(_, record)| record.addresses()),
+                );
             }
+        }
+
+        for address in changed {
+            is_changed |= neighbours
+                .owners
+                .set(address, self.owner(peers, segment, address));
         }
         is_changed
     }
@@ -86,9 +90,13 @@ impl OwnerTracker {
     }
 
     /// Returns the MAC address of the only endpoint that has `address`.
-    fn owner(&self, remote: &RemoteIndex, address: IpAddr) -> Option<Mac> {
+    fn owner(&self, peers: &Peers, segment: &SegmentId, address: IpAddr) -> Option<Mac> {
         let local = self.local_owners.get(&address).copied();
-        let mut owners = remote.owners(address).into_iter().chain(local);
+        let remote = peers.holders(segment, Address::Ip(address));
+        let mut owners = remote
+            .iter()
+            .map(|holder| Some(holder.record.mac))
+            .chain(local);
 
         match (owners.next(), owners.next()) {
             (Some(owner), None) => owner,
@@ -102,7 +110,7 @@ impl OwnerTracker {
 mod tests {
     use super::super::tests::{Host, exchange};
     use super::*;
-    use crate::mesh::MeshEvent;
+    use crate::mesh::{Kind, MeshEvent, Records};
 
     fn host(number: u8) -> (Host, Mac) {
         let mut host = Host::new(number);
@@ -136,6 +144,7 @@ mod tests {
         for number in 0..=HYSTERESIS as u8 {
             assert!(one.forwarding().neighbours.is_some());
             let peer = Host::new(2 + number).id;
+            one.receive(peer, Kind::ENDPOINT, &Records::default());
             one.state.handle_mesh_event(MeshEvent::Forgotten { peer });
         }
         assert_eq!(one.forwarding().neighbours, None);

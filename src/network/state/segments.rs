@@ -4,63 +4,57 @@ use std::collections::BTreeMap;
 
 use tracing::debug;
 
+use super::action::Actions;
 use super::container_mtu;
 use super::local::LocalHost;
-use super::outbox::Outbox;
 use super::peers::Peers;
 use super::vni::vni_of;
 use crate::common::types::SegmentId;
 use crate::datapath::{DesiredState, SegmentSpec};
-use crate::network::record::SegmentRecord;
+use crate::mesh::Records;
+use crate::network::record::{Record, SegmentRecord};
 
-/// What the datapath and the mesh have last been told about each local segment.
+/// What the datapath has last been told about each local segment.
 #[derive(Debug, Default)]
 pub(super) struct Segments {
     requested: BTreeMap<SegmentId, SegmentSpec>,
-    published: BTreeMap<SegmentId, SegmentRecord>,
 }
 
 impl Segments {
-    /// Updates a segment's devices and record if they are out of date, and returns whether the
-    /// devices were. Ignores a segment that this host has not joined.
+    /// Updates a segment's devices if they are out of date, and returns whether they were. Ignores
+    /// a segment that this host has not joined.
     pub(super) fn refresh(
         &mut self,
         local: &LocalHost,
         peers: &Peers,
         segment: &SegmentId,
-        outbox: &mut Outbox,
+        actions: &mut Actions,
     ) -> bool {
         let Some(spec) = device_spec(local, peers, segment) else {
             return false;
         };
-        let record = record(local, &spec);
 
         let devices_changed = self.requested.get(segment) != Some(&spec);
         if devices_changed {
             debug!(%segment, vni = %spec.vni, spec.mtu, spec.vxlan, "configuring a segment");
             self.requested.insert(segment.clone(), spec.clone());
-            outbox.request_devices(DesiredState::Segment(spec));
+            actions.request_devices(DesiredState::Segment(spec));
         }
 
-        if self.published.get(segment) != Some(&record) {
-            outbox.publish(SegmentRecord::key(segment), &record);
-            self.published.insert(segment.clone(), record);
-        }
         devices_changed
     }
 
-    /// Removes a segment's devices and withdraws its record.
-    pub(super) fn remove(&mut self, segment: &SegmentId, outbox: &mut Outbox) {
+    /// Removes a segment's devices.
+    pub(super) fn remove(&mut self, segment: &SegmentId, actions: &mut Actions) {
         self.requested.remove(segment);
-        outbox.request_devices(DesiredState::NoSegment(segment.tag()));
-
-        self.published.remove(segment);
-        outbox.withdraw(SegmentRecord::key(segment));
+        actions.request_devices(DesiredState::NoSegment(segment.tag()));
     }
 
-    /// Returns the container MTU that other hosts have been told to respect.
-    pub(super) fn published_mtu(&self, segment: &SegmentId) -> Option<u16> {
-        Some(self.published.get(segment)?.mtu)
+    pub(super) fn records(&self, local: &LocalHost) -> Records {
+        let specs = self.requested.values();
+        specs
+            .map(|spec| (spec.id.as_str(), record(local, spec).encode()))
+            .collect()
     }
 }
 

@@ -4,12 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::super::{EncryptionSettings, HOST, NetworkOptions, Pool, SharedPeers, Transport};
 use super::vni::vni_of;
 use super::*;
 use crate::common::forwarding::{Forwarding, MacTable, Via};
+use crate::network::record::EndpointRecord;
 
 fn endpoint_spec(network: &str, id: &str, ip: &str) -> EndpointSpec {
     EndpointSpec {
@@ -164,6 +163,56 @@ fn an_address_in_use_is_refused_with_its_holder() {
     assert!(!uses("10.5.0.5/16") && !uses("10.5.0.3/24"));
     // Local addresses count too, because an allocator that lost its state does not know them.
     assert!(uses("10.5.0.4/16"));
+}
+
+#[test]
+fn an_endpoint_from_before_a_restart_keeps_its_forwarding_but_not_its_address() {
+    let (mut one, mut two) = (Host::new(1), Host::new(2));
+    one.network("n1", "10.5.0.0/16");
+    two.network("n2", "10.5.0.0/16");
+    let mac = two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
+    exchange(&mut one, &mut two);
+
+    let stale = &two.published[&Kind::ENDPOINT];
+    one.state.handle_mesh_event(MeshEvent::records(
+        two.id,
+        Kind::ENDPOINT,
+        stale,
+        Presence::Unconfirmed,
+    ));
+
+    assert_eq!(one.forwarding().unicast.get(mac), Some(two.via()));
+    one.endpoint("n1", "e1", "10.5.0.3/16").unwrap();
+}
+
+#[test]
+fn a_segment_is_decoded_only_while_this_host_has_joined_it() {
+    let (mut one, mut two) = (Host::new(1), Host::new(2));
+    let segment = SegmentId::of_subnets(["10.5.0.0/16".parse().unwrap()]);
+    let counted = |host: &Host| host.state.view().count_addresses(&segment, |_| true);
+    two.network("n2", "10.5.0.0/16");
+    let mac = two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
+    exchange(&mut one, &mut two);
+
+    // `weave attach` asks before it joins.
+    assert_eq!(counted(&one), 0);
+    assert!(one.state.is_used("10.5.0.3/16".parse().unwrap()));
+
+    one.network("n1", "10.5.0.0/16");
+    assert_eq!(
+        (counted(&one), one.forwarding().unicast.get(mac)),
+        (1, Some(two.via()))
+    );
+
+    two.endpoint("n2", "e3", "10.5.0.3/16").unwrap();
+    exchange(&mut one, &mut two);
+    assert_eq!(
+        (counted(&one), one.forwarding().unicast.get(mac)),
+        (1, None)
+    );
+
+    one.state.handle_delete_network(&"n1".parse().unwrap());
+    assert_eq!(counted(&one), 0);
 }
 
 #[test]
@@ -323,12 +372,12 @@ fn frames_wait_until_it_is_known_whether_a_peer_wants_encryption() {
     two.endpoint("swarm0", "e2", "10.9.0.3/16").unwrap();
     two.actions();
     // Records may come in any order.
-    let of_segment = |key: &Key| key.kind == Kind::SEGMENT;
+
     let (last, first) = two
         .published
         .clone()
         .into_iter()
-        .partition(|(k, _)| of_segment(k));
+        .partition(|(kind, _)| *kind == Kind::SEGMENT);
     let flood = [(first, None), (last, Some(Via::Tunnel(two.id)))];
     for (records, expected) in flood {
         two.published = records;
@@ -465,19 +514,19 @@ fn values_that_no_host_can_have_are_ignored() {
     }
     two.endpoint("swarm0", "e2", "10.9.0.3/16").unwrap();
     two.actions();
-    let key = EndpointRecord::key(&"e2".parse().unwrap());
-    let mut record = EndpointRecord::decode(&two.published[&key]).unwrap();
-    record.claim = u64::MAX;
-    two.published.insert(key, record.encode());
+    let record = EndpointRecord {
+        claim: u64::MAX,
+        ..two.endpoint_record("e2")
+    };
+    let records = Records::from_iter([("e2", record.encode())]);
+    two.published.insert(Kind::ENDPOINT, records);
     one.receive_from(&mut two);
     let segments = one.state.view().status().segments;
     assert_eq!(segments[0].mtu, 1450);
     // The address is reused, and the new claim number saturates.
     one.endpoint("swarm0", "e1", "10.9.0.3/16").unwrap();
     one.actions();
-    let key = EndpointRecord::key(&"e1".parse().unwrap());
-    let record = EndpointRecord::decode(&one.published[&key]).unwrap();
-    assert_eq!(record.claim, u64::MAX);
+    assert_eq!(one.endpoint_record("e1").claim, u64::MAX);
 }
 
 #[test]
@@ -976,10 +1025,9 @@ pub(super) struct Host {
     pub(super) id: PeerId,
     number: u8,
     pub(super) state: NetworkState,
-    pub(super) published: BTreeMap<Key, Bytes>,
-    withdrawn: BTreeSet<Key>,
+    pub(super) published: BTreeMap<Kind, Records>,
     /// The records that the simulated mesh has received from other peers.
-    received: BTreeMap<(PeerId, Key), Bytes>,
+    received: BTreeMap<(PeerId, Kind), Records>,
     other_actions: Vec<Action>,
 }
 
@@ -1005,7 +1053,7 @@ impl Host {
             number,
             state,
             published: BTreeMap::new(),
-            withdrawn: BTreeSet::new(),
+
             received: BTreeMap::new(),
             other_actions: Vec::new(),
         }
@@ -1019,9 +1067,8 @@ impl Host {
             self.state.attachments(),
             self.state.take_paths(),
         );
-        for ((owner, key), value) in self.received.clone() {
-            let value = Some(value);
-            state.handle_mesh_event(MeshEvent::Record { owner, key, value });
+        for (&(owner, kind), records) in &self.received {
+            state.handle_mesh_event(MeshEvent::records(owner, kind, records, Presence::Missing));
         }
         state.handle_mesh_event(MeshEvent::Current);
         Self {
@@ -1081,6 +1128,21 @@ impl Host {
             .unwrap()
     }
 
+    fn endpoint_record(&self, id: &str) -> EndpointRecord<'_> {
+        EndpointRecord::decode(self.published[&Kind::ENDPOINT].get(id).unwrap()).unwrap()
+    }
+
+    /// Receives the records of one kind from a reachable peer.
+    pub(super) fn receive(&mut self, owner: PeerId, kind: Kind, records: &Records) {
+        self.received.insert((owner, kind), records.clone());
+        self.state.handle_mesh_event(MeshEvent::records(
+            owner,
+            kind,
+            records,
+            Presence::Reachable,
+        ));
+    }
+
     /// Returns the flood list of a segment.
     fn flood(&mut self, subnet: &str) -> BTreeSet<Via> {
         let name = SegmentId::of_subnets([subnet.parse().unwrap()]);
@@ -1103,19 +1165,10 @@ impl Host {
     pub(super) fn actions(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
         while let Some(action) = self.state.poll_action() {
-            if let Action::Publish(key, value) = &action {
-                match value {
-                    Some(value) => {
-                        self.withdrawn.remove(key);
-                        self.published.insert(key.clone(), value.clone());
-                    }
-                    None => {
-                        self.published.remove(key);
-                        self.withdrawn.insert(key.clone());
-                    }
-                }
+            match action {
+                Action::Publish(kind, records) => _ = self.published.insert(kind, records),
+                action => actions.push(action),
             }
-            actions.push(action);
         }
         self.other_actions.extend(actions.clone());
         actions
@@ -1144,20 +1197,8 @@ impl Host {
             address: Some(other.address()),
         };
         self.state.handle_mesh_event(reachable);
-        let updates = other.published.iter().map(|(k, v)| (k, Some(v)));
-        let ends = other.withdrawn.iter().map(|k| (k, None));
-        for (key, value) in updates.chain(ends) {
-            let name = (other.id, key.clone());
-            match value {
-                Some(value) => self.received.insert(name, value.clone()),
-                None => self.received.remove(&name),
-            };
-            let event = MeshEvent::Record {
-                owner: other.id,
-                key: key.clone(),
-                value: value.cloned(),
-            };
-            self.state.handle_mesh_event(event);
+        for (kind, records) in &other.published {
+            self.receive(other.id, *kind, records);
         }
     }
 }

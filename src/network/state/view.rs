@@ -1,7 +1,7 @@
 //! Builds the status reports.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 
@@ -13,6 +13,7 @@ use super::peers::{Peer, Peers};
 use super::{conflicts, container_mtu, segments};
 use crate::common::nicknames::Nicknames;
 use crate::common::types::{PeerId, SegmentId};
+use crate::mesh::Kind;
 use crate::network::record::EndpointRecord;
 use crate::network::status::{
     EndpointStatus, FloodedHost, GroupStatus, MulticastStatus, NetworkStatus, SegmentStatus,
@@ -43,17 +44,22 @@ impl View<'_> {
             remote_endpoint_counts.insert(segment.clone(), count);
         }
 
-        let remote_segments: BTreeSet<_> = self
+        let records = self
             .peers
             .iter()
-            .flat_map(|(_, peer)| peer.segments.keys())
-            .collect();
+            .flat_map(|(_, peer)| peer.records(Kind::SEGMENT).iter());
+        let names: BTreeSet<_> = records.map(|(name, _)| name).collect();
+        let remote_segments = names
+            .into_iter()
+            .filter_map(|name| SegmentId::parse(str::from_utf8(name).ok()?).ok());
 
         NetworkStatus {
             segments,
             endpoints: self.local_endpoints(),
             remote_endpoint_counts,
-            remote_segments: remote_segments.into_iter().cloned().collect(),
+            remote_segments: remote_segments
+                .filter(|segment| !segment.is_host_only())
+                .collect(),
             transports: self.transports(),
             warnings: conflicts::warnings(self.local, self.peers),
         }
@@ -71,23 +77,30 @@ impl View<'_> {
                 return (batch, Some(peer_id));
             }
 
-            for (id, record) in peer.endpoints() {
-                if self.local.has_segment(&record.segment) {
-                    batch.extend(remote_endpoint(peer_id, peer, id, record));
+            for (segment, _) in self
+                .peers
+                .indexes()
+                .filter(|(_, index)| index.has_peer(peer_id))
+            {
+                for endpoint in peer.endpoints_on(segment) {
+                    batch.extend(remote_endpoint(peer_id, peer, segment, endpoint));
                 }
             }
         }
         (batch, None)
     }
 
-    /// Returns how many of the IP addresses that endpoints have on a segment satisfy `filter`.
+    /// Returns how many of the IPv4 addresses that endpoints have on a segment satisfy `filter`.
     pub(in crate::network) fn count_addresses(
         &self,
         segment: &SegmentId,
-        filter: impl Fn(IpAddr) -> bool,
+        filter: impl Fn(Ipv4Addr) -> bool,
     ) -> usize {
-        let local = self.local.endpoints_on(segment).flat_map(|e| e.addresses());
-        let all = local.chain(self.peers.index(segment).ip_addresses());
+        let local = self
+            .local
+            .endpoints_on(segment)
+            .filter_map(|e| e.record(segment).ipv4);
+        let all = local.chain(self.peers.index(segment).ipv4.iter().copied());
         all.filter(|address| filter(*address)).count()
     }
 
@@ -271,22 +284,22 @@ impl View<'_> {
 fn remote_endpoint(
     peer_id: PeerId,
     peer: &Peer,
-    id: &[u8],
-    record: &EndpointRecord,
+    segment: &SegmentId,
+    (id, record): (&[u8], EndpointRecord<'_>),
 ) -> Option<EndpointStatus> {
     let endpoint = std::str::from_utf8(id).ok()?.parse().ok()?;
-    let host = match peer.nickname(&record.segment) {
+    let host = match peer.nickname(segment) {
         Some(nickname) => nickname.to_owned(),
         None => peer_id.short(),
     };
 
     Some(EndpointStatus {
         endpoint,
-        segment: record.segment.clone(),
+        segment: segment.clone(),
         network: None,
-        container: record.container.as_deref().map(str::to_owned),
+        container: record.container.map(str::to_owned),
         container_id: None,
-        addresses: record.addresses(),
+        addresses: record.addresses().collect(),
         mac: record.mac,
         host,
         peer: Some(peer_id),
@@ -299,24 +312,23 @@ mod tests {
     use super::super::tests::Host;
     use super::*;
     use crate::common::types::Mac;
-    use crate::mesh::MeshEvent;
-    use crate::network::record::Record;
+    use crate::mesh::Records;
 
     #[test]
     fn remote_endpoints_are_counted_and_listed_in_batches() {
         let mut host = Host::new(9);
         host.network("n1", "10.5.0.0/16");
-        let state = &mut host.state;
         let segment = SegmentId::of_subnets(["10.5.0.0/16".parse().unwrap()]);
         let here = segment.clone();
+        let mut records = BTreeMap::<_, Vec<_>>::new();
         for (peer, number) in (1..=3).flat_map(|peer| (0..600_u16).map(move |n| (peer, n))) {
             let [high, low] = number.to_be_bytes();
             let address = [10, 5, high * 4 + peer, low].into();
             // Every sixth endpoint is on a segment that this host has not joined.
             let record = EndpointRecord {
                 segment: match number % 6 {
-                    0 => SegmentId::of_name("other"),
-                    _ => segment.clone(),
+                    0 => "name:other",
+                    _ => segment.as_str(),
                 },
                 mac: Mac::of_ip(IpAddr::V4(address)),
                 ipv4: Some(address),
@@ -324,13 +336,20 @@ mod tests {
                 container: None,
                 claim: 1,
             };
-            let event = MeshEvent::Record {
-                owner: PeerId::from_bytes([peer; 16]),
-                key: EndpointRecord::key(&format!("{peer}x{number}").parse().unwrap()),
-                value: Some(record.encode()),
-            };
-            state.handle_mesh_event(event);
+            records
+                .entry(peer)
+                .or_default()
+                .push((format!("{peer}x{number}"), record.encode()));
         }
+        for (peer, records) in records {
+            host.receive(
+                PeerId::from_bytes([peer; 16]),
+                Kind::ENDPOINT,
+                &Records::from_iter(records),
+            );
+        }
+
+        let state = &host.state;
         let status = state.view().status();
         assert_eq!(
             status.remote_endpoint_counts,

@@ -4,9 +4,9 @@ use tokio::sync::mpsc;
 
 use crate::common::types::PeerId;
 use crate::docker::engine::Engine;
-use crate::docker::workloads::Workloads;
 use crate::gateway::Gateways;
 use crate::ipam::{self, Init, Ipam};
+use crate::labels::workloads::Workloads;
 use crate::mesh::MeshEvent;
 use crate::network::Networks;
 use crate::plugin::calls::Drivers;

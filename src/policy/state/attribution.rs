@@ -9,15 +9,16 @@ use crate::common::types::{Mac, SegmentId};
 use crate::datapath::{GATEWAY_MAC, port_name};
 use crate::policy::counters::{FlowSet, Subject};
 use crate::policy::flows::{Attribution, Sighting};
+use crate::policy::parties::Query;
 use crate::policy::party::{Party, Verdict};
 use crate::policy::rule::Traffic;
 use crate::policy::status::FlowKey;
 use crate::policy::workload::Identity;
 
 /// One side of a flow.
-struct Side<'a> {
+struct Side {
     /// `None` if the address belongs to no endpoint.
-    party: Option<&'a Arc<Party>>,
+    party: Option<Arc<Party>>,
     address: IpAddr,
     /// Whether this host counts the flows of its port.
     is_counted: bool,
@@ -63,7 +64,7 @@ impl PolicyState {
         let mut addresses = party.addresses.iter();
         let same_version = addresses.find(|own| own.is_ipv4() == address.is_ipv4());
         let own = Side {
-            party: Some(party),
+            party: Some(Arc::clone(party)),
             address: *same_version.or(party.addresses.first())?,
             is_counted: true,
         };
@@ -108,7 +109,7 @@ impl PolicyState {
     }
 
     /// Looks for the endpoint that has or recently had both addresses.
-    fn find_peer(&self, segment: &SegmentId, mac: Mac, address: IpAddr) -> Side<'_> {
+    fn find_peer(&self, segment: &SegmentId, mac: Mac, address: IpAddr) -> Side {
         let matches = |party: &Party| {
             party.mac == mac
                 && party.segment == *segment
@@ -120,31 +121,35 @@ impl PolicyState {
             is_counted: false,
         };
 
-        let compiler = self.segments.get(segment).map(|segment| &segment.compiler);
-        let current = compiler.map_or(&[][..], |compiler| compiler.with_mac(mac));
-        if let Some(((host, id), party)) = current.iter().find(|(_, party)| matches(party)) {
-            side.party = Some(party);
-            side.is_counted = *host == self.me
-                && id
-                    .parse()
-                    .is_ok_and(|id| self.counts_flows(&port_name(&id)));
+        let compiler = self
+            .segments
+            .get(segment)
+            .and_then(|segment| segment.compiler.as_ref());
+        let mut current = compiler
+            .into_iter()
+            .flat_map(|compiler| compiler.parties().find(Query::Mac(mac)));
+        if let Some(found) = current.find(|found| matches(&found.party)) {
+            let id = String::from_utf8_lossy(found.id).parse();
+            side.is_counted =
+                found.host == self.me && id.is_ok_and(|id| self.counts_flows(&port_name(&id)));
+            side.party = Some(Arc::new(found.party));
         } else if let Some(old) = self.departed.iter().find(|old| matches(&old.party)) {
-            side.party = Some(&old.party);
+            side.party = Some(Arc::clone(&old.party));
             side.is_counted = matches!(old.port, Some((_, true)));
         }
         side
     }
 }
 
-impl Side<'_> {
+impl Side {
     fn identity(&self) -> Identity {
-        let identity = self.party.and_then(|party| party.identity.clone());
+        let identity = self.party.as_ref().and_then(|party| party.identity.clone());
         identity.unwrap_or_else(|| Identity::of_address(self.address))
     }
 }
 
 /// Returns a flow with the verdict that the server's rules predict.
-fn sighting(segment: &SegmentId, client: &Side<'_>, server: &Side<'_>, port: Traffic) -> Sighting {
+fn sighting(segment: &SegmentId, client: &Side, server: &Side, port: Traffic) -> Sighting {
     let mut sighting = Sighting {
         key: FlowKey {
             client: client.identity(),
@@ -153,7 +158,7 @@ fn sighting(segment: &SegmentId, client: &Side<'_>, server: &Side<'_>, port: Tra
             verdict: Verdict::Allowed,
             segment: segment.clone(),
         },
-        client: client.party.cloned(),
+        client: client.party.clone(),
         client_address: client.address,
         server_address: server.address,
         server_port: None,
@@ -161,7 +166,7 @@ fn sighting(segment: &SegmentId, client: &Side<'_>, server: &Side<'_>, port: Tra
         allowed_subnets: Vec::new(),
     };
 
-    if let Some(server) = server.party {
+    if let Some(server) = &server.party {
         sighting.update_verdict(server);
     }
     sighting

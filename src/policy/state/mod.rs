@@ -14,18 +14,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use tracing::debug;
 
 pub use self::report::NetworkView;
-use super::compiler::{Compiler, ElementChanges, PartyId, PortRules, SelectorId, SetElement};
+use super::compiler::{Compiler, ElementChanges, PortRules, Selector, SelectorId, SetElement};
 use super::party::{Party, address_ranges};
 use super::record::{Interest, Support, decode, encode};
 use super::table::PortTable;
 use super::workload::Workload;
 use crate::common::types::{EndpointId, PeerId, SegmentId};
 use crate::datapath::port_name;
-use crate::mesh::{Key, Kind, MeshEvent};
+use crate::mesh::{Kind, MeshEvent, Presence, Records};
 use crate::network::{Port, Ports};
 
 /// How long this host keeps its interest in a segment after it has ceased to need it. Otherwise a
@@ -48,17 +47,19 @@ pub(super) struct PolicyState {
     /// The ports of removed endpoints. They are deleted asynchronously, and must not be open until
     /// then.
     blocked: BTreeSet<String>,
-    /// The local and remote parties.
-    parties: BTreeMap<PartyId, Arc<Party>>,
+
     departed: VecDeque<Departed>,
     segments: BTreeMap<SegmentId, Segment>,
+    /// The other hosts.
     hosts: BTreeMap<PeerId, Host>,
     support: Support,
     /// Until when the flows of all local ports are counted.
     monitored_until: Option<Instant>,
+    /// Whether the mesh has replayed the records that the previous daemon knew.
+    is_replayed: bool,
     /// Whether anything but a remote party has changed since the last refresh.
     is_dirty: bool,
-    published: BTreeMap<Key, Bytes>,
+
     ports: PortTable,
     are_ports_changed: bool,
     are_workloads_changed: bool,
@@ -82,9 +83,10 @@ struct Departed {
     port: Option<(String, bool)>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Segment {
-    compiler: Compiler,
+    /// The endpoints of all hosts, while there are local ones or their last flows may be counted.
+    compiler: Option<Compiler>,
     /// The interests of other hosts.
     interests: BTreeMap<PeerId, Interest>,
     own_interest: Option<Interest>,
@@ -94,8 +96,11 @@ struct Segment {
 
 #[derive(Debug, Default)]
 struct Host {
-    is_reachable: bool,
     support: Option<Support>,
+    /// The verdict on `support` and on the host's interests.
+    support_presence: Presence,
+    parties: Records,
+    party_presence: Presence,
 }
 
 impl PolicyState {
@@ -113,14 +118,15 @@ impl PolicyState {
             me,
             local: BTreeMap::new(),
             blocked: BTreeSet::new(),
-            parties: BTreeMap::new(),
+
             departed: VecDeque::new(),
             segments: BTreeMap::new(),
             hosts: BTreeMap::new(),
             support: Support::default(),
             monitored_until: None,
+            is_replayed: false,
             is_dirty: true,
-            published: BTreeMap::new(),
+
             ports: PortTable::default(),
             are_ports_changed: has_table,
             are_workloads_changed: false,
@@ -148,7 +154,6 @@ impl PolicyState {
     pub(super) fn handle_admit(&mut self, endpoint: &EndpointId, port: &Port, workload: Workload) {
         let party = Arc::new(Party::new(port, &workload));
         debug!(endpoint = endpoint.short(), identity = ?party.identity, guard = ?party.guard, "admitting an endpoint");
-        self.set_party((self.me, endpoint.short().into()), Some(Arc::clone(&party)));
 
         let local = Local {
             endpoint: endpoint.clone(),
@@ -182,7 +187,6 @@ impl PolicyState {
                 continue;
             }
 
-            self.set_party((self.me, local.endpoint.short().into()), None);
             if self.ports.contains_key(&name) {
                 debug!(port = name, "blocking the port of a removed endpoint");
                 let port = (name.clone(), self.counts_flows(&name));
@@ -213,40 +217,66 @@ impl PolicyState {
 
     pub(super) fn handle_mesh_event(&mut self, event: MeshEvent, now: Instant) {
         match event {
-            MeshEvent::Record { owner, key, value } => {
-                if let Ok(id) = str::from_utf8(&key.id) {
-                    self.handle_record(owner, key.kind, id, value.as_deref(), now);
-                }
-            }
-            MeshEvent::Reachable { peer, .. } => {
-                self.hosts.entry(peer).or_default().is_reachable = true
-            }
-            MeshEvent::Unreachable { peer } => {
-                self.hosts.entry(peer).or_default().is_reachable = false
-            }
+            MeshEvent::Records {
+                owner,
+                kind,
+                records,
+                presence,
+            } => match kind {
+                Kind::PARTY => self.handle_parties(owner, records, presence, now),
+                Kind::POLICY => self.handle_interests(owner, &records, presence),
+                _ => {}
+            },
             MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => {
                 self.hosts.remove(&peer);
             }
-            MeshEvent::Current | MeshEvent::Message { .. } => {}
+            MeshEvent::Current => {
+                self.is_replayed = true;
+                self.is_dirty = true;
+            }
+            _ => {}
         }
     }
 
-    /// Recomputes the rules of the local ports, and returns the records to publish or withdraw.
-    pub(super) fn refresh(&mut self, now: Instant) -> Vec<(Key, Option<Bytes>)> {
+    /// Recomputes the rules of the local ports. Returns whether the [`records`](Self::records) may
+    /// have changed.
+    pub(super) fn refresh(&mut self, now: Instant) -> bool {
         let is_due = self.poll_timeout().is_some_and(|deadline| deadline <= now);
         if !self.is_dirty && !is_due {
-            return Vec::new();
+            return false;
         }
 
         self.monitored_until.take_if(|until| *until <= now);
         self.update_siblings();
+        self.update_local_parties();
         self.update_ports(now);
-        self.segments
-            .retain(|_, segment| segment.has_interest() || !segment.compiler.is_empty());
+        self.remove_unused_segments(now);
 
         self.is_dirty = false;
         self.are_workloads_changed = true;
-        self.update_records()
+        true
+    }
+
+    /// Returns this host's records of each kind.
+    pub(super) fn records(&self) -> Vec<(Kind, Records)> {
+        // Which parties are needed depends on the other hosts, which keep the previous ones until then.
+        if !self.is_replayed {
+            return Vec::new();
+        }
+
+        let mut policy = vec![("", encode(&self.support))];
+        for (id, segment) in &self.segments {
+            if let Some(interest) = segment.own_interest {
+                policy.push((id.as_str(), encode(&interest)));
+            }
+        }
+
+        let parties =
+            self.local_parties(|id| self.segments.get(id).is_some_and(Segment::has_interest));
+        vec![
+            (Kind::POLICY, Records::from_iter(policy)),
+            (Kind::PARTY, parties),
+        ]
     }
 
     /// Returns when [`refresh`](Self::refresh) must be called next.
@@ -278,7 +308,8 @@ impl PolicyState {
         let elements = self
             .segments
             .values()
-            .flat_map(|segment| segment.compiler.elements());
+            .filter_map(|segment| segment.compiler.as_ref())
+            .flat_map(Compiler::elements);
         (ports, elements.collect())
     }
 
@@ -326,9 +357,7 @@ impl PolicyState {
 
         for (name, party) in changed {
             if let Some(local) = self.local.get_mut(&name) {
-                local.party = Arc::clone(&party);
-                let id = (self.me, local.endpoint.short().into());
-                self.set_party(id, Some(party));
+                local.party = party;
             }
         }
     }
@@ -352,10 +381,15 @@ impl PolicyState {
             let locals = by_segment.remove(id).unwrap_or_default();
             let is_enforcing = locals.iter().any(|local| local.party.guard.is_some());
             segment.update_interest(is_enforcing, is_monitored && !locals.is_empty(), now);
-            segment.select(&locals, &mut self.last_selector, &mut self.elements);
+            let has_policy = segment.has_policy();
+            let Some(compiler) = &mut segment.compiler else {
+                continue;
+            };
+            let wanted = (has_policy && !locals.is_empty()).then(|| selectors(compiler, &locals));
+            compiler.select(wanted, &mut self.last_selector, &mut self.elements);
 
-            if segment.compiler.is_loaded() || is_monitored {
-                for (port, rules) in segment.port_rules(&locals, is_monitored) {
+            if compiler.is_loaded() || is_monitored {
+                for (port, rules) in port_rules(compiler, &locals, is_monitored) {
                     ports.insert(port, Some(rules));
                 }
             }
@@ -371,108 +405,109 @@ impl PolicyState {
         }
     }
 
-    /// Derives this host's records, and returns those that have changed or are withdrawn.
-    fn update_records(&mut self) -> Vec<(Key, Option<Bytes>)> {
-        let mut records = BTreeMap::from([(Support::key(), encode(&self.support))]);
-        for (id, segment) in &self.segments {
-            if let Some(interest) = segment.own_interest {
-                records.insert(Interest::key(id), encode(&interest));
-            }
-        }
-        for local in self.local.values() {
-            let segment = self.segments.get(&local.port.segment);
-            if segment.is_some_and(Segment::has_interest) {
-                let key = Key::new(Kind::PARTY, local.endpoint.short().to_owned());
-                records.insert(key, encode(&local.party));
-            }
-        }
-
-        let mut changes = Vec::new();
-        for key in self.published.keys() {
-            if !records.contains_key(key) {
-                changes.push((key.clone(), None));
-            }
-        }
-        for (key, value) in &records {
-            if self.published.get(key) != Some(value) {
-                changes.push((key.clone(), Some(value.clone())));
-            }
-        }
-
-        self.published = records;
-        changes
+    /// Returns the records of the local endpoints on the selected segments.
+    fn local_parties(&self, is_selected: impl Fn(&SegmentId) -> bool) -> Records {
+        let locals = self
+            .local
+            .values()
+            .filter(|local| is_selected(&local.port.segment));
+        locals
+            .map(|local| (local.endpoint.short(), encode(&local.party)))
+            .collect()
     }
 
-    fn handle_record(
-        &mut self,
-        owner: PeerId,
-        kind: Kind,
-        id: &str,
-        value: Option<&[u8]>,
-        now: Instant,
-    ) {
-        match kind {
-            Kind::PARTY => {
-                let party = value.and_then(decode).map(Arc::new);
-                let is_removed = party.is_none();
-                let old = self.set_party((owner, id.into()), party);
-                if is_removed && let Some(old) = old {
-                    self.depart(old, None, now);
+    /// Passes the local endpoints to the compilers, and starts one for each segment that gets its first.
+    fn update_local_parties(&mut self) {
+        for local in self.local.values() {
+            let id = &local.port.segment;
+            let segment = self.segments.entry(id.clone()).or_default();
+            if segment.compiler.is_none() {
+                let compiler = segment.compiler.insert(Compiler::new(id));
+                for (host, known) in &self.hosts {
+                    compiler.set_parties(*host, &known.parties, &mut self.elements);
                 }
             }
-            Kind::POLICY if id.is_empty() => {
-                self.hosts.entry(owner).or_default().support = value.and_then(decode);
-            }
-            Kind::POLICY => {
-                let Ok(segment) = SegmentId::parse(id) else {
-                    return;
-                };
-                let interests = &mut Self::segment(&mut self.segments, &segment).interests;
-                match value.and_then(decode) {
-                    Some(interest) => interests.insert(owner, interest),
-                    None => interests.remove(&owner),
-                };
-                self.is_dirty = true;
-            }
-            _ => {}
+        }
+
+        let records = self.local_parties(|_| true);
+        for compiler in self
+            .segments
+            .values_mut()
+            .filter_map(|segment| segment.compiler.as_mut())
+        {
+            compiler.set_parties(self.me, &records, &mut self.elements);
         }
     }
 
-    /// Replaces or removes a party, and returns the previous one.
-    fn set_party(&mut self, id: PartyId, party: Option<Arc<Party>>) -> Option<Arc<Party>> {
-        let old = self.parties.remove(&id);
-        if let Some(old) = &old {
-            let segment = Self::segment(&mut self.segments, &old.segment);
-            segment.compiler.remove(&id, old, &mut self.elements);
-            self.is_dirty |= segment.compiler.is_empty() || segment.compiler.is_selection_stale();
-        }
+    fn remove_unused_segments(&mut self, now: Instant) {
+        let local = self.local.values().map(|local| &local.port.segment);
+        let departed = self
+            .departed
+            .iter()
+            .filter(|old| old.port.is_some() && old.is_recent(now));
+        let used: BTreeSet<_> = local
+            .chain(departed.map(|old| &old.party.segment))
+            .collect();
 
-        if let Some(party) = party {
-            let segment = Self::segment(&mut self.segments, &party.segment);
-            segment
-                .compiler
-                .insert(id.clone(), Arc::clone(&party), &mut self.elements);
-            self.is_dirty |= segment.compiler.is_selection_stale();
-            self.parties.insert(id, party);
-        }
-        old
+        self.segments.retain(|id, segment| {
+            if !used.contains(id) {
+                segment.compiler = None;
+            }
+            segment.has_interest() || segment.compiler.is_some()
+        });
     }
 
-    fn segment<'a>(
-        segments: &'a mut BTreeMap<SegmentId, Segment>,
-        id: &SegmentId,
-    ) -> &'a mut Segment {
-        segments.entry(id.clone()).or_insert_with(|| Segment {
-            compiler: Compiler::new(id.tag()),
-            interests: BTreeMap::new(),
-            own_interest: None,
-            lingers_until: None,
-        })
+    fn handle_parties(
+        &mut self,
+        owner: PeerId,
+        records: Records,
+        presence: Presence,
+        now: Instant,
+    ) {
+        let mut removed = Vec::new();
+        for compiler in self
+            .segments
+            .values_mut()
+            .filter_map(|segment| segment.compiler.as_mut())
+        {
+            removed.extend(compiler.set_parties(owner, &records, &mut self.elements));
+            self.is_dirty |= compiler.is_selection_stale();
+        }
+        for party in removed {
+            self.depart(Arc::new(party), None, now);
+        }
+
+        let host = self.hosts.entry(owner).or_default();
+        host.parties = records;
+        host.party_presence = presence;
+    }
+
+    fn handle_interests(&mut self, owner: PeerId, records: &Records, presence: Presence) {
+        let host = self.hosts.entry(owner).or_default();
+        host.support = records.get("").and_then(decode);
+        host.support_presence = presence;
+
+        for (id, segment) in &mut self.segments {
+            if records
+                .get(id.as_str())
+                .and_then(decode::<Interest>)
+                .is_none()
+            {
+                self.is_dirty |= segment.interests.remove(&owner).is_some();
+            }
+        }
+        for (id, value) in records.iter() {
+            if let Ok(Ok(id)) = str::from_utf8(id).map(SegmentId::parse)
+                && let Some(interest) = decode(value)
+            {
+                let interests = &mut self.segments.entry(id).or_default().interests;
+                self.is_dirty |= interests.insert(owner, interest) != Some(interest);
+            }
+        }
     }
 
     fn depart(&mut self, party: Arc<Party>, port: Option<(String, bool)>, now: Instant) {
-        self.departed
-            .retain(|departed| now.duration_since(departed.at) < DEPARTED_LIFETIME);
+        self.departed.retain(|departed| departed.is_recent(now));
         self.departed.truncate(MAX_DEPARTED - 1);
         if !self.ports.is_empty() {
             self.departed.push_front(Departed {
@@ -485,6 +520,12 @@ impl PolicyState {
 
     fn counts_flows(&self, port: &str) -> bool {
         matches!(self.ports.get(port), Some(Some(rules)) if rules.counts_flows)
+    }
+}
+
+impl Departed {
+    fn is_recent(&self, now: Instant) -> bool {
+        now.duration_since(self.at) < DEPARTED_LIFETIME
     }
 }
 
@@ -517,46 +558,40 @@ impl Segment {
         self.lingers_until = None;
         self.own_interest = needed;
     }
+}
 
-    /// Loads the set elements that the rules of the local endpoints need, if they need any.
-    fn select(
-        &mut self,
-        locals: &[&Local],
-        last_id: &mut SelectorId,
-        changes: &mut ElementChanges,
-    ) {
-        let mut wanted = None;
-        if self.has_policy() && !locals.is_empty() {
-            let mut selectors = BTreeSet::new();
-            for local in locals {
-                selectors.extend(self.compiler.selectors_of(&local.party));
-            }
-            wanted = Some(selectors);
-        }
-        self.compiler.select(wanted, last_id, changes);
-    }
+/// Returns the selectors that the rules of the local endpoints need.
+fn selectors(compiler: &Compiler, locals: &[&Local]) -> BTreeSet<Selector> {
+    let parties = locals.iter().map(|local| &local.party);
+    parties
+        .flat_map(|party| compiler.selectors_of(party))
+        .collect()
+}
 
-    /// Returns the rules of the local endpoints, with the names of their ports.
-    fn port_rules(&self, locals: &[&Local], is_monitored: bool) -> Vec<(String, PortRules)> {
-        let mut ports = Vec::new();
-        for local in locals {
-            let port = &local.port;
-            let filter = self.compiler.filter(&local.party);
-            let rules = PortRules {
-                tag: port.segment.tag(),
-                mac: port.mac,
-                addresses: local.party.source_addresses().collect(),
-                subnets: port.subnets.clone(),
-                ranges: address_ranges(port, &local.workload),
-                is_host: port.is_host(),
-                checks_source: self.compiler.is_loaded(),
-                counts_flows: is_monitored || filter.is_some(),
-                filter,
-            };
-            ports.push((port_name(&local.endpoint), rules));
-        }
-        ports
+/// Returns the rules of the local endpoints, with the names of their ports.
+fn port_rules(
+    compiler: &Compiler,
+    locals: &[&Local],
+    is_monitored: bool,
+) -> Vec<(String, PortRules)> {
+    let mut ports = Vec::new();
+    for local in locals {
+        let port = &local.port;
+        let filter = compiler.filter(&local.party);
+        let rules = PortRules {
+            tag: port.segment.tag(),
+            mac: port.mac,
+            addresses: local.party.source_addresses().collect(),
+            subnets: port.subnets.clone(),
+            ranges: address_ranges(port, &local.workload),
+            is_host: port.is_host(),
+            checks_source: compiler.is_loaded(),
+            counts_flows: is_monitored || filter.is_some(),
+            filter,
+        };
+        ports.push((port_name(&local.endpoint), rules));
     }
+    ports
 }
 
 #[cfg(test)]

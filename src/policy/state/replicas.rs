@@ -1,5 +1,6 @@
 //! Finds containers by their names, for the tools that outlive a container's addresses.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,28 +9,29 @@ use super::PolicyState;
 use crate::common::types::SegmentId;
 use crate::policy::flows::Sighting;
 use crate::policy::losses::Servers;
+use crate::policy::parties::{Parties, Query};
 use crate::policy::party::Party;
 use crate::policy::rule::Name;
 use crate::policy::workload::Identity;
 
-/// The running containers of all hosts, by segment and service.
+/// The running containers of all hosts, decoded as they are needed.
 #[derive(Debug)]
-pub(in crate::policy) struct Replicas<'a>(BTreeMap<(SegmentId, Name), Vec<Replica<'a>>>);
+pub(in crate::policy) struct Replicas<'a> {
+    state: &'a PolicyState,
+    segments: BTreeMap<SegmentId, Cow<'a, Parties>>,
+    services: BTreeMap<(SegmentId, Name), Vec<Replica>>,
+}
 
-/// A container, and whether its host is reachable.
-type Replica<'a> = (&'a Arc<Party>, bool);
+/// A container, and whether its host has confirmed it.
+type Replica = (Arc<Party>, bool);
 
 impl PolicyState {
     pub(in crate::policy) fn replicas(&self) -> Replicas<'_> {
-        let mut replicas = BTreeMap::<_, Vec<_>>::new();
-        for ((host, _), party) in &self.parties {
-            if let Some(identity) = &party.identity {
-                let is_reachable = self.hosts.get(host).is_none_or(|host| host.is_reachable);
-                let key = (party.segment.clone(), identity.group());
-                replicas.entry(key).or_default().push((party, is_reachable));
-            }
+        Replicas {
+            state: self,
+            segments: BTreeMap::new(),
+            services: BTreeMap::new(),
         }
-        Replicas(replicas)
     }
 
     pub(in crate::policy) fn servers(&self) -> Servers {
@@ -75,7 +77,7 @@ impl PolicyState {
 impl Replicas<'_> {
     /// Updates the verdict of a flow if the policy now decides differently. It keeps its last
     /// verdict while the server is not running.
-    pub(in crate::policy) fn review(&self, sighting: &mut Sighting) {
+    pub(in crate::policy) fn review(&mut self, sighting: &mut Sighting) {
         let key = &mut sighting.key;
         let Some(server) = self.find(&key.segment, &key.server, sighting.server_address) else {
             return;
@@ -90,25 +92,47 @@ impl Replicas<'_> {
             {
                 sighting.client_address = *new;
             }
-            sighting.client = Some(Arc::clone(client));
+            sighting.client = Some(client);
         }
 
-        sighting.update_verdict(server);
+        sighting.update_verdict(&server);
     }
 
     /// Returns the container that had this identity and address, or else its closest successor.
     fn find(
-        &self,
+        &mut self,
         segment: &SegmentId,
         identity: &Identity,
         address: IpAddr,
-    ) -> Option<&Arc<Party>> {
-        let replicas = self.0.get(&(segment.clone(), identity.group()))?;
+    ) -> Option<Arc<Party>> {
+        let key = (segment.clone(), identity.group());
+        let replicas = self
+            .services
+            .entry(key)
+            .or_insert_with_key(|(segment, service)| {
+                let parties = self
+                    .segments
+                    .entry(segment.clone())
+                    .or_insert_with(|| self.state.parties_of(segment));
+                let mut replicas = Vec::new();
+                for found in parties.find(Query::Name(service.clone())) {
+                    if found
+                        .party
+                        .identity
+                        .as_ref()
+                        .is_some_and(|its| its.group() == *service)
+                    {
+                        replicas.push((Arc::new(found.party), self.state.is_current(found.host)));
+                    }
+                }
+                replicas
+            });
+
         let (party, _) = replicas.iter().max_by_key(|(party, is_reachable)| {
             let has_name = party.identity.as_ref() == Some(identity);
             (*is_reachable, has_name, party.addresses.contains(&address))
         })?;
-        Some(party)
+        Some(Arc::clone(party))
     }
 }
 
@@ -127,6 +151,7 @@ mod tests {
         let mut host = TestHost::new(1);
         host.admit(1, None, workload("shop/db", &[(AUDIT, "true")]));
         host.admit(2, None, workload("shop/api", &[]));
+        host.state.refresh(host.now);
         let subject = Subject::Flow {
             set: FlowSet::Audited,
             port: "vpe1".to_owned(),
@@ -149,10 +174,12 @@ mod tests {
             let mut db = workload("shop/db", &[(ALLOW, allow)]);
             db.identity.as_mut().unwrap().name = format!("task{number}").into();
             host.admit(number, None, db);
+            host.state.refresh(host.now);
             host.state.replicas().review(&mut sighting);
             assert_eq!(sighting.key.verdict, expected, "{allow}");
 
             host.remove(number);
+            host.state.refresh(host.now);
             host.state.replicas().review(&mut sighting);
             assert_eq!(sighting.key.verdict, expected, "{allow}, stopped");
         }

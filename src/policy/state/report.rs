@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Local, PolicyState};
 use crate::common::types::{PeerId, SegmentId};
 use crate::common::warnings::Warning;
+use crate::policy::parties::{Query, decode_on};
+use crate::policy::party::Party;
 use crate::policy::record::Support;
 use crate::policy::rule::{Name, Rules, Source};
 use crate::policy::status::{PolicyStatus, Protected};
@@ -69,14 +71,9 @@ impl PolicyState {
             }
         }
 
-        for (_, party) in self.parties_of(segment) {
-            // A segment can have 100,000 endpoints.
-            if missing.is_empty() {
-                break;
-            }
-            for name in party.names() {
-                missing.remove(&name);
-            }
+        if !missing.is_empty() {
+            let parties = self.parties_of(segment);
+            missing.retain(|name| parties.find(Query::Name(name.clone())).next().is_none());
         }
         missing
     }
@@ -109,25 +106,35 @@ impl PolicyState {
 
     /// Warns if standalone hosts have created a network with different options.
     fn option_warning(&self, network: &NetworkView) -> Option<Warning> {
-        // The host's own endpoints have no identity, and the option does not apply to them.
-        let containers = self
-            .parties_of(&network.segment)
-            .filter(|(_, party)| party.identity.is_some());
-        let mut options = containers.map(|((host, _), party)| {
-            let guard = party.guard.as_ref();
-            (host, guard.and_then(|guard| guard.option.as_ref()))
+        // The host's own endpoints have no identity, and the option does not apply to them. One
+        // container stands for each other host, because a segment can have 100,000.
+        let is_container =
+            |party: &Party| party.segment == network.segment && party.identity.is_some();
+        let local = self
+            .local
+            .values()
+            .filter(|local| is_container(&local.party));
+        let local = local.map(|local| (self.me, Party::clone(&local.party)));
+        let remote = self.hosts.iter().filter_map(|(id, host)| {
+            let mut parties = host
+                .parties
+                .iter()
+                .filter_map(|(_, value)| decode_on(&network.segment, value));
+            Some((*id, parties.find(is_container)?))
         });
+        let mut options = local
+            .chain(remote)
+            .map(|(host, party)| (host, party.guard.and_then(|guard| guard.option)));
 
         // The order of the entries does not matter.
         let entries =
-            |option: Option<&Rules>| option.map(|rules| BTreeSet::from_iter(rules.0.clone()));
+            |option: &Option<Rules>| option.clone().map(|rules| BTreeSet::from_iter(rules.0));
         let first = options.next()?;
-        let expected = entries(first.1);
-        let other =
-            options.find(|(_, option)| *option != first.1 && entries(*option) != expected)?;
+        let expected = entries(&first.1);
+        let other = options.find(|(_, option)| entries(option) != expected)?;
 
         let [first, other] = [first, other].map(|(host, option)| {
-            let host = network.hosts.get(host).map_or("this host", String::as_str);
+            let host = network.hosts.get(&host).map_or("this host", String::as_str);
             match option {
                 Some(rules) => format!("`{rules}` on {host}"),
                 None => format!("not set on {host}"),

@@ -14,10 +14,13 @@ pub(in crate::policy) struct TestHost {
 impl TestHost {
     pub(in crate::policy) fn new(number: u8) -> Self {
         let me = PeerId::from_bytes([number; 16]);
+        let now = Instant::now();
+        let mut state = PolicyState::new(me, &Ports::new(), StoredWorkloads::new(), false);
+        state.handle_mesh_event(MeshEvent::Current, now);
         Self {
-            state: PolicyState::new(me, &Ports::new(), StoredWorkloads::new(), false),
+            state,
             ports: Ports::new(),
-            now: Instant::now(),
+            now,
         }
     }
 
@@ -45,6 +48,21 @@ impl TestHost {
         self.admit(number, None, workload(name, &labels));
     }
 
+    fn receive(&mut self, other: &Self, presence: Presence) {
+        for (kind, records) in other.state.records() {
+            self.state.handle_mesh_event(
+                MeshEvent::records(other.state.me, kind, &records, presence),
+                self.now,
+            );
+        }
+    }
+
+    /// Returns the endpoints of all hosts.
+    fn parties(&self) -> Vec<Party> {
+        let parties = self.state.parties_of(&SegmentId::of_name("web"));
+        parties.all().map(|found| found.party).collect()
+    }
+
     fn warnings(&self, other: &Self) -> String {
         let network = NetworkView {
             segment: SegmentId::of_name("web"),
@@ -66,12 +84,8 @@ pub(in crate::policy) fn endpoint(number: u8) -> EndpointId {
 /// Exchanges records until neither host has anything to publish.
 pub(in crate::policy) fn exchange(a: &mut TestHost, b: &mut TestHost) {
     let deliver = |from: &mut TestHost, to: &mut TestHost| {
-        let (owner, records) = (from.state.me, from.state.refresh(from.now));
-        let has_changes = !records.is_empty();
-        for (key, value) in records {
-            to.state
-                .handle_mesh_event(MeshEvent::Record { owner, key, value }, to.now);
-        }
+        let has_changes = from.state.refresh(from.now);
+        to.receive(from, Presence::Reachable);
         has_changes
     };
     while deliver(a, b) | deliver(b, a) {}
@@ -90,10 +104,11 @@ fn server_and_client() -> (TestHost, TestHost) {
 fn without_policy_there_are_no_rules_and_no_records_of_endpoints() {
     let mut host = TestHost::new(1);
     host.start(1, "shop/db", None);
-    let records = host.state.refresh(host.now);
+    host.state.refresh(host.now);
+    let support = Records::from_iter([("", encode(&Support::default()))]);
     assert_eq!(
-        records,
-        [(Support::key(), Some(encode(&Support::default())))]
+        host.state.records(),
+        [(Kind::POLICY, support), (Kind::PARTY, Records::default())]
     );
     assert!(!host.state.has_update() && host.state.poll_timeout().is_none());
 }
@@ -113,7 +128,12 @@ fn all_hosts_validate_sources_while_any_has_a_protected_endpoint() {
     server.now = server.state.poll_timeout().unwrap();
     exchange(&mut server, &mut client);
     assert!(!client.state.has_ports());
-    assert!(server.state.parties.is_empty() && server.state.segments.is_empty());
+    assert!(server.parties().is_empty());
+
+    server.now += DEPARTED_LIFETIME;
+    server.state.handle_deleted(&["vpe1".to_owned()]);
+    server.state.refresh(server.now);
+    assert!(server.state.segments.is_empty());
 }
 
 #[test]
@@ -149,8 +169,8 @@ fn a_container_may_send_from_the_addresses_of_all_its_endpoints() {
 
     // The other hosts must not expect a particular MAC address with them.
     let is_pinned = |server: &TestHost, number| {
-        let id = (PeerId::from_bytes([2; 16]), format!("e{number}").into());
-        server.state.parties[&id].is_pinned()
+        let mut parties = server.parties().into_iter();
+        parties.any(|party| party.mac == port(number, None).mac && party.is_pinned())
     };
     assert_eq!(
         [2, 3, 4].map(|number| is_pinned(&server, number)),
@@ -204,6 +224,49 @@ fn a_reused_address_inherits_nothing() {
 }
 
 #[test]
+fn a_restarted_daemon_publishes_nothing_until_it_knows_who_needs_its_endpoints() {
+    let (_, client) = server_and_client();
+    let mut restarted =
+        PolicyState::new(client.state.me, &client.ports, StoredWorkloads::new(), true);
+    restarted.refresh(client.now);
+    assert_eq!(restarted.records(), []);
+}
+
+#[test]
+fn an_endpoint_from_before_a_restart_yields_its_address() {
+    let (mut server, client) = server_and_client();
+    let mut other = TestHost::new(0);
+    other.start(2, "intruder", None);
+    exchange(&mut server, &mut other);
+
+    server.receive(&client, Presence::Unconfirmed);
+
+    let [from, to] = [2, 1].map(|last| [10, 40, 0, last].into());
+    let decision = server
+        .state
+        .decide(&SegmentId::of_name("web"), from, to, "80".parse().unwrap());
+    assert_eq!(decision.verdict, Verdict::Denied);
+    assert_eq!(server.state.responsive_hosts(), [other.state.me].into());
+}
+
+#[test]
+fn a_host_without_endpoints_on_a_segment_decodes_it_on_demand() {
+    let (mut server, mut client) = server_and_client();
+    let mut bystander = TestHost::new(3);
+    exchange(&mut server, &mut bystander);
+    exchange(&mut client, &mut bystander);
+
+    assert!(
+        bystander
+            .state
+            .segments
+            .values()
+            .all(|segment| segment.compiler.is_none())
+    );
+    assert_eq!(bystander.parties().len(), 2);
+}
+
+#[test]
 fn after_a_restart_a_port_without_a_stored_workload_is_closed_if_there_is_a_table() {
     let (mut server, _) = server_and_client();
     let stored = server.state.take_workloads().unwrap();
@@ -227,7 +290,7 @@ fn monitoring_counts_flows_without_filtering_and_expires() {
     exchange(&mut host, &mut other);
     let rules = host.state.ports["vpe1"].as_ref().unwrap();
     assert!(rules.counts_flows && !rules.checks_source && rules.filter.is_none());
-    assert!(host.state.parties.len() == 2 && !other.state.has_ports());
+    assert!(host.parties().len() == 2 && !other.state.has_ports());
     host.now = host.state.poll_timeout().unwrap();
     exchange(&mut host, &mut other);
     assert!(!host.state.has_ports());
@@ -262,6 +325,7 @@ fn status_names_missing_sources_and_hosts_that_do_not_enforce() {
             .contains("NOT enforced on this host: no nf_tables")
     );
 
+    client.remove(2);
     client.admit(3, Some("edge/*"), workload("c", &[]));
     exchange(&mut server, &mut client);
     assert!(

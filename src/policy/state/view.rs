@@ -1,5 +1,6 @@
 //! Read-only queries of the policy state.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -7,9 +8,10 @@ use std::path::PathBuf;
 use super::{Local, PolicyState, Segment};
 use crate::common::types::{EndpointId, PeerId, SegmentId};
 use crate::datapath::port_name;
-use crate::policy::compiler::PartyId;
+use crate::mesh::Presence;
+use crate::policy::parties::{Parties, Query};
 use crate::policy::party::{Decision, Mode, Party, Verdict};
-use crate::policy::rule::Traffic;
+use crate::policy::rule::{Source, Traffic};
 
 impl PolicyState {
     /// Returns whether the kernel needs the table.
@@ -26,8 +28,9 @@ impl PolicyState {
         self.support.failure.as_ref()
     }
 
-    pub(in crate::policy) fn has_party(&self, id: &PartyId) -> bool {
-        self.parties.contains_key(id)
+    pub(in crate::policy) fn has_party(&self, host: PeerId, endpoint: &str) -> bool {
+        let host = self.hosts.get(&host);
+        host.is_some_and(|host| host.parties.get(endpoint).is_some())
     }
 
     /// Returns whether a local endpoint relies on the table to drop connections.
@@ -67,10 +70,9 @@ impl PolicyState {
 
     /// Returns the reachable hosts that respond to messages.
     pub(in crate::policy) fn responsive_hosts(&self) -> BTreeSet<PeerId> {
-        let hosts = self
-            .hosts
-            .iter()
-            .filter(|(_, host)| host.is_reachable && host.support.is_some());
+        let hosts = self.hosts.iter().filter(|(_, host)| {
+            host.support_presence == Presence::Reachable && host.support.is_some()
+        });
         hosts.map(|(id, _)| *id).collect()
     }
 
@@ -93,15 +95,15 @@ impl PolicyState {
             return hosts;
         };
 
-        for ((host, _), server) in self.parties_of(&client.segment) {
-            if *host == self.me || hosts.contains(host) {
-                continue;
-            }
-            let mut entries = server.entries();
-            if entries.any(|entry| server.refers_to(&entry.source, client)) {
-                hosts.insert(*host);
-            }
+        let parties = self.parties_of(&client.segment);
+        for name in client.names() {
+            hosts.extend(
+                parties
+                    .find(Query::Allows(Source::Named(name)))
+                    .map(|server| server.host),
+            );
         }
+        hosts.remove(&self.me);
         hosts
     }
 
@@ -113,8 +115,9 @@ impl PolicyState {
         to: IpAddr,
         traffic: Traffic,
     ) -> Decision {
-        if let Some(server) = self.holder(segment, to) {
-            return server.decide(self.holder(segment, from), from, traffic);
+        let parties = self.parties_of(segment);
+        if let Some(server) = self.holder(&parties, to) {
+            return server.decide(self.holder(&parties, from).as_ref(), from, traffic);
         }
 
         let reason = if self.has_policy(segment) {
@@ -128,26 +131,38 @@ impl PolicyState {
         }
     }
 
-    pub(super) fn parties_of(
-        &self,
-        segment: &SegmentId,
-    ) -> impl Iterator<Item = (&PartyId, &Party)> + use<'_> {
-        let segment = self.segments.get(segment).into_iter();
-        let parties = segment.flat_map(|segment| segment.compiler.parties());
-        parties.map(|(id, party)| (id, &**party))
+    /// Returns the endpoints of a segment. Without local ones, they have to be decoded first.
+    pub(super) fn parties_of(&self, id: &SegmentId) -> Cow<'_, Parties> {
+        if let Some(compiler) = self
+            .segments
+            .get(id)
+            .and_then(|segment| segment.compiler.as_ref())
+        {
+            return Cow::Borrowed(compiler.parties());
+        }
+
+        let mut parties = Parties::new(id.clone());
+        for (host, known) in &self.hosts {
+            parties.apply(&parties.compare(*host, &known.parties));
+        }
+        Cow::Owned(parties)
+    }
+
+    /// Returns whether the parties of a host are confirmed by its running daemon.
+    pub(super) fn is_current(&self, host: PeerId) -> bool {
+        let remote = self.hosts.get(&host);
+        remote.is_none_or(|host| host.party_presence == Presence::Reachable)
     }
 
     /// Returns the endpoint that has an address.
-    fn holder(&self, segment: &SegmentId, address: IpAddr) -> Option<&Party> {
-        let holders = self
-            .parties_of(segment)
-            .filter(|(_, party)| party.addresses.contains(&address));
-
+    fn holder(&self, parties: &Parties, address: IpAddr) -> Option<Party> {
         // The records of a failed host may still claim an address that has been reused.
-        let is_reachable =
-            |host: &PeerId| self.hosts.get(host).is_none_or(|host| host.is_reachable);
-        let (_, party) = holders.max_by_key(|((host, _), _)| is_reachable(host))?;
-        Some(party)
+        let holders = parties.find(Query::Address(address));
+        Some(
+            holders
+                .max_by_key(|holder| self.is_current(holder.host))?
+                .party,
+        )
     }
 }
 

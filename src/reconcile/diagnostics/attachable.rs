@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::snapshot::Snapshot;
 use crate::common::warnings::Warning;
-use crate::reconcile::connectivity::arguments;
+use crate::reconcile::networks::connectivity::arguments;
 
 /// Warns if leaving the swarm would disconnect containers from local networks.
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {

@@ -3,7 +3,7 @@
 use super::probes::sandboxes::MissingSandboxes;
 use super::snapshot::Snapshot;
 use crate::common::warnings::Warning;
-use crate::reconcile::connectivity::arguments;
+use crate::reconcile::networks::connectivity::arguments;
 
 pub(super) fn interfaces(snapshot: &Snapshot) -> Vec<Warning> {
     if snapshot.without_interface.is_empty() {

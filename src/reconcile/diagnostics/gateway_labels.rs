@@ -3,10 +3,10 @@
 
 use super::snapshot::{Labelled, Snapshot};
 use crate::common::labels::ContainerLabels;
+use crate::common::swarm::TaskState;
 use crate::common::warnings::Warning;
 use crate::docker::mirror::Container;
 use crate::gateway::{GATEWAY, PUBLISH, PortStatus, Request};
-use crate::services::TaskState;
 
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
     let ineffective = snapshot.labelled.iter().filter_map(ineffective_label);

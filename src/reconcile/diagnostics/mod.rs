@@ -25,11 +25,11 @@ use std::time::{Duration, Instant};
 
 use self::observer::Observer;
 use self::snapshot::Snapshot;
-use super::context::Context;
 use crate::common::suspects::{Grace, Suspects};
 use crate::common::tick;
 use crate::common::warnings::Warning;
 use crate::health::Observations;
+use crate::subsystems::Subsystems;
 
 /// The time between two rounds of checks.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -60,8 +60,8 @@ const CHECKS: &[(&str, Grace, Check)] = &[
 ];
 
 /// Runs all checks periodically and maintains their warnings, until shutdown.
-pub(super) async fn run(context: Arc<Context>) {
-    let mut observer = Observer::new(Arc::clone(&context));
+pub(super) async fn run(daemon: Arc<Subsystems>) {
+    let mut observer = Observer::new(Arc::clone(&daemon));
     let mut checks = Vec::new();
     for &(topic, grace, check) in CHECKS {
         checks.push((topic, check, Suspects::new(grace)));
@@ -72,10 +72,10 @@ pub(super) async fn run(context: Arc<Context>) {
         let now = Instant::now();
         for (topic, check, suspects) in &mut checks {
             let warning = lasting(check(snapshot), suspects, now);
-            context.warnings.note(topic, warning);
+            daemon.warnings.note(topic, warning);
         }
 
-        context.health.set_observations(observations(snapshot));
+        daemon.health.set_observations(observations(snapshot));
         tick::sleep(INTERVAL).await;
     }
 }

@@ -23,7 +23,8 @@ use crate::docker::mirror::{Container, Containers, Query};
 use crate::gateway::has_gateway_label;
 use crate::network::JoinedEndpoints;
 use crate::policy::Identity;
-use crate::reconcile::context::Context;
+use crate::reconcile::plugin_name::PluginName;
+use crate::subsystems::Subsystems;
 
 /// How long an Engine or a kernel that does not respond may hold up a round.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,7 +45,7 @@ const ROUNDS_PER_CHANGE: u8 = 2;
 /// The snapshot, and the state of the probes that fill it.
 #[derive(Debug)]
 pub(super) struct Observer {
-    context: Arc<Context>,
+    daemon: Arc<Subsystems>,
     snapshot: Snapshot,
     inputs: Inputs,
     /// The rounds in which the containers must still be examined. That is most of an idle daemon's
@@ -78,22 +79,22 @@ impl Inputs {
 }
 
 impl Observer {
-    pub(super) fn new(context: Arc<Context>) -> Self {
+    pub(super) fn new(daemon: Arc<Subsystems>) -> Self {
         let snapshot = Snapshot {
-            peer: Some(context.mesh.id()),
-            range: context.settings.ipalloc_range,
+            peer: Some(daemon.mesh.id()),
+            range: daemon.settings.ipalloc_range,
             ..Snapshot::default()
         };
 
         let inputs = Inputs {
-            containers: context.docker.containers.clone(),
-            networks: context.docker.networks.clone(),
-            joined: context.networks.joined(),
-            attached: context.attachments.endpoints(),
+            containers: daemon.docker.containers.clone(),
+            networks: daemon.docker.networks.clone(),
+            joined: daemon.networks.joined(),
+            attached: daemon.attachments.endpoints(),
         };
 
         Self {
-            context,
+            daemon,
             snapshot,
             inputs,
             rounds_left: ROUNDS_PER_CHANGE,
@@ -116,7 +117,7 @@ impl Observer {
         let previous = self.read_mirror();
         self.probe_host().await;
         self.probe_mesh().await;
-        if *self.context.docker.is_connected.borrow() {
+        if *self.daemon.docker.is_connected.borrow() {
             self.probe_engine().await;
         }
         self.probe_containers(&previous).await;
@@ -125,18 +126,18 @@ impl Observer {
 
     fn read_settings(&mut self) {
         // Hosts that list their peers do not depend on the addresses that the swarm advertises.
-        let settings = &self.context.loaded.borrow().settings;
+        let settings = &self.daemon.loaded.borrow().settings;
         self.snapshot.listens_at = settings.host.filter(|_| settings.peers.is_empty());
     }
 
     /// Returns the containers of the previous round.
     fn read_mirror(&mut self) -> Containers {
-        let (docker, snapshot) = (&self.context.docker, &mut self.snapshot);
+        let (docker, snapshot) = (&self.daemon.docker, &mut self.snapshot);
 
         let current = docker.containers.borrow().clone();
         let previous = std::mem::replace(&mut snapshot.containers, current);
         if !previous.is_known() {
-            inspect_listed(&self.context, &snapshot.containers);
+            inspect_listed(&self.daemon, &snapshot.containers);
         }
 
         snapshot.networks = docker.networks.borrow().clone().unwrap_or_default();
@@ -146,20 +147,20 @@ impl Observer {
     }
 
     async fn probe_host(&mut self) {
-        let (context, snapshot) = (&*self.context, &mut self.snapshot);
+        let (daemon, snapshot) = (&*self.daemon, &mut self.snapshot);
 
-        if context.datapath.is_available() && Instant::now() >= self.routes_due {
+        if daemon.datapath.is_available() && Instant::now() >= self.routes_due {
             self.routes_due = Instant::now() + SLOW_INTERVAL;
-            let routes = context.datapath.routes_within(snapshot.range);
+            let routes = daemon.datapath.routes_within(snapshot.range);
             if let Some(routes) = probe("the host's routes", routes).await {
                 snapshot.routes = routes;
-                snapshot.exposed = context.attachments.host_interfaces();
+                snapshot.exposed = daemon.attachments.host_interfaces();
             }
         }
     }
 
     async fn probe_mesh(&mut self) {
-        let (context, snapshot) = (&*self.context, &mut self.snapshot);
+        let (daemon, snapshot) = (&*self.daemon, &mut self.snapshot);
         if Instant::now() < self.mesh_due {
             return;
         }
@@ -167,18 +168,18 @@ impl Observer {
 
         let networks = snapshot.networks.iter();
         snapshot.addresses = networks
-            .filter_map(|n| addresses::usage(context, n))
+            .filter_map(|n| addresses::usage(daemon, n))
             .collect();
-        if let Some(paths) = probe("the paths to other hosts", self.paths.probe(context)).await {
+        if let Some(paths) = probe("the paths to other hosts", self.paths.probe(daemon)).await {
             snapshot.faulty_paths = paths;
         }
     }
 
     async fn probe_engine(&mut self) {
-        let (context, snapshot) = (&*self.context, &mut self.snapshot);
+        let (daemon, snapshot) = (&*self.daemon, &mut self.snapshot);
 
         if snapshot.plugin.is_none() {
-            let name = async { Ok::<_, Infallible>(context.plugin_name().get().await) };
+            let name = async { Ok::<_, Infallible>(PluginName::of(daemon).get().await) };
             snapshot.plugin = probe("the plugin's name", name).await.flatten();
 
             // The name decides which networks are ours.
@@ -189,7 +190,7 @@ impl Observer {
 
         if Instant::now() >= self.version_due {
             self.version_due = Instant::now() + SLOW_INTERVAL;
-            if let Some(version) = probe("the Engine's version", context.engine.version()).await {
+            if let Some(version) = probe("the Engine's version", daemon.engine.version()).await {
                 snapshot.engine = Some(version);
                 self.version_due = Instant::now() + VERSION_INTERVAL;
             }
@@ -197,21 +198,21 @@ impl Observer {
     }
 
     async fn probe_containers(&mut self, previous: &Containers) {
-        let (context, snapshot) = (&*self.context, &mut self.snapshot);
+        let (daemon, snapshot) = (&*self.daemon, &mut self.snapshot);
         let containers = &snapshot.containers;
         let networks = snapshot.own_networks().map(|n| n.id.as_str()).collect();
 
         let has_changed = self.rounds_left > 0;
         let interfaces = self
             .interfaces
-            .probe(context, containers, &networks, has_changed);
+            .probe(daemon, containers, &networks, has_changed);
         let connected =
-            has_changed.then(|| probe("the services", connected(context, containers, previous)));
-        let sandboxes = self.sandboxes.probe(context, containers);
+            has_changed.then(|| probe("the services", connected(daemon, containers, previous)));
+        let sandboxes = self.sandboxes.probe(daemon, containers);
         let (interfaces, sandboxes, labelled, connected) = tokio::join!(
             probe("the interfaces of containers", interfaces),
             probe("the sandboxes of containers", sandboxes),
-            probe("the labels of images", labelled(context, containers)),
+            probe("the labels of images", labelled(daemon, containers)),
             OptionFuture::from(connected),
         );
 
@@ -228,7 +229,7 @@ impl Observer {
         snapshot.labelled = labelled.unwrap_or_default();
         snapshot.ports.clear();
         if !snapshot.labelled.is_empty() {
-            snapshot.ports = context.gateways.status();
+            snapshot.ports = daemon.gateways.status();
         }
     }
 }
@@ -248,8 +249,8 @@ async fn probe<T, E: Display>(
 
 /// Has our containers that started before the daemon inspected, because lists omit endpoint
 /// options.
-fn inspect_listed(context: &Context, containers: &Containers) {
-    let ports = context.networks.ports().borrow().clone();
+fn inspect_listed(daemon: &Subsystems, containers: &Containers) {
+    let ports = daemon.networks.ports().borrow().clone();
     let mut queries = BTreeSet::new();
     for container in containers.running() {
         let is_ours = container.endpoints().any(|(id, _)| ports.contains_key(&id));
@@ -257,11 +258,11 @@ fn inspect_listed(context: &Context, containers: &Containers) {
             queries.insert(Query::Container(container.id.clone()));
         }
     }
-    context.docker.request(queries);
+    daemon.docker.request(queries);
 }
 
 async fn labelled(
-    context: &Context,
+    daemon: &Subsystems,
     containers: &Containers,
 ) -> Result<Vec<Labelled>, EngineError> {
     let mut labelled = Vec::new();
@@ -274,17 +275,17 @@ async fn labelled(
         let mut routed = BTreeMap::new();
         let mut has_external_network = false;
         for (endpoint, attachment) in container.endpoints() {
-            if let Some(is_default) = context.gateways.has_default_route(&endpoint) {
+            if let Some(is_default) = daemon.gateways.has_default_route(&endpoint) {
                 routed.insert(endpoint, is_default);
             }
             let network = attachment.network_id.parse().ok();
-            let spec = network.and_then(|network| context.networks.spec(&network));
+            let spec = network.and_then(|network| daemon.networks.spec(&network));
             has_external_network |= spec.is_some_and(|spec| !spec.options.internal);
         }
 
         labelled.push(Labelled {
             container: Arc::clone(container),
-            image: context.workloads.image_labels(labels, image).await?,
+            image: daemon.workloads.image_labels(labels, image).await?,
             routed,
             has_external_network,
         });
@@ -295,19 +296,19 @@ async fn labelled(
 /// Returns the containers on our networks. One that was not among the `previous` is left out, so
 /// that neither a short-lived container nor the successor of one on another host is published.
 async fn connected(
-    context: &Context,
+    daemon: &Subsystems,
     containers: &Containers,
     previous: &Containers,
 ) -> Result<Vec<Connected>, EngineError> {
     let mut segments = BTreeMap::<String, BTreeSet<_>>::new();
-    for attached in context.attachments.endpoints().borrow().values() {
+    for attached in daemon.attachments.endpoints().borrow().values() {
         let owner = attached.owner().to_owned();
         segments
             .entry(owner)
             .or_default()
             .insert(attached.segment.clone());
     }
-    let joined = context.networks.joined().borrow().clone();
+    let joined = daemon.networks.joined().borrow().clone();
     let settled: BTreeSet<_> = previous.running().map(|container| &container.id).collect();
 
     let mut connected = Vec::new();
@@ -328,7 +329,7 @@ async fn connected(
             continue;
         }
 
-        let image = context.workloads.image_labels(labels, image).await?;
+        let image = daemon.workloads.image_labels(labels, image).await?;
         connected.push(Connected {
             container: Arc::clone(container),
             identity: Identity::new(name, ContainerLabels::new(labels, image.as_ref())),

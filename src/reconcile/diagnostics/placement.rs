@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::snapshot::{Connected, Snapshot};
+use crate::common::swarm::SWARM_TASK;
+use crate::common::swarm::TaskState;
 use crate::common::types::parse_bool;
-use crate::docker::keys::REPLICATED;
 use crate::docker::mirror::Container;
 use crate::gateway::COMPOSE_ONE_OFF;
 use crate::health::Placement;
-use crate::policy::SWARM_TASK;
-use crate::services::TaskState;
+use crate::labels::keys::REPLICATED;
 
 /// The most services that a host publishes. Every other host stores a record for each.
 const MAX_SERVICES: usize = 256;

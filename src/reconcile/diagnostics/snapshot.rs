@@ -17,7 +17,7 @@ use crate::linux::link::Link;
 use crate::linux::route::IpRoute;
 use crate::network::PathFault;
 use crate::policy::Identity;
-use crate::reconcile::connectivity::is_own;
+use crate::reconcile::networks::connectivity::is_own;
 
 /// What is known about this host. Facts that are not known yet are empty.
 #[derive(Debug, Default)]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::snapshot::Snapshot;
 use crate::common::warnings::Warning;
-use crate::docker::keys::{self, Place, UnknownKey};
+use crate::labels::keys::{self, Place, UnknownKey};
 use crate::network::VNI_OPTION;
 use crate::plugin::network_spec;
 
@@ -55,7 +55,7 @@ pub(super) fn of_networks(snapshot: &Snapshot) -> Vec<Warning> {
 pub(super) fn of_services(snapshot: &Snapshot) -> Vec<Warning> {
     let mut findings = Findings::default();
     for (name, keys) in &snapshot.service_keys {
-        findings.add(name, keys.clone());
+        findings.add(name, keys::unknown(Place::ServiceLabel, keys));
     }
     findings.warnings()
 }

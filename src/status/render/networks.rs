@@ -1,8 +1,9 @@
 //! `weave status networks`, `weave status endpoints` and `weave status services`.
 
 use super::text::{State, Text, cell, list, optional, state_cell};
+use crate::common::swarm::TaskState;
 use crate::common::types::NetworkId;
-use crate::services::{BackendStatus, Certainty, TaskState};
+use crate::services::{BackendStatus, Certainty};
 use crate::status::Report;
 
 pub(super) fn networks(report: &Report, text: &mut Text) {

@@ -26,7 +26,7 @@ use super::Config;
 use super::choice::{Choice, Chooser, Evidence, PlaintextPermission};
 use super::vxlan_probe::{ProbeResult, Target};
 use crate::common::types::PeerId;
-use crate::mesh::{Kind, MeshEvent, MeshStatus};
+use crate::mesh::{Kind, MeshEvent, MeshStatus, Presence};
 use crate::network::is_within;
 use crate::network::record::Record;
 use crate::network::{SelectedTransport, SharedPeers};
@@ -89,6 +89,8 @@ pub(super) struct Peer {
     next_hop: Option<PeerId>,
     /// The subnets that the peer trusts.
     trusted: Vec<IpNet>,
+    /// Whether its running daemon has yet to confirm `trusted`.
+    is_trust_outdated: bool,
     /// When the trusted subnets of either host last changed. VXLAN probes may have started then.
     trust_changed_at: Option<Instant>,
     /// The path that the tunnel has selected.
@@ -184,18 +186,25 @@ impl PathSelector {
             MeshEvent::Reachable { peer, address } => self.handle_reachable(peer, address, now),
             MeshEvent::Unreachable { peer } => self.handle_unreachable(peer, now),
             MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => self.remove_peer(peer),
-            // A peer has at most one record of each of these kinds, so the name is ignored.
-            MeshEvent::Record { owner, key, value } if key.kind == Kind::TRUST => {
-                let subnets = value.and_then(|value| Vec::decode(&value).ok());
+            MeshEvent::Records {
+                owner,
+                kind,
+                records,
+                presence,
+            } => {
+                // A peer has at most one record of each of these kinds, so the ID is ignored.
+                let value = records.iter().next().map(|(_, value)| value);
                 let peer = self.ensure_peer(owner, now);
-                peer.trusted = subnets.unwrap_or_default();
-                peer.trust_changed_at = Some(now);
+                match kind {
+                    Kind::TRUST => peer.set_trust(value, presence, now),
+                    // An outdated mapping does no harm, because it is only used if it answers probes.
+                    Kind::MAPPING => {
+                        peer.mapping = value.and_then(|value| SocketAddr::decode(value).ok())
+                    }
+                    _ => {}
+                }
             }
-            MeshEvent::Record { owner, key, value } if key.kind == Kind::MAPPING => {
-                let mapping = value.and_then(|value| SocketAddr::decode(&value).ok());
-                self.ensure_peer(owner, now).mapping = mapping;
-            }
-            MeshEvent::Message { .. } | MeshEvent::Current | MeshEvent::Record { .. } => return,
+            MeshEvent::Message { .. } | MeshEvent::Current => return,
         }
         self.changed = true;
     }
@@ -450,8 +459,10 @@ impl PathSelector {
     fn evidence(&self, peer: &Peer) -> Option<Evidence> {
         let shared_since = peer.shared_since?;
         let probed_since = shared_since.max(peer.trust_changed_at.unwrap_or(shared_since));
+        let reached_since = peer.reached_since.filter(|_| !peer.is_trust_outdated);
+
         Some(Evidence {
-            reached_since: peer.reached_since.map(|since| since.max(probed_since)),
+            reached_since: reached_since.map(|since| since.max(probed_since)),
             plaintext: self.plaintext(peer),
             address: peer.address,
             has_vxlan: self.probe_retry_at.is_none(),
@@ -506,6 +517,7 @@ impl Peer {
             links: Vec::new(),
             next_hop: None,
             trusted: Vec::new(),
+            is_trust_outdated: false,
             trust_changed_at: None,
             path: PathState::Down,
             silent_since: now,
@@ -517,6 +529,18 @@ impl Peer {
             observed_address: None,
             chooser: Chooser::default(),
             reported: None,
+        }
+    }
+
+    fn set_trust(&mut self, value: Option<&[u8]>, presence: Presence, now: Instant) {
+        self.is_trust_outdated = value.is_some() && presence != Presence::Reachable;
+
+        let trusted = value
+            .and_then(|value| Vec::decode(value).ok())
+            .unwrap_or_default();
+        if trusted != self.trusted {
+            self.trusted = trusted;
+            self.trust_changed_at = Some(now);
         }
     }
 

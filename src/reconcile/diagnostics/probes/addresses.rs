@@ -1,13 +1,13 @@
 //! Counts the used IPv4 addresses of a network, whichever IPAM driver assigns them.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv4Net};
 
 use crate::docker::engine::Network;
 use crate::health::AddressUsage;
-use crate::reconcile::context::Context;
+use crate::subsystems::Subsystems;
 
 /// The addresses that the containers of a network can get.
 #[derive(Debug, Default)]
@@ -17,8 +17,8 @@ struct Assignable {
 }
 
 /// Returns the usage of one of our networks, unless it has no IPv4 addresses or is not on this host.
-pub(crate) fn usage(context: &Context, network: &Network) -> Option<AddressUsage> {
-    let spec = context.networks.spec(&network.id.parse().ok()?)?;
+pub(crate) fn usage(daemon: &Subsystems, network: &Network) -> Option<AddressUsage> {
+    let spec = daemon.networks.spec(&network.id.parse().ok()?)?;
 
     // Older Engines do not list a gateway that the user has not chosen.
     let mut assignable = Assignable::of(network);
@@ -32,11 +32,10 @@ pub(crate) fn usage(context: &Context, network: &Network) -> Option<AddressUsage
         return None;
     }
 
-    let mut used = context.networks.count_addresses(
-        &spec.segment(),
-        |address| matches!(address, IpAddr::V4(address) if assignable.contains(address)),
-    );
-    for service in context
+    let mut used = daemon
+        .networks
+        .count_addresses(&spec.segment(), |address| assignable.contains(address));
+    for service in daemon
         .docker
         .services
         .borrow()

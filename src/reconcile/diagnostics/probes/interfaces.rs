@@ -12,7 +12,7 @@ use crate::datapath::{DatapathError, port_name};
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Containers;
 use crate::linux::notifications::KernelNotifications;
-use crate::reconcile::context::Context;
+use crate::subsystems::Subsystems;
 
 /// A container that is stopping or being disconnected loses its port before Docker reports that.
 const GRACE: Grace = Grace::Checks(2);
@@ -56,7 +56,7 @@ impl InterfaceProbe {
     /// of the last call.
     pub(crate) async fn probe(
         &mut self,
-        context: &Context,
+        daemon: &Subsystems,
         containers: &Containers,
         networks: &BTreeSet<&str>,
         has_changed: bool,
@@ -69,7 +69,7 @@ impl InterfaceProbe {
             self.ports = None;
         }
         if self.links.is_none()
-            && let Ok(namespace) = context.datapath.namespace()
+            && let Ok(namespace) = daemon.datapath.namespace()
         {
             self.links = KernelNotifications::of_links_in(namespace).ok();
         }
@@ -83,7 +83,7 @@ impl InterfaceProbe {
         if !broken.is_empty() {
             let ports = match self.ports.take() {
                 Some(ports) => ports,
-                None => context.datapath.connected_ports().await?,
+                None => daemon.datapath.connected_ports().await?,
             };
             broken.retain(|interface| match &interface.endpoint {
                 Some(endpoint) => !ports.contains(&port_name(endpoint)),
@@ -94,7 +94,7 @@ impl InterfaceProbe {
             self.ports = broken.is_empty().then_some(ports);
         }
 
-        let names = self.update(&context.engine, &broken).await;
+        let names = self.update(&daemon.engine, &broken).await;
         Ok(names.into_iter().collect())
     }
 

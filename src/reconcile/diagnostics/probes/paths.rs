@@ -7,7 +7,7 @@ use crate::common::suspects::{Grace, Suspects};
 use crate::common::task::blocking;
 use crate::common::types::PeerId;
 use crate::network::PathFault;
-use crate::reconcile::context::Context;
+use crate::subsystems::Subsystems;
 use crate::tunnel::TunnelError;
 
 /// A new or restarted peer may be silent, relayed or on TCP until its direct path has been found.
@@ -28,12 +28,12 @@ impl PathProbe {
     /// Returns the faults, each with its peer and, if it is loss, the percentage.
     pub(crate) async fn probe(
         &mut self,
-        context: &Context,
+        daemon: &Subsystems,
     ) -> Result<Vec<(PeerId, PathFault, Option<u8>)>, TunnelError> {
         // The transport to a host without a common network is not kept up to date.
-        let shared = context.networks.shared().borrow().clone();
+        let shared = daemon.networks.shared().borrow().clone();
         let mut current = BTreeMap::new();
-        for transport in context.networks.status().transports {
+        for transport in daemon.networks.status().transports {
             if shared.contains_key(&transport.peer) {
                 current.extend(
                     transport
@@ -51,7 +51,7 @@ impl PathProbe {
             .collect();
 
         // The tunnel probes every path, also while VXLAN carries the traffic.
-        if let Some(tunnel) = context.datapath.tunnel() {
+        if let Some(tunnel) = daemon.datapath.tunnel() {
             for peer in blocking(move || tunnel.status()).await?.peers {
                 if peer.has_heavy_loss && shared.contains_key(&peer.peer) {
                     let round = |percent| (percent + LOSS_STEP / 2) / LOSS_STEP * LOSS_STEP;

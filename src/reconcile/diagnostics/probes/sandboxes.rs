@@ -13,7 +13,7 @@ use crate::docker::engine::{Engine, EngineError};
 use crate::docker::mirror::Containers;
 use crate::linux::netns::NetNs;
 use crate::network::JoinedEndpoints;
-use crate::reconcile::context::Context;
+use crate::subsystems::Subsystems;
 
 /// A container that is merely stopping is gone by the next check.
 const GRACE: Grace = Grace::Checks(2);
@@ -39,18 +39,18 @@ impl SandboxProbe {
 
     pub(crate) async fn probe(
         &mut self,
-        context: &Context,
+        daemon: &Subsystems,
         containers: &Containers,
     ) -> Result<Option<MissingSandboxes>, EngineError> {
-        let missing = context.mounts.missing();
+        let missing = daemon.mounts.missing();
         let mut names = Vec::new();
         if !missing.is_empty() {
-            names = without_sandbox(containers, &context.networks.joined().borrow(), &missing);
+            names = without_sandbox(containers, &daemon.networks.joined().borrow(), &missing);
         }
 
         self.0.record_check(names, Instant::now());
         let lasting = self.0.due().cloned().collect();
-        confirm(&context.engine, context.mounts.run_dir(), lasting).await
+        confirm(&daemon.engine, daemon.mounts.run_dir(), lasting).await
     }
 }
 

@@ -1,0 +1,183 @@
+//! Commands that show the state of the daemon: `status`, `report` and `version`.
+
+use std::io;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
+
+use super::template;
+use crate::cli::client::Client;
+use crate::cli::error::CommandError;
+use crate::cli::{containers, terminal};
+use crate::config::Paths;
+use crate::docker::engine::Engine;
+use crate::status::render::{Section, Style};
+
+/// Refresh interval of `--watch`.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Status {
+    /// Section to show in detail
+    section: Option<Section>,
+    /// Format output as JSON
+    #[arg(long)]
+    json: bool,
+    /// Refresh the status every second until interrupted
+    #[arg(long, conflicts_with = "json")]
+    watch: bool,
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Report {
+    /// Format output as JSON
+    #[arg(long)]
+    json: bool,
+    /// Format output using a Go template, such as `{{.dns.domain}}` or `{{json .mesh.peers}}`
+    #[arg(short, long, value_name = "TEMPLATE", conflicts_with = "json")]
+    format: Option<String>,
+}
+
+impl Status {
+    pub(in crate::cli) async fn run(
+        self,
+        paths: &Paths,
+        client: &Client,
+    ) -> Result<(), CommandError> {
+        let result = self.show(client).await;
+        if let Err(CommandError::NotRunning { .. }) = result {
+            containers::warn_of_affected(&Engine::new(paths.docker_socket()), paths).await;
+        }
+        result
+    }
+
+    async fn show(self, client: &Client) -> Result<(), CommandError> {
+        if self.json {
+            let url = match self.section {
+                Some(section) => format!("/report?only={section}"),
+                None => "/report".to_owned(),
+            };
+            let report = client.get(&url).await?;
+            return Ok(terminal::print(&extract(&report, self.section)?)?);
+        }
+
+        let url = url(self.section, terminal::style());
+        if !self.watch {
+            return Ok(terminal::print(&client.get(&url).await?)?);
+        }
+
+        while terminal::has_reader() {
+            // Keep watching after an error, since the daemon may be restarting.
+            let text = client
+                .get(&url)
+                .await
+                .unwrap_or_else(|error| format!("weave: {error}\n"));
+            terminal::redraw(&text)?;
+            tokio::time::sleep(WATCH_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+impl Report {
+    pub(in crate::cli) async fn run(self, client: &Client) -> Result<(), CommandError> {
+        if self.json {
+            return Ok(terminal::print(&client.get("/report").await?)?);
+        }
+
+        if let Some(format) = &self.format {
+            let report = client.get("/report").await?;
+            let report = serde_json::from_str(&report).map_err(io::Error::from)?;
+            let text = template::render(format, &report)
+                .map_err(|error| CommandError::Usage(format!("invalid template: {error}")))?;
+            return Ok(terminal::print(&(text + "\n"))?);
+        }
+
+        let style = terminal::style();
+        let mut text = client.get(&url(None, style)).await?;
+        for &section in Section::value_variants() {
+            let table = client.get(&url(Some(section), style)).await?;
+            text += &format!("\n--- {section}\n{table}");
+        }
+        Ok(terminal::print(&text)?)
+    }
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Version {
+    /// Format output as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl Version {
+    /// Prints the versions. Succeeds even if the daemon is not running.
+    pub(in crate::cli) async fn run(self, client: &Client) -> Result<(), CommandError> {
+        let daemon = match client.version().await {
+            Ok(version) => version,
+            Err(CommandError::NotRunning { .. }) => "not running".to_owned(),
+            Err(CommandError::NotRoot { .. }) => "unknown (requires root)".to_owned(),
+            Err(error) => return Err(error),
+        };
+
+        let command = env!("CARGO_PKG_VERSION");
+        let text = if self.json {
+            json!({"command": command, "daemon": daemon}).to_string() + "\n"
+        } else {
+            format!("command {command}\ndaemon  {daemon}\n")
+        };
+        Ok(terminal::print(&text)?)
+    }
+}
+
+fn url(section: Option<Section>, style: Style) -> String {
+    let section = section.map_or_else(String::new, |section| format!("/{section}"));
+    match style {
+        Style::Coloured => format!("/status{section}?colour=true"),
+        Style::Plain => format!("/status{section}"),
+    }
+}
+
+/// Extracts `section` from a JSON report and pretty-prints it. `None` selects the whole report.
+fn extract(report: &str, section: Option<Section>) -> Result<String, io::Error> {
+    let mut report: Value = serde_json::from_str(report)?;
+    let json = match section {
+        None => report,
+        Some(section @ (Section::Connections | Section::Peers | Section::Targets)) => {
+            report["mesh"][section.to_string()].take()
+        }
+        Some(Section::Networks) => report["segments"].take(),
+        Some(Section::Plugin) => json!({
+            "scope": report["scope"],
+            "plugin_sockets": report["plugin_sockets"],
+            "missing_features": report["missing_features"],
+        }),
+        Some(Section::Settings) => json!({
+            "settings": report["settings"],
+            "rejected": report["rejected"],
+        }),
+        Some(section) => report[section.to_string()].take(),
+    };
+    Ok(serde_json::to_string_pretty(&json)? + "\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::report::examples;
+
+    #[test]
+    fn every_section_can_be_extracted() {
+        let report = serde_json::to_string(&examples::report()).unwrap();
+        for &section in Section::value_variants() {
+            let json: Value =
+                serde_json::from_str(&extract(&report, Some(section)).unwrap()).unwrap();
+            match json {
+                Value::Array(entries) => assert!(!entries.is_empty(), "{section}"),
+                Value::Object(parts) => assert!(parts.len() >= 2, "{section}"),
+                other => panic!("{section}: {other}"),
+            }
+        }
+    }
+}

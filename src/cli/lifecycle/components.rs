@@ -1,0 +1,209 @@
+//! Waits until the daemon's components are serving, and explains why they are not.
+
+use std::time::Duration;
+
+use ipnet::IpNet;
+use tokio::time::{Instant, sleep};
+
+use crate::cli::client::Client;
+use crate::cli::error::CommandError;
+use crate::datapath;
+use crate::dns::DnsStatus;
+use crate::docker::engine::Engine;
+use crate::ipam::pools::DEFAULT_NETWORK;
+use crate::plugin::default_network;
+use crate::proxy::ListenerStatus;
+use crate::reconcile::networks::default_network::WARNING_PREFIX;
+use crate::status::Report;
+
+/// Timeout for a component that has not reported an error yet.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Timeout for a listener that has failed. The daemon retries every second, so this covers an
+/// error whose cause has just been removed.
+const LISTENER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Timeout for the default network after an error. The daemon's backoff is at most 10 s.
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(12);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The components to wait for.
+#[derive(Debug, Default)]
+pub(super) struct Components<'a> {
+    /// The datapath, the mesh listener, and weaveDNS if it is enabled.
+    pub(super) essential: bool,
+    /// The network and IPAM driver sockets.
+    pub(super) drivers: bool,
+    pub(super) proxy: bool,
+    /// The default network: the Engine that must have it, and its subnet.
+    pub(super) network: Option<(&'a Engine, IpNet)>,
+}
+
+/// A component that is not serving.
+#[derive(Debug)]
+struct Failure {
+    message: String,
+    /// How long after the start of the wait the failure counts as permanent.
+    timeout: Duration,
+}
+
+impl Failure {
+    fn new(component: &str, cause: &str, remedy: &str, timeout: Duration) -> Self {
+        let message = format!("{component}: {cause}\n    {remedy}");
+        Self { message, timeout }
+    }
+
+    fn listener(component: &str, cause: &str, remedy: &str, is_starting: bool) -> Self {
+        let timeout = if is_starting {
+            STARTUP_TIMEOUT
+        } else {
+            LISTENER_TIMEOUT
+        };
+        Self::new(component, cause, remedy, timeout)
+    }
+}
+
+impl Components<'_> {
+    /// Waits until all components are serving.
+    ///
+    /// # Errors
+    /// Lists each component that is not serving, with the cause and the remedy.
+    pub(super) async fn wait(&self, client: &Client) -> Result<(), CommandError> {
+        let start = Instant::now();
+
+        loop {
+            let report = match client.overview().await {
+                Ok(report) => report,
+                Err(error) if start.elapsed() > STARTUP_TIMEOUT => return Err(error),
+                // The daemon restarts when the Engine joins or leaves a swarm.
+                Err(_) => {
+                    sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+            };
+
+            let failures = self.failures(&report).await;
+            if failures.is_empty() {
+                return Ok(());
+            }
+
+            // Wait for every failure to time out, so that the error lists only permanent ones.
+            let waited = start.elapsed();
+            if failures.iter().all(|failure| waited > failure.timeout) {
+                let lines: Vec<_> = failures
+                    .into_iter()
+                    .map(|failure| failure.message)
+                    .collect();
+                return Err(CommandError::Failed(format!(
+                    "the daemon started, but these components are not serving:\n  {}",
+                    lines.join("\n  ")
+                )));
+            }
+
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn failures(&self, report: &Report) -> Vec<Failure> {
+        let mut failures = Vec::new();
+
+        if self.essential {
+            if let Some(Err(cause)) = report.mesh.as_ref().map(|mesh| &mesh.listening) {
+                let remedy = "free the port, or change --port or --host";
+                failures.push(Failure::listener("mesh", cause, remedy, false));
+            }
+            failures.extend(datapath_failure(report));
+            failures.extend(dns_failure(report));
+        }
+        if self.drivers {
+            failures.extend(driver_failures(report));
+        }
+        if self.proxy {
+            failures.extend(proxy_failures(report));
+        }
+        failures.extend(self.network_failure(report).await);
+
+        failures
+    }
+
+    async fn network_failure(&self, report: &Report) -> Option<Failure> {
+        let (engine, subnet) = self.network?;
+        let reported = report
+            .warnings
+            .iter()
+            .find_map(|warning| warning.message.strip_prefix(WARNING_PREFIX));
+
+        let (cause, timeout) = match (engine.network(DEFAULT_NETWORK).await, reported) {
+            // A network that exists but does not match will not change by waiting.
+            (Ok(network), _) => (
+                default_network::check(&network, subnet).err()?.to_string(),
+                Duration::ZERO,
+            ),
+            // The daemon has failed to create it, and retries.
+            (Err(_), Some(cause)) => (cause.to_owned(), NETWORK_TIMEOUT),
+            // The daemon has not tried yet.
+            (Err(error), None) => (error.to_string(), STARTUP_TIMEOUT),
+        };
+
+        let component = format!("network `{DEFAULT_NETWORK}`");
+        let remedy = "remove the conflicting network, change --ipalloc-range, \
+                      or launch with --default-network=false";
+        Some(Failure::new(&component, &cause, remedy, timeout))
+    }
+}
+
+fn datapath_failure(report: &Report) -> Option<Failure> {
+    report.warnings.iter().find_map(|warning| {
+        let cause = warning.message.strip_prefix(datapath::WARNING_PREFIX)?;
+        let remedy = &warning.remedy;
+        Some(Failure::new("datapath", cause, remedy, Duration::ZERO))
+    })
+}
+
+fn dns_failure(report: &Report) -> Option<Failure> {
+    let dns = report.dns.as_ref()?;
+    let cause = dns.listening.as_ref().err()?;
+    // Most containers do not need the server, so another one may keep the default address.
+    if !dns.server_required && cause != DnsStatus::STARTING {
+        return None;
+    }
+
+    let remedy = "free the address, or change --dns-listen-address";
+    Some(Failure::listener(
+        "weaveDNS",
+        cause,
+        remedy,
+        cause == DnsStatus::STARTING,
+    ))
+}
+
+fn driver_failures(report: &Report) -> Vec<Failure> {
+    let remedy = "stop the program that uses the socket, or launch with --plugin=false";
+
+    let mut failures = Vec::new();
+    for socket in &report.plugin_sockets {
+        if let Some(cause) = &socket.error {
+            let component = format!("driver socket {}", socket.path);
+            failures.push(Failure::listener(&component, cause, remedy, false));
+        }
+    }
+    failures
+}
+
+fn proxy_failures(report: &Report) -> Vec<Failure> {
+    let remedy = "correct -H and the TLS flags of `weave launch`, or launch with --proxy=false";
+    let Some(proxy) = &report.proxy else {
+        return vec![Failure::listener("API proxy", "not started", remedy, true)];
+    };
+
+    let mut failures = Vec::new();
+    for listener in &proxy.listeners {
+        if let Some(cause) = &listener.error {
+            let component = format!("API proxy on {}", listener.address);
+            let is_starting = cause.starts_with(ListenerStatus::STARTING);
+            failures.push(Failure::listener(&component, cause, remedy, is_starting));
+        }
+    }
+    failures
+}

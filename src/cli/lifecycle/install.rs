@@ -1,0 +1,350 @@
+//! Installs the managed plugin in Docker, and waits until its daemon responds.
+
+use std::fmt::Display;
+use std::fs::{File, TryLockError};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::bundle::{self, Variables};
+use super::saved_settings;
+use crate::cli::client::Client;
+use crate::cli::error::CommandError;
+use crate::cli::{advice, terminal};
+use crate::common::store::{Store, StoreError};
+use crate::config::{Paths, RawSettings};
+use crate::control::socket;
+use crate::daemon::failed_start;
+use crate::daemon::log_file::{LogReader, tail};
+use crate::daemon::supervisor::CRASH_MESSAGE;
+use crate::docker::engine::{Engine, EngineError, Plugin};
+
+/// Name of the plugin and its drivers. A plugin from a registry is prefixed with the registry.
+pub(in crate::cli) const NAME: &str = "weaveworks/net-plugin:latest";
+
+pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Timeout for the first response of a daemon that is starting.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Polling interval while waiting for the plugin or the daemon.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Number of log lines to show when the plugin fails to start.
+const LOG_LINES: usize = 20;
+
+/// Number of crashes after which a start counts as failed. A cloned host restarts its daemon once.
+const MAX_CRASHES: usize = 2;
+
+/// How long to retry while Docker is busy with another operation on the plugin.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(120);
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum time that Docker is expected to take to enable a plugin.
+const ENABLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Callback that runs once the plugin has its new settings, before it is enabled.
+type Configured<'a> = &'a dyn Fn(&Plugin) -> Result<(), StoreError>;
+
+/// Acquires the launch lock, which is held until the returned file is dropped.
+///
+/// Launches are serialised because each one starts from the settings of the previous one.
+pub(super) fn lock_launch(store: &Store) -> io::Result<File> {
+    let directory = File::open(store.dir())?;
+    // Proceed without the lock if the filesystem does not support locking.
+    if let Err(TryLockError::WouldBlock) = directory.try_lock() {
+        eprintln!("weave: waiting for another `weave launch` on this host to finish");
+        directory.lock()?;
+    }
+    Ok(directory)
+}
+
+/// Finds the managed plugin, whether it was created locally or pulled from a registry.
+///
+/// Waits if Docker is currently enabling the plugin, because it is then listed as disabled for at
+/// least 0.5 s although its daemon is running.
+pub(in crate::cli) async fn find(
+    engine: &Engine,
+    paths: &Paths,
+) -> Result<Option<Plugin>, EngineError> {
+    let from_registry = format!("/{NAME}");
+    let is_ours = |plugin: &Plugin| plugin.name == NAME || plugin.name.ends_with(&from_registry);
+
+    loop {
+        match engine.plugins().await?.into_iter().find(is_ours) {
+            Some(plugin) if is_being_enabled(&plugin, paths) => sleep(POLL_INTERVAL).await,
+            found => return Ok(found),
+        }
+    }
+}
+
+/// Detects that Docker is enabling the plugin by its socket directory, which Docker creates first.
+fn is_being_enabled(plugin: &Plugin, paths: &Paths) -> bool {
+    if plugin.enabled {
+        return false;
+    }
+
+    // Check the age, because a failed start may have left the directory behind.
+    let socket = paths.managed_socket(&plugin.id);
+    let directory_age = socket.parent().and_then(time_since_modified);
+    directory_age.is_some_and(|age| age < ENABLE_TIMEOUT)
+}
+
+fn time_since_modified(path: &Path) -> Option<Duration> {
+    let modified = path.metadata().ok()?.modified().ok()?;
+    modified.elapsed().ok()
+}
+
+/// Returns all of the plugin's variables, with the manifest's default for those that are not set.
+pub(in crate::cli) fn variables(settings: &RawSettings) -> Variables {
+    let mut variables = bundle::default_variables();
+    variables.extend(settings.variables());
+    variables
+}
+
+/// Retries `change` while it conflicts with another operation on the plugin.
+///
+/// Docker completes a request even if the command that sent it was interrupted. Each attempt must
+/// therefore read the plugin's state again.
+pub(super) async fn retry<T>(
+    change: impl AsyncFn() -> Result<T, CommandError>,
+) -> Result<T, CommandError> {
+    let deadline = Instant::now() + BUSY_TIMEOUT;
+    loop {
+        match change().await {
+            Err(CommandError::Engine(error))
+                if is_concurrent_change(&error) && Instant::now() < deadline =>
+            {
+                terminal::progress(&format!("retrying: {error}"));
+                sleep(RETRY_INTERVAL).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Returns whether `error` was caused by a concurrent operation on the plugin.
+///
+/// Docker returns 404 if the plugin was removed, 409 if it was created, enabled or disabled, and
+/// 503 while it is being created. Two conflicts can be recognised only by their message: changing
+/// the settings of an enabled plugin, and creating a plugin whose name was taken during the upload
+/// (moby, `plugin/v2/plugin.go` and `plugin/manager_linux.go`).
+fn is_concurrent_change(error: &EngineError) -> bool {
+    let EngineError::Refused {
+        status, message, ..
+    } = error
+    else {
+        return false;
+    };
+
+    matches!(status, 404 | 409 | 503)
+        || message.contains("on an active plugin")
+        || message.contains("already exists")
+}
+
+/// Installs `program` as the plugin, applies `settings`, and starts or restarts it.
+///
+/// Returns a reader for what the new daemon logs.
+pub(in crate::cli) async fn install(
+    engine: &Engine,
+    program: &[u8],
+    settings: &RawSettings,
+    paths: &Paths,
+    configured: Configured<'_>,
+) -> Result<LogReader, CommandError> {
+    // Keep the name of a plugin from a registry, because networks refer to their driver by name.
+    let existing = find(engine, paths).await?;
+    let name = existing.as_ref().map_or(NAME, |plugin| &plugin.name);
+
+    retry(async || {
+        prepare(engine, name, program, settings, paths).await?;
+        if let Some(plugin) = find(engine, paths).await? {
+            configured(&plugin)?;
+        }
+        enable(engine, name, paths).await
+    })
+    .await
+}
+
+/// Ensures that a disabled plugin with this executable and these settings exists.
+///
+/// A plugin that still has another executable is recreated, because Docker can upgrade only plugins
+/// that were pulled from a registry.
+async fn prepare(
+    engine: &Engine,
+    name: &str,
+    program: &[u8],
+    settings: &RawSettings,
+    paths: &Paths,
+) -> Result<(), CommandError> {
+    let mut is_reusable = false;
+    if let Some(plugin) = find(engine, paths).await? {
+        is_reusable = bundle::has_program(&plugin, program, engine, paths).await?;
+
+        // Docker changes the settings of a plugin only while it is disabled.
+        if plugin.enabled {
+            terminal::progress("stopping the running daemon");
+            engine.disable_plugin(name).await?;
+        }
+        if !is_reusable {
+            engine.remove_plugin(name).await?;
+        }
+    }
+
+    if !is_reusable {
+        terminal::progress("creating the plugin");
+        let archive = bundle::archive(bundle::MANIFEST, program)?;
+        engine.create_plugin(name, archive.into()).await?;
+    }
+
+    // Set every variable, because Docker keeps the old value of one that is omitted.
+    let environment: Vec<String> = saved_settings::with_markers(variables(settings))
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    engine.set_plugin(name, &environment).await?;
+    Ok(())
+}
+
+/// Enables the plugin, and returns a reader for what it logs.
+async fn enable(engine: &Engine, name: &str, paths: &Paths) -> Result<LogReader, CommandError> {
+    terminal::progress("starting the daemon");
+    let mut log = log_from_now(paths);
+
+    match engine.enable_plugin(name).await {
+        Ok(()) => Ok(log),
+        // Keep the type of this error, so that `retry` recognises it.
+        Err(error) if error.is_conflict() => Err(error.into()),
+        Err(error) => Err(start_error(&error, &log.read().unwrap_or_default())),
+    }
+}
+
+/// Returns a reader that skips what earlier daemons have logged.
+pub(super) fn log_from_now(paths: &Paths) -> LogReader {
+    let mut log = LogReader::new(paths.plugin_log());
+    // An unreadable log has nothing to skip.
+    let _ = log.read();
+    log
+}
+
+/// Builds the error for a failed start from its cause and the end of its `log`.
+fn start_error(cause: &dyn Display, log: &str) -> CommandError {
+    let details = match tail(log, LOG_LINES).trim_end() {
+        "" => format!("for details, {}", advice::docker_log()),
+        lines => format!("last lines of its log:\n{lines}"),
+    };
+    CommandError::Failed(format!("the plugin failed to start: {cause}\n{details}"))
+}
+
+/// Fails if the running daemon is newer than this executable.
+pub(super) async fn check_not_downgrade(client: &Client) -> Result<(), CommandError> {
+    let running = client.version().await.unwrap_or_default();
+    if parse_version(&running) > parse_version(VERSION) {
+        return Err(CommandError::Failed(format!(
+            "cannot replace the running version {running} with the older version {VERSION}; \
+             to downgrade, run `weave stop` first"
+        )));
+    }
+    Ok(())
+}
+
+/// Splits a version into its numeric components, so that `3.10.1` sorts after `3.9.0`.
+fn parse_version(version: &str) -> Vec<u64> {
+    let parts = version.split(['.', '-', '+']);
+    parts.map_while(|part| part.parse().ok()).collect()
+}
+
+/// Fails if a daemon other than the plugin is running.
+pub(super) async fn check_no_other_daemon(client: &Client) -> Result<(), CommandError> {
+    if client.get("/healthz").await.is_ok() {
+        return Err(CommandError::Failed(format!(
+            "cannot launch the plugin: another Weave daemon is already running on this host\n\
+             to inspect it, run: weave status\n{}",
+            advice::stop_service("disable --now")
+        )));
+    }
+    Ok(())
+}
+
+/// Checks that this command sees the runtime directory of a plugin that has just been enabled.
+pub(super) fn check_log_is_shared(paths: &Paths) -> Result<(), CommandError> {
+    // The plugin creates one or the other before it opens its socket.
+    let log = paths.plugin_log();
+    if log.exists() || failed_start::cause(paths).is_some() {
+        return Ok(());
+    }
+
+    Err(CommandError::Failed(format!(
+        "cannot reach the plugin: it has created {}, but this command does not see that file\n\
+         run `weave launch` where dockerd runs, or let dockerd share the host's /run",
+        log.display()
+    )))
+}
+
+/// Waits until the daemon responds, or until it is clear from the plugin or its `log` that it
+/// will not.
+pub(super) async fn wait_for_daemon(
+    client: &Client,
+    mut log: LogReader,
+) -> Result<(), CommandError> {
+    let deadline = Instant::now() + READY_TIMEOUT;
+    let mut logged = String::new();
+
+    loop {
+        match client.get("/healthz").await {
+            Ok(_) => return Ok(()),
+            Err(CommandError::NotRunning {
+                failed_start: Some(cause),
+                ..
+            }) => {
+                let text = format!("the plugin failed to start: {cause}");
+                return Err(CommandError::Failed(text));
+            }
+            // The daemon may still be starting.
+            Err(_) => {}
+        }
+
+        logged += &log.read().unwrap_or_default();
+        if let Some(cause) = failure_in_log(&logged) {
+            return Err(start_error(&cause, &logged));
+        }
+        if Instant::now() > deadline {
+            return Err(start_error(&"the daemon did not respond in time", &logged));
+        }
+
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns why the daemon will not respond, if its log shows that.
+fn failure_in_log(log: &str) -> Option<&'static str> {
+    if log.matches(CRASH_MESSAGE).count() >= MAX_CRASHES {
+        Some("the daemon keeps crashing")
+    } else if log.contains(socket::WARNING_PREFIX) {
+        Some("the daemon has no control socket")
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_single_restart_is_not_a_failed_start() {
+        let crash = format!("{CRASH_MESSAGE} (signal: 6); restarting it\n");
+        assert_eq!(failure_in_log(&crash), None);
+        assert!(failure_in_log(&crash.repeat(2)).is_some());
+    }
+
+    #[test]
+    fn versions_are_compared_numerically() {
+        assert!(parse_version("3.10.0") > parse_version("3.9.1"));
+        assert!(parse_version("3.0.0-rc1") <= parse_version("3.0.0"));
+        assert!(parse_version("") < parse_version("1"));
+    }
+}

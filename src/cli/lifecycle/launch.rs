@@ -1,0 +1,762 @@
+//! `weave launch`, `weave setup` and `weave stop`: manage the plugin, which runs this executable.
+//!
+//! Launch validates its input, applies it, and verifies the result against the daemon's report.
+//! It succeeds only if the daemon runs with the requested settings and all components are serving.
+//! Otherwise it restores what it has changed.
+//!
+//! It disturbs the daemon as little as the change allows, as [`Method`] describes.
+
+use std::collections::BTreeSet;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use clap::Args;
+use clap::builder::BoolishValueParser;
+
+use super::components::Components;
+use super::docker_host::DockerHost;
+use super::install::{self, NAME, VERSION};
+use super::peer_report::{self, PeerLine};
+use super::rollback::Snapshot;
+use super::saved_settings::{self, SavedSettings};
+use super::{bundle, preflight};
+use crate::cli::client::Client;
+use crate::cli::commands::docker_env;
+use crate::cli::error::CommandError;
+use crate::cli::{advice, terminal};
+use crate::common::store::{self, Store};
+use crate::common::types::Secret;
+use crate::config::{
+    DockerSocket, ENABLED_BY_LAUNCH, PasswordState, Paths, PeerAddress, ProxyAddress, RawSettings,
+    STORED_PASSWORD, SettingArgs, Settings, Source, TlsSource,
+};
+use crate::control::{Command, Component, OVERRIDE_DOCUMENTS, Targets};
+use crate::daemon::failed_start;
+use crate::docker::engine::{Engine, EngineError, Plugin, daemon_tls};
+use crate::status::Report;
+use crate::status::report::no_password;
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Launch {
+    /// Serve the network `weave`, and the drivers `weave` and `weavemesh` [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[arg(hide_possible_values = true)]
+    plugin: Option<bool>,
+    /// Serve the Docker API proxy [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[arg(hide_possible_values = true)]
+    proxy: Option<bool>,
+    /// Keep the changes made by `weave connect` and `weave forget`, even if peers are specified
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[arg(hide_possible_values = true)]
+    resume: Option<bool>,
+    #[command(flatten)]
+    settings: SettingArgs,
+}
+
+impl Launch {
+    /// Launches the plugin. `enable_by_default` applies to `--plugin` and `--proxy`; with `None`,
+    /// they keep their previous state, which is initially enabled.
+    pub(in crate::cli) async fn run(
+        self,
+        paths: &Paths,
+        client: &Client,
+        enable_by_default: Option<bool>,
+    ) -> Result<(), CommandError> {
+        terminal::notices(self.settings.validate(std::env::vars_os())?);
+        if !nix::unistd::geteuid().is_root() {
+            return Err(CommandError::Failed(format!(
+                "launching the plugin requires root (rootless Docker and Podman are not \
+                 supported)\n{}",
+                advice::as_root("weave launch")
+            )));
+        }
+
+        let requested = RawSettings::new(unicode_environment(), &self.settings.arguments());
+        let (given, _) = requested.load(paths);
+        warn_ignored(&requested);
+
+        let docker = DockerHost::connect(given.docker_socket.clone(), paths, client).await?;
+        let paths = &paths.clone().with_docker_socket(Some(&docker.socket));
+
+        // Lock before reading the plugin and the saved settings, which another launch may change.
+        let store = Store::open(paths.state())?;
+        let _lock = install::lock_launch(&store)?;
+        let plugin = install::find(&docker.engine, paths).await?;
+        let launcher = Launcher {
+            engine: &docker.engine,
+            client,
+            paths,
+            saved: SavedSettings::load(&store)?,
+            store,
+            plugin,
+        };
+
+        let previous = launcher.previous_settings(&requested, &given, &docker.socket);
+        // Naming peers replaces those that `weave connect` added.
+        let reset_targets = !given.peers.is_empty() && self.resume != Some(true);
+        let plan = launcher.plan(&requested, &previous, reset_targets).await?;
+        let (planned, _) = plan.wanted.load(paths);
+        let switches = self.switches(enable_by_default, &requested, &given, &planned);
+
+        launcher.launch(&plan, switches).await
+    }
+
+    /// Returns which components this launch enables or disables.
+    fn switches(
+        &self,
+        enable_by_default: Option<bool>,
+        requested: &RawSettings,
+        given: &Settings,
+        settings: &Settings,
+    ) -> Switches {
+        // Configuring a component implies a request for it, even after `weave stop-proxy`.
+        let mut implied_drivers = None;
+        if requested.contains("WEAVE_LEGACY_SOCKETS") || requested.contains("WEAVE_DEFAULT_NETWORK")
+        {
+            implied_drivers = Some(settings.default_network || !settings.legacy_sockets.is_empty());
+        }
+        let mut implied_proxy = None;
+        if !given.proxy_listen.is_empty() {
+            implied_proxy = Some(true);
+        }
+
+        Switches {
+            drivers: self.plugin.or(enable_by_default).or(implied_drivers),
+            proxy: self.proxy.or(enable_by_default).or(implied_proxy),
+        }
+    }
+}
+
+/// Creates the plugin if it does not exist, without starting it.
+pub(in crate::cli) async fn setup(paths: &Paths, client: &Client) -> Result<(), CommandError> {
+    let engine = DockerHost::from_env(paths, client).await?.engine;
+    install::retry(async || {
+        if install::find(&engine, paths).await?.is_none() {
+            let archive = bundle::archive(bundle::MANIFEST, &fs::read("/proc/self/exe")?)?;
+            engine.create_plugin(NAME, archive.into()).await?;
+        }
+        Ok(())
+    })
+    .await?;
+
+    terminal::print(&format!(
+        "the plugin {NAME} is ready; next: weave launch [peers...]\n"
+    ))?;
+    Ok(())
+}
+
+/// Stops the plugin. Kernel forwarding continues, but traffic through the tunnel is interrupted.
+pub(in crate::cli) async fn stop(paths: &Paths, client: &Client) -> Result<(), CommandError> {
+    let docker = DockerHost::from_env(paths, client).await?;
+    if let Some(plugin) = install::find(&docker.engine, paths).await?
+        && plugin.enabled
+    {
+        docker.engine.disable_plugin(&plugin.name).await?;
+        docker.warn_proxy_stopped();
+        return Ok(());
+    }
+
+    if client.get("/healthz").await.is_ok() {
+        return Err(CommandError::Failed(format!(
+            "the running daemon is not the plugin\n{}",
+            advice::stop_service("stop")
+        )));
+    }
+
+    terminal::print("weave is not running\n")?;
+    Ok(())
+}
+
+/// Whether to enable each optional component. `None` keeps its state.
+#[derive(Debug, Clone, Copy)]
+struct Switches {
+    drivers: Option<bool>,
+    proxy: Option<bool>,
+}
+
+/// The validated outcome that a launch aims for.
+struct Plan {
+    /// This executable.
+    program: Vec<u8>,
+    /// The settings to give to the plugin.
+    wanted: RawSettings,
+    password: Option<PasswordFile>,
+    /// Whether to forget the changes made by `weave connect` and `weave forget`.
+    reset_targets: bool,
+    method: Method,
+}
+
+/// How a launch takes effect. If a method turns out not to work, the next one is used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Method {
+    /// The running daemon reloads its settings. Traffic continues.
+    Reload,
+    /// The daemon exits, and the plugin's supervisor starts it from the new executable.
+    ///
+    /// An upgrade prefers this to recreating the plugin. Docker cannot create a plugin while
+    /// another has its name, so traffic would pause for the whole upload.
+    RestartDaemon,
+    /// Docker disables the plugin, recreates it if necessary, sets its variables and enables it.
+    RestartPlugin,
+}
+
+/// The state of the host at the start of a launch, read while holding the launch lock.
+struct Launcher<'a> {
+    engine: &'a Engine,
+    client: &'a Client,
+    paths: &'a Paths,
+    store: Store,
+    saved: SavedSettings,
+    plugin: Option<Plugin>,
+}
+
+impl<'a> Launcher<'a> {
+    /// Returns the settings that apply wherever this launch does not specify any.
+    fn previous_settings(
+        &self,
+        requested: &RawSettings,
+        given: &Settings,
+        docker: &DockerSocket,
+    ) -> RawSettings {
+        let mut previous = self.saved.merge(self.plugin.as_ref());
+
+        if !self.saved.is_applied_to(self.plugin.as_ref()) {
+            if !self.saved.is_empty() {
+                eprintln!("weave: restoring the settings of the previous launch");
+            }
+
+            // A password that is still on disk must not be dropped just because the plugin that
+            // referred to it is gone.
+            let (merged, _) = requested.clone().or(previous.clone()).load(self.paths);
+            if merged.password_state == PasswordState::NotSet
+                && self.paths.resolve(Path::new(STORED_PASSWORD)).exists()
+            {
+                eprintln!("weave: using the password stored in {STORED_PASSWORD}");
+                previous = previous.with_password_file(STORED_PASSWORD);
+            }
+        }
+
+        // The daemon must use the socket that this command found, unless it has one that works.
+        let (settings, _) = previous.load(self.paths);
+        let needs_socket = match settings.docker_socket {
+            Some(socket) => UnixStream::connect(self.paths.resolve(socket.path())).is_err(),
+            None => *docker != DockerSocket::default(),
+        };
+        if needs_socket {
+            let found = RawSettings::new([], &[format!("--docker-socket={docker}")]);
+            previous = found.or(previous);
+        }
+
+        previous.or(RawSettings::new([], &implied_listeners(given, self.paths)))
+    }
+
+    /// Validates the settings and compares them with the plugin's. Changes nothing.
+    async fn plan(
+        &self,
+        requested: &RawSettings,
+        previous: &RawSettings,
+        reset_targets: bool,
+    ) -> Result<Plan, CommandError> {
+        let paths = self.paths;
+        let plugin = self.plugin.as_ref();
+        let settings = preflight::check_settings(requested, previous, paths)?;
+        preflight::check_shared_files(paths)?;
+
+        let program = fs::read("/proc/self/exe")?;
+        let running = plugin.filter(|plugin| plugin.enabled);
+        let is_same_program = self.check_replaceable(running, &program).await?;
+
+        // The running daemon releases its ports when it restarts, so they do not count as taken.
+        let current = running.map(|plugin| RawSettings::new(self.saved.effective(plugin), &[]));
+        let current_settings = current.map(|current| current.load(paths).0);
+        let has_status_addr = requested.contains("WEAVE_STATUS_ADDR");
+        preflight::check_ports(&settings, has_status_addr, current_settings.as_ref())?;
+
+        // The plugin's settings only name the password's file, because anyone who can inspect the
+        // plugin sees them.
+        let merged = requested.clone().or(previous.clone());
+        let password = PasswordFile::new(&settings, paths);
+        let mut wanted = merged.with_enabled(&ENABLED_BY_LAUNCH);
+        if let Some(password) = &password {
+            wanted = wanted.with_password_file(&password.name);
+        }
+
+        Ok(Plan {
+            method: self.choose_method(&wanted, is_same_program),
+            program,
+            wanted,
+            password,
+            reset_targets,
+        })
+    }
+
+    /// Returns the least disruptive way to apply `wanted`, and says which settings need a restart.
+    fn choose_method(&self, wanted: &RawSettings, is_same_program: bool) -> Method {
+        let Some(plugin) = self.plugin.as_ref().filter(|plugin| plugin.enabled) else {
+            return Method::RestartPlugin;
+        };
+        if !is_same_program && !bundle::has_manifest(plugin) {
+            return Method::RestartPlugin;
+        }
+
+        let names = self.settings_needing_restart(plugin, wanted);
+        if !names.is_empty() {
+            let names = Vec::from_iter(names).join(", ");
+            eprintln!("weave: restarting the plugin to change {names}");
+            return Method::RestartPlugin;
+        }
+
+        // After an interrupted launch, the daemon may not be the executable that is installed.
+        if !self.saved.is_applied_to(Some(plugin)) || failed_start::cause(self.paths).is_some() {
+            Method::RestartPlugin
+        } else if is_same_program {
+            Method::Reload
+        } else {
+            Method::RestartDaemon
+        }
+    }
+
+    fn settings_needing_restart(&self, plugin: &Plugin, wanted: &RawSettings) -> BTreeSet<String> {
+        let mut names = saved_settings::needing_restart(plugin, &install::variables(wanted));
+
+        // The user knows the contents of `EXTRA_ARGS` as flags.
+        let flags = wanted.differing_flags(&RawSettings::new(self.saved.effective(plugin), &[]));
+        if !flags.is_empty() {
+            names.remove("EXTRA_ARGS");
+            names.extend(flags);
+        }
+        names
+    }
+
+    /// Checks that `program` may take the place of the daemon that is running, if there is one.
+    /// Returns whether the `running` plugin already has this executable.
+    async fn check_replaceable(
+        &self,
+        running: Option<&Plugin>,
+        program: &[u8],
+    ) -> Result<bool, CommandError> {
+        let Some(plugin) = running else {
+            install::check_no_other_daemon(self.client).await?;
+            return Ok(false);
+        };
+
+        let is_same = bundle::has_program(plugin, program, self.engine, self.paths).await?;
+        if !is_same {
+            install::check_not_downgrade(self.client).await?;
+        }
+        Ok(is_same)
+    }
+
+    /// Carries out the plan, and restores the previous state if that fails.
+    async fn launch(&self, plan: &Plan, switches: Switches) -> Result<(), CommandError> {
+        let snapshot = self.snapshot().await?;
+
+        if let Some(plugin) = &self.plugin
+            && plan.method == Method::Reload
+        {
+            if let Err(error) =
+                self.store_settings(plan, &SavedSettings::applied(&plan.wanted, plugin))
+            {
+                let undone = snapshot.restore_settings(self.client).await;
+                return Err(with_outcome(&error, undone));
+            }
+            match self.reload().await {
+                Ok(()) => return self.verify_reload(plan, switches, &snapshot).await,
+                Err(error) => eprintln!("weave: restarting the daemon: {error}"),
+            }
+        }
+
+        let launch = async {
+            self.restart(plan).await?;
+            self.verify(plan, switches).await
+        };
+        match launch.await {
+            Ok(()) => Ok(()),
+            Err(error) => Err(snapshot.roll_back(error, self.client).await),
+        }
+    }
+
+    /// Makes the daemon, which may still be starting, apply the stored settings.
+    async fn reload(&self) -> Result<(), CommandError> {
+        install::wait_for_daemon(self.client, install::log_from_now(self.paths)).await?;
+        self.client.command(&Command::Reload).await?;
+        Ok(())
+    }
+
+    /// Completes a launch whose settings the daemon has reloaded, or undoes it without a restart.
+    async fn verify_reload(
+        &self,
+        plan: &Plan,
+        switches: Switches,
+        snapshot: &Snapshot<'_>,
+    ) -> Result<(), CommandError> {
+        let had_drivers = switch(self.client, Component::Plugin, None).await?;
+        let had_proxy = switch(self.client, Component::Proxy, None).await?;
+        let Err(error) = self.verify(plan, switches).await else {
+            return Ok(());
+        };
+
+        let undo = async {
+            snapshot.restore_settings(self.client).await?;
+            switch(self.client, Component::Plugin, Some(had_drivers)).await?;
+            switch(self.client, Component::Proxy, Some(had_proxy)).await?;
+            Ok(())
+        };
+        Err(with_outcome(&error, undo.await))
+    }
+
+    /// Records everything that [`Self::restart`] and [`Self::verify`] change.
+    async fn snapshot(&self) -> Result<Snapshot<'a>, CommandError> {
+        let mut files = vec![
+            self.paths.resolve(Path::new(STORED_PASSWORD)),
+            self.store.path(saved_settings::DOCUMENT.name()),
+        ];
+        files.extend(OVERRIDE_DOCUMENTS.map(|name| self.store.path(name)));
+
+        Snapshot::take(self.engine, self.paths, self.plugin.clone(), files).await
+    }
+
+    /// Writes the files from which the daemon loads its settings.
+    fn store_settings(&self, plan: &Plan, record: &SavedSettings) -> Result<(), CommandError> {
+        record.save(&self.store)?;
+        if let Some(password) = &plan.password {
+            password.write()?;
+        }
+        if plan.reset_targets {
+            Targets::forget_all(&self.store)?;
+        }
+        Ok(())
+    }
+
+    /// Starts or restarts the daemon as planned, and waits until it responds.
+    async fn restart(&self, plan: &Plan) -> Result<(), CommandError> {
+        // From here on, the next launch completes this one if it is interrupted.
+        let pending = SavedSettings::pending(&plan.wanted, self.plugin.as_ref());
+        self.store_settings(plan, &pending)?;
+        let configured =
+            |plugin: &Plugin| SavedSettings::applied(&plan.wanted, plugin).save(&self.store);
+
+        if let Some(plugin) = &self.plugin
+            && self.install_program(plan, plugin).await?
+            && plan.method != Method::RestartPlugin
+        {
+            terminal::progress("restarting the daemon");
+            let log = install::log_from_now(self.paths);
+            if self.client.restart().await? {
+                configured(plugin)?;
+                return install::wait_for_daemon(self.client, log).await;
+            }
+        }
+
+        let log = install::install(
+            self.engine,
+            &plan.program,
+            &plan.wanted,
+            self.paths,
+            &configured,
+        )
+        .await?;
+
+        install::check_log_is_shared(self.paths)?;
+        install::wait_for_daemon(self.client, log).await
+    }
+
+    /// Puts this executable into the existing plugin. That is the slowest step of an upgrade, and
+    /// the old daemon keeps running meanwhile. Returns `false` if the plugin must be recreated.
+    async fn install_program(&self, plan: &Plan, plugin: &Plugin) -> Result<bool, EngineError> {
+        if bundle::has_program(plugin, &plan.program, self.engine, self.paths).await? {
+            return Ok(true);
+        }
+        if !bundle::has_manifest(plugin) {
+            return Ok(false);
+        }
+
+        terminal::progress("installing the new version");
+        bundle::replace_program(plugin, &plan.program, self.engine, self.paths).await
+    }
+
+    /// Applies the switches, checks that the daemon serves with the planned settings, and prints
+    /// the outcome.
+    async fn verify(&self, plan: &Plan, switches: Switches) -> Result<(), CommandError> {
+        let client = self.client;
+        let (settings, _) = plan.wanted.load(self.paths);
+        let drivers = switch(client, Component::Plugin, switches.drivers).await?;
+        let proxy = switch(client, Component::Proxy, switches.proxy).await?;
+
+        let mut components = Components {
+            essential: true,
+            drivers: true,
+            proxy,
+            network: None,
+        };
+        if drivers && settings.default_network {
+            components.network = Some((self.engine, settings.default_subnet()));
+        }
+        components.wait(client).await?;
+
+        // A peer that does not connect is only reported, because hosts are launched in any order.
+        let targets = Targets::load(&self.store)?;
+        let peers: Vec<PeerAddress> = targets
+            .wanted(&settings.peers)
+            .chain(targets.added())
+            .cloned()
+            .collect();
+        let (report, lines) = peer_report::wait(client, &peers).await?;
+        for line in &lines {
+            terminal::print(&format!("peer {}\n", line.text))?;
+        }
+        print_warnings(&report, &lines, &settings, self.engine).await?;
+
+        verify_settings(&settings, &report)?;
+        terminal::print(&next_steps(&peers, drivers))?;
+        Ok(())
+    }
+}
+
+/// The file from which the daemon reads the password.
+struct PasswordFile {
+    /// Value for `WEAVE_PASSWORD_FILE`.
+    name: String,
+    path: PathBuf,
+    /// Contents that launch must store; `None` if the password was read from this file.
+    contents: Option<Secret>,
+}
+
+impl PasswordFile {
+    /// Returns `None` if no password is set.
+    fn new(settings: &Settings, paths: &Paths) -> Option<Self> {
+        let password = settings.password.as_ref()?;
+
+        let (name, contents) = match &settings.password_file {
+            Some(file) => (file.as_path(), None),
+            None => {
+                let old = settings.password_old.as_ref().map_or("", Secret::reveal);
+                let lines = format!("{}\n{old}\n", password.reveal());
+                (Path::new(STORED_PASSWORD), Some(Secret::new(lines)))
+            }
+        };
+
+        Some(Self {
+            name: name.display().to_string(),
+            path: paths.resolve(name),
+            contents,
+        })
+    }
+
+    /// Returns whether [`Self::write`] would change nothing.
+    fn is_written(&self) -> bool {
+        let Some(contents) = &self.contents else {
+            return true;
+        };
+        fs::read(&self.path).is_ok_and(|stored| stored == contents.reveal().as_bytes())
+    }
+
+    /// Stores the password so that only root can read it.
+    fn write(&self) -> io::Result<()> {
+        let Some(contents) = self.contents.as_ref().filter(|_| !self.is_written()) else {
+            return Ok(());
+        };
+
+        match store::replace(&self.path, contents.reveal().as_bytes()) {
+            Ok(_) => Ok(()),
+            Err(error) => Err(io::Error::other(format!(
+                "cannot write {}: {error}",
+                self.name
+            ))),
+        }
+    }
+}
+
+/// Adds to the `error` of a launch without a restart whether it could be `undone`.
+fn with_outcome(error: &CommandError, undone: Result<(), CommandError>) -> CommandError {
+    let outcome = match undone {
+        Ok(()) => "the plugin is as it was before".to_owned(),
+        Err(error) => format!("undoing the launch failed as well: {error}"),
+    };
+    CommandError::Failed(format!("{error}\n{outcome}"))
+}
+
+/// Returns the environment variables whose name and value are valid Unicode.
+fn unicode_environment() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+}
+
+/// Warns about valid input that has no effect.
+fn warn_ignored(requested: &RawSettings) {
+    let docker_host = std::env::var("DOCKER_HOST").unwrap_or_default();
+    let is_local = docker_host.starts_with("unix://") || docker_host.starts_with("tcp://");
+    if docker_host.contains("://") && !is_local {
+        eprintln!("weave: ignoring DOCKER_HOST={docker_host}: launching on this host");
+    }
+
+    let file = requested.variables().remove("WEAVE_PASSWORD_FILE");
+    let has_own_file = file.is_some_and(|file| !file.is_empty() && file != STORED_PASSWORD);
+    for name in ["WEAVE_PASSWORD", "WEAVE_PASSWORD_OLD"] {
+        if requested.contains(name) && has_own_file {
+            eprintln!("weave: ignoring {name}: the password file takes precedence");
+        }
+    }
+}
+
+/// Enables or disables a component, or keeps its state if `on` is `None`. Returns the new state.
+async fn switch(client: &Client, part: Component, on: Option<bool>) -> Result<bool, CommandError> {
+    Ok(client
+        .command(&Command::Toggle {
+            component: part,
+            on,
+        })
+        .await?
+        == ["true"])
+}
+
+/// Prints the daemon's current warnings, except those that only repeat a line about a peer.
+async fn print_warnings(
+    report: &Report,
+    lines: &[PeerLine],
+    settings: &Settings,
+    engine: &Engine,
+) -> Result<(), CommandError> {
+    let mut warnings = report.problems();
+
+    // The daemon adds this warning only once it has determined that its scope is local.
+    let open_mesh = no_password(settings.port.control());
+    if settings.password.is_none()
+        && !warnings.contains(&open_mesh)
+        && engine.info().await?.swarm.is_member() != Some(true)
+    {
+        warnings.push(open_mesh);
+    }
+
+    for warning in warnings {
+        if !lines.iter().any(|line| line.covers(&warning)) {
+            eprintln!("weave: warning: {warning}");
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the daemon reports the expected value for every setting that is not a default.
+fn verify_settings(expected: &Settings, report: &Report) -> Result<(), CommandError> {
+    for setting in expected.effective() {
+        let actual = report.setting(&setting.setting).unwrap_or("unknown");
+        if setting.source != Source::Default && actual != setting.value {
+            return Err(CommandError::Failed(format!(
+                "the daemon did not apply {}: expected '{}', but it uses '{actual}'",
+                setting.setting, setting.value
+            )));
+        }
+    }
+
+    // A password file that the daemon cannot read shows up only here.
+    if report.setting("WEAVE_PASSWORD") != Some(&expected.password_state.to_string()) {
+        let text = "the daemon did not apply the password setting; check that dockerd can read the \
+                    password file";
+        return Err(CommandError::Failed(text.to_owned()));
+    }
+    Ok(())
+}
+
+fn next_steps(peers: &[PeerAddress], drivers: bool) -> String {
+    let mut text = format!("weave {VERSION} is running.\n");
+
+    if peers.is_empty() {
+        text += "  weave connect HOST              connect to another host\n";
+    }
+    if drivers {
+        text += "  docker run --net=weave ...      run a container on the network `weave`\n";
+    } else {
+        text += "  weave launch-plugin             enable the network `weave`\n";
+    }
+    text += "  weave status                    show status and warnings\n";
+
+    text
+}
+
+/// Returns flags that add a TCP listener to the proxy, if this shell reaches Docker over TCP and
+/// client certificates are verified.
+fn implied_listeners(settings: &Settings, paths: &Paths) -> Vec<String> {
+    let Some(implied) = docker_env::implied_tcp_address() else {
+        return Vec::new();
+    };
+
+    // Verification is required on loopback too, where every local user can connect.
+    if verifies_clients(settings, paths) || settings.proxy_insecure {
+        return vec![
+            format!("-H={}", ProxyAddress::default()),
+            format!("-H={implied}"),
+        ];
+    }
+
+    if settings.proxy_listen.is_empty() {
+        eprintln!(
+            "weave: the proxy does not listen at {implied}: without TLS verification, any client \
+             would have root access; pass --proxy-insecure to allow this"
+        );
+    }
+    Vec::new()
+}
+
+/// Returns whether the proxy would verify the certificates of its TCP clients.
+fn verifies_clients(settings: &Settings, paths: &Paths) -> bool {
+    match settings.proxy_tls() {
+        TlsSource::Given(files) => files.is_ok_and(|files| files.authority.is_some()),
+        TlsSource::Docker => match daemon_tls::detect(paths) {
+            Ok(files) => files.is_some_and(|files| files.authority.is_some()),
+            Err(error) => {
+                eprintln!("weave: {error}");
+                false
+            }
+        },
+        TlsSource::Off => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+    use crate::status::report::examples;
+
+    fn load(line: &str, paths: &Paths) -> Settings {
+        let arguments: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        Settings::load([], &arguments, paths).0
+    }
+
+    #[test]
+    fn the_password_is_stored_in_a_file_that_only_root_can_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = Paths::below(dir.path());
+        fs::create_dir_all(paths.state()).unwrap();
+        let file = |line| PasswordFile::new(&load(line, &paths), &paths);
+        assert!(file("h1").is_none());
+
+        let first = file("--password=hunter2 --password-old=older").unwrap();
+        assert!(!first.is_written());
+        first.write().unwrap();
+        assert!(first.is_written());
+        let mode = fs::metadata(&first.path).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+        let stored = load(&format!("--password-file={}", first.name), &paths);
+        assert_eq!(stored.password.unwrap().reveal(), "hunter2");
+        assert_eq!(stored.password_old.unwrap().reveal(), "older");
+        assert!(!file("--password=hunter2").unwrap().is_written());
+    }
+
+    #[test]
+    fn a_setting_that_the_daemon_does_not_use_is_an_error() {
+        let report = examples::report();
+        let verify = |line| verify_settings(&load(line, &Paths::of_host()), &report);
+        verify("--password=hunter2 node2").unwrap();
+        let error = verify("--password=hunter2 --port=7000").unwrap_err();
+        assert!(error.to_string().contains("WEAVE_PORT"), "{error}");
+        let error = verify("node2").unwrap_err();
+        assert!(error.to_string().contains("password"), "{error}");
+    }
+}

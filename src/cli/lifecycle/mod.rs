@@ -1,0 +1,16 @@
+//! The commands that install, launch, stop and remove the plugin.
+
+mod bundle;
+mod components;
+pub(super) mod docker_host;
+#[cfg(test)]
+mod golden;
+pub(super) mod install;
+pub(super) mod launch;
+mod peer_report;
+mod preflight;
+pub(super) mod reset;
+mod rollback;
+pub(super) mod saved_settings;
+pub(super) mod toggle;
+pub(super) mod uninstall;

@@ -1,0 +1,248 @@
+//! Reports the outcome of connecting to each peer that `weave launch` was given.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::cli::client::Client;
+use crate::cli::error::CommandError;
+use crate::common::types::PeerId;
+use crate::common::warnings::Warning;
+use crate::config::PeerAddress;
+use crate::mesh::{DialOutcome, MeshStatus, TargetStatus};
+use crate::network::Transport;
+use crate::status::Report;
+
+/// How long to wait for outcomes. It exceeds the mesh's connect timeout of 3 s.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The state of the connection to one peer.
+#[derive(Debug)]
+pub(super) struct PeerLine {
+    /// The peer and its state, with the remedy if it is not connected.
+    pub(super) text: String,
+    /// The daemon's description of the failure.
+    cause: Option<String>,
+    /// Whether the outcome is known, so that waiting longer is pointless.
+    is_settled: bool,
+}
+
+impl PeerLine {
+    fn new(peer: &str, state: &str, cause: Option<&str>, is_settled: bool) -> Self {
+        Self {
+            text: format!("{peer}: {state}"),
+            cause: cause.map(str::to_owned),
+            is_settled,
+        }
+    }
+
+    fn pending(peer: &str) -> Self {
+        let state = "still connecting; see `weave status connections`";
+        Self::new(peer, state, None, false)
+    }
+
+    /// Describes a peer whose name has not been resolved, either because of `cause` or not yet.
+    fn unresolved(peer: &str, cause: &str) -> Self {
+        let has_failed = cause != TargetStatus::RESOLVING;
+        let reason = if has_failed {
+            // The resolver's message starts with the name, which this line already has.
+            cause.split_once(": ").map_or(cause, |(_, reason)| reason)
+        } else {
+            // An unsettled line is printed only after the timeout.
+            "the lookup timed out"
+        };
+
+        let state = format!("name does not resolve: {reason}; check it, or use an IP address");
+        Self::new(peer, &state, Some(cause), has_failed)
+    }
+
+    /// Returns whether `warning` only repeats this line.
+    pub(super) fn covers(&self, warning: &Warning) -> bool {
+        self.cause
+            .as_ref()
+            .is_some_and(|cause| warning.message.ends_with(cause))
+    }
+}
+
+/// Waits until each peer has an outcome, or until the timeout. Returns the daemon's last report
+/// and one line per peer.
+pub(super) async fn wait(
+    client: &Client,
+    peers: &[PeerAddress],
+) -> Result<(Report, Vec<PeerLine>), CommandError> {
+    let deadline = Instant::now() + TIMEOUT;
+
+    loop {
+        let is_last = Instant::now() > deadline;
+        match client.overview().await {
+            Ok(report) => {
+                let lines: Vec<_> = peers.iter().map(|peer| line(peer, &report)).collect();
+                if is_last || lines.iter().all(|line| line.is_settled) {
+                    return Ok((report, lines));
+                }
+            }
+            Err(error) if is_last => return Err(error),
+            // The daemon may be restarting.
+            Err(_) => {}
+        }
+
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Describes the state of the connection to `peer`.
+fn line(peer: &PeerAddress, report: &Report) -> PeerLine {
+    let name = peer.to_string();
+    let Some(mesh) = &report.mesh else {
+        return PeerLine::pending(&name);
+    };
+    let Some(target) = mesh.targets.iter().find(|target| target.target == name) else {
+        return PeerLine::pending(&name);
+    };
+    if let Some(cause) = &target.error {
+        return PeerLine::unresolved(&name, cause);
+    }
+
+    // A name may have several addresses, and one that works is enough. Outcomes sort best first.
+    let outcomes: Vec<_> = target
+        .addresses
+        .iter()
+        .filter_map(|address| Some((mesh.dial_outcomes.get(address)?, address.port())))
+        .collect();
+    let has_tried_all = outcomes.len() == target.addresses.len();
+    let Some((best, port)) = outcomes.into_iter().min() else {
+        return PeerLine::pending(&name);
+    };
+
+    match best {
+        DialOutcome::Reachable(id) => {
+            let (state, is_settled) = connected(*id, mesh, report);
+            PeerLine::new(&name, &state, None, is_settled)
+        }
+        DialOutcome::Local => PeerLine::new(&name, "this host", None, true),
+        DialOutcome::Removed => {
+            let state = format!(
+                "not dialled: its host was removed; if another host has this address now, run \
+                 `weave connect {name}`"
+            );
+            PeerLine::new(&name, &state, None, true)
+        }
+        DialOutcome::PasswordRejected(cause) => {
+            let state = format!("password rejected: {cause}");
+            PeerLine::new(&name, &state, Some(cause.as_str()), true)
+        }
+        DialOutcome::Rejected(cause) => {
+            let state = format!("not connected: {cause}");
+            PeerLine::new(&name, &state, Some(cause.as_str()), has_tried_all)
+        }
+        DialOutcome::Unreachable(cause) => {
+            let state = unreachable(cause, port);
+            PeerLine::new(&name, &state, Some(cause.as_str()), has_tried_all)
+        }
+    }
+}
+
+/// Describes a reachable peer, and returns whether its transport has been selected.
+fn connected(id: PeerId, mesh: &MeshStatus, report: &Report) -> (String, bool) {
+    let peer = mesh.peers.iter().find(|peer| peer.id == id);
+    let nickname = peer.map_or_else(|| id.short(), |peer| peer.nickname.clone());
+
+    let status = report.transports.iter().find(|status| status.peer == id);
+    let selected = status.map(|status| &status.selected);
+    let Some(selected) = selected.filter(|selected| selected.transport != Transport::None) else {
+        let state = format!("connected to {nickname} (no transport yet; see `weave status peers`)");
+        return (state, false);
+    };
+
+    let security = match selected.transport {
+        Transport::Tunnel if mesh.password || mesh.swarm => "encrypted",
+        Transport::Tunnel => "encrypted, but not authenticated",
+        Transport::Vxlan | Transport::None => "not encrypted",
+    };
+    let state = format!(
+        "connected to {nickname} ({}, {security})",
+        selected.transport
+    );
+    (state, true)
+}
+
+fn unreachable(cause: &str, port: u16) -> String {
+    // `cause` is the text of an `io::Error`, or the mesh's own message for a timeout.
+    if cause.contains(&format!("(os error {})", libc::ECONNREFUSED)) {
+        return format!(
+            "connection refused; run `weave launch` on that host, or check that it uses port \
+             {port} (retrying in the background)"
+        );
+    }
+
+    let prefix = if cause.contains("(os error") {
+        "unreachable: "
+    } else {
+        ""
+    };
+    format!(
+        "{prefix}{cause}; check that the host is up and that firewalls allow TCP port {port} \
+         (retrying in the background)"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+    use crate::status::report::examples;
+
+    /// Describes the target `node2`, whose addresses have these outcomes.
+    fn describe(outcomes: &[Option<DialOutcome>]) -> PeerLine {
+        let mut report = examples::report();
+        let mesh = report.mesh.as_mut().unwrap();
+        mesh.targets[0].addresses.clear();
+        for (host, outcome) in (1..).zip(outcomes) {
+            let address = ([192, 0, 2, host], 6783).into();
+            mesh.targets[0].addresses.push(address);
+            mesh.dial_outcomes
+                .extend(outcome.clone().map(|outcome| (address, outcome)));
+        }
+        line(&"node2".parse().unwrap(), &report)
+    }
+
+    #[test]
+    fn the_best_outcome_among_the_addresses_is_reported() {
+        let failed = |errno| {
+            let cause = io::Error::from_raw_os_error(errno).to_string();
+            Some(DialOutcome::Unreachable(cause))
+        };
+        let refused = || failed(libc::ECONNREFUSED);
+        let reachable = Some(DialOutcome::Reachable(PeerId::from_bytes([2; 16])));
+        let password = Some(DialOutcome::PasswordRejected("they differ".into()));
+        let timeout = Some(DialOutcome::Unreachable("timed out after 3 s".into()));
+        for (outcomes, expected, is_settled) in [
+            (vec![None], "still connecting", false),
+            (
+                vec![refused(), None],
+                "connection refused; run `weave launch`",
+                false,
+            ),
+            (vec![refused()], "connection refused", true),
+            (vec![failed(libc::EHOSTUNREACH)], "unreachable: ", true),
+            (vec![timeout], "timed out after 3 s; check", true),
+            (vec![refused(), password], "password rejected", true),
+            (
+                vec![refused(), reachable, None],
+                "connected to node2 (vxlan, not encrypted)",
+                true,
+            ),
+            (vec![Some(DialOutcome::Local)], "this host", true),
+        ] {
+            let line = describe(&outcomes);
+            assert!(
+                line.text.starts_with(&format!("node2: {expected}")),
+                "{line:?}"
+            );
+            assert_eq!(line.is_settled, is_settled, "{line:?}");
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! `weave reset`: transfers this host's IP ranges to another peer, and removes the plugin and all
+//! of its state.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use clap::Args;
+
+use super::docker_host::DockerHost;
+use super::install;
+use crate::attach::AttachCommand;
+use crate::cli::client::Client;
+use crate::cli::error::CommandError;
+use crate::cli::{advice, containers, terminal};
+use crate::common::store::Store;
+use crate::config::{DEDICATED_PROXY_SOCKET, Paths};
+use crate::control::Command;
+use crate::datapath::NAMESPACE;
+use crate::docker::engine::Engine;
+use crate::firewall::tables;
+use crate::gateway::{self, UPLINK_NETWORK};
+use crate::ipam::pools::DEFAULT_NETWORK;
+use crate::linux::netns::NetNs;
+use crate::plugin::default_network::{self, LEGACY_DRIVER};
+use crate::reconcile::gateways::uplink_network;
+
+/// Maximum number of attempts to remove a network.
+const REMOVE_ATTEMPTS: u32 = 3;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Reset {
+    /// Reset even if the daemon is not running or cannot transfer its IP ranges
+    #[arg(long)]
+    force: bool,
+}
+
+impl Reset {
+    pub(in crate::cli) async fn run(
+        self,
+        paths: &Paths,
+        client: &Client,
+    ) -> Result<(), CommandError> {
+        // The transfer cannot be undone, so fail first if Docker is unreachable.
+        let docker = DockerHost::from_env(paths, client).await?;
+        let engine = &docker.engine;
+        self.transfer_ranges(client).await?;
+
+        // A daemon that is not the plugin cannot be stopped from here, and still uses its state.
+        let plugin = install::find(engine, paths).await?;
+        let is_enabled = plugin.as_ref().is_some_and(|plugin| plugin.enabled);
+        if !is_enabled && client.get("/healthz").await.is_ok() {
+            return Ok(terminal::print(&format!(
+                "IP ranges transferred; the daemon is still running and keeps its state\n{}\n\
+                 then run: weave reset --force\n",
+                advice::stop_service("disable --now")
+            ))?);
+        }
+
+        // These steps need the daemon, which may be down in a forced reset.
+        let attached = containers::attached(client).await;
+        let hide = Command::Attachments(AttachCommand::Hide {
+            addresses: Vec::new(),
+        });
+        let _ = client.command(&hide).await;
+
+        if let Some(plugin) = plugin {
+            terminal::progress("removing the plugin");
+            // Docker needs the driver to remove its networks, so remove the plugin last.
+            remove_networks(engine, &plugin.name, is_enabled).await;
+            engine.remove_plugin(&plugin.name).await?;
+            docker.warn_proxy_stopped();
+        }
+        remove_uplink_network(engine).await;
+        remove_runtime_state(paths)?;
+        remove_directory(&paths.state())?;
+
+        containers::warn_of_affected(engine, paths).await;
+        if !attached.is_empty() {
+            eprintln!(
+                "weave: these containers have lost the interfaces from `weave attach`; attach them \
+                 again after `weave launch`: {}",
+                Vec::from_iter(attached).join(" ")
+            );
+        }
+        Ok(())
+    }
+
+    /// Hands this host's IP ranges to another peer. With `--force`, a failure is only printed.
+    async fn transfer_ranges(&self, client: &Client) -> Result<(), CommandError> {
+        terminal::progress("transferring this host's IP ranges");
+
+        match client.command(&Command::Reset).await {
+            Ok(_) => Ok(()),
+            Err(error) if self.force => {
+                eprintln!("weave: cannot transfer IP ranges: {error}");
+                Ok(())
+            }
+            Err(CommandError::NotRunning { .. }) => Err(CommandError::Failed(
+                "cannot transfer this host's IP ranges: the daemon is not running\n\
+                 run `weave launch` first, or run `weave reset --force` and then reclaim the \
+                 ranges with `weave rmpeer` on another host"
+                    .to_owned(),
+            )),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Removes the networks that the daemon created, and warns about the local networks that remain.
+///
+/// A network remains if it has containers or if a user created it. All networks remain if the
+/// daemon is not running, because Docker cannot remove a network without its driver.
+async fn remove_networks(engine: &Engine, plugin: &str, is_running: bool) {
+    let mut remaining = Vec::new();
+    for driver in [LEGACY_DRIVER, "weave", plugin] {
+        for network in engine.networks(driver).await.unwrap_or_default() {
+            if is_running && default_network::is_automatic(&network) {
+                remove_network(engine, &network.name).await;
+            } else if network.scope == "local" {
+                remaining.push(network.name);
+            }
+        }
+    }
+
+    if !remaining.is_empty() {
+        eprintln!(
+            "weave: these networks were not removed and no longer have a driver: {}; to remove \
+             them, run `weave launch` and then `docker network rm`",
+            remaining.join(" ")
+        );
+    }
+}
+
+/// Removes the network `weave`, if it is ours. Prints any error.
+pub(super) async fn remove_default_network(engine: &Engine) {
+    let network = engine.network(DEFAULT_NETWORK).await;
+    if network.is_ok_and(|network| network.driver == LEGACY_DRIVER) {
+        remove_network(engine, DEFAULT_NETWORK).await;
+    }
+}
+
+/// Removes the Docker network on the gateways' uplink, if it exists. Prints any error.
+pub(super) async fn remove_uplink_network(engine: &Engine) {
+    let network = engine.network(UPLINK_NETWORK).await;
+    if network.is_ok_and(|network| uplink_network::is_ours(&network)) {
+        remove_network(engine, UPLINK_NETWORK).await;
+        gateway::iptables::revoke();
+    }
+}
+
+/// Removes a network if it exists. Prints the error if every attempt fails.
+async fn remove_network(engine: &Engine, name: &str) {
+    for attempt in 1..=REMOVE_ATTEMPTS {
+        match engine.remove_network(name).await {
+            Ok(()) => return,
+            Err(error) if error.is_not_found() => return,
+            Err(error) if attempt == REMOVE_ATTEMPTS => {
+                eprintln!("weave: cannot remove network `{name}`: {error}");
+            }
+            Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
+        }
+    }
+}
+
+/// Removes what a reboot would remove: the devices, the firewall rules and the files in `/run`.
+pub(super) fn remove_runtime_state(paths: &Paths) -> io::Result<()> {
+    NetNs::forget(&paths.run(), NAMESPACE)?;
+    tables::remove().map_err(io::Error::other)?;
+    gateway::remove_all(&paths.run())
+        .map_err(|error| io::Error::other(format!("cannot remove a gateway: {error}")))?;
+    gateway::restore_forwarding(&Store::at(paths.state()))?;
+
+    if let Some(directory) = Path::new(DEDICATED_PROXY_SOCKET).parent() {
+        remove_directory(&paths.resolve(directory))?;
+    }
+    remove_directory(&paths.run().join("weave"))
+}
+
+/// Removes a directory with its contents. Succeeds if there is no such directory.
+pub(super) fn remove_directory(directory: &Path) -> io::Result<()> {
+    let Err(error) = fs::remove_dir_all(directory) else {
+        return Ok(());
+    };
+    if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) {
+        return Ok(());
+    }
+
+    let directory = directory.display();
+    Err(io::Error::other(format!(
+        "cannot remove {directory}: {error}"
+    )))
+}

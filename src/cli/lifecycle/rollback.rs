@@ -1,0 +1,197 @@
+//! Undoes a failed launch, so that a mistake or a bad upgrade does not leave the host without its
+//! networks.
+//!
+//! The host's identity and addresses are not rolled back. The daemon may already have told its
+//! peers about them.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use super::saved_settings::SavedSettings;
+use super::{bundle, install, reset};
+use crate::cli::client::Client;
+use crate::cli::error::CommandError;
+use crate::cli::terminal;
+use crate::common::store::{self, Store};
+use crate::config::Paths;
+use crate::control::Command;
+use crate::datapath::NAMESPACE;
+use crate::docker::engine::{Engine, EngineError, Plugin, found};
+use crate::ipam::pools::DEFAULT_NETWORK;
+use crate::linux::netns::NetNs;
+
+/// Everything that a launch can change, as it was before the launch.
+pub(super) struct Snapshot<'a> {
+    engine: &'a Engine,
+    paths: &'a Paths,
+    plugin: Option<Plugin>,
+    /// The plugin's executable, or `None` if there is no plugin or it cannot be read.
+    program: Option<Vec<u8>>,
+    /// The contents of each file, or `None` if it did not exist.
+    files: Vec<(PathBuf, Option<Vec<u8>>)>,
+    has_default_network: bool,
+    has_namespace: bool,
+}
+
+impl<'a> Snapshot<'a> {
+    /// Records the plugin, and the `files` that hold its settings.
+    pub(super) async fn take(
+        engine: &'a Engine,
+        paths: &'a Paths,
+        plugin: Option<Plugin>,
+        files: impl IntoIterator<Item = PathBuf>,
+    ) -> Result<Self, CommandError> {
+        let program = match &plugin {
+            Some(plugin) => bundle::program(plugin, engine, paths).await?,
+            None => None,
+        };
+
+        let mut contents = Vec::new();
+        for path in files {
+            let content = match fs::read(&path) {
+                Ok(content) => Some(content),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+                Err(error) => return Err(file_error("read", &path, &error)),
+            };
+            contents.push((path, content));
+        }
+
+        Ok(Self {
+            engine,
+            paths,
+            plugin,
+            program,
+            files: contents,
+            has_default_network: found(engine.network(DEFAULT_NETWORK).await)?.is_some(),
+            has_namespace: NetNs::open_persistent(&paths.run(), NAMESPACE)?.is_some(),
+        })
+    }
+
+    /// Restores the snapshot, and returns `error` with a note on the outcome.
+    pub(super) async fn roll_back(&self, error: CommandError, client: &Client) -> CommandError {
+        terminal::progress("undoing the launch");
+        let outcome = match (self.restore(client).await, &self.plugin) {
+            (Ok(()), None) => "the launch was undone, and the plugin is not installed".to_owned(),
+            (Ok(()), Some(_)) => {
+                "the launch was undone, and the plugin is as it was before".to_owned()
+            }
+            (Err(error), _) => format!(
+                "undoing the launch failed as well: {error}\n\
+                 containers may be unable to start on Weave networks until `weave launch` succeeds"
+            ),
+        };
+
+        CommandError::Failed(format!("{error}\n{outcome}"))
+    }
+
+    /// Restores the files and makes the running daemon reload them. This undoes a launch that has
+    /// changed nothing else.
+    pub(super) async fn restore_settings(&self, client: &Client) -> Result<(), CommandError> {
+        self.restore_files()?;
+        client.command(&Command::Reload).await?;
+        Ok(())
+    }
+
+    async fn restore(&self, client: &Client) -> Result<(), CommandError> {
+        // The daemon writes some of the files, so it must stop first.
+        install::retry(async || self.stop_plugin().await).await?;
+        self.restore_files()?;
+        install::retry(async || self.restore_plugin().await).await?;
+
+        if self.plugin.as_ref().is_some_and(|plugin| plugin.enabled) {
+            install::wait_for_daemon(client, install::log_from_now(self.paths)).await?;
+        } else if !self.has_namespace {
+            // The devices and firewall rules stem from the failed launch.
+            reset::remove_runtime_state(self.paths)?;
+        }
+        Ok(())
+    }
+
+    async fn stop_plugin(&self) -> Result<(), CommandError> {
+        let plugin = install::find(self.engine, self.paths).await?;
+        let Some(plugin) = plugin.filter(|plugin| plugin.enabled) else {
+            return Ok(());
+        };
+
+        // Docker cannot remove a network without its driver.
+        if !self.has_default_network {
+            reset::remove_default_network(self.engine).await;
+        }
+        Ok(self.engine.disable_plugin(&plugin.name).await?)
+    }
+
+    fn restore_files(&self) -> Result<(), CommandError> {
+        for (path, content) in &self.files {
+            if fs::read(path).ok() == *content {
+                continue;
+            }
+
+            let restored = match content {
+                Some(content) => store::replace(path, content).map(drop),
+                None => fs::remove_file(path),
+            };
+            restored.map_err(|error| file_error("restore", path, &error))?;
+        }
+        Ok(())
+    }
+
+    async fn restore_plugin(&self) -> Result<(), CommandError> {
+        let current = install::find(self.engine, self.paths).await?;
+        let Some(previous) = &self.plugin else {
+            if let Some(current) = current {
+                self.engine.remove_plugin(&current.name).await?;
+            }
+            return Ok(());
+        };
+
+        // If the launch has replaced or removed the plugin, build a copy from the snapshot.
+        let was_kept = current
+            .as_ref()
+            .is_some_and(|plugin| plugin.id == previous.id);
+        if !was_kept || !self.restore_program(previous).await? {
+            let Some(program) = &self.program else {
+                let text = "the executable of the previous plugin could not be read";
+                return Err(CommandError::Failed(text.to_owned()));
+            };
+            if let Some(current) = current {
+                self.engine.remove_plugin(&current.name).await?;
+            }
+
+            let archive = bundle::archive(&previous.config.to_string(), program)?;
+            self.engine
+                .create_plugin(&previous.name, archive.into())
+                .await?;
+        }
+
+        self.engine
+            .set_plugin(&previous.name, &previous.settings.env)
+            .await?;
+
+        // A copy has a new ID, which the saved settings must refer to.
+        if let Some(restored) = install::find(self.engine, self.paths).await? {
+            SavedSettings::follow_copy(&Store::at(self.paths.state()), previous, &restored)?;
+        }
+
+        if previous.enabled {
+            self.engine.enable_plugin(&previous.name).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives the plugin its previous executable. Returns `false` if that needs a new plugin.
+    async fn restore_program(&self, plugin: &Plugin) -> Result<bool, EngineError> {
+        // A launch does not replace an executable that it cannot read.
+        let Some(program) = &self.program else {
+            return Ok(true);
+        };
+
+        if bundle::has_program(plugin, program, self.engine, self.paths).await? {
+            return Ok(true);
+        }
+        bundle::replace_program(plugin, program, self.engine, self.paths).await
+    }
+}
+
+fn file_error(operation: &str, path: &Path, error: &io::Error) -> CommandError {
+    CommandError::Failed(format!("cannot {operation} {}: {error}", path.display()))
+}

@@ -1,0 +1,4 @@
+//! Runs the daemon in this process.
+
+mod logging;
+pub(super) mod start;

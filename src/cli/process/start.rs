@@ -1,0 +1,224 @@
+//! Starts the daemon, either in the foreground (`weave daemon`) or inside the plugin.
+
+use std::ffi::OsString;
+use std::io;
+use std::time::Duration;
+
+use clap::Args;
+use nix::sys::signal::SigSet;
+
+use super::logging;
+use crate::cli::error::CommandError;
+use crate::cli::lifecycle::saved_settings::SavedSettings;
+use crate::cli::{FAILED, OK, advice, terminal};
+use crate::common::store::{Store, StoreError};
+use crate::config::{
+    ENABLED_BY_LAUNCH, LoadedSettings, LogFilter, Paths, Rejected, SettingArgs, Settings,
+};
+use crate::control::Process;
+use crate::daemon::{self, Exit, supervisor};
+use crate::linux::{memory, privileges};
+
+/// Maximum time that shutdown waits for blocking system calls and disk I/O.
+///
+/// Docker kills a plugin after 10 s, and does not restart one whose process still exists.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Daemon {
+    #[command(flatten)]
+    settings: SettingArgs,
+}
+
+impl Daemon {
+    pub(in crate::cli) fn run(self, paths: Paths) -> u8 {
+        match self.settings.validate(std::env::vars_os()) {
+            Ok(notices) => terminal::notices(notices),
+            Err(error) => return CommandError::from(error).report(),
+        }
+        if !nix::unistd::geteuid().is_root() {
+            eprintln!(
+                "weave: the daemon requires root to create network devices and sockets\n{}",
+                advice::as_root("weave daemon")
+            );
+            return FAILED;
+        }
+
+        start(&self.settings.arguments(), paths, None)
+    }
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Plugin {
+    /// Plugin ID; the supervisor passes it to the daemon process
+    id: Option<String>,
+}
+
+impl Plugin {
+    /// Runs the supervisor or, with an ID, the daemon with the settings from `docker plugin set`.
+    pub(in crate::cli) fn run(self, paths: Paths) -> u8 {
+        if self.id.is_some() {
+            // The signal mask is inherited from the supervisor, which blocks signals to wait for
+            // them.
+            let _ = SigSet::all().thread_unblock();
+            return start(&[], paths, self.id);
+        }
+
+        drop_privileges();
+        match supervisor::supervise(&paths.plugin_log()) {
+            Ok(()) => OK,
+            Err(error) => {
+                eprintln!("cannot run the plugin: {error}");
+                FAILED
+            }
+        }
+    }
+}
+
+/// Where the daemon's settings come from.
+#[derive(Debug)]
+struct Sources {
+    args: Vec<String>,
+    paths: Paths,
+    is_plugin: bool,
+}
+
+impl Sources {
+    fn load(&self) -> LoadedSettings {
+        let mut variables: Vec<_> = std::env::vars_os().collect();
+        let mut unreadable = None;
+        if self.is_plugin {
+            unreadable = self.resolve_managed(&mut variables).err();
+        } else {
+            enable_by_default(&mut variables);
+        }
+
+        let (settings, mut rejected) = Settings::load(variables, &self.args, &self.paths);
+        rejected.extend(unreadable.map(|error| Rejected {
+            setting: "launch.json".to_owned(),
+            value: None,
+            reason: format!("{error}; remove the file and repeat `weave launch`"),
+            effective: None,
+        }));
+        LoadedSettings { settings, rejected }
+    }
+
+    /// Gives the variables that `weave launch` manages their current values.
+    ///
+    /// # Errors
+    /// Fails if the record of the last launch is unreadable. The variables then get their fallbacks.
+    fn resolve_managed(&self, variables: &mut [(OsString, OsString)]) -> Result<(), StoreError> {
+        let loaded = SavedSettings::load(&Store::at(self.paths.state()));
+        let saved = loaded.as_ref().cloned().unwrap_or_default();
+
+        for (name, value) in variables {
+            if let Some(name) = name.to_str()
+                && let Some(text) = value.to_str()
+            {
+                *value = saved.resolve(name, text).into();
+            }
+        }
+        loaded.map(drop)
+    }
+}
+
+/// Makes the unset [`ENABLED_BY_LAUNCH`] variables `true`, which is their default outside the plugin.
+fn enable_by_default(variables: &mut Vec<(OsString, OsString)>) {
+    for name in ENABLED_BY_LAUNCH {
+        if std::env::var_os(name).is_none_or(|value| value.is_empty()) {
+            variables.push((name.into(), "true".into()));
+        }
+    }
+}
+
+#[derive(Debug)]
+struct DaemonProcess {
+    sources: Sources,
+    log_filter: logging::FilterHandle,
+}
+
+impl Process for DaemonProcess {
+    fn load_settings(&self) -> LoadedSettings {
+        self.sources.load()
+    }
+
+    fn set_log_filter(&self, filter: &LogFilter) {
+        self.log_filter.set(filter);
+    }
+}
+
+/// Runs the daemon until it stops, and returns the exit code. `plugin` is the ID of the plugin that
+/// it runs in, if any.
+fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
+    drop_privileges();
+    memory::share_heap();
+
+    let sources = Sources {
+        args: args.to_vec(),
+        paths: paths.clone(),
+        is_plugin: plugin.is_some(),
+    };
+    let loaded = sources.load();
+    let log_filter = logging::start(&loaded.settings.log_level, plugin.is_some());
+    for rejected in &loaded.rejected {
+        tracing::warn!("setting {rejected}");
+    }
+
+    let paths = paths.with_docker_socket(loaded.settings.docker_socket.as_ref());
+    let process = Box::new(DaemonProcess {
+        sources,
+        log_filter,
+    });
+    match run(daemon::run(loaded, process, paths, plugin)) {
+        Ok(Exit::Stop) => OK,
+        Ok(Exit::Restart) => supervisor::RESTART_CODE,
+        Err(error) => {
+            tracing::error!("the daemon failed: {error}");
+            FAILED
+        }
+    }
+}
+
+/// Gives up unused privileges. This must happen before any thread starts.
+fn drop_privileges() {
+    // Exiting would leave the containers without a network.
+    if let Err(error) = privileges::restrict() {
+        eprintln!(
+            "weave: cannot drop unused privileges: {error}; check that no seccomp filter or \
+             security module denies prctl and capset"
+        );
+    }
+}
+
+/// Runs the daemon on a multi-threaded runtime.
+fn run<T>(daemon: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()?;
+
+    let result = runtime.block_on(daemon);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn a_hung_blocking_call_does_not_prevent_shutdown() {
+        let (_never, hangs) = mpsc::channel::<()>();
+        let (ended, end) = mpsc::channel();
+        thread::spawn(move || {
+            let daemon = async {
+                tokio::task::spawn_blocking(move || hangs.recv());
+                Ok(())
+            };
+            ended.send(run(daemon)).unwrap();
+        });
+        end.recv_timeout(Duration::from_secs(60)).unwrap().unwrap();
+    }
+}

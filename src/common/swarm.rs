@@ -1,0 +1,40 @@
+//! Swarm's services and tasks, as Docker reports them and as the hosts gossip them.
+
+use std::net::Ipv4Addr;
+
+use serde::{Deserialize, Serialize};
+
+use super::types::NetworkId;
+
+/// The label that Docker gives the containers of swarm tasks.
+pub(crate) const SWARM_TASK: &str = "com.docker.swarm.task.id";
+
+/// Swarm's identifier of a service.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(crate) struct ServiceId(pub String);
+
+/// A service and its VIPs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Service {
+    /// The name that the user gave the service.
+    pub name: String,
+    /// The service's virtual address on each network.
+    pub vips: Vec<(NetworkId, Ipv4Addr)>,
+}
+
+/// Whether a running task accepts connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum TaskState {
+    /// The task accepts connections.
+    Ready,
+    /// The task's health check has not succeeded yet.
+    Starting,
+    /// The task's health check is failing.
+    Unhealthy,
+    /// The task is shutting down.
+    Stopping,
+    /// The task was ready and is paused. Its kernel queues new connections until it resumes.
+    Paused,
+}

@@ -1,0 +1,165 @@
+//! Decides which gateways an error affects. The kernel keeps forwarding with what it has.
+
+use std::collections::BTreeMap;
+
+use tracing::debug;
+
+use super::GatewayError;
+use super::kernel::Results;
+use super::layout::Layout;
+use super::state::Outcome;
+use crate::common::types::SegmentId;
+
+/// The gateways that do not work, with the reasons.
+pub(super) type Failures = BTreeMap<SegmentId, String>;
+
+/// The outcomes of the last update that reached all of them.
+#[derive(Debug, Default)]
+pub(super) struct LastApplied(Vec<(Layout, Outcome)>);
+
+impl LastApplied {
+    /// Takes the results of applying `layouts`. Returns the outcome for each of them, the gateways
+    /// that do not work, and the problems that affect none.
+    pub(super) fn update<'a>(
+        &mut self,
+        layouts: &'a [Layout],
+        results: Result<Results, GatewayError>,
+    ) -> (Vec<(&'a Layout, Outcome)>, Failures, Vec<String>) {
+        let mut outcomes = Vec::new();
+        let mut failures = Failures::new();
+        let mut problems = Vec::new();
+
+        let (results, shared_error) = match results {
+            Ok(mut results) => {
+                let error = results.host_rules.take();
+                (results, error)
+            }
+            Err(error) => (Results::default(), Some(error)),
+        };
+
+        let mut gateways = results.gateways.into_iter();
+        for layout in layouts {
+            let (mut outcome, result) = gateways
+                .next()
+                .unwrap_or_else(|| (self.last_outcome(layout), Ok(())));
+            if shared_error.is_some() {
+                outcome.is_working &= self.last_outcome(layout).is_working;
+            }
+            if !outcome.is_working
+                && let Some(error) = result.as_ref().err().or(shared_error.as_ref())
+            {
+                failures.insert(layout.segment.clone(), error.to_string());
+            }
+            outcomes.push((layout, outcome));
+        }
+
+        for error in results.leftovers {
+            problems.push(format!("failed to remove an unused gateway: {error}"));
+        }
+        if let Some(error) = shared_error {
+            debug!(%error, "failed to update what all gateways share");
+            if failures.is_empty() {
+                problems.push(format!("failed to update the gateways: {error}"));
+            }
+        } else {
+            let applied = outcomes.iter();
+            self.0 = applied
+                .map(|&(layout, outcome)| (layout.clone(), outcome))
+                .collect();
+        }
+        (outcomes, failures, problems)
+    }
+
+    /// Returns what is left of a gateway that could not be updated. Its backends stay reachable for
+    /// other hosts, and it works in full if it needs no change.
+    fn last_outcome(&self, layout: &Layout) -> Outcome {
+        let Some((last, outcome)) = self
+            .0
+            .iter()
+            .find(|(last, _)| last.segment == layout.segment)
+        else {
+            return Outcome::default();
+        };
+        Outcome {
+            is_working: outcome.is_working && last == layout,
+            ..*outcome
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+    use crate::gateway::addresses::Slot;
+
+    const WORKING: Outcome = Outcome {
+        transit_mtu: Some(1450),
+        is_working: true,
+    };
+
+    fn layouts() -> [Layout; 3] {
+        [1, 2, 3].map(|number| Layout::new(Slot(number), SegmentId::of_name(&number.to_string())))
+    }
+
+    fn results(working: usize, leftovers: Vec<GatewayError>) -> Result<Results, GatewayError> {
+        let gateways = (0..working).map(|_| (WORKING, Ok(()))).collect();
+        Ok(Results {
+            gateways,
+            leftovers,
+            host_rules: None,
+        })
+    }
+
+    fn error() -> GatewayError {
+        io::Error::other("busy").into()
+    }
+
+    #[test]
+    fn a_gateway_that_cannot_be_removed_affects_no_other() {
+        let layouts = layouts();
+        let (outcomes, failures, problems) =
+            LastApplied::default().update(&layouts, results(3, vec![error()]));
+
+        assert!(outcomes.iter().all(|(_, outcome)| *outcome == WORKING));
+        assert_eq!((failures.len(), problems.len()), (0, 1));
+    }
+
+    #[test]
+    fn backends_stay_reachable_if_the_first_rules_cannot_be_installed() {
+        let layouts = layouts();
+        let mut results = results(3, Vec::new()).unwrap();
+        results.host_rules = Some(error());
+
+        let (outcomes, failures, _) = LastApplied::default().update(&layouts, Ok(results));
+        assert!(
+            outcomes
+                .iter()
+                .all(|(_, outcome)| outcome.transit_mtu.is_some())
+        );
+        assert_eq!(failures.len(), 3);
+    }
+
+    #[test]
+    fn a_shared_failure_affects_only_the_gateways_that_needed_the_update() {
+        let mut layouts = layouts();
+        let mut applied = LastApplied::default();
+        applied.update(&layouts[..2], results(2, Vec::new()));
+
+        layouts[1].has_ipv6 = true;
+        let (outcomes, failures, _) = applied.update(&layouts, Err(error()));
+
+        let outcomes = Vec::from_iter(outcomes.into_iter().map(|(_, outcome)| outcome));
+        let outdated = Outcome {
+            is_working: false,
+            ..WORKING
+        };
+        assert_eq!(outcomes, [WORKING, outdated, Outcome::default()]);
+        assert!(
+            failures
+                .keys()
+                .eq(layouts[1..].iter().map(|layout| &layout.segment))
+        );
+    }
+}

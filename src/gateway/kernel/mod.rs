@@ -1,0 +1,325 @@
+//! Applies the layouts of all gateways to the kernel.
+
+pub(super) mod forwarding;
+mod guard;
+pub(super) mod host_rules;
+pub(crate) mod iptables;
+pub(super) mod limit;
+mod namespace;
+pub(super) mod probe;
+mod rules;
+#[cfg(test)]
+mod tests;
+pub(super) mod transit;
+pub(super) mod translations;
+pub(super) mod uplink;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use tracing::{debug, warn};
+
+use self::host_rules::{Conditions, DIVERTED, PROBES, REDIRECTED};
+use self::limit::OVER_LIMIT;
+use self::namespace::{NAME_PREFIX, Namespace, Surroundings};
+use self::probe::Probes;
+use self::translations::Translations;
+use self::uplink::Bridge;
+use super::GatewayError;
+use super::addresses::{Link, Slot};
+use super::findings::Findings;
+use super::layout::{Layout, Socket};
+use super::state::Outcome;
+
+use crate::firewall::port_filter::Ports;
+use crate::firewall::tables::{PUBLISHED, Rules};
+use crate::linux::fdb::FdbWriter;
+use crate::linux::ip_version::IpVersion;
+use crate::linux::netlink::Netlink;
+use crate::linux::netns::NetNs;
+use crate::linux::nftables::table::Table;
+use crate::linux::nftables::{self, Connection, NftError};
+use crate::linux::{conntrack, interfaces, route};
+
+/// Installs the host's table.
+pub(super) type InstallRules = fn(Rules) -> Result<(), NftError>;
+
+/// The gateways in the kernel. All methods block, and must be called in the host's namespace.
+#[derive(Debug)]
+pub(super) struct Kernel {
+    host: NetNs,
+    around: Surroundings,
+    install_rules: InstallRules,
+    bridges: [Bridge; 2],
+    /// The translations that the host's tracked connections agree with.
+    tracked: Option<Translations>,
+    probes: Probes,
+    guard: Table,
+    /// The gateways that exist, with `None` for those of a previous daemon.
+    gateways: BTreeMap<Slot, Option<Namespace>>,
+    /// The gateways that have a port on their segment's bridge.
+    on_segment: BTreeSet<Slot>,
+}
+
+/// The results of [`Kernel::apply`].
+#[derive(Debug, Default)]
+pub(super) struct Results {
+    /// The result for each layout, in their order.
+    pub gateways: Vec<(Outcome, Result<(), GatewayError>)>,
+    /// Why unused gateways could not be removed. The next call tries again.
+    pub leftovers: Vec<GatewayError>,
+    /// Why the host's own rules could not be installed. Other hosts do not depend on them.
+    pub host_rules: Option<GatewayError>,
+}
+
+/// Returns whether a device in the namespace of the segments belongs to a gateway.
+pub(crate) fn is_gateway_port(name: &str) -> bool {
+    name.starts_with(guard::PORT_PREFIX) || transit::is_transit_port(name)
+}
+
+/// Removes all gateways and their bridges. The daemon must be stopped.
+///
+/// # Errors
+/// Fails if a namespace or a bridge cannot be removed.
+pub(crate) fn remove_all(run_dir: &Path) -> Result<(), GatewayError> {
+    for slot in existing(run_dir) {
+        NetNs::forget(run_dir, &format!("{NAME_PREFIX}{}", slot.0))?;
+    }
+    remove_bridges()
+}
+
+/// Removes the bridges of the links, if they exist.
+pub(super) fn remove_bridges() -> Result<(), GatewayError> {
+    let names = interfaces::names()?;
+    for bridge in Link::ALL.map(Link::bridge) {
+        if names.contains(bridge) {
+            Netlink::open(&NetNs::current()?)?.delete_link(bridge)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the gateways that have a namespace.
+pub(super) fn existing(run_dir: &Path) -> Vec<Slot> {
+    let files = fs::read_dir(run_dir.join("netns")).into_iter().flatten();
+    let names = files
+        .flatten()
+        .filter_map(|f| f.file_name().into_string().ok());
+    names
+        .filter_map(|name| name.strip_prefix(NAME_PREFIX)?.parse().ok().map(Slot))
+        .collect()
+}
+
+impl Kernel {
+    /// Connects to the host's namespace and to `weave`, that of the segments' bridges.
+    pub(super) fn open(
+        run_dir: PathBuf,
+        weave: &NetNs,
+        mesh_ports: Ports,
+        install_rules: InstallRules,
+    ) -> Result<Self, GatewayError> {
+        let host = NetNs::current()?;
+        let gateways = existing(&run_dir).into_iter();
+        Ok(Self {
+            gateways: gateways.map(|slot| (slot, None)).collect(),
+            around: Surroundings {
+                run_dir,
+                mesh_ports,
+                in_host: Netlink::open(&host)?,
+                in_weave: Netlink::open(weave)?,
+                fdb: FdbWriter::open(weave)?,
+            },
+            host,
+            install_rules,
+            bridges: Link::ALL.map(Bridge::new),
+            tracked: None,
+            probes: Probes::default(),
+            guard: Table::new(guard::TABLE, guard::FAMILIES).in_namespace(weave.clone()),
+            on_segment: BTreeSet::new(),
+        })
+    }
+
+    /// Makes the kernel match the layouts. A gateway that cannot be set up or removed does not affect
+    /// the others.
+    ///
+    /// # Errors
+    /// Fails if a part that all gateways share cannot be set up.
+    pub(super) fn apply(
+        &mut self,
+        layouts: &[Layout],
+        conditions: Conditions,
+    ) -> Result<Results, GatewayError> {
+        // The guard comes first, so that no gateway is ever open to its whole segment.
+        let with_containers = layouts.iter().filter(|l| !l.containers.is_empty());
+        self.on_segment.extend(with_containers.map(|l| l.slot));
+        self.apply_guard(layouts)?;
+
+        let mut results = Results::default();
+        if !layouts.is_empty() {
+            let in_host = &mut self.around.in_host;
+            let [uplink, hairpin] = &mut self.bridges;
+            let bridges = [
+                uplink.apply(&self.host, in_host, layouts)?,
+                hairpin.apply(&self.host, in_host, layouts)?,
+            ];
+            for layout in layouts {
+                let result = self.apply_gateway(bridges, layout, conditions.limit);
+                let namespace = self.gateways.get(&layout.slot).and_then(Option::as_ref);
+                let outcome = Outcome {
+                    transit_mtu: namespace.and_then(|namespace| namespace.transit_mtu),
+                    is_working: result.is_ok(),
+                };
+                results.gateways.push((outcome, result));
+            }
+        }
+
+        let open = Translations::of(layouts);
+        if let Err(error) = (self.install_rules)(host_rules::rules(layouts, &open, conditions)) {
+            results.host_rules = Some(error.into());
+            return Ok(results);
+        }
+        self.forget_stale_connections(open);
+
+        let mut unused: Vec<_> = self.gateways.keys().copied().collect();
+        unused.retain(|slot| layouts.iter().all(|layout| layout.slot != *slot));
+        for slot in unused {
+            results
+                .leftovers
+                .extend(self.remove_gateway(slot, layouts).err());
+        }
+        Ok(results)
+    }
+
+    /// Reads what the rules for the applied `layouts` have recorded. With `may_probe`, it also
+    /// sends probes, which the next call evaluates.
+    ///
+    /// # Errors
+    /// Fails if the kernel cannot be queried.
+    pub(super) fn inspect(
+        &mut self,
+        layouts: &[Layout],
+        may_probe: bool,
+    ) -> Result<Findings, NftError> {
+        let connection = Connection::open()?;
+        let on_host = |set| counts(&connection, PUBLISHED, set);
+        let sockets = |counts: Vec<(Vec<u8>, u64)>| {
+            let counts = counts.into_iter();
+            counts.filter_map(|(key, count)| Some((Socket::from_key(&key)?, count)))
+        };
+
+        let mut findings = Findings::default();
+        for (socket, count) in sockets(on_host(OVER_LIMIT)?) {
+            if let Some(frontend) = layouts.iter().find_map(|l| l.frontend(socket.address)) {
+                *findings.over_limit.entry(frontend.port).or_default() += count;
+            }
+        }
+        for layout in layouts.iter().filter(|l| !l.arrivals.is_empty()) {
+            let Some(Some(gateway)) = self.gateways.get(&layout.slot) else {
+                continue;
+            };
+            let connection = Connection::open_in(&gateway.namespace)?;
+            for (socket, count) in sockets(counts(&connection, rules::TABLE, OVER_LIMIT)?) {
+                if let Some(arrival) = layout.arrivals.get(&socket) {
+                    *findings.over_limit.entry(arrival.port).or_default() += count;
+                }
+            }
+        }
+
+        for (set, ports) in [
+            (DIVERTED, &mut findings.diverted),
+            (REDIRECTED, &mut findings.redirected),
+        ] {
+            for (socket, _) in sockets(on_host(set)?) {
+                if let Some(wanted) = self.tracked.as_ref().and_then(|open| open.get(socket))
+                    && route::is_local(socket.address)
+                {
+                    ports.insert(wanted.port, socket.address);
+                }
+            }
+        }
+
+        let probed = if may_probe { layouts } else { &[] };
+        findings.blocked = self.probe(probed, on_host(PROBES)?);
+        Ok(findings)
+    }
+
+    /// Evaluates the previous probes, given the host's `counts` of them, and sends the next.
+    fn probe(&mut self, layouts: &[Layout], counts: Vec<(Vec<u8>, u64)>) -> BTreeSet<probe::Path> {
+        let needed = probe::needed(layouts);
+        let counts = counts.into_iter();
+        let counts = counts.filter_map(|(key, count)| Some((nftables::address(&key)?, count)));
+        if self.probes.update(&needed, &counts.collect()) {
+            // The flows that began while the table was missing have not been translated.
+            self.tracked = None;
+        }
+
+        let blocked = self.probes.blocked();
+        for (path, slot) in needed {
+            if let Some(Some(gateway)) = self.gateways.get(&slot) {
+                self.probes.send(&gateway.namespace, slot, path);
+            }
+        }
+        blocked
+    }
+
+    /// Deletes the host's conntrack entries that disagree with the `open` sockets.
+    fn forget_stale_connections(&mut self, open: Translations) {
+        // The host's table can be large. Stale entries expire once their clients pause, so a
+        // failure is no reason to fail a container's start.
+        if self
+            .tracked
+            .as_ref()
+            .is_none_or(|before| open.outdates(before))
+            && let Err(error) = conntrack::delete_if(|t| open.is_stale(t, route::is_local))
+        {
+            warn!(%error, "failed to delete the host's outdated conntrack entries");
+        }
+        self.tracked = Some(open);
+    }
+
+    fn remove_gateway(&mut self, slot: Slot, layouts: &[Layout]) -> Result<(), GatewayError> {
+        debug!(?slot, "removing a gateway");
+        self.gateways.insert(slot, None);
+        Namespace::remove(&mut self.around, slot)?;
+        self.gateways.remove(&slot);
+        self.on_segment.remove(&slot);
+        Ok(self.apply_guard(layouts)?)
+    }
+
+    fn apply_guard(&mut self, layouts: &[Layout]) -> Result<(), NftError> {
+        let rules = guard::table(layouts, !self.on_segment.is_empty());
+        self.guard.ensure(rules)
+    }
+
+    fn apply_gateway(
+        &mut self,
+        bridges: [u32; 2],
+        layout: &Layout,
+        limit: u32,
+    ) -> Result<(), GatewayError> {
+        let namespace = match self.gateways.entry(layout.slot).or_default() {
+            Some(namespace) => namespace,
+            none => none.insert(Namespace::open(&self.around.run_dir, layout.slot)?),
+        };
+        namespace.apply(&mut self.around, bridges, layout, limit)
+    }
+}
+
+/// Returns the keys of a set in both versions of IP with their numbers of packets. A table has a
+/// set only where it needs one.
+fn counts(
+    connection: &Connection,
+    table: &str,
+    set: &str,
+) -> Result<Vec<(Vec<u8>, u64)>, NftError> {
+    let mut counts = Vec::new();
+    for version in IpVersion::BOTH {
+        let elements = match connection.counters(version.family(), table, set) {
+            Err(error) if error.is_missing() => continue,
+            elements => elements?.into_iter(),
+        };
+        counts.extend(elements.map(|(key, counter)| (key, counter.packets)));
+    }
+    Ok(counts)
+}

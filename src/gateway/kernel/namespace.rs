@@ -1,0 +1,355 @@
+//! One gateway's namespace, with its devices, routes and rules. All of them outlive the daemon.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use ipnet::IpNet;
+use nix::errno::Errno;
+use tracing::debug;
+
+use super::rules::{self, SEGMENT, TRANSIT};
+use super::translations::socket;
+use super::uplink::MAX_MTU;
+use super::{guard, transit};
+use crate::common::types::Mac;
+use crate::datapath::{GATEWAY_MAC, bridge_name, host_name};
+use crate::firewall::port_filter::Ports;
+use crate::gateway::GatewayError;
+use crate::gateway::addresses::{Link, Slot};
+use crate::gateway::layout::{Interfaces, Layout, transport_protocol};
+use crate::linux::conntrack;
+use crate::linux::fdb::{FdbChange, FdbEntry, FdbWriter, OnMove};
+use crate::linux::ip_version::IpVersion;
+use crate::linux::link::{self, VethSpec};
+use crate::linux::netlink::Netlink;
+use crate::linux::netns::NetNs;
+use crate::linux::nftables::table::Table;
+use crate::linux::routing::Entry;
+use crate::linux::sysctl;
+use crate::policy::Protocol;
+
+/// The start of the namespaces' names, which end with the number of their [`Slot`].
+pub(super) const NAME_PREFIX: &str = "weave-gw";
+
+/// The parameters that make the namespace a router.
+const FORWARDING: [&str; 2] = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"];
+
+/// With this parameter, a stray TCP segment would be tracked as a connection for five days.
+const LOOSE_TRACKING: &str = "net/netfilter/nf_conntrack_tcp_loose";
+
+/// The parameters of all devices to disable. A new namespace can inherit them from the host.
+const DISABLED: [(&str, &str); 7] = [
+    ("ipv4", "route_localnet"),
+    ("ipv4", "rp_filter"),
+    ("ipv4", "send_redirects"),
+    ("ipv4", "arp_ignore"),
+    ("ipv4", "proxy_arp"),
+    ("ipv6", "disable_ipv6"),
+    ("ipv6", "accept_dad"),
+];
+
+/// What all gateways are connected to.
+#[derive(Debug)]
+pub(super) struct Surroundings {
+    /// The host's `/run`.
+    pub run_dir: PathBuf,
+    pub mesh_ports: Ports,
+    pub in_host: Netlink,
+    /// A connection to the namespace of the segments' bridges.
+    pub in_weave: Netlink,
+    pub fdb: FdbWriter,
+}
+
+/// A gateway in the kernel. All methods block.
+#[derive(Debug)]
+pub(super) struct Namespace {
+    slot: Slot,
+    pub namespace: NetNs,
+    netlink: Netlink,
+    table: Table,
+    routing: BTreeSet<Entry>,
+    /// The layout that the tracked connections agree with.
+    tracked: Option<Layout>,
+    /// The MTU of the interface on the transit segment, in bytes.
+    pub transit_mtu: Option<u16>,
+}
+
+impl Namespace {
+    /// Adopts the namespace of a previous daemon, or creates a new one.
+    pub(super) fn open(run_dir: &Path, slot: Slot) -> Result<Self, GatewayError> {
+        let namespace = NetNs::persistent(run_dir, &name(slot))?;
+
+        let mut disabled = vec![LOOSE_TRACKING.to_owned()];
+        for (family, parameter) in DISABLED {
+            for devices in ["all", "default"] {
+                disabled.push(format!("net/{family}/conf/{devices}/{parameter}"));
+            }
+        }
+        sysctl::set(&namespace, &disabled, "0")?;
+
+        Ok(Self {
+            slot,
+            netlink: Netlink::open(&namespace)?,
+            table: Table::new(rules::TABLE, rules::FAMILIES).in_namespace(namespace.clone()),
+            namespace,
+            routing: BTreeSet::new(),
+            tracked: None,
+            transit_mtu: None,
+        })
+    }
+
+    /// Removes a gateway, whether or not it exists. No [`Namespace`] must refer to it any more.
+    pub(super) fn remove(around: &mut Surroundings, slot: Slot) -> Result<(), GatewayError> {
+        // The kernel would delete the devices too, but later, and the slot may be reused at once.
+        for link in Link::ALL {
+            around.in_host.delete_link(&host_port(slot, link))?;
+        }
+        around.in_weave.delete_link(&segment_port(slot))?;
+        Ok(NetNs::forget(&around.run_dir, &name(slot))?)
+    }
+
+    /// Makes the gateway match its layout, and repairs what other programs have changed. The
+    /// array has the indexes of the links' bridges, and `limit` is the number of connections per
+    /// port.
+    pub(super) fn apply(
+        &mut self,
+        around: &mut Surroundings,
+        [uplink, hairpin]: [u32; 2],
+        layout: &Layout,
+        limit: u32,
+    ) -> Result<(), GatewayError> {
+        debug_assert_eq!(layout.slot, self.slot);
+        self.namespace.keep(&around.run_dir, &name(self.slot))?;
+        sysctl::set(&self.namespace, &FORWARDING.map(str::to_owned), "1")?;
+
+        // Nothing is forwarded before the rules exist, because the routes come last.
+        let interfaces = Interfaces {
+            uplink: self.connect_host(around, Link::Uplink, uplink, layout)?,
+            hairpin: self.connect_host(around, Link::Hairpin, hairpin, layout)?,
+            segment: self.connect_segment(around, layout)?,
+            transit: self.connect_transit(around, layout)?,
+        };
+        self.transit_mtu = interfaces.transit.map(|(_, mtu)| mtu);
+
+        let rules = rules::table(layout, around.mesh_ports, limit);
+        self.table.ensure(rules)?;
+
+        let routing = layout.routing(interfaces);
+        if routing == self.routing {
+            self.netlink.restore_routing(&routing)?;
+        } else {
+            self.netlink.change_routing(&self.routing, &routing)?;
+            self.routing = routing;
+        }
+
+        self.forget_stale_connections(layout)
+    }
+
+    fn connect_host(
+        &mut self,
+        around: &mut Surroundings,
+        link: Link,
+        bridge: u32,
+        layout: &Layout,
+    ) -> Result<u32, GatewayError> {
+        let (port, name) = (host_port(self.slot, link), rules::interface(link));
+        let (_, inner) = self.connect(&mut around.in_host, &port, bridge, name, self.slot.mac())?;
+
+        for &version in layout.versions() {
+            self.add_address(name, self.slot.address_on(link, version).into())?;
+        }
+        if layout.has_ipv6 {
+            let link_local = self.slot.next_hop(link, IpVersion::V6);
+            self.add_address(name, IpNet::new_assert(link_local, 64))?;
+        }
+        Ok(inner.index)
+    }
+
+    fn connect_segment(
+        &mut self,
+        around: &mut Surroundings,
+        layout: &Layout,
+    ) -> Result<Option<u32>, GatewayError> {
+        if layout.containers.is_empty() {
+            return Ok(None);
+        }
+
+        let in_weave = &mut around.in_weave;
+        let bridge = bridge_name(layout.segment.tag());
+        let bridge = in_weave
+            .link(&bridge)?
+            .ok_or(GatewayError::Missing(bridge))?;
+        let port = segment_port(self.slot);
+        let (outer, inner) = self.connect(in_weave, &port, bridge.index, SEGMENT, GATEWAY_MAC)?;
+
+        // The gateways of all hosts have the same MAC address, and often the same IP address. Like
+        // the ports that lead to other hosts, this one is isolated, so they never meet.
+        if !outer.isolated {
+            in_weave.attach_isolated(&port, bridge.index)?;
+        }
+        around.fdb.change(&[FdbChange::Set(FdbEntry::Bridge {
+            mac: GATEWAY_MAC,
+            port: outer.index,
+            on_move: OnMove::Sticky,
+        })])?;
+
+        for &version in layout.versions() {
+            self.add_address(SEGMENT, self.slot.address(version).into())?;
+        }
+        Ok(Some(inner.index))
+    }
+
+    /// Takes over the interface that [`transit::join`] has left on the host, if there is one.
+    fn connect_transit(
+        &mut self,
+        around: &mut Surroundings,
+        layout: &Layout,
+    ) -> Result<Option<(u32, u16)>, GatewayError> {
+        if layout.transit.is_none() {
+            return Ok(None);
+        }
+
+        let mut link = self.netlink.link(TRANSIT)?;
+        if link.is_none() {
+            let waiting = host_name(&transit::endpoint(&layout.segment));
+            match around.in_host.move_link(&waiting, &self.namespace, TRANSIT) {
+                // The local backends must not depend on it.
+                Err(error) if error.is(Errno::ENODEV) => return Ok(None),
+                moved => moved?,
+            }
+            link = self.netlink.link(TRANSIT)?;
+        }
+
+        let link = link.ok_or_else(|| GatewayError::Missing(TRANSIT.to_owned()))?;
+        if !link.up {
+            self.netlink.lift_gso_limit(TRANSIT)?;
+            self.netlink.set_link_up(TRANSIT, "")?;
+            self.routing.clear();
+        }
+        Ok(Some((link.index, link.mtu.try_into().unwrap_or(MAX_MTU))))
+    }
+
+    /// Connects the interface `name` to a bridge, unless it is. Returns both ends of the veth pair,
+    /// the bridge's first.
+    fn connect(
+        &mut self,
+        outside: &mut Netlink,
+        port: &str,
+        bridge: u32,
+        name: &str,
+        mac: Mac,
+    ) -> Result<(link::Link, link::Link), GatewayError> {
+        if let (Some(outer), Some(inner)) = (outside.link(port)?, self.netlink.link(name)?)
+            && outer.master == Some(bridge)
+            && outer.up
+        {
+            return Ok((outer, inner));
+        }
+
+        debug!(port, "connecting a gateway");
+        outside.delete_link(port)?;
+        self.netlink.delete_link(name)?;
+        outside.add_veth(&VethSpec {
+            port,
+            port_mtu: MAX_MTU,
+            alias: &self::name(self.slot),
+            bridge,
+            peer_namespace: &self.namespace,
+            peer: name,
+            peer_mac: mac,
+            peer_mtu: MAX_MTU,
+        })?;
+        self.netlink.lift_gso_limit(name)?;
+
+        let ends = outside.link(port)?.zip(self.netlink.link(name)?);
+        ends.ok_or_else(|| GatewayError::Missing(port.to_owned()))
+    }
+
+    /// Adds an address and brings the interface up.
+    fn add_address(&mut self, interface: &str, address: IpNet) -> Result<(), GatewayError> {
+        // An interface that was down has lost its routes.
+        if self.netlink.bring_up(interface, address, &[])? {
+            self.routing.clear();
+        }
+        Ok(())
+    }
+
+    /// Logs the frontends that have changed since the last call.
+    fn log_backends(&self, layout: &Layout) {
+        let previous = self.tracked.as_ref().map_or(&[][..], |old| &old.frontends);
+        for frontend in layout
+            .frontends
+            .iter()
+            .filter(|new| !previous.contains(new))
+        {
+            debug!(
+                segment = %layout.segment,
+                port = %frontend.port,
+                addresses = ?frontend.addresses,
+                backends = ?frontend.choices,
+                "chose the backends of a port"
+            );
+        }
+    }
+
+    /// Deletes the tracked connections that would keep leading to a container that has left.
+    fn forget_stale_connections(&mut self, layout: &Layout) -> Result<(), GatewayError> {
+        // Listing the connections takes milliseconds even if there are none.
+        let has_lost_nothing = self.tracked.as_ref().is_some_and(|old| {
+            let is_kept = |container| layout.containers.contains(container);
+            old.frontends == layout.frontends && old.containers.iter().all(is_kept)
+        });
+
+        if !has_lost_nothing {
+            self.log_backends(layout);
+
+            // Even an established connection must not reach the next container with the address.
+            let previous = self.tracked.iter().flat_map(|old| &old.containers);
+            let departed = previous.filter(|container| !layout.containers.contains(container));
+            let departed: BTreeSet<_> = departed.flat_map(|c| &c.addresses).collect();
+
+            let outside = layout.outside_addresses();
+            let is_stale = |entry: &conntrack::Entry| {
+                let (source, translated) = (entry.source.ip(), entry.reply_destination.ip());
+                if departed.contains(&entry.reply_source.ip()) {
+                    return true;
+                }
+                if entry.destination != entry.reply_source {
+                    return must_move(entry, layout);
+                }
+                Slot::of(translated).is_some()
+                    && source != translated
+                    && outside.get(&source) != Some(&translated)
+            };
+            self.namespace.run(|| conntrack::delete_if(is_stale))??;
+        }
+        self.tracked = Some(layout.clone());
+        Ok(())
+    }
+}
+
+/// Returns whether a connection to a published port should get another backend. An established TCP
+/// connection may finish.
+fn must_move(entry: &conntrack::Entry, layout: &Layout) -> bool {
+    let Some(protocol) = transport_protocol(entry.protocol) else {
+        return false;
+    };
+    let [destination, backend] =
+        [entry.destination, entry.reply_source].map(|address| socket(address, protocol));
+    (protocol == Protocol::Udp || !entry.is_answered) && layout.must_move(&destination, &backend)
+}
+
+fn name(slot: Slot) -> String {
+    format!("{NAME_PREFIX}{}", slot.0)
+}
+
+fn host_port(slot: Slot, link: Link) -> String {
+    match link {
+        Link::Uplink => format!("vu{}", slot.0),
+        Link::Hairpin => format!("vh{}", slot.0),
+    }
+}
+
+fn segment_port(slot: Slot) -> String {
+    format!("{}{}", guard::PORT_PREFIX, slot.0)
+}

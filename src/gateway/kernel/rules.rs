@@ -1,0 +1,351 @@
+//! The nftables rules in a gateway's namespace.
+//!
+//! A gateway forwards only two kinds of connections, with their replies and ICMP errors: from a
+//! routed container to the uplink, and from the host or the transit segment to a backend's
+//! published port. [`super::guard`] has verified the source of what arrives from the segment.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::limit;
+use crate::firewall::port_filter::Ports;
+use crate::gateway::addresses::{Link, Station};
+use crate::gateway::layout::{self, Layout, Socket};
+use crate::linux::ip_version::IpVersion;
+use crate::linux::nftables::packet::{ACK, RST, SYN, TCP, UDP};
+use crate::linux::nftables::{
+    Batch, ChainKind, ConntrackStatus, Data, Element, Family, Field, Hook, KeyType,
+    PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, PRIORITY_MANGLE, PRIORITY_RAW, PRIORITY_SOURCE_NAT,
+    Rule, Verdict,
+};
+use crate::linux::user_namespace;
+
+pub(super) const TABLE: &str = "weave-router";
+pub(super) const FAMILIES: &[Family] = &[Family::Ipv4, Family::Ipv6];
+
+/// The names of a gateway's interfaces. Those that lead to the host have a common prefix.
+const HOST_PREFIX: &str = "host-";
+const UPLINK: &str = "host-uplink";
+const HAIRPIN: &str = "host-hairpin";
+pub(super) const SEGMENT: &str = "segment";
+pub(super) const TRANSIT: &str = "transit";
+
+const FRONTENDS: &str = "frontends";
+const ARRIVALS: &str = "arrivals";
+const TARGETS: &str = "targets";
+const REPLACEABLE: &str = "replaceable";
+const REFUSED: &str = "refused";
+const OUTSIDE: &str = "outside";
+
+/// How long a refused client is remembered. This covers the first few retransmissions of its SYN,
+/// whose intervals start at a second and double (RFC 6298).
+const REFUSED_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How many refused clients are remembered.
+const MAX_REFUSED: u32 = 65_536;
+
+/// The bits of [`Field::CONNTRACK_STATE`] (linux/netfilter/nf_conntrack_common.h).
+const ESTABLISHED: u32 = 1 << 1;
+const RELATED: u32 = 1 << 2;
+const NEW: u32 = 1 << 3;
+
+/// The flags of the response to a SYN for a closed port (RFC 9293, section 3.10.7.1).
+const REFUSAL: u8 = RST | ACK;
+
+/// Returns the name of a gateway's interface on a link.
+pub(super) fn interface(link: Link) -> &'static str {
+    match link {
+        Link::Uplink => UPLINK,
+        Link::Hairpin => HAIRPIN,
+    }
+}
+
+/// Returns the contents of the table. `mesh` are the ports that containers must not reach, and
+/// `limit` is the number of connections that one port may get from other hosts.
+pub(super) fn table(layout: &Layout, mesh: Ports, limit: u32) -> Batch {
+    let mut batch = Batch::new(Family::Ipv4, TABLE);
+    for &version in layout.versions() {
+        batch.family = version.family();
+        batch.add_table();
+        remember_senders(&mut batch);
+        choose_backends(&mut batch, layout, version);
+        deliver_arrivals(&mut batch, layout, version, limit);
+        filter(&mut batch, layout, version);
+        translate_sources(&mut batch, layout, version);
+        close_mesh_ports(&mut batch, mesh);
+
+        // In a user namespace, newer kernels reject every rule that changes a packet.
+        if user_namespace::is_initial() {
+            hide_hop(&mut batch, version);
+        }
+    }
+    batch
+}
+
+/// Marks each connection with where it came from, and routes its replies by that mark.
+fn remember_senders(batch: &mut Batch) {
+    // Two hosts can pass on connections that look alike, such as those from their 127.0.0.1. Zones
+    // keep them apart, and the kernel then gives one of them another source port.
+    let zone = Field::link(Station::MARK_OFFSET, KeyType::Integer(2));
+    batch.add_base_chain("raw", ChainKind::Filter, Hook::Prerouting, PRIORITY_RAW);
+    batch.add_rule("raw", &from(TRANSIT).set_original_zone(&zone));
+
+    let sender = Field::link(Station::MARK_OFFSET, KeyType::Mark);
+    batch.add_base_chain(
+        "marks",
+        ChainKind::Filter,
+        Hook::Prerouting,
+        PRIORITY_MANGLE,
+    );
+    let mut rules = vec![reply().copy_to_mark(&Field::CONNTRACK_MARK).accept()];
+    let links = Link::ALL.map(|link| (interface(link), Field::number(layout::mark(link))));
+    for (interface, mark) in links.into_iter().chain([(TRANSIT, sender)]) {
+        rules.push(state(NEW).and(&from(interface)).set_conntrack_mark(&mark));
+    }
+    batch.add_rules("marks", rules);
+}
+
+/// Sends each new connection from the host to a random one of its frontend's backends.
+fn choose_backends(batch: &mut Batch, layout: &Layout, version: IpVersion) {
+    let socket = Field::key_type(&version.destination_socket());
+    batch.add_verdict_map(FRONTENDS, version.key_type());
+    batch.add_dynamic_set(REFUSED, socket, REFUSED_TIMEOUT, Some(MAX_REFUSED));
+
+    for frontend in layout.open_frontends().filter(|f| f.version == version) {
+        let choices = &frontend.choices;
+        let is_range = frontend.port.is_range();
+        let chain = format!("backends-{}", frontend.slot.0);
+        batch.add_chain(&chain);
+        if !choices.others.is_empty() {
+            let retries = format!("retries-{}", frontend.slot.0);
+            batch.add_chain(&retries);
+            batch.add_rules(&retries, random_choice(&choices.usable(), is_range));
+
+            let is_retry = Rule::new().in_set(&version.source_socket(), REFUSED);
+            batch.add_rule(&chain, &is_retry.goto(&retries));
+        }
+        batch.add_rules(&chain, random_choice(&choices.nearest, is_range));
+
+        let goto = Data::Verdict(Verdict::Goto(chain));
+        for &link in frontend.links() {
+            let address = Element::address(frontend.slot.address_on(link, version));
+            batch.add_elements(FRONTENDS, &[address.to(goto.clone())]);
+        }
+    }
+
+    let priority = PRIORITY_DESTINATION_NAT;
+    let to_frontend = from_host().dispatch(&[version.destination()], FRONTENDS);
+    batch.add_base_chain("destinations", ChainKind::Nat, Hook::Prerouting, priority);
+    batch.add_rule("destinations", &to_frontend);
+}
+
+/// The host has already translated the ports of a range.
+fn random_choice(backends: &[Socket], is_range: bool) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for (remaining, backend) in (1..=backends.len() as u32).rev().zip(backends) {
+        let is_chosen = Rule::new().equals(&Field::random(remaining), [0; 4]);
+        rules.push(if is_range {
+            is_chosen.dnat(backend.address)
+        } else {
+            is_chosen.dnat_to(backend.address, backend.port)
+        });
+    }
+    rules
+}
+
+/// Translates the transit ports of the local backends, and drops all other new connections from
+/// other gateways.
+fn deliver_arrivals(batch: &mut Batch, layout: &Layout, version: IpVersion, limit: u32) {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for (socket, arrival) in &layout.arrivals {
+        if version.has(socket.address) {
+            let translation = Some(arrival.backend).filter(|backend| backend != socket);
+            let group = groups.entry((arrival.port, translation));
+            group.or_default().push(socket.element());
+        }
+    }
+
+    let key = version.destination_socket();
+    batch.add_verdict_map(ARRIVALS, Field::key_type(&key));
+    limit::add_refusals(batch, &key);
+    for (index, ((port, translation), sockets)) in groups.into_iter().enumerate() {
+        // Each host that has the port open has a limit of its own, so their sum needs another.
+        let set = format!("connections-{}-{}", port.protocol as u8, port.first);
+        let over_limit = limit::enforce(batch, &set, &[], limit);
+        let deliver = match translation {
+            Some(backend) => Rule::new().dnat_to(backend.address, backend.port),
+            None => Rule::new().accept(),
+        };
+
+        let chain = format!("arrival-{index}");
+        batch.add_chain(&chain);
+        batch.add_rules(&chain, [over_limit, deliver]);
+
+        let goto = Data::Verdict(Verdict::Goto(chain));
+        let elements = sockets.into_iter().map(|socket| socket.to(goto.clone()));
+        batch.add_elements(ARRIVALS, &Vec::from_iter(elements));
+    }
+
+    batch.add_rule("destinations", &from(TRANSIT).dispatch(&key, ARRIVALS));
+    batch.add_rule("destinations", &from(TRANSIT).count_and_drop());
+}
+
+fn filter(batch: &mut Batch, layout: &Layout, version: IpVersion) {
+    add_sockets(batch, TARGETS, &layout.targets, version);
+    add_sockets(batch, REPLACEABLE, &layout.replaceable, version);
+
+    // A backend refuses connections before it listens and once it shuts down, at moments that
+    // Docker does not report in time. Its reset has already removed the connection's entry, so the
+    // client's retransmission is free to go to another backend.
+    let refusal = Rule::new()
+        .lacks_status(ConntrackStatus::Assured)
+        .tcp_flags(REFUSAL, REFUSAL)
+        .in_set(&version.source_socket(), REPLACEABLE);
+    batch.add_chain("to-client");
+    batch.add_rules(
+        "to-client",
+        [
+            // The route to the gateway that the request came from is missing.
+            Rule::new()
+                .differs(&Field::MARK, layout::mark(Link::Uplink).to_ne_bytes())
+                .differs(&Field::MARK, layout::mark(Link::Hairpin).to_ne_bytes())
+                .count_and_drop(),
+            refusal
+                .clone()
+                .update(&version.destination_socket(), REFUSED, REFUSED_TIMEOUT),
+            refusal.count_and_drop(),
+            Rule::new().accept(),
+        ],
+    );
+
+    let to_target = Rule::new().in_set(&version.destination_socket(), TARGETS);
+    let is_translated = Rule::new().has_status(ConntrackStatus::DestinationNat);
+    let outbound = from(SEGMENT)
+        .and(&to(UPLINK))
+        .not_in_subnet(&version.destination(), version.loopback());
+
+    let mut rules = vec![from_host().and(&to_host()).count_and_drop()];
+    for interface in [SEGMENT, TRANSIT] {
+        rules.push(from(interface).and(&to(interface)).count_and_drop());
+    }
+    let is_tracked = (NEW | ESTABLISHED | RELATED).to_ne_bytes();
+    rules.extend([
+        // Nothing would translate such a packet.
+        Rule::new()
+            .bits_equal(&Field::CONNTRACK_STATE, &is_tracked, &[0; 4])
+            .count_and_drop(),
+        reply().and(&to_host()).goto("to-client"),
+        reply().accept(),
+        state(RELATED).accept(),
+        outbound.accept(),
+        // Every packet is checked, because a connection can outlive its backend.
+        from_host().and(&is_translated).and(&to_target).accept(),
+        from(TRANSIT).and(&to(SEGMENT)).and(&to_target).accept(),
+        Rule::new().count_and_drop(),
+    ]);
+    batch.add_base_chain("forward", ChainKind::Filter, Hook::Forward, PRIORITY_FILTER);
+    batch.add_rules("forward", rules);
+}
+
+fn translate_sources(batch: &mut Batch, layout: &Layout, version: IpVersion) {
+    let mut elements = Vec::new();
+    for (address, outside) in layout.outside_addresses() {
+        if version.has(address) {
+            elements.push(Element::address(address).to(Data::Address(outside)));
+        }
+    }
+    batch.add_map(OUTSIDE, version.key_type(), version.key_type());
+    batch.add_elements(OUTSIDE, &elements);
+
+    // The gateway's own packets are probes.
+    let outbound = from(SEGMENT).and(&to(UPLINK));
+    let mut rules = vec![
+        outbound.clone().snat_from(&version.source(), OUTSIDE),
+        outbound.count_and_drop(),
+    ];
+
+    // A backend would not reply to these clients through the gateway. Worse, network policy could
+    // take them for containers.
+    for subnet in &layout.subnets {
+        if version.has(subnet.addr()) {
+            let is_ambiguous = to(SEGMENT).in_subnet(&version.source(), *subnet);
+            rules.push(is_ambiguous.snat_to(layout.slot.address(version)));
+        }
+    }
+
+    batch.add_base_chain(
+        "sources",
+        ChainKind::Nat,
+        Hook::Postrouting,
+        PRIORITY_SOURCE_NAT,
+    );
+    batch.add_rules("sources", rules);
+}
+
+/// Keeps containers away from the ports of the mesh and of VXLAN, on any host.
+///
+/// This includes UDP replies, which leave with the host's own address: an accomplice could forge a
+/// request from a peer's VXLAN port. The chain follows NAT, which has copied the headers, so the
+/// sender can no longer change them.
+fn close_mesh_ports(batch: &mut Batch, mesh: Ports) {
+    let request = Rule::new().is_original();
+    let closed = [
+        Rule::new().destination_port(UDP, mesh.control),
+        Rule::new().destination_port(UDP, mesh.vxlan),
+        request.destination_port(TCP, mesh.control),
+        // Conntrack takes this for a simultaneous open, with which a backend could connect to
+        // whichever port a forged request has come from.
+        reply().tcp_flags(SYN | ACK, SYN),
+    ];
+
+    let priority = PRIORITY_SOURCE_NAT + 10;
+    batch.add_base_chain("mesh", ChainKind::Filter, Hook::Postrouting, priority);
+    batch.add_rules("mesh", closed.map(|r| r.and(&to_host()).count_and_drop()));
+}
+
+/// Gives a packet the hop that the gateway is about to take from it, if it would expire otherwise.
+/// A cloud's metadata service sends with just enough hops for a container on a bridge.
+///
+/// The host has counted a hop and will count the next, so a loop still ends.
+fn hide_hop(batch: &mut Batch, version: IpVersion) {
+    // RFC 791, section 3.1, and RFC 8200, section 3.
+    let offset = if version == IpVersion::V4 { 8 } else { 7 };
+    let hops = Field::network(offset, KeyType::Integer(1));
+
+    let expires = from(UPLINK).equals(&hops, [1]);
+    let rule = match version {
+        IpVersion::V4 => expires.set_ipv4_field(&hops, [2]),
+        IpVersion::V6 => expires.set_ipv6_field(&hops, [2]),
+    };
+    batch.add_rule("raw", &rule);
+}
+
+fn add_sockets(batch: &mut Batch, set: &str, sockets: &BTreeSet<Socket>, version: IpVersion) {
+    let own = sockets.iter().filter(|socket| version.has(socket.address));
+    batch.add_set(set, Field::key_type(&version.destination_socket()));
+    batch.add_elements(set, &Vec::from_iter(own.map(Socket::element)));
+}
+
+fn from(interface: &str) -> Rule {
+    Rule::new().named(&Field::INPUT_INTERFACE, interface)
+}
+
+fn to(interface: &str) -> Rule {
+    Rule::new().named(&Field::OUTPUT_INTERFACE, interface)
+}
+
+fn from_host() -> Rule {
+    Rule::new().name_starts_with(&Field::INPUT_INTERFACE, HOST_PREFIX)
+}
+
+fn to_host() -> Rule {
+    Rule::new().name_starts_with(&Field::OUTPUT_INTERFACE, HOST_PREFIX)
+}
+
+fn reply() -> Rule {
+    Rule::new().is_reply()
+}
+
+fn state(bits: u32) -> Rule {
+    Rule::new().any_bit(&Field::CONNTRACK_STATE, &bits.to_ne_bytes())
+}

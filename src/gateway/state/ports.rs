@@ -1,0 +1,228 @@
+//! Decides which service gets a port on this host, and which of its backends get new connections.
+//!
+//! A host opens a port for another host's containers only if its own settings list that port,
+//! because it is the one that bears the risk.
+//!
+//! A host's own containers go first. Among the other services, all hosts decide alike, because they
+//! have the same records, unless the mesh is partitioned.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crate::common::port_range::PortRange;
+use crate::common::types::{PeerId, SegmentId};
+use crate::gateway::label::Port;
+use crate::gateway::layout::{Choices, Socket};
+use crate::gateway::record::{Backend, Claim};
+use crate::linux::ip_version::IpVersion;
+
+/// A backend, and where it is.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Located<'a> {
+    pub segment: &'a SegmentId,
+    pub peer: PeerId,
+    pub distance: Distance,
+    /// Whether the host has [failed](crate::mesh::Presence::Failed).
+    pub has_failed: bool,
+    pub backend: &'a Backend,
+}
+
+/// How good a choice a backend's host is, starting with the best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Distance {
+    Local,
+    Reachable,
+    /// The host has either failed, or is restarting its daemon and still forwards.
+    Unreachable,
+    /// The host's gateway is not on the transit segment.
+    Disconnected,
+}
+
+/// A port as one service claims it.
+#[derive(Debug, Clone)]
+pub(super) struct Publication<'a> {
+    pub port: Port,
+    pub segment: &'a SegmentId,
+    pub service: &'a str,
+    pub rank: u64,
+    /// Whether this host has agreed to pass the port on to other hosts.
+    pub is_accepted: bool,
+    /// Whether any other claim goes first, whatever its rank.
+    must_yield: bool,
+    pub backends: Vec<(Located<'a>, &'a Claim)>,
+    /// The service that has the port instead, and one of its containers.
+    pub winner: Option<(&'a str, &'a str)>,
+}
+
+/// Groups the claims of all backends by service, and resolves the conflicts between them. This host
+/// opens the `accepted` ports for other hosts.
+pub(super) fn resolve<'a>(
+    backends: &[Located<'a>],
+    accepted: &[PortRange],
+) -> Vec<Publication<'a>> {
+    let mut grouped = BTreeMap::new();
+    for located in backends {
+        let service = located.backend.service.as_str();
+        for claim in &located.backend.claims {
+            let publication = grouped
+                .entry((claim.port, service, located.segment))
+                .or_insert_with(|| Publication {
+                    port: claim.port,
+                    segment: located.segment,
+                    service,
+                    rank: claim.rank,
+                    is_accepted: !claim.port.is_loopback()
+                        && claim.port.range().is_within(accepted),
+                    must_yield: false,
+                    backends: Vec::new(),
+                    winner: None,
+                });
+            publication.rank = publication.rank.min(claim.rank);
+            publication.backends.push((*located, claim));
+        }
+    }
+
+    let mut all: Vec<_> = grouped.into_values().collect();
+    for index in 0..all.len() {
+        all[index].must_yield = all[index].has_failed() || all[index].is_superseded(&all);
+    }
+
+    // The sort is stable, so the order of the map breaks ties.
+    all.sort_by_key(|p| (p.must_yield, !p.is_local(), p.rank));
+    for index in 0..all.len() {
+        if all[index].is_candidate() {
+            let port = all[index].port;
+            let mut earlier = all[..index].iter();
+            let winner = earlier.find(|other| other.port.overlaps(&port) && other.is_winner());
+            all[index].winner = winner.map(|other| (other.service, other.container()));
+        }
+    }
+
+    all.sort_by_key(|p| (p.port.first, p.port.protocol));
+    all
+}
+
+impl<'a> Publication<'a> {
+    /// Returns the name of one of the containers, preferably a local one.
+    pub(in crate::gateway) fn container(&self) -> &'a str {
+        let all = self.backends.iter().map(|(located, _)| located);
+        let nearest = all.min_by_key(|located| located.distance);
+        nearest.map_or(self.service, |located| located.backend.container.as_str())
+    }
+
+    /// Returns whether one of the containers is on this host.
+    pub(in crate::gateway) fn is_local(&self) -> bool {
+        let mut backends = self.backends.iter();
+        backends.any(|(located, _)| located.distance == Distance::Local)
+    }
+
+    /// Returns whether this host opens the port, unless another service or a process has it.
+    pub(super) fn is_candidate(&self) -> bool {
+        self.is_accepted || self.is_local()
+    }
+
+    /// Returns whether this host opens the port, unless a process has it.
+    pub(super) fn is_winner(&self) -> bool {
+        self.is_candidate() && self.winner.is_none()
+    }
+
+    /// Returns the publication with only the backends to which this host passes the connections at
+    /// its loopback addresses, or at the others.
+    pub(super) fn permitted(&self, is_loopback: bool) -> Self {
+        let mut permitted = self.clone();
+        if is_loopback || !self.is_accepted {
+            let backends = &mut permitted.backends;
+            backends.retain(|(located, _)| located.distance == Distance::Local);
+        }
+        permitted
+    }
+
+    /// Returns the container's port of the backend that is most likely to get a connection.
+    pub(in crate::gateway) fn target(&self) -> u16 {
+        let backends = self.backends.iter();
+        let best =
+            backends.min_by_key(|(located, _)| (!located.backend.is_ready, located.distance));
+        best.map_or(self.port.first, |(_, claim)| claim.target)
+    }
+
+    /// Returns whether any backend has an address of this version.
+    pub(super) fn has_version(&self, version: IpVersion) -> bool {
+        self.sockets(version).next().is_some()
+    }
+
+    /// Returns the sockets to which this host sends the connections for each backend. For a range,
+    /// they have its first port.
+    pub(in crate::gateway) fn sockets(
+        &self,
+        version: IpVersion,
+    ) -> impl Iterator<Item = (Located<'a>, Socket)> {
+        self.backends.iter().filter_map(move |(located, claim)| {
+            let mut addresses = located.backend.addresses.iter().copied();
+            let address: IpAddr = addresses.find(|address| version.has(*address))?;
+            let port = match located.distance {
+                Distance::Local => claim.target,
+                _ => claim.transit_port,
+            };
+            let socket = Socket {
+                address,
+                protocol: self.port.protocol,
+                port,
+            };
+            Some((*located, socket))
+        })
+    }
+
+    /// Returns the ready backends for which `is_current` holds. Those on unreachable hosts get new
+    /// connections only if there are no others, and those on failed hosts come last.
+    pub(in crate::gateway) fn choices(
+        &self,
+        version: IpVersion,
+        is_current: impl Fn(Distance, &Socket) -> bool,
+    ) -> Choices {
+        let mut ready = Vec::new();
+        for (located, socket) in self.sockets(version) {
+            if located.backend.is_ready
+                && located.distance != Distance::Disconnected
+                && is_current(located.distance, &socket)
+            {
+                ready.push((located, socket));
+            }
+        }
+        ready.sort_unstable_by_key(|(_, socket)| *socket);
+        let rank = |located: &Located<'_>| (located.distance, located.has_failed);
+        let best = ready.iter().map(|(located, _)| rank(located)).min();
+
+        let mut choices = Choices::default();
+        for (located, socket) in ready {
+            if Some(rank(&located)) == best {
+                choices.nearest.push(socket);
+            } else if located.distance == Distance::Reachable {
+                choices.others.push(socket);
+            } else if !located.has_failed {
+                choices.uncertain.push(socket);
+            }
+        }
+        choices
+    }
+
+    /// Returns whether the hosts of all backends have failed.
+    pub(super) fn has_failed(&self) -> bool {
+        self.backends.iter().all(|(located, _)| located.has_failed)
+    }
+
+    /// Returns whether an update has changed the service's entry, and only the new one is ready.
+    fn is_superseded(&self, all: &[Self]) -> bool {
+        let is_successor = |other: &Self| {
+            (other.segment, other.service) == (self.segment, self.service)
+                && other.port.overlaps(&self.port)
+                && other.is_candidate()
+                && other.is_ready()
+        };
+        !self.is_ready() && all.iter().any(is_successor)
+    }
+
+    fn is_ready(&self) -> bool {
+        let mut backends = self.backends.iter();
+        backends.any(|(located, _)| located.backend.is_ready && !located.has_failed)
+    }
+}

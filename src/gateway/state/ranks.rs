@@ -1,0 +1,100 @@
+//! Gives new claims their [ranks](crate::gateway::record::Claim::rank).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::ports::Publication;
+use crate::common::types::SegmentId;
+use crate::gateway::label::Port;
+
+/// How long a service without containers can return and get its port back.
+pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A service that claims a port, or has recently done so.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(in crate::gateway) struct Claimant {
+    port: Port,
+    segment: SegmentId,
+    service: String,
+    rank: u64,
+}
+
+/// The recent claimants, each with the time at which it is forgotten.
+#[derive(Debug, Default)]
+pub(in crate::gateway) struct Ranks(BTreeMap<Claimant, Instant>);
+
+/// Returns the services that claim ports. Those that wait must keep their places too, or they would
+/// start over with the lowest rank.
+pub(super) fn current_claimants(all: &[Publication<'_>]) -> Vec<Claimant> {
+    let mut claimants = Vec::new();
+    for publication in all {
+        claimants.push(Claimant {
+            port: publication.port,
+            segment: publication.segment.clone(),
+            service: publication.service.to_owned(),
+            rank: publication.rank,
+        });
+    }
+    claimants
+}
+
+impl Ranks {
+    /// Restores the [claimants](Self::claimants) that a previous daemon has known.
+    pub(in crate::gateway) fn new(claimants: BTreeSet<Claimant>, now: Instant) -> Self {
+        let until = now + RETURN_TIMEOUT;
+        Self(
+            claimants
+                .into_iter()
+                .map(|claimant| (claimant, until))
+                .collect(),
+        )
+    }
+
+    /// Remembers the `current` claimants, and forgets those that have not returned.
+    pub(in crate::gateway) fn update(&mut self, current: Vec<Claimant>, now: Instant) {
+        self.0.retain(|_, until| now < *until);
+        for claimant in current {
+            self.0.insert(claimant, now + RETURN_TIMEOUT);
+        }
+    }
+
+    pub(in crate::gateway) fn claimants(&self) -> BTreeSet<Claimant> {
+        self.0.keys().cloned().collect()
+    }
+
+    /// Returns the rank for a new claim of a service.
+    pub(super) fn for_claim(
+        &self,
+        all: &[Publication<'_>],
+        segment: &SegmentId,
+        service: &str,
+        port: Port,
+    ) -> u64 {
+        let mut rivals = Vec::new();
+        for other in all.iter().filter(|other| other.port.overlaps(&port)) {
+            if (other.segment, other.service) != (segment, service) {
+                rivals.push(other);
+            } else if other.port == port {
+                return other.rank;
+            }
+        }
+
+        // A service that restarts or changes its entry stays ahead of those that were waiting, but
+        // not of those that have got their ports freely, because their ranks have started over.
+        for claimant in self.0.keys() {
+            if (&claimant.segment, &*claimant.service) == (segment, service)
+                && claimant.port.overlaps(&port)
+                && rivals
+                    .iter()
+                    .all(|rival| claimant.rank < rival.rank || rival.has_failed())
+            {
+                return claimant.rank;
+            }
+        }
+
+        let highest = rivals.iter().map(|rival| rival.rank).max();
+        highest.unwrap_or(0).saturating_add(1)
+    }
+}

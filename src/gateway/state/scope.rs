@@ -1,0 +1,110 @@
+//! Decides at which of this host's addresses a port is opened.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::IpNet;
+
+use super::ports::Publication;
+use crate::common::port_range::PortRange;
+use crate::common::types::PeerId;
+use crate::gateway::sockets::Wanted;
+use crate::linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE};
+use crate::linux::ip_version::IpVersion;
+
+const DNS_PORT: u16 = 53;
+
+/// Debian gives its hostname this address, which no interface lists.
+const HOSTNAME_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
+
+/// This host's identity and settings.
+#[derive(Debug, Clone)]
+pub(crate) struct Config {
+    pub me: PeerId,
+    /// The addresses at which this host opens published ports (`WEAVE_PUBLISH_ADDRESSES`).
+    pub allowed: Vec<IpNet>,
+    /// The ports that this host opens for other hosts' containers (`WEAVE_PUBLISH_PORTS`).
+    pub accepted: Vec<PortRange>,
+    /// Whether weaveDNS needs port 53 on Docker's bridges.
+    pub has_dns: bool,
+    /// Whether the kernel supports IPv6.
+    pub has_ipv6: bool,
+}
+
+/// An address of this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::gateway) struct OwnAddress {
+    pub address: IpAddr,
+    pub interface: String,
+    pub leads_to_containers: bool,
+}
+
+impl OwnAddress {
+    /// Returns whether other machines may know the host by this address.
+    pub(super) fn is_external(&self) -> bool {
+        is_routable(self.address) && !self.address.is_loopback() && !self.leads_to_containers
+    }
+}
+
+impl Config {
+    /// Returns where this host would open a port, given its `own` addresses.
+    pub(super) fn wanted(&self, publication: &Publication<'_>, own: &[OwnAddress]) -> Wanted {
+        let port = publication.port;
+        let needs_dns = self.has_dns && port.numbers().contains(&DNS_PORT);
+        let is_selected = |net: IpNet| {
+            port.subnet.is_none_or(|subnet| subnet.contains(&net))
+                && self.allowed.iter().any(|allowed| allowed.contains(&net))
+        };
+
+        let mut candidates = vec![HOSTNAME_ADDRESS];
+        for OwnAddress {
+            address, interface, ..
+        } in own
+        {
+            let is_for_dns = needs_dns && DOCKER_BRIDGES.contains(&interface.as_str());
+            if !is_for_dns && !interface.starts_with(UPLINK_BRIDGE) {
+                candidates.push(*address);
+            }
+        }
+        // An address that the entry names may come from a `local` route, or move here later.
+        let named = port.subnet.filter(|s| s.prefix_len() == s.max_prefix_len());
+        let named = named.map(|subnet| subnet.addr());
+        candidates.extend(named.filter(|named| own.iter().all(|own| own.address != *named)));
+
+        let mut wanted = Wanted {
+            container: publication.container().to_owned(),
+            is_local: publication.is_local(),
+            ..Wanted::default()
+        };
+        for address in candidates.into_iter().filter(|a| is_routable(*a)) {
+            let may_open = !address.is_loopback() || publication.is_local();
+            if may_open && is_selected(address.into()) {
+                wanted.addresses.insert(address);
+            }
+        }
+        for &version in IpVersion::all(self.has_ipv6) {
+            if !needs_dns && is_selected(version.everything()) {
+                wanted.everywhere.insert(version);
+            }
+        }
+
+        // Clients that prefer one version of IP must not reach another host's container instead of
+        // a process that has the other.
+        if !publication.is_local() {
+            for own in own.iter().filter(|own| own.is_external()) {
+                let version = IpVersion::of(own.address);
+                if !wanted.addresses.iter().any(|other| version.has(*other)) {
+                    wanted.must_be_free.insert(own.address);
+                }
+            }
+        }
+        wanted
+    }
+}
+
+/// Returns whether the kernel can forward the connections to an address.
+fn is_routable(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(_) => true,
+        IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
+    }
+}

@@ -1,0 +1,419 @@
+//! Finds the name and labels of the container behind an endpoint, for network policy and the
+//! gateways.
+//!
+//! Docker passes neither to a network driver, and inspecting a container blocks while it is
+//! starting. Inspecting the network and listing containers do not. Even that is avoided on a host
+//! on which [no container](super::container_files) has any of our labels.
+//!
+//! Endpoint options would reach the driver, but older clients reject or mangle them. The lookup
+//! cannot wait for the `start` event, which arrives when the container is already running.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::container_files::{ContainerFiles, Mentions, StoredContainer};
+use super::images::Images;
+use crate::common::labels::{ContainerLabels, LabelMap};
+use crate::common::store::Store;
+use crate::common::task::blocking;
+use crate::common::types::{EndpointId, NetworkId};
+use crate::config::Paths;
+use crate::docker::data_root::DataRoot;
+use crate::docker::engine::{Engine, EngineError};
+use crate::docker::mirror::Swarm;
+use crate::gateway::{LabelError, Request, has_gateway_label};
+use crate::policy::Workload;
+
+/// Timeout for identifying a starting container. It leaves half of a plugin call's time.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The same while the Engine is not known to respond. It answers no request until it has restarted
+/// its containers, which waits for this lookup.
+const RESTART_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// A cloneable handle for looking up workloads.
+#[derive(Debug, Clone)]
+pub(crate) struct Workloads {
+    engine: Engine,
+    is_connected: watch::Receiver<bool>,
+    paths: Paths,
+    store: Store,
+    images: Arc<Images>,
+    /// What the Engine last reported about itself, which includes its data root.
+    reported: watch::Receiver<Option<Swarm>>,
+    files: Arc<ContainerFiles>,
+}
+
+/// What the labels of a joining container say.
+#[derive(Debug)]
+pub(crate) struct Joining {
+    /// Its names and its network policy.
+    pub workload: Workload,
+    /// What it asks of a gateway.
+    pub request: Result<Request, LabelError>,
+}
+
+impl Workloads {
+    /// Creates a handle. `is_connected` reports whether the Engine's API is up, and `store`
+    /// contains the [`DataRoot`] and the labels of images.
+    pub(crate) fn new(
+        engine: Engine,
+        is_connected: watch::Receiver<bool>,
+        reported: watch::Receiver<Option<Swarm>>,
+        paths: Paths,
+        store: Store,
+    ) -> Self {
+        Self {
+            images: Arc::new(Images::load(engine.clone(), store.clone())),
+            engine,
+            is_connected,
+            paths,
+            store,
+            reported,
+            files: Arc::default(),
+        }
+    }
+
+    /// Looks up the container of an endpoint, during Docker's `Join` call. `sandbox` is the path of
+    /// its network namespace.
+    ///
+    /// Unless `needs_identity` is set, a container without our labels may be left unnamed. If
+    /// Docker does not respond, the policy is unknown, unless no container on this host has one.
+    pub(crate) async fn of_endpoint(
+        &self,
+        network: &NetworkId,
+        endpoint: &EndpointId,
+        sandbox: Option<&Path>,
+        needs_identity: bool,
+    ) -> Joining {
+        let is_connected = *self.is_connected.borrow();
+        if is_connected && !needs_identity && self.is_host_unlabelled().await {
+            return Joining {
+                workload: Workload::default(),
+                request: Ok(Request::default()),
+            };
+        }
+
+        let limit = if is_connected {
+            LOOKUP_TIMEOUT
+        } else {
+            RESTART_LOOKUP_TIMEOUT
+        };
+        let reason = match timeout(limit, self.look_up(network, endpoint)).await {
+            Ok(Ok(Some(joining))) => return joining,
+            Ok(Ok(None)) => "Docker does not list it".to_owned(),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("Docker did not respond within {limit:?}"),
+        };
+        self.without_api(sandbox, &reason).await
+    }
+
+    /// Returns the workload of a container, given its name, its labels and the ID of its image.
+    ///
+    /// # Errors
+    /// Fails if the image has to be inspected and Docker does not respond.
+    pub(crate) async fn of_container(
+        &self,
+        name: &str,
+        labels: &LabelMap,
+        image: &str,
+    ) -> Result<Workload, EngineError> {
+        let image = self.image_labels(labels, image).await?;
+        let labels = ContainerLabels::new(labels, image.as_ref());
+        Ok(Workload::new(name, labels))
+    }
+
+    /// Returns the labels of a container's image, as far as they matter to a container with these
+    /// `labels`. Returns `None` if the image was removed before it was first looked up.
+    ///
+    /// # Errors
+    /// Fails if the image has to be inspected and Docker does not respond.
+    pub(crate) async fn image_labels(
+        &self,
+        labels: &LabelMap,
+        image: &str,
+    ) -> Result<Option<LabelMap>, EngineError> {
+        if !has_gateway_label(labels) && !Workload::depends_on_image(labels) {
+            return Ok(Some(LabelMap::new()));
+        }
+        self.images.labels(image).await
+    }
+
+    /// Stores the labels of images for as long as containers use them. Never returns.
+    pub(crate) async fn store_images(self) {
+        self.images.maintain().await;
+    }
+
+    /// Returns whether it is certain that no container on this host has one of our labels.
+    async fn is_host_unlabelled(&self) -> bool {
+        // The stored data root may be that of an earlier Engine, and still exist.
+        let Some(data_root) = self.reported.borrow().as_ref().map(|s| s.data_root.clone()) else {
+            return false;
+        };
+
+        // A data root without any container is the wrong one.
+        let this = self.clone();
+        let scan = move || {
+            this.files
+                .scan(&DataRoot { data_root }.resolve(&this.paths))
+        };
+        matches!(blocking(scan).await, Ok(Some(all)) if all == Mentions::default())
+    }
+
+    async fn look_up(
+        &self,
+        network: &NetworkId,
+        endpoint: &EndpointId,
+    ) -> Result<Option<Joining>, EngineError> {
+        let network = self.engine.network(network.as_str()).await?;
+        let mut endpoints = network.containers.values();
+        let Some(joining) = endpoints.find(|other| other.endpoint_id == endpoint.as_str()) else {
+            return Ok(None);
+        };
+
+        // The filter is a regular expression, in which the dots of a name match any character.
+        let name = joining.name.as_str();
+        let pattern = format!("^/?{name}$");
+        let candidates = self.engine.find_containers("name", &pattern).await?;
+        let Some(container) = candidates.iter().find(|other| other.name() == name) else {
+            return Ok(None);
+        };
+
+        let labels = &container.labels;
+        let image = self.image_labels(labels, &container.image_id).await?;
+        let labels = ContainerLabels::new(labels, image.as_ref());
+        Ok(Some(Joining {
+            workload: Workload::new(name, labels),
+            request: Request::new(name, labels),
+        }))
+    }
+
+    /// Makes do with Docker's files, because its API has failed for this `reason`.
+    ///
+    /// The port starts closed only if the files cannot rule out a policy, so that hosts without any
+    /// are not affected while dockerd restarts their containers.
+    async fn without_api(&self, sandbox: Option<&Path>, reason: &str) -> Joining {
+        let this = self.clone();
+        let sandbox = sandbox.map(PathBuf::from);
+        let read_files = move || {
+            let reported = DataRoot::load(&this.store);
+            let root = reported.clone().unwrap_or_default().resolve(&this.paths);
+            let mentions = match this.files.scan(&root) {
+                // There is no Docker on this host, and another program is calling the driver.
+                Err(error) if error.kind() == io::ErrorKind::NotFound && reported.is_none() => None,
+                mentions => mentions?,
+            };
+
+            let mentions = mentions.unwrap_or_default();
+            let mut container = None;
+            if mentions.gateway
+                && let Some(sandbox) = sandbox
+            {
+                match StoredContainer::of_sandbox(&root, &sandbox) {
+                    Ok(stored) => container = Some(stored),
+                    Err(error) => tracing::warn!(
+                        root = %root.display(),
+                        %error,
+                        "failed to find the container in Docker's files; if it publishes ports, restart it"
+                    ),
+                }
+            }
+            io::Result::Ok((mentions.policy, container))
+        };
+        let (may_have_policy, container) = blocking(read_files).await.unwrap_or((true, None));
+
+        // A policy can be applied once Docker responds, but a default route cannot.
+        let mut request = Ok(Request::default());
+        if let Some(container) = container
+            && has_gateway_label(&container.labels)
+            && let Ok(Ok(Some(image))) =
+                timeout(RESTART_LOOKUP_TIMEOUT, self.images.labels(&container.image)).await
+        {
+            let labels = ContainerLabels::new(&container.labels, Some(&image));
+            request = Request::new(&container.name, labels);
+        }
+
+        let mut workload = Workload::default();
+        if may_have_policy {
+            tracing::info!(
+                reason,
+                "failed to identify the container; it stays closed until Docker reports it"
+            );
+            workload = Workload::UNKNOWN;
+        }
+        Joining { workload, request }
+    }
+}
+
+#[cfg(test)]
+impl Workloads {
+    /// Returns a handle for a host without containers, whose state is in `dir`.
+    pub(crate) fn of_empty_host(engine: Engine, dir: &Path) -> Self {
+        let (paths, store) = (Paths::below(dir), Store::at(dir));
+        DataRoot::default().save(&store).unwrap();
+        let containers = DataRoot::default().resolve(&paths).join("containers");
+        std::fs::create_dir_all(containers).unwrap();
+        Self::new(
+            engine,
+            watch::channel(true).1,
+            watch::channel(None).1,
+            paths,
+            store,
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::docker::engine::tests::FakeEngine;
+    use crate::policy::ALLOW;
+    use crate::policy::Labels;
+
+    async fn join(workloads: &Workloads) -> Joining {
+        workloads
+            .of_endpoint(
+                &"n1".parse().unwrap(),
+                &"e1".parse().unwrap(),
+                Some(Path::new("/run/docker/netns/s1")),
+                false,
+            )
+            .await
+    }
+
+    async fn look_up(workloads: &Workloads) -> Workload {
+        join(workloads).await.workload
+    }
+
+    fn write(dir: &Path, name: &str, contents: impl AsRef<[u8]>) {
+        let path = dir.join("var/lib/docker").join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, contents).unwrap();
+    }
+
+    #[tokio::test]
+    async fn docker_is_asked_only_if_some_container_may_have_a_label() {
+        let network = r#"{"Containers":{"ep-e1":{"Name":"db","EndpointID":"e1"}}}"#;
+        let containers = r#"[{"Id":"c1","Names":["/db"]}]"#;
+        let responses = [("/networks/n1", network), ("/containers/json", containers)];
+        let fake = FakeEngine::start(Some("1.41"), responses);
+        let dir = tempfile::tempdir().unwrap();
+        let mut workloads = Workloads::of_empty_host(fake.engine(), dir.path());
+        let is_asked = async |workloads: &Workloads| look_up(workloads).await.identity.is_some();
+
+        write(dir.path(), "containers/c1/config.v2.json", "{}");
+        assert!(is_asked(&workloads).await, "the data root is not confirmed");
+
+        let reported = Swarm {
+            data_root: DataRoot::default().data_root,
+            ..Swarm::default()
+        };
+        workloads.reported = watch::channel(Some(reported)).1;
+        assert!(!is_asked(&workloads).await);
+
+        write(dir.path(), "containers/c2/config.v2.json", ALLOW);
+        assert!(is_asked(&workloads).await);
+
+        for id in ["c1", "c2"] {
+            fs::remove_dir_all(dir.path().join("var/lib/docker/containers").join(id)).unwrap();
+        }
+        assert!(is_asked(&workloads).await, "the data root is empty");
+    }
+
+    #[tokio::test]
+    async fn without_the_api_published_ports_are_found_on_disk() {
+        let image = [("/images/i1/json", r#"{"Config":{"Labels":null}}"#)];
+        let fake = FakeEngine::start(Some("1.41"), image);
+        let dir = tempfile::tempdir().unwrap();
+        let workloads = Workloads::of_empty_host(fake.engine(), dir.path());
+
+        for (name, port) in [("other", 81), ("web", 80)] {
+            let config = serde_json::json!({
+                "Name": format!("/{name}"),
+                "Image": "i1",
+                "Config": {"Labels": {"works.weave.publish": port.to_string()}},
+            });
+            let path = format!("containers/{name}/config.v2.json");
+            write(dir.path(), &path, config.to_string());
+        }
+        let database = br#"{"ID":"s0ff","Cid":"other"}{"ID":"s1ff","Cid":"web"}"#;
+        write(
+            dir.path(),
+            "network/files/local-kv.db",
+            [&b"\0\xff"[..], database].concat(),
+        );
+
+        let joining = join(&workloads).await;
+        assert_eq!(joining.workload, Workload::default());
+        assert_eq!(
+            joining.request.unwrap().ports,
+            [("80".parse().unwrap(), 80)]
+        );
+    }
+
+    #[tokio::test]
+    async fn a_joining_container_is_found_by_its_endpoint() {
+        let containers = r#"[
+            {"Id":"c2","Names":["/db.1"],"ImageID":"i2","Labels":{"works.weave.allow":"*"}},
+            {"Id":"c1","Names":["/db"],"ImageID":"i1","Labels":{"works.weave.allow":"api"}}]"#;
+        let fake = FakeEngine::start(
+            Some("1.41"),
+            [
+                (
+                    "/networks/n1",
+                    r#"{"Containers":{"ep-e1":{"Name":"db","EndpointID":"e1"}}}"#,
+                ),
+                ("/containers/json", containers),
+                ("/images/i1/json", r#"{"Config":{"Labels":null}}"#),
+            ],
+        );
+        let dir = tempfile::tempdir().unwrap();
+        let workload = look_up(&Workloads::of_empty_host(fake.engine(), dir.path())).await;
+        let labels = [(ALLOW.to_owned(), "api".to_owned())].into();
+        assert_eq!(
+            workload,
+            Workload::new("db", ContainerLabels::all_own(&labels))
+        );
+    }
+
+    #[tokio::test]
+    async fn without_docker_a_container_is_closed_if_any_has_a_label() {
+        let dir = tempfile::tempdir().unwrap();
+        let workloads = Workloads::of_empty_host(Engine::new("/nonexistent"), dir.path());
+        let create = |id: &str, config: &str| {
+            let directory = dir.path().join("var/lib/docker/containers").join(id);
+            fs::create_dir(&directory).unwrap();
+            fs::write(directory.join("config.v2.json"), config).unwrap();
+        };
+        create("c1", r#"{"Config":{"Labels":{}}}"#);
+        assert_eq!(look_up(&workloads).await, Workload::default());
+        create(
+            "c2",
+            r#"{"Config":{"Labels":{"works.weave.allow":"none"}}}"#,
+        );
+        assert_eq!(look_up(&workloads).await.labels, Labels::Unknown);
+        fs::remove_dir_all(dir.path().join("var")).unwrap();
+        assert_eq!(look_up(&workloads).await.labels, Labels::Unknown);
+    }
+
+    #[tokio::test]
+    async fn a_host_that_never_had_docker_has_no_labels() {
+        let dir = tempfile::tempdir().unwrap();
+        let (paths, store) = (Paths::below(dir.path()), Store::at(dir.path()));
+        let workloads = Workloads::new(
+            Engine::new("/nonexistent"),
+            watch::channel(false).1,
+            watch::channel(None).1,
+            paths,
+            store,
+        );
+        assert_eq!(look_up(&workloads).await, Workload::default());
+    }
+}

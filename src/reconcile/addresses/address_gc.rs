@@ -1,0 +1,117 @@
+//! Reclaims the IP addresses and pools that Docker no longer uses.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::addresses_in_use;
+use crate::attach::Attachments;
+use crate::config::LegacySocket;
+use crate::docker::engine::{Engine, EngineError};
+use crate::docker::mirror::{Containers, Mirror, Swarm};
+use crate::ipam::gc::SNAPSHOT_INTERVAL;
+use crate::ipam::{InUse, Ipam, SwarmUsage};
+use crate::network::Networks;
+use crate::reconcile::plugin_name::PluginName;
+
+/// Delay before retrying a failed Docker request.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Time between snapshots of Docker's addresses while nothing is waiting to be freed. Together with
+/// the allocator's grace period, a leaked address is reclaimed within 70 s.
+const IDLE_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// What [`reconcile`] needs.
+#[derive(Debug)]
+pub(super) struct Dependencies {
+    pub attachments: Attachments,
+    pub docker: Mirror,
+    pub engine: Engine,
+    pub ipam: Ipam,
+    pub legacy_sockets: Vec<LegacySocket>,
+    pub networks: Networks,
+    pub plugin_name: PluginName,
+}
+
+/// Periodically reconciles the allocator with the addresses that Docker uses.
+pub(super) async fn reconcile(deps: Dependencies) {
+    let ipam = &deps.ipam;
+    if !ipam.is_available() {
+        return;
+    }
+
+    let drivers = driver_names(&deps).await;
+    loop {
+        let in_use = match snapshot(&deps, &drivers).await {
+            Ok(in_use) => in_use,
+            Err(error) => {
+                tracing::debug!(%error, "failed to list the addresses that Docker uses");
+                sleep(RETRY_DELAY).await;
+                continue;
+            }
+        };
+
+        // This fails only once the allocator has stopped.
+        let Ok(outcome) = ipam.reconcile(&in_use) else {
+            return;
+        };
+        if outcome.freed > 0 {
+            tracing::info!(
+                count = outcome.freed,
+                "reclaimed addresses and pools that Docker no longer uses"
+            );
+        }
+
+        // The allocator counts its grace period in snapshots, so suspects need frequent ones.
+        let interval = if outcome.suspected > 0 || in_use.swarm == SwarmUsage::Unknown {
+            SNAPSHOT_INTERVAL
+        } else {
+            IDLE_SNAPSHOT_INTERVAL
+        };
+
+        // The snapshot can be large, so it is not kept while sleeping.
+        drop(in_use);
+        sleep(interval).await;
+    }
+}
+
+/// Returns every name under which a network may refer to our IPAM driver.
+async fn driver_names(deps: &Dependencies) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for socket in &deps.legacy_sockets {
+        names.insert(socket.name().to_owned());
+    }
+
+    if let Some(managed) = deps.plugin_name.get().await {
+        // Users may omit the default tag.
+        if let Some(untagged) = managed.strip_suffix(":latest") {
+            names.insert(untagged.to_owned());
+        }
+        names.insert(managed);
+    }
+    names
+}
+
+/// Takes a snapshot of the addresses that Docker, attachments and endpoints use.
+async fn snapshot(deps: &Dependencies, drivers: &BTreeSet<String>) -> Result<InUse, EngineError> {
+    // Before the mirror has its first responses, every address would look unused.
+    let mut docker = deps.docker.clone();
+    let swarm = match docker.swarm.wait_for(Option::is_some).await {
+        Ok(swarm) => swarm.clone().unwrap_or_default(),
+        Err(_) => Swarm::default(),
+    };
+    let known = docker.containers.wait_for(Containers::is_known).await;
+    let Ok(containers) = known.map(|containers| containers.clone()) else {
+        // The daemon is shutting down.
+        return std::future::pending().await;
+    };
+
+    let mut in_use = addresses_in_use::snapshot(&deps.engine, &containers, &swarm, drivers).await?;
+
+    // Docker knows neither the attachments, nor the endpoints whose deletion we have missed.
+    in_use.containers.extend(deps.attachments.holders());
+    let endpoints = deps.networks.status().endpoints.into_iter();
+    in_use.driver_endpoints = endpoints.flat_map(|endpoint| endpoint.addresses).collect();
+    Ok(in_use)
+}

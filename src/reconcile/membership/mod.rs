@@ -1,0 +1,38 @@
+//! Tasks that follow which hosts belong to the swarm and to the mesh.
+
+pub(crate) mod certificate;
+mod node_eviction;
+mod peers_file;
+pub(crate) mod quorum;
+mod removed_hosts;
+mod swarm_nodes;
+
+use tokio::task::JoinSet;
+
+use crate::subsystems::Subsystems;
+
+/// Spawns the tasks.
+pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
+    tasks.spawn(quorum::sync_quorum(quorum::Dependencies {
+        docker: daemon.docker.clone(),
+        ipam: daemon.ipam.clone(),
+        loaded: daemon.loaded.subscribe(),
+        paths: daemon.paths.clone(),
+        scope: daemon.scope.clone(),
+    }));
+    tasks.spawn(node_eviction::retire_nodes(
+        daemon.docker.clone(),
+        daemon.mesh.clone(),
+        daemon.ipam.clone(),
+        daemon.store.clone(),
+    ));
+    tasks.spawn(removed_hosts::reclaim(
+        daemon.mesh.clone(),
+        daemon.ipam.clone(),
+    ));
+    tasks.spawn(peers_file::watch(
+        daemon.mesh.clone(),
+        daemon.store.clone(),
+        daemon.warnings.clone(),
+    ));
+}

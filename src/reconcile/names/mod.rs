@@ -1,0 +1,45 @@
+//! Tasks that publish the containers' names, and that let containers resolve them.
+
+mod dns_bridges;
+mod dns_gc;
+mod dns_names;
+mod dns_sandboxes;
+
+use tokio::task::JoinSet;
+
+use crate::subsystems::Subsystems;
+
+/// Spawns the tasks.
+pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
+    let Some(dns) = &daemon.dns else {
+        return;
+    };
+    let has_server = daemon.settings.serves_names();
+
+    tasks.spawn(dns_gc::forget_containers(
+        dns.clone(),
+        daemon.engine.clone(),
+    ));
+    tasks.spawn(dns_names::watch(
+        daemon.docker.clone(),
+        daemon.networks.joined(),
+        daemon.attachments.endpoints(),
+        daemon.gateways.outside_addresses(),
+        dns_names::Names::new(daemon.settings.dns_domain.clone(), has_server),
+        dns.clone(),
+    ));
+
+    if let Some(interceptor) = daemon.interceptor.clone() {
+        tasks.spawn(dns_sandboxes::watch(
+            daemon.docker.clone(),
+            daemon.networks.clone(),
+            daemon.attachments.clone(),
+            daemon.warnings.clone(),
+            dns.clone(),
+            interceptor,
+        ));
+    }
+    if has_server {
+        tasks.spawn(dns_bridges::watch(daemon.docker.clone(), dns.clone()));
+    }
+}

@@ -1,0 +1,45 @@
+//! Lets stopped containers start after their network was removed.
+
+mod endpoint;
+pub(super) mod stopped;
+
+use std::collections::BTreeSet;
+
+use crate::common::warnings::Warnings;
+use crate::docker::engine::{Engine, Network};
+use crate::docker::mirror::Mirror;
+use crate::plugin::default_network::LEGACY_DRIVERS;
+
+/// The handles that [`stopped::run`] needs.
+#[derive(Debug, Clone)]
+pub(super) struct Dependencies {
+    pub engine: Engine,
+    pub docker: Mirror,
+    /// The name of the managed plugin, which is also a driver name; `None` for a systemd service.
+    pub plugin: Option<String>,
+    pub warnings: Warnings,
+}
+
+impl Dependencies {
+    /// Returns the networks that use one of our drivers.
+    fn own_networks(&self) -> Vec<Network> {
+        let networks = self.docker.networks.borrow();
+        networks
+            .iter()
+            .flatten()
+            .filter(|network| is_own(network, self.plugin.as_deref()))
+            .cloned()
+            .collect()
+    }
+}
+
+/// Returns whether `network` uses a legacy driver of ours, or the managed plugin named `plugin`.
+pub(crate) fn is_own(network: &Network, plugin: Option<&str>) -> bool {
+    LEGACY_DRIVERS.contains(&network.driver.as_str()) || plugin == Some(&network.driver)
+}
+
+/// Formats names as command-line arguments: sorted, without duplicates, separated by spaces.
+pub(in crate::reconcile) fn arguments<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+    let names: BTreeSet<&str> = names.into_iter().map(String::as_str).collect();
+    Vec::from_iter(names).join(" ")
+}

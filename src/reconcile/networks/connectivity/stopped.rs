@@ -1,0 +1,403 @@
+//! Lets stopped containers start again after their network was removed.
+//!
+//! `docker network prune` removes every network without a running container. A stopped container
+//! refers to its network by ID, so it fails to start even if a network of the same name is created
+//! afterwards. Connecting it again replaces the ID with the name in one atomic step, whether or not
+//! the network exists (moby, `daemon/container_operations.go`, `ConnectToNetwork`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::{Dependencies, arguments, endpoint, is_own};
+use crate::common::store::{Discard, Document, Store};
+use crate::common::warnings::Warning;
+use crate::docker::engine::{Container, Engine, EngineError, Network, found};
+use crate::ipam::pools::DEFAULT_NETWORK;
+use crate::plugin::default_network::{self, LEGACY_DRIVER};
+
+/// The remembered [`Drivers`]. Those of existing networks are learned again from Docker.
+const DOCUMENT: Document<Drivers, Discard> = Document::new("network-drivers");
+
+/// The interval between checks while a container cannot be repaired.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The drivers of our local networks, by both ID and name. A removed network stays listed while a
+/// container refers to it, because Docker keeps no record of whose network it was.
+type Drivers = BTreeMap<String, String>;
+
+/// A container's reference to a network that does not exist.
+#[derive(Debug)]
+struct Dangling<'a> {
+    container: &'a Container,
+    network: &'a str,
+    /// Empty if the container refers to the network by name.
+    network_id: &'a str,
+}
+
+/// The containers that the next pass has to check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Pending {
+    Nothing,
+    Stopped,
+    /// Docker lists an exiting container as running for a while after it has left its networks, so
+    /// these can be removed meanwhile (moby, `daemon/monitor.go`, `handleContainerExit`).
+    All,
+}
+
+/// The result of repairing a reference.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Repaired,
+    /// The reference will be valid once the network is created, which causes another pass.
+    AwaitsNetwork,
+    /// Docker treats a container as running while it waits for its restart policy. That restart
+    /// fails for lack of the network, after which Docker gives up and we take over.
+    AwaitsRestart,
+}
+
+/// The state that lasts from one pass to the next.
+#[derive(Debug)]
+struct Repairer {
+    deps: Dependencies,
+    may_create: watch::Receiver<bool>,
+    drivers: Drivers,
+    /// The IDs of the containers that lack one of our networks.
+    affected: BTreeSet<String>,
+}
+
+/// Repairs stopped containers whenever one of our networks is created or removed, until shutdown.
+///
+/// Networks for `WEAVE_CIDR` are recreated only while `may_create` is true. The list of networks
+/// is sent on `repaired` after each pass. The task that recreates the network `weave` waits for it,
+/// so stopped containers can start as soon as that network exists.
+pub(in crate::reconcile::networks) async fn run(
+    deps: Dependencies,
+    store: Store,
+    may_create: watch::Receiver<bool>,
+    repaired: watch::Sender<Option<Vec<Network>>>,
+) {
+    let mut networks = deps.docker.networks.clone();
+    let mut removals = deps.docker.network_removals.clone();
+    let mut repairer = Repairer {
+        deps,
+        may_create,
+        drivers: DOCUMENT.load(&store),
+        affected: BTreeSet::new(),
+    };
+    let mut previous = Drivers::new();
+    let mut pending = Pending::All;
+
+    while networks.wait_for(Option::is_some).await.is_ok() {
+        let list = networks.borrow_and_update().clone();
+        let current = local_drivers(&repairer.deps);
+        if current != previous {
+            previous.clone_from(&current);
+            pending = Pending::All;
+        }
+
+        if pending != Pending::Nothing {
+            let before = repairer.drivers.clone();
+            repairer.drivers.extend(current);
+
+            match repairer.repair_all(pending).await {
+                Ok(remaining) => pending = remaining,
+                Err(error) => tracing::debug!(%error, "failed to list stopped containers"),
+            }
+
+            if repairer.drivers != before
+                && let Err(error) = DOCUMENT.save(&store, &repairer.drivers)
+            {
+                tracing::warn!(%error, "failed to save the drivers of networks");
+            }
+        }
+        repaired.send_replace(list);
+
+        tokio::select! {
+            changed = networks.changed() => if changed.is_err() {
+                return;
+            },
+            Ok(()) = removals.changed() => pending = Pending::All,
+            Ok(()) = repairer.may_create.changed() => pending = Pending::All,
+            () = sleep(POLL_INTERVAL), if pending != Pending::Nothing => {}
+        }
+    }
+}
+
+/// Returns the drivers of our local networks that currently exist.
+fn local_drivers(deps: &Dependencies) -> Drivers {
+    let mut drivers = Drivers::new();
+    for network in deps.own_networks() {
+        if network.scope != "swarm" {
+            drivers.insert(network.id, network.driver.clone());
+            drivers.insert(network.name, network.driver);
+        }
+    }
+    drivers
+}
+
+impl Repairer {
+    /// Repairs the containers that can be repaired and warns of the others. Returns which have to
+    /// be checked again.
+    async fn repair_all(&mut self, pending: Pending) -> Result<Pending, EngineError> {
+        let engine = &self.deps.engine;
+        // In this order, so that a network that a listed container refers to cannot be too new.
+        let containers = if pending == Pending::All {
+            engine.all_containers().await?
+        } else {
+            engine.stopped_containers().await?
+        };
+        let networks = engine.all_networks().await?;
+        let dangling = dangling(&containers, &networks);
+        if pending == Pending::All {
+            self.forget_unused_drivers(&networks, &dangling);
+        }
+
+        let mut remaining = Pending::Nothing;
+        let mut problems = Vec::new();
+        let mut unrepaired = BTreeSet::new();
+        for reference in &dangling {
+            let container = reference.container.name();
+            let state = reference.container.state.as_str();
+            let name = reference.network;
+
+            let is_repairable = is_repairable(&self.deps, name, &networks);
+            let former_driver = self.drivers.get(reference.key());
+            let is_ours = is_repairable || former_driver.is_some();
+            if !is_ours || matches!(state, "removing" | "dead") {
+                continue;
+            }
+            self.affected.insert(reference.container.id.clone());
+
+            if matches!(state, "running" | "paused") {
+                tracing::debug!(container, network = name, "waiting for a container to exit");
+                remaining = Pending::All;
+            } else if is_repairable {
+                match self.repair(reference, &networks).await {
+                    Ok(Outcome::Repaired) => continue,
+                    Ok(Outcome::AwaitsNetwork) => {}
+                    Ok(Outcome::AwaitsRestart) => remaining = remaining.max(Pending::Stopped),
+                    Err(error) => {
+                        let problem = format!("reconnecting to {name} failed: {error}");
+                        problems.push((container.to_owned(), problem));
+                    }
+                }
+            } else if let Some(driver) = former_driver {
+                // The network was ours, but only the user knows its options.
+                let problem = format!(
+                    "recreate it with `docker network create -d {driver} {name}` and its former \
+                     options"
+                );
+                problems.push((container.to_owned(), problem));
+            }
+            unrepaired.insert(&reference.container.id);
+        }
+
+        // Once per container and not per network, or else a short job could run twice.
+        for id in self.affected.extract_if(.., |id| !unrepaired.contains(id)) {
+            tokio::spawn(resume_restart(self.deps.engine.clone(), id));
+        }
+
+        self.deps
+            .warnings
+            .note("removed networks", warning(&problems));
+        if !problems.is_empty() {
+            remaining = remaining.max(Pending::Stopped);
+        }
+        Ok(remaining)
+    }
+
+    /// Forgets the removed networks that no container refers to.
+    fn forget_unused_drivers(&mut self, networks: &[Network], dangling: &[Dangling<'_>]) {
+        let mut used: BTreeSet<_> = dangling.iter().map(Dangling::key).collect();
+        for network in networks {
+            if self.drivers.contains_key(&network.id) {
+                used.extend([network.id.as_str(), network.name.as_str()]);
+            }
+        }
+        self.drivers.retain(|key, _| used.contains(key.as_str()));
+    }
+
+    /// Repairs one reference of a stopped container.
+    async fn repair(
+        &self,
+        reference: &Dangling<'_>,
+        networks: &[Network],
+    ) -> Result<Outcome, EngineError> {
+        let engine = &self.deps.engine;
+        let id = &reference.container.id;
+        let network = reference.network;
+        let mut exists = networks.iter().any(|other| other.name == network);
+
+        // The network `weave` has a task of its own, but nothing else recreates those for
+        // `WEAVE_CIDR`. `weave reset` can forbid that in the middle of a pass.
+        let may_create = *self.may_create.borrow();
+        if !exists
+            && may_create
+            && let Some(subnet) = default_network::subnet_of_name(network)
+        {
+            let default = networks.iter().find(|other| other.name == DEFAULT_NETWORK);
+            let driver = default.map_or(LEGACY_DRIVER, |default| &default.driver);
+            default_network::ensure(engine, network, driver, subnet).await?;
+            exists = true;
+        }
+
+        // Replace the ID of the removed network with its name.
+        if !reference.network_id.is_empty()
+            && let Some(container) = found(engine.container_json(id).await)?
+        {
+            if container["State"]["Running"] == true {
+                return Ok(Outcome::AwaitsRestart);
+            }
+
+            let config = endpoint::config(&container, network);
+            engine.connect_container(network, id, &config).await?;
+            let container = reference.container.name();
+            tracing::info!(container, network, "reconnected stopped container");
+        }
+
+        if !exists {
+            return Ok(Outcome::AwaitsNetwork);
+        }
+        Ok(Outcome::Repaired)
+    }
+}
+
+impl Dangling<'_> {
+    /// Returns the ID or name by which Docker looks the network up.
+    fn key(&self) -> &str {
+        if self.network_id.is_empty() {
+            return self.network;
+        }
+        self.network_id
+    }
+}
+
+/// Returns whether a local network of ours has this name, or the daemon would create one.
+fn is_repairable(deps: &Dependencies, name: &str, networks: &[Network]) -> bool {
+    match networks.iter().find(|network| network.name == name) {
+        Some(successor) => successor.scope != "swarm" && is_own(successor, deps.plugin.as_deref()),
+        None => default_network::is_automatic_name(name),
+    }
+}
+
+/// Returns the references of `containers` to networks that are not among `networks`.
+fn dangling<'a>(containers: &'a [Container], networks: &[Network]) -> Vec<Dangling<'a>> {
+    let ids: BTreeSet<_> = networks.iter().map(|network| &network.id).collect();
+    let names: BTreeSet<_> = networks.iter().map(|network| &network.name).collect();
+
+    let mut dangling = Vec::new();
+    for container in containers {
+        for (network, settings) in &container.network_settings.networks {
+            let network_id = &settings.network_id;
+            let exists = if network_id.is_empty() {
+                names.contains(network)
+            } else {
+                ids.contains(network_id)
+            };
+            if !exists {
+                dangling.push(Dangling {
+                    container,
+                    network,
+                    network_id,
+                });
+            }
+        }
+    }
+    dangling
+}
+
+/// Returns whether Docker has given up restarting an inspected container for lack of a network.
+fn has_failed_to_restart(container: &Value) -> bool {
+    // After a failed `docker run`, the user may have created another container instead.
+    if container["State"]["Status"] != "exited" {
+        return false;
+    }
+
+    let restart_policy = container["HostConfig"]["RestartPolicy"]["Name"].as_str();
+    let error = container["State"]["Error"].as_str().unwrap_or_default();
+    !matches!(restart_policy, None | Some("" | "no")) && is_missing_network(error)
+}
+
+/// Returns whether an error of Docker says `network ID not found` (moby, `libnetwork/error.go`).
+fn is_missing_network(error: &str) -> bool {
+    let words: Vec<_> = error.split([' ', ':']).collect();
+    words
+        .windows(4)
+        .any(|words| matches!(words, ["network", _, "not", "found"]))
+}
+
+/// Starts a repaired container if its restart has failed.
+async fn resume_restart(engine: Engine, container: String) {
+    let result = match found(engine.container_json(&container).await) {
+        Ok(Some(details)) if has_failed_to_restart(&details) => {
+            engine.start_container(&container).await
+        }
+        Ok(_) => return,
+        Err(error) => Err(error),
+    };
+
+    match result {
+        Ok(()) => tracing::info!(container, "started container whose restart had failed"),
+        Err(error) => tracing::warn!(container, %error, "failed to check or restart container"),
+    }
+}
+
+fn warning(problems: &[(String, String)]) -> Option<Warning> {
+    if problems.is_empty() {
+        return None;
+    }
+
+    let names = arguments(problems.iter().map(|(name, _)| name));
+    let details: BTreeSet<_> = problems.iter().map(|(_, text)| text.as_str()).collect();
+    Some(Warning::new(
+        format!("stopped containers cannot start because their network was removed: {names}"),
+        format!(
+            "{}; or remove the containers",
+            Vec::from_iter(details).join("; ")
+        ),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reference_is_resolved_by_id_if_it_has_one_and_by_name_otherwise() {
+        let containers: Vec<Container> = serde_json::from_str(
+            r#"[{"NetworkSettings":{"Networks":{
+                "kept":{"NetworkID":"n1"}, "recreated":{"NetworkID":"old"},
+                "named":{"NetworkID":""}, "removed":{"NetworkID":""}}}}]"#,
+        )
+        .unwrap();
+        let networks: Vec<Network> = serde_json::from_str(
+            r#"[{"Id":"n1","Name":"kept"},{"Id":"n2","Name":"recreated"},
+                {"Id":"n3","Name":"named"}]"#,
+        )
+        .unwrap();
+        let dangling = dangling(&containers, &networks);
+        let names: Vec<_> = dangling.iter().map(|reference| reference.network).collect();
+        assert_eq!(names, ["recreated", "removed"]);
+    }
+
+    #[test]
+    fn only_a_missing_network_is_a_reason_to_start_a_container() {
+        for (error, expected) in [
+            ("network 4f2a not found", true),
+            (
+                "failed to set up container networking: network 4f2a not found",
+                true,
+            ),
+            (
+                "exec: \"serve\": executable file not found in $PATH: unknown",
+                false,
+            ),
+        ] {
+            assert_eq!(is_missing_network(error), expected, "{error}");
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Tasks that create and restore networks, and keep containers connected to them.
+
+pub(crate) mod connectivity;
+pub(crate) mod default_network;
+mod endpoint_gc;
+mod lost_networks;
+mod split_networks;
+mod swarm_allocation;
+
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+
+use self::connectivity::stopped;
+use super::plugin_name::PluginName;
+use crate::docker::engine::{Engine, Network};
+use crate::docker::mirror::Mirror;
+use crate::subsystems::Subsystems;
+
+/// Spawns the tasks.
+pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
+    tasks.spawn(retry_swarm_allocations(
+        daemon.engine.clone(),
+        daemon.docker.clone(),
+        PluginName::of(daemon),
+    ));
+
+    // The network `weave` is recreated only after the stopped containers on it have been repaired.
+    let (repaired, networks) = watch::channel(None);
+    tasks.spawn(repair_stopped_containers(daemon, repaired));
+    if daemon.settings.default_network {
+        tasks.spawn(default_network::reconcile(
+            daemon.engine.clone(),
+            daemon.settings.default_subnet(),
+            daemon.wants_network.clone(),
+            networks,
+            daemon.warnings.clone(),
+        ));
+    }
+
+    // Restoring a network requires the other hosts' records, which `split_networks` loads.
+    let (loaded, directory_loaded) = oneshot::channel();
+    tasks.spawn(lost_networks::restore(
+        daemon.engine.clone(),
+        daemon.ipam.clone(),
+        daemon.networks.clone(),
+        PluginName::of(daemon),
+        directory_loaded,
+    ));
+    tasks.spawn(split_networks::watch(
+        split_networks::Dependencies {
+            docker: daemon.docker.clone(),
+            engine: daemon.engine.clone(),
+            ipam: daemon.ipam.clone(),
+            mesh: daemon.mesh.clone(),
+            networks: daemon.networks.clone(),
+            nickname: daemon.settings.nickname.clone(),
+            warnings: daemon.warnings.clone(),
+        },
+        loaded,
+    ));
+
+    // Docker does not repeat the calls that the daemon has missed, which leaves garbage behind.
+    tasks.spawn(endpoint_gc::run(
+        daemon.engine.clone(),
+        daemon.networks.clone(),
+        daemon.docker.containers.clone(),
+        daemon.mounts.clone(),
+    ));
+}
+
+/// Makes the swarm retry the network allocations that failed while the plugin was disabled.
+async fn retry_swarm_allocations(engine: Engine, docker: Mirror, plugin_name: PluginName) {
+    if let Some(driver) = plugin_name.get().await {
+        swarm_allocation::trigger_retry(engine, driver, docker.swarm).await;
+    }
+}
+
+/// Returns the task that runs [`stopped::run`] once the plugin's name is known.
+fn repair_stopped_containers(
+    daemon: &Subsystems,
+    repaired: watch::Sender<Option<Vec<Network>>>,
+) -> impl Future<Output = ()> + use<> {
+    let mut deps = connectivity::Dependencies {
+        engine: daemon.engine.clone(),
+        docker: daemon.docker.clone(),
+        plugin: None,
+        warnings: daemon.warnings.clone(),
+    };
+    let (plugin_name, store) = (PluginName::of(daemon), daemon.store.clone());
+    let may_create = daemon.wants_network.clone();
+
+    async move {
+        deps.plugin = plugin_name.get().await;
+        stopped::run(deps, store, may_create, repaired).await;
+    }
+}

@@ -1,0 +1,29 @@
+//! Tasks that pass Docker's containers on to network policy.
+
+mod gwbridge_ports;
+mod policy_gaps;
+mod policy_labels;
+
+use tokio::task::JoinSet;
+
+use crate::subsystems::Subsystems;
+
+/// Spawns the tasks.
+pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
+    tasks.spawn(policy_labels::sync(policy_labels::Dependencies {
+        attachments: daemon.attachments.clone(),
+        docker: daemon.docker.clone(),
+        networks: daemon.networks.clone(),
+        policy: daemon.policy.clone(),
+        warnings: daemon.warnings.clone(),
+        workloads: daemon.workloads.clone(),
+    }));
+    tasks.spawn(daemon.workloads.clone().store_images());
+    tasks.spawn(gwbridge_ports::watch(gwbridge_ports::Dependencies {
+        docker: daemon.docker.clone(),
+        engine: daemon.engine.clone(),
+        paths: daemon.paths.clone(),
+        policy: daemon.policy.clone(),
+        warnings: daemon.warnings.clone(),
+    }));
+}

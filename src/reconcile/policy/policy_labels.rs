@@ -1,0 +1,232 @@
+//! Passes the names and labels of running containers to network policy, and reports where their
+//! labels do not have the intended effect.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tracing::debug;
+
+use super::policy_gaps::Host;
+use crate::attach::Attachments;
+use crate::common::labels::ContainerLabels;
+use crate::common::types::EndpointId;
+use crate::common::warnings::{Warning, Warnings};
+use crate::docker::engine::EngineError;
+use crate::docker::mirror::{Container, Containers, Mirror};
+use crate::labels::workloads::Workloads;
+use crate::network::Networks;
+use crate::policy::{Enforcer, Workload};
+
+/// Delay before an image is inspected again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The bridge ports of a container.
+#[derive(Debug, Default)]
+struct Connection {
+    endpoints: Vec<EndpointId>,
+    /// Whether any of their networks has the option that lists the allowed sources.
+    has_option: bool,
+}
+
+/// The containers that have bridge ports, by ID.
+type Connections<'a> = BTreeMap<&'a str, Connection>;
+
+/// What [`sync`] needs.
+#[derive(Debug)]
+pub(super) struct Dependencies {
+    pub attachments: Attachments,
+    pub docker: Mirror,
+    pub networks: Networks,
+    pub policy: Enforcer,
+    pub warnings: Warnings,
+    pub workloads: Workloads,
+}
+
+/// Identifies the containers that could not be identified when they joined, or were renamed since.
+pub(super) async fn sync(deps: Dependencies) {
+    let mut running = deps.docker.containers.clone();
+    let mut networks = deps.docker.networks.clone();
+    let mut attached = deps.attachments.endpoints();
+    let mut seen = BTreeSet::new();
+    if running.wait_for(Containers::is_known).await.is_err() {
+        return;
+    }
+
+    loop {
+        let containers: Vec<_> = running.borrow_and_update().running().cloned().collect();
+        networks.mark_unchanged();
+        attached.mark_unchanged();
+
+        let connections = connections(&deps, &containers);
+        report_gaps(&deps, &containers, &connections);
+        let is_identified = identify(&deps, &containers, &connections).await;
+        let remembered = remember_images(&deps, &containers, &mut seen).await;
+        if let Err(error) = &remembered {
+            debug!(%error, "failed to inspect an image; retrying");
+        }
+
+        // No event announces that Docker is responding again.
+        let must_retry = !is_identified || remembered.is_err();
+        let changed = tokio::select! {
+            changed = running.changed() => changed,
+            changed = networks.changed() => changed,
+            changed = attached.changed() => changed,
+            () = sleep(RETRY_DELAY), if must_retry => Ok(()),
+        };
+        if changed.is_err() {
+            return;
+        }
+    }
+}
+
+/// Finds the bridge ports of `containers`, whether Docker or `weave attach` has created them.
+fn connections<'a>(deps: &Dependencies, containers: &'a [Arc<Container>]) -> Connections<'a> {
+    let mut attached = BTreeMap::<_, Vec<_>>::new();
+    for (endpoint, attachment) in deps.attachments.endpoints().borrow().iter() {
+        let endpoints = attached.entry(attachment.owner().to_owned()).or_default();
+        endpoints.push(endpoint.clone());
+    }
+
+    let ports = deps.networks.ports();
+    let ports = ports.borrow();
+    let mut connections = Connections::new();
+    for container in containers {
+        let mut endpoints = attached.remove(&container.id).unwrap_or_default();
+        endpoints.extend(container.endpoints().map(|(endpoint, _)| endpoint));
+
+        for endpoint in endpoints {
+            if let Some(port) = ports.get(&endpoint) {
+                let connection = connections.entry(container.id.as_str()).or_default();
+                connection.has_option |= port.access.allow.is_some();
+                connection.endpoints.push(endpoint);
+            }
+        }
+    }
+    connections
+}
+
+/// Publishes the ways around network policy, once Docker's networks are known.
+fn report_gaps(deps: &Dependencies, containers: &[Arc<Container>], connections: &Connections<'_>) {
+    let Some(networks) = deps.docker.networks.borrow().clone() else {
+        return;
+    };
+
+    let attachments = containers.iter().flat_map(|c| &c.attachments);
+    let mut own_networks: BTreeSet<_> = attachments.map(|a| a.network_id.as_str()).collect();
+    own_networks.retain(|id| {
+        id.parse()
+            .is_ok_and(|id| deps.networks.access(&id).is_some())
+    });
+
+    let connected = connections.iter().map(|(id, c)| (*id, c.has_option));
+    let host = Host {
+        containers,
+        networks: &networks,
+        own_networks,
+        connected: connected.collect(),
+    };
+
+    let gaps = host.find_gaps();
+    deps.warnings.note("policy gaps", gaps.warning());
+    deps.policy.set_gaps(gaps.all);
+}
+
+/// Passes the workloads of the connected containers to policy, and warns about the labels that it
+/// must disregard. Returns whether Docker has answered all questions.
+async fn identify(
+    deps: &Dependencies,
+    containers: &[Arc<Container>],
+    connections: &Connections<'_>,
+) -> bool {
+    let mut is_complete = true;
+    let mut workloads = BTreeMap::new();
+    let mut without_image = Vec::new();
+    let mut ignored = Vec::new();
+
+    for container in containers {
+        let Some(connection) = connections.get(container.id.as_str()) else {
+            continue;
+        };
+        let Container { name, labels, .. } = &**container;
+
+        let lookup = deps.workloads.image_labels(labels, &container.image);
+        let image = match lookup.await {
+            Ok(image) => image,
+            Err(error) => {
+                debug!(%error, container = name, "failed to inspect the image; retrying");
+                is_complete = false;
+                continue;
+            }
+        };
+
+        let labels = ContainerLabels::new(labels, image.as_ref());
+        if image.is_some() {
+            for key in Workload::ignored_labels(labels, connection.has_option) {
+                ignored.push(format!("{key} on container {name}"));
+            }
+        } else {
+            without_image.push(name.as_str());
+        }
+
+        let workload = Workload::new(name, labels);
+        for endpoint in &connection.endpoints {
+            workloads.insert(endpoint.clone(), workload.clone());
+        }
+    }
+
+    deps.policy.identify(&workloads);
+    let warnings = &deps.warnings;
+    warnings.note("removed images", removed_images(&without_image));
+    warnings.note("inherited labels", inherited_labels(&ignored));
+    is_complete
+}
+
+/// Looks up the image of every container that is not in `seen`. A container may be connected to one
+/// of our networks after its image has gone.
+async fn remember_images(
+    deps: &Dependencies,
+    containers: &[Arc<Container>],
+    seen: &mut BTreeSet<String>,
+) -> Result<(), EngineError> {
+    let running: BTreeSet<_> = containers.iter().map(|container| &container.id).collect();
+    seen.retain(|id| running.contains(id));
+
+    for container in containers {
+        if !seen.contains(&container.id) {
+            let Container { labels, image, .. } = &**container;
+            deps.workloads.image_labels(labels, image).await?;
+            seen.insert(container.id.clone());
+        }
+    }
+    Ok(())
+}
+
+fn removed_images(containers: &[&str]) -> Option<Warning> {
+    if containers.is_empty() {
+        return None;
+    }
+
+    let message = format!(
+        "the image of container {} was removed before Weave Net saw it, so network policy treats \
+         all labels as inherited: they name no service, grant nothing and cannot enable audit mode",
+        containers.join(", ")
+    );
+    Some(Warning::new(message, "recreate the container"))
+}
+
+fn inherited_labels(labels: &[String]) -> Option<Warning> {
+    if labels.is_empty() {
+        return None;
+    }
+
+    let message = format!(
+        "network policy ignores the label {}, because the image has the same value and must not \
+         grant access",
+        labels.join(", ")
+    );
+    let remedy = "remove the label from the image, or give the container another value; to \
+                  confirm the image's, write `yes` for `true`, or end a list with a comma";
+    Some(Warning::new(message, remedy))
+}

@@ -1,0 +1,66 @@
+//! The handles to all subsystems, for the modules that work with all of them.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::sync::{Mutex, watch};
+
+use crate::attach::Attachments;
+use crate::common::store::Store;
+use crate::common::warnings::Warnings;
+use crate::config::{LegacySocket, LoadedSettings, Paths, Settings};
+use crate::datapath::HostDatapath;
+use crate::dns::{Dns, Interceptor};
+use crate::docker::engine::Engine;
+use crate::docker::mirror::Mirror;
+use crate::gateway::Gateways;
+use crate::health::Health;
+use crate::ipam::Ipam;
+use crate::labels::workloads::Workloads;
+use crate::mesh::Mesh;
+use crate::network::Networks;
+use crate::plugin::scope::ScopeSelector;
+use crate::plugin::sockets::Sockets;
+use crate::policy::Enforcer;
+use crate::proxy::Proxy;
+use crate::sandbox::Mounts;
+use crate::services::Services;
+use crate::transport::path_mtu::PathMtus;
+
+/// The settings, Docker's state and the subsystems of a running daemon.
+#[derive(Debug)]
+pub(crate) struct Subsystems {
+    pub(crate) started: Instant,
+    /// The settings at startup. Those that can be reloaded must be read from `loaded`.
+    pub(crate) settings: Settings,
+    /// The settings in effect.
+    pub(crate) loaded: watch::Sender<LoadedSettings>,
+    pub(crate) paths: Paths,
+    pub(crate) store: Store,
+    pub(crate) warnings: Warnings,
+    pub(crate) engine: Engine,
+    pub(crate) docker: Mirror,
+    /// The ID of the managed plugin, if the daemon runs as one.
+    pub(crate) plugin: Option<String>,
+    pub(crate) legacy_sockets: Vec<LegacySocket>,
+    pub(crate) sockets: Arc<Sockets>,
+    pub(crate) scope: ScopeSelector,
+    /// Whether the default network should exist.
+    pub(crate) wants_network: watch::Receiver<bool>,
+    pub(crate) mesh: Mesh,
+    pub(crate) datapath: Arc<HostDatapath>,
+    pub(crate) path_mtus: Arc<Mutex<PathMtus>>,
+    pub(crate) networks: Networks,
+    pub(crate) policy: Enforcer,
+    pub(crate) gateways: Gateways,
+    pub(crate) workloads: Workloads,
+    pub(crate) mounts: Mounts,
+    pub(crate) services: Services,
+    pub(crate) health: Health,
+    pub(crate) ipam: Ipam,
+    /// weaveDNS, if enabled.
+    pub(crate) dns: Option<Dns>,
+    pub(crate) interceptor: Option<Interceptor>,
+    pub(crate) attachments: Attachments,
+    pub(crate) proxy: Proxy,
+}

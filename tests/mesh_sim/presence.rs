@@ -1,0 +1,270 @@
+//! The verdict on a host's records, through failures and restarts.
+
+use weave_net::mesh::FAILURE_TIMEOUT;
+use weave_net::mesh::gossip::records::PeerInfo;
+
+use super::*;
+
+/// Every kind of record that a subsystem publishes, and one that a later version might add.
+const KINDS: [Kind; 17] = [
+    Kind::SEGMENT,
+    Kind::ENDPOINT,
+    Kind::RING,
+    Kind::NAME,
+    Kind::SERVICE,
+    Kind::BACKEND,
+    Kind::TRUST,
+    Kind::MAPPING,
+    Kind::NETWORK,
+    Kind::LEARNED,
+    Kind::LISTENERS,
+    Kind::POLICY,
+    Kind::PARTY,
+    Kind::GATEWAY,
+    Kind::PLACEMENT,
+    Kind::CONDITION,
+    Kind(200),
+];
+
+/// The time in which all hosts notice that one has lost its sessions.
+const NOTICED_AFTER: Duration = Duration::from_secs(8);
+
+/// What one host knows about the host that restarts.
+#[derive(Default)]
+struct Observer {
+    /// The instance in the latest `PEER` record.
+    instance: u64,
+    records: BTreeMap<Kind, (Records, Presence)>,
+}
+
+/// A mesh in which the host `subject` restarts.
+struct Scenario {
+    sim: Sim,
+    setup: Setup,
+    subject: usize,
+    observers: Vec<Observer>,
+}
+
+impl Scenario {
+    /// Forms a mesh in which, for odd seeds, most hosts know the subject only through others.
+    fn new(seed: u64) -> Self {
+        let setup = Setup {
+            conn_limit: if seed.is_multiple_of(2) { 200 } else { 4 },
+            ..Setup::default()
+        };
+        let mut sim = Sim::new(seed, 10, &setup);
+        sim.latency = (1, 200);
+        sim.logs_records = true;
+        seed_one_each(&mut sim);
+        sim.run(ms(30_000));
+
+        let subject = sim.rng.random_range(0..sim.nodes.len());
+        let observers = sim.nodes.iter().map(|_| Observer::default()).collect();
+        let mut scenario = Self {
+            sim,
+            setup,
+            subject,
+            observers,
+        };
+        for kind in KINDS {
+            scenario.publish(kind, true);
+        }
+        scenario.run(ms(10_000), |_, _, _| {});
+        scenario
+    }
+
+    /// Publishes a record that names the subject's current instance, or none.
+    fn publish(&mut self, kind: Kind, has_record: bool) {
+        let node = &mut self.sim.nodes[self.subject];
+        let record = has_record.then(|| (node.instance.to_be_bytes(), ""));
+        node.state
+            .set_records(kind, &Records::from_iter(record), self.sim.now)
+            .unwrap();
+        self.sim.drain(self.subject);
+    }
+
+    /// Runs the mesh, and calls `check` with each delivery of the subject's records: their kind, the
+    /// instance that has published them, and the verdict.
+    fn run(&mut self, time: Duration, check: impl Fn(Kind, Option<u64>, Presence)) {
+        self.sim.run(time);
+
+        let subject = self.sim.nodes[self.subject].id;
+        for (node, observer) in self.sim.nodes.iter_mut().zip(&mut self.observers) {
+            for (owner, kind, records, presence) in node.delivered.drain(..) {
+                if owner != subject {
+                    continue;
+                }
+                if kind == Kind::PEER {
+                    observer.instance =
+                        PeerInfo::decode(records.get("").unwrap()).unwrap().instance;
+                    continue;
+                }
+
+                let author = records
+                    .iter()
+                    .next()
+                    .map(|(id, _)| u64::from_be_bytes(id.try_into().unwrap()));
+                let is_outdated = author.is_some_and(|author| author != observer.instance);
+                assert!(
+                    !is_outdated || presence != Presence::Reachable,
+                    "seed {}: {kind:?}",
+                    self.sim.seed
+                );
+                check(kind, author, presence);
+                observer.records.insert(kind, (records, presence));
+            }
+        }
+    }
+
+    /// Returns the verdicts of all other hosts on the records that they have.
+    fn verdicts(&self) -> BTreeSet<Presence> {
+        let all = self
+            .observers
+            .iter()
+            .flat_map(|observer| observer.records.values());
+        all.filter(|(records, _)| !records.is_empty())
+            .map(|(_, presence)| *presence)
+            .collect()
+    }
+
+    /// Stops the subject, with or without closing its connections.
+    fn stop(&mut self, is_silent: bool) {
+        let subject = self.subject;
+        self.sim
+            .partition(|index| u32::from(is_silent && index == subject));
+        self.sim.kill(subject);
+    }
+
+    fn restart(&mut self) {
+        let loses_state = self.sim.rng.random_bool(0.2);
+        self.sim.restart(self.subject, &self.setup, loses_state);
+        self.sim.partition(|_| 0);
+        self.sim
+            .target(self.subject, &[(self.subject + 1) % self.sim.nodes.len()]);
+    }
+}
+
+#[test]
+fn nothing_stale_counts_as_current_after_a_host_returns() {
+    for seed in 0..scaled(300) {
+        let mut scenario = Scenario::new(seed);
+        let rng = &mut scenario.sim.rng;
+        let is_silent = rng.random();
+        let downtime = *pick(
+            rng,
+            &[
+                ms(100),
+                ms(2000),
+                NOTICED_AFTER,
+                FAILURE_TIMEOUT + NOTICED_AFTER,
+            ],
+        );
+
+        scenario.stop(is_silent);
+        scenario.run(downtime, |_, _, _| {});
+        scenario.restart();
+
+        // A host that the others have not missed yet looks unchanged until it speaks.
+        let instance = scenario.sim.nodes[scenario.subject].instance;
+        let check = |kind, author: Option<u64>, presence| {
+            let is_stale = author.is_some_and(|author| author != instance);
+            if is_stale && downtime > FAILURE_TIMEOUT {
+                assert_eq!(presence, Presence::Failed, "seed {seed}: {kind:?}");
+            } else if is_stale && downtime >= NOTICED_AFTER {
+                assert_ne!(presence, Presence::Reachable, "seed {seed}: {kind:?}");
+            }
+        };
+
+        // Each subsystem publishes a record, or that it has none, or nothing at all.
+        let mut published = BTreeSet::new();
+        for kind in KINDS {
+            let pause = ms(scenario.sim.rng.random_range(0..500));
+            scenario.run(pause, check);
+            match scenario.sim.rng.random_range(0..3) {
+                0 => {}
+                1 => scenario.publish(kind, false),
+                _ => {
+                    scenario.publish(kind, true);
+                    published.insert(kind);
+                }
+            }
+        }
+        scenario.run(ms(60_000), check);
+
+        for (index, observer) in scenario.observers.iter().enumerate() {
+            for (kind, (records, presence)) in &observer.records {
+                let is_current = records.get(instance.to_be_bytes()).is_some()
+                    && *presence == Presence::Reachable;
+                let is_right = if published.contains(kind) {
+                    is_current
+                } else {
+                    records.is_empty()
+                };
+                assert!(is_right, "seed {seed}: {kind:?} at {index}");
+            }
+            assert!(index == scenario.subject || observer.records.len() == KINDS.len());
+        }
+    }
+}
+
+#[test]
+fn a_restart_of_the_daemon_takes_no_record_away() {
+    for seed in 0..scaled(100) {
+        let mut scenario = Scenario::new(seed);
+        let check = |kind, author: Option<u64>, presence| {
+            assert!(
+                author.is_some() && presence != Presence::Failed,
+                "seed {seed}: {kind:?}"
+            );
+        };
+
+        scenario.stop(false);
+        scenario.run(ms(1000), check);
+        scenario.restart();
+        scenario.run(ms(5000), check);
+        for kind in KINDS {
+            scenario.publish(kind, true);
+        }
+        scenario.run(ms(60_000), check);
+
+        assert_eq!(
+            scenario.verdicts(),
+            [Presence::Reachable].into(),
+            "seed {seed}"
+        );
+    }
+}
+
+#[test]
+fn an_unreachable_host_is_missing_and_then_failed_even_if_the_others_restart() {
+    let mut scenario = Scenario::new(0);
+    scenario.stop(false);
+
+    scenario.run(FAILURE_TIMEOUT - ms(1), |_, _, _| {});
+    assert_eq!(scenario.verdicts(), [Presence::Missing].into());
+    scenario.run(NOTICED_AFTER, |_, _, _| {});
+    assert_eq!(scenario.verdicts(), [Presence::Failed].into());
+
+    let other = (scenario.subject + 1) % scenario.sim.nodes.len();
+    scenario.sim.restart(other, &scenario.setup, false);
+    scenario.observers[other] = Observer::default();
+    scenario.run(ms(5000), |_, _, presence| {
+        assert_eq!(presence, Presence::Failed)
+    });
+    assert_eq!(scenario.observers[other].records.len(), KINDS.len());
+}
+
+#[test]
+fn a_host_whose_containers_were_silent_first_fails_at_once() {
+    let mut scenario = Scenario::new(0);
+    let subject = scenario.sim.nodes[scenario.subject].id;
+    for node in &mut scenario.sim.nodes {
+        node.state.handle_silent([subject].into());
+    }
+
+    scenario.run(ms(1000), |_, _, _| {});
+    assert_eq!(scenario.verdicts(), [Presence::Reachable].into());
+    scenario.stop(true);
+    scenario.run(NOTICED_AFTER, |_, _, _| {});
+    assert_eq!(scenario.verdicts(), [Presence::Failed].into());
+}
