@@ -132,6 +132,7 @@ fn messages() {
         ("eviction-check", Message::EvictionCheck),
         ("not-evicted", Message::NotEvicted(incarnation(2))),
         ("agreed", Message::Agreed(consent)),
+        ("consent-request", Message::ConsentRequest(proposal())),
     ] {
         assert_value::<Envelope>(&format!("ipam/{name}"), &(300, message));
     }

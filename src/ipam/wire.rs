@@ -38,6 +38,9 @@ pub(crate) enum Message {
     /// Consents to a takeover. The sender suspends its transfers and accepts no more from the
     /// evicted incarnation.
     Agreed(Consent),
+    /// Asks for consent to a takeover that starts a new epoch. The sender does not complete it
+    /// without that consent.
+    ConsentRequest(TakeoverProposal),
 }
 
 /// A request to transfer a single address, or any part of a larger range.

@@ -1,6 +1,7 @@
 //! Scenarios with long partitions, departures, and operators who remove live hosts.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use weave_net::ipam::range::Range;
@@ -75,6 +76,50 @@ fn peer_keeps_its_ranges_when_its_records_expire() {
         }
         world.assert_one_owner();
         assert_eq!(world.duplicates(), BTreeMap::new(), "seed {seed}");
+    }
+}
+
+/// A host that was presumed dead returns, and first receives a ring state with the proposal of a
+/// takeover that has been completed without it.
+#[test]
+fn late_consent_does_not_keep_a_range_that_was_taken_over() {
+    let (taker, target, late) = (0, 2, 3);
+    let worlds = (0..).map(settled).filter(|world| world.peers.len() == 4);
+    for mut world in worlds.take(3) {
+        world.peers[target].group = 1;
+        world.peers[late].group = 1;
+        world.reconnect();
+
+        // The taker cannot know of these transfers.
+        let ranges = world.peers[target].durable.owned(&range()).into_owned();
+        for number in ranges.iter().flat_map(|range| range.first..=range.last) {
+            let address = Ipv4Addr::from(u32::try_from(number).unwrap());
+            world.claim(late, format!("x{number}"), address.into(), false);
+            world.pump(late);
+        }
+        world.run(Duration::from_secs(1));
+
+        world.removed_live_host = true;
+        for other in [target, late] {
+            world.remove(taker, other);
+        }
+        world.pump(taker);
+        let proposal = world.peers[taker].known.clone();
+        assert!(world.peers[taker].durable.agreed.is_some());
+        while world.peers[taker].durable.removed.is_empty() {
+            world.run(MILLISECOND);
+        }
+
+        let (id, now) = (world.peers[taker].id, world.now(late));
+        world.allocator(late).handle_reachable(id, now);
+        for ((owner, key), (version, value)) in proposal {
+            if owner == taker {
+                world.deliver(late, Delivery::Record(owner, key, version, value));
+            }
+        }
+        heal(&mut world);
+        world.run(Duration::from_secs(120));
+        world.assert_one_owner();
     }
 }
 

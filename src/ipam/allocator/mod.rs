@@ -247,6 +247,9 @@ impl Allocator {
                 }
             }
             Message::Agreed(consent) => self.takeovers.handle_consent(cx, sender, &consent),
+            Message::ConsentRequest(proposal) => {
+                self.takeovers.handle_consent_request(from, proposal)
+            }
         }
     }
 

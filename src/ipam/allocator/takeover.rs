@@ -16,7 +16,8 @@
 //! A peer that is presumed dead may be alive, after an operator's mistake or a long partition.
 //! Every takeover without unanimous consent therefore starts a new [`Epoch`]. A peer that learns of
 //! a later epoch to which it did not consent gives up its ranges and claims the addresses that its
-//! containers use.
+//! containers use. It consents to such a takeover only when the taker asks it to. Otherwise it could
+//! find a proposal that has already been completed without it, and keep ranges that were taken.
 
 use std::cell::LazyCell;
 use std::cmp::Ordering;
@@ -59,6 +60,8 @@ pub(super) struct Takeovers {
     attempt: Option<Attempt>,
     /// The target of the latest attempt.
     last_target: Option<Incarnation>,
+    /// The latest proposal to which each reachable taker has asked this peer to consent.
+    requests: BTreeMap<PeerId, TakeoverProposal>,
     /// A notice for the operator if this peer's previous incarnation was evicted.
     eviction_notice: Option<String>,
 }
@@ -69,6 +72,8 @@ struct Attempt {
     target: Incarnation,
     /// When the takeover is first proposed.
     starts_at: Instant,
+    /// The peers that have been asked to consent to the current proposal.
+    asked: BTreeSet<PeerId>,
     /// For each consenting peer, its incarnation and the revision that lists everything it owns.
     consents: BTreeMap<PeerId, (Incarnation, u64)>,
     /// The latest revision of the target's ring state that any consenting peer knows.
@@ -118,7 +123,15 @@ impl Takeovers {
         {
             self.start_attempt(cx, target);
         }
-        self.advance_attempt(cx);
+        self.advance_attempt(cx, retransmit);
+    }
+
+    /// Handles a taker's request for consent. Its proposal may arrive later.
+    pub(super) fn handle_consent_request(&mut self, taker: PeerId, proposal: TakeoverProposal) {
+        let latest = self.requests.entry(taker).or_insert(proposal);
+        if (proposal.taker, proposal.number) > (latest.taker, latest.number) {
+            *latest = proposal;
+        }
     }
 
     /// Handles a peer's consent to this peer's proposal.
@@ -245,12 +258,13 @@ impl Takeovers {
         self.attempt = Some(Attempt {
             target,
             starts_at: cx.now() + delay,
+            asked: BTreeSet::new(),
             consents: BTreeMap::new(),
             target_revision: 0,
         });
     }
 
-    fn advance_attempt(&mut self, cx: &mut Context) {
+    fn advance_attempt(&mut self, cx: &mut Context, retransmit: bool) {
         let Some(attempt) = &self.attempt else {
             return;
         };
@@ -293,11 +307,40 @@ impl Takeovers {
                 self.withdraw_proposal(cx, "another peer is now presumed dead");
                 return;
             }
+            // A peer that has been asked keeps its ranges in the new epoch, so it cannot be left out.
+            Some(_) if !attempt.asked.is_subset(&required) => {
+                self.withdraw_proposal(cx, "a peer that was asked is now presumed dead");
+                return;
+            }
             Some(_) => {}
         }
 
         if attempt.is_complete(cx, &required) {
             self.take_over(cx, target);
+        } else {
+            self.request_consents(cx, &required, retransmit);
+        }
+    }
+
+    /// Asks the `required` peers to consent, if this peer's proposal starts a new epoch.
+    fn request_consents(
+        &mut self,
+        cx: &mut Context,
+        required: &BTreeSet<PeerId>,
+        retransmit: bool,
+    ) {
+        let (Some(attempt), Some(proposal)) = (&mut self.attempt, cx.state().agreed) else {
+            return;
+        };
+        if proposal.next == proposal.epoch {
+            return;
+        }
+
+        for &peer in required {
+            let is_new = attempt.asked.insert(peer);
+            if is_new || (retransmit && !attempt.consents.contains_key(&peer)) {
+                cx.ledger.send(peer, &Message::ConsentRequest(proposal));
+            }
         }
     }
 
@@ -441,6 +484,7 @@ impl Takeovers {
         }
 
         if let Some(attempt) = &mut self.attempt {
+            attempt.asked.clear();
             attempt.consents.clear();
         }
     }
@@ -458,6 +502,8 @@ impl Takeovers {
             cx.ledger.persist(Entry::AbortTakeover);
         }
 
+        self.requests
+            .retain(|taker, _| cx.peers.is_reachable(*taker));
         let proposals: Vec<TakeoverProposal> = cx
             .peers
             .view()
@@ -466,7 +512,10 @@ impl Takeovers {
             .filter_map(|(_, peer_state)| peer_state.takeover.as_deref().copied())
             .collect();
         for proposal in proposals {
-            if is_acceptable(cx, &proposal) {
+            let is_awaited = proposal.next == proposal.epoch
+                || cx.state().agreed == Some(proposal)
+                || self.requests.get(&proposal.taker.peer) == Some(&proposal);
+            if is_awaited && is_acceptable(cx, &proposal) {
                 self.consent(cx, proposal, retransmit);
             }
         }
