@@ -79,7 +79,6 @@ struct State {
 
 impl Services {
     /// Starts the reconciler and adopts the containers that are already joined.
-
     pub(crate) fn start(
         id: PeerId,
         mounts: Mounts,
