@@ -29,7 +29,4 @@ class Intruder(ContainerWatcher):
             self.attempts += len(targets)
 
         accepted = probes.tcp_listeners(targets, PRIVATE_PORT)
-        # The container may have got one of the addresses meanwhile.
-        if accepted:
-            accepted -= snapshot.own_addresses()
         return [(f"{name} -> {address}", f"connected to port {PRIVATE_PORT}") for address in accepted]

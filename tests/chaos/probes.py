@@ -78,7 +78,7 @@ def tcp_greeting(address, port):
 
 
 def tcp_listeners(addresses, port):
-    """Connects to all addresses at once. Returns those that accept."""
+    """Connects to all addresses at once. Returns those that accept, except the caller's own."""
     with contextlib.ExitStack() as stack:
         clients = {}
         for address in addresses:
@@ -92,6 +92,9 @@ def tcp_listeners(addresses, port):
             address
             for address, client in clients.items()
             if client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] == TCP_ESTABLISHED
+            # Only a connection to an own address has it as its source. A list of addresses would
+            # miss one that Docker is adding or removing.
+            and client.getsockname()[0] != str(address)
         }
 
 
