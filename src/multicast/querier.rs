@@ -23,6 +23,10 @@ const FAST_INTERVAL: Duration = Duration::from_secs(1);
 /// Response time for those queries. It leaves a margin before the next step.
 const FAST_RESPONSE_TIME: Duration = Duration::from_millis(500);
 
+/// Maximum number of group-specific queries in each [`FAST_INTERVAL`]. One report can leave hundreds
+/// of groups, and each query goes to all containers.
+const MAX_SPECIFIC_QUERIES: usize = 16;
+
 /// Delay before a new port is queried. A container's first reports are lost if it sends them
 /// before the bridge has enabled its port.
 const NEW_PORT_DELAY: Duration = Duration::from_secs(3);
@@ -60,6 +64,7 @@ pub(super) struct Querier {
     overflow: Option<u8>,
     /// The groups whose last listener may have left.
     leaving: BTreeMap<IpAddr, Countdown>,
+    budget: Budget,
     /// Set until the listeners have had time to respond to the initial queries.
     startup: Option<Countdown>,
     next_general_query: Instant,
@@ -73,6 +78,15 @@ struct Countdown {
     due: Instant,
 }
 
+/// The queries that leaves may still cause in the current [`FAST_INTERVAL`].
+#[derive(Debug)]
+struct Budget {
+    specific: usize,
+    /// Whether a general query may stand in for too many specific ones.
+    has_general: bool,
+    renewed_at: Instant,
+}
+
 impl Querier {
     pub(super) fn new(now: Instant) -> Self {
         Self {
@@ -81,6 +95,7 @@ impl Querier {
             groups: BTreeMap::new(),
             overflow: None,
             leaving: BTreeMap::new(),
+            budget: Budget::new(now),
             startup: Some(Countdown::new(now)),
             next_general_query: now + QUERY_INTERVAL,
             queries: VecDeque::new(),
@@ -213,14 +228,40 @@ impl Querier {
             .extract_if(.., |_, countdown| countdown.due <= now)
             .collect();
 
+        let mut asked = Vec::new();
         for (group, countdown) in due {
-            if let Some(next) = countdown.next(now) {
-                self.leaving.insert(group, next);
-                self.query(group, FAST_RESPONSE_TIME, self.ports.clone());
-            } else {
+            if countdown.left == 0 {
                 trace!(%group, "the last listener has left");
                 self.groups.remove(&group);
+            } else {
+                asked.push((group, countdown));
             }
+        }
+        if asked.is_empty() {
+            return;
+        }
+
+        if self.budget.renewed_at <= now {
+            self.budget = Budget::new(now + FAST_INTERVAL);
+        }
+        if let Some(left) = self.budget.specific.checked_sub(asked.len()) {
+            self.budget.specific = left;
+            for (group, _) in &asked {
+                self.query(*group, FAST_RESPONSE_TIME, self.ports.clone());
+            }
+        } else if std::mem::take(&mut self.budget.has_general) {
+            self.query_all(FAST_RESPONSE_TIME, self.ports.clone());
+        } else {
+            for (group, mut countdown) in asked {
+                countdown.due = self.budget.renewed_at;
+                self.leaving.insert(group, countdown);
+            }
+            return;
+        }
+
+        for (group, countdown) in asked {
+            self.leaving
+                .extend(countdown.next(now).map(|next| (group, next)));
         }
     }
 
@@ -237,6 +278,16 @@ impl Querier {
                 max_response,
                 ports,
             });
+        }
+    }
+}
+
+impl Budget {
+    fn new(renewed_at: Instant) -> Self {
+        Self {
+            specific: MAX_SPECIFIC_QUERIES,
+            has_general: true,
+            renewed_at,
         }
     }
 }
@@ -376,5 +427,33 @@ mod tests {
         assert_eq!(segment.querier.listeners(), Some(Listeners::TooMany));
         segment.run(1000, &groups[1..]);
         segment.assert_groups(&groups[1..]);
+    }
+
+    #[test]
+    fn many_leaves_cause_few_queries() {
+        let start = Instant::now();
+        let mut querier = Querier::new(start);
+        querier.set_ports(["vp1".to_owned()].into(), start);
+
+        let mut queries = 0;
+        for report in 0..400_u32 {
+            let now = start + Duration::from_millis(25) * report;
+            for number in 0..60 {
+                let group = Ipv4Addr::from_bits(0xef01_0000 + 60 * (report % 4) + number).into();
+                querier.handle_change(Change::Join(group), now);
+                querier.handle_change(Change::Leave(group), now);
+            }
+            querier.handle_timeout(now);
+            queries += std::iter::from_fn(|| querier.poll_query()).count();
+        }
+        assert!(
+            queries < 10 * (MAX_SPECIFIC_QUERIES + 4),
+            "{queries} queries in 10 s"
+        );
+
+        while !querier.leaving.is_empty() {
+            querier.handle_timeout(querier.poll_timeout());
+        }
+        assert!(querier.groups.is_empty());
     }
 }
