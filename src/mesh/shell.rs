@@ -361,7 +361,8 @@ impl Shell {
     pub(super) fn accept(&mut self, stream: TcpStream, remote: SocketAddr, handler: &impl Handler) {
         let conn = self.state.accept();
         let now = Instant::now();
-        if !self.admission.begin(conn, remote.ip(), now) {
+        let is_peer = || self.state.has_peer_at(remote.ip());
+        if !self.admission.begin(conn, remote.ip(), is_peer, now) {
             tracing::debug!(%remote, "rejecting connection: handshake rate limit exceeded");
             return;
         }
@@ -434,7 +435,7 @@ impl Shell {
         let Some(connection) = self.connections.get_mut(&conn) else {
             return;
         };
-        self.admission.end(conn, Penalty::None, now);
+        self.admission.succeed(conn);
         connection.local_ip = Some(session.local.ip());
 
         // A host with this peer's own key does not count as a session.

@@ -2,11 +2,12 @@
 //! clients.
 //!
 //! Each source has a leaky bucket, measured in time and draining in real time. Failed handshakes
-//! add to the bucket, and a source whose bucket is full is rejected. A global limit additionally
-//! caps the number of handshakes in progress.
+//! add to the bucket, and a source whose bucket is full is rejected. A client may be able to choose
+//! among many addresses, so the sources of no known peer also share one bucket. A global limit
+//! additionally caps the number of handshakes in progress.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
 use super::ConnId;
@@ -22,6 +23,9 @@ const BUCKET_CAPACITY: Duration = Duration::from_secs(50);
 /// 17,000 per day. Pending handshakes count at the same cost, so parallel guesses are no cheaper.
 const AUTH_FAILURE_COST: Duration = Duration::from_secs(5);
 
+/// Cost of the same handshake in the shared bucket. This allows a burst of 100, then two a second.
+const SHARED_FAILURE_COST: Duration = Duration::from_millis(500);
+
 /// Cost of a handshake by a non-member. This allows 10 per second, which uses less than 1% of a
 /// CPU. The cost is low because many hosts that are about to join may share one address.
 const NON_MEMBER_COST: Duration = Duration::from_millis(100);
@@ -36,15 +40,32 @@ pub(crate) struct HandshakeLimiter {
     half_open: BTreeMap<ConnId, IpAddr>,
     /// The time at which each source's bucket will be empty.
     empty_at: BTreeMap<IpAddr, Instant>,
+    /// The same for the shared bucket, which the handshakes in progress can overfill.
+    shared_empty_at: Option<Instant>,
+    /// The sources that have had a session. Peers behind NAT do not advertise theirs.
+    authenticated: BTreeSet<IpAddr>,
 }
 
 impl HandshakeLimiter {
-    /// Returns whether a connection from `source` may start a handshake.
+    /// Returns whether a connection from `source` may start a handshake. `is_peer` tells whether a
+    /// known peer advertises that address.
     ///
     /// If so, the caller must check [`excess`](Self::excess) now and call [`end`](Self::end) when
     /// the handshake finishes.
-    pub(crate) fn begin(&mut self, conn: ConnId, source: IpAddr, now: Instant) -> bool {
+    pub(crate) fn begin(
+        &mut self,
+        conn: ConnId,
+        source: IpAddr,
+        is_peer: impl FnOnce() -> bool,
+        now: Instant,
+    ) -> bool {
         let source = source_key(source);
+        let is_exhausted = self
+            .shared_empty_at
+            .is_some_and(|at| at >= now + BUCKET_CAPACITY);
+        if is_exhausted && !self.authenticated.contains(&source) && !is_peer() {
+            return false;
+        }
 
         // Assume that this handshake and all pending ones from the same source will fail.
         let pending = self
@@ -78,9 +99,26 @@ impl HandshakeLimiter {
         match penalty {
             Penalty::None => {}
             Penalty::NonMember => self.charge(source, NON_MEMBER_COST, now),
-            Penalty::AuthFailure => self.charge(source, AUTH_FAILURE_COST, now),
+            Penalty::AuthFailure => {
+                self.charge(source, AUTH_FAILURE_COST, now);
+
+                // Sources that are exempt from the shared bucket must not fill it without bound.
+                let empty_at = self.shared_empty_at.map_or(now, |at| at.max(now));
+                let most = BUCKET_CAPACITY + SHARED_FAILURE_COST * MAX_HALF_OPEN as u32;
+                self.shared_empty_at = Some((empty_at + SHARED_FAILURE_COST).min(now + most));
+            }
         }
         true
+    }
+
+    /// Ends a handshake that has led to a session, and exempts its source from the shared bucket.
+    pub(crate) fn succeed(&mut self, conn: ConnId) {
+        if let Some(source) = self.half_open.remove(&conn) {
+            if self.authenticated.len() >= MAX_SOURCES {
+                self.authenticated.pop_first();
+            }
+            self.authenticated.insert(source);
+        }
     }
 
     fn level(&self, source: IpAddr, now: Instant) -> Duration {
@@ -101,9 +139,11 @@ impl HandshakeLimiter {
 }
 
 /// Returns the rate-limiting key for an address. For IPv6 this is the /64 prefix, because one host
-/// can use every address in it (RFC 4291, section 2.5.4).
+/// can use every address in it (RFC 4291, section 2.5.4). Any local user can use every loopback
+/// address.
 pub(crate) fn source_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
+        address if address.is_loopback() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address => address,
     }
@@ -125,7 +165,7 @@ mod tests {
     fn count(penalty: Penalty, times: impl Iterator<Item = Instant>) -> usize {
         let mut admission = HandshakeLimiter::default();
         let begun = conns().zip(times).filter(|(conn, now)| {
-            let begun = admission.begin(*conn, source(1), *now);
+            let begun = admission.begin(*conn, source(1), || false, *now);
             admission.end(*conn, penalty, *now);
             begun
         });
@@ -136,9 +176,9 @@ mod tests {
     fn a_flood_from_one_source_leaves_room_for_others() {
         let (mut admission, now) = (HandshakeLimiter::default(), Instant::now());
         let flood = conns().take(1000);
-        let admitted = flood.filter(|conn| admission.begin(*conn, source(1), now));
+        let admitted = flood.filter(|conn| admission.begin(*conn, source(1), || false, now));
         assert_eq!(admitted.count(), 10);
-        assert!(admission.begin(ConnId(1000), source(2), now));
+        assert!(admission.begin(ConnId(1000), source(2), || false, now));
     }
 
     #[test]
@@ -150,7 +190,7 @@ mod tests {
             let pending: Vec<_> = conns
                 .by_ref()
                 .take(100)
-                .filter(|conn| admission.begin(*conn, source(1), now))
+                .filter(|conn| admission.begin(*conn, source(1), || false, now))
                 .collect();
             for conn in &pending {
                 admission.end(*conn, Penalty::AuthFailure, now);
@@ -164,7 +204,7 @@ mod tests {
     fn a_distributed_flood_evicts_the_oldest_handshakes() {
         let (mut admission, now) = (HandshakeLimiter::default(), Instant::now());
         for (conn, number) in conns().zip(0..1000) {
-            assert!(admission.begin(conn, source(number), now));
+            assert!(admission.begin(conn, source(number), || true, now));
             if let Some(excess) = admission.excess() {
                 assert_eq!(excess.0, conn.0 - MAX_HALF_OPEN as u64);
                 admission.end(excess, Penalty::AuthFailure, now);
@@ -206,10 +246,35 @@ mod tests {
     fn sources_are_forgotten_when_there_are_too_many() {
         let (mut admission, now) = (HandshakeLimiter::default(), Instant::now());
         for (conn, number) in conns().zip(0..2 * MAX_SOURCES as u32) {
-            assert!(admission.begin(conn, source(number), now));
+            assert!(admission.begin(conn, source(number), || true, now));
             admission.end(conn, Penalty::AuthFailure, now);
         }
         assert_eq!(admission.empty_at.len(), MAX_SOURCES);
+    }
+
+    #[test]
+    fn many_sources_get_few_guesses_and_do_not_lock_peers_out() {
+        let (mut admission, now) = (HandshakeLimiter::default(), Instant::now());
+        assert!(admission.begin(ConnId(0), source(0), || false, now));
+        admission.succeed(ConnId(0));
+
+        let mut guesses = 0;
+        for (conn, number) in conns().zip(1..1000) {
+            guesses += u32::from(admission.begin(conn, source(number), || false, now));
+            admission.end(conn, Penalty::AuthFailure, now);
+        }
+        assert_eq!(guesses, 100);
+
+        assert!(admission.begin(ConnId(1), source(0), || false, now));
+        assert!(admission.begin(ConnId(2), source(2000), || true, now));
+        assert!(admission.begin(ConnId(3), source(2001), || false, now + SHARED_FAILURE_COST));
+    }
+
+    #[test]
+    fn all_loopback_addresses_count_as_one() {
+        let keys = ["127.0.0.1", "127.9.8.7", "::1", "::ffff:127.2.0.1"];
+        let keys = BTreeSet::from(keys.map(|text| source_key(text.parse().unwrap())));
+        assert_eq!(keys.len(), 1);
     }
 
     #[test]
@@ -218,7 +283,7 @@ mod tests {
         let hosts = (0..100_u128).map(|n| IpAddr::V6((0x2001_0db8_u128 << 96 | n).into()));
         let admitted = conns()
             .zip(hosts)
-            .filter(|(conn, host)| admission.begin(*conn, *host, now));
+            .filter(|(conn, host)| admission.begin(*conn, *host, || false, now));
         assert_eq!(admitted.count(), 10);
     }
 }

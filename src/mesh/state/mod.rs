@@ -543,6 +543,14 @@ impl MeshState {
             .min()
     }
 
+    /// Returns whether a known peer advertises this address.
+    pub fn has_peer_at(&self, address: IpAddr) -> bool {
+        let infos = self.peers.ids().filter_map(|peer| self.peers.info(peer));
+        infos
+            .flat_map(|info| &info.addresses)
+            .any(|own| own.ip() == address)
+    }
+
     /// Returns the records of all peers by kind, including those of this one.
     pub fn records(&self) -> impl Iterator<Item = (PeerId, Kind, &Records)> {
         self.replica.records()
