@@ -11,6 +11,10 @@ use crate::linux::dockerd_mounts;
 /// The data root, which the Engine reports again once it is up.
 const DOCUMENT: Document<DataRoot, Discard> = Document::new("docker-data-root");
 
+/// A file below the data root that dockerd opens before it restarts any container, and never closes
+/// (moby, `volume/service/store.go`).
+const OPEN_FILE: &str = "volumes/metadata.db";
+
 /// The data root that the Engine last reported. The default is Docker's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DataRoot {
@@ -22,6 +26,16 @@ impl DataRoot {
     /// Returns the stored data root, or `None` if the Engine has never reported one.
     pub(crate) fn load(store: &Store) -> Option<Self> {
         DOCUMENT.load_if_present(store)
+    }
+
+    /// Returns the data root of the running dockerd, which may have moved since it was stored.
+    pub(crate) fn in_use(paths: &Paths) -> Option<Self> {
+        if !may_be_running(paths) {
+            return None;
+        }
+        let file = dockerd_mounts::open_files().find(|file| file.ends_with(OPEN_FILE))?;
+        let data_root = file.parent()?.parent()?.to_owned();
+        Some(Self { data_root })
     }
 
     /// Stores the data root.
@@ -36,9 +50,7 @@ impl DataRoot {
     pub(crate) fn resolve(&self, paths: &Paths) -> PathBuf {
         let data_root = paths.resolve(&self.data_root);
 
-        // Searching for a dockerd that is not running would scan all of `/proc` at every poll.
-        let is_absent = |path: &Path| matches!(path.try_exists(), Ok(false));
-        if is_absent(&paths.docker_socket()) && is_absent(&paths.run().join("docker.pid")) {
+        if !may_be_running(paths) {
             return data_root;
         }
         dockerd_mounts::resolve(&data_root)
@@ -51,4 +63,10 @@ impl Default for DataRoot {
             data_root: "/var/lib/docker".into(),
         }
     }
+}
+
+/// Searching for a dockerd that is not running would scan all of `/proc` at every poll.
+fn may_be_running(paths: &Paths) -> bool {
+    let is_absent = |path: &Path| matches!(path.try_exists(), Ok(false));
+    !is_absent(&paths.docker_socket()) || !is_absent(&paths.run().join("docker.pid"))
 }

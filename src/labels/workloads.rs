@@ -201,7 +201,7 @@ impl Workloads {
         let this = self.clone();
         let sandbox = sandbox.map(PathBuf::from);
         let read_files = move || {
-            let reported = DataRoot::load(&this.store);
+            let reported = DataRoot::in_use(&this.paths).or_else(|| DataRoot::load(&this.store));
             let root = reported.clone().unwrap_or_default().resolve(&this.paths);
             let mentions = match this.files.scan(&root) {
                 // There is no Docker on this host, and another program is calling the driver.

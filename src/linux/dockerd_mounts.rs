@@ -28,13 +28,21 @@ static LAST_SCAN: Mutex<Option<Scan>> = Mutex::new(None);
 /// The path is returned unchanged if it refers to the same file in both namespaces, if no dockerd
 /// is running, or if it is unknown which of several dockerd processes reported it.
 pub(crate) fn resolve(path: &Path) -> PathBuf {
-    let mut dockerds = docker_processes()
-        .into_iter()
-        .filter(|process| process.is_dockerd);
-    match (dockerds.next(), dockerds.next()) {
-        (Some(dockerd), None) => resolve_in(dockerd.pid, path),
-        _ => path.to_owned(),
+    match only_dockerd() {
+        Some(dockerd) => resolve_in(dockerd.pid, path),
+        None => path.to_owned(),
     }
+}
+
+/// Returns the paths of the files that dockerd has open, in its mount namespace. There are none
+/// unless exactly one dockerd is running.
+pub(crate) fn open_files() -> impl Iterator<Item = PathBuf> {
+    let files =
+        only_dockerd().and_then(|dockerd| fs::read_dir(format!("/proc/{}/fd", dockerd.pid)).ok());
+    files
+        .into_iter()
+        .flatten()
+        .filter_map(|file| fs::read_link(file.ok()?.path()).ok())
 }
 
 /// Returns `path` as seen in each of Docker's mount namespaces other than this process's own.
@@ -121,6 +129,13 @@ impl Scan {
         };
         self.at.elapsed() < max_age && self.processes.iter().all(Process::is_running)
     }
+}
+
+fn only_dockerd() -> Option<Process> {
+    let mut dockerds = docker_processes()
+        .into_iter()
+        .filter(|process| process.is_dockerd);
+    dockerds.next().filter(|_| dockerds.next().is_none())
 }
 
 fn in_other_namespaces() -> impl Iterator<Item = Process> {
