@@ -14,6 +14,10 @@ pub(crate) struct Attached {
     pub name: String,
     /// The endpoint's segment.
     pub segment: SegmentId,
+    /// The name of its interface.
+    pub interface: String,
+    /// Whether it was requested for a network that is internal.
+    pub is_internal: bool,
     /// The address of the endpoint.
     pub address: IpAddr,
     /// Whether to omit the container's own names for this address.

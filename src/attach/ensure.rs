@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
-use tracing::{Instrument, debug};
+use tracing::{Instrument, debug, warn};
 
 use super::record::Attachment;
 use super::{AttachError, Shared, interface, refused};
@@ -11,6 +11,7 @@ use crate::common::task::blocking;
 use crate::common::types::{EndpointId, Mac};
 use crate::datapath::{Datapath, DesiredState, port_name};
 use crate::docker::engine::EngineError;
+use crate::linux::interfaces::is_exposed;
 use crate::linux::netlink::NetlinkError;
 use crate::linux::netns::NetNs;
 use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool, Sharing};
@@ -40,6 +41,13 @@ impl Shared {
                 // There is no evidence of a problem.
                 None => return Ok(false),
                 Some(false) => debug!(address = %attachment.address, "recreating a lost interface"),
+                // The firewall knows the host's interfaces by their names.
+                Some(true) if attachment.is_host() && !is_exposed(&attachment.interface) => {
+                    warn!(
+                        attachment.interface,
+                        "renaming an exposed interface; update the rules and routes that name it"
+                    );
+                }
                 Some(true) => match bring_up(&namespace, attachment).await {
                     Ok(was_missing) => return Ok(was_missing),
                     Err(error) if if_broken == IfBroken::Replace => {

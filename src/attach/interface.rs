@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 
 use super::record::Attachment;
-use crate::firewall::ingress::EXPOSED_INTERFACE;
+use crate::linux::interfaces::EXPOSED_INTERFACE;
 use crate::linux::netlink::{Netlink, NetlinkError};
 use crate::linux::netns::NetNs;
 use crate::linux::sysctl;
@@ -54,6 +54,16 @@ pub(super) fn bring_up(namespace: &NetNs, attachment: &Attachment) -> Result<boo
 
     let settings = ROUTER_SYSCTLS.map(|name| format!("net/ipv6/conf/{interface}/{name}"));
     sysctl::set(namespace, &settings, "0")?;
+
+    // The host may have another interface on the segment, or other addresses. A packet that arrives
+    // on the wrong interface fails the check of its source.
+    if attachment.is_host() {
+        sysctl::set(
+            namespace,
+            &[format!("net/ipv4/conf/{interface}/arp_ignore")],
+            "1",
+        )?;
+    }
 
     // The kernel adds the subnet route along with the address, but does not restore it if deleted.
     let mut routes = attachment.routes.clone();

@@ -176,6 +176,11 @@ impl Attachment {
             container,
             name: self.name.clone(),
             segment: self.segment.clone().unwrap_or_else(of_subnet),
+            interface: self.interface.clone(),
+            is_internal: self
+                .docker_network
+                .as_ref()
+                .is_some_and(|network| network.spec.options.internal),
             address: self.address.addr(),
             without_dns: self.naming.without_dns,
             names: self.naming.names.clone(),

@@ -13,7 +13,7 @@ use thiserror::Error;
 use super::load::has_setting_prefix;
 use super::password::MAX_PASSWORD_FILE_SIZE;
 use super::settings::{
-    self, ENABLED_BY_LAUNCH, EXTRA_ARGS, MAY_BE_EMPTY, PEERS, SETTINGS, Setting, Settings, Shape,
+    self, EXTRA_ARGS, LAUNCH_DEFAULTS, MAY_BE_EMPTY, PEERS, SETTINGS, Setting, Settings, Shape,
 };
 use super::{quoting, retired, values};
 
@@ -227,10 +227,12 @@ fn help(setting: &Setting) -> String {
         help += &format!(" [env: {variable}]");
     }
 
-    let default = if ENABLED_BY_LAUNCH.contains(&setting.name()) {
-        "true".to_owned()
-    } else {
-        Settings::default().display(setting)
+    let default = match LAUNCH_DEFAULTS
+        .iter()
+        .find(|(name, _)| *name == setting.name())
+    {
+        Some((_, default)) => (*default).to_owned(),
+        None => Settings::default().display(setting),
     };
     // The default nickname is the hostname, which does not belong in a man page.
     if setting.key != "nickname" && !["none", "not set", "off"].contains(&default.as_str()) {
@@ -257,7 +259,7 @@ fn parse_value(setting: &Setting, text: &str) -> Result<String, ValueError> {
         return Ok(text.to_owned());
     }
 
-    if setting.shape == Shape::Switch {
+    if setting.shape == Shape::Switch && setting.key != "dns" {
         // Stricter than WEAVE_MULTICAST, which any text enables, as in Weave Net 2.x.
         values::switch(text).map_err(ValueError::Expected)?;
     }

@@ -48,12 +48,12 @@ pub use self::ports::Port;
 pub(crate) use self::proxy::DEDICATED_PROXY_SOCKET;
 pub use self::proxy::ProxyAddress;
 pub use self::raw::RawSettings;
-pub(crate) use self::settings::{ENABLED_BY_LAUNCH, RELOADABLE};
 pub use self::settings::{EffectiveSetting, Settings};
+pub(crate) use self::settings::{LAUNCH_DEFAULTS, RELOADABLE};
 pub use self::source::Source;
 pub use self::tls::{MissingTlsFile, TlsFiles, TlsSource};
 pub(crate) use self::values::TAKEOVER_AFTER;
-pub use self::values::{LegacySocket, Scope};
+pub use self::values::{DnsMode, LegacySocket, Scope};
 
 #[cfg(test)]
 mod tests;

@@ -85,13 +85,13 @@ impl RawSettings {
         self
     }
 
-    /// Enables each of `variables` that is unset or empty.
+    /// Gives each variable that is unset or empty its value in `defaults`.
     #[must_use]
-    pub(crate) fn with_enabled(mut self, variables: &[&str]) -> Self {
-        for name in variables {
+    pub(crate) fn with_defaults(mut self, defaults: &[(&str, &str)]) -> Self {
+        for (name, default) in defaults {
             let value = self.0.entry((*name).to_owned()).or_default();
             if value.is_empty() {
-                "true".clone_into(value);
+                (*default).clone_into(value);
             }
         }
         self
@@ -142,8 +142,9 @@ impl RawSettings {
     fn set(&mut self, setting: &Setting, value: &str) {
         // Keep one key for both `--dns` and `--no-dns`, so that the later one wins.
         if setting.key == "no_dns" {
-            let is_on = values::switch(value) != Ok(true);
-            self.0.insert("WEAVE_DNS".to_owned(), is_on.to_string());
+            let is_off = values::switch(value) == Ok(true);
+            let mode = if is_off { "false" } else { "auto" };
+            self.0.insert("WEAVE_DNS".to_owned(), mode.to_owned());
             return;
         }
 
@@ -246,7 +247,9 @@ WEAVE_PORT=7001
     #[test]
     fn disabled_settings_stay_disabled() {
         let raw = raw(&[("WEAVE_DEFAULT_NETWORK", "off")], "--without-dns");
-        let raw = raw.with_enabled(&["WEAVE_DNS", "WEAVE_DEFAULT_NETWORK", "WEAVE_MULTICAST"]);
+        let raw = raw.with_defaults(
+            &["WEAVE_DNS", "WEAVE_DEFAULT_NETWORK", "WEAVE_MULTICAST"].map(|name| (name, "true")),
+        );
         assert_eq!(
             display(&raw),
             "EXTRA_ARGS=\nWEAVE_DEFAULT_NETWORK=off\nWEAVE_DNS=false\nWEAVE_MULTICAST=true\n"

@@ -9,17 +9,22 @@ use ipnet::{IpNet, Ipv4Net};
 use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
 
-use super::values::{self, LegacySocket, Scope, Show, any, named, number, parsed, some, switch};
+use super::values::{
+    self, DnsMode, LegacySocket, Scope, Show, any, named, number, parsed, some, switch,
+};
 use super::{
     AllocationInit, DockerSocket, LogFilter, PasswordState, PeerAddress, Port, ProxyAddress, Source,
 };
 use crate::common::port_range::PortRange;
 use crate::common::types::{DnsName, Secret};
 
-/// Settings that `weave launch` and `weave daemon` enable by default. They default to off in a
-/// plugin that was installed with `docker plugin install`.
-pub(crate) const ENABLED_BY_LAUNCH: [&str; 3] =
-    ["WEAVE_DNS", "WEAVE_LEGACY_SOCKETS", "WEAVE_DEFAULT_NETWORK"];
+/// The defaults of `weave launch` and `weave daemon`. These settings are unset in a plugin that was
+/// installed with `docker plugin install`.
+pub(crate) const LAUNCH_DEFAULTS: [(&str, &str); 3] = [
+    ("WEAVE_DNS", "auto"),
+    ("WEAVE_LEGACY_SOCKETS", "true"),
+    ("WEAVE_DEFAULT_NETWORK", "true"),
+];
 
 /// Settings that a running daemon can change. It also reads its password file again.
 pub(crate) const RELOADABLE: [&str; 6] = [
@@ -229,9 +234,9 @@ settings! {
     "WEAVE_DEFAULT_NETWORK", "--default-network" => Switch default_network: bool = false;
         switch,
 
-    /// Also serve container names on port 53 (true), or do not resolve them across hosts (false)
-    "WEAVE_DNS", "--dns" => Switch dns: Option<bool> = None, "only inside containers";
-        some(switch),
+    /// Also serve container names on port 53 (true), do so only while a container needs it (auto), or do not resolve them across hosts (false)
+    "WEAVE_DNS", "--dns" => Switch dns: Option<DnsMode> = None, "only inside containers";
+        some(values::dns_mode),
 
     /// Disable weaveDNS
     "--no-dns", "--without-dns" => Switch no_dns: bool = false;
@@ -454,12 +459,17 @@ impl Settings {
 
     /// Returns whether weaveDNS is enabled, which it is by default.
     pub(crate) fn resolves_names(&self) -> bool {
-        self.dns != Some(false) && !self.no_dns
+        self.dns != Some(DnsMode::Off) && !self.no_dns
     }
 
-    /// Returns whether weaveDNS also runs its server, which takes a port of the host.
+    /// Returns whether weaveDNS has its server, which takes a port of the host while it runs.
     pub(crate) fn serves_names(&self) -> bool {
-        self.dns == Some(true) && !self.no_dns
+        self.dns.is_some() && self.resolves_names()
+    }
+
+    /// Returns whether that server runs only while a container needs it.
+    pub(crate) fn serves_names_on_demand(&self) -> bool {
+        self.dns == Some(DnsMode::Auto) && self.dns_listen_address.is_none()
     }
 
     /// Returns the subnet for networks that do not specify one.

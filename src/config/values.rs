@@ -37,6 +37,26 @@ const MAX_NICKNAME: usize = 64;
 /// A parsed value, or a description of the expected format.
 pub(super) type ParseResult<T> = Result<T, &'static str>;
 
+/// The value of `WEAVE_DNS`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DnsMode {
+    /// Names do not resolve across hosts.
+    Off,
+    /// The server runs while a container needs it.
+    Auto,
+    /// The server always runs.
+    On,
+}
+
+impl Show for DnsMode {
+    fn show(&self) -> String {
+        match self {
+            Self::Auto => "auto".to_owned(),
+            mode => (*mode == Self::On).show(),
+        }
+    }
+}
+
 /// The network scope that the driver reports to Docker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -114,6 +134,15 @@ pub(super) fn switch(text: &str) -> ParseResult<bool> {
         "true" | "yes" | "on" | "1" => Ok(true),
         "false" | "no" | "off" | "0" => Ok(false),
         _ => Err("`true` or `false`"),
+    }
+}
+
+pub(super) fn dns_mode(text: &str) -> ParseResult<DnsMode> {
+    match switch(text) {
+        Ok(true) => Ok(DnsMode::On),
+        Ok(false) => Ok(DnsMode::Off),
+        Err(_) if text.trim().eq_ignore_ascii_case("auto") => Ok(DnsMode::Auto),
+        Err(_) => Err("`true`, `false` or `auto`"),
     }
 }
 

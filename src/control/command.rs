@@ -84,6 +84,9 @@ pub(crate) enum Command {
         /// Name to look up, with or without the domain
         name: DnsName,
     },
+    /// Starts the weaveDNS server, if it runs on demand. The response is empty.
+    #[command(skip)]
+    DnsServe,
     /// Queries network policy. The response is one JSON document.
     #[command(skip)]
     Policy(PolicyCommand),

@@ -83,6 +83,15 @@ impl Control for Executor {
                 Ok(Vec::new())
             }
             Command::DnsLookup { name } => self.look_up(&name).await.map(to_strings),
+            Command::DnsServe => {
+                if let Some(dns) = &self.daemon.dns {
+                    let refuse = |error| {
+                        ControlError::Refused(format!("weaveDNS is not listening: {error}"))
+                    };
+                    dns.request_server().await.map_err(refuse)?;
+                }
+                Ok(Vec::new())
+            }
             Command::Policy(command) => {
                 let json = self.policy(command).await?;
                 Ok(vec![json.to_string()])

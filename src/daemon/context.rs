@@ -10,13 +10,13 @@ use std::time::Instant;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
-use super::readiness;
 use crate::common::store::Store;
 use crate::common::warnings::{Warning, Warnings};
 use crate::config::{LegacySocket, LoadedSettings, Paths, Scope, Settings};
 use crate::control::toggles::Toggles;
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Mirror;
+use crate::linux::notify::{Channel, Message};
 use crate::plugin::calls::{Calls, Drivers};
 use crate::plugin::scope::{Membership, ScopeSelector};
 use crate::plugin::sockets::{self, Sockets};
@@ -129,8 +129,16 @@ impl DaemonContext {
         let sockets = Arc::clone(&self.sockets);
         async move {
             sockets.wait_for_binds(enabled).await;
-            readiness::notify_ready();
+            notify_ready();
         }
+    }
+}
+
+/// Tells systemd, if it has started the daemon, to start the units that follow, such as Docker.
+fn notify_ready() {
+    let notify = |systemd: Channel| systemd.send(&Message::Ready);
+    if let Err(error) = Channel::to_systemd().and_then(|systemd| systemd.map_or(Ok(()), notify)) {
+        tracing::error!(%error, "failed to notify the service manager of readiness");
     }
 }
 

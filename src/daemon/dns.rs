@@ -22,6 +22,7 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()
         domain: settings.dns_domain.clone(),
         ttl: settings.dns_ttl,
         has_server: settings.serves_names(),
+        is_on_demand: settings.serves_names_on_demand(),
         listen: settings.dns_listen_address,
         resolver: Resolver::new(context.paths.clone()),
     };

@@ -7,10 +7,11 @@
 mod context;
 mod dns;
 pub(crate) mod failed_start;
+mod held_sockets;
 mod ipam;
 pub(crate) mod log_file;
 mod priority;
-mod readiness;
+
 pub(crate) mod supervisor;
 
 use std::io;
@@ -21,7 +22,7 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use self::context::DaemonContext;
@@ -37,7 +38,7 @@ use crate::firewall::reconciler::Firewall;
 use crate::gateway::{self, Gateways};
 use crate::health::Health;
 use crate::labels::workloads::Workloads;
-use crate::linux::open_files;
+use crate::linux::fd_store;
 use crate::mesh::{Kind, Mesh, MeshConfig};
 use crate::multicast;
 use crate::network::{self, EncryptionSettings, Networks, Stores};
@@ -59,6 +60,10 @@ const DEFAULT_MTU: u16 = 1500;
 
 /// Time allowed for a graceful shutdown. Docker kills a plugin after ten seconds.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// How long the sockets of the previous daemon wait for their users, once all subsystems exist.
+/// Those in containers are taken last, and their queries have timed out by then.
+const INHERITANCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What is to happen once the daemon has shut down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,8 +89,6 @@ pub(crate) async fn run(
     paths: Paths,
     plugin: Option<String>,
 ) -> io::Result<Exit> {
-    open_files::raise_limit();
-
     // Install the handlers first, so that a signal during startup leads to a graceful shutdown.
     let terminate = signal(SignalKind::terminate())?;
     let interrupt = signal(SignalKind::interrupt())?;
@@ -95,6 +98,9 @@ pub(crate) async fn run(
     if let Some(plugin) = &plugin {
         tasks.spawn(priority::keep_raised(plugin.clone()));
     }
+    // Docker restores its networks as soon as the plugin responds.
+    let store = Store::at(paths.state());
+    blocking(move || gateway::resume_forwarding(&store)).await;
     let certificates = Certificates::start(paths.clone(), Store::at(paths.state())).await;
     let context = DaemonContext::open(
         loaded,
@@ -110,10 +116,15 @@ pub(crate) async fn run(
     start_forwarding(&daemon, transport, &mut tasks);
     reconcile::start(&daemon, &mut tasks);
     serve_status(&context, &daemon, process, &mut tasks);
+    tasks.spawn(async {
+        sleep(INHERITANCE_TIMEOUT).await;
+        blocking(fd_store::close_inherited).await;
+    });
 
     let result = wait_for_exit(&context, &daemon, terminate, interrupt).await;
 
     info!("the daemon is shutting down");
+    fd_store::freeze();
     drop(close_sockets);
     daemon.services.stop();
     if let Some(interceptor) = &daemon.interceptor {

@@ -1,6 +1,8 @@
 //! Entry point of the managed plugin: a supervisor that runs the daemon and restarts it after a
 //! crash or an upgrade.
 //!
+//! It holds the daemon's listening sockets meanwhile, as systemd does for the service.
+//!
 //! Docker restarts plugins too, but permanently disables one that exits within 0.5 s of a restart.
 //!
 //! An upgrade replaces the plugin's executable while the supervisor keeps running, so a supervisor
@@ -9,7 +11,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -24,8 +26,11 @@ use parking_lot::Mutex;
 use thiserror::Error;
 
 use super::failed_start;
+use super::held_sockets::HeldSockets;
 use super::log_file::LogWriter;
 use crate::linux::mount_namespace::{self, EnterError};
+use crate::linux::notify::Channel;
+use crate::linux::open_files;
 
 /// Mount point of the plugin's socket directory. On the host, the directory is named after the
 /// plugin ID (moby, `daemon/pkg/plugin/manager_linux.go`).
@@ -116,12 +121,15 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
     })?;
     let log = Arc::new(Mutex::new(log));
 
+    open_files::raise_limit();
+    let mut sockets = HeldSockets::default();
     let mut has_started = false;
     loop {
         let started = Instant::now();
+        let (channel, stdin) = Channel::pair()?;
         let program =
             program_on_host(&installed, plugin_mounts).unwrap_or_else(|| installed.clone());
-        let mut daemon = match spawn_daemon(&program, id) {
+        let mut daemon = match spawn_daemon(&program, id, stdin) {
             Ok(daemon) => daemon,
             // The cause is then temporary, such as a lack of memory, and Docker restarts us.
             Err(error) if has_started => return Err(error.into()),
@@ -137,7 +145,13 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
         has_started = true;
 
         let copiers = copy_output(&mut daemon, &log);
+        let store = thread::spawn(move || {
+            // The exit status tells why the daemon has gone.
+            let _ = sockets.serve(&channel);
+            sockets
+        });
         let (status, shutdown_requested) = wait(&mut daemon, &signals)?;
+        sockets = store.join().unwrap_or_default();
 
         // Let the daemon's last lines, such as a panic message, reach the log before ours.
         for copier in copiers {
@@ -156,10 +170,11 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
     }
 }
 
-fn spawn_daemon(program: &Path, plugin_id: &str) -> io::Result<Child> {
+fn spawn_daemon(program: &Path, plugin_id: &str, stdin: OwnedFd) -> io::Result<Child> {
     Command::new(program)
         .arg0(PROGRAM)
         .args(["plugin", plugin_id])
+        .stdin(stdin)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()

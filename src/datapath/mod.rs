@@ -24,6 +24,7 @@ use thiserror::Error;
 
 use crate::common::forwarding::Forwarding;
 use crate::common::types::{EndpointId, Mac, SegmentId, Vni};
+use crate::linux::interfaces::OWN_VETH;
 
 /// The start of a warning that containers cannot be connected, which makes `weave launch` fail.
 pub(crate) const WARNING_PREFIX: &str = "the datapath is unavailable: ";
@@ -191,5 +192,5 @@ pub fn port_name(endpoint: &EndpointId) -> String {
 
 /// Returns the name that the container end of the veth pair has in the host namespace.
 pub fn host_name(endpoint: &EndpointId) -> String {
-    format!("vw{}", endpoint.short())
+    format!("{OWN_VETH}{:.10}", endpoint.short())
 }

@@ -3,7 +3,7 @@
 //! The host can resolve all names, and a container can resolve the names on its own segments. Other
 //! clients get no response. Neither does anything that arrives on the bridge of an internal
 //! network, whatever its source address, because a forwarded query is a way out of that network.
-//! The interface is checked first, because a container can choose its address but not its bridge.
+//! The interface is checked first, because a client can choose its address but not its interface.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,10 +14,20 @@ use ipnet::IpNet;
 use super::host::Interfaces;
 use super::local::LocalContainer;
 use super::sandbox::Sandbox;
-use crate::linux::interfaces::{DOCKER_BRIDGES, is_docker_bridge};
+use crate::linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE, is_docker_bridge, is_exposed};
 
-/// Whether each of Docker's bridges belongs to an internal network, by the name of the device.
+/// Whether each of Docker's bridges and each interface of `weave expose` belongs to an internal
+/// network, by the name of the device.
 pub(crate) type Bridges = BTreeMap<String, bool>;
+
+/// What is behind one of the host's interfaces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Behind {
+    Containers,
+    InternalNetwork,
+    /// Other machines. The host's own queries for an address of the interface arrive on it too.
+    Others,
+}
 
 /// Where a query comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,28 +70,31 @@ pub(super) struct Acl {
     pub(super) bridges: Vec<IpNet>,
     /// The containers by source address, on Docker's bridges and on our networks.
     pub(super) containers: BTreeMap<IpAddr, Vec<Arc<LocalContainer>>>,
-    /// Whether each known interface is the bridge of an internal network, by its index.
-    pub(super) is_internal: BTreeMap<u32, bool>,
+    /// The known interfaces by their index.
+    pub(super) interfaces: BTreeMap<u32, Behind>,
 }
 
 impl Acl {
-    /// Replaces the host's interfaces. Returns whether an interface has become known.
+    /// Replaces the host's interfaces. Returns whether they have changed.
     pub(super) fn set_interfaces(&mut self, interfaces: Interfaces, bridges: &Bridges) -> bool {
         self.own = interfaces.own;
         self.bridges = interfaces.bridges;
 
-        let former = std::mem::take(&mut self.is_internal);
+        let former = std::mem::take(&mut self.interfaces);
         for (index, name) in interfaces.names {
-            // A user-defined network may be internal until Docker reports otherwise.
-            let is_user_defined = is_docker_bridge(&name) && !DOCKER_BRIDGES.contains(&&*name);
-            let reported = bridges.get(&name).copied();
-            if reported.is_some() || !is_user_defined {
-                self.is_internal.insert(index, reported.unwrap_or(false));
-            }
+            let behind = match bridges.get(&name) {
+                Some(true) => Behind::InternalNetwork,
+                Some(false) => Behind::Containers,
+                None if DOCKER_BRIDGES.contains(&&*name) || name == UPLINK_BRIDGE => {
+                    Behind::Containers
+                }
+                // A user-defined network may be internal until it is reported.
+                None if is_docker_bridge(&name) || is_exposed(&name) => continue,
+                None => Behind::Others,
+            };
+            self.interfaces.insert(index, behind);
         }
-
-        let mut known = self.is_internal.keys();
-        known.any(|index| !former.contains_key(index))
+        self.interfaces != former
     }
 
     /// Adds a running container.
@@ -129,17 +142,20 @@ impl Acl {
 
     /// Classifies the source of a query.
     pub(super) fn origin(&self, source: Source) -> Origin<'_> {
-        match self.is_internal.get(&source.interface) {
-            Some(false) => {}
-            Some(true) => return Origin::Internal,
+        let behind = match self.interfaces.get(&source.interface) {
+            Some(Behind::InternalNetwork) => return Origin::Internal,
+            Some(behind) => *behind,
             None => return Origin::Foreign,
-        }
+        };
 
         // An IPv6 socket reports IPv4 clients with mapped addresses.
         let source = source.address.to_canonical();
 
         if source.is_loopback() || self.own.contains(&source) {
             return Origin::Known(Client::Host);
+        }
+        if behind == Behind::Others {
+            return Origin::Foreign;
         }
         if let Some(containers) = self.containers.get(&source) {
             return Origin::Known(Client::Container(containers));
@@ -180,7 +196,7 @@ mod tests {
             own: [address("172.17.0.1")].into(),
             bridges: vec!["172.17.0.0/16".parse().unwrap()],
             containers: BTreeMap::new(),
-            is_internal: [(Source::TEST_INTERFACE, false)].into(),
+            interfaces: [(Source::TEST_INTERFACE, Behind::Containers)].into(),
         };
         acl.insert(&container);
         let containers = [container];
@@ -198,6 +214,15 @@ mod tests {
             let origin = acl.origin(Source::for_test(address(source)));
             assert_eq!(origin, expected, "{source}");
         }
+
+        acl.interfaces
+            .insert(Source::TEST_INTERFACE, Behind::Others);
+        for forged in ["172.17.0.2", "172.17.0.3"] {
+            assert_eq!(
+                acl.origin(Source::for_test(address(forged))),
+                Origin::Foreign
+            );
+        }
     }
 
     #[test]
@@ -209,6 +234,8 @@ mod tests {
             ("br-0123456789ab", Some(false), host),
             ("br-0123456789ab", Some(true), Origin::Internal),
             ("sealed", Some(true), Origin::Internal),
+            ("vethweave", None, Origin::Foreign),
+            ("vethweave", Some(true), Origin::Internal),
         ] {
             let interfaces = Interfaces {
                 names: [(Source::TEST_INTERFACE, name.to_owned())].into(),

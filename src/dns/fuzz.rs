@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hickory_proto::op::Message;
 
-use super::acl::Source;
+use super::acl::{Behind, Source};
 use super::answer::intercepted::{self, Intercepted, Interception};
 use super::answer::{Decision, Parsed, Scratch, Zone, error_reply};
 use super::local::LocalContainer;
@@ -100,7 +100,7 @@ fn zone() -> Zone {
     let mut table = Table::new(PeerId::from_bytes([1; 16]), &domain);
     table.set_local([("c", registration.encode())].into_iter().collect());
     let mut zone = Zone::new(domain, 1, table);
-    zone.acl.is_internal = [(Source::TEST_INTERFACE, false)].into();
+    zone.acl.interfaces = [(Source::TEST_INTERFACE, Behind::Containers)].into();
     zone.acl.own = [HOST.into()].into();
     zone.acl.insert(&Arc::new(LocalContainer {
         source_addresses: [CONTAINER.into()].into(),

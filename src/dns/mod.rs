@@ -10,6 +10,7 @@
 mod acl;
 mod answer;
 mod counters;
+mod demand;
 mod fallback;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
@@ -26,14 +27,16 @@ mod table;
 mod upstream;
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use thiserror::Error;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
 
 use tracing::{debug, info, warn};
 
@@ -41,6 +44,7 @@ pub(crate) use self::acl::Bridges;
 use self::acl::Client;
 use self::answer::Zone;
 use self::counters::Counters;
+use self::demand::{Demand, Holder};
 pub(crate) use self::host::no_bridge_reason;
 pub(crate) use self::intercept::Interceptor;
 use self::local::{AddedName, Local};
@@ -53,7 +57,7 @@ use self::table::{Table, tree_key};
 use self::upstream::Upstreams;
 use crate::common::lookup::Ambiguous;
 use crate::common::quota::Quota;
-use crate::common::store::{Discard, Document, Store, StoreError};
+use crate::common::store::{Discard, Document, Saved, Store, StoreError};
 use crate::common::task::run_blocking;
 use crate::common::types::{DnsName, PeerId};
 use crate::mesh::{Kind, MeshEvents, Records};
@@ -68,6 +72,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The names that were added with `weave dns-add`.
 const DOCUMENT: Document<Vec<AddedName>, Discard> = Document::new("dns-names");
+
+/// Who last had the server's default address.
+const HOLDER: Document<Holder, Discard> = Document::new("dns-server");
 
 /// Maximum number of UDP queries held until their client is identified. Excess ones are dropped.
 const MAX_WAITING: usize = 1024;
@@ -122,6 +129,8 @@ pub struct DnsConfig {
     pub ttl: u32,
     /// Whether to run the server, besides intercepting queries.
     pub has_server: bool,
+    /// Whether it runs only while a container needs it.
+    pub is_on_demand: bool,
     /// The server's address. Defaults to port 53 on Docker's bridge.
     pub listen: Option<SocketAddr>,
     /// Reads the host's resolver configuration.
@@ -148,6 +157,7 @@ impl DnsConfig {
             domain: "weave.local".parse().unwrap(),
             ttl: 1,
             has_server: true,
+            is_on_demand: false,
             listen: None,
             resolver: Resolver::new(crate::config::Paths::below(dir)),
         }
@@ -194,8 +204,14 @@ pub enum DnsError {
 #[non_exhaustive]
 pub enum ListenError {
     /// The settings do not ask for the server.
-    #[error("WEAVE_DNS is not set to true")]
+    #[error("WEAVE_DNS is not set to auto or true")]
     Disabled,
+    /// The server runs on demand, and there is none.
+    #[error("no container needs it; `weave dns-args` starts it")]
+    Unused,
+    /// The server runs on demand, and has left its address to another program.
+    #[error("{0}: Address already in use at the last attempt; `weave dns-args` tries again")]
+    Yielded(SocketAddr),
     /// The server has not tried to bind its address yet.
     #[error("{}", DnsStatus::STARTING)]
     Starting,
@@ -216,6 +232,13 @@ pub enum ListenError {
     /// A socket has failed or the address has changed. The server is about to bind again.
     #[error("stopped listening on {0}")]
     Stopped(SocketAddr),
+}
+
+impl ListenError {
+    /// Returns whether the server does not even try to listen, because it is not needed.
+    fn is_idle(&self) -> bool {
+        matches!(self, Self::Unused | Self::Yielded(_))
+    }
 }
 
 /// A request to add or remove a name.
@@ -254,9 +277,12 @@ struct Shared {
     /// Docker's bridges. Held while the interfaces are read, so that no older state is applied.
     bridges: Mutex<Bridges>,
     counters: Counters,
-    listening: Mutex<Result<SocketAddr, ListenError>>,
+    listening: watch::Sender<Result<SocketAddr, ListenError>>,
     /// Whether the settings name the server's address.
     has_explicit_address: bool,
+    /// `None` unless the server runs on demand.
+    demand: Option<Mutex<(Demand, Saved<Holder>)>>,
+    demand_changed: Notify,
     /// The sandboxes in which the [`Interceptor`] has tried to divert queries.
     outcomes: watch::Sender<Outcomes>,
     fallbacks: Mutex<Vec<IpAddr>>,
@@ -284,6 +310,10 @@ impl Dns {
         } else {
             ListenError::Disabled
         };
+        let demand = config.is_on_demand.then(|| {
+            let saved = Saved::load(&HOLDER, &store);
+            Mutex::new((Demand::new(*saved.content()), saved))
+        });
         let table = Table::new(config.id, &config.domain);
         let shared = Shared {
             zone: RwLock::new(Zone::new(config.domain.clone(), config.ttl, table)),
@@ -294,7 +324,9 @@ impl Dns {
             forwarded: Quota::new(MAX_FORWARDED, MAX_QUERIES_PER_CLIENT),
             bridges: Mutex::default(),
             counters: Counters::default(),
-            listening: Mutex::new(Err(not_listening)),
+            listening: watch::Sender::new(Err(not_listening)),
+            demand,
+            demand_changed: Notify::new(),
             has_explicit_address: config.has_server && config.listen.is_some(),
             outcomes: watch::Sender::default(),
             fallbacks: Mutex::default(),
@@ -321,31 +353,75 @@ impl Dns {
         }
     }
 
-    /// Runs the server, and rebinds it if it fails or its address changes. Never returns.
+    /// Runs the server while it is needed, and rebinds it if it fails or its address changes. Never
+    /// returns.
     pub async fn serve(self, config: DnsConfig) {
         loop {
             let address = config.listen_address();
             self.poll_host(&config.resolver, address.as_ref().ok().copied());
 
             let error = match address {
-                Ok(address) => self.serve_on(address, &config).await,
+                Ok(address) => match self.check_demand(address) {
+                    Ok(()) => self.serve_on(address, &config).await,
+                    Err(reason) => reason,
+                },
                 Err(error) => error,
             };
+            let delay = if error.is_idle() {
+                POLL_INTERVAL
+            } else {
+                RETRY_DELAY
+            };
             self.set_listening(Err(error));
-            tokio::time::sleep(RETRY_DELAY).await;
+            let _ = timeout(delay, self.shared.demand_changed.notified()).await;
         }
     }
 
-    /// Serves on `address` for as long as that works and it is the right address. Returns the
+    /// Starts the server for a container that is about to be created, unless it is running.
+    ///
+    /// # Errors
+    /// Returns why the server is not listening.
+    pub(crate) async fn request_server(&self) -> Result<(), ListenError> {
+        let mut listening = self.shared.listening.subscribe();
+        if self
+            .change_demand(|demand| demand.handle_request(Instant::now()))
+            .is_none()
+        {
+            return self.listening().map(drop);
+        }
+
+        if self.listening().is_ok() {
+            return Ok(());
+        }
+
+        // The outcome of an earlier attempt does not count.
+        self.shared.listening.send_modify(|state| {
+            if state.is_err() {
+                *state = Err(ListenError::Starting);
+            }
+        });
+        self.shared.demand_changed.notify_one();
+        let is_pending = |state: &Result<_, _>| {
+            matches!(state, Err(ListenError::Starting | ListenError::Unused))
+        };
+        let outcome = listening.wait_for(|state| !is_pending(state)).await;
+        outcome.expect("`self` has the sender").clone().map(drop)
+    }
+
+    /// Serves on `address` for as long as that works, is needed and is the right address. Returns the
     /// reason for stopping.
     async fn serve_on(&self, address: SocketAddr, config: &DnsConfig) -> ListenError {
         let server = match Server::start(address, &self.shared) {
             Ok(server) => server,
             Err(error) => {
+                if error.kind() == io::ErrorKind::AddrInUse {
+                    self.change_demand(Demand::handle_conflict);
+                }
                 let cause = error.to_string();
                 return ListenError::Bind { address, cause };
             }
         };
+        self.change_demand(Demand::handle_bound);
         // This differs from `address` if the kernel has chosen the port.
         let bound = server.address();
         self.set_listening(Ok(bound));
@@ -355,12 +431,39 @@ impl Dns {
             wanted => wanted == Ok(address),
         };
         while server.is_healthy() && is_right() {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let _ = timeout(POLL_INTERVAL, self.shared.demand_changed.notified()).await;
             self.poll_host(&config.resolver, Some(address));
+            if let Err(reason) = self.check_demand(address) {
+                return reason;
+            }
         }
 
         debug!(%bound, is_healthy = server.is_healthy(), "rebinding the DNS server");
         ListenError::Stopped(bound)
+    }
+
+    /// Returns why the server is not to run at `address`, if so.
+    fn check_demand(&self, address: SocketAddr) -> Result<(), ListenError> {
+        let has_clients = self.shared.read(|zone| {
+            let is_known = zone.table.is_complete();
+            is_known.then(|| zone.acl.has_clients(address.ip()))
+        });
+        let update =
+            |demand: &mut Demand| (demand.update(has_clients, Instant::now()), demand.holder());
+
+        match self.change_demand(update) {
+            None | Some((true, _)) => Ok(()),
+            Some((false, Holder::Other)) => Err(ListenError::Yielded(address)),
+            Some((false, _)) => Err(ListenError::Unused),
+        }
+    }
+
+    /// Changes and stores the demand. Returns `None` if the server does not depend on it.
+    fn change_demand<T>(&self, change: impl FnOnce(&mut Demand) -> T) -> Option<T> {
+        let (demand, saved) = &mut *self.shared.demand.as_ref()?.lock();
+        let result = change(demand);
+        saved.update(demand.holder());
+        Some(result)
     }
 
     /// Applies changes to the local containers. The first call must list all running containers.
@@ -370,6 +473,10 @@ impl Dns {
             // Their queries may come from a new bridge.
             self.refresh_interfaces();
         }
+        let has_clients = changes
+            .values()
+            .flatten()
+            .any(|container| !container.nameservers.is_empty());
 
         self.change(|zone| {
             for (id, container) in changes {
@@ -377,9 +484,12 @@ impl Dns {
             }
             zone.table.handle_complete();
         });
+        if has_clients {
+            self.shared.demand_changed.notify_one();
+        }
     }
 
-    /// Replaces Docker's bridges. The server ignores those of internal networks.
+    /// Replaces the interfaces that lead to containers. The server ignores those of internal networks.
     pub(crate) fn set_bridges(&self, bridges: Bridges) {
         *self.shared.bridges.lock() = bridges;
         self.refresh_interfaces();
@@ -435,7 +545,7 @@ impl Dns {
 
     /// Returns the listen address, or the reason why the server is not listening.
     pub fn listening(&self) -> Result<SocketAddr, ListenError> {
-        self.shared.listening.lock().clone()
+        self.shared.listening.borrow().clone()
     }
 
     /// Returns all entries, sorted by their labels from right to left.
@@ -553,16 +663,18 @@ impl Dns {
     }
 
     fn set_listening(&self, state: Result<SocketAddr, ListenError>) {
-        let mut current = self.shared.listening.lock();
-        if *current == state {
+        if *self.shared.listening.borrow() == state {
             return;
         }
 
         match &state {
             Ok(address) => info!(%address, "DNS server listening"),
+            Err(reason) if reason.is_idle() => info!(%reason, "DNS server not listening"),
             Err(error) => warn!(error = error.to_string(), "DNS server not listening"),
         }
-        *current = state;
+        self.shared
+            .listening
+            .send_modify(|current| *current = state);
     }
 }
 

@@ -8,13 +8,10 @@ use std::collections::BTreeSet;
 use std::slice;
 
 use crate::linux::interfaces::{
-    DOCKER_BRIDGES, HAIRPIN_BRIDGE, UPLINK_BRIDGE, USER_BRIDGE, is_docker_bridge,
+    DOCKER_BRIDGES, EXPOSED_INTERFACE, HAIRPIN_BRIDGE, UPLINK_BRIDGE, USER_BRIDGE,
+    is_docker_bridge, is_exposed,
 };
 use crate::linux::nftables::{Element, Field, Rule};
-
-/// Name of the first interface created by `weave expose`, chosen to match Weave Net's bridge.
-/// Further interfaces get a numeric suffix. All of them lead to containers.
-pub const EXPOSED_INTERFACE: &str = "weave";
 
 /// The interfaces that are known to lead to containers.
 const CONTAINERS_SET: &str = "to-containers";
@@ -81,8 +78,7 @@ pub fn containers(interface: &Field) -> [Rule; 2] {
 
 /// Returns whether `weave expose` or the gateways have created an interface.
 pub(super) fn is_own(name: &str) -> bool {
-    name.strip_prefix(EXPOSED_INTERFACE)
-        .is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('-'))
+    is_exposed(name) || [UPLINK_BRIDGE, HAIRPIN_BRIDGE].contains(&name)
 }
 
 #[cfg(test)]

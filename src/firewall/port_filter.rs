@@ -14,7 +14,7 @@ use std::slice;
 
 use super::ingress::is_own;
 use super::tables::{self, PORTS, Rules};
-use crate::linux::interfaces::is_docker_bridge;
+use crate::linux::interfaces::{OWN_VETH, is_docker_bridge};
 use crate::linux::ip_version::IpVersion;
 use crate::linux::nftables::packet::{TCP, UDP};
 use crate::linux::nftables::{
@@ -97,7 +97,9 @@ impl Ports {
     ///
     /// Every frame on the host's bridges passes these rules, so the common cases come first.
     fn close_bridge_ports(self, rules: &mut Rules, interfaces: &BTreeSet<String>) {
-        let is_other = |name: &str| name.starts_with(VETH_PREFIX) && !is_container_port(name);
+        let is_other = |name: &str| {
+            name.starts_with(VETH_PREFIX) && !name.starts_with(OWN_VETH) && !is_container_port(name)
+        };
         let others = select(interfaces, is_other);
         let from_container = container_port(&Field::INPUT_INTERFACE, &others);
         let to_container = container_port(&Field::OUTPUT_INTERFACE, &others);
@@ -183,7 +185,9 @@ fn disguised(tag: i32) -> Rule {
 /// Matches if `interface` is a container's bridge port. The set lists the exceptions, `others`, so
 /// that a new container is filtered from its first packet.
 fn container_port(interface: &Field, others: &BTreeSet<Element>) -> Rule {
-    let has_prefix = Rule::new().name_starts_with(interface, VETH_PREFIX);
+    let has_prefix = Rule::new()
+        .name_starts_with(interface, VETH_PREFIX)
+        .name_lacks_prefix(interface, OWN_VETH);
 
     // Most hosts have no exceptions, and the lookup would take longer than the rest of the rule.
     if others.is_empty() {
@@ -208,8 +212,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::firewall::ingress::EXPOSED_INTERFACE;
     use crate::firewall::tables::tests::{restored, serialise_tests};
+    use crate::linux::interfaces::EXPOSED_INTERFACE;
     use crate::linux::netlink::Netlink;
     use crate::linux::netns::NetNs;
     use crate::linux::netns::tests::{eventually, in_namespace, sh};
@@ -431,8 +435,8 @@ mod tests {
 
             let guest = Machine::plug("veth100i0", "10.9.0.3");
             let exposed = Machine::plug(EXPOSED_INTERFACE, "10.8.0.2");
-            ip("link set weave nomaster");
-            ip("addr add 10.8.0.1/24 dev weave");
+            ip("link set vethweave nomaster");
+            ip("addr add 10.8.0.1/24 dev vethweave");
             let add_route = || ip("route add default via 10.8.0.1");
             exposed.namespace.run(add_route).unwrap();
             close_now();
@@ -440,7 +444,7 @@ mod tests {
             container.expect(&guest, false);
             exposed.expect(&host, false);
 
-            ip("link del weave");
+            ip("link del vethweave");
             ip("link del veth100i0");
             assert_plain_host();
             assert!(restored().is_empty());

@@ -10,9 +10,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
+
 use super::ingress;
 use super::tables::{self, Rules, SOURCES};
-use crate::linux::interfaces::UPLINK_BRIDGE;
+use crate::linux::interfaces::{InterfaceAddress, UPLINK_BRIDGE};
 use crate::linux::ip_version::{IpVersion, LINK_LOCAL};
 use crate::linux::nftables::{ChainKind, Element, Field, Hook, NftError, PRIORITY_RAW, Rule};
 
@@ -20,24 +22,54 @@ const HOSTS_SET: &str = "hosts";
 const PREROUTING_CHAIN: &str = "prerouting";
 const CONTAINERS_CHAIN: &str = "from-containers";
 
-/// Checks what containers send to `hosts` and to this host. Without `hosts`, the table is removed.
-///
-/// # Errors
-/// Fails if the kernel rejects the rules. The previous rules then remain in effect until
-/// [`tables::restore`] succeeds.
-pub fn protect(hosts: &BTreeSet<IpAddr>) -> Result<(), NftError> {
-    let mut rules = Rules::new(SOURCES);
-    for version in IpVersion::BOTH {
-        let own = hosts.iter().filter(|host| version.has(**host));
-        let own: BTreeSet<_> = own.map(|host| Element::address(*host)).collect();
-        if !own.is_empty() {
-            filter(&mut rules, version, own);
-        }
-    }
-    tables::set(rules)
+/// What the table is derived from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Protected {
+    hosts: BTreeSet<IpAddr>,
+    /// The subnets of the interfaces that lead to containers.
+    subnets: BTreeSet<(String, IpNet)>,
 }
 
-fn filter(rules: &mut Rules, version: IpVersion, hosts: BTreeSet<Element>) {
+impl Protected {
+    /// Describes the check of what containers send to `hosts` and to this host, which has the
+    /// addresses `own`. Without `hosts`, there is none.
+    pub fn new(hosts: BTreeSet<IpAddr>, own: &[InterfaceAddress]) -> Self {
+        let ingress = tables::ingress();
+        let mut subnets = BTreeSet::new();
+        for InterfaceAddress { interface, net } in own {
+            let is_checked =
+                ingress.leads_to_containers(interface) && !interface.starts_with(UPLINK_BRIDGE);
+            if is_checked && !hosts.is_empty() && !LINK_LOCAL.contains(net) {
+                subnets.insert((interface.clone(), net.trunc()));
+            }
+        }
+        Self { hosts, subnets }
+    }
+
+    /// Installs or removes the table.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the rules. The previous rules then remain in effect until
+    /// [`tables::restore`] succeeds.
+    pub fn apply(&self) -> Result<(), NftError> {
+        let mut rules = Rules::new(SOURCES);
+        for version in IpVersion::BOTH {
+            let hosts = self.hosts.iter().filter(|host| version.has(**host));
+            let hosts: BTreeSet<_> = hosts.map(|host| Element::address(*host)).collect();
+            if !hosts.is_empty() {
+                filter(&mut rules, version, hosts, &self.subnets);
+            }
+        }
+        tables::set(rules)
+    }
+}
+
+fn filter(
+    rules: &mut Rules,
+    version: IpVersion,
+    hosts: BTreeSet<Element>,
+    subnets: &BTreeSet<(String, IpNet)>,
+) {
     let local = u32::from(libc::RTN_LOCAL).to_ne_bytes();
     let mut to_this_host = Rule::new().equals(&Field::DESTINATION_TYPE, local);
     if version == IpVersion::V6 {
@@ -51,13 +83,25 @@ fn filter(rules: &mut Rules, version: IpVersion, hosts: BTreeSet<Element>) {
     let to_other_host = Rule::new().in_set(&[version.destination()], HOSTS_SET);
     let batch = &mut rules.batch;
     batch.add_chain(CONTAINERS_CHAIN);
+    batch.add_rule(
+        CONTAINERS_CHAIN,
+        &Rule::new().differs(&Field::REVERSE_PATH, [0; 4]).accept(),
+    );
+
+    // The lookup is for a reply from the packet's destination, which a routing rule for that address
+    // may send elsewhere. The real reply can come from a translated one.
+    for (interface, subnet) in subnets
+        .iter()
+        .filter(|(_, subnet)| version.has(subnet.addr()))
+    {
+        let on_link = Rule::new()
+            .named(&Field::INPUT_INTERFACE, interface)
+            .in_subnet(&version.source(), *subnet);
+        batch.add_rule(CONTAINERS_CHAIN, &on_link.accept());
+    }
     batch.add_rules(
         CONTAINERS_CHAIN,
-        [
-            Rule::new().differs(&Field::REVERSE_PATH, [0; 4]).accept(),
-            to_other_host.count_and_drop(),
-            to_this_host.count_and_drop(),
-        ],
+        [to_other_host, to_this_host].map(Rule::count_and_drop),
     );
 
     // The gateways have verified their containers' addresses, so their packets need no lookup.

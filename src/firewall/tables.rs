@@ -27,6 +27,9 @@ pub const EXPOSED: &str = "weave-expose";
 /// Table that translates the published ports to our gateways.
 pub const PUBLISHED: &str = "weave-publish";
 
+/// Table that limits IPv6 forwarding while it is only on for our gateways.
+pub const FORWARDING: &str = "weave-forwarding";
+
 /// Desired tables by name. Global, because the host has only one firewall.
 static TABLES: Mutex<BTreeMap<&str, HostTable>> = Mutex::new(BTreeMap::new());
 
@@ -199,7 +202,15 @@ pub async fn rejected() {
 /// # Errors
 /// Fails if the kernel rejects the deletion.
 pub fn remove() -> Result<(), NftError> {
-    for name in [PORTS, VXLAN, GWBRIDGE_TABLE, SOURCES, EXPOSED, PUBLISHED] {
+    for name in [
+        PORTS,
+        VXLAN,
+        GWBRIDGE_TABLE,
+        SOURCES,
+        EXPOSED,
+        PUBLISHED,
+        FORWARDING,
+    ] {
         owner(name).remove()?;
     }
     Ok(())

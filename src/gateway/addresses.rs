@@ -12,7 +12,7 @@ use crate::linux::ip_version::IpVersion;
 
 /// Returns the address with which a backend sees the clients at 127.0.0.1.
 pub(crate) fn loopback_client() -> IpAddr {
-    Slot::HOST.address(IpVersion::V4)
+    Slot::CLIENTS.address(IpVersion::V4)
 }
 
 /// Returns the subnet that contains those of both [links](Link) to the host.
@@ -67,12 +67,16 @@ impl Link {
 pub(super) struct Slot(pub u16);
 
 impl Slot {
+    /// The sources of the host's loopback clients, on the uplink, and of its containers, on the
+    /// hairpin link. No interface has them, or other programs would masquerade their clients as these.
+    pub(super) const CLIENTS: Self = Self(1);
+
     /// The host's own address.
-    pub(super) const HOST: Self = Self(1);
+    pub(super) const HOST: Self = Self(254);
 
     /// The addresses of the gateways. Each network needs another one, because Docker cannot give a
     /// container the same gateway address on two interfaces.
-    pub(super) const GATEWAYS: RangeInclusive<u16> = 2..=254;
+    pub(super) const GATEWAYS: RangeInclusive<u16> = 2..=253;
 
     /// The destination of [probes](crate::gateway::kernel::probe), which no interface has.
     pub(super) const PROBE: Self = Self(255);

@@ -8,7 +8,9 @@ use super::addresses::Link;
 use super::addresses::gateway_range;
 use super::kernel::probe::Path;
 use super::label::Port;
+use super::layout::Layout;
 use crate::common::warnings::{Warning, Warnings};
+use crate::linux::interfaces::{InterfaceAddress, UPLINK_BRIDGE};
 use crate::linux::ip_version::IpVersion;
 
 /// How long a port is reported after it has last been at its limit.
@@ -81,7 +83,7 @@ impl Monitor {
             .keys()
             .map(|port| format!("port {port} has reached its limit of about {limit} connections"));
         let remedy = "ban the clients in DOCKER-USER, or raise the sysctl \
-                      net.netfilter.nf_conntrack_max, of which a port gets an eighth";
+                      net.netfilter.nf_conntrack_max, of which a port gets a ninth";
         warnings.note("port limits", combine(full, remedy));
 
         let diverted = findings.diverted.iter().map(|(port, address)| {
@@ -111,11 +113,43 @@ impl Monitor {
                 gateway_range(*version)
             )
         });
-        let remedy = "check `sysctl net.ipv4.ip_forward`, and allow that range in DOCKER-USER and \
-                      the other forwarding rules, as docs/publish.md describes; to shield a \
-                      metadata service, block only its address";
+        let remedy = "check `sysctl net.ipv4.ip_forward net.ipv6.conf.all.forwarding`, allow that range \
+                      in DOCKER-USER and the other forwarding rules, and exempt it from a VPN's \
+                      routes, as docs/publish.md describes; to shield a metadata service, block \
+                      only its address";
         warnings.note("gateway firewall", combine(blocked, remedy));
     }
+}
+
+/// Returns the warning about the `interfaces` for which the host does not forward IPv6.
+pub(super) fn forwarding_warning(interfaces: &BTreeSet<String>) -> Option<Warning> {
+    let problems = interfaces.iter().map(|interface| {
+format!("this host drops IPv6 packets from {interface}, because it forwards only for containers and guests")
+});
+    let remedy = "if it is meant to be a router, run `sysctl -w net.ipv6.conf.all.forwarding=1`, and add that to /etc/sysctl.d";
+    combine(problems, remedy)
+}
+
+/// Returns the warning about the host's `addresses` on other links that are in the gateways' range.
+pub(super) fn overlap_warning(
+    layouts: &[Layout],
+    addresses: &[InterfaceAddress],
+) -> Option<Warning> {
+    let mut problems = Vec::new();
+    for InterfaceAddress { interface, net } in addresses {
+        let version = IpVersion::of(net.addr());
+        let range = gateway_range(version);
+        let is_used = layouts
+            .iter()
+            .any(|layout| layout.versions().contains(&version));
+        if is_used && range.contains(&net.addr()) && !interface.starts_with(UPLINK_BRIDGE) {
+            problems.push(format!("the address {net} of {interface} is in {range}, which this host routes to its gateways"));
+        }
+    }
+    combine(
+        problems,
+        "give that link other addresses, or some of its neighbours and some published ports may be unreachable",
+    )
 }
 
 /// Returns one warning about all `problems`, if there are any.

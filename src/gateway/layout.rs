@@ -1,7 +1,7 @@
 //! The desired state of one gateway.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 
@@ -116,6 +116,14 @@ pub(super) struct Interfaces {
 }
 
 impl Socket {
+    pub(super) fn at(address: SocketAddr, protocol: Protocol) -> Self {
+        Self {
+            address: address.ip(),
+            protocol,
+            port: address.port(),
+        }
+    }
+
     /// Returns the sockets of a range like `port` that starts with this one.
     pub(super) fn range(self, port: Port) -> impl Iterator<Item = Self> {
         let numbers = port.numbers_from(self.port);

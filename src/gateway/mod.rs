@@ -47,8 +47,8 @@ use std::io;
 use thiserror::Error;
 
 pub(crate) use self::addresses::loopback_client;
-pub(crate) use self::kernel::forwarding::restore_forwarding;
-pub(crate) use self::kernel::transit::is_transit_network;
+pub(crate) use self::kernel::forwarding::{restore_forwarding, resume_forwarding};
+pub(crate) use self::kernel::transit::{is_transit_endpoint, is_transit_network};
 pub(crate) use self::kernel::uplink::{UPLINK_NETWORK, UplinkNetwork};
 pub(crate) use self::kernel::{iptables, is_gateway_port, remove_all};
 pub(crate) use self::label::{

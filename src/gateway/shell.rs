@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, mem};
@@ -15,12 +15,12 @@ use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{MissedTickBehavior, timeout};
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::addresses::Station;
 use super::applied::{Failures, LastApplied};
-use super::findings::{Findings, combine};
-use super::kernel::host_rules::{self, Conditions};
+use super::findings::{Findings, combine, forwarding_warning, overlap_warning};
+use super::kernel::host_rules;
 use super::kernel::{self, Kernel, Results};
 use super::label::Request;
 use super::layout::Layout;
@@ -29,9 +29,11 @@ use super::state::ranks::{Claimant, Ranks};
 use super::GatewayError;
 use super::kernel::uplink::UplinkNetwork;
 use super::kernel::{forwarding, limit, transit};
-use super::sockets::{Reservations, Reserved, bind};
+use super::sockets::{HostBinder, Reservations, Reserved};
 use super::state::scope::{Config, OwnAddress};
-use super::state::{Admission, LINGER, Outcome, OutsideAddresses, Running, State, Stored};
+use super::state::{
+    Admission, LINGER, Outcome, OutsideAddresses, Running, State, Stored, Unrouted,
+};
 use super::status::PortStatus;
 use crate::common::port_range::PortRange;
 use crate::common::store::{Discard, Document, Saved, Store};
@@ -40,9 +42,12 @@ use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId};
 use crate::common::warnings::{Warning, Warnings};
 use crate::firewall::port_filter::Ports;
-use crate::firewall::{source_filter, tables};
+use crate::firewall::source_filter::Protected;
+use crate::firewall::tables;
+use crate::linux::interfaces::{self, InterfaceAddress};
+use crate::linux::netlink::{Netlink, NetlinkError};
 use crate::linux::netns::NetNs;
-use crate::linux::{interfaces, route};
+use crate::linux::route;
 use crate::mesh::{Kind, MeshEvent, MeshEvents, Records};
 use crate::network::Networks;
 
@@ -116,14 +121,18 @@ struct Worker<P> {
     kernel: Option<Kernel>,
     /// Whether the kernel may have gateways that the state does not.
     has_leftovers: bool,
-    reservations: Reservations<socket2::Socket>,
+    reservations: Reservations<HostBinder>,
     saved: Saved<Stored>,
     saved_claimants: Saved<BTreeSet<Claimant>>,
     /// What the kernel got in the last update that reached all gateways.
     last_applied: LastApplied,
-    /// The addresses for which the sources of containers are checked, once that has been set.
-    protected: Option<BTreeSet<IpAddr>>,
-    owns_ipv6_forwarding: bool,
+    /// The host's addresses, as of the last update with gateways or ports on any host.
+    addresses: Vec<InterfaceAddress>,
+    /// What the sources of containers are checked with, once that has been set.
+    protected: Option<Protected>,
+    /// What the last update needed. Forwarding is turned on only when this changes, as Docker does.
+    last_needed: UplinkNetwork,
+    maintains_forwarding: bool,
     next_inspection: Instant,
 }
 
@@ -143,13 +152,6 @@ impl Gateways {
         let ranks = Ranks::new(CLAIMANTS.load(&durable_store), Instant::now());
         let mut state = State::new(config, DOCUMENT.load(&runtime_store), ranks);
         state.handle_ports(&networks.ports().borrow());
-
-        // After a reboot, Docker is about to restore the uplink network.
-        if forwarding::is_ours(&durable_store)
-            && let Err(error) = forwarding::keep_advertisements()
-        {
-            warn!(%error, "failed to set accept_ra=2; the host may lose its IPv6 default route");
-        }
 
         Self(Arc::new(Shared {
             station,
@@ -171,11 +173,14 @@ impl Gateways {
             has_leftovers: !kernel::existing(&dependencies.run_dir).is_empty(),
             saved: Saved::load(&DOCUMENT, &self.0.runtime_store),
             saved_claimants: Saved::load(&CLAIMANTS, &self.0.durable_store),
-            owns_ipv6_forwarding: forwarding::is_ours(&self.0.durable_store),
+            // The first update also removes a table that a saved ruleset has brought back.
+            maintains_forwarding: true,
+            last_needed: UplinkNetwork::Absent,
+            addresses: Vec::new(),
             shared: self.0,
             dependencies,
             kernel: None,
-            reservations: Reservations::new(),
+            reservations: Reservations::inherit(),
             last_applied: LastApplied::default(),
             protected: None,
             next_inspection: Instant::now(),
@@ -251,6 +256,17 @@ impl Gateways {
         }
     }
 
+    /// Records that Docker has loaded the driver anew, and so may have forgotten its endpoints.
+    pub(crate) fn handle_activation(&self) {
+        self.0.state.lock().handle_activation();
+    }
+
+    /// Returns whether the container in `sandbox` has its default route through an endpoint that
+    /// Docker may have forgotten.
+    pub(crate) fn has_forgotten_route(&self, sandbox: &Path) -> bool {
+        self.0.state.lock().has_forgotten_route(sandbox)
+    }
+
     /// Returns whether an endpoint has its container's default route, or `None` if it has no
     /// gateway.
     pub(crate) fn has_default_route(&self, endpoint: &EndpointId) -> Option<bool> {
@@ -307,6 +323,33 @@ impl Shared {
         result
     }
 
+    /// Asks the kernel about the default routes that Docker may no longer report.
+    async fn find_default_routes(&self, run_dir: &Path) {
+        let unrouted = self.state.lock().forgotten_without_route();
+        for Unrouted {
+            endpoint,
+            sandbox,
+            gateway,
+        } in unrouted
+        {
+            let run_dir = run_dir.to_owned();
+            let read = move || {
+                let namespace =
+                    NetNs::open_sandbox(&run_dir, &sandbox).map_err(NetlinkError::from)?;
+                Netlink::open(&namespace)?.default_gateways()
+            };
+
+            match blocking(read).await {
+                Ok(actual) if actual.iter().any(|address| gateway.contains(address)) => {
+                    debug!(%endpoint, "an endpoint has got its container's default route back");
+                    self.state.lock().handle_default_route(&endpoint, true);
+                }
+                Ok(_) => {}
+                Err(error) => debug!(%endpoint, %error, "failed to read a container's routes"),
+            }
+        }
+    }
+
     /// Waits until the kernel has the current state.
     async fn update(&self) -> Failures {
         let (done, failures) = oneshot::channel();
@@ -358,11 +401,15 @@ impl<P: Fn(Kind, Records)> Worker<P> {
             }
 
             let needs_repairs = self.has_leftovers
+                || self.maintains_forwarding
                 || !self.saved_claimants.content().is_empty()
                 || !shared.state.lock().is_idle();
             is_changed = tokio::select! {
                 () = shared.wake.notified() => true,
-                _ = repairs.tick(), if needs_repairs => true,
+                _ = repairs.tick(), if needs_repairs => {
+                    shared.find_default_routes(&self.dependencies.run_dir).await;
+                    true
+                }
                 Ok(()) = ports.changed() => false,
                 event = self.dependencies.mesh_events.recv() => match event {
                     Some(event) => shared.state.lock().handle_mesh_event(event),
@@ -401,20 +448,23 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         let warnings = &self.dependencies.warnings;
         warnings.note("gateways", gateway_warning(problems));
         warnings.note("published ports", port_warning(port_problems));
+        warnings.note("gateway range", overlap_warning(&layouts, &self.addresses));
         state.monitor.report(warnings, limit);
         failures
     }
 
     async fn reserve_ports(&mut self) -> (Reserved, Vec<String>) {
-        if self.shared.state.lock().has_candidates() {
-            match blocking(own_addresses).await {
-                Ok(addresses) => self.shared.state.lock().handle_addresses(addresses),
+        if !self.shared.state.lock().is_idle() {
+            match blocking(interfaces::addresses).await {
+                Ok(addresses) => self.addresses = addresses,
                 Err(error) => debug!(%error, "failed to list the addresses; keeping the last ones"),
             }
+            let own = own_addresses(&self.addresses);
+            self.shared.state.lock().handle_addresses(own);
         }
 
         let wanted = self.shared.state.lock().wanted_ports();
-        self.reservations.reserve(&wanted, bind)
+        self.reservations.reserve(&wanted)
     }
 
     /// Reads what the rules have recorded, unless that has just been done.
@@ -446,14 +496,15 @@ impl<P: Fn(Kind, Records)> Worker<P> {
     }
 
     async fn protect_sources(&mut self) {
-        let addresses = self.shared.state.lock().open_addresses();
-        if self.protected.as_ref() == Some(&addresses) {
+        let hosts = self.shared.state.lock().open_addresses();
+        let protected = Protected::new(hosts, &self.addresses);
+        if self.protected.as_ref() == Some(&protected) {
             return;
         }
 
         // The firewall retries a table that the kernel rejects, and warns about it.
-        self.protected = Some(addresses.clone());
-        if let Err(error) = blocking(move || source_filter::protect(&addresses)).await {
+        self.protected = Some(protected.clone());
+        if let Err(error) = blocking(move || protected.apply()).await {
             debug!(%error, "failed to update the check of containers' sources");
         }
     }
@@ -500,34 +551,28 @@ impl<P: Fn(Kind, Records)> Worker<P> {
     }
 
     async fn apply(&mut self, layouts: &[Layout], limit: u32) -> Result<Results, GatewayError> {
-        let needed = self.shared.state.lock().uplink_network();
+        let mut needed = self.shared.state.lock().uplink_network();
         // Docker restores its network while it starts, and must not lose the bridge meanwhile.
         let is_unused = layouts.is_empty()
             && *self.shared.actual_uplink.borrow() == Some(UplinkNetwork::Absent);
 
-        let store = self.shared.durable_store.clone();
-        if needed == UplinkNetwork::DualStack {
-            self.owns_ipv6_forwarding |= blocking(move || forwarding::prepare(&store)).await?;
-        } else if is_unused && self.owns_ipv6_forwarding {
-            blocking(move || forwarding::restore_forwarding(&store)).await?;
-            self.owns_ipv6_forwarding = false;
-        }
+        self.update_forwarding(needed, !is_unused).await?;
 
         let mut results = Results::default();
-        let needs_kernel = !layouts.is_empty() || self.owns_ipv6_forwarding;
+        let needs_kernel = !layouts.is_empty();
         if needs_kernel || self.has_leftovers {
             self.has_leftovers = true;
-            let conditions = Conditions {
-                limit,
-                owns_ipv6_forwarding: self.owns_ipv6_forwarding,
-            };
-            results = self.apply_to_kernel(layouts.to_vec(), conditions).await?;
+            results = self.apply_to_kernel(layouts.to_vec(), limit).await?;
         }
         if results.host_rules.is_some() {
             return Ok(results);
         }
 
-        // Docker may open the host's firewall only now that our rules are in place.
+        // Docker may open the host's firewall only now that our rules are in place. With its nftables
+        // backend, it refuses IPv6 while forwarding is off.
+        if needed == UplinkNetwork::DualStack && !forwarding::is_on() {
+            needed = UplinkNetwork::Ipv4;
+        }
         let needed_uplink = &self.shared.needed_uplink;
         needed_uplink.send_if_modified(|sent| mem::replace(sent, needed) != needed);
 
@@ -542,10 +587,38 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         Ok(results)
     }
 
+    /// Turns IPv6 forwarding on if the gateways have begun to need it, and off unless `is_used`.
+    async fn update_forwarding(
+        &mut self,
+        needed: UplinkNetwork,
+        is_used: bool,
+    ) -> Result<(), GatewayError> {
+        let must_enable = needed == UplinkNetwork::DualStack && self.last_needed != needed;
+        if must_enable || self.maintains_forwarding {
+            let store = self.shared.durable_store.clone();
+            let update = move || {
+                if must_enable {
+                    forwarding::enable(&store)?;
+                }
+                let dropped = forwarding::maintain(&store, is_used)?;
+                Ok::<_, GatewayError>((dropped, forwarding::needs_maintenance(&store)))
+            };
+
+            self.maintains_forwarding = true;
+            let (dropped, maintains_forwarding) = blocking(update).await?;
+            self.maintains_forwarding = maintains_forwarding;
+            self.dependencies
+                .warnings
+                .note("ipv6 forwarding", forwarding_warning(&dropped));
+        }
+        self.last_needed = needed;
+        Ok(())
+    }
+
     async fn apply_to_kernel(
         &mut self,
         layouts: Vec<Layout>,
-        conditions: Conditions,
+        limit: u32,
     ) -> Result<Results, GatewayError> {
         let mut kernel = match self.kernel.take() {
             Some(kernel) => kernel,
@@ -559,22 +632,20 @@ impl<P: Fn(Kind, Records)> Worker<P> {
             }
         };
 
-        let (results, kernel) =
-            blocking(move || (kernel.apply(&layouts, conditions), kernel)).await;
+        let (results, kernel) = blocking(move || (kernel.apply(&layouts, limit), kernel)).await;
         self.kernel = Some(kernel);
         results
     }
 }
 
-fn own_addresses() -> io::Result<Vec<OwnAddress>> {
+fn own_addresses(addresses: &[InterfaceAddress]) -> Vec<OwnAddress> {
     let ingress = tables::ingress();
-    let addresses = interfaces::addresses()?.into_iter();
-    let own = addresses.map(|own| OwnAddress {
+    let own = addresses.iter().map(|own| OwnAddress {
         address: own.net.addr(),
         leads_to_containers: ingress.leads_to_containers(&own.interface),
-        interface: own.interface,
+        interface: own.interface.clone(),
     });
-    Ok(own.collect())
+    own.collect()
 }
 
 fn gateway_warning(problems: Vec<String>) -> Option<Warning> {

@@ -1,19 +1,25 @@
 //! Reserves the published ports on the host.
 //!
 //! The sockets never receive anything. They exist so that a conflict with a process or with Docker
-//! is detected, whichever of the two comes first.
+//! is detected, whichever of the two comes first. They [outlive the daemon](fd_store), so that no
+//! process can take a port during a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Shutdown, SocketAddr};
 
 use socket2::{Domain, Type};
 use thiserror::Error;
 
 use super::label::Port;
 use super::layout::Socket;
+use crate::linux::fd_store::{self, Stored};
 use crate::linux::ip_version::IpVersion;
 use crate::policy::Protocol;
+
+/// The kind of the sockets in the file descriptor store.
+const KIND: &str = "port";
 
 /// Where this host would like to open a port.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -34,10 +40,30 @@ pub(super) struct Wanted {
 /// loopback addresses.
 pub(super) type Reserved = BTreeMap<Port, BTreeSet<IpAddr>>;
 
-/// The sockets that this daemon has bound, with one for each port of a range. Dropping a `T` closes
-/// one.
+/// The sockets that this daemon has bound, with one for each port of a range.
 #[derive(Debug)]
-pub(super) struct Reservations<T>(BTreeMap<Port, BTreeMap<IpAddr, Vec<T>>>);
+pub(super) struct Reservations<B: Binder> {
+    binder: B,
+    bound: BTreeMap<Port, BTreeMap<IpAddr, Vec<B::Reservation>>>,
+    /// The sockets of the previous daemon, until the first call to [`reserve`](Self::reserve).
+    inherited: BTreeMap<Socket, B::Reservation>,
+}
+
+/// The source of sockets.
+pub(super) trait Binder {
+    /// A socket, which is closed when this is dropped.
+    type Reservation: Debug;
+
+    /// Binds a socket.
+    fn bind(&self, socket: Socket) -> io::Result<Self::Reservation>;
+
+    /// Fails if a socket could not be bound.
+    fn check(&self, socket: Socket) -> io::Result<()>;
+}
+
+/// Binds the sockets of this host.
+#[derive(Debug)]
+pub(super) struct HostBinder;
 
 #[derive(Debug, Error)]
 #[error("{address}: {source}")]
@@ -46,26 +72,39 @@ struct BindError {
     source: io::Error,
 }
 
-impl<T> Reservations<T> {
-    pub(super) fn new() -> Self {
-        Self(BTreeMap::new())
+impl Reservations<HostBinder> {
+    /// Takes over the sockets of the previous daemon.
+    pub(super) fn inherit() -> Self {
+        let mut inherited = BTreeMap::new();
+        for stored in fd_store::take(KIND) {
+            let protocol = match stored.socket.r#type() {
+                Ok(Type::STREAM) => Protocol::Tcp,
+                _ => Protocol::Udp,
+            };
+            if let Some(address) = fd_store::address_of(&stored.socket) {
+                inherited.insert(Socket::at(address, protocol), stored);
+            }
+        }
+        Self {
+            binder: HostBinder,
+            bound: BTreeMap::new(),
+            inherited,
+        }
     }
+}
 
+impl<B: Binder> Reservations<B> {
     /// Binds the `wanted` ports, and closes all other sockets. Returns what is bound, and a
     /// description of each port that is not.
-    pub(super) fn reserve(
-        &mut self,
-        wanted: &BTreeMap<Port, Wanted>,
-        bind: impl Fn(Socket) -> io::Result<T>,
-    ) -> (Reserved, Vec<String>) {
-        self.0.retain(|port, _| wanted.contains_key(port));
+    pub(super) fn reserve(&mut self, wanted: &BTreeMap<Port, Wanted>) -> (Reserved, Vec<String>) {
+        self.bound.retain(|port, _| wanted.contains_key(port));
 
         let (mut reserved, mut problems) = (Reserved::new(), Vec::new());
         for (port, one) in wanted {
-            let before = self.0.remove(port).unwrap_or_default();
+            let before = self.bound.remove(port).unwrap_or_default();
             let result = self
-                .check_free(*port, wanted, &bind)
-                .and_then(|()| self.reserve_port(*port, one, before, &bind));
+                .check_free(*port, wanted)
+                .and_then(|()| self.reserve_port(*port, one, before));
             match result {
                 Ok(addresses) => drop(reserved.insert(*port, addresses)),
                 Err(error) => problems.push(format!(
@@ -74,22 +113,23 @@ impl<T> Reservations<T> {
                 )),
             }
         }
+        // An inherited socket that is no longer wanted may have been in the way.
+        let had_leftovers = !self.inherited.is_empty();
+        self.inherited.clear();
+        if had_leftovers && !problems.is_empty() {
+            return self.reserve(wanted);
+        }
         (reserved, problems)
     }
 
     /// Fails if a process or a local container has one of a port's numbers where it must be free.
     /// This is repeated while the port is open, because the other can come later.
-    fn check_free(
-        &self,
-        port: Port,
-        wanted: &BTreeMap<Port, Wanted>,
-        bind: impl Fn(Socket) -> io::Result<T>,
-    ) -> Result<(), BindError> {
+    fn check_free(&self, port: Port, wanted: &BTreeMap<Port, Wanted>) -> Result<(), BindError> {
         for &address in &wanted[&port].must_be_free {
             // These entries are for other hosts' containers too.
             let covering = [address, IpVersion::of(address).unspecified()];
             let mut shared = BTreeSet::new();
-            for (other, bound) in &self.0 {
+            for (other, bound) in &self.bound {
                 if !wanted[other].is_local
                     && other.shares_number(&port)
                     && covering.iter().any(|own| bound.contains_key(own))
@@ -99,7 +139,14 @@ impl<T> Reservations<T> {
             }
 
             for socket in sockets(port, address).filter(|s| !shared.contains(&s.port)) {
-                bind(socket).map_err(|source| BindError { address, source })?;
+                // Whose an inherited socket is will be known at the next call.
+                let is_inherited =
+                    |address| self.inherited.contains_key(&Socket { address, ..socket });
+                if !covering.into_iter().any(is_inherited) {
+                    self.binder
+                        .check(socket)
+                        .map_err(|source| BindError { address, source })?;
+                }
             }
         }
         Ok(())
@@ -111,11 +158,14 @@ impl<T> Reservations<T> {
         &mut self,
         port: Port,
         wanted: &Wanted,
-        mut before: BTreeMap<IpAddr, Vec<T>>,
-        bind: impl Fn(Socket) -> io::Result<T>,
+        mut before: BTreeMap<IpAddr, Vec<B::Reservation>>,
     ) -> Result<BTreeSet<IpAddr>, BindError> {
-        let bind_all = |address| {
-            let all: io::Result<Vec<T>> = sockets(port, address).map(&bind).collect();
+        let mut bind = |socket| match self.inherited.remove(&socket) {
+            Some(inherited) => Ok(inherited),
+            None => self.binder.bind(socket),
+        };
+        let mut bind_all = |address| {
+            let all: io::Result<Vec<_>> = sockets(port, address).map(&mut bind).collect();
             all.map_err(|source| BindError { address, source })
         };
 
@@ -153,8 +203,32 @@ impl<T> Reservations<T> {
         if let Some(error) = loopback_error.filter(|_| addresses.is_empty()) {
             return Err(error);
         }
-        self.0.insert(port, bound);
+        self.bound.insert(port, bound);
         Ok(addresses)
+    }
+}
+
+impl Binder for HostBinder {
+    type Reservation = Stored<socket2::Socket>;
+
+    fn bind(&self, socket: Socket) -> io::Result<Self::Reservation> {
+        let is_tcp = socket.protocol == Protocol::Tcp;
+        let socket = bind(socket)?;
+
+        // The kernel remembers that the port was bound as reusable, until a socket has listened on it.
+        if is_tcp {
+            socket.set_reuse_address(true)?;
+            socket.listen(0)?;
+            socket.shutdown(Shutdown::Read)?;
+            socket.set_reuse_address(false)?;
+        }
+
+        let entry = fd_store::add(KIND, &socket);
+        Ok(Stored { socket, entry })
+    }
+
+    fn check(&self, socket: Socket) -> io::Result<()> {
+        bind(socket).map(drop)
     }
 }
 
@@ -169,7 +243,10 @@ fn sockets(port: Port, address: IpAddr) -> impl Iterator<Item = Socket> {
 }
 
 /// Binds a socket that no other can share.
-pub(super) fn bind(socket: Socket) -> io::Result<socket2::Socket> {
+fn bind(socket: Socket) -> io::Result<socket2::Socket> {
+    // The port may have just passed from one entry to another.
+    fd_store::wait_for_removals();
+
     let address = SocketAddr::new(socket.address, socket.port);
     let kind = match socket.protocol {
         Protocol::Tcp => Type::STREAM,
@@ -214,6 +291,28 @@ mod tests {
         }
     }
 
+    impl<F: Fn(Socket) -> io::Result<()>> Binder for F {
+        type Reservation = ();
+
+        fn bind(&self, socket: Socket) -> io::Result<()> {
+            self(socket)
+        }
+
+        fn check(&self, socket: Socket) -> io::Result<()> {
+            self(socket)
+        }
+    }
+
+    impl<B: Binder> Reservations<B> {
+        pub(in crate::gateway) fn new(binder: B) -> Self {
+            Self {
+                binder,
+                bound: BTreeMap::new(),
+                inherited: BTreeMap::new(),
+            }
+        }
+    }
+
     /// Returns the addresses at which the ports 80 and 81 are reserved, if a process has the second
     /// at `taken`.
     fn reserve(wanted: Wanted, taken: &str) -> Option<BTreeSet<IpAddr>> {
@@ -228,7 +327,7 @@ mod tests {
         };
 
         let wanted = [("80-81".parse().unwrap(), wanted)].into();
-        let (reserved, problems) = Reservations::new().reserve(&wanted, bind);
+        let (reserved, problems) = Reservations::new(bind).reserve(&wanted);
         assert_eq!(reserved.len() + problems.len(), 1);
         reserved.into_values().next()
     }
@@ -259,6 +358,24 @@ mod tests {
     }
 
     #[test]
+    fn inherited_sockets_are_used_once() {
+        let mut reservations = Reservations::new(|_| Err(io::ErrorKind::AddrInUse.into()));
+        let [first, second]: [Port; 2] = ["80", "81"].map(|port| port.parse().unwrap());
+        for port in [first, second] {
+            for address in IpVersion::BOTH.map(IpVersion::unspecified) {
+                reservations
+                    .inherited
+                    .extend(sockets(port, address).map(|socket| (socket, ())));
+            }
+        }
+
+        let mut wanted = BTreeMap::from([(first, everywhere())]);
+        assert!(reservations.reserve(&wanted).0.keys().eq([&first]));
+        wanted.insert(second, everywhere());
+        assert!(reservations.reserve(&wanted).0.keys().eq([&first]));
+    }
+
+    #[test]
     #[ignore = "needs root"]
     fn a_remote_container_leaves_the_other_version_of_a_local_port_alone() {
         in_namespace(|| {
@@ -269,15 +386,15 @@ mod tests {
                 ..Wanted::default()
             };
             let ipv6: Port = "[::/0]:80-81/udp".parse().unwrap();
-            let mut reservations = Reservations::new();
+            let mut reservations = Reservations::inherit();
             let mut is_open = |is_ipv4_local| {
                 let ipv4 = "0.0.0.0/0:80/udp".parse().unwrap();
                 let wanted = BTreeMap::from([
                     (ipv4, only(IpVersion::V4, &[], is_ipv4_local)),
                     (ipv6, only(IpVersion::V6, &["192.0.2.1"], false)),
                 ]);
-                reservations.reserve(&wanted, bind);
-                reservations.reserve(&wanted, bind).0.contains_key(&ipv6)
+                reservations.reserve(&wanted);
+                reservations.reserve(&wanted).0.contains_key(&ipv6)
             };
 
             assert!(is_open(false));
@@ -299,8 +416,8 @@ mod tests {
 
             let wanted = ["80", "80/udp", "81", "81/udp"];
             let wanted = wanted.map(|port| (port.parse().unwrap(), everywhere()));
-            let mut reservations = Reservations::new();
-            let (reserved, problems) = reservations.reserve(&wanted.into(), bind);
+            let mut reservations = Reservations::inherit();
+            let (reserved, problems) = reservations.reserve(&wanted.into());
             assert_eq!((reserved.len(), problems.len()), (2, 2));
 
             assert!(TcpListener::bind("127.0.0.1:81").is_err());

@@ -75,6 +75,17 @@ impl Netlink {
         Ok(was_missing)
     }
 
+    /// Removes an address from the device with this index, if it has it.
+    ///
+    /// # Errors
+    /// Returns `ENODEV` if the device does not exist.
+    pub fn remove_address(&mut self, index: u32, address: IpNet) -> Result<()> {
+        match self.request((Message::DelAddress(address_message(index, address)), 0)) {
+            Err(error) if error.is(Errno::EADDRNOTAVAIL) => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
     fn existing_link(&mut self, name: &str) -> Result<Link> {
         let missing = || NetlinkError::Refused {
             errno: Errno::ENODEV,

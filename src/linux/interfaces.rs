@@ -22,6 +22,13 @@ pub const UPLINK_BRIDGE: &str = "weave-gw";
 /// of [`UPLINK_BRIDGE`], so that one rule can match both.
 pub const HAIRPIN_BRIDGE: &str = "weave-gw-hp";
 
+/// The start of the names of all our veth devices on the host. Network managers such as ConnMan
+/// leave `veth*` alone because of Docker, and would run DHCP on any other name.
+pub const OWN_VETH: &str = "vethw";
+
+/// The first interface of `weave expose`. Further ones get a numeric suffix.
+pub const EXPOSED_INTERFACE: &str = "vethweave";
+
 /// The bridges through which containers reach the host, in order of preference.
 pub const DOCKER_BRIDGES: [&str; 2] = [DEFAULT_BRIDGE, GWBRIDGE];
 
@@ -53,6 +60,11 @@ pub fn is_docker_bridge(name: &str) -> bool {
     let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     let of_network = |id: &str| id.len() == USER_BRIDGE_DIGITS && id.bytes().all(is_digit);
     DOCKER_BRIDGES.contains(&name) || name.strip_prefix(USER_BRIDGE).is_some_and(of_network)
+}
+
+/// Returns whether `weave expose` has created an interface.
+pub fn is_exposed(name: &str) -> bool {
+    name.starts_with(EXPOSED_INTERFACE)
 }
 
 /// Returns the name that Docker gives the bridge of a network unless the user chooses one.

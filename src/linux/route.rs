@@ -43,6 +43,12 @@ impl Netlink {
         Ok(all.iter().filter_map(parse_route).collect())
     }
 
+    /// Returns the next hops of the default routes in the main table, in both versions of IP.
+    pub fn default_gateways(&mut self) -> Result<Vec<IpAddr>> {
+        let all = self.dump(&Message::GetRoute(RouteMessage::default()))?;
+        Ok(all.iter().filter_map(parse_default_gateway).collect())
+    }
+
     /// Returns the path MTU in bytes for each address, or `None` if there is no route to it.
     ///
     /// The result is the smaller of the interface MTU and the route MTU, which includes values
@@ -188,6 +194,24 @@ fn parse_route(message: &Message) -> Option<IpRoute> {
     Some(IpRoute {
         destination,
         interface: interface?,
+    })
+}
+
+fn parse_default_gateway(message: &Message) -> Option<IpAddr> {
+    let Message::NewRoute(RouteMessage {
+        header, attributes, ..
+    }) = message
+    else {
+        return None;
+    };
+    if header.table != RouteHeader::RT_TABLE_MAIN || header.destination_prefix_length != 0 {
+        return None;
+    }
+
+    attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Gateway(RouteAddress::Inet(address)) => Some((*address).into()),
+        RouteAttribute::Gateway(RouteAddress::Inet6(address)) => Some((*address).into()),
+        _ => None,
     })
 }
 

@@ -1,17 +1,51 @@
-//! TCP connection statistics (`TCP_INFO`) and buffer sizes.
+//! TCP listeners, connection statistics (`TCP_INFO`) and buffer sizes.
 
 #![allow(unsafe_code)]
 
+use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
 use std::{io, mem};
 
 use nix::errno::Errno;
 use nix::libc;
-use socket2::Socket;
+use socket2::{Domain, Socket, Type};
+use tokio::net::TcpListener;
+
+use super::fd_store::{self, Stored};
+
+/// Length of a listener's accept queue, which is also Tokio's.
+const BACKLOG: i32 = 1024;
 
 /// The buffer size in bytes of [`shrink_buffers`], which the kernel doubles for its overhead.
 const SMALL_BUFFER: usize = 8 << 10;
+
+/// A listener that outlives the daemon.
+pub(crate) type Listener = Stored<TcpListener>;
+
+/// Listens on `address`, or takes over the previous daemon's listener of this `kind`. The
+/// unspecified IPv6 address includes IPv4.
+///
+/// # Errors
+/// Fails if the port is in use or the address is not local.
+pub(crate) fn listen(kind: &str, address: SocketAddr) -> io::Result<Listener> {
+    let Stored { socket, entry } = fd_store::bind(kind, address, || {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        if address.is_ipv6() {
+            socket.set_only_v6(false)?;
+        }
+
+        // The connections of a previous daemon may still linger.
+        socket.set_reuse_address(true)?;
+        socket.bind(&address.into())?;
+        socket.listen(BACKLOG)?;
+        Ok(socket)
+    })?;
+
+    socket.set_nonblocking(true)?;
+    let socket = TcpListener::from_std(socket.into())?;
+    Ok(Stored { socket, entry })
+}
 
 /// Limits the kernel memory that a client can occupy with each connection to a listener, accepted
 /// or not. The buffers would otherwise grow to megabytes, outside the client's memory limit.

@@ -5,7 +5,7 @@
 //! Those that receive are bound to its loopback interface, so no neighbour can reach them.
 
 use std::io::{self, IoSliceMut};
-use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::{AsFd, AsRawFd};
 
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, recvmsg, setsockopt, sockopt};
@@ -29,18 +29,18 @@ const VERSION_AND_LENGTH: u8 = 0x45;
 const BACKLOG: i32 = 64;
 
 /// Binds a UDP socket to an ephemeral port of `address`, for use with [`receive`].
-pub(crate) fn bind_udp(address: Ipv4Addr) -> io::Result<UdpSocket> {
+pub(crate) fn bind_udp(address: Ipv4Addr) -> io::Result<Socket> {
     let socket = bind(Type::DGRAM, address)?;
     setsockopt(&socket, sockopt::Ipv4OrigDstAddr, &true)?;
-    Ok(socket.into())
+    Ok(socket)
 }
 
 /// Listens on an ephemeral TCP port of `address`.
-pub(crate) fn bind_tcp(address: Ipv4Addr) -> io::Result<TcpListener> {
+pub(crate) fn bind_tcp(address: Ipv4Addr) -> io::Result<Socket> {
     let socket = bind(Type::STREAM, address)?;
     tcp::shrink_buffers(&socket)?;
     socket.listen(BACKLOG)?;
-    Ok(socket.into())
+    Ok(socket)
 }
 
 /// The addresses in the headers of a UDP datagram.

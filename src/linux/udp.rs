@@ -20,6 +20,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, Socket, Type};
 
 use super::arrival;
+use super::fd_store::{self, Entry, Stored};
 
 /// Maximum number of datagrams in one GSO send (`UDP_MAX_SEGMENTS` in linux/udp.h, which Linux 6.9
 /// raised to 128).
@@ -121,12 +122,13 @@ pub(crate) struct UdpSocket {
     /// Cleared when a device turns out not to support GSO. Shared with the socket's senders.
     gso: Arc<AtomicBool>,
     gro: bool,
+    entry: Entry,
 }
 
 impl UdpSocket {
     /// Binds to `port` on one address, or on all IPv4 and IPv6 addresses if `address` is `None`.
     ///
-    /// The socket never fragments, and uses GSO and GRO where available.
+    /// The socket never fragments, uses GSO and GRO where available, and outlives the daemon.
     ///
     /// # Errors
     /// Fails if the port is in use or the address is not local.
@@ -140,12 +142,13 @@ impl UdpSocket {
     }
 
     /// Wraps a bound, single-family socket without changing its options. GSO and GRO are not used.
-    pub(crate) fn of(socket: Socket) -> Self {
+    pub(crate) fn of(Stored { socket, entry }: Stored<Socket>) -> Self {
         Self {
             socket,
             is_dual_stack: false,
             gso: Arc::default(),
             gro: false,
+            entry,
         }
     }
 
@@ -158,7 +161,7 @@ impl UdpSocket {
         let address = self.local_addr()?;
         let sender = Self {
             gso: self.gso.clone(),
-            ..Self::unbound(address)?
+            ..Self::configure(open(address)?, address)?
         };
 
         // Only broadcasts reach a sender, and nothing reads them.
@@ -197,19 +200,19 @@ impl UdpSocket {
     }
 
     fn bind_to(address: SocketAddr) -> io::Result<Self> {
-        let socket = Self::unbound(address)?;
-        socket.socket.bind(&address.into())?;
-        Ok(socket)
+        let Stored { socket, entry } = fd_store::bind("tunnel", address, || {
+            let socket = open(address)?;
+            socket.bind(&address.into())?;
+            Ok(socket)
+        })?;
+        Ok(Self {
+            entry,
+            ..Self::configure(socket, address)?
+        })
     }
 
-    fn unbound(address: SocketAddr) -> io::Result<Self> {
+    fn configure(socket: Socket, address: SocketAddr) -> io::Result<Self> {
         let is_dual_stack = address.is_ipv6();
-        let domain = Domain::for_address(address);
-        let socket = Socket::new(domain, Type::DGRAM.cloexec(), Some(Protocol::UDP))?;
-
-        if is_dual_stack {
-            socket.set_only_v6(false)?;
-        }
         forbid_fragmentation(&socket, is_dual_stack)?;
         enlarge_buffers(&socket);
 
@@ -224,6 +227,7 @@ impl UdpSocket {
             is_dual_stack,
             gso: Arc::new(AtomicBool::new(gso)),
             gro,
+            entry: Entry::default(),
         })
     }
 
@@ -236,6 +240,11 @@ impl UdpSocket {
             .local_addr()?
             .as_socket()
             .ok_or_else(|| io::Error::other("expected an IP address"))
+    }
+
+    /// Returns whether the next daemon is going to get the socket.
+    pub(crate) fn is_passed_on(&self) -> bool {
+        self.entry.is_passed_on()
     }
 
     /// Returns whether GSO is enabled.
@@ -678,6 +687,19 @@ fn parse_address(storage: &libc::sockaddr_storage) -> SocketAddr {
         Some(address) => address,
         None => SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0),
     }
+}
+
+/// Opens a socket for `address`, which is dual-stack if that is an IPv6 address.
+fn open(address: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(
+        Domain::for_address(address),
+        Type::DGRAM,
+        Some(Protocol::UDP),
+    )?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    Ok(socket)
 }
 
 /// Sets DF and ignores the kernel's ICMP-based path MTU. Our own probes determine the MTU.

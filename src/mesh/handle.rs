@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until, timeout};
@@ -25,6 +25,7 @@ use crate::common::store::Store;
 use crate::common::task::run_blocking;
 use crate::common::types::{PeerId, Secret};
 use crate::config::PeerAddress;
+use crate::linux::tcp::Listener;
 use crate::mesh::dial::targets::{self, TargetsBySource};
 use crate::mesh::gossip::message::Message;
 use crate::mesh::persistence;
@@ -364,7 +365,7 @@ impl Mesh {
     async fn run(
         self,
         config: MeshConfig,
-        bound: Option<TcpListener>,
+        bound: Option<Listener>,
         targets: watch::Receiver<TargetsBySource>,
     ) {
         // Load the cache before any session exists, so that gossip transfers only what changed.

@@ -803,7 +803,7 @@ mod tests {
             .join(id("n1"), "e1".parse().unwrap(), sandbox)
             .await
             .unwrap();
-        assert_eq!(attachment.interface, "vwe1");
+        assert_eq!(attachment.interface, "vethwe1");
         assert_eq!(host.datapath.devices().ports.len(), 1);
         networks.leave("e1".parse().unwrap()).await;
         networks.delete_endpoint("e1".parse().unwrap()).await;

@@ -182,6 +182,9 @@ impl Calls {
         if let Some(selector) = &self.selector {
             selector.set_announced();
         }
+        if let Some(drivers) = &*self.drivers.borrow() {
+            drivers.gateways.handle_activation();
+        }
 
         // Even the networks that each host defines locally connect containers across hosts.
         Ok(json!({

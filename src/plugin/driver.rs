@@ -5,7 +5,7 @@
 //! calls after it restarts, but does not replay them after the plugin restarts.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -18,6 +18,7 @@ use super::network_spec::{self, string_options};
 use super::sharing::SharingResolver;
 use super::wire;
 use crate::common::types::{EndpointId, Mac, NetworkId};
+use crate::docker::engine::parse_version;
 use crate::labels::keys::MULTICAST_OPTION;
 use crate::labels::workloads::Joining;
 use crate::network::{Attachment, EndpointSpec, NetworkError};
@@ -38,6 +39,10 @@ const CONNECTED: u8 = 1;
 /// Timeout for fetching a network's definition from Docker. Docker either responds within
 /// milliseconds or is blocked on the call that the plugin is handling.
 const DEFINITION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The first version of the Engine that forgets a driver's endpoints when it loads the driver again
+/// (moby, `libnetwork/drivers/remote`, `nwEndpoints`).
+const FORGETS_SINCE: (u16, u16) = (29, 0);
 
 impl Drivers {
     /// Handles `NetworkDriver.AllocateNetwork` on a swarm manager.
@@ -191,13 +196,26 @@ impl Drivers {
             .options
             .get(PORT_MAP_OPTION)
             .and_then(Value::as_array);
-        if port_map.is_some_and(|ports| !ports.is_empty()) {
+        if port_map.is_some_and(|ports| !ports.is_empty())
+            || self.must_keep_route(Path::new(&request.sandbox_key)).await
+        {
             return Ok(Vec::new());
         }
         Ok(self
             .gateways
             .admit(&network, &endpoint, mtu, &wanted)
             .await?)
+    }
+
+    /// Returns whether Docker would fail to move the default route in `sandbox` to another endpoint.
+    async fn must_keep_route(&self, sandbox: &Path) -> bool {
+        if !self.gateways.has_forgotten_route(sandbox) {
+            return false;
+        }
+
+        let engine = self.engine.clone().with_timeout(DEFINITION_TIMEOUT);
+        let version = engine.version().await.ok();
+        version.and_then(|version| parse_version(&version.version)) >= Some(FORGETS_SINCE)
     }
 
     /// Handles `NetworkDriver.ProgramExternalConnectivity`, which means that the endpoint has got

@@ -231,7 +231,7 @@ mod tests {
         };
         let mut body = map(body);
         let mut settings = Settings::default();
-        settings.dns = Some(dns);
+        settings.no_dns = !dns;
         let links = Link::all(&body);
         let remaining = place(&mut body, name, vec![placement], &links, &settings);
         assert_eq!(remaining, []);

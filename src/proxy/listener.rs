@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UnixListener};
+use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -30,6 +30,7 @@ use crate::config::{
     DEDICATED_PROXY_SOCKET, MissingTlsFile, Paths, ProxyAddress, Settings, TlsSource,
 };
 use crate::docker::engine::{Engine, EngineError, daemon_tls};
+use crate::linux::tcp;
 use crate::mesh::session::admission::source_key;
 
 /// Maximum number of concurrent clients. Further clients wait to be accepted.
@@ -181,8 +182,9 @@ impl Proxy {
     /// Accepts clients on one address until the future is dropped.
     async fn listen(&self, index: usize, address: &ProxyAddress) {
         // The cause of a failure can go away: Docker starts, or a certificate is installed.
+        let mut reserved = None;
         let listener = loop {
-            match self.bind(address).await {
+            match self.bind(address, &mut reserved).await {
                 Ok(listener) => break listener,
                 Err(error) => self.update_status(index, Some(error), None),
             }
@@ -250,7 +252,12 @@ impl Proxy {
         MAX_CONNECTIONS - self.permits.available_permits()
     }
 
-    async fn bind(&self, address: &ProxyAddress) -> Result<Listener, ListenError> {
+    /// `reserved` keeps a TCP port between the attempts that wait for Docker.
+    async fn bind(
+        &self,
+        address: &ProxyAddress,
+        reserved: &mut Option<tcp::Listener>,
+    ) -> Result<Listener, ListenError> {
         match address {
             ProxyAddress::Unix(path) => {
                 let paths = &self.rewriter.paths;
@@ -265,11 +272,15 @@ impl Proxy {
                     _file: file,
                 })
             }
-            ProxyAddress::Tcp(address) => self.bind_tcp(*address).await,
+            ProxyAddress::Tcp(address) => self.bind_tcp(*address, reserved).await,
         }
     }
 
-    async fn bind_tcp(&self, address: SocketAddr) -> Result<Listener, ListenError> {
+    async fn bind_tcp(
+        &self,
+        address: SocketAddr,
+        reserved: &mut Option<tcp::Listener>,
+    ) -> Result<Listener, ListenError> {
         let tls = self.load_tls()?;
 
         // Access to Docker's API amounts to root access, so remote clients must be authenticated.
@@ -279,9 +290,17 @@ impl Proxy {
             return Err(ListenError::Insecure);
         }
 
-        let listener = TcpListener::bind(address).await?;
-        self.refuse_authorisation_plugins().await?;
-        Ok(Listener::Tcp(listener, tls))
+        let listener = reserved
+            .take()
+            .map_or_else(|| tcp::listen("proxy", address), Ok)?;
+        match self.refuse_authorisation_plugins().await {
+            Ok(()) => Ok(Listener::Tcp(listener, tls)),
+            Err(error @ ListenError::WaitingForDocker(_)) => {
+                *reserved = Some(listener);
+                Err(error)
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Links the default socket into its dedicated directory, unless `-H` names that path too.
@@ -363,7 +382,7 @@ enum Listener {
         _file: SocketFile,
         _link: Option<SocketFile>,
     },
-    Tcp(TcpListener, Option<Tls>),
+    Tcp(tcp::Listener, Option<Tls>),
 }
 
 impl Listener {
@@ -381,7 +400,7 @@ impl Listener {
                 Ok(Client::Ready(Box::new(stream)))
             }
             Self::Tcp(listener, tls) => {
-                let (stream, from) = listener.accept().await?;
+                let (stream, from) = listener.socket.accept().await?;
                 set_tcp_options(&stream)?;
                 Ok(match tls {
                     Some(tls) => Client::Tls(stream, from.ip(), tls.acceptor()),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use serde::Deserialize;
 use thiserror::Error;
-use tokio::net::TcpListener;
+
 use tokio::time::timeout;
 use warp::Filter;
 use warp::http::StatusCode;
@@ -20,6 +20,7 @@ use super::serve::{self, HttpResponse, Routes};
 use super::{Report, ReportSource, metrics};
 use crate::common::task::run_blocking;
 use crate::common::warnings::{Warning, Warnings};
+use crate::linux::tcp;
 
 const TOPIC: &str = "status address";
 
@@ -33,7 +34,7 @@ const PAGE: &str = include_str!("page.html");
 /// dropped. If binding fails, sets a warning and retries.
 pub(crate) async fn serve(address: SocketAddr, source: Arc<impl ReportSource>, warnings: Warnings) {
     let listener = loop {
-        match TcpListener::bind(address).await {
+        match tcp::listen("status", address) {
             Ok(listener) => break listener,
             Err(error) => {
                 let message = format!("the status server failed to listen on {address}: {error}");
@@ -46,7 +47,7 @@ pub(crate) async fn serve(address: SocketAddr, source: Arc<impl ReportSource>, w
     warnings.clear(TOPIC);
 
     tracing::info!("status server listening on http://{address}/status");
-    serve::serve(listener, routes(source)).await
+    serve::serve(listener.socket, routes(source)).await
 }
 
 fn routes(source: Arc<impl ReportSource>) -> Routes {
@@ -294,6 +295,7 @@ mod tests {
     use super::*;
     use crate::common::http_server;
     use crate::control::socket::tests::Fake;
+    use tokio::net::TcpListener;
 
     async fn start(source: Fake) -> SocketAddr {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

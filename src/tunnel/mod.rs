@@ -81,12 +81,15 @@ pub struct TunnelConfig {
     pub workers: Option<NonZeroUsize>,
 }
 
+/// The start of the error about the tunnel's port, which makes `weave launch` fail.
+pub(crate) const LISTEN_ERROR: &str = "cannot listen on UDP port";
+
 /// Error returned by tunnel operations.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum TunnelError {
     /// The UDP socket could not be bound.
-    #[error("cannot listen on UDP port {port}: {source}; is another program using it?")]
+    #[error("{LISTEN_ERROR} {port}: {source}; is another program using it?")]
     Listen {
         /// The UDP port.
         port: u16,

@@ -419,7 +419,9 @@ def devices(context):
         ports, expected = _devices(state.links, "vp"), [f"vp{id[:12]}" for id in own]
         yield from _compare(f"bridge ports on {state.host}", ports, expected)
         # The container's end of a veth pair is on the host only until Docker moves it.
-        veths, tolerated = _devices(state.host_links, "vw"), [f"vw{id[:12]}" for id in stale]
+        veths = _devices(state.host_links, "vethw")
+        veths = [name for name in veths if not name.startswith(("vethw-", "vethweave"))]
+        tolerated = [f"vethw{id[:10]}" for id in stale]
         yield from _compare(f"veths on {state.host}", veths, [], tolerated)
 
         bridges = state.bridges

@@ -297,7 +297,7 @@ def endpoints(target):
 
 @sabotage
 def devices(target):
-    return target.on_host(2, "ip link add vwsabotage type bridge", "ip link delete vwsabotage")
+    return target.on_host(2, "ip link add vethwsabotage type bridge", "ip link delete vethwsabotage")
 
 
 @sabotage

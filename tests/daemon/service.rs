@@ -17,9 +17,14 @@ fn readiness_is_signalled_once_plugin_sockets_listen() {
     listener.set_read_timeout(Some(TIMEOUT)).unwrap();
     let variables = [("NOTIFY_SOCKET", path.to_str().unwrap())];
     let daemon = Daemon::start(&[], &variables);
+
     let mut buffer = [0; 64];
-    let length = listener.recv(&mut buffer).unwrap();
-    assert_eq!(&buffer[..length], b"READY=1");
+    let mut awaited = vec!["READY=1", "FDSTORE=1\nFDPOLL=0\nFDNAME=mesh-"];
+    while !awaited.is_empty() {
+        let length = listener.recv(&mut buffer).unwrap();
+        awaited.retain(|start| !buffer[..length].starts_with(start.as_bytes()));
+    }
+
     for name in ["weave", "weavemesh"] {
         let socket = daemon.path(&format!("run/docker/plugins/{name}.sock"));
         let response = post(&socket, "/Plugin.Activate", "{}");

@@ -47,6 +47,7 @@ impl Peer {
             domain: "weave.local".parse().unwrap(),
             ttl: 1,
             has_server: true,
+            is_on_demand: false,
             listen: Some(server),
             resolver: Resolver::new(Paths::below(dir.path())),
         };

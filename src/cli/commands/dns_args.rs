@@ -8,6 +8,7 @@ use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::terminal;
 use crate::common::types::DnsName;
+use crate::control::Command;
 use crate::dns::{SEARCH_FIRST, search_domains};
 use crate::resolver::DNS_PORT;
 use crate::status::Report;
@@ -34,6 +35,8 @@ impl DnsArgs {
         if self.without_dns {
             return Ok(());
         }
+
+        client.command(&Command::DnsServe).await?;
 
         // Every report includes the DNS listen address, so request a small one.
         let report = client.report(Section::Settings).await?;

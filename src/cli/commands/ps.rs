@@ -13,6 +13,7 @@ use crate::cli::error::CommandError;
 use crate::cli::{containers, terminal};
 use crate::common::lookup::{self, Ambiguous};
 use crate::config::Paths;
+use crate::gateway::is_transit_endpoint;
 use crate::network::{EndpointStatus, HOST};
 use crate::status::Report;
 use crate::status::render::Section;
@@ -119,7 +120,10 @@ fn rows(report: &Report) -> Vec<Row> {
     for endpoint in &report.endpoints {
         // An attachment is an endpoint too, and must not be listed twice.
         let short_id = endpoint.endpoint.short();
-        if !endpoint.local || attached.contains_key(short_id) {
+        if !endpoint.local
+            || attached.contains_key(short_id)
+            || is_transit_endpoint(&endpoint.endpoint)
+        {
             continue;
         }
 

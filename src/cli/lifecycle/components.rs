@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
+use crate::common::warnings::Warning;
 use crate::datapath;
 use crate::dns::DnsStatus;
 use crate::docker::engine::Engine;
@@ -15,6 +16,7 @@ use crate::plugin::default_network;
 use crate::proxy::ListenerStatus;
 use crate::reconcile::networks::default_network::WARNING_PREFIX;
 use crate::status::Report;
+use crate::tunnel;
 
 /// Timeout for a component that has not reported an error yet.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,6 +24,9 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a listener that has failed. The daemon retries every second, so this covers an
 /// error whose cause has just been removed.
 const LISTENER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The same for the tunnel, which the daemon retries every five seconds.
+const TUNNEL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Timeout for the default network after an error. The daemon's backoff is at most 10 s.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(12);
@@ -31,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The components to wait for.
 #[derive(Debug, Default)]
 pub(super) struct Components<'a> {
-    /// The datapath, the mesh listener, and weaveDNS if it is enabled.
+    /// The datapath, the mesh listener, the tunnel, and weaveDNS if it is enabled.
     pub(super) essential: bool,
     /// The network and IPAM driver sockets.
     pub(super) drivers: bool,
@@ -114,6 +119,7 @@ impl Components<'_> {
                 failures.push(Failure::listener("mesh", cause, remedy, false));
             }
             failures.extend(datapath_failure(report));
+            failures.extend(tunnel_failure(report));
             failures.extend(dns_failure(report));
         }
         if self.drivers {
@@ -159,6 +165,13 @@ fn datapath_failure(report: &Report) -> Option<Failure> {
         let remedy = &warning.remedy;
         Some(Failure::new("datapath", cause, remedy, Duration::ZERO))
     })
+}
+
+fn tunnel_failure(report: &Report) -> Option<Failure> {
+    let mut warnings = report.warnings.iter();
+    let warning = warnings.find(|warning| warning.message.starts_with(tunnel::LISTEN_ERROR))?;
+    let Warning { message, remedy } = warning;
+    Some(Failure::new("tunnel", message, remedy, TUNNEL_TIMEOUT))
 }
 
 fn dns_failure(report: &Report) -> Option<Failure> {

@@ -19,7 +19,7 @@ use super::docker_host::DockerHost;
 use super::install::{self, NAME, VERSION};
 use super::peer_report::{self, PeerLine};
 use super::rollback::Snapshot;
-use super::saved_settings::{self, SavedSettings};
+use super::saved_settings::{self, LOST, LOST_REMEDY, SavedSettings};
 use super::{bundle, preflight};
 use crate::cli::client::Client;
 use crate::cli::commands::docker_env;
@@ -28,7 +28,7 @@ use crate::cli::{advice, terminal};
 use crate::common::store::{self, Store};
 use crate::common::types::Secret;
 use crate::config::{
-    DockerSocket, ENABLED_BY_LAUNCH, PasswordState, Paths, PeerAddress, ProxyAddress, RawSettings,
+    DockerSocket, LAUNCH_DEFAULTS, PasswordState, Paths, PeerAddress, ProxyAddress, RawSettings,
     STORED_PASSWORD, SettingArgs, Settings, Source, TlsSource,
 };
 use crate::control::{Command, Component, OVERRIDE_DOCUMENTS, Targets};
@@ -225,6 +225,13 @@ impl<'a> Launcher<'a> {
     ) -> RawSettings {
         let mut previous = self.saved.merge(self.plugin.as_ref());
 
+        let held = self.plugin.as_ref().map(saved_settings::variables);
+        if held.is_some_and(|held| self.saved.is_lost_for(&held))
+            && !requested.contains("WEAVE_PUBLISH_ADDRESSES")
+        {
+            eprintln!("weave: warning: {LOST}; {LOST_REMEDY}");
+        }
+
         if !self.saved.is_applied_to(self.plugin.as_ref()) {
             if !self.saved.is_empty() {
                 eprintln!("weave: restoring the settings of the previous launch");
@@ -281,7 +288,7 @@ impl<'a> Launcher<'a> {
         // plugin sees them.
         let merged = requested.clone().or(previous.clone());
         let password = PasswordFile::new(&settings, paths);
-        let mut wanted = merged.with_enabled(&ENABLED_BY_LAUNCH);
+        let mut wanted = merged.with_defaults(&LAUNCH_DEFAULTS);
         if let Some(password) = &password {
             wanted = wanted.with_password_file(&password.name);
         }

@@ -172,7 +172,13 @@ pub(super) fn remove_runtime_state(paths: &Paths) -> io::Result<()> {
     tables::remove().map_err(io::Error::other)?;
     gateway::remove_all(&paths.run())
         .map_err(|error| io::Error::other(format!("cannot remove a gateway: {error}")))?;
-    gateway::restore_forwarding(&Store::at(paths.state()))?;
+    let stays_on = gateway::restore_forwarding(&Store::at(paths.state()))
+        .map_err(|error| io::Error::other(format!("cannot restore IPv6 forwarding: {error}")))?;
+    if stays_on {
+        eprintln!(
+            "weave: warning: IPv6 forwarding stays on for the containers or guests on this host's bridges, and is no longer limited to them; restrict it in the firewall, or reboot"
+        );
+    }
 
     if let Some(directory) = Path::new(DEDICATED_PROXY_SOCKET).parent() {
         remove_directory(&paths.resolve(directory))?;

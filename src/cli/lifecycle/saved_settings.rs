@@ -8,7 +8,8 @@
 //! Docker changes the variables of a plugin only while it is disabled. Launch therefore *manages*
 //! those that a running daemon can reload: it appends [`MARKER`] to them, and the daemon takes their
 //! values from the record. `docker plugin set` overwrites the marker, and so takes a variable back.
-//! The text before the marker is a fallback, for a host that has lost its state directory.
+//! The text before the marker is a fallback, for a host that has lost its record. It may be
+//! outdated, so the settings that [grant trust](TRUST) do not use it.
 
 use std::collections::BTreeSet;
 
@@ -24,6 +25,20 @@ pub(super) const DOCUMENT: Document<SavedSettings, Report> = Document::new("laun
 
 /// The last word of a variable whose value is in the record. It is not valid in any setting.
 const MARKER: &str = "@launch.json";
+
+/// The managed variables that grant trust, each with the value that grants none.
+const TRUST: [(&str, &str); 3] = [
+    ("WEAVE_TRUSTED_SUBNETS", ""),
+    ("WEAVE_PUBLISH_PORTS", ""),
+    ("WEAVE_PUBLISH_ADDRESSES", "none"),
+];
+
+/// Describes what a host without its record does.
+pub(in crate::cli) const LOST: &str =
+    "the settings of the last launch are lost, so this host trusts no subnet and publishes no port";
+
+/// The remedy for [`LOST`].
+pub(in crate::cli) const LOST_REMEDY: &str = "repeat `weave launch` with all its flags, and with --publish-addresses=0.0.0.0/0,::/0 unless you had restricted those";
 
 /// The record of the last launch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,9 +113,20 @@ impl SavedSettings {
             return value.to_owned();
         };
         if self.is_empty() {
-            return fallback.to_owned();
+            let closed = TRUST.iter().find(|(own, _)| *own == name);
+            return closed.map_or(fallback, |(_, value)| value).to_owned();
         }
         self.variables.get(name).cloned().unwrap_or_default()
+    }
+
+    /// Returns whether one of `variables` grants no trust only because the record is missing.
+    pub(in crate::cli) fn is_lost_for(&self, variables: &Variables) -> bool {
+        let is_managed = |name| {
+            variables
+                .get(name)
+                .is_some_and(|value| fallback(name, value).is_some())
+        };
+        self.is_empty() && TRUST.iter().any(|(name, _)| is_managed(*name))
     }
 
     /// Returns the effective values of the plugin's variables.
@@ -176,7 +202,7 @@ fn fallback<'a>(name: &str, value: &'a str) -> Option<&'a str> {
 }
 
 /// Returns the settings that Docker holds for the plugin.
-fn variables(plugin: &Plugin) -> Variables {
+pub(super) fn variables(plugin: &Plugin) -> Variables {
     plugin
         .settings
         .env
@@ -239,8 +265,6 @@ mod tests {
 
         let saved = SavedSettings::applied(&launched, &plugin);
         assert_eq!(saved.merge(Some(&plugin)), launched);
-        let lost = SavedSettings::default();
-        assert_eq!(lost.merge(Some(&plugin)), settings("--port=7000 h1"));
 
         // Even the values that Docker had before take precedence.
         held.insert("WEAVE_TRUSTED_SUBNETS".to_owned(), String::new());
@@ -249,6 +273,17 @@ mod tests {
         assert_eq!(saved.merge(Some(&plugin)), settings("--port=7000 h1"));
         let names = needing_restart(&plugin, &settings("--port=7001 h3").variables());
         assert_eq!(Vec::from_iter(names), ["WEAVE_PEERS", "WEAVE_PORT"]);
+    }
+
+    #[test]
+    fn a_lost_record_restores_no_trust() {
+        let withdrawn = "--trusted-subnets=10.0.0.0/8 --publish-ports=443 h1";
+        let held = with_markers(settings(withdrawn).variables());
+        let lost = SavedSettings::default();
+
+        assert!(lost.is_lost_for(&held));
+        let merged = lost.merge(Some(&plugin_with("a", &held)));
+        assert_eq!(merged, settings("--publish-addresses=none h1"));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Starts the daemon, either in the foreground (`weave daemon`) or inside the plugin.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::time::Duration;
@@ -9,15 +10,15 @@ use nix::sys::signal::SigSet;
 
 use super::logging;
 use crate::cli::error::CommandError;
-use crate::cli::lifecycle::saved_settings::SavedSettings;
+use crate::cli::lifecycle::saved_settings::{LOST, LOST_REMEDY, SavedSettings};
 use crate::cli::{FAILED, OK, advice, terminal};
-use crate::common::store::{Store, StoreError};
+use crate::common::store::Store;
 use crate::config::{
-    ENABLED_BY_LAUNCH, LoadedSettings, LogFilter, Paths, Rejected, SettingArgs, Settings,
+    LAUNCH_DEFAULTS, LoadedSettings, LogFilter, Paths, Rejected, SettingArgs, Settings,
 };
 use crate::control::Process;
 use crate::daemon::{self, Exit, supervisor};
-use crate::linux::{memory, privileges};
+use crate::linux::{fd_store, memory, open_files, privileges};
 
 /// Maximum time that shutdown waits for blocking system calls and disk I/O.
 ///
@@ -88,45 +89,55 @@ impl Sources {
         let mut variables: Vec<_> = std::env::vars_os().collect();
         let mut unreadable = None;
         if self.is_plugin {
-            unreadable = self.resolve_managed(&mut variables).err();
+            unreadable = self.resolve_managed(&mut variables);
         } else {
-            enable_by_default(&mut variables);
+            add_launch_defaults(&mut variables);
         }
 
         let (settings, mut rejected) = Settings::load(variables, &self.args, &self.paths);
-        rejected.extend(unreadable.map(|error| Rejected {
+        rejected.extend(unreadable.map(|reason| Rejected {
             setting: "launch.json".to_owned(),
             value: None,
-            reason: format!("{error}; remove the file and repeat `weave launch`"),
+            reason,
             effective: None,
         }));
         LoadedSettings { settings, rejected }
     }
 
-    /// Gives the variables that `weave launch` manages their current values.
-    ///
-    /// # Errors
-    /// Fails if the record of the last launch is unreadable. The variables then get their fallbacks.
-    fn resolve_managed(&self, variables: &mut [(OsString, OsString)]) -> Result<(), StoreError> {
+    /// Gives the variables that `weave launch` manages their current values. If its record is
+    /// missing or unreadable, they get their fallbacks, and this returns the problem.
+    fn resolve_managed(&self, variables: &mut [(OsString, OsString)]) -> Option<String> {
         let loaded = SavedSettings::load(&Store::at(self.paths.state()));
         let saved = loaded.as_ref().cloned().unwrap_or_default();
 
+        let mut held = BTreeMap::new();
         for (name, value) in variables {
             if let Some(name) = name.to_str()
                 && let Some(text) = value.to_str()
             {
+                held.insert(name.to_owned(), text.to_owned());
                 *value = saved.resolve(name, text).into();
             }
         }
-        loaded.map(drop)
+
+        match (loaded, saved.is_lost_for(&held)) {
+            (Ok(_), false) => None,
+            (Ok(_), true) => Some(format!("{LOST}; {LOST_REMEDY}")),
+            (Err(error), false) => Some(format!(
+                "{error}; remove the file and repeat `weave launch`"
+            )),
+            (Err(error), true) => Some(format!(
+                "{error}; {LOST}; remove the file and {LOST_REMEDY}"
+            )),
+        }
     }
 }
 
-/// Makes the unset [`ENABLED_BY_LAUNCH`] variables `true`, which is their default outside the plugin.
-fn enable_by_default(variables: &mut Vec<(OsString, OsString)>) {
-    for name in ENABLED_BY_LAUNCH {
+/// Gives the unset [`LAUNCH_DEFAULTS`] variables their defaults outside the plugin.
+fn add_launch_defaults(variables: &mut Vec<(OsString, OsString)>) {
+    for (name, default) in LAUNCH_DEFAULTS {
         if std::env::var_os(name).is_none_or(|value| value.is_empty()) {
-            variables.push((name.into(), "true".into()));
+            variables.push((name.into(), default.into()));
         }
     }
 }
@@ -152,6 +163,8 @@ impl Process for DaemonProcess {
 fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
     drop_privileges();
     memory::share_heap();
+    open_files::raise_limit();
+    let inherited = fd_store::open(plugin.is_some(), &paths.run().join("docker/netns"));
 
     let sources = Sources {
         args: args.to_vec(),
@@ -160,6 +173,9 @@ fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
     };
     let loaded = sources.load();
     let log_filter = logging::start(&loaded.settings.log_level, plugin.is_some());
+    if let Err(error) = inherited {
+        tracing::warn!(%error, "failed to reach the service manager; sockets close with the daemon");
+    }
     for rejected in &loaded.rejected {
         tracing::warn!("setting {rejected}");
     }

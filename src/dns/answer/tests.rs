@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::common::types::{PeerId, SegmentId};
+use crate::dns::acl::Behind;
 use crate::dns::local::LocalContainer;
 use crate::dns::record::{Binding, Registration};
 use crate::mesh::{Kind, MeshEvent, Presence};
@@ -41,7 +42,7 @@ fn zone() -> Zone {
     };
     table.set_local([("c1", registration.encode())].into_iter().collect());
     let mut zone = Zone::new(domain(), 1, table);
-    zone.acl.is_internal = [(Source::TEST_INTERFACE, false)].into();
+    zone.acl.interfaces = [(Source::TEST_INTERFACE, Behind::Containers)].into();
     zone.acl.own = [HOST.into()].into();
     zone.acl.bridges = vec!["172.18.0.0/16".parse().unwrap()];
     for (address, segment) in [(ON_WEB, "web"), (ON_DB, "db")] {

@@ -8,6 +8,7 @@
 //!
 //! All of a container's name resolution depends on this, so it runs on a thread of its own.
 
+mod isolation;
 mod redirect;
 mod responder;
 
@@ -20,6 +21,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{debug, warn};
 
+use self::isolation::{Isolation, Switch};
 use self::redirect::{RENEWAL_INTERVAL, Redirect, RedirectError};
 use self::responder::Responder;
 use super::answer::Zone;
@@ -73,7 +75,10 @@ struct Context {
 
 /// The interception in one sandbox.
 #[derive(Debug)]
-struct Interception(Arc<Context>);
+struct Interception {
+    context: Arc<Context>,
+    isolation: Isolation,
+}
 
 impl Interceptor {
     /// Starts the thread, which runs until the process exits, so that the leases outlast it.
@@ -91,7 +96,10 @@ impl Interceptor {
         });
 
         let run_dir = mounts.run_dir().to_owned();
-        let create = move |_: &Path| Interception(Arc::clone(&context));
+        let create = move |_: &Path| Interception {
+            context: Arc::clone(&context),
+            isolation: Isolation::default(),
+        };
         let run = sandbox::run(mounts, receiver, dns.shared.outcomes.clone(), create);
 
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -157,32 +165,20 @@ impl Installation for Interception {
     type Error = RedirectError;
 
     async fn maintain(&mut self, sandbox: &MountedSandbox) -> Result<(), RedirectError> {
-        let context = &self.0;
         let namespace = sandbox.open().await.map_err(RedirectError::Namespace)?;
         let redirect = blocking(move || Redirect::install(namespace)).await?;
         debug!("intercepting DNS queries");
         sandbox.report_working();
 
-        let responder = Responder {
-            shared: &context.shared,
-            sandboxes: &context.sandboxes,
-            path: sandbox.path(),
-            redirect: &redirect,
-        };
-        let serve = async {
-            // The queries wait in the sockets meanwhile.
-            if redirect.is_inherited() {
-                let deadline = context.started + RESTORE_TIMEOUT;
-                let _ = timeout_at(deadline, responder.wait_until(Zone::is_restored_for)).await;
-            }
-            responder.run().await;
-        };
-
-        tokio::select! {
-            // Docker's own packets may pass, so releasing the lease restores its names.
-            () = serve => Err(RedirectError::Firewall),
-            () = context.renew_lease(&redirect) => Ok(()),
-        }
+        let serve = Arc::clone(&self.context).serve(
+            sandbox.path().to_owned(),
+            redirect,
+            self.isolation.switch(),
+        );
+        self.isolation
+            .run(serve)
+            .await
+            .map_err(RedirectError::Thread)?
     }
 
     fn retry_delay(&self, error: &RedirectError, failures: u32) -> Duration {
@@ -198,6 +194,36 @@ impl Installation for Interception {
 }
 
 impl Context {
+    /// Serves the queries of the sandbox at `path`. Returns `Ok` if its table is gone.
+    async fn serve(
+        self: Arc<Self>,
+        path: PathBuf,
+        redirect: Redirect,
+        switch: Switch,
+    ) -> Result<(), RedirectError> {
+        let responder = Responder {
+            shared: &self.shared,
+            sandboxes: &self.sandboxes,
+            path: &path,
+            redirect: &redirect,
+            switch: &switch,
+        };
+        let serve = async {
+            // The queries wait in the sockets meanwhile.
+            if redirect.is_inherited() {
+                let deadline = self.started + RESTORE_TIMEOUT;
+                let _ = timeout_at(deadline, responder.wait_until(Zone::is_restored_for)).await;
+            }
+            responder.run().await;
+        };
+
+        tokio::select! {
+            // Docker's own packets may pass, so releasing the lease restores its names.
+            () = serve => Err(RedirectError::Firewall),
+            () = self.renew_lease(&redirect) => Ok(()),
+        }
+    }
+
     /// Renews the lease, until the table is gone.
     async fn renew_lease(&self, redirect: &Redirect) {
         loop {
@@ -206,8 +232,10 @@ impl Context {
                 () = self.renewal.notified() => {}
             }
 
-            // Queries need the zone, so the lease must expire if its lock is stuck.
-            if !self.shared.read(|_| redirect.renew()) {
+            // Queries need the zone, so the lease must expire if its lock is stuck. The container's
+            // rules can make the renewal slow, so that must not hold the lock.
+            self.shared.read(|_| ());
+            if !redirect.renew() {
                 debug!("the lease was not renewed; restoring the rules for DNS");
                 return;
             }

@@ -11,9 +11,10 @@
 //!   The conntrack entries are Docker's, so even a client with a fixed source port recovers at once,
 //!   and a table that is left behind has no effect. A packet renews the lease, because a netlink
 //!   transaction for each container would cost ten times as much.
-//! - If the sockets are gone while the lease lasts, the daemon is probably restarting. Docker would
-//!   deny the names on other hosts and forward them upstream, so queries are dropped, and their
-//!   clients repeat them.
+//! - The sockets [outlive the daemon](fd_store), so queries wait in them for its successor. If they
+//!   are gone while the lease lasts, the whole plugin is probably restarting. Docker would deny the
+//!   names on other hosts and forward them upstream, so queries are dropped, and their clients
+//!   repeat them.
 //!
 //! The rules must let the daemon's own queries through to Docker. A container's firewall may well
 //! change their mark or their TTL, so they are recognised otherwise: they come from Docker's own
@@ -30,12 +31,13 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::Mutex;
 
 use crate::common::task::blocking;
+use crate::linux::fd_store::{self, Entry};
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::packet::{ACK, SYN, TCP, UDP};
 use crate::linux::nftables::table::Table;
 use crate::linux::nftables::{
-    Batch, ChainKind, Family, Field, Hook, KeyType, NftError, PRIORITY_MANGLE, PRIORITY_RAW, Rule,
-    Verdict,
+    Batch, ChainKind, Element, Family, Field, Hook, KeyType, NftError, PRIORITY_MANGLE,
+    PRIORITY_RAW, Rule, Verdict,
 };
 use crate::linux::transparent::{self, Addresses, IP_HEADER_LEN, RawSender};
 use crate::resolver::DNS_PORT;
@@ -80,6 +82,8 @@ pub(super) enum RedirectError {
     Unsupported(#[source] NftError),
     #[error(transparent)]
     Rules(NftError),
+    #[error("cannot start a thread for the container: {0}")]
+    Thread(#[source] io::Error),
     #[error("the container's firewall drops the daemon's packets on the loopback interface")]
     Firewall,
 }
@@ -92,6 +96,7 @@ pub(super) struct Redirect {
     namespace: NetNs,
     udp: UdpSocket,
     tcp: TcpListener,
+    _entries: [Entry; 2],
     raw: RawSender,
     ports: Ports,
     is_inherited: bool,
@@ -122,10 +127,7 @@ impl Redirect {
                 Err(error) => Err(RedirectError::Rules(error)),
             }
         };
-        let redirect = namespace.run(install).map_err(RedirectError::Namespace)??;
-
-        redirect.renew();
-        Ok(redirect)
+        namespace.run(install).map_err(RedirectError::Namespace)?
     }
 
     /// Removes the table from `namespace`, if it is there. This blocks.
@@ -209,10 +211,16 @@ impl Redirect {
         sent.is_err_and(|error| error.raw_os_error() == Some(libc::EPERM))
     }
 
-    /// Opens the sockets in the calling thread's namespace.
+    /// Opens the sockets in the calling thread's namespace, unless the previous daemon has left them.
     fn open(namespace: NetNs) -> io::Result<Self> {
-        let udp = UdpSocket::from_std(transparent::bind_udp(*DOCKER.ip())?)?;
-        let tcp = TcpListener::from_std(transparent::bind_tcp(*DOCKER.ip())?)?;
+        let kind = fd_store::kind_in(&namespace)?;
+        let address = *DOCKER.ip();
+        let udp = fd_store::take_or_open(&kind, Type::DGRAM, || transparent::bind_udp(address))?;
+        let tcp = fd_store::take_or_open(&kind, Type::STREAM, || transparent::bind_tcp(address))?;
+        let entries = [udp.entry, tcp.entry];
+
+        let udp = UdpSocket::from_std(udp.socket.into())?;
+        let tcp = TcpListener::from_std(tcp.socket.into())?;
         let ports = Ports {
             udp: udp.local_addr()?.port(),
             tcp: tcp.local_addr()?.port(),
@@ -220,6 +228,7 @@ impl Redirect {
 
         Ok(Self {
             namespace,
+            _entries: entries,
             udp,
             tcp,
             raw: RawSender::open()?,
@@ -265,7 +274,9 @@ fn contents(ports: Ports) -> Batch {
 
     let mut batch = table().batch();
     batch.add_table();
-    batch.add_lease_set(LEASE_SET, KeyType::Ipv4);
+    batch.add_lease_set(LEASE_SET, KeyType::Ipv4, LEASE);
+    // No query may get to Docker between the replacement of a table and the first renewal.
+    batch.add_elements(LEASE_SET, &[Element::address((*DOCKER.ip()).into())]);
 
     let payload = Field::network(IP_HEADER_LEN as u32, KeyType::Integer(4));
     let signal = |protocol| {

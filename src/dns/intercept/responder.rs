@@ -17,6 +17,7 @@ use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, trace};
 
+use super::isolation::Switch;
 use super::redirect::Redirect;
 use crate::dns::Shared;
 use crate::dns::answer::intercepted::{self, Intercepted, Interception};
@@ -55,6 +56,7 @@ pub(super) struct Responder<'a> {
     /// The sandbox's key in `sandboxes`.
     pub(super) path: &'a Path,
     pub(super) redirect: &'a Redirect,
+    pub(super) switch: &'a Switch,
 }
 
 impl Responder<'_> {
@@ -97,7 +99,10 @@ impl Responder<'_> {
         loop {
             let received = tokio::select! {
                 received = self.redirect.receive(&mut buffer) => received,
-                Some(is_allowed) = probes.next() => if is_allowed { continue } else { return },
+                Some(is_allowed) = probes.next() => {
+                    yield_now().await;
+                    if is_allowed { continue } else { return }
+                }
             };
             let (length, addresses) = match received {
                 Ok(received) => received,
@@ -163,7 +168,10 @@ impl Responder<'_> {
             tokio::select! {
                 accepted = self.redirect.accept(), if connections.len() < MAX_CONNECTIONS => {
                     match accepted {
-                        Ok(stream) => connections.push(self.serve_connection(stream, &turn)),
+                        Ok(stream) => {
+                            self.switch.isolate().await;
+                            connections.push(self.serve_connection(stream, &turn));
+                        }
                         Err(error) => {
                             debug!(%error, "cannot accept a DNS connection");
                             sleep(ERROR_DELAY).await;

@@ -19,7 +19,7 @@ use crate::dns::acl::Source;
 use crate::dns::answer::{Decision, MAX_QUERY_SIZE, Parsed, Scratch, error_reply};
 use crate::dns::counters::{IGNORED, Sample};
 use crate::linux::udp::{ReceiveBuffers, Received, Transmit, UdpSocket};
-use crate::linux::{arrival, steering};
+use crate::linux::{arrival, fd_store, steering};
 use crate::resolver::client::Transport;
 
 /// Receive buffer size per query in bytes. Longer datagrams are not valid queries and are
@@ -40,10 +40,10 @@ pub(super) fn start(
 ) -> io::Result<Vec<DatagramThread>> {
     // The kernel numbers the sockets of a group in the order in which they are bound.
     let mut sockets = Vec::new();
-    for _ in 0..ordinary {
-        sockets.push(Arc::new(bind(address)?));
+    for index in 0..ordinary {
+        sockets.push(Arc::new(bind(address, index)?));
     }
-    let flood_socket = Arc::new(bind(address)?);
+    let flood_socket = Arc::new(bind(address, ordinary)?);
     steering::set_apart(&*flood_socket, ordinary, &[])?;
     sockets.push(Arc::clone(&flood_socket));
 
@@ -66,8 +66,12 @@ struct Group {
     flooders: Mutex<Flooders>,
 }
 
-/// Binds one socket of the `SO_REUSEPORT` group.
-fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
+/// Returns the socket with this index in the `SO_REUSEPORT` group, which outlives the daemon.
+fn bind(address: SocketAddr, index: u32) -> io::Result<UdpSocket> {
+    fd_store::bind(&format!("dns{index}"), address, || open(address)).map(UdpSocket::of)
+}
+
+fn open(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(
         Domain::for_address(address),
         Type::DGRAM,
@@ -79,7 +83,7 @@ fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     let _ = socket.set_recv_buffer_size(RECEIVE_BUFFER_SIZE);
 
     socket.bind(&address.into())?;
-    Ok(UdpSocket::of(socket))
+    Ok(socket)
 }
 
 /// A thread that serves one UDP socket until dropped.
@@ -120,6 +124,11 @@ impl DatagramThread {
 
 impl Drop for DatagramThread {
     fn drop(&mut self) {
+        // Waking the thread shuts the socket down for good. It ends with the process instead.
+        if self.socket.is_passed_on() {
+            return;
+        }
+
         self.stop.store(true, Ordering::Relaxed);
         self.socket.wake();
         if let Some(thread) = self.thread.take() {

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::ResponseCode;
-use socket2::{Domain, Protocol, Socket, Type};
-use tokio::net::{TcpListener, TcpStream};
+use socket2::SockRef;
+use tokio::net::TcpStream;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
 
@@ -55,8 +55,9 @@ impl Server {
     /// Binds the sockets and starts serving. Port 0 selects an ephemeral port.
     pub(super) fn start(address: SocketAddr, shared: &Arc<Shared>) -> io::Result<Self> {
         // Bind TCP first, so that all UDP sockets get the port that the kernel has chosen for it.
-        let listener = bind_tcp(address)?;
-        let address = listener.local_addr()?;
+        let listener = tcp::listen("dns", address)?;
+        tcp::shrink_buffers(&SockRef::from(&listener.socket))?;
+        let address = listener.socket.local_addr()?;
 
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
         let datagrams = datagrams::start(address, cpus.min(MAX_SOCKETS) as u32, shared)?;
@@ -84,23 +85,10 @@ impl Server {
     }
 }
 
-fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = Socket::new(
-        Domain::for_address(address),
-        Type::STREAM.nonblocking(),
-        Some(Protocol::TCP),
-    )?;
-    socket.set_reuse_address(true)?;
-    tcp::shrink_buffers(&socket)?;
-    socket.bind(&address.into())?;
-    socket.listen(MAX_CONNECTIONS as i32)?;
-    TcpListener::from_std(socket.into())
-}
-
-async fn serve_connections(listener: TcpListener, shared: Arc<Shared>) {
+async fn serve_connections(listener: tcp::Listener, shared: Arc<Shared>) {
     let connections = Quota::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_CLIENT);
     loop {
-        let (stream, from) = match listener.accept().await {
+        let (stream, from) = match listener.socket.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 // The process is out of file descriptors, or the client has already disconnected.

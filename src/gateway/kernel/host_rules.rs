@@ -2,24 +2,24 @@
 //!
 //! The connections are tracked and forwarded like those of Docker's `-p`, so the host's firewall
 //! treats them alike. Docker's consent to forward them comes with the [uplink](super::uplink)
-//! network. Only the chain `forward` sees more than the first packet of a connection.
+//! network. Only the chains that guard the gateways see more than the first packet of a connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::limit;
 use super::translations::Translations;
-use crate::firewall::ingress::{self, EXPOSED_INTERFACE};
+use crate::firewall::ingress;
 use crate::firewall::tables::{PUBLISHED, Rules};
 use crate::gateway::addresses::gateway_range;
 use crate::gateway::addresses::{Link, Slot, loopback_client};
 use crate::gateway::layout::Layout;
-use crate::linux::interfaces::{HAIRPIN_BRIDGE, UPLINK_BRIDGE};
+use crate::linux::interfaces::{EXPOSED_INTERFACE, HAIRPIN_BRIDGE, UPLINK_BRIDGE};
 use crate::linux::ip_version::{IpVersion, LINK_LOCAL};
 use crate::linux::nftables::packet::SYN;
 use crate::linux::nftables::{
-    Batch, ChainKind, ConntrackStatus, Data, Field, Hook, KeyType, NAT_PRIORITY_STEP,
-    PRIORITY_DESTINATION_NAT, PRIORITY_SOURCE_NAT, Rule, octets,
+    Batch, ChainKind, ConntrackStatus, Data, Element, Field, Hook, KeyType, NAT_PRIORITY_STEP,
+    PRIORITY_DESTINATION_NAT, PRIORITY_RAW, PRIORITY_SOURCE_NAT, Rule, octets,
 };
 use crate::policy::Protocol;
 
@@ -36,103 +36,103 @@ pub(super) const REDIRECTED: &str = "redirected";
 /// How long a socket stays in [`DIVERTED`] and [`REDIRECTED`].
 pub(super) const DIVERTED_TIMEOUT: Duration = Duration::from_secs(60);
 
+const FRONTENDS: &str = "frontends";
 const PORTS: &str = "ports";
 const PORT_KEY: [Field; 2] = [Field::PROTOCOL, Field::DESTINATION_PORT];
 
 /// After the filter chains of other programs, so that only the probes that they accept are counted.
 const PRIORITY_LAST: i32 = 10_000;
 
-/// What the rules depend on, besides the layouts.
-#[derive(Debug, Clone, Copy)]
-pub(in crate::gateway) struct Conditions {
-    /// The number of connections that one port may have.
-    pub limit: u32,
-    /// Whether the host forwards IPv6 only because of the gateways.
-    pub owns_ipv6_forwarding: bool,
-}
-
 /// Returns the contents of the table without any gateways, which is empty.
 pub(in crate::gateway) fn none() -> Rules {
     Rules::new(PUBLISHED)
 }
 
-/// Returns the contents of the table.
-pub(in crate::gateway) fn rules(
-    layouts: &[Layout],
-    open: &Translations,
-    conditions: Conditions,
-) -> Rules {
+/// Returns the contents of the table. `limit` is the number of connections that one port may have.
+pub(in crate::gateway) fn rules(layouts: &[Layout], open: &Translations, limit: u32) -> Rules {
     let mut rules = none();
+    if layouts.is_empty() {
+        return rules;
+    }
+
     let has_ipv6 = layouts.iter().any(|layout| layout.has_ipv6);
-
-    for &version in IpVersion::all(has_ipv6 || conditions.owns_ipv6_forwarding) {
-        let closes_router = version == IpVersion::V6 && conditions.owns_ipv6_forwarding;
-        if layouts.is_empty() && !closes_router {
-            continue;
-        }
-
+    for &version in IpVersion::all(has_ipv6) {
         rules.begin(version.family());
         rules.add_ingress_sets();
         let batch = &mut rules.batch;
-        guard_gwbridges(batch, version);
+        guard_sources(batch, version);
+        guard_gateways(batch, layouts, version);
         masquerade_outbound(batch, version);
-        if closes_router {
-            forward_only_for_containers(batch);
-        }
 
-        if open.0.keys().any(|socket| version.has(socket.address)) {
+        if open
+            .sockets
+            .keys()
+            .any(|socket| version.has(socket.address))
+        {
             recognise_requests(batch, open, version);
             for link in Link::ALL {
                 translate(batch, open, link, version);
             }
             choose_link(batch, version);
             notice_diversions(batch, version);
-            finish_requests(batch, version, conditions.limit);
+            finish_requests(batch, version, limit);
         }
     }
     rules
 }
 
-/// Forwards nothing to a gateway but replies and translated connections. Docker's consent also
-/// covers neighbours that route to the gateways' addresses.
-fn guard_gwbridges(batch: &mut Batch, version: IpVersion) {
-    let destination = [version.destination()];
+/// Drops the packets that claim to be from the gateways' range, before conntrack can take them for
+/// the start of a connection. Another link may have a part of that range, and keeps working.
+fn guard_sources(batch: &mut Batch, version: IpVersion) {
+    let forged = Rule::new()
+        .name_lacks_prefix(&Field::INPUT_INTERFACE, UPLINK_BRIDGE)
+        .in_subnet(&version.source(), gateway_range(version))
+        .not_named(&Field::INPUT_INTERFACE, "lo")
+        .equals(&Field::REVERSE_PATH, [0; 4]);
+    batch.add_base_chain("sources", ChainKind::Filter, Hook::Prerouting, PRIORITY_RAW);
+    batch.add_rule("sources", &forged.count_and_drop());
+}
+
+/// Forwards nothing to a frontend but translated connections, and nothing to a gateway's other
+/// addresses but replies. Docker's consent also covers neighbours that route to them.
+fn guard_gateways(batch: &mut Batch, layouts: &[Layout], version: IpVersion) {
+    let mut frontends = BTreeSet::new();
+    for frontend in layouts.iter().flat_map(|layout| &layout.frontends) {
+        frontends.extend(
+            Link::ALL.map(|link| Element::address(frontend.slot.address_on(link, version))),
+        );
+    }
+    batch.add_set(FRONTENDS, version.key_type());
+    batch.add_elements(FRONTENDS, &Vec::from_iter(frontends));
     batch.add_counter_set(PROBES, version.key_type());
-    batch.add_base_chain("forward", ChainKind::Filter, Hook::Forward, PRIORITY_LAST);
-    batch.add_rule("forward", &Rule::new().is_established().accept());
+
+    let destination = [version.destination()];
+    let translated = Rule::new().has_status(ConntrackStatus::DestinationNat);
+    let reply = Rule::new()
+        .is_established()
+        .not_in_set(&destination, FRONTENDS);
+    let mut rules = vec![translated.clone().is_established().accept(), reply.accept()];
 
     for link in Link::ALL {
         let address = octets(Slot::PROBE.address_on(link, version));
         let probe = Rule::new().equals(&destination[0], address);
-        batch.add_rule(
-            "forward",
-            &probe.count(&destination, PROBES).count_and_drop(),
-        );
+        // A VPN's routes can capture the range.
+        let arrived = probe.clone().named(&Field::OUTPUT_INTERFACE, link.bridge());
+        rules.extend([arrived.count(&destination, PROBES), probe.count_and_drop()]);
     }
 
     let to_gateway = Rule::new().name_starts_with(&Field::OUTPUT_INTERFACE, UPLINK_BRIDGE);
-    let translated = to_gateway
-        .clone()
-        .has_status(ConntrackStatus::DestinationNat);
-    batch.add_rules(
-        "forward",
-        [translated.accept(), to_gateway.count_and_drop()],
-    );
-}
+    rules.extend([translated.accept(), to_gateway.count_and_drop()]);
+    batch.add_base_chain("forward", ChainKind::Filter, Hook::Forward, PRIORITY_LAST);
+    batch.add_rules("forward", rules);
 
-/// Keeps the host from being an open router. Before Engine 28, Docker enables forwarding without
-/// changing the policy of `FORWARD`.
-fn forward_only_for_containers(batch: &mut Batch) {
-    for interface in [Field::INPUT_INTERFACE, Field::OUTPUT_INTERFACE] {
-        batch.add_rules("forward", ingress::containers(&interface).map(Rule::accept));
-    }
-
-    // With `br_netfilter`, the chain also sees the frames that stay on a bridge, and no rule can
-    // tell them from routed ones.
-    let bridged = Rule::new()
-        .named(&Field::INPUT_KIND, "bridge")
-        .named(&Field::OUTPUT_KIND, "bridge");
-    batch.add_rules("forward", [bridged.accept(), Rule::new().count_and_drop()]);
+    // In IPv6, any local user can choose the source, which only the translation replaces.
+    let direct = Rule::new()
+        .in_subnet(&destination[0], gateway_range(version))
+        .in_set(&destination, FRONTENDS)
+        .lacks_status(ConntrackStatus::DestinationNat);
+    batch.add_base_chain("direct", ChainKind::Filter, Hook::Output, PRIORITY_LAST);
+    batch.add_rule("direct", &direct.count_and_drop());
 }
 
 /// Masquerades the routed containers unless Docker or the administrator has done so. Docker omits
@@ -149,7 +149,10 @@ fn masquerade_outbound(batch: &mut Batch, version: IpVersion) {
 /// Adds the chain `requests`, which returns only if a packet opens a connection to a published port
 /// number on this host.
 fn recognise_requests(batch: &mut Batch, open: &Translations, version: IpVersion) {
-    let sockets = open.0.keys().filter(|socket| version.has(socket.address));
+    let sockets = open
+        .sockets
+        .keys()
+        .filter(|socket| version.has(socket.address));
     let ports: BTreeSet<_> = sockets.map(|socket| socket.port_element()).collect();
     batch.add_set(PORTS, Field::key_type(&PORT_KEY));
     batch.add_elements(PORTS, &Vec::from_iter(ports));
@@ -171,7 +174,7 @@ fn recognise_requests(batch: &mut Batch, open: &Translations, version: IpVersion
 /// Adds the chain that translates requests to the frontends' addresses on a link.
 fn translate(batch: &mut Batch, open: &Translations, link: Link, version: IpVersion) {
     let mut maps = BTreeMap::<_, Vec<_>>::new();
-    for (socket, to) in open.0.iter().filter(|(s, _)| version.has(s.address)) {
+    for (socket, to) in open.sockets.iter().filter(|(s, _)| version.has(s.address)) {
         if socket.address.is_loopback() && link == Link::Uplink {
             continue;
         }
@@ -244,7 +247,6 @@ fn choose_link(batch: &mut Batch, version: IpVersion) {
         // Docker lets nothing but its own bridges out through the hairpin link.
         Rule::new()
             .name_starts_with(&Field::INPUT_INTERFACE, EXPOSED_INTERFACE)
-            .name_lacks_prefix(&Field::INPUT_INTERFACE, UPLINK_BRIDGE)
             .goto(uplink),
     ];
     rules.extend(ingress::containers(&Field::INPUT_INTERFACE).map(|rule| rule.goto(hairpin)));
@@ -302,14 +304,23 @@ fn finish_requests(batch: &mut Batch, version: IpVersion, limit: u32) {
         let from_loopback = hairpin
             .clone()
             .in_subnet(&version.source(), version.loopback());
-        rules.push(from_loopback.snat_to(loopback_client()));
+        // Any user can send from such an address to another one, whose backends may be on other hosts.
+        let to_loopback =
+            Rule::new().in_subnet(&version.original_destination(), version.loopback());
+        rules.push(
+            from_loopback
+                .clone()
+                .and(&to_loopback)
+                .snat_to(loopback_client()),
+        );
+        rules.push(from_loopback.snat_to(Slot::HOST.address_on(Link::Hairpin, version)));
     }
 
     // Engine 28 drops what arrives for a container's address from any other interface. Containers
     // get another address than the host itself, so that network policy can tell them apart.
     let local = u32::from(libc::RTN_LOCAL).to_ne_bytes();
     let from_container = hairpin.differs(&Field::SOURCE_TYPE, local);
-    rules.push(from_container.snat_to(Slot::HOST.address_on(Link::Hairpin, version)));
+    rules.push(from_container.snat_to(Slot::CLIENTS.address_on(Link::Hairpin, version)));
     batch.add_base_chain("postrouting", ChainKind::Nat, Hook::Postrouting, priority);
     batch.add_rules("postrouting", rules);
 }

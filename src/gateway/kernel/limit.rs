@@ -7,19 +7,25 @@ use crate::linux::sysctl;
 /// The counter set of the packets that a limit has dropped, by destination socket.
 pub(super) const OVER_LIMIT: &str = "over-limit";
 
-/// Each count of a port's connections may reach this fraction of a table. In a gateway's table, a
-/// port has up to six: from outside, from this host and from other hosts, in both versions of IP.
-const TABLE_SHARES: u32 = 8;
+/// Each count of a port's connections can reach this fraction of a table, and stays below a sixth.
+/// In a gateway's table, a port has up to six: from outside, from this host and from other hosts, in
+/// both versions of IP.
+const TABLE_SHARES: u32 = 9;
 
 /// The default of `nf_conntrack_max` on machines with more than 4 GB (Linux,
 /// `nf_conntrack_init_start`).
 const DEFAULT_TABLE_SIZE: u32 = 262_144;
 
 /// For each new connection, the kernel looks up all those that it counts with it. Spreading them
-/// over this many counts at random keeps that short. The first fills at about 85% of the limit.
-const BUCKETS: u32 = 256;
+/// over buckets at random keeps that short. At the limit, a bucket has at least this many on average.
+const BUCKET_MEAN: u32 = 128;
+const MAX_BUCKETS: u32 = 256;
 
-/// Returns the number of connections that one port may have.
+/// The room in each bucket beyond its mean, in standard deviations. At the limit, about one new
+/// connection in a million finds its bucket full.
+const HEADROOM: u32 = 5;
+
+/// Returns the number of connections that one port can always have.
 pub(in crate::gateway) fn connections_per_port() -> u32 {
     // The size is the same in all namespaces, and zero means that it has no limit.
     let size = sysctl::number("net/netfilter/nf_conntrack_max").filter(|size| *size != 0);
@@ -34,12 +40,57 @@ pub(super) fn add_refusals(batch: &mut Batch, socket: &[Field]) {
     batch.add_rule(OVER_LIMIT, &Rule::new().count_and_drop());
 }
 
-/// Adds `set`, and returns a rule that refuses connections beyond `limit` for each value of `key`.
+/// Adds `set`, and returns a rule that admits at least `limit` connections for each value of `key`.
 /// The rule belongs into a NAT chain, which sees each connection once.
 pub(super) fn enforce(batch: &mut Batch, set: &str, key: &[Field], limit: u32) -> Rule {
-    let key = [key, &[Field::random(BUCKETS)]].concat();
+    let (buckets, size) = buckets(limit);
+    let key = [key, &[Field::random(buckets)]].concat();
     batch.add_counter_set(set, Key::of(&key));
     Rule::new()
-        .connections_over(&key, set, limit.div_ceil(BUCKETS))
+        .connections_over(&key, set, size)
         .goto(OVER_LIMIT)
+}
+
+/// Returns the number of buckets, and the connections that each admits.
+fn buckets(limit: u32) -> (u32, u32) {
+    let buckets = (limit / BUCKET_MEAN).min(MAX_BUCKETS);
+    if buckets <= 1 {
+        return (1, limit);
+    }
+
+    // The counts have a Poisson distribution, whose variance is its mean.
+    let mean = limit.div_ceil(buckets);
+    (buckets, mean + HEADROOM * mean.isqrt())
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{RngExt, SeedableRng};
+    use rand_chacha::ChaCha8Rng;
+
+    use super::*;
+
+    #[test]
+    fn a_port_gets_between_a_ninth_and_a_sixth_of_any_table() {
+        let mut rng = ChaCha8Rng::seed_from_u64(1);
+        for table in [
+            1024,
+            4096,
+            7680,
+            16_384,
+            65_536,
+            DEFAULT_TABLE_SIZE,
+            2_000_000,
+        ] {
+            let limit = table / TABLE_SHARES;
+            let (buckets, size) = buckets(limit);
+            assert!(buckets * size <= table / 6, "{table}");
+
+            let mut counts = vec![0; buckets as usize];
+            for _ in 0..limit {
+                counts[rng.random_range(0..buckets) as usize] += 1;
+            }
+            assert!(counts.iter().all(|count| *count <= size), "{table}");
+        }
+    }
 }

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 use tracing::{debug, warn};
 
-use self::host_rules::{Conditions, DIVERTED, PROBES, REDIRECTED};
+use self::host_rules::{DIVERTED, PROBES, REDIRECTED};
 use self::limit::OVER_LIMIT;
 use self::namespace::{NAME_PREFIX, Namespace, Surroundings};
 use self::probe::Probes;
@@ -141,14 +141,14 @@ impl Kernel {
     }
 
     /// Makes the kernel match the layouts. A gateway that cannot be set up or removed does not affect
-    /// the others.
+    /// the others. `limit` is the number of connections that one port may have.
     ///
     /// # Errors
     /// Fails if a part that all gateways share cannot be set up.
     pub(super) fn apply(
         &mut self,
         layouts: &[Layout],
-        conditions: Conditions,
+        limit: u32,
     ) -> Result<Results, GatewayError> {
         // The guard comes first, so that no gateway is ever open to its whole segment.
         let with_containers = layouts.iter().filter(|l| !l.containers.is_empty());
@@ -164,7 +164,7 @@ impl Kernel {
                 hairpin.apply(&self.host, in_host, layouts)?,
             ];
             for layout in layouts {
-                let result = self.apply_gateway(bridges, layout, conditions.limit);
+                let result = self.apply_gateway(bridges, layout, limit);
                 let namespace = self.gateways.get(&layout.slot).and_then(Option::as_ref);
                 let outcome = Outcome {
                     transit_mtu: namespace.and_then(|namespace| namespace.transit_mtu),
@@ -175,7 +175,7 @@ impl Kernel {
         }
 
         let open = Translations::of(layouts);
-        if let Err(error) = (self.install_rules)(host_rules::rules(layouts, &open, conditions)) {
+        if let Err(error) = (self.install_rules)(host_rules::rules(layouts, &open, limit)) {
             results.host_rules = Some(error.into());
             return Ok(results);
         }

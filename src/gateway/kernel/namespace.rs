@@ -1,6 +1,7 @@
 //! One gateway's namespace, with its devices, routes and rules. All of them outlive the daemon.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
@@ -8,7 +9,7 @@ use nix::errno::Errno;
 use tracing::debug;
 
 use super::rules::{self, SEGMENT, TRANSIT};
-use super::translations::socket;
+
 use super::uplink::MAX_MTU;
 use super::{guard, transit};
 use crate::common::types::Mac;
@@ -16,9 +17,10 @@ use crate::datapath::{GATEWAY_MAC, bridge_name, host_name};
 use crate::firewall::port_filter::Ports;
 use crate::gateway::GatewayError;
 use crate::gateway::addresses::{Link, Slot};
-use crate::gateway::layout::{Interfaces, Layout, transport_protocol};
+use crate::gateway::layout::{Interfaces, Layout, Socket, transport_protocol};
 use crate::linux::conntrack;
 use crate::linux::fdb::{FdbChange, FdbEntry, FdbWriter, OnMove};
+use crate::linux::interfaces::OWN_VETH;
 use crate::linux::ip_version::IpVersion;
 use crate::linux::link::{self, VethSpec};
 use crate::linux::netlink::Netlink;
@@ -36,6 +38,17 @@ const FORWARDING: [&str; 2] = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forward
 
 /// With this parameter, a stray TCP segment would be tracked as a connection for five days.
 const LOOSE_TRACKING: &str = "net/netfilter/nf_conntrack_tcp_loose";
+
+/// The parameters below `net/netfilter` that decide how long a connection lasts. A gateway copies
+/// them from the host, which alone tracks the connections of `-p`.
+const TRACKING: [&str; 6] = [
+    "nf_conntrack_udp_timeout",
+    "nf_conntrack_udp_timeout_stream",
+    "nf_conntrack_tcp_timeout_established",
+    "nf_conntrack_tcp_timeout_fin_wait",
+    "nf_conntrack_tcp_timeout_close_wait",
+    "nf_conntrack_tcp_be_liberal",
+];
 
 /// The parameters of all devices to disable. A new namespace can inherit them from the host.
 const DISABLED: [(&str, &str); 7] = [
@@ -120,7 +133,7 @@ impl Namespace {
     ) -> Result<(), GatewayError> {
         debug_assert_eq!(layout.slot, self.slot);
         self.namespace.keep(&around.run_dir, &name(self.slot))?;
-        sysctl::set(&self.namespace, &FORWARDING.map(str::to_owned), "1")?;
+        self.set_parameters()?;
 
         // Nothing is forwarded before the rules exist, because the routes come last.
         let interfaces = Interfaces {
@@ -143,6 +156,17 @@ impl Namespace {
         }
 
         self.forget_stale_connections(layout)
+    }
+
+    fn set_parameters(&self) -> io::Result<()> {
+        let mut parameters = Vec::from(FORWARDING.map(|name| (name.to_owned(), 1)));
+        for name in TRACKING.map(|name| format!("net/netfilter/{name}")) {
+            parameters.extend(sysctl::number(&name).map(|value| (name, value)));
+        }
+
+        let write = |(name, value): &(String, u32)| sysctl::write(name, &value.to_string());
+        self.namespace
+            .run(|| parameters.iter().try_for_each(write))?
     }
 
     fn connect_host(
@@ -335,7 +359,7 @@ fn must_move(entry: &conntrack::Entry, layout: &Layout) -> bool {
         return false;
     };
     let [destination, backend] =
-        [entry.destination, entry.reply_source].map(|address| socket(address, protocol));
+        [entry.destination, entry.reply_source].map(|address| Socket::at(address, protocol));
     (protocol == Protocol::Udp || !entry.is_answered) && layout.must_move(&destination, &backend)
 }
 
@@ -345,8 +369,8 @@ fn name(slot: Slot) -> String {
 
 fn host_port(slot: Slot, link: Link) -> String {
     match link {
-        Link::Uplink => format!("vu{}", slot.0),
-        Link::Hairpin => format!("vh{}", slot.0),
+        Link::Uplink => format!("{OWN_VETH}-u{}", slot.0),
+        Link::Hairpin => format!("{OWN_VETH}-h{}", slot.0),
     }
 }
 

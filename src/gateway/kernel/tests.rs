@@ -15,7 +15,7 @@ use socket2::{Domain, Type};
 use tempfile::TempDir;
 
 use super::Kernel;
-use super::host_rules::Conditions;
+
 use super::transit;
 use crate::common::types::{Mac, PeerId, SegmentId};
 use crate::datapath::{bridge_name, host_name};
@@ -70,7 +70,7 @@ struct Host {
     /// The namespace of the segments' bridges.
     weave: NetNs,
     run_dir: TempDir,
-    conditions: Cell<Conditions>,
+    limit: Cell<u32>,
 }
 
 impl Lab {
@@ -133,10 +133,7 @@ impl Host {
             namespace,
             weave: NetNs::anonymous().unwrap(),
             run_dir: tempfile::tempdir().unwrap(),
-            conditions: Cell::new(Conditions {
-                limit: 65_536,
-                owns_ipv6_forwarding: true,
-            }),
+            limit: Cell::new(65_536),
         }
     }
 
@@ -215,26 +212,26 @@ impl Host {
 
     /// Like [`apply`](Self::apply), with a daemon that keeps running between the updates.
     fn apply_in_turn(&self, updates: &[&[Layout]]) {
-        self.with_kernel(|kernel, conditions| {
+        self.with_kernel(|kernel, limit| {
             for layouts in updates {
-                apply(kernel, layouts, conditions);
+                apply(kernel, layouts, limit);
             }
         });
     }
 
     /// Calls `f` in the host's namespace, with the kernel of a daemon that has just started.
-    fn with_kernel(&self, f: impl FnOnce(&mut Kernel, Conditions) + Send) {
+    fn with_kernel(&self, f: impl FnOnce(&mut Kernel, u32) + Send) {
         let (run_dir, weave) = (self.run_dir.path().to_owned(), &self.weave);
-        let conditions = self.conditions.get();
+        let limit = self.limit.get();
         let open = || Kernel::open(run_dir, weave, MESH, install).unwrap();
-        self.namespace.run(|| f(&mut open(), conditions)).unwrap();
+        self.namespace.run(|| f(&mut open(), limit)).unwrap();
     }
 
     /// Waits until a daemon with the usual layout finds what `is_expected` accepts.
     fn wait_for_findings(&self, is_expected: impl Fn(&Findings) -> bool + Sync) {
         let layouts = [self.layout()];
-        self.with_kernel(|kernel, conditions| {
-            apply(kernel, &layouts, conditions);
+        self.with_kernel(|kernel, limit| {
+            apply(kernel, &layouts, limit);
             eventually(|| is_expected(&kernel.inspect(&layouts, true).unwrap()));
         });
     }
@@ -253,8 +250,8 @@ impl Drop for Host {
     }
 }
 
-fn apply(kernel: &mut Kernel, layouts: &[Layout], conditions: Conditions) {
-    for (outcome, result) in kernel.apply(layouts, conditions).unwrap().gateways {
+fn apply(kernel: &mut Kernel, layouts: &[Layout], limit: u32) {
+    for (outcome, result) in kernel.apply(layouts, limit).unwrap().gateways {
         result.unwrap();
         assert_eq!(outcome.transit_mtu, Some(MTU));
     }
@@ -522,7 +519,7 @@ fn a_request_from_a_broadcast_address_or_the_host_s_own_is_dropped() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_neighbour_can_route_neither_to_a_frontend_nor_through_the_host() {
+fn a_neighbour_cannot_route_to_a_frontend() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
     let server = udp_socket(&lab.container, ANY, TARGET_PORT);
@@ -541,26 +538,44 @@ fn a_neighbour_can_route_neither_to_a_frontend_nor_through_the_host() {
             assert!(is_dropped(&client, b"direct", inner.into(), &server));
         }
     }
+}
 
-    let beyond = NetNs::anonymous().unwrap();
-    connect(&host.namespace, "lan", &beyond, "lan");
-    for (side, end) in [(&host.namespace, 1), (&beyond, 2)] {
-        let script = format!("ip link set lan up; ip address add fd01::{end}/64 dev lan nodad");
-        run(side, &script);
+#[test]
+#[ignore = "needs root"]
+fn a_forged_request_from_a_frontend_opens_no_way_to_it() {
+    let lab = Lab::new();
+    let host = &lab.hosts[1];
+    let server = udp_socket(&lab.container, ANY, TARGET_PORT);
+    let client = udp_socket(&lab.client, ANY, 5000);
+
+    for version in IpVersion::BOTH {
+        let (frontend, range) = (host.frontend(version), gateway_range(version));
+        run(
+            &lab.client,
+            &format!("ip route add {range} via {}", frontend.ip()),
+        );
+        let source = deliver(&client, frontend.to_string().as_bytes(), frontend, &server);
+
+        // Unlike a container's packet, that of a local process reaches conntrack.
+        for link in Link::ALL {
+            let inner = FRONTENDS[1].1.address_on(link, version);
+            let forge = || {
+                let from = SocketAddr::new(inner, TARGET_PORT);
+                let socket = socket2::Socket::new(Domain::for_address(from), Type::DGRAM, None)?;
+                socket.set_ip_transparent_v4(true)?;
+                socket.bind(&from.into())?;
+                socket.send_to(b"", &SocketAddr::new(source.ip(), 5001).into())
+            };
+            host.namespace.run(forge).unwrap().unwrap();
+            let accomplice = udp_socket(&lab.client, source.ip(), 5001);
+            assert!(is_dropped(
+                &accomplice,
+                b"reply",
+                (inner, TARGET_PORT).into(),
+                &server
+            ));
+        }
     }
-    run(&lab.client, "ip route add fd01::/64 via 2001:db8:2::1");
-    let (receiver, to) = (
-        udp_socket(&beyond, ANY, 7000),
-        "[fd01::2]:7000".parse().unwrap(),
-    );
-    assert!(is_dropped(&client, b"ours", to, &receiver));
-
-    host.conditions.update(|conditions| Conditions {
-        owns_ipv6_forwarding: false,
-        ..conditions
-    });
-    host.apply(&[host.layout()]);
-    deliver(&client, b"the administrator's", to, &receiver);
 }
 
 #[test]
@@ -617,13 +632,9 @@ fn a_port_at_its_limit_leaves_the_others_open() {
     for limited in 0..2 {
         let lab = Lab::new();
         let host = &lab.hosts[limited];
-        host.conditions.update(|conditions| Conditions {
-            limit: 1,
-            ..conditions
-        });
+        host.limit.set(1);
         host.apply(&[host.layout()]);
 
-        // The limit is rounded up to one connection in each of its buckets.
         let frontend = lab.hosts[0].frontend(IpVersion::V4);
         let _servers = (
             lab.tcp_server(),
@@ -710,8 +721,8 @@ fn lost_routes_and_forwarding_are_restored() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
     let (layouts, gateway) = ([host.layout()], host.gateway());
-    host.with_kernel(|kernel, conditions| {
-        apply(kernel, &layouts, conditions);
+    host.with_kernel(|kernel, limit| {
+        apply(kernel, &layouts, limit);
         sh("ip link set weave-gw down; ip link set weave-gw up");
         run(
             &gateway,
@@ -721,7 +732,7 @@ fn lost_routes_and_forwarding_are_restored() {
             &gateway,
             "sysctl -qw net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0",
         );
-        apply(kernel, &layouts, conditions);
+        apply(kernel, &layouts, limit);
     });
 
     let _server = lab.tcp_server();
@@ -853,10 +864,6 @@ fn a_restarted_daemon_removes_an_unused_gateway() {
     let host = &lab.hosts[1];
     assert_eq!(kernel::existing(host.run_dir.path()), [GATEWAY]);
 
-    host.conditions.update(|conditions| Conditions {
-        owns_ipv6_forwarding: false,
-        ..conditions
-    });
     host.apply(&[]);
     host.namespace.run(kernel::remove_bridges).unwrap().unwrap();
 

@@ -17,6 +17,11 @@ pub(crate) fn is_transit_network(network: &NetworkId) -> bool {
     network.as_str().starts_with(PREFIX)
 }
 
+/// Returns whether an endpoint is that of a gateway on a transit segment.
+pub(crate) fn is_transit_endpoint(endpoint: &EndpointId) -> bool {
+    endpoint.as_str().starts_with(PREFIX)
+}
+
 /// Returns whether a bridge port is that of a gateway on a transit segment.
 pub(super) fn is_transit_port(name: &str) -> bool {
     name.contains(PREFIX)

@@ -1,7 +1,7 @@
-//! What the host translates its published ports to.
+//! What the host translates for the gateways, and which of its conntrack entries disagree with that.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use crate::gateway::addresses::Slot;
 use crate::gateway::label::Port;
@@ -10,10 +10,14 @@ use crate::linux::conntrack;
 use crate::linux::ip_version::IpVersion;
 use crate::policy::Protocol;
 
-/// The host's open sockets, where the unspecified address stands for all but the loopback
-/// addresses.
+/// The host's translations in both directions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::gateway) struct Translations(pub BTreeMap<Socket, Translation>);
+pub(in crate::gateway) struct Translations {
+    /// The open sockets, where the unspecified address stands for all but the loopback addresses.
+    pub sockets: BTreeMap<Socket, Translation>,
+    /// The outside addresses, and those of the frontends, including closed ones.
+    in_use: BTreeSet<Slot>,
+}
 
 /// The destination of the connections to an open socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,13 +45,24 @@ impl Translations {
                 }
             }
         }
-        Self(all)
+        let containers = layouts.iter().flat_map(|layout| &layout.containers);
+        let mut in_use: BTreeSet<_> = containers.map(|container| container.outside).collect();
+        in_use.extend(
+            layouts
+                .iter()
+                .flat_map(|layout| &layout.frontends)
+                .map(|frontend| frontend.slot),
+        );
+        Self {
+            sockets: all,
+            in_use,
+        }
     }
 
     /// Returns the translation of a socket, provided that its address is one of this host's.
     pub(in crate::gateway) fn get(&self, socket: Socket) -> Option<&Translation> {
         // The wildcard does not cover loopback addresses.
-        let exact = self.0.get(&socket);
+        let exact = self.sockets.get(&socket);
         if exact.is_some() || socket.address.is_loopback() {
             return exact;
         }
@@ -56,20 +71,19 @@ impl Translations {
             address: IpVersion::of(socket.address).unspecified(),
             ..socket
         };
-        self.0.get(&anywhere)
+        self.sockets.get(&anywhere)
     }
 
     /// Returns whether any connection from `before` can be [stale](Self::is_stale) now.
     pub(super) fn outdates(&self, before: &Self) -> bool {
-        let is_new = |socket: &Socket| !before.0.contains_key(socket);
-        before
-            .0
-            .iter()
-            .any(|(socket, old)| self.0.get(socket) != Some(old))
-            || self
-                .0
-                .keys()
-                .any(|s| s.protocol == Protocol::Udp && is_new(s))
+        let mut old = before.sockets.iter();
+        let mut new = self
+            .sockets
+            .keys()
+            .filter(|socket| !before.sockets.contains_key(socket));
+        !before.in_use.is_subset(&self.in_use)
+            || old.any(|(socket, old)| self.sockets.get(socket) != Some(old))
+            || new.any(|socket| socket.protocol == Protocol::Udp)
     }
 
     /// Returns whether a connection that the host tracks would keep going to the wrong place.
@@ -79,10 +93,23 @@ impl Translations {
         entry: &conntrack::Entry,
         is_local: impl Fn(IpAddr) -> bool,
     ) -> bool {
+        // The other side's packets would keep such an entry alive, and with it their way to nowhere
+        // (moby#8795). Without it, datagrams reach the next container, and the host resets TCP.
+        for (inner, outer) in [
+            (entry.source, entry.reply_destination),
+            (entry.reply_source, entry.destination),
+        ] {
+            if inner.ip() != outer.ip()
+                && Slot::of(inner.ip()).is_some_and(|slot| !self.in_use.contains(&slot))
+            {
+                return true;
+            }
+        }
+
         let Some(protocol) = transport_protocol(entry.protocol) else {
             return false;
         };
-        let wanted = self.get(socket(entry.destination, protocol));
+        let wanted = self.get(Socket::at(entry.destination, protocol));
 
         if entry.destination == entry.reply_source {
             let is_open = protocol == Protocol::Udp && wanted.is_some();
@@ -96,14 +123,5 @@ impl Translations {
         let actual = (slot, entry.reply_source.port());
         (protocol == Protocol::Udp || !entry.is_answered)
             && wanted.is_none_or(|wanted| (wanted.slot, wanted.target) != actual)
-    }
-}
-
-/// Combines an address from a conntrack entry with its protocol.
-pub(in crate::gateway) fn socket(address: SocketAddr, protocol: Protocol) -> Socket {
-    Socket {
-        address: address.ip(),
-        protocol,
-        port: address.port(),
     }
 }

@@ -1,14 +1,15 @@
 //! The bridges that connect all gateways to the host, and the Docker network on the uplink bridge.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::docker::engine::{Network, parse_address};
 use crate::gateway::GatewayError;
-use crate::gateway::addresses::{Link, Slot};
+use crate::gateway::addresses::{Link, Slot, loopback_client};
 use crate::gateway::layout::Layout;
 use crate::linux::interfaces::UPLINK_BRIDGE;
 use crate::linux::ip_version::IpVersion;
@@ -43,13 +44,16 @@ pub(crate) enum UplinkNetwork {
 }
 
 impl UplinkNetwork {
-    /// Returns whether a network with these options admits connections to the gateways.
-    pub(crate) fn is_unprotected(options: &BTreeMap<String, String>) -> bool {
-        options.contains_key(&format!("{GATEWAY_MODE}4"))
+    /// Returns whether an existing network has the [definition](Self::definition) that it would get now.
+    pub(crate) fn is_current(network: &Network, is_unprotected: bool) -> bool {
+        let host = Slot::HOST.address(IpVersion::V4);
+        let mut pools = network.ipam.config.iter();
+        network.options.contains_key(&format!("{GATEWAY_MODE}4")) == is_unprotected
+            && pools.any(|pool| parse_address(&pool.gateway) == Some(host))
     }
 
     /// Returns the body of the request that creates the network. Engines before 28 cannot make it
-    /// [unprotected](Self::is_unprotected), and need [`iptables`](super::iptables) instead.
+    /// admit connections to the gateways (`is_unprotected`), and need [`iptables`](super::iptables) instead.
     pub(crate) fn definition(self, is_unprotected: bool) -> Value {
         let has_ipv6 = self == Self::DualStack;
         let mut options = json!({
@@ -68,6 +72,7 @@ impl UplinkNetwork {
         }
         // This range has no free address, so no container can be connected among the gateways.
         pools[0]["IPRange"] = json!(IpNet::new_assert(Slot(0).address(IpVersion::V4), 31));
+        pools[0]["AuxiliaryAddresses"] = json!({ "loopback-clients": loopback_client() });
 
         json!({
             "Name": UPLINK_NETWORK,
@@ -152,6 +157,11 @@ impl Bridge {
         // Otherwise the bridge takes the MAC address of whichever port has the lowest.
         in_host.set_mac(index, Slot::HOST.mac())?;
         in_host.set_mtu(&[index], MAX_MTU)?;
+
+        // An adopted bridge may have the address that must mean only the host's clients.
+        let clients = Slot::CLIENTS.address_on(self.link, IpVersion::V4);
+        let prefix_len = self.link.subnet(IpVersion::V4).prefix_len();
+        in_host.remove_address(index, IpNet::new_assert(clients, prefix_len))?;
 
         // ARP requests must come from the bridge's own address, not from that of a client.
         sysctl::set(host, &[format!("net/ipv4/conf/{name}/arp_announce")], "2")?;

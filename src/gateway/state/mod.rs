@@ -14,7 +14,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
@@ -106,6 +106,15 @@ pub(crate) struct Running {
     pub is_ready: Option<bool>,
 }
 
+/// A routed endpoint that does not have its container's default route.
+#[derive(Debug)]
+pub(super) struct Unrouted {
+    pub endpoint: EndpointId,
+    pub sandbox: PathBuf,
+    /// The addresses that the route would lead to.
+    pub gateway: Vec<IpAddr>,
+}
+
 /// What the kernel has made of a gateway's layout.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Outcome {
@@ -118,6 +127,10 @@ pub(super) struct Outcome {
 pub(super) struct State {
     config: Config,
     stored: Stored,
+    /// The routed endpoints that have joined since this daemon has started, and since Docker has last
+    /// loaded the driver. Engine 29 forgets the others: it reports no change of their default route,
+    /// and fails to connect a network that would take it.
+    remembered: BTreeSet<EndpointId>,
     remote: BTreeMap<SegmentId, BTreeMap<PeerId, (GatewayRecord, Presence)>>,
     /// The ports that other hosts open for containers elsewhere.
     accepted: BTreeMap<PeerId, Vec<PortRange>>,
@@ -139,6 +152,7 @@ impl State {
         Self {
             config,
             stored,
+            remembered: BTreeSet::new(),
             remote: BTreeMap::new(),
             accepted: BTreeMap::new(),
             reachable: BTreeSet::new(),
@@ -214,6 +228,7 @@ impl State {
             },
         };
         self.stored.routed.insert(new.endpoint.clone(), routed);
+        self.remembered.insert(new.endpoint.clone());
         Ok(addresses_like(slot, &port.addresses))
     }
 
@@ -225,6 +240,11 @@ impl State {
         };
         routed.has_default_route = has_it;
         !routed.backend.claims.is_empty()
+    }
+
+    /// Records that Docker has loaded the driver anew.
+    pub(super) fn handle_activation(&mut self) {
+        self.remembered.clear();
     }
 
     /// Updates the backends' names and readiness. Those that are not `running` are not ready.
@@ -259,6 +279,8 @@ impl State {
 
     /// Forgets the endpoints that no longer have a bridge port.
     pub(super) fn handle_ports(&mut self, ports: &Ports) -> bool {
+        self.remembered
+            .retain(|endpoint| ports.contains_key(endpoint));
         let routed = &mut self.stored.routed;
         let before = routed.len();
         routed.retain(|endpoint, _| ports.contains_key(endpoint));
@@ -385,11 +407,6 @@ impl State {
     /// Returns whether there is nothing to maintain, on this host or for another.
     pub(super) fn is_idle(&self) -> bool {
         self.stored.gateways.is_empty() && self.remote.is_empty()
-    }
-
-    /// Returns whether there is any port that this host may open.
-    pub(super) fn has_candidates(&self) -> bool {
-        self.publications().iter().any(Publication::is_candidate)
     }
 
     /// Returns the ports that this host should open.
@@ -549,6 +566,30 @@ impl State {
     /// gateway.
     pub(super) fn has_default_route(&self, endpoint: &EndpointId) -> Option<bool> {
         Some(self.stored.routed.get(endpoint)?.has_default_route)
+    }
+
+    /// Returns whether an endpoint that Docker may have forgotten has the default route in `sandbox`.
+    pub(super) fn has_forgotten_route(&self, sandbox: &Path) -> bool {
+        self.forgotten()
+            .any(|(_, routed)| routed.sandbox == sandbox && routed.has_default_route)
+    }
+
+    /// Returns the endpoints that may get their container's default route without a call from Docker.
+    pub(super) fn forgotten_without_route(&self) -> Vec<Unrouted> {
+        let mut all = Vec::new();
+        for (endpoint, routed) in self
+            .forgotten()
+            .filter(|(_, routed)| !routed.has_default_route)
+        {
+            if let Some(slot) = self.stored.gateways.get(&routed.segment) {
+                all.push(Unrouted {
+                    endpoint: endpoint.clone(),
+                    sandbox: routed.sandbox.clone(),
+                    gateway: addresses_like(*slot, &routed.backend.addresses),
+                });
+            }
+        }
+        all
     }
 
     pub(super) fn status(&self) -> Vec<PortStatus> {
@@ -771,6 +812,11 @@ impl State {
             }
         }
         all
+    }
+
+    fn forgotten(&self) -> impl Iterator<Item = (&EndpointId, &Routed)> {
+        let all = self.stored.routed.iter();
+        all.filter(|(endpoint, _)| !self.remembered.contains(endpoint))
     }
 
     /// Returns the local endpoints that publish ports.

@@ -15,6 +15,7 @@ use crate::gateway::label::Port;
 use crate::gateway::layout::{Choices, Socket};
 use crate::gateway::record::{Backend, Claim};
 use crate::linux::ip_version::IpVersion;
+use crate::policy::Protocol;
 
 /// A backend, and where it is.
 #[derive(Debug, Clone, Copy)]
@@ -174,6 +175,9 @@ impl<'a> Publication<'a> {
 
     /// Returns the ready backends for which `is_current` holds. Those on unreachable hosts get new
     /// connections only if there are no others, and those on failed hosts come last.
+    ///
+    /// While none is ready, a TCP client retries until one is. Datagrams would just be lost, so they go
+    /// to the others, whose flows thus last as long as with `-p`.
     pub(in crate::gateway) fn choices(
         &self,
         version: IpVersion,
@@ -181,12 +185,16 @@ impl<'a> Publication<'a> {
     ) -> Choices {
         let mut ready = Vec::new();
         for (located, socket) in self.sockets(version) {
-            if located.backend.is_ready
-                && located.distance != Distance::Disconnected
-                && is_current(located.distance, &socket)
-            {
+            if located.distance != Distance::Disconnected && is_current(located.distance, &socket) {
                 ready.push((located, socket));
             }
+        }
+        let is_ready = |located: &Located<'_>| located.backend.is_ready;
+        let has_ready = ready
+            .iter()
+            .any(|(located, _)| is_ready(located) && !located.has_failed);
+        if has_ready || self.port.protocol == Protocol::Tcp {
+            ready.retain(|(located, _)| is_ready(located));
         }
         ready.sort_unstable_by_key(|(_, socket)| *socket);
         let rank = |located: &Located<'_>| (located.distance, located.has_failed);

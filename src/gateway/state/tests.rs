@@ -122,7 +122,7 @@ impl Host {
     /// Returns the open sockets, such as `192.0.2.1:80`.
     fn sockets(&mut self) -> Vec<String> {
         let open = Translations::of(self.layout().as_slice());
-        let sockets = open.0.into_keys();
+        let sockets = open.sockets.into_keys();
         sockets
             .map(|s| format!("{}:{}", s.address, s.port))
             .collect()
@@ -138,7 +138,7 @@ impl Host {
         self.state.handle_time(self.now);
 
         let wanted = self.state.wanted_ports();
-        let (reserved, _) = Reservations::new().reserve(&wanted, |_| Ok(()));
+        let (reserved, _) = Reservations::new(|_| Ok(())).reserve(&wanted);
         let mut layouts = self.state.plan(&reserved, self.now);
         assert!(layouts.len() <= 1);
         layouts.pop()
@@ -349,7 +349,7 @@ fn a_range_keeps_its_target_ports_between_hosts() {
 
     let layout = b.layout().unwrap();
     let open = Translations::of(std::slice::from_ref(&layout));
-    let targets: Vec<_> = open.0.values().map(|to| to.target).collect();
+    let targets: Vec<_> = open.sockets.values().map(|to| to.target).collect();
     assert_eq!(targets, [8080, 8081, 8082]);
     assert!(a.layout().unwrap().arrivals.keys().eq(&layout.targets));
 }

@@ -362,10 +362,11 @@ impl Batch {
 
     /// Creates a dynamic set unless it exists, for a few elements that [`Rule::update`] keeps from
     /// expiring. The kernel collects its garbage every ten minutes, instead of every second.
-    pub fn add_lease_set(&mut self, set: &str, key: impl Into<Key>) {
+    pub fn add_lease_set(&mut self, set: &str, key: impl Into<Key>, timeout: Duration) {
         let body = self
             .set(set, key, None)
             .number(NFTA_SET_FLAGS, NFT_SET_TIMEOUT | NFT_SET_EVAL)
+            .bytes(NFTA_SET_TIMEOUT, &milliseconds(timeout))
             .number(NFTA_SET_GC_INTERVAL, LEASE_GC_INTERVAL_MILLIS)
             .nested(
                 NFTA_SET_DESC,

@@ -4,15 +4,12 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use socket2::{Domain, Protocol, Socket, Type};
 use thiserror::Error;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use super::connection::canonical;
-
-/// Length of the kernel's accept queue.
-const BACKLOG: i32 = 256;
+use crate::linux::tcp::{self, Listener};
 
 const REBIND_DELAY: Duration = Duration::from_secs(2);
 
@@ -31,10 +28,10 @@ pub(crate) struct BindError {
 }
 
 /// Binds a listener to `host`, or to all IPv4 and IPv6 addresses if it is `None`.
-pub(crate) fn bind(host: Option<IpAddr>, port: u16) -> Result<TcpListener, BindError> {
+pub(crate) fn bind(host: Option<IpAddr>, port: u16) -> Result<Listener, BindError> {
     let bind_ip = |ip: IpAddr| {
         let address = SocketAddr::new(ip, port);
-        bind_to(address).map_err(|cause| BindError { address, cause })
+        tcp::listen("mesh", address).map_err(|cause| BindError { address, cause })
     };
 
     match host {
@@ -46,29 +43,10 @@ pub(crate) fn bind(host: Option<IpAddr>, port: u16) -> Result<TcpListener, BindE
     }
 }
 
-fn bind_to(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = Socket::new(
-        Domain::for_address(address),
-        Type::STREAM,
-        Some(Protocol::TCP),
-    )?;
-    if address.is_ipv6() {
-        socket.set_only_v6(!address.ip().is_unspecified())?;
-    }
-
-    // Allow a restarted daemon to bind while connections of the previous instance still linger.
-    socket.set_reuse_address(true)?;
-    socket.set_nonblocking(true)?;
-
-    socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
-}
-
 /// Accepts connections until the task is cancelled. If there is no listener, retries binding first,
 /// and passes the outcome of each attempt to `on_bound`.
 pub(crate) async fn run(
-    bound: Option<TcpListener>,
+    bound: Option<Listener>,
     host: Option<IpAddr>,
     port: u16,
     on_bound: impl Fn(Status),
@@ -80,7 +58,7 @@ pub(crate) async fn run(
     };
 
     loop {
-        match listener.accept().await {
+        match listener.socket.accept().await {
             Ok((stream, remote)) => on_accepted(stream, canonical(remote)),
             Err(error) => {
                 tracing::debug!(%error, "failed to accept a connection");
@@ -91,7 +69,7 @@ pub(crate) async fn run(
 }
 
 /// Retries binding until it succeeds, and passes the outcome of each attempt to `on_bound`.
-async fn rebind(host: Option<IpAddr>, port: u16, on_bound: impl Fn(Status)) -> TcpListener {
+async fn rebind(host: Option<IpAddr>, port: u16, on_bound: impl Fn(Status)) -> Listener {
     loop {
         sleep(REBIND_DELAY).await;
         let bound = bind(host, port);
@@ -103,9 +81,12 @@ async fn rebind(host: Option<IpAddr>, port: u16, on_bound: impl Fn(Status)) -> T
 }
 
 /// Describes the outcome of [`bind`] for the mesh's status.
-pub(crate) fn status(bound: &Result<TcpListener, BindError>) -> Status {
+pub(crate) fn status(bound: &Result<Listener, BindError>) -> Status {
     match bound {
-        Ok(listener) => listener.local_addr().map_err(|error| error.to_string()),
+        Ok(listener) => listener
+            .socket
+            .local_addr()
+            .map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
     }
 }

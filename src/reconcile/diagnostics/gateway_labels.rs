@@ -69,7 +69,10 @@ fn obstacle(labelled: &Labelled) -> Option<(&'static str, &'static str)> {
         let remedy = "move the ports of `-p` or `ports` into the label works.weave.publish";
         ("it also has ports that Docker publishes", remedy)
     } else {
-        ("its labels were unknown when it started", "restart it")
+        (
+            "its labels were unknown when it started, or it has left the network of its gateway",
+            "restart it",
+        )
     })
 }
 

@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use thiserror::Error;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::debug;
 
+use crate::common::backoff::Backoff;
 use crate::common::task::blocking;
 use crate::common::tick;
 use crate::common::warnings::{Warning, Warnings};
@@ -18,6 +19,10 @@ use crate::linux::interfaces::UPLINK_BRIDGE;
 
 /// Delay before another attempt after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Delay before another attempt at IPv6. Each one interrupts IPv4 for a moment.
+const IPV6_BACKOFF: Backoff =
+    Backoff::exponential(Duration::from_secs(10), Duration::from_secs(3600));
 
 /// Interval between checks of the rule that older Engines need. They drop it when they start, and
 /// when firewalld reloads.
@@ -32,6 +37,8 @@ const TOPIC: &str = "uplink network";
 enum UplinkError {
     #[error(transparent)]
     Engine(#[from] EngineError),
+    #[error(transparent)]
+    Create(EngineError),
     #[error("another network has that name")]
     NameInUse,
 }
@@ -57,6 +64,9 @@ pub(super) async fn maintain(deps: Dependencies) {
 
     // The mirror may not have seen a network that has only just been created.
     let mut may_exist = false;
+    // The warning about a dual-stack network that Docker has refused. IPv4 must not depend on that.
+    let mut without_ipv6 = None;
+    let (mut ipv6_failures, mut ipv6_retry) = (0, Instant::now());
     loop {
         may_exist |= networks.borrow_and_update().iter().flatten().any(is_ours);
         if may_exist {
@@ -65,7 +75,15 @@ pub(super) async fn maintain(deps: Dependencies) {
             let _ = timeout(Gateways::LINGER, is_needed).await;
         }
 
-        let wanted = *needed.borrow_and_update();
+        let mut wanted = *needed.borrow_and_update();
+        if wanted != UplinkNetwork::DualStack
+            || !*is_connected.borrow()
+            || ipv6_retry <= Instant::now()
+        {
+            without_ipv6 = None;
+        } else if without_ipv6.is_some() {
+            wanted = UplinkNetwork::Ipv4;
+        }
         is_connected.mark_unchanged();
         let mut needs_rule = false;
         if wanted == UplinkNetwork::Absent && !may_exist {
@@ -73,7 +91,17 @@ pub(super) async fn maintain(deps: Dependencies) {
         } else {
             match reconcile(&deps, wanted).await {
                 Ok(is_unprotected) => needs_rule = !is_unprotected,
+                Err(UplinkError::Create(error @ EngineError::Refused { .. }))
+                    if wanted == UplinkNetwork::DualStack && !error.is_conflict() =>
+                {
+                    without_ipv6 = Some(ipv6_warning(&error));
+                    ipv6_retry = Instant::now() + IPV6_BACKOFF.delay(ipv6_failures);
+                    ipv6_failures = ipv6_failures.saturating_add(1);
+                    continue;
+                }
                 Err(error) => {
+                    // Whatever has failed may be what has kept IPv6 from working.
+                    without_ipv6 = None;
                     debug!(%error, "failed to update the network {UPLINK_NETWORK}");
                     deps.warnings.note(TOPIC, warning(wanted, &error));
                     sleep(RETRY_DELAY).await;
@@ -82,12 +110,13 @@ pub(super) async fn maintain(deps: Dependencies) {
             }
         }
         may_exist = wanted != UplinkNetwork::Absent;
-        deps.warnings.clear(TOPIC);
+        deps.warnings.note(TOPIC, without_ipv6.clone());
 
         let changed = tokio::select! {
             changed = needed.changed() => changed,
             changed = networks.changed() => changed,
             changed = is_connected.changed() => changed,
+            () = sleep_until(ipv6_retry), if without_ipv6.is_some() => Ok(()),
             () = keep_rule(wanted), if needs_rule && may_exist => Ok(()),
         };
         if changed.is_err() {
@@ -127,9 +156,8 @@ async fn reconcile(deps: &Dependencies, wanted: UplinkNetwork) -> Result<bool, U
         } else {
             UplinkNetwork::Ipv4
         };
-        let was_unprotected = UplinkNetwork::is_unprotected(&network.options);
-        if wanted != UplinkNetwork::Absent && actual >= wanted && was_unprotected == is_unprotected
-        {
+        let is_current = UplinkNetwork::is_current(&network, is_unprotected);
+        if wanted != UplinkNetwork::Absent && actual >= wanted && is_current {
             report(actual).await;
             return Ok(is_unprotected);
         }
@@ -147,7 +175,8 @@ async fn reconcile(deps: &Dependencies, wanted: UplinkNetwork) -> Result<bool, U
         debug!(?wanted, "creating the network {UPLINK_NETWORK}");
         engine
             .create_network(&wanted.definition(is_unprotected))
-            .await?;
+            .await
+            .map_err(UplinkError::Create)?;
         report(wanted).await;
     }
     Ok(is_unprotected)
@@ -162,9 +191,14 @@ async fn keep_rule(network: UplinkNetwork) {
 }
 
 fn warning(wanted: UplinkNetwork, error: &UplinkError) -> Option<Warning> {
-    // An Engine that is restarting restores the network by itself.
-    let is_unreachable = matches!(error, UplinkError::Engine(EngineError::Unreachable { .. }));
-    if wanted == UplinkNetwork::Absent || is_unreachable {
+    // An Engine that does not respond may well have the network, and restores it when it restarts.
+    let is_missing = matches!(
+        error,
+        UplinkError::NameInUse
+            | UplinkError::Create(EngineError::Refused { .. })
+            | UplinkError::Engine(EngineError::Refused { .. })
+    );
+    if wanted == UplinkNetwork::Absent || !is_missing {
         return None;
     }
 
@@ -179,4 +213,31 @@ fn warning(wanted: UplinkNetwork, error: &UplinkError) -> Option<Warning> {
          retrying"
     };
     Some(Warning::new(message, remedy))
+}
+
+fn ipv6_warning(error: &EngineError) -> Warning {
+    let message = format!(
+        "published ports and containers with a gateway may be cut off in IPv6, because the Docker network {UPLINK_NETWORK} cannot have it: {error}"
+    );
+    Warning::new(
+        message,
+        "remove the cause, and restart Docker or wait for the daemon's next attempt",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_engine_that_does_not_respond_is_no_reason_to_warn() {
+        let error = || async { Engine::new("/nonexistent").version().await.unwrap_err() };
+        for error in [
+            UplinkError::Engine(error().await),
+            UplinkError::Create(error().await),
+        ] {
+            assert_eq!(warning(UplinkNetwork::Ipv4, &error), None);
+        }
+        assert!(warning(UplinkNetwork::Ipv4, &UplinkError::NameInUse).is_some());
+    }
 }

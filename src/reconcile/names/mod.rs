@@ -40,6 +40,10 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
         ));
     }
     if has_server {
-        tasks.spawn(dns_bridges::watch(daemon.docker.clone(), dns.clone()));
+        tasks.spawn(dns_bridges::watch(
+            daemon.docker.clone(),
+            daemon.attachments.endpoints(),
+            dns.clone(),
+        ));
     }
 }

@@ -40,7 +40,7 @@ fn server(dns: &DnsStatus, text: &mut Text) {
     match &dns.listening {
         Ok(address) => text.add_line(format!("serving {} on {address}", dns.domain)),
         Err(reason) => {
-            text.add_line(format!("no server for `weave dns-args`: {reason}"));
+            text.add_line(format!("no server on port 53: {reason}"));
             return;
         }
     }

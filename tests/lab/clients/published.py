@@ -6,6 +6,8 @@
                                    `df` is IP_MTU_DISCOVER, and `wait` the timeout in seconds
   names ADDRESS PORT [wait=N]      prints the first words of 40 greetings or responses, once each
   hold ADDRESS PORT FILE           uses one connection until FILE exists, and prints its responses
+  exchange tcp|udp ADDRESS PORT [source=N]
+                                   keeps using one flow, and prints each response, or the error
   repeat ADDRESS PORT FILE         connects until FILE exists, and prints the number of failures
 """
 
@@ -93,6 +95,19 @@ def hold(address, port, stop_file):
         print(ask(client))
 
 
+def exchange(protocol, address, port, *settings):
+    with connect(protocol, address, port, **parse(settings)) as client:
+        if protocol == "tcp":
+            client.settimeout(None)
+        while True:
+            try:
+                print(ask(client), flush=True)
+            except OSError:
+                if protocol == "tcp":
+                    raise
+            time.sleep(0.2)
+
+
 def repeat(address, port, stop_file):
     failures = 0
     print("started", flush=True)
@@ -115,7 +130,7 @@ def once(protocol, address, port, *settings):
 
 
 def main(mode, *arguments):
-    modes = {"serve": serve, "names": names, "hold": hold, "repeat": repeat}
+    modes = {"serve": serve, "names": names, "hold": hold, "exchange": exchange, "repeat": repeat}
     try:
         if mode in modes:
             modes[mode](*arguments)

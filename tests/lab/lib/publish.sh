@@ -108,5 +108,5 @@ has_no_gateway() { # N
   local found
   found=$(on "$1" sh -c 'ip -o link show; ip netns list; nft list tables; docker network ls
     [ ! -e /run/netns/weave ] || { ip -n weave -o link show; ip netns exec weave nft list tables; }') || return 1
-  ! grep -E 'weave-gw|weave_uplink|weave-publish|weave-sources|weave-routed|: (v[ugh][0-9]|v[pw]gw-)' <<<"$found"
+  ! grep -E 'weave-gw|weave_uplink|weave-publish|weave-sources|weave-routed|: (vg[0-9]|vpgw-|vethw(-|gw-))' <<<"$found"
 }

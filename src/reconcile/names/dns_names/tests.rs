@@ -175,6 +175,8 @@ fn attached() -> AttachedEndpoints {
         segment: SegmentId::of_name("red"),
         container: container.map(str::to_owned),
         name: container.unwrap_or("weave:expose").to_owned(),
+        interface: "ethwe".to_owned(),
+        is_internal: false,
         address: [10, 9, 0, last].into(),
         without_dns,
         names: names.iter().map(|name| name.parse().unwrap()).collect(),

@@ -14,9 +14,9 @@ host=$(weave 1 expose net:10.41.0.0/16)
 assert_eq "$(weave 1 expose net:10.41.0.0/16)" "$host" 'the address exposed again'
 wait_for 5 on 1 ping -c 1 -W 5 "$two"
 wait_for 5 reaches 2 c2 "$host"
-assert_contains "$(on 1 ip -o -4 addr show weave)" "$host/16"
+assert_contains "$(on 1 ip -o -4 addr show vethweave)" "$host/16"
 assert_contains "$(weave 1 ps weave:expose)" "$host/16"
-assert_contains "$(on 1 ip -details link show weave)" 'gso_max_segs 65535'
+assert_contains "$(on 1 ip -details link show vethweave)" 'gso_max_segs 65535'
 
 scenario "the host ignores a container's router advertisement"
 # The ping follows it on the same path.
@@ -36,19 +36,19 @@ link.send(b"\x33\x33\0\0\0\1" + link.getsockname()[4] + b"\x86\xdd" +
           struct.pack("!IHBB", 6 << 28, len(message), 58, 255) + router + everybody + message)
 PY
 wait_for 5 on 1 ping -c 1 -W 5 "$two"
-advertised_routes() { on 1 ip -6 route show dev weave | sed /^fe80/d; }
+advertised_routes() { on 1 ip -6 route show dev vethweave | sed /^fe80/d; }
 assert_empty advertised_routes
 
 scenario 'external changes to the interface and the firewall are reverted'
 translates() { on 1 nft list table ip weave-expose; }
-for taken in 'ip addr flush dev weave' 'ip link del weave' 'nft delete table ip weave-expose'; do
+for taken in 'ip addr flush dev vethweave' 'ip link del vethweave' 'nft delete table ip weave-expose'; do
   on 1 $taken
   wait_for 10 on 1 ping -c 1 -W 1 "$two"
   wait_for 10 translates
 done
 log_contains 1 'restored `weave expose` configuration'
 # Running the command again also repairs the interface.
-on 1 ip link set weave down
+on 1 ip link set vethweave down
 assert_eq "$(weave 1 expose net:10.41.0.0/16)" "$host" 'the address exposed again'
 wait_for 5 on 1 ping -c 1 -W 5 "$two"
 
@@ -58,8 +58,8 @@ reaches_not 2 c3 "$host"
 
 scenario 'traffic routed from another host'
 # Docker's firewall needs explicit forwarding rules, and replies depend on masquerading.
-on 1 iptables -I DOCKER-USER -o weave -j ACCEPT
-on 1 iptables -I DOCKER-USER -i weave -j ACCEPT
+on 1 iptables -I DOCKER-USER -o vethweave -j ACCEPT
+on 1 iptables -I DOCKER-USER -i vethweave -j ACCEPT
 on 2 ip route add 10.41.0.0/16 via $UNDERLAY.1
 far() { on 2 socat -t 10 - "TCP:$two:80,connect-timeout=3" </dev/null; }
 sees_host() { [[ $(far) == "$host" ]]; }
@@ -76,7 +76,7 @@ wait_for 15 has_connections 1 1
 wait_for 5 sees_host
 lab reboot 1
 wait_for 60 has_connections 1 1
-exposed() { on 1 ping -c 1 -W 10 "$two" && [[ $(on 1 ip -o -4 addr show weave) == *"$host/16"* ]]; }
+exposed() { on 1 ping -c 1 -W 10 "$two" && [[ $(on 1 ip -o -4 addr show vethweave) == *"$host/16"* ]]; }
 recovers 10 exposed
 
 scenario 'hiding is idempotent, and also works with a static address'
@@ -92,5 +92,5 @@ assert_eq "$(weave 1 ps weave:expose | wc -w)" 4 'fields in the weave:expose lin
 assert_refused 'address of a host' weave 1 expose 10.41.0.0/16
 assert_refused '/30 or larger' weave 1 expose net:10.41.0.0/31
 weave 1 hide
-assert_omits ' weave' on 1 ip -o link show type veth
+assert_omits ' vethweave' on 1 ip -o link show type veth
 launch_down

@@ -69,7 +69,7 @@ d 1 network rm shop >/dev/null
 lab reboot 1
 TIMEOUT=5 recovers 60 host_echoes 1 "$db" 80
 assert_eq "$(weave 1 hide shop)" "$host" 'the hidden address'
-assert_omits ' weave' on 1 ip -o link show type veth
+assert_omits ' vethweave' on 1 ip -o link show type veth
 
 # Docker would wait for the removed plugin on each network that is left.
 for number in 1 2; do clean_host $number; done

@@ -19,7 +19,7 @@ id=$(d 1 plugin inspect -f '{{.Id}}' "$PLUGIN")
 launch 1 --nickname=one >/dev/null
 assert_eq "$(d 1 plugin inspect -f '{{.Id}}' "$PLUGIN")" "$id" 'the plugin'
 settings=$(d 1 plugin inspect -f '{{join .Settings.Env "\n"}}' "$PLUGIN")
-for setting in LOG_LEVEL=debug WEAVE_NICKNAME=one "WEAVE_PEERS=$UNDERLAY.1 $UNDERLAY.2" WEAVE_DNS=true; do
+for setting in LOG_LEVEL=debug WEAVE_NICKNAME=one "WEAVE_PEERS=$UNDERLAY.1 $UNDERLAY.2" WEAVE_DNS=auto; do
   assert_contains "$settings" "$setting"
 done
 mesh_ready 2

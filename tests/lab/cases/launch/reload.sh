@@ -78,13 +78,16 @@ assert_exit 0 'restarting the plugin to change --no-multicast-route, WEAVE_DNS_T
   launch 1 --mtu 1300 --dns-ttl 4 --no-multicast-route --log-level warning
 assert_eq "$(ttl)" 4 TTL
 
-scenario 'without its record, the daemon has the settings of the last restart, and says so'
+scenario 'without its record, the daemon has the settings of the last restart but no trust, and says so'
 launch 1 --dns-ttl 5 >/dev/null
 on 1 truncate -s 10 /var/lib/weave/launch.json
 restart_plugin 1
 wait_for 15 status_shows 1 'launch.json is ignored'
 assert_eq "$(ttl)" 4 TTL
+assert_eq "$(setting 1 WEAVE_PUBLISH_PORTS) $(setting 1 WEAVE_PUBLISH_ADDRESSES)" 'none none' 'ports and addresses'
 on 1 rm /var/lib/weave/launch.json
+assert_exit 0 'the settings of the last launch are lost' launch 1
+assert_eq "$(setting 1 WEAVE_PUBLISH_PORTS)" none ports
 
 clean_host 2
 for number in 1 2; do wait_for 15 has_no_gateway $number; done

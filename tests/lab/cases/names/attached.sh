@@ -4,7 +4,7 @@
 . "$(dirname "$0")/../../lib/names.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
 
-launch_up 2
+launch_up 2 --dns
 for number in 1 2; do wait_for 10 dns_serves $number; done
 answered() { dns_query "$1" "$2.weave.local"; }
 

@@ -87,6 +87,19 @@ wait_for 3 prints $EXTERNAL resolves 1 proxy example.org
 rm "$WORK/flooding"
 wait $!
 
+scenario "a container with a slow firewall gets a thread of its own"
+in_container 1 noisy nft -f - <<END
+table ip slow {
+  chain rules { $(printf 'meta mark 1 counter; %.0s' $(seq 500)) }
+  chain many { $(printf 'jump rules; %.0s' $(seq 1000)) }
+  chain output { type filter hook output priority 0; udp sport 53 jump many; ip saddr 127.0.0.11 jump many; }
+}
+END
+is_isolated() { resolves 1 noisy shop && on 1 sh -c "cat /proc/$(daemon_pid 1)/task/*/comm" | matches dns-isolated; }
+wait_for 30 is_isolated
+wait_for 3 prints "$(address 2 shop web)" resolves 1 noisy shop
+in_container 1 noisy nft delete table ip slow
+
 scenario "a container that leaves keeps nothing of ours, and we keep nothing of it"
 sandbox=$(d 1 inspect -f '{{.NetworkSettings.SandboxKey}}' noisy)
 wait_for 3 prints 1 held_namespaces "$sandbox"

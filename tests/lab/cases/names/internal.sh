@@ -38,6 +38,21 @@ on 1 sh -c 'for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 >$file; d
 in_container 1 sealed sh -ec 'ip address add 10.41.0.2/32 dev lo; ip route replace default via 10.42.0.1 src 10.41.0.2'
 only_open_is_served sealed 172.17.0.1
 
+scenario "a Weave network that is internal and exposed"
+network 1 private --internal --subnet 10.44.0.0/24 --ipv6 --subnet fd44::/64
+run 1 inner private
+read -r exposed _ < <(weave 1 expose private)
+wait_for 10 reaches 1 inner "$exposed"
+in_container 1 inner ip route add 172.17.0.1 via "$exposed"
+only_open_is_served inner 172.17.0.1
+for interface in vethweave vethweave-2; do prints 1 on 1 sysctl -n "net.ipv4.conf.$interface.arp_ignore"; done
+weave 1 hide private >/dev/null
+
+scenario "a neighbour of the host with the address of a container"
+ip netns exec "weave-lab-$LAB" sh -ec "ip address add 10.41.0.2/32 dev lo; ip route add 172.17.0.1 via $UNDERLAY.1 src 10.41.0.2"
+assert_unanswered ip netns exec "weave-lab-$LAB" env TIMEOUT=0.5 python3 -S "$CLIENTS/dns.py" ask 172.17.0.1 forged.logged.example A udp
+only_open_is_served sealed 172.17.0.1
+
 scenario "another container floods the server and holds connections"
 run 1 noisy bridge
 in_container 1 noisy python3 -S "$CLIENTS/dns.py" flood 172.17.0.1 "$WORK/flooding" &

@@ -4,7 +4,7 @@
 . "$(dirname "$0")/../../lib/names.sh"
 
 swarm_up 2
-assert_refused 'WEAVE_DNS is not set to true' weave 1 dns-args
+assert_refused 'WEAVE_DNS is not set to auto or true' weave 1 dns-args
 assert_omits . on 1 ss -lunH 'sport = :53'
 network 1 web --attachable
 run 1 c1 web

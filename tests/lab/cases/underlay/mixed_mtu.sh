@@ -16,7 +16,7 @@ for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   inside middle nft 'add table ip f; add chain ip f o { type filter hook output priority 0; }; add rule ip f o icmp type destination-unreachable drop'
   daemons 'a b' '192.0.2.2 192.0.2.130' $settings
   expose a 10.40.0.1/16
-  mtu=$(inside a cat /sys/class/net/weave/mtu)
+  mtu=$(inside a cat /sys/class/net/vethweave/mtu)
   ((mtu > 8900)) || fail "host a has an MTU of $mtu on the network"
   expose b 10.40.0.2/16
   assert_traffic_passes 10.40.0.2

@@ -1,0 +1,46 @@
+//! The supervisor's side of the [file descriptor store](fd_store).
+
+use std::collections::BTreeMap;
+use std::os::fd::{AsFd, OwnedFd};
+use std::{io, thread};
+
+use crate::linux::fd_store;
+use crate::linux::notify::{Channel, Message};
+
+/// The sockets that outlive a daemon, by name. The supervisor never uses them.
+#[derive(Debug, Default)]
+pub(super) struct HeldSockets(BTreeMap<String, OwnedFd>);
+
+impl HeldSockets {
+    /// Passes the sockets to a daemon that has just started, and follows its requests until it has
+    /// exited.
+    ///
+    /// # Errors
+    /// Fails if the daemon has exited before it has received all sockets. They are kept.
+    pub(super) fn serve(&mut self, daemon: &Channel) -> io::Result<()> {
+        for (name, socket) in &self.0 {
+            daemon.send_descriptor(name, socket.as_fd())?;
+        }
+        daemon.send(&Message::Ready)?;
+
+        while let Some(message) = daemon.receive()? {
+            match message {
+                Message::Store(name, socket) => drop(self.0.insert(name, socket)),
+                Message::Remove(name) => self.remove(&name),
+                Message::Barrier(fd) => drop(fd),
+                Message::Ready => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn remove(&mut self, name: &str) {
+        let socket = self.0.remove(name);
+
+        // Closing a listener resets its queued connections, through the container's own rules, which
+        // can be slow. Without a thread, the socket is closed here.
+        if fd_store::is_in_namespace(name) {
+            let _ = thread::Builder::new().spawn(move || drop(socket));
+        }
+    }
+}
