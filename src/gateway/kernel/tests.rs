@@ -869,8 +869,5 @@ fn a_restarted_daemon_removes_an_unused_gateway() {
 
     assert!(kernel::existing(host.run_dir.path()).is_empty());
     let left = run(&host.namespace, "ip -brief link; nft list tables");
-    assert!(
-        !left.contains("weave") && !left.contains("vu2") && !left.contains("vh2"),
-        "{left}"
-    );
+    assert!(!left.contains("weave") && !left.contains("vethw"), "{left}");
 }
