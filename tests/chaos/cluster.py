@@ -113,7 +113,7 @@ class Cluster:
             if self.hardened:
                 arguments += " --password=a-password-for-the-lab"
         arguments += " --publish-ports=" + ",".join(map(str, PUBLISHED_PORTS.values()))
-        parallel(lambda host: host.run(f"weave launch {arguments}").require(), lab.hosts)
+        parallel(lambda host: host.run(f"weave launch --dns {arguments}").require(), lab.hosts)
         first_container = f"weave prime && docker run --rm --network {DEFAULT_NETWORK} lab true"
         parallel(lambda host: host.run(first_container).require(), lab.hosts)
         if self.swarm:
