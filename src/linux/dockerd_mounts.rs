@@ -135,7 +135,11 @@ fn only_dockerd() -> Option<Process> {
     let mut dockerds = docker_processes()
         .into_iter()
         .filter(|process| process.is_dockerd);
-    dockerds.next().filter(|_| dockerds.next().is_none())
+
+    match (dockerds.next(), dockerds.next()) {
+        (Some(only), None) => Some(only),
+        _ => None,
+    }
 }
 
 fn in_other_namespaces() -> impl Iterator<Item = Process> {

@@ -142,7 +142,8 @@ impl Channel {
     fn send_text(&self, text: &str, fd: Option<BorrowedFd<'_>>) -> io::Result<()> {
         let fds = fd.map(|fd| [fd.as_raw_fd()]);
         let rights = fds.as_ref().map(|fds| ControlMessage::ScmRights(fds));
-        let (data, flags) = ([IoSlice::new(text.as_bytes())], MsgFlags::MSG_NOSIGNAL);
+        let data = [IoSlice::new(text.as_bytes())];
+        let flags = MsgFlags::MSG_NOSIGNAL;
         loop {
             match sendmsg::<()>(self.0.as_raw_fd(), &data, rights.as_slice(), flags, None) {
                 Err(Errno::EINTR) => {}

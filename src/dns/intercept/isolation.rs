@@ -95,7 +95,8 @@ impl Isolation {
                 () = sender.closed() => {}
             }
         };
-        let (runtime, task) = (Handle::current(), until_cancelled.in_current_span());
+        let runtime = Handle::current();
+        let task = until_cancelled.in_current_span();
         let builder = thread::Builder::new().name("dns-isolated".to_owned());
         builder.spawn(move || runtime.block_on(task))?;
         receiver.await.map_err(io::Error::other)
