@@ -9,6 +9,7 @@ mod commands;
 mod containers;
 mod error;
 mod lifecycle;
+mod outcome;
 mod process;
 mod terminal;
 mod trace;

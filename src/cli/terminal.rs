@@ -5,6 +5,7 @@ use std::os::fd::AsFd;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
+use super::error::CommandError;
 use crate::status::render::Style;
 
 /// Returns the style for standard output, honouring `NO_COLOR` (no-color.org).
@@ -48,6 +49,24 @@ pub(super) fn progress(text: &str) {
     if io::stderr().is_terminal() {
         eprintln!("weave: {text} ...");
     }
+}
+
+/// Asks for consent to something that cannot be undone, unless `--yes` has given it.
+pub(super) fn confirm_destructive(question: &str, yes: bool) -> Result<(), CommandError> {
+    if yes {
+        return Ok(());
+    }
+    if !io::stdin().is_terminal() {
+        let text = "nothing was changed: this cannot be undone, and there is no terminal to \
+                    confirm it on; pass --yes";
+        return Err(CommandError::Usage(text.to_owned()));
+    }
+
+    if !confirm(question)? {
+        let text = "cancelled; nothing was changed";
+        return Err(CommandError::Failed(text.to_owned()));
+    }
+    Ok(())
 }
 
 /// Asks a question on the terminal, as `docker system prune` does. Returns whether the answer is yes.

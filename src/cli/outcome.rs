@@ -1,0 +1,66 @@
+//! Tells people and scripts whether a command has changed anything.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::AsFd;
+
+use nix::unistd::dup2_stdout;
+use serde::Serialize;
+
+use super::error::CommandError;
+use super::terminal;
+
+/// What a successful command has changed.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Outcome {
+    changed: bool,
+    /// A phrase for each change, such as "stopped the plugin".
+    changes: Vec<String>,
+}
+
+impl Outcome {
+    /// Returns the outcome of a command that found everything as it was requested.
+    pub(super) fn unchanged() -> Self {
+        Self::default()
+    }
+
+    /// Returns an outcome with one change.
+    pub(super) fn changed(change: impl Into<String>) -> Self {
+        let mut outcome = Self::default();
+        outcome.add(change);
+        outcome
+    }
+
+    /// Records another change.
+    pub(super) fn add(&mut self, change: impl Into<String>) {
+        self.changed = true;
+        self.changes.push(change.into());
+    }
+}
+
+/// Runs `command` and prints its outcome.
+///
+/// With `json`, the outcome is all that reaches standard output, and whatever the command prints
+/// goes to standard error.
+pub(super) async fn report(
+    json: bool,
+    command: impl Future<Output = Result<Outcome, CommandError>>,
+) -> Result<(), CommandError> {
+    if json {
+        let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        dup2_stdout(io::stderr()).map_err(io::Error::from)?;
+
+        let outcome = command.await?;
+        let text = serde_json::to_string(&outcome).map_err(io::Error::from)?;
+        return Ok(writeln!(stdout, "{text}")?);
+    }
+
+    let outcome = command.await?;
+    if !outcome.changed {
+        terminal::print("nothing changed\n")?;
+    }
+    for change in &outcome.changes {
+        terminal::print(&format!("changed: {change}\n"))?;
+    }
+    Ok(())
+}
