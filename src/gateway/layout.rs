@@ -217,7 +217,7 @@ impl Layout {
     }
 
     /// Returns whether a connection to `destination` should get another backend. This concerns
-    /// UDP flows and unanswered TCP connections, since established ones cannot move.
+    /// all but established TCP connections, which cannot move.
     pub(super) fn must_move(&self, destination: &Socket, backend: &Socket) -> bool {
         let Some(frontend) = self.frontend(destination.address) else {
             let arrival = self.arrivals.get(destination);

@@ -113,6 +113,15 @@ impl Entry {
         CONNECTION_ORIENTED.contains(&self.protocol)
     }
 
+    /// Returns whether a connection depends on the entry, so that it must not be deleted merely
+    /// because new connections go elsewhere.
+    ///
+    /// A closed connection does not. If the server has reset it, its entry would even give its
+    /// translation to the client's next connection from the same port.
+    pub(crate) fn is_established(&self) -> bool {
+        self.is_connection() && self.is_answered && self.is_open
+    }
+
     /// Returns the destination before and after NAT, if the entry is for IPv4.
     pub(crate) fn ipv4_destinations(&self) -> Option<(Ipv4Addr, Ipv4Addr)> {
         match (self.destination.ip(), self.reply_source.ip()) {

@@ -28,7 +28,6 @@ use crate::linux::netns::NetNs;
 use crate::linux::nftables::table::Table;
 use crate::linux::routing::Entry;
 use crate::linux::sysctl;
-use crate::policy::Protocol;
 
 /// The start of the namespaces' names, which end with the number of their [`Slot`].
 pub(super) const NAME_PREFIX: &str = "weave-gw";
@@ -360,7 +359,7 @@ fn must_move(entry: &conntrack::Entry, layout: &Layout) -> bool {
     };
     let [destination, backend] =
         [entry.destination, entry.reply_source].map(|address| Socket::at(address, protocol));
-    (protocol == Protocol::Udp || !entry.is_answered) && layout.must_move(&destination, &backend)
+    !entry.is_established() && layout.must_move(&destination, &backend)
 }
 
 fn name(slot: Slot) -> String {

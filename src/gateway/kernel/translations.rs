@@ -121,7 +121,7 @@ impl Translations {
             return false;
         };
         let actual = (slot, entry.reply_source.port());
-        (protocol == Protocol::Udp || !entry.is_answered)
+        !entry.is_established()
             && wanted.is_none_or(|wanted| (wanted.slot, wanted.target) != actual)
     }
 }

@@ -48,14 +48,32 @@ on 1 sh -ec 'nft delete table ip weave-publish; ip link delete weave-gw; ip netn
 assert_response_again "echo $CLIENT" outside "tcp $UNDERLAY.1 81 wait=2"
 d 2 rm -f echo >/dev/null
 
-scenario "a dead host's backends leave, and its UDP flows move"
+# Closing a socket with unread data resets its connection. Linux keeps such an entry for ten seconds,
+# which a busy machine would outlast.
+leave_reset_connection() { # SOURCE-PORT
+  local server client timeout=net.netfilter.nf_conntrack_tcp_timeout_close
+  server=$(d 2 inspect -f '{{.State.Pid}}' web)
+  on 1 ip netns exec weave-gw2 sysctl -qw $timeout=600
+  on 2 kill -STOP "$server"
+  probe outside "tcp $UNDERLAY.1 80 source=$1 wait=120" >/dev/null &
+  client=$!
+  wait_for 5 has_unread_request
+  on 2 kill -CONT "$server"
+  wait $client
+  on 1 ip netns exec weave-gw2 sysctl -qw $timeout=10
+}
+has_unread_request() { inside 2 web ss -Htn state established | matches '^[1-9]'; }
+
+scenario "a dead host's backends leave, and its UDP flows and closed connections move"
 assert_response "web2 $CLIENT" outside "udp $UNDERLAY.1 80 source=5000"
+leave_reset_connection 5001
 replica 3
 assert_response '10.40.2.10 10.40.3.10' outside "names $UNDERLAY.1 80"
 lab poweroff 2
 wait_for 15 lists_port 1 '80/tcp web 1/2 host1 host3'
 assert_response_again 10.40.3.10 outside "names $UNDERLAY.1 80"
 assert_response_again "web3 $CLIENT" outside "udp $UNDERLAY.1 80 source=5000"
+wait_for 5 responds "10.40.3.10 $CLIENT" outside "tcp $UNDERLAY.1 80 source=5001 wait=2"
 
 scenario 'Docker restarts the container while its API is unavailable'
 lab poweron 2
