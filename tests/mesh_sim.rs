@@ -505,6 +505,15 @@ impl Sim {
         if confirmed[0].key.is_none() && keys.iter().any(|keys| !keys.is_empty()) {
             return Err([Refusal::PasswordMismatch, Refusal::PasswordMismatch]);
         }
+        for side in [0, 1] {
+            if let Some(key) = &confirmed[side].key
+                && let Err(refusal) = nodes[side].passwords.check(nodes[1 - side].id, key)
+            {
+                let mut refusals = [Refusal::PasswordReplacedHere, Refusal::PasswordReplacedHere];
+                refusals[side] = refusal;
+                return Err(refusals);
+            }
+        }
         Ok(confirmed)
     }
 
@@ -561,7 +570,7 @@ impl Sim {
                 node.has_rotated |= keyring.author() == node.id;
                 node.keys_seen.push(keyring.key().clone());
                 node.state.handle_keyring_stored(keyring.id(), self.now);
-                node.passwords = Passwords::Rotated(keyring);
+                node.passwords.keyring = Some(keyring);
             }
             Action::WriteCache(cached) => {
                 let files = &mut self.nodes[index].cached;

@@ -19,7 +19,7 @@ groups:
         for: 1m
         annotations:
           summary: "{{ $value }} hosts cannot reach {{ $labels.peer }}"
-          remedy: "Check that the host is up, and run weave status there. Use weave rmpeer if it will not return."
+          remedy: "Check that the host is up, and run weave status there. Use weave remove if it will not return."
       - alert: WeaveServiceLost
         expr: count by (service) (weave_service_lost)
         for: 1m
@@ -67,7 +67,7 @@ groups:
         for: 1h
         annotations:
           summary: "Unreachable peers own {{ $value }}% of the address range"
-          remedy: "Use weave rmpeer to reclaim the addresses of peers that will not return."
+          remedy: "Use weave remove to reclaim the addresses of peers that will not return."
       - alert: WeaveAllocationsWait
         expr: weave_ipam_pending_allocates + weave_ipam_pending_claims > 0
         for: 1m

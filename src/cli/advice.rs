@@ -1,10 +1,25 @@
-//! Advice that depends on which tools this host has.
+//! Advice that several commands give. Most of it depends on which tools this host has.
 
 use std::env;
 use std::path::Path;
 
+use crate::common::types::Secret;
+
+/// Minimum number of characters of a good password (OWASP ASVS 4.0, requirement 2.1.1).
+const MIN_PASSWORD_LEN: usize = 12;
+
 /// Where init scripts without systemd send dockerd's output.
 const DOCKER_LOG_FILE: &str = "/var/log/docker.log";
+
+/// Prints a warning if `password` is short enough to be guessed.
+pub(super) fn warn_if_short(password: &Secret) {
+    if password.reveal().chars().count() < MIN_PASSWORD_LEN {
+        eprintln!(
+            "weave: warning: the password has fewer than {MIN_PASSWORD_LEN} characters, and whoever \
+             guesses it can join the mesh; `weave password --change` sets a random one"
+        );
+    }
+}
 
 /// Returns where to find the output of dockerd, which includes that of the plugin.
 pub(super) fn docker_log() -> String {

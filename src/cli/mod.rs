@@ -69,10 +69,19 @@ forwards it. If a password is set, this includes all traffic between hosts, exce
 weaveDNS and the API proxy stop as well.";
 
 const REMOVE_HELP: &str = "\
-The removed hosts know the password, so the command replaces it, and gives the new one only to the \
-members that it lists. Members that are offline get it when they reconnect. Nothing restarts.
+The removed hosts know the password, so the command replaces it, as `weave password --change` does. \
+Only the members that it lists get the new one. Members that are offline get it when they \
+reconnect. Nothing restarts.
 
-In a swarm without a password, use `docker node rm` instead.";
+A host that has the name of a removed one can be removed only by its ID, so that repeating the \
+command never hits a replacement.
+
+Without a password, nothing can keep a host out. The command then only reclaims the addresses of a \
+dead one. In a swarm, use `docker node rm` instead.";
+
+const PASSWORD_HELP: &str = "\
+Hosts store a key that is derived from the password, so the command prints that key, as \
+WEAVEKEY-1-... It works wherever the password does.";
 
 const FLOWS_HELP: &str = "\
 The flows of containers that have a policy are always counted. Those of other containers are \
@@ -126,8 +135,6 @@ const GROUPS: [(&str, &[&str]); 3] = [
             "stop",
             "reset",
             "hide",
-            "forget",
-            "rmpeer",
             "dns-add",
             "dns-remove",
             "report",
@@ -152,12 +159,23 @@ const GROUPS: [(&str, &[&str]); 3] = [
             "dns-args",
             "ipam",
             "prime",
+            "forget",
+            "rmpeer",
         ],
     ),
 ];
 
 /// Commands that print addresses and accept `--json`.
-const WITH_JSON: [&str; 6] = ["attach", "detach", "expose", "hide", "ipam", "dns-lookup"];
+const WITH_JSON: [&str; 8] = [
+    "remove",
+    "password",
+    "attach",
+    "detach",
+    "expose",
+    "hide",
+    "ipam",
+    "dns-lookup",
+];
 
 /// Commands in which `-h` takes a hostname, as in Weave Net 2.x, instead of printing help.
 const WITH_NAME: [&str; 4] = ["expose", "dns-add", "dns-remove", "dns-args"];
@@ -203,6 +221,7 @@ enum Command {
     #[command(after_help = REMOVE_HELP)]
     Remove(remove::Remove),
     /// Print the password with which new hosts can join, or change it on all hosts
+    #[command(after_help = PASSWORD_HELP)]
     Password(remove::Password),
     /// Commands that the daemon executes.
     #[command(flatten)]
@@ -381,8 +400,8 @@ fn run(cli: Cli, paths: Paths) -> u8 {
 
         // Changing the running daemon.
         Command::Remote(command) => execute(remote::run(command, cli.json, &paths, &client)),
-        Command::Remove(command) => execute(command.run(&client)),
-        Command::Password(command) => execute(command.run(&client)),
+        Command::Remove(command) => execute(outcome::report(cli.json, command.run(&client))),
+        Command::Password(command) => execute(command.run(cli.json, &client)),
         Command::LaunchPlugin(command) => execute(command.run(Component::Plugin, &paths, &client)),
         Command::StopPlugin => execute(toggle::disable(Component::Plugin, &paths, &client)),
         Command::LaunchProxy(command) => execute(command.run(Component::Proxy, &paths, &client)),

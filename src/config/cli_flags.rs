@@ -20,8 +20,8 @@ use super::{quoting, retired, values};
 /// ID of the positional argument. The other arguments use their flag as their ID.
 const POSITIONAL: &str = "PEER";
 
-/// Maximum length of a password, in bytes: two of them must fit into a password file.
-const MAX_PASSWORD_LEN: usize = MAX_PASSWORD_FILE_SIZE as usize / 2 - 1;
+/// Maximum length of a password, in bytes: with its newline, it must fit into a password file.
+const MAX_PASSWORD_LEN: usize = MAX_PASSWORD_FILE_SIZE as usize - 1;
 
 /// A setting that a command rejects. The message never contains a password.
 #[derive(Debug, Error)]
@@ -283,7 +283,7 @@ fn check(setting: &Setting, text: &str) -> Result<(), ValueError> {
         }
     }
 
-    // `weave launch` stores each password as a line of the password file.
+    // `weave launch` stores the password as a line of the password file.
     if setting.is_secret() && (text.contains(['\n', '\r']) || text.len() > MAX_PASSWORD_LEN) {
         return Err(ValueError::UnstorablePassword);
     }

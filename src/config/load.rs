@@ -9,12 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use super::layer::{self, Layer};
 use super::settings::{
-    self, EXTRA_ARGS, MAY_BE_EMPTY, PASSWORD, PASSWORD_FILE, PASSWORD_OLD, Setting, Settings, Shape,
+    self, EXTRA_ARGS, MAY_BE_EMPTY, PASSWORD, PASSWORD_FILE, Setting, Settings, Shape,
 };
 use super::{
     PasswordState, Paths, STORED_PASSWORD, Source, daemon_flags, password, quoting, retired,
 };
-use crate::common::types::Secret;
 
 /// Maximum number of list entries per setting and source.
 const MAX_LIST: usize = 256;
@@ -224,7 +223,7 @@ impl Loader {
         layer
     }
 
-    /// Reads the password file, if any. It replaces both the password and the previous password.
+    /// Reads the password file, if any. It replaces the password.
     fn read_password_file(&mut self, given: &Settings, paths: &Paths) -> Layer {
         let layer = Layer::new(Source::File);
         let Some(file) = &given.password_file else {
@@ -232,9 +231,7 @@ impl Loader {
         };
 
         match password::read(file, paths) {
-            Ok((password, old)) => layer
-                .with(PASSWORD, Some(password.reveal()))
-                .with(PASSWORD_OLD, old.as_ref().map(Secret::reveal)),
+            Ok(password) => layer.with(PASSWORD, Some(password.reveal())),
             Err(error) => {
                 self.reject_value(given, PASSWORD_FILE, error.to_string());
                 layer

@@ -60,19 +60,14 @@ pub(super) fn random() -> Secret {
     Secret::new(text.collect::<String>())
 }
 
-/// Reads the password from line 1 of `file`, and the optional previous password from line 2.
-pub(super) fn read(
-    file: &Path,
-    paths: &Paths,
-) -> Result<(Secret, Option<Secret>), PasswordFileError> {
+/// Reads the password from the first line of `file`.
+pub(super) fn read(file: &Path, paths: &Paths) -> Result<Secret, PasswordFileError> {
     let bytes = read_small(&paths.resolve(file), MAX_PASSWORD_FILE_SIZE)?;
     let text = String::from_utf8(bytes)?;
 
-    let mut lines = text.lines();
-    let password = lines.next().unwrap_or_default();
+    let password = text.lines().next().unwrap_or_default();
     if password.is_empty() {
         return Err(PasswordFileError::Empty);
     }
-    let old = lines.next().filter(|old| !old.is_empty());
-    Ok((Secret::new(password), old.map(Secret::new)))
+    Ok(Secret::new(password))
 }

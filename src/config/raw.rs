@@ -7,7 +7,6 @@ use super::{Paths, Rejected, Settings, daemon_flags, quoting, retired, values};
 
 const PASSWORD: &str = "WEAVE_PASSWORD";
 const PASSWORD_FILE: &str = "WEAVE_PASSWORD_FILE";
-const PASSWORD_OLD: &str = "WEAVE_PASSWORD_OLD";
 
 /// Settings as strings, keyed by environment variable, or by flag if a setting has no variable.
 ///
@@ -49,7 +48,7 @@ impl RawSettings {
     #[must_use]
     pub(crate) fn or(mut self, mut previous: Self) -> Self {
         if self.contains(PASSWORD) || self.contains(PASSWORD_FILE) {
-            for name in [PASSWORD, PASSWORD_FILE, PASSWORD_OLD, EXTRA_ARGS] {
+            for name in [PASSWORD, PASSWORD_FILE, EXTRA_ARGS] {
                 previous.0.remove(name);
             }
         }
@@ -79,7 +78,7 @@ impl RawSettings {
     /// Replaces the password settings with a reference to `file`.
     #[must_use]
     pub(crate) fn with_password_file(mut self, file: &str) -> Self {
-        for (name, value) in [(PASSWORD, ""), (PASSWORD_FILE, file), (PASSWORD_OLD, "")] {
+        for (name, value) in [(PASSWORD, ""), (PASSWORD_FILE, file)] {
             self.0.insert(name.to_owned(), value.to_owned());
         }
         self
@@ -225,11 +224,10 @@ WEAVE_PORT=7001
 
     #[test]
     fn a_password_file_replaces_the_password() {
-        let raw = raw(&[("EXTRA_ARGS", "--password 'x y' h1")], "--password-old=z")
-            .with_password_file("/run/p");
+        let raw = raw(&[("EXTRA_ARGS", "--password 'x y' h1")], "").with_password_file("/run/p");
         assert_eq!(
             display(&raw),
-            "EXTRA_ARGS=\nWEAVE_PASSWORD=\nWEAVE_PASSWORD_FILE=/run/p\nWEAVE_PASSWORD_OLD=\nWEAVE_PEERS=h1\n"
+            "EXTRA_ARGS=\nWEAVE_PASSWORD=\nWEAVE_PASSWORD_FILE=/run/p\nWEAVE_PEERS=h1\n"
         );
     }
 

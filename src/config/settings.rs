@@ -139,12 +139,7 @@ settings! {
     "WEAVE_PASSWORD", "--password" => One("PASSWORD") password: Option<Secret> = None, "not set";
         any,
 
-    /// Also accept this previous password while the password is being rotated
-    "WEAVE_PASSWORD_OLD", "--password-old" =>
-        One("PASSWORD") password_old: Option<Secret> = None, "not set";
-        any,
-
-    /// Read the password (line 1) and the previous password (line 2) from this file
+    /// Read the password from the first line of this file
     "WEAVE_PASSWORD_FILE", "--password-file" =>
         One("FILE") password_file: Option<PathBuf> = None, "none";
         any,
@@ -326,7 +321,6 @@ settings! {
 /// Keys of the settings that need special handling.
 pub(super) const PEERS: &str = "peers";
 pub(super) const PASSWORD: &str = "password";
-pub(super) const PASSWORD_OLD: &str = "password_old";
 pub(super) const PASSWORD_FILE: &str = "password_file";
 
 /// The environment variable that holds additional command-line flags.
@@ -371,7 +365,7 @@ impl Setting {
 
     /// Returns whether the value must never be displayed or logged.
     pub(super) fn is_secret(&self) -> bool {
-        [PASSWORD, PASSWORD_OLD].contains(&self.key)
+        self.key == PASSWORD
     }
 
     /// Returns whether ignoring this setting would leave the mesh unauthenticated.

@@ -276,11 +276,10 @@ fn a_default_subnet_outside_the_range_is_refused() {
 fn the_password_file_takes_precedence_and_its_newline_is_stripped() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("password");
-    std::fs::write(&file, " of the file \n").unwrap();
+    std::fs::write(&file, " of the file \nsecond line\n").unwrap();
     let (settings, rejected) = load(
         &[
             ("WEAVE_PASSWORD", "other"),
-            ("WEAVE_PASSWORD_OLD", "older"),
             ("WEAVE_PASSWORD_FILE", file.to_str().unwrap()),
         ],
         &[],
@@ -291,7 +290,6 @@ fn the_password_file_takes_precedence_and_its_newline_is_stripped() {
         " of the file "
     );
     assert_eq!(settings.password_state, PasswordState::FromFile);
-    assert_eq!(settings.password_old, None);
 }
 
 #[test]

@@ -118,6 +118,8 @@ pub(crate) enum PasswordCommand {
     Show,
     /// Returns the [known peers](crate::mesh::Candidate) as one JSON document.
     Candidates,
+    /// Returns the [removed hosts](crate::mesh::Removal) as one JSON document.
+    Removals,
     /// [Replaces](crate::mesh::Mesh::rotate) the password. The response is empty.
     Rotate {
         /// The members that get the new password.

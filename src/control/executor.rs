@@ -23,11 +23,11 @@ use crate::common::store::StoreError;
 use crate::common::task::run_blocking;
 use crate::common::types::{DnsName, PeerId, Secret};
 use crate::common::warnings::Warning;
-use crate::config::PeerAddress;
+use crate::config::{PasswordState, PeerAddress};
 use crate::dns::{Dns, DnsError, NameRequest};
 use crate::ipam::IpamError;
-use crate::mesh::RotateError;
 use crate::mesh::password::PasswordKey;
+use crate::mesh::{Candidate, RotateError};
 use crate::status::render::Section;
 use crate::status::{Collector, Report, ReportSource};
 use crate::subsystems::Subsystems;
@@ -178,14 +178,9 @@ fn resolve_peer(name: &str, peers: &[KnownPeer]) -> Result<Option<PeerId>, Contr
 impl Executor {
     fn connect(&self, peers: Vec<PeerAddress>, replace: bool) -> Result<Vec<String>, ControlError> {
         self.change_targets(|targets, configured| {
-            targets.connect(peers.clone(), replace, configured);
+            targets.connect(peers, replace, configured);
             Vec::new()
-        })?;
-
-        for peer in &peers {
-            self.daemon.mesh.unblock_target(peer);
-        }
-        Ok(Vec::new())
+        })
     }
 
     /// Removes `peers` from the targets, and returns those that were not among them.
@@ -245,13 +240,12 @@ impl Executor {
     async fn password(&self, command: PasswordCommand) -> Result<Vec<String>, ControlError> {
         match command {
             PasswordCommand::Show => {
+                self.check_password_is_known()?;
                 let password = self.daemon.mesh.password().map_err(rotate_error)?;
                 Ok(vec![password.reveal().to_owned()])
             }
-            PasswordCommand::Candidates => {
-                let candidates = self.daemon.mesh.candidates().map_err(rotate_error)?;
-                Ok(vec![json!(candidates).to_string()])
-            }
+            PasswordCommand::Candidates => Ok(vec![json!(self.candidates()).to_string()]),
+            PasswordCommand::Removals => Ok(vec![json!(self.daemon.mesh.removals()).to_string()]),
             PasswordCommand::Rotate {
                 keep,
                 remove,
@@ -272,12 +266,37 @@ impl Executor {
         }
     }
 
+    /// Fails if the daemon runs with a random password in place of the one that it cannot read.
+    fn check_password_is_known(&self) -> Result<(), ControlError> {
+        if self.daemon.loaded.borrow().settings.password_state == PasswordState::Lost {
+            let reason = "this host cannot read its password: see `weave status` for the cause, \
+                          or run this command on another host";
+            return Err(ControlError::Refused(reason.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Returns the mesh's peers, and those of which only their IP ranges remain.
+    fn candidates(&self) -> Vec<Candidate> {
+        let mut candidates = self.daemon.mesh.candidates();
+        let mut listed = self.daemon.mesh.removed();
+        listed.extend(candidates.iter().map(|candidate| candidate.peer.id));
+
+        for KnownPeer { id, nickname, .. } in self.known_peers() {
+            if listed.insert(id) {
+                candidates.push(Candidate::without_records(id, nickname));
+            }
+        }
+        candidates
+    }
+
     async fn rotate(
         &self,
         keep: &BTreeSet<PeerId>,
         remove: &BTreeSet<PeerId>,
         password: Option<&Secret>,
     ) -> Result<(), ControlError> {
+        self.check_password_is_known()?;
         let key = match password {
             Some(password) => run_blocking(|| PasswordKey::derive(password)).map_err(|error| {
                 ControlError::Refused(format!("failed to derive a key from the password: {error}"))

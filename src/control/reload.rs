@@ -72,13 +72,11 @@ impl Reloader {
         let Some(password) = &settings.password else {
             return Ok(());
         };
-        if settings.password == previous.password && settings.password_old == previous.password_old
-        {
+        if settings.password == previous.password {
             return Ok(());
         }
 
-        let old = settings.password_old.as_ref();
-        run_blocking(|| self.daemon.mesh.set_passwords(password, old))
+        run_blocking(|| self.daemon.mesh.set_password(password))
             .map_err(|error| ControlError::Refused(error.to_string()))
     }
 }

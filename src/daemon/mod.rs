@@ -466,7 +466,7 @@ fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
     let paths = &context.paths;
 
     let overrides = Targets::load(&context.store).unwrap_or_else(|error| {
-        let remedy = "repair or remove the file, then repeat `weave connect` and `weave forget`";
+        let remedy = "repair or remove the file, then repeat `weave connect`";
         let warning = Warning::new(error.to_string(), remedy);
         context.warnings.set("targets", warning);
         Targets::default()
@@ -485,7 +485,6 @@ fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
         data_path,
         port: settings.port.control(),
         password: settings.password.clone(),
-        old_password: settings.password_old.clone(),
         swarm: certificates.swarm(),
         discovery: !settings.no_discovery,
         conn_limit: settings.conn_limit.unwrap_or(usize::MAX),

@@ -139,10 +139,21 @@ impl Table {
         records
     }
 
+    pub(super) fn departed_hosts(&self) -> Vec<PeerId> {
+        let mut departed = Vec::new();
+        for (peer, host) in &self.hosts {
+            if host.absent_since.is_some() && host.condition.0.is_leaving {
+                departed.push(*peer);
+            }
+        }
+        departed
+    }
+
     pub(super) fn status(&self, now: Instant) -> HealthStatus {
         let mut status = HealthStatus {
             services: self.services(),
             addresses: self.addresses.clone(),
+            departed_hosts: self.departed_hosts(),
             ..HealthStatus::default()
         };
 
@@ -155,9 +166,7 @@ impl Table {
                 continue;
             };
 
-            if condition.is_leaving {
-                status.departed_hosts.push(peer);
-            } else if host.presence == Presence::Failed {
+            if !condition.is_leaving && host.presence == Presence::Failed {
                 let unreachable_seconds = now.saturating_duration_since(since).as_secs();
                 status.lost_hosts.push(LostHost {
                     peer,

@@ -344,7 +344,7 @@ mod tests {
         publish(&mut state, 1, now);
         assert_eq!(read(dir.path()).len(), 1);
         now += MIN_FLUSH_INTERVAL;
-        state.exclude(OWNER, now);
+        state.drop_records(OWNER, now);
         write_changes(&mut state, dir.path(), now);
         assert!(read(dir.path()).is_empty());
         // The peer is readmitted.

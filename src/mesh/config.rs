@@ -35,8 +35,6 @@ pub struct MeshConfig {
     pub port: u16,
     /// The shared password with which peers authenticate each other, unless it has been rotated.
     pub password: Option<Secret>,
-    /// The previous password, which is also accepted while the settings are changed host by host.
-    pub old_password: Option<Secret>,
     /// This host's swarm credentials, which authenticate peers if no password is set.
     pub swarm: Swarm,
     /// Whether to dial peers that are discovered through gossip.
@@ -62,7 +60,6 @@ impl Default for MeshConfig {
             data_path: None,
             port: DEFAULT_PORT,
             password: None,
-            old_password: None,
             swarm: Swarm::None,
             discovery: true,
             conn_limit: 200,

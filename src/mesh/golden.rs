@@ -190,12 +190,18 @@ fn rotations() {
     );
     assert_bytes("handshake/rotation", keyring.id().0);
 
-    let info = RotationInfo {
+    let mut info = RotationInfo {
         proof: keyring.proof_for(ONE),
         is_stored: true,
+        has_outdated_setting: false,
     };
+    let shorter = super::codec::encode(1, &(info.proof, info.is_stored));
+    assert_bytes("record/rotation", &shorter);
+    assert_eq!(RotationInfo::decode(&shorter).as_ref(), Some(&info));
+
+    info.has_outdated_setting = true;
     assert_format(
-        "record/rotation",
+        "record/rotation-with-setting",
         &info,
         RotationInfo::encode,
         RotationInfo::decode,

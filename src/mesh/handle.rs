@@ -16,11 +16,11 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::config::MeshConfig;
 use super::events::Subscriber;
-use super::password::{PasswordKey, SetPasswordsError};
+use super::password::{PasswordKey, SetPasswordError};
 use super::router::SendError;
 use super::shell::Shell;
 use super::state::RotateError;
-use super::{CacheWrite, Candidate, Kind, MeshEvents, MeshStatus, Records, cache};
+use super::{CacheWrite, Candidate, Kind, MeshEvents, MeshStatus, Records, Removal, cache};
 use crate::common::store::Store;
 use crate::common::task::run_blocking;
 use crate::common::types::{PeerId, Secret};
@@ -179,31 +179,15 @@ impl Mesh {
         self.change(|shell| shell.state.forget(peer, Instant::now()));
     }
 
-    /// Dials a target even if its address was that of a removed host.
-    pub fn unblock_target(&self, target: &PeerAddress) {
-        self.change(|shell| {
-            shell
-                .state
-                .unblock_target(target.to_string(), Instant::now())
-        });
-    }
-
-    /// Replaces the passwords from the settings, in a mesh that was started with one. Blocks the
-    /// thread for tens of milliseconds.
+    /// Replaces the password from the settings, in a mesh that was started with one. That is possible
+    /// only if the mesh's own password stays the same. Blocks the thread for tens of milliseconds.
     ///
     /// # Errors
     ///
-    /// See [`SetPasswordsError`].
-    pub fn set_passwords(
-        &self,
-        current: &Secret,
-        old: Option<&Secret>,
-    ) -> Result<(), SetPasswordsError> {
-        let mut keys = Vec::new();
-        for password in [current].into_iter().chain(old) {
-            keys.push(PasswordKey::derive(password).map_err(SetPasswordsError::Derivation)?);
-        }
-        self.change(|shell| shell.set_passwords(&keys))
+    /// See [`SetPasswordError`].
+    pub fn set_password(&self, password: &Secret) -> Result<(), SetPasswordError> {
+        let key = PasswordKey::derive(password).map_err(SetPasswordError::Derivation)?;
+        self.change(|shell| shell.set_password(key))
     }
 
     /// Returns a password with which a new host can join.
@@ -216,14 +200,13 @@ impl Mesh {
     }
 
     /// Returns the peers that [`rotate`](Self::rotate) can keep or remove, including this one.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the mesh has no password.
-    pub fn candidates(&self) -> Result<Vec<Candidate>, RotateError> {
-        let shell = self.lock();
-        shell.state.current_key()?;
-        Ok(shell.state.candidates())
+    pub fn candidates(&self) -> Vec<Candidate> {
+        self.lock().state.candidates()
+    }
+
+    /// Returns the hosts that were removed permanently, oldest first.
+    pub fn removals(&self) -> Vec<Removal> {
+        self.lock().state.removals()
     }
 
     /// Replaces the password with `key`, which only the members in `keep` receive, and refuses the
@@ -239,7 +222,7 @@ impl Mesh {
         keep: &BTreeSet<PeerId>,
         remove: &BTreeSet<PeerId>,
     ) -> Result<(), RotateError> {
-        self.change(|shell| shell.rotate(key, keep, remove))
+        self.change(|shell| shell.state.rotate(key, keep, remove, Instant::now()))
     }
 
     /// Waits until the current password is on disk.
@@ -253,12 +236,10 @@ impl Mesh {
         }
     }
 
-    /// Returns the peers that were removed permanently.
+    /// Returns the IDs of the [`removals`](Self::removals).
     pub fn removed(&self) -> BTreeSet<PeerId> {
-        match self.lock().credentials.passwords.keyring() {
-            Some(keyring) => keyring.removed().map(|host| host.id).collect(),
-            None => BTreeSet::new(),
-        }
+        let removals = self.removals().into_iter();
+        removals.map(|removal| removal.id).collect()
     }
 
     /// Sets the address on which this host receives frames, or `None` to use the session address.

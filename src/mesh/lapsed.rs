@@ -2,8 +2,8 @@
 //!
 //! An unreachable peer normally keeps its records, and with them its traffic, because its daemon
 //! may only be restarting. A peer *lapses* if there is evidence that it could not return, such as a
-//! password that is no longer accepted. Its records stay in the replica, but are withheld from the
-//! subscribers until it is reachable again, which proves that some member has admitted it.
+//! password that is no longer accepted. It is then [shut out](super::standing) until it is reachable
+//! again, which proves that some member has admitted it.
 //!
 //! Only a few hosts of a large mesh see the evidence, so they report it in a [`Kind::LAPSED`]
 //! record.
@@ -20,17 +20,13 @@ use crate::common::types::PeerId;
 /// Format version of [`Kind::LAPSED`] records, whose value is a list of peers.
 const FORMAT: u8 = 1;
 
-/// Delay before a change is reported. A host that has dropped a password doubts all peers, and most
+/// Delay before a change is reported. If a host's password changes, all its peers lapse, and most
 /// of them are reachable again within this time.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// How long a lapsed peer must stay reachable to be cleared. Outdated link records can make it look
 /// reachable until its former neighbours have noticed that their sessions are dead.
 const PROBATION: Duration = Duration::from_secs(25);
-
-/// How long peers have to authenticate again after a running host has dropped a password. It covers
-/// several dials by a peer that this host cannot dial itself.
-const REAUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The evidence against a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,8 +51,6 @@ pub(super) struct Lapsed {
     /// The evidence against all peers of the previous instance, whose cache is loaded later.
     against_cached: Option<Lapse>,
     report_at: Option<Instant>,
-    /// Until then, a peer on probation may be unreachable without lapsing.
-    reauthenticate_by: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -105,34 +99,6 @@ impl Lapsed {
         true
     }
 
-    /// Puts `peers` on probation, and gives them [`REAUTHENTICATION_TIMEOUT`] to become reachable.
-    pub(super) fn start_reauthentication(&mut self, peers: BTreeSet<PeerId>, now: Instant) {
-        self.reauthenticate_by = Some(now + REAUTHENTICATION_TIMEOUT);
-
-        for peer in peers {
-            if !self.contains(peer) {
-                let entry = Entry {
-                    cause: Lapse::PasswordRetired,
-                    back_since: Some(now),
-                };
-                self.peers.insert(peer, entry);
-            }
-        }
-    }
-
-    /// Returns when the time for reauthentication ends, until that has been handled.
-    pub(super) fn reauthentication_deadline(&self) -> Option<Instant> {
-        self.reauthenticate_by
-    }
-
-    /// Returns the peers to check again, once the time for reauthentication has ended.
-    pub(super) fn end_reauthentication(&mut self, now: Instant) -> Vec<PeerId> {
-        match self.reauthenticate_by.take_if(|at| *at <= now) {
-            Some(_) => self.peers.keys().copied().collect(),
-            None => Vec::new(),
-        }
-    }
-
     /// Clears the peers whose probation has ended. Returns whether there were any.
     pub(super) fn end_probations(&mut self, now: Instant) -> bool {
         let before = self.peers.len();
@@ -147,7 +113,7 @@ impl Lapsed {
         }
     }
 
-    pub(super) fn doubt_cached(&mut self, cause: Lapse) {
+    pub(super) fn set_against_cached(&mut self, cause: Lapse) {
         self.against_cached = Some(cause);
     }
 

@@ -298,21 +298,18 @@ impl Members {
         }
     }
 
-    /// Revokes a peer's authorisation. Returns whether it must be excluded now.
-    ///
-    /// A peer that may be about to join the swarm is granted [`JOIN_GRACE_PERIOD`] instead.
-    pub(super) fn reject(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) -> bool {
+    /// Revokes a peer's authorisation. One that may be about to join the swarm is granted
+    /// [`JOIN_GRACE_PERIOD`].
+    pub(super) fn reject(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) {
         self.forget(peer);
 
         if refusal.is_resolved_by_joining() {
             self.pending_join
                 .entry(peer)
                 .or_insert(now + JOIN_GRACE_PERIOD);
-            return false;
+        } else {
+            self.pending_join.remove(&peer);
         }
-
-        self.pending_join.remove(&peer);
-        true
     }
 
     /// Returns the peers that did not join the swarm in time and must be excluded, once.

@@ -37,6 +37,7 @@ mod router;
 pub mod session;
 mod shell;
 pub mod signature;
+mod standing;
 pub mod state;
 mod status;
 mod trust;
@@ -334,6 +335,38 @@ pub struct Candidate {
     pub is_member: bool,
 }
 
+impl Candidate {
+    /// Returns a former member, of which the mesh knows nothing more.
+    pub(crate) fn without_records(id: PeerId, nickname: String) -> Self {
+        let peer = PeerStatus {
+            id,
+            nickname,
+            version: String::new(),
+            reachable: false,
+            via: None,
+            addresses: Vec::new(),
+            links: Vec::new(),
+            records: 0,
+            changes: 0,
+        };
+        Self {
+            peer,
+            is_member: false,
+        }
+    }
+}
+
+/// A host that `weave remove` has removed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removal {
+    /// The host's identity.
+    pub id: PeerId,
+    /// Its nickname at the time, or an empty string if that was unknown.
+    pub nickname: String,
+    /// Whether the command ran on this host. Any member can make up the other removals.
+    pub is_by_this_host: bool,
+}
+
 /// The state of a password that `weave remove` or `weave password --change` has replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -346,7 +379,10 @@ pub struct RotationStatus {
     pub removed: Vec<RemovedHost>,
     /// The members that are not known to have stored the latest replacement.
     pub pending: Vec<PeerId>,
-    /// The members that have refused it, because they have accepted a conflicting one.
+    /// The members whose settings still have a replaced password.
+    #[serde(default)]
+    pub outdated_settings: Vec<PeerId>,
+    /// The members that have refused the latest replacement, because they have accepted a conflicting one.
     pub diverged: Vec<PeerId>,
 }
 
@@ -426,8 +462,10 @@ pub enum DialOutcome {
     Reachable(PeerId),
     /// The address belongs to this host.
     Local,
-    /// The address is not dialled, because it belonged to a host that was removed.
+    /// The host at this address was removed.
     Removed,
+    /// The mesh has replaced the password that this host presents.
+    PasswordReplaced(String),
     /// The hosts have different passwords, or only one of them has a password.
     PasswordRejected(String),
     /// The TCP connection succeeded, but the session failed for another reason.

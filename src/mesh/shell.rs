@@ -20,11 +20,11 @@ use super::config::{MeshConfig, MeshStateConfig};
 use super::dial::KnownPeer;
 use super::events::Subscriber;
 use super::lapsed::Lapse;
-use super::password::{Keyring, PasswordKey, Passwords, RotationId, SetPasswordsError};
+use super::password::{Keyring, PasswordKey, Passwords, RotationId, SetPasswordError};
 use super::persistence::{PersistentState, StoredMembership};
 use super::session::membership::{Membership, Removed, Swarm};
 use super::session::{ConnId, Session};
-use super::state::{MeshState, RotateError};
+use super::state::MeshState;
 use super::trust::{self, Credential, Trust};
 use super::{CacheWrite, MeshCounters, MeshEvent, MeshStatus, RotationStatus, cache};
 use crate::common::store::Store;
@@ -106,10 +106,8 @@ impl Shell {
         let port = listening.as_ref().map_or(config.port, SocketAddr::port);
         let state_config = state_config(&config, &identity, &persistent, port);
         let rng = ChaCha8Rng::from_seed(rand::random());
-        let keys = derive_keys(&config, &warnings);
-        let passwords = select_passwords(&keys, persistent.trust.as_mut());
-        let warning = old_password_warning(&keys, &passwords, persistent.trust.as_ref());
-        warnings.note("old password", warning);
+        let key = derive_key(&config, &warnings);
+        let passwords = select_passwords(key, persistent.trust.as_mut());
         let credentials = Credentials::new(identity, passwords.clone(), &config.nickname, port);
         let trust = persistent.trust.as_ref();
         let accepted = trust
@@ -233,53 +231,26 @@ impl Shell {
         });
     }
 
-    /// Like [`MeshState::rotate`], but also refuses the passwords that the settings have had.
-    pub(super) fn rotate(
-        &mut self,
-        key: PasswordKey,
-        keep: &BTreeSet<PeerId>,
-        remove: &BTreeSet<PeerId>,
-    ) -> Result<(), RotateError> {
-        if let Some(trust) = &self.persistent.borrow().trust
-            && trust.has_seen(&key)
-        {
-            return Err(RotateError::Reused);
-        }
-        self.state.rotate(key, keep, remove, Instant::now())
-    }
-
-    /// Replaces the keys from the settings, of which the current one comes first.
-    pub(super) fn set_passwords(&mut self, keys: &[PasswordKey]) -> Result<(), SetPasswordsError> {
+    /// Replaces the key from the settings, provided that the current password stays the same.
+    pub(super) fn set_password(&mut self, key: PasswordKey) -> Result<(), SetPasswordError> {
         let mut trust = self.persistent.borrow().trust.clone();
-        let passwords = select_passwords(keys, trust.as_mut());
-        if passwords.rotation() != self.credentials.passwords.rotation() {
-            return Err(SetPasswordsError::OtherKeyring);
+        let passwords = select_passwords(Some(key), trust.as_mut());
+        let before = &self.credentials.passwords;
+        if passwords.rotation() != before.rotation() || passwords.current() != before.current() {
+            return Err(SetPasswordError::OtherMesh);
         }
 
-        let warning = old_password_warning(keys, &passwords, trust.as_ref());
-        self.warnings.note("old password", warning);
-        self.warnings.clear("password");
         self.persistent
             .send_modify(|persistent| persistent.trust = trust);
-        if passwords == self.credentials.passwords {
-            return Ok(());
-        }
-
-        tracing::info!("the password has changed");
-        let accepted = passwords.accepted().to_vec();
-        self.credentials = Arc::new(Credentials {
-            passwords,
-            ..Credentials::clone(&self.credentials)
-        });
-        self.accepted = self.accepted_credentials(&self.credentials.membership);
         self.state
-            .handle_passwords_changed(accepted, Instant::now());
+            .handle_configured_key(passwords.configured.clone(), Instant::now());
+        Arc::make_mut(&mut self.credentials).passwords = passwords;
         Ok(())
     }
 
     /// Uses `keyring` for future handshakes and persists it.
     fn set_keyring(&mut self, keyring: Arc<Keyring>) {
-        let before = self.credentials.passwords.keyring();
+        let before = self.credentials.passwords.keyring.as_ref();
         for host in keyring.removed().rev().take(RotationStatus::MAX_REMOVED) {
             if !before.is_some_and(|before| before.has_removed(host.id)) {
                 tracing::warn!(host = host.id.called(&host.nickname), "a host was removed");
@@ -291,12 +262,9 @@ impl Shell {
         );
 
         // Handshakes in progress keep the credentials that they started with.
-        self.credentials = Arc::new(Credentials {
-            passwords: Passwords::Rotated(Arc::clone(&keyring)),
-            ..Credentials::clone(&self.credentials)
-        });
+        let credentials = Arc::make_mut(&mut self.credentials);
+        credentials.passwords.keyring = Some(Arc::clone(&keyring));
         self.accepted = self.accepted_credentials(&self.credentials.membership);
-        self.warnings.clear("old password");
 
         self.persistent.send_modify(|persistent| {
             persistent
@@ -546,7 +514,7 @@ impl Shell {
         let membership = self.prove_membership(time);
 
         // A password replaces the swarm's certificates as the means of authentication.
-        let has_password = !self.credentials.passwords.accepted().is_empty();
+        let has_password = self.credentials.passwords.current().is_some();
         match membership.unproven() {
             Some(reason) if !has_password => {
                 let what = format!(
@@ -579,7 +547,7 @@ impl Shell {
     /// Returns the credentials with which peers can join while this host has `membership`.
     fn accepted_credentials(&self, membership: &Membership) -> BTreeSet<Credential> {
         let mut accepted = BTreeSet::new();
-        for key in self.credentials.passwords.accepted() {
+        if let Some(key) = self.credentials.passwords.current() {
             accepted.insert(Credential::Password(key.fingerprint()));
         }
 
@@ -706,62 +674,29 @@ fn state_config(
     }
 }
 
-/// Returns the passwords to use, given the keys from the settings and the stored `trust`, if that
+/// Returns the passwords to use, given the key from the settings and the stored `trust`, if that
 /// is readable.
-fn select_passwords(configured: &[PasswordKey], trust: Option<&mut Trust>) -> Passwords {
-    if configured.is_empty() {
-        return Passwords::default();
-    }
-
-    match trust {
-        Some(trust) => trust.select_passwords(configured),
-        None => Passwords::Configured(vec![PasswordKey::random()]),
+fn select_passwords(configured: Option<PasswordKey>, trust: Option<&mut Trust>) -> Passwords {
+    match (configured, trust) {
+        (None, _) => Passwords::default(),
+        (Some(configured), Some(trust)) => trust.select_passwords(configured),
+        (Some(_), None) => Passwords::new(PasswordKey::random()),
     }
 }
 
-/// Returns a warning if an old password is still accepted, or keeps a new one from taking effect.
-fn old_password_warning(
-    configured: &[PasswordKey],
-    selected: &Passwords,
-    trust: Option<&Trust>,
-) -> Option<Warning> {
-    match selected {
-        Passwords::Configured(keys) if keys.len() > 1 => Some(Warning::new(
-            "the old password is still accepted",
-            "once all hosts have the new password, launch them without WEAVE_PASSWORD_OLD",
-        )),
-        Passwords::Rotated(_) if !trust?.supersedes(configured.first()?) => Some(Warning::new(
-            "ignoring WEAVE_PASSWORD and WEAVE_PASSWORD_OLD: the mesh has replaced the old \
-             password, and former members know it",
-            "to change the password on all hosts, run `weave password --change --stdin`",
-        )),
-        Passwords::Configured(_) | Passwords::Rotated(_) => None,
-    }
-}
-
-/// Derives the keys of the current and the old password. Takes tens of milliseconds.
-fn derive_keys(config: &MeshConfig, warnings: &Warnings) -> Vec<PasswordKey> {
-    // An old password counts only beside a current one.
-    if config.password.is_none() {
-        return Vec::new();
-    }
-
-    let mut keys = Vec::new();
-    for password in config.password.iter().chain(&config.old_password) {
-        match PasswordKey::derive(password) {
-            Ok(key) => keys.push(key),
-            Err(error) => {
-                let what = format!(
-                    "failed to derive a key from the password: {error}; rejecting all peers"
-                );
-                let remedy = "check the password and the free memory, and restart the daemon";
-                warnings.set("password", Warning::new(what, remedy));
-                // Leaving the key out could turn authentication off.
-                keys.push(PasswordKey::random());
-            }
+/// Derives the key of the password, if one is set. Takes tens of milliseconds.
+fn derive_key(config: &MeshConfig, warnings: &Warnings) -> Option<PasswordKey> {
+    match PasswordKey::derive(config.password.as_ref()?) {
+        Ok(key) => Some(key),
+        Err(error) => {
+            let what =
+                format!("failed to derive a key from the password: {error}; rejecting all peers");
+            let remedy = "check the password and the free memory, and restart the daemon";
+            warnings.set("password", Warning::new(what, remedy));
+            // Leaving the key out would turn authentication off.
+            Some(PasswordKey::random())
         }
     }
-    keys
 }
 
 /// Returns the addresses to advertise.

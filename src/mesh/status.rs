@@ -13,6 +13,7 @@ use super::peers::Peers;
 use super::problems::Problems;
 use super::session::ConnId;
 use super::session::table::{Link, Sessions};
+use super::standing::Standing;
 use super::{
     ConnectionState, ConnectionStatus, Kind, MeshCounters, MeshStatus, PeerStatus, RotationStatus,
     TargetStatus,
@@ -40,11 +41,10 @@ impl StatusView<'_> {
         let rotation = self.rotation();
 
         let mut warnings = self.warnings(now);
-        warnings.extend(
-            rotation
-                .iter()
-                .filter_map(|rotation| self.pending_warning(rotation)),
-        );
+        if let Some(rotation) = &rotation {
+            warnings.extend(self.pending_warning(rotation));
+            warnings.extend(self.outdated_warning(rotation));
+        }
         warnings.extend(self.diverged_warning());
 
         MeshStatus {
@@ -74,27 +74,29 @@ impl StatusView<'_> {
         established.chain(self.attempts(now)).collect()
     }
 
-    /// Returns all peers that have not been forgotten or removed.
+    /// Returns all peers that have not been removed.
     fn peers(&self) -> Vec<PeerStatus> {
-        let keyring = self.members.roster.keyring();
-        let is_removed = |peer| keyring.is_some_and(|keyring| keyring.has_removed(peer));
-
-        self.replica
-            .positions()
-            .filter(|(peer, position)| !position.is_forgotten() && !is_removed(*peer))
-            .map(|(peer, _)| self.peer(peer))
-            .collect()
+        let mut peers = Vec::new();
+        for (peer, _) in self.replica.positions() {
+            if self.standing(peer) != Standing::Removed {
+                peers.push(self.peer(peer));
+            }
+        }
+        peers
     }
 
     fn shut_out(&self, peers: &[PeerStatus]) -> Vec<PeerId> {
         let mut shut_out = Vec::new();
-        for &PeerStatus { id, reachable, .. } in peers {
-            let is_admitted = self.members.admits(id) || self.members.is_pending_join(id);
-            if !reachable && (self.lapsed.contains(id) || !is_admitted) {
-                shut_out.push(id);
+        for peer in peers {
+            if !peer.reachable && self.standing(peer.id) == Standing::ShutOut {
+                shut_out.push(peer.id);
             }
         }
         shut_out
+    }
+
+    fn standing(&self, peer: PeerId) -> Standing {
+        Standing::of(peer, self.members, self.lapsed, self.replica)
     }
 
     fn rotation(&self) -> Option<RotationStatus> {
@@ -111,6 +113,12 @@ impl StatusView<'_> {
             }
         }
 
+        let mut outdated_settings = Vec::from_iter(roster.outdated_settings());
+        outdated_settings.retain(|peer| *peer != self.config.id);
+        if roster.passwords().has_outdated_setting() {
+            outdated_settings.push(self.config.id);
+        }
+
         Some(RotationStatus {
             generation: keyring.generation(),
             author: keyring.author(),
@@ -121,6 +129,7 @@ impl StatusView<'_> {
                 .cloned()
                 .collect(),
             pending,
+            outdated_settings,
             diverged: roster.diverged().collect(),
         })
     }
@@ -133,6 +142,18 @@ impl StatusView<'_> {
                  may still admit former members: {hosts}"
             ),
             "they learn of it when they reconnect; if one is gone for good, remove it with `weave remove`",
+        ))
+    }
+
+    fn outdated_warning(&self, rotation: &RotationStatus) -> Option<Warning> {
+        let hosts = self.names(rotation.outdated_settings.iter().copied())?;
+        Some(Warning::new(
+            format!(
+                "these hosts are configured with a replaced password, which they ignore, but with \
+                 which a rebuilt one could join former members: {hosts}"
+            ),
+            "replace it wherever hosts are provisioned, and launch each of them with the new one, \
+             as in `WEAVE_PASSWORD=$(weave password) weave launch`",
         ))
     }
 
@@ -174,7 +195,7 @@ impl StatusView<'_> {
             if let Some(error) = error {
                 warnings.push(Warning::new(
                     format!("{target} (from {source}): {error}"),
-                    "check the name, or remove the target with `weave forget`",
+                    "check the name, or replace the list of peers with `weave launch PEER...`",
                 ));
             }
         }

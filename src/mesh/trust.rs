@@ -43,34 +43,23 @@ pub(super) enum Credential {
 struct StoredKeyring(Arc<Keyring>);
 
 impl Trust {
-    /// Returns the passwords to use, given those in the settings.
+    /// Returns the passwords to use, given the one in the settings.
     ///
     /// The keyring replaces every password that this host or the mesh has had. A password that is
     /// new is the operator's way to move the host to another mesh, so it takes precedence. The
     /// keyring stays stored meanwhile, in case that password is a mistake.
-    pub(super) fn select_passwords(&mut self, configured: &[PasswordKey]) -> Passwords {
-        self.seen
-            .extend(configured.iter().map(PasswordKey::fingerprint));
+    pub(super) fn select_passwords(&mut self, configured: PasswordKey) -> Passwords {
+        let fingerprint = configured.fingerprint();
+        let is_superseded = self.superseded.contains(&fingerprint);
+        self.seen.insert(fingerprint);
 
+        let mut passwords = Passwords::new(configured.clone());
         if let Some(StoredKeyring(keyring)) = &self.keyring
-            && configured.iter().any(|key| self.supersedes(key))
+            && (is_superseded || keyring.has_used(&configured))
         {
-            return Passwords::Rotated(Arc::clone(keyring));
+            passwords.keyring = Some(Arc::clone(keyring));
         }
-        Passwords::Configured(configured.to_vec())
-    }
-
-    /// Returns whether the keyring takes the place of `key`.
-    pub(super) fn supersedes(&self, key: &PasswordKey) -> bool {
-        let Some(StoredKeyring(keyring)) = &self.keyring else {
-            return false;
-        };
-        keyring.has_used(key) || self.superseded.contains(&key.fingerprint())
-    }
-
-    /// Returns whether this host's settings have ever had `key`.
-    pub(super) fn has_seen(&self, key: &PasswordKey) -> bool {
-        self.seen.contains(&key.fingerprint())
+        passwords
     }
 
     pub(super) fn keyring(&self) -> Option<&Keyring> {
@@ -115,34 +104,21 @@ mod tests {
     use super::*;
     use crate::mesh::signature::Signer;
 
-    fn keys(keys: &[u8]) -> Vec<PasswordKey> {
-        keys.iter().map(|key| PasswordKey([*key; 32])).collect()
-    }
-
     #[test]
     fn only_a_new_password_takes_precedence_over_the_keyring() {
         // The settings had password 1 and then 2, which a rotation has replaced with 3.
         let mut trust = Trust::default();
-        trust.select_passwords(&keys(&[1]));
-        trust.select_passwords(&keys(&[2]));
+        trust.select_passwords(PasswordKey([1; 32]));
+        trust.select_passwords(PasswordKey([2; 32]));
         let (origin, key) = (PasswordKey([2; 32]), PasswordKey([3; 32]));
         let signer = Signer::from_seed(&[1; 32]);
         let keyring = Keyring::new(origin, key, BTreeSet::new(), Vec::new(), &signer);
         trust.set_keyring(Arc::new(keyring));
 
-        for (configured, expected) in [
-            (&[2][..], &[3][..]),
-            (&[1], &[3]),
-            (&[3], &[3]),
-            (&[4, 2], &[3]),
-            (&[4], &[4]),
-            (&[4], &[4]),
-            (&[], &[]),
-            (&[2], &[3]),
-        ] {
+        for (configured, expected) in [(2, 3), (1, 3), (3, 3), (4, 4), (4, 4), (2, 3)] {
             trust = serde_json::from_str(&serde_json::to_string(&trust).unwrap()).unwrap();
-            let passwords = trust.select_passwords(&keys(configured));
-            assert_eq!(passwords.accepted(), keys(expected), "{configured:?}");
+            let passwords = trust.select_passwords(PasswordKey([configured; 32]));
+            assert_eq!(passwords.current(), Some(&PasswordKey([expected; 32])));
         }
     }
 }

@@ -191,7 +191,7 @@ def _relaunch(host, fault):
 
 @contextlib.contextmanager
 def _change_password(host, fault):
-    host.run("weave password --change").require()
+    host.run("weave password --change --yes").require()
     yield
 
 

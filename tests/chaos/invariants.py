@@ -499,6 +499,8 @@ def no_warnings(context):
         # Its error has two lines, and the remedy follows the second.
         expected = ["no password is set", "No chain/target/match by that name"]
         expected.append("(exit status 1)); restart Docker")
+        # The hosts keep their first password in their settings.
+        expected.append("configured with a replaced password")
         if not state.networks.issuperset(USER_NETWORKS):
             # A fault may have come between the removal of a network and its creation.
             expected.append("stopped containers cannot start")

@@ -52,7 +52,7 @@ def remove(lab, at, first):
     number = first
     while time.monotonic() < deadline:
         host = lab.host(number)
-        result = host.run(f"weave remove {NICKNAME}")
+        result = host.run(f"weave remove --yes {_visitor_id(host)}")
         lab.log(f"{host} weave remove {NICKNAME}: {result}")
         # The removal can be in effect although a fault has kept the command from succeeding.
         if result.ok or not any(_knows_visitor(other) for other in lab.hosts):
@@ -74,6 +74,14 @@ def _connect(lab, namespace):
         f"-n {namespace} address add {underlay_address(HOST_COUNT + 1)}/24 dev eth0",
     ]:
         run("ip", *command.split()).require()
+
+
+def _visitor_id(host):
+    """Returns the visitor's ID if the host lists it. Its name is that of the earlier visitors."""
+    for row in host.run("weave status peers").output.splitlines():
+        if row.startswith(f"{NICKNAME} "):
+            return row.split()[1]
+    return NICKNAME
 
 
 def _knows_visitor(host):

@@ -6,10 +6,10 @@ use super::*;
 const ORIGIN: PasswordKey = PasswordKey([1; 32]);
 
 impl Sim {
-    /// Starts a node whose settings have these passwords, and which targets `targets`.
-    fn launch(&mut self, keys: &[PasswordKey], targets: &[usize]) -> usize {
+    /// Starts a node whose settings have this password, and which targets `targets`.
+    fn launch(&mut self, key: PasswordKey, targets: &[usize]) -> usize {
         let index = self.add(&signed(), None);
-        self.set_passwords(index, Passwords::Configured(keys.to_vec()));
+        self.set_passwords(index, Passwords::new(key));
         self.publish(index, 1, Some(1));
         self.target(index, targets);
         index
@@ -54,7 +54,7 @@ impl Sim {
     }
 
     fn key(&self, index: usize) -> PasswordKey {
-        self.nodes[index].passwords.accepted()[0].clone()
+        self.nodes[index].passwords.current().unwrap().clone()
     }
 
     /// Returns whether `observer` has a session with `other`, reaches it, or shows its records to
@@ -104,7 +104,7 @@ impl Sim {
     /// Checks that no node lets in a host whose removal it has accepted, or shares a key with it.
     fn assert_removals_hold(&self) {
         for (index, node) in self.nodes.iter().enumerate() {
-            let Some(keyring) = node.passwords.keyring() else {
+            let Some(keyring) = &node.passwords.keyring else {
                 continue;
             };
             for (other, removed) in self.nodes.iter().enumerate() {
@@ -126,7 +126,7 @@ impl Sim {
 fn mesh(seed: u64, count: usize) -> Sim {
     let mut sim = Sim::new(seed, 0, &signed());
     for _ in 0..count {
-        sim.launch(&[ORIGIN], &[0, 1, 2]);
+        sim.launch(ORIGIN, &[0, 1, 2]);
     }
     sim.expect_mesh_of(&Vec::from_iter(0..count), 30);
     // Let the nodes store their peers.
@@ -152,25 +152,43 @@ fn a_removal_spreads_without_disturbing_the_members() {
 }
 
 #[test]
-fn a_removed_host_is_not_dialled_until_the_operator_asks() {
-    let mut sim = mesh(1, 4);
-    sim.kill(0);
-    sim.remove(1, &[0]);
+fn the_address_of_a_removed_host_is_dialled_only_as_a_target() {
+    let mut sim = mesh(1, 5);
+    for victim in [0, 4] {
+        sim.kill(victim);
+    }
+    sim.remove(1, &[0, 4]);
     sim.run(ms(5000));
     sim.reboot(2);
     sim.target(2, &[0, 1]);
 
-    sim.nodes[0].dialled = 0;
+    sim.nodes.iter_mut().for_each(|node| node.dialled = 0);
     sim.run(ms(600_000));
-    assert_eq!(sim.nodes[0].dialled, 0);
-
-    let now = sim.now;
-    sim.nodes[2]
-        .state
-        .unblock_target(address(0).to_string(), now);
-    sim.drain(2);
-    sim.run(ms(1000));
     assert!(sim.nodes[0].dialled > 0);
+    assert_eq!(sim.nodes[4].dialled, 0);
+}
+
+#[test]
+fn members_are_named_until_their_settings_have_the_new_password() {
+    let mut sim = mesh(1, 4);
+    let outdated = |sim: &Sim| {
+        let rotation = sim.nodes[0].state.status(sim.now).rotation.unwrap();
+        BTreeSet::from_iter(rotation.outdated_settings)
+    };
+    sim.remove(0, &[3]);
+
+    for member in [2, 0, 1] {
+        sim.run(ms(3000));
+        assert!(outdated(&sim).contains(&sim.nodes[member].id));
+
+        let key = Some(sim.key(0));
+        let node = &mut sim.nodes[member];
+        node.state.handle_configured_key(key, sim.now);
+        sim.drain(member);
+    }
+    sim.run(ms(3000));
+    assert!(outdated(&sim).is_empty());
+    assert!(sim.pending(0).is_empty());
 }
 
 #[test]
@@ -181,7 +199,7 @@ fn an_offline_member_rejoins_through_a_host_that_it_has_never_met() {
     sim.run(ms(2000));
     assert_eq!(sim.pending(1), [3]);
 
-    let newcomer = sim.launch(&[sim.key(0)], &[0]);
+    let newcomer = sim.launch(sim.key(0), &[0]);
     sim.run(ms(5000));
     sim.remove(newcomer, &[0, 1, 2]);
     sim.run(ms(2000));
@@ -201,12 +219,12 @@ fn a_member_restored_from_a_backup_does_not_readmit_the_removed_host() {
     sim.run(ms(5000));
 
     sim.partition(|node| u32::from(node >= 2));
-    sim.nodes[2].passwords = Passwords::Configured(vec![ORIGIN]);
+    sim.nodes[2].passwords = Passwords::new(ORIGIN);
     sim.nodes[2].stored = stored;
     sim.reboot(2);
     sim.run(ms(20_000));
     assert!(sim.lets_in(2, 3));
-    let extra = sim.launch(&[ORIGIN], &[2]);
+    let extra = sim.launch(ORIGIN, &[2]);
     sim.partition(|node| u32::from(node >= 2));
     sim.run(ms(5000));
     assert!(sim.lets_in(2, extra));
@@ -223,12 +241,12 @@ fn a_member_restored_from_a_backup_does_not_readmit_the_removed_host() {
 fn an_identity_that_joins_after_the_listing_is_not_a_member() {
     let mut sim = mesh(1, 4);
     let listed = sim.listed_by(0);
-    let extra = sim.launch(&[ORIGIN], &[1, 3]);
+    let extra = sim.launch(ORIGIN, &[1, 3]);
     sim.expect_mesh_of(&[0, 1, 2, 3, extra], 10);
 
     sim.rotate(0, &listed, &[3]);
     sim.expect_mesh_of(&[0, 1, 2], 2);
-    sim.launch(&[ORIGIN], &[0, 1, 2]);
+    sim.launch(ORIGIN, &[0, 1, 2]);
     sim.run(ms(120_000));
     assert!(sim.is_mesh_of(&[0, 1, 2]));
     assert!(!sim.listed_by(0).contains(&sim.nodes[extra].id));
@@ -240,9 +258,8 @@ fn hosts_that_join_later_are_admitted_everywhere() {
     sim.remove(0, &[]);
     sim.run(ms(2000));
 
-    let key = [sim.key(0)];
-    let first = sim.launch(&key, &[]);
-    let second = sim.launch(&key, &[first]);
+    let first = sim.launch(sim.key(0), &[]);
+    let second = sim.launch(sim.key(0), &[first]);
     sim.run(ms(2000));
     sim.target(first, &[5]);
     sim.expect_mesh_of(&Vec::from_iter(0..=second), 10);
@@ -292,7 +309,7 @@ fn hosts_that_remove_each_other_split_the_mesh() {
     );
 
     // The remedy in that warning.
-    sim.nodes[3].passwords = Passwords::Configured(vec![sim.key(0)]);
+    sim.nodes[3].passwords = Passwords::new(sim.key(0));
     sim.reboot(3);
     sim.expect_mesh_of(&[0, 2, 3], 60);
 }
@@ -328,7 +345,7 @@ fn a_host_cannot_outrun_its_removal_by_changing_the_password() {
 #[test]
 fn a_peer_that_published_nothing_loses_its_tunnel_with_its_session() {
     let mut sim = mesh(1, 3);
-    let silent = sim.launch(&[ORIGIN], &[]);
+    let silent = sim.launch(ORIGIN, &[]);
     sim.nodes[silent].hides = true;
     sim.target(silent, &[0]);
     sim.run(ms(2000));
@@ -389,7 +406,7 @@ fn removals_hold_under_random_faults() {
     }
 }
 
-/// The change of the settings host by host, with `WEAVE_PASSWORD_OLD`.
+/// The settings are changed host by host, with `docker plugin set`.
 #[test]
 fn a_host_lapses_when_the_last_member_drops_its_password() {
     const NEW: PasswordKey = PasswordKey([2; 32]);
@@ -398,74 +415,22 @@ fn a_host_lapses_when_the_last_member_drops_its_password() {
         let thief = count - 1;
         let members = Vec::from_iter(0..thief);
 
+        // The thief gives no evidence, because it has stopped answering.
+        sim.partition(|node| u32::from(node == thief));
         for &member in &members {
-            sim.nodes[member].passwords = Passwords::Configured(vec![NEW, ORIGIN]);
-            sim.restart(member, &signed(), false);
-            sim.run(ms(1000));
-        }
-        for &member in &members {
-            sim.run_until("reaching the thief", ms(60_000), |sim| {
-                sim.nodes[member].reachable.contains(&sim.nodes[thief].id)
-            });
-
-            // The thief gives no evidence: it stops answering just before the last restart.
-            if member == thief - 1 {
-                sim.run(ms(40_000));
-                sim.partition(|node| u32::from(node == thief));
-            }
-            sim.nodes[member].passwords = Passwords::Configured(vec![NEW]);
+            sim.nodes[member].passwords = Passwords::new(NEW);
             sim.restart(member, &signed(), false);
             let state = &mut sim.nodes[member].state;
             state.handle_credentials_changed(Some(Lapse::PasswordRetired), sim.now);
             sim.drain(member);
         }
-        sim.expect_mesh_of(&members, 10);
+        sim.expect_mesh_of(&members, 60);
 
         sim.restart(0, &signed(), false);
         sim.run(ms(500));
         assert!(!sim.lets_in(0, thief));
 
         sim.remove(0, &[]);
-        sim.partition(|_| 0);
-        sim.run(ms(120_000));
-        assert!(sim.is_mesh_of(&members));
-    }
-}
-
-/// The same change, with settings that the running daemons reload.
-#[test]
-fn a_reloaded_password_shuts_out_only_those_who_lack_it() {
-    const NEW: PasswordKey = PasswordKey([2; 32]);
-    for count in [3, 24] {
-        let mut sim = mesh(1, count);
-        let thief = count - 1;
-        let members = Vec::from_iter(0..thief);
-        let reload = |sim: &mut Sim, member: usize, keys: &[PasswordKey]| {
-            let node = &mut sim.nodes[member];
-            node.passwords = Passwords::Configured(keys.to_vec());
-            node.state.handle_passwords_changed(keys.to_vec(), sim.now);
-            sim.drain(member);
-        };
-
-        for &member in &members {
-            reload(&mut sim, member, &[NEW, ORIGIN]);
-        }
-
-        // The thief gives no evidence, because it has stopped answering.
-        sim.partition(|node| u32::from(node == thief));
-        sim.run(ms(40_000));
-        for &member in &members {
-            let records = sim.nodes[member].view.len();
-            reload(&mut sim, member, &[NEW]);
-            assert_eq!(sim.nodes[member].view.len(), records);
-
-            sim.run(ms(1000));
-            for &other in members.iter().filter(|other| **other != member) {
-                assert!(sim.lets_in(member, other) && sim.lets_in(other, member));
-            }
-        }
-        sim.expect_mesh_of(&members, 10);
-
         sim.partition(|_| 0);
         sim.run(ms(120_000));
         assert!(sim.is_mesh_of(&members));
@@ -482,11 +447,11 @@ fn a_refused_host_lapses_everywhere_until_it_returns() {
     sim.run(ms(60_000));
     assert!((0..23).all(|member| sim.lets_in(member, 23)));
 
-    sim.nodes[23].passwords = Passwords::Configured(vec![PasswordKey([9; 32])]);
+    sim.nodes[23].passwords = Passwords::new(PasswordKey([9; 32]));
     sim.reboot(23);
     sim.expect_mesh_of(&all[..23], 10);
 
-    sim.nodes[23].passwords = Passwords::Configured(vec![ORIGIN]);
+    sim.nodes[23].passwords = Passwords::new(ORIGIN);
     sim.reboot(23);
     sim.expect_mesh_of(&all, 10);
 

@@ -1,19 +1,25 @@
 //! `weave remove` and `weave password`: replace the mesh's password, for all or some of its members.
 
 use std::collections::BTreeSet;
-use std::io::{self, BufRead, IsTerminal};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use serde::de::DeserializeOwned;
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
-use crate::cli::terminal;
+use crate::cli::outcome::{self, Outcome};
+use crate::cli::{advice, terminal};
 use crate::common::lookup::{self, Ambiguous, Match};
 use crate::common::types::{PeerId, Secret};
 use crate::control::{Command, PasswordCommand};
-use crate::mesh::{Candidate, MeshStatus, PeerStatus};
+use crate::mesh::password::PasswordKey;
+use crate::mesh::{Candidate, MeshStatus, PeerStatus, Removal};
 use crate::status::render::{self, Section};
 
 /// How long to wait for the reachable members to store the new password.
@@ -21,9 +27,10 @@ const SPREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-const HOW_TO_ADD_HOSTS: &str = "\
-The previous password no longer admits new hosts. To add one, run `weave password` on a member,
-and pass the result to the new host: WEAVE_PASSWORD=... weave launch MEMBER
+const WHAT_NEXT: &str = "\
+Replace the previous password wherever hosts are provisioned: a host that is built with it cannot
+join this mesh, but could join former members. `weave password` prints the new one. Then launch
+each member with it, which restarts nothing.
 ";
 
 #[derive(Debug, Args)]
@@ -34,86 +41,306 @@ pub(in crate::cli) struct Remove {
     /// Keep only this host and the given ones, and remove all others
     #[arg(long)]
     all_except: bool,
-    /// Do not ask for confirmation
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_group("Change", |group| group.requires("change")))]
+pub(in crate::cli) struct Password {
+    /// Replace the password on all members, without a restart
+    #[arg(long = "change", id = "change")]
+    is_change: bool,
+    #[command(flatten)]
+    change: Change,
+}
+
+/// The flags of a command that replaces the password.
+#[derive(Debug, Args)]
+struct Change {
+    /// Read the new password from the first line of this file, instead of generating one
+    #[arg(long, value_name = "FILE", conflicts_with = "stdin")]
+    password_file: Option<PathBuf>,
+    /// Read the new password from standard input, instead of generating one
+    #[arg(long)]
+    stdin: bool,
+    /// Do not ask for confirmation; required without a terminal
     #[arg(short, long)]
     yes: bool,
 }
 
-#[derive(Debug, Args)]
-pub(in crate::cli) struct Password {
-    /// Replace the password on all members with a random one, without a restart
-    #[arg(long)]
-    change: bool,
-    /// Read the new password from standard input instead
-    #[arg(long, requires = "change")]
-    stdin: bool,
-    /// Do not ask for confirmation
-    #[arg(short, long, requires = "change")]
-    yes: bool,
+/// The password that a command is to set.
+enum NewPassword {
+    Random,
+    Chosen(Secret),
+    /// The chosen password is the mesh's already, as when a command is repeated.
+    Current,
+}
+
+/// The hosts that a name can refer to.
+struct Hosts {
+    candidates: Vec<Candidate>,
+    removals: Vec<Removal>,
 }
 
 impl Remove {
-    pub(in crate::cli) async fn run(self, client: &Client) -> Result<(), CommandError> {
-        let candidates = candidates(client).await?;
+    pub(in crate::cli) async fn run(self, client: &Client) -> Result<Outcome, CommandError> {
+        let password = self.change.read(client).await?;
+        let hosts = Hosts::fetch(client).await?;
         let mesh = mesh_status(client).await?;
 
-        let mut named = BTreeSet::new();
+        let remove = if self.all_except {
+            self.all_others(&hosts, &mesh)?
+        } else {
+            self.named(&hosts, &mesh, &password)?
+        };
+        if !mesh.password {
+            return self.evict(client, &remove).await;
+        }
+
+        // `--all-except` also shuts out the hosts that are not listed, which takes a new password.
+        let is_done = match password {
+            NewPassword::Current => remove.is_empty(),
+            NewPassword::Random => remove.is_empty() && !self.all_except,
+            NewPassword::Chosen(_) => false,
+        };
+        if is_done {
+            check_spread(&wait_for_members(client).await?)?;
+            return Ok(Outcome::unchanged());
+        }
+
+        let outcome = rotate(client, &hosts, &remove, password, self.change.yes).await?;
+        reclaim_addresses(client, &remove).await;
+        Ok(outcome)
+    }
+
+    /// Returns the hosts that the arguments name, without those that are gone already.
+    fn named<'a>(
+        &self,
+        hosts: &'a Hosts,
+        mesh: &MeshStatus,
+        password: &NewPassword,
+    ) -> Result<Vec<&'a PeerStatus>, CommandError> {
+        let mut remove = Vec::new();
         for name in &self.hosts {
-            match resolve(name, &candidates, &mesh)? {
-                Some(host) if host == mesh.id && !self.all_except => {
-                    return Err(CommandError::Usage(format!(
-                        "cannot remove {name}: it is this host; run the command on another host, \
-                         or run `weave reset` to leave the mesh"
-                    )));
+            let Some(host) = hosts.find(name)? else {
+                // Without a password, no record of a removal is kept.
+                if mesh.password && !hosts.was_removed(name) {
+                    return Err(hosts.no_such_host(name));
                 }
-                Some(host) => {
-                    named.insert(host);
+                eprintln!("weave: {name} is not in the mesh, or has already been removed");
+                continue;
+            };
+
+            if let Some(earlier) = hosts.predecessor(name, host) {
+                let text = format!(
+                    "{name} ({}) has already been removed; to remove the host that has its name \
+                     now, run: weave remove {}",
+                    earlier.id.short(),
+                    host.id.short()
+                );
+                // Only the password shows that the operator does not mean the replacement.
+                if !matches!(password, NewPassword::Current) {
+                    return Err(CommandError::Usage(text));
                 }
-                None => eprintln!("weave: {name} has already been removed"),
+                eprintln!("weave: {text}");
+            } else if host.id == mesh.id {
+                return Err(CommandError::Usage(format!(
+                    "cannot remove {name}: it is this host; run the command on another host, or \
+                     run `weave reset` to leave the mesh"
+                )));
+            } else if !remove.contains(&host) {
+                remove.push(host);
             }
         }
-        if named.is_empty() {
-            return Ok(());
+        Ok(remove)
+    }
+
+    /// Returns all hosts but this one and those that the arguments name.
+    fn all_others<'a>(
+        &self,
+        hosts: &'a Hosts,
+        mesh: &MeshStatus,
+    ) -> Result<Vec<&'a PeerStatus>, CommandError> {
+        let mut keep = BTreeSet::from([mesh.id]);
+        for name in &self.hosts {
+            let host = hosts.find(name)?.ok_or_else(|| hosts.no_such_host(name))?;
+            keep.insert(host.id);
         }
 
-        let mut remove: Vec<_> = candidates.iter().map(|candidate| &candidate.peer).collect();
-        if self.all_except {
-            remove.retain(|host| host.id != mesh.id && !named.contains(&host.id));
-        } else {
-            remove.retain(|host| named.contains(&host.id));
+        let all = hosts.candidates.iter().map(|candidate| &candidate.peer);
+        Ok(all.filter(|host| !keep.contains(&host.id)).collect())
+    }
+
+    /// Drops dead hosts from a mesh that has no password, and reclaims their IP ranges.
+    async fn evict(
+        &self,
+        client: &Client,
+        remove: &[&PeerStatus],
+    ) -> Result<Outcome, CommandError> {
+        // Nothing would keep a running host out. The daemon's error says what does.
+        if self.all_except || remove.iter().any(|host| host.reachable) {
+            current_password(client).await?;
         }
 
-        rotate(client, &candidates, &remove, None, self.yes).await?;
-        reclaim_addresses(client, &remove).await;
-        Ok(terminal::print(HOW_TO_ADD_HOSTS)?)
+        let mut outcome = Outcome::unchanged();
+        if remove.is_empty() {
+            return Ok(outcome);
+        }
+
+        let names = render::rotation::names(remove);
+        let question = format!("Reclaim the addresses of {names}?");
+        terminal::confirm_destructive(&question, self.change.yes)?;
+        for host in remove {
+            let peer = host.id.to_string();
+            client.command(&Command::Rmpeer { peer }).await?;
+        }
+
+        eprintln!("weave: the mesh has no password, so a removed host can join again");
+        outcome.add(format!("removed {names}"));
+        Ok(outcome)
     }
 }
 
 impl Password {
-    pub(in crate::cli) async fn run(self, client: &Client) -> Result<(), CommandError> {
-        if !self.change {
-            let password = client
-                .command(&Command::Password(PasswordCommand::Show))
-                .await?;
-            return Ok(terminal::print(&format!("{}\n", password.concat()))?);
+    pub(in crate::cli) async fn run(self, json: bool, client: &Client) -> Result<(), CommandError> {
+        if self.is_change {
+            return outcome::report(json, self.replace(client)).await;
         }
 
-        let password = if self.stdin {
-            Some(read_password()?)
+        let password = current_password(client).await?;
+        let text = if json {
+            json!({ "password": password.reveal() }).to_string()
         } else {
-            None
+            password.reveal().to_owned()
         };
-        let candidates = candidates(client).await?;
-        rotate(client, &candidates, &[], password, self.yes).await?;
-        Ok(terminal::print(HOW_TO_ADD_HOSTS)?)
+        Ok(terminal::print(&format!("{text}\n"))?)
+    }
+
+    async fn replace(self, client: &Client) -> Result<Outcome, CommandError> {
+        // Fail before asking for confirmation if there is no password to replace.
+        current_password(client).await?;
+
+        let password = self.change.read(client).await?;
+        if matches!(password, NewPassword::Current) {
+            check_spread(&wait_for_members(client).await?)?;
+            return Ok(Outcome::unchanged());
+        }
+
+        let hosts = Hosts::fetch(client).await?;
+        rotate(client, &hosts, &[], password, self.change.yes).await
     }
 }
 
-async fn candidates(client: &Client) -> Result<Vec<Candidate>, CommandError> {
-    let response = client
-        .command(&Command::Password(PasswordCommand::Candidates))
-        .await?;
+impl Change {
+    /// Reads the new password, and compares it with the mesh's.
+    async fn read(&self, client: &Client) -> Result<NewPassword, CommandError> {
+        let mut line = String::new();
+        if let Some(path) = &self.password_file {
+            let read = File::open(path).and_then(|file| BufReader::new(file).read_line(&mut line));
+            read.map_err(|error| {
+                let path = path.display();
+                CommandError::Usage(format!("cannot read the new password from {path}: {error}"))
+            })?;
+        } else if self.stdin {
+            io::stdin().lock().read_line(&mut line)?;
+        } else {
+            return Ok(NewPassword::Random);
+        }
+
+        let password = Secret::new(line.trim_end_matches(['\r', '\n']));
+        if password.reveal().is_empty() {
+            let text = "the new password is empty; it must be on the first line";
+            return Err(CommandError::Usage(text.to_owned()));
+        }
+
+        if key(&password)? == key(&current_password(client).await?)? {
+            return Ok(NewPassword::Current);
+        }
+        advice::warn_if_short(&password);
+        Ok(NewPassword::Chosen(password))
+    }
+}
+
+impl Hosts {
+    async fn fetch(client: &Client) -> Result<Self, CommandError> {
+        Ok(Self {
+            candidates: query(client, PasswordCommand::Candidates).await?,
+            removals: query(client, PasswordCommand::Removals).await?,
+        })
+    }
+
+    /// Returns the current host that `name` refers to.
+    ///
+    /// The host to be removed can choose the nicknames of any number of identities. So unlike in
+    /// other commands, a nickname takes no precedence over an ID prefix.
+    fn find(&self, name: &str) -> Result<Option<&PeerStatus>, CommandError> {
+        let mut matching = Vec::new();
+        for Candidate { peer, .. } in &self.candidates {
+            match lookup::compare(name, &peer.id.to_string(), &peer.nickname) {
+                Some(Match::Id) => return Ok(Some(peer)),
+                Some(Match::Name | Match::IdPrefix) => matching.push(peer),
+                None => {}
+            }
+        }
+
+        if matching.len() > 1 {
+            return Err(CommandError::Ambiguous(Ambiguous {
+                reference: name.to_owned(),
+                choices: matching.iter().map(|host| host.id.to_string()).collect(),
+            }));
+        }
+        Ok(matching.pop())
+    }
+
+    /// Returns the removed host that `name` referred to before it came to refer to `host`.
+    fn predecessor(&self, name: &str, host: &PeerStatus) -> Option<&Removal> {
+        // Otherwise a host could protect itself, by having its ID recorded as a removed host's name.
+        if lookup::compare(name, &host.id.to_string(), "").is_some() {
+            return None;
+        }
+        self.removals.iter().rfind(|host| host.nickname == name)
+    }
+
+    /// Returns whether `name` is that of a removed host.
+    ///
+    /// A thief could remove a decoy with its name, and then rename itself. So a nickname counts
+    /// only if this host made the removal.
+    fn was_removed(&self, name: &str) -> bool {
+        self.removals.iter().any(|host| {
+            lookup::compare(name, &host.id.to_string(), "").is_some()
+                || (host.is_by_this_host && host.nickname == name)
+        })
+    }
+
+    fn no_such_host(&self, name: &str) -> CommandError {
+        let mut problem = format!("no such host: {name}");
+        if let Some(host) = self.removals.iter().rfind(|host| host.nickname == name) {
+            let id = host.id.short();
+            problem += &format!(
+                "; one of that name ({id}) has already been removed, but hosts can change their \
+                 names"
+            );
+        }
+
+        CommandError::Usage(format!(
+            "{problem}\nrun `weave status peers` to list the hosts, or `weave password --change` \
+             to shut out all that are not listed"
+        ))
+    }
+}
+
+async fn query<T: DeserializeOwned>(
+    client: &Client,
+    command: PasswordCommand,
+) -> Result<T, CommandError> {
+    let response = client.command(&Command::Password(command)).await?;
     Ok(serde_json::from_str(&response.concat()).map_err(io::Error::from)?)
+}
+
+async fn current_password(client: &Client) -> Result<Secret, CommandError> {
+    let command = Command::Password(PasswordCommand::Show);
+    Ok(Secret::new(client.command(&command).await?.concat()))
 }
 
 async fn mesh_status(client: &Client) -> Result<MeshStatus, CommandError> {
@@ -122,90 +349,40 @@ async fn mesh_status(client: &Client) -> Result<MeshStatus, CommandError> {
     report.mesh.ok_or_else(starting)
 }
 
-/// Returns the host that `name` refers to, or `None` if it is the ID of a host that was removed.
-///
-/// The host to be removed can choose the nicknames of any number of identities. So unlike in other
-/// commands, a nickname takes no precedence over an ID prefix, and never counts as already removed.
-fn resolve(
-    name: &str,
-    candidates: &[Candidate],
-    mesh: &MeshStatus,
-) -> Result<Option<PeerId>, CommandError> {
-    let mut matching = Vec::new();
-    for Candidate { peer, .. } in candidates {
-        match lookup::compare(name, &peer.id.to_string(), &peer.nickname) {
-            Some(Match::Id) => return Ok(Some(peer.id)),
-            Some(Match::Name | Match::IdPrefix) => matching.push(peer.id),
-            None => {}
-        }
-    }
-
-    match matching[..] {
-        [] => check_removed(name, mesh).map(|()| None),
-        [host] => Ok(Some(host)),
-        _ => Err(CommandError::Ambiguous(Ambiguous {
-            reference: name.to_owned(),
-            choices: matching.iter().map(PeerId::to_string).collect(),
-        })),
-    }
-}
-
-/// Checks that `name`, which matches no current host, is the ID of a removed one.
-fn check_removed(name: &str, mesh: &MeshStatus) -> Result<(), CommandError> {
-    let mut problem = format!("no such host: {name}");
-    for host in mesh.rotation.iter().flat_map(|rotation| &rotation.removed) {
-        if lookup::compare(name, &host.id.to_string(), "").is_some() {
-            return Ok(());
-        }
-        if host.nickname == name {
-            let id = host.id.short();
-            problem = format!(
-                "no such host: {name}; one of that name ({id}) has already been removed, but hosts \
-                 can change their names"
-            );
-        }
-    }
-
-    Err(CommandError::Usage(format!(
-        "{problem}\nrun `weave status peers` to list the hosts, or `weave password --change` to \
-         shut out all that are not listed"
-    )))
-}
-
-fn read_password() -> Result<Secret, CommandError> {
-    let mut line = String::new();
-    io::stdin().lock().read_line(&mut line)?;
-
-    let password = line.trim_end_matches(['\r', '\n']);
-    if password.is_empty() {
-        let text = "the new password is empty; pass it as the first line of standard input";
-        return Err(CommandError::Usage(text.to_owned()));
-    }
-    Ok(Secret::new(password))
+fn key(password: &Secret) -> Result<PasswordKey, CommandError> {
+    PasswordKey::derive(password).map_err(|error| {
+        CommandError::Failed(format!("cannot derive a key from the password: {error}"))
+    })
 }
 
 /// Lists the members that remain, asks for confirmation, and gives them a new password.
 async fn rotate(
     client: &Client,
-    candidates: &[Candidate],
+    hosts: &Hosts,
     remove: &[&PeerStatus],
-    password: Option<Secret>,
+    password: NewPassword,
     is_confirmed: bool,
-) -> Result<(), CommandError> {
+) -> Result<Outcome, CommandError> {
+    let password = match password {
+        NewPassword::Random => None,
+        NewPassword::Chosen(password) => Some(password),
+        NewPassword::Current => {
+            let text = "the new password is the current one, which the removed hosts know; choose \
+                        another";
+            return Err(CommandError::Usage(text.to_owned()));
+        }
+    };
+
     let removed: BTreeSet<PeerId> = remove.iter().map(|host| host.id).collect();
     let mut keep = Vec::new();
-    for Candidate { peer, is_member } in candidates {
+    for Candidate { peer, is_member } in &hosts.candidates {
         if *is_member && !removed.contains(&peer.id) {
             keep.push(peer);
         }
     }
 
     terminal::print(&render::rotation::plan(&keep, remove, terminal::style()))?;
-    if !is_confirmed && io::stdin().is_terminal() && !terminal::confirm("Continue?")? {
-        return Err(CommandError::Failed(
-            "cancelled; nothing was changed".to_owned(),
-        ));
-    }
+    terminal::confirm_destructive("Continue?", is_confirmed)?;
 
     // The daemon gets the list that was shown, so a host that joins meanwhile is not a member.
     let command = PasswordCommand::Rotate {
@@ -216,16 +393,27 @@ async fn rotate(
     client.command(&Command::Password(command)).await?;
 
     let mesh = wait_for_members(client).await?;
-    terminal::print(&render::rotation::outcome(&mesh, remove, terminal::style()))?;
+    terminal::print(&render::rotation::spread(&mesh, terminal::style()))?;
+    terminal::print(WHAT_NEXT)?;
+    check_spread(&mesh)?;
 
+    let mut outcome = Outcome::changed("replaced the password");
+    if !remove.is_empty() {
+        outcome.add(format!("removed {}", render::rotation::names(remove)));
+    }
+    Ok(outcome)
+}
+
+/// Fails if a running member lacks the current password.
+fn check_spread(mesh: &MeshStatus) -> Result<(), CommandError> {
     let has_split = mesh
         .rotation
         .as_ref()
         .is_some_and(|rotation| !rotation.diverged.is_empty());
-    if has_split || is_spreading(&mesh) {
+    if has_split || is_spreading(mesh) {
         return Err(CommandError::Failed(
-            "some members are running, but have not stored the new password; run `weave status` \
-             here and on them"
+            "the change is in effect here, but some running members have not stored it; run \
+             `weave status` here and on them"
                 .to_owned(),
         ));
     }
@@ -265,6 +453,51 @@ async fn reclaim_addresses(client: &Client, hosts: &[&PeerStatus]) {
         eprintln!(
             "weave: the IP ranges are not reclaimed yet; that completes once every other host in \
              `weave status ipam` is reachable or removed: {error}"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(byte: u8) -> PeerId {
+        PeerId::from_bytes([byte; 16])
+    }
+
+    fn removal(byte: u8, nickname: &str, is_by_this_host: bool) -> Removal {
+        Removal {
+            id: id(byte),
+            nickname: nickname.to_owned(),
+            is_by_this_host,
+        }
+    }
+
+    #[test]
+    fn a_name_counts_as_removed_only_if_this_host_has_removed_it() {
+        let hosts = Hosts {
+            candidates: Vec::new(),
+            removals: vec![removal(1, "web", true), removal(2, "laptop", false)],
+        };
+
+        assert!(hosts.was_removed("web"));
+        assert!(!hosts.was_removed("laptop"));
+        assert!(hosts.was_removed(&id(2).short()));
+    }
+
+    #[test]
+    fn a_replacement_can_always_be_named_by_its_id() {
+        let replacement = Candidate::without_records(id(3), "web".to_owned());
+        let hosts = Hosts {
+            candidates: vec![replacement.clone()],
+            removals: vec![removal(1, "web", true), removal(2, &id(3).short(), false)],
+        };
+
+        assert!(hosts.predecessor("web", &replacement.peer).is_some());
+        assert!(
+            hosts
+                .predecessor(&id(3).short(), &replacement.peer)
+                .is_none()
         );
     }
 }

@@ -79,6 +79,9 @@ impl Launch {
         let requested = RawSettings::new(unicode_environment(), &self.settings.arguments());
         let (given, _) = requested.load(paths);
         warn_ignored(&requested);
+        if let Some(password) = &given.password {
+            advice::warn_if_short(password);
+        }
 
         let docker = DockerHost::connect(given.docker_socket.clone(), paths, client).await?;
         let paths = &paths.clone().with_docker_socket(Some(&docker.socket));
@@ -542,9 +545,8 @@ impl PasswordFile {
         let (name, contents) = match &settings.password_file {
             Some(file) => (file.as_path(), None),
             None => {
-                let old = settings.password_old.as_ref().map_or("", Secret::reveal);
-                let lines = format!("{}\n{old}\n", password.reveal());
-                (Path::new(STORED_PASSWORD), Some(Secret::new(lines)))
+                let line = format!("{}\n", password.reveal());
+                (Path::new(STORED_PASSWORD), Some(Secret::new(line)))
             }
         };
 
@@ -604,10 +606,8 @@ fn warn_ignored(requested: &RawSettings) {
 
     let file = requested.variables().remove("WEAVE_PASSWORD_FILE");
     let has_own_file = file.is_some_and(|file| !file.is_empty() && file != STORED_PASSWORD);
-    for name in ["WEAVE_PASSWORD", "WEAVE_PASSWORD_OLD"] {
-        if requested.contains(name) && has_own_file {
-            eprintln!("weave: ignoring {name}: the password file takes precedence");
-        }
+    if requested.contains("WEAVE_PASSWORD") && has_own_file {
+        eprintln!("weave: ignoring WEAVE_PASSWORD: the password file takes precedence");
     }
 }
 
@@ -744,7 +744,7 @@ mod tests {
         let file = |line| PasswordFile::new(&load(line, &paths), &paths);
         assert!(file("h1").is_none());
 
-        let first = file("--password=hunter2 --password-old=older").unwrap();
+        let first = file("--password=hunter2").unwrap();
         assert!(!first.is_written());
         first.write().unwrap();
         assert!(first.is_written());
@@ -752,8 +752,7 @@ mod tests {
         assert_eq!(mode & 0o777, 0o600);
         let stored = load(&format!("--password-file={}", first.name), &paths);
         assert_eq!(stored.password.unwrap().reveal(), "hunter2");
-        assert_eq!(stored.password_old.unwrap().reveal(), "older");
-        assert!(!file("--password=hunter2").unwrap().is_written());
+        assert!(!file("--password=hunter3").unwrap().is_written());
     }
 
     #[test]

@@ -122,14 +122,8 @@ fn line(peer: &PeerAddress, report: &Report) -> PeerLine {
             PeerLine::new(&name, &state, None, is_settled)
         }
         DialOutcome::Local => PeerLine::new(&name, "this host", None, true),
-        DialOutcome::Removed => {
-            let state = format!(
-                "not dialled: its host was removed; if another host has this address now, run \
-                 `weave connect {name}`"
-            );
-            PeerLine::new(&name, &state, None, true)
-        }
-        DialOutcome::PasswordRejected(cause) => {
+        DialOutcome::Removed => PeerLine::new(&name, "its host was removed", None, true),
+        DialOutcome::PasswordRejected(cause) | DialOutcome::PasswordReplaced(cause) => {
             let state = format!("password rejected: {cause}");
             PeerLine::new(&name, &state, Some(cause.as_str()), true)
         }

@@ -42,10 +42,6 @@ pub(super) fn check_settings(
     }
 
     let (given, _) = requested.load(paths);
-    if given.password_old.is_some() && given.password.is_none() {
-        let reason = "the new password must be given as well; set WEAVE_PASSWORD";
-        return Err(InvalidSetting::new("WEAVE_PASSWORD_OLD", None, reason).into());
-    }
     check_local_addresses(&given)?;
 
     let docker = merged.docker_socket.clone().unwrap_or_default();
@@ -222,7 +218,6 @@ mod tests {
             ),
             ("", "--password-file=/gone", "'/gone'", 2),
             ("--password-file=/gone", "--mtu=1400", "/gone", 1),
-            ("", "--password-old=hunter2", "set WEAVE_PASSWORD", 2),
             ("", "-H=unix:///var/run/docker.sock", "--docker-socket", 2),
         ] {
             let error = check(previous, requested).unwrap_err();

@@ -102,7 +102,7 @@ impl Reset {
             Err(CommandError::NotRunning { .. }) => Err(CommandError::Failed(
                 "cannot transfer this host's IP ranges: the daemon is not running\n\
                  run `weave launch` first, or run `weave reset --force` and then reclaim the \
-                 ranges with `weave rmpeer` on another host"
+                 ranges with `weave remove` on another host"
                     .to_owned(),
             )),
             Err(error) => Err(error),

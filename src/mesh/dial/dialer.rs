@@ -6,7 +6,8 @@
 //!
 //! - Candidates of neighbours are not dialled.
 //! - Candidates of peers that the [`ActiveView`] wants are retried indefinitely.
-//! - Targets are retried until the peer behind them is reachable, unless it was removed.
+//! - Targets are retried until the peer behind them is reachable. That includes the address of
+//!   a removed host, which its replacement may have.
 //!
 //! The first retries are fast, because peers are often started together. Later retries use
 //! exponential backoff with jitter.
@@ -147,6 +148,10 @@ impl Candidate {
 
         match &self.refusal {
             Some(Refusal::Unreachable(cause)) => Some(DialOutcome::Unreachable(cause.clone())),
+            Some(Refusal::RemovedFromMeshThere) => Some(DialOutcome::Removed),
+            Some(refusal @ Refusal::PasswordReplacedHere) => {
+                Some(DialOutcome::PasswordReplaced(refusal.to_string()))
+            }
             Some(refusal) if refusal.is_about_password() => {
                 Some(DialOutcome::PasswordRejected(refusal.to_string()))
             }
@@ -165,10 +170,6 @@ pub(crate) struct Dialer {
     discovery: bool,
     targets: Vec<TargetStatus>,
     candidates: BTreeMap<SocketAddr, Candidate>,
-    /// The addresses of removed hosts.
-    blocked: BTreeSet<SocketAddr>,
-    /// The targets that the operator has asked for since they were blocked.
-    unblocked: BTreeSet<String>,
     view: ActiveView,
     /// The times of the previous and the next scan.
     last_scan: Option<Instant>,
@@ -186,8 +187,6 @@ impl Dialer {
             discovery,
             targets: Vec::new(),
             candidates: BTreeMap::new(),
-            blocked: BTreeSet::new(),
-            unblocked: BTreeSet::new(),
             view: ActiveView::new(limit, discovery, ChaCha8Rng::from_rng(&mut rng)),
             last_scan: None,
             scan_at: None,
@@ -380,36 +379,6 @@ impl Dialer {
         }
     }
 
-    /// Stops dialling the addresses of a removed host, unless another peer may listen there.
-    pub(crate) fn block(&mut self, addresses: impl IntoIterator<Item = SocketAddr>) {
-        self.blocked.extend(addresses);
-    }
-
-    /// Dials a target even if its address is blocked, because another host may have it now.
-    pub(crate) fn unblock(&mut self, target: String, now: Instant) {
-        self.unblocked.insert(target);
-        self.schedule_scan(now);
-    }
-
-    /// Blocks the targets again at which a handshake has just found a removed host.
-    fn block_found(&mut self, address: SocketAddr) {
-        self.blocked.insert(address);
-        for target in &self.targets {
-            if target.addresses.contains(&address) {
-                self.unblocked.remove(&target.target);
-            }
-        }
-    }
-
-    fn is_blocked(&self, address: SocketAddr, candidate: &Candidate) -> bool {
-        let is_unblocked = |target: &TargetStatus| {
-            self.unblocked.contains(&target.target) && target.addresses.contains(&address)
-        };
-        self.blocked.contains(&address)
-            && candidate.peers.is_empty()
-            && !self.targets.iter().any(is_unblocked)
-    }
-
     /// Returns the next address that is due to be dialled.
     pub(crate) fn poll_dial(
         &mut self,
@@ -520,7 +489,7 @@ impl Dialer {
         candidate: &Candidate,
         neighbourhood: Neighbourhood<'_>,
     ) -> bool {
-        if candidate.is_own || candidate.attempt.is_some() || self.is_blocked(address, candidate) {
+        if candidate.is_own || candidate.attempt.is_some() {
             return false;
         }
 
@@ -650,10 +619,6 @@ impl Dialer {
             }
         }
 
-        if *refusal == Refusal::RemovedFromMeshThere {
-            self.block_found(address);
-        }
-
         self.retry(address, refusal.to_string(), now);
         true
     }
@@ -734,16 +699,6 @@ impl Dialer {
         self.schedule_scan(now);
     }
 
-    /// Forgets which attempts failed because of the password, which has changed since.
-    pub(crate) fn forget_refusals(&mut self) {
-        for candidate in self.candidates.values_mut() {
-            let refusal = candidate.refusal.take_if(|it| it.is_about_password());
-            if refusal.is_some() {
-                candidate.is_refused = false;
-            }
-        }
-    }
-
     /// Records that a session with `peer` was established.
     pub(crate) fn handle_connected(&mut self, peer: PeerId) {
         self.view.handle_connected(peer);
@@ -822,13 +777,9 @@ impl Dialer {
     ) -> BTreeMap<SocketAddr, DialOutcome> {
         let mut outcomes = BTreeMap::new();
         for (address, candidate) in &self.candidates {
-            if !candidate.is_target {
-                continue;
-            }
-
-            if self.is_blocked(*address, candidate) {
-                outcomes.insert(*address, DialOutcome::Removed);
-            } else if let Some(outcome) = candidate.outcome(&is_reachable) {
+            if candidate.is_target
+                && let Some(outcome) = candidate.outcome(&is_reachable)
+            {
                 outcomes.insert(*address, outcome);
             }
         }

@@ -69,8 +69,8 @@ pub(super) struct RecordSet {
 #[derive(Debug)]
 struct Stale {
     records: Records,
-    /// When the first and the latest epoch without them started, or `None` while the owner is
-    /// suspended.
+    /// When the first and the latest epoch without them started, or `None` while the owner is shut
+    /// out.
     epochs: Option<(Instant, Instant)>,
 }
 
@@ -179,7 +179,7 @@ impl RecordSet {
     }
 
     /// Resets the position and drops all records, except those of the kind `kept`.
-    pub(super) fn suspend(&mut self, kept: Kind) {
+    pub(super) fn drop_records(&mut self, kept: Kind) {
         self.make_stale(Position::default());
         self.stale.retain(|kind, _| *kind == kept);
         for stale in self.stale.values_mut() {

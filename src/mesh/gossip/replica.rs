@@ -452,11 +452,11 @@ impl Replica {
     }
 
     /// Resets another peer's position and drops its records, except those of the kind `kept`.
-    pub(crate) fn suspend(&mut self, id: PeerId, kept: Kind) -> Changes {
+    pub(crate) fn drop_records(&mut self, id: PeerId, kept: Kind) -> Changes {
         if id == self.own || !self.owners.contains_key(&id) {
             return Changes::new();
         }
-        self.modify(id, |owner| owner.suspend(kept))
+        self.modify(id, |owner| owner.drop_records(kept))
     }
 
     /// Returns whether a delta is newer than the replica and has a valid signature.

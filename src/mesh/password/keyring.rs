@@ -56,7 +56,7 @@ pub struct RemovedHost {
     pub id: PeerId,
     /// Its nickname at the time, or an empty string if that was unknown.
     pub nickname: String,
-    /// Its addresses at the time, which are no longer dialled.
+    /// Its addresses at the time.
     pub addresses: Vec<SocketAddr>,
 }
 
@@ -191,6 +191,13 @@ impl Keyring {
             .flat_map(|rotation| &rotation.change.removed)
     }
 
+    /// Returns the hosts that the rotations of `author` have removed.
+    pub(in crate::mesh) fn removed_by(&self, author: PeerId) -> impl Iterator<Item = &RemovedHost> {
+        self.rotations()
+            .filter(move |rotation| rotation.change.author == author)
+            .flat_map(|rotation| &rotation.change.removed)
+    }
+
     /// Returns whether any rotation has removed `peer`.
     pub fn has_removed(&self, peer: PeerId) -> bool {
         self.removed.contains(&peer)
@@ -204,6 +211,14 @@ impl Keyring {
     /// Returns whether `key` is the current key or an earlier one.
     pub(in crate::mesh) fn has_used(&self, key: &PasswordKey) -> bool {
         self.origin == *key || self.rotations().any(|rotation| rotation.change.key == *key)
+    }
+
+    /// Returns the key that the latest rotation has replaced.
+    pub(super) fn previous_key(&self) -> &PasswordKey {
+        match self.history.last() {
+            Some(rotation) => &rotation.change.key,
+            None => &self.origin,
+        }
     }
 
     /// Returns a key that this host shares with a member whose latest rotation is `theirs`.

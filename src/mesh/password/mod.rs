@@ -22,57 +22,55 @@ use crate::common::types::PeerId;
 use crate::mesh::session::refusal::Refusal;
 
 /// The passwords with which this host authenticates its sessions.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Passwords {
-    /// The password from the settings, followed by the old one if there is one. Empty if no
-    /// password is set.
-    Configured(Vec<PasswordKey>),
-    /// The keyring, which has replaced the settings.
-    Rotated(Arc<Keyring>),
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Passwords {
+    /// The password from the settings, if one is set.
+    pub configured: Option<PasswordKey>,
+    /// The keyring, if it has replaced that password.
+    pub keyring: Option<Arc<Keyring>>,
 }
 
-/// The reason why a running mesh cannot take the passwords from new settings. Nothing was changed.
+/// The reason why a running mesh cannot take the password from new settings. Nothing was changed.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-pub enum SetPasswordsError {
+pub enum SetPasswordError {
     /// Other peers would be members afterwards, and the replica holds the records of the old ones.
-    #[error("the password switches this host to or from the one that the mesh has rotated to")]
-    OtherKeyring,
+    #[error("the password is not that of the mesh which this host is in")]
+    OtherMesh,
     /// Argon2 failed, probably for lack of memory.
     #[error("cannot derive a key from the password: {0}")]
     Derivation(argon2::Error),
 }
 
-impl Default for Passwords {
-    fn default() -> Self {
-        Self::Configured(Vec::new())
-    }
-}
-
 impl Passwords {
-    /// Returns the keys with which any host may join, starting with the current one.
-    pub fn accepted(&self) -> &[PasswordKey] {
-        match self {
-            Self::Configured(keys) => keys,
-            Self::Rotated(keyring) => std::slice::from_ref(keyring.key()),
+    /// Returns the passwords of a host that has no keyring.
+    pub fn new(configured: PasswordKey) -> Self {
+        Self {
+            configured: Some(configured),
+            keyring: None,
         }
     }
 
-    /// Returns the keyring, if the password has been rotated.
-    pub fn keyring(&self) -> Option<&Arc<Keyring>> {
-        match self {
-            Self::Configured(_) => None,
-            Self::Rotated(keyring) => Some(keyring),
+    /// Returns the key with which any host may join.
+    pub fn current(&self) -> Option<&PasswordKey> {
+        match &self.keyring {
+            Some(keyring) => Some(keyring.key()),
+            None => self.configured.as_ref(),
         }
+    }
+
+    /// Returns whether the settings have a password that the keyring has replaced.
+    pub fn has_outdated_setting(&self) -> bool {
+        self.configured.as_ref() != self.current()
     }
 
     /// Returns the latest rotation, which a handshake announces to the other side.
     pub fn rotation(&self) -> Option<RotationId> {
-        self.keyring().map(|keyring| keyring.id())
+        self.keyring.as_ref().map(|keyring| keyring.id())
     }
 
     /// Returns the keys to try, at most two, in a handshake with `peer`, whose latest rotation is
-    /// `theirs`. The current key comes first.
+    /// `theirs`. The current key comes first. Pass the one that matches to [`check`](Self::check).
     ///
     /// # Errors
     ///
@@ -82,19 +80,47 @@ impl Passwords {
         peer: PeerId,
         theirs: Option<RotationId>,
     ) -> Result<Vec<PasswordKey>, Refusal> {
-        let mut keys = self.accepted().to_vec();
-        let Self::Rotated(keyring) = self else {
+        let mut keys = Vec::from_iter(self.current().cloned());
+        let Some(keyring) = &self.keyring else {
             return Ok(keys);
         };
         if keyring.has_removed(peer) {
             return Err(Refusal::RemovedFromMeshThere);
         }
+        if theirs == Some(keyring.id()) {
+            return Ok(keys);
+        }
 
-        // A listed member is authenticated by its identity. The older key lets it authenticate
-        // this host in turn.
-        if keyring.lists(peer) && theirs != Some(keyring.id()) {
+        // A listed member is authenticated by its identity, and the older key lets it authenticate
+        // this host in turn. For any other peer, that key only tells why it is refused.
+        if keyring.lists(peer) || theirs.is_some() {
             keys.push(keyring.common_key(theirs).clone());
+        } else {
+            keys.push(self.likeliest_replaced(keyring).clone());
         }
         Ok(keys)
+    }
+
+    /// Checks that `peer`, which has proved that it knows `key`, may have a session.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key has been replaced, unless the peer is a member that has missed that.
+    pub fn check(&self, peer: PeerId, key: &PasswordKey) -> Result<(), Refusal> {
+        match &self.keyring {
+            Some(keyring) if key != keyring.key() && !keyring.lists(peer) => {
+                Err(Refusal::PasswordReplacedThere)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the replaced key with which a new host has most likely been provisioned. A handshake
+    /// cannot try them all, because each would give an impostor another guess at that host's password.
+    fn likeliest_replaced<'a>(&'a self, keyring: &'a Keyring) -> &'a PasswordKey {
+        match &self.configured {
+            Some(configured) if configured != keyring.key() => configured,
+            _ => keyring.previous_key(),
+        }
     }
 }

@@ -28,6 +28,10 @@ pub(in crate::mesh) struct Roster {
     proven: BTreeSet<PeerId>,
     /// The peers that have the latest rotation on disk.
     up_to_date: BTreeSet<PeerId>,
+    /// The peers whose settings still have a password that the keyring has replaced.
+    outdated_settings: BTreeSet<PeerId>,
+    /// Whether this host has the latest rotation on disk.
+    is_stored: bool,
     /// The latest rotation of each member whose keyring cannot be merged with ours.
     diverged: BTreeMap<PeerId, RotationId>,
 }
@@ -38,6 +42,8 @@ pub(in crate::mesh) struct RotationInfo {
     pub(in crate::mesh) proof: [u8; 32],
     /// Whether the rotation would survive a reboot of the owner.
     pub(in crate::mesh) is_stored: bool,
+    /// Whether the owner's settings have a password that the keyring has replaced.
+    pub(in crate::mesh) has_outdated_setting: bool,
 }
 
 impl Roster {
@@ -46,7 +52,7 @@ impl Roster {
     }
 
     pub(in crate::mesh) fn keyring(&self) -> Option<&Arc<Keyring>> {
-        self.passwords.keyring()
+        self.passwords.keyring.as_ref()
     }
 
     /// Replaces the passwords. A new rotation voids everything that the peers have shown.
@@ -57,12 +63,23 @@ impl Roster {
         self.passwords = passwords;
     }
 
+    /// Notes that this host has the latest rotation on disk.
+    pub(in crate::mesh) fn mark_stored(&mut self) {
+        self.is_stored = true;
+    }
+
     /// Returns whether `peer` is authorised. Until the first rotation, every peer is.
     pub(in crate::mesh) fn admits(&self, peer: PeerId) -> bool {
         let Some(keyring) = self.keyring() else {
             return true;
         };
         keyring.lists(peer) || (self.proven.contains(&peer) && !keyring.has_removed(peer))
+    }
+
+    /// Returns whether a rotation has removed `peer`.
+    pub(in crate::mesh) fn has_removed(&self, peer: PeerId) -> bool {
+        self.keyring()
+            .is_some_and(|keyring| keyring.has_removed(peer))
     }
 
     /// Returns whether `delta` belongs to an authorised peer, or has the proof that authorises it.
@@ -80,9 +97,9 @@ impl Roster {
     /// Authorises the peer of a session, whose handshake may predate the current passwords.
     pub(in crate::mesh) fn authorise_session(&mut self, session: &Session) -> Result<(), Refusal> {
         let peer = session.peer;
-        let Some(keyring) = self.passwords.keyring() else {
+        let Some(keyring) = &self.passwords.keyring else {
             return match &session.password {
-                Some(key) if !self.passwords.accepted().contains(key) => {
+                Some(key) if Some(key) != self.passwords.current() => {
                     Err(Refusal::PasswordMismatch)
                 }
                 _ => Ok(()),
@@ -126,6 +143,7 @@ impl Roster {
     /// Applies a peer's [`Kind::ROTATION`] record, or its deletion.
     pub(in crate::mesh) fn handle_record(&mut self, owner: PeerId, value: Option<&[u8]>) {
         self.up_to_date.remove(&owner);
+        self.outdated_settings.remove(&owner);
         let Some(info) = self.verify(owner, value) else {
             return;
         };
@@ -135,6 +153,9 @@ impl Roster {
         if info.is_stored {
             self.up_to_date.insert(owner);
         }
+        if info.has_outdated_setting {
+            self.outdated_settings.insert(owner);
+        }
     }
 
     /// Returns whether `peer` has the latest rotation on disk.
@@ -142,15 +163,25 @@ impl Roster {
         self.up_to_date.contains(&peer)
     }
 
+    /// Returns the other peers whose settings have a password that the keyring has replaced.
+    pub(in crate::mesh) fn outdated_settings(&self) -> impl Iterator<Item = PeerId> {
+        self.outdated_settings.iter().copied()
+    }
+
     /// Returns the value of this host's own record, if it has a keyring.
-    pub(in crate::mesh) fn record(&self, own: PeerId, is_stored: bool) -> Option<Bytes> {
-        let proof = self.keyring()?.proof_for(own);
-        Some(RotationInfo { proof, is_stored }.encode())
+    pub(in crate::mesh) fn record(&self, own: PeerId) -> Option<Bytes> {
+        let info = RotationInfo {
+            proof: self.keyring()?.proof_for(own),
+            is_stored: self.is_stored,
+            has_outdated_setting: self.passwords.has_outdated_setting(),
+        };
+        Some(info.encode())
     }
 
     /// Drops what a forgotten peer has shown.
     pub(in crate::mesh) fn forget(&mut self, peer: PeerId) {
         self.up_to_date.remove(&peer);
+        self.outdated_settings.remove(&peer);
         self.diverged.remove(&peer);
     }
 
@@ -175,6 +206,16 @@ impl RotationInfo {
     }
 
     pub(in crate::mesh) fn decode(value: &[u8]) -> Option<Self> {
-        codec::decode(FORMAT, value).ok()
+        if let Ok(info) = codec::decode(FORMAT, value) {
+            return Some(info);
+        }
+
+        // The last field was appended later.
+        let (proof, is_stored) = codec::decode(FORMAT, value).ok()?;
+        Some(Self {
+            proof,
+            is_stored,
+            has_outdated_setting: false,
+        })
     }
 }

@@ -34,8 +34,8 @@
 //! then receives SPAKE2 elements, which are random points and consistent with every password. To
 //! learn more, it must commit to a guess in each of its own elements, and the confirmation reveals
 //! only whether that guess was right. To support password rotation, each local password is paired
-//! with up to two remote ones. A connection therefore allows two guesses, or four while an old
-//! password is set. Further guesses require new connections, which the shell rate limits.
+//! with up to two remote ones. A connection therefore allows two guesses at the current password,
+//! and two at a replaced one. Further guesses require new connections, which the shell rate limits.
 //!
 //! **A man in the middle** gains nothing by relaying elements between two honest peers. The
 //! confirmations are bound to both static keys and to the Noise handshake hash, which differ
@@ -95,7 +95,7 @@ const TAG_LEN: usize = 16;
 /// Length of a SPAKE2 message: one byte for the role, and a compressed point.
 const PAKE_LEN: usize = 33;
 
-/// Maximum number of passwords per side: the current one and the old one.
+/// Maximum number of passwords per side: the current one and a replaced one.
 const MAX_PASSWORDS: usize = 2;
 
 /// Length of the prefix that holds the length of a message.
@@ -461,7 +461,13 @@ impl Handshake {
 
     fn on_message(&mut self, phase: Phase, message: HandshakeMessage) -> Result<Phase, Refusal> {
         match (phase, message) {
-            (_, HandshakeMessage::Refuse(code)) => Err(Refusal::from_remote_code(code)),
+            (_, HandshakeMessage::Refuse(code)) => match Refusal::from_remote_code(code) {
+                // Only a host that knows the password can tell that it has been replaced.
+                Refusal::PasswordReplacedHere if self.confirmed.is_none() => {
+                    Err(Refusal::PasswordMismatch)
+                }
+                refusal => Err(refusal),
+            },
             (Phase::Hello(exchanges), HandshakeMessage::Hello(hello)) => {
                 self.on_hello(exchanges, &hello)
             }
@@ -548,9 +554,14 @@ impl Handshake {
         let pairs = expected.iter().zip(received);
         let matching = pairs.filter(|((_, expected), received)| expected.ct_eq(*received).into());
         self.confirmed = matching.map(|((local, _), _)| *local).min();
-        if self.confirmed.is_none() {
+        let Some(confirmed) = self.confirmed else {
             return Err(Refusal::PasswordMismatch);
-        }
+        };
+
+        let peer = PeerId::of_public_key(&self.remote_key);
+        self.local
+            .passwords
+            .check(peer, &self.passwords[confirmed])?;
 
         tracing::debug!("the remote host confirmed the password");
         self.send_details()
@@ -683,8 +694,10 @@ pub(crate) mod tests {
     const NICKNAME: &str = "nickname-of-a-peer";
 
     pub(crate) fn credentials(password: Option<u8>) -> Arc<Credentials> {
-        let passwords = password.map(|byte| PasswordKey([byte; 32]));
-        let passwords = Passwords::Configured(passwords.into_iter().collect());
+        let passwords = Passwords {
+            configured: password.map(|byte| PasswordKey([byte; 32])),
+            keyring: None,
+        };
         let identity = Identity::generate();
         Arc::new(Credentials::new(identity, passwords, NICKNAME, 6783))
     }
@@ -800,30 +813,6 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn both_passwords_are_accepted_during_a_rotation() {
-        let with = |passwords: &[u8]| {
-            let mut credentials = Credentials::clone(&credentials(None));
-            let passwords = passwords.iter().map(|byte| PasswordKey([*byte; 32]));
-            credentials.passwords = Passwords::Configured(passwords.collect());
-            Arc::new(credentials)
-        };
-        for (one, two, fits) in [
-            (&[2, 1][..], &[1][..], true),
-            (&[1], &[2, 1], true),
-            (&[2, 1], &[2], true),
-            (&[2], &[2, 1], true),
-            (&[2, 1], &[2, 1], true),
-            (&[2, 1], &[1, 2], true),
-            (&[2, 1], &[3, 4], false),
-            (&[2, 1], &[3], false),
-        ] {
-            let mut pair = Pair::of(with(one), with(two));
-            let outcome = pair.run(|_| ());
-            assert_eq!(pair.is_done(), fits, "{one:?} {two:?} {outcome:?}");
-        }
-    }
-
-    #[test]
     fn only_listed_members_may_use_a_replaced_password() {
         let [author, offline, thief, stranger] = [(); 4].map(|()| credentials(Some(1)));
         let members = [&author, &offline].map(|host| host.identity.id());
@@ -838,21 +827,20 @@ pub(crate) mod tests {
         let second = first.rotate(PasswordKey([3; 32]), members.into(), Vec::new(), signer);
 
         let with = |host: &Credentials, keyring: &Keyring| {
-            let passwords = Passwords::Rotated(Arc::new(keyring.clone()));
-            Arc::new(Credentials {
-                passwords,
-                ..host.clone()
-            })
+            let mut host = host.clone();
+            host.passwords.keyring = Some(Arc::new(keyring.clone()));
+            Arc::new(host)
         };
         // A host that joined after both rotations, and that no other host lists.
-        let current = with(&credentials(None), &second);
+        let current = with(&credentials(Some(3)), &second);
 
         for (other, expected) in [
             (offline.clone(), Ok(1)),
             (with(&offline, &first), Ok(2)),
             (credentials(Some(3)), Ok(3)),
             (stranger.clone(), Err(Refusal::PasswordMismatch)),
-            (with(&stranger, &first), Err(Refusal::PasswordMismatch)),
+            (credentials(Some(2)), Err(Refusal::PasswordReplacedThere)),
+            (with(&stranger, &first), Err(Refusal::PasswordReplacedThere)),
             (with(&thief, &second), Err(Refusal::RemovedFromMeshThere)),
         ] {
             let mut inbound = Pair::of(other.clone(), current.clone());
@@ -865,6 +853,14 @@ pub(crate) mod tests {
                 assert_eq!(key.map(|key| key.0[0]), expected);
             }
         }
+
+        // The author's settings still have the password of the stranger.
+        let mut pair = Pair::of(stranger, with(&author, &second));
+        let refusals = (
+            Err(Refusal::PasswordReplacedHere),
+            Err(Refusal::PasswordReplacedThere),
+        );
+        assert_eq!(pair.run(|_| ()), refusals);
     }
 
     #[test]

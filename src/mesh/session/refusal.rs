@@ -20,6 +20,18 @@ pub enum Refusal {
          WEAVE_PASSWORD that `weave password` prints on the other"
     )]
     PasswordMismatch,
+    /// The mesh has replaced this host's password.
+    #[error(
+        "the mesh has replaced this host's password, which removed hosts may still know: replace \
+         it wherever hosts are provisioned, with the one that `weave password` prints on a member"
+    )]
+    PasswordReplacedHere,
+    /// The mesh has replaced the remote host's password.
+    #[error(
+        "the remote host has a password that the mesh has replaced: if it should be a member, \
+         launch it with the WEAVE_PASSWORD that `weave password` prints here"
+    )]
+    PasswordReplacedThere,
     /// Only the remote host has a password.
     #[error("the remote host requires a password: set WEAVE_PASSWORD on this host too")]
     PasswordMissingHere,
@@ -95,6 +107,8 @@ impl Refusal {
         match self {
             Self::Unreachable(_) | Self::Abandoned(_) | Self::SelfConnection => Penalty::None,
             Self::PasswordMismatch
+            | Self::PasswordReplacedHere
+            | Self::PasswordReplacedThere
             | Self::PasswordMissingHere
             | Self::PasswordMissingThere
             | Self::ProtocolError(_) => Penalty::AuthFailure,
@@ -139,7 +153,11 @@ impl Refusal {
     pub(crate) fn is_about_password(&self) -> bool {
         matches!(
             self,
-            Self::PasswordMismatch | Self::PasswordMissingHere | Self::PasswordMissingThere
+            Self::PasswordMismatch
+                | Self::PasswordReplacedHere
+                | Self::PasswordReplacedThere
+                | Self::PasswordMissingHere
+                | Self::PasswordMissingThere
         )
     }
 
@@ -177,6 +195,7 @@ impl Refusal {
             Self::SwarmProof(_) => 8,
             Self::RemovedThere => 9,
             Self::RemovedFromMeshThere => 10,
+            Self::PasswordReplacedThere => 11,
             // The remaining variants are either only ever received, or have no code of their own.
             _ => 0,
         }
@@ -195,6 +214,7 @@ impl Refusal {
             8 => Self::AnotherSwarm,
             9 => Self::RemovedHere,
             10 => Self::RemovedFromMeshHere,
+            11 => Self::PasswordReplacedHere,
             _ => Self::protocol("the remote host refused the session without a known reason"),
         }
     }

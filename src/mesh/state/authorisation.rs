@@ -1,4 +1,4 @@
-//! Applies the loss of a peer's membership to its sessions, its records and the subscribers.
+//! Applies a peer's [standing](crate::mesh::standing) to its sessions, its records and the subscribers.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -8,11 +8,10 @@ use tracing::debug;
 use super::{Action, CloseCause, MeshState};
 use crate::common::types::PeerId;
 use crate::mesh::gossip::message::Delta;
-use crate::mesh::gossip::replica::Visible;
 use crate::mesh::lapsed::Lapse;
 use crate::mesh::members::Authorisation;
-use crate::mesh::password::{PasswordKey, Passwords};
-use crate::mesh::{Kind, Refusal};
+use crate::mesh::standing::Standing;
+use crate::mesh::{Kind, MeshEvent, Records, Refusal};
 
 impl MeshState {
     /// Handles a handshake that failed after `peer` had proved its identity.
@@ -27,55 +26,57 @@ impl MeshState {
     /// previous instance. If any of them was `retired`, every peer has to be admitted again.
     pub fn handle_credentials_changed(&mut self, retired: Option<Lapse>, now: Instant) {
         if let Some(cause) = retired {
-            self.doubt_all_peers(cause, now);
+            self.lapse_all_peers(cause, now);
         }
         self.persist();
     }
 
-    /// Replaces the passwords from the settings while sessions exist. No keyring may be in effect.
-    ///
-    /// Sessions that rely on a password that is no longer accepted are closed. Their peers keep
-    /// their records, and with them their traffic, if they authenticate again within a few seconds.
-    pub fn handle_passwords_changed(&mut self, keys: Vec<PasswordKey>, now: Instant) {
-        let previous = self.members.roster.passwords().accepted();
-        if previous.iter().any(|key| !keys.contains(key)) {
-            self.reauthenticate_peers(&keys, now);
-        }
-        self.members
-            .roster
-            .set_passwords(Passwords::Configured(keys));
-
-        self.dialer.forget_refusals();
-        self.dialer.reset_backoff(now);
-        self.persist();
+    pub(super) fn standing(&self, peer: PeerId) -> Standing {
+        Standing::of(peer, &self.members, &self.lapsed, &self.replica)
     }
 
-    /// Makes all peers authenticate again, except for neighbours that have proved one of `keys`.
-    fn reauthenticate_peers(&mut self, keys: &[PasswordKey], now: Instant) {
-        let mut doubted = self.known_peers();
-        doubted.remove(&self.config.id);
+    /// Ends the traffic of a peer that is shut out or removed. Call this whenever the evidence
+    /// against a peer has grown.
+    pub(super) fn apply_standing(&mut self, peer: PeerId, now: Instant) {
+        let standing = self.standing(peer);
+        if matches!(standing, Standing::Member | Standing::Joining) {
+            return;
+        }
+        debug!(%peer, ?standing, "ending the traffic of a peer");
 
-        let mut outdated = Vec::new();
-        for (conn, link) in self.sessions.iter() {
-            let password = link.session().password.as_ref();
-            if password.is_some_and(|key| keys.contains(key)) {
-                doubted.remove(&link.peer());
-            } else {
-                outdated.push(conn);
+        // Any peer keeps its IP ranges until they are taken over.
+        for kind in self.replica.records_of(peer).into_keys() {
+            if kind != Kind::RING && (kind == Kind::PEER || !kind.is_internal()) {
+                self.actions.event(MeshEvent::Records {
+                    owner: peer,
+                    kind,
+                    records: Records::default(),
+                    presence: self.peers.presence(peer, kind, false),
+                });
             }
         }
 
-        debug!(peers = doubted.len(), "peers must authenticate again");
-        self.lapsed.start_reauthentication(doubted, now);
-        for conn in outdated {
-            let reason = "this host's password has changed";
-            self.disconnect(conn, reason, CloseCause::Deliberate, now);
+        // The replica keeps the records of a peer that has merely lapsed, for the members that
+        // still admit it.
+        let is_authorised = self.members.admits(peer) || self.members.is_pending_join(peer);
+        if !is_authorised && self.replica.contains(peer) {
+            self.drop_records(peer, now);
         }
+
+        self.report_unreachable(peer);
+        self.peers.exclude(peer, &mut self.actions);
     }
 
-    fn doubt_all_peers(&mut self, cause: Lapse, now: Instant) {
+    /// Drops a peer's records from the replica and the cache, except for those of its IP ranges.
+    pub(in crate::mesh) fn drop_records(&mut self, peer: PeerId, now: Instant) {
+        self.cache.mark_dirty(peer, now);
+        let changes = self.replica.drop_records(peer, Kind::RING);
+        self.process_changes(peer, changes, now);
+    }
+
+    fn lapse_all_peers(&mut self, cause: Lapse, now: Instant) {
         debug!(?cause, "all peers must authenticate again");
-        self.lapsed.doubt_cached(cause);
+        self.lapsed.set_against_cached(cause);
 
         let sessions: Vec<_> = self.sessions.iter().map(|(conn, _)| conn).collect();
         for conn in sessions {
@@ -141,15 +142,14 @@ impl MeshState {
         }
     }
 
-    /// Closes a peer's sessions, and excludes it unless it may be about to join the swarm.
+    /// Closes a peer's sessions, and shuts it out unless it may be about to join the swarm.
     fn reject(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) {
         debug!(%peer, %refusal, "peer is not authorised");
         let has_left = self.members.has_left(peer, refusal);
         self.disconnect_peer(peer, refusal, now);
 
-        if self.members.reject(peer, refusal, now) {
-            self.exclude(peer, now);
-        }
+        self.members.reject(peer, refusal, now);
+        self.apply_standing(peer, now);
 
         // Hosts that are not its neighbours still have its earlier proof, and must be told.
         if has_left {
@@ -163,15 +163,6 @@ impl MeshState {
         for conn in self.sessions.conns_of(peer) {
             self.disconnect(conn, &reason, CloseCause::Deliberate, now);
         }
-    }
-
-    /// Drops a peer's records. Its IPAM ring records are kept, because it may be readmitted.
-    pub(in crate::mesh) fn exclude(&mut self, peer: PeerId, now: Instant) {
-        self.cache.mark_dirty(peer, now);
-        let changes = self.replica.suspend(peer, Kind::RING);
-        self.process_changes(peer, changes, now);
-        self.report_unreachable(peer);
-        self.peers.exclude(peer, &mut self.actions);
     }
 
     /// Lets a known peer lapse, unless some member still admits it.
@@ -191,23 +182,15 @@ impl MeshState {
         }
     }
 
-    /// Withholds a peer's records from the subscribers, which ends its traffic.
+    /// Records the evidence that a peer has lost its credentials, which shuts it out.
     pub(super) fn lapse(&mut self, peer: PeerId, cause: Lapse, now: Instant) {
         if peer == self.config.id || self.lapsed.contains(peer) {
             return;
         }
         debug!(%peer, ?cause, "peer has lapsed");
 
-        for kind in self.replica.records_of(peer).into_keys() {
-            if kind != Kind::RING
-                && let Some(deletion) = self.record_event(peer, kind, Visible::default())
-            {
-                self.actions.event(deletion);
-            }
-        }
         self.lapsed.insert(peer, cause, now);
-        self.report_unreachable(peer);
-        self.peers.exclude(peer, &mut self.actions);
+        self.apply_standing(peer, now);
         self.schedule_persist(now);
     }
 
@@ -233,9 +216,7 @@ impl MeshState {
         peers.extend(self.sessions.iter().map(|(_, link)| link.peer()));
         peers.extend(self.persisted_peers().iter().map(|known| known.id));
 
-        if let Some(keyring) = self.members.roster.keyring() {
-            peers.retain(|peer| !keyring.has_removed(*peer));
-        }
+        peers.retain(|peer| !self.members.roster.has_removed(*peer));
         peers
     }
 }

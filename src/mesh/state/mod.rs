@@ -267,12 +267,6 @@ impl MeshState {
         self.dialer.set_targets(targets, now);
     }
 
-    /// Dials a target, given as in [`TargetStatus::target`], even if its address was that of a
-    /// removed host.
-    pub fn unblock_target(&mut self, target: String, now: Instant) {
-        self.dialer.unblock(target, now);
-    }
-
     /// Sets the addresses that this peer advertises, in order of preference.
     pub fn handle_addresses(&mut self, addresses: Vec<SocketAddr>, now: Instant) {
         if self.config.addresses == addresses {
@@ -366,10 +360,6 @@ impl MeshState {
             if let Err(timeout) = heartbeat {
                 self.disconnect(conn, &timeout.to_string(), CloseCause::Failure, now);
             }
-        }
-
-        for peer in self.lapsed.end_reauthentication(now) {
-            self.peers.mark_dirty(peer);
         }
 
         self.report_failures(now);
@@ -531,7 +521,6 @@ impl MeshState {
             (self.router.poll_timeout(), "compute routes"),
             (self.peers.poll_timeout(), "fail unreachable peers"),
             (self.lapsed.poll_timeout(), "report lapsed peers"),
-            (self.lapsed.reauthentication_deadline(), "reauthenticate"),
             (self.persist_at, "persist peers"),
             (self.cache.poll_timeout(), "flush cache"),
             (Some(self.housekeeping_at), "housekeeping"),
@@ -1140,7 +1129,7 @@ impl MeshState {
     fn expire(&mut self, now: Instant) {
         for peer in self.members.take_overdue(now) {
             debug!(%peer, "peer did not join the swarm in time");
-            self.exclude(peer, now);
+            self.apply_standing(peer, now);
         }
         for key in self.members.expire_removal_records(now) {
             self.publish_own(key, None, now);

@@ -8,6 +8,7 @@ use super::MeshState;
 use crate::common::types::PeerId;
 use crate::mesh::gossip::records::LinkInfo;
 use crate::mesh::gossip::replica::Visible;
+use crate::mesh::standing::Standing;
 use crate::mesh::{Kind, MeshEvent};
 
 impl MeshState {
@@ -18,7 +19,7 @@ impl MeshState {
             events.extend(self.record_events(owner));
         }
         for peer in self.peers.excluded() {
-            if self.lapsed.contains(peer) || !self.members.admits(peer) {
+            if self.standing(peer) != Standing::Member {
                 events.push(MeshEvent::Excluded { peer });
             }
         }
@@ -128,9 +129,7 @@ impl MeshState {
         }
 
         // A peer on probation may only have looked reachable.
-        if let Some(cause) = self.lapsed.cause(peer)
-            && self.lapsed.reauthentication_deadline().is_none()
-        {
+        if let Some(cause) = self.lapsed.cause(peer) {
             self.lapse(peer, cause, now);
         }
         has_changed

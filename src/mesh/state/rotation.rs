@@ -15,7 +15,7 @@ use crate::mesh::lapsed::Lapse;
 use crate::mesh::password::roster::RotationInfo;
 use crate::mesh::password::{Diverged, Keyring, PasswordKey, Passwords, RemovedHost, RotationId};
 use crate::mesh::session::Session;
-use crate::mesh::{Candidate, Refusal};
+use crate::mesh::{Candidate, Refusal, Removal};
 
 /// Maximum number of characters of a removed host's nickname: Linux's `HOST_NAME_MAX`.
 const MAX_NICKNAME_LEN: usize = 64;
@@ -32,7 +32,7 @@ pub enum RotateError {
     Swarm,
     /// The mesh admits every host.
     #[error(
-        "this mesh has no password, so any host can join; to set one, run \
+        "this mesh has no password, so any host can join; to set one, run `weave stop` and \
          `WEAVE_PASSWORD=... weave launch` on each host that is to stay"
     )]
     NoPassword,
@@ -48,14 +48,27 @@ impl MeshState {
     /// Sets the passwords from the settings or from disk. Call this before the first session.
     pub fn handle_passwords(&mut self, passwords: Passwords, now: Instant) {
         self.members.roster.set_passwords(passwords);
-        self.publish_rotation(true, now);
+        self.members.roster.mark_stored();
+        self.publish_rotation(now);
         self.stop_dialling_removed();
+    }
+
+    /// Sets the password that the settings have now. The current password must stay the same.
+    pub fn handle_configured_key(&mut self, configured: Option<PasswordKey>, now: Instant) {
+        let roster = &mut self.members.roster;
+        let keyring = roster.keyring().cloned();
+        roster.set_passwords(Passwords {
+            configured,
+            keyring,
+        });
+        self.publish_rotation(now);
     }
 
     /// Tells the other peers that the keyring with this latest rotation is on disk.
     pub fn handle_keyring_stored(&mut self, rotation: RotationId, now: Instant) {
         if self.members.roster.passwords().rotation() == Some(rotation) {
-            self.publish_rotation(true, now);
+            self.members.roster.mark_stored();
+            self.publish_rotation(now);
         }
     }
 
@@ -65,7 +78,7 @@ impl MeshState {
     ///
     /// Fails if the mesh has no password.
     pub fn current_key(&self) -> Result<&PasswordKey, RotateError> {
-        match self.members.roster.passwords().accepted().first() {
+        match self.members.roster.passwords().current() {
             Some(key) => Ok(key),
             None if self.members.is_restricted() => Err(RotateError::Swarm),
             None => Err(RotateError::NoPassword),
@@ -85,6 +98,25 @@ impl MeshState {
         candidates
     }
 
+    /// Returns the hosts that were removed permanently, oldest first.
+    pub fn removals(&self) -> Vec<Removal> {
+        let Some(keyring) = self.members.roster.keyring() else {
+            return Vec::new();
+        };
+
+        let own = keyring.removed_by(self.config.id);
+        let own: BTreeSet<_> = own.map(|host| host.id).collect();
+        let mut removals = Vec::new();
+        for host in keyring.removed() {
+            removals.push(Removal {
+                id: host.id,
+                nickname: host.nickname.clone(),
+                is_by_this_host: own.contains(&host.id),
+            });
+        }
+        removals
+    }
+
     /// Replaces the password with `key`, which only the members in `keep` receive, and refuses the
     /// peers in `remove` permanently.
     ///
@@ -99,9 +131,8 @@ impl MeshState {
         now: Instant,
     ) -> Result<(), RotateError> {
         let current = self.current_key()?.clone();
-        let passwords = self.members.roster.passwords();
-        let was_rotated_out = passwords.keyring().is_some_and(|ring| ring.has_used(&key));
-        if was_rotated_out || passwords.accepted().contains(&key) {
+        let previous = self.members.roster.keyring();
+        if key == current || previous.is_some_and(|keyring| keyring.has_used(&key)) {
             return Err(RotateError::Reused);
         }
         if remove.contains(&self.config.id) {
@@ -112,11 +143,11 @@ impl MeshState {
         let mut members = &(keep & &self.known_peers()) - remove;
         members.retain(|peer| self.may_keep(*peer));
         members.insert(self.config.id);
-        let removed = self.describe_removed(remove, &members);
+        let removed = self.describe_removed(remove);
 
         let signer = self.config.signer.as_deref();
         let signer = signer.expect("only simulations without a password omit the signer");
-        let keyring = match passwords.keyring() {
+        let keyring = match previous {
             Some(keyring) => keyring.rotate(key, members, removed, signer),
             None => Keyring::new(current, key, members, removed, signer),
         };
@@ -182,7 +213,10 @@ impl MeshState {
         let known = self.known_peers();
         let keyring = Arc::new(keyring);
         let roster = &mut self.members.roster;
-        roster.set_passwords(Passwords::Rotated(Arc::clone(&keyring)));
+        roster.set_passwords(Passwords {
+            configured: roster.passwords().configured.clone(),
+            keyring: Some(Arc::clone(&keyring)),
+        });
         self.actions.push(Action::Keyring(Arc::clone(&keyring)));
 
         // A host that has just joined with the current key already knows other such hosts.
@@ -207,28 +241,26 @@ impl MeshState {
         }
         for peer in known {
             if peer != self.config.id && !self.members.admits(peer) {
-                self.shut_out(peer, now);
+                self.disconnect_unlisted(peer, now);
+                self.apply_standing(peer, now);
             }
         }
 
         self.stop_dialling_removed();
-        self.publish_rotation(false, now);
+        self.publish_rotation(now);
         self.persist();
     }
 
-    /// Closes the sessions of a peer that the keyring does not admit, and drops its records.
-    fn shut_out(&mut self, peer: PeerId, now: Instant) {
-        let keyring = self.members.roster.keyring();
-        let refusal = if keyring.is_some_and(|keyring| keyring.has_removed(peer)) {
-            self.dialer.block(self.dialer.candidates_of(peer));
+    /// Closes the sessions of a peer that the keyring does not admit, and stops dialling it.
+    fn disconnect_unlisted(&mut self, peer: PeerId, now: Instant) {
+        let refusal = if self.members.roster.has_removed(peer) {
             Refusal::RemovedFromMeshThere
         } else {
-            Refusal::PasswordMismatch
+            Refusal::PasswordReplacedThere
         };
 
         debug!(%peer, %refusal, "the keyring does not admit a peer");
         self.disconnect_peer(peer, &refusal, now);
-        self.exclude(peer, now);
         self.lapsed.forget(peer, now);
         self.dialer.forget(peer);
     }
@@ -237,12 +269,11 @@ impl MeshState {
         let keyring = self.members.roster.keyring();
         for host in keyring.iter().flat_map(|keyring| keyring.removed()) {
             self.dialer.forget(host.id);
-            self.dialer.block(host.addresses.iter().copied());
         }
     }
 
-    fn publish_rotation(&mut self, is_stored: bool, now: Instant) {
-        let record = self.members.roster.record(self.config.id, is_stored);
+    fn publish_rotation(&mut self, now: Instant) {
+        let record = self.members.roster.record(self.config.id);
         self.publish_own(RotationInfo::key(), record, now);
     }
 
@@ -256,29 +287,16 @@ impl MeshState {
     }
 
     /// Returns the nicknames and addresses of the peers in `remove`.
-    fn describe_removed(
-        &self,
-        remove: &BTreeSet<PeerId>,
-        members: &BTreeSet<PeerId>,
-    ) -> Vec<RemovedHost> {
-        // A peer can advertise the addresses of others, or share a NAT with them.
-        let mut in_use: BTreeSet<_> = self.config.addresses.iter().copied().collect();
-        for member in members {
-            in_use.extend(self.dialer.addresses(*member));
-        }
-
+    fn describe_removed(&self, remove: &BTreeSet<PeerId>) -> Vec<RemovedHost> {
         let mut removed = Vec::new();
         for &id in remove {
-            let mut addresses = self.dialer.candidates_of(id);
-            addresses.retain(|address| !in_use.contains(address));
-
             // The peer chooses its nickname, and must not be able to fill the keyring with it.
             let nickname = self.peers.info(id).map_or("", |info| &info.nickname);
             let nickname = nickname.chars().take(MAX_NICKNAME_LEN).collect();
             removed.push(RemovedHost {
                 id,
                 nickname,
-                addresses,
+                addresses: self.dialer.candidates_of(id),
             });
         }
         removed

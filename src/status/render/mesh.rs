@@ -97,7 +97,7 @@ pub(super) fn targets(report: &Report, text: &mut Text) {
         let resolved = match &target.error {
             Some(error) => state_cell(error, State::Bad),
             None if target.addresses.iter().any(was_removed) => {
-                state_cell(format!("{addresses} (removed; not dialled)"), State::Faint)
+                state_cell(format!("{addresses} (its host was removed)"), State::Faint)
             }
             None => cell(addresses),
         };

@@ -37,18 +37,9 @@ pub(crate) fn plan(keep: &[&PeerStatus], remove: &[&PeerStatus], style: Style) -
     text.finish()
 }
 
-/// Describes the result, given the state of the mesh afterwards.
-pub(crate) fn outcome(mesh: &MeshStatus, removed: &[&PeerStatus], style: Style) -> String {
+/// Says which members have the new password, given the state of the mesh afterwards.
+pub(crate) fn spread(mesh: &MeshStatus, style: Style) -> String {
     let mut text = Text::new(style);
-    if removed.is_empty() {
-        text.add_line("Replaced the password.");
-    } else {
-        text.add_line(format!(
-            "Removed {}, and replaced the password.",
-            names(removed)
-        ));
-    }
-
     let nicknames = mesh.nicknames();
     let pending = mesh.rotation.iter().flat_map(|rotation| &rotation.pending);
     let pending: Vec<_> = pending.map(|peer| nicknames.unique(*peer)).collect();
@@ -87,11 +78,13 @@ fn suspicion(host: &PeerStatus, remove: &[&PeerStatus], nicknames: &Nicknames) -
     }
 }
 
-fn names(hosts: &[&PeerStatus]) -> String {
-    let names: Vec<_> = hosts
-        .iter()
-        .map(|host| host.id.called(&host.nickname))
-        .collect();
+/// Returns a list of the hosts' nicknames and IDs. A host chooses its nickname, so control
+/// characters are escaped.
+pub(crate) fn names(hosts: &[&PeerStatus]) -> String {
+    let mut names = Vec::new();
+    for host in hosts {
+        names.push(host.id.called(&host.nickname.escape_debug().to_string()));
+    }
     names.join(", ")
 }
 

@@ -127,6 +127,9 @@ unexpected_warnings() { warning_lines "$1" | sed '/no password/d; /^$/d'; }
 
 # Like the above for all of `weave status`, which also has the warnings of the mesh and of IPAM.
 status_shows() { weave "$1" status | matches -F -- "$2"; } # N TEXT
+names_outdated() { # N HOSTS: those whose settings have a replaced password
+  weave "$1" status | sed 's/ ([0-9a-f]*)//g' | matches -E "could join former members: $2(;|\$)"
+}
 status_omits() { local all; all=$(weave "$1" status) && [[ $all != *"$2"* ]]; } # N TEXT
 
 # Prints the number of peers connected to host N, or nothing if its daemon does not respond.

@@ -1,44 +1,45 @@
 #!/usr/bin/env bash
-# Both ways to change the password in docs/encryption.md. All containers can reach each other after
-# every step. The hosts trust their subnet, so traffic uses VXLAN, which needs no key.
+# `weave password --change`, and hosts whose settings have another password. Containers can reach each
+# other whenever their hosts are members. The hosts trust their subnet, so traffic uses VXLAN, which
+# needs no key.
 . "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/launch.sh"
 
-mesh_up 3 WEAVE_PASSWORD=old WEAVE_TRUSTED_SUBNETS=$UNDERLAY.0/24
+mesh_up 3 WEAVE_PASSWORD=new WEAVE_TRUSTED_SUBNETS=$UNDERLAY.0/24
 local_network 3 web 10.40
 for number in 1 2 3; do run $number c$number web --ip 10.40.$number.10; done
 reach() { (all_reach_all 1:c1:10.40.1.10 2:c2:10.40.2.10 3:c3:10.40.3.10); }
 reach
-set_passwords() { # N NEW OLD
+set_password() { # N PASSWORD
   lab plugin "$1" disable -f
-  lab plugin "$1" set "WEAVE_PASSWORD=$2" "WEAVE_PASSWORD_OLD=$3"
+  lab plugin "$1" set "WEAVE_PASSWORD=$2"
   lab plugin "$1" enable
 }
-change_settings() { # N NEW OLD
-  set_passwords "$@"
+change_settings() { # N PASSWORD
+  set_password "$@"
   mesh_ready 3
   wait_for 20 reach
 }
 
-echo 'host by host'
-for number in 1 2 3; do change_settings $number new old; done
-status_shows 1 'the old password is still accepted'
-for number in 1 2 3; do change_settings $number new ''; done
-
-echo 'a host with the old password is refused, and its traffic stops'
-set_passwords 3 old ''
+echo 'a host with another password is refused, and its traffic stops'
+set_password 3 old
 wait_for 15 has_connections 3 0
 wait_for 15 has_connections 1 1
 wait_for 10 reaches_not 3 c3 10.40.1.10
 assert_isolated 3 c3 1 c1 10.40.1.10
-change_settings 3 new ''
+change_settings 3 new
 
 echo 'with one command, and without a restart'
 daemons=$(daemon_pid 1)/$(daemon_pid 2)/$(daemon_pid 3)
-weave 2 password --change --stdin <<<newer
+change() { weave 2 password --change --stdin --json "$@" <<<newer; }
+assert_exit 2 'pass --yes' change
+assert_exit 0 'fewer than 12 characters' change --yes
+assert_eq "$(change | jq .changed)" false 'whether repeating the command changes anything'
 reach
 assert_eq "$(daemon_pid 1)/$(daemon_pid 2)/$(daemon_pid 3)" "$daemons" "the daemons' processes"
-change_settings 3 newer ''
-change_settings 1 new ''
+change_settings 3 newer
+change_settings 1 new
+wait_for 10 names_outdated 2 'host1, host2'
 
 echo 'a host that avoids every handshake loses its traffic too'
 wait_for_preferred_transports
@@ -47,7 +48,7 @@ on 3 nft 'add table inet quiet
   add rule inet quiet out tcp sport 6783 drop; add rule inet quiet out tcp dport 6783 drop'
 wait_for 30 has_connections 1 1
 reaches 3 c3 10.40.1.10
-for number in 1 2; do set_passwords $number newest ''; done
+for number in 1 2; do set_password $number newest; done
 wait_for 20 reaches 1 c1 10.40.2.10
 for number in 1 2; do
   wait_for 10 reaches_not 3 c3 10.40.$number.10

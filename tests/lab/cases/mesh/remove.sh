@@ -16,7 +16,7 @@ is_shut_out_by() { # N: host 3
   [[ $senders != *"$UNDERLAY.3"* ]] || fail "host$1 accepts VXLAN from the removed host"
   has_no_name "$1" c3 || fail "host$1 resolves a name of the removed host"
 }
-answer() { on 1 script -qec "$WEAVE remove host3" /dev/null <<<"$1"; } # TEXT: on a terminal
+answer() { on 1 script -qec "$WEAVE remove host3 --password-file /run/new" /dev/null <<<"$1"; } # TEXT: on a terminal
 
 launch_up 4 --password=first-password --trusted-subnets $UNDERLAY.0/24
 for number in 1 2 3 4; do run $number c$number weave; done
@@ -24,32 +24,36 @@ wait_for_preferred_transports
 wait_for 10 has_name 1 c3
 reaches 3 c3 "$(address 1 c1 weave)"
 vxlan_senders 1 | matches -F $UNDERLAY.3
+on 1 sh -c 'echo second-password >/run/new'
 on 2 tar -C /var/lib --exclude=ipam -cf /var/lib/backup.tar weave
 
 echo 'mistakes change nothing'
 assert_exit 2 'no such host' weave 1 remove host9
 assert_exit 2 'it is this host' weave 1 remove host1
 assert_exit 1 'nothing was changed' answer n
-assert_exit 1 'used this password before' weave 1 password --change --stdin <<<first-password
+assert_exit 2 'pass --yes' weave 1 remove host3 </dev/null
+assert_exit 2 'is the current one' weave 1 remove host3 --yes --stdin <<<first-password
+assert_exit 2 'cannot read the new password' weave 1 remove host3 --yes --password-file /missing
 has_connections 3 3
 
 echo 'removal while host 4 is offline'
 daemons=$(daemon_pid 1)/$(daemon_pid 2)
 weave 4 stop
 output=$(answer y)
-assert_contains "$output" 'Removed host3'
+assert_contains "$output" 'removed host3'
 assert_contains "$output" 'admit former members until then: host4'
-assert_contains "$output" 'weave password'
+assert_contains "$output" 'wherever hosts are provisioned'
 for number in 1 2; do
   is_shut_out_by $number
   wait_for 10 status_shows $number 'may still admit former members: host4'
-  assert_contains "$(weave $number status targets)" 'not dialled'
 done
 reaches 1 c1 "$(address 2 c2 weave)"
 assert_eq "$(daemon_pid 1)/$(daemon_pid 2)" "$daemons" "the daemons' processes"
 wait_for 15 status_shows 3 'this host was removed from the mesh'
 assert_exit 2 'already been removed' weave 2 remove host3
 assert_exit 0 'already been removed' weave 2 remove "$(value 3 '{{.mesh.id}}')"
+assert_eq "$(weave 1 remove host3 --yes --json | jq .changed)" false 'whether a rerun changes anything'
+assert_exit 1 'used this password before' weave 1 password --change --yes --stdin <<<first-password
 assert_report_matches_schema 1
 
 echo 'the offline member rejoins with the old password, and the addresses are reclaimed'
@@ -61,7 +65,7 @@ wait_for 60 nothing_lost 1
 
 echo 'neither the old password nor an old backup undoes the removal'
 remove_plugin 1
-launch 1 --password=first-password >/dev/null
+assert_exit 0 'configured with a replaced password' launch 1 --password=first-password
 weave 2 stop
 on 2 sh -ec 'rm /var/lib/weave/trust.json; tar -C /var/lib -xf /var/lib/backup.tar'
 launch 2 >/dev/null
@@ -71,11 +75,30 @@ for number in 1 2; do is_shut_out_by $number; done
 echo 'a new identity needs the new password'
 d 3 rm -f c3 >/dev/null
 weave 3 reset --force
-assert_contains "$(launch 3 --password=first-password $UNDERLAY.1)" 'password rejected'
+assert_exit 1 "has replaced this host's password" launch 3 --password=first-password --wait $UNDERLAY.1
 WEAVE_PASSWORD=$(weave 4 password) launch 3 $UNDERLAY.1 >/dev/null
 mesh_ready 4
 wait_for 15 has_weave_network 3
 run 3 c3 weave
 wait_for 20 reaches 3 c3 "$(address 2 c2 weave)"
+
+echo 'repeating the removal does not hit the replacement'
+assert_exit 2 'the host that has its name now' weave 1 remove host3 --yes
+assert_exit 0 'nothing changed' weave 1 remove host3 --yes --password-file /run/new
+mesh_ready 4
+
+echo 'the status names the members until they are launched with the new password'
+wait_for 10 names_outdated 3 'host1, host2, host4'
+for number in 1 2 4; do launch $number --password=second-password >/dev/null; done
+wait_for 10 status_omits 3 'replaced password'
+
+echo 'weave reset ends in the same state as weave remove'
+d 4 rm -f c4 >/dev/null
+weave 4 reset --yes
+lists_no_host4() { weave "$1" report | jq -e 'all(.mesh.peers[]; .nickname != "host4")'; } # N
+for number in 1 2 3; do
+  wait_for 10 lists_no_host4 $number
+  wait_for 10 nothing_lost $number
+done
 
 launch_down

@@ -22,7 +22,7 @@ made() { on 1 env BINARY="$BUNDLE/rootfs/weave" make -s -C "$sources" "$@"; }
 
 # make refuses a password without printing it, and `weave launch` receives one unchanged.
 password='ab$cd&ef 9'
-for variable in "SETTINGS=WEAVE_PASSWORD=$password" "WEAVE_PASSWORD=$password" "WEAVE_PASSWORD_OLD=$password"; do
+for variable in "SETTINGS=WEAVE_PASSWORD=$password" "WEAVE_PASSWORD=$password"; do
   if output=$(made install "$variable" 2>&1); then fail "make accepted ${variable%%=*}"; fi
   assert_contains "$output" 'weave launch'
   [[ $output != *'ef 9'* ]] || fail "make printed the password: $output"

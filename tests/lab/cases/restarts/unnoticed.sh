@@ -55,17 +55,14 @@ for number in 1 2 3; do
   assert_unnoticed "the upgrade of host$number"
 done
 
-for old in first ''; do
-  for number in 1 2 3; do
-    WEAVE_PASSWORD=second WEAVE_PASSWORD_OLD=$old PROGRAM=$next launch $number >/dev/null 2>&1
-    assert_unnoticed "the change of the password on host$number"
-  done
+weave 1 password --change --stdin --yes <<<second-password >/dev/null
+assert_unnoticed 'the change of the password'
+for number in 1 2 3; do
+  WEAVE_PASSWORD=second-password PROGRAM=$next launch $number >/dev/null 2>&1
+  assert_unnoticed "the launch of host$number with the new password"
 done
 
-# A daemon that has not stored its peers' proof of the new password starts without trusting them.
-trusts_all() { on "$1" jq -e '.lapsed == {}' /var/lib/weave/trust.json; } # N
 for number in 1 2 3; do
-  wait_for 10 trusts_all $number
   on $number kill -9 "$(daemon_pid $number)"
   assert_unnoticed "the crash of host$number"
 done

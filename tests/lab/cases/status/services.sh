@@ -56,5 +56,5 @@ has_row 1 'shop/api 0/1 host3 \(unreachable\) -' || fail 'the lost service is no
 has_metric 1 '^weave_service_lost\{service="shop/api"\} 1' || fail 'no metric for the lost service'
 has_metric 1 '^weave_peers\{reachable="false"\} 1' || fail 'the host that has left counts as unreachable'
 
-weave 1 rmpeer host3
+weave 1 remove --yes host3
 wait_for 20 is_quiet 1 2
