@@ -131,6 +131,8 @@ pub(crate) enum PasswordCommand {
     },
     /// Takes over the IP ranges of removed peers. The response is empty.
     Reclaim(BTreeSet<PeerId>),
+    /// Takes over the IP ranges of dead peers, and drops their records. The response is empty.
+    Evict(BTreeSet<PeerId>),
 }
 
 /// The requests behind `weave flows`, `weave policy` and `weave trace`.

@@ -254,6 +254,14 @@ impl Executor {
                 self.rotate(&keep, &remove, password.as_ref()).await?;
                 Ok(Vec::new())
             }
+            PasswordCommand::Evict(peers) => {
+                let ipam = &self.daemon.ipam;
+                ipam.remove_peers(&peers).await.map_err(ipam_error)?;
+                for peer in peers {
+                    self.daemon.mesh.remove_without_password(peer);
+                }
+                Ok(Vec::new())
+            }
             PasswordCommand::Reclaim(peers) => {
                 let removed = &peers & &self.daemon.mesh.removed();
                 self.daemon

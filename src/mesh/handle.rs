@@ -179,6 +179,11 @@ impl Mesh {
         self.change(|shell| shell.state.forget(peer, Instant::now()));
     }
 
+    /// Like [`forget`](Self::forget), but adds the peer to the [`removals`](Self::removals).
+    pub fn remove_without_password(&self, peer: PeerId) {
+        self.change(|shell| shell.state.remove_without_password(peer, Instant::now()));
+    }
+
     /// Replaces the password from the settings, in a mesh that was started with one. That is possible
     /// only if the mesh's own password stays the same. Blocks the thread for tens of milliseconds.
     ///
@@ -204,7 +209,7 @@ impl Mesh {
         self.lock().state.candidates()
     }
 
-    /// Returns the hosts that were removed permanently, oldest first.
+    /// Returns the hosts that any rotation or this daemon has removed.
     pub fn removals(&self) -> Vec<Removal> {
         self.lock().state.removals()
     }
@@ -236,10 +241,12 @@ impl Mesh {
         }
     }
 
-    /// Returns the IDs of the [`removals`](Self::removals).
+    /// Returns the peers that were removed permanently.
     pub fn removed(&self) -> BTreeSet<PeerId> {
-        let removals = self.removals().into_iter();
-        removals.map(|removal| removal.id).collect()
+        match &self.lock().credentials.passwords.keyring {
+            Some(keyring) => keyring.removed().map(|host| host.id).collect(),
+            None => BTreeSet::new(),
+        }
     }
 
     /// Sets the address on which this host receives frames, or `None` to use the session address.

@@ -363,8 +363,8 @@ pub struct Removal {
     pub id: PeerId,
     /// Its nickname at the time, or an empty string if that was unknown.
     pub nickname: String,
-    /// Whether the command ran on this host. Any member can make up the other removals.
-    pub is_by_this_host: bool,
+    /// Whether this daemon has made the removal, and no other host has had the name since.
+    pub is_name_unused: bool,
 }
 
 /// The state of a password that `weave remove` or `weave password --change` has replaced.

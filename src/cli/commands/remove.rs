@@ -105,7 +105,10 @@ impl Remove {
             NewPassword::Chosen(_) => false,
         };
         if is_done {
-            check_spread(&wait_for_members(client).await?)?;
+            if self.all_except {
+                eprintln!("weave: warning: the password stays, so whoever knows it can still join");
+            }
+            report_spread(client).await?;
             return Ok(Outcome::unchanged());
         }
 
@@ -124,11 +127,10 @@ impl Remove {
         let mut remove = Vec::new();
         for name in &self.hosts {
             let Some(host) = hosts.find(name)? else {
-                // Without a password, no record of a removal is kept.
-                if mesh.password && !hosts.was_removed(name) {
+                if !hosts.was_removed(name, password) {
                     return Err(hosts.no_such_host(name));
                 }
-                eprintln!("weave: {name} is not in the mesh, or has already been removed");
+                eprintln!("weave: {name} has already been removed");
                 continue;
             };
 
@@ -168,8 +170,21 @@ impl Remove {
             keep.insert(host.id);
         }
 
-        let all = hosts.candidates.iter().map(|candidate| &candidate.peer);
-        Ok(all.filter(|host| !keep.contains(&host.id)).collect())
+        let mut remove = Vec::new();
+        for Candidate { peer, .. } in &hosts.candidates {
+            if keep.contains(&peer.id) {
+                continue;
+            }
+            if self.change.yes && hosts.predecessor(&peer.nickname, peer).is_some() {
+                return Err(CommandError::Usage(format!(
+                    "nothing was changed: {} may be the replacement of a removed host; to remove \
+                     it too, run the command on a terminal without --yes",
+                    render::rotation::names(&[peer])
+                )));
+            }
+            remove.push(peer);
+        }
+        Ok(remove)
     }
 
     /// Drops dead hosts from a mesh that has no password, and reclaims their IP ranges.
@@ -191,10 +206,9 @@ impl Remove {
         let names = render::rotation::names(remove);
         let question = format!("Reclaim the addresses of {names}?");
         terminal::confirm_destructive(&question, self.change.yes)?;
-        for host in remove {
-            let peer = host.id.to_string();
-            client.command(&Command::Rmpeer { peer }).await?;
-        }
+
+        let command = PasswordCommand::Evict(remove.iter().map(|host| host.id).collect());
+        client.command(&Command::Password(command)).await?;
 
         eprintln!("weave: the mesh has no password, so a removed host can join again");
         outcome.add(format!("removed {names}"));
@@ -223,7 +237,7 @@ impl Password {
 
         let password = self.change.read(client).await?;
         if matches!(password, NewPassword::Current) {
-            check_spread(&wait_for_members(client).await?)?;
+            report_spread(client).await?;
             return Ok(Outcome::unchanged());
         }
 
@@ -304,12 +318,13 @@ impl Hosts {
 
     /// Returns whether `name` is that of a removed host.
     ///
-    /// A thief could remove a decoy with its name, and then rename itself. So a nickname counts
-    /// only if this host made the removal.
-    fn was_removed(&self, name: &str) -> bool {
+    /// A thief can rename itself, and leave its name to a host that was removed. So a nickname counts
+    /// only if no other host can have had it since, or if the command repeats the current password.
+    fn was_removed(&self, name: &str, password: &NewPassword) -> bool {
+        let is_rerun = matches!(password, NewPassword::Current);
         self.removals.iter().any(|host| {
             lookup::compare(name, &host.id.to_string(), "").is_some()
-                || (host.is_by_this_host && host.nickname == name)
+                || (host.nickname == name && (host.is_name_unused || is_rerun))
         })
     }
 
@@ -392,10 +407,8 @@ async fn rotate(
     };
     client.command(&Command::Password(command)).await?;
 
-    let mesh = wait_for_members(client).await?;
-    terminal::print(&render::rotation::spread(&mesh, terminal::style()))?;
     terminal::print(WHAT_NEXT)?;
-    check_spread(&mesh)?;
+    report_spread(client).await?;
 
     let mut outcome = Outcome::changed("replaced the password");
     if !remove.is_empty() {
@@ -404,13 +417,16 @@ async fn rotate(
     Ok(outcome)
 }
 
-/// Fails if a running member lacks the current password.
-fn check_spread(mesh: &MeshStatus) -> Result<(), CommandError> {
+/// Says which members have the current password. Fails if a running one does not get it.
+async fn report_spread(client: &Client) -> Result<(), CommandError> {
+    let mesh = wait_for_members(client).await?;
+    terminal::print(&render::rotation::spread(&mesh, terminal::style()))?;
+
     let has_split = mesh
         .rotation
         .as_ref()
         .is_some_and(|rotation| !rotation.diverged.is_empty());
-    if has_split || is_spreading(mesh) {
+    if has_split || is_spreading(&mesh) {
         return Err(CommandError::Failed(
             "the change is in effect here, but some running members have not stored it; run \
              `weave status` here and on them"
@@ -465,24 +481,25 @@ mod tests {
         PeerId::from_bytes([byte; 16])
     }
 
-    fn removal(byte: u8, nickname: &str, is_by_this_host: bool) -> Removal {
+    fn removal(byte: u8, nickname: &str, is_name_unused: bool) -> Removal {
         Removal {
             id: id(byte),
             nickname: nickname.to_owned(),
-            is_by_this_host,
+            is_name_unused,
         }
     }
 
     #[test]
-    fn a_name_counts_as_removed_only_if_this_host_has_removed_it() {
+    fn a_name_counts_as_removed_only_if_no_other_host_can_have_had_it() {
         let hosts = Hosts {
             candidates: Vec::new(),
             removals: vec![removal(1, "web", true), removal(2, "laptop", false)],
         };
 
-        assert!(hosts.was_removed("web"));
-        assert!(!hosts.was_removed("laptop"));
-        assert!(hosts.was_removed(&id(2).short()));
+        assert!(hosts.was_removed("web", &NewPassword::Random));
+        assert!(!hosts.was_removed("laptop", &NewPassword::Random));
+        assert!(hosts.was_removed("laptop", &NewPassword::Current));
+        assert!(hosts.was_removed(&id(2).short(), &NewPassword::Random));
     }
 
     #[test]

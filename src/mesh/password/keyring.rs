@@ -191,13 +191,6 @@ impl Keyring {
             .flat_map(|rotation| &rotation.change.removed)
     }
 
-    /// Returns the hosts that the rotations of `author` have removed.
-    pub(in crate::mesh) fn removed_by(&self, author: PeerId) -> impl Iterator<Item = &RemovedHost> {
-        self.rotations()
-            .filter(move |rotation| rotation.change.author == author)
-            .flat_map(|rotation| &rotation.change.removed)
-    }
-
     /// Returns whether any rotation has removed `peer`.
     pub fn has_removed(&self, peer: PeerId) -> bool {
         self.removed.contains(&peer)

@@ -8,7 +8,7 @@ mod authorisation;
 mod presence;
 mod rotation;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -48,7 +48,7 @@ use super::session::membership::Membership;
 use super::session::table::{Link, Sessions};
 pub use super::session::{ConnId, Session};
 use super::status::StatusView;
-use super::{Change, Key, Kind, MeshEvent, MeshStatus, Records, Refusal, TargetStatus};
+use super::{Change, Key, Kind, MeshEvent, MeshStatus, Records, Refusal, Removal, TargetStatus};
 use crate::common::types::PeerId;
 use crate::common::warnings::Warning;
 
@@ -101,6 +101,8 @@ pub struct MeshState {
     session_limit: SessionLimit,
     members: Members,
     lapsed: Lapsed,
+    /// The removals that this instance has made.
+    own_removals: BTreeMap<PeerId, Removal>,
     duplicates: DuplicateDetector,
 
     replica: Replica,
@@ -141,6 +143,7 @@ impl MeshState {
             session_limit: SessionLimit::new(config.conn_limit),
             members: Members::default(),
             lapsed,
+            own_removals: BTreeMap::new(),
             duplicates: DuplicateDetector::new(config.instance, config.renewed),
             replica: Replica::new(config.id, epoch.get(), config.signer.clone()),
             epoch,
@@ -1036,6 +1039,7 @@ impl MeshState {
     fn process_peer_record(&mut self, owner: PeerId, value: Option<&[u8]>, now: Instant) {
         let info = value.and_then(PeerInfo::decode);
         if let Some(info) = &info {
+            self.handle_nickname(owner, &info.nickname);
             self.dialer.set_advertised(owner, &info.addresses, now);
             self.schedule_persist(now);
         }

@@ -98,23 +98,28 @@ impl MeshState {
         candidates
     }
 
-    /// Returns the hosts that were removed permanently, oldest first.
+    /// Returns the hosts that any rotation or this instance has removed.
     pub fn removals(&self) -> Vec<Removal> {
-        let Some(keyring) = self.members.roster.keyring() else {
-            return Vec::new();
-        };
-
-        let own = keyring.removed_by(self.config.id);
-        let own: BTreeSet<_> = own.map(|host| host.id).collect();
+        let keyring = self.members.roster.keyring();
         let mut removals = Vec::new();
-        for host in keyring.removed() {
-            removals.push(Removal {
-                id: host.id,
-                nickname: host.nickname.clone(),
-                is_by_this_host: own.contains(&host.id),
-            });
+        for host in keyring.iter().flat_map(|keyring| keyring.removed()) {
+            if !self.own_removals.contains_key(&host.id) {
+                removals.push(Removal {
+                    id: host.id,
+                    nickname: host.nickname.clone(),
+                    is_name_unused: false,
+                });
+            }
         }
+
+        removals.extend(self.own_removals.values().cloned());
         removals
+    }
+
+    /// Removes a dead peer from a mesh that has no password. Nothing keeps it from returning.
+    pub fn remove_without_password(&mut self, peer: PeerId, now: Instant) {
+        self.record_removal(peer);
+        self.forget(peer, now);
     }
 
     /// Replaces the password with `key`, which only the members in `keep` receive, and refuses the
@@ -152,8 +157,35 @@ impl MeshState {
             None => Keyring::new(current, key, members, removed, signer),
         };
 
+        for peer in remove {
+            self.record_removal(*peer);
+        }
         self.apply_keyring(keyring, None, now);
         Ok(())
+    }
+
+    /// Notes that `peer`, whose records are accepted, has this nickname.
+    pub(super) fn handle_nickname(&mut self, peer: PeerId, nickname: &str) {
+        self.own_removals.remove(&peer);
+        for removal in self.own_removals.values_mut() {
+            if removal.nickname == nickname {
+                removal.is_name_unused = false;
+            }
+        }
+    }
+
+    /// Remembers that this instance is removing `peer`, so that the command can be repeated.
+    fn record_removal(&mut self, peer: PeerId) {
+        let nickname = self.peers.info(peer).map_or("", |info| &info.nickname);
+        let others = self.peers.ids().filter(|other| *other != peer);
+        let mut others = others.filter_map(|other| self.peers.info(other));
+
+        let removal = Removal {
+            id: peer,
+            nickname: nickname.to_owned(),
+            is_name_unused: others.all(|other| other.nickname != nickname),
+        };
+        self.own_removals.insert(peer, removal);
     }
 
     /// Sends the keyring on a new session, unless its peer has the same rotation. It must precede

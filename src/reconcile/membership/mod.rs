@@ -32,7 +32,6 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
     ));
     tasks.spawn(removed_hosts::forget_departed(
         daemon.mesh.clone(),
-        daemon.ipam.clone(),
         daemon.health.clone(),
     ));
     tasks.spawn(peers_file::watch(

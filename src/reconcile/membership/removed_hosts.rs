@@ -14,7 +14,7 @@ use crate::mesh::Mesh;
 /// Interval between checks. Jittered, so that few hosts compete for one takeover.
 const CHECK_INTERVAL: Range<Duration> = Duration::from_secs(20)..Duration::from_secs(60);
 
-/// The same for hosts that have been reset. They have normally transferred all their ranges.
+/// Interval between checks for hosts that have been reset. Jittered, so that one host acts first.
 const DEPARTURE_INTERVAL: Range<Duration> = Duration::from_secs(2)..Duration::from_secs(6);
 
 /// Takes over the ranges of each host that `weave remove` has shut out, until shutdown.
@@ -39,15 +39,14 @@ pub(super) async fn reclaim(mesh: Mesh, ipam: Ipam) {
 }
 
 /// Drops the records of each host that has announced its `weave reset` and gone, until shutdown.
-pub(super) async fn forget_departed(mesh: Mesh, ipam: Ipam, health: Health) {
+///
+/// Such a host has transferred its ranges, and the allocators evict it by themselves.
+pub(super) async fn forget_departed(mesh: Mesh, health: Health) {
     loop {
         sleep(rand::random_range(DEPARTURE_INTERVAL)).await;
 
         for peer in health.departed_hosts() {
-            match ipam.remove_peer(peer).await {
-                Ok(()) => mesh.forget(peer),
-                Err(error) => tracing::debug!(%error, %peer, "failed to evict a departed host"),
-            }
+            mesh.forget(peer);
         }
     }
 }

@@ -85,7 +85,14 @@ wait_for 20 reaches 3 c3 "$(address 2 c2 weave)"
 echo 'repeating the removal does not hit the replacement'
 assert_exit 2 'the host that has its name now' weave 1 remove host3 --yes
 assert_exit 0 'nothing changed' weave 1 remove host3 --yes --password-file /run/new
+assert_exit 2 'may be the replacement' weave 1 remove --yes --all-except host2 host4
 mesh_ready 4
+
+echo 'a host cannot hide behind the removal of its predecessor'
+launch 3 --nickname other >/dev/null
+lists() { report "$1" | jq -e --arg name "$2" 'any(.mesh.peers[]; .nickname == $name)'; } # N NAME
+wait_for 10 lists 1 other
+assert_exit 2 'hosts can change their names' weave 1 remove host3 --yes
 
 echo 'the status names the members until they are launched with the new password'
 wait_for 10 names_outdated 3 'host1, host2, host4'
@@ -95,7 +102,7 @@ wait_for 10 status_omits 3 'replaced password'
 echo 'weave reset ends in the same state as weave remove'
 d 4 rm -f c4 >/dev/null
 weave 4 reset --yes
-lists_no_host4() { weave "$1" report | jq -e 'all(.mesh.peers[]; .nickname != "host4")'; } # N
+lists_no_host4() { report "$1" | jq -e 'all(.mesh.peers[]; .nickname != "host4")'; } # N
 for number in 1 2 3; do
   wait_for 10 lists_no_host4 $number
   wait_for 10 nothing_lost $number
