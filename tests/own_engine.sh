@@ -56,7 +56,7 @@ remove_fixtures() {
 clean_up_after_failure() {
   "$WORK/weave" logs -n 50 || true
   docker rm -f "${containers[@]}" >/dev/null 2>&1 || true
-  "$WORK/weave" reset --force || true
+  "$WORK/weave" reset --yes --force || true
   make -s -C "$REPO" uninstall || true
   remove_fixtures
 }

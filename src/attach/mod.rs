@@ -51,7 +51,10 @@ use crate::network::{AddressSpec, Networks};
 use crate::policy::Enforcer;
 
 /// The attachments, in the durable store.
-const DOCUMENT: Document<Vec<Attachment>, Report> = Document::new("attachments");
+const DOCUMENT: Document<Vec<Attachment>, Report> = Document::new(ATTACHMENTS_DOCUMENT);
+
+/// The name of the document that an [`AttachCommand`] changes.
+pub(crate) const ATTACHMENTS_DOCUMENT: &str = "attachments";
 
 /// The copy of the attachments in the runtime store.
 const RUNTIME_COPY: Document<Vec<Attachment>, Discard> = Document::new("attachments");

@@ -25,6 +25,7 @@ use self::commands::{
 };
 use self::error::CommandError;
 use self::lifecycle::{launch, reset, toggle, uninstall};
+use self::outcome::Outcome;
 use self::process::start;
 use crate::config::{HOST_ROOT_VARIABLE, Paths, SettingArgs};
 use crate::control::{self, Component};
@@ -50,14 +51,16 @@ Exit codes:
   3  the daemon is not running";
 
 const LAUNCH_HELP: &str = "\
-Settings that are not specified keep their current values. Flags override environment variables.
+Settings that are not specified keep their current values, unless --unset restores their defaults. \
+Flags override environment variables.
 
-A running daemon applies these without a restart: peers, a changed password, --trusted-subnets, \
+A running daemon applies these without a restart: peers, the password, --trusted-subnets, \
 --publish-ports, --publish-addresses, --dns-ttl and --log-level.
 
 Launch waits a few seconds for the peers and reports on each. It fails if a component (the mesh \
-listener, weaveDNS, the API proxy or the network `weave`) is not serving. A peer that does not \
-connect is not a failure, because hosts can be launched in any order.";
+listener, weaveDNS, the API proxy or the network `weave`) is not serving. It also fails if the host \
+joins nobody because of its password. Otherwise, a peer that does not connect is a failure only \
+with --wait, because hosts can be launched in any order.";
 
 const STOP_HELP: &str = "\
 Containers keep running. Traffic within this host and traffic that uses VXLAN are not affected.
@@ -156,8 +159,28 @@ const GROUPS: [(&str, &[&str]); 3] = [
     ),
 ];
 
-/// Commands that print addresses and accept `--json`.
-const WITH_JSON: [&str; 6] = ["attach", "detach", "expose", "hide", "ipam", "dns-lookup"];
+/// Commands that accept `--json` to print their [outcome] or the addresses that they look up.
+const WITH_JSON: &[&str] = &[
+    "launch",
+    "launch-router",
+    "stop",
+    "setup",
+    "reset",
+    "launch-plugin",
+    "stop-plugin",
+    "launch-proxy",
+    "stop-proxy",
+    "connect",
+    "forget",
+    "attach",
+    "detach",
+    "expose",
+    "hide",
+    "ipam",
+    "dns-add",
+    "dns-remove",
+    "dns-lookup",
+];
 
 /// Commands in which `-h` takes a hostname, as in Weave Net 2.x, instead of printing help.
 const WITH_NAME: [&str; 4] = ["expose", "dns-add", "dns-remove", "dns-args"];
@@ -313,6 +336,10 @@ fn command() -> clap::Command {
 
 /// Adds or hides the flags that a subcommand's own type does not control.
 fn adjust_flags(mut command: clap::Command) -> clap::Command {
+    if WITH_HIDDEN_SETTINGS.contains(&command.get_name()) {
+        command = command.mut_args(|arg| arg.hide(true));
+    }
+
     if WITH_JSON.contains(&command.get_name()) {
         let json = Arg::new("json")
             .long("json")
@@ -328,10 +355,6 @@ fn adjust_flags(mut command: clap::Command) -> clap::Command {
             .help("Print help")
             .action(ArgAction::Help);
         command = command.disable_help_flag(true).arg(long_help_only);
-    }
-
-    if WITH_HIDDEN_SETTINGS.contains(&command.get_name()) {
-        command = command.mut_args(|arg| arg.hide(true));
     }
     command
 }
@@ -364,6 +387,7 @@ fn command_groups(command: &clap::Command) -> String {
 /// Runs a subcommand and returns its exit code.
 fn run(cli: Cli, paths: Paths) -> u8 {
     let client = Client::new(&paths);
+    let json = cli.json;
 
     match cli.command {
         // The daemon, which sets up a runtime of its own.
@@ -371,22 +395,26 @@ fn run(cli: Cli, paths: Paths) -> u8 {
         Command::Plugin(command) => command.run(paths),
 
         // Managing the plugin through Docker.
-        Command::Launch(command) => execute(command.run(&paths, &client, None)),
-        Command::LaunchRouter(command) => execute(command.run(&paths, &client, Some(false))),
-        Command::Stop => execute(launch::stop(&paths, &client)),
-        Command::Setup => execute(launch::setup(&paths, &client)),
-        Command::Reset(command) => execute(command.run(&paths, &client)),
+        Command::Launch(command) => change(json, command.run(&paths, &client, None)),
+        Command::LaunchRouter(command) => change(json, command.run(&paths, &client, Some(false))),
+        Command::Stop => change(json, launch::stop(&paths, &client)),
+        Command::Setup => change(json, launch::setup(&paths, &client)),
+        Command::Reset(command) => change(json, command.run(&paths, &client)),
         Command::Uninstall => execute(uninstall::uninstall(&paths, &client)),
         Command::Purge => execute(uninstall::purge(&paths, &client)),
 
         // Changing the running daemon.
-        Command::Remote(command) => execute(remote::run(command, cli.json, &paths, &client)),
+        Command::Remote(command) => execute(remote::run(command, json, &paths, &client)),
         Command::Remove(command) => execute(command.run(&client)),
         Command::Password(command) => execute(command.run(&client)),
-        Command::LaunchPlugin(command) => execute(command.run(Component::Plugin, &paths, &client)),
-        Command::StopPlugin => execute(toggle::disable(Component::Plugin, &paths, &client)),
-        Command::LaunchProxy(command) => execute(command.run(Component::Proxy, &paths, &client)),
-        Command::StopProxy => execute(toggle::disable(Component::Proxy, &paths, &client)),
+        Command::LaunchPlugin(command) => {
+            change(json, command.run(Component::Plugin, &paths, &client))
+        }
+        Command::StopPlugin => change(json, toggle::disable(Component::Plugin, &paths, &client)),
+        Command::LaunchProxy(command) => {
+            change(json, command.run(Component::Proxy, &paths, &client))
+        }
+        Command::StopProxy => change(json, toggle::disable(Component::Proxy, &paths, &client)),
 
         // Inspecting it.
         Command::Status(command) => execute(command.run(&paths, &client)),
@@ -404,6 +432,11 @@ fn run(cli: Cli, paths: Paths) -> u8 {
         Command::DnsArgs(command) => execute(command.run(&client)),
         Command::Manual(command) => command.run(),
     }
+}
+
+/// Like [`execute`], for a command that says whether it has changed anything.
+fn change(json: bool, command: impl Future<Output = Result<Outcome, CommandError>>) -> u8 {
+    execute(outcome::report(json, command))
 }
 
 /// Runs an async command to completion, prints its error if any, and returns the exit code.
@@ -497,6 +530,8 @@ mod tests {
             "weave connect",
             "weave connect h:x",
             "weave status it",
+            "weave launch --wait=soon",
+            "weave launch --unset password",
             "weave attach x c1",
             "weave attach c1 net:default",
         ] {

@@ -16,6 +16,9 @@ pub(super) struct Outcome {
     changed: bool,
     /// A phrase for each change, such as "stopped the plugin".
     changes: Vec<String>,
+    /// The addresses that a command such as `weave expose` has affected, in CIDR notation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    addresses: Option<Vec<String>>,
 }
 
 impl Outcome {
@@ -35,6 +38,12 @@ impl Outcome {
     pub(super) fn add(&mut self, change: impl Into<String>) {
         self.changed = true;
         self.changes.push(change.into());
+    }
+
+    /// Adds the addresses that the command has affected.
+    pub(super) fn with_addresses(mut self, addresses: Vec<String>) -> Self {
+        self.addresses = Some(addresses);
+        self
     }
 }
 
@@ -56,11 +65,18 @@ pub(super) async fn report(
     }
 
     let outcome = command.await?;
+    let mut text = String::new();
     if !outcome.changed {
-        terminal::print("nothing changed\n")?;
+        text += "nothing changed\n";
     }
     for change in &outcome.changes {
-        terminal::print(&format!("changed: {change}\n"))?;
+        text += &format!("changed: {change}\n");
     }
-    Ok(())
+
+    // Scripts capture the addresses, so those are all that such a command prints there.
+    if outcome.addresses.is_some() {
+        eprint!("{text}");
+        return Ok(());
+    }
+    Ok(terminal::print(&text)?)
 }

@@ -24,6 +24,27 @@ impl PortRange {
             own.any(|range| (range.first..=range.last).contains(&port))
         })
     }
+
+    /// Returns the parts of this range that are in none of the `ranges`.
+    pub fn without(self, ranges: &[Self]) -> Vec<Self> {
+        let mut parts: Vec<Self> = Vec::new();
+        for port in self.first..=self.last {
+            let single = Self {
+                first: port,
+                last: port,
+                ..self
+            };
+            if single.is_within(ranges) {
+                continue;
+            }
+
+            match parts.last_mut() {
+                Some(part) if part.last + 1 == port => part.last = port,
+                _ => parts.push(single),
+            }
+        }
+        parts
+    }
 }
 
 /// Parses `FIRST[-LAST]`.

@@ -60,6 +60,30 @@ impl RawSettings {
         self
     }
 
+    /// Returns the name of the setting whose default is to be restored. `text` is its variable, or
+    /// a flag with or without the dashes.
+    pub(crate) fn parse_unset(text: &str) -> Result<&'static str, &'static str> {
+        let names = [text.to_owned(), format!("--{text}"), format!("-{text}")];
+        let Some(setting) = names.iter().find_map(|name| settings::by_name(name)) else {
+            return Err("expected the flag or variable of a setting, like mtu or WEAVE_MTU");
+        };
+
+        if setting.guards_mesh() {
+            return Err("without its password, this host would admit anybody");
+        }
+        if setting.key == "no_dns" {
+            return Ok("WEAVE_DNS");
+        }
+        Ok(setting.name())
+    }
+
+    /// Removes the settings with these names, so that they have their defaults.
+    #[must_use]
+    pub(crate) fn without(mut self, names: &[&str]) -> Self {
+        self.0.retain(|name, _| !names.contains(&name.as_str()));
+        self
+    }
+
     /// Returns whether the setting with this name (its variable, or else its flag) was given.
     pub(crate) fn contains(&self, name: &str) -> bool {
         self.0.contains_key(name)
@@ -242,6 +266,18 @@ WEAVE_PORT=7001
         };
         assert_eq!(state("-H=unix:///x"), PasswordState::Lost);
         assert_eq!(state("--password=y"), PasswordState::Set);
+    }
+
+    #[test]
+    fn any_setting_but_the_password_can_be_unset() {
+        let names = ["mtu", "WEAVE_PORT", "--no-dns", "H"];
+        let names = names.map(|name| RawSettings::parse_unset(name).unwrap());
+        let previous = raw(&[], "--mtu=1400 --port=7000 --no-dns -H=unix:///x h1");
+        assert_eq!(previous.without(&names), raw(&[], "h1"));
+
+        for name in ["password", "WEAVE_PASSWORD_FILE", "mut", ""] {
+            assert!(RawSettings::parse_unset(name).is_err(), "{name}");
+        }
     }
 
     #[test]

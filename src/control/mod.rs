@@ -8,12 +8,18 @@ mod targets;
 pub(crate) mod toggles;
 
 pub(crate) use self::command::{
-    COMMAND_TIMEOUT, Command, Component, Control, ControlError, PasswordCommand, PolicyCommand,
+    AddressCommand, COMMAND_TIMEOUT, Command, Component, Control, ControlError, PasswordCommand,
+    PolicyCommand,
 };
 pub(crate) use self::executor::Executor;
 pub(crate) use self::reload::{Process, Reloader};
 pub(crate) use self::targets::Targets;
 
 /// The stored documents in which commands override the daemon's settings.
-pub(crate) const OVERRIDE_DOCUMENTS: [&str; 2] =
-    [targets::DOCUMENT.name(), toggles::DOCUMENT.name()];
+pub(crate) const OVERRIDE_DOCUMENTS: [&str; 2] = [TARGETS_DOCUMENT, TOGGLES_DOCUMENT];
+
+/// The name of the document that holds the changes to the list of peers.
+pub(crate) const TARGETS_DOCUMENT: &str = targets::DOCUMENT.name();
+
+/// The name of the document that holds which components are enabled.
+pub(crate) const TOGGLES_DOCUMENT: &str = toggles::DOCUMENT.name();

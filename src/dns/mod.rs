@@ -71,7 +71,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The names that were added with `weave dns-add`.
-const DOCUMENT: Document<Vec<AddedName>, Discard> = Document::new("dns-names");
+const DOCUMENT: Document<Vec<AddedName>, Discard> = Document::new(NAMES_DOCUMENT);
+
+/// The name of the document that `weave dns-add` and `weave dns-remove` change.
+pub(crate) const NAMES_DOCUMENT: &str = "dns-names";
 
 /// Who last had the server's default address.
 const HOLDER: Document<Holder, Discard> = Document::new("dns-server");
@@ -191,9 +194,6 @@ pub enum DnsError {
     /// The request has neither a container nor both a name and addresses.
     #[error("specify either a container, or both a name and its addresses")]
     Incomplete,
-    /// No added name matches the removal request.
-    #[error("no such name was added with `weave dns-add`: see `weave status dns`")]
-    NothingToRemove,
     /// The names could not be persisted, and nothing was changed.
     #[error("failed to persist DNS names: {0}")]
     Store(#[from] StoreError),

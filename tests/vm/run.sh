@@ -99,7 +99,7 @@ readme() {
   document=$REPO/docs/install.md readme_follow 'Install from a binary'
   [[ $(document=$REPO/docs/install.md readme_follow 'Launch Weave Net') == hello ]] || fail 'expected hello from the last command'
   done_with 'the commands of docs/install.md work'
-  for number in 1 2; do on $number 'docker ps -aq | xargs -r docker rm -f; weave reset --force'; done
+  for number in 1 2; do on $number 'docker ps -aq | xargs -r docker rm -f; weave reset --yes --force'; done
 }
 
 # ---- standalone hosts with a password ------------------------------------------------------------

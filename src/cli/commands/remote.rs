@@ -3,11 +3,17 @@
 use std::io;
 use std::net::Ipv4Addr;
 
+use serde_json::{Value, json};
+
+use crate::attach::ATTACHMENTS_DOCUMENT;
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
+use crate::cli::outcome::{self, Outcome};
 use crate::cli::{containers, terminal};
+use crate::common::store::{Discard, Document, Store};
 use crate::config::Paths;
-use crate::control::Command;
+use crate::control::{AddressCommand, Command, Component, TARGETS_DOCUMENT, TOGGLES_DOCUMENT};
+use crate::dns::NAMES_DOCUMENT;
 
 /// Executes `command` on the daemon and prints the response, as JSON if `json` is set.
 pub(in crate::cli) async fn run(
@@ -25,6 +31,10 @@ pub(in crate::cli) async fn run(
         _ => {}
     }
 
+    if describe(&command).is_some() {
+        return outcome::report(json, change(&command, paths, client)).await;
+    }
+
     let response = client.command(&command).await?;
     let text = if json {
         serde_json::to_string(&response).map_err(io::Error::from)? + "\n"
@@ -37,6 +47,75 @@ pub(in crate::cli) async fn run(
         format_response(&command, &response)
     };
     Ok(terminal::print(&text)?)
+}
+
+/// Executes a command that changes the daemon's state, and prints the response.
+pub(in crate::cli) async fn change(
+    command: &Command,
+    paths: &Paths,
+    client: &Client,
+) -> Result<Outcome, CommandError> {
+    let before = affected_state(command, paths, client).await;
+    let response = client.command(command).await?;
+    terminal::print(&format_response(command, &response))?;
+
+    let mut outcome = Outcome::unchanged();
+    if let Some(change) = describe(command)
+        && affected_state(command, paths, client).await != before
+    {
+        outcome.add(change);
+    }
+    if matches!(command, Command::Attachments(_) | Command::Ipam(_)) {
+        outcome = outcome.with_addresses(response);
+    }
+    Ok(outcome)
+}
+
+/// Returns the change that `command` can make, or `None` if it does not report one.
+fn describe(command: &Command) -> Option<&'static str> {
+    let change = match command {
+        Command::Connect { .. } | Command::Forget { .. } => "updated the list of peers",
+        Command::Attachments(_) => "updated the attached addresses",
+        Command::DnsAdd(_) => "added the name",
+        Command::DnsRemove(_) => "removed the name",
+        Command::Ipam(AddressCommand::Lookup { .. }) => return None,
+        Command::Ipam(_) => "updated the container's addresses",
+        Command::Toggle { component, on } => match (component, on) {
+            (Component::Plugin, Some(false)) => "disabled the drivers",
+            (Component::Plugin, _) => "enabled the drivers",
+            (Component::Proxy, Some(false)) => "disabled the API proxy",
+            (Component::Proxy, _) => "enabled the API proxy",
+        },
+        _ => return None,
+    };
+    Some(change)
+}
+
+/// Returns the state that `command` can change, or `None` if that is empty or unreadable.
+///
+/// The daemon stores a change before it responds, so its documents are never behind.
+async fn affected_state(command: &Command, paths: &Paths, client: &Client) -> Option<Value> {
+    let stored = |name| Document::<Value, Discard>::new(name).load(&Store::at(paths.state()));
+
+    let state = match command {
+        Command::Connect { .. } | Command::Forget { .. } => stored(TARGETS_DOCUMENT),
+        Command::Attachments(_) => stored(ATTACHMENTS_DOCUMENT),
+        Command::DnsAdd(_) | Command::DnsRemove(_) => stored(NAMES_DOCUMENT),
+        Command::Toggle { .. } => stored(TOGGLES_DOCUMENT),
+        Command::Ipam(
+            AddressCommand::Allocate { container, .. }
+            | AddressCommand::Claim { container, .. }
+            | AddressCommand::Release { container, .. },
+        ) => {
+            let container = container.clone();
+            let lookup = Command::Ipam(AddressCommand::Lookup { container });
+            json!(client.command(&lookup).await.ok())
+        }
+        _ => Value::Null,
+    };
+
+    let is_empty = [Value::Null, json!([]), json!({})].contains(&state);
+    (!is_empty).then_some(state)
 }
 
 /// Returns the text for standard output. Notes for the user go to standard error at once.
@@ -53,6 +132,7 @@ fn format_response(command: &Command, response: &[String]) -> String {
             }
             String::new()
         }
+        Command::Toggle { .. } => String::new(),
         Command::Attachments(_) if !response.is_empty() => {
             // Print the addresses on one line, without prefix lengths.
             let addresses = response.iter().filter_map(|net| net.split('/').next());
@@ -104,7 +184,7 @@ mod tests {
         };
         run(connect, false, &paths, &client).await.unwrap();
         let forget = Command::Forget { peers };
-        run(forget, true, &paths, &client).await.unwrap();
+        run(forget, false, &paths, &client).await.unwrap();
         let expected = [
             r#"{"connect":{"replace":true,"peers":["h1","[fd00::1]:7"]}}"#,
             r#"{"forget":{"peers":["h1","[fd00::1]:7"]}}"#,

@@ -2,13 +2,15 @@
 //!
 //! Launch validates its input, applies it, and verifies the result against the daemon's report.
 //! It succeeds only if the daemon runs with the requested settings and all components are serving.
-//! Otherwise it restores what it has changed.
+//! Otherwise it restores what it has changed. A host that cannot [join](super::joining) keeps
+//! running and trying, unless the launch itself has disconnected it.
 //!
 //! It disturbs the daemon as little as the change allows, as [`Method`] describes.
 
 use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 use clap::Args;
@@ -17,13 +19,15 @@ use clap::builder::BoolishValueParser;
 use super::components::Components;
 use super::docker_host::DockerHost;
 use super::install::{self, NAME, VERSION};
+use super::joining::{Expectation, NotJoined};
 use super::peer_report::{self, PeerLine};
 use super::rollback::Snapshot;
 use super::saved_settings::{self, LOST, LOST_REMEDY, SavedSettings};
-use super::{bundle, preflight};
+use super::{bundle, changes, preflight};
 use crate::cli::client::Client;
 use crate::cli::commands::docker_env;
 use crate::cli::error::CommandError;
+use crate::cli::outcome::Outcome;
 use crate::cli::{advice, terminal};
 use crate::common::store::{self, Store};
 use crate::common::types::Secret;
@@ -31,10 +35,14 @@ use crate::config::{
     DockerSocket, LAUNCH_DEFAULTS, PasswordState, Paths, PeerAddress, ProxyAddress, RawSettings,
     STORED_PASSWORD, SettingArgs, Settings, Source, TlsSource,
 };
-use crate::control::{Command, Component, OVERRIDE_DOCUMENTS, Targets};
+use crate::control::{
+    Command, Component, OVERRIDE_DOCUMENTS, PasswordCommand, TARGETS_DOCUMENT, TOGGLES_DOCUMENT,
+    Targets,
+};
 use crate::daemon::failed_start;
 use crate::docker::engine::{Engine, EngineError, Plugin, daemon_tls};
 use crate::status::Report;
+use crate::status::render::Section;
 use crate::status::report::no_password;
 
 #[derive(Debug, Args)]
@@ -54,6 +62,14 @@ pub(in crate::cli) struct Launch {
     #[arg(default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[arg(hide_possible_values = true)]
     resume: Option<bool>,
+    /// Fail unless this host connects to another within this time, or else within a minute
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "1m", value_parser = humantime::parse_duration)]
+    wait: Option<Duration>,
+    /// Restore the defaults of these settings, like mtu,publish-ports
+    #[arg(long, value_name = "SETTINGS", value_delimiter = ',')]
+    #[arg(value_parser = RawSettings::parse_unset)]
+    unset: Vec<&'static str>,
     #[command(flatten)]
     settings: SettingArgs,
 }
@@ -66,7 +82,7 @@ impl Launch {
         paths: &Paths,
         client: &Client,
         enable_by_default: Option<bool>,
-    ) -> Result<(), CommandError> {
+    ) -> Result<Outcome, CommandError> {
         terminal::notices(self.settings.validate(std::env::vars_os())?);
         if !nix::unistd::geteuid().is_root() {
             return Err(CommandError::Failed(format!(
@@ -79,6 +95,11 @@ impl Launch {
         let requested = RawSettings::new(unicode_environment(), &self.settings.arguments());
         let (given, _) = requested.load(paths);
         warn_ignored(&requested);
+        if let Some(name) = self.unset.iter().find(|name| requested.contains(name)) {
+            return Err(CommandError::Usage(format!(
+                "cannot both set and unset {name}; check the flags and the environment"
+            )));
+        }
 
         let docker = DockerHost::connect(given.docker_socket.clone(), paths, client).await?;
         let paths = &paths.clone().with_docker_socket(Some(&docker.socket));
@@ -93,10 +114,12 @@ impl Launch {
             paths,
             saved: SavedSettings::load(&store)?,
             store,
+            before: Before::read(plugin.as_ref(), client).await,
             plugin,
+            wait: self.wait,
         };
 
-        let previous = launcher.previous_settings(&requested, &given, &docker.socket);
+        let previous = launcher.previous_settings(&requested, &given, &self.unset, &docker.socket);
         // Naming peers replaces those that `weave connect` added.
         let reset_targets = !given.peers.is_empty() && self.resume != Some(true);
         let plan = launcher.plan(&requested, &previous, reset_targets).await?;
@@ -133,32 +156,34 @@ impl Launch {
 }
 
 /// Creates the plugin if it does not exist, without starting it.
-pub(in crate::cli) async fn setup(paths: &Paths, client: &Client) -> Result<(), CommandError> {
+pub(in crate::cli) async fn setup(paths: &Paths, client: &Client) -> Result<Outcome, CommandError> {
     let engine = DockerHost::from_env(paths, client).await?.engine;
-    install::retry(async || {
-        if install::find(&engine, paths).await?.is_none() {
-            let archive = bundle::archive(bundle::MANIFEST, &fs::read("/proc/self/exe")?)?;
-            engine.create_plugin(NAME, archive.into()).await?;
+    let outcome = install::retry(async || {
+        if install::find(&engine, paths).await?.is_some() {
+            return Ok(Outcome::unchanged());
         }
-        Ok(())
+
+        let archive = bundle::archive(bundle::MANIFEST, &fs::read("/proc/self/exe")?)?;
+        engine.create_plugin(NAME, archive.into()).await?;
+        Ok(Outcome::changed("installed the plugin"))
     })
     .await?;
 
     terminal::print(&format!(
         "the plugin {NAME} is ready; next: weave launch [peers...]\n"
     ))?;
-    Ok(())
+    Ok(outcome)
 }
 
 /// Stops the plugin. Kernel forwarding continues, but traffic through the tunnel is interrupted.
-pub(in crate::cli) async fn stop(paths: &Paths, client: &Client) -> Result<(), CommandError> {
+pub(in crate::cli) async fn stop(paths: &Paths, client: &Client) -> Result<Outcome, CommandError> {
     let docker = DockerHost::from_env(paths, client).await?;
     if let Some(plugin) = install::find(&docker.engine, paths).await?
         && plugin.enabled
     {
         docker.engine.disable_plugin(&plugin.name).await?;
         docker.warn_proxy_stopped();
-        return Ok(());
+        return Ok(Outcome::changed("stopped the plugin"));
     }
 
     if client.get("/healthz").await.is_ok() {
@@ -169,7 +194,7 @@ pub(in crate::cli) async fn stop(paths: &Paths, client: &Client) -> Result<(), C
     }
 
     terminal::print("weave is not running\n")?;
-    Ok(())
+    Ok(Outcome::unchanged())
 }
 
 /// Whether to enable each optional component. `None` keeps its state.
@@ -205,6 +230,41 @@ enum Method {
     RestartPlugin,
 }
 
+/// What the daemon says about itself before the launch. It is empty if the daemon does not respond.
+#[derive(Default)]
+struct Before {
+    version: Option<String>,
+    /// The password in use, which differs from the setting once the mesh has replaced it.
+    password: Option<Secret>,
+    has_joined: bool,
+}
+
+impl Before {
+    async fn read(plugin: Option<&Plugin>, client: &Client) -> Self {
+        if !plugin.is_some_and(|plugin| plugin.enabled) {
+            return Self::default();
+        }
+        let Ok(report) = client.report(Section::Peers).await else {
+            return Self::default();
+        };
+
+        Self {
+            password: password_in_use(client).await,
+            has_joined: peer_report::has_joined(&report),
+            version: Some(report.version),
+        }
+    }
+}
+
+/// The state of a daemon that serves with the planned settings.
+struct Verified {
+    /// Whether it uses another password than before the launch.
+    has_new_password: bool,
+    /// The failure to join the mesh, which does not undo the launch.
+    joined: Result<(), NotJoined>,
+    next_steps: String,
+}
+
 /// The state of the host at the start of a launch, read while holding the launch lock.
 struct Launcher<'a> {
     engine: &'a Engine,
@@ -213,6 +273,9 @@ struct Launcher<'a> {
     store: Store,
     saved: SavedSettings,
     plugin: Option<Plugin>,
+    before: Before,
+    /// How long the host may take to join the mesh, if it must.
+    wait: Option<Duration>,
 }
 
 impl<'a> Launcher<'a> {
@@ -221,9 +284,10 @@ impl<'a> Launcher<'a> {
         &self,
         requested: &RawSettings,
         given: &Settings,
+        unset: &[&str],
         docker: &DockerSocket,
     ) -> RawSettings {
-        let mut previous = self.saved.merge(self.plugin.as_ref());
+        let mut previous = self.saved.merge(self.plugin.as_ref()).without(unset);
 
         let held = self.plugin.as_ref().map(saved_settings::variables);
         if held.is_some_and(|held| self.saved.is_lost_for(&held))
@@ -359,10 +423,59 @@ impl<'a> Launcher<'a> {
         Ok(is_same)
     }
 
-    /// Carries out the plan, and restores the previous state if that fails.
-    async fn launch(&self, plan: &Plan, switches: Switches) -> Result<(), CommandError> {
+    /// Carries out the plan, and returns what it has changed.
+    async fn launch(&self, plan: &Plan, switches: Switches) -> Result<Outcome, CommandError> {
         let snapshot = self.snapshot().await?;
 
+        let reloaded = self.try_reload(plan, switches, &snapshot).await?;
+        let is_restarted = reloaded.is_none();
+        let verified = match reloaded {
+            Some(verified) => verified,
+            None => self.restart_and_verify(plan, switches, &snapshot).await?,
+        };
+        if let Err(error) = verified.joined {
+            return Err(CommandError::Failed(error.to_string()));
+        }
+        terminal::print(&verified.next_steps)?;
+
+        let Some(plugin) = &self.plugin else {
+            return Ok(Outcome::changed("installed and started the plugin"));
+        };
+        let mut outcome = Outcome::unchanged();
+        if snapshot.had_other_program(&plan.program) {
+            outcome.add(describe_upgrade(self.before.version.as_deref()));
+        } else if is_restarted && plugin.enabled {
+            outcome.add("restarted the plugin");
+        }
+        if !plugin.enabled {
+            outcome.add("started the plugin");
+        }
+
+        let (before, _) = RawSettings::new(self.saved.effective(plugin), &[]).load(self.paths);
+        let (after, _) = plan.wanted.load(self.paths);
+        changes::add_settings(&mut outcome, &before, &after);
+
+        let stored_password = self.paths.resolve(Path::new(STORED_PASSWORD));
+        if verified.has_new_password || snapshot.has_changed(&stored_password) {
+            outcome.add("set this host's password");
+        }
+        if snapshot.has_changed(&self.store.path(TARGETS_DOCUMENT)) {
+            outcome.add("discarded the peers that were added or forgotten since the last launch");
+        }
+        if plugin.enabled && snapshot.has_changed(&self.store.path(TOGGLES_DOCUMENT)) {
+            outcome.add("enabled or disabled the drivers or the API proxy");
+        }
+        Ok(outcome)
+    }
+
+    /// Applies the plan without a restart, and restores the previous state if that fails. Returns
+    /// `None` if the plan needs a restart.
+    async fn try_reload(
+        &self,
+        plan: &Plan,
+        switches: Switches,
+        snapshot: &Snapshot<'_>,
+    ) -> Result<Option<Verified>, CommandError> {
         if let Some(plugin) = &self.plugin
             && plan.method == Method::Reload
         {
@@ -373,17 +486,26 @@ impl<'a> Launcher<'a> {
                 return Err(with_outcome(&error, undone));
             }
             match self.reload().await {
-                Ok(()) => return self.verify_reload(plan, switches, &snapshot).await,
+                Ok(()) => return self.verify_reload(plan, switches, snapshot).await.map(Some),
                 Err(error) => eprintln!("weave: restarting the daemon: {error}"),
             }
         }
+        Ok(None)
+    }
 
+    /// Applies the plan with a restart, and restores the previous state if that fails.
+    async fn restart_and_verify(
+        &self,
+        plan: &Plan,
+        switches: Switches,
+        snapshot: &Snapshot<'_>,
+    ) -> Result<Verified, CommandError> {
         let launch = async {
             self.restart(plan).await?;
             self.verify(plan, switches).await
         };
         match launch.await {
-            Ok(()) => Ok(()),
+            Ok(verified) => Ok(verified),
             Err(error) => Err(snapshot.roll_back(error, self.client).await),
         }
     }
@@ -401,11 +523,12 @@ impl<'a> Launcher<'a> {
         plan: &Plan,
         switches: Switches,
         snapshot: &Snapshot<'_>,
-    ) -> Result<(), CommandError> {
+    ) -> Result<Verified, CommandError> {
         let had_drivers = switch(self.client, Component::Plugin, None).await?;
         let had_proxy = switch(self.client, Component::Proxy, None).await?;
-        let Err(error) = self.verify(plan, switches).await else {
-            return Ok(());
+        let error = match self.verify(plan, switches).await {
+            Ok(verified) => return Ok(verified),
+            Err(error) => error,
         };
 
         let undo = async {
@@ -488,8 +611,8 @@ impl<'a> Launcher<'a> {
     }
 
     /// Applies the switches, checks that the daemon serves with the planned settings, and prints
-    /// the outcome.
-    async fn verify(&self, plan: &Plan, switches: Switches) -> Result<(), CommandError> {
+    /// the state of its peers.
+    async fn verify(&self, plan: &Plan, switches: Switches) -> Result<Verified, CommandError> {
         let client = self.client;
         let (settings, _) = plan.wanted.load(self.paths);
         let drivers = switch(client, Component::Plugin, switches.drivers).await?;
@@ -506,22 +629,37 @@ impl<'a> Launcher<'a> {
         }
         components.wait(client).await?;
 
-        // A peer that does not connect is only reported, because hosts are launched in any order.
+        let has_new_password =
+            self.before.version.is_some() && password_in_use(client).await != self.before.password;
+        let expectation = match self.wait {
+            _ if has_new_password && self.before.has_joined => Expectation::Rejoin,
+            Some(timeout) => Expectation::Join(timeout),
+            None => Expectation::MayBeAlone,
+        };
+
         let targets = Targets::load(&self.store)?;
         let peers: Vec<PeerAddress> = targets
             .wanted(&settings.peers)
             .chain(targets.added())
             .cloned()
             .collect();
-        let (report, lines) = peer_report::wait(client, &peers).await?;
+        let (report, lines) = peer_report::wait(client, &peers, expectation).await?;
         for line in &lines {
             terminal::print(&format!("peer {}\n", line.text))?;
         }
         print_warnings(&report, &lines, &settings, self.engine).await?;
 
         verify_settings(&settings, &report)?;
-        terminal::print(&next_steps(&peers, drivers))?;
-        Ok(())
+
+        let joined = expectation.check(peer_report::progress(&report, &lines));
+        if joined == Err(NotJoined::ShutOut) {
+            return Err(shut_out(plan.password.as_ref()));
+        }
+        Ok(Verified {
+            has_new_password,
+            joined,
+            next_steps: next_steps(&peers, drivers),
+        })
     }
 }
 
@@ -576,6 +714,37 @@ impl PasswordFile {
                 self.name
             ))),
         }
+    }
+}
+
+/// Returns the password with which the daemon authenticates, if it has one.
+async fn password_in_use(client: &Client) -> Option<Secret> {
+    let show = Command::Password(PasswordCommand::Show);
+    let response = client.command(&show).await.ok()?;
+    Some(Secret::new(response.concat()))
+}
+
+/// Returns the error for a `password` that has disconnected a member.
+fn shut_out(password: Option<&PasswordFile>) -> CommandError {
+    let mut text = NotJoined::ShutOut.to_string();
+
+    // Launch can restore only the password that it stores itself.
+    if let Some(file) = password.filter(|file| file.contents.is_none()) {
+        text += &format!(
+            "\nif you have edited {}, this host stays shut out until you put the previous password \
+             back and run `weave launch`",
+            file.name
+        );
+    }
+    CommandError::Failed(text)
+}
+
+/// Describes the replacement of the executable, whose `previous` version is known if it was running.
+fn describe_upgrade(previous: Option<&str>) -> String {
+    match previous {
+        Some(VERSION) => format!("upgraded the plugin to another build of {VERSION}"),
+        Some(previous) => format!("upgraded the plugin from {previous} to {VERSION}"),
+        None => format!("replaced the plugin with version {VERSION}"),
     }
 }
 

@@ -1,11 +1,13 @@
 //! The commands that install, launch, stop and remove the plugin.
 
 mod bundle;
+mod changes;
 mod components;
 pub(super) mod docker_host;
 #[cfg(test)]
 mod golden;
 pub(super) mod install;
+mod joining;
 pub(super) mod launch;
 mod peer_report;
 mod preflight;

@@ -4,17 +4,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::joining::{Expectation, Progress};
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::common::types::PeerId;
 use crate::common::warnings::Warning;
 use crate::config::PeerAddress;
-use crate::mesh::{DialOutcome, MeshStatus, TargetStatus};
+use crate::mesh::{ConnectionState, DialOutcome, MeshStatus, TargetStatus};
 use crate::network::Transport;
 use crate::status::Report;
-
-/// How long to wait for outcomes. It exceeds the mesh's connect timeout of 3 s.
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -27,6 +25,8 @@ pub(super) struct PeerLine {
     cause: Option<String>,
     /// Whether the outcome is known, so that waiting longer is pointless.
     is_settled: bool,
+    /// Whether the peer has rejected this host's password.
+    is_rejected: bool,
 }
 
 impl PeerLine {
@@ -35,6 +35,7 @@ impl PeerLine {
             text: format!("{peer}: {state}"),
             cause: cause.map(str::to_owned),
             is_settled,
+            is_rejected: false,
         }
     }
 
@@ -66,30 +67,55 @@ impl PeerLine {
     }
 }
 
-/// Waits until each peer has an outcome, or until the timeout. Returns the daemon's last report
-/// and one line per peer.
+/// Waits until it is clear whether the host meets the `expectation`. Returns the daemon's last
+/// report and one line per peer.
 pub(super) async fn wait(
     client: &Client,
     peers: &[PeerAddress],
+    expectation: Expectation,
 ) -> Result<(Report, Vec<PeerLine>), CommandError> {
-    let deadline = Instant::now() + TIMEOUT;
+    let start = Instant::now();
 
     loop {
-        let is_last = Instant::now() > deadline;
+        let elapsed = start.elapsed();
         match client.overview().await {
             Ok(report) => {
                 let lines: Vec<_> = peers.iter().map(|peer| line(peer, &report)).collect();
-                if is_last || lines.iter().all(|line| line.is_settled) {
+                if expectation.is_decided(progress(&report, &lines), elapsed) {
                     return Ok((report, lines));
                 }
             }
-            Err(error) if is_last => return Err(error),
+            Err(error) if expectation.is_decided(Progress::default(), elapsed) => {
+                return Err(error);
+            }
             // The daemon may be restarting.
             Err(_) => {}
         }
 
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Summarises the result of [`wait`].
+pub(super) fn progress(report: &Report, lines: &[PeerLine]) -> Progress {
+    Progress {
+        has_joined: has_joined(report),
+        is_rejected: lines.iter().any(|line| line.is_rejected),
+        is_settled: lines.iter().all(|line| line.is_settled),
+    }
+}
+
+/// Returns whether the host is connected to another one.
+pub(super) fn has_joined(report: &Report) -> bool {
+    let Some(mesh) = &report.mesh else {
+        return false;
+    };
+
+    // Reachability alone lags behind a closed session, and a session alone may yet be refused.
+    let mut connections = mesh.connections.iter();
+    let mut peers = mesh.peers.iter();
+    connections.any(|connection| connection.state == ConnectionState::Established)
+        && peers.any(|peer| peer.reachable && peer.id != mesh.id)
 }
 
 /// Describes the state of the connection to `peer`.
@@ -131,7 +157,10 @@ fn line(peer: &PeerAddress, report: &Report) -> PeerLine {
         }
         DialOutcome::PasswordRejected(cause) => {
             let state = format!("password rejected: {cause}");
-            PeerLine::new(&name, &state, Some(cause.as_str()), true)
+            PeerLine {
+                is_rejected: true,
+                ..PeerLine::new(&name, &state, Some(cause.as_str()), true)
+            }
         }
         DialOutcome::Rejected(cause) => {
             let state = format!("not connected: {cause}");

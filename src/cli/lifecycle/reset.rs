@@ -13,6 +13,7 @@ use super::install;
 use crate::attach::AttachCommand;
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
+use crate::cli::outcome::Outcome;
 use crate::cli::{advice, containers, terminal};
 use crate::common::store::Store;
 use crate::config::{DEDICATED_PROXY_SOCKET, Paths};
@@ -36,6 +37,9 @@ pub(in crate::cli) struct Reset {
     /// Reset even if the daemon is not running or cannot transfer its IP ranges
     #[arg(long)]
     force: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
 }
 
 impl Reset {
@@ -43,21 +47,30 @@ impl Reset {
         self,
         paths: &Paths,
         client: &Client,
-    ) -> Result<(), CommandError> {
+    ) -> Result<Outcome, CommandError> {
+        let question = "Leave the mesh, and delete this host's identity, settings and password?";
+        terminal::confirm_destructive(question, self.yes)?;
+
         // The transfer cannot be undone, so fail first if Docker is unreachable.
         let docker = DockerHost::from_env(paths, client).await?;
         let engine = &docker.engine;
+        if !is_installed(engine, paths, client).await? {
+            remove_uplink_network(engine).await;
+            remove_runtime_state(paths)?;
+            return Ok(Outcome::unchanged());
+        }
         self.transfer_ranges(client).await?;
 
         // A daemon that is not the plugin cannot be stopped from here, and still uses its state.
         let plugin = install::find(engine, paths).await?;
         let is_enabled = plugin.as_ref().is_some_and(|plugin| plugin.enabled);
         if !is_enabled && client.get("/healthz").await.is_ok() {
-            return Ok(terminal::print(&format!(
-                "IP ranges transferred; the daemon is still running and keeps its state\n{}\n\
+            terminal::print(&format!(
+                "the daemon is still running and keeps its state\n{}\n\
                  then run: weave reset --force\n",
                 advice::stop_service("disable --now")
-            ))?);
+            ))?;
+            return Ok(Outcome::changed("transferred this host's IP ranges"));
         }
 
         // These steps need the daemon, which may be down in a forced reset.
@@ -86,7 +99,7 @@ impl Reset {
                 Vec::from_iter(attached).join(" ")
             );
         }
-        Ok(())
+        Ok(Outcome::changed("removed the plugin and this host's state"))
     }
 
     /// Hands this host's IP ranges to another peer. With `--force`, a failure is only printed.
@@ -108,6 +121,22 @@ impl Reset {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Returns whether this host has the plugin, a running daemon or any stored state.
+async fn is_installed(
+    engine: &Engine,
+    paths: &Paths,
+    client: &Client,
+) -> Result<bool, CommandError> {
+    let has_state = match fs::read_dir(paths.state()) {
+        Ok(mut files) => files.next().is_some(),
+        Err(error) => error.kind() != ErrorKind::NotFound,
+    };
+
+    Ok(has_state
+        || install::find(engine, paths).await?.is_some()
+        || client.get("/healthz").await.is_ok())
 }
 
 /// Removes the networks that the daemon created, and warns about the local networks that remain.

@@ -6,7 +6,9 @@ use clap::Args;
 use super::components::Components;
 use super::docker_host::DockerHost;
 use crate::cli::client::Client;
+use crate::cli::commands::remote;
 use crate::cli::error::CommandError;
+use crate::cli::outcome::Outcome;
 use crate::cli::terminal;
 use crate::config::{Paths, SettingArgs};
 use crate::control::{Command, Component};
@@ -26,7 +28,7 @@ impl Enable {
         component: Component,
         paths: &Paths,
         client: &Client,
-    ) -> Result<(), CommandError> {
+    ) -> Result<Outcome, CommandError> {
         terminal::notices(self.settings.validate([])?);
         if !self.settings.arguments().is_empty() {
             let text = "this command takes no settings; pass them to `weave launch`";
@@ -34,7 +36,7 @@ impl Enable {
         }
 
         let on = Some(true);
-        client.command(&Command::Toggle { component, on }).await?;
+        let outcome = remote::change(&Command::Toggle { component, on }, paths, client).await?;
 
         let text = match component {
             Component::Plugin => {
@@ -50,7 +52,8 @@ impl Enable {
                 "the Docker API proxy is listening; next: eval $(weave env)\n"
             }
         };
-        Ok(terminal::print(text)?)
+        terminal::print(text)?;
+        Ok(outcome)
     }
 }
 
@@ -59,7 +62,7 @@ pub(in crate::cli) async fn disable(
     component: Component,
     paths: &Paths,
     client: &Client,
-) -> Result<(), CommandError> {
+) -> Result<Outcome, CommandError> {
     // Docker is needed only for the warning, so it does not have to be running.
     let docker = match component {
         Component::Proxy => DockerHost::from_env(paths, client).await.ok(),
@@ -67,11 +70,11 @@ pub(in crate::cli) async fn disable(
     };
 
     let on = Some(false);
-    client.command(&Command::Toggle { component, on }).await?;
+    let outcome = remote::change(&Command::Toggle { component, on }, paths, client).await?;
     if let Some(docker) = docker {
         docker.warn_proxy_stopped();
     }
-    Ok(())
+    Ok(outcome)
 }
 
 async fn wait_for_drivers(paths: &Paths, client: &Client) -> Result<(), CommandError> {

@@ -175,10 +175,6 @@ impl Local {
                 kept.push(rest);
             }
         }
-
-        if kept == self.added {
-            return Err(DnsError::NothingToRemove);
-        }
         Ok(kept)
     }
 

@@ -61,6 +61,12 @@ assert_exit() { # CODE TEXT CMD...
   assert_contains "$output" "$2"
 }
 
+# Runs a command twice with --json. Asserts that only the first run reports a change.
+assert_changes_once() { # CMD...
+  assert_eq "$("$@" --json | jq .changed)" true "whether '$*' changed something"
+  assert_eq "$("$@" --json | jq .changed)" false "whether repeating '$*' changed something"
+}
+
 log_contains() { weave "$1" logs | grep -qF -- "$2"; } # N WORDS
 
 has_weave_network() { [[ $(d "$1" network inspect -f '{{.Driver}}' weave) == weavemesh ]]; }
@@ -80,7 +86,7 @@ launch_down() {
   for number in $(host_numbers); do
     ids=$(d "$number" ps -aq)
     [[ -z $ids ]] || wait_for 30 d "$number" rm -f $ids
-    on "$number" timeout 120 "$WEAVE" reset --force 2>/dev/null
+    on "$number" timeout 120 "$WEAVE" reset --yes --force >/dev/null 2>/dev/null
   done
 }
 

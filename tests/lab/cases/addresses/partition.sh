@@ -47,6 +47,6 @@ wait_for 30 has_connections 3 2
 d 2 rm -f rest1 rest2 rest3 rest4 rest5 >/dev/null
 d 2 network rm web >/dev/null
 owns_something 1 2 || fail "host2 had nothing to hand over"
-within 9 weave 2 reset
+within 9 weave 2 reset --yes
 wait_for 5 owns_nothing 1 2
 wait_for 10 nothing_lost 1

@@ -12,7 +12,7 @@ for number in 1 2 3; do run $number c$number web; done
 for number in 1 2 3; do
   d $number rm -f c$number >/dev/null
   d $number network rm web >/dev/null
-  on $number timeout 60 "$BUNDLE/rootfs/weave" reset
+  on $number timeout 60 "$BUNDLE/rootfs/weave" reset --yes
   on $number test ! -e /var/lib/weave
   lab plugin $number install "WEAVE_PEERS=$(peer_list 3)"
   wait_for 15 has_connections $number 2

@@ -25,7 +25,7 @@ assert_eq "$(weave 1 attach net:default c1)" "$default1"
 assert_eq "$(weave 1 attach 10.99.1.1/24 net:10.60.0.0/16 c1)" "10.99.1.1 $subnet1"
 assert_eq "$(attached 1 c1 | wc -w)" 3 'addresses of c1'
 assert_contains "$(attached 1 c1)" "$default1/12"
-assert_eq "$(weave 1 attach --json net:default c1 | jq -r '.[0]')" "$default1/12"
+assert_eq "$(weave 1 attach --json net:default c1 | jq -r '.addresses[0], .changed' | xargs)" "$default1/12 false"
 
 scenario 'invalid requests'
 assert_refused "subnet's own" weave 1 attach net:10.60.0.1/16 c1

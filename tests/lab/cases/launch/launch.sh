@@ -27,8 +27,16 @@ plugin_enabled 1
 
 scenario 'launching again does not restart the daemon'
 daemon=$(daemon_pid 1)
-launch 1 >/dev/null
+assert_contains "$(launch 1)" 'nothing changed'
 assert_eq "$(daemon_pid 1)" "$daemon" 'pid of the daemon'
+
+scenario 'commands can be repeated, and say whether they changed anything'
+for command in 'launch --dns-ttl 9' 'launch --unset dns-ttl' "connect $UNDERLAY.9" "launch $UNDERLAY.2" \
+  'expose -h gate' hide 'dns-add c1 -h www' 'dns-remove c1 -h www' 'ipam allocate weave:x' 'ipam release weave:x' \
+  stop-proxy launch-proxy; do
+  assert_changes_once weave 1 $command
+done
+assert_eq "$(setting 1 WEAVE_DNS_TTL)" 1 'the TTL'
 
 scenario 'status commands'
 assert_contains "$(weave 1 version)" 'daemon  3.'
@@ -67,9 +75,9 @@ assert_contains "$(on 1 curl -s -X POST -d '{}' http://127.0.0.1:6782/connect)" 
 scenario 'containers keep their connectivity and addresses across stop and relaunch'
 ping=$WORK/ping
 ping_start 2 c2 "$one" "$ping"
-weave 1 stop
+assert_changes_once weave 1 stop
 assert_refused 'not running' weave 1 status
-launch 1 >/dev/null
+assert_changes_once launch 1
 mesh_ready 2
 assert_eq "$(address 1 c1 weave)" "$one"
 assert_nothing_lost 2 "$ping" 'while the daemon was stopped and launched'
@@ -103,8 +111,15 @@ assert_contains "$(on 1 timeout 60 "$WEAVE" setup)" 'is ready'
 
 mesh_ready 2
 
+scenario 'a mesh gets its first password host by host, but not by accident'
+assert_exit 1 'run `weave stop` before' launch 1 --password=hunter2
+mesh_ready 2
+on 1 test ! -e /var/lib/weave/password
+weave 1 stop
+assert_exit 1 'keeps trying' launch 1 --password=hunter2 --wait=1s
+launch 2 --password=hunter2 --wait=4m >/dev/null
+
 scenario 'the password is hidden from users of the host and of Docker'
-launch 1 --password=hunter2 >/dev/null
 assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is set'
 assert_omits hunter2 d 1 plugin inspect "$PLUGIN"
 assert_omits hunter2 on 1 ps -eww -o args=
@@ -112,13 +127,18 @@ assert_eq "$(on 1 stat -c %a /var/lib/weave/password)" 600 'mode of the password
 launch 1 >/dev/null
 assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is still set'
 assert_refused 'must not be empty' launch 1 --password=
-d 1 plugin disable -f "$PLUGIN" >/dev/null
-d 1 plugin set "$PLUGIN" WEAVE_PASSWORD_FILE=
-launch 1 >/dev/null
+for number in 1 2; do
+  d $number plugin disable -f "$PLUGIN" >/dev/null
+  d $number plugin set "$PLUGIN" WEAVE_PASSWORD_FILE=
+done
+for number in 1 2; do launch $number >/dev/null; done
 mesh_ready 2
 
 scenario 'reset leaves nothing behind'
+assert_exit 2 'pass --yes' weave 1 reset
+plugin_enabled 1
 launch_down
+assert_contains "$(weave 1 reset --yes)" 'nothing changed'
 for number in 1 2; do
   assert_empty d $number plugin ls -q
   assert_empty d $number network ls -q -f driver=weavemesh

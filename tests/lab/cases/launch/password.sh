@@ -12,12 +12,17 @@ is_connected() { wait_for 15 reports 2 "peer $UNDERLAY.1: connected to host1 (tu
 launch 1 --port 7000 --password=first $UNDERLAY.1 $UNDERLAY.2 >/dev/null
 wait_for 15 reports 1 "peer $UNDERLAY.2: connection refused"
 wait_for 15 reports 1 "peer $UNDERLAY.1: this host"
-launch 2 --port 7000 --password=second $UNDERLAY.1 >/dev/null
-wait_for 15 reports 2 "peer $UNDERLAY.1: password rejected"
+assert_exit 1 'keeps trying' launch 2 --port 7000 --password=second --wait=1s $UNDERLAY.1
+is_rejected() { # without --wait
+  local output code=0
+  output=$(launch 2 2>&1) || code=$?
+  [[ $code == 1 && $output == *"peer $UNDERLAY.1: password rejected"*'has not joined the mesh'* ]]
+}
+wait_for 30 is_rejected
 
 # The state of a launch that was killed after storing the password, before the daemon has read it.
 on 2 sh -c 'printf "first\n\n" >/var/lib/weave/password'
-launch 2 --password=first >/dev/null
+launch 2 --password=first --wait=4m >/dev/null
 is_connected
 
 # The plugin is removed, and then removed and created again.

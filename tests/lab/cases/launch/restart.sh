@@ -36,7 +36,7 @@ wait_for_preferred_transports
 ping_start 2 c2 "$one" "$ping"
 supervisor_pid() { on 1 pgrep -f '^/weave plugin$'; }
 supervisor=$(supervisor_pid)
-PROGRAM=$other launch 1 --dns-ttl 7 >/dev/null
+PROGRAM=$other assert_exit 0 'changed: upgraded the plugin' launch 1 --dns-ttl 7
 runs_program 1 "$other" || fail 'the new version is not running'
 assert_eq "$(supervisor_pid)" "$supervisor" 'pid of the supervisor'
 assert_eq "$(setting 1 WEAVE_DNS_TTL)" 7 'the TTL'
@@ -72,6 +72,8 @@ assert_eq "$(setting 1 WEAVE_DNS_TTL)" 7 'the TTL'
 
 scenario 'new settings are merged with existing ones, including those from `docker plugin set`'
 name=$(report 1 | jq -r .mesh.id)
+weave 2 stop
+wait_for 10 has_connections 1 0
 WEAVE_PASSWORD=new PROGRAM=$other launch 1 --ipalloc-takeover-after=never >/dev/null
 settings=$(weave 1 status settings)
 assert_contains "$settings" 'set, from the file'
@@ -81,13 +83,14 @@ weave 1 stop
 assert_refused 'not running' weave 1 status
 d 1 plugin set "$PLUGIN" WEAVE_PASSWORD_FILE= WEAVE_NICKNAME=one
 assert_contains "$(PROGRAM=$other launch 1 --no-restart 2>&1)" 'ignoring obsolete --no-restart'
+launch 2 >/dev/null
 mesh_ready 2
 assert_contains "$(weave 2 status peers)" one
 assert_eq "$(report 1 | jq -r .mesh.id)" "$name" 'the peer'
 
 scenario 'a reset gives the host a new identity'
 d 1 rm -f c1 c3 >/dev/null
-on 1 timeout 30 "$WEAVE" reset >/dev/null
+on 1 timeout 30 "$WEAVE" reset --yes >/dev/null
 launch 1 $UNDERLAY.2 >/dev/null
 mesh_ready 2
 assert_ne "$(report 1 | jq -r .mesh.id)" "$name" 'peer IDs before and after a reset'

@@ -70,8 +70,8 @@ for number in 1 2; do is_shut_out_by $number; done
 
 echo 'a new identity needs the new password'
 d 3 rm -f c3 >/dev/null
-weave 3 reset --force
-assert_contains "$(launch 3 --password=first-password $UNDERLAY.1)" 'password rejected'
+weave 3 reset --yes --force
+assert_exit 1 'password rejected' launch 3 --password=first-password --wait=15s $UNDERLAY.1
 WEAVE_PASSWORD=$(weave 4 password) launch 3 $UNDERLAY.1 >/dev/null
 mesh_ready 4
 wait_for 15 has_weave_network 3

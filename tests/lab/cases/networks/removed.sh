@@ -99,7 +99,7 @@ d 1 network disconnect own unplugged
 on 1 nsenter -t "$(container_pid 1 user)" -n ip link delete "$(interface 1 user "$(address 1 user own)")"
 wait_for 20 has_warning 1 '`docker restart user`'
 remedy='`docker restart cidr fixed user`'
-assert_contains "$(weave 1 reset 2>&1)" "$remedy"
+assert_contains "$(weave 1 reset --yes 2>&1)" "$remedy"
 assert_refused "$remedy" weave 1 status
 launch 1 >/dev/null
 wait_for 20 has_warning 1 "$remedy"

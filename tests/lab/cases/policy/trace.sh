@@ -85,6 +85,9 @@ lab heal 2
 
 scenario "a host with another password, whose containers are no longer known"
 wait_for 60 weave 1 trace vpn db:80
-for number in 1 2; do WEAVE_PASSWORD=password-$number launch $number >/dev/null 2>&1 || true; done
+for number in 1 2; do
+  weave $number stop >/dev/null
+  WEAVE_PASSWORD=password-$number launch $number >/dev/null 2>&1 || true
+done
 wait_for 90 says 'unreachable: host2; see `weave status`' weave 1 trace vpn shop/db:80
 launch_down

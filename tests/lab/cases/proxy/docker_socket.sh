@@ -68,5 +68,5 @@ on 1 ln -s /run/docker.sock /run/alias.sock
 on 1 env DOCKER_HOST=unix:///run/alias.sock timeout 60 "$WEAVE" stop 2>/dev/null
 launch 1 >/dev/null
 d 1 version >/dev/null
-on 1 timeout 120 "$WEAVE" reset --force 2>/dev/null
+on 1 timeout 120 "$WEAVE" reset --yes --force 2>/dev/null
 assert_empty e docker network ls -q -f name=weave

@@ -90,7 +90,7 @@ scenario 'weave reset removes everything, also while a port is published'
 d 1 rm -f $(d 1 ps -aq) >/dev/null
 remove_networks 1
 assert_response "a-rival $CLIENT" outside "tcp $UNDERLAY.1 82"
-weave 1 reset --force
+weave 1 reset --yes --force
 wait_for 5 has_no_gateway 1
 clean_host 2
 launch_down

@@ -44,7 +44,7 @@ wait_for 20 is_quiet 1 2 3
 # host 3 is reported, the others would be too.
 d 4 rm -f worker >/dev/null
 d 4 network rm shop >/dev/null
-weave 4 reset
+weave 4 reset --yes
 kill_daemon 2
 lab poweroff 3
 for number in 1 2; do

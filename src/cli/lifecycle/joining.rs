@@ -1,0 +1,136 @@
+//! Decides whether a launch has failed because the host has not joined the mesh.
+//!
+//! A host that is alone is normally not a failure, because hosts are launched in any order.
+
+use std::time::Duration;
+
+use thiserror::Error;
+
+/// How long a launch waits for its peers, once the host has joined or a peer has rejected its
+/// password. It exceeds the mesh's connect timeout of 3 s.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a host that is alone waits for a peer that has not answered yet.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// What a launch requires of the host's connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Expectation {
+    /// The host may stay alone, unless its password is the reason.
+    MayBeAlone,
+    /// The host must join within this time.
+    Join(Duration),
+    /// The host was connected until it got another password, and must connect again.
+    Rejoin,
+}
+
+/// The state of the host's connections.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Progress {
+    /// Whether the host is connected to another one.
+    pub(super) has_joined: bool,
+    /// Whether a peer has rejected the password.
+    pub(super) is_rejected: bool,
+    /// Whether every peer has an outcome.
+    pub(super) is_settled: bool,
+}
+
+/// The reason why a host that is alone counts as a failure.
+#[derive(Debug, PartialEq, Eq, Error)]
+pub(super) enum NotJoined {
+    #[error(
+        "this host has not joined the mesh, because its password was rejected\n\
+         launch it with the WEAVE_PASSWORD that `weave password` prints on a member; if this host \
+         is the first to get a password, launch the others with it\n\
+         the plugin is running with the new settings, and keeps trying"
+    )]
+    Rejected,
+    #[error(
+        "this host has not connected to any other within {}; see `weave status connections`\n\
+         the plugin is running with the new settings, and keeps trying",
+        humantime::format_duration(*.0)
+    )]
+    TimedOut(Duration),
+    #[error(
+        "the new password would shut this host out of the mesh\n\
+         to change the password on all hosts, run: weave password --change --stdin\n\
+         to give a mesh its first password, or to move this host to another mesh, run `weave stop` \
+         before `weave launch`"
+    )]
+    ShutOut,
+}
+
+impl Expectation {
+    /// Returns whether to stop waiting for the peers after `elapsed`.
+    pub(super) fn is_decided(self, progress: Progress, elapsed: Duration) -> bool {
+        if progress.has_joined {
+            return progress.is_settled || elapsed > REPORT_TIMEOUT;
+        }
+
+        match self {
+            Self::Join(timeout) => elapsed > timeout,
+            // A host that has the same password may yet connect to this one.
+            _ if progress.is_rejected && progress.is_settled => elapsed > REPORT_TIMEOUT,
+            Self::MayBeAlone if progress.is_settled => true,
+            Self::MayBeAlone | Self::Rejoin => elapsed > ANSWER_TIMEOUT,
+        }
+    }
+
+    /// Checks the state at the end of the wait.
+    pub(super) fn check(self, progress: Progress) -> Result<(), NotJoined> {
+        match self {
+            _ if progress.has_joined => Ok(()),
+            Self::Rejoin => Err(NotJoined::ShutOut),
+            _ if progress.is_rejected => Err(NotJoined::Rejected),
+            Self::Join(timeout) => Err(NotJoined::TimedOut(timeout)),
+            Self::MayBeAlone => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Expectation::{Join, MayBeAlone, Rejoin};
+    use super::*;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    const ALONE: Progress = Progress {
+        has_joined: false,
+        is_rejected: false,
+        is_settled: true,
+    };
+    const DIALLING: Progress = Progress {
+        is_settled: false,
+        ..ALONE
+    };
+    const REJECTED: Progress = Progress {
+        is_rejected: true,
+        ..ALONE
+    };
+    const JOINED: Progress = Progress {
+        has_joined: true,
+        ..REJECTED
+    };
+
+    #[test]
+    fn being_alone_fails_only_with_a_reason() {
+        for (expectation, progress, seconds, verdict) in [
+            (MayBeAlone, ALONE, 0, Ok(())),
+            (MayBeAlone, DIALLING, 16, Ok(())),
+            (MayBeAlone, REJECTED, 6, Err(NotJoined::Rejected)),
+            (MayBeAlone, JOINED, 0, Ok(())),
+            (Join(MINUTE), ALONE, 61, Err(NotJoined::TimedOut(MINUTE))),
+            (Join(MINUTE), REJECTED, 61, Err(NotJoined::Rejected)),
+            (Join(MINUTE), JOINED, 0, Ok(())),
+            (Rejoin, ALONE, 16, Err(NotJoined::ShutOut)),
+            (Rejoin, REJECTED, 6, Err(NotJoined::ShutOut)),
+            (Rejoin, JOINED, 0, Ok(())),
+        ] {
+            let decided_at =
+                (0..).find(|at| expectation.is_decided(progress, Duration::from_secs(*at)));
+            assert_eq!(decided_at, Some(seconds), "{expectation:?} {progress:?}");
+            assert_eq!(expectation.check(progress), verdict);
+        }
+    }
+}
