@@ -98,10 +98,11 @@ unit-tests:
 integration-tests:
 	@$(PART) 'simulations, namespaces, processes' $(call RUN_TESTS,--test '*')
 
-# The default engine, the oldest one, which a few cases prefer, and the real firewalld and ufw.
+# The default engine, the oldest one, which a few cases prefer, and the real firewalld, ufw and cloud-init.
 engines:
 	@$(PART) 'download of the engines' sh -c 'for engine in $(or $(ENGINE),"" 20.10); do tests/lab/host/engines.sh "$$engine" || exit; done'
 	@$(PART) 'download of the firewalls' tests/lab/host/firewalls.sh
+	@$(PART) 'download of cloud-init' tests/lab/host/cloud_init.sh
 
 lab-test: export PROFILE ?= dev
 lab-test: $(if $(BUNDLE),,plugin) $(if $(TEST)$(filter core,$(CASES)),,engines) ## cases on real engines (TEST=part of a name, ENGINE=28|26|20.10|native, CASES=core|gate, PROFILE=release)
