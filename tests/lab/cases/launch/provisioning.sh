@@ -46,7 +46,7 @@ assert_unnoticed() { # WHAT
 }
 
 lab_up 3
-for number in 1 2 3; do on $number mount -t tmpfs tmpfs /usr/local; done
+for number in 1 2 3; do on $number mount -t tmpfs tmpfs /usr/local/bin; done
 
 scenario 'install three hosts'
 set_vault "the first password, with a \$ and a ' in it"

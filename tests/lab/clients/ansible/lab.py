@@ -24,7 +24,7 @@ class Connection(ConnectionBase):
         result = self._run(["sh", "-c", cmd], input=in_data or b"", capture_output=True)
         return result.returncode, result.stdout, result.stderr
 
-    # The hosts share this machine's files, apart from their own /run, /var/lib and /usr/local.
+    # The hosts share this machine's files, apart from their own /run, /var/lib and /usr/local/bin.
     def put_file(self, in_path, out_path):
         self._run(["cp", in_path, out_path], check=True)
 
