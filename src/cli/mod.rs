@@ -54,7 +54,7 @@ const LAUNCH_HELP: &str = "\
 Settings that are not specified keep their current values, unless --unset restores their defaults. \
 Flags override environment variables.
 
-A running daemon applies these without a restart: peers, the password, --trusted-subnets, \
+A running daemon applies these without a restart: peers, --trusted-subnets, \
 --publish-ports, --publish-addresses, --dns-ttl and --log-level.
 
 Launch waits a few seconds for the peers and reports on each. It fails if a component (the mesh \
@@ -72,10 +72,19 @@ forwards it. If a password is set, this includes all traffic between hosts, exce
 weaveDNS and the API proxy stop as well.";
 
 const REMOVE_HELP: &str = "\
-The removed hosts know the password, so the command replaces it, and gives the new one only to the \
-members that it lists. Members that are offline get it when they reconnect. Nothing restarts.
+The removed hosts know the password, so the command replaces it, as `weave password --change` does. \
+Only the members that it lists get the new one. Members that are offline get it when they \
+reconnect. Nothing restarts.
 
-In a swarm without a password, use `docker node rm` instead.";
+A host that has the name of a removed one can be removed only by its ID, so that repeating the \
+command never hits a replacement.
+
+Without a password, nothing can keep a host out. The command then only reclaims the addresses of a \
+dead one. In a swarm, use `docker node rm` instead.";
+
+const PASSWORD_HELP: &str = "\
+Hosts store a key that is derived from the password, so the command prints that key, as \
+WEAVEKEY-1-... It works wherever the password does.";
 
 const FLOWS_HELP: &str = "\
 The flows of containers that have a policy are always counted. Those of other containers are \
@@ -129,8 +138,6 @@ const GROUPS: [(&str, &[&str]); 3] = [
             "stop",
             "reset",
             "hide",
-            "forget",
-            "rmpeer",
             "dns-add",
             "dns-remove",
             "report",
@@ -155,6 +162,8 @@ const GROUPS: [(&str, &[&str]); 3] = [
             "dns-args",
             "ipam",
             "prime",
+            "forget",
+            "rmpeer",
         ],
     ),
 ];
@@ -172,6 +181,8 @@ const WITH_JSON: &[&str] = &[
     "stop-proxy",
     "connect",
     "forget",
+    "remove",
+    "password",
     "attach",
     "detach",
     "expose",
@@ -226,6 +237,7 @@ enum Command {
     #[command(after_help = REMOVE_HELP)]
     Remove(remove::Remove),
     /// Print the password with which new hosts can join, or change it on all hosts
+    #[command(after_help = PASSWORD_HELP)]
     Password(remove::Password),
     /// Commands that the daemon executes.
     #[command(flatten)]
@@ -405,8 +417,8 @@ fn run(cli: Cli, paths: Paths) -> u8 {
 
         // Changing the running daemon.
         Command::Remote(command) => execute(remote::run(command, json, &paths, &client)),
-        Command::Remove(command) => execute(command.run(&client)),
-        Command::Password(command) => execute(command.run(&client)),
+        Command::Remove(command) => change(json, command.run(&client)),
+        Command::Password(command) => execute(command.run(json, &client)),
         Command::LaunchPlugin(command) => {
             change(json, command.run(Component::Plugin, &paths, &client))
         }
