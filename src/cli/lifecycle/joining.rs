@@ -31,6 +31,8 @@ pub(super) struct Progress {
     pub(super) has_joined: bool,
     /// Whether a peer has rejected the password.
     pub(super) is_rejected: bool,
+    /// Whether a peer has shown that the mesh has replaced the password.
+    pub(super) is_replaced: bool,
     /// Whether every peer has an outcome.
     pub(super) is_settled: bool,
 }
@@ -58,11 +60,20 @@ pub(super) enum NotJoined {
          before `weave launch`"
     )]
     ShutOut,
+    #[error(
+        "the mesh has replaced this password, so only former members would admit this host\n\
+         replace it wherever hosts are provisioned, with the one that `weave password` prints on \
+         a member"
+    )]
+    Replaced,
 }
 
 impl Expectation {
     /// Returns whether to stop waiting for the peers after `elapsed`.
     pub(super) fn is_decided(self, progress: Progress, elapsed: Duration) -> bool {
+        if progress.is_replaced {
+            return true;
+        }
         if progress.has_joined {
             return progress.is_settled || elapsed > REPORT_TIMEOUT;
         }
@@ -79,6 +90,8 @@ impl Expectation {
     /// Checks the state at the end of the wait.
     pub(super) fn check(self, progress: Progress) -> Result<(), NotJoined> {
         match self {
+            // Whichever host has admitted this one may be a removed one.
+            _ if progress.is_replaced => Err(NotJoined::Replaced),
             _ if progress.has_joined => Ok(()),
             Self::Rejoin => Err(NotJoined::ShutOut),
             _ if progress.is_rejected => Err(NotJoined::Rejected),
@@ -98,6 +111,7 @@ mod tests {
     const ALONE: Progress = Progress {
         has_joined: false,
         is_rejected: false,
+        is_replaced: false,
         is_settled: true,
     };
     const DIALLING: Progress = Progress {
@@ -112,6 +126,10 @@ mod tests {
         has_joined: true,
         ..REJECTED
     };
+    const REPLACED: Progress = Progress {
+        is_replaced: true,
+        ..JOINED
+    };
 
     #[test]
     fn being_alone_fails_only_with_a_reason() {
@@ -120,6 +138,7 @@ mod tests {
             (MayBeAlone, DIALLING, 16, Ok(())),
             (MayBeAlone, REJECTED, 6, Err(NotJoined::Rejected)),
             (MayBeAlone, JOINED, 0, Ok(())),
+            (MayBeAlone, REPLACED, 0, Err(NotJoined::Replaced)),
             (Join(MINUTE), ALONE, 61, Err(NotJoined::TimedOut(MINUTE))),
             (Join(MINUTE), REJECTED, 61, Err(NotJoined::Rejected)),
             (Join(MINUTE), JOINED, 0, Ok(())),

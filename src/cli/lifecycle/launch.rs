@@ -658,6 +658,9 @@ impl<'a> Launcher<'a> {
         if joined == Err(NotJoined::ShutOut) {
             return Err(shut_out(plan.password.as_ref()));
         }
+        if joined == Err(NotJoined::Replaced) {
+            return Err(CommandError::Failed(NotJoined::Replaced.to_string()));
+        }
         Ok(Verified {
             has_new_password,
             joined,

@@ -98,7 +98,12 @@ pub(super) async fn wait(
 
 /// Summarises the result of [`wait`].
 pub(super) fn progress(report: &Report, lines: &[PeerLine]) -> Progress {
+    let mut outcomes = report
+        .mesh
+        .iter()
+        .flat_map(|mesh| mesh.dial_outcomes.values());
     Progress {
+        is_replaced: outcomes.any(|outcome| matches!(outcome, DialOutcome::PasswordReplaced(_))),
         has_joined: has_joined(report),
         is_rejected: lines.iter().any(|line| line.is_rejected),
         is_settled: lines.iter().all(|line| line.is_settled),

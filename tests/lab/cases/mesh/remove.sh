@@ -76,6 +76,7 @@ echo 'a new identity needs the new password'
 d 3 rm -f c3 >/dev/null
 weave 3 reset --yes --force
 assert_exit 1 "has replaced this host's password" launch 3 --password=first-password --wait=15s $UNDERLAY.1
+assert_exit 3 'not running' weave 3 status
 WEAVE_PASSWORD=$(weave 4 password) launch 3 $UNDERLAY.1 >/dev/null
 mesh_ready 4
 wait_for 15 has_weave_network 3
