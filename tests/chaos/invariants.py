@@ -499,9 +499,10 @@ def no_warnings(context):
         # Its error has two lines, and the remedy follows the second.
         expected = ["no password is set", "No chain/target/match by that name"]
         expected.append("(exit status 1)); restart Docker")
-        if not state.networks.issuperset(USER_NETWORKS):
-            # A fault may have come between the removal of a network and its creation.
-            expected.append("stopped containers cannot start")
+        # The workload removes networks of stopped containers, and faults make restarts fail.
+        expected.append("Docker has given up restarting")
+        for network in USER_NETWORKS:
+            expected += [f" {network}` and its former options", f"network connect {network} "]
         if any(c.name in PUBLISHED_PORTS and not c.docker_addresses for c in state.containers):
             expected.append("it is on no Weave Net network")
         # When a container joins a network, Linux moves its open sockets to the new route but keeps

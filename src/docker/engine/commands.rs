@@ -24,15 +24,6 @@ impl Engine {
         self.modify(Method::DELETE, &path, &Value::Null).await
     }
 
-    /// Starts a container, unless it is already running.
-    pub(crate) async fn start_container(&self, name: &str) -> Result<(), EngineError> {
-        let path = format!("/containers/{}/start", escape(name));
-        match self.modify(Method::POST, &path, &Value::Null).await {
-            Err(EngineError::Refused { status: 304, .. }) => Ok(()),
-            result => result,
-        }
-    }
-
     /// Creates a network. `definition` is the body of `POST /networks/create`.
     pub(crate) async fn create_network(&self, definition: &Value) -> Result<(), EngineError> {
         self.modify(Method::POST, "/networks/create", definition)

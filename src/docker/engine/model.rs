@@ -334,6 +334,8 @@ pub(crate) struct ContainerState {
     pub status: String,
     /// Whether the container has exited and is waiting to be restarted. `running` is then true.
     pub restarting: bool,
+    /// Why the last attempt to start the container failed; empty if it succeeded.
+    pub error: String,
     /// The result of the container's health check.
     pub health: Health,
 }
@@ -383,6 +385,13 @@ pub(crate) struct HostConfig {
     pub runtime: String,
     /// The values of `--dns`.
     pub dns: Vec<String>,
+    pub restart_policy: RestartPolicy,
+}
+
+/// The value of `--restart`.
+pub(crate) struct RestartPolicy {
+    /// `always`, `unless-stopped` or `on-failure`; `no` or empty for none.
+    pub name: String,
 }
 
 /// The endpoints of a container.

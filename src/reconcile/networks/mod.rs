@@ -10,9 +10,9 @@ mod swarm_allocation;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
-use self::connectivity::stopped;
+use self::connectivity::{given_up, stopped};
 use super::plugin_name::PluginName;
-use crate::docker::engine::{Engine, Network};
+use crate::docker::engine::Engine;
 use crate::docker::mirror::Mirror;
 use crate::subsystems::Subsystems;
 
@@ -26,7 +26,16 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
 
     // The network `weave` is recreated only after the stopped containers on it have been repaired.
     let (repaired, networks) = watch::channel(None);
-    tasks.spawn(repair_stopped_containers(daemon, repaired));
+    let deps = connectivity_dependencies(daemon);
+    let store = daemon.store.clone();
+    let may_create = daemon.wants_network.clone();
+    tasks.spawn(async move {
+        let deps = deps.await;
+        tokio::join!(
+            stopped::run(deps.clone(), store, may_create, repaired),
+            given_up::watch(deps),
+        );
+    });
     if daemon.settings.default_network {
         tasks.spawn(default_network::reconcile(
             daemon.engine.clone(),
@@ -75,22 +84,20 @@ async fn retry_swarm_allocations(engine: Engine, docker: Mirror, plugin_name: Pl
     }
 }
 
-/// Returns the task that runs [`stopped::run`] once the plugin's name is known.
-fn repair_stopped_containers(
+/// Returns the handles for the tasks in [`connectivity`], once the plugin's name is known.
+fn connectivity_dependencies(
     daemon: &Subsystems,
-    repaired: watch::Sender<Option<Vec<Network>>>,
-) -> impl Future<Output = ()> + use<> {
+) -> impl Future<Output = connectivity::Dependencies> + use<> {
     let mut deps = connectivity::Dependencies {
         engine: daemon.engine.clone(),
         docker: daemon.docker.clone(),
         plugin: None,
         warnings: daemon.warnings.clone(),
     };
-    let (plugin_name, store) = (PluginName::of(daemon), daemon.store.clone());
-    let may_create = daemon.wants_network.clone();
+    let plugin_name = PluginName::of(daemon);
 
     async move {
         deps.plugin = plugin_name.get().await;
-        stopped::run(deps, store, may_create, repaired).await;
+        deps
     }
 }

@@ -1,6 +1,7 @@
-//! Lets stopped containers start after their network was removed.
+//! Looks after the stopped containers on our networks. None of these tasks starts a container.
 
 mod endpoint;
+pub(super) mod given_up;
 pub(super) mod stopped;
 
 use std::collections::BTreeSet;
@@ -10,7 +11,7 @@ use crate::docker::engine::{Engine, Network};
 use crate::docker::mirror::Mirror;
 use crate::plugin::default_network::LEGACY_DRIVERS;
 
-/// The handles that [`stopped::run`] needs.
+/// The handles that the tasks need.
 #[derive(Debug, Clone)]
 pub(super) struct Dependencies {
     pub engine: Engine,

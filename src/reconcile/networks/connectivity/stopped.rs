@@ -1,4 +1,4 @@
-//! Lets stopped containers start again after their network was removed.
+//! Reconnects stopped containers to the networks that we recreate, and warns about the others.
 //!
 //! `docker network prune` removes every network without a running container. A stopped container
 //! refers to its network by ID, so it fails to start even if a network of the same name is created
@@ -8,14 +8,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::{Dependencies, arguments, endpoint, is_own};
 use crate::common::store::{Discard, Document, Store};
 use crate::common::warnings::Warning;
-use crate::docker::engine::{Container, Engine, EngineError, Network, found};
+use crate::docker::engine::{Container, EngineError, Network, found};
 use crate::ipam::pools::DEFAULT_NETWORK;
 use crate::plugin::default_network::{self, LEGACY_DRIVER};
 
@@ -38,35 +37,12 @@ struct Dangling<'a> {
     network_id: &'a str,
 }
 
-/// The containers that the next pass has to check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Pending {
-    Nothing,
-    Stopped,
-    /// Docker lists an exiting container as running for a while after it has left its networks, so
-    /// these can be removed meanwhile (moby, `daemon/monitor.go`, `handleContainerExit`).
-    All,
-}
-
-/// The result of repairing a reference.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outcome {
-    Repaired,
-    /// The reference will be valid once the network is created, which causes another pass.
-    AwaitsNetwork,
-    /// Docker treats a container as running while it waits for its restart policy. That restart
-    /// fails for lack of the network, after which Docker gives up and we take over.
-    AwaitsRestart,
-}
-
 /// The state that lasts from one pass to the next.
 #[derive(Debug)]
 struct Repairer {
     deps: Dependencies,
     may_create: watch::Receiver<bool>,
     drivers: Drivers,
-    /// The IDs of the containers that lack one of our networks.
-    affected: BTreeSet<String>,
 }
 
 /// Repairs stopped containers whenever one of our networks is created or removed, until shutdown.
@@ -86,25 +62,24 @@ pub(in crate::reconcile::networks) async fn run(
         deps,
         may_create,
         drivers: DOCUMENT.load(&store),
-        affected: BTreeSet::new(),
     };
     let mut previous = Drivers::new();
-    let mut pending = Pending::All;
+    let mut is_due = true;
 
     while networks.wait_for(Option::is_some).await.is_ok() {
         let list = networks.borrow_and_update().clone();
         let current = local_drivers(&repairer.deps);
         if current != previous {
             previous.clone_from(&current);
-            pending = Pending::All;
+            is_due = true;
         }
 
-        if pending != Pending::Nothing {
+        if is_due {
             let before = repairer.drivers.clone();
             repairer.drivers.extend(current);
 
-            match repairer.repair_all(pending).await {
-                Ok(remaining) => pending = remaining,
+            match repairer.repair_all().await {
+                Ok(is_settled) => is_due = !is_settled,
                 Err(error) => tracing::debug!(%error, "failed to list stopped containers"),
             }
 
@@ -120,9 +95,9 @@ pub(in crate::reconcile::networks) async fn run(
             changed = networks.changed() => if changed.is_err() {
                 return;
             },
-            Ok(()) = removals.changed() => pending = Pending::All,
-            Ok(()) = repairer.may_create.changed() => pending = Pending::All,
-            () = sleep(POLL_INTERVAL), if pending != Pending::Nothing => {}
+            Ok(()) = removals.changed() => is_due = true,
+            Ok(()) = repairer.may_create.changed() => is_due = true,
+            () = sleep(POLL_INTERVAL), if is_due => {}
         }
     }
 }
@@ -140,74 +115,49 @@ fn local_drivers(deps: &Dependencies) -> Drivers {
 }
 
 impl Repairer {
-    /// Repairs the containers that can be repaired and warns of the others. Returns which have to
-    /// be checked again.
-    async fn repair_all(&mut self, pending: Pending) -> Result<Pending, EngineError> {
-        let engine = &self.deps.engine;
+    /// Repairs the containers that can be repaired and warns of the others. Returns whether none
+    /// has to be checked again.
+    async fn repair_all(&mut self) -> Result<bool, EngineError> {
         // In this order, so that a network that a listed container refers to cannot be too new.
-        let containers = if pending == Pending::All {
-            engine.all_containers().await?
-        } else {
-            engine.stopped_containers().await?
-        };
-        let networks = engine.all_networks().await?;
+        let containers = self.deps.engine.all_containers().await?;
+        let networks = self.deps.engine.all_networks().await?;
         let dangling = dangling(&containers, &networks);
-        if pending == Pending::All {
-            self.forget_unused_drivers(&networks, &dangling);
-        }
+        self.forget_unused_drivers(&networks, &dangling);
 
-        let mut remaining = Pending::Nothing;
+        let mut is_settled = true;
         let mut problems = Vec::new();
-        let mut unrepaired = BTreeSet::new();
         for reference in &dangling {
             let container = reference.container.name();
             let state = reference.container.state.as_str();
             let name = reference.network;
 
             let is_repairable = is_repairable(&self.deps, name, &networks);
-            let former_driver = self.drivers.get(reference.key());
+            let former_driver = self.drivers.get(reference.key()).or(self.drivers.get(name));
             let is_ours = is_repairable || former_driver.is_some();
             if !is_ours || matches!(state, "removing" | "dead") {
                 continue;
             }
-            self.affected.insert(reference.container.id.clone());
 
-            if matches!(state, "running" | "paused") {
-                tracing::debug!(container, network = name, "waiting for a container to exit");
-                remaining = Pending::All;
+            // Docker lists an exiting container as running for a while after it has left its
+            // networks (moby, `daemon/monitor.go`, `handleContainerExit`). It also treats one as
+            // running while it waits for its restart policy.
+            if matches!(state, "running" | "paused" | "restarting") {
+                is_settled = false;
             } else if is_repairable {
-                match self.repair(reference, &networks).await {
-                    Ok(Outcome::Repaired) => continue,
-                    Ok(Outcome::AwaitsNetwork) => {}
-                    Ok(Outcome::AwaitsRestart) => remaining = remaining.max(Pending::Stopped),
-                    Err(error) => {
-                        let problem = format!("reconnecting to {name} failed: {error}");
-                        problems.push((container.to_owned(), problem));
-                    }
+                if let Err(error) = self.repair(reference, &networks).await {
+                    let problem = format!("reconnecting to {name} failed: {error}");
+                    problems.push((container.to_owned(), problem));
                 }
             } else if let Some(driver) = former_driver {
-                // The network was ours, but only the user knows its options.
-                let problem = format!(
-                    "recreate it with `docker network create -d {driver} {name}` and its former \
-                     options"
-                );
-                problems.push((container.to_owned(), problem));
+                let remedy = manual_repair(reference, driver, &networks);
+                problems.push((container.to_owned(), remedy));
             }
-            unrepaired.insert(&reference.container.id);
-        }
-
-        // Once per container and not per network, or else a short job could run twice.
-        for id in self.affected.extract_if(.., |id| !unrepaired.contains(id)) {
-            tokio::spawn(resume_restart(self.deps.engine.clone(), id));
         }
 
         self.deps
             .warnings
             .note("removed networks", warning(&problems));
-        if !problems.is_empty() {
-            remaining = remaining.max(Pending::Stopped);
-        }
-        Ok(remaining)
+        Ok(is_settled && problems.is_empty())
     }
 
     /// Forgets the removed networks that no container refers to.
@@ -226,11 +176,11 @@ impl Repairer {
         &self,
         reference: &Dangling<'_>,
         networks: &[Network],
-    ) -> Result<Outcome, EngineError> {
+    ) -> Result<(), EngineError> {
         let engine = &self.deps.engine;
         let id = &reference.container.id;
         let network = reference.network;
-        let mut exists = networks.iter().any(|other| other.name == network);
+        let exists = networks.iter().any(|other| other.name == network);
 
         // The network `weave` has a task of its own, but nothing else recreates those for
         // `WEAVE_CIDR`. `weave reset` can forbid that in the middle of a pass.
@@ -242,27 +192,18 @@ impl Repairer {
             let default = networks.iter().find(|other| other.name == DEFAULT_NETWORK);
             let driver = default.map_or(LEGACY_DRIVER, |default| &default.driver);
             default_network::ensure(engine, network, driver, subnet).await?;
-            exists = true;
         }
 
         // Replace the ID of the removed network with its name.
         if !reference.network_id.is_empty()
             && let Some(container) = found(engine.container_json(id).await)?
         {
-            if container["State"]["Running"] == true {
-                return Ok(Outcome::AwaitsRestart);
-            }
-
             let config = endpoint::config(&container, network);
             engine.connect_container(network, id, &config).await?;
             let container = reference.container.name();
             tracing::info!(container, network, "reconnected stopped container");
         }
-
-        if !exists {
-            return Ok(Outcome::AwaitsNetwork);
-        }
-        Ok(Outcome::Repaired)
+        Ok(())
     }
 }
 
@@ -276,12 +217,12 @@ impl Dangling<'_> {
     }
 }
 
-/// Returns whether a local network of ours has this name, or the daemon would create one.
+/// Returns whether the daemon creates the network of this name, and nobody else has done so.
 fn is_repairable(deps: &Dependencies, name: &str, networks: &[Network]) -> bool {
-    match networks.iter().find(|network| network.name == name) {
-        Some(successor) => successor.scope != "swarm" && is_own(successor, deps.plugin.as_deref()),
-        None => default_network::is_automatic_name(name),
-    }
+    let is_ours =
+        |network: &Network| network.scope != "swarm" && is_own(network, deps.plugin.as_deref());
+    let successor = networks.iter().find(|network| network.name == name);
+    default_network::is_automatic_name(name) && successor.is_none_or(is_ours)
 }
 
 /// Returns the references of `containers` to networks that are not among `networks`.
@@ -310,40 +251,17 @@ fn dangling<'a>(containers: &'a [Container], networks: &[Network]) -> Vec<Dangli
     dangling
 }
 
-/// Returns whether Docker has given up restarting an inspected container for lack of a network.
-fn has_failed_to_restart(container: &Value) -> bool {
-    // After a failed `docker run`, the user may have created another container instead.
-    if container["State"]["Status"] != "exited" {
-        return false;
+/// Returns the user's next step for a network of their own, whose options only they know.
+fn manual_repair(reference: &Dangling<'_>, driver: &str, networks: &[Network]) -> String {
+    let name = reference.network;
+    if !networks.iter().any(|network| network.name == name) {
+        return format!(
+            "recreate it with `docker network create -d {driver} {name}` and its former options"
+        );
     }
 
-    let restart_policy = container["HostConfig"]["RestartPolicy"]["Name"].as_str();
-    let error = container["State"]["Error"].as_str().unwrap_or_default();
-    !matches!(restart_policy, None | Some("" | "no")) && is_missing_network(error)
-}
-
-/// Returns whether an error of Docker says `network ID not found` (moby, `libnetwork/error.go`).
-fn is_missing_network(error: &str) -> bool {
-    let words: Vec<_> = error.split([' ', ':']).collect();
-    words
-        .windows(4)
-        .any(|words| matches!(words, ["network", _, "not", "found"]))
-}
-
-/// Starts a repaired container if its restart has failed.
-async fn resume_restart(engine: Engine, container: String) {
-    let result = match found(engine.container_json(&container).await) {
-        Ok(Some(details)) if has_failed_to_restart(&details) => {
-            engine.start_container(&container).await
-        }
-        Ok(_) => return,
-        Err(error) => Err(error),
-    };
-
-    match result {
-        Ok(()) => tracing::info!(container, "started container whose restart had failed"),
-        Err(error) => tracing::warn!(container, %error, "failed to check or restart container"),
-    }
+    let container = reference.container.name();
+    format!("run `docker network connect {name} {container}` with any former --alias and --ip")
 }
 
 fn warning(problems: &[(String, String)]) -> Option<Warning> {
@@ -356,7 +274,7 @@ fn warning(problems: &[(String, String)]) -> Option<Warning> {
     Some(Warning::new(
         format!("stopped containers cannot start because their network was removed: {names}"),
         format!(
-            "{}; or remove the containers",
+            "{}; or recreate or remove the containers",
             Vec::from_iter(details).join("; ")
         ),
     ))
@@ -382,22 +300,5 @@ mod tests {
         let dangling = dangling(&containers, &networks);
         let names: Vec<_> = dangling.iter().map(|reference| reference.network).collect();
         assert_eq!(names, ["recreated", "removed"]);
-    }
-
-    #[test]
-    fn only_a_missing_network_is_a_reason_to_start_a_container() {
-        for (error, expected) in [
-            ("network 4f2a not found", true),
-            (
-                "failed to set up container networking: network 4f2a not found",
-                true,
-            ),
-            (
-                "exec: \"serve\": executable file not found in $PATH: unknown",
-                false,
-            ),
-        ] {
-            assert_eq!(is_missing_network(error), expected, "{error}");
-        }
     }
 }

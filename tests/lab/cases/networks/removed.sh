@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Stopped containers start again after their networks were pruned, and status names containers that
-# have lost a network or an interface.
+# Stopped containers can start after the networks that the daemon creates were pruned. The status
+# names those that have lost another network or an interface, until they get it back.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/proxy.sh"
 
@@ -24,6 +24,8 @@ reaches 1 cidr 10.32.0.77
 scenario "a user's own network is not recreated"
 wait_for 20 has_warning 1 "network was removed: user; recreate it with \`docker network create -d $PLUGIN own\`"
 network 1 own --subnet 10.7.0.0/16
+wait_for 20 has_warning 1 'run `docker network connect own user`'
+d 1 network connect --alias sql own user
 wait_for 20 has_no_warning 1 "network was removed"
 d 1 start user >/dev/null
 assert_eq "$(lookup 1 user sql)" "$(address 1 user own)" "address of the alias"
@@ -32,9 +34,9 @@ scenario "the network is pruned while a container waits for its restart policy"
 p 1 run -d --name crashing --restart always -e WEAVE_CIDR=net:10.2.2.0/24 lab false >/dev/null
 is_pruned() { d 1 network prune -f | matches weave-10.2.2.0-24; }
 wait_for 20 is_pruned
-network_id() { d 1 inspect -f '{{range .NetworkSettings.Networks}}{{.NetworkID}}{{end}}' crashing; }
-runs_again() { [[ $(network_id) == "$(d 1 network inspect -f '{{.Id}}' weave-10.2.2.0-24)" ]]; }
-wait_for 30 runs_again
+wait_for 30 has_warning 1 'run `docker start crashing`'
+wait_for 20 d 1 start crashing >/dev/null
+wait_for 20 has_no_warning 1 'docker start'
 d 1 rm -f crashing >/dev/null
 
 scenario "the networks are pruned while Docker still lists an exiting container as running"
@@ -74,7 +76,7 @@ on 1 kill -CONT "$daemon"
 wait_for 20 d 1 network inspect weave-10.2.3.0-24
 d 1 rm unseen >/dev/null
 
-scenario "a container that refers to its networks by name is reported, and restarted once"
+scenario "a container that refers to its networks by name is reported, but never started"
 network 1 first --subnet 10.8.1.0/24
 network 1 second --subnet 10.8.2.0/24
 wait_for 20 remembers second
@@ -86,10 +88,13 @@ wait_for 20 d 1 network rm first
 assert_refused "not found" d 1 start job
 network 1 first --subnet 10.8.1.0/24
 network 1 second --subnet 10.8.2.0/24
-has_run_twice() { [[ $(d 1 logs job) == $'ran\nran' ]]; }
-wait_for 20 has_run_twice
-stays 2 has_run_twice
+wait_for 20 has_warning 1 'docker network connect first job'
+d 1 network connect first job
+wait_for 20 has_no_warning 1 'network was removed'
+wait_for 20 has_warning 1 'run `docker start job`'
+assert_eq "$(d 1 logs job)" ran 'output of the job'
 d 1 rm -f job >/dev/null
+wait_for 20 has_no_warning 1 'docker start'
 d 1 network rm first second >/dev/null
 
 scenario "interfaces are deleted"
