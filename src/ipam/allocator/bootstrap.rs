@@ -270,15 +270,24 @@ impl Bootstrap {
 
     /// Returns the ID, slot count and epoch of an existing ring that this peer can join.
     fn discovered_ring(&self, cx: &Context) -> Option<(RingId, u16, Epoch)> {
-        // The peer with the greatest epoch has seen the most takeovers.
         let range = cx.state().range;
-        let newest = cx
-            .peers
-            .view()
-            .latest()
-            .map(|(_, peer_state)| peer_state)
-            .filter(|peer_state| peer_state.range == range && peer_state.slots_total > 0)
-            .min_by_key(|peer_state| Reverse(peer_state.epoch))?;
+        let mut candidates = Vec::new();
+        let mut live_rings = BTreeSet::new();
+        for (peer, peer_state) in cx.peers.view().latest() {
+            if peer_state.range != range || peer_state.slots_total == 0 || peer_state.leaves {
+                continue;
+            }
+            candidates.push(peer_state);
+            if cx.peers.is_reachable(peer) {
+                live_rings.insert(peer_state.ring_id);
+            }
+        }
+
+        // The mesh may still have the states of a ring whose hosts are gone. Within a ring, the
+        // peer with the greatest epoch has seen the most takeovers.
+        let newest = candidates.into_iter().min_by_key(|peer_state| {
+            Reverse((live_rings.contains(&peer_state.ring_id), peer_state.epoch))
+        })?;
 
         if let Init::Seed(names) = &cx.config().init {
             // The seed list determines the ring ID, so any other ring is ignored.

@@ -87,7 +87,7 @@ fn exhaustion_reason(cx: &Context, searches: &Searches, needs: &[RangeQuery]) ->
     for peer in unreachable_owners(cx, needs) {
         let name = cx.peers.name(peer);
         reasons.push(format!(
-            "{name} cannot be reached (if it was removed permanently, run `weave rmpeer {peer}`)"
+            "{name} cannot be reached (if it is gone for good, run `weave remove {peer}`)"
         ));
     }
 

@@ -81,7 +81,7 @@ impl Fence {
 
         format!(
             "{cause}, so its IP ranges may have been taken over. Reconnect it, or run \
-             `weave rmpeer` for peers that were removed permanently"
+             `weave remove` for hosts that are gone for good"
         )
     }
 

@@ -154,7 +154,7 @@ impl Allocator {
 
     /// Returns the allocator's status.
     pub fn status(&self) -> IpamStatus {
-        report::status(&self.cx, &self.bootstrap, &self.takeovers, &self.pending)
+        report::status(&self.cx, &self.bootstrap, &self.pending)
     }
 
     /// Updates the clock reading. Between calls, time is extrapolated from `now`, which does not
@@ -629,8 +629,10 @@ impl Allocator {
             return;
         }
 
-        // The peer never joined the ring, or its ranges have already been taken over.
-        if self.cx.peers.view().of(peer).is_none() {
+        // The peer never joined this ring, or its ranges have already been taken over.
+        let latest = self.cx.peers.view().of(peer);
+        let own_ring = self.state().ring_id();
+        if latest.is_none_or(|latest| own_ring.is_some_and(|ring_id| ring_id != latest.ring_id)) {
             self.reply(id, Ok(None));
             return;
         }

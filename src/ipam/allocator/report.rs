@@ -1,25 +1,20 @@
 //! Builds the allocator's status, including conflicts that need an operator's attention.
 
-use std::collections::BTreeSet;
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 
 use super::bootstrap::Bootstrap;
 use super::context::Context;
 use super::pending::PendingRequests;
-use super::takeover::Takeovers;
 use crate::common::types::PeerId;
 use crate::ipam::range::{Range, address};
-use crate::ipam::ring::{Held, PeerRingState};
+use crate::ipam::ring::{Held, PeerRingState, RingId};
 use crate::ipam::{IpamState, IpamStatus, PeerShare, SubnetStatus};
 
 /// Returns the allocator's status.
-pub(super) fn status(
-    cx: &Context,
-    bootstrap: &Bootstrap,
-    takeovers: &Takeovers,
-    pending: &PendingRequests,
-) -> IpamStatus {
+pub(super) fn status(cx: &Context, bootstrap: &Bootstrap, pending: &PendingRequests) -> IpamStatus {
     // Users who see containers on the network but no allocations need an explanation.
     let (state, mut reason) = summary(cx, bootstrap, pending);
     if matches!(state, IpamState::Idle | IpamState::Ready) && pending.is_empty() && !is_used(cx) {
@@ -39,7 +34,7 @@ pub(super) fn status(
         ring: cx.state().ring_id().map(|ring_id| ring_id.to_string()),
         subnets,
         pending: pending.counts(),
-        conflicts: conflicts(cx, takeovers),
+        conflicts: conflicts(cx),
     }
 }
 
@@ -90,26 +85,30 @@ fn is_used(cx: &Context) -> bool {
     is_used_here || peer_states.any(|peer_state| peer_state.used.values().any(|used| *used > 0))
 }
 
-fn conflicts(cx: &Context, takeovers: &Takeovers) -> Vec<String> {
+fn conflicts(cx: &Context) -> Vec<String> {
     let mut conflicts = Vec::new();
     conflicts.extend(other_range(cx));
-    if let Some(notice) = takeovers.eviction_notice() {
-        conflicts.push(notice.to_owned());
-    }
 
     let Some((ring_id, epoch)) = cx.state().ring() else {
         return conflicts;
     };
 
+    // Nobody takes over the ranges of another ring, so the states of its peers stay in the view
+    // after they have gone. Only a reachable one can cause a conflict.
+    let mut other_rings = BTreeMap::<RingId, Vec<_>>::new();
     for (peer, peer_state) in cx.peers.view().latest() {
-        if peer == cx.config().me {
-            continue;
+        if peer_state.ring_id != ring_id && cx.peers.is_reachable(peer) {
+            let members = other_rings.entry(peer_state.ring_id).or_default();
+            members.push(peer_state);
         }
+    }
+    for members in other_rings.values() {
+        conflicts.extend(other_ring(cx, members));
+    }
 
+    for (peer, peer_state) in cx.ring_peers() {
         // Ranges from different epochs may overlap, but the protocol resolves that by itself.
-        if peer_state.ring_id != ring_id {
-            conflicts.push(other_ring(cx, peer_state));
-        } else if peer_state.epoch == epoch {
+        if peer_state.epoch == epoch {
             conflicts.extend(shared_ownership(cx, peer, peer_state));
             for claim in &peer_state.held {
                 conflicts.extend(duplicate_use(cx, peer_state, claim));
@@ -137,23 +136,41 @@ fn other_range(cx: &Context) -> Option<String> {
     ))
 }
 
-fn other_ring(cx: &Context, peer_state: &PeerRingState) -> String {
-    let PeerRingState {
-        nickname, range, ..
-    } = peer_state;
+/// Describes another ring, given the states of its reachable `members`.
+fn other_ring(cx: &Context, members: &[&PeerRingState]) -> Option<String> {
+    let range = members.first()?.range;
     let own_range = cx.state().range;
-
-    if *range == own_range {
-        format!(
-            "{nickname} belongs to a different ring for {range}: the two rings were bootstrapped \
-             separately; run `weave reset` on all hosts of one of them"
-        )
-    } else {
-        format!(
-            "{nickname} allocates from {range}, but this host allocates from {own_range}: give \
-             all hosts the same IPALLOC_RANGE"
-        )
+    let theirs = hosts(members.iter().map(|member| &*member.nickname));
+    if range != own_range {
+        return Some(format!(
+            "this host allocates from {own_range}, but {range} is the range of {theirs}: give all \
+             hosts the same IPALLOC_RANGE"
+        ));
     }
+
+    let mut own_members = vec![cx.config().nickname.as_str()];
+    for (_, peer_state) in cx.ring_peers() {
+        own_members.push(&peer_state.nickname);
+    }
+
+    // The smaller ring is most likely that of a new host, which allocated before it met the others.
+    let strays = match members.len().cmp(&own_members.len()) {
+        Ordering::Less => theirs.clone(),
+        Ordering::Greater => hosts(own_members),
+        Ordering::Equal => "all hosts of one of them".to_owned(),
+    };
+    Some(format!(
+        "there is a different ring for {range} on {theirs}: the two rings were bootstrapped \
+         separately; run `weave reset` on {strays}, and name a host of the remaining ring in the \
+         next `weave launch`"
+    ))
+}
+
+/// Formats a sorted list of host names.
+fn hosts<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+    let mut names = Vec::from_iter(names);
+    names.sort_unstable();
+    names.join(", ")
 }
 
 /// Describes the first range that both this host and the given peer own.

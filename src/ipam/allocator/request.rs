@@ -109,7 +109,7 @@ impl RequestKind {
             Self::Any { .. } => "allocate",
             Self::Exact(_) => "claim",
             Self::Ready => "prime",
-            Self::Removal(_) => "rmpeer",
+            Self::Removal(_) => "remove",
             Self::Departure => "reset",
         }
     }

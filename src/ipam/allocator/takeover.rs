@@ -62,8 +62,6 @@ pub(super) struct Takeovers {
     last_target: Option<Incarnation>,
     /// The latest proposal to which each reachable taker has asked this peer to consent.
     requests: BTreeMap<PeerId, TakeoverProposal>,
-    /// A notice for the operator if this peer's previous incarnation was evicted.
-    eviction_notice: Option<String>,
 }
 
 /// This peer's attempt to take over the ranges of an incarnation.
@@ -214,11 +212,6 @@ impl Takeovers {
 
     pub(super) fn cancel_attempt(&mut self) {
         self.attempt = None;
-    }
-
-    /// Returns a notice for the operator if this peer's previous incarnation was evicted.
-    pub(super) fn eviction_notice(&self) -> Option<&str> {
-        self.eviction_notice.as_deref()
     }
 
     /// Chooses the incarnation whose ranges to take over next.
@@ -410,29 +403,12 @@ impl Takeovers {
         // This peer was wrongly presumed dead, and must give up its ranges.
         if evicted == cx.state().incarnation() {
             if cx.state().has_owned_ranges() {
-                self.report_eviction(cx, None);
+                log_eviction(cx, None);
             }
             self.start_incarnation(cx, 0);
         }
 
         self.forget(cx, evicted);
-    }
-
-    /// Tells the operator that this peer has lost its ranges.
-    fn report_eviction(&mut self, cx: &Context, evicted_by_us: Option<&str>) {
-        let notice = match evicted_by_us {
-            Some(other) => format!(
-                "this host and {other} evicted each other and took over each other's IP ranges; \
-                 this host has rejoined the other side's ring"
-            ),
-            None => "the other peers evicted this host and took over its IP ranges; it has \
-                     rejoined the ring"
-                .to_owned(),
-        };
-
-        let ranges = describe_all(&cx.state().owned_ranges);
-        warn!(%ranges, "{notice}");
-        self.eviction_notice = Some(notice);
     }
 
     /// Enters a later epoch.
@@ -456,7 +432,7 @@ impl Takeovers {
 
         // The ranges must be given up first, so that a crash cannot carry them into the new epoch.
         if cx.state().has_owned_ranges() {
-            self.report_eviction(cx, evicted_by_us);
+            log_eviction(cx, evicted_by_us);
             self.start_incarnation(cx, 0);
         }
 
@@ -577,6 +553,24 @@ impl Takeovers {
         );
         cx.ledger.persist(Entry::Agree(proposal));
         send_consent(cx, proposal);
+    }
+}
+
+/// Logs that this peer has lost its ranges. It recovers by itself, and the status reports any
+/// address that is in use twice as a result.
+fn log_eviction(cx: &Context, evicted_by_us: Option<&str>) {
+    let ranges = describe_all(&cx.state().owned_ranges);
+    match evicted_by_us {
+        Some(other) => warn!(
+            %ranges,
+            "this host and {other} evicted each other and took over each other's IP ranges; this \
+             host has rejoined the other side's ring"
+        ),
+        None => warn!(
+            %ranges,
+            "the other peers evicted this host and took over its IP ranges; it has rejoined the \
+             ring"
+        ),
     }
 }
 

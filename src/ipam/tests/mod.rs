@@ -885,3 +885,47 @@ fn clone_with_a_full_disk_owns_no_ranges() {
     clone.settle();
     assert!(clone.allocator.state().owned(&range()).is_empty());
 }
+
+/// Returns a peer that has bootstrapped a ring by itself.
+fn lone_ring(n: u8, now: Instant) -> Peer {
+    let mut peer = Peer::start(n, Init::Consensus { expected: 1 }, now);
+    peer.allocate(1, now);
+    peer
+}
+
+#[test]
+fn another_ring_is_reported_until_its_host_has_gone() {
+    let (mut member, mut late, now) = late_bootstrap(Instant::now());
+    late.deliver_to(&mut member, now);
+    member.allocator.handle_reachable(id(3), now);
+    lone_ring(3, now).deliver_to(&mut member, now);
+
+    let conflicts = member.allocator.status().conflicts;
+    assert_eq!(conflicts.len(), 1, "{conflicts:?}");
+    let remedy = "run `weave reset` on host3,";
+    assert!(conflicts[0].contains(remedy), "{conflicts:?}");
+
+    member.allocator.handle_unreachable(id(3), now);
+    assert_eq!(member.allocator.status().conflicts, [""; 0]);
+
+    // It has nothing that this ring could take over.
+    member.allocator.at(now).remove_peer(2, id(3));
+    member.settle();
+    assert_eq!(member.response(2), Some(&Ok(None)));
+}
+
+#[test]
+fn a_new_host_does_not_join_a_ring_whose_host_was_reset() {
+    let now = Instant::now();
+    let mut stray = lone_ring(1, now);
+    stray.allocator.at(now).reset(2);
+    stray.settle();
+
+    let mut new = Peer::start(3, Init::Observer, now);
+    stray.deliver_to(&mut new, now);
+    let mut member = lone_ring(2, now);
+    member.deliver_to(&mut new, now);
+
+    let ring_id = member.allocator.state().ring_id();
+    assert_eq!(new.allocator.state().ring_id(), ring_id);
+}

@@ -68,8 +68,17 @@ network 3 other --ipam-driver "$PLUGIN" --subnet 10.61.0.0/16
 run 3 c1 other
 weave 3 connect $UNDERLAY.1
 wait_for 15 conflicts_contain 3 "were bootstrapped separately"
-wait_for 15 conflicts_contain 1 "weave reset"
+for number in 1 3; do wait_for 15 conflicts_contain $number '`weave reset` on host3,'; done
 assert_contains "$(weave 1 status)" "bootstrapped separately"
 run 1 c9 web
 run 3 c9 other
 assert_ne "$(ring 1)" "$(ring 3)" 'the two rings'
+
+# The remedy ends the conflict, and the host does not return to its former ring.
+d 3 rm -f c1 c9 >/dev/null
+d 3 network rm other >/dev/null
+weave 3 reset --force >/dev/null
+plugin 3 WEAVE_PEERS=$UNDERLAY.1 EXTRA_ARGS=--ipalloc-init=observer
+wait_for 20 has_ring 3
+assert_eq "$(ring 3)" "$(ring 1)" ring
+for number in 1 2 3; do wait_for 30 no_conflicts $number; done

@@ -28,3 +28,12 @@ network 1 app --ipam-driver "$PLUGIN" --ipam-opt works.weave.network=weave
 within 10 run 1 a1 app
 [[ $(address 1 a1 app) == 10.64.* ]] || fail "address outside the new range: $(address 1 a1 app)"
 wait_for 15 conflicts_contain 1 "give all hosts the same IPALLOC_RANGE"
+
+d 1 rm -f a1 >/dev/null
+d 1 network rm app >/dev/null
+d 1 plugin disable "$PLUGIN" >/dev/null
+d 1 plugin set "$PLUGIN" IPALLOC_RANGE=10.32.0.0/12
+d 1 plugin enable "$PLUGIN" >/dev/null
+has_rejoined() { has_ring 1 && [[ $(ring 1) == "$(ring 2)" ]]; }
+wait_for 30 has_rejoined
+for number in 1 2; do wait_for 30 no_conflicts $number; done

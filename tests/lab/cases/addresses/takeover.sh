@@ -27,7 +27,8 @@ assert_refused "cut off" d 3 run --rm --network web lab true
 # On return, the host detects the eviction, keeps its container's address and can allocate again.
 lab heal 3
 wait_for 40 has_connections 3 2
-wait_for 20 conflicts_contain 3 "evicted this host"
+has_noticed() { weave 3 logs | matches "evicted this host"; }
+wait_for 20 has_noticed
 wait_for 20 d 3 run --rm --network web lab true
 assert_refused "used by" d 1 run --rm --network web --ip "$(address 3 c3 web)" lab true
 wait_for 10 reaches 3 c3 "$(run 1 c1 web; address 1 c1 web)"
@@ -35,7 +36,7 @@ wait_for 10 reaches 3 c3 "$(run 1 c1 web; address 1 c1 web)"
 logs=$(weave 1 logs && weave 2 logs)
 assert_contains "$logs" 'took over the IP ranges of a peer peer="host3 ('
 assert_contains "$logs" 'its IP ranges were taken over peer="host3 ('
-assert_contains "$(weave 3 logs)" 'evicted this host'
+wait_for 20 no_conflicts 3
 
 # Manual takeover.
 assert_refused "is still reachable" weave 1 rmpeer host3
