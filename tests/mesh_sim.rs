@@ -1283,6 +1283,11 @@ fn exactly_one_of_two_clones_regenerates_its_identity() {
         sim.run_until("rejoining with a new key", ms(60_000), Sim::converged);
         assert!(!sim.nodes[loser].cloned, "seed {seed}");
         assert!(!sim.nodes[winner].cloned, "seed {seed}");
+
+        let later = sim.now + Duration::from_secs(60);
+        for node in &sim.nodes {
+            assert_eq!(node.state.status(later).warnings, [], "seed {seed}");
+        }
     }
 }
 

@@ -250,8 +250,7 @@ async fn a_cloned_host_has_a_new_identity_after_a_restart() {
     mesh.stop().await;
     let renamed = Mesh::start(config("renamed", Some(address)), Some(store.clone()));
     assert_ne!(renamed.id(), former);
-    let warnings = renamed.status().warnings;
-    assert!(warnings.iter().any(|w| w.message.contains("same identity")));
+    assert_eq!(renamed.status().warnings, []);
     publish(&renamed, "mine", Some("renamed"));
     publish(&other, "mine", Some("other"));
     let mut at_one = one.subscribe();

@@ -13,13 +13,16 @@ use super::gossip::message::{Delta, Goodbye, Message};
 use super::gossip::records::PeerInfo;
 use super::problems::Problems;
 use super::rate_limit::RateLimit;
-use super::session::identity::{CLONE_REMEDY, MIN_IDENTITY_LIFETIME};
+use super::session::identity::MIN_IDENTITY_LIFETIME;
 use super::session::table::Sessions;
 use super::session::{ConnId, Session};
 use crate::common::warnings::Warning;
 
 /// The reason for closing a session because of a duplicate identity.
 pub(super) const CLOSE_REASON: &str = "duplicate peer identity";
+
+/// The remedy of the warnings about a duplicate identity, which the mesh resolves by itself.
+const CLONE_REMEDY: &str = "to prevent this, run `weave reset` on a host before copying its disk";
 
 /// Maximum number of dials per minute to verify reports of a duplicate.
 const MAX_DIALS: usize = 8;
@@ -71,7 +74,8 @@ impl DuplicateDetector {
         actions: &mut Actions,
         now: Instant,
     ) -> String {
-        let evidence = format!("{} has the same identity as this host", session.remote);
+        // Without the port, which differs in each attempt, a repetition renews the same warning.
+        let evidence = format!("{} has the same identity as this host", session.remote.ip());
         let is_recent = |at| now.duration_since(at) < MIN_IDENTITY_LIFETIME;
 
         // The other host compares the same two numbers and reaches the same decision.
@@ -85,7 +89,10 @@ impl DuplicateDetector {
             "generating a new one"
         };
 
-        problems.warn(Warning::new(format!("{evidence}; {outcome}"), CLONE_REMEDY));
+        problems.warn(
+            Warning::new(format!("{evidence}; {outcome}"), CLONE_REMEDY),
+            now,
+        );
         evidence
     }
 }
@@ -99,6 +106,7 @@ pub(super) fn arbitrate(
     sessions: &Sessions,
     problems: &mut Problems,
     actions: &mut Actions,
+    now: Instant,
 ) -> Vec<ConnId> {
     let [Some(first), Some(second)] = conns.map(|conn| sessions.get(conn)) else {
         return Vec::new();
@@ -116,9 +124,9 @@ pub(super) fn arbitrate(
     let message = format!(
         "two hosts share the identity of peer {}; the host at {} must generate a new one",
         loser.peer().short(),
-        loser.session().remote
+        loser.session().remote.ip()
     );
-    problems.warn(Warning::new(message, CLONE_REMEDY));
+    problems.warn(Warning::new(message, CLONE_REMEDY), now);
 
     let mut losing_conns = Vec::new();
     for (conn, link) in sessions.iter() {

@@ -59,8 +59,7 @@ impl PersistentState {
 
         let peers = PEERS.load(store).unwrap_or_else(|error| {
             let what = format!("failed to load the list of known peers: {error}");
-            let remedy = "if this host does not find its peers, name one with `weave connect`; \
-                          restarting the daemon clears this warning";
+            let remedy = "name a peer with `weave connect`, or restart the daemon if there is none";
             warnings.set("known peers", Warning::new(what, remedy));
             Vec::new()
         });
@@ -143,6 +142,12 @@ pub(super) async fn run(
             Ok(()) if latest.is_cloned => return true,
             Ok(()) => {
                 warnings.clear("disk");
+                if !latest.peers.is_empty() {
+                    warnings.clear("known peers");
+                }
+                if latest.trust.is_some() {
+                    warnings.clear("trust");
+                }
                 on_saved(&latest);
             }
             Err(error) => warnings.set("disk", unwritable(&latest, &error)),
@@ -237,6 +242,20 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn the_warning_about_lost_removals_ends_once_they_are_stored_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, warnings) = (Store::open(dir.path()).unwrap(), Warnings::default());
+        std::fs::write(dir.path().join("trust.json"), "{").unwrap();
+        let (_, persistent, _writer) = start(&store, &warnings);
+        tokio::time::sleep(RETRY_DELAY * 2).await;
+        assert_eq!(warnings.all().len(), 1);
+
+        persistent.send_modify(|persistent| persistent.trust = Some(Trust::default()));
+        tokio::time::sleep(RETRY_DELAY).await;
+        assert_eq!(warnings.all(), []);
+    }
+
     #[test]
     fn an_unreadable_membership_raises_a_warning() {
         let dir = tempfile::tempdir().unwrap();
@@ -279,6 +298,6 @@ mod tests {
         let new = Identity::load(Some(&store), &warnings);
         assert_ne!(cloned.id(), new.id());
         assert!(new.renewed().is_some());
-        assert!(warnings.all()[0].message.contains("same identity"));
+        assert_eq!(warnings.all(), []);
     }
 }

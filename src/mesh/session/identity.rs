@@ -22,10 +22,6 @@ use crate::mesh::signature::{Signer, x25519_key};
 /// Minimum time between two regenerations of the identity.
 pub(crate) const MIN_IDENTITY_LIFETIME: Duration = Duration::from_secs(3600);
 
-/// The remedy of the warnings about a duplicate identity, which the mesh resolves by itself.
-pub(crate) const CLONE_REMEDY: &str =
-    "to prevent this, run `weave reset` on a host before copying its disk";
-
 /// The identity. The host's addresses and records belong to its key.
 const DOCUMENT: Document<StoredIdentity, Report> = Document::new("identity");
 
@@ -89,12 +85,6 @@ impl Identity {
                 };
             }
         };
-
-        if identity.renewed().is_some() {
-            let what = "generated a new identity because another host had the same identity, \
-                        probably a clone";
-            warnings.set("clone", Warning::new(what, CLONE_REMEDY));
-        }
 
         // Store the start counter before it is used, so that a crash cannot make it repeat.
         if let Err(error) = identity.save(identity.epoch, store) {
@@ -249,7 +239,8 @@ fn unreadable(store: &Store, error: &LoadError) -> Warning {
         "failed to load the peer identity ({error}); using a temporary one until the next restart"
     );
     let dir = store.dir().display();
-    Warning::new(what, format!("repair or remove identity.json in {dir}"))
+    let remedy = format!("repair or remove identity.json in {dir}, and restart the daemon");
+    Warning::new(what, remedy)
 }
 
 fn unwritable(store: &Store, error: &StoreError) -> Warning {

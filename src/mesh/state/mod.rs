@@ -741,6 +741,7 @@ impl MeshState {
             &self.sessions,
             &mut self.problems,
             &mut self.actions,
+            now,
         );
         let reason = duplicate_identity::CLOSE_REASON;
         for loser in losers {
@@ -973,10 +974,11 @@ impl MeshState {
         match applied {
             Applied::Own(theirs) => self.bump_epoch(theirs, now),
             Applied::Refused(error) => {
-                self.problems.warn(Warning::new(
+                let warning = Warning::new(
                     format!("rejected gossip update from {remote}: {error}"),
                     "if this repeats, check that host's version and `weave logs`",
-                ));
+                );
+                self.problems.warn(warning, now);
             }
             Applied::Updated { .. } | Applied::Known | Applied::Gap => {}
         }
