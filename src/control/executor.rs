@@ -22,7 +22,6 @@ use crate::common::lookup;
 use crate::common::store::StoreError;
 use crate::common::task::run_blocking;
 use crate::common::types::{DnsName, PeerId, Secret};
-use crate::common::warnings::Warning;
 use crate::config::PeerAddress;
 use crate::dns::{Dns, DnsError, NameRequest};
 use crate::ipam::IpamError;
@@ -479,13 +478,7 @@ impl Executor {
             Ok(output)
         };
 
-        let output = run_blocking(write).map_err(|error| {
-            let remedy = "free up disk space or repair the file, then repeat the command";
-            self.daemon
-                .warnings
-                .set("targets", Warning::new(error.to_string(), remedy));
-            ControlError::Store(error.to_string())
-        })?;
+        let output = run_blocking(write).map_err(|error| ControlError::Store(error.to_string()))?;
         self.daemon.warnings.clear("targets");
         Ok(output)
     }

@@ -143,14 +143,15 @@ impl Firewall {
 fn custom_bridges_warning() -> Warning {
     let message = "containers on bridges with custom names can reach the mesh's ports: the kernel \
                    cannot filter by bridge port";
-    let remedy = "enable NF_TABLES_BRIDGE in the kernel, or set a password";
+    let remedy = "enable NF_TABLES_BRIDGE in the kernel, and restart the daemon; until then, a \
+                  password keeps them out of the mesh";
     Warning::new(message, remedy)
 }
 
 fn open_ports_warning(error: &NftError) -> Warning {
     let message = format!("failed to block containers from the mesh's ports: {error}");
     let remedy = if error.is_unsupported() {
-        "enable NF_TABLES in the kernel, or set a password; the daemon keeps retrying"
+        "enable NF_TABLES in the kernel; until then, a password keeps them out of the mesh"
     } else {
         REJECTED_REMEDY
     };

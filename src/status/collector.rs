@@ -425,14 +425,15 @@ impl Collector {
         if let Some(reason) = &services.unsupported {
             warnings.push(Warning::new(
                 format!("virtual IPs of swarm services do not work on this host: {reason}"),
-                "enable it in the kernel, or create services with `--endpoint-mode dnsrr`",
+                "enable it in the kernel and restart the daemon; until then, create services with \
+                 `--endpoint-mode dnsrr`",
             ));
         }
         if let Some(reason) = &services.no_flows {
             warnings.push(Warning::new(
                 format!("UDP flows to swarm services may stay pinned to removed tasks: {reason}"),
-                "enable it in the kernel, or make UDP clients switch to a new source port after a \
-                 timeout",
+                "enable it in the kernel and restart the daemon; until then, make UDP clients \
+                 switch to a new source port after a timeout",
             ));
         }
         warnings

@@ -16,7 +16,7 @@ use crate::gateway::PortStatus;
 use crate::health::HealthStatus;
 use crate::ipam::{IpamState, IpamStatus};
 use crate::linux::link::LinkTraffic;
-use crate::mesh::{ConnectionState, ConnectionStatus, MeshStatus, PeerStatus};
+use crate::mesh::{ConnectionState, ConnectionStatus, DialOutcome, MeshStatus, PeerStatus};
 use crate::network::{EndpointStatus, MulticastStatus, TransportStatus};
 use crate::plugin::sockets::SocketStatus;
 use crate::policy::{Flow, PolicyStatus};
@@ -245,7 +245,7 @@ fn mesh_problems(mesh: &MeshStatus, health: &HealthStatus) -> Vec<Warning> {
     // A host is not cut off if all others have left on purpose.
     let departed = health.departed_hosts.len();
     if departed == 0 || departed + 1 < mesh.peers.len() {
-        problems.extend(isolation_warning(&mesh.connections));
+        problems.extend(isolation_warning(mesh));
     }
     problems.extend_from_slice(&mesh.warnings);
     problems
@@ -254,14 +254,22 @@ fn mesh_problems(mesh: &MeshStatus, health: &HealthStatus) -> Vec<Warning> {
 /// Returns a warning if no connection is established and at least one attempt has failed.
 ///
 /// A host whose first attempts are still in progress gets no warning.
-fn isolation_warning(connections: &[ConnectionStatus]) -> Option<Warning> {
+fn isolation_warning(mesh: &MeshStatus) -> Option<Warning> {
+    let connections = &mesh.connections;
     let is_up = |c: &ConnectionStatus| c.state == ConnectionState::Established;
     if connections.iter().any(is_up) {
         return None;
     }
 
-    // A connection keeps its failure reason while it is being retried.
-    let failed = connections.iter().find(|c| !c.reason.is_empty())?;
+    // A connection keeps its failure reason while it is being retried. A peer that has rejected
+    // this host says more about the cause than one that is merely down.
+    let failures = connections.iter().filter(|c| !c.reason.is_empty());
+    let failed = failures.min_by_key(|c| match mesh.dial_outcomes.get(&c.address) {
+        Some(DialOutcome::PasswordRejected(_)) => 0,
+        _ if c.state == ConnectionState::Refused => 1,
+        Some(DialOutcome::Rejected(_)) => 2,
+        _ => 3,
+    })?;
     let message = format!(
         "no peer is reachable, so local containers cannot reach containers on other hosts; {}: {}",
         failed.address, failed.reason
@@ -369,6 +377,23 @@ mod tests {
         let while_missing = report.problems().len();
         report.health.departed_hosts.push(other);
         assert_eq!(report.problems().len(), while_missing - 1);
+    }
+
+    #[test]
+    fn isolation_is_explained_by_a_rejection_rather_than_by_the_first_failure() {
+        let mut mesh = examples::report().mesh.unwrap();
+        let failure = |host, reason: &str| ConnectionStatus {
+            address: ([192, 0, 2, host], 6783).into(),
+            state: ConnectionState::Connecting,
+            reason: reason.to_owned(),
+            ..mesh.connections[0].clone()
+        };
+        mesh.connections = vec![failure(1, "timed out"), failure(2, "wrong password")];
+        let outcome = DialOutcome::PasswordRejected("wrong password".to_owned());
+        mesh.dial_outcomes = [(mesh.connections[1].address, outcome)].into();
+
+        let warning = isolation_warning(&mesh).unwrap();
+        assert!(warning.message.ends_with("wrong password"), "{warning}");
     }
 
     #[test]

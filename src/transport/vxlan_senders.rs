@@ -33,12 +33,13 @@ pub(crate) async fn restore_filter(
     let (message, remedy) = if encryption.encrypt {
         (
             format!("ignoring WEAVE_TRUSTED_SUBNETS: failed to filter VXLAN senders: {error}"),
-            "enable NF_TABLES in the kernel; until then all traffic is encrypted",
+            "enable NF_TABLES in the kernel, and restart the daemon; until then all traffic is \
+             encrypted",
         )
     } else {
         (
             format!("failed to filter VXLAN senders, so any host can inject frames: {error}"),
-            "enable NF_TABLES in the kernel, or set a password",
+            "enable NF_TABLES in the kernel and restart the daemon, or set a password",
         )
     };
 

@@ -87,6 +87,7 @@ assert_eq "$(ttl)" 4 TTL
 assert_eq "$(setting 1 WEAVE_PUBLISH_PORTS) $(setting 1 WEAVE_PUBLISH_ADDRESSES)" 'none none' 'ports and addresses'
 on 1 rm /var/lib/weave/launch.json
 assert_exit 0 'the settings of the last launch are lost' launch 1
+wait_for 15 status_omits 1 'launch.json is ignored'
 assert_eq "$(setting 1 WEAVE_PUBLISH_PORTS)" none ports
 
 clean_host 2

@@ -51,4 +51,10 @@ run 1 sidecar container:db --label "$ALLOW=none"
 wait_for 5 has_warning 1 'has no effect on container sidecar: it uses the network namespace of db'
 run 1 direct host --label "$ALLOW=none"
 wait_for 5 has_warning 1 "has no effect on container direct: it uses the host's"
+
+d 1 rm -f direct sidecar published mistyped >/dev/null
+d 1 network rm mislabelled >/dev/null
+for text in 'has no effect' 'did you mean' 'only partly'; do
+  wait_for 10 has_no_warning 1 "$text"
+done
 launch_down

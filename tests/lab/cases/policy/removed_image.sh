@@ -27,4 +27,6 @@ if d 1 image inspect "$(d 1 inspect -f '{{.Image}}' unseen)" >/dev/null 2>&1; th
 else
   wait_for 10 has_warning 1 'the image of container unseen was removed'
   assert_denied 1 unseen tcp 10.40.0.10 80
+  d 1 rm -f unseen >/dev/null
+  wait_for 10 has_no_warning 1 'the image of container'
 fi

@@ -27,6 +27,10 @@ for port in 70 71 73 74; do assert_response '*refused' outside "tcp $UNDERLAY.2 
 d 1 network disconnect aaa diverted
 assert_response "diverted $CLIENT" outside "tcp $UNDERLAY.2 74"
 d 1 rm -f typo both bridged nowhere inherits diverted >/dev/null
+for text in 'it also has ports' 'no Weave Net network' 'the image has the same' \
+  'its default route' 'open on no host'; do
+  wait_for 10 has_no_warning 1 "$text"
+done
 
 scenario 'conflicts with a process, with Docker and with another service'
 serve process 80 on 2
@@ -42,6 +46,7 @@ assert_refused 'already in use' run 2 late bridge -p 82:80
 
 d 2 rm -f classic late >/dev/null
 assert_response "web $CLIENT" outside "tcp $UNDERLAY.2 81"
+wait_for 10 has_no_warning 2 'cannot publish port 81/tcp'
 
 backend 2 a-rival web --label "$PUBLISH=82:80"
 wait_for 10 has_warning 1 'port 82/tcp of container a-rival is not published on this host'

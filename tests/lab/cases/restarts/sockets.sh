@@ -68,6 +68,7 @@ lab plugin 1 enable
 wait_for 10 has_warning 1 'cannot listen on UDP port 6783'
 PROGRAM=$WORK/next assert_exit 1 'tunnel: cannot listen on UDP port 6783' launch 1
 on 1 pkill -KILL -x socat
+wait_for 20 has_no_warning 1 'cannot listen on UDP port'
 
 rm "$WORK/next"
 launch_down
