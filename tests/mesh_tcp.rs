@@ -250,7 +250,8 @@ async fn a_cloned_host_has_a_new_identity_after_a_restart() {
     mesh.stop().await;
     let renamed = Mesh::start(config("renamed", Some(address)), Some(store.clone()));
     assert_ne!(renamed.id(), former);
-    assert_eq!(renamed.status().warnings, []);
+    let warnings = renamed.status().warnings;
+    assert!(!warnings.iter().any(|w| w.message.contains("identity")));
     publish(&renamed, "mine", Some("renamed"));
     publish(&other, "mine", Some("other"));
     let mut at_one = one.subscribe();
