@@ -65,7 +65,7 @@
           {{ inventory_hostname == groups.weave[0] and weave_members in [[], [inventory_hostname]] }}
       ansible.builtin.shell:
         cmd: >-
-          WEAVE_PASSWORD=$(cat) {{ weave }} launch --json {{ '' if is_first else '--wait=2m' }}
+          WEAVE_PASSWORD=$(cat) {{ weave }} launch --json {{ '' if is_first | bool else '--wait=2m' }}
           {{ (weave_flags | default([]) + peers) | map('quote') | join(' ') }}
         stdin: "{{ weave_password }}"
       register: result
