@@ -26,6 +26,12 @@ groups:
         annotations:
           summary: "Service {{ $labels.service }} is down, because its host is unreachable"
           remedy: "Run weave status to see the host. Restore it, or start the service on another."
+      - alert: WeaveServiceCrashes
+        expr: weave_service_crashing_containers
+        for: 1m
+        annotations:
+          summary: "Service {{ $labels.service }} keeps crashing on {{ $labels.instance }}"
+          remedy: "On that host, find the container with docker ps and the cause with docker logs."
       - alert: WeaveServiceDiverges
         expr: max by (service) (weave_service_diverging_hosts)
         for: 1m

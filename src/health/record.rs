@@ -15,12 +15,14 @@ const FORMAT_VERSION: u8 = 1;
 /// The containers of one service on one host. The record's key is the name of the service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Placement {
-    /// The number of running containers.
+    /// The number of containers that are running or waiting for a restart.
     pub containers: u32,
-    /// How many of them are not starting, unhealthy or paused.
+    /// How many of them are running, and not starting, unhealthy, paused or crashing.
     pub ready: u32,
     /// The segments on which the service expects to be the only copy, because it has a volume.
     pub exclusive_on: BTreeSet<SegmentId>,
+    /// How many of the containers keep crashing.
+    pub crashing: u32,
 }
 
 /// The faults that one host observes. The record is absent while there is nothing to say.
@@ -43,6 +45,11 @@ pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
     codec::decode(FORMAT_VERSION, value).ok()
 }
 
+/// Like [`decode`], but also accepts the shorter form without [`Placement::crashing`].
+pub(super) fn decode_placement(value: &[u8]) -> Option<Placement> {
+    decode(value).or_else(|| decode(&[value, &[0]].concat()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -56,12 +63,24 @@ mod tests {
             [Kind::PLACEMENT.0, Kind::CONDITION.0],
         );
 
-        let placement = Placement {
+        let mut placement = Placement {
             containers: 3,
             ready: 2,
             exclusive_on: [SegmentId::of_name("web")].into(),
+            crashing: 1,
         };
-        assert_format("record/placement", &placement, encode, decode);
+        assert_format(
+            "record/placement-crashing",
+            &placement,
+            encode,
+            decode_placement,
+        );
+
+        let value = encode(&placement);
+        let shorter = &value[..value.len() - 1];
+        assert_bytes("record/placement", shorter);
+        placement.crashing = 0;
+        assert_eq!(decode_placement(shorter), Some(placement));
 
         let peer = |byte| PeerId::from_bytes([byte; 16]);
         let condition = Condition {

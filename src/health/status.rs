@@ -44,10 +44,13 @@ pub(crate) struct ServiceHost {
     pub peer: PeerId,
     /// Whether the host is reachable. If not, the numbers are the last that it reported.
     pub reachable: bool,
-    /// The number of running containers.
+    /// The number of containers that are running or waiting for a restart.
     pub containers: u32,
-    /// How many of them are not starting, unhealthy or paused.
+    /// How many of them are running, and not starting, unhealthy, paused or crashing.
     pub ready: u32,
+    /// How many of them keep crashing.
+    #[serde(default)]
+    pub crashing: u32,
 }
 
 /// A host that is unreachable.
@@ -111,6 +114,12 @@ impl ServiceHealth {
             .iter()
             .map(|host| u64::from(host.containers))
             .sum()
+    }
+
+    /// Returns the reachable hosts on which a container keeps crashing.
+    pub(crate) fn crashing_hosts(&self) -> Vec<PeerId> {
+        let crashing = self.hosts.iter().filter(|h| h.reachable && h.crashing > 0);
+        crashing.map(|host| host.peer).collect()
     }
 }
 

@@ -208,7 +208,7 @@ impl Table {
         {
             let (services, presence) = &host.services;
             for (name, value) in services.iter() {
-                if let Some(placement) = record::decode(value) {
+                if let Some(placement) = record::decode_placement(value) {
                     let reachable = *presence == Presence::Reachable;
                     by_name
                         .entry(name)
@@ -268,12 +268,14 @@ fn service(name: &[u8], placements: Vec<(PeerId, bool, Placement)>) -> ServiceHe
             containers,
             ready,
             exclusive_on,
+            crashing,
         } = placement;
         hosts.push(ServiceHost {
             peer,
             reachable,
             containers,
             ready,
+            crashing,
         });
 
         // A second copy is the usual way to replace one on a dead host.
@@ -343,6 +345,7 @@ mod tests {
             containers: 1,
             ready: 1,
             exclusive_on: [SegmentId::of_name(network)].into(),
+            crashing: 0,
         };
         Observations {
             services: Some([("db".to_owned(), placement)].into()),

@@ -192,7 +192,7 @@ impl ReportSource for Collector {
         }
         if wanted.has_any(&[Section::Health, Section::Peers]) {
             report.health = self.daemon.health.status();
-            report.warnings = [outages::find(&report), report.warnings].concat();
+            report.warnings = [outages::warnings(&report), report.warnings].concat();
         }
         if wanted.has(Section::Flows) {
             report.flows = self.flows(&report).await;

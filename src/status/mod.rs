@@ -5,7 +5,7 @@ mod cache;
 mod collector;
 pub(crate) mod http;
 mod metrics;
-mod outages;
+pub(crate) mod outages;
 pub(crate) mod render;
 pub(crate) mod report;
 #[cfg(test)]

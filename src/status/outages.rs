@@ -18,23 +18,32 @@ use crate::tunnel::path::probe::BASE_PLPMTU;
 /// The most hosts, services or paths that one warning names.
 const MAX_NAMES: usize = 5;
 
-/// Returns the warnings, most severe first.
-pub(super) fn find(report: &Report) -> Vec<Warning> {
+/// Returns the outages, most severe first.
+pub(crate) fn find(report: &Report) -> Vec<Warning> {
     let (health, names) = (&report.health, &report.nicknames());
-    let port = report.setting("WEAVE_PORT").unwrap_or("WEAVE_PORT");
-    let paths = |fault| faulty_paths(health, names, fault, port);
+    let paths = |fault| faulty_paths(report, names, fault);
 
     let warnings = [
         lost_hosts(health, names),
         paths(PathFault::Down),
+        crashing_services(health, names),
         closed_ports(report, names),
         diverging_volumes(health, names),
         full_networks(health, names),
         paths(PathFault::Lossy),
-        paths(PathFault::Tcp),
-        paths(PathFault::Relayed),
     ];
     warnings.into_iter().flatten().collect()
+}
+
+/// Returns the outages, followed by the paths that work, but only over TCP or a relay.
+pub(super) fn warnings(report: &Report) -> Vec<Warning> {
+    let names = report.nicknames();
+
+    let mut warnings = find(report);
+    for fault in [PathFault::Tcp, PathFault::Relayed] {
+        warnings.extend(faulty_paths(report, &names, fault));
+    }
+    warnings
 }
 
 fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
@@ -66,6 +75,26 @@ fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
                   start its services on another host and run `weave rmpeer HOST`, or `weave remove \
                   HOST` to revoke its password too";
     Some(Warning::new(message, remedy))
+}
+
+fn crashing_services(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
+    let mut crashing = Vec::new();
+    for service in &health.services {
+        let peers = service.crashing_hosts();
+        if !peers.is_empty() {
+            let hosts = list(peers.into_iter().map(|peer| names.unique(peer)));
+            crashing.push(format!("{} (on {hosts})", service.name));
+        }
+    }
+    if crashing.is_empty() {
+        return None;
+    }
+
+    Some(Warning::new(
+        format!("a service keeps crashing: {}", list(crashing)),
+        "on its host, find the container with `docker ps` and the cause with `docker logs \
+         CONTAINER`; if it is not needed, run `docker stop CONTAINER`",
+    ))
 }
 
 /// Warns about the published ports of other hosts that no host accepts. A container's own host has
@@ -150,13 +179,11 @@ fn full_networks(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
     ))
 }
 
-/// Warns about the paths that have `fault`. `port` is that of the tunnel.
-fn faulty_paths(
-    health: &HealthStatus,
-    names: &Nicknames,
-    fault: PathFault,
-    port: &str,
-) -> Option<Warning> {
+/// Warns about the paths that have `fault`.
+fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<Warning> {
+    let health = &report.health;
+    let port = report.setting("WEAVE_PORT").unwrap_or("WEAVE_PORT");
+
     // Both ends of a path usually report its fault.
     let mut losses = BTreeMap::new();
     for FaultyPath {
@@ -221,7 +248,7 @@ mod tests {
     use crate::status::report::examples;
 
     fn messages(report: &Report) -> Vec<String> {
-        find(report)
+        warnings(report)
             .into_iter()
             .map(|warning| warning.message)
             .collect()
@@ -229,7 +256,7 @@ mod tests {
 
     #[test]
     fn a_healthy_mesh_has_no_outages() {
-        assert_eq!(find(&examples::report()), []);
+        assert_eq!(warnings(&examples::report()), []);
     }
 
     #[test]
@@ -240,6 +267,7 @@ mod tests {
             [
                 "host node3 has been unreachable for 1m 15s; services that are down: shop/api; \
                  services that still run elsewhere: shop",
+                "a service keeps crashing: shop/cache (on node1)",
                 "a service with a volume runs on several hosts, so its clients see different \
                  data: shop/db (on node1, node2)",
                 "containers cannot start, because a network has no free address: web (all 5 in \
@@ -248,7 +276,11 @@ mod tests {
                 "UDP is blocked, so traffic takes a slower path over TCP between node1 and node2",
             ]
         );
-        assert!(find(&report)[4].remedy.starts_with("allow UDP port 6783 "));
+        assert!(
+            warnings(&report)[5]
+                .remedy
+                .starts_with("allow UDP port 6783 ")
+        );
     }
 
     #[test]
@@ -267,5 +299,6 @@ mod tests {
             panic!("expected one warning");
         };
         assert!(message.ends_with(" and 94 more"), "{message}");
+        assert_eq!(find(&report), [], "a relayed path works");
     }
 }

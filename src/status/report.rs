@@ -588,6 +588,7 @@ pub(crate) mod examples {
             services: vec![
                 service("shop", &[2, 3]),
                 service("shop/api", &[3]),
+                crashing_service("shop/cache", 1),
                 ServiceHealth {
                     diverging_hosts: vec![one, two],
                     ..service("shop/db", &[1, 2])
@@ -619,12 +620,21 @@ pub(crate) mod examples {
             reachable: byte != 3,
             containers: 1,
             ready: 1,
+            crashing: 0,
         };
         ServiceHealth {
             name: name.into(),
             hosts: hosts.iter().map(host).collect(),
             diverging_hosts: Vec::new(),
         }
+    }
+
+    /// Returns a service whose only container keeps crashing.
+    pub(crate) fn crashing_service(name: &str, host: u8) -> ServiceHealth {
+        let mut service = service(name, &[host]);
+        service.hosts[0].ready = 0;
+        service.hosts[0].crashing = 1;
+        service
     }
 
     fn health() -> HealthStatus {

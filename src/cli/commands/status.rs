@@ -12,6 +12,7 @@ use crate::cli::error::CommandError;
 use crate::cli::{containers, terminal};
 use crate::config::Paths;
 use crate::docker::engine::Engine;
+use crate::status::outages;
 use crate::status::render::{Section, Style};
 
 /// Refresh interval of `--watch`.
@@ -27,6 +28,9 @@ pub(in crate::cli) struct Status {
     /// Refresh the status every second until interrupted
     #[arg(long, conflicts_with = "json")]
     watch: bool,
+    /// Exit with 1 during an outage, such as a dead host or a service that keeps crashing
+    #[arg(long, conflicts_with = "watch")]
+    check: bool,
 }
 
 #[derive(Debug, Args)]
@@ -45,14 +49,18 @@ impl Status {
         paths: &Paths,
         client: &Client,
     ) -> Result<(), CommandError> {
-        let result = self.show(client).await;
+        let mut result = self.show(client).await;
+        if self.check && result.is_ok() {
+            result = check(client).await;
+        }
+
         if let Err(CommandError::NotRunning { .. }) = result {
             containers::warn_of_affected(&Engine::new(paths.docker_socket()), paths).await;
         }
         result
     }
 
-    async fn show(self, client: &Client) -> Result<(), CommandError> {
+    async fn show(&self, client: &Client) -> Result<(), CommandError> {
         if self.json {
             let url = match self.section {
                 Some(section) => format!("/report?only={section}"),
@@ -129,6 +137,17 @@ impl Version {
         };
         Ok(terminal::print(&text)?)
     }
+}
+
+/// Fails if there is an outage anywhere in the mesh.
+async fn check(client: &Client) -> Result<(), CommandError> {
+    let outages = outages::find(&client.overview().await?);
+    if outages.is_empty() {
+        return Ok(());
+    }
+
+    let lines: Vec<_> = outages.iter().map(|one| format!("outage: {one}")).collect();
+    Err(CommandError::Failed(lines.join("\n")))
 }
 
 fn url(section: Option<Section>, style: Style) -> String {

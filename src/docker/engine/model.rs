@@ -309,6 +309,8 @@ pub(crate) struct ContainerDetail {
     pub image: String,
     /// The container's runtime state.
     pub state: ContainerState,
+    /// How often the restart policy has restarted the container since it was last started by hand.
+    pub restart_count: u32,
     /// The host-independent configuration.
     pub config: ContainerConfig,
     /// The host-dependent configuration.
@@ -334,6 +336,8 @@ pub(crate) struct ContainerState {
     pub status: String,
     /// Whether the container has exited and is waiting to be restarted. `running` is then true.
     pub restarting: bool,
+    /// The exit code of the last run; 0 once the next one has begun.
+    pub exit_code: i32,
     /// The result of the container's health check.
     pub health: Health,
 }

@@ -121,7 +121,7 @@ impl Container {
         }
     }
 
-    fn inspected(container: ContainerDetail) -> Self {
+    pub(super) fn inspected(container: ContainerDetail) -> Self {
         let mut bindings = container.network_settings.ports.values().flatten();
         let publishes_ports = bindings.any(|bindings| !bindings.is_empty());
 

@@ -6,6 +6,7 @@
 //! out of date. While the Engine is unavailable, the cache keeps its last known state.
 
 mod containers;
+mod restarts;
 mod services;
 mod signal;
 mod swarm;
@@ -21,6 +22,7 @@ use tokio::time::{Instant, sleep_until};
 pub(crate) use self::containers::{
     Container, ContainerChanges, Containers, Detail, EndpointDetail,
 };
+pub(crate) use self::restarts::{Restarted, Restarts};
 pub(crate) use self::services::{KnownServices, ServiceKeys};
 pub(crate) use self::swarm::Swarm;
 use self::work_queue::{Outcome, WorkQueue};
@@ -59,6 +61,8 @@ pub(crate) type Gwbridge = BTreeMap<String, Vec<IpAddr>>;
 pub(crate) struct Mirror {
     /// The running containers on this host.
     pub containers: watch::Receiver<Containers>,
+    /// The containers that their restart policy has restarted, including those that are waiting.
+    pub restarts: watch::Receiver<Restarts>,
     /// The networks; `None` until the first response.
     pub networks: watch::Receiver<Option<Vec<Network>>>,
     /// Notified when a network is removed, even one that was too short-lived to be in `networks`.
@@ -88,6 +92,7 @@ impl Mirror {
             signalled: BTreeMap::new(),
             low_priority: watch::Sender::default(),
             containers: watch::Sender::default(),
+            restarts: watch::Sender::default(),
             networks: watch::Sender::default(),
             network_removals: watch::Sender::default(),
             swarm: watch::Sender::default(),
@@ -99,6 +104,7 @@ impl Mirror {
 
         let mirror = Self {
             containers: synchroniser.containers.subscribe(),
+            restarts: synchroniser.restarts.subscribe(),
             networks: synchroniser.networks.subscribe(),
             network_removals: synchroniser.network_removals.subscribe(),
             swarm: synchroniser.swarm.subscribe(),
@@ -179,6 +185,7 @@ struct Synchroniser {
     signalled: BTreeMap<String, Instant>,
     low_priority: watch::Sender<BTreeSet<Query>>,
     containers: watch::Sender<Containers>,
+    restarts: watch::Sender<Restarts>,
     networks: watch::Sender<Option<Vec<Network>>>,
     network_removals: watch::Sender<()>,
     swarm: watch::Sender<Option<Swarm>>,
@@ -288,7 +295,10 @@ impl Synchroniser {
     }
 
     fn handle_container_event(&mut self, id: &str, event: &Event, now: Instant) {
-        let needs_inspection = self.update(|containers| containers.handle_event(id, event));
+        let mut needs_inspection = self.update(|containers| containers.handle_event(id, event));
+        self.restarts
+            .send_modify(|restarts| needs_inspection |= restarts.handle_event(id, event, now));
+
         if event.action == "kill" {
             let timeout = self.containers.borrow().survival_timeout(id);
             self.signalled.insert(id.to_owned(), now + timeout);
@@ -335,13 +345,18 @@ impl Synchroniser {
     fn apply(&mut self, query: &Query, response: QueryResult, now: Instant) -> Outcome {
         match response {
             QueryResult::Containers(list) => {
-                for id in self.update(|containers| containers.handle_list(list)) {
+                let mut ids = self.restarts.borrow().to_inspect(&list);
+                ids.extend(self.update(|containers| containers.handle_list(list)));
+                for id in ids {
                     self.queries.request(Query::Container(id), now);
                 }
                 Outcome::Settled
             }
             QueryResult::Container(container) => {
                 if let Query::Container(id) = query {
+                    self.restarts.send_modify(|restarts| {
+                        restarts.handle_inspected(id, container.as_ref(), now);
+                    });
                     self.update(|containers| containers.handle_inspected(id, container));
                 }
                 Outcome::Done
@@ -417,7 +432,7 @@ fn replace<T: PartialEq>(sender: &watch::Sender<T>, new: T) -> bool {
 /// events that cannot.
 fn is_update(action: &str) -> bool {
     let updates = [
-        "start", "kill", "die", "destroy", "rename", "pause", "unpause",
+        "start", "kill", "die", "stop", "destroy", "rename", "pause", "unpause",
     ];
     updates.contains(&action) || action.starts_with("health_status")
 }

@@ -18,8 +18,9 @@ use super::probes::sandboxes::SandboxProbe;
 use super::snapshot::{Connected, Labelled, Snapshot};
 use crate::attach::AttachedEndpoints;
 use crate::common::labels::ContainerLabels;
+use crate::common::types::SegmentId;
 use crate::docker::engine::{EngineError, Network};
-use crate::docker::mirror::{Container, Containers, Query};
+use crate::docker::mirror::{Container, Containers, Query, Restarted};
 use crate::gateway::has_gateway_label;
 use crate::network::JoinedEndpoints;
 use crate::policy::Identity;
@@ -51,6 +52,8 @@ pub(super) struct Observer {
     /// The rounds in which the containers must still be examined. That is most of an idle daemon's
     /// work otherwise.
     rounds_left: u8,
+    /// The containers that Docker restarts, by ID.
+    restarted: BTreeMap<String, Restarted>,
     interfaces: InterfaceProbe,
     sandboxes: SandboxProbe,
     paths: PathProbe,
@@ -98,6 +101,7 @@ impl Observer {
             snapshot,
             inputs,
             rounds_left: ROUNDS_PER_CHANGE,
+            restarted: BTreeMap::new(),
             interfaces: InterfaceProbe::new(),
             sandboxes: SandboxProbe::new(),
             paths: PathProbe::new(),
@@ -109,9 +113,12 @@ impl Observer {
 
     /// Returns the current state. A fact whose probe fails keeps its previous value.
     pub(super) async fn observe(&mut self) -> &Snapshot {
-        if self.inputs.take_change() {
+        // A crash loop ends with the passing of time, of which no subscription tells.
+        let restarted = self.daemon.docker.restarts.borrow().all(Instant::now());
+        if self.inputs.take_change() || restarted != self.restarted {
             self.rounds_left = ROUNDS_PER_CHANGE;
         }
+        self.restarted = restarted;
 
         self.read_settings();
         let previous = self.read_mirror();
@@ -206,8 +213,8 @@ impl Observer {
         let interfaces = self
             .interfaces
             .probe(daemon, containers, &networks, has_changed);
-        let connected =
-            has_changed.then(|| probe("the services", connected(daemon, containers, previous)));
+        let connected = connected(daemon, snapshot, previous, &self.restarted);
+        let connected = has_changed.then(|| probe("the services", connected));
         let sandboxes = self.sandboxes.probe(daemon, containers);
         let (interfaces, sandboxes, labelled, connected) = tokio::join!(
             probe("the interfaces of containers", interfaces),
@@ -295,11 +302,18 @@ async fn labelled(
 
 /// Returns the containers on our networks. One that was not among the `previous` is left out, so
 /// that neither a short-lived container nor the successor of one on another host is published.
+/// Those that are `restarted` stay, even while they are not running.
 async fn connected(
     daemon: &Subsystems,
-    containers: &Containers,
+    snapshot: &Snapshot,
     previous: &Containers,
+    restarted: &BTreeMap<String, Restarted>,
 ) -> Result<Vec<Connected>, EngineError> {
+    let containers = &snapshot.containers;
+    let mut all = BTreeMap::new();
+    all.extend(restarted.iter().map(|(id, one)| (id, &one.container)));
+    all.extend(containers.running().map(|one| (&one.id, one)));
+
     let mut segments = BTreeMap::<String, BTreeSet<_>>::new();
     for attached in daemon.attachments.endpoints().borrow().values() {
         let owner = attached.owner().to_owned();
@@ -312,7 +326,7 @@ async fn connected(
     let settled: BTreeSet<_> = previous.running().map(|container| &container.id).collect();
 
     let mut connected = Vec::new();
-    for container in containers.running() {
+    for container in all.into_values() {
         let Container {
             id,
             name,
@@ -324,7 +338,12 @@ async fn connected(
         let endpoints = container.endpoints().filter_map(|(id, _)| joined.get(&id));
         segments.extend(endpoints.map(|endpoint| endpoint.segment.clone()));
 
-        let is_new = previous.is_known() && !settled.contains(id);
+        let restarted = restarted.get(id);
+        if segments.is_empty() && restarted.is_some_and(|one| one.is_waiting || one.is_crashing) {
+            segments = segments_between_runs(daemon, snapshot, container);
+        }
+
+        let is_new = previous.is_known() && !settled.contains(id) && restarted.is_none();
         if segments.is_empty() || is_new || containers.is_stopping(container) {
             continue;
         }
@@ -334,7 +353,33 @@ async fn connected(
             container: Arc::clone(container),
             identity: Identity::new(name, ContainerLabels::new(labels, image.as_ref())),
             segments,
+            is_crashing: restarted.is_some_and(|restarted| restarted.is_crashing),
         });
     }
     Ok(connected)
+}
+
+/// Returns the segments of a container that has no endpoints, because it waits for a restart.
+fn segments_between_runs(
+    daemon: &Subsystems,
+    snapshot: &Snapshot,
+    container: &Container,
+) -> BTreeSet<SegmentId> {
+    let mut segments = BTreeSet::new();
+    for attachment in &container.attachments {
+        if let Ok(network) = attachment.network_id.parse()
+            && let Some(spec) = daemon.networks.spec(&network)
+        {
+            segments.insert(spec.segment());
+        }
+    }
+
+    // Docker knows nothing of `weave attach`, and removes a swarm network with its last endpoint.
+    let mut known = snapshot.connected.iter();
+    if segments.is_empty()
+        && let Some(known) = known.find(|known| known.container.id == container.id)
+    {
+        segments.clone_from(&known.segments);
+    }
+    segments
 }

@@ -26,6 +26,7 @@ pub(super) fn services(snapshot: &Snapshot) -> BTreeMap<String, Placement> {
         container,
         identity,
         segments,
+        is_crashing,
     } in &snapshot.connected
     {
         // A container of `docker compose run` has its service's labels, but not its name.
@@ -39,10 +40,15 @@ pub(super) fn services(snapshot: &Snapshot) -> BTreeMap<String, Placement> {
 
         let placement = services.entry(identity.to_string()).or_default();
         placement.containers += 1;
-        placement.ready += u32::from(container.state == TaskState::Ready);
+        if *is_crashing {
+            placement.crashing += 1;
+        } else if container.state == TaskState::Ready {
+            placement.ready += 1;
+        }
+
         if expects_one_copy(container) {
             placement.exclusive_on.extend(segments.iter().cloned());
-        } else if identity.service.is_none() {
+        } else if identity.service.is_none() && !is_crashing {
             plain.insert(&container.name);
         }
     }
@@ -50,6 +56,9 @@ pub(super) fn services(snapshot: &Snapshot) -> BTreeMap<String, Placement> {
     for name in plain.into_iter().skip(MAX_PLAIN_CONTAINERS) {
         services.remove(name);
     }
+
+    let mut services = Vec::from_iter(services);
+    services.sort_by_key(|(_, placement)| placement.crashing == 0);
     services.into_iter().take(MAX_SERVICES).collect()
 }
 
@@ -88,6 +97,7 @@ mod tests {
             container: container.clone(),
             identity: Identity::new(&container.name, ContainerLabels::all_own(&container.labels)),
             segments: [SegmentId::of_name("web")].into(),
+            is_crashing: container.labels.contains_key("crashing"),
         });
         services(&Snapshot {
             connected: connected.collect(),
@@ -103,7 +113,7 @@ mod tests {
         let expected = Placement {
             containers: 2,
             ready: 2,
-            exclusive_on: BTreeSet::new(),
+            ..Placement::default()
         };
         assert_eq!(services, [("shop/db".to_owned(), expected)].into());
     }
@@ -123,6 +133,19 @@ mod tests {
         assert!(!is_exclusive(DB, r#"{"Type":"bind","RW":true}"#));
         assert!(!is_exclusive(&format!(r#""{REPLICATED}":"true""#), VOLUME));
         assert!(!is_exclusive(&format!(r#""{SWARM_TASK}":"t1""#), VOLUME));
+    }
+
+    #[test]
+    fn a_crashing_container_is_not_ready_and_is_never_left_out() {
+        let mut containers = vec![("", VOLUME); 999];
+        containers.push((r#""crashing":"""#, ""));
+
+        let expected = Placement {
+            containers: 1,
+            crashing: 1,
+            ..Placement::default()
+        };
+        assert_eq!(services_of(&containers)["c999"], expected);
     }
 
     #[test]

@@ -51,7 +51,8 @@ pub(super) struct Snapshot {
     /// The published ports. Empty unless a container is `labelled`.
     pub ports: Vec<PortStatus>,
 
-    /// The containers on our networks that have been running since the previous round.
+    /// The containers on our networks that have been running since the previous round, or that
+    /// Docker restarts.
     pub connected: Vec<Connected>,
     /// The faulty paths to other peers, each with its loss in percent if that is the fault.
     pub faulty_paths: Vec<(PeerId, PathFault, Option<u8>)>,
@@ -64,6 +65,7 @@ pub(super) struct Connected {
     pub container: Arc<Container>,
     pub identity: Identity,
     pub segments: BTreeSet<SegmentId>,
+    pub is_crashing: bool,
 }
 
 /// A container with the label `works.weave.publish` or `works.weave.gateway`.

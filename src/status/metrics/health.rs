@@ -18,6 +18,7 @@ fn containers(metrics: &mut Snapshot, report: &Report) {
     let own_id = report.mesh.as_ref().map(|mesh| mesh.id);
 
     let mut samples = Vec::new();
+    let mut crashing = Vec::new();
     for service in &report.health.services {
         for host in service
             .hosts
@@ -30,12 +31,20 @@ fn containers(metrics: &mut Snapshot, report: &Report) {
                     count,
                 ));
             }
+            if host.crashing > 0 {
+                crashing.push((labels(&[("service", &service.name)]), host.crashing));
+            }
         }
     }
     metrics.gauges(
         "weave_service_containers",
-        "Running containers of each service on this host",
+        "Running and restarting containers of each service on this host",
         samples,
+    );
+    metrics.gauges(
+        "weave_service_crashing_containers",
+        "Containers of each service on this host that keep crashing",
+        crashing,
     );
 }
 

@@ -66,8 +66,14 @@ fn services(report: &Report, limit: usize, text: &mut Text) {
     for service in services.iter().take(limit) {
         let mut hosts = Vec::new();
         for host in &service.hosts {
-            let note = if host.reachable { "" } else { " (unreachable)" };
-            hosts.push((host.reachable, names.unique(host.peer) + note));
+            let note = if !host.reachable {
+                " (unreachable)"
+            } else if host.crashing > 0 {
+                " (crashing)"
+            } else {
+                ""
+            };
+            hosts.push((note.is_empty(), names.unique(host.peer) + note));
         }
         hosts.sort();
         let hosts: Vec<_> = hosts.into_iter().map(|(_, name)| name).collect();

@@ -87,10 +87,11 @@ fn health_lists_faults_first() {
             Style::Plain
         ),
         "\
-SERVICE   READY  HOSTS                       PUBLISHED PORTS
-shop      1/2    node3 (unreachable), node2  443/tcp
-shop/api  0/1    node3 (unreachable)         -
-shop/db   2/2    node1, node2                -
+SERVICE     READY  HOSTS                       PUBLISHED PORTS
+shop        1/2    node3 (unreachable), node2  443/tcp
+shop/api    0/1    node3 (unreachable)         -
+shop/cache  0/1    node1 (crashing)            -
+shop/db     2/2    node1, node2                -
 
 HOST   PATH           RTT     LOSS
 node3  unreachable    -       -
