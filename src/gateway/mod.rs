@@ -57,9 +57,9 @@ pub(crate) use self::label::{
 pub(crate) use self::shell::{Dependencies, Gateways, NoGateway};
 pub(crate) use self::state::scope::Config;
 pub(crate) use self::state::{OutsideAddresses, Running};
-pub(crate) use self::status::PortStatus;
 #[cfg(test)]
-pub(crate) use self::status::{BackendStatus, DeclinedStatus};
+pub(crate) use self::status::DeclinedStatus;
+pub(crate) use self::status::{BackendStatus, PortStatus};
 use crate::linux::netlink::NetlinkError;
 use crate::linux::nftables::NftError;
 use crate::network::NetworkError;

@@ -14,9 +14,9 @@ use std::time::Instant;
 use parking_lot::Mutex;
 
 pub(crate) use self::record::Placement;
-pub(crate) use self::status::{AddressUsage, FaultyPath, HealthStatus, ServiceHealth};
+pub(crate) use self::status::{AddressUsage, FaultyPath, HealthStatus, ServiceHealth, ServiceHost};
 #[cfg(test)]
-pub(crate) use self::status::{FullNetwork, LostHost, ServiceHost};
+pub(crate) use self::status::{FullNetwork, LostHost};
 pub(crate) use self::table::Observations;
 use self::table::Table;
 use crate::mesh::{Kind, Mesh};

@@ -21,11 +21,12 @@ use super::client::Client;
 use super::error::CommandError;
 use super::lifecycle::docker_host::DockerHost;
 use super::terminal;
-use crate::common::lookup::Ambiguous;
+use crate::common::lookup::{Ambiguous, could_be_prefix};
 use crate::common::types::{DnsName, PeerId};
 use crate::config::Paths;
 use crate::control::PolicyCommand;
 use crate::docker::engine::{ContainerDetail, Engine};
+use crate::health::{ServiceHealth, ServiceHost};
 use crate::linux::ip_version::IpVersion;
 use crate::linux::netns::NetNs;
 use crate::network::{EndpointStatus, HOST, PathFault, Transport};
@@ -64,6 +65,13 @@ type Candidates<'a> = BTreeMap<String, Vec<&'a EndpointStatus>>;
 /// The addresses of a destination, each with its endpoint if the name has selected one.
 type Addresses<'a> = BTreeMap<IpAddr, Option<&'a EndpointStatus>>;
 
+/// Where the name of the destination leads.
+struct Resolution<'a> {
+    addresses: Addresses<'a>,
+    /// Whether the source fails to resolve the name, so that it cannot find these addresses itself.
+    has_failed: bool,
+}
+
 /// The result of one step of a trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
@@ -75,7 +83,7 @@ enum Outcome {
 impl Trace {
     pub(super) async fn run(self, paths: &Paths, client: &Client) -> Result<(), CommandError> {
         if let Ok(from) = self.from.parse() {
-            return published::trace(client, from, &self.to).await;
+            return published::trace(paths, client, from, &self.to).await;
         }
 
         let Destination { host, traffic } = self.to;
@@ -108,12 +116,19 @@ impl Trace {
         };
 
         tracer.describe_source(owner.name.trim_start_matches('/'))?;
+        let resolution = tracer.resolve(&host).await?;
         let mut forecasts = Vec::new();
-        for (address, holder) in tracer.resolve(&host).await? {
-            forecasts.push((address, tracer.follow_address(address, holder).await?));
+        for (address, holder) in resolution.addresses {
+            forecasts.extend(tracer.follow_address(address, holder).await?);
         }
 
         match tracer.probe(forecasts)? {
+            Conclusion::Reachable | Conclusion::Unknown if resolution.has_failed => {
+                Err(CommandError::Unreachable(format!(
+                    "{name} cannot resolve {host}; check the source's /etc/resolv.conf, and that \
+                     the destination has this name or alias on a network of the source"
+                )))
+            }
             Conclusion::Reachable => Ok(()),
             Conclusion::Denied => Err(CommandError::Denied(format!(
                 "network policy denies {name} access to {host} ({traffic})"
@@ -144,32 +159,51 @@ impl<'a> Tracer<'a> {
     }
 
     /// Resolves a name as the source container would, or else as that of a container or service.
-    async fn resolve(&self, host: &str) -> Result<Addresses<'a>, CommandError> {
+    async fn resolve(&self, host: &str) -> Result<Resolution<'a>, CommandError> {
+        let found = |addresses| Resolution {
+            addresses,
+            has_failed: false,
+        };
+
         if let Ok(address) = host.parse() {
-            return Ok([(address, None)].into());
+            return Ok(found([(address, None)].into()));
         }
 
-        // PROJECT/SERVICE is not a name that the source could look up.
-        if host.contains('/') {
+        // These are not names that the source would look up.
+        if host.contains('/') || self.is_container_id(host).await? {
             let addresses = self.look_up_container(host).await?;
             let text = format!("{host} has {}", list(addresses.keys()));
             print_step(Outcome::Passed, "name", &text)?;
-            return Ok(addresses);
+            return Ok(found(addresses));
         }
 
         match probe::in_namespace(&self.namespace, self.resolver.look_up(host))? {
             Ok(addresses) => {
                 self.describe_resolution(host, &addresses).await?;
-                Ok(addresses.into_iter().map(|to| (to, None)).collect())
+                Ok(found(addresses.into_iter().map(|to| (to, None)).collect()))
             }
             Err(error) => {
                 self.check_withheld_name(host).await?;
 
                 let text = format!("{error}; looking for a container or service with that name");
-                print_step(Outcome::Warning, "name", &text)?;
-                self.look_up_container(host).await
+                print_step(Outcome::Failed, "name", &text)?;
+                Ok(Resolution {
+                    addresses: self.look_up_container(host).await?,
+                    has_failed: true,
+                })
             }
         }
+    }
+
+    /// Returns whether `name` begins the ID of a local container, and is no name of anything.
+    async fn is_container_id(&self, name: &str) -> Result<bool, CommandError> {
+        let endpoints = &self.report.endpoints;
+        let mut ids = endpoints.iter().filter_map(|e| e.container_id.as_ref());
+        let is_prefix = could_be_prefix(name) && ids.any(|id| id.starts_with(name));
+        let is_name = endpoints
+            .iter()
+            .any(|e| e.container.as_deref() == Some(name));
+        Ok(is_prefix && !is_name && self.locate(name).await?.is_empty())
     }
 
     /// Prints what a name resolves to, and whether the hosts file hides a container of that name.
@@ -259,6 +293,10 @@ impl<'a> Tracer<'a> {
 
     /// Returns the error for a name that none of the hosts that respond has.
     fn not_found(&self, name: &str) -> CommandError {
+        if let Some(error) = crash_of(self.report, name) {
+            return error;
+        }
+
         let missing =
             format!("no container or service named {name} is running on this host's networks");
         let namesakes = self.namesakes(name);
@@ -291,9 +329,20 @@ impl<'a> Tracer<'a> {
             return CommandError::Unreachable(message);
         }
 
+        // The container names and aliases of a service are known only while it runs.
+        let crashing = describe_crashes(self.report, |_| true);
+        if !crashing.is_empty() {
+            return CommandError::Failed(format!(
+                "cannot tell where {name} runs: no running container has that name, but {}; see \
+                 `weave status`",
+                list(crashing)
+            ));
+        }
+
         CommandError::Usage(format!(
-            "{missing}; if the name is right, look for a stopped container with `docker ps --all` \
-             on its host"
+            "{missing}; if the name is right, run `docker ps --all` on its host: the container may \
+             have stopped, or be on no Weave Net network, as when its Compose file lacks \
+             `networks:`"
         ))
     }
 
@@ -326,9 +375,13 @@ impl<'a> Tracer<'a> {
 
         let mut namesakes = Vec::new();
         for service in &self.report.health.services {
-            if service.name == name || service.name.rsplit('/').next() == Some(name) {
+            if is_named(&service.name, name) {
                 let hosts = service.hosts.iter().map(|host| nicknames.unique(host.peer));
-                namesakes.push(format!("{} runs on {}", service.name, list(hosts)));
+                let mut text = format!("{} runs on {}", service.name, list(hosts));
+                if service.ready() == 0 {
+                    text += " (restarting or not ready)";
+                }
+                namesakes.push(text);
             }
         }
         namesakes
@@ -377,19 +430,20 @@ impl<'a> Tracer<'a> {
         Ok(candidates)
     }
 
-    /// Follows an address to the containers behind it, which are several for a virtual IP.
+    /// Follows an address to the containers behind it, which are several for a virtual IP. Returns
+    /// the addresses to probe.
     async fn follow_address(
         &self,
         address: IpAddr,
         holder: Option<&EndpointStatus>,
-    ) -> Result<Forecast, CommandError> {
+    ) -> Result<Vec<(IpAddr, Forecast)>, CommandError> {
         let services = &self.report.services;
         let service = services.iter().find(|service| service.vip == address);
         let (Some(service), None) = (service, holder) else {
             // The probe takes the same path as a connection, so it has the last word on that path.
             return match self.follow_container(address, holder).await? {
-                Forecast::Broken => Ok(Forecast::Open),
-                forecast => Ok(forecast),
+                Forecast::Broken => Ok(vec![(address, Forecast::Open)]),
+                forecast => Ok(vec![(address, forecast)]),
             };
         };
 
@@ -399,25 +453,30 @@ impl<'a> Tracer<'a> {
         if tasks.is_empty() {
             let text = format!("{subject}, which has no ready tasks");
             print_step(Outcome::Failed, "service", &text)?;
-            return Ok(Forecast::Broken);
+            return Ok(vec![(address, Forecast::Broken)]);
         }
         let text = format!("{subject}, which balances over {}", list(&tasks));
         print_step(Outcome::Passed, "service", &text)?;
 
         // A connection may go to any task, so there is a forecast only if they all agree.
         let mut forecasts = Vec::new();
-        for task in tasks {
+        for &task in &tasks {
             // The load balancer knows sooner than the health records that a task is ready.
             forecasts.push(match self.follow_container(task, None).await? {
                 Forecast::NotReady => Forecast::Open,
                 forecast => forecast,
             });
         }
-        if forecasts.iter().all(|forecast| *forecast == forecasts[0]) {
-            Ok(forecasts[0])
-        } else {
-            Ok(Forecast::Broken)
+        if forecasts.iter().any(|forecast| *forecast != forecasts[0]) {
+            return Ok(vec![(address, Forecast::Broken)]);
         }
+
+        // A probe of the virtual IP reaches only one of the tasks.
+        let mut probes = vec![(address, forecasts[0])];
+        if forecasts[0] == Forecast::Open && tasks.len() > 1 {
+            probes.extend(tasks.into_iter().map(|task| (task, Forecast::Open)));
+        }
+        Ok(probes)
     }
 
     /// Checks the network, the transport and the policy on the way to one container.
@@ -472,19 +531,20 @@ impl<'a> Tracer<'a> {
             return Ok(Forecast::Open);
         }
 
-        let is_unready = self.is_unready(to).await?;
-        if is_unready {
-            let text = format!(
-                "{name} is paused, unhealthy or starting; see `docker ps` on {}",
-                to.host
-            );
+        let unready = self.unready_service(to).await?;
+        if let Some(service) = unready {
+            let state = match service.crashing {
+                0 => "is paused, unhealthy or starting",
+                _ => "keeps crashing",
+            };
+            let text = format!("{name} {state}; see `docker ps` on {}", to.host);
             print_step(Outcome::Warning, "container", &text)?;
         }
 
         match self.check_policy(from, address).await? {
             Forecast::Open if self.is_path_down(to) => Ok(Forecast::PathDown),
             Forecast::Open if transport == Outcome::Failed => Ok(Forecast::Broken),
-            Forecast::Open if is_unready => Ok(Forecast::NotReady),
+            Forecast::Open if unready.is_some() => Ok(Forecast::NotReady),
             forecast => Ok(forecast),
         }
     }
@@ -651,29 +711,32 @@ impl<'a> Tracer<'a> {
         own.flat_map(|segment| &segment.networks)
     }
 
-    /// Returns whether the host of an endpoint reports that no container of its service is ready.
-    async fn is_unready(&self, endpoint: &EndpointStatus) -> Result<bool, CommandError> {
+    /// Returns what the host of an endpoint reports of its service, if no container is ready there.
+    async fn unready_service(
+        &self,
+        endpoint: &EndpointStatus,
+    ) -> Result<Option<&'a ServiceHost>, CommandError> {
         // A local endpoint names no peer.
         let own = self.report.mesh.as_ref().map(|mesh| mesh.id);
         let peer = endpoint.peer.or(own);
 
         for service in &self.report.health.services {
             let mut unready = service.hosts.iter().filter(|host| host.ready == 0);
-            if !unready.any(|host| Some(host.peer) == peer) {
+            let Some(host) = unready.find(|host| Some(host.peer) == peer) else {
                 continue;
-            }
+            };
 
             // A container that belongs to no service is listed under its own name.
             if endpoint.container.as_ref() == Some(&service.name) {
-                return Ok(true);
+                return Ok(Some(host));
             }
             let located = self.locate(&service.name).await?;
             let identity = located.get(endpoint.endpoint.short());
             if identity.is_some_and(|identity| identity.to_string() == service.name) {
-                return Ok(true);
+                return Ok(Some(host));
             }
         }
-        Ok(false)
+        Ok(None)
     }
 
     /// Returns the containers of a service on all hosts, by the short ID of their endpoints.
@@ -712,6 +775,39 @@ impl<'a> Tracer<'a> {
             format!("{network} ({})", list(&endpoint.addresses))
         }))
     }
+}
+
+/// Returns the error for a destination that is missing because it keeps crashing, if it does.
+fn crash_of(report: &Report, name: &str) -> Option<CommandError> {
+    let crashing = describe_crashes(report, |service| is_named(&service.name, name));
+    if crashing.is_empty() {
+        return None;
+    }
+
+    Some(CommandError::Unreachable(format!(
+        "{}; find the cause with `docker ps` and `docker logs CONTAINER` there",
+        list(crashing)
+    )))
+}
+
+/// Says which of the selected services keep crashing, and where.
+fn describe_crashes(report: &Report, is_selected: impl Fn(&ServiceHealth) -> bool) -> Vec<String> {
+    let nicknames = report.nicknames();
+
+    let mut crashing = Vec::new();
+    for service in &report.health.services {
+        let peers = service.crashing_hosts();
+        if is_selected(service) && !peers.is_empty() {
+            let hosts = list(peers.into_iter().map(|peer| nicknames.unique(peer)));
+            crashing.push(format!("{} keeps crashing on {hosts}", service.name));
+        }
+    }
+    crashing
+}
+
+/// Returns whether `name` is that of `service`, with or without its project.
+fn is_named(service: &str, name: &str) -> bool {
+    service == name || service.rsplit('/').next() == Some(name)
 }
 
 /// Explains that the source has the network of `owner`, and fails if it has lost that network.

@@ -1,21 +1,34 @@
 //! Traces the way from a client outside the mesh to a published port.
 //!
-//! No probe can be sent in the name of that client, so this only explains the configuration.
+//! No probe can be sent in the name of that client. The configuration decides whether it is
+//! admitted, and a probe from this host whether a server listens.
 
 use std::net::IpAddr;
 
 use super::destination::Destination;
-use super::{Outcome, list, print_step};
+use super::probe::{self, Response};
+use super::{Outcome, crash_of, is_named, list, print_step};
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
+use crate::cli::lifecycle::docker_host::DockerHost;
 use crate::common::types::PeerId;
+use crate::config::Paths;
 use crate::control::PolicyCommand;
-use crate::gateway::{PortStatus, loopback_client};
+use crate::gateway::{BackendStatus, PortStatus, loopback_client};
+use crate::linux::netns::NetNs;
 use crate::policy::{Decision, Traffic, Verdict};
 use crate::status::Report;
 use crate::status::render::Section;
 
+/// A container that may get the client's connection.
+struct Server<'a> {
+    backend: &'a BackendStatus,
+    address: IpAddr,
+    target: Traffic,
+}
+
 pub(super) async fn trace(
+    paths: &Paths,
     client: &Client,
     from: IpAddr,
     to: &Destination,
@@ -28,8 +41,11 @@ pub(super) async fn trace(
         )));
     }
 
-    let report = client.sections(&[Section::Ports]).await?;
+    let report = client.sections(&[Section::Ports, Section::Health]).await?;
     let Some((status, offset)) = find_port(&report, to) else {
+        if let Some(error) = crash_of(&report, host) {
+            return Err(error);
+        }
         return Err(CommandError::Failed(format!(
             "cannot tell whether {from} reaches {host} ({traffic}): the port is not in `weave \
              status ports`, and the trace does not see those of Docker's `-p`, its routing mesh \
@@ -38,12 +54,13 @@ pub(super) async fn trace(
     };
     let unreachable =
         || CommandError::Unreachable(format!("{from} cannot reach {host} ({traffic})"));
+    let unserved = || crash_of(&report, &status.service).unwrap_or_else(unreachable);
 
     let nicknames = report.nicknames();
     let subject = format!("{} publishes {}", status.service, status.port);
     if status.open_on.is_empty() {
         print_step(Outcome::Failed, "port", &format!("{subject} on no host"))?;
-        return Err(unreachable());
+        return Err(unserved());
     }
     let hosts = list(status.open_on.iter().map(|peer| nicknames.unique(*peer)));
     print_step(Outcome::Passed, "port", &format!("{subject} on {hosts}"))?;
@@ -69,6 +86,7 @@ pub(super) async fn trace(
         print_step(Outcome::Warning, "source", &text)?;
     }
 
+    let mut servers = Vec::new();
     let mut verdicts = Vec::new();
     for backend in status.backends.iter().filter(|b| b.ready && b.reachable) {
         if from.is_loopback() && report.mesh.as_ref().is_some_and(|m| m.id != backend.peer) {
@@ -94,6 +112,11 @@ pub(super) async fn trace(
         let (outcome, summary) = super::summarise(verdict);
         print_step(outcome, "policy", &format!("{summary}: {reason}"))?;
         verdicts.push(verdict);
+        servers.push(Server {
+            backend,
+            address,
+            target,
+        });
     }
 
     if verdicts.is_empty() {
@@ -101,7 +124,7 @@ pub(super) async fn trace(
             "no reachable host has a ready container with an address in the family of {from}"
         );
         print_step(Outcome::Failed, "backend", &text)?;
-        return Err(unreachable());
+        return Err(unserved());
     }
     if verdicts.iter().all(|verdict| *verdict == Verdict::Denied) {
         return Err(CommandError::Denied(format!(
@@ -119,8 +142,97 @@ pub(super) async fn trace(
              apply to it"
         )));
     }
-    let text = format!("none can be sent as {from}, so firewalls and the server are not checked");
+
+    let mut outcomes = probe_local_servers(paths, client, &report, &servers).await?;
+    if outcomes.is_empty()
+        && let Some(address) = address_to_probe(&report, status, from, frontend)
+    {
+        outcomes.push(probe_port(address, *traffic).await?);
+    }
+
+    if outcomes.contains(&Outcome::Failed) {
+        return Err(CommandError::Unreachable(format!(
+            "{from} cannot reach {host} ({traffic}): check that {} listens on port {} at all of \
+             its addresses, or correct the label works.weave.publish",
+            status.service, servers[0].target
+        )));
+    }
+    if outcomes.is_empty() || outcomes.contains(&Outcome::Warning) {
+        return Err(CommandError::Failed(format!(
+            "cannot tell whether {from} reaches {host} ({traffic}): the port admits it, but the \
+             server has not answered this host; run `weave trace` on {}",
+            nicknames.unique(servers[0].backend.peer)
+        )));
+    }
+
+    let text = format!("none can be sent as {from}, so the firewalls on its way are not checked");
     Ok(print_step(Outcome::Warning, "probe", &text)?)
+}
+
+/// Probes each server on this host from its own namespace, where no policy applies.
+async fn probe_local_servers(
+    paths: &Paths,
+    client: &Client,
+    report: &Report,
+    servers: &[Server<'_>],
+) -> Result<Vec<Outcome>, CommandError> {
+    let own = report.mesh.as_ref().map(|mesh| mesh.id);
+    let docker = DockerHost::connect(None, paths, client).await?;
+
+    let mut outcomes = Vec::new();
+    for server in servers.iter().filter(|s| Some(s.backend.peer) == own) {
+        let name = &server.backend.container;
+        let pid = docker.engine.container(name).await?.state.pid;
+        let namespace = NetNs::open(format!("/proc/{pid}/ns/net"))?;
+
+        let probe = probe::probe(server.address, server.target);
+        let response = probe::in_namespace(&namespace, probe)?;
+        let outcome = match response {
+            Response::Reply(_) | Response::PingOnly => Outcome::Passed,
+            Response::Refusal => Outcome::Failed,
+            Response::Timeout | Response::Error(_) => Outcome::Warning,
+        };
+        let text = format!("{} inside {name}: {response}", server.target);
+        print_step(outcome, "probe", &text)?;
+        outcomes.push(outcome);
+    }
+    Ok(outcomes)
+}
+
+/// Probes the published port from this host. Silence proves nothing, because a policy that admits
+/// the client may deny this host.
+async fn probe_port(address: IpAddr, traffic: Traffic) -> Result<Outcome, CommandError> {
+    let response = probe::probe(address, traffic).await;
+    let outcome = match response {
+        Response::Reply(_) => Outcome::Passed,
+        Response::Refusal => Outcome::Failed,
+        _ => Outcome::Warning,
+    };
+
+    let text = format!("{traffic} from this host to {address}: {response}");
+    print_step(outcome, "probe", &text)?;
+    Ok(outcome)
+}
+
+/// Returns an address at which the port is open: `frontend` if that is a host's, and otherwise
+/// preferably one of this host.
+fn address_to_probe(
+    report: &Report,
+    status: &PortStatus,
+    from: IpAddr,
+    frontend: Option<IpAddr>,
+) -> Option<IpAddr> {
+    if frontend.is_some_and(|address| owners(report, address).len() == 1) {
+        return frontend;
+    }
+
+    let mesh = report.mesh.as_ref()?;
+    let mut peers = Vec::from_iter(&mesh.peers);
+    peers.retain(|peer| status.open_on.contains(&peer.id));
+    peers.sort_by_key(|peer| peer.id != mesh.id);
+
+    let mut addresses = peers.iter().flat_map(|p| &p.addresses).map(|a| a.ip());
+    addresses.find(|own| own.is_ipv4() == from.is_ipv4() && status.port.includes(*own))
 }
 
 /// Returns whether the client is at `::1`, or tries to reach a loopback address from elsewhere.
@@ -178,7 +290,7 @@ fn find_port<'a>(report: &'a Report, to: &Destination) -> Option<(&'a PortStatus
     let is_meant = |status: &&PortStatus| {
         let is_there = match address {
             Some(address) => status.port.includes(address),
-            None => status.service == to.host || status.service.ends_with(&format!("/{}", to.host)),
+            None => is_named(&status.service, &to.host),
         };
         is_there && status.port.protocol == protocol && status.port.numbers().contains(&number)
     };

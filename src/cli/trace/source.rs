@@ -34,6 +34,10 @@ pub(super) async fn find(
     };
 
     match detail {
+        Some(detail) if detail.state.restarting => Err(CommandError::Unreachable(format!(
+            "{reference} has exited and is waiting for its restart; see `docker logs {}`",
+            detail.name.trim_start_matches('/')
+        ))),
         Some(detail) if detail.state.running => Ok(detail),
         _ => Err(CommandError::Usage(format!(
             "no container or service named {reference} is running on this host; run `weave trace` \

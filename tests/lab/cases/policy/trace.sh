@@ -12,7 +12,8 @@ scenario "a container in the namespace of another"
 wait_for 15 weave 1 trace sidecar db:80
 assert_exit 4 'shares the network of vpn' weave 1 trace sidecar db:81
 run 1 client weave
-wait_for 15 weave 1 trace client sidecar:80
+wait_for 15 weave 1 trace client "$(d 1 inspect -f '{{.Id}}' vpn):80"
+assert_exit 5 'client cannot resolve sidecar' weave 1 trace client sidecar:80
 d 1 restart -t 0 vpn >/dev/null
 assert_exit 5 'has stopped or restarted since' weave 1 trace sidecar db:80
 
@@ -58,9 +59,16 @@ d 2 rm -f neighbour >/dev/null
 d 2 unpause shop-db-1 >/dev/null
 wait_for 30 weave 1 trace vpn db:80
 
-scenario "the administrator's firewall in front of a published port"
-server 1 site weave --label works.weave.publish=8000:80
+scenario "a port that is published to a target where nothing listens"
+server 1 site weave --label works.weave.publish=8000:80,8001:8080
 wait_for 30 on 2 python3 -S "$CLIENTS/echo.py" tcp $UNDERLAY.1 8000
+for number in 1 2; do
+  wait_for 30 weave $number trace 203.0.113.7 site:8000
+  wait_for 30 says 'check that site listens on port 8080/tcp' weave $number trace 203.0.113.7 site:8001
+done
+assert_exit 5 'nothing listens' weave 1 trace 203.0.113.7 site:8001
+
+scenario "the administrator's firewall in front of a published port"
 on 1 iptables -I DOCKER-USER -i eth0 -j DROP
 assert_times_out on 2 python3 -S "$CLIENTS/echo.py" tcp $UNDERLAY.1 8000
 assert_exit 1 '`-A DOCKER-USER -i eth0 -j DROP` has dropped packets' weave 1 trace $UNDERLAY.2 site:8000

@@ -92,7 +92,8 @@ assert_no_response inside 2 web "tcp $UNDERLAY.2 91"
 has_flow() { weave 2 flows | tr -s ' ' | matches -F "$1"; }
 wait_for 15 has_flow '(outside) guarded 80/tcp allowed'
 wait_for 15 has_flow '(outside) guarded 80/tcp denied'
-assert_exit 0 allowed weave 1 trace $CLIENT $UNDERLAY.1:91
+assert_exit 0 allowed weave 2 trace $CLIENT $UNDERLAY.1:91
+assert_exit 1 'run `weave trace` on host2' weave 1 trace $CLIENT $UNDERLAY.1:91
 assert_exit 4 denied weave 1 trace 198.51.100.1 guarded:91
 for number in 1 2 3; do assert_no_warnings $number; done
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Every host lists the services of all hosts, and reports a second copy of one with a volume, a full
-# subnet and a dead host. Replicas, a restart of the daemon and `weave reset` leave no warning.
+# Every host lists the services of all hosts, and reports a crash loop, a second copy of one with a
+# volume, a full subnet and a dead host. Replicas, a restart of the daemon and `weave reset` leave
+# no warning.
 # Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
@@ -23,6 +24,27 @@ wait_for 20 has_row 1 'shop/worker 1/1 host4 -'
 wait_for 20 has_row 1 'host2 direct, VXLAN .* %'
 wait_for 20 is_quiet 1 2 3 4
 assert_report_matches_schema 1
+
+# Two services crash from their first start. One is stopped, and the other is repaired.
+rm -f "$WORK/repaired"
+for name in cache queue; do
+  d 2 run -d --name $name --network shop --restart unless-stopped --label com.docker.compose.project=shop \
+    --label com.docker.compose.service=$name -v "$WORK:/work" lab sh -c '[ -e /work/repaired ] && exec sleep 3600' >/dev/null
+done
+for number in 1 2; do
+  wait_for 20 warns_first $number 'a service keeps crashing: shop/cache (on host2), shop/queue (on host2)'
+  has_row $number 'shop/cache 0/1 host2 \(crashing\) -' || fail 'the crashing service is not listed'
+done
+assert_refused 'outage: a service keeps crashing' weave 1 status --check --json
+has_metric 2 '^weave_service_crashing_containers\{service="shop/cache"\} 1' || fail 'no metric for the crash loop'
+blames_crash() { [[ $(weave 1 trace web cache:80 2>&1) == *'shop/cache keeps crashing on host2'* ]]; }
+wait_for 20 blames_crash
+d 2 stop cache >/dev/null
+wait_for 20 warns_first 1 'a service keeps crashing: shop/queue (on host2)'
+touch "$WORK/repaired"
+wait_for 60 has_row 1 'shop/queue 1/1 host2 -'
+wait_for 20 weave 1 status --check
+d 2 rm -f cache queue >/dev/null
 
 # A second database is reported on a host that runs neither copy.
 replica 3 db -v data:/data
