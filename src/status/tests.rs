@@ -16,7 +16,7 @@ use base64::Engine;
 use serde_json::{Value, json};
 
 use super::report::{NetworkReport, SegmentReport, examples};
-use super::{Report, http};
+use super::{Report, http, outages};
 use crate::common::types::{Mac, PeerId, SegmentId, Vni};
 use crate::common::warnings::Warnings;
 use crate::config::Scope;
@@ -47,6 +47,7 @@ const INSPECT_SCRIPT: &str = r#"new Promise(done => {
       connections: count('#connections tr') - 1, networks: count('#networks tr') - 1,
       rows: count('#services tr') - 1, first: document.querySelector('#services td').textContent,
       endpoints: count('#endpoints tr') - 1, shares: count('#ipam .share'),
+      commands: count('#problems code'), backticks: document.getElementById('problems').textContent.includes('`'),
       problems: count('#problems li'), hidden: document.getElementById('problems').hidden,
       inside: box.x >= 0 && box.y >= 0 && box.x + box.width <= view.width && box.y + box.height <= view.height,
       fits: document.documentElement.scrollWidth <= innerWidth,
@@ -56,6 +57,14 @@ const INSPECT_SCRIPT: &str = r#"new Promise(done => {
   };
   look();
 })"#;
+
+/// A script that searches for a service, and returns the text of the rows that are left.
+const SEARCH_SCRIPT: &str = r#"{
+  const search = document.getElementById('search');
+  search.value = 'Shop/Cache';
+  search.dispatchEvent(new Event('input'));
+  [...document.querySelectorAll('tr:has(td)')].map(row => row.innerText.trim());
+}"#;
 
 struct Browser {
     process: Child,
@@ -313,6 +322,9 @@ fn report(peers: usize) -> Report {
         service.hosts[0].reachable = reachable(n);
         service
     }));
+    let crashing = examples::crashing_service("shop/cache", 2);
+    report.health.services.push(crashing);
+    report.warnings.extend(outages::find(&report));
     report.flows = flows(&segment);
     report
 }
@@ -401,7 +413,7 @@ fn manual_page_renders_small_and_large_meshes_in_both_themes() {
                 ("networks", 2),
                 ("endpoints", peers + 1),
                 ("shares", peers),
-                ("rows", peers + 2),
+                ("rows", peers + 3),
                 ("problems", problems),
                 ("services", 6),
                 ("allowed", 4),
@@ -412,6 +424,7 @@ fn manual_page_renders_small_and_large_meshes_in_both_themes() {
                 assert_eq!(seen[key], expected, "{key}, {peers} peers, {scheme}");
             }
             assert!(problems > 1);
+            assert!(seen["commands"] != 0 && seen["backticks"] == false);
             assert_eq!(seen["first"], format!("shop/cart{peers}"));
             for (key, expected) in [("hidden", false), ("inside", true), ("fits", true)] {
                 assert_eq!(seen[key], expected, "{key}, {peers} peers, {scheme}");
@@ -444,5 +457,11 @@ fn manual_page_renders_small_and_large_meshes_in_both_themes() {
     expected_report.flows = dense_flows(&expected_report.flows);
     *fake.report.lock().unwrap() = Some(expected_report);
     assert_eq!(browser.inspect(10)["overlaps"], 0);
+
+    let search = json!({"expression": SEARCH_SCRIPT, "returnByValue": true});
+    assert_eq!(
+        browser.call("Runtime.evaluate", &search)["result"]["value"],
+        json!(["shop/cache\tkeeps crashing\t0/1\tnode2 (crashing)"])
+    );
     assert_eq!(browser.errors, Vec::<String>::new());
 }
