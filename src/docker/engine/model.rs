@@ -309,6 +309,8 @@ pub(crate) struct ContainerDetail {
     pub image: String,
     /// The container's runtime state.
     pub state: ContainerState,
+    /// How often the restart policy has restarted the container since it was last started by hand.
+    pub restart_count: u32,
     /// The host-independent configuration.
     pub config: ContainerConfig,
     /// The host-dependent configuration.
@@ -336,6 +338,8 @@ pub(crate) struct ContainerState {
     pub restarting: bool,
     /// Why the last attempt to start the container failed; empty if it succeeded.
     pub error: String,
+    /// The exit code of the last run; 0 once the next one has begun.
+    pub exit_code: i32,
     /// The result of the container's health check.
     pub health: Health,
 }
