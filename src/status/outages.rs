@@ -72,8 +72,7 @@ fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
     }
 
     let remedy = "check that the host is up, and run `weave status` there; if it is gone for good, \
-                  start its services on another host and run `weave rmpeer HOST`, or `weave remove \
-                  HOST` to revoke its password too";
+                  start its services on another host and run `weave remove HOST`";
     Some(Warning::new(message, remedy))
 }
 

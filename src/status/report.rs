@@ -265,7 +265,7 @@ fn isolation_warning(mesh: &MeshStatus) -> Option<Warning> {
     // this host says more about the cause than one that is merely down.
     let failures = connections.iter().filter(|c| !c.reason.is_empty());
     let failed = failures.min_by_key(|c| match mesh.dial_outcomes.get(&c.address) {
-        Some(DialOutcome::PasswordRejected(_)) => 0,
+        Some(DialOutcome::PasswordReplaced(_) | DialOutcome::PasswordRejected(_)) => 0,
         _ if c.state == ConnectionState::Refused => 1,
         Some(DialOutcome::Rejected(_)) => 2,
         _ => 3,
@@ -274,7 +274,8 @@ fn isolation_warning(mesh: &MeshStatus) -> Option<Warning> {
         "no peer is reachable, so local containers cannot reach containers on other hosts; {}: {}",
         failed.address, failed.reason
     );
-    let remedy = "run `weave status connections` for each peer's error; the daemon keeps retrying";
+    let remedy = "run `weave status connections` for each peer's error, or `weave connect \
+                  --replace` if all peers have left; the daemon keeps retrying";
     Some(Warning::new(message, remedy))
 }
 

@@ -57,7 +57,7 @@ pub(in crate::cli) struct Launch {
     #[arg(default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[arg(hide_possible_values = true)]
     proxy: Option<bool>,
-    /// Keep the changes made by `weave connect` and `weave forget`, even if peers are specified
+    /// Keep the changes made by `weave connect`, even if peers are specified
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[arg(hide_possible_values = true)]
