@@ -111,12 +111,16 @@ fn invalid_requests_are_rejected() {
             "{wrong:?}"
         );
     }
-    assert!(local.without_name(&domain, request("x", "", &[])).is_err());
-    assert!(
-        local
-            .without_name(&domain, request("", "shop", &[]))
-            .is_err()
-    );
+    assert!(local.without_name(&domain, request("", "", &[])).is_err());
+}
+
+#[test]
+fn removing_a_name_that_was_not_added_changes_nothing() {
+    let domain: DnsName = "weave.local".parse().unwrap();
+    let local = local();
+    for absent in [request("x", "", &[]), request("", "shop", &[])] {
+        assert_eq!(local.without_name(&domain, absent).unwrap(), local.added);
+    }
 }
 
 #[test]

@@ -102,7 +102,7 @@ launch 1 -H tcp://127.0.0.1:7100 --proxy=false >/dev/null
 assert_omits WEAVE_MTU=1300 plugin_settings 1
 before="$(plugin_state) $(weave 1 password) $(setting 1 WEAVE_DNS_TTL)" daemon=$(daemon_pid 1)
 for program in "$WEAVE" "$WORK/next"; do
-  PROGRAM=$program assert_exit 1 'API proxy on tcp://127.0.0.1:7100' launch 1 --proxy --dns-ttl 9 --password=fourth
+  PROGRAM=$program assert_exit 1 'API proxy on tcp://127.0.0.1:7100' launch 1 --proxy --dns-ttl 9
   wait_for 5 eval '[[ $(weave 1 env 2>&1) == *"the proxy is off"* ]]'
   assert_eq "$(plugin_state) $(weave 1 password) $(setting 1 WEAVE_DNS_TTL)" "$before" 'the plugin after a failed launch'
   runs_program 1 "$WEAVE" || fail 'the previous version is not running'

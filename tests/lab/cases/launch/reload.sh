@@ -48,14 +48,14 @@ launch 1 --publish-addresses $UNDERLAY.0/24 >/dev/null
 assert_response 'c2 *' on 1 "tcp $UNDERLAY.1 80"
 assert_exit 0 'closed these ports for containers on other hosts: 80' launch 1 --publish-ports 81
 launch 1 --publish-ports 80 >/dev/null
+assert_eq "$(daemons)" "$before" "the daemons' processes"
+assert_eq "$(weave 1 logs | grep -c 'Docker API proxy listening')" 1 'starts of the proxy'
 
 scenario 'a password that would shut the host out is undone'
 assert_exit 1 'weave password --change' launch 1 --password=second
 assert_eq "$(on 1 head -n 1 /var/lib/weave/password)" first 'stored password'
 mesh_ready 2
 wait_for 15 reaches 2 c2 "$one"
-assert_eq "$(daemons)" "$before" "the daemons' processes"
-assert_eq "$(weave 1 logs | grep -c 'Docker API proxy listening')" 1 'starts of the proxy'
 
 scenario 'the settings outlive the daemon'
 settings=$(weave 1 status settings)
