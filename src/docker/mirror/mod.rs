@@ -158,7 +158,7 @@ enum QueryResult {
     Swarm(Swarm),
     Services((BTreeMap<ServiceId, Service>, ServiceKeys)),
     /// `None` if the container does not exist.
-    Container(Option<ContainerDetail>),
+    Container(Option<Box<ContainerDetail>>),
     Gwbridge(Network),
 }
 
@@ -169,7 +169,9 @@ async fn execute(engine: &Engine, query: &Query) -> Result<QueryResult, EngineEr
         Query::Networks => engine.all_networks().await.map(QueryResult::Networks),
         Query::Swarm => swarm::find(engine).await.map(QueryResult::Swarm),
         Query::Services => services::find(engine).await.map(QueryResult::Services),
-        Query::Container(id) => found(engine.container(id).await).map(QueryResult::Container),
+        Query::Container(id) => {
+            found(engine.container(id).await.map(Box::new)).map(QueryResult::Container)
+        }
         // Treat a missing bridge as empty.
         Query::Gwbridge => found(engine.network(GWBRIDGE).await)
             .map(|bridge| QueryResult::Gwbridge(bridge.unwrap_or_default())),
@@ -355,8 +357,9 @@ impl Synchroniser {
             QueryResult::Container(container) => {
                 if let Query::Container(id) = query {
                     self.restarts.send_modify(|restarts| {
-                        restarts.handle_inspected(id, container.as_ref(), now);
+                        restarts.handle_inspected(id, container.as_deref(), now);
                     });
+                    let container = container.map(|container| *container);
                     self.update(|containers| containers.handle_inspected(id, container));
                 }
                 Outcome::Done
