@@ -34,7 +34,7 @@ daemons=$(daemon_pid 1)/$(daemon_pid 2)/$(daemon_pid 3)
 change() { weave 2 password --change --stdin --json "$@" <<<newer; }
 assert_exit 2 'pass --yes' change
 assert_exit 0 'fewer than 12 characters' change --yes
-assert_eq "$(change | jq .changed)" false 'whether repeating the command changes anything'
+assert_eq "$(change --yes | jq .changed)" false 'whether repeating the command changes anything'
 reach
 assert_eq "$(daemon_pid 1)/$(daemon_pid 2)/$(daemon_pid 3)" "$daemons" "the daemons' processes"
 change_settings 3 newer

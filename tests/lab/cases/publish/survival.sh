@@ -51,15 +51,15 @@ d 2 rm -f echo >/dev/null
 # Closing a socket with unread data resets its connection. Linux keeps such an entry for ten seconds,
 # which a busy machine would outlast.
 leave_reset_connection() { # SOURCE-PORT
-  local server client timeout=net.netfilter.nf_conntrack_tcp_timeout_close
+  local server pid timeout=net.netfilter.nf_conntrack_tcp_timeout_close
   server=$(d 2 inspect -f '{{.State.Pid}}' web)
   on 1 ip netns exec weave-gw2 sysctl -qw $timeout=600
   on 2 kill -STOP "$server"
   probe outside "tcp $UNDERLAY.1 80 source=$1 wait=120" >/dev/null &
-  client=$!
+  pid=$!
   wait_for 5 has_unread_request
   on 2 kill -CONT "$server"
-  wait $client
+  wait $pid
   on 1 ip netns exec weave-gw2 sysctl -qw $timeout=10
 }
 has_unread_request() { inside 2 web ss -Htn state established | matches '^[1-9]'; }
