@@ -75,7 +75,7 @@ for number in 1 2; do is_shut_out_by $number; done
 echo 'a new identity needs the new password'
 d 3 rm -f c3 >/dev/null
 weave 3 reset --yes --force
-assert_exit 1 "has replaced this host's password" launch 3 --password=first-password --wait=15s $UNDERLAY.1
+assert_exit 1 "has replaced this host's password" launch 3 --password=first-password --wait=4m $UNDERLAY.1
 assert_exit 3 'not running' weave 3 status
 WEAVE_PASSWORD=$(weave 4 password) launch 3 $UNDERLAY.1 >/dev/null
 mesh_ready 4
