@@ -34,6 +34,9 @@ const ANY_FAMILY: NetfilterProtoFamily = NetfilterProtoFamily::Unspec;
 const TCP_SYN_SENT: u8 = 1;
 const TCP_LAST_ACK: u8 = 6;
 
+/// `TCP_CONNTRACK_CLOSE`: the state after a reset.
+const TCP_CLOSE: u8 = 8;
+
 /// Connection-oriented protocols, whose endpoints detect a dead peer themselves.
 const CONNECTION_ORIENTED: [u8; 3] = [
     libc::IPPROTO_TCP as u8,
@@ -57,6 +60,8 @@ pub(crate) struct Entry {
     pub(crate) is_answered: bool,
     /// Whether the connection is open. Always true for protocols other than TCP.
     pub(crate) is_open: bool,
+    /// Whether a TCP connection has been reset.
+    is_reset: bool,
     /// The original tuple, the zone and the ID, which identify the entry to the kernel.
     key: Vec<ConntrackAttribute>,
 }
@@ -113,13 +118,13 @@ impl Entry {
         CONNECTION_ORIENTED.contains(&self.protocol)
     }
 
-    /// Returns whether a connection depends on the entry, so that it must not be deleted merely
-    /// because new connections go elsewhere.
+    /// Returns whether the entry should be deleted once new connections go elsewhere, because it
+    /// would keep packets from following them. An established connection could not follow.
     ///
-    /// A closed connection does not. If the server has reset it, its entry would even give its
-    /// translation to the client's next connection from the same port.
-    pub(crate) fn is_established(&self) -> bool {
-        self.is_connection() && self.is_answered && self.is_open
+    /// After a reset from the server, the entry gives its translation to the client's next
+    /// connection from the same port. After a regular close it does not.
+    pub(crate) fn can_move(&self) -> bool {
+        !self.is_connection() || !self.is_answered || self.is_reset
     }
 
     /// Returns the destination before and after NAT, if the entry is for IPv4.
@@ -132,7 +137,8 @@ impl Entry {
 
     fn from_attributes(mut attributes: Vec<ConntrackAttribute>) -> Option<Self> {
         let (mut original, mut reply) = (None, None);
-        let (mut is_answered, mut is_open) = (false, true);
+        let mut is_answered = false;
+        let mut state = None;
         for attribute in &attributes {
             match attribute {
                 ConntrackAttribute::CtaTupleOrig(tuple) => original = FiveTuple::parse(tuple),
@@ -140,11 +146,7 @@ impl Entry {
                 ConntrackAttribute::CtaStatus(status) => {
                     is_answered = status.contains(Status::SeenReply);
                 }
-                ConntrackAttribute::CtaProtoInfo(info) => {
-                    if let Some(state) = tcp_state(info) {
-                        is_open = (TCP_SYN_SENT..=TCP_LAST_ACK).contains(&state);
-                    }
-                }
+                ConntrackAttribute::CtaProtoInfo(info) => state = tcp_state(info),
                 _ => {}
             }
         }
@@ -162,7 +164,8 @@ impl Entry {
             reply_source: reply.source,
             reply_destination: reply.destination,
             is_answered,
-            is_open,
+            is_open: state.is_none_or(|state| (TCP_SYN_SENT..=TCP_LAST_ACK).contains(&state)),
+            is_reset: state == Some(TCP_CLOSE),
             key: attributes,
         })
     }
@@ -387,6 +390,7 @@ mod tests {
             let (open, closed): (Vec<_>, Vec<_>) =
                 found.into_iter().partition(|entry| entry.is_open);
             assert_eq!((open.len(), closed.len()), (1, 1));
+            assert!(closed[0].can_move() && !open[0].can_move());
             delete_if(|entry| !entry.is_open).unwrap();
             assert_eq!(entries(), open);
         });

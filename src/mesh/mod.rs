@@ -466,7 +466,7 @@ pub enum DialOutcome {
     Removed,
     /// The mesh has replaced the password that this host presents.
     PasswordReplaced(String),
-    /// The hosts have different passwords, or only one of them has a password.
+    /// The hosts have different passwords, only one of them has a password, or this host was removed.
     PasswordRejected(String),
     /// The TCP connection succeeded, but the session failed for another reason.
     Rejected(String),

@@ -205,7 +205,7 @@ impl Sandbox {
         // The task may just be unreachable for a while, so established connections are kept.
         // Connectionless traffic would never recover, and an unanswered connection attempt moves to
         // another task when it is retransmitted.
-        !entry.is_established()
+        entry.can_move()
     }
 }
 

@@ -25,6 +25,7 @@ pub(crate) fn find(report: &Report) -> Vec<Warning> {
 
     let warnings = [
         lost_hosts(health, names),
+        shut_out_hosts(report, names),
         paths(PathFault::Down),
         crashing_services(health, names),
         closed_ports(report, names),
@@ -44,6 +45,24 @@ pub(super) fn warnings(report: &Report) -> Vec<Warning> {
         warnings.extend(faulty_paths(report, &names, fault));
     }
     warnings
+}
+
+/// Such a host does not count as lost, because its records are withheld.
+fn shut_out_hosts(report: &Report, names: &Nicknames) -> Option<Warning> {
+    // Without a password, these are nodes that have left their swarm on purpose.
+    let mesh = report.mesh.as_ref().filter(|mesh| mesh.password)?;
+    if mesh.shut_out.is_empty() {
+        return None;
+    }
+
+    let hosts = list(mesh.shut_out.iter().map(|peer| names.unique(*peer)));
+    Some(Warning::new(
+        format!(
+            "these hosts are shut out, because their password differs from this one's: {hosts}"
+        ),
+        "launch the hosts that have the wrong password with the one that `weave password` prints \
+         on the others, or run `weave remove HOST` if a host is gone for good",
+    ))
 }
 
 fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {

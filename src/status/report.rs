@@ -247,6 +247,22 @@ fn mesh_problems(mesh: &MeshStatus, health: &HealthStatus) -> Vec<Warning> {
     if departed == 0 || departed + 1 < mesh.peers.len() {
         problems.extend(isolation_warning(mesh));
     }
+
+    // The isolation warning does not cover a host that a former member has admitted.
+    let mut outcomes = mesh.dial_outcomes.iter();
+    if let Some((address, _)) =
+        outcomes.find(|(_, outcome)| matches!(outcome, DialOutcome::PasswordReplaced(_)))
+    {
+        problems.push(Warning::new(
+            format!(
+                "the mesh at {address} has replaced this host's password, so any host that admits \
+                 this one may have been removed"
+            ),
+            "run `weave reset`, and launch with the password that `weave password` prints on a \
+             member",
+        ));
+    }
+
     problems.extend_from_slice(&mesh.warnings);
     problems
 }

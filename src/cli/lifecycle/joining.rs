@@ -37,7 +37,7 @@ pub(super) struct Progress {
     pub(super) is_settled: bool,
 }
 
-/// The reason why a host that is alone counts as a failure.
+/// The reason why the connections of a host count as a failure.
 #[derive(Debug, PartialEq, Eq, Error)]
 pub(super) enum NotJoined {
     #[error(
@@ -47,6 +47,14 @@ pub(super) enum NotJoined {
          the plugin is running with the new settings, and keeps trying"
     )]
     Rejected,
+    #[error(
+        "some peers have rejected this host's password, so those that have admitted it may be \
+         former members\n\
+         if the password was replaced, run `weave reset`, and launch with the one that \
+         `weave password` prints on a member; otherwise launch the other peers with this one\n\
+         the plugin is running with the new settings"
+    )]
+    PartlyRejected,
     #[error(
         "this host has not connected to any other within {}; see `weave status connections`\n\
          the plugin is running with the new settings, and keeps trying",

@@ -359,7 +359,7 @@ fn must_move(entry: &conntrack::Entry, layout: &Layout) -> bool {
     };
     let [destination, backend] =
         [entry.destination, entry.reply_source].map(|address| Socket::at(address, protocol));
-    !entry.is_established() && layout.must_move(&destination, &backend)
+    entry.can_move() && layout.must_move(&destination, &backend)
 }
 
 fn name(slot: Slot) -> String {

@@ -121,7 +121,6 @@ impl Translations {
             return false;
         };
         let actual = (slot, entry.reply_source.port());
-        !entry.is_established()
-            && wanted.is_none_or(|wanted| (wanted.slot, wanted.target) != actual)
+        entry.can_move() && wanted.is_none_or(|wanted| (wanted.slot, wanted.target) != actual)
     }
 }

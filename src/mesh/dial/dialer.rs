@@ -152,7 +152,9 @@ impl Candidate {
             Some(refusal @ Refusal::PasswordReplacedHere) => {
                 Some(DialOutcome::PasswordReplaced(refusal.to_string()))
             }
-            Some(refusal) if refusal.is_about_password() => {
+            Some(refusal)
+                if refusal.is_about_password() || *refusal == Refusal::RemovedFromMeshHere =>
+            {
                 Some(DialOutcome::PasswordRejected(refusal.to_string()))
             }
             Some(refusal) => Some(DialOutcome::Rejected(refusal.to_string())),
@@ -609,7 +611,14 @@ impl Dialer {
 
         if let Some(candidate) = self.candidates.get_mut(&address) {
             candidate.is_refused = refusal.is_auth_failure();
-            candidate.refusal = Some(refusal.clone());
+            // A host that has refused this one soon rate limits it, which must not hide the cause.
+            let was_refused = candidate
+                .refusal
+                .as_ref()
+                .is_some_and(Refusal::is_auth_failure);
+            if !was_refused || !matches!(refusal, Refusal::Abandoned(_)) {
+                candidate.refusal = Some(refusal.clone());
+            }
             candidate.is_own = *refusal == Refusal::SelfConnection;
             if candidate.is_own {
                 candidate.found = None;

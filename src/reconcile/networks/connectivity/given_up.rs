@@ -130,10 +130,12 @@ fn warning(containers: &BTreeSet<String>) -> Option<Warning> {
     let names = arguments(containers);
     Some(Warning::new(
         format!(
-            "Docker has given up restarting these containers, because their network was \
-             unavailable: {names}"
+            "Docker has given up restarting these containers, because it could not connect them \
+             to their network: {names}"
         ),
-        format!("run `docker start {names}`, or remove them"),
+        format!(
+            "run `docker start {names}`, which names the cause if that persists, or remove them"
+        ),
     ))
 }
 
