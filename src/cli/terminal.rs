@@ -70,7 +70,7 @@ pub(super) fn confirm_destructive(question: &str, yes: bool) -> Result<(), Comma
 }
 
 /// Asks a question on the terminal, as `docker system prune` does. Returns whether the answer is yes.
-pub(super) fn confirm(question: &str) -> io::Result<bool> {
+fn confirm(question: &str) -> io::Result<bool> {
     eprint!("{question} [y/N] ");
 
     let mut answer = String::new();

@@ -95,11 +95,15 @@ impl Expectation {
         }
     }
 
-    /// Checks the state at the end of the wait.
-    pub(super) fn check(self, progress: Progress) -> Result<(), NotJoined> {
+    /// Checks the state at the end of the wait, given whether the host was connected before the launch.
+    pub(super) fn check(self, progress: Progress, was_connected: bool) -> Result<(), NotJoined> {
         match self {
             // Whichever host has admitted this one may be a removed one.
             _ if progress.is_replaced => Err(NotJoined::Replaced),
+            // Members recognise only some replaced passwords, so any rejection is suspect.
+            _ if progress.has_joined && progress.is_rejected && !was_connected => {
+                Err(NotJoined::PartlyRejected)
+            }
             _ if progress.has_joined => Ok(()),
             Self::Rejoin => Err(NotJoined::ShutOut),
             _ if progress.is_rejected => Err(NotJoined::Rejected),
@@ -157,7 +161,20 @@ mod tests {
             let decided_at =
                 (0..).find(|at| expectation.is_decided(progress, Duration::from_secs(*at)));
             assert_eq!(decided_at, Some(seconds), "{expectation:?} {progress:?}");
-            assert_eq!(expectation.check(progress), verdict);
+            assert_eq!(expectation.check(progress, true), verdict);
         }
+    }
+
+    #[test]
+    fn a_newcomer_fails_if_any_peer_rejects_it() {
+        let welcome = Progress {
+            is_rejected: false,
+            ..JOINED
+        };
+        assert_eq!(MayBeAlone.check(welcome, false), Ok(()));
+        assert_eq!(
+            MayBeAlone.check(JOINED, false),
+            Err(NotJoined::PartlyRejected)
+        );
     }
 }

@@ -655,17 +655,7 @@ impl<'a> Launcher<'a> {
         verify_settings(&settings, &report)?;
 
         let progress = peer_report::progress(&report, &lines);
-        let mut joined = expectation.check(progress);
-
-        // Members recognise only some replaced passwords, so any rejection of a newcomer is suspect,
-        // unless the mesh that has admitted it has replaced its password itself.
-        let has_history = report
-            .mesh
-            .as_ref()
-            .is_some_and(|mesh| mesh.rotation.is_some());
-        if joined.is_ok() && progress.is_rejected && !has_history && !self.before.has_joined {
-            joined = Err(NotJoined::PartlyRejected);
-        }
+        let joined = expectation.check(progress, self.before.has_joined);
         if joined == Err(NotJoined::ShutOut) {
             return Err(shut_out(plan.password.as_ref()));
         }
