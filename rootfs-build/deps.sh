@@ -27,7 +27,7 @@ from_conda_forge=(actionlint=1.7.12 cargo-deny=0.19.0 cargo-nextest=0.9.132)
 for_cases=(docker-compose=5.5.1 etcd=3.4.16)
 case ${1:-} in
   '') ;;
-  checks) packages+=(chromium g++) ;;
+  checks) packages+=(chromium g++ default-jdk-headless git golang-go musl-tools nodejs python3-pip) ;;
   demo) packages+=("${for_lab[@]}") ;;
   kernels) packages+=(qemu-system-x86 busybox-static jq nftables ethtool) ;;
   release) packages+=(python3-venv) ;;

@@ -13,7 +13,7 @@ use crate::datapath::HostDatapath;
 use crate::dns::{Dns, Interceptor};
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Mirror;
-use crate::gateway::Gateways;
+use crate::gateway::{Egress, Gateways};
 use crate::health::Health;
 use crate::ipam::Ipam;
 use crate::labels::workloads::Workloads;
@@ -53,6 +53,7 @@ pub(crate) struct Subsystems {
     pub(crate) networks: Networks,
     pub(crate) policy: Enforcer,
     pub(crate) gateways: Gateways,
+    pub(crate) egress: Egress,
     pub(crate) workloads: Workloads,
     pub(crate) mounts: Mounts,
     pub(crate) services: Services,

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -158,6 +159,16 @@ pub(crate) enum PolicyCommand {
         to: IpAddr,
         /// The protocol and port.
         traffic: Traffic,
+    },
+    /// Returns the [decision](crate::policy::Decision) of outbound policy on a lookup or a
+    /// connection, or `null` if the container has no such policy.
+    Egress {
+        /// The path of the container's network namespace.
+        sandbox: PathBuf,
+        /// The name of the destination.
+        name: Option<DnsName>,
+        /// The address and the port of a connection. Without them, the decision is on the name.
+        to: Option<(IpAddr, Traffic)>,
     },
 }
 

@@ -233,6 +233,17 @@ impl Executor {
             } => Ok(json!(
                 self.daemon.policy.decide(&segment, from, to, traffic)
             )),
+            PolicyCommand::Egress { sandbox, name, to } => {
+                let Some(container) = self.daemon.egress.container(&sandbox) else {
+                    return Ok(Value::Null);
+                };
+                Ok(match to {
+                    Some((address, traffic)) => {
+                        json!(container.decide(name, address, traffic).await)
+                    }
+                    None => json!(name.map(|name| container.allowlist().decide_name(&name))),
+                })
+            }
         }
     }
 

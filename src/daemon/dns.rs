@@ -5,6 +5,7 @@ use tokio::task::JoinSet;
 use super::context::DaemonContext;
 use crate::common::warnings::Warning;
 use crate::dns::{Dns, DnsConfig, Interceptor};
+use crate::gateway::Egress;
 use crate::mesh::{Kind, Mesh, Records};
 use crate::resolver::Resolver;
 use crate::sandbox::Mounts;
@@ -40,8 +41,9 @@ pub(super) fn start_interceptor(
     context: &DaemonContext,
     dns: &Dns,
     mounts: Mounts,
+    egress: Egress,
 ) -> Option<Interceptor> {
-    match Interceptor::start(dns, mounts) {
+    match Interceptor::start(dns, mounts, egress) {
         Ok(interceptor) => Some(interceptor),
         Err(error) => {
             let warning = Warning::new(

@@ -35,7 +35,7 @@ use crate::control::{Executor, Process, Reloader, Targets, socket};
 use crate::datapath::{self, DatapathConfig, HostDatapath, namespace_pin};
 use crate::firewall::port_filter;
 use crate::firewall::reconciler::Firewall;
-use crate::gateway::{self, Gateways};
+use crate::gateway::{self, Egress, Gateways};
 use crate::health::Health;
 use crate::labels::workloads::Workloads;
 use crate::linux::fd_store;
@@ -217,8 +217,9 @@ async fn build(
 
     let encryption = transport.encryption.clone();
     let networks = start_networks(context, encryption, stores, &mesh, &datapath).await;
-    let policy = start_policy(context.runtime_store.clone(), &mesh, &networks, &datapath);
-    let gateways = start_gateways(context, &mesh, &networks, &datapath, tasks);
+    let egress = Egress::new(context.paths.run(), Resolver::new(context.paths.clone()));
+    let policy = start_policy(context, &mesh, &networks, &datapath, egress.clone());
+    let gateways = start_gateways(context, &mesh, &networks, &datapath, egress.clone(), tasks);
     let workloads = Workloads::new(
         context.engine.clone(),
         context.docker.is_connected.clone(),
@@ -234,7 +235,7 @@ async fn build(
     let dns = dns::start(context, &mesh, tasks);
     let interceptor = dns
         .as_ref()
-        .and_then(|dns| dns::start_interceptor(context, dns, mounts.clone()));
+        .and_then(|dns| dns::start_interceptor(context, dns, mounts.clone(), egress.clone()));
 
     // Release the requests that Docker has made so far. They need nothing that follows.
     context.drivers.send_replace(Some(Drivers {
@@ -284,6 +285,7 @@ async fn build(
         networks,
         policy,
         gateways,
+        egress,
         workloads,
         health,
         ipam,
@@ -361,6 +363,7 @@ fn start_gateways(
     mesh: &Mesh,
     networks: &Networks,
     datapath: &HostDatapath,
+    egress: Egress,
     tasks: &mut JoinSet<()>,
 ) -> Gateways {
     let settings = &context.settings;
@@ -374,10 +377,12 @@ fn start_gateways(
     let gateways = Gateways::new(
         config,
         networks.clone(),
+        egress.clone(),
         context.runtime_store.clone(),
         context.store.clone(),
     );
 
+    tasks.spawn(egress.run());
     tasks.spawn(gateways.clone().run(gateway::Dependencies {
         namespace: datapath.namespace().ok().cloned(),
         run_dir: context.paths.run(),
@@ -530,17 +535,19 @@ async fn start_networks(
 }
 
 fn start_policy(
-    store: Store,
+    context: &DaemonContext,
     mesh: &Mesh,
     networks: &Networks,
     datapath: &HostDatapath,
+    egress: Egress,
 ) -> Enforcer {
     let sender = mesh.clone();
     Enforcer::start(policy::Dependencies {
         me: mesh.id(),
         networks: networks.clone(),
         namespace: datapath.namespace().ok().cloned(),
-        store,
+        store: context.runtime_store.clone(),
+        usage: Box::new(move || egress.usage()),
         mesh_events: mesh.subscribe_to(&[Kind::POLICY, Kind::PARTY]),
         publish: mesh.publisher(),
         send: move |to, payload| {

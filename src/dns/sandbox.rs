@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::common::types::{EndpointId, SegmentId};
+use crate::common::types::{DnsName, EndpointId, SegmentId};
 
 /// The sandboxes whose queries are intercepted, by the path of their network namespace.
 pub(crate) type Sandboxes = BTreeMap<PathBuf, Sandbox>;
@@ -16,7 +16,8 @@ pub(crate) struct Sandbox {
     pub(crate) container: Option<String>,
     /// Whether Docker has reported the container's links and the names of its networks.
     pub(crate) is_inspected: bool,
-    /// The networks, in the order in which Docker would search them.
+    /// The networks, in the order in which Docker would search them. Only a container with outbound
+    /// policy can have none.
     pub(crate) networks: Vec<SandboxNetwork>,
     /// The names that Docker may resolve on the container's other networks.
     pub(crate) other_names: OtherNames,
@@ -49,6 +50,22 @@ impl Sandbox {
     pub(super) fn is_on(&self, segment: &str) -> bool {
         let mut networks = self.networks.iter();
         networks.any(|network| network.segment.as_str() == segment)
+    }
+
+    /// Returns whether Docker may resolve a name that weaveDNS does not.
+    pub(super) fn docker_may_know(&self, name: &DnsName) -> bool {
+        let name = name.as_str();
+        // Any part after a dot can be the name of a network.
+        let mut starts = name.match_indices('.').map(|(dot, _)| &name[..dot]);
+        let mut networks = self
+            .networks
+            .iter()
+            .filter_map(|network| network.name.as_deref());
+
+        self.container.is_none()
+            || self.other_names.may_contain(name)
+            || starts.any(|start| self.other_names.may_contain(start))
+            || networks.any(|network| name.ends_with(network))
     }
 
     /// Returns whether `endpoint` is on one of the networks.

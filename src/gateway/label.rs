@@ -8,11 +8,12 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use thiserror::Error;
 
+use super::egress::Restriction;
 use crate::common::labels::{ContainerLabels, LabelMap};
 use crate::common::port_range::{PortRange, parse_numbers, split_protocol};
 use crate::common::subnet::overlap;
 use crate::common::types::{ParseError, as_text, parse_bool};
-use crate::policy::{Identity, Protocol};
+use crate::policy::{EGRESS, Identity, Protocol};
 
 /// The container label that lists the ports to publish.
 pub(crate) const PUBLISH: &str = "works.weave.publish";
@@ -21,7 +22,7 @@ pub(crate) const PUBLISH: &str = "works.weave.publish";
 pub(crate) const GATEWAY: &str = "works.weave.gateway";
 
 /// The labels that make up a [`Request`].
-pub(crate) const GATEWAY_LABELS: [&str; 2] = [PUBLISH, GATEWAY];
+pub(crate) const GATEWAY_LABELS: [&str; 3] = [PUBLISH, GATEWAY, EGRESS];
 
 /// The label that is `True` on the containers of `docker compose run`.
 pub(crate) const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
@@ -57,6 +58,8 @@ pub(crate) struct Request {
     pub is_routed: Option<bool>,
     /// The published ports, each with the container's own port, or the first of its range.
     pub ports: Vec<(Port, u16)>,
+    /// Its outbound policy. The label gives only the identity and the list.
+    pub egress: Option<Restriction>,
 }
 
 /// A malformed label.
@@ -77,7 +80,7 @@ impl Request {
     /// Interprets the labels of the container `name`. Inherited ones are ignored.
     ///
     /// # Errors
-    /// Fails if a label is malformed, or if the two contradict each other.
+    /// Fails if a label is malformed, or if they contradict each other.
     pub(crate) fn new(name: &str, labels: ContainerLabels<'_>) -> Result<Self, LabelError> {
         let invalid = |key, source| LabelError {
             key,
@@ -89,10 +92,14 @@ impl Request {
         let ports = ports.map_err(|error| invalid(PUBLISH, error))?;
         let mut ports = ports.unwrap_or_default();
 
+        let allowlist = labels.own(EGRESS).map(str::parse).transpose();
+        let allowlist = allowlist.map_err(|error| invalid(EGRESS, error))?;
+
         let is_routed = labels.own(GATEWAY).map(parse_bool).transpose();
         let mut is_routed = is_routed.map_err(|error| invalid(GATEWAY, error))?;
-        if !ports.is_empty() && is_routed.replace(true) == Some(false) {
-            let error = ParseError::new("true, since the container publishes ports", "false");
+        if (!ports.is_empty() || allowlist.is_some()) && is_routed.replace(true) == Some(false) {
+            let expected = "true, since works.weave.publish and works.weave.egress need a gateway";
+            let error = ParseError::new(expected, "false");
             return Err(invalid(GATEWAY, error));
         }
 
@@ -102,11 +109,18 @@ impl Request {
             ports.clear();
         }
 
+        let identity = Identity::new(name, labels);
         Ok(Self {
             container: name.to_owned(),
-            service: Identity::new(name, labels).to_string(),
+            service: identity.to_string(),
             is_routed,
             ports,
+            egress: allowlist.map(|allowlist| Restriction {
+                identity,
+                allowlist,
+                name_servers: Vec::new(),
+                subnets: Vec::new(),
+            }),
         })
     }
 }
@@ -344,6 +358,8 @@ mod tests {
     fn the_labels_of_an_image_ask_for_nothing() {
         let inherited = request(&[], &[(PUBLISH, "80"), (GATEWAY, "maybe")]).unwrap();
         assert_eq!((inherited.is_routed, inherited.ports), (None, Vec::new()));
+
+        assert_eq!(request(&[], &[(EGRESS, "*")]).unwrap().egress, None);
 
         let confirmed = request(&[(PUBLISH, "80,")], &[(PUBLISH, "80")]).unwrap();
         assert_eq!(confirmed.ports.len(), 1);

@@ -6,12 +6,13 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 
 use super::addresses::{Link, Slot, Station};
+use super::egress::Restriction;
 use super::label::Port;
 use crate::common::types::{Mac, SegmentId};
 use crate::linux::ip_version::IpVersion;
 use crate::linux::nftables::{Element, address, octets};
 use crate::linux::routing::{Entry, MAIN_TABLE};
-use crate::policy::Protocol;
+use crate::policy::{NonPublic, Protocol};
 
 /// The priorities of routing rules. The kernel tries one after the other, so the few that match
 /// most packets precede those for other hosts.
@@ -36,6 +37,8 @@ pub(super) struct Layout {
     pub containers: Vec<Container>,
     /// The subnets of their network.
     pub subnets: BTreeSet<IpNet>,
+    /// The addresses that `internet` does not open. Only set if a container is restricted.
+    pub non_public: NonPublic,
     /// Set if the network has published ports.
     pub transit: Option<Transit>,
     pub frontends: Vec<Frontend>,
@@ -93,6 +96,7 @@ pub(super) struct Container {
     pub mtu: u16,
     /// Its outside address.
     pub outside: Slot,
+    pub egress: Option<Restriction>,
 }
 
 /// A gateway's view of the transit segment. All MTUs are in bytes.
@@ -181,6 +185,7 @@ impl Layout {
             has_ipv6: false,
             containers: Vec::new(),
             subnets: BTreeSet::new(),
+            non_public: NonPublic::default(),
             transit: None,
             frontends: Vec::new(),
             arrivals: BTreeMap::new(),
@@ -191,6 +196,12 @@ impl Layout {
 
     pub(super) fn versions(&self) -> &'static [IpVersion] {
         IpVersion::all(self.has_ipv6)
+    }
+
+    /// Returns the containers with outbound policy.
+    pub(super) fn restricted(&self) -> impl Iterator<Item = (&Container, &Restriction)> {
+        let containers = self.containers.iter();
+        containers.filter_map(|container| Some((container, container.egress.as_ref()?)))
     }
 
     /// Returns the frontends that get new connections.

@@ -12,7 +12,7 @@
 //!
 //! - **Outbound.** A routed container has its default route through the gateway, which translates
 //!   it to an *outside address* of its own. Docker masquerades that, because the uplink bridge
-//!   belongs to one of its networks.
+//!   belongs to one of its networks. [`egress`] can restrict the destinations.
 //! - **Inbound.** The host translates each published port to the address of a *frontend* on the
 //!   gateway, and forwards the connection as it does for Docker's `-p`. The gateway picks a
 //!   *backend* and translates the destination again, but not the source. The host's own connections
@@ -30,6 +30,7 @@
 
 mod addresses;
 mod applied;
+mod egress;
 mod findings;
 #[cfg(test)]
 mod golden;
@@ -47,6 +48,9 @@ use std::io;
 use thiserror::Error;
 
 pub(crate) use self::addresses::loopback_client;
+pub(crate) use self::egress::{
+    Egress, MIN_EGRESS_ENGINE, Restricted, RestrictedEndpoint, Restriction,
+};
 pub(crate) use self::kernel::forwarding::{restore_forwarding, resume_forwarding};
 pub(crate) use self::kernel::transit::{is_transit_endpoint, is_transit_network};
 pub(crate) use self::kernel::uplink::{UPLINK_NETWORK, UplinkNetwork};

@@ -19,6 +19,7 @@ use tracing::debug;
 
 use super::addresses::Station;
 use super::applied::{Failures, LastApplied};
+use super::egress::{Egress, RestrictedEndpoint};
 use super::findings::{Findings, combine, forwarding_warning, overlap_warning};
 use super::kernel::host_rules;
 use super::kernel::{self, Kernel, Results};
@@ -32,7 +33,7 @@ use super::kernel::{forwarding, limit, transit};
 use super::sockets::{HostBinder, Reservations, Reserved};
 use super::state::scope::{Config, OwnAddress};
 use super::state::{
-    Admission, LINGER, Outcome, OutsideAddresses, Running, State, Stored, Unrouted,
+    Admission, LINGER, Outcome, OutsideAddresses, Running, State, Stored, Unreported,
 };
 use super::status::PortStatus;
 use crate::common::port_range::PortRange;
@@ -50,6 +51,7 @@ use crate::linux::netns::NetNs;
 use crate::linux::route;
 use crate::mesh::{Kind, MeshEvent, MeshEvents, Records};
 use crate::network::Networks;
+use crate::policy::NonPublic;
 
 /// The gateways and their containers. Without it, the containers must be restarted.
 const DOCUMENT: Document<Stored, Discard> = Document::new("gateways");
@@ -73,8 +75,8 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The reason why a container that needs a gateway must not start.
 #[derive(Debug, Error)]
 #[error(
-    "cannot set up the gateway for works.weave.publish or works.weave.gateway: {0}; see \
-     `weave status`"
+    "cannot set up the gateway for works.weave.publish, works.weave.egress or \
+     works.weave.gateway: {0}; see `weave status`"
 )]
 pub(crate) struct NoGateway(String);
 
@@ -101,6 +103,7 @@ pub(crate) struct Gateways(Arc<Shared>);
 struct Shared {
     station: Station,
     networks: Networks,
+    egress: Egress,
     runtime_store: Store,
     durable_store: Store,
     state: Mutex<State>,
@@ -145,6 +148,7 @@ impl Gateways {
     pub(crate) fn new(
         config: Config,
         networks: Networks,
+        egress: Egress,
         runtime_store: Store,
         durable_store: Store,
     ) -> Self {
@@ -153,9 +157,17 @@ impl Gateways {
         let mut state = State::new(config, DOCUMENT.load(&runtime_store), ranks);
         state.handle_ports(&networks.ports().borrow());
 
+        // The rules are still in place, so lookups need not wait for the first update.
+        let restricted = state.restricted();
+        if !restricted.is_empty() {
+            egress.set_non_public(non_public(&interfaces::addresses().unwrap_or_default()));
+            egress.restore(&restricted);
+        }
+
         Self(Arc::new(Shared {
             station,
             networks,
+            egress,
             runtime_store,
             durable_store,
             waiting: Mutex::default(),
@@ -207,7 +219,8 @@ impl Gateways {
             return Ok(Vec::new());
         };
         // Docker would install the default route even on an internal network.
-        if options.internal || !request.is_routed.unwrap_or(options.gateway) {
+        let is_closed = options.internal && request.egress.is_none();
+        if is_closed || !request.is_routed.unwrap_or(options.gateway) {
             return Ok(Vec::new());
         }
 
@@ -304,6 +317,11 @@ impl Gateways {
         }
     }
 
+    /// Returns the endpoints with outbound policy.
+    pub(crate) fn restricted(&self) -> Vec<RestrictedEndpoint> {
+        self.0.state.lock().restricted()
+    }
+
     /// Returns the published ports of all hosts.
     pub(crate) fn status(&self) -> Vec<PortStatus> {
         self.0.state.lock().status()
@@ -323,14 +341,14 @@ impl Shared {
         result
     }
 
-    /// Asks the kernel about the default routes that Docker may no longer report.
+    /// Asks the kernel about the default routes that Docker does not report.
     async fn find_default_routes(&self, run_dir: &Path) {
-        let unrouted = self.state.lock().forgotten_without_route();
-        for Unrouted {
+        let unreported = self.state.lock().unreported_routes();
+        for Unreported {
             endpoint,
             sandbox,
             gateway,
-        } in unrouted
+        } in unreported
         {
             let run_dir = run_dir.to_owned();
             let read = move || {
@@ -340,11 +358,12 @@ impl Shared {
             };
 
             match blocking(read).await {
-                Ok(actual) if actual.iter().any(|address| gateway.contains(address)) => {
-                    debug!(%endpoint, "an endpoint has got its container's default route back");
-                    self.state.lock().handle_default_route(&endpoint, true);
+                // The container is still starting.
+                Ok(actual) if actual.is_empty() => {}
+                Ok(actual) => {
+                    let has_it = actual.iter().any(|address| gateway.contains(address));
+                    self.state.lock().handle_default_route(&endpoint, has_it);
                 }
-                Ok(_) => {}
                 Err(error) => debug!(%endpoint, %error, "failed to read a container's routes"),
             }
         }
@@ -423,12 +442,17 @@ impl<P: Fn(Kind, Records)> Worker<P> {
     async fn update(&mut self) -> Failures {
         self.shared.state.lock().handle_time(Instant::now());
         let (reserved, mut port_problems) = self.reserve_ports().await;
-        let layouts = self.shared.state.lock().plan(&reserved, Instant::now());
+        let (layouts, restricted) = {
+            let mut state = self.shared.state.lock();
+            (state.plan(&reserved, Instant::now()), state.restricted())
+        };
         self.save();
 
         let transit_failures = self.join_transit(&layouts).await;
         let limit = limit::connections_per_port();
+        self.update_egress(&restricted, Egress::retain).await;
         let results = self.apply(&layouts, limit).await;
+        self.update_egress(&restricted, Egress::add).await;
         let (applied, failures, mut problems) = self.last_applied.update(&layouts, results);
 
         self.release_transit(&layouts, &applied).await;
@@ -453,6 +477,18 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         failures
     }
 
+    async fn update_egress(
+        &mut self,
+        restricted: &[RestrictedEndpoint],
+        update: fn(&Egress, &[RestrictedEndpoint]),
+    ) {
+        let egress = self.shared.egress.clone();
+        if !restricted.is_empty() || !egress.is_empty() {
+            let restricted = restricted.to_vec();
+            blocking(move || update(&egress, &restricted)).await;
+        }
+    }
+
     async fn reserve_ports(&mut self) -> (Reserved, Vec<String>) {
         if !self.shared.state.lock().is_idle() {
             match blocking(interfaces::addresses).await {
@@ -460,7 +496,12 @@ impl<P: Fn(Kind, Records)> Worker<P> {
                 Err(error) => debug!(%error, "failed to list the addresses; keeping the last ones"),
             }
             let own = own_addresses(&self.addresses);
-            self.shared.state.lock().handle_addresses(own);
+            let non_public = non_public(&self.addresses);
+            self.shared.egress.set_non_public(non_public.clone());
+
+            let mut state = self.shared.state.lock();
+            state.handle_addresses(own);
+            state.handle_non_public(non_public);
         }
 
         let wanted = self.shared.state.lock().wanted_ports();
@@ -510,7 +551,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
     }
 
     fn save(&mut self) {
-        let stored = self.shared.state.lock().stored().clone();
+        let stored = self.shared.state.lock().stored();
         self.saved.update(stored);
 
         let claimants = self.shared.state.lock().ranks().claimants();
@@ -648,6 +689,10 @@ fn own_addresses(addresses: &[InterfaceAddress]) -> Vec<OwnAddress> {
     own.collect()
 }
 
+fn non_public(addresses: &[InterfaceAddress]) -> NonPublic {
+    NonPublic::new(addresses.iter().map(|own| own.net))
+}
+
 fn gateway_warning(problems: Vec<String>) -> Option<Warning> {
     let remedy = "check that the kernel has the features that docs/publish.md lists; the daemon \
                   keeps retrying";
@@ -672,6 +717,7 @@ impl Gateways {
             has_ipv6: false,
         };
         let store = Store::at("/nonexistent");
-        Self::new(config, networks, store.clone(), store)
+        let egress = Egress::for_test(Path::new("/nonexistent"));
+        Self::new(config, networks, egress, store.clone(), store)
     }
 }

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
+use std::net::IpAddr;
 use std::path::Path;
 use std::{fs, io};
 
@@ -18,6 +19,7 @@ use crate::gateway::GATEWAY_LABELS;
 use crate::policy::POLICY_LABELS;
 
 const CONFIG: &str = "config.v2.json";
+const HOST_CONFIG: &str = "hostconfig.json";
 
 /// The database of libnetwork, below the data root.
 const NETWORK_DATABASE: &str = "network/files/local-kv.db";
@@ -31,11 +33,17 @@ pub(super) struct Mentions {
 
 /// A container as its configuration describes it.
 #[derive(Debug)]
-pub(super) struct StoredContainer {
+pub(crate) struct StoredContainer {
     pub name: String,
     pub labels: LabelMap,
     /// The ID of its image.
     pub image: String,
+    /// Whether its process is running, rather than waiting for its restart.
+    pub is_running: bool,
+    /// The IDs of its networks by name. An ID is empty until it has been connected.
+    pub networks: BTreeMap<String, String>,
+    /// The values of `--dns`.
+    pub name_servers: Vec<IpAddr>,
 }
 
 impl StoredContainer {
@@ -47,14 +55,40 @@ impl StoredContainer {
             let message = format!("{NETWORK_DATABASE} has no sandbox {sandbox}");
             return Err(io::Error::other(message));
         };
+        Self::read(root, &id)
+    }
 
-        let text = fs::read(root.join("containers").join(id).join(CONFIG))?;
-        let config: Value = serde_json::from_slice(&text)?;
+    /// Reads the container with this ID from the data root.
+    pub(super) fn read(root: &Path, id: &str) -> io::Result<Self> {
+        let read = |name| -> io::Result<Value> {
+            let text = fs::read(root.join("containers").join(id).join(name))?;
+            Ok(serde_json::from_slice(&text)?)
+        };
+        let config = read(CONFIG)?;
+        let host_config = read(HOST_CONFIG)?;
+
+        let mut networks = BTreeMap::new();
+        for (name, endpoint) in config["NetworkSettings"]["Networks"]
+            .as_object()
+            .into_iter()
+            .flatten()
+        {
+            let id = endpoint["NetworkID"].as_str().unwrap_or_default();
+            networks.insert(name.clone(), id.to_owned());
+        }
+
         let name = String::deserialize(&config["Name"])?;
+        let state = &config["State"];
+        let servers = host_config["Dns"].as_array().into_iter().flatten();
         Ok(Self {
             name: name.trim_start_matches('/').to_owned(),
             labels: Option::deserialize(&config["Config"]["Labels"])?.unwrap_or_default(),
             image: String::deserialize(&config["Image"])?,
+            is_running: state["Running"] == true && state["Restarting"] != true,
+            networks,
+            name_servers: servers
+                .filter_map(|server| server.as_str()?.parse().ok())
+                .collect(),
         })
     }
 }

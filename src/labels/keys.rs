@@ -10,7 +10,7 @@ use thiserror::Error;
 use crate::gateway::{GATEWAY, PUBLISH};
 use crate::ipam::pools::NAME_OPTION;
 use crate::network::VNI_OPTION;
-use crate::policy::{ADDRESSES, ALLOW, AUDIT};
+use crate::policy::{ADDRESSES, ALLOW, AUDIT, EGRESS};
 
 /// The option that, if false, leaves the DNS queries of a network's containers to Docker.
 pub(crate) const DNS_OPTION: &str = "works.weave.dns";
@@ -33,11 +33,12 @@ const ROLE_LABEL: &str = "works.weave.role";
 const MAX_EDITS: usize = 2;
 
 /// Every key, with the places in which it has an effect.
-const KEYS: [(&str, &[Place]); 11] = [
+const KEYS: [(&str, &[Place]); 12] = [
     (ADDRESSES, &[Place::ContainerLabel]),
     (ALLOW, &[Place::ContainerLabel, Place::NetworkOption]),
     (AUDIT, &[Place::ContainerLabel, Place::NetworkOption]),
     (DNS_OPTION, &[Place::NetworkOption]),
+    (EGRESS, &[Place::ContainerLabel]),
     (GATEWAY, &[Place::ContainerLabel, Place::NetworkOption]),
     (
         MULTICAST_OPTION,
@@ -244,7 +245,8 @@ mod tests {
         assert_eq!(
             hint(Place::ContainerLabel, "works.weave.deny").unwrap(),
             format!(
-                "the known ones are {ADDRESSES}, {ALLOW}, {AUDIT}, {GATEWAY}, {PUBLISH}, {REPLICATED}"
+                "the known ones are {ADDRESSES}, {ALLOW}, {AUDIT}, {EGRESS}, {GATEWAY}, {PUBLISH}, \
+                 {REPLICATED}"
             )
         );
     }

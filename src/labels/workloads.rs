@@ -24,7 +24,7 @@ use crate::common::task::blocking;
 use crate::common::types::{EndpointId, NetworkId};
 use crate::config::Paths;
 use crate::docker::data_root::DataRoot;
-use crate::docker::engine::{Engine, EngineError};
+use crate::docker::engine::{Engine, EngineError, dockerd};
 use crate::docker::mirror::Swarm;
 use crate::gateway::{LabelError, Request, has_gateway_label};
 use crate::policy::Workload;
@@ -52,6 +52,8 @@ pub(crate) struct Workloads {
 /// What the labels of a joining container say.
 #[derive(Debug)]
 pub(crate) struct Joining {
+    /// Its ID, if Docker's API has been asked and has responded.
+    pub id: Option<String>,
     /// Its names and its network policy.
     pub workload: Workload,
     /// What it asks of a gateway.
@@ -94,6 +96,7 @@ impl Workloads {
         let is_connected = *self.is_connected.borrow();
         if is_connected && !needs_identity && self.is_host_unlabelled().await {
             return Joining {
+                id: None,
                 workload: Workload::default(),
                 request: Ok(Request::default()),
             };
@@ -144,9 +147,40 @@ impl Workloads {
         self.images.labels(image).await
     }
 
+    /// Reads a joining container from Docker's files, given its ID or else its `sandbox`. Without
+    /// DNS servers of its own, it has those that dockerd is configured with.
+    ///
+    /// # Errors
+    /// Fails if the files are missing or malformed.
+    pub(crate) async fn stored(
+        &self,
+        id: Option<String>,
+        sandbox: &Path,
+    ) -> io::Result<StoredContainer> {
+        let this = self.clone();
+        let sandbox = sandbox.to_owned();
+        blocking(move || {
+            let root = this.data_root().unwrap_or_default().resolve(&this.paths);
+            let mut container = match id {
+                Some(id) => StoredContainer::read(&root, &id)?,
+                None => StoredContainer::of_sandbox(&root, &sandbox)?,
+            };
+            if container.name_servers.is_empty() {
+                container.name_servers = dockerd::name_servers(&this.paths)?;
+            }
+            Ok(container)
+        })
+        .await
+    }
+
     /// Stores the labels of images for as long as containers use them. Never returns.
     pub(crate) async fn store_images(self) {
         self.images.maintain().await;
+    }
+
+    /// Returns Docker's data root, without its API. This blocks.
+    fn data_root(&self) -> Option<DataRoot> {
+        DataRoot::in_use(&self.paths).or_else(|| DataRoot::load(&self.store))
     }
 
     /// Returns whether it is certain that no container on this host has one of our labels.
@@ -188,6 +222,7 @@ impl Workloads {
         let image = self.image_labels(labels, &container.image_id).await?;
         let labels = ContainerLabels::new(labels, image.as_ref());
         Ok(Some(Joining {
+            id: Some(container.id.clone()),
             workload: Workload::new(name, labels),
             request: Request::new(name, labels),
         }))
@@ -201,7 +236,7 @@ impl Workloads {
         let this = self.clone();
         let sandbox = sandbox.map(PathBuf::from);
         let read_files = move || {
-            let reported = DataRoot::in_use(&this.paths).or_else(|| DataRoot::load(&this.store));
+            let reported = this.data_root();
             let root = reported.clone().unwrap_or_default().resolve(&this.paths);
             let mentions = match this.files.scan(&root) {
                 // There is no Docker on this host, and another program is calling the driver.
@@ -219,7 +254,7 @@ impl Workloads {
                     Err(error) => tracing::warn!(
                         root = %root.display(),
                         %error,
-                        "failed to find the container in Docker's files; if it publishes ports, restart it"
+                        "failed to find the container in Docker's files; if it needs a gateway, restart it"
                     ),
                 }
             }
@@ -246,7 +281,11 @@ impl Workloads {
             );
             workload = Workload::UNKNOWN;
         }
-        Joining { workload, request }
+        Joining {
+            id: None,
+            workload,
+            request,
+        }
     }
 }
 
@@ -342,6 +381,11 @@ mod tests {
             });
             let path = format!("containers/{name}/config.v2.json");
             write(dir.path(), &path, config.to_string());
+            write(
+                dir.path(),
+                &format!("containers/{name}/hostconfig.json"),
+                "{}",
+            );
         }
         let database = br#"{"ID":"s0ff","Cid":"other"}{"ID":"s1ff","Cid":"web"}"#;
         write(

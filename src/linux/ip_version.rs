@@ -57,6 +57,14 @@ impl IpVersion {
         }
     }
 
+    /// Returns the multicast addresses.
+    pub fn multicast(self) -> IpNet {
+        match self {
+            Self::V4 => IpNet::new_assert(Ipv4Addr::new(224, 0, 0, 0).into(), 4),
+            Self::V6 => IpNet::new_assert(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8),
+        }
+    }
+
     /// Returns the loopback addresses.
     pub fn loopback(self) -> IpNet {
         match self {

@@ -115,7 +115,8 @@ impl NetworkSpec {
         matches!(self.options.sharing, Sharing::Segment(_))
     }
 
-    fn subnets(&self) -> impl Iterator<Item = IpNet> {
+    /// Returns the subnets, IPv4 first.
+    pub fn subnets(&self) -> impl Iterator<Item = IpNet> {
         self.pools.iter().map(|pool| pool.subnet)
     }
 

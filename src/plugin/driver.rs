@@ -13,6 +13,7 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use super::calls::Drivers;
+use super::egress::{Candidate, EgressCheck};
 use super::error::{CallError, in_field, invalid};
 use super::network_spec::{self, string_options};
 use super::sharing::SharingResolver;
@@ -168,9 +169,14 @@ impl Drivers {
 
         // The port stays down until Docker has received the response, so no packet can get ahead of
         // network policy.
+        let has_egress = joining
+            .request
+            .as_ref()
+            .is_ok_and(|wanted| wanted.egress.is_some());
         match self.admit(&request, joining, attachment.mtu).await {
             Ok(gateways) => {
-                self.wait_for_names(&endpoint).await;
+                self.wait_for_names(&endpoint, has_egress && !gateways.is_empty())
+                    .await;
                 Ok(join_response(&attachment, &gateways))
             }
             Err(error) => {
@@ -188,17 +194,27 @@ impl Drivers {
         mtu: u16,
     ) -> Result<Vec<IpAddr>, CallError> {
         let (network, endpoint) = ids(request)?;
-        let wanted = joining.request?;
-        self.policy.admit(&endpoint, joining.workload).await?;
-
-        // Docker publishes ports only through `docker_gwbridge`, which a gateway would replace.
+        let sandbox = Path::new(&request.sandbox_key);
         let port_map = request
             .options
             .get(PORT_MAP_OPTION)
             .and_then(Value::as_array);
-        if port_map.is_some_and(|ports| !ports.is_empty())
-            || self.must_keep_route(Path::new(&request.sandbox_key)).await
-        {
+        let has_ports = port_map.is_some_and(|ports| !ports.is_empty());
+
+        let mut wanted = joining.request?;
+        if let Some(restriction) = &mut wanted.egress {
+            let candidate = Candidate {
+                id: joining.id,
+                sandbox,
+                network: &network,
+                has_ports,
+            };
+            self.egress_check().prepare(candidate, restriction).await?;
+        }
+        self.policy.admit(&endpoint, joining.workload).await?;
+
+        // Docker publishes ports only through `docker_gwbridge`, which a gateway would replace.
+        if has_ports || self.must_keep_route(sandbox).await {
             return Ok(Vec::new());
         }
         Ok(self
@@ -246,14 +262,15 @@ impl Drivers {
         Ok(json!({}))
     }
 
-    /// Waits until the container can resolve the names on the network of `endpoint`, so that the
-    /// first query of its entry point succeeds.
-    async fn wait_for_names(&self, endpoint: &EndpointId) {
+    /// Waits until the container can resolve the names on the network of `endpoint`, and outside
+    /// ones if it `is_restricted`, so that the first query of its entry point succeeds.
+    async fn wait_for_names(&self, endpoint: &EndpointId, is_restricted: bool) {
         let joined = self.networks.joined().borrow().get(endpoint).cloned();
         if let Some(interceptor) = &self.interceptor
             && let Some(joined) = joined
-            && joined.resolves_names
+            && (joined.resolves_names || is_restricted)
         {
+            let endpoint = joined.resolves_names.then_some(endpoint);
             interceptor
                 .wait_until_ready(&joined.sandbox, endpoint)
                 .await;
@@ -279,6 +296,15 @@ impl Drivers {
 
         self.sharing().restore(&definition).await?;
         Ok(call().await?)
+    }
+
+    fn egress_check(&self) -> EgressCheck<'_> {
+        EgressCheck {
+            engine: &self.engine,
+            networks: &self.networks,
+            workloads: &self.workloads,
+            has_dns: self.interceptor.is_some(),
+        }
     }
 
     fn sharing(&self) -> SharingResolver<'_> {

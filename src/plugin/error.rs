@@ -5,6 +5,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use thiserror::Error;
 
+use super::egress::Unenforceable;
 use crate::common::types::{NetworkId, ParseError};
 use crate::docker::engine::EngineError;
 use crate::gateway::{LabelError, NoGateway};
@@ -67,6 +68,9 @@ pub(crate) enum CallError {
     /// A label for the gateways is malformed.
     #[error(transparent)]
     GatewayLabel(#[from] LabelError),
+    /// The container's outbound policy would not hold.
+    #[error(transparent)]
+    Egress(#[from] Unenforceable),
     /// The container's gateway does not work.
     #[error(transparent)]
     Gateway(#[from] NoGateway),

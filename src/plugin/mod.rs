@@ -7,6 +7,7 @@
 pub(crate) mod calls;
 pub(crate) mod default_network;
 pub(crate) mod driver;
+mod egress;
 mod error;
 mod ipam_driver;
 pub(crate) mod network_spec;

@@ -16,6 +16,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 use tracing::{debug, warn};
 
 use super::counters::CounterSet;
+use super::egress::Usage;
 use super::flows::FlowLog;
 use super::party::Decision;
 use super::record::{Body, MAX_FINDINGS_LEN, Message, decode};
@@ -109,6 +110,8 @@ pub struct Dependencies<P, S> {
     pub publish: P,
     /// Sends a message of the kind `POLICY`.
     pub send: S,
+    /// Returns what the containers with outbound policy have used. It may block.
+    pub usage: Box<dyn Fn() -> BTreeSet<Usage> + Send + Sync>,
 }
 
 /// A cloneable handle to network policy on this host.
@@ -136,6 +139,7 @@ struct Inner {
     namespace: Option<NetNs>,
     store: Store,
     publish: Box<dyn Fn(Kind, Records) + Send + Sync>,
+    usage: Box<dyn Fn() -> BTreeSet<Usage> + Send + Sync>,
 }
 
 impl Enforcer {
@@ -153,6 +157,7 @@ impl Enforcer {
             mesh_events,
             publish,
             send,
+            usage,
         } = dependencies;
 
         let mut table = namespace.clone().map(Table::new);
@@ -180,6 +185,7 @@ impl Enforcer {
             namespace,
             store,
             publish: Box::new(publish),
+            usage,
         }));
         run_blocking(|| enforcer.0.guard_gwbridge());
 
@@ -364,9 +370,9 @@ impl Enforcer {
         // An unreachable host is missed only if it has protected containers.
         let enforcing = self.0.state.lock().enforcing_hosts();
         for host in responsive.union(&enforcing) {
-            match responses.remove(host) {
-                Some(Body::Observed(findings)) => survey.add(&nickname(*host), findings),
-                _ => survey.silent_hosts.push(nickname(*host)),
+            match responses.remove(host).and_then(Body::into_findings) {
+                Some(findings) => survey.add(&nickname(*host), findings),
+                None => survey.silent_hosts.push(nickname(*host)),
             }
         }
         survey
@@ -390,7 +396,11 @@ impl Enforcer {
 
     async fn findings(&self) -> Findings {
         let inner = Arc::clone(&self.0);
-        blocking(move || inner.findings()).await
+        blocking(move || Findings {
+            usage: (inner.usage)(),
+            ..inner.findings()
+        })
+        .await
     }
 
     async fn run(self, mut mesh_events: MeshEvents) {
@@ -479,7 +489,7 @@ impl Enforcer {
                     .requests
                     .respond(from, message.id, Body::Located(containers));
             }
-            Body::Confirmed | Body::Observed(_) | Body::Located(_) => {
+            Body::Confirmed | Body::Observed(_) | Body::ObservedEgress(..) | Body::Located(_) => {
                 self.0.requests.handle_response(from, message);
             }
         }
@@ -503,7 +513,7 @@ impl Enforcer {
     async fn report(self, host: PeerId, id: u64) {
         let mut findings = self.findings().await;
         findings.truncate(MAX_FINDINGS_LEN);
-        self.0.requests.respond(host, id, Body::Observed(findings));
+        self.0.requests.respond(host, id, Body::observed(findings));
     }
 
     /// Waits until the kernel's table reflects all earlier changes, or the attempt has failed.
@@ -769,6 +779,7 @@ impl Enforcer {
             mesh_events: tokio::sync::mpsc::channel(1).1,
             publish: |_, _| {},
             send: |_, _| {},
+            usage: Box::new(BTreeSet::new),
         })
     }
 }

@@ -27,7 +27,7 @@ const MAX_FLOWS: usize = 4096;
 
 /// How long an idle flow is listed. Suggestions include it for as long as its server is running, so
 /// that they cover weekly jobs.
-const FLOW_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+pub const FLOW_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// How long an idle counter stays in the kernel. It knows which side of the flow is the client.
 const COUNTER_LIFETIME: Duration = Duration::from_secs(3600);

@@ -10,7 +10,7 @@ use super::party::tests::port;
 use super::record::{Body, Interest, Message, Support, decode, encode};
 use super::survey::{BlindSpot, Cause, Findings, Observation};
 use super::workload::tests::workload;
-use super::{ALLOW, AUDIT, Traffic, Verdict};
+use super::{ALLOW, AUDIT, Traffic, Usage, Use, Verdict};
 use crate::common::golden::{assert_bytes, assert_format};
 use crate::mesh::Kind;
 
@@ -39,7 +39,19 @@ fn records_and_messages() {
         .into(),
         blind_spots: [BlindSpot::new(&db, Cause::Restarted)].into(),
         is_truncated: true,
+        ..Findings::default()
     });
+    let usage = [
+        Use::Nothing,
+        Use::Lost,
+        Use::Lookup("a.example".parse().unwrap()),
+        Use::Connection("fd00::1".parse().unwrap(), Traffic::Ping),
+    ];
+    let usage = usage.map(|used| Usage {
+        client: db.clone(),
+        used,
+    });
+    let with_egress = Body::ObservedEgress(Findings::default(), usage.into());
     let located = Body::Located([("e1".to_owned(), db)].into());
     for (name, body) in [
         ("policy/confirm", Body::Confirm("e1".to_owned())),
@@ -48,6 +60,7 @@ fn records_and_messages() {
         ("policy/observed", observed),
         ("policy/locate", Body::Locate("db".to_owned())),
         ("policy/located", located),
+        ("policy/observed-egress", with_egress),
     ] {
         assert_record(name, &Message { id: 300, body });
     }

@@ -8,6 +8,7 @@
 mod address_ranges;
 mod compiler;
 mod counters;
+mod egress;
 mod enforcer;
 mod flows;
 #[cfg(test)]
@@ -31,11 +32,13 @@ mod workload;
 
 pub use self::address_ranges::AddressRanges;
 pub use self::counters::Reason;
+pub use self::egress::{Allowlist, Destination, EGRESS, NonPublic, Ports, Reach, Usage, Use};
 pub use self::enforcer::{AdmitError, Dependencies, Enforcer, MonitorError};
+pub use self::flows::FLOW_LIFETIME;
 pub use self::party::{Decision, Guard, Mode, Verdict};
 pub use self::rule::{Entry, Name, PortRange, Protocol, Rules, Source, Traffic};
 pub use self::state::NetworkView;
-pub use self::status::{Flow, FlowKey, Gap, PolicyStatus, Protected, Violations};
+pub use self::status::{EgressStatus, Flow, FlowKey, Gap, PolicyStatus, Protected, Violations};
 pub use self::suggest::Suggestion;
 pub use self::survey::Survey;
 pub use self::workload::{ADDRESSES, ALLOW, AUDIT, Identity, Labels, POLICY_LABELS, Workload};

@@ -100,13 +100,7 @@ pub enum Traffic {
 impl Entry {
     /// Returns whether the entry's ports include `traffic`. Every listed source may ping.
     pub fn covers(&self, traffic: Traffic) -> bool {
-        match (self.ports, traffic) {
-            (None, _) | (_, Traffic::Ping) => true,
-            (Some(range), Traffic::Port(protocol, port)) => {
-                range.protocol == protocol && (range.first..=range.last).contains(&port)
-            }
-            (Some(_), Traffic::Other(_)) => false,
-        }
+        traffic == Traffic::Ping || self.ports.is_none_or(|range| range.contains(traffic))
     }
 }
 
@@ -169,6 +163,24 @@ impl Name {
 }
 
 impl PortRange {
+    /// Returns the range with only the port of `traffic`, if it has a valid one.
+    pub(super) fn of(traffic: Traffic) -> Option<Self> {
+        let Traffic::Port(protocol, port @ 1..) = traffic else {
+            return None;
+        };
+        Some(Self {
+            protocol,
+            first: port,
+            last: port,
+        })
+    }
+
+    /// Returns whether `traffic` is for one of these ports.
+    pub(super) fn contains(self, traffic: Traffic) -> bool {
+        matches!(traffic, Traffic::Port(protocol, port)
+            if protocol == self.protocol && (self.first..=self.last).contains(&port))
+    }
+
     /// Returns whether the [ports of an entry](Entry::ports) include any for UDP.
     pub(super) fn has_udp(ports: Option<Self>) -> bool {
         ports.is_none_or(|ports| ports.protocol == Protocol::Udp)
@@ -179,22 +191,7 @@ impl FromStr for Rules {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        if text.trim() == NONE {
-            return Ok(Self::default());
-        }
-
-        let mut entries = Vec::new();
-        for entry in text.split([',', '\n']).map(str::trim) {
-            if !entry.is_empty() {
-                entries.push(entry.parse()?);
-            }
-        }
-
-        match entries.len() {
-            0 => Err(ParseError::new("a list of sources, or `none`", text)),
-            1..=MAX_ENTRIES => Ok(Self(entries)),
-            count => Err(ParseError::new("at most 256 entries", count.to_string())),
-        }
+        parse_list(text, "a list of sources, or `none`").map(Self)
     }
 }
 
@@ -202,17 +199,8 @@ impl FromStr for Entry {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        // The colons of an IPv6 address do not introduce a port.
-        let (source, ports) = match text.rsplit_once(':') {
-            Some((source, ports)) if parse_subnet(text).is_none() => (source, Some(ports)),
-            _ => (text, None),
-        };
-
-        let in_entry = |error: ParseError| ParseError::new(error.expected, text);
-        Ok(Self {
-            source: source.parse().map_err(in_entry)?,
-            ports: ports.map(str::parse).transpose().map_err(in_entry)?,
-        })
+        let (source, ports) = split_ports(text)?;
+        Ok(Self { source, ports })
     }
 }
 
@@ -224,14 +212,10 @@ impl FromStr for Source {
             return Ok(Self::Any);
         }
 
-        let Some(subnet) = parse_subnet(text) else {
-            return text.parse().map(Self::Named);
-        };
-        if subnet != subnet.trunc() {
-            let expected = "a subnet without host bits, or an address without a prefix length";
-            return Err(ParseError::new(expected, text));
+        match parse_exact_subnet(text)? {
+            Some(subnet) => Ok(Self::Subnet(subnet)),
+            None => text.parse().map(Self::Named),
         }
-        Ok(Self::Subnet(subnet))
     }
 }
 
@@ -306,6 +290,68 @@ impl FromStr for Traffic {
     }
 }
 
+/// Parses the entries of a label, or `none`. `expected` describes it, in case it is empty.
+pub(super) fn parse_list<T: FromStr<Err = ParseError>>(
+    text: &str,
+    expected: &'static str,
+) -> Result<Vec<T>, ParseError> {
+    let mut entries = Vec::new();
+    if text.trim() == NONE {
+        return Ok(entries);
+    }
+
+    for entry in text.split([',', '\n']).map(str::trim) {
+        if !entry.is_empty() {
+            entries.push(entry.parse()?);
+        }
+    }
+
+    match entries.len() {
+        0 => Err(ParseError::new(expected, text)),
+        1..=MAX_ENTRIES => Ok(entries),
+        count => Err(ParseError::new("at most 256 entries", count.to_string())),
+    }
+}
+
+/// The inverse of [`parse_list`].
+pub(super) fn write_list(f: &mut fmt::Formatter<'_>, entries: &[impl fmt::Display]) -> fmt::Result {
+    let Some((first, rest)) = entries.split_first() else {
+        return f.write_str(NONE);
+    };
+
+    write!(f, "{first}")?;
+    for entry in rest {
+        write!(f, ", {entry}")?;
+    }
+    Ok(())
+}
+
+/// Parses an entry into its ports and what precedes them.
+pub(super) fn split_ports<T: FromStr<Err = ParseError>>(
+    text: &str,
+) -> Result<(T, Option<PortRange>), ParseError> {
+    // The colons of an IPv6 address do not introduce a port.
+    let (party, ports) = match text.rsplit_once(':') {
+        Some((party, ports)) if parse_subnet(text).is_none() => (party, Some(ports)),
+        _ => (text, None),
+    };
+
+    let in_entry = |error: ParseError| ParseError::new(error.expected, text);
+    let party = party.parse().map_err(in_entry)?;
+    let ports = ports.map(str::parse).transpose().map_err(in_entry)?;
+    Ok((party, ports))
+}
+
+/// Like [`parse_subnet`], but fails if the subnet has host bits.
+pub(super) fn parse_exact_subnet(text: &str) -> Result<Option<IpNet>, ParseError> {
+    let subnet = parse_subnet(text);
+    if subnet.is_some_and(|subnet| subnet != subnet.trunc()) {
+        let expected = "a subnet without host bits, or an address without a prefix length";
+        return Err(ParseError::new(expected, text));
+    }
+    Ok(subnet)
+}
+
 /// Parses a subnet or a single address, optionally in brackets.
 fn parse_subnet(text: &str) -> Option<IpNet> {
     let bracketed = text
@@ -321,15 +367,7 @@ fn parse_subnet(text: &str) -> Option<IpNet> {
 
 impl fmt::Display for Rules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some((first, rest)) = self.0.split_first() else {
-            return f.write_str(NONE);
-        };
-
-        write!(f, "{first}")?;
-        for entry in rest {
-            write!(f, ", {entry}")?;
-        }
-        Ok(())
+        write_list(f, &self.0)
     }
 }
 
@@ -344,14 +382,20 @@ impl fmt::Display for Entry {
             Source::Any => f.write_str("*")?,
         }
 
-        let Some(range) = self.ports else {
-            return Ok(());
-        };
-        write!(f, ":{}", range.first)?;
-        if range.last != range.first {
-            write!(f, "-{}", range.last)?;
+        match self.ports {
+            Some(range) => write!(f, ":{range}"),
+            None => Ok(()),
         }
-        match range.protocol {
+    }
+}
+
+impl fmt::Display for PortRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.first)?;
+        if self.last != self.first {
+            write!(f, "-{}", self.last)?;
+        }
+        match self.protocol {
             Protocol::Tcp => Ok(()),
             Protocol::Udp => f.write_str("/udp"),
         }

@@ -19,6 +19,11 @@ pub struct PolicyStatus {
     pub protected: Vec<Protected>,
     /// The ways in which local containers can be reached in spite of their policy.
     pub gaps: Vec<Gap>,
+    /// The local containers that have outbound policy.
+    ///
+    /// Status reports fill it in.
+    #[serde(default)]
+    pub egress: Vec<EgressStatus>,
     /// The packets that violated a policy.
     pub violations: Vec<Violations>,
     /// Problems that need an operator's attention. Status reports move them to their warnings.
@@ -51,6 +56,18 @@ pub struct Gap {
     pub container: String,
     /// Why the policy cannot be enforced.
     pub reason: String,
+}
+
+/// A local container whose gateways enforce its label `works.weave.egress`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct EgressStatus {
+    /// The container's name.
+    pub container: String,
+    /// The destinations that it may connect to.
+    pub label: String,
+    /// The ways out that the label does not cover.
+    pub gaps: Vec<String>,
 }
 
 /// The unicast packets that violated a policy at the local containers of a service.

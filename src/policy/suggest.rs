@@ -1,14 +1,16 @@
 //! Derives the labels that allow the observed flows.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
+use super::egress::{EGRESS, Usage, Use, usage};
 use super::party::Verdict;
 use super::port_ranges::{EPHEMERAL, Guess};
 use super::rule::{Entry, MAX_ENTRIES, Name, PortRange, Protocol, Rules, Source, Traffic};
 use super::survey::{Observation, Survey};
 use super::workload::{ALLOW, Identity};
 
-/// The labels for the servers of a [`Survey`].
+/// The labels for the servers and the restricted clients of a [`Survey`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Suggestion {
     /// YAML with one Compose document per project. Empty if nothing was observed.
@@ -33,36 +35,46 @@ struct Label {
     problems: Vec<String>,
 }
 
-impl Suggestion {
-    /// Suggests labels for the services of `project`, or for all servers.
-    pub fn new(survey: &Survey, project: Option<&str>) -> Self {
-        let mut projects = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
-        for Observation { server, flow } in &survey.observations {
-            if project.is_none() || server.project.as_deref() == project {
-                let servers = projects.entry(server.project.as_deref()).or_default();
-                servers.entry(server).or_default().extend(flow);
-            }
-        }
+/// What has been observed about the containers of one service.
+#[derive(Debug, Default)]
+struct Observed<'a> {
+    /// The flows to them, if they have been observed as servers.
+    flows: Option<Vec<&'a ObservedFlow>>,
+    /// What they have used, if they have outbound policy.
+    uses: Vec<&'a Use>,
+}
 
-        // The document for a project is also incomplete if it lacks one of the services.
-        let mut problems = survey.explain_blind_spots(|server| match server.project.as_deref() {
-            Some(own) => project == Some(own) || projects.contains_key(&Some(own)),
-            None => projects
-                .get(&None)
-                .is_some_and(|servers| servers.contains_key(server)),
-        });
+/// The services of each project, and the containers and services outside any.
+type Projects<'a> = BTreeMap<Option<&'a str>, BTreeMap<&'a Identity, Observed<'a>>>;
+
+impl Suggestion {
+    /// Suggests labels for the services of `project`, or for all containers.
+    pub fn new(survey: &Survey, project: Option<&str>) -> Self {
+        let projects = group(survey, project);
+        let mut problems =
+            survey.explain_blind_spots(|server| is_missed(server, project, &projects));
 
         let control_flows = control_flows(survey);
         let mut documents = Vec::new();
-        for (project, servers) in &projects {
+        for (project, services) in &projects {
             let mut document = match project {
                 Some(project) => format!("# Project {}\nservices:\n", project.escape_debug()),
                 None => "# Containers and services outside any project\n".to_owned(),
             };
-            for (server, flows) in servers {
-                let label = Label::new(server, flows, &control_flows);
-                document += &label.to_yaml(server);
-                problems.extend(label.problems);
+            for (service, observed) in services {
+                if project.is_some() {
+                    document += &format!("  {}:\n    labels:\n", yaml_key(&service.name));
+                }
+                if let Some(flows) = &observed.flows {
+                    let label = Label::new(service, flows, &control_flows);
+                    document += &to_yaml(service, ALLOW, &label.rules, &label.notes);
+                    problems.extend(label.problems);
+                }
+                if !observed.uses.is_empty() {
+                    let label = usage::Label::new(service, &observed.uses);
+                    document += &to_yaml(service, EGRESS, &label.allowlist, &label.notes);
+                    problems.extend(label.problems);
+                }
             }
             documents.push(document);
         }
@@ -226,29 +238,58 @@ impl Label {
             self.notes.push(note);
         }
     }
+}
 
-    /// Returns a Compose service, or for a server outside any project, a comment with the flag.
-    fn to_yaml(&self, server: &Identity) -> String {
-        let rules = &self.rules;
-        let (mut text, comment) = if server.project.is_some() {
-            let key = yaml_key(&server.name);
-            let service = format!("  {key}:\n    labels:\n      {ALLOW}: \"{rules}\"\n");
-            (service, "      #")
-        } else {
-            let name = server.name.escape_debug();
-            let flag = match server.service {
-                Some(_) => "--container-label",
-                None => "--label",
-            };
-            (format!("# {name}: {flag} '{ALLOW}={rules}'\n"), "#  ")
-        };
-
-        for note in &self.notes {
-            // Names come from labels, and must not end the comment.
-            text += &format!("{comment} {}\n", note.escape_debug());
-        }
-        text
+/// Sorts what the survey has about `project`, or about all projects.
+fn group<'a>(survey: &'a Survey, project: Option<&str>) -> Projects<'a> {
+    let mut projects = Projects::new();
+    for Observation { server, flow } in &survey.observations {
+        let services = projects.entry(server.project.as_deref()).or_default();
+        let observed = services.entry(server).or_default();
+        observed.flows.get_or_insert_default().extend(flow);
     }
+    for Usage { client, used } in &survey.usage {
+        let services = projects.entry(client.project.as_deref()).or_default();
+        services.entry(client).or_default().uses.push(used);
+    }
+
+    projects.retain(|own, _| project.is_none() || *own == project);
+    projects
+}
+
+/// Returns whether it matters that flows to `server` are missing from the suggestion for `project`.
+fn is_missed(server: &Identity, project: Option<&str>, projects: &Projects<'_>) -> bool {
+    let own = server.project.as_deref();
+    let Some(services) = projects.get(&own) else {
+        return own.is_some() && own == project;
+    };
+
+    // The document for a project is also incomplete if it lacks one of the services, unless it is
+    // only about outbound policy.
+    let mut servers = services
+        .iter()
+        .filter(|(_, observed)| observed.flows.is_some());
+    servers.any(|(other, _)| own.is_some() || *other == server)
+}
+
+/// Returns a label of a Compose service, or outside any project, a comment with the flag.
+fn to_yaml(service: &Identity, key: &str, value: &impl Display, notes: &[String]) -> String {
+    let (mut text, comment) = if service.project.is_some() {
+        (format!("      {key}: \"{value}\"\n"), "      #")
+    } else {
+        let name = service.name.escape_debug();
+        let flag = match service.service {
+            Some(_) => "--container-label",
+            None => "--label",
+        };
+        (format!("# {name}: {flag} '{key}={value}'\n"), "#  ")
+    };
+
+    for note in notes {
+        // Names come from labels, and must not end the comment.
+        text += &format!("{comment} {}\n", note.escape_debug());
+    }
+    text
 }
 
 fn control_flows(survey: &Survey) -> ControlFlows<'_> {
@@ -349,6 +390,49 @@ mod tests {
             .collect();
         let flows: Vec<_> = flows.iter().collect();
         Label::new(&identity("shop/db"), &flows, &ControlFlows::new())
+    }
+
+    #[test]
+    fn an_outbound_label_allows_what_was_used() {
+        let connection = |to: &str, traffic: &str| {
+            Use::Connection(to.parse().unwrap(), traffic.parse().unwrap())
+        };
+        let lookup = |name: &str| Use::Lookup(name.parse().unwrap());
+
+        let mut survey = Survey::default();
+        for (client, used) in [
+            ("shop/api", lookup("pay.example")),
+            ("shop/api", connection("pay.example", "443")),
+            ("shop/api", lookup("_db._tcp.example")),
+            ("shop/api", connection("fd00::9", "53/udp")),
+            ("shop/api", connection("192.0.2.1", "80")),
+            ("shop/api", connection("192.0.2.1", "ping")),
+            ("shop/db", Use::Nothing),
+            ("job", Use::Lost),
+        ] {
+            let client = identity(client).without_replica();
+            survey.usage.insert(Usage { client, used });
+        }
+        let spot = BlindSpot::new(&identity("shop/db"), Cause::Uncounted);
+        survey.blind_spots.push((spot, "host1".to_owned()));
+
+        let expected = r#"# Project shop
+services:
+  api:
+    labels:
+      works.weave.egress: "_db._tcp.example, pay.example:443, 192.0.2.1, [fd00::9]:53/udp"
+      # 192.0.2.1 has no port, because of ping
+      # _db._tcp.example has no port, because it was only looked up
+  db:
+    labels:
+      works.weave.egress: "none"
+"#;
+        let suggestion = Suggestion::new(&survey, Some("shop"));
+        assert_eq!(suggestion.text, expected);
+        assert!(suggestion.problems.is_empty(), "{:?}", suggestion.problems);
+
+        let problems = Suggestion::new(&survey, None).problems;
+        assert!(problems[0].starts_with("outbound flows of job were lost"));
     }
 
     #[test]

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::egress::Usage;
 use super::party::Verdict;
 use super::rule::Traffic;
 use super::workload::Identity;
@@ -13,6 +15,8 @@ use crate::mesh::codec;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
     pub(super) observations: BTreeSet<Observation>,
+    #[serde(default)]
+    pub(super) usage: BTreeSet<Usage>,
     /// Each blind spot with the nickname of a host that has reported it.
     pub(super) blind_spots: Vec<(BlindSpot, String)>,
     /// The nicknames of the hosts that have not responded.
@@ -27,6 +31,9 @@ pub(super) struct Findings {
     pub observations: BTreeSet<Observation>,
     pub blind_spots: BTreeSet<BlindSpot>,
     pub is_truncated: bool,
+    /// What the containers with outbound policy have used. Messages carry it separately.
+    #[serde(skip)]
+    pub usage: BTreeSet<Usage>,
 }
 
 /// A server, and one of its clients if it has any. Replicas of a service are not distinguished.
@@ -64,6 +71,7 @@ impl Survey {
     /// Adds the findings of the host with this nickname.
     pub(super) fn add(&mut self, host: &str, findings: Findings) {
         self.observations.extend(findings.observations);
+        self.usage.extend(findings.usage);
         for spot in findings.blind_spots {
             self.blind_spots.push((spot, host.to_owned()));
         }
@@ -106,19 +114,23 @@ impl Survey {
 impl Findings {
     /// Drops elements until their encodings fit into `limit` bytes.
     pub(super) fn truncate(&mut self, limit: usize) {
-        let total = self.blind_spots.len() + self.observations.len();
+        let total = self.len();
 
         let mut size = 0;
-        self.blind_spots.retain(|spot| {
-            size += codec::encode(0, spot).len();
+        let mut fits = |element: Bytes| {
+            size += element.len();
             size <= limit
-        });
-        self.observations.retain(|observation| {
-            size += codec::encode(0, observation).len();
-            size <= limit
-        });
+        };
+        self.blind_spots.retain(|spot| fits(codec::encode(0, spot)));
+        self.observations
+            .retain(|observation| fits(codec::encode(0, observation)));
+        self.usage.retain(|usage| fits(codec::encode(0, usage)));
 
-        self.is_truncated = self.blind_spots.len() + self.observations.len() < total;
+        self.is_truncated = self.len() < total;
+    }
+
+    fn len(&self) -> usize {
+        self.blind_spots.len() + self.observations.len() + self.usage.len()
     }
 }
 

@@ -46,7 +46,8 @@ pub struct Workload {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Identity {
     /// The container's name. In a flow, a party that is not a known container has its IP address
-    /// here, and the clients of a published port have `(outside)`.
+    /// here, and the clients of a published port have `(outside)`. A destination of outbound policy
+    /// has its DNS name if it has one, followed by ` (lookup)` if the query for that was denied.
     pub name: Arc<str>,
     /// The Compose project or swarm stack. Only set together with `service`.
     pub project: Option<Arc<str>>,
@@ -210,7 +211,8 @@ impl Identity {
         Self::stand_in(OUTSIDE)
     }
 
-    fn stand_in(name: &str) -> Self {
+    /// Returns the stand-in for a party that is not a container.
+    pub(crate) fn stand_in(name: &str) -> Self {
         Self {
             name: name.into(),
             project: None,
@@ -246,7 +248,7 @@ impl Identity {
     }
 
     /// Returns the identity that all replicas of the container's service have in common.
-    pub(super) fn without_replica(&self) -> Self {
+    pub(crate) fn without_replica(&self) -> Self {
         Self {
             name: self.service.as_ref().unwrap_or(&self.name).clone(),
             ..self.clone()

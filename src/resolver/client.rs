@@ -11,10 +11,14 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 use tracing::trace;
 
-use super::message::{FLAGS, HEADER, RESPONSE, question_of, response_code};
+use super::message::{FLAGS, HEADER, RESPONSE, is_truncated, question_of, response_code};
 
 /// Maximum length of a DNS message in bytes (RFC 1035, section 4.2.2).
 pub(crate) const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
+
+/// Per-server timeout for each pass. The short first pass skips dead servers quickly. The second
+/// gives slow servers glibc's default of 5 s.
+pub(crate) const TIMEOUTS: [Duration; 2] = [Duration::from_millis(1500), Duration::from_secs(5)];
 
 /// The transport of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +39,24 @@ pub(crate) enum QueryError {
     },
     #[error("{server}: timed out after {} ms", after.as_millis())]
     TimedOut { server: SocketAddr, after: Duration },
+}
+
+/// Like [`send_query`] over UDP, but repeats the query over TCP if the response is truncated. If
+/// that fails, returns the truncated response.
+pub(crate) async fn look_up(
+    servers: &[SocketAddr],
+    query: &[u8],
+    timeouts: &[Duration],
+) -> Result<(SocketAddr, Vec<u8>), QueryError> {
+    let (server, response) = send_query(servers, query, Transport::Udp, timeouts, |_| ()).await?;
+    if is_truncated(&response)
+        && let Ok((_, complete)) =
+            send_query(&[server], query, Transport::Tcp, timeouts, |_| ()).await
+        && is_conclusive(&complete)
+    {
+        return Ok((server, complete));
+    }
+    Ok((server, response))
 }
 
 /// Sends `query` to each server in order, making one pass for each entry of `timeouts`.

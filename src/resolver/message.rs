@@ -17,6 +17,7 @@ pub(crate) const FLAGS: usize = 2;
 pub(crate) const RESPONSE_CODE: usize = 3;
 pub(crate) const QUESTION_COUNT: usize = 4;
 pub(crate) const ANSWER_COUNT: usize = 6;
+pub(crate) const AUTHORITY_COUNT: usize = 8;
 pub(crate) const ADDITIONAL_COUNT: usize = 10;
 
 /// Flags in the third byte of the header.
@@ -41,11 +42,14 @@ pub(crate) struct Record<'a> {
     /// The TTL in seconds.
     pub(crate) ttl: u32,
     data: &'a [u8],
+    /// The whole record. Its names may point to earlier parts of its message.
+    pub(crate) encoded: &'a [u8],
 }
 
 impl<'a> Record<'a> {
     /// Takes a record from the start of `bytes`. Returns `None` if it is malformed.
     pub(crate) fn take(bytes: &mut &'a [u8]) -> Option<Self> {
+        let start = *bytes;
         take_name(bytes)?;
         let kind = u16::from_be_bytes(take(bytes)?).into();
         let class = u16::from_be_bytes(take(bytes)?);
@@ -58,6 +62,7 @@ impl<'a> Record<'a> {
             class,
             ttl,
             data,
+            encoded: &start[..start.len() - bytes.len()],
         })
     }
 
@@ -88,18 +93,18 @@ pub(crate) fn question_of(message: &[u8]) -> Option<&[u8]> {
 
 /// Returns the records in the answer section of a response, or `None` if it is malformed.
 pub(crate) fn answers(response: &[u8]) -> Option<Vec<Record<'_>>> {
-    let mut rest = response.get(HEADER..)?;
+    take_records(
+        &mut after_question(response)?,
+        count(response, ANSWER_COUNT),
+    )
+}
 
-    // A server that cannot parse a query omits the question from its response.
-    if count(response, QUESTION_COUNT) != 0 {
-        rest = &rest[question_of(response)?.len()..];
-    }
-
-    let mut answers = Vec::new();
-    for _ in 0..count(response, ANSWER_COUNT) {
-        answers.push(Record::take(&mut rest)?);
-    }
-    Some(answers)
+/// Like [`answers`], with the records in the authority section too.
+pub(crate) fn records(response: &[u8]) -> Option<(Vec<Record<'_>>, Vec<Record<'_>>)> {
+    let mut rest = after_question(response)?;
+    let answers = take_records(&mut rest, count(response, ANSWER_COUNT))?;
+    let authorities = take_records(&mut rest, count(response, AUTHORITY_COUNT))?;
+    Some((answers, authorities))
 }
 
 /// Returns the response code in a complete header.
@@ -110,6 +115,20 @@ pub(crate) fn response_code(header: &[u8]) -> ResponseCode {
 /// Returns whether the TC (truncated) bit of a complete header is set.
 pub(crate) fn is_truncated(header: &[u8]) -> bool {
     header[FLAGS] & TRUNCATED != 0
+}
+
+fn after_question(response: &[u8]) -> Option<&[u8]> {
+    let rest = response.get(HEADER..)?;
+
+    // A server that cannot parse a query omits the question from its response.
+    if count(response, QUESTION_COUNT) == 0 {
+        return Some(rest);
+    }
+    Some(&rest[question_of(response)?.len()..])
+}
+
+fn take_records<'a>(bytes: &mut &'a [u8], count: u16) -> Option<Vec<Record<'a>>> {
+    (0..count).map(|_| Record::take(bytes)).collect()
 }
 
 /// What follows the labels of a name.

@@ -10,7 +10,7 @@ mod servers;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use thiserror::Error;
@@ -65,6 +65,11 @@ impl Resolver {
     /// unreadable.
     pub(crate) fn resolv_conf(&self) -> String {
         self.read(RESOLV_CONF)
+    }
+
+    /// Returns the host's current DNS servers.
+    pub(crate) fn name_servers(&self) -> Vec<SocketAddr> {
+        Configuration::parse(&self.resolv_conf(), "").servers
     }
 
     /// Resolves `name` to its IPv4 and IPv6 addresses.

@@ -7,12 +7,8 @@ use std::time::Duration;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 
-use super::client::{self, Transport};
+use super::client::{self, TIMEOUTS};
 use super::message::{Record, answers, is_truncated, response_code};
-
-/// Per-server timeout for each pass. The short first pass skips dead servers quickly. The second
-/// gives slow servers glibc's default of 5 s.
-const TIMEOUTS: [Duration; 2] = [Duration::from_millis(1500), Duration::from_secs(5)];
 
 /// Timeout for the AAAA query once IPv4 addresses are known. Some servers never respond to AAAA
 /// queries.
@@ -75,20 +71,7 @@ async fn query_records(
     message.add_query(Query::query(name.clone(), record_type));
     let query = message.to_vec().ok()?;
 
-    let over_udp = client::send_query(servers, &query, Transport::Udp, timeouts, |_| ()).await;
-    let (server, mut response) = over_udp.ok()?;
-
-    if is_truncated(&response) {
-        let over_tcp =
-            client::send_query(&[server], &query, Transport::Tcp, timeouts, |_| ()).await;
-        // If the TCP query fails, use the addresses in the truncated response.
-        if let Ok((_, complete)) = over_tcp
-            && client::is_conclusive(&complete)
-        {
-            response = complete;
-        }
-    }
-
+    let (server, response) = client::look_up(servers, &query, timeouts).await.ok()?;
     Some((server, parse_response(server, &response)?))
 }
 

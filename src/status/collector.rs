@@ -9,10 +9,10 @@ use super::report::{
     MissingFeature, Namesake, NetworkReport, Report, ScopeReport, SegmentReport, no_password,
 };
 use super::source::ReportSource;
-use super::{outages, transports, vip_conflicts};
+use super::{egress, outages, transports, vip_conflicts};
 use crate::attach::AttachmentReport;
 use crate::common::nicknames::Nicknames;
-use crate::common::task::run_blocking;
+use crate::common::task::{blocking, run_blocking};
 use crate::common::types::{EndpointId, NetworkId, SegmentId};
 use crate::common::warnings::Warning;
 use crate::config::Scope;
@@ -281,15 +281,22 @@ impl Collector {
 
         let mut status = status.unwrap_or_default();
         status.warnings.extend(warning);
+        if wanted.has(Section::Policy) {
+            let (restricted, warning) = egress::status(&self.daemon);
+            status.egress = restricted;
+            status.warnings.extend(warning);
+        }
         status
     }
 
     /// Returns the flows, with their networks named as in `report`.
     async fn flows(&self, report: &Report) -> Vec<Flow> {
-        let mut flows = Vec::new();
-        for mut flow in self.daemon.policy.flows().await {
+        let mut flows = self.daemon.policy.flows().await;
+        let egress = self.daemon.egress.clone();
+        flows.extend(blocking(move || egress.flows()).await);
+
+        for flow in &mut flows {
             flow.network = report.network_name(&flow.key.segment);
-            flows.push(flow);
         }
         flows
     }

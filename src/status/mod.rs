@@ -3,6 +3,7 @@
 
 mod cache;
 mod collector;
+mod egress;
 pub(crate) mod http;
 mod metrics;
 pub(crate) mod outages;

@@ -25,12 +25,15 @@ ENCRYPTED_NETWORK = "encrypted"
 PROXY_NETWORK = "weave-10.104.0.0-27"
 # Used by `weave attach` and `weave expose`. Docker does not know it.
 ATTACH_NETWORK = "attach"
+# An internal network, whose only container has outbound policy.
+CLOSED_NETWORK, ESCAPER = "closed", "h1e"
 SUBNETS = {
     DEFAULT_NETWORK: [ip_network("10.32.0.0/12")],
     PLAIN_NETWORK: [ip_network("10.101.0.0/27")],
     DUAL_STACK_NETWORK: [ip_network("10.102.0.0/27"), ip_network("fd00:102::/64")],
     ENCRYPTED_NETWORK: [ip_network("10.103.0.0/27")],
     PROXY_NETWORK: [ip_network("10.104.0.0/27")],
+    CLOSED_NETWORK: [ip_network("10.109.0.0/27")],
     ATTACH_NETWORK: [ip_network("10.110.0.0/27")],
 }
 # The networks that the workload creates and removes. In swarm mode they have swarm scope.
@@ -84,7 +87,8 @@ class Cluster:
 
     def allocated_by_swarm(self, address):
         """Whether the swarm's leader allocates this address, rather than the container's host."""
-        return self.swarm and address.version == 4 and network_of(address) in USER_NETWORKS
+        is_swarm_scope = network_of(address) in (*USER_NETWORKS, CLOSED_NETWORK)
+        return self.swarm and address.version == 4 and is_swarm_scope
 
     def ensure_network(self, name):
         """A shell command that creates one of the USER_NETWORKS unless it exists."""
@@ -94,6 +98,8 @@ class Cluster:
             flags.append(f"--ipam-driver {PLUGIN}")
         if name == DUAL_STACK_NETWORK:
             flags.append("--ipv6")
+        if name == CLOSED_NETWORK:
+            flags.append("--internal")
         if self.swarm:
             flags.append("--attachable")
         if self.swarm and name == ENCRYPTED_NETWORK:

@@ -19,6 +19,7 @@ from .cluster import (
     DOCKER_VIA_PROXY,
     DOMAIN,
     DUAL_STACK_NETWORK,
+    ESCAPER,
     PRIVATE_PORT,
     PROTECTED,
     PROXY_SOCKET,
@@ -434,8 +435,9 @@ def devices(context):
 
 @invariant
 def no_leaked_gateways(context):
-    """A host has at most one gateway for each network with a container that publishes a port."""
+    """A host has at most one gateway for each network with a container that needs one."""
     addresses = [a for container in _publishers(context) for a in container.docker_addresses]
+    addresses += [a for c in context.snapshot.containers if c.name == ESCAPER for a in c.addresses]
     addresses += [a for state in context.snapshot.hosts for a in state.stale_addresses]
     networks = set(map(network_of, addresses))
     for state in context.snapshot.hosts:

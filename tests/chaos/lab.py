@@ -145,9 +145,9 @@ class Lab:
             raise LabError("the lab is shutting down")
         return self._script(*arguments)
 
-    def switch_nft(self, commands):
+    def switch_nft(self, commands, *options):
         """Runs nft on the switch that connects the hosts."""
-        return run("ip", "netns", "exec", f"weave-lab-{self.name}", "nft", commands)
+        return run("ip", "netns", "exec", f"weave-lab-{self.name}", "nft", *options, commands)
 
     def background(self, function, *arguments):
         """Calls a function on another thread and returns its future."""

@@ -35,6 +35,7 @@ def summary(runner):
         f"faults:             {_tally(faults)}",
         f"interventions:      {_tally(interventions)}",
         f"denied connections: {runner.intruder.attempts} attempts",
+        f"outbound policy:    {runner.escaper.attempts} attempts",
         f"local names: {runner.local_names.attempts} checks",
         f"convergence:        {_convergence(rounds)}",
         *_memory_table(monitor.samples),

@@ -10,6 +10,7 @@ from .cluster import network_of
 from .convergence import converge
 from .faults import Fault, FaultInjector
 from .forgotten_addresses import ForgottenAddresses
+from .escaper import Escaper
 from .intruder import Intruder
 from .local_names import LocalNames
 from .resources import ResourceMonitor
@@ -47,6 +48,7 @@ class Runner:
         self.monitor = ResourceMonitor(lab)
         self.intruder = Intruder(lab)
         self.local_names = LocalNames(lab)
+        self.escaper = Escaper(lab, cluster)
         self._lab = lab
         self._cluster = cluster
         self._workload = Workload(lab)
@@ -78,6 +80,7 @@ class Runner:
         plan.append(self._lab.logs / "plan.jsonl", number, steps)
         self._workload.failed_links.clear()
         self._restart_loops.start_round()
+        self.escaper.start()
         removal = self._schedule_removal(steps)
         operations, faults = self._run_steps(steps)
         self._engines_killed = {fault.host for fault in faults if fault.kind == "kill dockerd"}
@@ -96,7 +99,8 @@ class Runner:
             lasting = lasting | startup.lasting | (resources - self._known)
             remaining = remaining | startup.remaining | resources
             self._workload.start_stopped_containers()
-        lasting = lasting | self.intruder.take_violations() | self.local_names.take_violations()
+        for watcher in (self.intruder, self.local_names, self.escaper):
+            lasting = lasting | watcher.take_violations()
         self._known = remaining
 
         result = Round(

@@ -21,6 +21,7 @@ from .cluster import (
     ipv4_subnet,
 )
 from .convergence import converge
+from .escaper import Escaper
 from .intruder import Intruder
 from .lab import LabError, Process
 from .local_names import LocalNames
@@ -54,6 +55,7 @@ class Target:
         self.workload = Workload(lab)
         self.monitor = resources.ResourceMonitor(lab, MAX_MEMORY_GROWTH_KB)
         self.watchers = {kind.INVARIANT: kind(lab) for kind in (Intruder, LocalNames)}
+        self.watchers[Escaper.INVARIANT] = Escaper(lab, self.cluster)
 
     def set_up(self):
         self.cluster.set_up(self.lab)
@@ -88,6 +90,12 @@ class Target:
         yield
         self.lab.host(number).run(undo).require()
 
+    def repeating(self, number, command):
+        """Runs a command again and again, because the daemon restores its rules every two seconds."""
+        loop = f"while [ -e /run/sabotage ]; do {command}; sleep 0.05; done"
+        start = f"touch /run/sabotage && setsid -f sh -c '{loop}' </dev/null >/dev/null 2>&1"
+        return self.on_host(number, start, "rm /run/sabotage")
+
     def in_container(self, name, command, undo):
         """Like `on_host`, but in the network namespace of a container."""
         container = self.container(name)
@@ -113,7 +121,7 @@ def run(lab):
     """Tries all sabotages and prints a line for each. Returns whether all were detected."""
     names = [function.__name__ for function in invariants.STATE_INVARIANTS]
     names += [invariants.AVAILABILITY, invariants.STARTUP, Intruder.INVARIANT, LocalNames.INVARIANT]
-    names += resources.INVARIANTS
+    names += [Escaper.INVARIANT, *resources.INVARIANTS]
     if missing := set(names) - SABOTAGES.keys():
         raise LabError(f"invariants without a sabotage: {sorted(missing)}")
     target = Target(lab)
@@ -224,11 +232,13 @@ def allowed_connections(target):
 
 @sabotage
 def denied_connections(target):
-    """Bypasses the filter again and again, because the daemon restores it every two seconds."""
-    bypass = "ip netns exec weave nft flush map bridge weave-policy outputs"
-    loop = f"while [ -e /run/sabotage ]; do {bypass}; sleep 0.05; done"
-    command = f"touch /run/sabotage && setsid -f sh -c '{loop}' </dev/null >/dev/null 2>&1"
-    return target.on_host(2, command, "rm /run/sabotage")
+    return target.repeating(2, "ip netns exec weave nft flush map bridge weave-policy outputs")
+
+
+@sabotage
+def outbound_policy(target):
+    flush = "nsenter --net=$gateway nft flush map ip weave-egress lists"
+    return target.repeating(MANAGER, f"for gateway in /run/netns/weave-gw*; do {flush}; done")
 
 
 @sabotage

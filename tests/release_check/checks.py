@@ -22,7 +22,7 @@ CHAOS_RUNS = [
 FUZZ_SECONDS = 300
 # The last commit that added a feature to 3.0.0. After the release, this is the previous version.
 UPGRADE_FROM = "23dee375"
-BENCHMARKS = ["datapath", "recovery", "names", "policy", "publish"]
+BENCHMARKS = ["datapath", "recovery", "names", "policy", "publish", "egress"]
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,8 @@ pub(super) enum Forecast {
     Open,
     /// Policy denies the connection to every container behind the address.
     Denied,
+    /// The source's outbound policy denies the connection, so its gateway refuses the probe.
+    Prohibited,
     /// Another step has failed, or policy denies only some tasks of a service.
     Broken,
     /// The path to the host is down. It may still pass a probe, which is a small packet.
@@ -41,7 +43,8 @@ impl Conclusion {
     pub(super) fn of_probe(forecast: Forecast, response: &Response) -> Self {
         match forecast {
             Forecast::Denied if response.has_arrived() => Self::Unenforced,
-            Forecast::Denied => Self::Denied,
+            Forecast::Prohibited if matches!(response, Response::Reply(_)) => Self::Unenforced,
+            Forecast::Denied | Forecast::Prohibited => Self::Denied,
             Forecast::Open | Forecast::Silent if response.is_success() => Self::Reachable,
             Forecast::Routed | Forecast::PathDown | Forecast::NotReady if response.is_success() => {
                 Self::Unknown
@@ -98,6 +101,7 @@ mod tests {
             (Forecast::Denied, Response::Timeout, Denied),
             (Forecast::Denied, Response::PingOnly, Denied),
             (Forecast::Denied, Response::Refusal, Unenforced),
+            (Forecast::Prohibited, Response::Refusal, Denied),
             (Forecast::Open, Response::Timeout, Unreachable),
             (Forecast::Open, Response::Refusal, Unreachable),
             (Forecast::Open, Response::PingOnly, Reachable),

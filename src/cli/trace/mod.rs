@@ -10,6 +10,7 @@ mod source;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use clap::Args;
 use futures_util::future::join_all;
@@ -56,6 +57,10 @@ struct Tracer<'a> {
     namespace: NetNs,
     /// Resolves names with the files of the source container.
     resolver: Resolver,
+    /// The path under which Docker has mounted the source's network namespace.
+    sandbox: PathBuf,
+    /// The destination, unless it is an address or could not be looked up in DNS.
+    name: Option<DnsName>,
     traffic: Traffic,
 }
 
@@ -112,6 +117,11 @@ impl Trace {
             sources: endpoints_of(&report, owner),
             namespace: NetNs::open(format!("{process}/ns/net"))?,
             resolver: Resolver::new(Paths::below(format!("{process}/root"))),
+            sandbox: PathBuf::from(&owner.network_settings.sandbox_key),
+            name: host
+                .parse()
+                .ok()
+                .filter(|_| host.parse::<IpAddr>().is_err()),
             traffic,
         };
 
@@ -184,6 +194,7 @@ impl<'a> Tracer<'a> {
             }
             Err(error) => {
                 self.check_withheld_name(host).await?;
+                self.check_outside_name(host).await?;
 
                 let text = format!("{error}; looking for a container or service with that name");
                 print_step(Outcome::Failed, "name", &text)?;
@@ -260,6 +271,41 @@ impl<'a> Tracer<'a> {
         Err(CommandError::Unreachable(format!(
             "{name} is only on unreachable hosts: {hosts}; see `weave status connections`"
         )))
+    }
+
+    /// Fails if the source has outbound policy, and a name that does not resolve is an outside one.
+    async fn check_outside_name(&self, name: &str) -> Result<(), CommandError> {
+        if !name.contains('.') || !self.candidates(name).await?.is_empty() {
+            return Ok(());
+        }
+
+        match self.check_egress(None).await? {
+            None => Ok(()),
+            Some(Verdict::Denied) => Err(CommandError::Denied(format!(
+                "network policy denies the source the name {name}"
+            ))),
+            Some(_) => Err(CommandError::Unreachable(format!(
+                "{name} does not resolve; check the name, and that this host reaches the source's \
+                 DNS servers"
+            ))),
+        }
+    }
+
+    /// Asks the daemon for the verdict of outbound policy on a connection to `address`, or else on
+    /// the name, and prints it. Returns `None` if the source has no such policy.
+    async fn check_egress(&self, address: Option<IpAddr>) -> Result<Option<Verdict>, CommandError> {
+        let decide = PolicyCommand::Egress {
+            sandbox: self.sandbox.clone(),
+            name: self.name.clone(),
+            to: address.map(|address| (address, self.traffic)),
+        };
+        let Some(Decision { verdict, reason }) = self.client.policy(decide).await? else {
+            return Ok(None);
+        };
+
+        let (outcome, summary) = summarise(verdict);
+        print_step(outcome, "egress", &format!("{summary}: {reason}"))?;
+        Ok(Some(verdict))
     }
 
     /// Returns the addresses of the container or service that `name` refers to.
@@ -490,13 +536,7 @@ impl<'a> Tracer<'a> {
         let holders = endpoints.filter(|endpoint| endpoint.addresses.contains(&address));
         let nearest = holders.max_by_key(|endpoint| self.source_on(endpoint).is_some());
         let Some(to) = holder.or(nearest) else {
-            let text =
-                format!("{address} is not the address of a container on this host's networks");
-            print_step(Outcome::Warning, "network", &text)?;
-            return match self.traffic {
-                Traffic::Port(Protocol::Udp, _) => Ok(Forecast::Silent),
-                _ => Ok(Forecast::Open),
-            };
+            return self.follow_outside(address).await;
         };
 
         let name = to.container.as_deref().unwrap_or(to.endpoint.short());
@@ -547,6 +587,25 @@ impl<'a> Tracer<'a> {
             Forecast::Open if unready.is_some() => Ok(Forecast::NotReady),
             forecast => Ok(forecast),
         }
+    }
+
+    /// Checks the way to an address that no container has.
+    async fn follow_outside(&self, address: IpAddr) -> Result<Forecast, CommandError> {
+        let mut verdict = None;
+        if !self.is_on_link(address) && !address.is_loopback() {
+            verdict = self.check_egress(Some(address)).await?;
+        }
+        if verdict.is_none() {
+            let text =
+                format!("{address} is not the address of a container on this host's networks");
+            print_step(Outcome::Warning, "network", &text)?;
+        }
+
+        Ok(match self.traffic {
+            _ if verdict == Some(Verdict::Denied) => Forecast::Prohibited,
+            Traffic::Port(Protocol::Udp, _) => Forecast::Silent,
+            _ => Forecast::Open,
+        })
     }
 
     /// Describes how frames get to the host of `to`, and whether that path is sound.
@@ -653,7 +712,11 @@ impl<'a> Tracer<'a> {
 
         // Print only now, because the conclusion decides whether a failed probe matters.
         for ((address, forecast), response) in forecasts.iter().zip(&responses) {
-            let mut text = format!("{traffic} to {address}: {response}");
+            let is_prohibited = *forecast == Forecast::Prohibited;
+            let mut text = match response {
+                Response::Refusal if is_prohibited => format!("{traffic} to {address}: refused"),
+                _ => format!("{traffic} to {address}: {response}"),
+            };
             let is_unknown = Conclusion::of_probe(*forecast, response) == Conclusion::Unknown;
             let outcome = match response {
                 Response::Timeout if is_unknown => {
@@ -683,7 +746,7 @@ impl<'a> Tracer<'a> {
             print_step(outcome, "probe", &text)?;
 
             // Only what leaves our networks passes the host's firewall.
-            if outcome == Outcome::Failed && !self.is_on_link(*address) {
+            if outcome == Outcome::Failed && !is_prohibited && !self.is_on_link(*address) {
                 print_firewall(*address)?;
             }
         }

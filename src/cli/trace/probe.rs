@@ -91,8 +91,10 @@ async fn exchange(to: IpAddr, traffic: Traffic) -> io::Result<Response> {
         Traffic::Port(Protocol::Udp, port) => {
             // Most servers ignore an unknown request, so a ping checks the path instead.
             if !is_datagram_answered((to, port).into()).await? {
-                ping(to).await?;
-                return Ok(Response::PingOnly);
+                // Outbound policy can allow the port and deny the ping.
+                return Ok(ping(to)
+                    .await
+                    .map_or(Response::Timeout, |()| Response::PingOnly));
             }
         }
         Traffic::Ping | Traffic::Other(_) => ping(to).await?,

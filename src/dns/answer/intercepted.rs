@@ -52,6 +52,17 @@ pub(in crate::dns) struct Intercepted<'a> {
     pub(in crate::dns) from_docker: Option<&'a [IpAddr]>,
 }
 
+impl Intercepted<'_> {
+    /// Handles the query for a sandbox in which weaveDNS resolves no names.
+    pub(in crate::dns) fn without_zone(self) -> Interception {
+        match &self.query.request {
+            Ok(request) => Interception::Pass(QueryKind::of(request.question.query_type)),
+            Err(QueryError::NotAQuery) => Interception::Ignore,
+            Err(QueryError::Refused(_)) => Interception::Pass(QueryKind::Other),
+        }
+    }
+}
+
 /// Returns an A query for the name in `query`.
 pub(in crate::dns) fn probe(query: &[u8]) -> Option<Vec<u8>> {
     let question = question_of(query)?;
@@ -83,10 +94,8 @@ impl Zone {
         let Intercepted {
             query, transport, ..
         } = intercepted;
-        let request = match &query.request {
-            Ok(request) => request,
-            Err(QueryError::NotAQuery) => return Interception::Ignore,
-            Err(QueryError::Refused(_)) => return Interception::Pass(QueryKind::Other),
+        let Ok(request) = &query.request else {
+            return intercepted.without_zone();
         };
         let question = &request.question;
         let kind = QueryKind::of(question.query_type);
@@ -332,7 +341,7 @@ fn splits(name: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 /// Returns a name as text in its original case, unless no container could have it.
-fn text_of(name: &Name) -> Option<String> {
+pub(super) fn text_of(name: &Name) -> Option<String> {
     let mut labels = Vec::new();
     for label in name {
         if label.contains(&b'.') {

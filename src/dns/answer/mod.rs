@@ -4,6 +4,7 @@
 //! that the query must be forwarded, held or dropped.
 
 pub(super) mod intercepted;
+pub(super) mod outside;
 mod reply;
 mod request;
 

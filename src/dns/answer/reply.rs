@@ -10,8 +10,8 @@ use hickory_proto::rr::RecordType;
 use super::request::{ClientEdns, DNSSEC_OK, Request};
 use crate::common::types::DnsName;
 use crate::resolver::message::{
-    ADDITIONAL_COUNT, ANSWER_COUNT, FLAGS, HEADER, QUESTION_COUNT, RESPONSE, RESPONSE_CODE,
-    TRUNCATED, question_of,
+    ADDITIONAL_COUNT, ANSWER_COUNT, AUTHORITY_COUNT, FLAGS, HEADER, QUESTION_COUNT, RESPONSE,
+    RESPONSE_CODE, Record, TRUNCATED, question_of,
 };
 
 /// The Internet class.
@@ -98,6 +98,18 @@ impl<'a> Reply<'a> {
         true
     }
 
+    /// Like [`push_all`](Self::push_all), with the answers of another response to the question.
+    pub(super) fn copy_answers(&mut self, records: &[Record<'_>]) -> bool {
+        self.answers = self.copy(records);
+        usize::from(self.answers) == records.len()
+    }
+
+    /// Appends as many of that response's authority records as fit. All answers must precede them.
+    pub(super) fn copy_authorities(&mut self, records: &[Record<'_>]) {
+        let count = self.copy(records);
+        set_count(&mut self.out[self.start..], AUTHORITY_COUNT, count);
+    }
+
     /// Clears the AA bit.
     pub(super) fn clear_authoritative(&mut self) {
         self.out[self.start + FLAGS] &= !AUTHORITATIVE;
@@ -128,6 +140,19 @@ impl<'a> Reply<'a> {
         self.out.push(0); // version
         self.put_u16(if edns.dnssec_ok { DNSSEC_OK } else { 0 });
         self.put_u16(0); // length of the options
+    }
+
+    /// Appends records until one does not fit, and returns their number.
+    fn copy(&mut self, records: &[Record<'_>]) -> u16 {
+        let mut count = 0;
+        for record in records {
+            if self.out.len() + record.encoded.len() > self.end {
+                break;
+            }
+            self.out.extend_from_slice(record.encoded);
+            count += 1;
+        }
+        count
     }
 
     fn put_answer(&mut self, ttl: u32, data: Data<'_>) {

@@ -6,8 +6,11 @@
 //! and passes the rest to Docker (`responder.rs`). The socket identifies the client, and no packet
 //! leaves the namespace, so the host's firewall and routes do not matter.
 //!
+//! For a container with outbound policy, it also resolves the outside names (`egress.rs`).
+//!
 //! All of a container's name resolution depends on this, so it runs on a thread of its own.
 
+mod egress;
 mod isolation;
 mod redirect;
 mod responder;
@@ -31,6 +34,7 @@ use crate::common::backoff::Backoff;
 use crate::common::task::blocking;
 use crate::common::tick;
 use crate::common::types::EndpointId;
+use crate::gateway::Egress;
 use crate::linux::netns::NetNs;
 use crate::sandbox::{self, Installation, MountedSandbox, Mounts, Outcomes};
 
@@ -67,6 +71,7 @@ pub(crate) struct Interceptor {
 #[derive(Debug)]
 struct Context {
     shared: Arc<Shared>,
+    egress: Egress,
     sandboxes: watch::Receiver<Sandboxes>,
     started: Instant,
     /// Requests an early renewal of all leases.
@@ -85,11 +90,12 @@ impl Interceptor {
     ///
     /// # Errors
     /// Fails if the thread or its runtime cannot be created.
-    pub(crate) fn start(dns: &Dns, mounts: Mounts) -> io::Result<Self> {
+    pub(crate) fn start(dns: &Dns, mounts: Mounts, egress: Egress) -> io::Result<Self> {
         let (sandboxes, receiver) = watch::channel(Sandboxes::new());
         let renewal = Arc::new(Notify::new());
         let context = Arc::new(Context {
             shared: Arc::clone(&dns.shared),
+            egress,
             sandboxes: receiver.clone(),
             started: Instant::now(),
             renewal: Arc::clone(&renewal),
@@ -134,16 +140,19 @@ impl Interceptor {
         self.outcomes.clone()
     }
 
-    /// Waits until the names on the network of `endpoint` resolve in the sandbox at `path`, or
-    /// until that has failed. Returns at once if Docker has not mounted the namespace yet.
-    pub(crate) async fn wait_until_ready(&self, path: &Path, endpoint: &EndpointId) {
+    /// Waits until the queries in the sandbox at `path` are intercepted and the names on the network
+    /// of `endpoint` resolve, or until that has failed. Returns at once if Docker has not mounted
+    /// the namespace yet.
+    pub(crate) async fn wait_until_ready(&self, path: &Path, endpoint: Option<&EndpointId>) {
         if !NetNs::is_sandbox(&self.run_dir, path) {
             return;
         }
 
         let (mut sandboxes, mut outcomes) = (self.sandboxes.subscribe(), self.outcomes());
-        let has_endpoint =
-            |all: &Sandboxes| all.get(path).is_some_and(|s| s.has_endpoint(endpoint));
+        let has_endpoint = |all: &Sandboxes| {
+            let sandbox = all.get(path);
+            sandbox.is_some_and(|sandbox| endpoint.is_none_or(|id| sandbox.has_endpoint(id)))
+        };
         let ready = async {
             sandboxes.wait_for(has_endpoint).await.is_ok()
                 && outcomes
@@ -203,6 +212,7 @@ impl Context {
     ) -> Result<(), RedirectError> {
         let responder = Responder {
             shared: &self.shared,
+            egress: &self.egress,
             sandboxes: &self.sandboxes,
             path: &path,
             redirect: &redirect,

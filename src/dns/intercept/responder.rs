@@ -17,18 +17,23 @@ use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, trace};
 
+use super::egress;
 use super::isolation::Switch;
 use super::redirect::Redirect;
+use crate::common::types::DnsName;
 use crate::dns::Shared;
 use crate::dns::answer::intercepted::{self, Intercepted, Interception};
-use crate::dns::answer::{MAX_QUERY_SIZE, Outcome, Parsed, QueryKind, Scratch, Zone};
+use crate::dns::answer::{MAX_QUERY_SIZE, Outcome, Parsed, Scratch, Zone};
 use crate::dns::counters::IGNORED;
 use crate::dns::sandbox::{Sandbox, Sandboxes};
+use crate::gateway::Egress;
 use crate::linux::transparent::Addresses;
 use crate::resolver::client::{Transport, read_message, write_message};
+use crate::resolver::message::HEADER;
 
-/// Maximum number of UDP queries that wait for a probe. Further ones are dropped.
-const MAX_PROBES: usize = 64;
+/// Maximum number of UDP queries that wait for a probe or an upstream server. Further ones are
+/// dropped.
+const MAX_PENDING: usize = 256;
 
 /// Maximum number of TCP connections. Further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 64;
@@ -52,6 +57,7 @@ const ERROR_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Responder<'a> {
     pub(super) shared: &'a Shared,
+    pub(super) egress: &'a Egress,
     pub(super) sandboxes: &'a watch::Receiver<Sandboxes>,
     /// The sandbox's key in `sandboxes`.
     pub(super) path: &'a Path,
@@ -68,14 +74,16 @@ impl Responder<'_> {
         }
     }
 
-    /// Waits until `condition` holds for the sandbox, or the sandbox is gone.
+    /// Waits until `condition` holds for the sandbox, or weaveDNS has no names for it.
     pub(super) async fn wait_until(self, condition: fn(&Zone, &Sandbox) -> bool) {
         let mut sandboxes = self.sandboxes.clone();
         let mut zone_changes = self.shared.changes.subscribe();
         loop {
             let holds = match sandboxes.borrow_and_update().get(self.path) {
-                Some(sandbox) => self.shared.read(|zone| condition(zone, sandbox)),
-                None => true,
+                Some(sandbox) if !sandbox.networks.is_empty() => {
+                    self.shared.read(|zone| condition(zone, sandbox))
+                }
+                _ => true,
             };
             if holds {
                 return;
@@ -94,12 +102,12 @@ impl Responder<'_> {
     async fn serve_datagrams(self) {
         let mut buffer = [0; MAX_QUERY_SIZE];
         let mut scratch = Scratch::new(rand::random());
-        let mut probes = FuturesUnordered::new();
+        let mut pending = FuturesUnordered::new();
 
         loop {
             let received = tokio::select! {
                 received = self.redirect.receive(&mut buffer) => received,
-                Some(is_allowed) = probes.next() => {
+                Some(is_allowed) = pending.next() => {
                     yield_now().await;
                     if is_allowed { continue } else { return }
                 }
@@ -114,11 +122,12 @@ impl Responder<'_> {
             };
 
             let query = &buffer[..length];
-            match self.decide(query, Transport::Udp, None, &mut scratch) {
-                Interception::Probe if probes.len() < MAX_PROBES => {
-                    probes.push(self.probe_datagram(query.to_vec(), addresses));
+            match self.decide_now(query, Transport::Udp, &mut scratch) {
+                None if pending.len() < MAX_PENDING => {
+                    pending.push(self.finish_datagram(query.to_vec(), addresses));
                 }
-                decision => {
+                None => {}
+                Some(decision) => {
                     if !self.send(decision, query, addresses, &scratch) {
                         return;
                     }
@@ -130,8 +139,8 @@ impl Responder<'_> {
         }
     }
 
-    /// Handles a datagram that needs a probe. Returns what [`send`](Self::send) does.
-    async fn probe_datagram(self, query: Vec<u8>, addresses: Addresses) -> bool {
+    /// Handles a datagram that must wait. Returns what [`send`](Self::send) does.
+    async fn finish_datagram(self, query: Vec<u8>, addresses: Addresses) -> bool {
         let mut scratch = Scratch::new(rand::random());
         let decision = self
             .decide_later(&query, Transport::Udp, &mut scratch)
@@ -195,12 +204,13 @@ impl Responder<'_> {
             take_turn(turn).await;
             let query = timeout(IDLE_TIMEOUT, read_message(&mut stream, MAX_QUERY_SIZE)).await??;
 
-            let mut decision = self.decide(&query, Transport::Tcp, None, &mut scratch);
-            if decision == Interception::Probe {
-                decision = self
-                    .decide_later(&query, Transport::Tcp, &mut scratch)
-                    .await;
-            }
+            let decision = match self.decide_now(&query, Transport::Tcp, &mut scratch) {
+                Some(decision) => decision,
+                None => {
+                    self.decide_later(&query, Transport::Tcp, &mut scratch)
+                        .await
+                }
+            };
 
             match decision {
                 Interception::Reply(..) => {}
@@ -214,15 +224,64 @@ impl Responder<'_> {
         }
     }
 
-    /// Decides on a query and counts it. Leaves any response in `scratch.out`.
-    fn decide(
+    /// Decides on a query and counts it, unless it must wait. Leaves any response in `scratch.out`.
+    fn decide_now(
+        self,
+        query: &[u8],
+        transport: Transport,
+        scratch: &mut Scratch,
+    ) -> Option<Interception> {
+        let started = Instant::now();
+        match self.ask_zone(query, transport, None, scratch) {
+            Interception::Probe => None,
+            Interception::Pass(_) if self.egress.container(self.path).is_some() => None,
+            decision => {
+                self.count(decision, started);
+                Some(decision)
+            }
+        }
+    }
+
+    /// Like [`decide_now`](Self::decide_now), for the queries that it has left.
+    async fn decide_later(
+        self,
+        query: &[u8],
+        transport: Transport,
+        scratch: &mut Scratch,
+    ) -> Interception {
+        // The need for a probe ends if the container is reported in time.
+        if self.ask_zone(query, transport, None, scratch) == Interception::Probe {
+            let _ = timeout(REPORT_TIMEOUT, self.wait_until(Zone::knows_container_of)).await;
+        }
+
+        let mut started = Instant::now();
+        let mut decision = self.ask_zone(query, transport, None, scratch);
+        if decision == Interception::Probe {
+            let response = self.probe(query).await.unwrap_or_default();
+            let from_docker = intercepted::addresses_from_docker(&response);
+            started = Instant::now();
+            decision = self.ask_zone(query, transport, Some(&from_docker), scratch);
+        }
+
+        if let Interception::Pass(kind) = decision
+            && let Some((response, outcome)) = self.resolve_outside(query, transport).await
+        {
+            scratch.out = response;
+            self.shared.counters.add(&[(kind, outcome, None)]);
+            return Interception::Reply(kind, outcome);
+        }
+        self.count(decision, started);
+        decision
+    }
+
+    /// Returns what weaveDNS makes of a query. Leaves any response in `scratch.out`.
+    fn ask_zone(
         self,
         query: &[u8],
         transport: Transport,
         from_docker: Option<&[IpAddr]>,
         scratch: &mut Scratch,
     ) -> Interception {
-        let started = Instant::now();
         let intercepted = Intercepted {
             query: &Parsed::new(query),
             transport,
@@ -230,52 +289,55 @@ impl Responder<'_> {
         };
 
         scratch.out.clear();
-        let decision = match self.sandboxes.borrow().get(self.path) {
-            Some(sandbox) => self
+        match self.sandboxes.borrow().get(self.path) {
+            Some(sandbox) if !sandbox.networks.is_empty() => self
                 .shared
                 .read(|zone| zone.intercept(intercepted, sandbox, scratch)),
-            // The container has just left its last network.
-            None => Interception::Pass(QueryKind::Other),
-        };
-
-        let sample = match decision {
-            Interception::Reply(kind, outcome) => (kind, outcome, Some(started.elapsed())),
-            Interception::Pass(kind) => (kind, Outcome::Forwarded, None),
-            Interception::Ignore => IGNORED,
-            Interception::Probe => return decision,
-        };
-        self.shared.counters.add(&[sample]);
-        decision
+            // The container has just left its last network, or has only outbound policy.
+            _ => intercepted.without_zone(),
+        }
     }
 
-    /// Decides on a query that needs a probe. The need ends if the container is reported in time.
-    async fn decide_later(
+    /// Returns the response of outbound policy, or `None` if the query is left to Docker.
+    async fn resolve_outside(
         self,
         query: &[u8],
         transport: Transport,
-        scratch: &mut Scratch,
-    ) -> Interception {
-        let _ = timeout(REPORT_TIMEOUT, self.wait_until(Zone::knows_container_of)).await;
-        let decision = self.decide(query, transport, None, scratch);
-        if decision != Interception::Probe {
-            return decision;
-        }
-
-        let from_docker = self.probe(query).await;
-        self.decide(query, transport, Some(&from_docker), scratch)
+    ) -> Option<(Vec<u8>, Outcome)> {
+        let container = self.egress.container(self.path)?;
+        let docker_may_know = |name: &DnsName| {
+            let sandboxes = self.sandboxes.borrow();
+            sandboxes
+                .get(self.path)
+                .is_none_or(|sandbox| sandbox.docker_may_know(name))
+        };
+        egress::resolve(
+            &container,
+            query,
+            transport,
+            docker_may_know,
+            self.probe(query),
+        )
+        .await
     }
 
-    /// Returns the addresses that Docker itself has for the name in `query`.
-    async fn probe(self, query: &[u8]) -> Vec<IpAddr> {
-        let Some(probe) = intercepted::probe(query) else {
-            return Vec::new();
+    fn count(self, decision: Interception, started: Instant) {
+        let sample = match decision {
+            Interception::Reply(kind, outcome) => (kind, outcome, Some(started.elapsed())),
+            Interception::Pass(kind) => (kind, Outcome::Forwarded, None),
+            Interception::Probe | Interception::Ignore => IGNORED,
         };
+        self.shared.counters.add(&[sample]);
+    }
 
+    /// Returns Docker's response to an A query for the name in `query`. It has a complete header.
+    async fn probe(self, query: &[u8]) -> Option<Vec<u8>> {
+        let probe = intercepted::probe(query)?;
         match timeout(PROBE_TIMEOUT, self.redirect.query_over_udp(&probe)).await {
-            Ok(Ok(response)) => intercepted::addresses_from_docker(&response),
+            Ok(Ok(response)) if response.len() >= HEADER => Some(response),
             failure => {
                 trace!(?failure, "Docker has not answered a probe");
-                Vec::new()
+                None
             }
         }
     }

@@ -70,7 +70,7 @@ impl Fixture {
         let (mounts, _joined) = runtime.block_on(async { Mounts::for_test(&path) });
 
         let fixture = Self {
-            interceptor: Interceptor::start(&dns, mounts).unwrap(),
+            interceptor: Interceptor::start(&dns, mounts, Egress::for_test(dir.path())).unwrap(),
             dns,
             path,
             dir,

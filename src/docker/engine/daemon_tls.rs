@@ -3,19 +3,14 @@
 //! The command line, environment and configuration file of dockerd are interpreted by the same
 //! rules as in dockerd itself (moby, `cmd/dockerd/daemon.go` and `options.go`).
 
-use std::os::unix::net::UnixStream;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
-use nix::sys::socket::{getsockopt, sockopt};
-use serde_json::Value;
 use thiserror::Error;
 
+use super::dockerd::{ConfigFileError, Dockerd};
 use crate::config::{Paths, TlsFiles};
 use crate::linux::dockerd_mounts;
-
-/// The default for dockerd's `--config-file`.
-const CONFIG_FILE: &str = "/etc/docker/daemon.json";
 
 /// The home directory of dockerd if `HOME` is unset.
 const DEFAULT_HOME: &str = "/root";
@@ -39,8 +34,8 @@ pub(crate) enum DetectError {
          --no-detect-tls"
     )]
     Process(io::Error),
-    #[error("cannot read Docker's configuration file {path}: {error}", path = path.display())]
-    ConfigFile { path: PathBuf, error: io::Error },
+    #[error(transparent)]
+    ConfigFile(#[from] ConfigFileError),
 }
 
 /// Returns the TLS files that dockerd uses, or `None` if it does not use TLS.
@@ -61,87 +56,7 @@ pub(crate) fn detect(paths: &Paths) -> Result<Option<TlsFiles>, DetectError> {
     }))
 }
 
-/// The startup configuration of the dockerd process.
-#[derive(Debug, Default)]
-struct Dockerd {
-    args: Vec<String>,
-    /// The environment variables, as `NAME=VALUE`.
-    environment: Vec<String>,
-    /// The contents of the configuration file.
-    config: Value,
-}
-
 impl Dockerd {
-    /// Finds the dockerd process.
-    ///
-    /// With socket activation, the socket's peer credentials identify systemd rather than dockerd.
-    /// The PID file is therefore tried first, provided that the default socket is in use.
-    fn find(paths: &Paths) -> io::Result<Self> {
-        if paths.has_default_docker_socket()
-            && let Ok(pid) = fs::read_to_string(paths.run().join("docker.pid"))
-            && let Some(daemon) = Self::from_pid(pid.trim())?
-        {
-            return Ok(daemon);
-        }
-
-        let socket = UnixStream::connect(paths.docker_socket())
-            .map_err(|error| io::Error::other(format!("dockerd is not running: {error}")))?;
-        let pid = getsockopt(&socket, sockopt::PeerCredentials)?.pid();
-        Self::from_pid(&pid.to_string())?.ok_or_else(|| {
-            io::Error::other(format!(
-                "expected dockerd to own the Docker socket, found process {pid}"
-            ))
-        })
-    }
-
-    /// Reads the command line and environment of a process. Returns `None` if it is not dockerd.
-    fn from_pid(pid: &str) -> io::Result<Option<Self>> {
-        let process = Path::new("/proc").join(pid);
-        let Ok(args) = read_strings(&process.join("cmdline")) else {
-            return Ok(None);
-        };
-
-        let program = args
-            .first()
-            .and_then(|arg| Path::new(arg).file_name())
-            .unwrap_or_default()
-            .to_string_lossy();
-        if !program.starts_with("dockerd") {
-            return Ok(None);
-        }
-
-        let environment = read_strings(&process.join("environ")).map_err(|error| {
-            io::Error::other(format!(
-                "cannot read the environment of process {pid}: {error}"
-            ))
-        })?;
-        Ok(Some(Self {
-            args,
-            environment,
-            config: Value::Null,
-        }))
-    }
-
-    /// Reads the configuration file, which may be missing unless `--config-file` names it.
-    fn read_config(&self) -> Result<Value, DetectError> {
-        let named = self.option("config-file");
-        let path = Path::new(named.unwrap_or(CONFIG_FILE));
-
-        let config = match fs::read(dockerd_mounts::resolve(path)) {
-            // An empty file is equivalent to a missing one.
-            Ok(text) if text.trim_ascii().is_empty() => Ok(Value::Null),
-            Ok(text) => serde_json::from_slice(&text).map_err(io::Error::other),
-            Err(error) if named.is_none() && error.kind() == io::ErrorKind::NotFound => {
-                Ok(Value::Null)
-            }
-            Err(error) => Err(error),
-        };
-        config.map_err(|error| DetectError::ConfigFile {
-            path: path.to_owned(),
-            error,
-        })
-    }
-
     /// Returns the TLS files, or `None` if TLS is off. Unspecified files get their default paths.
     fn files(&self) -> Option<TlsFiles> {
         let is_forced = self.flag("tls").is_some() && self.variable(TLS_VERIFY_VARIABLE).is_some();
@@ -177,24 +92,6 @@ impl Dockerd {
         Path::new(WORKING_DIR).join(path)
     }
 
-    /// Returns a boolean option from the command line or the configuration file.
-    fn switch(&self, name: &str) -> Option<bool> {
-        // Precedence is irrelevant: dockerd refuses to start if an option is set in both places.
-        self.flag(name).or_else(|| self.config.get(name)?.as_bool())
-    }
-
-    /// Returns the value of a boolean command-line flag.
-    fn flag(&self, name: &str) -> Option<bool> {
-        let (inline_value, _) = find_flag(&self.args, name)?;
-        Some(inline_value.is_none_or(is_true))
-    }
-
-    /// Returns the value of a command-line option.
-    fn option(&self, name: &str) -> Option<&str> {
-        let (inline_value, next) = find_flag(&self.args, name)?;
-        inline_value.or(next)
-    }
-
     fn default_dir(&self) -> PathBuf {
         let named = CERT_DIR_VARIABLES
             .iter()
@@ -204,48 +101,12 @@ impl Dockerd {
             PathBuf::from,
         )
     }
-
-    /// Returns the value of an environment variable, unless it is unset or empty.
-    fn variable(&self, name: &str) -> Option<&str> {
-        let mut variables = self.environment.iter();
-        let value = variables.find_map(|text| text.strip_prefix(name)?.strip_prefix('='))?;
-        (!value.is_empty()).then_some(value)
-    }
-}
-
-/// Reads a file of strings that are separated by NUL bytes.
-fn read_strings(path: &Path) -> io::Result<Vec<String>> {
-    let bytes = fs::read(path)?;
-    let strings = bytes.split(|byte| *byte == 0);
-    Ok(strings
-        .map(|text| String::from_utf8_lossy(text).into_owned())
-        .collect())
-}
-
-/// Returns whether Go's `strconv.ParseBool` parses `text` as true.
-fn is_true(text: &str) -> bool {
-    matches!(text, "1" | "t" | "T" | "true" | "TRUE" | "True")
-}
-
-/// Finds the last occurrence of a flag. Returns its `=value`, or else the argument that follows it.
-fn find_flag<'a>(args: &'a [String], name: &str) -> Option<(Option<&'a str>, Option<&'a str>)> {
-    let flag = format!("--{name}");
-    for (index, arg) in args.iter().enumerate().rev() {
-        let Some(rest) = arg.strip_prefix(&flag) else {
-            continue;
-        };
-        if let Some(value) = rest.strip_prefix('=') {
-            return Some((Some(value), None));
-        }
-        if rest.is_empty() {
-            return Some((None, args.get(index + 1).map(String::as_str)));
-        }
-    }
-    None
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
     fn daemon(line: &str, variables: &str) -> Dockerd {

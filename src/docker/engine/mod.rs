@@ -6,6 +6,7 @@
 
 mod commands;
 pub(crate) mod daemon_tls;
+pub(crate) mod dockerd;
 mod events;
 mod model;
 

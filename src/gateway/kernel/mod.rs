@@ -1,5 +1,6 @@
 //! Applies the layouts of all gateways to the kernel.
 
+pub(super) mod egress;
 pub(super) mod forwarding;
 mod guard;
 pub(super) mod host_rules;
@@ -22,6 +23,7 @@ use tracing::{debug, warn};
 
 use self::host_rules::{DIVERTED, PROBES, REDIRECTED};
 use self::limit::OVER_LIMIT;
+pub(super) use self::namespace::name as namespace_name;
 use self::namespace::{NAME_PREFIX, Namespace, Surroundings};
 use self::probe::Probes;
 use self::translations::Translations;
@@ -56,6 +58,7 @@ pub(super) struct Kernel {
     tracked: Option<Translations>,
     probes: Probes,
     guard: Table,
+    egress: Table,
     /// The gateways that exist, with `None` for those of a previous daemon.
     gateways: BTreeMap<Slot, Option<Namespace>>,
     /// The gateways that have a port on their segment's bridge.
@@ -84,7 +87,7 @@ pub(crate) fn is_gateway_port(name: &str) -> bool {
 /// Fails if a namespace or a bridge cannot be removed.
 pub(crate) fn remove_all(run_dir: &Path) -> Result<(), GatewayError> {
     for slot in existing(run_dir) {
-        NetNs::forget(run_dir, &format!("{NAME_PREFIX}{}", slot.0))?;
+        NetNs::forget(run_dir, &namespace_name(slot))?;
     }
     remove_bridges()
 }
@@ -136,6 +139,7 @@ impl Kernel {
             tracked: None,
             probes: Probes::default(),
             guard: Table::new(guard::TABLE, guard::FAMILIES).in_namespace(weave.clone()),
+            egress: Table::new(egress::TABLE, guard::FAMILIES).in_namespace(weave.clone()),
             on_segment: BTreeSet::new(),
         })
     }
@@ -154,6 +158,8 @@ impl Kernel {
         let with_containers = layouts.iter().filter(|l| !l.containers.is_empty());
         self.on_segment.extend(with_containers.map(|l| l.slot));
         self.apply_guard(layouts)?;
+        self.egress
+            .ensure_or_remove(egress::bridge_table(layouts))?;
 
         let mut results = Results::default();
         if !layouts.is_empty() {

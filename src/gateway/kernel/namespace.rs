@@ -11,7 +11,7 @@ use tracing::debug;
 use super::rules::{self, SEGMENT, TRANSIT};
 
 use super::uplink::MAX_MTU;
-use super::{guard, transit};
+use super::{egress, guard, transit};
 use crate::common::types::Mac;
 use crate::datapath::{GATEWAY_MAC, bridge_name, host_name};
 use crate::firewall::port_filter::Ports;
@@ -37,6 +37,9 @@ const FORWARDING: [&str; 2] = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forward
 
 /// With this parameter, a stray TCP segment would be tracked as a connection for five days.
 const LOOSE_TRACKING: &str = "net/netfilter/nf_conntrack_tcp_loose";
+
+/// With these parameters, most denied datagrams would get no error, and their senders would wait.
+const ICMP_RATE_LIMITS: [&str; 2] = ["net/ipv4/icmp_ratelimit", "net/ipv6/icmp/ratelimit"];
 
 /// The parameters below `net/netfilter` that decide how long a connection lasts. A gateway copies
 /// them from the host, which alone tracks the connections of `-p`.
@@ -79,6 +82,7 @@ pub(super) struct Namespace {
     pub namespace: NetNs,
     netlink: Netlink,
     table: Table,
+    egress: Table,
     routing: BTreeSet<Entry>,
     /// The layout that the tracked connections agree with.
     tracked: Option<Layout>,
@@ -92,6 +96,7 @@ impl Namespace {
         let namespace = NetNs::persistent(run_dir, &name(slot))?;
 
         let mut disabled = vec![LOOSE_TRACKING.to_owned()];
+        disabled.extend(ICMP_RATE_LIMITS.map(str::to_owned));
         for (family, parameter) in DISABLED {
             for devices in ["all", "default"] {
                 disabled.push(format!("net/{family}/conf/{devices}/{parameter}"));
@@ -103,6 +108,7 @@ impl Namespace {
             slot,
             netlink: Netlink::open(&namespace)?,
             table: Table::new(rules::TABLE, rules::FAMILIES).in_namespace(namespace.clone()),
+            egress: Table::new(egress::TABLE, rules::FAMILIES).in_namespace(namespace.clone()),
             namespace,
             routing: BTreeSet::new(),
             tracked: None,
@@ -143,6 +149,9 @@ impl Namespace {
         };
         self.transit_mtu = interfaces.transit.map(|(_, mtu)| mtu);
 
+        // A container is filtered before it is translated. The guard has cut off those that have left.
+        self.egress
+            .ensure_or_remove(egress::gateway_table(layout))?;
         let rules = rules::table(layout, around.mesh_ports, limit);
         self.table.ensure(rules)?;
 
@@ -362,7 +371,8 @@ fn must_move(entry: &conntrack::Entry, layout: &Layout) -> bool {
     entry.can_move() && layout.must_move(&destination, &backend)
 }
 
-fn name(slot: Slot) -> String {
+/// Returns the name of a gateway's namespace.
+pub(in crate::gateway) fn name(slot: Slot) -> String {
     format!("{NAME_PREFIX}{}", slot.0)
 }
 

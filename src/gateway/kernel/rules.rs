@@ -45,9 +45,9 @@ const REFUSED_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_REFUSED: u32 = 65_536;
 
 /// The bits of [`Field::CONNTRACK_STATE`] (linux/netfilter/nf_conntrack_common.h).
-const ESTABLISHED: u32 = 1 << 1;
+pub(super) const ESTABLISHED: u32 = 1 << 1;
 const RELATED: u32 = 1 << 2;
-const NEW: u32 = 1 << 3;
+pub(super) const NEW: u32 = 1 << 3;
 
 /// The flags of the response to a SYN for a closed port (RFC 9293, section 3.10.7.1).
 const REFUSAL: u8 = RST | ACK;
@@ -326,11 +326,11 @@ fn add_sockets(batch: &mut Batch, set: &str, sockets: &BTreeSet<Socket>, version
     batch.add_elements(set, &Vec::from_iter(own.map(Socket::element)));
 }
 
-fn from(interface: &str) -> Rule {
+pub(super) fn from(interface: &str) -> Rule {
     Rule::new().named(&Field::INPUT_INTERFACE, interface)
 }
 
-fn to(interface: &str) -> Rule {
+pub(super) fn to(interface: &str) -> Rule {
     Rule::new().named(&Field::OUTPUT_INTERFACE, interface)
 }
 
@@ -346,6 +346,6 @@ fn reply() -> Rule {
     Rule::new().is_reply()
 }
 
-fn state(bits: u32) -> Rule {
+pub(super) fn state(bits: u32) -> Rule {
     Rule::new().any_bit(&Field::CONNTRACK_STATE, &bits.to_ne_bytes())
 }

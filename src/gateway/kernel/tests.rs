@@ -6,8 +6,8 @@
 //! ```
 
 use std::cell::Cell;
-use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::io::{ErrorKind, Read, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::thread;
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use crate::firewall::port_filter::Ports;
 use crate::firewall::tables::{PUBLISHED, Rules};
 use crate::gateway::addresses::gateway_range;
 use crate::gateway::addresses::{Link, Slot, Station, loopback_client};
+use crate::gateway::egress::{Egress, RestrictedEndpoint, Restriction};
 use crate::gateway::findings::Findings;
 use crate::gateway::kernel::{self};
 use crate::gateway::label::Port;
@@ -35,7 +36,7 @@ use crate::linux::netns::NetNs;
 use crate::linux::netns::tests::{eventually, sh};
 use crate::linux::nftables::table::Table;
 use crate::linux::nftables::{Family, NftError};
-use crate::policy::Protocol;
+use crate::policy::{Identity, Protocol};
 
 const MTU: u16 = 1400;
 const GATEWAY: Slot = Slot(2);
@@ -199,6 +200,7 @@ impl Host {
                 addresses: addresses.into(),
                 mtu: MTU,
                 outside: OUTSIDE,
+                egress: None,
             });
         }
         layout.transit = Some(transit);
@@ -234,6 +236,30 @@ impl Host {
             apply(kernel, &layouts, limit);
             eventually(|| is_expected(&kernel.inspect(&layouts, true).unwrap()));
         });
+    }
+
+    /// Gives the container outbound policy, as a daemon that has just started.
+    fn restrict(&self, label: &str) -> (Egress, RestrictedEndpoint) {
+        let mut layout = self.layout();
+        let endpoint = RestrictedEndpoint {
+            id: "e1".parse().unwrap(),
+            segment: segment(),
+            sandbox: "sandbox".into(),
+            restriction: Restriction {
+                identity: Identity::stand_in("app"),
+                allowlist: label.parse().unwrap(),
+                name_servers: Vec::new(),
+                subnets: layout.subnets.iter().copied().collect(),
+            },
+            gateway: GATEWAY,
+            addresses: layout.containers[0].addresses.clone(),
+        };
+        layout.containers[0].egress = Some(endpoint.restriction.clone());
+        self.apply(&[layout]);
+
+        let egress = Egress::for_test(self.run_dir.path());
+        egress.add(std::slice::from_ref(&endpoint));
+        (egress, endpoint)
     }
 
     fn gateway(&self) -> NetNs {
@@ -289,6 +315,16 @@ fn add_container(host: &Host) -> NetNs {
     );
     run(&container, &script);
     container
+}
+
+/// Connects a container without addresses and without a gateway to the segment's bridge.
+fn add_neighbour(host: &Host) -> NetNs {
+    let neighbour = NetNs::anonymous().unwrap();
+    connect(&host.weave, "vpe2", &neighbour, "eth0");
+    let bridge = bridge_name(segment().tag());
+    run(&host.weave, &format!("ip link set vpe2 master {bridge} up"));
+    run(&neighbour, "ip link set eth0 up");
+    neighbour
 }
 
 /// Creates a veth pair between two namespaces.
@@ -450,6 +486,103 @@ fn outbound_traffic_has_the_outside_address() {
             &mesh
         ));
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_restricted_container_reaches_only_what_is_listed_or_opened() {
+    let lab = Lab::new();
+    let host = &lab.hosts[1];
+    let (egress, endpoint) = host.restrict("a.example:7000, 0.0.0.0/0:7001, ::/0:7001");
+    let container = egress.container(&endpoint.sandbox).unwrap();
+
+    let bind = |port| {
+        host.namespace
+            .run(|| TcpListener::bind((ANY, port)).unwrap())
+            .unwrap()
+    };
+    let _servers = [7000, 7001].map(bind);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    for version in IpVersion::BOTH {
+        let address = host.frontend(version).ip();
+        let connect = |port| {
+            let connect = || TcpStream::connect_timeout(&(address, port).into(), TIMEOUT);
+            lab.container
+                .run(connect)
+                .unwrap()
+                .map(drop)
+                .map_err(|error| error.kind())
+        };
+        assert_eq!(connect(7001), Ok(()));
+        assert_eq!(connect(7000), Err(ErrorKind::ConnectionRefused));
+
+        let open = container.open("a.example".parse().unwrap(), vec![address]);
+        runtime.block_on(open).unwrap();
+        assert_eq!(connect(7000), Ok(()));
+
+        let client = udp_socket(&lab.container, version.unspecified(), 0);
+        client.connect((address, 7000)).unwrap();
+        client.send(b"denied").unwrap();
+        eventually(|| client.take_error().unwrap().is_some());
+    }
+
+    let flows = egress.flows().into_iter().map(|flow| flow.key);
+    let flows = flows.map(|key| format!("{} {} {}", key.server, key.port, key.verdict));
+    let expected = [
+        "7000/tcp denied",
+        "7000/udp denied",
+        "7000/tcp allowed",
+        "7001/tcp allowed",
+    ];
+    assert_eq!(
+        Vec::from_iter(flows),
+        expected.map(|rest| format!("a.example {rest}"))
+    );
+
+    // A restarted daemon keeps the addresses, until it has to evict them.
+    let (egress, _) = host.restrict("a.example:7000, 0.0.0.0/0:7001, ::/0:7001");
+    let listing = || {
+        run(
+            &host.gateway(),
+            "nft list set ip weave-egress vpe1-6-7000-7000",
+        )
+    };
+    assert!(listing().contains("10.0.2.1"));
+
+    let many = (0..4096).map(|number| Ipv4Addr::from_bits(0xc612_0000 + number).into());
+    let container = egress.container(&endpoint.sandbox).unwrap();
+    runtime
+        .block_on(container.open("a.example".parse().unwrap(), many.collect()))
+        .unwrap();
+    assert!(!listing().contains("10.0.2.1"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_restricted_container_sends_its_neighbours_only_packets_of_their_link() {
+    let lab = Lab::new();
+    let host = &lab.hosts[1];
+    let neighbour = add_neighbour(host);
+    run(
+        &neighbour,
+        "ip address add 10.40.0.2/24 dev eth0; ip address add 192.0.2.2 dev eth0",
+    );
+    run(
+        &lab.container,
+        "ip route add 192.0.2.2 via 10.40.0.2; ip address add 192.0.2.1 dev eth0",
+    );
+
+    let receiver = udp_socket(&neighbour, ANY, 7000);
+    let [own, forged] =
+        [[10, 40, 0, 1], [192, 0, 2, 1]].map(|from| udp_socket(&lab.container, from.into(), 0));
+    let [on_link, beyond] = [[10, 40, 0, 2], [192, 0, 2, 2]].map(|to| SocketAddr::from((to, 7000)));
+    deliver(&own, b"routed", beyond, &receiver);
+    deliver(&forged, b"forged", on_link, &receiver);
+
+    host.restrict("none");
+    deliver(&own, b"on link", on_link, &receiver);
+    assert!(is_dropped(&own, b"routed again", beyond, &receiver));
+    assert!(is_dropped(&forged, b"forged again", on_link, &receiver));
 }
 
 #[test]
@@ -779,15 +912,8 @@ fn a_connection_does_not_pass_to_the_next_container_with_the_address() {
 #[ignore = "needs root"]
 fn a_routed_container_gets_no_router_advertisements() {
     let lab = Lab::new();
-    let weave = &lab.hosts[1].weave;
-    let neighbour = NetNs::anonymous().unwrap();
-    connect(weave, "vpe2", &neighbour, "eth0");
-    let bridge = bridge_name(segment().tag());
-    run(weave, &format!("ip link set vpe2 master {bridge} up"));
-    run(
-        &neighbour,
-        "ip link set eth0 up; ip address add fd00::2/64 dev eth0 nodad",
-    );
+    let neighbour = add_neighbour(&lab.hosts[1]);
+    run(&neighbour, "ip address add fd00::2/64 dev eth0 nodad");
 
     let mut rules =
         "add table inet test; add chain inet test input { type filter hook input priority 0; }"

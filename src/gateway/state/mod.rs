@@ -26,6 +26,7 @@ use self::ranks::{Ranks, current_claimants};
 use self::scope::{Config, OwnAddress};
 use super::GatewayError;
 use super::addresses::{Slot, Station};
+use super::egress::{RestrictedEndpoint, Restriction};
 use super::findings::Monitor;
 use super::kernel::uplink::UplinkNetwork;
 use super::label::{Port, Request};
@@ -40,6 +41,7 @@ use crate::linux::ip_version::IpVersion;
 use crate::mesh::{MeshEvent, Presence, Records};
 use crate::network::record::Record;
 use crate::network::{self, Ports};
+use crate::policy::NonPublic;
 
 /// How long an unused gateway is kept, so that a restarting container finds it again.
 pub(super) const LINGER: Duration = Duration::from_secs(5);
@@ -53,6 +55,9 @@ pub(crate) type OutsideAddresses = BTreeMap<EndpointId, Vec<IpAddr>>;
 pub(super) struct Stored {
     gateways: BTreeMap<SegmentId, Slot>,
     routed: BTreeMap<EndpointId, Routed>,
+    /// The routed endpoints with outbound policy, while they are on disk. A version that does not
+    /// know that policy must not route them.
+    restricted: BTreeMap<EndpointId, Routed>,
     frontends: BTreeMap<Slot, FrontendKey>,
     /// The slot of the pool that was assigned last. Slots are reused as late as possible, because
     /// the host still tracks the connections of their previous holders.
@@ -83,6 +88,7 @@ struct Routed {
     /// publish ports, because replies must return through the gateway that requests came from.
     has_default_route: bool,
     backend: Backend,
+    egress: Option<Restriction>,
 }
 
 /// An endpoint that is joining its network.
@@ -106,9 +112,9 @@ pub(crate) struct Running {
     pub is_ready: Option<bool>,
 }
 
-/// A routed endpoint that does not have its container's default route.
+/// A routed endpoint that may get or lose its container's default route without a call from Docker.
 #[derive(Debug)]
-pub(super) struct Unrouted {
+pub(super) struct Unreported {
     pub endpoint: EndpointId,
     pub sandbox: PathBuf,
     /// The addresses that the route would lead to.
@@ -138,6 +144,7 @@ pub(super) struct State {
 
     ranks: Ranks,
     addresses: Vec<OwnAddress>,
+    non_public: NonPublic,
     /// When the unused gateways are removed.
     unused_until: BTreeMap<SegmentId, Instant>,
     /// This host's last records.
@@ -148,7 +155,8 @@ pub(super) struct State {
 
 /// Inputs. Those that return a Boolean report whether the plan may have changed.
 impl State {
-    pub(super) fn new(config: Config, stored: Stored, ranks: Ranks) -> Self {
+    pub(super) fn new(config: Config, mut stored: Stored, ranks: Ranks) -> Self {
+        stored.routed.append(&mut stored.restricted);
         Self {
             config,
             stored,
@@ -159,6 +167,7 @@ impl State {
 
             ranks,
             addresses: Vec::new(),
+            non_public: NonPublic::default(),
             unused_until: BTreeMap::new(),
             own: BTreeMap::new(),
             monitor: Monitor::default(),
@@ -210,13 +219,20 @@ impl State {
             });
         }
 
+        // Docker does not report the default route of an internal network.
+        let is_first = !self
+            .stored
+            .routed
+            .values()
+            .any(|other| other.sandbox == port.sandbox);
         let routed = Routed {
             segment: port.segment.clone(),
             sandbox: port.sandbox.clone(),
             mac: port.mac,
             subnets: port.subnets.clone(),
             outside,
-            has_default_route: false,
+            has_default_route: request.egress.is_some() && is_first,
+            egress: request.egress.clone(),
             backend: Backend {
                 container: request.container.clone(),
                 service: request.service.clone(),
@@ -269,6 +285,10 @@ impl State {
 
     pub(super) fn handle_addresses(&mut self, addresses: Vec<OwnAddress>) {
         self.addresses = addresses;
+    }
+
+    pub(super) fn handle_non_public(&mut self, non_public: NonPublic) {
+        self.non_public = non_public;
     }
 
     /// Replaces [`Config::allowed`] and [`Config::accepted`].
@@ -396,8 +416,33 @@ impl State {
 
 /// Outputs.
 impl State {
-    pub(super) fn stored(&self) -> &Stored {
-        &self.stored
+    pub(super) fn stored(&self) -> Stored {
+        let mut stored = self.stored.clone();
+        let restricted = stored
+            .routed
+            .extract_if(.., |_, routed| routed.egress.is_some());
+        stored.restricted = restricted.collect();
+        stored
+    }
+
+    /// Returns the endpoints with outbound policy.
+    pub(super) fn restricted(&self) -> Vec<RestrictedEndpoint> {
+        let mut all = Vec::new();
+        for (id, routed) in &self.stored.routed {
+            if let Some(restriction) = &routed.egress
+                && let Some(gateway) = self.stored.gateways.get(&routed.segment)
+            {
+                all.push(RestrictedEndpoint {
+                    id: id.clone(),
+                    segment: routed.segment.clone(),
+                    sandbox: routed.sandbox.clone(),
+                    restriction: restriction.clone(),
+                    gateway: *gateway,
+                    addresses: routed.backend.addresses.clone(),
+                });
+            }
+        }
+        all
     }
 
     pub(super) fn ranks(&self) -> &Ranks {
@@ -570,19 +615,23 @@ impl State {
 
     /// Returns whether an endpoint that Docker may have forgotten has the default route in `sandbox`.
     pub(super) fn has_forgotten_route(&self, sandbox: &Path) -> bool {
-        self.forgotten()
-            .any(|(_, routed)| routed.sandbox == sandbox && routed.has_default_route)
+        self.stored.routed.iter().any(|(endpoint, routed)| {
+            routed.sandbox == sandbox
+                && routed.has_default_route
+                && !self.remembered.contains(endpoint)
+        })
     }
 
-    /// Returns the endpoints that may get their container's default route without a call from Docker.
-    pub(super) fn forgotten_without_route(&self) -> Vec<Unrouted> {
+    /// Returns the endpoints whose default route only the kernel knows.
+    pub(super) fn unreported_routes(&self) -> Vec<Unreported> {
         let mut all = Vec::new();
-        for (endpoint, routed) in self
-            .forgotten()
-            .filter(|(_, routed)| !routed.has_default_route)
-        {
-            if let Some(slot) = self.stored.gateways.get(&routed.segment) {
-                all.push(Unrouted {
+        for (endpoint, routed) in &self.stored.routed {
+            let is_forgotten = !routed.has_default_route && !self.remembered.contains(endpoint);
+            let is_internal = routed.egress.is_some() && !routed.backend.claims.is_empty();
+            if (is_forgotten || is_internal)
+                && let Some(slot) = self.stored.gateways.get(&routed.segment)
+            {
+                all.push(Unreported {
                     endpoint: endpoint.clone(),
                     sandbox: routed.sandbox.clone(),
                     gateway: addresses_like(*slot, &routed.backend.addresses),
@@ -705,8 +754,12 @@ impl State {
                     addresses: routed.backend.addresses.clone(),
                     mtu: routed.backend.mtu,
                     outside: routed.outside,
+                    egress: routed.egress.clone(),
                 });
             }
+        }
+        if layout.restricted().next().is_some() {
+            layout.non_public = self.non_public.clone();
         }
 
         let mut own = Vec::new();
@@ -812,11 +865,6 @@ impl State {
             }
         }
         all
-    }
-
-    fn forgotten(&self) -> impl Iterator<Item = (&EndpointId, &Routed)> {
-        let all = self.stored.routed.iter();
-        all.filter(|(endpoint, _)| !self.remembered.contains(endpoint))
     }
 
     /// Returns the local endpoints that publish ports.

@@ -9,6 +9,7 @@ use super::scope::{Config, OwnAddress};
 use super::{Admission, LINGER, Outcome, Running, State, Stored};
 use crate::common::types::{EndpointId, Mac, PeerId, SegmentId};
 use crate::gateway::addresses::Station;
+use crate::gateway::egress::Restriction;
 use crate::gateway::kernel::translations::Translations;
 use crate::gateway::kernel::uplink::UplinkNetwork;
 use crate::gateway::label::Request;
@@ -18,6 +19,7 @@ use crate::gateway::sockets::Reservations;
 use crate::mesh::{Kind, MeshEvent, Presence, Records};
 use crate::network::record::Record;
 use crate::network::{Port, Ports};
+use crate::policy::{Allowlist, Identity};
 
 /// A host with one network. It may publish ports at its address in 192.0.2.0/24, but not at its
 /// other one, and opens the ports below 100 for other hosts.
@@ -74,6 +76,7 @@ impl Host {
             service: service.to_owned(),
             is_routed: Some(true),
             ports: ports.collect(),
+            egress: None,
         };
 
         self.ports.insert(endpoint.clone(), port.clone());
@@ -635,4 +638,23 @@ fn nothing_is_left_after_the_last_container() {
         assert_eq!(host.state.uplink_network(), UplinkNetwork::Absent);
         assert!(host.state.is_idle());
     }
+}
+
+#[test]
+fn a_version_without_outbound_policy_does_not_route_a_restricted_container() {
+    let mut host = Host::new(1);
+    host.start("app", 1, &[]);
+    let routed = host.state.stored.routed.values_mut().next().unwrap();
+    routed.egress = Some(Restriction {
+        identity: Identity::stand_in("app"),
+        allowlist: Allowlist::default(),
+        name_servers: Vec::new(),
+        subnets: Vec::new(),
+    });
+
+    let stored = serde_json::to_value(host.state.stored()).unwrap();
+    assert_eq!(stored["routed"], serde_json::json!({}));
+
+    host.restart(serde_json::from_value(stored).unwrap());
+    assert_eq!(host.state.restricted().len(), 1);
 }

@@ -68,6 +68,8 @@ from_libc! {
     NFT_REG_2,
     NFT_REG_SIZE,
     NFT_REG_VERDICT,
+    NFT_REJECT_ICMP_UNREACH,
+    NFT_REJECT_TCP_RST,
     NFT_SET_ANONYMOUS,
     NFT_SET_EVAL,
     NFT_SET_MAP,
@@ -199,6 +201,9 @@ pub(super) const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
 
 pub(super) const NFTA_TABLE_NAME: u16 = 1;
 pub(super) const NFTA_TABLE_FLAGS: u16 = 2;
+
+pub(super) const NFTA_REJECT_TYPE: u16 = 1;
+pub(super) const NFTA_REJECT_ICMP_CODE: u16 = 2;
 
 pub(super) const NFTA_TPROXY_FAMILY: u16 = 1;
 pub(super) const NFTA_TPROXY_REG_ADDR: u16 = 2;

@@ -147,6 +147,10 @@ pub(super) enum Expr {
     /// Assigns the packet to the transparent socket with the IPv4 address in the register and the
     /// port in the next one. Does not match if there is no such socket.
     Tproxy,
+    /// Drops a TCP segment, and responds with a reset.
+    Reset,
+    /// Drops the packet, and responds with the ICMP error "destination unreachable" with this code.
+    Unreachable(u8),
     /// Counts packets and bytes.
     Counter,
     /// Applies a verdict.
@@ -236,6 +240,8 @@ impl Expr {
             Self::DestinationNatWithPort(family) => destination_nat_with_port(*family),
             Self::Masquerade => expression("masq", &Attributes::new()),
             Self::Tproxy => tproxy(),
+            Self::Reset => expression("reject", &reject(NFT_REJECT_TCP_RST)),
+            Self::Unreachable(code) => reject_with_icmp(*code),
             Self::Counter => counter(),
 
             // A verdict is a constant that is loaded into a register of its own.
@@ -449,6 +455,15 @@ fn tproxy() -> Attributes {
         .number(NFTA_TPROXY_REG_ADDR, NFT_REG_1)
         .number(NFTA_TPROXY_REG_PORT, NFT_REG_2);
     expression("tproxy", &body)
+}
+
+fn reject(kind: u32) -> Attributes {
+    Attributes::new().number(NFTA_REJECT_TYPE, kind)
+}
+
+fn reject_with_icmp(code: u8) -> Attributes {
+    let body = reject(NFT_REJECT_ICMP_UNREACH).bytes(NFTA_REJECT_ICMP_CODE, &[code]);
+    expression("reject", &body)
 }
 
 fn counter() -> Attributes {

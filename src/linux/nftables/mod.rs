@@ -384,6 +384,18 @@ impl Batch {
         self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("set {set}"));
     }
 
+    /// Like [`add_counter_set`](Self::add_counter_set), for up to `size` elements.
+    pub fn add_small_counter_set(&mut self, set: &str, key: impl Into<Key>, size: u32) {
+        let body = self
+            .set(set, key, None)
+            .number(NFTA_SET_FLAGS, NFT_SET_EVAL)
+            .nested(
+                NFTA_SET_DESC,
+                &Attributes::new().number(NFTA_SET_DESC_SIZE, size),
+            );
+        self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("set {set}"));
+    }
+
     /// Creates a verdict map unless it exists.
     pub fn add_verdict_map(&mut self, map: &str, key: impl Into<Key>) {
         let body = self

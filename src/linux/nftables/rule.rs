@@ -10,6 +10,7 @@ use super::constants::{NFT_REG_1, NFT_REG_SIZE, NFTA_LIST_ELEM};
 use super::expr::{Expr, Family, Verdict};
 use super::field::Field;
 use super::key_type::{KeyType, interface_name};
+use crate::linux::ip_version::IpVersion;
 use crate::linux::nfnetlink::{Attributes, octets};
 use crate::linux::user_namespace;
 
@@ -377,6 +378,20 @@ impl Rule {
     /// Drops the packet, and counts it where `nft list` shows it.
     pub fn count_and_drop(self) -> Self {
         self.with(Expr::Counter).then(Verdict::Drop)
+    }
+
+    /// Drops a TCP segment, and responds with a reset.
+    pub fn reset(self) -> Self {
+        self.with(Expr::Reset)
+    }
+
+    /// Drops the packet, and responds that communication is administratively prohibited (RFC 1812,
+    /// section 5.2.7.1, and RFC 4443, section 3.1). The table must be that of `version`.
+    pub fn prohibit(self, version: IpVersion) -> Self {
+        self.with(Expr::Unreachable(match version {
+            IpVersion::V4 => 13,
+            IpVersion::V6 => 1,
+        }))
     }
 
     /// Evaluates `chain`, and continues with the next rule unless it accepts or drops the packet.

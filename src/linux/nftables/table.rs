@@ -189,6 +189,17 @@ impl Table {
         Ok(())
     }
 
+    /// [Ensures](Self::ensure) the `contents`, or [removes](Self::remove) the table without any.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the change. The table is then unchanged.
+    pub fn ensure_or_remove(&mut self, contents: Option<Batch>) -> Result<(), NftError> {
+        match contents {
+            Some(contents) => self.ensure(contents),
+            None => self.remove(),
+        }
+    }
+
     /// Removes the table if it exists.
     ///
     /// # Errors

@@ -1,24 +1,47 @@
-//! Warns about containers whose labels `works.weave.publish` and `works.weave.gateway` do not have
-//! the intended effect.
+//! Warns about containers whose labels for the gateways do not have the intended effect.
 
 use super::snapshot::{Labelled, Snapshot};
 use crate::common::labels::ContainerLabels;
 use crate::common::swarm::TaskState;
 use crate::common::warnings::Warning;
+use crate::docker::engine::parse_version;
 use crate::docker::mirror::Container;
-use crate::gateway::{GATEWAY, PUBLISH, PortStatus, Request};
+use crate::gateway::{GATEWAY, MIN_EGRESS_ENGINE, PUBLISH, PortStatus, Request};
+use crate::policy::EGRESS;
 
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
     let ineffective = snapshot.labelled.iter().filter_map(ineffective_label);
-    ineffective.chain(closed_ports(snapshot)).collect()
+    ineffective
+        .chain(old_engine(snapshot))
+        .chain(closed_ports(snapshot))
+        .collect()
+}
+
+/// Containers are not refused while dockerd restarts them, which may follow a downgrade.
+fn old_engine(snapshot: &Snapshot) -> Option<Warning> {
+    let version = &snapshot.engine.as_ref()?.version;
+    let labelled = snapshot.labelled.iter().find(|one| one.is_restricted)?;
+    if parse_version(version)? >= MIN_EGRESS_ENGINE {
+        return None;
+    }
+
+    let message = format!(
+        "the label {EGRESS} does not confine container {}: Docker Engine {version} may forward its \
+         DNS queries",
+        labelled.container.name
+    );
+    let remedy = format!("upgrade to Engine {} or later", MIN_EGRESS_ENGINE.0);
+    Some(Warning::new(message, remedy))
 }
 
 fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
     let Container { name, labels, .. } = &*labelled.container;
-    let key = if labels.contains_key(PUBLISH) {
-        PUBLISH
+    let key = if labels.contains_key(EGRESS) && !labelled.is_restricted {
+        EGRESS
     } else {
-        GATEWAY
+        [PUBLISH, GATEWAY]
+            .into_iter()
+            .find(|key| labels.contains_key(*key))?
     };
 
     let image = &labelled.image;
@@ -27,7 +50,11 @@ fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
 
     let (reason, remedy) = match (request, if_all_own) {
         (Err(error), _) => return Some(Warning::new(error.to_string(), "correct the label")),
-        (Ok(own), Ok(all)) if own.ports != all.ports || own.is_routed < all.is_routed => {
+        (Ok(own), Ok(all))
+            if own.ports != all.ports
+                || own.is_routed < all.is_routed
+                || own.egress.is_some() != all.egress.is_some() =>
+        {
             if image.is_none() {
                 ("its image has been removed", "recreate the container")
             } else {
@@ -36,7 +63,7 @@ fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
                 ("the image has the same value", remedy)
             }
         }
-        (Ok(own), _) if own.is_routed == Some(true) => obstacle(labelled)?,
+        (Ok(own), _) if own.is_routed == Some(true) => obstacle(labelled, key)?,
         (Ok(_), _) => return None,
     };
     let message = format!("the label {key} has no effect on container {name}: {reason}");
@@ -44,23 +71,27 @@ fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
 }
 
 /// Returns why a container that asks for a gateway does not use one, and the remedy.
-fn obstacle(labelled: &Labelled) -> Option<(&'static str, &'static str)> {
+fn obstacle(labelled: &Labelled, key: &str) -> Option<(&'static str, &'static str)> {
     let Labelled {
         container, routed, ..
     } = labelled;
-    if routed.values().any(|is_default| *is_default) {
+    if key != EGRESS && routed.values().any(|is_default| *is_default) {
         return None;
     }
 
-    Some(if !routed.is_empty() {
+    Some(if key != EGRESS && !routed.is_empty() {
         let remedy = "disconnect it from other drivers' networks, make those internal, or give \
                       the Weave Net network a higher `gw-priority`";
         ("another network has its default route", remedy)
     } else if container.namespace_owner().is_some() {
         let remedy = "put the label on the container that owns the namespace";
         ("it uses the network namespace of another container", remedy)
-    } else if !labelled.has_external_network {
-        let remedy = "start it on a Weave Net network that is not internal";
+    } else if key == EGRESS && !labelled.has_own_network {
+        let remedy = "start it on an internal Weave Net network, and on no other";
+        ("it is on no Weave Net network", remedy)
+    } else if key != EGRESS && !labelled.has_external_network {
+        let remedy = "start it on a Weave Net network that is not internal, or add the label \
+                      works.weave.egress=none";
         (
             "it is on no Weave Net network with external connectivity",
             remedy,

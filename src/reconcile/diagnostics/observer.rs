@@ -272,6 +272,7 @@ async fn labelled(
     daemon: &Subsystems,
     containers: &Containers,
 ) -> Result<Vec<Labelled>, EngineError> {
+    let restricted = daemon.gateways.restricted();
     let mut labelled = Vec::new();
     for container in containers.running() {
         let Container { labels, image, .. } = &**container;
@@ -281,20 +282,24 @@ async fn labelled(
 
         let mut routed = BTreeMap::new();
         let mut has_external_network = false;
+        let mut has_own_network = false;
         for (endpoint, attachment) in container.endpoints() {
             if let Some(is_default) = daemon.gateways.has_default_route(&endpoint) {
                 routed.insert(endpoint, is_default);
             }
             let network = attachment.network_id.parse().ok();
             let spec = network.and_then(|network| daemon.networks.spec(&network));
+            has_own_network |= spec.is_some();
             has_external_network |= spec.is_some_and(|spec| !spec.options.internal);
         }
 
         labelled.push(Labelled {
             container: Arc::clone(container),
             image: daemon.workloads.image_labels(labels, image).await?,
+            is_restricted: restricted.iter().any(|one| routed.contains_key(&one.id)),
             routed,
             has_external_network,
+            has_own_network,
         });
     }
     Ok(labelled)

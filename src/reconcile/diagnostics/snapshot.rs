@@ -68,7 +68,7 @@ pub(super) struct Connected {
     pub is_crashing: bool,
 }
 
-/// A container with the label `works.weave.publish` or `works.weave.gateway`.
+/// A container with the label `works.weave.publish`, `works.weave.egress` or `works.weave.gateway`.
 #[derive(Debug)]
 pub(super) struct Labelled {
     pub container: Arc<Container>,
@@ -78,6 +78,10 @@ pub(super) struct Labelled {
     pub routed: BTreeMap<EndpointId, bool>,
     /// Whether it is on one of our networks that is not internal.
     pub has_external_network: bool,
+    /// Whether it is on any of our networks.
+    pub has_own_network: bool,
+    /// Whether a gateway enforces its outbound policy.
+    pub is_restricted: bool,
 }
 
 impl Snapshot {

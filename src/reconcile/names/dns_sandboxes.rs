@@ -10,6 +10,7 @@ use crate::dns::{Dns, Interceptor, OtherNames, Sandbox, SandboxNetwork, Sandboxe
 use crate::docker::engine::Network;
 use crate::docker::mirror::{Container, Containers, EndpointDetail, Mirror, Query};
 use crate::docker::runtime;
+use crate::gateway::Egress;
 use crate::network::{Joined, JoinedEndpoints, Networks};
 use crate::sandbox::Outcomes;
 
@@ -29,7 +30,9 @@ pub(super) async fn watch(
     warnings: Warnings,
     dns: Dns,
     interceptor: Interceptor,
+    egress: Egress,
 ) {
+    let mut restricted = egress.subscribe();
     let mut joined = networks.joined();
     let mut attached = attachments.endpoints();
     let mut containers = docker.containers.clone();
@@ -46,7 +49,12 @@ pub(super) async fn watch(
         };
         let known_outcomes = outcomes.borrow_and_update().clone();
 
-        interceptor.set_sandboxes(state.sandboxes());
+        // Outbound policy needs the queries even where Docker resolves the containers' names.
+        let mut sandboxes = state.sandboxes();
+        for path in restricted.borrow_and_update().keys() {
+            sandboxes.entry(path.clone()).or_default();
+        }
+        interceptor.set_sandboxes(sandboxes);
         docker.request(state.queries());
         let warning = state.warning(&known_outcomes, &dns);
         warnings.note(TOPIC, warning);
@@ -57,6 +65,7 @@ pub(super) async fn watch(
             changed = containers.changed() => changed,
             changed = networks.changed() => changed,
             changed = outcomes.changed() => changed,
+            changed = restricted.changed() => changed,
         };
         if changed.is_err() {
             return;

@@ -37,6 +37,7 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
             daemon.warnings.clone(),
             dns.clone(),
             interceptor,
+            daemon.egress.clone(),
         ));
     }
     if has_server {

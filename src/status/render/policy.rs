@@ -10,6 +10,29 @@ use crate::status::Report;
 
 /// Returns the line for the overview, unless no container has a policy.
 pub(super) fn summary(status: &PolicyStatus) -> Option<String> {
+    let parts = Vec::from_iter(
+        inbound_summary(status)
+            .into_iter()
+            .chain(egress_summary(status)),
+    );
+    (!parts.is_empty()).then(|| parts.join("; "))
+}
+
+fn egress_summary(status: &PolicyStatus) -> Option<String> {
+    if status.egress.is_empty() {
+        return None;
+    }
+
+    let mut line = format!("outbound for {}", counted(status.egress.len(), "container"));
+    let with_gaps = status.egress.iter().filter(|one| !one.gaps.is_empty());
+    let names = Vec::from_iter(with_gaps.map(|one| &*one.container)).join(", ");
+    if !names.is_empty() {
+        line += &format!(", with gaps at {names} (see `weave status policy`)");
+    }
+    Some(line)
+}
+
+fn inbound_summary(status: &PolicyStatus) -> Option<String> {
     if status.protected.is_empty() && status.gaps.is_empty() {
         return None;
     }
@@ -55,6 +78,12 @@ pub(super) fn policy(report: &Report, text: &mut Text) {
     text.start_table("CONTAINER  NOT ENFORCED BECAUSE");
     for gap in &report.policy.gaps {
         text.add_row([cell(&gap.container), state_cell(&gap.reason, State::Bad)]);
+    }
+
+    text.start_table("CONTAINER  MAY CONNECT TO  GAPS");
+    for one in &report.policy.egress {
+        let gaps = state_cell(one.gaps.join("; "), State::Bad);
+        text.add_row([cell(&one.container), cell(&one.label), gaps]);
     }
 
     violations(report, text);

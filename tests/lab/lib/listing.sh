@@ -20,9 +20,9 @@ for head, body in sorted(tables):
     print(head, "\n".join(objects) + "}", sep="\n")'
 }
 
-matches_listing() { listing "$@" | diff -u "$LISTINGS/$1.nft" -; } # TABLE WHERE...
+matches_listing() { listing "$@" | diff -u "$LISTINGS/${LISTING:-$1}.nft" -; } # TABLE WHERE...
 
-# With GOLDEN=add, first rewrites the file, once the table has stopped changing.
+# LISTING names the file if the table does not. With GOLDEN=add, first rewrites the file, once the table has stopped changing.
 assert_listing() { # TABLE WHERE...
   local version
   version=$(nft --version)
@@ -32,8 +32,8 @@ assert_listing() { # TABLE WHERE...
   fi
 
   if [[ ${GOLDEN:-} == add ]]; then
-    until listing "$@" >"$LISTINGS/$1.nft" && pause 1 && matches_listing "$@"; do :; done
+    until listing "$@" >"$LISTINGS/${LISTING:-$1}.nft" && pause 1 && matches_listing "$@"; do :; done
   fi
-  [[ -s $LISTINGS/$1.nft ]] || fail "there is no listing of $1"
+  [[ -s $LISTINGS/${LISTING:-$1}.nft ]] || fail "there is no listing of $1"
   wait_for 15 matches_listing "$@"
 }

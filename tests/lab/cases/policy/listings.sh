@@ -32,6 +32,13 @@ for table in policy routed; do assert_listing weave-$table on 1 ip netns exec we
 assert_listing weave-router on 1 ip netns exec weave-gw2
 assert_listing weave-dns inside 1 web
 
+network 1 closed --internal --subnet 10.51.0.0/16 --ipv6 --subnet fd41::/64
+run 1 app closed --label 'works.weave.egress=api.example:443, *.pkg.example, 10.0.0.0/8:53/udp, internet:80'
+endpoint=$(d 1 inspect -f '{{.NetworkSettings.Networks.closed.EndpointID}}' app)
+RENAME+="s/vp${endpoint:0:12}/vp-app/g;"
+assert_listing weave-egress on 1 ip netns exec weave-gw3
+LISTING=weave-egress-bridge assert_listing weave-egress on 1 ip netns exec weave
+
 weave 1 expose >/dev/null
 weave 1 expose shop >/dev/null
 assert_listing weave-expose on 1

@@ -1,0 +1,212 @@
+//! Builds the messages with which the daemon looks up outside names for a container with outbound
+//! policy.
+//!
+//! Nothing of the container's query goes upstream but the name, in lower case, and the type.
+
+use std::net::IpAddr;
+
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RecordType;
+
+use super::intercepted::text_of;
+use super::reply::{Reply, error_reply};
+use super::request::{Parsed, QueryError, Request};
+use super::{MAX_UDP_SIZE, size_limit};
+use crate::common::types::DnsName;
+use crate::resolver::client::Transport;
+use crate::resolver::message::{
+    HEADER, Record, TYPE_AND_CLASS_LEN, question_of, records, response_code,
+};
+
+/// The header of a query that desires recursion, with one question and one additional record.
+const QUERY_HEADER: [u8; HEADER] = [0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 1];
+
+/// An OPT record that accepts 1,232 bytes, which fit into any IPv6 packet (RFC 9715, section 3.2).
+const OPT_RECORD: [u8; 11] = [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0];
+
+/// A query that weaveDNS has no answer for.
+#[derive(Debug)]
+pub(in crate::dns) struct OutsideQuery<'a> {
+    request: &'a Request<'a>,
+    transport: Transport,
+}
+
+/// What an upstream server has responded.
+#[derive(Debug)]
+pub(in crate::dns) struct Relayed {
+    /// The response for the client.
+    pub response: Vec<u8>,
+    pub has_answers: bool,
+    /// All addresses in the answers, including those that did not fit into `response`.
+    pub addresses: Vec<IpAddr>,
+}
+
+impl<'a> OutsideQuery<'a> {
+    /// # Errors
+    /// Returns the response code for a message that is not a valid query.
+    pub(in crate::dns) fn new(
+        query: &'a Parsed<'a>,
+        transport: Transport,
+    ) -> Result<Self, ResponseCode> {
+        match &query.request {
+            Ok(request) => Ok(Self { request, transport }),
+            Err(QueryError::Refused(code)) => Err(*code),
+            Err(QueryError::NotAQuery) => Err(ResponseCode::FormErr),
+        }
+    }
+
+    /// Returns the name, unless no label could list it.
+    pub(in crate::dns) fn name(&self) -> Option<DnsName> {
+        text_of(&self.request.question.name)?.parse().ok()
+    }
+
+    /// Returns the address whose name the query asks for, if it is a reverse lookup.
+    pub(in crate::dns) fn reversed_address(&self) -> Option<IpAddr> {
+        let question = &self.request.question;
+        if question.query_type != RecordType::PTR {
+            return None;
+        }
+        Some(question.name.parse_arpa_name().ok()?.addr())
+    }
+
+    /// Returns the query for an upstream server.
+    pub(in crate::dns) fn upstream_query(&self) -> Vec<u8> {
+        let question = self.request.raw_question;
+        let (name, rest) = question.split_at(question.len() - TYPE_AND_CLASS_LEN);
+        // The lengths of labels are below the code of `A`.
+        [
+            &QUERY_HEADER[..],
+            &name.to_ascii_lowercase(),
+            rest,
+            &OPT_RECORD,
+        ]
+        .concat()
+    }
+
+    /// Turns the response to [`upstream_query`](Self::upstream_query) into one for the client.
+    /// Returns `None` if it is malformed or reports a failure.
+    pub(in crate::dns) fn relay(&self, upstream: &[u8]) -> Option<Relayed> {
+        // The records can point into the question, which must therefore keep its length.
+        if question_of(upstream)?.len() != self.request.raw_question.len() {
+            return None;
+        }
+        let code = response_code(upstream);
+        if ![ResponseCode::NoError, ResponseCode::NXDomain].contains(&code) {
+            return None;
+        }
+        let (answers, authorities) = records(upstream)?;
+
+        let mut response = Vec::new();
+        let limit = size_limit(self.transport, self.request.edns.ok().flatten());
+        let mut reply = Reply::begin(&mut response, self.request, limit, None);
+        reply.clear_authoritative();
+
+        // A truncated response keeps its first answers, because musl before 1.2.4 has no TCP.
+        if reply.copy_answers(&answers) {
+            reply.copy_authorities(&authorities);
+        } else if self.transport == Transport::Udp {
+            reply.set_truncated();
+        }
+        reply.finish(code, MAX_UDP_SIZE);
+
+        Some(Relayed {
+            response,
+            has_answers: code == ResponseCode::NoError && !answers.is_empty(),
+            addresses: answers.iter().filter_map(Record::address).collect(),
+        })
+    }
+
+    /// Returns a response without records.
+    pub(in crate::dns) fn error(&self, code: ResponseCode) -> Vec<u8> {
+        error_reply(self.request.bytes, code)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hickory_proto::op::{Edns, Message, MessageType, Query};
+    use hickory_proto::rr::rdata::{CNAME, SOA};
+    use hickory_proto::rr::{self, Name, RData};
+
+    use super::*;
+
+    fn name(text: &str) -> Name {
+        Name::from_ascii(text).unwrap()
+    }
+
+    fn query(text: &str) -> Message {
+        let mut query = Message::query();
+        query.add_query(Query::query(name(text), RecordType::A));
+        query
+    }
+
+    /// Returns what the client gets if the server adds these records to its response.
+    fn relay(transport: Transport, add: impl FnOnce(&mut Message)) -> (Message, Relayed) {
+        let query = query("Api.Example.");
+        let bytes = query.to_vec().unwrap();
+        let parsed = Parsed::new(&bytes);
+        let outside = OutsideQuery::new(&parsed, transport).unwrap();
+
+        let mut upstream = Message::from_vec(&outside.upstream_query()).unwrap();
+        upstream.metadata.message_type = MessageType::Response;
+        add(&mut upstream);
+
+        let relayed = outside.relay(&upstream.to_vec().unwrap()).unwrap();
+        let response = Message::from_vec(&relayed.response).unwrap();
+        assert_eq!(response.metadata.id, query.metadata.id);
+        assert_eq!(response.queries[0].name.to_ascii(), "Api.Example.");
+        (response, relayed)
+    }
+
+    #[test]
+    fn only_the_name_and_the_type_go_upstream() {
+        let mut decorated = query("API.example.");
+        decorated.metadata.checking_disabled = true;
+        decorated.set_edns(Edns::new());
+
+        let [plain, decorated] = [query("api.example."), decorated].map(|query| {
+            let bytes = query.to_vec().unwrap();
+            let parsed = Parsed::new(&bytes);
+            OutsideQuery::new(&parsed, Transport::Udp)
+                .unwrap()
+                .upstream_query()
+        });
+        assert_eq!(plain, decorated);
+    }
+
+    #[test]
+    fn a_large_answer_is_truncated_but_opens_all_addresses() {
+        let chain = |response: &mut Message| {
+            let alias = RData::CNAME(CNAME(name("cdn.example.")));
+            response.add_answer(rr::Record::from_rdata(name("api.example."), 1, alias));
+            for number in 0..300 {
+                let address = RData::A(std::net::Ipv4Addr::from_bits(number).into());
+                response.add_answer(rr::Record::from_rdata(name("cdn.example."), 1, address));
+            }
+        };
+
+        let (response, relayed) = relay(Transport::Udp, chain);
+        assert!(response.metadata.truncation && response.answers.len() > 1);
+        assert!(relayed.response.len() <= 512);
+        assert_eq!(relayed.addresses.len(), 300);
+
+        let (response, _) = relay(Transport::Tcp, chain);
+        assert_eq!(response.answers.len(), 301);
+    }
+
+    #[test]
+    fn a_negative_answer_keeps_its_ttl_and_opens_nothing() {
+        let (response, relayed) = relay(Transport::Udp, |response| {
+            let zone = name("example.");
+            let soa = SOA::new(zone.clone(), zone.clone(), 1, 1, 1, 1, 60);
+            response.metadata.response_code = ResponseCode::NXDomain;
+            response.add_authority(rr::Record::from_rdata(zone.clone(), 60, RData::SOA(soa)));
+            let glue = RData::A(std::net::Ipv4Addr::LOCALHOST.into());
+            response.add_additional(rr::Record::from_rdata(zone, 60, glue));
+        });
+
+        assert_eq!(response.metadata.response_code, ResponseCode::NXDomain);
+        assert_eq!(response.authorities.len(), 1);
+        assert!(!relayed.has_answers && relayed.addresses.is_empty());
+    }
+}

@@ -1,0 +1,100 @@
+//! Resolves the remaining names of a container with outbound policy, for which Docker forwards none.
+//!
+//! The container controls everything in its namespace, including what seems to come from Docker's
+//! server. Only the response to a new query from the host therefore opens an address. Docker's
+//! response decides no more than whether a query is left to Docker.
+
+use std::sync::Arc;
+
+use hickory_proto::op::ResponseCode;
+use tracing::{debug, trace};
+
+use crate::common::types::DnsName;
+use crate::dns::answer::outside::OutsideQuery;
+use crate::dns::answer::{Outcome, Parsed, error_reply};
+use crate::gateway::Restricted;
+use crate::policy::Verdict;
+use crate::resolver::client::{self, Transport};
+use crate::resolver::message::{Record, answers, response_code};
+
+/// Returns the response to a query, or `None` if the name is one of Docker's.
+///
+/// `docker_may_know` tells whether a listed name may also be that of a container or a service.
+/// `probe` returns Docker's response to an A query for the name, if there is one in time.
+pub(super) async fn resolve(
+    container: &Arc<Restricted>,
+    query: &[u8],
+    transport: Transport,
+    docker_may_know: impl FnOnce(&DnsName) -> bool,
+    probe: impl Future<Output = Option<Vec<u8>>>,
+) -> Option<(Vec<u8>, Outcome)> {
+    let parsed = Parsed::new(query);
+    let outside = match OutsideQuery::new(&parsed, transport) {
+        Ok(outside) => outside,
+        Err(code) => return Some((error_reply(query, code), Outcome::Refused)),
+    };
+    let failure = || (outside.error(ResponseCode::ServFail), Outcome::Failed);
+
+    let reversed = outside.reversed_address();
+    if reversed.is_some_and(|address| container.is_neighbour(address)) {
+        return None;
+    }
+
+    let name = outside.name();
+    if let Some(name) = &name
+        && container.allowlist().resolves(name)
+    {
+        if docker_may_know(name) && names_neighbour(container, probe.await) {
+            return None;
+        }
+        return match look_up(container, name, &outside).await {
+            Some(response) => Some((response, Outcome::Forwarded)),
+            None => Some(failure()),
+        };
+    }
+
+    let Some(from_docker) = probe.await else {
+        return Some(failure());
+    };
+    if response_code(&from_docker) == ResponseCode::NoError {
+        return None;
+    }
+
+    // Docker's SERVFAIL, or REFUSED, would end a search through the domains of `resolv.conf`.
+    if let Some(name) = name {
+        container.record_lookup(&name, Verdict::Denied);
+    }
+    Some((outside.error(ResponseCode::NXDomain), Outcome::Unknown))
+}
+
+/// Returns whether Docker's response has an address on one of the container's networks.
+fn names_neighbour(container: &Restricted, from_docker: Option<Vec<u8>>) -> bool {
+    let records = from_docker.as_deref().and_then(answers).unwrap_or_default();
+    let mut addresses = records.iter().filter_map(Record::address);
+    addresses.any(|address| container.is_neighbour(address))
+}
+
+/// Looks up a listed name, opens its addresses, and returns the response for the container.
+async fn look_up(
+    container: &Arc<Restricted>,
+    name: &DnsName,
+    outside: &OutsideQuery<'_>,
+) -> Option<Vec<u8>> {
+    let servers = container.name_servers();
+    let upstream = client::look_up(&servers, &outside.upstream_query(), &client::TIMEOUTS).await;
+    let (_, response) = upstream
+        .inspect_err(|error| trace!(%name, %error, "failed to look up an outside name"))
+        .ok()?;
+
+    let relayed = outside.relay(&response)?;
+    if relayed.has_answers {
+        container.record_lookup(name, Verdict::Allowed);
+    }
+    if !relayed.addresses.is_empty()
+        && let Err(error) = container.open(name.clone(), relayed.addresses).await
+    {
+        debug!(%name, %error, "failed to open the addresses of a name");
+        return None;
+    }
+    Some(relayed.response)
+}

@@ -1,0 +1,202 @@
+//! Reads the settings that the Engine API does not report from the dockerd process.
+
+use std::net::IpAddr;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use nix::sys::socket::{getsockopt, sockopt};
+use serde_json::Value;
+use thiserror::Error;
+
+use crate::config::Paths;
+use crate::linux::dockerd_mounts;
+
+/// The default for dockerd's `--config-file`.
+const CONFIG_FILE: &str = "/etc/docker/daemon.json";
+
+/// The configuration file of dockerd is unreadable or malformed.
+#[derive(Debug, Error)]
+#[error("cannot read Docker's configuration file {path}: {error}", path = path.display())]
+pub(crate) struct ConfigFileError {
+    path: PathBuf,
+    error: io::Error,
+}
+
+/// Returns the DNS servers that dockerd gives its containers in place of the host's.
+///
+/// # Errors
+/// Fails if the dockerd process cannot be found, or its configuration file cannot be read.
+pub(crate) fn name_servers(paths: &Paths) -> io::Result<Vec<IpAddr>> {
+    let mut daemon = Dockerd::find(paths)?;
+    daemon.config = daemon.read_config().map_err(io::Error::other)?;
+    Ok(daemon.name_servers())
+}
+
+/// The startup configuration of the dockerd process.
+#[derive(Debug, Default)]
+pub(super) struct Dockerd {
+    pub args: Vec<String>,
+    /// The environment variables, as `NAME=VALUE`.
+    pub environment: Vec<String>,
+    /// The contents of the configuration file.
+    pub config: Value,
+}
+
+impl Dockerd {
+    /// Finds the dockerd process.
+    ///
+    /// With socket activation, the socket's peer credentials identify systemd rather than dockerd.
+    /// The PID file is therefore tried first, provided that the default socket is in use.
+    pub(super) fn find(paths: &Paths) -> io::Result<Self> {
+        if paths.has_default_docker_socket()
+            && let Ok(pid) = fs::read_to_string(paths.run().join("docker.pid"))
+            && let Some(daemon) = Self::from_pid(pid.trim())?
+        {
+            return Ok(daemon);
+        }
+
+        let socket = UnixStream::connect(paths.docker_socket())
+            .map_err(|error| io::Error::other(format!("dockerd is not running: {error}")))?;
+        let pid = getsockopt(&socket, sockopt::PeerCredentials)?.pid();
+        Self::from_pid(&pid.to_string())?.ok_or_else(|| {
+            io::Error::other(format!(
+                "expected dockerd to own the Docker socket, found process {pid}"
+            ))
+        })
+    }
+
+    /// Reads the command line and environment of a process. Returns `None` if it is not dockerd.
+    fn from_pid(pid: &str) -> io::Result<Option<Self>> {
+        let process = Path::new("/proc").join(pid);
+        let Ok(args) = read_strings(&process.join("cmdline")) else {
+            return Ok(None);
+        };
+
+        let program = args
+            .first()
+            .and_then(|arg| Path::new(arg).file_name())
+            .unwrap_or_default()
+            .to_string_lossy();
+        if !program.starts_with("dockerd") {
+            return Ok(None);
+        }
+
+        let environment = read_strings(&process.join("environ")).map_err(|error| {
+            io::Error::other(format!(
+                "cannot read the environment of process {pid}: {error}"
+            ))
+        })?;
+        Ok(Some(Self {
+            args,
+            environment,
+            config: Value::Null,
+        }))
+    }
+
+    /// Reads the configuration file, which may be missing unless `--config-file` names it.
+    pub(super) fn read_config(&self) -> Result<Value, ConfigFileError> {
+        let named = self.option("config-file");
+        let path = Path::new(named.unwrap_or(CONFIG_FILE));
+
+        let config = match fs::read(dockerd_mounts::resolve(path)) {
+            // An empty file is equivalent to a missing one.
+            Ok(text) if text.trim_ascii().is_empty() => Ok(Value::Null),
+            Ok(text) => serde_json::from_slice(&text).map_err(io::Error::other),
+            Err(error) if named.is_none() && error.kind() == io::ErrorKind::NotFound => {
+                Ok(Value::Null)
+            }
+            Err(error) => Err(error),
+        };
+        config.map_err(|error| ConfigFileError {
+            path: path.to_owned(),
+            error,
+        })
+    }
+
+    /// Returns a boolean option from the command line or the configuration file.
+    pub(super) fn switch(&self, name: &str) -> Option<bool> {
+        // Precedence is irrelevant: dockerd refuses to start if an option is set in both places.
+        self.flag(name).or_else(|| self.config.get(name)?.as_bool())
+    }
+
+    /// Returns the value of a boolean command-line flag.
+    pub(super) fn flag(&self, name: &str) -> Option<bool> {
+        let (inline_value, _) = find_flags(&self.args, name).pop()?;
+        Some(inline_value.is_none_or(is_true))
+    }
+
+    /// Returns the value of a command-line option.
+    pub(super) fn option(&self, name: &str) -> Option<&str> {
+        let (inline_value, next) = find_flags(&self.args, name).pop()?;
+        inline_value.or(next)
+    }
+
+    /// Returns the value of an environment variable, unless it is unset or empty.
+    pub(super) fn variable(&self, name: &str) -> Option<&str> {
+        let mut variables = self.environment.iter();
+        let value = variables.find_map(|text| text.strip_prefix(name)?.strip_prefix('='))?;
+        (!value.is_empty()).then_some(value)
+    }
+
+    fn name_servers(&self) -> Vec<IpAddr> {
+        let flags = find_flags(&self.args, "dns").into_iter();
+        let values = flags.filter_map(|(inline_value, next)| inline_value.or(next));
+        let configured = self.config["dns"].as_array().into_iter().flatten();
+
+        let all = values.flat_map(|value| value.split(','));
+        let all = all.chain(configured.filter_map(Value::as_str));
+        all.filter_map(|text| text.parse().ok()).collect()
+    }
+}
+
+/// Reads a file of strings that are separated by NUL bytes.
+fn read_strings(path: &Path) -> io::Result<Vec<String>> {
+    let bytes = fs::read(path)?;
+    let strings = bytes.split(|byte| *byte == 0);
+    Ok(strings
+        .map(|text| String::from_utf8_lossy(text).into_owned())
+        .collect())
+}
+
+/// Returns whether Go's `strconv.ParseBool` parses `text` as true.
+fn is_true(text: &str) -> bool {
+    matches!(text, "1" | "t" | "T" | "true" | "TRUE" | "True")
+}
+
+/// Finds each occurrence of a flag. Yields its `=value`, or else the argument that follows it.
+fn find_flags<'a>(args: &'a [String], name: &str) -> Vec<(Option<&'a str>, Option<&'a str>)> {
+    let flag = format!("--{name}");
+    let mut found = Vec::new();
+    for (index, arg) in args.iter().enumerate() {
+        let Some(rest) = arg.strip_prefix(&flag) else {
+            continue;
+        };
+        if let Some(value) = rest.strip_prefix('=') {
+            found.push((Some(value), None));
+        } else if rest.is_empty() {
+            found.push((None, args.get(index + 1).map(String::as_str)));
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_servers_come_from_flags_and_the_configuration_file() {
+        let line = "dockerd --dns 192.0.2.1 --dns-search=a.example --dns=192.0.2.2,fd00::1";
+        let daemon = Dockerd {
+            args: line.split(' ').map(str::to_owned).collect(),
+            config: serde_json::json!({"dns": ["192.0.2.3"]}),
+            ..Dockerd::default()
+        };
+        let expected = ["192.0.2.1", "192.0.2.2", "fd00::1", "192.0.2.3"];
+        assert_eq!(
+            daemon.name_servers(),
+            expected.map(|text| text.parse::<IpAddr>().unwrap())
+        );
+    }
+}

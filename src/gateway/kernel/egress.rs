@@ -1,0 +1,275 @@
+//! The nftables rules for [restricted](crate::gateway::egress) containers.
+//!
+//! In a gateway, each of them has a chain with its list, and dynamic sets for the addresses of its
+//! names and for its counters. These are named after its bridge port, so the next container with
+//! its address inherits nothing. [`super::guard`] has verified the source of its packets.
+//!
+//! On the segments' bridges, a table of the same name keeps it from using a neighbour as a router,
+//! or from making one reply to an outside address.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::guard::PORT_PREFIX;
+use super::rules::{ESTABLISHED, NEW, SEGMENT, from, state, to};
+use crate::firewall::spoofing::{self, NEIGHBOUR_TARGET};
+use crate::gateway::layout::{Container, Layout, Socket};
+use crate::linux::ip_version::{IpVersion, LINK_LOCAL};
+use crate::linux::nftables::packet::{TCP, UDP};
+use crate::linux::nftables::{
+    self, Batch, ChainKind, Data, Element, Family, Field, Hook, KeyType, PRIORITY_BRIDGE_FILTER,
+    PRIORITY_FILTER, PRIORITY_RAW, Rule,
+};
+use crate::policy::{Allowlist, Destination, Ports, Protocol, Traffic, Verdict};
+
+pub(in crate::gateway) const TABLE: &str = "weave-egress";
+
+/// Maximum number of counters in a set. Idle ones are deleted within 20 seconds.
+pub(in crate::gateway) const MAX_COUNTERS: u32 = 4096;
+
+/// The maps from a container's address to the chain with its list, and to the one that counts.
+const LISTS: &str = "lists";
+const COUNTERS: &str = "counters";
+
+/// The types of an echo request (RFC 792 and RFC 4443).
+const ECHO_REQUEST: u8 = 8;
+const ECHO_REQUEST_V6: u8 = 128;
+
+/// Returns the name of the set with the addresses at which answers have opened these `ports`.
+pub(in crate::gateway) fn addresses_set(port: &str, ports: Ports) -> String {
+    match ports {
+        Some(range) => format!(
+            "{port}-{}-{}-{}",
+            range.protocol as u8, range.first, range.last
+        ),
+        None => format!("{port}-all"),
+    }
+}
+
+/// Returns the name of the set with the counters of the flows that had this verdict.
+pub(in crate::gateway) fn counters_set(port: &str, verdict: Verdict) -> String {
+    format!("{port}-{verdict}")
+}
+
+/// Returns the destination in the key of a counter.
+pub(in crate::gateway) fn decode_flow(key: &[u8]) -> Option<(IpAddr, Traffic)> {
+    if let Some(socket) = Socket::from_key(key) {
+        return Some((socket.address, Traffic::Port(socket.protocol, socket.port)));
+    }
+
+    // Conntrack has the type and the code of ICMP in place of the destination port.
+    let (address, &[protocol, _, _, _, icmp_type, _, _, _]) = key.split_last_chunk()?;
+    let address = nftables::address(address)?;
+    let is_icmp = protocol == IpVersion::of(address).icmp_protocol();
+    if is_icmp && [ECHO_REQUEST, ECHO_REQUEST_V6].contains(&icmp_type) {
+        return Some((address, Traffic::Ping));
+    }
+    Some((address, Traffic::Other(protocol)))
+}
+
+/// Returns the contents of a gateway's table, or `None` if it has no restricted containers.
+pub(super) fn gateway_table(layout: &Layout) -> Option<Batch> {
+    layout.restricted().next()?;
+
+    let mut batch = Batch::new(Family::Ipv4, TABLE);
+    for &version in layout.versions() {
+        batch.family = version.family();
+        batch.add_table();
+        add_common_chains(&mut batch, layout, version);
+        for (container, restriction) in layout.restricted() {
+            add_container(&mut batch, container, &restriction.allowlist, version);
+        }
+    }
+    Some(batch)
+}
+
+/// Returns the contents of the bridges' table, or `None` if there are no restricted containers.
+pub(super) fn bridge_table(layouts: &[Layout]) -> Option<Batch> {
+    let restricted = || layouts.iter().flat_map(Layout::restricted);
+    restricted().next()?;
+
+    let mut batch = Batch::new(Family::Bridge, TABLE);
+    batch.add_table();
+    batch.add_verdict_map("ports", KeyType::Interface);
+
+    batch.add_chain("headers");
+    batch.add_rules("headers", spoofing::copy_addresses(&NEIGHBOUR_TARGET));
+    batch.add_rules(
+        "headers",
+        Rule::tagged_twice().into_iter().map(Rule::count_and_drop),
+    );
+    batch.add_rule("headers", &Rule::arp().accept());
+
+    for (container, restriction) in restricted() {
+        confine(&mut batch, &container.port, &restriction.subnets);
+    }
+
+    let to_gateway = Rule::new().name_starts_with(&Field::OUTPUT_INTERFACE, PORT_PREFIX);
+    let from_restricted = Rule::new().dispatch(&[Field::INPUT_INTERFACE], "ports");
+    batch.add_base_chain(
+        "forward",
+        ChainKind::Filter,
+        Hook::Forward,
+        PRIORITY_BRIDGE_FILTER,
+    );
+    batch.add_rules("forward", [to_gateway.accept(), from_restricted]);
+    Some(batch)
+}
+
+fn add_common_chains(batch: &mut Batch, layout: &Layout, version: IpVersion) {
+    batch.add_verdict_map(LISTS, version.key_type());
+    batch.add_verdict_map(COUNTERS, version.key_type());
+
+    // The sender could otherwise change the port after conntrack and the list have seen it.
+    batch.add_base_chain("raw", ChainKind::Filter, Hook::Prerouting, PRIORITY_RAW);
+    for protocol in [TCP, UDP] {
+        let copy = from(SEGMENT)
+            .protocol(protocol)
+            .store_back(&Field::DESTINATION_PORT);
+        batch.add_rule("raw", &copy);
+    }
+
+    batch.add_chain("allow");
+    batch.add_rule(
+        "allow",
+        &Rule::new().dispatch(&[version.source()], COUNTERS),
+    );
+
+    batch.add_chain("allow-public");
+    for subnet in layout
+        .non_public
+        .subnets()
+        .filter(|s| version.has(s.addr()))
+    {
+        let is_inside = Rule::new().in_subnet(&version.destination(), *subnet);
+        batch.add_rule("allow-public", &is_inside.then(nftables::Verdict::Return));
+    }
+    batch.add_rule("allow-public", &Rule::new().goto("allow"));
+
+    // A connection lasts even if its address has been evicted.
+    let established = || state(ESTABLISHED);
+    let request = established().is_original().and(&from(SEGMENT));
+    let reply = established().is_reply().and(&to(SEGMENT));
+    batch.add_base_chain(
+        "forward",
+        ChainKind::Filter,
+        Hook::Forward,
+        PRIORITY_FILTER - 1,
+    );
+    batch.add_rules(
+        "forward",
+        [
+            request.goto("allow"),
+            reply.dispatch(&[version.destination()], COUNTERS),
+            established().accept(),
+            from(SEGMENT).dispatch(&[version.source()], LISTS),
+        ],
+    );
+}
+
+fn add_container(batch: &mut Batch, container: &Container, list: &Allowlist, version: IpVersion) {
+    let Some(&address) = container.addresses.iter().find(|own| version.has(**own)) else {
+        return;
+    };
+    let port = &container.port;
+
+    let flow = [
+        version.original_destination(),
+        Field::PROTOCOL,
+        Field::ORIGINAL_DESTINATION_PORT,
+    ];
+    let [allowed, denied] = [Verdict::Allowed, Verdict::Denied].map(|v| counters_set(port, v));
+    for set in [&allowed, &denied] {
+        batch.add_small_counter_set(set, Field::key_type(&flow), MAX_COUNTERS);
+    }
+
+    // An ICMP error could quote a neighbour's connection, and would then go to its other end.
+    let is_not_new = Rule::new().bits_equal(&Field::CONNTRACK_STATE, &NEW.to_ne_bytes(), &[0; 4]);
+    let mut rules = vec![is_not_new.count_and_drop()];
+    for ports in list.ports_of_names() {
+        let set = addresses_set(port, ports);
+        batch.add_counter_set(&set, version.key_type());
+        rules.push(
+            with_ports(ports)
+                .in_set(&[version.destination()], &set)
+                .goto("allow"),
+        );
+    }
+    for (destination, ports) in list.entries() {
+        match destination {
+            Destination::Subnet(subnet) if version.has(subnet.addr()) => {
+                let is_inside = Rule::new().in_subnet(&version.destination(), *subnet);
+                rules.push(is_inside.and(&with_ports(ports)).goto("allow"));
+            }
+            Destination::Internet => rules.push(with_ports(ports).jump("allow-public")),
+            Destination::Any => rules.push(with_ports(ports).goto("allow")),
+            Destination::Name(_) | Destination::Below(_) | Destination::Subnet(_) => {}
+        }
+    }
+    rules.extend([
+        Rule::new().count(&flow, &denied),
+        Rule::new().protocol(TCP).reset(),
+        Rule::new().prohibit(version),
+    ]);
+
+    let counting = vec![Rule::new().count(&flow, &allowed), Rule::new().accept()];
+    for (map, rules) in [(LISTS, rules), (COUNTERS, counting)] {
+        let chain = format!("{port}-{map}");
+        batch.add_chain(&chain);
+        batch.add_rules(&chain, rules);
+        batch.add_elements(map, &[Element::address(address).to(goto(chain))]);
+    }
+}
+
+/// Passes only those packets from `port` whose source and destination are on its link.
+fn confine(batch: &mut Batch, port: &str, subnets: &[IpNet]) {
+    let mut sources = subnets.to_vec();
+    let mut destinations = subnets.to_vec();
+    sources.push(LINK_LOCAL);
+    destinations.push(LINK_LOCAL);
+    for version in IpVersion::BOTH {
+        sources.push(version.unspecified().into());
+        destinations.push(version.multicast());
+    }
+    destinations.push(IpAddr::from([u8::MAX; 4]).into());
+
+    let second = format!("{port}-destinations");
+    batch.add_chain(&second);
+    for subnet in destinations {
+        let version = IpVersion::of(subnet.addr());
+        let is_on_link = version.packets().in_subnet(&version.destination(), subnet);
+        batch.add_rule(&second, &is_on_link.accept());
+    }
+    batch.add_rule(&second, &Rule::new().count_and_drop());
+
+    let first = format!("{port}-sources");
+    batch.add_chain(&first);
+    batch.add_rule(&first, &Rule::new().jump("headers"));
+    for subnet in sources {
+        let version = IpVersion::of(subnet.addr());
+        let is_on_link = version.packets().in_subnet(&version.source(), subnet);
+        batch.add_rule(&first, &is_on_link.goto(&second));
+    }
+    batch.add_rule(&first, &Rule::new().count_and_drop());
+
+    batch.add_elements("ports", &[Element::interface(port).to(goto(first))]);
+}
+
+fn with_ports(ports: Ports) -> Rule {
+    let Some(range) = ports else {
+        return Rule::new();
+    };
+    let protocol = match range.protocol {
+        Protocol::Tcp => TCP,
+        Protocol::Udp => UDP,
+    };
+    let numbers = range.first.to_be_bytes()..=range.last.to_be_bytes();
+    Rule::new()
+        .protocol(protocol)
+        .within(&Field::DESTINATION_PORT, numbers)
+}
+
+fn goto(chain: String) -> Data {
+    Data::Verdict(nftables::Verdict::Goto(chain))
+}

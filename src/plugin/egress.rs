@@ -1,0 +1,168 @@
+//! Checks that outbound policy can be enforced for a starting container.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use thiserror::Error;
+
+use crate::common::types::NetworkId;
+use crate::docker::engine::{Engine, EngineError, parse_version};
+use crate::gateway::{MIN_EGRESS_ENGINE, Restriction};
+use crate::labels::container_files::StoredContainer;
+use crate::labels::workloads::Workloads;
+use crate::network::Networks;
+
+/// Timeout for each request to Docker. A plugin call has time for several.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The reason why a container with the label `works.weave.egress` must not start.
+#[derive(Debug, Error)]
+#[error("cannot enforce the label works.weave.egress on container {container}: {obstacle}")]
+pub(crate) struct Unenforceable {
+    container: String,
+    obstacle: Obstacle,
+}
+
+#[derive(Debug, Error)]
+enum Obstacle {
+    #[error(
+        "its network {0} is not an internal Weave Net network; create all of its networks with \
+         this driver and `--internal`, or `internal: true` in Compose"
+    )]
+    OpenNetwork(String),
+    #[error(
+        "it has ports that Docker publishes; move those of `-p` or `ports` into the label \
+         works.weave.publish"
+    )]
+    PublishedPorts,
+    #[error(
+        "Docker Engine {0} may forward its DNS queries; upgrade to Engine {min} or later",
+        min = MIN_EGRESS_ENGINE.0
+    )]
+    OldEngine(String),
+    #[error("it allows names, but weaveDNS is disabled; launch Weave Net without --no-dns")]
+    NoDns,
+    #[error("cannot read its configuration in Docker's data root: {0}; see `weave status`")]
+    Files(#[from] io::Error),
+    #[error(
+        "cannot tell whether its network {network} is internal: {source}; try again, or connect \
+         that network once the container is running"
+    )]
+    UnknownNetwork {
+        network: String,
+        source: EngineError,
+    },
+    #[error("cannot query Docker: {0}; try again")]
+    Engine(#[from] EngineError),
+}
+
+/// A container that is joining a network.
+#[derive(Debug)]
+pub(super) struct Candidate<'a> {
+    /// Its ID, if Docker's API has reported it.
+    pub id: Option<String>,
+    pub sandbox: &'a Path,
+    pub network: &'a NetworkId,
+    /// Whether Docker publishes ports for it.
+    pub has_ports: bool,
+}
+
+/// What the checks need.
+#[derive(Debug)]
+pub(super) struct EgressCheck<'a> {
+    pub engine: &'a Engine,
+    pub networks: &'a Networks,
+    pub workloads: &'a Workloads,
+    /// Whether the daemon intercepts DNS queries.
+    pub has_dns: bool,
+}
+
+impl EgressCheck<'_> {
+    /// Adds a container's DNS servers and the subnets of its network to its `restriction`.
+    ///
+    /// # Errors
+    /// Fails if the container would have a way out besides its gateways.
+    pub(super) async fn prepare(
+        &self,
+        candidate: Candidate<'_>,
+        restriction: &mut Restriction,
+    ) -> Result<(), Unenforceable> {
+        let container = restriction.identity.name.to_string();
+        let unenforceable = |obstacle| Unenforceable {
+            container: container.clone(),
+            obstacle,
+        };
+
+        let stored = self
+            .workloads
+            .stored(candidate.id.clone(), candidate.sandbox)
+            .await;
+        let stored = stored.map_err(|error| unenforceable(error.into()))?;
+
+        // Docker remembers a network that it has failed to connect a running container to, and
+        // reports the container as attached. The status lists a gap instead.
+        if !stored.is_running {
+            if restriction.allowlist.has_names() && !self.has_dns {
+                return Err(unenforceable(Obstacle::NoDns));
+            }
+            self.check_confinement(&candidate, &stored)
+                .await
+                .map_err(unenforceable)?;
+        }
+
+        restriction.name_servers = stored.name_servers;
+        if let Some(spec) = self.networks.spec(candidate.network) {
+            restriction.subnets = spec.subnets().collect();
+        }
+        Ok(())
+    }
+
+    async fn check_confinement(
+        &self,
+        candidate: &Candidate<'_>,
+        stored: &StoredContainer,
+    ) -> Result<(), Obstacle> {
+        let engine = self.engine.clone().with_timeout(REQUEST_TIMEOUT);
+
+        // The API is down while dockerd restarts the containers that it has started before.
+        if candidate.id.is_some() {
+            let version = engine.version().await?.version;
+            if parse_version(&version).is_some_and(|version| version < MIN_EGRESS_ENGINE) {
+                return Err(Obstacle::OldEngine(version));
+            }
+        }
+
+        if candidate.has_ports {
+            return Err(Obstacle::PublishedPorts);
+        }
+        for (name, id) in &stored.networks {
+            match id.parse().ok().and_then(|id| self.networks.spec(&id)) {
+                Some(spec) if spec.options.internal => {}
+                Some(_) => return Err(Obstacle::OpenNetwork(name.clone())),
+                None => check_network(&engine, name, candidate.network).await?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Asks Docker about a network that the container has never been on, or that is not one of ours.
+async fn check_network(engine: &Engine, name: &str, own: &NetworkId) -> Result<(), Obstacle> {
+    let network = engine
+        .network(name)
+        .await
+        .map_err(|source| Obstacle::UnknownNetwork {
+            network: name.to_owned(),
+            source,
+        })?;
+
+    if network.ingress {
+        return Err(Obstacle::PublishedPorts);
+    }
+    // The internal networks of other drivers lead to the host, or to neighbours that we do not guard.
+    if !network.internal || network.driver != engine.network(own.as_str()).await?.driver {
+        return Err(Obstacle::OpenNetwork(network.name));
+    }
+    Ok(())
+}

@@ -1,0 +1,15 @@
+//! Outbound policy: the destinations outside its networks that a container may connect to.
+//!
+//! This module has the syntax and the meaning of the label, and derives labels from what containers
+//! have used. The gateways enforce it.
+
+mod allowlist;
+mod reach;
+pub(super) mod usage;
+
+pub use self::allowlist::{Allowlist, Destination, Ports};
+pub use self::reach::{NonPublic, Reach};
+pub use self::usage::{Usage, Use};
+
+/// The container label that lists the allowed destinations.
+pub const EGRESS: &str = "works.weave.egress";

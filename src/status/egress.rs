@@ -1,0 +1,126 @@
+//! Lists the containers with outbound policy, and the ways out that it does not cover.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::common::task::run_blocking;
+use crate::common::types::{EndpointId, SegmentId};
+use crate::common::warnings::Warning;
+use crate::docker::mirror::Container;
+use crate::gateway::RestrictedEndpoint;
+use crate::network::HOST;
+use crate::policy::{EGRESS, EgressStatus};
+use crate::subsystems::Subsystems;
+
+/// Returns the restricted containers, and a warning about the gaps that make their labels pointless.
+pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>) {
+    let restricted: BTreeMap<_, _> = daemon
+        .gateways
+        .restricted()
+        .into_iter()
+        .map(|e| (e.id.clone(), e))
+        .collect();
+    if restricted.is_empty() {
+        return (Vec::new(), None);
+    }
+
+    let exposed = exposed_segments(daemon);
+    let containers = daemon.docker.containers.borrow().clone();
+    let mut all = Vec::new();
+    let mut problems = Vec::new();
+    for container in containers.running() {
+        let own: Vec<_> = container
+            .endpoints()
+            .filter_map(|(id, _)| restricted.get(&id))
+            .collect();
+        let Some(first) = own.first() else {
+            continue;
+        };
+
+        let mut gaps = ways_out(daemon, container, first, &restricted);
+        for gap in &gaps {
+            let name = &container.name;
+            problems.push(format!(
+                "the label {EGRESS} does not confine container {name}: {gap}"
+            ));
+        }
+
+        // The host is a neighbour like any other, and its owner has asked for that.
+        for host in own.iter().filter_map(|e| exposed.get(&e.segment)).flatten() {
+            gaps.push(format!("it reaches {host}, which has exposed its network"));
+        }
+        all.push(EgressStatus {
+            container: container.name.clone(),
+            label: first.restriction.allowlist.to_string(),
+            gaps,
+        });
+    }
+
+    let remedy = "disconnect it, so that all of its networks are internal Weave Net networks";
+    let warning = (!problems.is_empty()).then(|| Warning::new(problems.join("; "), remedy));
+    (all, warning)
+}
+
+/// Describes the interfaces that a container has got while it was running, and that lead out.
+fn ways_out(
+    daemon: &Subsystems,
+    container: &Container,
+    endpoint: &RestrictedEndpoint,
+    restricted: &BTreeMap<EndpointId, RestrictedEndpoint>,
+) -> Vec<String> {
+    let names = daemon.docker.network_names();
+    let mut gaps = Vec::new();
+    for attachment in &container.attachments {
+        let Ok(id) = attachment.network_id.parse() else {
+            continue;
+        };
+        if !daemon
+            .networks
+            .spec(&id)
+            .is_some_and(|spec| spec.options.internal)
+        {
+            let name = names.get(&id).unwrap_or(&attachment.network_id);
+            gaps.push(format!(
+                "its network {name} is not an internal Weave Net network"
+            ));
+        }
+    }
+
+    // This includes the interfaces of `weave attach`.
+    for (id, port) in daemon.networks.ports().borrow().iter() {
+        if port.sandbox == endpoint.sandbox
+            && !restricted.contains_key(id)
+            && let Some(address) = port.addresses.first()
+        {
+            gaps.push(format!(
+                "its interface with the address {address} is not filtered"
+            ));
+        }
+    }
+    gaps
+}
+
+/// Returns the hosts that have used `weave expose` on each segment.
+fn exposed_segments(daemon: &Subsystems) -> BTreeMap<SegmentId, BTreeSet<String>> {
+    let mut exposed = BTreeMap::<_, BTreeSet<_>>::new();
+    for port in daemon
+        .networks
+        .ports()
+        .borrow()
+        .values()
+        .filter(|port| port.is_host())
+    {
+        exposed
+            .entry(port.segment.clone())
+            .or_default()
+            .insert("this host".to_owned());
+    }
+    for endpoint in run_blocking(|| daemon.networks.remote_endpoints()) {
+        if endpoint.container.as_deref() == Some(HOST) {
+            exposed
+                .entry(endpoint.segment)
+                .or_default()
+                .insert(endpoint.host);
+        }
+    }
+    exposed
+}
