@@ -262,7 +262,7 @@ impl Drivers {
         Ok(json!({}))
     }
 
-    /// Waits until the container can resolve the names on the network of `endpoint`, and outside
+    /// Waits until the container can resolve the names on the network of `endpoint`, and external
     /// ones if it `is_restricted`, so that the first query of its entry point succeeds.
     async fn wait_for_names(&self, endpoint: &EndpointId, is_restricted: bool) {
         let joined = self.networks.joined().borrow().get(endpoint).cloned();

@@ -194,7 +194,7 @@ impl<'a> Tracer<'a> {
             }
             Err(error) => {
                 self.check_withheld_name(host).await?;
-                self.check_outside_name(host).await?;
+                self.check_external_name(host).await?;
 
                 let text = format!("{error}; looking for a container or service with that name");
                 print_step(Outcome::Failed, "name", &text)?;
@@ -273,8 +273,8 @@ impl<'a> Tracer<'a> {
         )))
     }
 
-    /// Fails if the source has outbound policy, and a name that does not resolve is an outside one.
-    async fn check_outside_name(&self, name: &str) -> Result<(), CommandError> {
+    /// Fails if the source has outbound policy, and a name that does not resolve is an external one.
+    async fn check_external_name(&self, name: &str) -> Result<(), CommandError> {
         if !name.contains('.') || !self.candidates(name).await?.is_empty() {
             return Ok(());
         }
@@ -536,7 +536,7 @@ impl<'a> Tracer<'a> {
         let holders = endpoints.filter(|endpoint| endpoint.addresses.contains(&address));
         let nearest = holders.max_by_key(|endpoint| self.source_on(endpoint).is_some());
         let Some(to) = holder.or(nearest) else {
-            return self.follow_outside(address).await;
+            return self.follow_external(address).await;
         };
 
         let name = to.container.as_deref().unwrap_or(to.endpoint.short());
@@ -590,7 +590,7 @@ impl<'a> Tracer<'a> {
     }
 
     /// Checks the way to an address that no container has.
-    async fn follow_outside(&self, address: IpAddr) -> Result<Forecast, CommandError> {
+    async fn follow_external(&self, address: IpAddr) -> Result<Forecast, CommandError> {
         let mut verdict = None;
         if !self.is_on_link(address) && !address.is_loopback() {
             verdict = self.check_egress(Some(address)).await?;

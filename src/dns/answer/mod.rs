@@ -3,8 +3,8 @@
 //! [`Zone::answer`] takes a parsed query and its source, and either writes a response or decides
 //! that the query must be forwarded, held or dropped.
 
+pub(super) mod external;
 pub(super) mod intercepted;
-pub(super) mod outside;
 mod reply;
 mod request;
 

@@ -10,7 +10,7 @@ use hickory_proto::op::ResponseCode;
 use tracing::{debug, trace};
 
 use crate::common::types::DnsName;
-use crate::dns::answer::outside::OutsideQuery;
+use crate::dns::answer::external::ExternalQuery;
 use crate::dns::answer::{Outcome, Parsed, error_reply};
 use crate::gateway::Restricted;
 use crate::policy::Verdict;
@@ -29,25 +29,25 @@ pub(super) async fn resolve(
     probe: impl Future<Output = Option<Vec<u8>>>,
 ) -> Option<(Vec<u8>, Outcome)> {
     let parsed = Parsed::new(query);
-    let outside = match OutsideQuery::new(&parsed, transport) {
-        Ok(outside) => outside,
+    let external = match ExternalQuery::new(&parsed, transport) {
+        Ok(external) => external,
         Err(code) => return Some((error_reply(query, code), Outcome::Refused)),
     };
-    let failure = || (outside.error(ResponseCode::ServFail), Outcome::Failed);
+    let failure = || (external.error(ResponseCode::ServFail), Outcome::Failed);
 
-    let reversed = outside.reversed_address();
+    let reversed = external.reversed_address();
     if reversed.is_some_and(|address| container.is_neighbour(address)) {
         return None;
     }
 
-    let name = outside.name();
+    let name = external.name();
     if let Some(name) = &name
         && container.allowlist().resolves(name)
     {
         if docker_may_know(name) && names_neighbour(container, probe.await) {
             return None;
         }
-        return match look_up(container, name, &outside).await {
+        return match look_up(container, name, &external).await {
             Some(response) => Some((response, Outcome::Forwarded)),
             None => Some(failure()),
         };
@@ -64,7 +64,7 @@ pub(super) async fn resolve(
     if let Some(name) = name {
         container.record_lookup(&name, Verdict::Denied);
     }
-    Some((outside.error(ResponseCode::NXDomain), Outcome::Unknown))
+    Some((external.error(ResponseCode::NXDomain), Outcome::Unknown))
 }
 
 /// Returns whether Docker's response has an address on one of the container's networks.
@@ -78,15 +78,15 @@ fn names_neighbour(container: &Restricted, from_docker: Option<Vec<u8>>) -> bool
 async fn look_up(
     container: &Arc<Restricted>,
     name: &DnsName,
-    outside: &OutsideQuery<'_>,
+    external: &ExternalQuery<'_>,
 ) -> Option<Vec<u8>> {
     let servers = container.name_servers();
-    let upstream = client::look_up(&servers, &outside.upstream_query(), &client::TIMEOUTS).await;
+    let upstream = client::look_up(&servers, &external.upstream_query(), &client::TIMEOUTS).await;
     let (_, response) = upstream
-        .inspect_err(|error| trace!(%name, %error, "failed to look up an outside name"))
+        .inspect_err(|error| trace!(%name, %error, "failed to look up an external name"))
         .ok()?;
 
-    let relayed = outside.relay(&response)?;
+    let relayed = external.relay(&response)?;
     if relayed.has_answers {
         container.record_lookup(name, Verdict::Allowed);
     }

@@ -6,7 +6,7 @@
 //! and passes the rest to Docker (`responder.rs`). The socket identifies the client, and no packet
 //! leaves the namespace, so the host's firewall and routes do not matter.
 //!
-//! For a container with outbound policy, it also resolves the outside names (`egress.rs`).
+//! For a container with outbound policy, it also resolves the external names (`egress.rs`).
 //!
 //! All of a container's name resolution depends on this, so it runs on a thread of its own.
 

@@ -264,7 +264,7 @@ impl Responder<'_> {
         }
 
         if let Interception::Pass(kind) = decision
-            && let Some((response, outcome)) = self.resolve_outside(query, transport).await
+            && let Some((response, outcome)) = self.resolve_external(query, transport).await
         {
             scratch.out = response;
             self.shared.counters.add(&[(kind, outcome, None)]);
@@ -299,7 +299,7 @@ impl Responder<'_> {
     }
 
     /// Returns the response of outbound policy, or `None` if the query is left to Docker.
-    async fn resolve_outside(
+    async fn resolve_external(
         self,
         query: &[u8],
         transport: Transport,

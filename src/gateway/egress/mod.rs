@@ -108,7 +108,7 @@ impl Egress {
         self.containers.subscribe()
     }
 
-    /// Returns the recent flows to outside destinations, and the denied lookups. This blocks.
+    /// Returns the recent flows to external destinations, and the denied lookups. This blocks.
     pub(crate) fn flows(&self) -> Vec<Flow> {
         self.read_counters();
         self.context.flows.lock().flows(Instant::now())

@@ -81,7 +81,7 @@ impl Restricted {
             .collect()
     }
 
-    /// Records that the container has looked up an outside name, which exists if that was allowed.
+    /// Records that the container has looked up an external name, which exists if that was allowed.
     pub(crate) fn record_lookup(&self, name: &DnsName, verdict: Verdict) {
         // Programs look up addresses and misspelt containers too, which no label would list.
         if name.labels().next_back() == Some("arpa") || name.labels().count() == 1 {
@@ -109,7 +109,7 @@ impl Restricted {
         blocking(move || this.handle_answer(&name, addresses)).await
     }
 
-    /// Decides on a connection to an outside address, which has been found under `name`.
+    /// Decides on a connection to an external address, which has been found under `name`.
     pub(crate) async fn decide(
         self: Arc<Self>,
         name: Option<DnsName>,

@@ -5,7 +5,7 @@
 //! its address inherits nothing. [`super::guard`] has verified the source of its packets.
 //!
 //! On the segments' bridges, a table of the same name keeps it from using a neighbour as a router,
-//! or from making one reply to an outside address.
+//! or from making one reply to an external address.
 
 use std::net::IpAddr;
 

@@ -57,7 +57,7 @@ impl Allowlist {
         self.0.iter().map(|entry| (&entry.destination, entry.ports))
     }
 
-    /// Returns whether the container may look up any outside name.
+    /// Returns whether the container may look up any external name.
     pub fn has_names(&self) -> bool {
         self.entries()
             .any(|(destination, _)| !matches!(destination, Destination::Subnet(_)))
@@ -175,7 +175,7 @@ fn decision(verdict: Verdict, reason: String) -> Decision {
     Decision { verdict, reason }
 }
 
-/// Checks that a name can be that of an outside host. Returns what is expected instead.
+/// Checks that a name can be that of an external host. Returns what is expected instead.
 fn check_name(name: &DnsName) -> Result<(), &'static str> {
     let mut labels = name.labels().rev();
     // No top-level domain is a number (RFC 3696, section 2).

@@ -27,6 +27,7 @@ networks:
   back:
     driver: $PLUGIN
     internal: true
+    ipam: {driver: "$PLUGIN", config: [{subnet: 10.91.0.0/16}]}
 END
 for number in 1 2; do
   typed $number 'docker compose up -d'

@@ -1,4 +1,4 @@
-//! Builds the messages with which the daemon looks up outside names for a container with outbound
+//! Builds the messages with which the daemon looks up external names for a container with outbound
 //! policy.
 //!
 //! Nothing of the container's query goes upstream but the name, in lower case, and the type.
@@ -26,7 +26,7 @@ const OPT_RECORD: [u8; 11] = [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0];
 
 /// A query that weaveDNS has no answer for.
 #[derive(Debug)]
-pub(in crate::dns) struct OutsideQuery<'a> {
+pub(in crate::dns) struct ExternalQuery<'a> {
     request: &'a Request<'a>,
     transport: Transport,
 }
@@ -41,7 +41,7 @@ pub(in crate::dns) struct Relayed {
     pub addresses: Vec<IpAddr>,
 }
 
-impl<'a> OutsideQuery<'a> {
+impl<'a> ExternalQuery<'a> {
     /// # Errors
     /// Returns the response code for a message that is not a valid query.
     pub(in crate::dns) fn new(
@@ -145,13 +145,13 @@ mod tests {
         let query = query("Api.Example.");
         let bytes = query.to_vec().unwrap();
         let parsed = Parsed::new(&bytes);
-        let outside = OutsideQuery::new(&parsed, transport).unwrap();
+        let external = ExternalQuery::new(&parsed, transport).unwrap();
 
-        let mut upstream = Message::from_vec(&outside.upstream_query()).unwrap();
+        let mut upstream = Message::from_vec(&external.upstream_query()).unwrap();
         upstream.metadata.message_type = MessageType::Response;
         add(&mut upstream);
 
-        let relayed = outside.relay(&upstream.to_vec().unwrap()).unwrap();
+        let relayed = external.relay(&upstream.to_vec().unwrap()).unwrap();
         let response = Message::from_vec(&relayed.response).unwrap();
         assert_eq!(response.metadata.id, query.metadata.id);
         assert_eq!(response.queries[0].name.to_ascii(), "Api.Example.");
@@ -167,7 +167,7 @@ mod tests {
         let [plain, decorated] = [query("api.example."), decorated].map(|query| {
             let bytes = query.to_vec().unwrap();
             let parsed = Parsed::new(&bytes);
-            OutsideQuery::new(&parsed, Transport::Udp)
+            ExternalQuery::new(&parsed, Transport::Udp)
                 .unwrap()
                 .upstream_query()
         });
