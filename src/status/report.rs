@@ -932,6 +932,11 @@ pub(crate) mod examples {
         PolicyStatus {
             protected: vec![protected],
             gaps: vec![gap],
+            egress: vec![EgressStatus {
+                container: "job".into(),
+                label: "api.example:443".into(),
+                gaps: Vec::new(),
+            }],
             violations: vec![violations],
             warnings: Vec::new(),
         }

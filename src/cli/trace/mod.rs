@@ -282,7 +282,7 @@ impl<'a> Tracer<'a> {
         match self.check_egress(None).await? {
             None => Ok(()),
             Some(Verdict::Denied) => Err(CommandError::Denied(format!(
-                "network policy denies the source the name {name}"
+                "network policy denies the lookup of {name}"
             ))),
             Some(_) => Err(CommandError::Unreachable(format!(
                 "{name} does not resolve; check the name, and that this host reaches the source's \

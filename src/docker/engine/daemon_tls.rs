@@ -105,6 +105,8 @@ impl Dockerd {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use serde_json::Value;
 
     use super::*;
@@ -177,33 +179,6 @@ mod tests {
         assert_eq!(files(unverified, verify), "/c/cert.pem /c/key.pem");
         let off = "DOCKER_TLS_VERIFY= DOCKER_CERT_PATH=/c";
         assert_eq!(files("dockerd --tls=false", off), "");
-    }
-
-    #[test]
-    fn reads_arguments_and_environment_from_proc() {
-        let dir = tempfile::tempdir().unwrap();
-        let program = dir.path().join("dockerd-test");
-        fs::copy("/bin/sleep", &program).unwrap();
-        let mut command = std::process::Command::new(&program);
-        command.arg("60").env_clear().env("DOCKER_CERT_PATH", "/c");
-        // The spawn fails while a process that another test has just forked holds the file open.
-        let mut child = loop {
-            if let Ok(child) = command.spawn() {
-                break child;
-            }
-        };
-        // The command line appears in `/proc` shortly after the spawn.
-        let mut tries = (0..500).map(|_| {
-            std::thread::sleep(std::time::Duration::from_millis(10));
-            Dockerd::from_pid(&child.id().to_string()).unwrap()
-        });
-        let found = tries.find_map(|found| found);
-        child.kill().unwrap();
-        child.wait().unwrap();
-        let found = found.unwrap();
-        assert_eq!(found.args[1], "60");
-        assert_eq!(found.default_dir(), Path::new("/c"));
-        assert!(Dockerd::from_pid("self").unwrap().is_none());
     }
 
     #[test]

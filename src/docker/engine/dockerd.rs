@@ -186,6 +186,33 @@ mod tests {
     use super::*;
 
     #[test]
+    fn reads_arguments_and_environment_from_proc() {
+        let dir = tempfile::tempdir().unwrap();
+        let program = dir.path().join("dockerd-test");
+        fs::copy("/bin/sleep", &program).unwrap();
+        let mut command = std::process::Command::new(&program);
+        command.arg("60").env_clear().env("DOCKER_CERT_PATH", "/c");
+        // The spawn fails while a process that another test has just forked holds the file open.
+        let mut child = loop {
+            if let Ok(child) = command.spawn() {
+                break child;
+            }
+        };
+        // The command line appears in `/proc` shortly after the spawn.
+        let mut tries = (0..500).map(|_| {
+            std::thread::sleep(std::time::Duration::from_millis(10));
+            Dockerd::from_pid(&child.id().to_string()).unwrap()
+        });
+        let found = tries.find_map(|found| found);
+        child.kill().unwrap();
+        child.wait().unwrap();
+        let found = found.unwrap();
+        assert_eq!(found.args[1], "60");
+        assert_eq!(found.variable("DOCKER_CERT_PATH"), Some("/c"));
+        assert!(Dockerd::from_pid("self").unwrap().is_none());
+    }
+
+    #[test]
     fn name_servers_come_from_flags_and_the_configuration_file() {
         let line = "dockerd --dns 192.0.2.1 --dns-search=a.example --dns=192.0.2.2,fd00::1";
         let daemon = Dockerd {

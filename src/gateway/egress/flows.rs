@@ -26,7 +26,7 @@ pub(super) enum Target {
     /// A port of a name or an address.
     Connection(Destination, Traffic),
     /// One of its own DNS servers, to which Docker can forward queries from inside the container.
-    /// It is not suggested, because it would let all names out.
+    /// It is not suggested, because the entry would let all names out.
     NameServer(IpAddr, Traffic),
 }
 

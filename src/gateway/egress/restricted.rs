@@ -248,9 +248,12 @@ impl Restricted {
             }
 
             for (traffic, verdict, increase) in flows {
-                if let Traffic::Port(_, port) = traffic
-                    && name_servers.contains(&(address, port).into())
-                {
+                // Only an entry with all ports would allow other traffic than TCP and UDP.
+                let port = match traffic {
+                    Traffic::Port(_, port @ 1..) => port,
+                    _ => DNS_PORT,
+                };
+                if name_servers.contains(&(address, port).into()) {
                     self.record(
                         segment,
                         Target::NameServer(address, traffic),

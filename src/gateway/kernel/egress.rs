@@ -36,6 +36,11 @@ const COUNTERS: &str = "counters";
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REQUEST_V6: u8 = 128;
 
+/// The version and the header length of an IPv4 packet (RFC 791, section 3.1), and their lowest
+/// value with more options than the router alert of IGMP.
+const IPV4_FIRST_BYTE: Field = Field::network(0, KeyType::Integer(1));
+const WITH_LONG_OPTIONS: u8 = 0x47;
+
 /// Returns the name of the set with the addresses at which answers have opened these `ports`.
 pub(in crate::gateway) fn addresses_set(port: &str, ports: Ports) -> String {
     match ports {
@@ -101,11 +106,16 @@ pub(super) fn bridge_table(layouts: &[Layout]) -> Option<Batch> {
     );
     batch.add_rule("headers", &Rule::arp().accept());
 
+    // A source route could lead a packet, or an error about it, off the link.
+    let has_options = IpVersion::V4
+        .packets()
+        .at_least(&IPV4_FIRST_BYTE, [WITH_LONG_OPTIONS]);
+    batch.add_rule("headers", &has_options.count_and_drop());
+
     for (container, restriction) in restricted() {
         confine(&mut batch, &container.port, &restriction.subnets);
     }
 
-    let to_gateway = Rule::new().name_starts_with(&Field::OUTPUT_INTERFACE, PORT_PREFIX);
     let from_restricted = Rule::new().dispatch(&[Field::INPUT_INTERFACE], "ports");
     batch.add_base_chain(
         "forward",
@@ -113,7 +123,7 @@ pub(super) fn bridge_table(layouts: &[Layout]) -> Option<Batch> {
         Hook::Forward,
         PRIORITY_BRIDGE_FILTER,
     );
-    batch.add_rules("forward", [to_gateway.accept(), from_restricted]);
+    batch.add_rule("forward", &from_restricted);
     Some(batch)
 }
 
@@ -222,7 +232,8 @@ fn add_container(batch: &mut Batch, container: &Container, list: &Allowlist, ver
     }
 }
 
-/// Passes only those packets from `port` whose source and destination are on its link.
+/// Passes only those packets from `port` whose source is on its link, and whose destination is too
+/// unless they go to the gateway.
 fn confine(batch: &mut Batch, port: &str, subnets: &[IpNet]) {
     let mut sources = subnets.to_vec();
     let mut destinations = subnets.to_vec();
@@ -235,7 +246,9 @@ fn confine(batch: &mut Batch, port: &str, subnets: &[IpNet]) {
     destinations.push(IpAddr::from([u8::MAX; 4]).into());
 
     let second = format!("{port}-destinations");
+    let to_gateway = Rule::new().name_starts_with(&Field::OUTPUT_INTERFACE, PORT_PREFIX);
     batch.add_chain(&second);
+    batch.add_rule(&second, &to_gateway.accept());
     for subnet in destinations {
         let version = IpVersion::of(subnet.addr());
         let is_on_link = version.packets().in_subnet(&version.destination(), subnet);

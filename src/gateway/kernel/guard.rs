@@ -13,6 +13,7 @@ use crate::firewall::spoofing::{self, NEIGHBOUR_TARGET};
 use crate::gateway::addresses::Slot;
 use crate::gateway::layout::Layout;
 use crate::linux::ip_version::IpVersion::{self, V6};
+use crate::linux::ip_version::LINK_LOCAL;
 use crate::linux::nftables::{
     Batch, ChainKind, Element, Family, Field, Hook, KeyType, PRIORITY_BRIDGE_FILTER, Rule,
 };
@@ -91,8 +92,11 @@ fn to_gateway() -> Vec<Rule> {
         rules.push(claim.frames.in_set(&key, owners).accept());
     }
 
-    // These can come from a link-local address. The gateway forwards none of them.
-    let solicitation = V6.icmp_type(NEIGHBOUR_SOLICITATION);
+    // These can come from a link-local address. The gateway would send its errors about any other
+    // source to the outside.
+    let solicitation = V6
+        .icmp_type(NEIGHBOUR_SOLICITATION)
+        .in_subnet(&V6.source(), LINK_LOCAL);
     rules.push(
         solicitation
             .in_set(&[Field::INPUT_INTERFACE], PORTS)

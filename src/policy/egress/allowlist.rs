@@ -187,7 +187,7 @@ fn check_name(name: &DnsName) -> Result<(), &'static str> {
     }
     if labels.next().is_none() {
         return Err(
-            "a name with a dot, such as api.example.com or *.example.com, or `none` as the \
+            "a name with a dot, such as api.example.com, or `none` as the \
                     only entry; for connections between containers, use works.weave.allow",
         );
     }
@@ -230,9 +230,13 @@ impl FromStr for Destination {
         }
 
         let parent = text.strip_prefix("*.");
-        let Ok(name) = parent.unwrap_or(text).parse() else {
+        let Ok(name) = parent.unwrap_or(text).parse::<DnsName>() else {
             return Err(ParseError::new(ENTRY_FORMAT, text));
         };
+        if parent.is_some() && name.labels().count() == 1 {
+            let expected = "a wildcard for less than a top-level domain, such as *.example.com";
+            return Err(ParseError::new(expected, text));
+        }
         check_name(&name).map_err(|expected| ParseError::new(expected, text))?;
         Ok(match parent {
             Some(_) => Self::Below(name),
@@ -307,7 +311,7 @@ mod tests {
         for (text, expected) in [
             ("", "or `none`"),
             ("db:5432", "works.weave.allow"),
-            ("*.com", "a name with a dot"),
+            ("*.com", "less than a top-level domain"),
             ("none, a.example", "as the only entry"),
             ("https://a.example", "instead of a URL"),
             ("a*.example", "DESTINATION"),

@@ -73,7 +73,7 @@ node2  direct, VXLAN  412 µs  0 %
 Password:  set: container traffic is encrypted
    Peers:  2 (2 reachable)
 Networks:  web
-  Policy:  enforced on 0 endpoints, partly on 1; gaps at shop (see `weave status policy`); no container matches backup
+  Policy:  enforced on 0 endpoints, partly on 1; gaps at shop (see `weave status policy`); no container matches backup; outbound for 1 container
 "
     );
 }

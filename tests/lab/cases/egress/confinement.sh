@@ -7,7 +7,7 @@ lab_up 1
 lab dockerd 1 restart --live-restore
 plugin_up 1 WEAVE_DNS=true
 internet_up
-network 1 web --internal --subnet 10.40.0.0/16
+network 1 web --internal --subnet 10.40.0.0/16 --ipv6 --subnet fd40::/64
 network 1 usual --subnet 10.50.0.0/16
 
 LIST='api.example:7000, *.pkg.example:7000'
@@ -64,6 +64,29 @@ as_other app "$(address 1 open web)" send app ",bind=$(address 1 open web)"
 send app '' 4000
 assert_nothing_got_out
 
+scenario 'packets whose errors could be sent elsewhere'
+for to in "$router" 169.254.64.2; do
+  wait_for 5 inside 1 app ping -c 1 "$to"
+  assert_refused '0 received' inside 1 app ping -R -c 2 -i 0.2 -W 1 "$to"
+done
+gateway() { on 1 ip netns exec weave-gw2 "$@"; }
+gateway nft 'add table ip6 seen; add set ip6 seen sources { type ipv6_addr; flags dynamic; }
+  add chain ip6 seen arrivals { type filter hook prerouting priority -500; }; add rule ip6 seen arrivals add @sources { ip6 saddr }'
+has_solicited() {
+  local source
+  for source in $EVIL6 fe80::66; do
+    inside 1 app ip address replace $source/64 dev eth0 nodad
+    inside 1 app python3 -Sc 'import socket, sys
+sender = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
+sender.bind((sys.argv[1], 0, 0, socket.if_nametoindex("eth0")))
+sender.sendto(bytes([135]) + bytes(23), ("fd77:6561:7665::2", 0))' $source
+    inside 1 app ip address del $source/64 dev eth0
+  done
+  gateway nft list set ip6 seen sources | matches fe80::66
+}
+wait_for 5 has_solicited
+assert_omits $EVIL6 gateway nft list set ip6 seen sources
+
 scenario "the container takes the place of Docker's server"
 assert_connects 1 app TCP4:deep.er.pkg.example:7000
 inside 1 app python3 -S "$CLIENTS/dns.py" serve 127.0.0.53 2>/dev/null &
@@ -103,8 +126,8 @@ assert_connects 1 app TCP:198.51.100.21:7000
 assert_exit 1 'outbound flows of app were lost' weave 1 policy suggest
 
 scenario "the gateway's rules are deleted"
-on 1 ip netns exec weave-gw2 nft delete table ip weave-egress
-wait_for 5 on 1 ip netns exec weave-gw2 nft list table ip weave-egress
+gateway nft delete table ip weave-egress
+wait_for 5 gateway nft list table ip weave-egress
 wait_for 15 connects 1 app TCP:198.51.100.21:7000
 touch "$held.stop"
 wait $holder

@@ -91,7 +91,7 @@ scenario 'a suggestion from a container that has exited'
 read -ra job <<<"$(member_of shop/job)"
 work="set -e; for to in TCP4:files.pkg.example:7000 TCP:198.51.100.77:7001 UDP4:api.example:7000 TCP4:meta.corp.example:7000; do
   echo | socat -u - \$to; done"
-d 1 run --rm --network web "${job[@]}" --label "$EGRESS=*" lab sh -c "until getent hosts api.example; do sleep 1; done; $work"
+d 1 run --rm --network web "${job[@]}" --label "$EGRESS=*" lab sh -c "until getent hosts api.example; do sleep 1; done; $work; ping -c 1 $UNDERLAY.254"
 label=$(weave 1 policy suggest shop | sed -n "s/^ *$EGRESS: \"\(.*\)\"/\1/p")
 assert_eq "$label" "api.example:7000/udp, files.pkg.example:7000, meta.corp.example, $METADATA:7000, 198.51.100.77:7001"
 restricted 1 job web "$label" "${job[@]}"
