@@ -599,9 +599,12 @@ impl World {
         let live = self.live();
         for ring_subnet in subnets().into_iter().flatten().chain([range()]) {
             for (nth, one) in live.iter().enumerate() {
-                let owned = self.peers[*one].durable.owned(&ring_subnet).into_owned();
+                let owned = self.peers[*one]
+                    .durable
+                    .owned(&ring_subnet.into())
+                    .into_owned();
                 for two in &live[nth + 1..] {
-                    let other = self.peers[*two].durable.owned(&ring_subnet);
+                    let other = self.peers[*two].durable.owned(&ring_subnet.into());
                     let both = other.iter().find_map(|range| owned.within(range).next());
                     let seed = self.seed;
                     assert_eq!(
@@ -769,7 +772,7 @@ impl World {
         if self.peers.iter().filter(|peer| peer.dead).all(known) {
             let owned: u128 = live
                 .iter()
-                .map(|at| self.peers[*at].durable.owned(&range()).len())
+                .map(|at| self.peers[*at].durable.owned(&range().into()).len())
                 .sum();
             self.lost = 32 - owned;
         }
@@ -952,7 +955,7 @@ fn assert_nothing_is_lost(world: &World, lost: usize) {
     let owned = world
         .peers
         .iter()
-        .map(|peer| peer.durable.owned(&range()).len());
+        .map(|peer| peer.durable.owned(&range().into()).len());
     assert_eq!(owned.sum::<u128>(), 32, "seed {seed}: ranges were lost");
     for address in world.peers[lost].containers.values() {
         let holders = &world.holders[address];

@@ -8,6 +8,7 @@ use super::record::{Attachment, holder};
 use super::{AttachError, LOAD_TOPIC, Shared, pool_conflict, refused, wrong_subnet};
 use crate::common::types::NetworkId;
 use crate::docker::engine::Network;
+use crate::ipam::IpamError;
 use crate::network::{AddressSpec, NetworkStatus};
 
 /// The networks that a new address may conflict with.
@@ -69,7 +70,7 @@ impl Shared {
 
             let holder = self.holder(&request.container, &spec);
             self.prepare_allocation(&holder, &spec);
-            let address = self.allocate(&holder, &spec).await?;
+            let address = self.allocate(request, &holder, &spec).await?;
 
             let new = Attachment {
                 holder,
@@ -166,8 +167,16 @@ impl Shared {
         holder(container, spec)
     }
 
-    async fn allocate(&self, holder: &str, spec: &AddressSpec) -> Result<IpNet, AttachError> {
-        let ipam = &self.deps.ipam;
+    async fn allocate(
+        &self,
+        request: &Attachment,
+        holder: &str,
+        spec: &AddressSpec,
+    ) -> Result<IpNet, AttachError> {
+        let network = request.docker_network.as_ref();
+        let segment = network.map(|network| network.spec.segment());
+        let ipam = self.deps.ipam.on_segment(segment);
+
         let subnet = match spec {
             AddressSpec::Exact(address) => {
                 ipam.claim(holder.to_owned(), *address, false)
@@ -190,11 +199,17 @@ impl Shared {
     async fn reclaim(&self, holder: &str) {
         let saved = self.saved.borrow().clone();
         for known in saved.iter().filter(|a| a.attached && a.holder == holder) {
-            let claimed = self.deps.ipam.claim(holder.to_owned(), known.address, true);
-            if let Err(error) = claimed.await {
+            if let Err(error) = self.claim_used(known).await {
                 debug!(%error, address = %known.address, "failed to reclaim an address");
             }
         }
+    }
+
+    /// Claims the address that an attachment already uses.
+    pub(super) async fn claim_used(&self, attachment: &Attachment) -> Result<(), IpamError> {
+        let ipam = self.deps.ipam.on_segment(attachment.segment.clone());
+        ipam.claim(attachment.holder.clone(), attachment.address, true)
+            .await
     }
 
     /// Creates or repairs the interfaces of `wanted` and commits the result.

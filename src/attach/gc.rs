@@ -159,7 +159,7 @@ impl Shared {
             if let Ok(held) = ipam.lookup(&attachment.holder)
                 && !held.contains(&attachment.address)
             {
-                claims.push(ipam.claim(attachment.holder.clone(), attachment.address, true));
+                claims.push(self.claim_used(attachment));
             }
         }
 

@@ -397,6 +397,11 @@ impl SegmentId {
         self.0.starts_with("swarm:")
     }
 
+    /// Returns whether the user has named the segment.
+    pub fn is_named(&self) -> bool {
+        self.0.starts_with("name:")
+    }
+
     /// Returns whether the segment is confined to one host.
     pub fn is_host_only(&self) -> bool {
         self.0.starts_with("host:")

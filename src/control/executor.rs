@@ -363,7 +363,7 @@ impl Executor {
     /// Docker resolves a service only inside containers, and its virtual IP works only there. The
     /// host therefore gets the addresses of the tasks.
     async fn look_up(&self, name: &DnsName) -> Result<Vec<IpAddr>, ControlError> {
-        let mut addresses = self.dns()?.lookup(name);
+        let mut addresses = super::lookup::resolve(&self.daemon, self.dns()?, name);
 
         let mut exposed = BTreeSet::new();
         for attached in self.daemon.attachments.endpoints().borrow().values() {

@@ -2,6 +2,7 @@
 
 mod command;
 mod executor;
+mod lookup;
 mod reload;
 pub(crate) mod socket;
 mod targets;

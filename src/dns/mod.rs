@@ -26,7 +26,7 @@ mod status;
 mod table;
 mod upstream;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -41,7 +41,6 @@ use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
 pub(crate) use self::acl::Bridges;
-use self::acl::Client;
 use self::answer::Zone;
 use self::counters::Counters;
 use self::demand::{Demand, Holder};
@@ -528,16 +527,29 @@ impl Dns {
         self.shared.write(|zone| zone.ttl = ttl);
     }
 
-    /// Resolves a name as the host would. Addresses are shuffled, with local ones first.
-    pub fn lookup(&self, name: &DnsName) -> Vec<IpAddr> {
-        let mut addresses = Vec::new();
+    /// Returns the addresses of a name that `is_wanted` accepts, given their segment. They are
+    /// shuffled, with local ones first.
+    pub fn lookup(
+        &self,
+        name: &DnsName,
+        is_wanted: impl Fn(Option<&str>, IpAddr) -> bool,
+    ) -> Vec<IpAddr> {
+        let mut addresses = BTreeMap::new();
         self.shared.read(|zone| {
-            if let Ok(name) = qualify(&zone.domain, name) {
-                zone.table
-                    .find(&tree_key(name.as_str()), Client::Host, &mut addresses);
+            let Ok(name) = qualify(&zone.domain, name) else {
+                return;
+            };
+
+            let key = tree_key(name.as_str());
+            for entry in zone
+                .table
+                .select(&key, |entry| is_wanted(entry.segment, entry.address))
+            {
+                *addresses.entry(entry.address).or_insert(false) |= zone.table.is_local(&entry);
             }
         });
 
+        let mut addresses = Vec::from_iter(addresses);
         addresses.shuffle(&mut rand::rng());
         addresses.sort_by_key(|(_, is_local)| !is_local);
         addresses.into_iter().map(|(address, _)| address).collect()

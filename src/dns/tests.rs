@@ -93,7 +93,13 @@ async fn names_resolve_over_udp_and_tcp() {
     }
     let reply = Message::from_vec(&datagram).unwrap();
     assert_eq!(reply.answers[0].data.to_string(), "192.0.2.1");
-    assert_eq!(running.dns.lookup(&"foo".parse().unwrap()).len(), 1);
+    assert_eq!(
+        running
+            .dns
+            .lookup(&"foo".parse().unwrap(), |_, _| true)
+            .len(),
+        1
+    );
     running.dns.remove(added("foo", &[])).unwrap();
     let gone = over_udp(running.address, &message).await;
     let gone = Message::from_vec(&gone).unwrap();

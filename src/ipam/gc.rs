@@ -9,13 +9,14 @@
 //!   consecutive snapshots. One is not enough: Docker lists an address only some time after it was
 //!   allocated, and a deposed swarm leader serves stale state until it notices.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
 
 use super::{AddressSpace, Pool};
+use crate::common::types::SegmentId;
 
 /// Minimum time between two snapshots.
 pub const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(10);
@@ -33,7 +34,7 @@ pub const MISSES_TO_COLLECT: u8 = 5;
 /// Each address is paired with the subnet of its network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InUse {
-    /// Addresses of this host's endpoints on local networks.
+    /// Addresses of this host's endpoints on local networks, except those on named segments.
     pub local: BTreeSet<(IpNet, IpAddr)>,
     /// Addresses of this host's endpoints on swarm networks.
     pub global: BTreeSet<(IpNet, IpAddr)>,
@@ -55,6 +56,21 @@ pub struct InUse {
     pub networks: Vec<BTreeSet<Pool>>,
     /// The IDs, short IDs and names of the containers that may hold addresses.
     pub containers: BTreeSet<String>,
+    /// What is in use on each named segment.
+    pub segments: BTreeMap<SegmentId, SegmentUsage>,
+    /// The IDs of all networks, whatever their drivers.
+    pub network_ids: BTreeSet<String>,
+}
+
+/// What this host uses on a named segment, which has addresses of its own.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SegmentUsage {
+    /// The addresses of this host's endpoints.
+    pub local: BTreeSet<(IpNet, IpAddr)>,
+    /// Gateways and auxiliary addresses. They are in [`InUse::reserved`] too.
+    pub reserved: BTreeSet<(IpNet, IpAddr)>,
+    /// Those of [`InUse::driver_endpoints`] that are on this segment.
+    pub driver_endpoints: BTreeSet<IpAddr>,
 }
 
 /// What this host's Engine knows about the swarm's allocations.

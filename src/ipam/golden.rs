@@ -6,13 +6,13 @@ use ipnet::IpNet;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::AddressSpace;
 use super::paxos::{Ballot, PaxosRecord};
 use super::range::Range;
 use super::ring::{Epoch, Held, Incarnation, PeerRingState, RingId, TakeoverProposal, Transfer};
 use super::wire::{self, Consent, Envelope, Message, RangeRequest, Refusal};
+use super::{AddressSpace, ScopedSubnet};
 use crate::common::golden::{assert_bytes, assert_format};
-use crate::common::types::PeerId;
+use crate::common::types::{PeerId, SegmentId};
 
 fn assert_value<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, value: &T) {
     assert_format(name, value, wire::encode, wire::decode);
@@ -20,6 +20,10 @@ fn assert_value<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str,
 
 fn subnet() -> IpNet {
     "10.32.0.0/12".parse().unwrap()
+}
+
+fn ring_subnet() -> ScopedSubnet {
+    subnet().into()
 }
 
 fn incarnation(number: u8) -> Incarnation {
@@ -69,12 +73,12 @@ fn ring_state_record() {
     let transfer = Transfer {
         to: incarnation(2),
         number: 7,
-        ring_subnet: subnet(),
+        ring_subnet: ring_subnet(),
         range: Range::new(30, 40),
         in_use: true,
     };
     let held = Held {
-        ring_subnet: subnet(),
+        ring_subnet: ring_subnet(),
         address: 50,
         global: true,
     };
@@ -89,7 +93,7 @@ fn ring_state_record() {
         range: subnet(),
         slots_total: 6,
         slots: [0, 1].into(),
-        owned_ranges: [(subnet(), ranges)].into_iter().collect(),
+        owned_ranges: [(ring_subnet(), ranges)].into_iter().collect(),
         transfers: [transfer].into(),
         next_transfer: 8,
         taken: [(incarnation(3).peer, 9)].into_iter().collect(),
@@ -97,14 +101,27 @@ fn ring_state_record() {
         takeover: Some(Box::new(proposal())),
         leaves: true,
         held: [held].into(),
-        gateways: [(subnet(), 60)].into(),
-        borrowed: [(subnet(), 70)].into(),
+        gateways: [(ring_subnet(), 60)].into(),
+        borrowed: [(ring_subnet(), 70)].into(),
         swarm_pools: [subnet()].into(),
         subnets: [("web".to_owned(), subnet())].into(),
-        used: [(subnet(), 10)].into_iter().collect(),
+        used: [(ring_subnet(), 10)].into_iter().collect(),
+        statics: [].into(),
     };
     assert_bytes("record/ring-state-key", wire::RING_STATE_KEY);
-    assert_value("record/ring-state", &record);
+
+    // The shorter form ends before the length of the list of static addresses.
+    let encoded = wire::encode(&record);
+    let shorter = &encoded[..encoded.len() - 1];
+    assert_bytes("record/ring-state", shorter);
+    assert_eq!(wire::decode(shorter).as_ref(), Some(&record));
+
+    let on_segment = ScopedSubnet::new(subnet(), Some(&SegmentId::of_name("web")));
+    let record = PeerRingState {
+        statics: [(ring_subnet(), 80), (on_segment, 90)].into(),
+        ..record
+    };
+    assert_value("record/ring-state-statics", &record);
 }
 
 #[test]
@@ -112,7 +129,7 @@ fn messages() {
     let request = RangeRequest {
         id: 1,
         ring: (RingId(2), epoch(3)),
-        need: (subnet(), Range::new(4, 5), AddressSpace::Global),
+        need: (ring_subnet(), Range::new(4, 5), AddressSpace::Global),
         taken: Some(6),
     };
     let consent = Consent {

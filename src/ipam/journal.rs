@@ -290,7 +290,8 @@ mod tests {
             settled: true,
         });
         let holder = Holder::Docker(AddressSpace::Local);
-        let allocate = |n| Entry::Allocate((ring_subnet, all.first + n), all, holder.clone());
+        let allocate =
+            |n| Entry::Allocate((ring_subnet.into(), all.first + n), all, holder.clone());
         let pools = ["weave-global-10.0.1.0/24", "weave-global-fd00::/64"];
         let network = Entry::Network(pools.map(|id| id.parse().unwrap()).into(), true);
         [ring_info, network]

@@ -3,8 +3,9 @@
 //!
 //! # Why no address is allocated twice
 //!
-//! Addresses come from *ring subnets*: the main range, and each user-supplied subnet outside it.
-//! Every address has at most one owner at any time, and only the owner allocates it.
+//! Addresses come from *ring subnets*: the main range, each user-supplied subnet outside it, and
+//! each subnet of a named segment ([`ScopedSubnet`]). Every address of a ring subnet has at most one
+//! owner at any time, and only the owner allocates it.
 //!
 //! - **Bootstrap.** The initial peers of the ring are chosen once, either by Paxos among the
 //!   expected peers (`paxos.rs`) or from a seed list in the settings. Initial peer *i* of *n* owns
@@ -53,12 +54,13 @@ use self::allocator::Allocator;
 use self::holder::Holder;
 use self::shell::Shared;
 use self::state::Entry;
-use crate::common::types::PeerId;
+use crate::common::types::{NetworkId, PeerId, SegmentId};
 use crate::config::TAKEOVER_AFTER;
 use crate::mesh::Mesh;
 use crate::network::Networks;
 
 pub mod allocator;
+mod appended;
 pub mod clock;
 pub mod gc;
 #[cfg(test)]
@@ -71,8 +73,10 @@ pub(crate) mod pools;
 mod quorum;
 pub mod range;
 pub mod ring;
+mod scoped_subnet;
 mod shell;
 pub mod state;
+mod statics;
 mod status;
 mod table;
 #[cfg(test)]
@@ -82,8 +86,9 @@ pub(crate) mod watermark;
 pub(crate) mod wire;
 
 pub use allocator::MeshCommand;
-pub use gc::{InUse, Reconciled, SwarmUsage};
-pub use pools::{Pool, SubnetOrigin, SubnetPool};
+pub use gc::{InUse, Reconciled, SegmentUsage, SwarmUsage};
+pub use pools::{CreatedPools, Pool, SubnetOrigin, SubnetPool};
+pub use scoped_subnet::ScopedSubnet;
 pub use status::{IpamState, IpamStatus, PeerShare, SubnetStatus};
 
 /// How the ring is bootstrapped.
@@ -248,6 +253,8 @@ pub struct Ipam {
     networks: Option<Networks>,
     /// Explains which peers are missing when there is no quorum.
     mesh: Option<Mesh>,
+    /// The segment for which this handle allocates and claims the addresses of named containers.
+    segment: Option<SegmentId>,
 }
 
 impl Ipam {
@@ -258,6 +265,16 @@ impl Ipam {
             shared: Err(IpamError::Store(reason)),
             networks: None,
             mesh: None,
+            segment: None,
+        }
+    }
+
+    /// Returns a handle on which [`Self::allocate`] and [`Self::claim`] apply to `segment`. By
+    /// default, the subnet selects it as it does for `weave attach`.
+    pub(crate) fn on_segment(&self, segment: Option<SegmentId>) -> Self {
+        Self {
+            segment,
+            ..self.clone()
         }
     }
 
@@ -280,22 +297,28 @@ impl Ipam {
 
     /// Allocates an address and returns it with the subnet's prefix length.
     pub async fn request_address(&self, request: AddressRequest) -> Result<IpNet, IpamError> {
+        let segment =
+            self.with(|allocator| allocator.state().segment_of(&request.pool).cloned())?;
+
         // A container with a fixed address may have stopped while the daemon was down, so that its
         // release was lost.
         if let Some(address) = request.address
             && request.pool.space == AddressSpace::Local
             && let Ok(net) = IpNet::new(address, request.pool.subnet.prefix_len())
-            && !self.is_used_by_endpoint(net)
+            && !self.is_used_by_endpoint(net, segment.as_ref())
         {
             self.with(|allocator| allocator.release_abandoned(request.pool, address))?;
         }
 
         let submit = |allocator: &mut Allocator, id| allocator.request_address(id, &request);
-        if request.address.is_some() || request.gateway {
-            let granted = self.request_allocation(submit).await?;
-            return Ok(granted.net);
-        }
-        self.allocate_unused(submit).await
+        let granted = if request.address.is_some() || request.gateway {
+            self.request_allocation(submit).await?
+        } else {
+            self.allocate_unused(segment.as_ref(), submit).await?
+        };
+
+        self.with(|allocator| allocator.address_granted(request.pool, &granted))?;
+        Ok(granted.net)
     }
 
     /// Releases an address. Releasing an unallocated address succeeds.
@@ -312,8 +335,15 @@ impl Ipam {
         container: String,
         subnet: Option<IpNet>,
     ) -> Result<IpNet, IpamError> {
-        self.allocate_unused(|allocator, id| allocator.allocate(id, container.clone(), subnet))
-            .await
+        let default_subnet = self.with(|allocator| allocator.config().default_subnet)?;
+        let subnet = subnet.unwrap_or(default_subnet);
+        let segment = self.named_segment(subnet);
+        let subnet = ScopedSubnet::new(subnet, segment.as_ref());
+
+        let submit =
+            |allocator: &mut Allocator, id| allocator.allocate_in(id, container.clone(), subnet);
+        let granted = self.allocate_unused(segment.as_ref(), submit).await?;
+        Ok(granted.net)
     }
 
     /// Claims a specific address for a container. Claims outside all ring subnets always succeed.
@@ -326,6 +356,7 @@ impl Ipam {
         address: IpNet,
         running: bool,
     ) -> Result<(), IpamError> {
+        let address = ScopedSubnet::new(address, self.named_segment(address).as_ref());
         let claim =
             |allocator: &mut Allocator, id| allocator.claim(id, container, address, running);
         self.request(claim).await?;
@@ -360,12 +391,31 @@ impl Ipam {
     ///
     /// Docker's requests for auxiliary addresses look the same as those for container addresses.
     /// They differ only in arriving before the network is created.
-    ///
-    /// Returns the origins of those subnets that Docker has requested from this run of the daemon.
-    pub fn network_created(&self, subnets: &[IpNet]) -> Vec<SubnetOrigin> {
+    pub fn network_created(&self, subnets: &[IpNet]) -> CreatedPools {
         // Without an allocator there is nothing to record.
         self.with(|allocator| allocator.network_created(subnets))
             .unwrap_or_default()
+    }
+
+    /// Makes the pools of a new network allocate for its segment.
+    pub async fn bind_pools(
+        &self,
+        pools: &[Pool],
+        network: &NetworkId,
+        segment: &SegmentId,
+    ) -> Result<(), IpamError> {
+        for pool in pools {
+            self.change(|allocator| allocator.bind_pool(*pool, network, segment))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Records that Docker has created an endpoint with `address`, which reveals the segment of a
+    /// pool that [`Self::bind_pools`] has missed.
+    pub fn endpoint_created(&self, address: IpNet, network: &NetworkId, segment: &SegmentId) {
+        // Without an allocator there is nothing to record.
+        let _ = self.with(|allocator| allocator.endpoint_created(address, network, segment));
     }
 
     /// Returns the subnets for networks that are created without `--subnet`.
@@ -411,5 +461,12 @@ impl Ipam {
     /// Returns the allocator's state.
     pub fn status(&self) -> Result<IpamStatus, IpamError> {
         self.with(|allocator| allocator.status())
+    }
+
+    /// Returns the segment for a named container's address in `subnet`, if it has a name.
+    fn named_segment(&self, subnet: IpNet) -> Option<SegmentId> {
+        let selected = || Some(self.networks.as_ref()?.segment_for_attachments(subnet));
+        let segment = self.segment.clone().or_else(selected);
+        segment.filter(SegmentId::is_named)
     }
 }

@@ -70,9 +70,13 @@ impl NetworkPools {
 
     /// Iterates over `pool`, followed by the other pools of its network.
     fn pools_with(&self, pool: &Pool) -> impl Iterator<Item = Pool> {
-        let networks = self.networks.iter().filter(|pools| pools.contains(pool));
-        let others = networks.flatten().filter(move |other| *other != pool);
-        std::iter::once(*pool).chain(others.copied())
+        let pool = pool.without_serial();
+        let networks = self
+            .networks
+            .iter()
+            .filter(move |pools| pools.contains(&pool));
+        let others = networks.flatten().filter(move |other| **other != pool);
+        std::iter::once(pool).chain(others.copied())
     }
 }
 

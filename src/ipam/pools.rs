@@ -46,9 +46,21 @@ pub struct Pool {
     pub subnet: IpNet,
     /// The sub-range to allocate from (`--ip-range`).
     pub range: Option<IpNet>,
+    /// Tells apart the pools of local networks that have the same subnet. Docker's API does not
+    /// show it, so the records of which pools belong together omit it.
+    #[serde(skip)]
+    pub serial: Option<u32>,
 }
 
 impl Pool {
+    /// Returns the pool as Docker's API describes it.
+    pub(super) fn without_serial(self) -> Self {
+        Self {
+            serial: None,
+            ..self
+        }
+    }
+
     /// Returns the allocatable addresses.
     pub(crate) fn hosts(&self) -> Range {
         let hosts = Range::of_hosts(&self.subnet);
@@ -79,6 +91,7 @@ impl Pool {
             space,
             subnet: subnet.trunc(),
             range: range.map(|range| range.trunc()),
+            serial: None,
         })
     }
 }
@@ -93,6 +106,9 @@ impl fmt::Display for Pool {
         write!(f, "weave-{space}-{}", self.subnet)?;
         if let Some(range) = self.range {
             write!(f, "-{range}")?;
+        }
+        if let Some(serial) = self.serial {
+            write!(f, "#{serial}")?;
         }
         Ok(())
     }
@@ -113,11 +129,17 @@ impl FromStr for Pool {
             return Err(unknown());
         };
 
+        let (nets, serial) = match nets.split_once('#') {
+            Some((nets, serial)) => (nets, Some(serial.parse().map_err(|_| unknown())?)),
+            None => (nets, None),
+        };
         let (subnet, range) = match nets.split_once('-') {
             Some((subnet, range)) => (parse_net(subnet)?, Some(parse_net(range)?)),
             None => (parse_net(nets)?, None),
         };
-        Self::new(space, subnet, range).map_err(|_| unknown())
+
+        let pool = Self::new(space, subnet, range).map_err(|_| unknown())?;
+        Ok(Self { serial, ..pool })
     }
 }
 
@@ -130,6 +152,15 @@ pub enum SubnetOrigin {
     Chosen,
     /// The user named the network with the option `works.weave.network`, with or without a subnet.
     Named(String),
+}
+
+/// The pools that Docker has requested for a new network from this run of the daemon.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CreatedPools {
+    /// How they got their subnets.
+    pub origins: Vec<SubnetOrigin>,
+    /// Those that cannot belong to another network with the same subnet.
+    pub identified: Vec<Pool>,
 }
 
 /// A range, divided into equal subnets for networks created without `--subnet`.
@@ -249,6 +280,7 @@ mod tests {
             "weave-local-10.32.0.0/12",
             "weave-global-10.6.0.0/16-10.6.4.0/24",
             "weave-local-fd00:1::/64",
+            "weave-local-10.6.0.0/16-10.6.4.0/24#7",
         ] {
             assert_eq!(text.parse::<Pool>().unwrap().to_string(), text);
         }

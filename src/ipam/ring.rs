@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::range::{Range, RangeSet};
+use super::scoped_subnet::ScopedSubnet;
 use super::table::Table;
 use crate::common::types::PeerId;
 
@@ -91,7 +92,7 @@ pub struct Transfer {
     /// The donor's sequence number for the transfer. Strictly increasing.
     pub number: u64,
     /// The ring subnet that contains the range.
-    pub ring_subnet: IpNet,
+    pub ring_subnet: ScopedSubnet,
     /// The range that was transferred.
     pub range: Range,
     /// Whether a swarm service uses the address. The recipient's swarm manager becomes responsible
@@ -103,7 +104,7 @@ pub struct Transfer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Held {
     /// The ring subnet that contains the address.
-    pub ring_subnet: IpNet,
+    pub ring_subnet: ScopedSubnet,
     /// The address.
     pub address: u128,
     /// Whether a swarm manager allocated the address.
@@ -133,7 +134,7 @@ pub struct PeerRingState {
     /// The slots that the peer owns in every ring subnet that it has not opened yet.
     pub slots: BTreeSet<u16>,
     /// The peer's ranges in the ring subnets that it has opened (started to use).
-    pub owned_ranges: Table<IpNet, Box<[Range]>>,
+    pub owned_ranges: Table<ScopedSubnet, Box<[Range]>>,
     /// Outgoing transfers that have not been acknowledged.
     pub transfers: Box<[Transfer]>,
     /// Lower bound for the sequence number of the peer's next transfer.
@@ -151,15 +152,18 @@ pub struct PeerRingState {
     /// Addresses that the peer uses but does not own.
     pub held: Box<[Held]>,
     /// The gateway addresses of the peer's networks.
-    pub gateways: Box<[(IpNet, u128)]>,
+    pub gateways: Box<[(ScopedSubnet, u128)]>,
     /// Addresses borrowed by swarm tasks on the peer's host, in ascending order. May lag behind.
-    pub borrowed: Box<[(IpNet, u128)]>,
+    pub borrowed: Box<[(ScopedSubnet, u128)]>,
     /// The subnets of swarm networks.
     pub swarm_pools: BTreeSet<IpNet>,
     /// The subnets of the peer's networks, each with its cluster-wide name or an empty string.
     pub subnets: Box<[(String, IpNet)]>,
     /// Number of owned addresses in use, per ring subnet. May lag behind.
-    pub used: Table<IpNet, u64>,
+    pub used: Table<ScopedSubnet, u64>,
+    /// The static addresses that the peer remembers, in ascending order.
+    #[serde(deserialize_with = "super::appended::or_default")]
+    pub statics: Box<[(ScopedSubnet, u128)]>,
 }
 
 impl PeerRingState {
@@ -172,7 +176,7 @@ impl PeerRingState {
     }
 
     /// Returns the peer's ranges in a ring subnet, whether or not it has opened the subnet.
-    pub fn owned(&self, ring_subnet: &IpNet) -> RangeSet {
+    pub fn owned(&self, ring_subnet: &ScopedSubnet) -> RangeSet {
         match self.owned_ranges.get(ring_subnet) {
             Some(ranges) => ranges.iter().copied().collect(),
             None => slots_of(ring_subnet, &self.slots, self.slots_total),
@@ -180,7 +184,10 @@ impl PeerRingState {
     }
 
     /// Iterates over the peer's unacknowledged transfers in a ring subnet.
-    pub(super) fn transfers_in(&self, ring_subnet: &IpNet) -> impl Iterator<Item = &Transfer> {
+    pub(super) fn transfers_in(
+        &self,
+        ring_subnet: &ScopedSubnet,
+    ) -> impl Iterator<Item = &Transfer> {
         self.transfers
             .iter()
             .filter(move |transfer| transfer.ring_subnet == *ring_subnet)
@@ -331,7 +338,7 @@ impl View {
     pub(super) fn owners(
         &self,
         ring_id: RingId,
-        ring_subnet: &IpNet,
+        ring_subnet: &ScopedSubnet,
         range: Range,
     ) -> Vec<(PeerId, u128)> {
         let mut owners = Vec::new();
@@ -367,7 +374,8 @@ pub(super) mod tests {
             prop::collection::vec(any::<u8>(), 0..4),
         )
             .prop_map(|(generation, revision, ranges, transfers)| {
-                let ring_subnet: IpNet = "10.0.0.0/24".parse().unwrap();
+                let subnet: IpNet = "10.0.0.0/24".parse().unwrap();
+                let ring_subnet = ScopedSubnet::from(subnet);
                 let base = Range::of_net(&ring_subnet).first;
                 let range = |first: u128, more| Range::new(base + first, base + first + more);
                 PeerRingState {
@@ -377,7 +385,7 @@ pub(super) mod tests {
                     nickname: "host".into(),
                     ring_id: RingId(1),
                     epoch: Epoch::default(),
-                    range: ring_subnet,
+                    range: subnet,
                     slots_total: 3,
                     slots: [1].into(),
                     owned_ranges: Table::from_iter([(
@@ -405,9 +413,10 @@ pub(super) mod tests {
                     held: [].into(),
                     gateways: [(ring_subnet, base)].into(),
                     borrowed: [(ring_subnet, base + 7)].into(),
-                    swarm_pools: [ring_subnet].into(),
-                    subnets: [("web".to_owned(), ring_subnet)].into(),
+                    swarm_pools: [subnet].into(),
+                    subnets: [("web".to_owned(), subnet)].into(),
                     used: Table::from_iter([(ring_subnet, 7)]),
+                    statics: [(ring_subnet, base + 9)].into(),
                 }
             })
     }

@@ -114,6 +114,7 @@ impl Ipam {
             shared: Ok(shared),
             networks: None,
             mesh: None,
+            segment: None,
         })
     }
 
@@ -518,6 +519,7 @@ mod tests {
                 shared: Ok(Shared::new(config, state).0),
                 networks: None,
                 mesh: None,
+                segment: None,
             }
         }
     }
@@ -539,6 +541,7 @@ mod tests {
             shared: Ok(shared),
             networks: None,
             mesh: None,
+            segment: None,
         };
         (ipam, writer)
     }

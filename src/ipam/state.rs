@@ -20,12 +20,14 @@ use super::range::{Range, RangeSet, address, number};
 use super::ring::{
     Epoch, Held, Incarnation, PeerRingState, RingId, TakeoverProposal, Transfer, slots_of,
 };
+use super::scoped_subnet::ScopedSubnet;
+use super::statics::StaticAddresses;
 use super::table::Table;
 use super::wire;
-use crate::common::types::PeerId;
+use crate::common::types::{NetworkId, PeerId, SegmentId};
 
 /// A ring subnet and an address within it.
-pub type AddressKey = (IpNet, u128);
+pub type AddressKey = (ScopedSubnet, u128);
 
 /// The ring that this peer belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +69,17 @@ impl StoredPeerState {
     }
 }
 
+/// The named segment for which one of Docker's pools allocates.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Binding {
+    /// The pool's network.
+    pub network: NetworkId,
+    /// The pool's subnet.
+    pub subnet: IpNet,
+    /// The network's segment.
+    pub segment: SegmentId,
+}
+
 /// All durable state of the allocator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
@@ -90,13 +103,13 @@ pub struct State {
     /// The last Paxos ballot and value accepted.
     pub accepted: Option<(Ballot, Vec<Incarnation>)>,
     /// This peer's ranges in the ring subnets that it has opened (started to use).
-    pub owned_ranges: BTreeMap<IpNet, RangeSet>,
+    pub owned_ranges: BTreeMap<ScopedSubnet, RangeSet>,
     /// The addresses in use on this host and their holders, by ring subnet. This peer claims those
     /// that it does not own, except for gateways.
-    pub used: BTreeMap<IpNet, BTreeMap<u128, Vec<Holder>>>,
+    pub used: BTreeMap<ScopedSubnet, BTreeMap<u128, Vec<Holder>>>,
     /// The position at which the search for a free address resumes, per pool. It moves back to a
     /// released address, except in a swarm's pools.
-    pub cursors: BTreeMap<(IpNet, Range), u128>,
+    pub cursors: BTreeMap<(ScopedSubnet, Range), u128>,
     /// Outgoing transfers that have not been acknowledged.
     pub transfers: Vec<Transfer>,
     /// The sequence number of the next transfer.
@@ -123,6 +136,12 @@ pub struct State {
     pub subnets: BTreeSet<(String, IpNet)>,
     /// The networks that have several pools.
     pub networks: NetworkPools,
+    /// The static addresses that were requested on this host, or on one that it has taken over.
+    #[serde(deserialize_with = "super::appended::or_default")]
+    pub statics: StaticAddresses,
+    /// The pools of named segments, by serial number.
+    #[serde(deserialize_with = "super::appended::or_default")]
+    pub bindings: BTreeMap<u32, Binding>,
 }
 
 /// A journal entry: one atomic change to the durable state.
@@ -161,7 +180,7 @@ pub enum Entry {
         /// Its slots.
         slots: BTreeSet<u16>,
         /// Its ranges in all ring subnets that any peer has opened.
-        owned_ranges: BTreeMap<IpNet, RangeSet>,
+        owned_ranges: BTreeMap<ScopedSubnet, RangeSet>,
     },
     /// Another peer took over the ranges of an incarnation.
     Removed(Incarnation),
@@ -188,6 +207,12 @@ pub enum Entry {
     Network(BTreeSet<Pool>, bool),
     /// Like `Release`, but the search for a free address does not return to this one.
     Skip(AddressKey, Holder),
+    /// The address was requested as a static one.
+    Static(AddressKey),
+    /// The pool with this serial number belongs to a named segment.
+    Bind(u32, Binding),
+    /// That pool was released.
+    Unbind(u32),
 }
 
 impl State {
@@ -221,6 +246,8 @@ impl State {
             swarm_pools: BTreeSet::new(),
             subnets: BTreeSet::new(),
             networks: NetworkPools::default(),
+            statics: StaticAddresses::default(),
+            bindings: BTreeMap::new(),
         }
     }
 
@@ -234,6 +261,8 @@ impl State {
             swarm_pools: other.swarm_pools,
             subnets: other.subnets,
             networks: other.networks,
+            statics: other.statics,
+            bindings: other.bindings,
             ..self
         }
     }
@@ -263,11 +292,18 @@ impl State {
                 self.rewind(*key, holder);
             }
             Entry::Skip(key, holder) => self.release(*key, holder),
-            Entry::Borrow(key, present) => put(&mut self.borrowed, *key, *present),
+            Entry::Static(key) => self.statics.insert(*key),
+            Entry::Borrow(key, present) => {
+                put(&mut self.borrowed, *key, *present);
+                // Until its subnet is known as the swarm's, a task's address looks like a static one.
+                self.statics.remove(key);
+            }
             Entry::SwarmPool(pool, present) => put(&mut self.swarm_pools, *pool, *present),
             Entry::Subnet(named, present) => put(&mut self.subnets, named.clone(), *present),
             Entry::Network(pools, true) => self.networks.add_network(pools.clone()),
             Entry::Network(pools, false) => self.networks.remove_network(pools),
+            Entry::Bind(serial, binding) => _ = self.bindings.insert(*serial, binding.clone()),
+            Entry::Unbind(serial) => self.unbind(*serial),
 
             // Transfers.
             Entry::Donate(transfer) => self.donate(transfer),
@@ -309,7 +345,9 @@ impl State {
                 holder.is_gateway() || !self.owns(key)
             }
             Entry::Allocate(key, ..) => self.leaves || self.opens(key),
+            Entry::Static(key) => !self.statics.contains(key),
             Entry::Vote(..)
+            | Entry::Bind(..)
             | Entry::Borrow(..)
             | Entry::Network(..)
             | Entry::StoredPeerState(..)
@@ -326,38 +364,62 @@ impl State {
         !self.owned_ranges.contains_key(&key.0)
     }
 
-    /// Returns the ring subnet for `subnet`: the main range if that contains it, otherwise the
-    /// subnet itself.
-    pub fn ring_subnet(&self, subnet: &IpNet) -> IpNet {
-        if self.range.contains(subnet) {
-            self.range
-        } else {
-            subnet.trunc()
+    /// Returns the ring subnet for `subnet`: the main range if that contains it and no named segment
+    /// has it, otherwise the subnet itself.
+    pub fn ring_subnet(&self, subnet: ScopedSubnet) -> ScopedSubnet {
+        if subnet.segment.is_none() && self.range.contains(&subnet.net) {
+            return self.range.into();
+        }
+        ScopedSubnet {
+            net: subnet.trunc(),
+            ..subnet
         }
     }
 
+    /// Returns the named segment to which a pool is bound.
+    pub(super) fn segment_of(&self, pool: &Pool) -> Option<&SegmentId> {
+        let binding = self.bindings.get(&pool.serial?)?;
+        Some(&binding.segment)
+    }
+
+    /// Returns one of the subnets of the network that has `pool`, with that network's scope.
+    pub(super) fn scoped(&self, pool: &Pool, subnet: IpNet) -> ScopedSubnet {
+        ScopedSubnet::new(subnet, self.segment_of(pool))
+    }
+
     /// Returns the key for an address in `subnet`.
-    pub(super) fn address_key(&self, subnet: &IpNet, address: IpAddr) -> AddressKey {
-        (self.ring_subnet(subnet), number(address))
+    pub(super) fn address_key(
+        &self,
+        subnet: impl Into<ScopedSubnet>,
+        address: IpAddr,
+    ) -> AddressKey {
+        (self.ring_subnet(subnet.into()), number(address))
     }
 
     /// Returns the key of a container's address, given with its prefix length.
-    pub(super) fn container_key(&self, net: &IpNet) -> AddressKey {
-        let is_inside = self.range.contains(&net.addr());
-        let ring_subnet = if is_inside { self.range } else { net.trunc() };
-        (ring_subnet, number(net.addr()))
+    pub(super) fn container_key(&self, net: ScopedSubnet) -> AddressKey {
+        if net.segment.is_none() && self.range.contains(&net.addr()) {
+            return (self.range.into(), number(net.addr()));
+        }
+        self.address_key(net, net.addr())
     }
 
     /// Returns the addresses of a container.
     pub fn lookup(&self, container: &str) -> Vec<IpNet> {
+        let found = self.lookup_with_keys(container);
+        found.into_iter().map(|(_, net)| net).collect()
+    }
+
+    /// Returns the addresses of a container, each with its key.
+    pub(super) fn lookup_with_keys(&self, container: &str) -> Vec<(AddressKey, IpNet)> {
         let mut found = Vec::new();
-        for ((ring_subnet, n), holders) in self.in_use() {
+        for (key, holders) in self.in_use() {
             for holder in holders {
                 if let Holder::Container(name, prefix) = holder
                     && name == container
-                    && let Ok(net) = IpNet::new(address(&ring_subnet, n), *prefix)
+                    && let Ok(net) = IpNet::new(address(&key.0, key.1), *prefix)
                 {
-                    found.push(net);
+                    found.push((key, net));
                 }
             }
         }
@@ -365,7 +427,7 @@ impl State {
     }
 
     /// Returns this peer's ranges in a ring subnet, whether or not it has opened the subnet.
-    pub fn owned(&self, ring_subnet: &IpNet) -> Cow<'_, RangeSet> {
+    pub fn owned(&self, ring_subnet: &ScopedSubnet) -> Cow<'_, RangeSet> {
         match (self.owned_ranges.get(ring_subnet), &self.ring_info) {
             (Some(owned), _) => Cow::Borrowed(owned),
             (None, Some(ring_info)) => {
@@ -414,7 +476,11 @@ impl State {
     }
 
     /// Iterates over the runs of addresses in `range` that are owned and unused.
-    pub(super) fn free(&self, ring_subnet: &IpNet, range: Range) -> impl Iterator<Item = Range> {
+    pub(super) fn free(
+        &self,
+        ring_subnet: &ScopedSubnet,
+        range: Range,
+    ) -> impl Iterator<Item = Range> {
         let used = self.used.get(ring_subnet);
         let owned: Vec<Range> = self.owned(ring_subnet).within(range).collect();
 
@@ -429,7 +495,7 @@ impl State {
     /// Returns the first free address in `range` at or after `cursor`, wrapping around at the end.
     pub(super) fn next_free(
         &self,
-        ring_subnet: &IpNet,
+        ring_subnet: &ScopedSubnet,
         range: Range,
         cursor: u128,
     ) -> Option<u128> {
@@ -445,9 +511,21 @@ impl State {
     }
 
     /// Selects addresses in `range` to transfer: the upper half of the longest free run, limited to
-    /// `max_len` addresses but at least one.
-    pub(super) fn spare(&self, ring_subnet: &IpNet, range: Range, max_len: u128) -> Option<Range> {
-        let run = self.free(ring_subnet, range).max_by_key(|run| run.len())?;
+    /// `max_len` addresses but at least one. Selects `avoided` ones only if no others are free.
+    pub(super) fn spare(
+        &self,
+        ring_subnet: &ScopedSubnet,
+        range: Range,
+        max_len: u128,
+        avoided: &RangeSet,
+    ) -> Option<Range> {
+        let mut preferred: RangeSet = self.free(ring_subnet, range).collect();
+        for range in avoided.iter() {
+            preferred.remove(range);
+        }
+
+        let longest = preferred.iter().max_by_key(|run| run.len());
+        let run = longest.or_else(|| self.free(ring_subnet, range).next())?;
         let len = run.len().div_ceil(2).min(max_len).max(1);
         Some(Range::new(run.last - (len - 1), run.last))
     }
@@ -486,7 +564,7 @@ impl State {
     }
 
     /// Returns the addresses of a ring subnet that this peer does not own.
-    fn unowned(&self, ring_subnet: &IpNet) -> RangeSet {
+    fn unowned(&self, ring_subnet: &ScopedSubnet) -> RangeSet {
         let mut unowned = RangeSet::from_iter([Range::of_net(ring_subnet)]);
         for range in self.owned(ring_subnet).iter() {
             unowned.remove(range);
@@ -495,7 +573,7 @@ impl State {
     }
 
     /// Counts the owned addresses that are in use in a ring subnet.
-    pub(super) fn count_used(&self, ring_subnet: &IpNet) -> u64 {
+    pub(super) fn count_used(&self, ring_subnet: &ScopedSubnet) -> u64 {
         let Some(used) = self.used.get(ring_subnet) else {
             return 0;
         };
@@ -585,11 +663,12 @@ impl State {
             swarm_pools: self.swarm_pools.clone(),
             subnets: self.subnets.iter().cloned().collect(),
             used: used_counts.collect(),
+            statics: self.statics.iter().copied().collect(),
         })
     }
 
     /// Returns this peer's ranges in a ring subnet for changing. On first use, they are its slots.
-    fn open(&mut self, ring_subnet: &IpNet) -> &mut RangeSet {
+    fn open(&mut self, ring_subnet: &ScopedSubnet) -> &mut RangeSet {
         let initial_ranges = || match &self.ring_info {
             Some(ring_info) => slots_of(ring_subnet, &ring_info.slots, ring_info.total),
             None => RangeSet::default(),
@@ -599,7 +678,7 @@ impl State {
             .or_insert_with(initial_ranges)
     }
 
-    fn used_in(&mut self, ring_subnet: &IpNet) -> &mut BTreeMap<u128, Vec<Holder>> {
+    fn used_in(&mut self, ring_subnet: &ScopedSubnet) -> &mut BTreeMap<u128, Vec<Holder>> {
         self.used.entry(*ring_subnet).or_default()
     }
 
@@ -671,6 +750,29 @@ impl State {
         }
     }
 
+    /// Removes a binding, and closes its ring subnet if that is just as it was before it was opened.
+    /// Otherwise, every project that has ever run would stay in the ring state.
+    fn unbind(&mut self, serial: u32) {
+        let Some(binding) = self.bindings.remove(&serial) else {
+            return;
+        };
+        let Some(ring_info) = &self.ring_info else {
+            return;
+        };
+
+        let ring_subnet = ScopedSubnet::new(binding.subnet, Some(&binding.segment));
+        let initial = slots_of(&ring_subnet, &ring_info.slots, ring_info.total);
+        let is_initial =
+            !initial.is_empty() && self.owned_ranges.get(&ring_subnet) == Some(&initial);
+        let is_unused = self.used.get(&ring_subnet).is_none_or(BTreeMap::is_empty);
+
+        if is_initial && is_unused && self.transfers.is_empty() {
+            self.owned_ranges.remove(&ring_subnet);
+            self.used.remove(&ring_subnet);
+            self.cursors.retain(|(subnet, _), _| *subnet != ring_subnet);
+        }
+    }
+
     fn donate(&mut self, transfer: &Transfer) {
         self.open(&transfer.ring_subnet).remove(transfer.range);
 
@@ -698,7 +800,11 @@ impl State {
             .retain(|transfer| transfer.to != recipient || transfer.number > number);
     }
 
-    fn take_over(&mut self, slots: &BTreeSet<u16>, owned_ranges: &BTreeMap<IpNet, RangeSet>) {
+    fn take_over(
+        &mut self,
+        slots: &BTreeSet<u16>,
+        owned_ranges: &BTreeMap<ScopedSubnet, RangeSet>,
+    ) {
         // Open the subnets before adding the slots: `owned_ranges` already lists what the new slots
         // contribute to them.
         for (ring_subnet, ranges) in owned_ranges {
@@ -789,7 +895,7 @@ fn gaps(range: Range, mut used: impl Iterator<Item = u128>) -> impl Iterator<Ite
 }
 
 /// Returns the claim for an address that another peer owns. Gateways are shared, so they need none.
-fn claim_for(ring_subnet: IpNet, address: u128, holders: &[Holder]) -> Option<Held> {
+fn claim_for(ring_subnet: ScopedSubnet, address: u128, holders: &[Holder]) -> Option<Held> {
     if holders.iter().all(Holder::is_gateway) {
         return None;
     }
@@ -821,9 +927,9 @@ mod tests {
     const HOLDER: Holder = Holder::Docker(AddressSpace::Local);
 
     /// Builds a state with the given owned and used addresses.
-    fn state(owned: &BTreeSet<u128>, used: &BTreeSet<u128>) -> (IpNet, State) {
-        let ring_subnet = "::/120".parse().unwrap();
-        let mut state = State::new(PeerId::from_bytes([1; 16]), ring_subnet, 1);
+    fn state(owned: &BTreeSet<u128>, used: &BTreeSet<u128>) -> (ScopedSubnet, State) {
+        let mut state = State::new(PeerId::from_bytes([1; 16]), "::/120".parse().unwrap(), 1);
+        let ring_subnet = state.range.into();
         let ranges = owned.iter().map(|&address| Range::new(address, address));
         state.owned_ranges.insert(ring_subnet, ranges.collect());
         for &address in used {
@@ -889,7 +995,7 @@ mod tests {
             let held: Vec<_> = state.held().map(|held| held.address).collect();
             prop_assert!(held.iter().eq(used.difference(&owned)));
             prop_assert_eq!(state.count_used(&ring_subnet), owned.intersection(&used).count() as u64);
-            match state.spare(&ring_subnet, range, 20) {
+            match state.spare(&ring_subnet, range, 20, &RangeSet::default()) {
                 Some(spare) => prop_assert!(spare.len() <= 20 && (spare.first..=spare.last).all(|a| free.contains(&a))),
                 None => prop_assert!(free.is_empty()),
             }

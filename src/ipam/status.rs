@@ -69,6 +69,9 @@ pub struct SubnetStatus {
     /// The subnet.
     #[cfg_attr(test, schemars(with = "String"))]
     pub subnet: IpNet,
+    /// The named segment that has these addresses to itself, or a hash of its name if this host has
+    /// no network on it.
+    pub segment: Option<String>,
     /// The peers' shares, largest first.
     pub peers: Vec<PeerShare>,
     /// Number of addresses owned by unreachable peers.
@@ -77,6 +80,15 @@ pub struct SubnetStatus {
     /// Number of addresses with no known owner.
     #[serde(rename = "unaccounted_addresses")]
     pub unaccounted: u128,
+}
+
+impl fmt::Display for SubnetStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.segment {
+            Some(segment) => write!(f, "{} ({segment})", self.subnet),
+            None => write!(f, "{}", self.subnet),
+        }
+    }
 }
 
 /// The share of one peer in a subnet.

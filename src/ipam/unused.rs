@@ -12,7 +12,8 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use super::allocator::Allocator;
-use super::{Ipam, IpamError};
+use super::{Granted, Ipam, IpamError};
+use crate::common::types::SegmentId;
 use crate::network::Networks;
 
 /// Time limit for finding an unused address. Docker is blocked in the meantime.
@@ -35,8 +36,9 @@ impl Ipam {
     /// returned unchecked.
     pub(super) async fn allocate_unused(
         &self,
+        segment: Option<&SegmentId>,
         submit: impl Fn(&mut Allocator, u64),
-    ) -> Result<IpNet, IpamError> {
+    ) -> Result<Granted, IpamError> {
         let deadline = Instant::now() + SEARCH_TIMEOUT;
         let mut skipped = BTreeSet::new();
         let mut repeats = 0;
@@ -45,8 +47,8 @@ impl Ipam {
             let granted = self.request_allocation(&submit).await?;
             let net = granted.net;
             let is_new = granted.undo.is_some();
-            if !is_new || !self.is_used_by_endpoint(net) {
-                return Ok(net);
+            if !is_new || !self.is_used_by_endpoint(net, segment) {
+                return Ok(granted);
             }
 
             // The search wraps around once all addresses have been tried. It also goes back when
@@ -56,7 +58,7 @@ impl Ipam {
             }
             if Instant::now() >= deadline || repeats > skipped.len() {
                 debug!(address = %net, "found no address that is not in use");
-                return Ok(net);
+                return Ok(granted);
             }
 
             debug!(address = %net, "skipping an address that a container already uses");
@@ -64,11 +66,17 @@ impl Ipam {
         }
     }
 
-    /// Returns whether the network driver knows an endpoint with this address.
-    pub(super) fn is_used_by_endpoint(&self, address: IpNet) -> bool {
-        self.networks
-            .as_ref()
-            .is_some_and(|networks| networks.is_used(address))
+    /// Returns whether the network driver knows an endpoint with this address. Without a named
+    /// `segment`, it may be on any segment with the subnet.
+    pub(super) fn is_used_by_endpoint(&self, address: IpNet, segment: Option<&SegmentId>) -> bool {
+        let Some(networks) = &self.networks else {
+            return false;
+        };
+
+        match segment {
+            Some(segment) => networks.is_used_on(segment, address.addr()),
+            None => networks.is_used(address),
+        }
     }
 }
 

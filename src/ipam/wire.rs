@@ -1,7 +1,6 @@
 //! Wire format of IPAM records and messages: a version byte followed by a postcard encoding.
 
 use bytes::Bytes;
-use ipnet::IpNet;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -9,12 +8,13 @@ use thiserror::Error;
 use super::AddressSpace;
 use super::range::Range;
 use super::ring::{Epoch, Incarnation, RingId, TakeoverProposal};
+use super::scoped_subnet::ScopedSubnet;
 
 /// The format version. Records and messages with a different version are ignored.
 const VERSION: u8 = 3;
 
 /// The addresses that would satisfy a request: ring subnet, range and address space.
-pub(crate) type RangeQuery = (IpNet, Range, AddressSpace);
+pub(crate) type RangeQuery = (ScopedSubnet, Range, AddressSpace);
 
 /// A unicast message, preceded by the generation number of the sender's incarnation.
 pub(crate) type Envelope = (u64, Message);
@@ -145,7 +145,7 @@ mod tests {
                 id,
                 ring: (RingId(id), Epoch::default()),
                 need: (
-                    "fd00::/64".parse().unwrap(),
+                    "fd00::/64".parse::<ipnet::IpNet>().unwrap().into(),
                     Range::new(first.saturating_sub(more), first),
                     AddressSpace::Global,
                 ),

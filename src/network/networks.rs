@@ -385,6 +385,11 @@ impl Networks {
         self.with_state(|state| state.is_used(address))
     }
 
+    /// Like [`Self::is_used`], for a container that is known to join `segment`.
+    pub fn is_used_on(&self, segment: &SegmentId, address: IpAddr) -> bool {
+        self.with_state(|state| state.is_used_on(segment, address))
+    }
+
     /// Returns how many of the IPv4 addresses that the endpoints of all hosts have on a segment
     /// satisfy `filter`.
     pub fn count_addresses(&self, segment: &SegmentId, filter: impl Fn(Ipv4Addr) -> bool) -> usize {

@@ -81,16 +81,19 @@ impl Drivers {
         // Malformed pools are skipped here, and reported by `from_request`.
         let pools = request.ipv4_data.iter().chain(&request.ipv6_data);
         let subnets: Vec<_> = pools.filter_map(|data| data.pool.parse().ok()).collect();
-        let origins = self.ipam.network_created(&subnets);
+        let created = self.ipam.network_created(&subnets);
 
         network_spec::check_keys(&request)?;
         let mut spec = network_spec::from_request(&request)?;
         let sharing = self
             .sharing()
-            .of_new_network(&spec, &request, &origins)
+            .of_new_network(&spec, &request, &created.origins)
             .await?;
         spec.options.sharing = sharing;
 
+        self.ipam
+            .bind_pools(&created.identified, &spec.id, &spec.segment())
+            .await?;
         self.networks.create(spec).await?;
         Ok(json!({}))
     }
@@ -117,6 +120,14 @@ impl Drivers {
 
         let create = || self.networks.create_endpoint(spec.clone());
         let mac = self.with_definition(create).await?;
+
+        if let Some(network) = self.networks.spec(&spec.network) {
+            for address in spec.ipv4.into_iter().chain(spec.ipv6) {
+                self.ipam
+                    .endpoint_created(address, &network.id, &network.segment());
+            }
+        }
+
         if request.interface.mac_address.is_empty() {
             Ok(json!({ "Interface": { "MacAddress": mac.to_string() } }))
         } else {

@@ -836,6 +836,7 @@ pub(crate) mod examples {
             ring: Some("r1".into()),
             subnets: vec![SubnetStatus {
                 subnet: "10.32.0.0/12".parse().unwrap(),
+                segment: None,
                 peers: vec![share(1, 524_288, 3), share(2, 524_288, 0)],
                 unreachable: 524_288,
                 unaccounted: 0,

@@ -2,7 +2,7 @@
 
 import functools
 from dataclasses import dataclass
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 
 from .lab import HOST_COUNT, parallel
 
@@ -43,7 +43,12 @@ def _container_names(letters):
 
 # Container names and the numbers of their hosts.
 PROXY_CONTAINERS = _container_names("pq")
-CONTAINERS = _container_names("abc") | PROXY_CONTAINERS
+# Two of these share each address, which therefore moves between their hosts. As the lowest of the
+# default network, they would be the first to be allocated if they were not static.
+STATIC_ADDRESSES = {
+    name: ip_address(f"10.32.0.{1 + host % 2}") for name, host in _container_names("s").items()
+}
+CONTAINERS = _container_names("abcs") | PROXY_CONTAINERS
 # These containers also listen on PRIVATE_PORT, where network policy allows only the TRUSTED ones.
 PROTECTED = _container_names("cq")
 TRUSTED = _container_names("a")
@@ -92,6 +97,9 @@ class Cluster:
         # Docker's own allocator covers neither several standalone hosts nor dual stack in a swarm.
         if not self.swarm or name == DUAL_STACK_NETWORK:
             flags.append(f"--ipam-driver {PLUGIN}")
+        # A named segment has a ring subnet of its own, to which each host binds the network's pool.
+        if not self.swarm and name == ENCRYPTED_NETWORK:
+            flags.append(f"-o works.weave.network={name}")
         if name == DUAL_STACK_NETWORK:
             flags.append("--ipv6")
         if self.swarm:
@@ -116,6 +124,10 @@ class Cluster:
         parallel(lambda host: host.run(f"weave launch --dns {arguments}").require(), lab.hosts)
         first_container = f"weave prime && docker run --rm --network {DEFAULT_NETWORK} lab true"
         parallel(lambda host: host.run(first_container).require(), lab.hosts)
+        # An address is static from its first use.
+        for address in set(STATIC_ADDRESSES.values()):
+            first_use = f"docker run --rm --network {DEFAULT_NETWORK} --ip {address} lab true"
+            lab.host(MANAGER).run(first_use).require()
         if self.swarm:
             for name in USER_NETWORKS:
                 lab.host(MANAGER).run(self.ensure_network(name)).require()

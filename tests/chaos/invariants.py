@@ -23,6 +23,7 @@ from .cluster import (
     PROTECTED,
     PROXY_SOCKET,
     PUBLISHED_PORTS,
+    STATIC_ADDRESSES,
     SUBNETS,
     TRUSTED,
     USER_NETWORKS,
@@ -133,6 +134,18 @@ def unique_addresses(context):
             # A swarm may reuse a removed task's address before a partitioned node has stopped it.
             limit = RECOVERY_LIMIT if context.cluster.allocated_by_swarm(address) else SAFETY_LIMIT
             yield Finding(str(address), f"configured on {_listing(names)}", limit)
+
+
+@invariant
+def static_addresses(context):
+    """Only the containers that ask for a static address get it, even while they are down."""
+    for state in context.snapshot.hosts:
+        users = {container.name: container.addresses for container in state.containers}
+        users[str(state.host)] = state.exposed
+        for name, addresses in users.items():
+            for address in set(addresses) & set(STATIC_ADDRESSES.values()):
+                if STATIC_ADDRESSES.get(name) != address:
+                    yield Finding(f"{address} on {name}", "is a static address", SAFETY_LIMIT)
 
 
 @invariant
@@ -546,7 +559,7 @@ def _pool_usage(context):
         allocated = Counter()
         for status in state.report["ipam"]["subnets"]:
             own = [peer for peer in status["peers"] if peer["nickname"] == str(state.host)]
-            allocated[ip_network(status["subnet"])] = sum(peer["used_addresses"] for peer in own)
+            allocated[ip_network(status["subnet"])] += sum(peer["used_addresses"] for peer in own)
         allocated_for_swarm += allocated[swarm_subnet]
         for subnet in (subnet for subnets in SUBNETS.values() for subnet in subnets):
             if context.cluster.allocated_by_swarm(subnet.network_address):

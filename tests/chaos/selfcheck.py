@@ -16,6 +16,7 @@ from .cluster import (
     PLAIN_NETWORK,
     PRIVATE_PORT,
     PROXY_SOCKET,
+    STATIC_ADDRESSES,
     WITNESS,
     Cluster,
     ipv4_subnet,
@@ -161,6 +162,11 @@ def sabotage(function):
 @sabotage
 def unique_addresses(target):
     return target.extra_address("h2p", target.container("h3a").addresses[0])
+
+
+@sabotage
+def static_addresses(target):
+    return target.extra_address("h3a", STATIC_ADDRESSES["h1s"])
 
 
 @sabotage

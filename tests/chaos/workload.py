@@ -17,6 +17,7 @@ from .cluster import (
     PROXY_CONTAINERS,
     PROXY_NETWORK,
     PUBLISHED_PORTS,
+    STATIC_ADDRESSES,
     TRUSTED,
     USER_NETWORKS,
     ipv4_subnet,
@@ -73,6 +74,8 @@ def create_service(network, replicas):
 
 def _replace(name, docker, flags):
     command = "answer 0"
+    if name in STATIC_ADDRESSES:
+        flags += f" --ip {STATIC_ADDRESSES[name]}"
     if name in PUBLISHED_PORTS:
         flags += f" --label works.weave.publish={PUBLISHED_PORTS[name]}:80"
     if name in PROTECTED:
@@ -131,7 +134,7 @@ class OperationGenerator:
         if name in PROXY_CONTAINERS:
             self._networks[name] = set()
             return run_via_proxy(name, self._weave_cidr(name), restart)
-        network = self._network_for(name)
+        network = DEFAULT_NETWORK if name in STATIC_ADDRESSES else self._network_for(name)
         self._networks[name] = {network}
         operation = run_container(name, network, restart)
         return replace(operation, command=self._on_network(network, operation.command))
@@ -150,8 +153,8 @@ class OperationGenerator:
 
     def _network_for(self, name):
         networks = [*USER_NETWORKS, DUAL_STACK_NETWORK]
-        # Containers of the proxy stay on the networks that their WEAVE_CIDR asks for.
-        if name not in PROXY_CONTAINERS:
+        # Containers stay on the networks that their WEAVE_CIDR or their static address asks for.
+        if name not in PROXY_CONTAINERS and name not in STATIC_ADDRESSES:
             networks += [DEFAULT_NETWORK] * 2
         return self._rng.choice(networks)
 

@@ -158,7 +158,7 @@ pub fn converge(count: usize, each: usize) -> Ring {
     }
     let owned: u128 = allocators
         .iter()
-        .map(|allocator| allocator.state().owned(&range).len())
+        .map(|allocator| allocator.state().owned(&range.into()).len())
         .sum();
     let given: u128 = allocators
         .iter()

@@ -91,7 +91,10 @@ fn late_consent_does_not_keep_a_range_that_was_taken_over() {
         world.reconnect();
 
         // The taker cannot know of these transfers.
-        let ranges = world.peers[target].durable.owned(&range()).into_owned();
+        let ranges = world.peers[target]
+            .durable
+            .owned(&range().into())
+            .into_owned();
         for number in ranges.iter().flat_map(|range| range.first..=range.last) {
             let address = Ipv4Addr::from(u32::try_from(number).unwrap());
             world.claim(late, format!("x{number}"), address.into(), false);
@@ -136,7 +139,7 @@ fn departing_peer_hands_over_all_ranges() {
         world.run(Duration::from_secs(40));
         for subnet in [range(), "10.77.0.0/24".parse().unwrap()] {
             let live = world.live().into_iter();
-            let owned = live.map(|at| world.peers[at].durable.owned(&subnet).len());
+            let owned = live.map(|at| world.peers[at].durable.owned(&subnet.into()).len());
             let all = Range::of_net(&subnet).len();
             assert_eq!(owned.sum::<u128>(), all, "seed {seed}: {subnet}");
         }

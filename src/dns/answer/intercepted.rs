@@ -270,16 +270,31 @@ impl Zone {
     }
 
     /// Returns `CONTAINER.NETWORK` for an address, or else one of its names in the domain.
+    ///
+    /// Servers confirm a client's name by resolving it. If a namesake or a link hides the container,
+    /// its short ID therefore replaces its name.
     fn reverse_name(&self, address: IpAddr, sandbox: &Sandbox) -> Option<DnsName> {
         for network in &sandbox.networks {
             let Some(entry) = self.table.with_address(address, &network.segment) else {
                 continue;
             };
 
-            let suffix = network.name.as_deref().unwrap_or(self.domain.as_str());
-            if let Some(container) = entry.container
-                && let Ok(name) = format!("{container}.{suffix}").parse()
+            let Some(mut container) = entry.container else {
+                continue;
+            };
+
+            if network.name.is_some()
+                && !self
+                    .search(container, iter::once(network))
+                    .contains(&address)
+                && let Ok(id) = str::from_utf8(entry.id)
+                && is_short_id(id)
             {
+                container = id;
+            }
+
+            let suffix = network.name.as_deref().unwrap_or(self.domain.as_str());
+            if let Ok(name) = format!("{container}.{suffix}").parse() {
                 return Some(name);
             }
         }
@@ -517,6 +532,16 @@ mod tests {
         let (zone, sandbox) = (complete_zone(), sandbox(&["web"]));
         assert_eq!(ask(&zone, &sandbox, "shop-1", None), "10.1.0.1");
         assert_eq!(ask(&zone, &sandbox, "shop", None), "10.1.0.1 10.1.0.2");
+    }
+
+    #[test]
+    fn a_reverse_name_resolves_to_its_address() {
+        let (zone, sandbox) = (complete_zone(), sandbox(&["web"]));
+        for (last, name) in [(1, "shop-1.web"), (2, "0000000000b1.web")] {
+            let question = format!("{last}.0.1.10.in-addr.arpa PTR");
+            assert_eq!(ask(&zone, &sandbox, &question, None), format!("{name}."));
+            assert_eq!(ask(&zone, &sandbox, name, None), format!("10.1.0.{last}"));
+        }
     }
 
     #[test]

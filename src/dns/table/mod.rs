@@ -104,7 +104,16 @@ impl Table {
     /// Returns the entries that resolve for a [`tree_key`] on exactly this segment.
     pub(super) fn named(&self, key: &str, segment: Option<&SegmentId>) -> Vec<Entry<'_>> {
         let segment = segment.map(SegmentId::as_str);
-        resolving(self.records.named(key), |entry| entry.segment == segment)
+        self.select(key, |entry| entry.segment == segment)
+    }
+
+    /// Returns the entries that resolve for a [`tree_key`], among those that are relevant.
+    pub(super) fn select(
+        &self,
+        key: &str,
+        is_relevant: impl Fn(&Entry<'_>) -> bool,
+    ) -> Vec<Entry<'_>> {
+        resolving(self.records.named(key), is_relevant)
     }
 
     /// Returns an entry that resolves for an address on `segment`.

@@ -21,6 +21,8 @@ const INDEXED_LEVELS: usize = 4;
 pub(in crate::dns) struct Entry<'a> {
     pub(in crate::dns) owner: PeerId,
     pub(in crate::dns) presence: Presence,
+    /// The ID of its record. For a container's own names, that is the container's short ID.
+    pub(in crate::dns) id: &'a [u8],
     pub(in crate::dns) name: &'a str,
     pub(in crate::dns) address: IpAddr,
     pub(in crate::dns) segment: Option<&'a str>,
@@ -110,11 +112,11 @@ impl Names {
     }
 
     /// Returns the entries of the records with this ID. It visits every peer.
-    pub(super) fn with_id(&self, id: &[u8]) -> Vec<Entry<'_>> {
+    pub(super) fn with_id<'a>(&'a self, id: &'a [u8]) -> Vec<Entry<'a>> {
         let mut entries = Vec::new();
         for (peer, owner) in self.owners() {
             if let Some(value) = owner.records.get(id) {
-                entries.extend(select(peer, owner.presence, value, Query::All));
+                entries.extend(select(peer, owner.presence, id, value, Query::All));
             }
         }
         entries
@@ -134,7 +136,15 @@ impl Names {
         }
 
         let records = self.index.find(indexed, &self.owners).into_iter();
-        records.flat_map(move |found| select(found.owner, found.host.presence, found.value, query))
+        records.flat_map(move |found| {
+            select(
+                found.owner,
+                found.host.presence,
+                found.id,
+                found.value,
+                query,
+            )
+        })
     }
 
     /// Adds or removes the keys of a record, and returns the number of its entries.
@@ -170,6 +180,7 @@ impl AsRef<Records> for Owner {
 fn select<'a>(
     owner: PeerId,
     presence: Presence,
+    id: &'a [u8],
     value: &'a [u8],
     query: Query<'_>,
 ) -> Vec<Entry<'a>> {
@@ -194,6 +205,7 @@ fn select<'a>(
             entries.extend(binding.addresses.iter().map(|&address| Entry {
                 owner,
                 presence,
+                id,
                 name,
                 address,
                 segment: binding.segment,

@@ -364,7 +364,7 @@ fn log_bootstrap(cx: &Context) {
     if let Some(ring_info) = &state.ring_info
         && ring_info.settled
     {
-        let owned = state.owned(&state.range);
+        let owned = state.owned(&state.range.into());
         info!(
             ring = %ring_info.ring_id,
             range = %state.range,

@@ -10,10 +10,11 @@ use tracing::debug;
 use super::context::Context;
 use super::subnets::{adopt_subnets, forget_network, record_network};
 use super::suspects::Resource;
+use crate::common::types::SegmentId;
 use crate::ipam::holder::Holder;
 use crate::ipam::range::address;
 use crate::ipam::state::{AddressKey, Entry};
-use crate::ipam::{AddressSpace, InUse, Reconciled, SwarmUsage};
+use crate::ipam::{AddressSpace, InUse, Reconciled, ScopedSubnet, SwarmUsage};
 
 /// Prefix of holder names that belong to the daemon itself rather than to a container.
 const OWN_NAMES: &str = "weave:";
@@ -79,14 +80,23 @@ impl Collector {
         }
 
         for (subnet, address, space) in &in_use.reserved {
-            let key = cx.state().address_key(subnet, *address);
+            let key = cx.state().address_key(*subnet, *address);
             let is_responsible = *space == AddressSpace::Local || swarm_addresses.is_some();
             if is_responsible && !self.released.contains(&key) {
                 adopt(cx, key, &Holder::Gateway(*space));
             }
         }
 
-        for key in self.unreleased(cx, &in_use.local) {
+        let mut local = address_keys(cx, None, &in_use.local);
+        for (segment, usage) in &in_use.segments {
+            local.extend(address_keys(cx, Some(segment), &usage.local));
+
+            for key in &address_keys(cx, Some(segment), &usage.reserved) - &self.released {
+                adopt(cx, key, &Holder::Gateway(AddressSpace::Local));
+            }
+        }
+
+        for key in &local - &self.released {
             if cx.state().holders(&key).is_empty() {
                 adopt(cx, key, &Holder::Docker(AddressSpace::Local));
             }
@@ -128,7 +138,7 @@ impl Collector {
         cx: &Context,
         pairs: impl IntoIterator<Item = &'a (IpNet, IpAddr)>,
     ) -> Vec<AddressKey> {
-        address_keys(cx, pairs)
+        address_keys(cx, None, pairs)
             .difference(&self.released)
             .copied()
             .collect()
@@ -165,17 +175,31 @@ fn collect_garbage(cx: &mut Context, in_use: &InUse) -> usize {
         }
 
         // An interface that Docker has forgotten may still be using the address.
-        let address = resource.address();
-        if address.is_some_and(|address| in_use.driver_endpoints.contains(&address)) {
+        let key = resource.key();
+        if key.is_some_and(|key| has_driver_endpoint(in_use, key)) {
             continue;
         }
 
+        let address = key.map(|(ring_subnet, number)| address(&ring_subnet, number));
         debug!(?address, ?resource, "freeing what Docker no longer uses");
         cx.ledger.suspects_mut().remove(&resource);
         free(cx, resource);
         freed += 1;
     }
     freed
+}
+
+/// Returns whether one of the network driver's endpoints may have got its address from `key`.
+fn has_driver_endpoint(in_use: &InUse, (ring_subnet, number): AddressKey) -> bool {
+    let address = address(&ring_subnet, number);
+
+    // An unbound pool allocates from the shared subnet, whatever its segment.
+    let Some(tag) = ring_subnet.segment else {
+        return in_use.driver_endpoints.contains(&address);
+    };
+    let mut segments = in_use.segments.iter();
+    segments
+        .any(|(segment, usage)| usage.driver_endpoints.contains(&address) && segment.tag() == tag)
 }
 
 /// Returns whether this is a container's address that was loaded from disk but lies in a range
@@ -237,6 +261,12 @@ fn missing_from(cx: &Context, in_use: &InUse) -> Vec<Resource> {
         }
     }
 
+    for (serial, binding) in &state.bindings {
+        if !in_use.network_ids.contains(binding.network.as_str()) {
+            missing.push(Resource::Binding(*serial));
+        }
+    }
+
     missing
 }
 
@@ -265,18 +295,23 @@ impl<'a> Snapshot<'a> {
                 let all_reachable = cx.ring_peers().all(|(peer, _)| cx.peers.is_reachable(peer));
                 (BTreeSet::new(), all_reachable)
             }
-            SwarmUsage::Listed { addresses, .. } => (address_keys(cx, addresses), true),
+            SwarmUsage::Listed { addresses, .. } => (address_keys(cx, None, addresses), true),
         };
 
-        let reserved = in_use
+        let mut reserved: BTreeSet<_> = in_use
             .reserved
             .iter()
-            .map(|(subnet, address, _)| cx.state().address_key(subnet, *address))
+            .map(|(subnet, address, _)| cx.state().address_key(*subnet, *address))
             .collect();
+        let mut endpoints = address_keys(cx, None, in_use.local.iter().chain(&in_use.global));
+        for (segment, usage) in &in_use.segments {
+            reserved.extend(address_keys(cx, Some(segment), &usage.reserved));
+            endpoints.extend(address_keys(cx, Some(segment), &usage.local));
+        }
 
         Self {
             in_use,
-            endpoints: address_keys(cx, in_use.local.iter().chain(&in_use.global)),
+            endpoints,
             reserved,
             swarm,
             covers_swarm,
@@ -330,15 +365,19 @@ fn free(cx: &mut Context, resource: Resource) {
         Resource::Subnet(name, subnet) => cx.ledger.persist(Entry::Subnet((name, subnet), false)),
         Resource::SwarmPool(subnet) => cx.ledger.persist(Entry::SwarmPool(subnet, false)),
         Resource::Network(pools) => forget_network(cx, pools),
+        Resource::Binding(serial) => cx.ledger.persist(Entry::Unbind(serial)),
     }
 }
 
 fn address_keys<'a>(
     cx: &Context,
+    segment: Option<&SegmentId>,
     pairs: impl IntoIterator<Item = &'a (IpNet, IpAddr)>,
 ) -> BTreeSet<AddressKey> {
-    pairs
-        .into_iter()
-        .map(|(subnet, address)| cx.state().address_key(subnet, *address))
-        .collect()
+    let mut keys = BTreeSet::new();
+    for (subnet, address) in pairs {
+        let subnet = ScopedSubnet::new(*subnet, segment);
+        keys.insert(cx.state().address_key(subnet, *address));
+    }
+    keys
 }

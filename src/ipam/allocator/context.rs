@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use ipnet::IpNet;
 use rand_chacha::ChaCha8Rng;
 
 use super::fence::Fence;
@@ -12,9 +11,10 @@ use super::ledger::Ledger;
 use super::peers::Peers;
 use crate::common::types::PeerId;
 use crate::ipam::clock::Reading;
+use crate::ipam::range::{Range, RangeSet};
 use crate::ipam::ring::PeerRingState;
-use crate::ipam::state::State;
-use crate::ipam::{Config, Init};
+use crate::ipam::state::{AddressKey, State};
+use crate::ipam::{Config, Init, ScopedSubnet};
 
 /// This peer's replica of the ring, with the settings and the current time.
 ///
@@ -82,12 +82,33 @@ impl Context {
     }
 
     /// Returns the ring subnets that any peer has opened.
-    pub(super) fn ring_subnets(&self) -> BTreeSet<IpNet> {
-        let mut ring_subnets: BTreeSet<IpNet> = self.state().owned_ranges.keys().copied().collect();
+    pub(super) fn ring_subnets(&self) -> BTreeSet<ScopedSubnet> {
+        let mut ring_subnets: BTreeSet<ScopedSubnet> =
+            self.state().owned_ranges.keys().copied().collect();
         for (_, peer_state) in self.peers.view().iter() {
             ring_subnets.extend(peer_state.owned_ranges.keys());
         }
         ring_subnets
+    }
+
+    /// Returns whether any peer remembers the address as a static one.
+    ///
+    /// Ended incarnations count too, until the peer that takes them over has inherited theirs.
+    pub(super) fn is_static(&self, key: &AddressKey) -> bool {
+        let mut peer_states = self.peers.view().iter();
+        self.state().statics.contains(key)
+            || peer_states.any(|(_, peer_state)| peer_state.statics.binary_search(key).is_ok())
+    }
+
+    /// Returns the addresses of a ring subnet for which [`Self::is_static`] holds.
+    pub(super) fn statics_in(&self, ring_subnet: &ScopedSubnet) -> RangeSet {
+        let peer_states = self.peers.view().iter();
+        let theirs = peer_states.flat_map(|(_, peer_state)| &peer_state.statics);
+
+        let all = self.state().statics.iter().chain(theirs);
+        all.filter(|(subnet, _)| subnet == ring_subnet)
+            .map(|(_, address)| Range::single(*address))
+            .collect()
     }
 
     /// Returns whether the address is in the subnet of a swarm network.

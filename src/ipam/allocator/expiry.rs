@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use ipnet::IpNet;
-
 use super::bootstrap::Bootstrap;
 use super::context::Context;
 use super::request::{Claim, RequestKind, Source, allocated, borrow};
@@ -12,7 +10,7 @@ use super::takeover::required_consents;
 use crate::common::types::PeerId;
 use crate::ipam::range::Range;
 use crate::ipam::wire::RangeQuery;
-use crate::ipam::{AddressSpace, IpamError, Response};
+use crate::ipam::{AddressSpace, IpamError, Response, ScopedSubnet};
 
 /// Returns the response to a request that has reached its deadline.
 pub(super) fn expire(
@@ -140,7 +138,7 @@ fn owners_missing(cx: &Context) -> String {
     }
 }
 
-fn owners_known(cx: &Context, ring_subnet: &IpNet, range: Range) -> bool {
+fn owners_known(cx: &Context, ring_subnet: &ScopedSubnet, range: Range) -> bool {
     let mut owned = cx.state().owned(ring_subnet).into_owned();
     for (_, peer_state) in cx.ring_peers() {
         owned.extend(peer_state.owned(ring_subnet).iter());

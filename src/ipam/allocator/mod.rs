@@ -16,11 +16,13 @@
 //! | `Takeovers` | This peer's attempt to take over a dead peer's ranges |
 //! | `PendingRequests` | The requests that wait for other peers, and their deadlines |
 //! | `Subnets` | The pools of Docker's networks |
+//! | `Bindings` | The addresses of pools whose segment is not known yet |
 //! | `Collector` | The releases that a snapshot of Docker's state may predate |
 //! | `Publisher` | The records that were last published |
 //!
 //! The first three form the `Context`, which is passed to the others.
 
+mod bindings;
 mod bootstrap;
 mod collector;
 mod context;
@@ -46,6 +48,7 @@ use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
 use tracing::{debug, info};
 
+use self::bindings::Bindings;
 use self::bootstrap::Bootstrap;
 use self::collector::Collector;
 use self::context::Context;
@@ -63,10 +66,10 @@ use super::ring::{Incarnation, PeerRingState};
 use super::state::{Entry, State};
 use super::wire::{self, Envelope, Message};
 use super::{
-    AddressRequest, AddressSpace, Config, Granted, InUse, Init, IpamError, IpamStatus, Pool,
-    PoolRequest, Reconciled, Response, SubnetOrigin,
+    AddressRequest, AddressSpace, Config, CreatedPools, Granted, InUse, Init, IpamError,
+    IpamStatus, Pool, PoolRequest, Reconciled, Response, ScopedSubnet,
 };
-use crate::common::types::PeerId;
+use crate::common::types::{NetworkId, PeerId, SegmentId};
 
 /// Interval of periodic maintenance.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -86,6 +89,7 @@ pub struct Allocator {
     takeovers: Takeovers,
     pending: PendingRequests,
     subnets: Subnets,
+    bindings: Bindings,
     collector: Collector,
     publisher: Publisher,
     tick_at: Instant,
@@ -131,6 +135,7 @@ impl Allocator {
             takeovers,
             pending: PendingRequests::default(),
             subnets: Subnets::default(),
+            bindings: Bindings::default(),
             collector: Collector::default(),
             publisher: Publisher::default(),
             tick_at: now + TICK_INTERVAL,
@@ -441,12 +446,34 @@ impl Allocator {
     pub fn release_pool(&mut self, pool: Pool) {
         self.collector.pool_released(pool.subnet);
         self.subnets.release_pool(&mut self.cx, pool);
+        self.bindings.pool_released(&mut self.cx, pool);
     }
 
     /// Records that Docker has created a network with these subnets. Later address requests are for
-    /// containers. Returns the origins of the subnets that Docker has requested.
-    pub fn network_created(&mut self, subnets: &[IpNet]) -> Vec<SubnetOrigin> {
+    /// containers.
+    pub fn network_created(&mut self, subnets: &[IpNet]) -> CreatedPools {
         self.subnets.network_created(&mut self.cx, subnets)
+    }
+
+    /// Makes a pool of a new network allocate for the network's segment.
+    pub fn bind_pool(&mut self, pool: Pool, network: &NetworkId, segment: &SegmentId) {
+        self.bindings.bind(&mut self.cx, pool, network, segment);
+    }
+
+    /// Records that Docker is about to receive an address from `pool`.
+    pub(super) fn address_granted(&mut self, pool: Pool, granted: &Granted) {
+        self.bindings.address_granted(&mut self.cx, pool, granted);
+    }
+
+    /// Records that Docker has created an endpoint with `address`.
+    pub(super) fn endpoint_created(
+        &mut self,
+        address: IpNet,
+        network: &NetworkId,
+        segment: &SegmentId,
+    ) {
+        self.bindings
+            .endpoint_created(&mut self.cx, address, network, segment);
     }
 
     /// Allocates an address.
@@ -470,20 +497,34 @@ impl Allocator {
 
         if self.subnets.is_reservation(cx, request) {
             let response = request::request_gateway(cx, pool, request.address);
+            if let Ok(Some(granted)) = &response {
+                self.bindings.address_reserved(cx, pool, granted.net);
+            }
             self.reply(id, response);
             return;
         }
 
-        match RequestKind::for_endpoint(cx, pool, request.address) {
-            Ok(kind) => self.submit(id, kind),
-            Err(error) => self.reply(id, Err(error)),
+        let kind = match RequestKind::for_endpoint(cx, pool, request.address) {
+            Ok(kind) => kind,
+            Err(error) => return self.reply(id, Err(error)),
+        };
+
+        // The address is static even if the claim fails, so that its present user does not get it
+        // again. A swarm's nodes name the addresses of all tasks, which does not make them static.
+        if let RequestKind::Exact(claim) = &kind {
+            let is_named = cx.state().segment_of(&pool).is_some();
+            if is_named || !cx.is_swarm_address(claim.address()) {
+                cx.ledger.persist(Entry::Static(claim.key));
+            }
         }
+        self.submit(id, kind);
     }
 
     /// Releases an address.
     pub fn release_address(&mut self, pool: Pool, address: IpAddr) {
         let key = self.subnets.address_key(&self.cx, pool, address);
         self.collector.address_released(key);
+        self.bindings.address_released(pool, key);
 
         // Docker does not say what the address was used for.
         let ledger = &mut self.cx.ledger;
@@ -521,12 +562,20 @@ impl Allocator {
     ///
     /// `container` is a container ID, or a name that starts with `weave:`.
     pub fn allocate(&mut self, id: u64, container: String, subnet: Option<IpNet>) {
-        let subnet = subnet.unwrap_or(self.config().default_subnet).trunc();
+        let subnet = subnet.unwrap_or(self.config().default_subnet);
+        self.allocate_in(id, container, subnet.into());
+    }
 
-        let addresses = self.state().lookup(&container);
-        if let Some(&net) = addresses.iter().find(|net| subnet.contains(&net.addr())) {
+    /// Like [`Self::allocate`], for a subnet that may be on a named segment.
+    pub(super) fn allocate_in(&mut self, id: u64, container: String, mut subnet: ScopedSubnet) {
+        subnet.net = subnet.trunc();
+
+        let addresses = self.state().lookup_with_keys(&container);
+        if let Some(&(key, net)) = addresses
+            .iter()
+            .find(|(_, net)| subnet.contains(&net.addr()))
+        {
             // The request shows that the address is still in use, so it must not be collected.
-            let key = self.state().container_key(&net);
             let holder = Holder::Container(container, net.prefix_len());
             let suspects = self.cx.ledger.suspects_mut();
             suspects.address_requested(key, &holder);
@@ -535,13 +584,13 @@ impl Allocator {
             return;
         }
 
-        if let Err(error) = subnets::given_subnet(&self.cx, subnet) {
+        if let Err(error) = subnets::given_subnet(&self.cx, subnet.net) {
             self.reply(id, Err(error));
             return;
         }
 
         let kind = RequestKind::Any {
-            sources: vec![Source::new(&self.cx, &subnet, Range::of_hosts(&subnet))],
+            sources: vec![Source::new(&self.cx, subnet, Range::of_hosts(&subnet))],
             holder: Holder::Container(container, subnet.prefix_len()),
         };
         self.submit(id, kind);
@@ -549,18 +598,31 @@ impl Allocator {
 
     /// Claims a specific address for a container. If the container is already `running` with it,
     /// the claim succeeds even if the owner does not respond.
-    pub fn claim(&mut self, id: u64, container: String, net: IpNet, running: bool) {
+    pub fn claim(
+        &mut self,
+        id: u64,
+        container: String,
+        address: impl Into<ScopedSubnet>,
+        running: bool,
+    ) {
+        let address = address.into();
+        let net = address.net;
         let prefix = net.prefix_len();
         let holder = Holder::Container(container, prefix);
-        let key = self.state().container_key(&net);
+        let key = self.state().container_key(address);
         let suspects = self.cx.ledger.suspects_mut();
         suspects.address_requested(key, &holder);
+
+        // An address that the container already has may be one that it was allocated.
+        if !running && !self.state().holders(&key).contains(&holder) {
+            self.cx.ledger.persist(Entry::Static(key));
+        }
 
         // If this host does not allocate from the subnet, there is no need to wait. Peers that do
         // will see the claim in its ring state.
         let (ring_subnet, _) = key;
         let state = self.state();
-        if ring_subnet != state.range && !state.owned_ranges.contains_key(&ring_subnet) {
+        if ring_subnet != state.range.into() && !state.owned_ranges.contains_key(&ring_subnet) {
             let undo = self.cx.ledger.hold(key, &holder);
             self.reply(id, Ok(Some(Granted { net, undo })));
             return;
@@ -582,10 +644,9 @@ impl Allocator {
 
     /// Releases all addresses of a container, or `only` the given one.
     pub fn release(&mut self, container: &str, only: Option<IpAddr>) {
-        for net in self.state().lookup(container) {
+        for (key, net) in self.state().lookup_with_keys(container) {
             if only.is_none_or(|only| only == net.addr()) {
                 let holder = Holder::Container(container.to_owned(), net.prefix_len());
-                let key = self.state().container_key(&net);
                 self.cx.ledger.release_holder(key, &holder);
                 self.retry_pending();
             }

@@ -3,15 +3,13 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use ipnet::IpNet;
-
 use super::bootstrap::Bootstrap;
 use super::context::Context;
 use super::pending::PendingRequests;
 use crate::common::types::PeerId;
 use crate::ipam::range::{Range, address};
 use crate::ipam::ring::{Held, PeerRingState, RingId};
-use crate::ipam::{IpamState, IpamStatus, PeerShare, SubnetStatus};
+use crate::ipam::{IpamState, IpamStatus, PeerShare, ScopedSubnet, SubnetStatus};
 
 /// Returns the allocator's status.
 pub(super) fn status(cx: &Context, bootstrap: &Bootstrap, pending: &PendingRequests) -> IpamStatus {
@@ -21,7 +19,7 @@ pub(super) fn status(cx: &Context, bootstrap: &Bootstrap, pending: &PendingReque
         reason += "; no addresses in use (only networks created with --ipam-driver use them)";
     }
 
-    let mut subnets = vec![subnet_status(cx, &cx.state().range)];
+    let mut subnets = vec![subnet_status(cx, &cx.state().range.into())];
     for subnet in other_subnets(cx) {
         subnets.push(subnet_status(cx, &subnet));
     }
@@ -39,16 +37,16 @@ pub(super) fn status(cx: &Context, bootstrap: &Bootstrap, pending: &PendingReque
 }
 
 /// Returns the subnets besides the main range that any peer of this ring has opened.
-fn other_subnets(cx: &Context) -> BTreeSet<IpNet> {
+fn other_subnets(cx: &Context) -> BTreeSet<ScopedSubnet> {
     if cx.state().ring_info.is_none() {
         return BTreeSet::new();
     }
 
-    let mut subnets: BTreeSet<IpNet> = cx.state().owned_ranges.keys().copied().collect();
+    let mut subnets: BTreeSet<ScopedSubnet> = cx.state().owned_ranges.keys().copied().collect();
     for (_, peer_state) in cx.ring_peers() {
         subnets.extend(peer_state.owned_ranges.keys());
     }
-    subnets.remove(&cx.state().range);
+    subnets.remove(&cx.state().range.into());
     subnets
 }
 
@@ -73,7 +71,7 @@ fn summary(cx: &Context, bootstrap: &Bootstrap, pending: &PendingRequests) -> (I
     }
 
     let range = cx.state().range;
-    let owned = cx.state().owned(&range).len();
+    let owned = cx.state().owned(&range.into()).len();
     let reason = format!("this host owns {owned} addresses of {range}");
     (IpamState::Ready, reason)
 }
@@ -231,7 +229,7 @@ fn unserved_claim(cx: &Context, claim: &Held) -> Option<String> {
     ))
 }
 
-fn subnet_status(cx: &Context, subnet: &IpNet) -> SubnetStatus {
+fn subnet_status(cx: &Context, subnet: &ScopedSubnet) -> SubnetStatus {
     let size = Range::of_net(subnet).len();
     let own = cx.state().owned(subnet);
     let mut peers = vec![PeerShare {
@@ -271,10 +269,20 @@ fn subnet_status(cx: &Context, subnet: &IpNet) -> SubnetStatus {
     };
 
     SubnetStatus {
-        subnet: *subnet,
+        subnet: subnet.net,
+        segment: subnet.segment.map(|tag| segment_name(cx, tag)),
         peers,
         unreachable,
         unaccounted,
+    }
+}
+
+/// Returns the name of the segment with this tag, or the tag if no local network is on it.
+fn segment_name(cx: &Context, tag: u32) -> String {
+    let mut bindings = cx.state().bindings.values();
+    match bindings.find(|binding| binding.segment.tag() == tag) {
+        Some(binding) => binding.segment.to_string(),
+        None => format!("{tag:08x}"),
     }
 }
 

@@ -12,7 +12,7 @@ use crate::ipam::holder::Holder;
 use crate::ipam::range::{Range, address, number};
 use crate::ipam::state::{AddressKey, Entry};
 use crate::ipam::wire::{RangeQuery, Refusal};
-use crate::ipam::{AddressSpace, Granted, IpamError, Pool, Response};
+use crate::ipam::{AddressSpace, Granted, IpamError, Pool, Response, ScopedSubnet};
 
 /// What a request is waiting for.
 #[derive(Debug, Clone)]
@@ -45,14 +45,14 @@ pub(super) struct Claim {
 /// The allocatable addresses of one subnet.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Source {
-    ring_subnet: IpNet,
+    ring_subnet: ScopedSubnet,
     hosts: Range,
     /// The length of the subnet's prefix.
     prefix: u8,
 }
 
 impl Source {
-    pub(super) fn new(cx: &Context, subnet: &IpNet, hosts: Range) -> Self {
+    pub(super) fn new(cx: &Context, subnet: ScopedSubnet, hosts: Range) -> Self {
         Self {
             ring_subnet: cx.state().ring_subnet(subnet),
             hosts,
@@ -64,6 +64,10 @@ impl Source {
     pub(super) fn describe(&self) -> String {
         let end = |number| address(&self.ring_subnet, number);
         format!("{} to {}", end(self.hosts.first), end(self.hosts.last))
+    }
+
+    fn need(&self, space: AddressSpace) -> RangeQuery {
+        (self.ring_subnet, self.hosts, space)
     }
 
     fn contains(&self, address: IpAddr) -> bool {
@@ -81,12 +85,13 @@ impl RequestKind {
     ) -> Result<Self, IpamError> {
         let networks = &cx.state().networks;
         let holder = Holder::Docker(pool.space);
+        let scoped = |subnet| cx.state().scoped(&pool, subnet);
 
         let Some(address) = address else {
             let sources = networks
                 .pools_for_any(&pool)
                 .iter()
-                .map(|pool| Source::new(cx, &pool.subnet, pool.hosts()))
+                .map(|pool| Source::new(cx, scoped(pool.subnet), pool.hosts()))
                 .collect();
             return Ok(Self::Any { sources, holder });
         };
@@ -95,7 +100,7 @@ impl RequestKind {
             return Err(not_in_subnet(address, pool.subnet));
         };
         Ok(Self::Exact(Claim {
-            key: cx.state().address_key(&subnet, address),
+            key: cx.state().address_key(scoped(subnet), address),
             holder,
             prefix: subnet.prefix_len(),
             // A swarm manager names addresses that the swarm has already assigned.
@@ -119,10 +124,7 @@ impl RequestKind {
         match self {
             Self::Any { sources, holder } => {
                 let space = holder.space();
-                sources
-                    .iter()
-                    .map(|source| (source.ring_subnet, source.hosts, space))
-                    .collect()
+                sources.iter().map(|source| source.need(space)).collect()
             }
             Self::Exact(claim) => vec![claim.need()],
             Self::Ready | Self::Removal(_) | Self::Departure => Vec::new(),
@@ -149,7 +151,7 @@ pub(super) fn grant(
     kind: &RequestKind,
 ) -> Option<Response> {
     let is_done = match kind {
-        RequestKind::Any { sources, holder } => return grant_any(cx, sources, holder),
+        RequestKind::Any { sources, holder } => return grant_any(cx, searches, sources, holder),
         RequestKind::Exact(claim) => return grant_exact(cx, searches, claim),
         RequestKind::Ready => cx.state().ring_info.is_some(),
         RequestKind::Removal(peer) => cx.peers.view().of(*peer).is_none(),
@@ -180,7 +182,9 @@ pub(super) fn request_gateway(cx: &mut Context, pool: Pool, address: Option<IpAd
         return Err(not_in_subnet(address, subnet));
     }
 
-    let key = cx.state().address_key(&subnet, address);
+    let key = cx
+        .state()
+        .address_key(cx.state().scoped(&pool, subnet), address);
     let holders = cx.state().holders(&key);
     if let Some(holder) = holders.iter().find(|holder| !holder.is_gateway()) {
         return Err(in_use_here(address, holder));
@@ -207,7 +211,7 @@ pub(super) fn allocated(address: IpAddr, prefix: u8, undo: Option<Entry>) -> Res
 /// Returns whether this departing peer still owns ranges that another peer could accept.
 fn has_ranges_to_transfer(cx: &Context) -> bool {
     let state = cx.state();
-    if state.owned(&state.range).is_empty() || cx.is_fenced() {
+    if state.owned(&state.range.into()).is_empty() || cx.is_fenced() {
         return false;
     }
 
@@ -220,7 +224,12 @@ fn has_ranges_to_transfer(cx: &Context) -> bool {
         })
 }
 
-fn grant_any(cx: &mut Context, sources: &[Source], holder: &Holder) -> Option<Response> {
+fn grant_any(
+    cx: &mut Context,
+    searches: &Searches,
+    sources: &[Source],
+    holder: &Holder,
+) -> Option<Response> {
     // An earlier request for the same container may have been abandoned by its caller.
     if let Holder::Container(container, _) = holder {
         for net in cx.state().lookup(container) {
@@ -234,24 +243,47 @@ fn grant_any(cx: &mut Context, sources: &[Source], holder: &Holder) -> Option<Re
         return None;
     }
 
-    for source in sources {
-        let Some(number) = next_free(cx, source, holder.space()) else {
-            continue;
-        };
+    let (source, number) = choose_address(cx, searches, sources, holder.space())?;
+    let key = (source.ring_subnet, number);
+    cx.ledger
+        .persist(Entry::Allocate(key, source.hosts, holder.clone()));
 
-        let key = (source.ring_subnet, number);
-        cx.ledger
-            .persist(Entry::Allocate(key, source.hosts, holder.clone()));
-
-        let address = address(&source.ring_subnet, number);
-        let undo = Entry::Release(key, holder.clone());
-        return Some(allocated(address, source.prefix, Some(undo)));
-    }
-    None
+    let address = address(&source.ring_subnet, number);
+    let undo = Entry::Release(key, holder.clone());
+    Some(allocated(address, source.prefix, Some(undo)))
 }
 
-/// Returns the next free address of a source that is not reserved.
-fn next_free(cx: &Context, source: &Source, space: AddressSpace) -> Option<u128> {
+/// Chooses a free address of this peer. It is a static one only if no peer has any other.
+fn choose_address(
+    cx: &Context,
+    searches: &Searches,
+    sources: &[Source],
+    space: AddressSpace,
+) -> Option<(Source, u128)> {
+    let first_except = |is_skipped: &dyn Fn(AddressKey) -> bool| {
+        let mut sources = sources.iter();
+        sources.find_map(|source| Some((*source, next_free(cx, source, is_skipped)?)))
+    };
+
+    // Static addresses are remembered only for local networks.
+    let is_static = |key| space == AddressSpace::Local && cx.is_static(&key);
+    if let Some(found) = first_except(&|key| is_reserved(cx, key, space) || is_static(key)) {
+        return Some(found);
+    }
+
+    let is_exhausted = |source: &Source| searches.is_exhausted(cx, &source.need(space));
+    if !sources.iter().all(is_exhausted) {
+        return None;
+    }
+    first_except(&|key| is_reserved(cx, key, space))
+}
+
+/// Returns the next free address of a source that is not skipped.
+fn next_free(
+    cx: &Context,
+    source: &Source,
+    is_skipped: impl Fn(AddressKey) -> bool,
+) -> Option<u128> {
     let state = cx.state();
     let Source {
         ring_subnet, hosts, ..
@@ -261,7 +293,7 @@ fn next_free(cx: &Context, source: &Source, space: AddressSpace) -> Option<u128>
     let first = state.next_free(&ring_subnet, hosts, cursor.unwrap_or(hosts.first))?;
 
     let mut candidate = first;
-    while is_reserved(cx, (ring_subnet, candidate), space) {
+    while is_skipped((ring_subnet, candidate)) {
         candidate = state.next_free(&ring_subnet, hosts, candidate.saturating_add(1))?;
         // The search has wrapped around.
         if candidate == first {

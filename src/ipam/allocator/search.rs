@@ -101,6 +101,44 @@ impl Searches {
         });
     }
 
+    /// Handles a transfer of static addresses, before [`Self::handle_transfer`]. Unless they were
+    /// claimed, the donor has no others left.
+    pub(super) fn handle_static_transfer(&mut self, donor: PeerId, transfer: &Transfer) {
+        let is_claimed = self.searches.keys().any(|(ring_subnet, range, _)| {
+            *ring_subnet == transfer.ring_subnet && *range == transfer.range
+        });
+        if is_claimed {
+            return;
+        }
+
+        for ((ring_subnet, range, _), search) in &mut self.searches {
+            if *ring_subnet == transfer.ring_subnet
+                && range.covers(transfer.range)
+                && let Some(response) = search.responses.get_mut(&donor)
+            {
+                *response = Some(no_free_addresses());
+            }
+        }
+    }
+
+    /// Returns whether every other owner of the wanted addresses has reported that none is free.
+    pub(super) fn is_exhausted(&self, cx: &Context, need: &RangeQuery) -> bool {
+        let Some(ring_id) = cx.state().ring_id() else {
+            return false;
+        };
+        let has_none = |peer: PeerId| {
+            let search = self.searches.get(need);
+            let response = search.and_then(|search| search.responses.get(&peer));
+            response == Some(&Some(no_free_addresses()))
+        };
+
+        let (ring_subnet, range, _) = need;
+        let owners = cx.peers.view().owners(ring_id, ring_subnet, *range);
+        owners
+            .into_iter()
+            .all(|(peer, _)| peer == cx.config().me || has_none(peer))
+    }
+
     /// Ends a search if the owner has refused it for a reason that a retry will not change, and
     /// returns that reason.
     pub(super) fn take_final_refusal(&mut self, need: &RangeQuery) -> Option<Refusal> {
@@ -213,4 +251,9 @@ impl RangeSearch {
             None => self.retry_at,
         }
     }
+}
+
+/// Returns the refusal of a peer that has nothing to transfer.
+pub(super) fn no_free_addresses() -> Refusal {
+    Refusal::Unavailable("has no free addresses".to_owned())
 }

@@ -10,9 +10,14 @@ use tracing::debug;
 
 use super::context::Context;
 use crate::common::subnet::overlap;
+use crate::ipam::holder::Holder;
 use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, SubnetOrigin, SubnetPool, subnet_v6};
+use crate::ipam::range::address;
 use crate::ipam::state::{AddressKey, Entry};
-use crate::ipam::{AddressRequest, AddressSpace, InUse, IpamError, Pool, PoolRequest};
+use crate::ipam::{
+    AddressRequest, AddressSpace, CreatedPools, InUse, IpamError, Pool, PoolRequest,
+};
+use crate::network::HOST;
 
 /// Window for detecting a pool that overlaps a network on the host.
 ///
@@ -25,12 +30,16 @@ const COLLISION_WINDOW: Duration = Duration::from_secs(2);
 /// requests, which may take a second.
 const CREATION_WINDOW: Duration = Duration::from_secs(5);
 
+/// Age at which a pool can no longer be that of a network which is yet to be created. Docker
+/// retries a call to a driver for 30 s.
+const CREATION_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// What Docker's requests have revealed about its networks. The assigned subnets themselves are
 /// durable state.
 #[derive(Debug, Default)]
 pub(super) struct Subnets {
-    /// Pools of the local networks that Docker is creating, by subnet.
-    creating: BTreeMap<IpNet, NewPool>,
+    /// Pools of the local networks that Docker is creating.
+    creating: BTreeMap<Pool, NewPool>,
     /// The pools requested so far for the most recent swarm network.
     requested_pools: BTreeSet<Pool>,
 }
@@ -38,8 +47,9 @@ pub(super) struct Subnets {
 /// A pool of a local network that Docker is creating.
 #[derive(Debug)]
 struct NewPool {
-    pool: Pool,
     origin: SubnetOrigin,
+    /// Whether its network may be the one that was created while several had its subnet.
+    may_exist: bool,
     /// When the pool or one of its reserved addresses was last requested.
     requested_at: Instant,
 }
@@ -60,7 +70,10 @@ impl Subnets {
             Some(subnet) => given_subnet(cx, subnet)?,
             None => self.choose_subnet(cx, request)?,
         };
-        let pool = Pool::new(request.space, subnet, request.range)?;
+        let mut pool = Pool::new(request.space, subnet, request.range)?;
+        if request.space == AddressSpace::Local {
+            pool.serial = Some(cx.rng.random());
+        }
         debug!(%pool, is_chosen = request.subnet.is_none(), "allocated a pool");
 
         // The subnet may be on record already, and about to be collected.
@@ -68,12 +81,15 @@ impl Subnets {
 
         match request.space {
             AddressSpace::Local => {
+                self.creating
+                    .retain(|_, other| cx.now() < other.requested_at + CREATION_TIMEOUT);
+
                 let new_pool = NewPool {
-                    pool,
                     origin: origin(request),
+                    may_exist: false,
                     requested_at: cx.now(),
                 };
-                self.creating.insert(subnet, new_pool);
+                self.creating.insert(pool, new_pool);
             }
             AddressSpace::Global => self.add_swarm_pool(cx, pool, request.continues),
         }
@@ -83,12 +99,12 @@ impl Subnets {
 
     pub(super) fn release_pool(&mut self, cx: &mut Context, pool: Pool) {
         let subnet = pool.subnet;
-        self.creating.remove(&subnet);
+        self.creating.remove(&pool);
 
         // Docker releases all pools of a network together.
         let networks = cx.state().networks.iter();
         let released: Vec<_> = networks
-            .filter(|pools| pools.contains(&pool))
+            .filter(|pools| pools.contains(&pool.without_serial()))
             .cloned()
             .collect();
         for pools in released {
@@ -115,31 +131,49 @@ impl Subnets {
     }
 
     /// Records that Docker has created a network with these subnets. Later address requests are for
-    /// containers. Returns the origins of the subnets that Docker has requested.
-    pub(super) fn network_created(
-        &mut self,
-        cx: &mut Context,
-        subnets: &[IpNet],
-    ) -> Vec<SubnetOrigin> {
-        let created: Vec<NewPool> = subnets
-            .iter()
-            .filter_map(|subnet| self.creating.remove(&subnet.trunc()))
-            .collect();
+    /// containers.
+    pub(super) fn network_created(&mut self, cx: &mut Context, subnets: &[IpNet]) -> CreatedPools {
+        let mut created = CreatedPools::default();
+        let mut pools = BTreeSet::new();
 
-        record_network(cx, created.iter().map(|new| new.pool).collect());
-        created.into_iter().map(|new| new.origin).collect()
+        for subnet in subnets {
+            let mut candidates = Vec::new();
+            for (pool, new_pool) in &mut self.creating {
+                if pool.subnet == subnet.trunc() {
+                    new_pool.may_exist = true;
+                    candidates.push((*pool, &*new_pool));
+                }
+            }
+            let Some(&(pool, latest)) = candidates.iter().max_by_key(|(_, new)| new.requested_at)
+            else {
+                continue;
+            };
+
+            created.origins.push(latest.origin.clone());
+            pools.insert(pool.without_serial());
+
+            // Several candidates all stay, so that none of their networks is given a later pool.
+            if candidates.len() == 1 {
+                self.creating.remove(&pool);
+                created.identified.push(pool);
+            }
+        }
+
+        record_network(cx, pools);
+        created
     }
 
     /// Returns whether a request is for a gateway or an auxiliary address. Such a request extends
     /// the time for which its network counts as being created.
     pub(super) fn is_reservation(&mut self, cx: &Context, request: &AddressRequest) -> bool {
         let subnet = request.pool.subnet;
-        let Some(new_pool) = self.creating.get_mut(&subnet) else {
+        let Some(new_pool) = self.creating.get_mut(&request.pool) else {
             return request.gateway;
         };
 
         // Swarm managers reserve the auxiliary addresses of their networks themselves.
-        let is_being_created = cx.now() < new_pool.requested_at + CREATION_WINDOW;
+        let is_being_created =
+            !new_pool.may_exist && cx.now() < new_pool.requested_at + CREATION_WINDOW;
         if !is_being_created || cx.is_swarm_address(subnet.network()) {
             return request.gateway;
         }
@@ -157,7 +191,7 @@ impl Subnets {
     pub(super) fn address_key(&self, cx: &Context, pool: Pool, address: IpAddr) -> AddressKey {
         let state = cx.state();
         if let Some(containing) = state.networks.pool_of(&pool, address) {
-            return state.address_key(&containing.subnet, address);
+            return state.address_key(state.scoped(&pool, containing.subnet), address);
         }
 
         // Until Docker reveals which pools belong together, search all swarm pools.
@@ -165,7 +199,7 @@ impl Subnets {
             .swarm_pools
             .iter()
             .find(|subnet| subnet.contains(&address));
-        state.address_key(swarm_pool.unwrap_or(&pool.subnet), address)
+        state.address_key(*swarm_pool.unwrap_or(&pool.subnet), address)
     }
 
     /// Records a swarm network's pool. If it `continues` a network, it joins the preceding pools.
@@ -217,15 +251,26 @@ impl Subnets {
 
     /// Fails if Docker has only just been given this subnet; see [`COLLISION_WINDOW`].
     fn check_not_rejected(&self, cx: &Context, name: &str, subnet: IpNet) -> Result<(), IpamError> {
-        if let Some(previous) = self.creating.get(&subnet)
-            && cx.now() < previous.requested_at + COLLISION_WINDOW
-        {
-            return Err(IpamError::Invalid(format!(
-                "Docker rejected subnet {subnet} of network {name}, because it overlaps a route or \
-                 name server of this host: specify a different one with --subnet on all hosts"
-            )));
+        let is_rejected = self.creating.iter().any(|(pool, previous)| {
+            pool.subnet == subnet && cx.now() < previous.requested_at + COLLISION_WINDOW
+        });
+        if !is_rejected {
+            return Ok(());
         }
-        Ok(())
+
+        let cause = match exposed_address(cx, subnet) {
+            Some(exposed) => format!(
+                "this host still has a route to it from `weave expose`: run `weave hide {exposed}`, \
+                 and expose the network again once it exists, or specify the subnet, which Docker \
+                 then does not check"
+            ),
+            None => "it overlaps a route or name server of this host: specify a different one \
+                     with --subnet on all hosts"
+                .to_owned(),
+        };
+        Err(IpamError::Invalid(format!(
+            "Docker rejected subnet {subnet} of network {name}, because {cause}"
+        )))
     }
 
     /// Chooses a subnet that no host uses. `size` is its prefix length.
@@ -251,7 +296,7 @@ impl Subnets {
         let start = cx.rng.random_range(0..subnet_pool.count());
         let Some(subnet) = first_free(cx, subnet_pool.subnets_from(start)) else {
             // Docker keeps the subnets that it rejects until it has found a usable one.
-            let rejected = self.creating.keys().filter(|subnet| usual.has(subnet));
+            let rejected = self.creating.keys().filter(|pool| usual.has(&pool.subnet));
             return Err(exhausted(subnet_pool, rejected.count()));
         };
 
@@ -259,6 +304,22 @@ impl Subnets {
             .persist(Entry::Subnet((String::new(), subnet), true));
         Ok(subnet)
     }
+}
+
+/// Returns the host's own address from `weave expose` whose subnet overlaps `subnet`.
+fn exposed_address(cx: &Context, subnet: IpNet) -> Option<IpNet> {
+    for ((ring_subnet, number), holders) in cx.state().in_use() {
+        for holder in holders {
+            if let Holder::Container(name, prefix) = holder
+                && name.starts_with(HOST)
+                && let Ok(exposed) = IpNet::new(address(&ring_subnet, number), *prefix)
+                && overlap(&exposed.trunc(), &subnet)
+            {
+                return Some(exposed);
+            }
+        }
+    }
+    None
 }
 
 /// Fails if another network on this host has the subnet of a named network.

@@ -1,7 +1,6 @@
 //! Tracks for how long Docker's snapshots have not listed a recorded resource.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::time::Instant;
 
 use ipnet::IpNet;
@@ -10,7 +9,6 @@ use crate::common::suspects::{self, Grace};
 use crate::ipam::Pool;
 use crate::ipam::gc::MISSES_TO_COLLECT;
 use crate::ipam::holder::Holder;
-use crate::ipam::range::address;
 use crate::ipam::state::{AddressKey, Entry, State};
 
 /// The candidates for garbage collection. Not persisted: a restart only delays collection.
@@ -55,7 +53,7 @@ impl Suspects {
         self.missing.retain(|resource| match resource {
             Resource::Subnet(_, other) | Resource::SwarmPool(other) => *other != subnet,
             Resource::Network(pools) => pools.iter().all(|pool| pool.subnet != subnet),
-            Resource::Address(..) | Resource::Borrowed(_) => true,
+            Resource::Address(..) | Resource::Borrowed(_) | Resource::Binding(_) => true,
         });
     }
 
@@ -92,15 +90,14 @@ pub(super) enum Resource {
     Subnet(String, IpNet),
     SwarmPool(IpNet),
     Network(BTreeSet<Pool>),
+    Binding(u32),
 }
 
 impl Resource {
-    pub(super) fn address(&self) -> Option<IpAddr> {
+    pub(super) fn key(&self) -> Option<AddressKey> {
         match self {
-            Self::Address((ring_subnet, number), _) | Self::Borrowed((ring_subnet, number)) => {
-                Some(address(ring_subnet, *number))
-            }
-            Self::Subnet(..) | Self::SwarmPool(_) | Self::Network(_) => None,
+            Self::Address(key, _) | Self::Borrowed(key) => Some(*key),
+            Self::Binding(_) | Self::Subnet(..) | Self::SwarmPool(_) | Self::Network(_) => None,
         }
     }
 }

@@ -24,12 +24,12 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use ipnet::IpNet;
 use tracing::{debug, info, warn};
 
 use super::context::Context;
 use super::transfer::serve_claims;
 use crate::common::types::PeerId;
+use crate::ipam::ScopedSubnet;
 use crate::ipam::range::{RangeSet, describe};
 use crate::ipam::ring::{Epoch, Incarnation, PeerRingState, TakeoverProposal};
 use crate::ipam::state::Entry;
@@ -355,8 +355,8 @@ impl Takeovers {
         // The main range is missing from `owned_ranges` until a peer has opened it.
         let mut logged_ranges = owned_ranges.clone();
         logged_ranges
-            .entry(dead.range)
-            .or_insert_with(|| dead.owned(&dead.range));
+            .entry(dead.range.into())
+            .or_insert_with(|| dead.owned(&dead.range.into()));
         info!(
             peer = target.peer.called(&dead.nickname),
             ranges = %describe_all(&logged_ranges),
@@ -364,6 +364,10 @@ impl Takeovers {
             "took over the IP ranges of a peer"
         );
 
+        // The dead peer's services may be about to start on another host.
+        for key in &dead.statics {
+            cx.ledger.persist(Entry::Static(*key));
+        }
         cx.ledger.persist(Entry::TakeOver {
             incarnation: target,
             announced: dead.removed,
@@ -386,9 +390,9 @@ impl Takeovers {
     /// Handles the news that `taker` has taken over the ranges of an incarnation.
     fn handle_eviction(&mut self, cx: &mut Context, evicted: Incarnation, taker: PeerId) {
         if let Some(dead) = cx.peers.view().get(&evicted) {
-            let subnets = dead.owned_ranges.keys().chain([&dead.range]);
+            let subnets = dead.owned_ranges.keys().copied().chain([dead.range.into()]);
             let ranges = subnets
-                .map(|subnet| (*subnet, dead.owned(subnet)))
+                .map(|subnet| (subnet, dead.owned(&subnet)))
                 .collect();
             info!(
                 peer = evicted.peer.called(&dead.nickname),
@@ -728,7 +732,7 @@ fn ranges_left_by(
     target: Incarnation,
     dead: &PeerRingState,
     own: &PeerRingState,
-    ring_subnet: &IpNet,
+    ring_subnet: &ScopedSubnet,
 ) -> RangeSet {
     let view = cx.peers.view();
 
@@ -791,10 +795,10 @@ fn eviction_reason(cx: &Context, incarnation: Incarnation) -> &'static str {
     }
 }
 
-fn describe_all(ranges: &BTreeMap<IpNet, RangeSet>) -> String {
+fn describe_all(ranges: &BTreeMap<ScopedSubnet, RangeSet>) -> String {
     describe(
         ranges
             .iter()
-            .flat_map(|(subnet, set)| set.iter().map(|range| (*subnet, range))),
+            .flat_map(|(subnet, set)| set.iter().map(|range| (subnet.net, range))),
     )
 }

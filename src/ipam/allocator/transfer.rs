@@ -3,24 +3,21 @@
 //! A transfer is one durable step, after which the donor no longer owns the range. The donor
 //! advertises the transfer in its ring state until the recipient's ring state acknowledges it.
 
-use ipnet::IpNet;
 use tracing::{debug, info};
 
 use super::context::Context;
-use super::search::Searches;
+use super::search::{Searches, no_free_addresses};
 use crate::common::types::PeerId;
-use crate::ipam::AddressSpace;
 use crate::ipam::holder::Holder;
 use crate::ipam::range::{Range, describe};
 use crate::ipam::ring::{Incarnation, PeerRingState, Transfer};
 use crate::ipam::state::{AddressKey, Entry};
 use crate::ipam::wire::{Message, RangeRequest, Refusal};
+use crate::ipam::{AddressSpace, ScopedSubnet};
 
 /// Minimum ring size assumed when sizing a transfer, which is limited to half of an equal share.
 /// With halving alone, the tenth requester would receive almost nothing.
 const MIN_ASSUMED_PEERS: u128 = 4;
-
-const NO_FREE_ADDRESSES: &str = "has no free addresses";
 
 /// Maximum number of unacknowledged transfers to one peer. Only an unresponsive peer reaches it.
 const MAX_UNACKNOWLEDGED: usize = 256;
@@ -94,7 +91,7 @@ pub(super) fn transfer_all(cx: &mut Context) {
 
     // The main range is included even if no peer has opened it.
     let mut ring_subnets = cx.ring_subnets();
-    ring_subnets.insert(cx.state().range);
+    ring_subnets.insert(cx.state().range.into());
 
     for ring_subnet in ring_subnets {
         let owned = cx.state().owned(&ring_subnet).into_owned();
@@ -152,8 +149,9 @@ fn donate(cx: &mut Context, requester: Incarnation, request: &RangeRequest) -> R
     // Give at most half of an equal share, so that enough remains for later requesters.
     let peer_count = (cx.ring_peers().count() as u128 + 1).max(MIN_ASSUMED_PEERS);
     let max_len = wanted.len() / (2 * peer_count);
-    let Some(range) = cx.state().spare(&ring_subnet, wanted, max_len) else {
-        return Err(unavailable(NO_FREE_ADDRESSES));
+    let statics = cx.statics_in(&ring_subnet);
+    let Some(range) = cx.state().spare(&ring_subnet, wanted, max_len, &statics) else {
+        return Err(no_free_addresses());
     };
 
     start_transfer(cx, requester, ring_subnet, range, false);
@@ -180,7 +178,7 @@ fn check_request(
 
     let (ring_subnet, wanted, _) = request.need;
     if !wanted.is_within(&ring_subnet) {
-        return Err(unavailable(NO_FREE_ADDRESSES));
+        return Err(no_free_addresses());
     }
 
     let unacknowledged = state
@@ -215,7 +213,7 @@ fn donate_address(
     space: AddressSpace,
 ) -> Result<(), Refusal> {
     if !cx.state().owns(&key) {
-        return Err(unavailable(NO_FREE_ADDRESSES));
+        return Err(no_free_addresses());
     }
 
     // The only address that moves while in use is a swarm service's, to another manager.
@@ -264,7 +262,7 @@ fn unavailable(reason: &str) -> Refusal {
 fn start_transfer(
     cx: &mut Context,
     to: Incarnation,
-    ring_subnet: IpNet,
+    ring_subnet: ScopedSubnet,
     range: Range,
     in_use: bool,
 ) {
@@ -273,7 +271,7 @@ fn start_transfer(
 
     info!(
         peer = cx.peers.label(to.peer),
-        range = %describe([(ring_subnet, range)]),
+        range = %describe([(ring_subnet.net, range)]),
         "transferred an IP range to a peer"
     );
     cx.ledger.persist(Entry::Donate(Transfer {
@@ -314,9 +312,15 @@ fn accept_transfers(
     for transfer in &accepted {
         info!(
             peer = cx.peers.label(donor.peer),
-            range = %describe([(transfer.ring_subnet, transfer.range)]),
+            range = %describe([(transfer.ring_subnet.net, transfer.range)]),
             "received an IP range from a peer"
         );
+
+        // An address that is in use here was transferred because this peer claims it.
+        let first = (transfer.ring_subnet, transfer.range.first);
+        if cx.is_static(&first) && cx.state().holders(&first).is_empty() {
+            searches.handle_static_transfer(donor.peer, transfer);
+        }
         searches.handle_transfer(donor.peer, transfer);
     }
     cx.ledger.persist(Entry::Accept(donor.peer, accepted));

@@ -227,7 +227,7 @@ fn local_task_does_not_pin_its_address_to_a_former_leader() {
     };
     host.reconcile(&running, 1);
     let state = host.peer.allocator.state();
-    let key = state.address_key(&task.0, task.1);
+    let key = state.address_key(task.0, task.1);
     assert_eq!(state.holders(&key), [Holder::Docker(AddressSpace::Global)]);
     assert_eq!(state.borrowed, [key].into());
     host.collect(&manager(&[], false));

@@ -17,6 +17,8 @@ use crate::ipam::paxos::{Ballot, PaxosRecord};
 use crate::ipam::wire::{Message, Refusal};
 
 mod collection;
+mod segments;
+mod statics;
 
 const STEP: Duration = Duration::from_millis(10);
 
@@ -513,7 +515,10 @@ fn manager_skips_swarm_addresses_after_state_loss() {
     manager.allocator.at(now).release_address(any.pool, ip(3));
     manager.settle();
     assert_eq!(
-        manager.allocator.state().holders(&(range(), 0x0a28_0003)),
+        manager
+            .allocator
+            .state()
+            .holders(&(range().into(), 0x0a28_0003)),
         []
     );
 }
@@ -743,7 +748,7 @@ fn first_peer_up_after_an_outage_waits_for_a_majority() {
 fn peer_keeps_its_ranges_when_its_records_expire() {
     let now = Instant::now();
     let [mut one, two] = <[Peer; 2]>::try_from(initial_peers(2, now)).ok().unwrap();
-    let half = one.allocator.state().owned(&range()).len();
+    let half = one.allocator.state().owned(&range().into()).len();
     let lost = two.allocator.incarnation();
     one.allocator.handle_unreachable(lost.peer, now);
     for days in [7, 8] {
@@ -754,7 +759,7 @@ fn peer_keeps_its_ranges_when_its_records_expire() {
         one.wait_until(now);
         one.wait_until(now + Duration::from_secs(60));
     }
-    assert_eq!(one.allocator.state().owned(&range()).len(), half);
+    assert_eq!(one.allocator.state().owned(&range().into()).len(), half);
 }
 
 /// The initial peers withdraw their votes once all have taken their slots. A peer that kept waiting
@@ -775,7 +780,7 @@ fn late_joiner_knows_it_is_not_an_initial_peer() {
 /// ranges and transferred some of them.
 #[test]
 fn late_slot_does_not_undo_transfers() {
-    let ring_subnet: IpNet = "10.40.0.0/24".parse().unwrap();
+    let ring_subnet = ScopedSubnet::from("10.40.0.0/24".parse::<IpNet>().unwrap());
     let all = Range::of_net(&ring_subnet);
     let ring_info = |slots: &[u16]| {
         Entry::JoinRing(RingInfo {
@@ -860,12 +865,12 @@ fn clone_owns_no_ranges() {
     let now = Instant::now();
     let mut original = Peer::start(1, Init::Consensus { expected: 1 }, now);
     original.allocate(1, now);
-    assert!(!original.allocator.state().owned(&range()).is_empty());
+    assert!(!original.allocator.state().owned(&range().into()).is_empty());
     let cloned = original.allocator.state().clone();
     let clone = Peer::with(cloned, 2, Init::Observer, now);
     let state = clone.allocator.state();
     assert_eq!(state.ring_info, None);
-    assert!(state.owned(&range()).is_empty());
+    assert!(state.owned(&range().into()).is_empty());
     assert_eq!(state.held().count(), 1);
 }
 
@@ -877,13 +882,13 @@ fn clone_with_a_full_disk_owns_no_ranges() {
     original.allocate(1, now);
     original.settle();
     let on_disk = original.allocator.state().clone();
-    assert!(!on_disk.owned(&range()).is_empty());
+    assert!(!on_disk.owned(&range().into()).is_empty());
     let mut clone = Peer::with(on_disk, 2, Init::Observer, now);
     clone.allocator.store_failed("no space left".to_owned());
-    assert!(clone.allocator.state().owned(&range()).is_empty());
+    assert!(clone.allocator.state().owned(&range().into()).is_empty());
     clone.allocator.store_recovered();
     clone.settle();
-    assert!(clone.allocator.state().owned(&range()).is_empty());
+    assert!(clone.allocator.state().owned(&range().into()).is_empty());
 }
 
 /// Returns a peer that has bootstrapped a ring by itself.

@@ -99,12 +99,21 @@ pub(super) fn is_used(local: &LocalHost, peers: &Peers, address: IpNet) -> bool 
     // `weave attach` creates its network only after allocating the address.
     segments.insert(SegmentId::of_subnets([subnet]));
 
-    let ip = address.addr();
-    segments.iter().any(|segment| {
-        let mut endpoints = local.endpoints_on(segment);
-        endpoints.any(|endpoint| endpoint.has_address(ip))
-            || !peers.current_holders(segment, Address::Ip(ip)).is_empty()
-    })
+    segments
+        .iter()
+        .any(|segment| is_used_on(local, peers, segment, address.addr()))
+}
+
+/// Like [`is_used`], for an endpoint on `segment`.
+pub(super) fn is_used_on(
+    local: &LocalHost,
+    peers: &Peers,
+    segment: &SegmentId,
+    ip: IpAddr,
+) -> bool {
+    let mut endpoints = local.endpoints_on(segment);
+    endpoints.any(|endpoint| endpoint.has_address(ip))
+        || !peers.current_holders(segment, Address::Ip(ip)).is_empty()
 }
 
 /// Returns a warning for each IP or MAC address conflict that involves a local endpoint.

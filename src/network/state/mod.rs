@@ -285,6 +285,11 @@ impl NetworkState {
         conflicts::is_used(&self.local, &self.peers, address)
     }
 
+    /// Like [`Self::is_used`], for an endpoint on `segment`.
+    pub(super) fn is_used_on(&self, segment: &SegmentId, address: IpAddr) -> bool {
+        conflicts::is_used_on(&self.local, &self.peers, segment, address)
+    }
+
     /// Returns whether an endpoint on the segment has `address`, even on an unreachable host.
     pub(super) fn has_address(&self, segment: &SegmentId, address: IpAddr) -> bool {
         let mut local = self.local.endpoints_on(segment);

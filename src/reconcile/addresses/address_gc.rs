@@ -111,7 +111,12 @@ async fn snapshot(deps: &Dependencies, drivers: &BTreeSet<String>) -> Result<InU
 
     // Docker knows neither the attachments, nor the endpoints whose deletion we have missed.
     in_use.containers.extend(deps.attachments.holders());
-    let endpoints = deps.networks.status().endpoints.into_iter();
-    in_use.driver_endpoints = endpoints.flat_map(|endpoint| endpoint.addresses).collect();
+    for endpoint in deps.networks.status().endpoints {
+        in_use.driver_endpoints.extend(&endpoint.addresses);
+        if endpoint.segment.is_named() {
+            let usage = in_use.segments.entry(endpoint.segment).or_default();
+            usage.driver_endpoints.extend(endpoint.addresses);
+        }
+    }
     Ok(in_use)
 }

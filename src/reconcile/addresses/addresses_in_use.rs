@@ -6,9 +6,10 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use crate::common::lookup::short_id;
+use crate::common::types::SegmentId;
 use crate::docker::engine::{Engine, EngineError, IpamConfig, Network, found, parse_address};
 use crate::docker::mirror::{Container, Containers, Swarm};
-use crate::ipam::pools::NAME_OPTION;
+use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
 use crate::ipam::{AddressSpace, InUse, Pool, SwarmUsage};
 
 /// The names of Docker's own IPAM drivers.
@@ -32,11 +33,15 @@ pub(super) async fn snapshot(
 
     let mut ours = Vec::new();
     for network in engine.all_networks().await? {
+        in_use.network_ids.insert(network.id.clone());
+
         if drivers.contains(&network.ipam.driver) {
+            let segment = named_segment(&network, drivers);
+
             // Unlike the container list, this includes containers that are still starting.
             let details = found(engine.network(&network.id).await)?.unwrap_or_default();
-            add_endpoints(&mut in_use, &network, &details, containers);
-            add_network(&mut in_use, &network);
+            add_endpoints(&mut in_use, &network, segment.clone(), &details, containers);
+            add_network(&mut in_use, &network, segment);
             ours.push(network);
         } else if !BUILT_IN_IPAM.contains(&network.ipam.driver.as_str()) {
             // This may be our driver under a name that it no longer has.
@@ -58,6 +63,7 @@ pub(super) async fn snapshot(
 fn add_endpoints(
     in_use: &mut InUse,
     network: &Network,
+    segment: Option<SegmentId>,
     details: &Network,
     containers: &Containers,
 ) {
@@ -76,14 +82,16 @@ fn add_endpoints(
     let addresses = addresses
         .into_iter()
         .filter_map(|address| with_subnet(network, address));
-    match address_space(network) {
-        AddressSpace::Global => in_use.global.extend(addresses),
-        AddressSpace::Local => in_use.local.extend(addresses),
-    }
+    let listed = match (segment, address_space(network)) {
+        (Some(segment), _) => &mut in_use.segments.entry(segment).or_default().local,
+        (None, AddressSpace::Global) => &mut in_use.global,
+        (None, AddressSpace::Local) => &mut in_use.local,
+    };
+    listed.extend(addresses);
 }
 
 /// Adds a network's pools and reserved addresses.
-fn add_network(in_use: &mut InUse, network: &Network) {
+fn add_network(in_use: &mut InUse, network: &Network, segment: Option<SegmentId>) {
     let space = address_space(network);
     in_use.pools.extend(network.subnets());
 
@@ -101,6 +109,11 @@ fn add_network(in_use: &mut InUse, network: &Network) {
     for address in configs.iter().flat_map(reserved_addresses) {
         if let Some((subnet, address)) = with_subnet(network, address) {
             in_use.reserved.insert((subnet, address, space));
+
+            if let Some(segment) = segment.clone() {
+                let usage = in_use.segments.entry(segment).or_default();
+                usage.reserved.insert((subnet, address));
+            }
         }
     }
 
@@ -178,6 +191,18 @@ async fn swarm_addresses(
         }
     }
     Ok(addresses)
+}
+
+/// Returns the segment of a local network of our driver, if the user has named it.
+fn named_segment(network: &Network, drivers: &BTreeSet<String>) -> Option<SegmentId> {
+    if address_space(network) == AddressSpace::Global || !drivers.contains(&network.driver) {
+        return None;
+    }
+
+    let for_ipam = network.ipam.options.get(NAME_OPTION);
+    let for_ipam = for_ipam.filter(|name| !name.is_empty() && *name != DEFAULT_NETWORK);
+    let name = network.options.get(NAME_OPTION).or(for_ipam)?;
+    Some(SegmentId::of_name(name))
 }
 
 fn address_space(network: &Network) -> AddressSpace {

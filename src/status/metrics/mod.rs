@@ -509,7 +509,10 @@ fn allocator(metrics: &mut Snapshot, ipam: &IpamStatus) {
 
     let mut owned = Vec::new();
     for status in &ipam.subnets {
-        let subnet = labels(&[("subnet", &status.subnet)]);
+        let mut subnet = labels(&[("subnet", &status.subnet)]);
+        if let Some(segment) = &status.segment {
+            subnet.extend(labels(&[("segment", segment)]));
+        }
         for owner in &status.peers {
             let peer = peer_labels(&owner.nickname, owner.peer);
             // An IPv6 subnet can exceed the 64-bit integers that the encoder supports.

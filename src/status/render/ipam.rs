@@ -25,7 +25,7 @@ pub(super) fn ipam(report: &Report, text: &mut Text) {
     for status in &ipam.subnets {
         for share in &status.peers {
             text.add_row([
-                cell(status.subnet),
+                cell(status),
                 cell(names.unique(share.peer)),
                 cell(share.addresses),
                 cell(percent(share.share)),
@@ -41,7 +41,7 @@ pub(super) fn ipam(report: &Report, text: &mut Text) {
             (status.unaccounted, "without a known owner"),
         ] {
             if number > 0 {
-                text.add_line(format!("{}: {number} addresses {owner}", status.subnet));
+                text.add_line(format!("{status}: {number} addresses {owner}"));
             }
         }
     }

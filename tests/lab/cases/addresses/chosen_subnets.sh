@@ -28,6 +28,18 @@ on 1 ip route add 10.48.0.0/12 dev eth0
 assert_refused 'overlaps a route' network 1 routed --ipam-driver "$PLUGIN" --ipam-opt works.weave.network=routed
 on 1 ip route del 10.48.0.0/12 dev eth0
 
+# The host's own route outlasts a network, as after `docker compose down`. Both remedies work.
+recreate() { network 1 early --ipam-driver "$PLUGIN" --ipam-opt works.weave.network=early "$@"; }
+early=$(subnet 1 early)
+exposed=$(weave 1 expose early)/${early#*/}
+d 1 rm -f early proxy >/dev/null
+d 1 network rm early >/dev/null
+assert_refused "weave hide $exposed" recreate
+recreate --subnet "$early"
+d 1 network rm early >/dev/null
+weave 1 hide "$exposed" >/dev/null
+recreate
+
 for name in named unnamed; do weave 1 hide "net:$(subnet 1 $name)" >/dev/null; done
 weave 1 hide >/dev/null
 clean_host 1

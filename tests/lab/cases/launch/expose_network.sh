@@ -24,8 +24,16 @@ scenario "other containers on the host do not get in with its address"
 run 1 stranger bridge
 assert_denied 1 stranger tcp "$db" 80
 
-scenario "mistakes"
+scenario "another project has the same names and addresses"
 project_network 1 blog
+run 1 blog-db blog --network-alias db
+blog_db=$(address 1 blog-db blog)
+wait_for 10 prints "$blog_db" weave 1 dns-lookup db.blog
+assert_eq "$(weave 1 dns-lookup db.shop)" "$db" 'the address of a name on a network'
+assert_eq "$(weave 1 dns-lookup db)" "$db" 'the address on the exposed network'
+assert_refused 'has no address' weave 1 dns-lookup blog-db
+
+scenario "mistakes"
 assert_refused 'run `weave hide shop` first' weave 1 expose blog
 assert_refused 'nobody has no address' weave 1 dns-lookup nobody
 assert_refused 'no network named nowhere' weave 1 expose nowhere

@@ -1,0 +1,70 @@
+#!/usr/bin/env bash
+# A static address stays free while its container is down, and each named segment has addresses of
+# its own, as the projects of the README's Compose file do.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/addresses.sh"
+
+project() { # N NAME
+  network "$1" "$2" -o "works.weave.network=$2" --ipam-driver "$PLUGIN" \
+    --subnet 10.90.0.0/16 --ipv6 --subnet fd00:90::/64
+}
+addresses() { # N CONTAINER
+  d "$1" inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}} {{.GlobalIPv6Address}}{{end}}' "$2"
+}
+# These are the lowest addresses of the host that owns them, and of any host that receives them.
+STATIC='10.90.0.1 fd00:90::1'
+run_static() { run "$1" "$2" "$3" --ip "${STATIC% *}" --ip6 "${STATIC#* }"; } # N NAME NETWORK
+assert_stays_free() { # N: starts a container without a static address
+  run "$1" app shop
+  assert_omits '10\.90\.0\.1 |::1$' addresses "$1" app
+  d "$1" rm -f app >/dev/null
+}
+
+mesh_up 2
+for number in 1 2; do project $number shop; done
+
+scenario 'a static address after its container and network were removed, on each host'
+for number in 1 2; do
+  run_static $number dns shop
+  clean_host $number
+  project $number shop
+  for other in 1 2; do assert_stays_free $other; done
+done
+
+scenario 'after a reboot'
+run_static 2 dns shop
+lab reboot 2
+wait_for 30 has_connections 2 1
+assert_stays_free 2
+d 2 start dns >/dev/null
+
+scenario 'two projects have the same addresses'
+for number in 1 2; do project $number blog; done
+run_static 2 blog-dns blog
+assert_refused 'already used' d 1 run --rm --network blog --ip 10.90.0.1 lab true
+for name in shop blog; do run 1 $name $name; done
+assert_eq "$(addresses 1 blog)" "$(addresses 1 shop)" "addresses of the projects' first containers"
+for name in shop blog; do reaches 1 $name 10.90.0.1; done
+assert_contains "$(weave 1 status ipam)" '10.90.0.0/16 (name:blog)'
+
+scenario "the host's address comes from the project's addresses"
+read -r exposed _ < <(weave 1 expose shop)
+run 1 second blog
+assert_eq "$(address 1 second blog)" "$exposed" 'the next address of the other project'
+weave 1 hide shop >/dev/null
+
+scenario 'after the loss of the IPAM journal'
+d 2 plugin disable -f "$PLUGIN" >/dev/null
+on 2 rm -rf /var/lib/weave/ipam
+d 2 plugin enable "$PLUGIN" >/dev/null
+wait_for 15 has_connections 2 1
+wait_for 30 nothing_lost 1
+for name in dns blog-dns; do
+  wait_for 10 d 2 restart -t 0 $name
+  assert_eq "$(addresses 2 $name)" "$STATIC" "addresses of $name"
+done
+for name in shop blog; do
+  assert_contains "$(weave 2 status ipam)" "10.90.0.0/16 (name:$name)"
+  wait_for 10 reaches 1 $name 10.90.0.1
+done
+for number in 1 2; do wait_for 15 no_conflicts $number; done
