@@ -102,6 +102,19 @@ async fn a_local_network_with_subnet_gateway_and_aux_address() {
 }
 
 #[tokio::test]
+async fn networks_with_one_subnet_are_created_in_turn() {
+    let dir = tempfile::tempdir().unwrap();
+    let host = start(dir.path(), config());
+    let create = async || {
+        let request = pool(AddressSpace::Local, Some("10.6.0.0/16"), None);
+        let pool = host.ipam.request_pool(request).await.unwrap();
+        tokio::task::yield_now().await;
+        assert_eq!(host.ipam.network_created(&[pool.subnet]).identified, [pool]);
+    };
+    tokio::join!(create(), create());
+}
+
+#[tokio::test]
 async fn ipv6_subnets_are_allocated_from() {
     let dir = tempfile::tempdir().unwrap();
     let host = start(dir.path(), config());

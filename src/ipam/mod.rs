@@ -4,8 +4,8 @@
 //! # Why no address is allocated twice
 //!
 //! Addresses come from *ring subnets*: the main range, each user-supplied subnet outside it, and
-//! each subnet of a named segment ([`ScopedSubnet`]). Every address of a ring subnet has at most one
-//! owner at any time, and only the owner allocates it.
+//! each subnet of a named segment ([`ScopedSubnet`]). Every address of a ring subnet has at most
+//! one owner at any time, and only the owner allocates it.
 //!
 //! - **Bootstrap.** The initial peers of the ring are chosen once, either by Paxos among the
 //!   expected peers (`paxos.rs`) or from a seed list in the settings. Initial peer *i* of *n* owns
@@ -49,6 +49,7 @@ use futures_util::future::join_all;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use tokio::time::{Instant, sleep};
 
 use self::allocator::Allocator;
 use self::holder::Holder;
@@ -90,6 +91,13 @@ pub use gc::{InUse, Reconciled, SegmentUsage, SwarmUsage};
 pub use pools::{CreatedPools, Pool, SubnetOrigin, SubnetPool};
 pub use scoped_subnet::ScopedSubnet;
 pub use status::{IpamState, IpamStatus, PeerShare, SubnetStatus};
+
+/// How long a request for a pool waits for Docker to create another network with the same subnet,
+/// which normally takes milliseconds. The network driver identifies a pool only by its subnet.
+const TURN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Interval for checking whether that network has been created.
+const TURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How the ring is bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -283,10 +291,22 @@ impl Ipam {
         self.shared.is_ok()
     }
 
-    /// Allocates a pool.
+    /// Allocates a pool, after a short wait for any other new network with the same subnet.
     pub async fn request_pool(&self, request: PoolRequest) -> Result<Pool, IpamError> {
-        self.change(|allocator| allocator.request_pool(&request))
-            .await?
+        let deadline = Instant::now() + TURN_TIMEOUT;
+        loop {
+            let attempt = |allocator: &mut Allocator| {
+                if allocator.is_ambiguous(&request) && Instant::now() < deadline {
+                    return None;
+                }
+                Some(allocator.request_pool(&request))
+            };
+
+            if let Some(result) = self.change(attempt).await? {
+                return result;
+            }
+            sleep(TURN_POLL_INTERVAL).await;
+        }
     }
 
     /// Releases a pool. Releasing an unknown pool succeeds.

@@ -295,7 +295,7 @@ impl State {
             Entry::Static(key) => self.statics.insert(*key),
             Entry::Borrow(key, present) => {
                 put(&mut self.borrowed, *key, *present);
-                // Until its subnet is known as the swarm's, a task's address looks like a static one.
+                // A task's address looks static until its subnet is known to be the swarm's.
                 self.statics.remove(key);
             }
             Entry::SwarmPool(pool, present) => put(&mut self.swarm_pools, *pool, *present),
@@ -364,8 +364,8 @@ impl State {
         !self.owned_ranges.contains_key(&key.0)
     }
 
-    /// Returns the ring subnet for `subnet`: the main range if that contains it and no named segment
-    /// has it, otherwise the subnet itself.
+    /// Returns the ring subnet for `subnet`: the main range if that contains it and no named
+    /// segment has it, otherwise the subnet itself.
     pub fn ring_subnet(&self, subnet: ScopedSubnet) -> ScopedSubnet {
         if subnet.segment.is_none() && self.range.contains(&subnet.net) {
             return self.range.into();
@@ -750,7 +750,7 @@ impl State {
         }
     }
 
-    /// Removes a binding, and closes its ring subnet if that is just as it was before it was opened.
+    /// Removes a binding, and closes its ring subnet if that is still as it was when opened.
     /// Otherwise, every project that has ever run would stay in the ring state.
     fn unbind(&mut self, serial: u32) {
         let Some(binding) = self.bindings.remove(&serial) else {

@@ -271,8 +271,8 @@ impl Zone {
 
     /// Returns `CONTAINER.NETWORK` for an address, or else one of its names in the domain.
     ///
-    /// Servers confirm a client's name by resolving it. If a namesake or a link hides the container,
-    /// its short ID therefore replaces its name.
+    /// Servers confirm a client's name by resolving it. If a namesake or a link hides the
+    /// container, its short ID therefore replaces its name.
     fn reverse_name(&self, address: IpAddr, sandbox: &Sandbox) -> Option<DnsName> {
         for network in &sandbox.networks {
             let Some(entry) = self.table.with_address(address, &network.segment) else {

@@ -13,7 +13,7 @@ use crate::common::types::PeerId;
 use crate::ipam::clock::Reading;
 use crate::ipam::range::{Range, RangeSet};
 use crate::ipam::ring::PeerRingState;
-use crate::ipam::state::{AddressKey, State};
+use crate::ipam::state::State;
 use crate::ipam::{Config, Init, ScopedSubnet};
 
 /// This peer's replica of the ring, with the settings and the current time.
@@ -91,24 +91,22 @@ impl Context {
         ring_subnets
     }
 
-    /// Returns whether any peer remembers the address as a static one.
+    /// Returns the addresses of a ring subnet that any peer remembers as static ones.
     ///
-    /// Ended incarnations count too, until the peer that takes them over has inherited theirs.
-    pub(super) fn is_static(&self, key: &AddressKey) -> bool {
-        let mut peer_states = self.peers.view().iter();
-        self.state().statics.contains(key)
-            || peer_states.any(|(_, peer_state)| peer_state.statics.binary_search(key).is_ok())
-    }
-
-    /// Returns the addresses of a ring subnet for which [`Self::is_static`] holds.
+    /// Ended incarnations count too, until the peer that takes them over has inherited theirs. A
+    /// shared subnet also has those of all named segments, because it serves their unbound pools.
     pub(super) fn statics_in(&self, ring_subnet: &ScopedSubnet) -> RangeSet {
         let peer_states = self.peers.view().iter();
         let theirs = peer_states.flat_map(|(_, peer_state)| &peer_state.statics);
 
-        let all = self.state().statics.iter().chain(theirs);
-        all.filter(|(subnet, _)| subnet == ring_subnet)
-            .map(|(_, address)| Range::single(*address))
-            .collect()
+        let mut statics = RangeSet::default();
+        for (subnet, address) in self.state().statics.iter().chain(theirs) {
+            if subnet == ring_subnet || self.state().ring_subnet(subnet.net.into()) == *ring_subnet
+            {
+                statics.insert(Range::single(*address));
+            }
+        }
+        statics
     }
 
     /// Returns whether the address is in the subnet of a swarm network.

@@ -442,6 +442,15 @@ impl Allocator {
         self.subnets.request_pool(&mut self.cx, request)
     }
 
+    /// Returns whether a pool for `request` could be mistaken for that of another network, which
+    /// Docker is still creating.
+    pub(super) fn is_ambiguous(&self, request: &PoolRequest) -> bool {
+        request.space == AddressSpace::Local
+            && request
+                .subnet
+                .is_some_and(|subnet| self.subnets.is_creating(&self.cx, subnet))
+    }
+
     /// Releases a pool.
     pub fn release_pool(&mut self, pool: Pool) {
         self.collector.pool_released(pool.subnet);

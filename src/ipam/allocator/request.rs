@@ -9,7 +9,7 @@ use super::search::Searches;
 use super::transfer::transfer_all;
 use crate::common::types::PeerId;
 use crate::ipam::holder::Holder;
-use crate::ipam::range::{Range, address, number};
+use crate::ipam::range::{Range, RangeSet, address, number};
 use crate::ipam::state::{AddressKey, Entry};
 use crate::ipam::wire::{RangeQuery, Refusal};
 use crate::ipam::{AddressSpace, Granted, IpamError, Pool, Response, ScopedSubnet};
@@ -182,9 +182,8 @@ pub(super) fn request_gateway(cx: &mut Context, pool: Pool, address: Option<IpAd
         return Err(not_in_subnet(address, subnet));
     }
 
-    let key = cx
-        .state()
-        .address_key(cx.state().scoped(&pool, subnet), address);
+    let scoped = cx.state().scoped(&pool, subnet);
+    let key = cx.state().address_key(scoped, address);
     let holders = cx.state().holders(&key);
     if let Some(holder) = holders.iter().find(|holder| !holder.is_gateway()) {
         return Err(in_use_here(address, holder));
@@ -260,29 +259,33 @@ fn choose_address(
     sources: &[Source],
     space: AddressSpace,
 ) -> Option<(Source, u128)> {
-    let first_except = |is_skipped: &dyn Fn(AddressKey) -> bool| {
-        let mut sources = sources.iter();
-        sources.find_map(|source| Some((*source, next_free(cx, source, is_skipped)?)))
-    };
-
-    // Static addresses are remembered only for local networks.
-    let is_static = |key| space == AddressSpace::Local && cx.is_static(&key);
-    if let Some(found) = first_except(&|key| is_reserved(cx, key, space) || is_static(key)) {
-        return Some(found);
+    for source in sources {
+        // Static addresses are remembered only for local networks.
+        let statics = match space {
+            AddressSpace::Local => cx.statics_in(&source.ring_subnet),
+            AddressSpace::Global => RangeSet::default(),
+        };
+        if let Some(number) = next_free(cx, source, space, &statics) {
+            return Some((*source, number));
+        }
     }
 
     let is_exhausted = |source: &Source| searches.is_exhausted(cx, &source.need(space));
     if !sources.iter().all(is_exhausted) {
         return None;
     }
-    first_except(&|key| is_reserved(cx, key, space))
+    sources.iter().find_map(|source| {
+        let number = next_free(cx, source, space, &RangeSet::default())?;
+        Some((*source, number))
+    })
 }
 
-/// Returns the next free address of a source that is not skipped.
+/// Returns the next free address of a source that is neither reserved nor `avoided`.
 fn next_free(
     cx: &Context,
     source: &Source,
-    is_skipped: impl Fn(AddressKey) -> bool,
+    space: AddressSpace,
+    avoided: &RangeSet,
 ) -> Option<u128> {
     let state = cx.state();
     let Source {
@@ -293,7 +296,7 @@ fn next_free(
     let first = state.next_free(&ring_subnet, hosts, cursor.unwrap_or(hosts.first))?;
 
     let mut candidate = first;
-    while is_skipped((ring_subnet, candidate)) {
+    while avoided.contains(candidate) || is_reserved(cx, (ring_subnet, candidate), space) {
         candidate = state.next_free(&ring_subnet, hosts, candidate.saturating_add(1))?;
         // The search has wrapped around.
         if candidate == first {

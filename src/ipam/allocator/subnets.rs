@@ -48,10 +48,17 @@ pub(super) struct Subnets {
 #[derive(Debug)]
 struct NewPool {
     origin: SubnetOrigin,
-    /// Whether its network may be the one that was created while several had its subnet.
+    /// Whether its network may exist already: one with its subnet was created while several pools
+    /// had that subnet.
     may_exist: bool,
     /// When the pool or one of its reserved addresses was last requested.
     requested_at: Instant,
+}
+
+impl NewPool {
+    fn is_being_created(&self, now: Instant) -> bool {
+        !self.may_exist && now < self.requested_at + CREATION_WINDOW
+    }
 }
 
 impl Subnets {
@@ -163,6 +170,12 @@ impl Subnets {
         created
     }
 
+    /// Returns whether Docker is creating a local network with this subnet.
+    pub(super) fn is_creating(&self, cx: &Context, subnet: IpNet) -> bool {
+        let mut pools = self.creating.iter();
+        pools.any(|(pool, new)| pool.subnet == subnet.trunc() && new.is_being_created(cx.now()))
+    }
+
     /// Returns whether a request is for a gateway or an auxiliary address. Such a request extends
     /// the time for which its network counts as being created.
     pub(super) fn is_reservation(&mut self, cx: &Context, request: &AddressRequest) -> bool {
@@ -172,9 +185,7 @@ impl Subnets {
         };
 
         // Swarm managers reserve the auxiliary addresses of their networks themselves.
-        let is_being_created =
-            !new_pool.may_exist && cx.now() < new_pool.requested_at + CREATION_WINDOW;
-        if !is_being_created || cx.is_swarm_address(subnet.network()) {
+        if !new_pool.is_being_created(cx.now()) || cx.is_swarm_address(subnet.network()) {
             return request.gateway;
         }
 
@@ -260,9 +271,9 @@ impl Subnets {
 
         let cause = match exposed_address(cx, subnet) {
             Some(exposed) => format!(
-                "this host still has a route to it from `weave expose`: run `weave hide {exposed}`, \
-                 and expose the network again once it exists, or specify the subnet, which Docker \
-                 then does not check"
+                "this host still has a route to it from `weave expose`: run \
+                 `weave hide {exposed}` and expose the network again once it exists, or specify \
+                 the subnet, which Docker then does not check"
             ),
             None => "it overlaps a route or name server of this host: specify a different one \
                      with --subnet on all hosts"

@@ -318,7 +318,10 @@ fn accept_transfers(
 
         // An address that is in use here was transferred because this peer claims it.
         let first = (transfer.ring_subnet, transfer.range.first);
-        if cx.is_static(&first) && cx.state().holders(&first).is_empty() {
+        let is_static = cx
+            .statics_in(&transfer.ring_subnet)
+            .contains(transfer.range.first);
+        if is_static && cx.state().holders(&first).is_empty() {
             searches.handle_static_transfer(donor.peer, transfer);
         }
         searches.handle_transfer(donor.peer, transfer);

@@ -94,6 +94,17 @@ fn networks_that_are_created_at_once_are_told_apart_by_their_endpoints() {
 }
 
 #[test]
+fn unbound_pool_avoids_the_static_addresses_of_all_segments() {
+    let mut pair = Pair::new();
+    let shop = project(&mut pair, 1, "shop");
+    pair.request(1, shop, Some("10.90.0.1")).unwrap();
+    pair.release(1, shop, "10.90.0.1");
+
+    let unbound = "weave-local-10.90.0.0/16#7".parse().unwrap();
+    assert_eq!(pair.request(0, unbound, None).unwrap(), "10.90.0.2");
+}
+
+#[test]
 fn leaks_are_collected_although_another_segment_has_the_address() {
     let mut pair = Pair::new();
     let [shop, blog] = ["shop", "blog"].map(|name| project(&mut pair, 0, name));

@@ -155,6 +155,18 @@ fn container_that_got_a_static_address_first_does_not_get_it_again() {
 }
 
 #[test]
+fn address_that_an_attachment_has_claimed_is_static() {
+    let mut pair = Pair::new();
+    let address: IpNet = "10.90.0.1/16".parse().unwrap();
+    pair.allocator(0)
+        .claim(100, "dns".to_owned(), address, false);
+    pair.allocator(0).release("dns", None);
+
+    let next = pair.request(0, pool("10.90.0.0/16"), None);
+    assert_eq!(next.unwrap(), "10.90.0.2");
+}
+
+#[test]
 fn addresses_of_swarm_tasks_are_not_static() {
     let mut pair = Pair::new();
     let global = "weave-global-10.90.0.0/16".parse().unwrap();

@@ -53,6 +53,15 @@ run 1 second blog
 assert_eq "$(address 1 second blog)" "$exposed" 'the next address of the other project'
 weave 1 hide shop >/dev/null
 
+scenario 'an address from `weave attach`'
+ipam_network 2 plain --subnet 10.91.0.0/16
+weave 1 attach 10.91.0.1/16 second >/dev/null
+weave 1 detach 10.91.0.1/16 second >/dev/null
+for number in 1 2; do
+  run $number plain plain
+  assert_ne "$(address $number plain plain)" 10.91.0.1 'the first address on the network'
+done
+
 scenario 'after the loss of the IPAM journal'
 d 2 plugin disable -f "$PLUGIN" >/dev/null
 on 2 rm -rf /var/lib/weave/ipam
