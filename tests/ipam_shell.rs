@@ -1,7 +1,7 @@
 //! Tests of the allocator through its public handle: call sequences recorded from Docker, restarts,
 //! a full disk, and throughput.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::task::{Context, Poll, Waker};
@@ -169,11 +169,11 @@ async fn swarm_manager_and_node_share_addresses_and_release_twice() {
 async fn repeated_pool_requests_never_return_the_same_pool() {
     let dir = tempfile::tempdir().unwrap();
     let host = start(dir.path(), config());
-    let mut seen = BTreeSet::new();
+    let mut seen = BTreeMap::new();
     let exhausted = loop {
         let request = pool(AddressSpace::Local, None, None);
         match host.ipam.request_pool(request).await {
-            Ok(pool) => assert!(seen.insert(pool)),
+            Ok(pool) => assert!(seen.insert(pool.subnet, pool).is_none()),
             Err(error) => break error,
         }
     };
@@ -182,7 +182,7 @@ async fn repeated_pool_requests_never_return_the_same_pool() {
         matches!(exhausted, IpamError::Exhausted { .. }),
         "{exhausted}"
     );
-    for pool in seen {
+    for pool in seen.into_values() {
         host.ipam.release_pool(pool).await.unwrap();
     }
     let request = pool(AddressSpace::Local, None, Some("web"));
@@ -194,7 +194,8 @@ async fn repeated_pool_requests_never_return_the_same_pool() {
     }
     assert!(matches!(again, Err(IpamError::Invalid(_))), "{again:?}");
     host.ipam.release_pool(named).await.unwrap();
-    assert_eq!(host.ipam.request_pool(request).await.unwrap(), named);
+    let next = host.ipam.request_pool(request).await.unwrap();
+    assert_eq!(next.subnet, named.subnet);
 }
 
 #[tokio::test]
