@@ -36,7 +36,7 @@ run_static 2 dns shop
 lab reboot 2
 wait_for 30 has_connections 2 1
 assert_stays_free 2
-d 2 start dns >/dev/null
+wait_for 10 d 2 start dns
 
 scenario 'two projects have the same addresses'
 for number in 1 2; do project $number blog; done
