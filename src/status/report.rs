@@ -459,7 +459,7 @@ pub(crate) mod examples {
     use crate::mesh::{MeshCounters, TargetStatus};
     use crate::network::{FloodedHost, GroupStatus, PathFault, SelectedTransport, Transport};
     use crate::policy::{
-        FlowKey, Gap, Guard, Identity, Mode, Protected, Reason, Verdict, Violations,
+        EgressStatus, FlowKey, Gap, Guard, Identity, Mode, Protected, Reason, Verdict, Violations,
     };
     use crate::proxy::ListenerStatus;
     use crate::services::{BackendStatus, Certainty};

@@ -82,7 +82,11 @@ pub(super) fn policy(report: &Report, text: &mut Text) {
 
     text.start_table("CONTAINER  MAY CONNECT TO  GAPS");
     for one in &report.policy.egress {
-        let gaps = state_cell(one.gaps.join("; "), State::Bad);
+        let gaps = if one.gaps.is_empty() {
+            cell("-")
+        } else {
+            state_cell(one.gaps.join("; "), State::Bad)
+        };
         text.add_row([cell(&one.container), cell(&one.label), gaps]);
     }
 

@@ -32,6 +32,9 @@ shop       web      enforce (with gaps)  backup:5432  -               backup
 CONTAINER  NOT ENFORCED BECAUSE
 shop       its published ports are open
 
+CONTAINER  MAY CONNECT TO   GAPS
+job        api.example:443  -
+
 SERVICE  NETWORK  VIOLATION  PACKETS
 db       web      denied     6
 "
