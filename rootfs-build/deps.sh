@@ -16,7 +16,7 @@ packages=(
 )
 for_lab=(jq iperf3 socat tcpdump busybox-static iputils-ping curl procps util-linux perl-base)
 for_tests=(
-  ethtool nftables openssl python3 python3-jsonschema docker-compose python3-venv shellcheck
+  ethtool nftables openssl python3 python3-jsonschema docker-compose python3-venv shellcheck dnsmasq-base
   ansible-core python3-configobj python3-jsonpatch python3-requests # the last three for cloud-init
   redis-tools wireguard-tools dnsperf # for the benches
 )

@@ -38,3 +38,18 @@ pub(crate) enum TaskState {
     /// The task was ready and is paused. Its kernel queues new connections until it resumes.
     Paused,
 }
+
+/// Returns the slot in the name of a task, `SERVICE.SLOT.TASK`. The task of a global service has
+/// the ID of its node there, and no slot.
+pub(crate) fn slot_number(task: &str) -> Option<u32> {
+    task.rsplit('.').nth(1)?.parse().ok()
+}
+
+/// Returns whether two containers are tasks in the same slot of a service, or of the same global
+/// service, judging by their names.
+pub(crate) fn is_same_slot(one: &str, other: &str) -> bool {
+    let service = one.rsplitn(3, '.').nth(2);
+    service.is_some()
+        && service == other.rsplitn(3, '.').nth(2)
+        && slot_number(one) == slot_number(other)
+}

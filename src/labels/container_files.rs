@@ -17,7 +17,8 @@ use crate::common::labels::LabelMap;
 use crate::gateway::GATEWAY_LABELS;
 use crate::policy::POLICY_LABELS;
 
-const CONFIG: &str = "config.v2.json";
+/// A container's configuration, in its directory.
+pub(super) const CONFIG: &str = "config.v2.json";
 
 /// The database of libnetwork, below the data root.
 const NETWORK_DATABASE: &str = "network/files/local-kv.db";

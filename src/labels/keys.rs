@@ -7,6 +7,7 @@ use std::fmt;
 
 use thiserror::Error;
 
+use super::fixed_ip::FIXED_IP;
 use crate::gateway::{GATEWAY, PUBLISH};
 use crate::ipam::pools::NAME_OPTION;
 use crate::network::VNI_OPTION;
@@ -33,11 +34,12 @@ const ROLE_LABEL: &str = "works.weave.role";
 const MAX_EDITS: usize = 2;
 
 /// Every key, with the places in which it has an effect.
-const KEYS: [(&str, &[Place]); 11] = [
+const KEYS: [(&str, &[Place]); 12] = [
     (ADDRESSES, &[Place::ContainerLabel]),
     (ALLOW, &[Place::ContainerLabel, Place::NetworkOption]),
     (AUDIT, &[Place::ContainerLabel, Place::NetworkOption]),
     (DNS_OPTION, &[Place::NetworkOption]),
+    (FIXED_IP, &[Place::ContainerLabel]),
     (GATEWAY, &[Place::ContainerLabel, Place::NetworkOption]),
     (
         MULTICAST_OPTION,
@@ -244,7 +246,8 @@ mod tests {
         assert_eq!(
             hint(Place::ContainerLabel, "works.weave.deny").unwrap(),
             format!(
-                "the known ones are {ADDRESSES}, {ALLOW}, {AUDIT}, {GATEWAY}, {PUBLISH}, {REPLICATED}"
+                "the known ones are {ADDRESSES}, {ALLOW}, {AUDIT}, {FIXED_IP}, {GATEWAY}, \
+                 {PUBLISH}, {REPLICATED}"
             )
         );
     }

@@ -17,7 +17,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::container_files::{ContainerFiles, Mentions, StoredContainer};
+use super::fixed_ip::FIXED_IP;
 use super::images::Images;
+use super::unstarted_tasks::{UnstartedTask, UnstartedTasks};
 use crate::common::labels::{ContainerLabels, LabelMap};
 use crate::common::store::Store;
 use crate::common::task::blocking;
@@ -47,6 +49,7 @@ pub(crate) struct Workloads {
     /// What the Engine last reported about itself, which includes its data root.
     reported: watch::Receiver<Option<Swarm>>,
     files: Arc<ContainerFiles>,
+    unstarted: Arc<UnstartedTasks>,
 }
 
 /// What the labels of a joining container say.
@@ -76,6 +79,7 @@ impl Workloads {
             store,
             reported,
             files: Arc::default(),
+            unstarted: Arc::default(),
         }
     }
 
@@ -138,10 +142,30 @@ impl Workloads {
         labels: &LabelMap,
         image: &str,
     ) -> Result<Option<LabelMap>, EngineError> {
-        if !has_gateway_label(labels) && !Workload::depends_on_image(labels) {
+        if !has_gateway_label(labels)
+            && !Workload::depends_on_image(labels)
+            && !labels.contains_key(FIXED_IP)
+        {
             return Ok(Some(LabelMap::new()));
         }
         self.images.labels(image).await
+    }
+
+    /// Returns the tasks with a fixed address that have never run, newest first.
+    ///
+    /// # Errors
+    /// Fails if Docker's files cannot be read.
+    pub(crate) async fn unstarted_tasks(&self) -> io::Result<Vec<UnstartedTask>> {
+        let reported = self.reported.borrow().as_ref().map(|s| s.data_root.clone());
+        let this = self.clone();
+        let scan = move || {
+            let root = match reported {
+                Some(data_root) => DataRoot { data_root },
+                None => this.data_root_without_api().unwrap_or_default(),
+            };
+            this.unstarted.scan(&root.resolve(&this.paths))
+        };
+        blocking(scan).await
     }
 
     /// Stores the labels of images for as long as containers use them. Never returns.
@@ -163,6 +187,10 @@ impl Workloads {
                 .scan(&DataRoot { data_root }.resolve(&this.paths))
         };
         matches!(blocking(scan).await, Ok(Some(all)) if all == Mentions::default())
+    }
+
+    fn data_root_without_api(&self) -> Option<DataRoot> {
+        DataRoot::in_use(&self.paths).or_else(|| DataRoot::load(&self.store))
     }
 
     async fn look_up(
@@ -201,7 +229,7 @@ impl Workloads {
         let this = self.clone();
         let sandbox = sandbox.map(PathBuf::from);
         let read_files = move || {
-            let reported = DataRoot::in_use(&this.paths).or_else(|| DataRoot::load(&this.store));
+            let reported = this.data_root_without_api();
             let root = reported.clone().unwrap_or_default().resolve(&this.paths);
             let mentions = match this.files.scan(&root) {
                 // There is no Docker on this host, and another program is calling the driver.

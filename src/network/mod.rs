@@ -31,6 +31,7 @@ pub use self::address_spec::AddressSpec;
 pub use self::directory::{NetworkDirectory, NetworkRecord};
 pub use self::networks::{Networks, Stores};
 pub use self::record::Listeners;
+pub use self::state::AddressUser;
 pub use self::status::{
     EndpointStatus, FloodedHost, GroupStatus, MulticastStatus, NetworkStatus, SegmentStatus,
     TransportStatus,

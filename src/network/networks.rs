@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
 use super::device_worker::DeviceWorker;
-use super::state::{Action, Attachments, Definitions, NetworkState, SavedPaths};
+use super::state::{Action, AddressUser, Attachments, Definitions, NetworkState, SavedPaths};
 use super::{
     AccessOptions, Attachment, Config, EndpointSpec, EndpointStatus, EndpointsByNetwork,
     JoinedEndpoints, Listeners, ListenersUnknown, MulticastStatus, NetworkDirectory, NetworkError,
@@ -394,6 +394,16 @@ impl Networks {
     /// Returns whether an endpoint on the segment has `address`, even on an unreachable host.
     pub fn has_address(&self, segment: &SegmentId, address: IpAddr) -> bool {
         self.with_state(|state| state.has_address(segment, address))
+    }
+
+    /// Returns the endpoints on the segment that have `address`, even on unreachable hosts.
+    pub fn users(&self, segment: &SegmentId, address: IpAddr) -> Vec<AddressUser> {
+        self.with_state(|state| state.view().users(segment, address))
+    }
+
+    /// Returns the IPv4 address of a local endpoint, if it is on a swarm network.
+    pub fn swarm_address(&self, endpoint: &EndpointId) -> Option<IpAddr> {
+        self.with_state(|state| state.view().swarm_address(endpoint))
     }
 
     /// Records the container name of each endpoint, for status output and error messages.

@@ -154,6 +154,8 @@ impl Drivers {
             key => Some(PathBuf::from(key)),
         };
 
+        self.verify_fixed_ip(&network, &endpoint).await?;
+
         // Identify the container while its interface is being created.
         let join = || {
             self.networks

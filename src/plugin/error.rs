@@ -1,5 +1,6 @@
 //! Errors returned to Docker by the plugin.
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -9,9 +10,10 @@ use crate::common::types::{NetworkId, ParseError};
 use crate::docker::engine::EngineError;
 use crate::gateway::{LabelError, NoGateway};
 use crate::ipam::IpamError;
+use crate::labels::fixed_ip::{FIXED_IP, InvalidFixedIp};
 use crate::labels::keys::UnknownKey;
 use crate::linux::interfaces::InterfaceAddress;
-use crate::network::NetworkError;
+use crate::network::{AddressUser, NetworkError};
 use crate::policy::AdmitError;
 
 /// An error from handling a plugin call.
@@ -70,6 +72,9 @@ pub(crate) enum CallError {
     /// The container's gateway does not work.
     #[error(transparent)]
     Gateway(#[from] NoGateway),
+    /// A task cannot have its fixed address.
+    #[error("label {FIXED_IP}: {0}")]
+    FixedIp(#[from] FixedIpError),
     /// IPAM returned an error.
     #[error(transparent)]
     Ipam(#[from] IpamError),
@@ -128,6 +133,42 @@ pub(crate) enum CallError {
         /// The bridge with the overlapping subnet.
         bridge: InterfaceAddress,
     },
+}
+
+/// Why the label [`FIXED_IP`] keeps a container from starting.
+#[derive(Debug, Error)]
+pub(crate) enum FixedIpError {
+    #[error(transparent)]
+    Invalid(#[from] InvalidFixedIp),
+    #[error("failed to look up the task: {0}; check that Docker responds on this node")]
+    Lookup(#[from] EngineError),
+    #[error("failed to read Docker's containers: {0}; check the permissions of its data root")]
+    Files(#[source] std::io::Error),
+    #[error("the task's image has been removed, and may have set the label; update the service")]
+    ImageRemoved,
+    #[error(
+        "address {address} is already used by {} on host {}; {remedy}",
+        .user.description, .user.host
+    )]
+    InUse {
+        address: Ipv4Addr,
+        user: Box<AddressUser>,
+        remedy: &'static str,
+    },
+    #[error("{0}; an address that no container has is reclaimed within about a minute")]
+    Allocated(#[source] IpamError),
+    #[error(transparent)]
+    Ipam(IpamError),
+    #[error(
+        "Docker has given the task {actual} instead of {wanted}; check that the plugin is the \
+         network's --ipam-driver"
+    )]
+    NotApplied { wanted: Ipv4Addr, actual: IpAddr },
+    #[error(
+        "address {address} is reserved for task {task}; try again, and if swarm has shut that task \
+         down, remove its container"
+    )]
+    Reserved { address: IpAddr, task: String },
 }
 
 /// Returns the error for a field with an invalid value.

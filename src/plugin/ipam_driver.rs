@@ -144,7 +144,10 @@ impl Drivers {
             address,
             gateway: is_gateway,
         };
-        let granted = self.ipam.request_address(request).await?;
+        let granted = match self.claim_fixed_ip(&request).await? {
+            Some(fixed) => fixed,
+            None => self.ipam.request_address(request).await?,
+        };
         Ok(json!({ "Address": granted.to_string() }))
     }
 

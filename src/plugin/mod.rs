@@ -8,6 +8,7 @@ pub(crate) mod calls;
 pub(crate) mod default_network;
 pub(crate) mod driver;
 mod error;
+mod fixed_ip;
 mod ipam_driver;
 pub(crate) mod network_spec;
 pub(crate) mod plugin_socket;

@@ -25,16 +25,23 @@ ENCRYPTED_NETWORK = "encrypted"
 PROXY_NETWORK = "weave-10.104.0.0-27"
 # Used by `weave attach` and `weave expose`. Docker does not know it.
 ATTACH_NETWORK = "attach"
+# Exists only in a swarm, for a service with fixed addresses.
+FIXED_NETWORK = "fixed"
 SUBNETS = {
     DEFAULT_NETWORK: [ip_network("10.32.0.0/12")],
     PLAIN_NETWORK: [ip_network("10.101.0.0/27")],
     DUAL_STACK_NETWORK: [ip_network("10.102.0.0/27"), ip_network("fd00:102::/64")],
     ENCRYPTED_NETWORK: [ip_network("10.103.0.0/27")],
     PROXY_NETWORK: [ip_network("10.104.0.0/27")],
+    FIXED_NETWORK: [ip_network("10.105.0.0/27")],
     ATTACH_NETWORK: [ip_network("10.110.0.0/27")],
 }
 # The networks that the workload creates and removes. In swarm mode they have swarm scope.
 USER_NETWORKS = (PLAIN_NETWORK, DUAL_STACK_NETWORK, ENCRYPTED_NETWORK)
+# That service, the addresses of its slots, and the range that is left to swarm.
+FIXED_SERVICE = "svc-fixed"
+FIXED_ADDRESSES = list(ip_network("10.105.0.4/31"))
+FIXED_NETWORK_RANGE = ip_network("10.105.0.16/28")
 
 
 def _container_names(letters):
@@ -84,7 +91,8 @@ class Cluster:
 
     def allocated_by_swarm(self, address):
         """Whether the swarm's leader allocates this address, rather than the container's host."""
-        return self.swarm and address.version == 4 and network_of(address) in USER_NETWORKS
+        networks = (*USER_NETWORKS, FIXED_NETWORK)
+        return self.swarm and address.version == 4 and network_of(address) in networks
 
     def ensure_network(self, name):
         """A shell command that creates one of the USER_NETWORKS unless it exists."""
@@ -119,6 +127,19 @@ class Cluster:
         if self.swarm:
             for name in USER_NETWORKS:
                 lab.host(MANAGER).run(self.ensure_network(name)).require()
+            self._create_fixed_service(lab.host(MANAGER))
+
+    def _create_fixed_service(self, manager):
+        manager.run(
+            f"docker network create -d {PLUGIN} --ipam-driver {PLUGIN} "
+            f"--subnet {ipv4_subnet(FIXED_NETWORK)} --ip-range {FIXED_NETWORK_RANGE} {FIXED_NETWORK}"
+        ).require()
+        label = f"works.weave.fixed-ip={FIXED_ADDRESSES[0]}-{FIXED_ADDRESSES[-1]}"
+        manager.run(
+            f"docker service create -d --no-resolve-image --name {FIXED_SERVICE} "
+            f"--network {FIXED_NETWORK} --restart-delay 2s --replicas {len(FIXED_ADDRESSES)} "
+            f"--container-label {label} lab answer 1"
+        ).require()
 
     def _form_swarm(self, lab):
         manager = lab.host(MANAGER)

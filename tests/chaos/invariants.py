@@ -19,6 +19,9 @@ from .cluster import (
     DOCKER_VIA_PROXY,
     DOMAIN,
     DUAL_STACK_NETWORK,
+    FIXED_ADDRESSES,
+    FIXED_NETWORK,
+    FIXED_SERVICE,
     PRIVATE_PORT,
     PROTECTED,
     PROXY_SOCKET,
@@ -179,6 +182,18 @@ def container_interfaces(context):
             recorded, configured = container.docker_addresses, container.addresses
             detail = f"Docker reports {_listing(recorded)}, the kernel {_listing(configured)}"
             yield Finding(container.name, detail)
+
+
+@invariant
+def fixed_addresses(context):
+    """A task with the label works.weave.fixed-ip has the address of its slot, and no other."""
+    for container in context.snapshot.containers:
+        if container.service == FIXED_SERVICE:
+            expected = FIXED_ADDRESSES[int(container.name.split(".")[1]) - 1]
+            # A task without any address is the business of `container_interfaces`.
+            if container.addresses and container.addresses != [expected]:
+                detail = f"has {_listing(container.addresses)} instead of {expected}"
+                yield Finding(container.name, detail, SAFETY_LIMIT)
 
 
 # Traffic
@@ -538,16 +553,15 @@ class PoolUsage(NamedTuple):
 
 
 def _pool_usage(context):
-    """Yields the usage of each subnet on each host, and of the subnet that the swarm manages."""
-    swarm_subnet = ipv4_subnet(DUAL_STACK_NETWORK) if context.cluster.swarm else None
-    allocated_for_swarm = 0
+    """Yields the usage of each subnet on each host, and of those that the swarm manages."""
+    allocated_in_total = Counter()
     for state in context.snapshot.hosts:
         # Only a host's own counter is exact; those of other peers arrive by gossip.
         allocated = Counter()
         for status in state.report["ipam"]["subnets"]:
             own = [peer for peer in status["peers"] if peer["nickname"] == str(state.host)]
             allocated[ip_network(status["subnet"])] = sum(peer["used_addresses"] for peer in own)
-        allocated_for_swarm += allocated[swarm_subnet]
+        allocated_in_total += allocated
         for subnet in (subnet for subnets in SUBNETS.values() for subnet in subnets):
             if context.cluster.allocated_by_swarm(subnet.network_address):
                 continue
@@ -556,14 +570,17 @@ def _pool_usage(context):
             if subnet == ipv4_subnet(ATTACH_NETWORK):
                 reserved = _retained_attachments(context, state)
             yield PoolUsage(f"{subnet} on {state.host}", allocated[subnet], used, reserved)
-    if swarm_subnet:
+    swarm_networks = (DUAL_STACK_NETWORK, FIXED_NETWORK) if context.cluster.swarm else ()
+    for swarm_subnet in map(ipv4_subnet, swarm_networks):
         used = {address for address in context.snapshot.swarm_addresses if address in swarm_subnet}
         # After an attachment has timed out, Docker starts the container without a task, and its
         # own host allocates the address (moby, daemon/cluster/networks.go, AttachNetwork).
         configured = {i.ipv4 for i in context.snapshot.interfaces if not i.container.service}
+        # A fixed address is allocated beside swarm's, unless its host has only borrowed it.
+        configured |= {i.ipv4 for i in context.snapshot.interfaces if i.ipv4 in FIXED_ADDRESSES}
         without_task = sum(address in swarm_subnet for address in configured - used)
         name = f"{swarm_subnet} in the swarm"
-        yield PoolUsage(name, allocated_for_swarm, used, without_task, by_swarm=True)
+        yield PoolUsage(name, allocated_in_total[swarm_subnet], used, without_task, by_swarm=True)
 
 
 def _retained_attachments(context, state):

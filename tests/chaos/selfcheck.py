@@ -12,6 +12,7 @@ from .cluster import (
     ATTACH_NETWORK,
     DEFAULT_NETWORK,
     DUAL_STACK_NETWORK,
+    FIXED_SERVICE,
     MANAGER,
     PLAIN_NETWORK,
     PRIVATE_PORT,
@@ -208,6 +209,13 @@ def container_interfaces(target):
 
 
 @sabotage
+def fixed_addresses(target):
+    containers = snapshot.take(target.lab, target.cluster).containers
+    task = next(container for container in containers if container.service == FIXED_SERVICE)
+    return target.extra_address(task.name, "10.105.0.9")
+
+
+@sabotage
 def ipv4_reachability(target):
     return target.dropping("h1a", "udp sport 80")
 
@@ -246,7 +254,8 @@ def isolation(target):
 
 @sabotage
 def services(target):
-    virtual_ip = snapshot.virtual_ips(target.lab.host(MANAGER).docker("/services")[0])[0]
+    service = target.lab.host(MANAGER).docker(f"/services/svc-{PLAIN_NETWORK}")
+    virtual_ip = snapshot.virtual_ips(service)[0]
     return target.dropping("h1b", f"ip daddr {virtual_ip}")
 
 

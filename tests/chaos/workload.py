@@ -11,6 +11,7 @@ from .cluster import (
     DEFAULT_NETWORK,
     DOCKER_VIA_PROXY,
     DUAL_STACK_NETWORK,
+    FIXED_SERVICE,
     MANAGER,
     PRIVATE_PORT,
     PROTECTED,
@@ -25,6 +26,8 @@ from .lab import HOST_COUNT, parallel
 
 # Relative frequencies of the operations on an existing container.
 CONTAINER_OPERATIONS = {"rm": 5, "restart": 3, "stop-start": 2, "link": 4, "attach": 3, "detach": 1}
+# The share of the operations on services that replace the tasks with fixed addresses.
+FIXED_SERVICE_SHARE = 0.2
 # An operation is retried once per second while its host, dockerd or the proxy is down, so that it
 # reaches them while they recover. The longest fault lasts 35 s.
 MAX_ATTEMPTS = 40
@@ -162,6 +165,9 @@ class OperationGenerator:
         return f"{self._cluster.ensure_network(network)}; {command}"
 
     def _service(self):
+        if self._rng.random() < FIXED_SERVICE_SHARE:
+            command = f"docker service update -d --force --no-resolve-image {FIXED_SERVICE}"
+            return Operation(MANAGER, "service update", FIXED_SERVICE, command)
         network = self._rng.choice(USER_NETWORKS)
         name, replicas = _service_name(network), self._rng.randint(1, 4)
         if name not in self._services:

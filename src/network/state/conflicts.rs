@@ -12,6 +12,7 @@ use super::endpoint::Endpoint;
 use super::local::LocalHost;
 use super::peers::Peers;
 use super::remote::Address;
+use crate::common::swarm::is_same_slot;
 use crate::common::types::SegmentId;
 use crate::common::warnings::Warning;
 use crate::network::{EXPOSED, EndpointSpec, NetworkError, NetworkSpec, RELOAD_SWARM_ALLOCATOR};
@@ -130,7 +131,9 @@ pub(super) fn warnings(local: &LocalHost, peers: &Peers) -> Vec<Warning> {
                     other.description(),
                     other.host(),
                 );
-                warnings.push(duplicate_ip(conflict, &segment));
+                let names = endpoint.container.as_deref().zip(other.record.container);
+                let is_replaced = names.is_some_and(|(own, theirs)| is_same_slot(own, theirs));
+                warnings.push(duplicate_ip(conflict, &segment, is_replaced));
             }
         }
 
@@ -158,13 +161,24 @@ fn duplicate_mac(endpoint: &Endpoint, other: &str, host: &str) -> Warning {
 }
 
 /// Adds the likely cause and the remedy to the description of an IP address conflict.
-fn duplicate_ip(conflict: String, segment: &SegmentId) -> Warning {
-    if segment.is_swarm() {
+///
+/// `is_replaced` means that one container is the task that has taken the other's place.
+fn duplicate_ip(conflict: String, segment: &SegmentId, is_replaced: bool) -> Warning {
+    if segment.is_swarm() && is_replaced {
+        Warning::new(
+            format!(
+                "{conflict}: one of these tasks has replaced the other while it was unreachable"
+            ),
+            "swarm stops the older one when its node reaches a manager; if it does not, use \
+             `docker stop`",
+        )
+    } else if segment.is_swarm() {
         Warning::new(
             format!("{conflict}: swarm has allocated it twice"),
             format!(
                 "restart one of them (for a task, use `docker service update --force`), and then \
-                 {RELOAD_SWARM_ALLOCATOR}"
+                 {RELOAD_SWARM_ALLOCATOR}; if it comes from the label works.weave.fixed-ip, change \
+                 that instead"
             ),
         )
     } else {

@@ -29,6 +29,7 @@ mod peers;
 mod remote;
 mod routes;
 mod segments;
+mod users;
 mod view;
 mod vni;
 
@@ -51,6 +52,7 @@ use self::peers::Peers;
 pub(super) use self::peers::SavedPaths;
 use self::remote::Address;
 use self::segments::Segments;
+pub use self::users::AddressUser;
 use self::view::View;
 use self::vni::VniAllocator;
 use super::record::Listeners;

@@ -30,7 +30,7 @@ pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksGuard, Ip
 
 /// Owns the state directory of a [`Networks`] with in-memory devices.
 pub(in crate::plugin) struct NetworksGuard {
-    dir: tempfile::TempDir,
+    pub(in crate::plugin) dir: tempfile::TempDir,
 }
 
 impl NetworksGuard {

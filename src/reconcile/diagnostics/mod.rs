@@ -11,6 +11,7 @@
 mod attachable;
 mod compatibility;
 mod cut_off;
+mod fixed_ip;
 mod gateway_labels;
 mod observer;
 mod placement;
@@ -49,6 +50,7 @@ const CHECKS: &[(&str, Grace, Check)] = &[
     ("attachable networks", AT_ONCE, attachable::check),
     ("container interfaces", AT_ONCE, cut_off::interfaces),
     ("container keys", AT_ONCE, unknown_keys::of_containers),
+    ("fixed addresses", SECOND_ROUND, fixed_ip::check),
     ("gateway labels", SECOND_ROUND, gateway_labels::check),
     ("host", AT_ONCE, compatibility::listen_address),
     ("network keys", AT_ONCE, unknown_keys::of_networks),

@@ -1,0 +1,452 @@
+//! Gives swarm tasks the addresses in their label `works.weave.fixed-ip`.
+//!
+//! The leader allocates an address for every task, and cannot be told which. The task's node then
+//! requests that address from its IPAM driver, and uses whichever it gets (libnetwork,
+//! `endpoint.go`, `assignAddressVersion`). The driver responds with the label's address, so that
+//! Docker configures, resolves and releases that one.
+//!
+//! That request names neither the task nor its network, and Docker does not promise to accept
+//! another address. `Join` therefore verifies the outcome.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use tokio::time::{Instant, sleep};
+
+use super::calls::Drivers;
+use super::error::FixedIpError;
+use crate::common::labels::ContainerLabels;
+use crate::common::swarm::{is_same_slot, slot_number};
+use crate::common::types::{EndpointId, NetworkId, SegmentId};
+use crate::docker::engine::found;
+use crate::ipam::{AddressRequest, AddressSpace, IpamError};
+use crate::labels::fixed_ip::{self, FIXED_IP, FixedIps, InvalidFixedIp};
+use crate::labels::unstarted_tasks::UnstartedTask;
+use crate::network::AddressUser;
+
+/// How long a task waits for its predecessor's address, whose release may not have been gossiped
+/// yet. Docker starts no other container on the network in the meantime.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Interval between attempts during [`RELEASE_TIMEOUT`].
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Timeout for listing the containers, which blocks while dockerd is starting.
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Drivers {
+    /// Claims the fixed address of the task for which Docker makes `request`, if it has one.
+    pub(super) async fn claim_fixed_ip(
+        &self,
+        request: &AddressRequest,
+    ) -> Result<Option<IpNet>, FixedIpError> {
+        // The leader allocates from the global pool.
+        let Some(IpAddr::V4(allocated)) = request.address else {
+            return Ok(None);
+        };
+        if request.gateway || request.pool.space != AddressSpace::Local {
+            return Ok(None);
+        }
+
+        // If the files are unreadable, `verify_fixed_ip` stops the task.
+        let tasks = self.workloads.unstarted_tasks().await.unwrap_or_default();
+        for task in tasks.iter().filter(|task| !task.has_failed) {
+            let mut networks = task.allocated.iter();
+            let Some((network, _)) = networks.find(|(_, address)| **address == allocated) else {
+                continue;
+            };
+            let Ok(network) = network.parse() else {
+                continue;
+            };
+
+            return match self.fixed_ip_on(task, &network).await? {
+                Some(address) => Ok(Some(self.claim(task, &network, request, address).await?)),
+                None => Ok(None),
+            };
+        }
+        Ok(None)
+    }
+
+    /// Checks that a joining task has its fixed address, and that no other container has got it.
+    pub(super) async fn verify_fixed_ip(
+        &self,
+        network: &NetworkId,
+        endpoint: &EndpointId,
+    ) -> Result<(), FixedIpError> {
+        let Some(actual) = self.networks.swarm_address(endpoint) else {
+            return Ok(());
+        };
+        let mut tasks = match self.workloads.unstarted_tasks().await {
+            Ok(tasks) => tasks,
+            Err(error) => return self.verify_without_files(error).await,
+        };
+
+        tasks.retain(|task| match task.allocated.get(network.as_str()) {
+            Some(allocated) => *allocated == actual || is_waiting_for(task, actual),
+            None => false,
+        });
+        if tasks.is_empty() {
+            return Ok(());
+        }
+
+        let inspected = self.engine.network(network.as_str()).await?;
+        let mut endpoints = inspected.containers.values();
+        let joining = endpoints.find(|other| other.endpoint_id == endpoint.as_str());
+        let is_joining = |task: &&UnstartedTask| joining.is_some_and(|it| it.name == task.name);
+        if let Some(task) = tasks.iter().find(is_joining) {
+            return self.verify_task(task, network, endpoint, actual).await;
+        }
+
+        // The container was mistaken for a task that swarm had shut down before it started, and
+        // whose address it has allocated again.
+        for task in tasks.iter().filter(|task| is_waiting_for(task, actual)) {
+            if self.own_label(task).await?.is_some() {
+                return Err(FixedIpError::Reserved {
+                    address: actual,
+                    task: task.name.clone(),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    async fn verify_task(
+        &self,
+        task: &UnstartedTask,
+        network: &NetworkId,
+        endpoint: &EndpointId,
+        actual: IpAddr,
+    ) -> Result<(), FixedIpError> {
+        let Some(wanted) = self.fixed_ip_on(task, network).await? else {
+            return Ok(());
+        };
+        if wanted != actual {
+            return Err(FixedIpError::NotApplied { wanted, actual });
+        }
+
+        // While the address's owner is unreachable, two hosts can borrow it at the same time.
+        match self.rival(task, network, wanted, Some(endpoint)) {
+            Some(user) => Err(in_use(task, wanted, user)),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails with the `error` from reading Docker's files, unless no task seems to need them.
+    async fn verify_without_files(&self, error: io::Error) -> Result<(), FixedIpError> {
+        // An Engine that does not respond is restarting its containers, none of which is a task.
+        let engine = self.engine.clone().with_timeout(LIST_TIMEOUT);
+        let labelled = engine.find_containers("label", FIXED_IP).await;
+        if labelled.is_ok_and(|all| all.iter().any(|one| one.state == "created")) {
+            return Err(FixedIpError::Files(error));
+        }
+        Ok(())
+    }
+
+    /// Returns the address that a task's label gives it on `network`, after checking all of them.
+    async fn fixed_ip_on(
+        &self,
+        task: &UnstartedTask,
+        network: &NetworkId,
+    ) -> Result<Option<Ipv4Addr>, FixedIpError> {
+        let Some(label) = self.own_label(task).await? else {
+            return Ok(None);
+        };
+        let mut addresses = addresses_of(task, label)?;
+
+        let mut networks = Vec::new();
+        for id in task.allocated.keys() {
+            networks.extend(found(self.engine.network(id).await)?);
+        }
+
+        // Docker has just deleted a network. It will create that again, and repeat the start.
+        if networks.len() < task.allocated.len() {
+            let subnets = Vec::from_iter(networks.iter().flat_map(|network| network.subnets()));
+            addresses.retain(|ip| subnets.iter().any(|net| net.contains(&IpAddr::V4(*ip))));
+        }
+
+        let assigned = fixed_ip::assign(&addresses, &networks)?;
+        Ok(assigned.get(network.as_str()).copied())
+    }
+
+    /// Returns a task's label, unless it is inherited: an image could take a trusted address.
+    async fn own_label<'a>(
+        &self,
+        task: &'a UnstartedTask,
+    ) -> Result<Option<&'a str>, FixedIpError> {
+        let labels = &task.labels;
+        let image = self.workloads.image_labels(labels, &task.image).await?;
+        let image = image.ok_or(FixedIpError::ImageRemoved)?;
+
+        let is_own = ContainerLabels::new(labels, Some(&image))
+            .own(FIXED_IP)
+            .is_some();
+        Ok(labels.get(FIXED_IP).filter(|_| is_own).map(String::as_str))
+    }
+
+    /// Claims `address` in place of the one in `request`, once no other container has it.
+    async fn claim(
+        &self,
+        task: &UnstartedTask,
+        network: &NetworkId,
+        request: &AddressRequest,
+        address: Ipv4Addr,
+    ) -> Result<IpNet, FixedIpError> {
+        let request = AddressRequest {
+            address: Some(address.into()),
+            ..request.clone()
+        };
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+
+        loop {
+            // The allocator alone would not do: it grants a borrowed address more than once.
+            let error = match self.rival(task, network, address, None) {
+                Some(user) if is_stranger(task, &user) => return Err(in_use(task, address, user)),
+                Some(user) => in_use(task, address, user),
+                None => match self.ipam.request_address(request.clone()).await {
+                    Ok(granted) => return Ok(granted),
+                    Err(error @ IpamError::InUse { .. }) => FixedIpError::Allocated(error),
+                    Err(error) => return Err(FixedIpError::Ipam(error)),
+                },
+            };
+
+            if Instant::now() >= deadline {
+                return Err(error);
+            }
+            sleep(RELEASE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns an endpoint other than `own` that keeps a task from using `address`.
+    fn rival(
+        &self,
+        task: &UnstartedTask,
+        network: &NetworkId,
+        address: Ipv4Addr,
+        own: Option<&EndpointId>,
+    ) -> Option<AddressUser> {
+        let segment = SegmentId::of_swarm_network(network);
+        let mut users = self.networks.users(&segment, address.into());
+        users.retain(|user| own.is_none() || user.endpoint.as_ref() != own);
+        users.into_iter().find(|user| keeps_address(task, user))
+    }
+}
+
+fn addresses_of(task: &UnstartedTask, label: &str) -> Result<Vec<Ipv4Addr>, InvalidFixedIp> {
+    label.parse::<FixedIps>()?.of_slot(slot_number(&task.name))
+}
+
+/// Returns whether a task may yet start, and has `address` in its label.
+fn is_waiting_for(task: &UnstartedTask, address: IpAddr) -> bool {
+    let label = task.labels.get(FIXED_IP).map_or("", String::as_str);
+    let addresses = addresses_of(task, label).unwrap_or_default();
+    !task.has_failed && addresses.iter().any(|own| *own == address)
+}
+
+/// Returns whether `user` is known not to be the task's predecessor.
+fn is_stranger(task: &UnstartedTask, user: &AddressUser) -> bool {
+    let name = user.container.as_deref();
+    name.is_some_and(|name| !is_same_slot(name, &task.name))
+}
+
+/// Returns whether `user` keeps its address although `task` asks for it.
+///
+/// A task takes over from its predecessor on an unreachable host, which swarm stops when the host
+/// returns. Nothing would stop any other container, whose host may only be restarting its daemon.
+fn keeps_address(task: &UnstartedTask, user: &AddressUser) -> bool {
+    user.is_reachable || is_stranger(task, user)
+}
+
+fn in_use(task: &UnstartedTask, address: Ipv4Addr, user: AddressUser) -> FixedIpError {
+    let remedy = if !user.is_reachable {
+        "that host is unreachable; if it is permanently gone, run `weave remove` for it"
+    } else if user.container.is_none() || is_stranger(task, &user) {
+        "give each service its own address, and a service with several replicas a range"
+    } else {
+        "a task cannot start before its predecessor has stopped, so use `--update-order stop-first`"
+    };
+
+    FixedIpError::InUse {
+        address,
+        user: Box::new(user),
+        remedy,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::docker::engine::tests::FakeEngine;
+    use crate::network::VNI_OPTION;
+    use crate::plugin::tests::doubles::{IpamGuard, NetworksGuard, drivers};
+    use crate::plugin::wire;
+
+    /// A node of a swarm, with one network. Endpoint `eN` belongs to the task `dns.1.N`.
+    struct Node {
+        drivers: Drivers,
+        engine: FakeEngine,
+        guards: (NetworksGuard, IpamGuard),
+    }
+
+    fn parse<T: serde::de::DeserializeOwned + Default>(json: Value) -> T {
+        wire::parse(json.to_string().as_bytes()).unwrap()
+    }
+
+    impl Node {
+        async fn start() -> Self {
+            let config = json!({"Subnet": "10.90.0.0/24", "IPRange": "10.90.0.128/25"});
+            let options = json!({VNI_OPTION: "4097"});
+            let network = json!({
+                "Id": "n1", "Name": "net", "Options": options,
+                "IPAM": {"Driver": "weave", "Config": [config]},
+                "Containers": {
+                    "ep-e1": {"Name": "dns.1.1", "EndpointID": "e1"},
+                    "ep-e2": {"Name": "dns.1.2", "EndpointID": "e2"},
+                },
+            });
+            let labelled = json!({"Config": {"Labels": {FIXED_IP: "10.90.0.53"}}});
+            let responses = [
+                ("/networks/n1", network.to_string()),
+                ("/images/plain/json", "{}".to_owned()),
+                ("/images/labelled/json", labelled.to_string()),
+            ];
+            let engine = FakeEngine::start(Some("1.41"), responses);
+
+            let (drivers, guards) = drivers(engine.engine());
+            let request = parse(json!({
+                "NetworkID": "n1", "IPv4Data": [{"Pool": "10.90.0.0/24"}],
+                "Options": {"com.docker.network.generic": options},
+            }));
+            drivers.create_network(request).await.unwrap();
+            Self {
+                drivers,
+                engine,
+                guards,
+            }
+        }
+
+        /// Creates the container of task `dns.1.N`, for which swarm has allocated `10.90.0.20N`.
+        fn create_task(&self, number: u8, image: &str, error: &str) {
+            let address = json!({"IPv4Address": format!("10.90.0.20{number}")});
+            let config = json!({
+                "Name": format!("/dns.1.{number}"), "Image": image, "Managed": true,
+                "Config": {"Labels": {FIXED_IP: "10.90.0.53"}},
+                "State": {"StartedAt": "0001-01-01T00:00:00Z", "Error": error},
+                "NetworkSettings": {"Networks": {"net": {"NetworkID": "n1", "IPAMConfig": address}}},
+            });
+
+            let directory = format!("var/lib/docker/containers/{number}");
+            let directory = self.guards.0.dir.path().join(directory);
+            fs::create_dir_all(&directory).unwrap();
+            fs::write(directory.join("config.v2.json"), config.to_string()).unwrap();
+        }
+
+        /// Returns the address that the IPAM driver grants for `address`, or its error.
+        async fn request(&self, address: &str) -> String {
+            let pool = "weave-local-10.90.0.0/24-10.90.0.128/25";
+            let request = parse(json!({"PoolID": pool, "Address": address}));
+            match self.drivers.request_address(request).await {
+                Ok(response) => response["Address"].as_str().unwrap().to_owned(),
+                Err(error) => error.to_string(),
+            }
+        }
+
+        /// Creates an endpoint, and returns the verdict on its joining.
+        async fn verify(&self, endpoint: &str, address: &str) -> Result<(), FixedIpError> {
+            let request = parse(json!({
+                "NetworkID": "n1", "EndpointID": endpoint, "Interface": {"Address": address},
+            }));
+            self.drivers.create_endpoint(request).await.unwrap();
+
+            let network = "n1".parse().unwrap();
+            let endpoint = endpoint.parse().unwrap();
+            self.drivers.verify_fixed_ip(&network, &endpoint).await
+        }
+    }
+
+    #[tokio::test]
+    async fn a_task_gets_its_address_unless_another_container_has_it() {
+        let node = Node::start().await;
+        node.create_task(1, "plain", "");
+        assert_eq!(node.request("10.90.0.201").await, "10.90.0.53/24");
+        node.verify("e1", "10.90.0.53/24").await.unwrap();
+
+        let names = [("e1".parse().unwrap(), "other.1.1".to_owned())];
+        let networks = &node.drivers.networks;
+        networks.set_container_names(names.into()).await;
+        node.create_task(2, "plain", "");
+        let error = node.request("10.90.0.202").await;
+        assert!(error.contains("used by container other.1.1"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn other_containers_cost_no_request_to_the_engine() {
+        let node = Node::start().await;
+        node.create_task(1, "plain", "");
+
+        assert_eq!(node.request("10.90.0.202").await, "10.90.0.202/24");
+        node.verify("e2", "10.90.0.202/24").await.unwrap();
+        assert_eq!(node.engine.requests(), [""; 0]);
+    }
+
+    #[tokio::test]
+    async fn a_label_from_the_image_has_no_effect() {
+        let node = Node::start().await;
+        node.create_task(1, "labelled", "");
+
+        assert_eq!(node.request("10.90.0.201").await, "10.90.0.201/24");
+        node.verify("e1", "10.90.0.201/24").await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_task_with_another_address_cannot_join() {
+        let node = Node::start().await;
+        node.create_task(1, "plain", "");
+
+        let verdict = node.verify("e1", "10.90.0.201/24").await;
+        assert!(matches!(verdict, Err(FixedIpError::NotApplied { .. })));
+    }
+
+    #[tokio::test]
+    async fn a_container_that_inherits_the_allocation_of_a_task_does_not_get_its_fixed_address() {
+        let node = Node::start().await;
+        node.create_task(1, "plain", "weave: the address is already used");
+        assert_eq!(node.request("10.90.0.201").await, "10.90.0.201/24");
+        node.verify("e2", "10.90.0.201/24").await.unwrap();
+
+        // This task was shut down before it started, which leaves no trace.
+        node.create_task(3, "plain", "");
+        let granted = node.request("10.90.0.203").await;
+        let verdict = node.verify("e2", &granted).await;
+        assert!(matches!(verdict, Err(FixedIpError::Reserved { .. })));
+    }
+
+    #[tokio::test]
+    async fn only_a_predecessor_on_an_unreachable_host_loses_its_address() {
+        let node = Node::start().await;
+        node.create_task(1, "plain", "");
+        let tasks = node.drivers.workloads.unstarted_tasks().await.unwrap();
+
+        for (name, is_reachable, is_kept) in [
+            ("dns.1.old", true, true),
+            ("dns.1.old", false, false),
+            ("dns.2.old", false, true),
+            ("other.1.old", false, true),
+            ("standalone", false, true),
+        ] {
+            let user = AddressUser {
+                endpoint: None,
+                container: Some(name.to_owned()),
+                description: String::new(),
+                host: String::new(),
+                is_reachable,
+            };
+            assert_eq!(keeps_address(&tasks[0], &user), is_kept, "{user:?}");
+        }
+    }
+}

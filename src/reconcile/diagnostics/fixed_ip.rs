@@ -1,0 +1,77 @@
+//! Warns about running containers on which the label `works.weave.fixed-ip` has no effect.
+
+use super::snapshot::Snapshot;
+use crate::common::swarm::{SWARM_TASK, slot_number};
+use crate::common::warnings::Warning;
+use crate::docker::mirror::Container;
+use crate::labels::fixed_ip::{FIXED_IP, FixedIps};
+
+pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
+    let mut problems = Vec::new();
+    for container in snapshot.containers.running() {
+        let Some(label) = container.labels.get(FIXED_IP) else {
+            continue;
+        };
+
+        let subject = format!(
+            "the label {FIXED_IP} has no effect on container {}",
+            container.name
+        );
+        if !container.labels.contains_key(SWARM_TASK) {
+            problems.push(Warning::new(
+                format!("{subject}, which is not a swarm task"),
+                "use `--ip`, or `ipv4_address` in a Compose file",
+            ));
+        } else if !has_addresses(container, label) {
+            problems.push(Warning::new(
+                format!(
+                    "{subject}: its image has the same value, or it is on no Weave Net network"
+                ),
+                "end the service's value with a comma, or add such a network with an IPv4 subnet",
+            ));
+        }
+    }
+    problems
+}
+
+fn has_addresses(task: &Container, label: &str) -> bool {
+    let slot = slot_number(&task.name);
+    let Ok(wanted) = label.parse().and_then(|ips: FixedIps| ips.of_slot(slot)) else {
+        return false;
+    };
+
+    let actual = Vec::from_iter(task.attachments.iter().flat_map(|one| one.addresses()));
+    wanted.into_iter().all(|ip| actual.contains(&ip.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::docker::mirror::Containers;
+
+    #[test]
+    fn only_containers_without_the_effect_are_reported() {
+        let container = |name: &str, key: &str, address: &str| {
+            json!({
+                "Id": name, "Names": [name],
+                "Labels": {FIXED_IP: "10.90.0.11-10.90.0.13", key: ""},
+                "NetworkSettings": {"Networks": {"net": {"IPAddress": address}}},
+            })
+        };
+        let list = json!([
+            container("db.2.a", SWARM_TASK, "10.90.0.12"),
+            container("db.3.b", SWARM_TASK, "10.90.0.130"),
+            container("single", "other", "10.90.0.131"),
+        ]);
+
+        let warnings = check(&Snapshot {
+            containers: Containers::of_list(&list.to_string()),
+            ..Snapshot::default()
+        });
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
+        assert!(warnings[0].message.contains("db.3.b: its image"));
+        assert!(warnings[1].remedy.contains("--ip"));
+    }
+}
