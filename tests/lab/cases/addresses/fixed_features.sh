@@ -38,3 +38,16 @@ assert_contains "$addresses" 'inet6 fd00:91:'
 is_published() { on 1 socat -u "TCP:$UNDERLAY.2:8080,connect-timeout=5" - | matches -xE "10\.9[01]\.0\.7 $UNDERLAY\.1"; }
 wait_for 30 is_published
 assert_no_warnings 2
+d 1 service rm both >/dev/null
+
+# The node deletes the network with the old task, after it has created the new one. The first attempt
+# to start that fails.
+scenario 'an update of the only task on a network'
+network 1 lonely --ipam-driver "$PLUGIN" --subnet 10.92.0.0/24 --ip-range 10.92.0.128/25
+net=lonely fixed_service alone 10.92.0.7 --constraint node.hostname==host2
+wait_for 30 has_running_tasks alone 1
+old=$(task_container 2 alone)
+move alone 2
+wait_for 30 has_changed "$old" task_container 2 alone
+assert_eq "$(address 2 "$(task_container 2 alone)" lonely)" 10.92.0.7
+assert_omits "$FIXED" d 1 service ps --no-trunc alone

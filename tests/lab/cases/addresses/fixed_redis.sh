@@ -27,8 +27,8 @@ for stack in redis control; do
   typed 1 "DATA=$WORK/data/$stack docker stack deploy --resolve-image never -c fixed-ip/$stack.yaml $stack"
 done
 for stack in redis control; do wait_for 60 all_say $stack PONG ping; done
-readme_follow 'Form the cluster'
-inside 1 "$client" redis-cli --cluster create $(members control | sed 's/$/:6379/') --cluster-yes
+readme_follow 'Form the cluster' >/dev/null
+inside 1 "$client" redis-cli --cluster create $(members control | sed 's/$/:6379/') --cluster-yes >/dev/null
 
 for stack in redis control; do
   wait_for 30 all_say $stack cluster_state:ok cluster info
