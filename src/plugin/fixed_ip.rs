@@ -263,6 +263,8 @@ fn in_use(task: &UnstartedTask, address: Ipv4Addr, user: AddressUser) -> FixedIp
         "that host is unreachable; if it is permanently gone, run `weave remove` for it"
     } else if user.container.is_none() || is_stranger(task, &user) {
         "give each service its own address, and a service with several replicas a range"
+    } else if slot_number(&task.name).is_none() {
+        "restrict a global service to one node, and update it with `--update-order stop-first`"
     } else {
         "a task cannot start before its predecessor has stopped, so use `--update-order stop-first`"
     };
@@ -333,11 +335,12 @@ mod tests {
         /// Creates the container of task `dns.1.N`, for which swarm has allocated `10.90.0.20N`.
         fn create_task(&self, number: u8, image: &str, error: &str) {
             let address = json!({"IPv4Address": format!("10.90.0.20{number}")});
+            let endpoint = json!({"NetworkID": "n1", "IPAMConfig": address});
             let config = json!({
                 "Name": format!("/dns.1.{number}"), "Image": image, "Managed": true,
                 "Config": {"Labels": {FIXED_IP: "10.90.0.53"}},
                 "State": {"StartedAt": "0001-01-01T00:00:00Z", "Error": error},
-                "NetworkSettings": {"Networks": {"net": {"NetworkID": "n1", "IPAMConfig": address}}},
+                "NetworkSettings": {"Networks": {"net": endpoint}},
             });
 
             let directory = format!("var/lib/docker/containers/{number}");

@@ -131,8 +131,8 @@ class Cluster:
 
     def _create_fixed_service(self, manager):
         manager.run(
-            f"docker network create -d {PLUGIN} --ipam-driver {PLUGIN} "
-            f"--subnet {ipv4_subnet(FIXED_NETWORK)} --ip-range {FIXED_NETWORK_RANGE} {FIXED_NETWORK}"
+            f"docker network create -d {PLUGIN} --ipam-driver {PLUGIN} {FIXED_NETWORK} "
+            f"--subnet {ipv4_subnet(FIXED_NETWORK)} --ip-range {FIXED_NETWORK_RANGE}"
         ).require()
         label = f"works.weave.fixed-ip={FIXED_ADDRESSES[0]}-{FIXED_ADDRESSES[-1]}"
         manager.run(

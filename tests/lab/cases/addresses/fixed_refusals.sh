@@ -52,6 +52,12 @@ only_one_runs() { has_lost_to 1 2 || has_lost_to 2 1; }
 recovers 30 only_one_runs
 d 1 service rm rival1 rival2 >/dev/null
 
+scenario 'a global service has its address on only one node'
+d 1 service create -d --no-resolve-image --name everywhere --network fixed --mode global --container-label "$FIXED=10.90.0.56" lab >/dev/null
+wait_for 30 has_error everywhere 'restrict a global service to one node'
+wait_for 10 has_running_tasks everywhere 1
+d 1 service rm everywhere >/dev/null
+
 scenario 'the task fails while the plugin cannot query the Engine'
 on 2 mv /run/docker.sock /run/docker.sock.hidden
 fixed_service blind 10.90.0.55 --constraint node.hostname==host2
