@@ -148,7 +148,7 @@ chaos-self-check: $(if $(BUNDLE),,plugin) ## prove that every invariant of chaos
 	python3 -m tests.chaos --self-check
 
 release-check: export override PROFILE := release
-release-check: root test-deps $(if $(BUNDLE),,plugin) ## run everything that test-all leaves out, and write docs/verification.md (ONLY=parts of names, ENGINE_29=its directory)
+release-check: root test-deps $(if $(BUNDLE),,plugin) ## run everything that test-all leaves out, and write docs/development/verification.md (ONLY=parts of names, ENGINE_29=its directory)
 	@rootfs-build/deps.sh checks
 	python3 -m tests.release_check $(ONLY)
 

@@ -61,7 +61,7 @@ clean_up_after_failure() {
   remove_fixtures
 }
 
-# As in docs/publish.md, but with a free port that other machines cannot reach.
+# As in docs/guides/publish.md, but with a free port that other machines cannot reach.
 publish_a_port() {
   local port
   port=$(python3 -c 'import socket; print(socket.create_server(("", 0)).getsockname()[1])')

@@ -1,4 +1,4 @@
-//! The records of the simulated containers (`docs/protocol.md`).
+//! The records of the simulated containers (`docs/development/protocol.md`).
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -20,7 +20,10 @@ pub(crate) fn assert_bytes(name: &str, bytes: impl AsRef<[u8]>) {
     let text = fs::read_to_string(FILE).unwrap();
     let mut entries = text.lines().filter_map(|line| line.split_once(' '));
     if let Some((_, golden)) = entries.find(|(other, _)| *other == name) {
-        assert_eq!(hex, golden, "{name} changed; see docs/protocol.md");
+        assert_eq!(
+            hex, golden,
+            "{name} changed; see docs/development/protocol.md"
+        );
         return;
     }
 

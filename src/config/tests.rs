@@ -435,7 +435,7 @@ fn the_plugin_manifest_matches_the_settings_table() {
 
 #[test]
 fn the_documentation_matches_the_settings_table() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/settings.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/settings.md");
     let Ok(text) = std::fs::read_to_string(&path) else {
         return;
     };
@@ -454,7 +454,8 @@ fn the_documentation_matches_the_settings_table() {
             })
         };
         let row = rows.iter().find(has_all);
-        let row = row.unwrap_or_else(|| panic!("docs/settings.md lacks {}", setting.name()));
+        let row =
+            row.unwrap_or_else(|| panic!("docs/reference/settings.md lacks {}", setting.name()));
         // If the documented default is a literal value, it must match the actual default.
         let default = row[row.len() - 2];
         let is_value = default.starts_with('`') || default.parse::<u32>().is_ok();

@@ -1,4 +1,4 @@
-//! Pins the format of VXLAN probes (`docs/protocol.md`).
+//! Pins the format of VXLAN probes (`docs/development/protocol.md`).
 
 use super::probe_io::{Message, PROBE_VNI};
 use crate::common::golden::{assert_bytes, assert_format};

@@ -1,4 +1,4 @@
-//! Pins the format of the name record (`docs/protocol.md`).
+//! Pins the format of the name record (`docs/development/protocol.md`).
 
 use super::record::{Binding, Registration};
 use crate::common::golden::assert_format;

@@ -115,8 +115,8 @@ impl Monitor {
         });
         let remedy = "check `sysctl net.ipv4.ip_forward net.ipv6.conf.all.forwarding`, allow that range \
                       in DOCKER-USER and the other forwarding rules, and exempt it from a VPN's \
-                      routes, as docs/publish.md describes; to shield a metadata service, block \
-                      only its address";
+                      routes, as docs/guides/publish.md describes; to shield a metadata \
+                      service, block only its address";
         warnings.note("gateway firewall", combine(blocked, remedy));
     }
 }

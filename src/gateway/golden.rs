@@ -1,4 +1,4 @@
-//! Pins the format of the gateway record (`docs/protocol.md`).
+//! Pins the format of the gateway record (`docs/development/protocol.md`).
 
 use super::record::{AcceptedRecord, Backend, Claim, GatewayRecord};
 use crate::common::golden::{assert_bytes, assert_format};

@@ -694,8 +694,8 @@ fn non_public(addresses: &[InterfaceAddress]) -> NonPublic {
 }
 
 fn gateway_warning(problems: Vec<String>) -> Option<Warning> {
-    let remedy = "check that the kernel has the features that docs/publish.md lists; the daemon \
-                  keeps retrying";
+    let remedy = "check that the kernel has the features that docs/guides/publish.md lists; \
+                  the daemon keeps retrying";
     combine(problems, remedy)
 }
 

@@ -1,4 +1,4 @@
-//! The gossip records that carry a host's observations (`docs/protocol.md`).
+//! The gossip records that carry a host's observations (`docs/development/protocol.md`).
 
 use std::collections::BTreeSet;
 

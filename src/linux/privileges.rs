@@ -8,7 +8,7 @@ use nix::errno::Errno;
 use nix::sys::prctl::set_no_new_privs;
 
 /// The capabilities that the daemon keeps, with their numbers in linux/capability.h.
-/// `docs/settings.md` says what each is for.
+/// `docs/reference/settings.md` says what each is for.
 const CAPABILITIES: [(&str, u32); 10] = [
     ("CAP_CHOWN", 0),
     ("CAP_DAC_OVERRIDE", 1),
@@ -102,7 +102,7 @@ mod tests {
         let line = format!("\nCapabilityBoundingSet={}\n", names.join(" "));
         assert!(unit.contains(&line), "{line}");
 
-        let settings = include_str!("../../docs/settings.md");
+        let settings = include_str!("../../docs/reference/settings.md");
         for name in names {
             assert!(settings.contains(&format!("`{name}`")), "{name}");
         }

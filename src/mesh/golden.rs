@@ -1,4 +1,5 @@
-//! Pins the mesh's wire formats, and checks the rules for extending them (`docs/protocol.md`).
+//! Pins the mesh's wire formats, and checks the rules for extending them
+//! (`docs/development/protocol.md`).
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Pins the formats of the network records (`docs/protocol.md`).
+//! Pins the formats of the network records (`docs/development/protocol.md`).
 
 use std::fmt::Debug;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Pins the formats of the policy's records and messages (`docs/protocol.md`).
+//! Pins the formats of the policy's records and messages (`docs/development/protocol.md`).
 
 use std::fmt::Debug;
 

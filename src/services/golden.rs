@@ -1,4 +1,4 @@
-//! Pins the formats of the service records (`docs/protocol.md`).
+//! Pins the formats of the service records (`docs/development/protocol.md`).
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;

@@ -1,4 +1,4 @@
-//! Pins the tunnel's wire formats (`docs/protocol.md`).
+//! Pins the tunnel's wire formats (`docs/development/protocol.md`).
 
 use zeroize::Zeroizing;
 

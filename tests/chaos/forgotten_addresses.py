@@ -1,6 +1,6 @@
 """The documented remedy for a swarm leader that does not know which addresses are in use.
 
-docs/troubleshooting.md describes the two causes. Any other duplicate is a violation.
+docs/guides/troubleshooting.md describes the two causes. Any other duplicate is a violation.
 """
 
 from collections import Counter

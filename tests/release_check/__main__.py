@@ -1,4 +1,4 @@
-"""Runs the checks that the gate leaves out, and records them in docs/verification.md.
+"""Runs the checks that the gate leaves out, and records them in docs/development/verification.md.
 
 Needs root, and a working tree without uncommitted changes to the product. A check that has passed
 with the current product is skipped, so an interrupted run can be repeated.
@@ -23,7 +23,7 @@ from . import page
 from .checks import all_checks
 
 RESULTS = Path(__file__).with_name("results.json")
-PAGE = REPOSITORY / "docs/verification.md"
+PAGE = REPOSITORY / "docs/development/verification.md"
 LOGS = REPOSITORY / "target/release-check"
 # The files from which the plugin is built.
 PRODUCT = ["src", "Cargo.toml", "Cargo.lock", "config.json", ".cargo", "rust-toolchain.toml"]

@@ -86,7 +86,7 @@ transport() { # N M TRANSPORT: machine N uses this transport to machine M
   on "$1" "curl -s 127.0.0.1:6782/report | jq -r '.transports[] | select(.nickname == \"vm$2\").transport'" | grep -x "$3"
 }
 
-# ---- the commands in docs/install.md -------------------------------------------------------------
+# ---- the commands in docs/guides/install.md -------------------------------------------------------------
 
 typed() { on "$@"; }
 
@@ -96,9 +96,9 @@ readme() {
     vm put $number "$BUNDLES/$(on $number dpkg --print-architecture)/rootfs/weave" /root/weave-amd64
     on $number "sed -i 's/vm\([12]\)$/& host\1/' /etc/hosts"
   done
-  document=$REPO/docs/install.md readme_follow 'Install from a binary'
-  [[ $(document=$REPO/docs/install.md readme_follow 'Launch Weave Net') == hello ]] || fail 'expected hello from the last command'
-  done_with 'the commands of docs/install.md work'
+  document=$REPO/docs/guides/install.md readme_follow 'Install from a binary'
+  [[ $(document=$REPO/docs/guides/install.md readme_follow 'Launch Weave Net') == hello ]] || fail 'expected hello from the last command'
+  done_with 'the commands of docs/guides/install.md work'
   for number in 1 2; do on $number 'docker ps -aq | xargs -r docker rm -f; weave reset --yes --force'; done
 }
 

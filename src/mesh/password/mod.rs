@@ -1,4 +1,5 @@
-//! The mesh's password, and its replacement at runtime (`docs/protocol.md`, "Password rotation").
+//! The mesh's password, and its replacement at runtime (`docs/development/protocol.md`,
+//! "Password rotation").
 //!
 //! A mesh starts with the password from the settings. `weave remove` and `weave password --change`
 //! create a *rotation*: a new key, with the list of members that may receive it. The rotations form

@@ -80,7 +80,7 @@ const WEAVE_NET_MAGIC: &[u8] = b"weave";
 const PREAMBLE_LEN: usize = MAGIC.len() + 2;
 
 /// The supported protocol versions. The maximum changes only if a format changes in a way that
-/// older peers cannot ignore; see `docs/protocol.md`.
+/// older peers cannot ignore; see `docs/development/protocol.md`.
 pub(crate) const PROTOCOL: VersionRange = VersionRange { min: 3, max: 3 };
 
 const NOISE_PATTERN: &str = "Noise_XX_25519_ChaChaPoly_SHA256";

@@ -91,7 +91,7 @@ launch_down() {
 }
 
 # Asserts that all threads of a process have `no_new_privs`, and the capabilities that
-# docs/settings.md lists.
+# docs/reference/settings.md lists.
 assert_restricted() { # N PID
   local kept=00000000082c340b actual
   # A thread may exit meanwhile.

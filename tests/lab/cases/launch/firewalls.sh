@@ -34,7 +34,7 @@ start_ufw 2
 
 scenario "the mesh's ports are open to the hosts only"
 for number in 1 2; do
-  paste_section $number settings.md Ports
+  paste_section $number reference/settings.md Ports
   launch $number >/dev/null
 done
 mesh_ready 2
@@ -44,7 +44,7 @@ for number in 1 2; do
 done
 
 scenario "weaveDNS"
-paste_section 2 names.md 'Allow DNS through the host firewall'
+paste_section 2 guides/names.md 'Allow DNS through the host firewall'
 wait_for 5 prints "NOERROR $(address 1 web1 weave)" dns_query_in 2 web2 web1.weave.local
 
 scenario "forwarding to an exposed network"
@@ -52,7 +52,7 @@ for number in 1 2; do
   web=$(address $number "web$number" weave)
   outside ip route add "$web" via "$UNDERLAY.$number"
   assert_blocked "$web:80"
-  paste_section $number attach.md 'Forward traffic from other machines'
+  paste_section $number guides/attach.md 'Forward traffic from other machines'
   # Reloading a firewall can reset the policy that Docker sets at every boot.
   on $number iptables -P FORWARD DROP
   wait_for 5 connects "$web:80"

@@ -18,7 +18,7 @@ typed() { # N COMMAND
 
 lab_up 2
 for number in 1 2; do readme_prepare $number; done
-document=$REPO/docs/install.md readme_follow 'Install from a binary'
+document=$REPO/docs/guides/install.md readme_follow 'Install from a binary'
 follow_quick_start
 clean_host 1
 clean_host 2

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The bundle installs with `docker plugin`, and `make install` and `uninstall` work. The plugin
-# has exactly the privileges listed in docs/settings.md, and enabling it does not block.
+# has exactly the privileges listed in docs/reference/settings.md, and enabling it does not block.
 . "$(dirname "$0")/../../lib/hosts.sh"
 template=image
 

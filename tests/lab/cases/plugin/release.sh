@@ -5,7 +5,7 @@
 . "$LIB/launch.sh"
 . "$LIB/readme.sh"
 
-document=$REPO/docs/install.md
+document=$REPO/docs/guides/install.md
 
 # Do not touch the real build directory.
 sources=$WORK/sources release=$WORK/sources/release arch=$(dpkg --print-architecture)

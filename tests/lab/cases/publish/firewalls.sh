@@ -11,7 +11,7 @@ start_firewalld 1
 start_ufw 2
 programs=([1]=firewall-cmd [2]=ufw)
 for number in 1 2; do
-  commands=$(documented settings.md Ports "${programs[number]}")
+  commands=$(documented reference/settings.md Ports "${programs[number]}")
   administer $number "${commands//192.0.2.0\/24/$UNDERLAY.0/25}"
   # As at boot, Docker starts after the firewall.
   lab dockerd $number restart
@@ -26,7 +26,7 @@ for number in 1 2; do
   backend $number "web$number" web --label "$PUBLISH=8$number:80, 8$number:80/udp"
 done
 
-has_ip6tables 2 || administer 2 "$(documented publish.md "The host's firewall" ufw)"
+has_ip6tables 2 || administer 2 "$(documented guides/publish.md "The host's firewall" ufw)"
 
 check() {
   local own entry

@@ -61,7 +61,7 @@ on 1 sh -ec "ip tuntap add vpn0 mode tun; ip link set vpn0 up; iptables -I FORWA
   ip route add default dev vpn0 table 52; ip rule add priority 5270 lookup 52
   ip rule add priority 5000 to $UNDERLAY.0/24 lookup main"
 wait_for 15 has_warning 1 'does not forward packets for 169.254.64.0/18'
-on 1 sh -ec "$(documented publish.md 'Other software on the host' 'ip rule')"
+on 1 sh -ec "$(documented guides/publish.md 'Other software on the host' 'ip rule')"
 assert_response 'web *' router "tcp $UNDERLAY.1 80"
 wait_for 10 has_no_warning 1 'does not forward'
 

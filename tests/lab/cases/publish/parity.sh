@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Compares the label with Docker's -p on host 1, over IPv4 and IPv6. Docker has port 9080, a local
-# backend 8080, and one on host 2 has 8081. The differences at the end are in docs/publish.md.
+# backend 8080, and one on host 2 has 8081. The differences at the end are in docs/guides/publish.md.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
 . "$LIB/firewalls.sh"
@@ -61,7 +61,7 @@ for program in "${programs[@]}"; do
   done
   with_rule $program raw "PREROUTING -s $banned -j DROP" none_serves $address
 done
-on 1 nft "$(documented publish.md 'Ban clients' nft | sed "s/^nft //; s/'//g; s/198.51.100.7/$CLIENT/; s/2001:db8::bad/$CLIENT6/")"
+on 1 nft "$(documented guides/publish.md 'Ban clients' nft | sed "s/^nft //; s/'//g; s/198.51.100.7/$CLIENT/; s/2001:db8::bad/$CLIENT6/")"
 d 1 network create unrelated >/dev/null
 none_serves $UNDERLAY.1
 ! has_ip6tables 1 || none_serves fd77::1
