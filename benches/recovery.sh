@@ -115,7 +115,8 @@ for number in 1 2; do run "$number" "c$number" web --ip "10.40.$number.10"; done
 
 printf '%-44s %7s %7s\n' "engine $(d 1 version -f '{{.Server.Version}}'), $ROUNDS rounds, in ms" median worst
 row 'VXLAN traffic pauses in a plugin restart' 0 restart
-# "Immediate" and "about 5 s" in docs/guides/networks.md. Both include the time that the polling commands take.
+# "Immediate" and "about 5 s" in docs/development/internals.md. Both include the time that
+# the polling commands take.
 row 'all peers detect a dead daemon' 250 dead_peer
 row 'all peers detect a failed link' 5500 failed_link
 

@@ -694,7 +694,7 @@ fn non_public(addresses: &[InterfaceAddress]) -> NonPublic {
 }
 
 fn gateway_warning(problems: Vec<String>) -> Option<Warning> {
-    let remedy = "check that the kernel has the features that docs/guides/publish.md lists; \
+    let remedy = "check that the kernel has the features that docs/reference/limits.md lists; \
                   the daemon keeps retrying";
     combine(problems, remedy)
 }

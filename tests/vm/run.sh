@@ -86,7 +86,7 @@ transport() { # N M TRANSPORT: machine N uses this transport to machine M
   on "$1" "curl -s 127.0.0.1:6782/report | jq -r '.transports[] | select(.nickname == \"vm$2\").transport'" | grep -x "$3"
 }
 
-# ---- the commands in docs/guides/install.md -------------------------------------------------------------
+# ---- the commands in docs/guides/install.md ------------------------------------------------------
 
 typed() { on "$@"; }
 

@@ -4,6 +4,9 @@
 
 document=$REPO/README.md
 
+# The line of the real nginx's default page that the documents show. The stand-in serves it too.
+NGINX_TITLE='<title>Welcome to nginx!</title>'
+
 # Gives host N what the commands assume: host names, registry images and a private /usr/local.
 readme_prepare() { # N
   local other
@@ -20,10 +23,10 @@ stand_in_images() { # ALPINE NGINX DOCKER-COMMAND...
   local docker=("${@:3}") container=weave-stand-in
   # Debian's static busybox cannot resolve names, so wget is replaced with a script.
   "${docker[@]}" run --name $container --network none "${BASE:-lab}" sh -c '
-    mkdir /www; echo hello >/www/index.html; rm /bin/wget
+    mkdir /www; echo "$0" >/www/index.html; rm /bin/wget
     printf "%s\n" "#!/bin/sh" "for url; do :; done" "server=\${url#http://}" "case \$server in *:*) ;; *) server=\$server:80 ;; esac" \
       "printf \"GET / HTTP/1.0\\r\\n\\r\\n\" | socat -t 5 - TCP:\$server,connect-timeout=5 | sed \"1,/^.\$/d\"" \
-      >/bin/wget; chmod +x /bin/wget'
+      >/bin/wget; chmod +x /bin/wget' "$NGINX_TITLE"
   "${docker[@]}" commit --change 'CMD ["/bin/idle"]' $container "$1" >/dev/null
   "${docker[@]}" commit --change 'CMD ["busybox","httpd","-f","-h","/www"]' $container "$2" >/dev/null
   "${docker[@]}" rm $container >/dev/null
@@ -69,7 +72,7 @@ follow_quick_start() {
 
     case $command in
       'weave trace'*) [[ $code == 4 && $output == *'denied: nothing in the label'* ]] && ((++checked)) ;;
-      *wget*) [[ $output == hello ]] && ((++checked)) ;;
+      *wget*) [[ $output == "$NGINX_TITLE" ]] && ((++checked)) ;;
       # A script types faster than a user, and than a name spreads on a busy machine.
       *'--name shop'*) [[ $code == 0 ]] && wait_for 5 shop_resolves ;;
       *) [[ $code == 0 ]] ;;

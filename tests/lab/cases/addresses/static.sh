@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # A static address stays free while its container is down, and each named segment has addresses of
-# its own, as the projects of the README's Compose file do.
+# its own, as the projects of the Compose guide's file do.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 

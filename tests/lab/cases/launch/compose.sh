@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# The README's Compose project: no everyday command starts a second database.
+# The Compose guide's project: no everyday command starts a second database.
 . "$(dirname "$0")/../../lib/names.sh"
 . "$LIB/readme.sh"
 
+document=$REPO/docs/guides/compose.md
 SECTION='Run a Compose project across hosts'
 
 typed() { # N COMMAND

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs the commands in README.md verbatim, starting with only the binary.
+# Runs the commands of the README, the tutorial and the swarm guide verbatim, starting with only the
+# binary.
 # Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
@@ -11,9 +12,30 @@ mkdir -p "$FOLDER"
 cp "$WEAVE" "$FOLDER/weave-amd64"
 
 typed() { # N COMMAND
-  on "$1" env PATH="$PATH:/usr/local/bin" bash -c "cd '$FOLDER'; $2" || return
-  # A script types faster than a user, and than a name spreads on a busy machine.
-  [[ $2 != 'docker run -d --name shop --network web'* ]] || wait_for 5 shop_resolves
+  on "$1" env PATH="$PATH:/usr/local/bin" no_proxy='*' bash -c "cd '$FOLDER'; $2"
+}
+
+# A script types faster than a user, and than names and ports spread on a busy machine, so the
+# commands that only observe are retried.
+follow_tutorial() {
+  local document=$REPO/docs/guides/tutorial.md request allowed
+  local -a denied
+  request=$(readme_commands 'Use the published port' | cut -f2)
+  allowed=$(readme_commands 'Check the policy' | cut -f2)
+  mapfile -t denied < <(readme_commands 'Try another client' | cut -f2)
+
+  d 2 create --name redis-stand-in lab socat TCP-LISTEN:6379,fork,reuseaddr PIPE >/dev/null
+  d 2 commit redis-stand-in redis:7-alpine >/dev/null
+  d 2 rm redis-stand-in >/dev/null
+
+  readme_follow 'Connect the machines'
+  readme_follow 'Create a network'
+  readme_follow 'Start the application'
+  wait_for 30 prints "$NGINX_TITLE" typed 1 "$request"
+  wait_for 30 typed 1 "${allowed:?}"
+  typed 1 "${denied[0]}"
+  assert_exit 4 'network policy denies intruder access to db (6379/tcp)' typed 1 "${denied[1]}"
+  readme_follow 'Clean up'
 }
 
 lab_up 2
@@ -22,14 +44,14 @@ document=$REPO/docs/guides/install.md readme_follow 'Install from a binary'
 follow_quick_start
 clean_host 1
 clean_host 2
-assert_eq "$(readme_follow 'Create networks on standalone hosts')" hello
-for number in 1 2; do clean_host $number; done
+follow_tutorial
 launch_down
 
 # dockerd keeps calling a removed plugin, which would delay the swarm's names by most of a minute.
 for number in 1 2; do lab dockerd $number restart; done
 swarm_make 2
-assert_eq "$(readme_follow 'Use Weave Net in a swarm')" hello
+document=$REPO/docs/guides/swarm.md
+assert_eq "$(readme_follow 'Create a network and a service')" "$NGINX_TITLE"
 d 1 service rm shop >/dev/null
 wait_for 30 no_tasks_left
 wait_for 20 d 1 network rm web

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # etcd forms its cluster by service name across three standalone hosts that drop all other input. The
-# Compose file has only the README's snippet, and the plugin has its default settings.
+# Compose file has only the Compose guide's snippet, and the plugin has its default settings.
 . "$(dirname "$0")/../../lib/names.sh"
 
 compose() { # N ARGS...
@@ -35,7 +35,8 @@ done
       --initial-cluster etcd1=http://etcd1:2380,etcd2=http://etcd2:2380,etcd3=http://etcd3:2380
 YAML
   done
-  sed -n '/^## Run a Compose project across hosts/,/^## /p' "$REPO/README.md" | sed -n '/^networks:/,/^```$/{/^```/!p}'
+  sed -n '/^## Run a Compose project across hosts/,/^## /p' "$REPO/docs/guides/compose.md" |
+    sed -n '/^networks:/,/^```$/{/^```/!p}'
 } >"$WORK/compose.yaml"
 
 for number in 1 2 3; do compose $number up -d "etcd$number"; done

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Compares the label with Docker's -p on host 1, over IPv4 and IPv6. Docker has port 9080, a local
-# backend 8080, and one on host 2 has 8081. The differences at the end are in docs/guides/publish.md.
+# backend 8080, and one on host 2 has 8081. The differences at the end are in
+# docs/reference/limits.md.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
 . "$LIB/firewalls.sh"
