@@ -145,11 +145,31 @@ impl Collector {
     }
 }
 
-/// Frees an address early if it predates this daemon and the last snapshot did not list it.
+/// Records that Docker has released `address` through a pool that is bound to no segment.
+///
+/// A snapshot may have adopted the address on the segment of that pool's network. Any other segment
+/// may have it as well, so it cannot be freed yet.
+pub(super) fn unbound_address_released(cx: &mut Context, address: IpAddr) {
+    let subnets: Vec<_> = cx.state().used.keys().copied().collect();
+    for subnet in subnets {
+        if subnet.segment.is_none() || !subnet.contains(&address) {
+            continue;
+        }
+        let key = cx.state().address_key(subnet, address);
+        if !cx.state().holders(&key).is_empty() {
+            cx.ledger.suspects_mut().suspect_release(key);
+        }
+    }
+}
+
+/// Frees an address early if it predates this daemon and the last snapshot did not list it, or if
+/// Docker may have released it.
 pub(super) fn release_abandoned(cx: &mut Context, key: AddressKey) {
     let holder = Holder::Docker(AddressSpace::Local);
     let suspects = cx.ledger.suspects_mut();
-    if suspects.is_inherited(&key) && suspects.remove(&Resource::Address(key, holder.clone())) {
+    if suspects.may_be_released(&key)
+        || (suspects.is_inherited(&key) && suspects.remove(&Resource::Address(key, holder.clone())))
+    {
         cx.ledger.release_holder(key, &holder);
     }
 }

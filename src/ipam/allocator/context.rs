@@ -94,14 +94,19 @@ impl Context {
     /// Returns the addresses of a ring subnet that any peer remembers as static ones.
     ///
     /// Ended incarnations count too, until the peer that takes them over has inherited theirs. A
-    /// shared subnet also has those of all named segments, because it serves their unbound pools.
+    /// shared subnet serves the unbound pools of all named segments, so it has their static addresses,
+    /// and they have its own.
     pub(super) fn statics_in(&self, ring_subnet: &ScopedSubnet) -> RangeSet {
         let peer_states = self.peers.view().iter();
         let theirs = peer_states.flat_map(|(_, peer_state)| &peer_state.statics);
 
+        let shared = |subnet: &ScopedSubnet| self.state().ring_subnet(subnet.net.into());
+
         let mut statics = RangeSet::default();
         for (subnet, address) in self.state().statics.iter().chain(theirs) {
-            if subnet == ring_subnet || self.state().ring_subnet(subnet.net.into()) == *ring_subnet
+            if subnet == ring_subnet
+                || shared(subnet) == *ring_subnet
+                || *subnet == shared(ring_subnet)
             {
                 statics.insert(Range::single(*address));
             }

@@ -534,6 +534,9 @@ impl Allocator {
         let key = self.subnets.address_key(&self.cx, pool, address);
         self.collector.address_released(key);
         self.bindings.address_released(pool, key);
+        if pool.space == AddressSpace::Local && self.state().segment_of(&pool).is_none() {
+            collector::unbound_address_released(&mut self.cx, address);
+        }
 
         // Docker does not say what the address was used for.
         let ledger = &mut self.cx.ledger;
@@ -672,7 +675,7 @@ impl Allocator {
         reconciled
     }
 
-    /// Frees an address early if it predates this daemon and the last snapshot did not list it.
+    /// Frees an address early if its release may have been lost.
     ///
     /// This lets a container with a fixed address start again at once after it was stopped while
     /// the daemon was down. The caller must have checked that no endpoint has the address.

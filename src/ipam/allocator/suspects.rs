@@ -16,6 +16,8 @@ use crate::ipam::state::{AddressKey, Entry, State};
 pub(super) struct Suspects {
     /// Addresses that have been allocated since before the daemon started.
     inherited: BTreeSet<AddressKey>,
+    /// Addresses that Docker may have released without naming their segment.
+    maybe_released: BTreeSet<AddressKey>,
     /// The resources that the latest snapshot does not list.
     missing: suspects::Suspects<Resource>,
 }
@@ -25,6 +27,7 @@ impl Suspects {
     pub(super) fn new(state: &State) -> Self {
         Self {
             inherited: state.in_use().map(|(key, _)| key).collect(),
+            maybe_released: BTreeSet::new(),
             missing: suspects::Suspects::new(Grace::Checks(MISSES_TO_COLLECT)),
         }
     }
@@ -37,6 +40,7 @@ impl Suspects {
             }
             Entry::Release(key, _) => {
                 self.inherited.remove(key);
+                self.maybe_released.remove(key);
             }
             _ => {}
         }
@@ -46,6 +50,17 @@ impl Suspects {
     pub(super) fn address_requested(&mut self, key: AddressKey, holder: &Holder) {
         self.missing.remove(&Resource::Address(key, holder.clone()));
         self.missing.remove(&Resource::Borrowed(key));
+        self.maybe_released.remove(&key);
+    }
+
+    /// Records that a release may have been meant for this address.
+    pub(super) fn suspect_release(&mut self, key: AddressKey) {
+        self.maybe_released.insert(key);
+    }
+
+    /// Returns whether a release since an address was last requested may have been meant for it.
+    pub(super) fn may_be_released(&self, key: &AddressKey) -> bool {
+        self.maybe_released.contains(key)
     }
 
     /// Restarts the grace period of a pool, which may have been recorded already.

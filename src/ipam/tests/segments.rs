@@ -105,6 +105,44 @@ fn unbound_pool_avoids_the_static_addresses_of_all_segments() {
 }
 
 #[test]
+fn segment_avoids_the_static_addresses_of_unbound_pools() {
+    let mut pair = Pair::new();
+    let unbound = "weave-local-10.90.0.0/16#7".parse().unwrap();
+    pair.request(1, unbound, Some("10.90.0.1")).unwrap();
+    pair.release(1, unbound, "10.90.0.1");
+
+    let shop = project(&mut pair, 0, "shop");
+    assert_eq!(pair.request(0, shop, None).unwrap(), "10.90.0.2");
+}
+
+#[test]
+fn adopted_address_is_available_after_its_release_through_an_unbound_pool() {
+    let mut pair = Pair::new();
+    let unbound = "weave-local-10.90.0.0/16#7".parse().unwrap();
+    pair.request(0, unbound, Some(STATIC)).unwrap();
+
+    let address = STATIC.parse().unwrap();
+    let usage = SegmentUsage {
+        local: [(subnet(), address)].into(),
+        reserved: [].into(),
+        driver_endpoints: [address].into(),
+    };
+    pair.allocator(0).reconcile(&InUse {
+        segments: [(SegmentId::of_name("shop"), usage)].into(),
+        ..InUse::default()
+    });
+    pair.release(0, unbound, STATIC);
+
+    let shop = project(&mut pair, 0, "shop");
+    pair.allocator(0).release_abandoned(shop, address);
+    pair.request(0, shop, Some(STATIC)).unwrap();
+
+    // The release does not apply to the new holder.
+    pair.allocator(0).release_abandoned(shop, address);
+    pair.request(0, shop, Some(STATIC)).unwrap_err();
+}
+
+#[test]
 fn leaks_are_collected_although_another_segment_has_the_address() {
     let mut pair = Pair::new();
     let [shop, blog] = ["shop", "blog"].map(|name| project(&mut pair, 0, name));
