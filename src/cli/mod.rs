@@ -113,7 +113,17 @@ const WITH_SETTINGS: [&str; 5] = [
 /// Commands that parse settings only to explain what replaces them, and omit them from their help.
 const WITH_HIDDEN_SETTINGS: [&str; 2] = ["launch-plugin", "launch-proxy"];
 
-/// Groups of commands in the top-level help. Hidden commands belong to no group.
+/// The arguments that `weave launch -h` lists, by their IDs. `--help` lists all.
+const COMMON_LAUNCH_ARGUMENTS: [&str; 6] = [
+    "PEER",
+    "wait",
+    "--password",
+    "--password-file",
+    "--trusted-subnets",
+    "--publish-ports",
+];
+
+/// Groups of commands in `weave --help-all`. Hidden commands belong to no group.
 const GROUPS: [(&str, &[&str]); 3] = [
     (
         "Common commands",
@@ -211,7 +221,8 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Install or reconfigure the plugin and start it
-    #[command(after_help = format!("{LAUNCH_HELP}\n\n{EXIT_CODES}"))]
+    #[command(after_help = "For all options, run `weave launch --help`.")]
+    #[command(after_long_help = format!("{LAUNCH_HELP}\n\n{EXIT_CODES}"))]
     Launch(launch::Launch),
     /// Stop the plugin; this interrupts encrypted and other tunnelled traffic
     #[command(alias = "stop-router", after_help = STOP_HELP)]
@@ -307,7 +318,12 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 }
 
 fn parse(args: Vec<OsString>) -> Result<Cli, clap::Error> {
-    let matches = command().try_get_matches_from(normalise(args))?;
+    let mut command = command();
+    if args.get(1).is_none_or(|arg| arg == "--help" || arg == "-h") {
+        command = with_summary_help(command);
+    }
+
+    let matches = command.try_get_matches_from(normalise(args))?;
     let mut cli = Cli::from_arg_matches(&matches)?;
 
     if let Some((name, flags)) = matches.subcommand() {
@@ -336,13 +352,29 @@ fn normalise(mut args: Vec<OsString>) -> Vec<OsString> {
 
 /// Builds the clap command, with subcommands grouped in its help.
 fn command() -> clap::Command {
-    let command = Cli::command().mut_subcommands(adjust_flags);
+    let help_all = Arg::new("help-all")
+        .long("help-all")
+        .help("Print help for all commands")
+        .action(ArgAction::Help);
+    let command = Cli::command().mut_subcommands(adjust_flags).arg(help_all);
 
     // clap has headings for flags but not for subcommands, so the template lists them itself.
-    let groups = command_groups(&command);
+    let groups = command_groups(&command, &GROUPS);
     command.help_template(format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n\
          {groups}Options:\n{{options}}{{after-help}}"
+    ))
+}
+
+/// Shortens the top-level help to one screen.
+fn with_summary_help(command: clap::Command) -> clap::Command {
+    let [common, (heading, others), _] = GROUPS;
+    let common = command_groups(&command, &[common]);
+    let others = others.join(", ");
+
+    command.help_template(format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{common}{heading}:\n  {others}\n\n\
+         For all commands, including those of Weave Net 2, run `weave --help-all`."
     ))
 }
 
@@ -361,6 +393,13 @@ fn adjust_flags(mut command: clap::Command) -> clap::Command {
         command = command.arg(json);
     }
 
+    if command.get_name() == "launch" {
+        command = command.mut_args(|arg| {
+            let is_common = COMMON_LAUNCH_ARGUMENTS.contains(&arg.get_id().as_str());
+            arg.hide_short_help(!is_common)
+        });
+    }
+
     if WITH_NAME.contains(&command.get_name()) {
         let long_help_only = Arg::new("help")
             .long("help")
@@ -371,8 +410,8 @@ fn adjust_flags(mut command: clap::Command) -> clap::Command {
     command
 }
 
-/// Lists the subcommands with their descriptions, under the headings of [`GROUPS`].
-fn command_groups(command: &clap::Command) -> String {
+/// Lists the subcommands with their descriptions, under the headings of `groups`.
+fn command_groups(command: &clap::Command, groups: &[(&str, &[&str])]) -> String {
     let width = command
         .get_subcommands()
         .map(|subcommand| subcommand.get_name().len())
@@ -380,7 +419,7 @@ fn command_groups(command: &clap::Command) -> String {
         .unwrap_or_default();
 
     let mut text = String::new();
-    for (heading, names) in GROUPS {
+    for &(heading, names) in groups {
         text += &format!("{heading}:\n");
         for &name in names {
             let subcommand = command.find_subcommand(name);
@@ -491,12 +530,25 @@ mod tests {
         shown.push("help");
         assert_eq!(shown.len(), listed.len());
         assert!(shown.iter().all(|name| listed.contains(&name)), "{shown:?}");
-        let help = parse("weave --help").unwrap_err().to_string();
+        let help = parse("weave --help-all").unwrap_err().to_string();
         assert!(
             help.contains("\nCommon commands:\n  launch         Install"),
             "{help}"
         );
-        assert!(help.contains("Options:\n  -h, --help"), "{help}");
+        assert!(help.contains("\n  rmpeer "), "{help}");
+    }
+
+    #[test]
+    fn short_help_fits_on_one_screen() {
+        for (line, expected) in [
+            ("weave", "--help-all"),
+            ("weave --help", "--help-all"),
+            ("weave launch -h", "--password-file"),
+        ] {
+            let help = parse(line).unwrap_err().to_string();
+            assert!(help.contains(expected), "{help}");
+            assert!(help.lines().count() <= 24, "{help}");
+        }
     }
 
     #[test]
@@ -524,7 +576,7 @@ mod tests {
 
     #[test]
     fn help_lists_the_exit_codes() {
-        for line in ["weave help", "weave --help"] {
+        for line in ["weave help", "weave --help-all", "weave launch --help"] {
             let help = parse(line).unwrap_err();
             assert_eq!(help.exit_code(), 0);
             assert!(
