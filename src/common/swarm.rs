@@ -45,11 +45,11 @@ pub(crate) fn slot_number(task: &str) -> Option<u32> {
     task.rsplit('.').nth(1)?.parse().ok()
 }
 
-/// Returns whether two containers are tasks in the same slot of a service, or of the same global
-/// service, judging by their names.
+/// Returns whether two containers are tasks in the same slot of a service, or of a global service on
+/// the same node, judging by their names.
 pub(crate) fn is_same_slot(one: &str, other: &str) -> bool {
-    let service = one.rsplitn(3, '.').nth(2);
-    service.is_some()
-        && service == other.rsplitn(3, '.').nth(2)
-        && slot_number(one) == slot_number(other)
+    match (one.rsplit_once('.'), other.rsplit_once('.')) {
+        (Some((slot, _)), Some((other_slot, _))) => slot.contains('.') && slot == other_slot,
+        _ => false,
+    }
 }

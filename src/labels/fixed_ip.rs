@@ -43,7 +43,7 @@ pub(crate) enum InvalidFixedIp {
         slot: u32,
     },
     #[error(
-        "the tasks of a global service have no slot, which a range needs; use a replicated \
+        "a task of a job or a global service has no slot, which a range needs; use a replicated \
          service, or a single address and a constraint that selects one node"
     )]
     NoSlot,

@@ -164,8 +164,8 @@ pub(crate) enum FixedIpError {
     #[error(transparent)]
     Ipam(IpamError),
     #[error(
-        "Docker has given the task {actual} instead of {wanted}; check that the plugin is the \
-         network's --ipam-driver"
+        "Docker has given the task {actual} instead of {wanted}; if that recurs, check that the \
+         plugin is the network's --ipam-driver"
     )]
     NotApplied { wanted: Ipv4Addr, actual: IpAddr },
     #[error(

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use tokio::time::{Instant, sleep};
+use tracing::debug;
 
 use super::calls::Drivers;
 use super::error::FixedIpError;
@@ -61,10 +62,21 @@ impl Drivers {
                 continue;
             };
 
-            return match self.fixed_ip_on(task, &network).await? {
-                Some(address) => Ok(Some(self.claim(task, &network, request, address).await?)),
-                None => Ok(None),
+            let claimed = match self.fixed_ip_on(task, &network).await {
+                Ok(Some(address)) => self.claim(task, &network, request, address).await.map(Some),
+                Ok(None) => Ok(None),
+                Err(error) => Err(error),
             };
+
+            // Swarm may have shut the task down, and given its allocation to another container. Only
+            // `Join` can tell, and it finds these errors again.
+            if let Err(error @ (FixedIpError::Invalid(_) | FixedIpError::InUse { .. })) = &claimed
+                && self.networks.spec(&network).is_some()
+            {
+                debug!(task = task.name, %error, "granting the address that swarm has allocated");
+                return Ok(None);
+            }
+            return claimed;
         }
         Ok(None)
     }
@@ -122,15 +134,16 @@ impl Drivers {
         let Some(wanted) = self.fixed_ip_on(task, network).await? else {
             return Ok(());
         };
+
+        // This also matters if the task has the address: while its owner is unreachable, two hosts
+        // can borrow it at the same time.
+        if let Some(user) = self.rival(task, network, wanted, Some(endpoint)) {
+            return Err(in_use(task, wanted, user));
+        }
         if wanted != actual {
             return Err(FixedIpError::NotApplied { wanted, actual });
         }
-
-        // While the address's owner is unreachable, two hosts can borrow it at the same time.
-        match self.rival(task, network, wanted, Some(endpoint)) {
-            Some(user) => Err(in_use(task, wanted, user)),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     /// Fails with the `error` from reading Docker's files, unless no task seems to need them.
@@ -262,9 +275,8 @@ fn in_use(task: &UnstartedTask, address: Ipv4Addr, user: AddressUser) -> FixedIp
     let remedy = if !user.is_reachable {
         "that host is unreachable; if it is permanently gone, run `weave remove` for it"
     } else if user.container.is_none() || is_stranger(task, &user) {
-        "give each service its own address, and a service with several replicas a range"
-    } else if slot_number(&task.name).is_none() {
-        "restrict a global service to one node, and update it with `--update-order stop-first`"
+        "stop that container or choose another address; several replicas need a range, and a \
+         global service must be restricted to one node"
     } else {
         "a task cannot start before its predecessor has stopped, so use `--update-order stop-first`"
     };
@@ -383,8 +395,21 @@ mod tests {
         let networks = &node.drivers.networks;
         networks.set_container_names(names.into()).await;
         node.create_task(2, "plain", "");
-        let error = node.request("10.90.0.202").await;
+        let granted = node.request("10.90.0.202").await;
+        let error = node.verify("e2", &granted).await.unwrap_err().to_string();
         assert!(error.contains("used by container other.1.1"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_task_that_was_shut_down_does_not_pass_its_error_on_to_another_container() {
+        let node = Node::start().await;
+        node.create_task(1, "plain", "");
+        let granted = node.request("10.90.0.201").await;
+        node.verify("e1", &granted).await.unwrap();
+
+        node.create_task(3, "plain", "");
+        assert_eq!(node.request("10.90.0.203").await, "10.90.0.203/24");
+        node.verify("e2", "10.90.0.203/24").await.unwrap();
     }
 
     #[tokio::test]
@@ -433,15 +458,17 @@ mod tests {
     async fn only_a_predecessor_on_an_unreachable_host_loses_its_address() {
         let node = Node::start().await;
         node.create_task(1, "plain", "");
-        let tasks = node.drivers.workloads.unstarted_tasks().await.unwrap();
+        let mut tasks = node.drivers.workloads.unstarted_tasks().await.unwrap();
 
-        for (name, is_reachable, is_kept) in [
-            ("dns.1.old", true, true),
-            ("dns.1.old", false, false),
-            ("dns.2.old", false, true),
-            ("other.1.old", false, true),
-            ("standalone", false, true),
+        for (task, name, is_reachable, is_kept) in [
+            ("dns.1.new", "dns.1.old", true, true),
+            ("dns.1.new", "dns.1.old", false, false),
+            ("dns.1.new", "dns.2.old", false, true),
+            ("dns.1.new", "other.1.old", false, true),
+            ("dns.1.new", "standalone", false, true),
+            ("global.node1.new", "global.node2.old", false, true),
         ] {
+            tasks[0].name = task.to_owned();
             let user = AddressUser {
                 endpoint: None,
                 container: Some(name.to_owned()),

@@ -25,9 +25,11 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
         } else if !has_addresses(container, label) {
             problems.push(Warning::new(
                 format!(
-                    "{subject}: its image has the same value, or it is on no Weave Net network"
+                    "{subject}: its image has the same value, it is on no Weave Net network, or it \
+                     was restarted by hand"
                 ),
-                "end the service's value with a comma, or add such a network with an IPv4 subnet",
+                "end the service's value with a comma, add such a network with an IPv4 subnet, or \
+                 remove the container",
             ));
         }
     }

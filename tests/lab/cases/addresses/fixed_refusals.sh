@@ -54,7 +54,7 @@ d 1 service rm rival1 rival2 >/dev/null
 
 scenario 'a global service has its address on only one node'
 d 1 service create -d --no-resolve-image --name everywhere --network fixed --mode global --container-label "$FIXED=10.90.0.56" lab >/dev/null
-wait_for 30 has_error everywhere 'restrict a global service to one node'
+wait_for 30 has_error everywhere 'a global service must be restricted to one node'
 wait_for 10 has_running_tasks everywhere 1
 d 1 service rm everywhere >/dev/null
 
