@@ -120,6 +120,7 @@ impl Request {
                 allowlist,
                 name_servers: Vec::new(),
                 subnets: Vec::new(),
+                is_privileged: false,
             }),
         })
     }

@@ -25,6 +25,10 @@ const HOST_CONFIG: &str = "hostconfig.json";
 /// The database of libnetwork, below the data root.
 const NETWORK_DATABASE: &str = "network/files/local-kv.db";
 
+/// The values of `--cap-add` with which a container can change network devices outside its own
+/// namespace.
+const ADMIN_CAPABILITIES: [&str; 3] = ["NET_ADMIN", "SYS_ADMIN", "ALL"];
+
 /// Which of our labels occur in one container's configuration, or in any.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Mentions {
@@ -45,6 +49,8 @@ pub(crate) struct StoredContainer {
     pub networks: BTreeMap<String, String>,
     /// The values of `--dns`.
     pub name_servers: Vec<IpAddr>,
+    /// Whether it has `--privileged`, `NET_ADMIN` or `SYS_ADMIN`.
+    pub is_privileged: bool,
 }
 
 impl StoredContainer {
@@ -90,6 +96,7 @@ impl StoredContainer {
             name_servers: servers
                 .filter_map(|server| server.as_str()?.parse().ok())
                 .collect(),
+            is_privileged: is_privileged(&host_config),
         })
     }
 }
@@ -131,6 +138,15 @@ impl ContainerFiles {
     }
 }
 
+/// Docker accepts capabilities in any case, and with or without their prefix.
+fn is_privileged(host_config: &Value) -> bool {
+    let added = host_config["CapAdd"].as_array().into_iter().flatten();
+    let mut added = added.filter_map(Value::as_str).map(str::to_uppercase);
+
+    host_config["Privileged"] == true
+        || added.any(|name| ADMIN_CAPABILITIES.contains(&name.trim_start_matches("CAP_")))
+}
+
 /// Finds the ID of the container that owns a sandbox, given the start of the sandbox's ID.
 ///
 /// Nothing else links the two before the container has started. The endpoint would not do, because
@@ -147,7 +163,18 @@ fn sandbox_owner(database: &[u8], sandbox: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn capabilities_are_recognised_in_every_spelling() {
+        for name in ["NET_ADMIN", "CAP_NET_ADMIN", "cap_sys_admin", "all"] {
+            assert!(is_privileged(&json!({"CapAdd": ["CHOWN", name]})), "{name}");
+        }
+        assert!(is_privileged(&json!({"CapAdd": null, "Privileged": true})));
+        assert!(!is_privileged(&json!({"CapAdd": ["NET_RAW"]})));
+    }
 
     #[test]
     fn a_sandbox_is_found_among_the_entries_of_real_engines() {

@@ -79,7 +79,7 @@ pub(super) struct EgressCheck<'a> {
 }
 
 impl EgressCheck<'_> {
-    /// Adds a container's DNS servers and the subnets of its network to its `restriction`.
+    /// Adds what a container's label does not tell to its `restriction`.
     ///
     /// # Errors
     /// Fails if the container would have a way out besides its gateways.
@@ -112,6 +112,7 @@ impl EgressCheck<'_> {
         }
 
         restriction.name_servers = stored.name_servers;
+        restriction.is_privileged = stored.is_privileged;
         if let Some(spec) = self.networks.spec(candidate.network) {
             restriction.subnets = spec.subnets().collect();
         }

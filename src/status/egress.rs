@@ -27,6 +27,7 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>
     let containers = daemon.docker.containers.borrow().clone();
     let mut all = Vec::new();
     let mut problems = Vec::new();
+    let mut remedies = BTreeSet::new();
     for container in containers.running() {
         let own: Vec<_> = container
             .endpoints()
@@ -37,6 +38,13 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>
         };
 
         let mut gaps = ways_out(daemon, container, first, &restricted);
+        if !gaps.is_empty() {
+            remedies.insert("disconnect it from all but internal Weave Net networks");
+        }
+        if first.restriction.is_privileged {
+            gaps.push("it has NET_ADMIN or SYS_ADMIN".to_owned());
+            remedies.insert("recreate it without --privileged and those capabilities");
+        }
         for gap in &gaps {
             let name = &container.name;
             problems.push(format!(
@@ -55,7 +63,7 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>
         });
     }
 
-    let remedy = "disconnect it, so that all of its networks are internal Weave Net networks";
+    let remedy = Vec::from_iter(remedies).join("; ");
     let warning = (!problems.is_empty()).then(|| Warning::new(problems.join("; "), remedy));
     (all, warning)
 }

@@ -122,16 +122,12 @@ impl Responder<'_> {
             };
 
             let query = &buffer[..length];
-            match self.decide_now(query, Transport::Udp, &mut scratch) {
-                None if pending.len() < MAX_PENDING => {
-                    pending.push(self.finish_datagram(query.to_vec(), addresses));
+            if let Some(decision) = self.decide_now(query, Transport::Udp, &mut scratch) {
+                if !self.send(decision, query, addresses, &scratch) {
+                    return;
                 }
-                None => {}
-                Some(decision) => {
-                    if !self.send(decision, query, addresses, &scratch) {
-                        return;
-                    }
-                }
+            } else if pending.len() < MAX_PENDING {
+                pending.push(self.finish_datagram(query.to_vec(), addresses));
             }
 
             // Containers take turns after every query.

@@ -43,8 +43,11 @@ struct Client {
     stopped: Option<Instant>,
     /// Whether allowed flows are missing.
     has_lost_flows: bool,
-    flows: BTreeMap<Verdict, BTreeMap<(SegmentId, Target), (Counter, Instant)>>,
+    flows: BTreeMap<Verdict, Flows>,
 }
+
+/// The traffic to each target, and when it was last seen.
+type Flows = BTreeMap<(SegmentId, Target), (Counter, Instant)>;
 
 impl FlowLog {
     pub(super) fn handle_start(&mut self, container: &Identity, allowlist: &Allowlist) {

@@ -53,6 +53,8 @@ pub(crate) struct Restriction {
     pub name_servers: Vec<IpAddr>,
     /// All subnets of the endpoint's network.
     pub subnets: Vec<IpNet>,
+    /// Whether the container has capabilities that no filter can confine.
+    pub is_privileged: bool,
 }
 
 /// An endpoint of a restricted container.

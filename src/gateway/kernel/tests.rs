@@ -250,6 +250,7 @@ impl Host {
                 allowlist: label.parse().unwrap(),
                 name_servers: Vec::new(),
                 subnets: layout.subnets.iter().copied().collect(),
+                is_privileged: false,
             },
             gateway: GATEWAY,
             addresses: layout.containers[0].addresses.clone(),

@@ -650,6 +650,7 @@ fn a_version_without_outbound_policy_does_not_route_a_restricted_container() {
         allowlist: Allowlist::default(),
         name_servers: Vec::new(),
         subnets: Vec::new(),
+        is_privileged: false,
     });
 
     let stored = serde_json::to_value(host.state.stored()).unwrap();

@@ -10,7 +10,7 @@ done
 
 rm -rf "$WWW"
 mkdir -p "$WWW"/{simple/demo,apt,demo-1.0.dist-info} "$WWW"/root/{usr,tmp,etc/apt/preferences.d,var/lib/apt/lists/partial}
-cd "$WWW"
+cd "$WWW" || exit
 echo hello >index.html
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout server.pem -out server.pem -subj /CN=lab \
   -addext 'subjectAltName=DNS:api.example,DNS:*.pkg.example' 2>/dev/null

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Nothing unlisted leaves a container, even if it has NET_ADMIN, at its start or without the daemon.
+# Nothing unlisted leaves a container, whatever routes and addresses it has, at its start or without
+# the daemon.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/egress.sh"
 

@@ -45,6 +45,9 @@ for other in bridge usual; do
   wait_for 10 has_warning 1 "does not confine container app: its network $other is not an internal"
   d 1 network disconnect $other app
 done
+restricted 1 admin web none --cap-add NET_ADMIN
+wait_for 10 has_warning 1 'does not confine container admin: it has NET_ADMIN'
+d 1 rm -f admin >/dev/null
 weave 1 attach app >/dev/null
 wait_for 10 has_warning 1 'does not confine container app: its interface with the address'
 weave 1 detach app >/dev/null
