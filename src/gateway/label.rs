@@ -8,7 +8,7 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use thiserror::Error;
 
-use super::egress::Restriction;
+use super::restriction::Restriction;
 use crate::common::labels::{ContainerLabels, LabelMap};
 use crate::common::port_range::{PortRange, parse_numbers, split_protocol};
 use crate::common::subnet::overlap;

@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 
 use super::addresses::{Link, Slot, Station};
-use super::egress::Restriction;
 use super::label::Port;
+use super::restriction::Restriction;
 use crate::common::types::{Mac, SegmentId};
 use crate::linux::ip_version::IpVersion;
 use crate::linux::nftables::{Element, address, octets};

@@ -38,6 +38,7 @@ mod kernel;
 mod label;
 mod layout;
 mod record;
+mod restriction;
 mod shell;
 mod sockets;
 mod state;
@@ -48,9 +49,7 @@ use std::io;
 use thiserror::Error;
 
 pub(crate) use self::addresses::loopback_client;
-pub(crate) use self::egress::{
-    Egress, MIN_EGRESS_ENGINE, Restricted, RestrictedEndpoint, Restriction,
-};
+pub(crate) use self::egress::{Egress, MIN_EGRESS_ENGINE, Restricted};
 pub(crate) use self::kernel::forwarding::{restore_forwarding, resume_forwarding};
 pub(crate) use self::kernel::transit::{is_transit_endpoint, is_transit_network};
 pub(crate) use self::kernel::uplink::{UPLINK_NETWORK, UplinkNetwork};
@@ -58,6 +57,7 @@ pub(crate) use self::kernel::{iptables, is_gateway_port, remove_all};
 pub(crate) use self::label::{
     COMPOSE_ONE_OFF, GATEWAY, GATEWAY_LABELS, LabelError, PUBLISH, Request, has_gateway_label,
 };
+pub(crate) use self::restriction::{RestrictedEndpoint, Restriction};
 pub(crate) use self::shell::{Dependencies, Gateways, NoGateway};
 pub(crate) use self::state::scope::Config;
 pub(crate) use self::state::{OutsideAddresses, Running};

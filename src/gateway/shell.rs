@@ -19,12 +19,13 @@ use tracing::debug;
 
 use super::addresses::Station;
 use super::applied::{Failures, LastApplied};
-use super::egress::{Egress, RestrictedEndpoint};
+use super::egress::Egress;
 use super::findings::{Findings, combine, forwarding_warning, overlap_warning};
 use super::kernel::host_rules;
 use super::kernel::{self, Kernel, Results};
 use super::label::Request;
 use super::layout::Layout;
+use super::restriction::RestrictedEndpoint;
 use super::state::ranks::{Claimant, Ranks};
 
 use super::GatewayError;

@@ -5,11 +5,11 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use super::RestrictedEndpoint;
 use super::answers::{Change, Opening};
 use crate::datapath::port_name;
 use crate::gateway::kernel::egress::{self, MAX_COUNTERS, TABLE};
 use crate::gateway::kernel::namespace_name;
+use crate::gateway::restriction::RestrictedEndpoint;
 use crate::linux::ip_version::IpVersion;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::{self, Batch, Connection, Counter, Element, Family, NftError};

@@ -15,23 +15,19 @@ mod flows;
 mod restricted;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ipnet::IpNet;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use self::restricted::Context;
 pub(crate) use self::restricted::Restricted;
-use super::addresses::Slot;
+use super::restriction::RestrictedEndpoint;
 use crate::common::task::blocking;
 use crate::common::tick;
-use crate::common::types::{EndpointId, SegmentId};
-use crate::policy::{Allowlist, Flow, Identity, NonPublic, Usage};
+use crate::policy::{Flow, NonPublic, Usage};
 use crate::resolver::Resolver;
 
 /// The first Engine that promises not to forward the DNS queries of an internal network from the
@@ -43,30 +39,6 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The restricted containers, by the path of their network namespace.
 pub(crate) type RestrictedContainers = BTreeMap<PathBuf, Arc<Restricted>>;
-
-/// The outbound policy of one endpoint.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Restriction {
-    pub identity: Identity,
-    pub allowlist: Allowlist,
-    /// The DNS servers that the container or dockerd names. Without any, those of the host apply.
-    pub name_servers: Vec<IpAddr>,
-    /// All subnets of the endpoint's network.
-    pub subnets: Vec<IpNet>,
-    /// Whether the container has capabilities that no filter can confine.
-    pub is_privileged: bool,
-}
-
-/// An endpoint of a restricted container.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RestrictedEndpoint {
-    pub id: EndpointId,
-    pub segment: SegmentId,
-    pub sandbox: PathBuf,
-    pub restriction: Restriction,
-    pub(super) gateway: Slot,
-    pub(super) addresses: Vec<IpAddr>,
-}
 
 /// A cloneable handle to the restricted containers of this host.
 #[derive(Debug, Clone)]
