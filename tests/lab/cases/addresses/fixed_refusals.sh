@@ -41,7 +41,7 @@ wait_for 30 leads_to 2 10.90.0.53 1 first
 
 scenario 'a second service with the same address fails, and names the first'
 fixed_service second 10.90.0.53 --constraint node.hostname==host2
-wait_for 30 has_error second 'already used by container first.1.* on host host1; give each service its own'
+wait_for 30 has_error second 'already used by container first.1.* on host host1; stop that container'
 d 1 service rm first second >/dev/null
 
 scenario 'the same if both start at once on two hosts'
