@@ -322,6 +322,8 @@ fn parse(args: Vec<OsString>) -> Result<Cli, clap::Error> {
     if args.get(1).is_none_or(|arg| arg == "--help" || arg == "-h") {
         command = with_summary_help(command);
     }
+    // Not part of `command`, because the man page would lose the descriptions of the others.
+    command = command.mut_subcommand("launch", hide_uncommon_arguments);
 
     let matches = command.try_get_matches_from(normalise(args))?;
     let mut cli = Cli::from_arg_matches(&matches)?;
@@ -378,6 +380,14 @@ fn with_summary_help(command: clap::Command) -> clap::Command {
     ))
 }
 
+/// Shortens `weave launch -h` to one screen.
+fn hide_uncommon_arguments(launch: clap::Command) -> clap::Command {
+    launch.mut_args(|arg| {
+        let is_common = COMMON_LAUNCH_ARGUMENTS.contains(&arg.get_id().as_str());
+        arg.hide_short_help(!is_common)
+    })
+}
+
 /// Adds or hides the flags that a subcommand's own type does not control.
 fn adjust_flags(mut command: clap::Command) -> clap::Command {
     if WITH_HIDDEN_SETTINGS.contains(&command.get_name()) {
@@ -391,13 +401,6 @@ fn adjust_flags(mut command: clap::Command) -> clap::Command {
             .global(true)
             .action(ArgAction::SetTrue);
         command = command.arg(json);
-    }
-
-    if command.get_name() == "launch" {
-        command = command.mut_args(|arg| {
-            let is_common = COMMON_LAUNCH_ARGUMENTS.contains(&arg.get_id().as_str());
-            arg.hide_short_help(!is_common)
-        });
     }
 
     if WITH_NAME.contains(&command.get_name()) {

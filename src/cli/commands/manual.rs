@@ -63,5 +63,8 @@ mod tests {
             let text = fs::read_to_string(share.path().join(file)).unwrap();
             assert!(text.contains("status"), "{file}");
         }
+
+        let launch = fs::read_to_string(share.path().join("man/man1/weave-launch.1")).unwrap();
+        assert!(launch.contains("MTU of container interfaces"), "{launch}");
     }
 }

@@ -12,7 +12,7 @@ use super::endpoint::Endpoint;
 use super::local::LocalHost;
 use super::peers::Peers;
 use super::remote::Address;
-use crate::common::swarm::is_same_slot;
+use crate::common::swarm::{is_same_slot, slot_number};
 use crate::common::types::SegmentId;
 use crate::common::warnings::Warning;
 use crate::network::{EXPOSED, EndpointSpec, NetworkError, NetworkSpec, RELOAD_SWARM_ALLOCATOR};
@@ -141,7 +141,9 @@ pub(super) fn warnings(local: &LocalHost, peers: &Peers) -> Vec<Warning> {
                     other.host(),
                 );
                 let names = endpoint.container.as_deref().zip(other.record.container);
-                let is_replaced = names.is_some_and(|(own, theirs)| is_same_slot(own, theirs));
+                let is_replaced = names.is_some_and(|(own, theirs)| {
+                    slot_number(own).is_some() && is_same_slot(own, theirs)
+                });
                 warnings.push(duplicate_ip(conflict, &segment, is_replaced));
             }
         }
