@@ -192,10 +192,11 @@ impl Drivers {
         let image = self.workloads.image_labels(labels, &task.image).await?;
         let image = image.ok_or(FixedIpError::ImageRemoved)?;
 
-        let is_own = ContainerLabels::new(labels, Some(&image))
-            .own(FIXED_IP)
-            .is_some();
-        Ok(labels.get(FIXED_IP).filter(|_| is_own).map(String::as_str))
+        let with_image = ContainerLabels::new(labels, Some(&image));
+        if with_image.own(FIXED_IP).is_none() {
+            return Ok(None);
+        }
+        Ok(labels.get(FIXED_IP).map(String::as_str))
     }
 
     /// Claims `address` in place of the one in `request`, once no other container has it.

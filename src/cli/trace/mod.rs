@@ -109,6 +109,12 @@ impl Trace {
         }
         let owner = owner.as_ref().unwrap_or(&container);
 
+        // An IPv4 address would also parse as a name.
+        let destination_name = match host.parse::<IpAddr>() {
+            Ok(_) => None,
+            Err(_) => host.parse().ok(),
+        };
+
         let process = format!("/proc/{}", container.state.pid);
         let tracer = Tracer {
             client,
@@ -118,10 +124,7 @@ impl Trace {
             namespace: NetNs::open(format!("{process}/ns/net"))?,
             resolver: Resolver::new(Paths::below(format!("{process}/root"))),
             sandbox: PathBuf::from(&owner.network_settings.sandbox_key),
-            name: host
-                .parse()
-                .ok()
-                .filter(|_| host.parse::<IpAddr>().is_err()),
+            name: destination_name,
             traffic,
         };
 

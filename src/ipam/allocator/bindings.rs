@@ -100,7 +100,11 @@ impl Bindings {
             .unconfirmed
             .extract_if(.., |_, other| *other == pool)
             .collect();
-        let Some(serial) = pool.serial.filter(|_| segment.is_named()) else {
+
+        if !segment.is_named() {
+            return;
+        }
+        let Some(serial) = pool.serial else {
             return;
         };
 

@@ -167,9 +167,12 @@ pub(super) fn unbound_address_released(cx: &mut Context, address: IpAddr) {
 pub(super) fn release_abandoned(cx: &mut Context, key: AddressKey) {
     let holder = Holder::Docker(AddressSpace::Local);
     let suspects = cx.ledger.suspects_mut();
-    if suspects.may_be_released(&key)
-        || (suspects.is_inherited(&key) && suspects.remove(&Resource::Address(key, holder.clone())))
-    {
+    if suspects.may_be_released(&key) {
+        cx.ledger.release_holder(key, &holder);
+        return;
+    }
+
+    if suspects.is_inherited(&key) && suspects.remove(&Resource::Address(key, holder.clone())) {
         cx.ledger.release_holder(key, &holder);
     }
 }

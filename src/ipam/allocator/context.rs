@@ -100,14 +100,12 @@ impl Context {
         let peer_states = self.peers.view().iter();
         let theirs = peer_states.flat_map(|(_, peer_state)| &peer_state.statics);
 
-        let shared = |subnet: &ScopedSubnet| self.state().ring_subnet(subnet.net.into());
+        let shared_of = |subnet: &ScopedSubnet| self.state().ring_subnet(subnet.net.into());
+        let shared = shared_of(ring_subnet);
 
         let mut statics = RangeSet::default();
         for (subnet, address) in self.state().statics.iter().chain(theirs) {
-            if subnet == ring_subnet
-                || shared(subnet) == *ring_subnet
-                || *subnet == shared(ring_subnet)
-            {
+            if subnet == ring_subnet || *subnet == shared || shared_of(subnet) == *ring_subnet {
                 statics.insert(Range::single(*address));
             }
         }
