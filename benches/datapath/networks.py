@@ -80,14 +80,12 @@ def docker_overlay(lab):
     return Network(add_container)
 
 
-def weave(lab, binary, encrypted=True, relayed=False, workers=None):
+def weave(lab, binary, encrypted=True, relayed=False):
     """Runs the daemon without Docker, and calls its network driver as Docker would.
 
     `weave expose` is no substitute for a container: it adds NAT rules, and saves a namespace.
     """
     settings = f"WEAVE_PASSWORD={PASSWORD}" if encrypted else ""
-    if workers:
-        settings += f" WEAVE_TUNNEL_WORKERS={workers}"
     if relayed:
         for host, other in _pairs(lab):
             host.sh(f"ip route add blackhole {other.underlay}")

@@ -16,8 +16,7 @@ CLEAR, OTHER_CLEAR = "Weave Net, unencrypted", "Weave Net {other}, unencrypted"
 ENCRYPTED, OTHER = "Weave Net, encrypted", "Weave Net {other}, encrypted"
 WITHOUT_WEAVE = "host without Weave Net"
 WITH_WEAVE, WITH_OTHER = "host with Weave Net", "host with Weave Net {other}"
-WORKERS = 4
-SPREAD, LOSSY = f"{WORKERS} workers", Link.LOSSY.value
+SPREAD, LOSSY = "many flows", Link.LOSSY.value
 RELAYED, ATTACKED = "relayed through a third host", "invalid packets"
 
 
@@ -219,7 +218,7 @@ def scenarios(binary, other, peers):
         "flood": rows(real, [BARE, *main], Load.udp_flood),
         "busy": rows(real, charted, Load.busy_host),
         "tunnel": {
-            SPREAD: Scenario(simulated(partial(weave, workers=WORKERS)), (Load.many_flows,)),
+            SPREAD: Scenario(simulated(weave), (Load.many_flows,)),
             LOSSY: Scenario(simulated(weave, link=Link.LOSSY), (Load.throughput,)),
             RELAYED: Scenario(simulated(partial(weave, relayed=True), count=3), (Load.throughput,)),
             ATTACKED: Scenario(simulated(weave, count=3), (Load.invalid_packets,)),

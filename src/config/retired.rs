@@ -88,6 +88,10 @@ const RETIRED: &[(&str, &str)] = &[
         "`weave password --change` changes the password on all hosts",
         "--password-old= WEAVE_PASSWORD_OLD",
     ),
+    (
+        "the tunnel has one thread for each CPU, up to eight",
+        "--tunnel-workers= WEAVE_TUNNEL_WORKERS",
+    ),
     ("use `weave version`", "--version"),
     ("use LOG_LEVEL=debug", "WEAVE_DEBUG"),
     (

@@ -159,11 +159,6 @@ settings! {
         // From the size that every host must accept (RFC 791) to the maximum IP packet size.
         some(number(576..=u16::MAX, "a number of bytes from 576 to 65535")),
 
-    /// Number of threads that encrypt and decrypt container traffic
-    "WEAVE_TUNNEL_WORKERS", "--tunnel-workers" =>
-        One("COUNT") tunnel_workers: Option<u16> = None, "one per CPU, up to 8";
-        some(number(1..=64, "a number from 1 to 64")),
-
     /// Route multicast traffic from all containers to their Weave networks
     "WEAVE_MULTICAST", "--multicast", "--plugin-v2-multicast" => Switch multicast: bool = false;
         values::loose_switch,

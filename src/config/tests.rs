@@ -66,7 +66,6 @@ fn valid_values_are_applied_from_every_source() {
         ),
         ("WEAVE_SCOPE", "--scope", "global", "global"),
         ("WEAVE_MTU", "--mtu", " 1400 ", "1400"),
-        ("WEAVE_TUNNEL_WORKERS", "--tunnel-workers", "4", "4"),
         ("WEAVE_MULTICAST", "--multicast", "anything", "on"),
         (
             "WEAVE_PUBLISH_PORTS",

@@ -15,7 +15,6 @@ mod priority;
 pub(crate) mod supervisor;
 
 use std::io;
-use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -318,9 +317,6 @@ async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> transpor
         address: settings.host,
         port: settings.port.control(),
         vxlan_port: settings.port.vxlan(),
-        tunnel_workers: settings
-            .tunnel_workers
-            .and_then(|count| NonZeroUsize::new(count.into())),
         encryption,
         former_senders,
     }

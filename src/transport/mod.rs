@@ -31,7 +31,6 @@ pub(crate) mod vxlan_senders;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::num::NonZeroUsize;
 
 pub(crate) use self::shell::run;
 use crate::network::EncryptionSettings;
@@ -45,8 +44,6 @@ pub(crate) struct Config {
     pub(crate) port: u16,
     /// The VXLAN UDP port.
     pub(crate) vxlan_port: u16,
-    /// Number of the tunnel's worker threads, or `None` for the default.
-    pub(crate) tunnel_workers: Option<NonZeroUsize>,
     /// Which transports may carry frames.
     pub(crate) encryption: EncryptionSettings,
     /// The hosts that the VXLAN filter allowed when the daemon started.

@@ -305,7 +305,7 @@ impl Shell {
             address: self.selector.config.address,
             port: self.selector.config.port,
             streams: self.streams.clone(),
-            workers: self.selector.config.tunnel_workers,
+            workers: None,
         };
         let updates_tx = self.updates_tx.clone();
         let output = move |output| {

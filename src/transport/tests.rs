@@ -44,7 +44,6 @@ impl Host {
             address: None,
             port: 7000,
             vxlan_port: 7001,
-            tunnel_workers: None,
             encryption: EncryptionSettings {
                 encrypt,
                 trusted: Vec::new(),
