@@ -155,14 +155,14 @@ release-check: root test-deps $(if $(BUNDLE),,plugin) ## run everything that tes
 bench: root ## run a benchmark of benches/README.md (NAME=datapath, OTHER=another binary to compare with)
 	@benches/run.sh $(or $(NAME),datapath) $(OTHER)
 
-# RUSTC_BOOTSTRAP lets the stable compiler accept the sanitiser's flags. The copy of Cargo.lock selects
-# the shipped versions of the parsers. New inputs go to the first corpus, which git ignores.
+# The parsers have no unsafe code, and the address sanitiser would slow them severalfold. The copy of
+# Cargo.lock selects their shipped versions. New inputs go to the first corpus, which git ignores.
 fuzz: ## run each of FUZZ_TARGETS (all) for FUZZ_SECONDS (60), with at most 1 s per input
 	@command -v cargo-fuzz >/dev/null || cargo install --locked cargo-fuzz
 	cp Cargo.lock fuzz/
 	cd fuzz && for target in $(or $(FUZZ_TARGETS),$$(cargo fuzz list)); do \
 	  mkdir -p "target/corpus/$$target"; \
-	  RUSTC_BOOTSTRAP=1 cargo fuzz run "$$target" {target/,}"corpus/$$target" -- -timeout=1 -max_len=65535 -max_total_time=$(or $(FUZZ_SECONDS),60) || exit 1; done
+	  cargo fuzz run --sanitizer none "$$target" {target/,}"corpus/$$target" -- -timeout=1 -max_len=65535 -max_total_time=$(or $(FUZZ_SECONDS),60) || exit 1; done
 
 lab: export PROFILE ?= dev
 lab: plugin ## start a local lab of HOSTS engines with the plugin

@@ -177,10 +177,12 @@ pub fn tunnel_fragments(bytes: &[u8]) {
 
 /// Processes a tunnel handshake message.
 pub fn tunnel_handshake(bytes: &[u8]) {
-    if let Ok(message) = TunnelMessage::decode(bytes) {
-        let again = TunnelMessage::decode(&message.encode());
-        assert_eq!(again.ok(), Some(message));
-    }
+    // The key exchange below is slow, and would begin by rejecting such an input too.
+    let Ok(message) = TunnelMessage::decode(bytes) else {
+        return;
+    };
+    let again = TunnelMessage::decode(&message.encode());
+    assert_eq!(again.ok(), Some(message));
 
     let identity = Identity {
         static_key: Zeroizing::new([5; 32]),

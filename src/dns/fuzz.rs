@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use hickory_proto::op::Message;
 
@@ -19,10 +19,13 @@ use crate::resolver::client::{self, Transport};
 const HOST: [u8; 4] = [172, 17, 0, 1];
 const CONTAINER: [u8; 4] = [172, 17, 0, 2];
 
+/// Building the zone takes longer than most inputs, and no query changes it.
+static ZONE: LazyLock<Zone> = LazyLock::new(zone);
+
 /// Handles `bytes` as a query from each kind of client, and as a response from Docker or an
 /// upstream server.
 pub fn message(bytes: &[u8]) {
-    let (zone, query) = (zone(), Parsed::new(bytes));
+    let (zone, query) = (&*ZONE, Parsed::new(bytes));
     for source in [HOST, CONTAINER, [192, 0, 2, 1]] {
         for transport in [Transport::Udp, Transport::Tcp] {
             let mut scratch = Scratch::new([1; 32]);
@@ -40,7 +43,7 @@ pub fn message(bytes: &[u8]) {
             }
         }
     }
-    intercept(&zone, &query);
+    intercept(zone, &query);
 
     client::check(bytes, bytes);
     intercepted::addresses_from_docker(bytes);

@@ -1,6 +1,6 @@
 //! Fuzz targets for the mesh's network parsers; see [`crate::fuzz`].
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use rustls_pki_types::UnixTime;
 
@@ -14,6 +14,17 @@ use crate::mesh::session::framing::split;
 use crate::mesh::session::handshake::{Handshake, Role};
 use crate::mesh::session::identity::Identity;
 
+/// Generating an identity takes longer than most inputs.
+static CREDENTIALS: LazyLock<Arc<Credentials>> = LazyLock::new(|| {
+    let identity = Identity::generate();
+    Arc::new(Credentials::new(
+        identity,
+        Passwords::default(),
+        "host",
+        6783,
+    ))
+});
+
 /// Feeds arbitrary bytes to a handshake, which must never complete. The first byte selects the
 /// local role, and the second sets the chunk size for the rest.
 pub fn handshake(bytes: &[u8]) {
@@ -21,14 +32,12 @@ pub fn handshake(bytes: &[u8]) {
         return;
     };
 
-    let identity = Identity::generate();
-    let credentials = Credentials::new(identity, Passwords::default(), "host", 6783);
     let role = if role & 1 == 0 {
         Role::Initiator
     } else {
         Role::Responder
     };
-    let mut handshake = Handshake::new(role, Arc::new(credentials), UnixTime::now());
+    let mut handshake = Handshake::new(role, CREDENTIALS.clone(), UnixTime::now());
 
     for piece in rest.chunks(usize::from(piece).max(1)) {
         if handshake.handle_bytes(piece).is_err() {
@@ -55,6 +64,15 @@ pub fn message(bytes: &[u8]) {
 
 /// Feeds arbitrary bytes to the frame decoder, which must never yield a message.
 fn frames(bytes: &[u8]) {
+    // A key exchange takes a hundred times as long as the rest, and the decoder has no use for the
+    // key unless it has a whole frame.
+    let Some((prefix, frame)) = bytes.split_first_chunk() else {
+        return;
+    };
+    if usize::from(u16::from_be_bytes(*prefix)) != frame.len() {
+        return;
+    }
+
     let Some(transport) = session() else {
         return;
     };
