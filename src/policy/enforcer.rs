@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use ipnet::IpNet;
 use nix::errno::Errno;
 use nix::net::if_::if_nametoindex;
 use parking_lot::{Mutex, MutexGuard};
@@ -35,7 +36,6 @@ use crate::common::warnings::Warning;
 use crate::firewall::gwbridge_guard::GwbridgeGuard;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::NftError;
-use crate::linux::user_namespace;
 use crate::mesh::{Kind, MeshEvent, MeshEvents, Records};
 use crate::network::{AccessOptions, Networks, Ports};
 
@@ -168,6 +168,9 @@ impl Enforcer {
 
         // The flows that the previous daemon had seen are gone, except for the recent ones.
         let mut flows = FlowLog::default();
+        if has_table {
+            flows.inherit_counters();
+        }
         flows.handle_loss(&state.servers(), Cause::Restarted, Instant::now());
 
         let enforcer = Self(Arc::new(Inner {
@@ -282,6 +285,13 @@ impl Enforcer {
         *self.0.gaps.lock() = Some(gaps);
     }
 
+    /// Records the addresses that the container of each local endpoint has been given on any
+    /// network. Packets from those are dropped like any spoofed ones, but raise no warning.
+    pub fn set_assigned_addresses(&self, addresses: BTreeMap<EndpointId, Vec<IpNet>>) {
+        self.0
+            .change(|state, _| state.handle_assigned_addresses(addresses));
+    }
+
     /// Makes all local ports count their flows for the next ten seconds. Returns whether some did
     /// not do so already.
     ///
@@ -318,13 +328,6 @@ impl Enforcer {
 
             let recent = flows.recent_violations(Instant::now());
             status.warnings.extend(state.violation_warnings(&recent));
-            if !status.protected.is_empty() && !user_namespace::is_initial() {
-                status.warnings.push(Warning::new(
-                    "network policy may not hold against containers with NET_ADMIN, because this \
-                     host runs in a user namespace",
-                    "do not give untrusted containers that capability",
-                ));
-            }
 
             match inner.gaps.lock().clone() {
                 Some(gaps) => status.add_gaps(gaps),

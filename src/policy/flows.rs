@@ -69,6 +69,8 @@ pub(super) struct Sighting {
 #[derive(Debug, Default)]
 pub(super) struct FlowLog {
     counters: BTreeMap<CounterSet, BTreeMap<Vec<u8>, Reading>>,
+    /// The sets that a previous daemon has filled, until they are first read.
+    inherited: BTreeSet<CounterSet>,
     flows: BTreeMap<FlowId, Record>,
     violations: BTreeMap<(SegmentId, String), BTreeMap<Reason, u64>>,
     losses: Losses,
@@ -99,6 +101,8 @@ struct Record {
 struct Reading {
     counter: Counter,
     changed: Instant,
+    /// Whether the value dates from before this daemon, and so may be much older than `changed`.
+    is_inherited: bool,
     attribution: Attribution,
 }
 
@@ -147,6 +151,11 @@ impl Sighting {
 }
 
 impl FlowLog {
+    /// Notes that the kernel still has the counters of a previous daemon.
+    pub(super) fn inherit_counters(&mut self) {
+        self.inherited = CounterSet::all().collect();
+    }
+
     /// Adds the current contents of a set, and returns the keys to delete from it.
     ///
     /// `attribute` returns `None` if the counter's port no longer exists, and otherwise what it
@@ -167,6 +176,7 @@ impl FlowLog {
             COUNTER_LIFETIME
         };
 
+        let is_inherited = self.inherited.remove(&set);
         let mut previous = self.counters.remove(&set).unwrap_or_default();
         let mut readings = BTreeMap::new();
         let mut expired = Vec::new();
@@ -175,13 +185,14 @@ impl FlowLog {
             let last = previous
                 .remove(&key)
                 .filter(|last| last.counter.packets <= counter.packets);
-            let reading = match last {
+            let mut reading = match last {
                 Some(last) if last.counter == counter => last,
                 last => {
                     let current = set.decode(&key).and_then(|subject| attribute(&subject));
                     self.handle_increase(last, counter, current, now)
                 }
             };
+            reading.is_inherited |= is_inherited;
 
             if is_full && let Attribution::Flow(sighting) = &reading.attribution {
                 sighting.record_loss(&mut self.losses, Cause::CountersFull, now);
@@ -203,6 +214,7 @@ impl FlowLog {
     /// Forgets the last readings, because the kernel's counters were deleted.
     pub(super) fn handle_reset(&mut self) {
         self.counters.clear();
+        self.inherited.clear();
     }
 
     /// Records that flows to any of `servers` may have gone unnoticed.
@@ -319,7 +331,7 @@ impl FlowLog {
                 continue;
             }
             for (key, reading) in readings {
-                if now.duration_since(reading.changed) < WARNING_LIFETIME {
+                if !reading.is_inherited && now.duration_since(reading.changed) < WARNING_LIFETIME {
                     subjects.extend(set.decode(key));
                 }
             }
@@ -357,6 +369,7 @@ impl FlowLog {
         Reading {
             counter,
             changed: now,
+            is_inherited: false,
             attribution,
         }
     }
@@ -507,6 +520,18 @@ mod tests {
             (1, 12, 1200)
         );
         assert_eq!(log.flows(start + 2 * FLOW_LIFETIME), []);
+    }
+
+    #[test]
+    fn violations_from_before_a_restart_are_recent_only_once_they_recur() {
+        let (mut log, now) = (FlowLog::default(), Instant::now());
+        log.inherit_counters();
+
+        for (packets, recent) in [(3, 0), (3, 0), (4, 1)] {
+            let total = (vec![0; 20], Counter { packets, bytes: 0 });
+            log.handle_counters(CounterSet::Totals, vec![total], |_| None, now);
+            assert_eq!(log.recent_violations(now).len(), recent);
+        }
     }
 
     #[test]

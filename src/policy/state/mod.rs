@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use tracing::debug;
 
 pub use self::report::NetworkView;
@@ -47,6 +48,8 @@ pub(super) struct PolicyState {
     /// The ports of removed endpoints. They are deleted asynchronously, and must not be open until
     /// then.
     blocked: BTreeSet<String>,
+    /// The addresses that the container of each local endpoint has been given on any network.
+    assigned_addresses: BTreeMap<EndpointId, Vec<IpNet>>,
 
     departed: VecDeque<Departed>,
     segments: BTreeMap<SegmentId, Segment>,
@@ -118,6 +121,7 @@ impl PolicyState {
             me,
             local: BTreeMap::new(),
             blocked: BTreeSet::new(),
+            assigned_addresses: BTreeMap::new(),
 
             departed: VecDeque::new(),
             segments: BTreeMap::new(),

@@ -1,11 +1,13 @@
 //! Warnings about packets that were dropped for a reason that no rule of the user shows.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use humantime::format_duration;
+use ipnet::IpNet;
 
 use super::{Local, PolicyState};
+use crate::common::types::EndpointId;
 use crate::common::warnings::Warning;
 use crate::policy::counters::{Reason, Subject};
 use crate::policy::ruleset::{DATAGRAM_TIMEOUT, MAX_REQUESTS, TCP_TIMEOUT};
@@ -15,6 +17,14 @@ use crate::policy::workload::ADDRESSES;
 const MAX_LISTED: usize = 4;
 
 impl PolicyState {
+    /// Replaces the addresses that each local endpoint's container has been given on any network.
+    pub(in crate::policy) fn handle_assigned_addresses(
+        &mut self,
+        addresses: BTreeMap<EndpointId, Vec<IpNet>>,
+    ) {
+        self.assigned_addresses = addresses;
+    }
+
     /// Returns the warnings for the counters that have grown recently.
     pub(in crate::policy) fn violation_warnings(&self, recent: &[Subject]) -> Vec<Warning> {
         let mut warnings = Vec::new();
@@ -27,7 +37,7 @@ impl PolicyState {
             };
 
             match reason {
-                Reason::Spoofed => warnings.push(spoofed(local, port, recent)),
+                Reason::Spoofed => warnings.extend(self.spoofing_warning(local, port, recent)),
                 Reason::Unrecorded => warnings.push(unrecorded(local)),
                 Reason::Late => warnings.push(late(local)),
                 Reason::Denied | Reason::Audited | Reason::Unverified | Reason::Malformed => {}
@@ -35,25 +45,44 @@ impl PolicyState {
         }
         warnings
     }
+
+    /// Returns the warning about a port's spoofed packets, unless they all came from sockets that
+    /// have kept the container's address on another network.
+    fn spoofing_warning(&self, local: &Local, port: &str, recent: &[Subject]) -> Option<Warning> {
+        let assigned = self.assigned_addresses.get(&local.endpoint);
+        let assigned = assigned.map_or(&[][..], Vec::as_slice);
+
+        let mut foreign = BTreeSet::new();
+        let (mut has_own, mut has_assigned) = (false, false);
+        for subject in recent {
+            let Subject::Spoofed { port: its, address } = subject else {
+                continue;
+            };
+            if its != port {
+                continue;
+            }
+
+            // The source address is the port's own if another part of the frame was spoofed.
+            if address.is_unspecified()
+                || local.port.addresses.contains(address)
+                || *address == local.port.mac.link_local()
+            {
+                has_own = true;
+            } else if assigned.iter().any(|net| net.contains(address)) {
+                has_assigned = true;
+            } else {
+                foreign.insert(*address);
+            }
+        }
+
+        if has_assigned && !has_own && foreign.is_empty() {
+            return None;
+        }
+        Some(spoofed(local, &foreign))
+    }
 }
 
-fn spoofed(local: &Local, port: &str, recent: &[Subject]) -> Warning {
-    // The source address is the container's own if another part of the frame was spoofed.
-    let is_own = |address: &IpAddr| {
-        address.is_unspecified()
-            || local.port.addresses.contains(address)
-            || *address == local.port.mac.link_local()
-    };
-    let mut addresses = BTreeSet::new();
-    for subject in recent {
-        if let Subject::Spoofed { port: its, address } = subject
-            && its == port
-            && !is_own(address)
-        {
-            addresses.insert(address);
-        }
-    }
-
+fn spoofed(local: &Local, addresses: &BTreeSet<IpAddr>) -> Warning {
     let listed = addresses.iter().take(MAX_LISTED);
     let listed: Vec<_> = listed.map(|address| address.to_string()).collect();
     let examples = match addresses.len() {

@@ -1,5 +1,6 @@
 //! Tasks that pass Docker's containers on to network policy.
 
+mod assigned_addresses;
 mod gwbridge_ports;
 mod policy_gaps;
 mod policy_labels;

@@ -2,20 +2,24 @@
 //! labels do not have the intended effect.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use tokio::time::sleep;
 use tracing::debug;
 
+use super::assigned_addresses::AssignedAddresses;
 use super::policy_gaps::Host;
 use crate::attach::Attachments;
 use crate::common::labels::ContainerLabels;
 use crate::common::types::EndpointId;
 use crate::common::warnings::{Warning, Warnings};
-use crate::docker::engine::EngineError;
+use crate::docker::engine::{EngineError, parse_address};
 use crate::docker::mirror::{Container, Containers, Mirror};
 use crate::labels::workloads::Workloads;
+use crate::linux::interfaces::GWBRIDGE;
 use crate::network::Networks;
 use crate::policy::{Enforcer, Workload};
 
@@ -50,6 +54,7 @@ pub(super) async fn sync(deps: Dependencies) {
     let mut networks = deps.docker.networks.clone();
     let mut attached = deps.attachments.endpoints();
     let mut seen = BTreeSet::new();
+    let mut assigned = AssignedAddresses::default();
     if running.wait_for(Containers::is_known).await.is_err() {
         return;
     }
@@ -61,6 +66,8 @@ pub(super) async fn sync(deps: Dependencies) {
 
         let connections = connections(&deps, &containers);
         report_gaps(&deps, &containers, &connections);
+        assigned.update(current_addresses(&deps, &containers));
+        report_addresses(&deps, &assigned, &connections);
         let is_identified = identify(&deps, &containers, &connections).await;
         let remembered = remember_images(&deps, &containers, &mut seen).await;
         if let Err(error) = &remembered {
@@ -131,6 +138,54 @@ fn report_gaps(deps: &Dependencies, containers: &[Arc<Container>], connections: 
     let gaps = host.find_gaps();
     deps.warnings.note("policy gaps", gaps.warning());
     deps.policy.set_gaps(gaps.all);
+}
+
+/// Returns the addresses that Docker and `weave attach` have given to each container, by its ID.
+fn current_addresses<'a>(
+    deps: &Dependencies,
+    containers: &'a [Arc<Container>],
+) -> BTreeMap<&'a str, Vec<IpAddr>> {
+    let mut current = BTreeMap::new();
+    for container in containers {
+        let mut addresses = Vec::new();
+        for endpoint in &container.attachments {
+            addresses.extend(parse_address(&endpoint.ip_address));
+            addresses.extend(parse_address(&endpoint.global_ipv6_address));
+        }
+        current.insert(container.id.as_str(), addresses);
+    }
+
+    for attachment in deps.attachments.endpoints().borrow().values() {
+        if let Some(addresses) = current.get_mut(attachment.owner()) {
+            addresses.push(attachment.address);
+        }
+    }
+    current
+}
+
+/// Tells policy which addresses each connected container has on its other networks.
+fn report_addresses(
+    deps: &Dependencies,
+    assigned: &AssignedAddresses,
+    connections: &Connections<'_>,
+) {
+    // Docker does not list a container's address on this network, so its subnets stand in.
+    let mut gwbridge = Vec::new();
+    for network in deps.docker.networks.borrow().iter().flatten() {
+        if network.name == GWBRIDGE {
+            gwbridge.extend(network.subnets());
+        }
+    }
+
+    let mut by_endpoint = BTreeMap::new();
+    for (container, connection) in connections {
+        let mut addresses = gwbridge.clone();
+        addresses.extend(assigned.of(container).iter().copied().map(IpNet::from));
+        for endpoint in &connection.endpoints {
+            by_endpoint.insert(endpoint.clone(), addresses.clone());
+        }
+    }
+    deps.policy.set_assigned_addresses(by_endpoint);
 }
 
 /// Passes the workloads of the connected containers to policy, and warns about the labels that it

@@ -59,6 +59,18 @@ scenario 'a client that starts after the server is allowed too'
 run 2 late web $(at 20)
 assert_allowed 2 late udp 10.40.0.10 80
 
+scenario "a container's address on another network is dropped without a warning"
+# Open sockets keep such an address when the container is connected to this network.
+run 2 moved bridge
+former=$(d 2 inspect -f '{{.NetworkSettings.Networks.bridge.IPAddress}}' moved)
+d 2 network connect $(at 7) web moved
+assert_denied 2 moved udp 10.40.0.10 80 1 "$former"
+wait_for 5 has_violations 2 spoofed
+has_no_warning 2 'not its own'
+d 2 network disconnect bridge moved
+has_no_warning 2 'not its own'
+d 2 rm -f moved >/dev/null
+
 scenario 'a free address needs a label and then matches only subnets'
 # That of an endpoint cannot be used.
 ADDRESSES=works.weave.addresses
@@ -73,7 +85,6 @@ assert_contains "$(weave 2 flows --denied 2>&1)" "in its label $ADDRESSES"
 assert_allowed 2 router tcp 10.40.0.10 81 1 10.40.9.1
 assert_denied 2 router tcp 10.40.0.10 80 1 10.40.9.1
 assert_denied 2 router tcp 10.40.0.10 80 1 10.40.0.3
-wait_for 5 has_violations 2 spoofed
 d 2 rm -f router >/dev/null
 inside 2 other ip address del 10.40.0.3/32 dev eth0
 
