@@ -16,7 +16,7 @@ pub mod interfaces;
 pub mod ip_version;
 pub mod link;
 pub mod mdb;
-pub(crate) mod memory;
+pub mod memory;
 pub mod mount_namespace;
 pub mod netlink;
 pub mod netns;

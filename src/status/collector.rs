@@ -21,7 +21,7 @@ use crate::dns::DnsStatus;
 use crate::health::HealthStatus;
 use crate::ipam::IpamStatus;
 use crate::linux::link::LinkTraffic;
-use crate::linux::tap;
+use crate::linux::{memory, tap};
 use crate::mesh::MeshStatus;
 use crate::network::{
     EndpointStatus, MulticastStatus, NetworkDirectory, NetworkStatus, TransportStatus,
@@ -165,6 +165,7 @@ impl ReportSource for Collector {
         let mut report = Report {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: self.daemon.started.elapsed().as_secs(),
+            heap_bytes: memory::allocated(),
             scope: self.scope_report(),
             settings: self.daemon.loaded.borrow().settings.effective(),
             rejected: self.daemon.loaded.borrow().rejected.clone(),

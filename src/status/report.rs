@@ -32,6 +32,9 @@ pub(crate) struct Report {
     pub(crate) version: String,
     /// Time since the daemon started, in seconds.
     pub(crate) uptime_seconds: u64,
+    /// The heap memory that the daemon has allocated and not yet freed.
+    #[serde(default)]
+    pub(crate) heap_bytes: usize,
     /// The network scope reported to Docker, or `None` until it has been determined.
     pub(crate) scope: Option<ScopeReport>,
     /// The effective value of every setting.
@@ -478,6 +481,7 @@ pub(crate) mod examples {
         Report {
             version: env!("CARGO_PKG_VERSION").into(),
             uptime_seconds: 93_784,
+            heap_bytes: 2_400_000,
             settings: settings.effective(),
             rejected,
             scope: Some(ScopeReport {
