@@ -1,4 +1,5 @@
-//! Checks the Markdown files for broken links and for driver names that lack a tag.
+//! Checks the Markdown files and the warnings for broken links, and the former for driver names
+//! that lack a tag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -20,8 +21,8 @@ fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Reads all Markdown files under a directory, recursively.
-fn documents(directory: &Path) -> BTreeMap<PathBuf, String> {
+/// Reads all files with this suffix under a directory, recursively.
+fn files(directory: &Path, suffix: &str) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
@@ -31,9 +32,9 @@ fn documents(directory: &Path) -> BTreeMap<PathBuf, String> {
         }
         if path.is_dir() {
             if !BUILD_DIRS.contains(&name.as_ref()) {
-                found.extend(documents(&path));
+                found.extend(files(&path, suffix));
             }
-        } else if name.ends_with(".md") {
+        } else if name.ends_with(suffix) {
             let text = read(&path);
             found.insert(path, text);
         }
@@ -120,7 +121,7 @@ fn drivers_without_tag(text: &str) -> Vec<&str> {
 
 #[test]
 fn no_link_is_broken() {
-    let documents = documents(&root());
+    let documents = files(&root(), ".md");
     let mut violations = Vec::new();
     for (path, text) in &documents {
         for link in links(text) {
@@ -133,8 +134,22 @@ fn no_link_is_broken() {
 }
 
 #[test]
+fn warnings_link_to_existing_headings() {
+    let anchors = anchors(&read(&root().join("docs/guides/troubleshooting.md")));
+    let mut count = 0;
+    for (path, text) in files(&root().join("src"), ".rs") {
+        for argument in text.split(".see(").skip(1) {
+            let anchor = argument.split('"').nth(1).unwrap();
+            assert!(anchors.contains(anchor), "{}: {anchor}", path.display());
+            count += 1;
+        }
+    }
+    assert!(count > 0);
+}
+
+#[test]
 fn commands_name_the_driver_with_its_tag() {
-    for (path, text) in documents(&root()) {
+    for (path, text) in files(&root(), ".md") {
         let violations = drivers_without_tag(&text);
         let path = path.display();
         assert!(

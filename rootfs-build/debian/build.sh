@@ -21,6 +21,9 @@ install -D -m 644 -t "$share/weave-net" "$repo/docs/report.schema.json"
 install -m 644 "$repo/CHANGELOG.md" "$doc/NEWS"
 install -m 644 "$notices" "$doc/THIRD-PARTY-NOTICES"
 cp -r "$repo/examples" "$doc/"
+# Warnings link to the guides.
+mkdir "$doc/docs"
+cp -r "$repo"/docs/{guides,reference,images} "$doc/docs/"
 cat >"$doc/changelog" <<TEXT
 weave-net ($version) unstable; urgency=medium
 

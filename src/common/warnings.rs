@@ -11,6 +11,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+/// The troubleshooting guide, relative to a checkout and to /usr/share/doc/weave-net.
+const TROUBLESHOOTING: &str = "docs/guides/troubleshooting.md";
+
 /// A problem that needs the operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -19,6 +22,9 @@ pub struct Warning {
     pub message: String,
     /// How to resolve the problem. Empty only if the message already says so.
     pub remedy: String,
+    /// The section of the troubleshooting guide about the problem, if there is one.
+    #[serde(default)]
+    pub link: Option<String>,
 }
 
 impl Warning {
@@ -27,17 +33,29 @@ impl Warning {
         Self {
             message: message.into(),
             remedy: remedy.into(),
+            link: None,
         }
+    }
+
+    /// Links the warning to a heading of the troubleshooting guide. `anchor` must be a literal, so
+    /// that tests/documents.rs can check it.
+    #[must_use]
+    pub fn see(mut self, anchor: &'static str) -> Self {
+        self.link = Some(format!("{TROUBLESHOOTING}#{anchor}"));
+        self
     }
 }
 
 impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.remedy.is_empty() {
-            f.write_str(&self.message)
-        } else {
-            write!(f, "{}; {}", self.message, self.remedy)
+        f.write_str(&self.message)?;
+        if !self.remedy.is_empty() {
+            write!(f, "; {}", self.remedy)?;
         }
+        if let Some(link) = &self.link {
+            write!(f, "; see {link}")?;
+        }
+        Ok(())
     }
 }
 

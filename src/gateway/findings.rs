@@ -84,7 +84,8 @@ impl Monitor {
             .map(|port| format!("port {port} has reached its limit of about {limit} connections"));
         let remedy = "ban the clients in DOCKER-USER, or raise the sysctl \
                       net.netfilter.nf_conntrack_max, of which a port gets a ninth";
-        warnings.note("port limits", combine(full, remedy));
+        let warning = combine(full, remedy).map(|w| w.see("a-port-has-reached-its-limit"));
+        warnings.note("port limits", warning);
 
         let diverted = findings.diverted.iter().map(|(port, address)| {
             format!(
@@ -115,9 +116,9 @@ impl Monitor {
         });
         let remedy = "check `sysctl net.ipv4.ip_forward net.ipv6.conf.all.forwarding`, allow that range \
                       in DOCKER-USER and the other forwarding rules, and exempt it from a VPN's \
-                      routes, as docs/guides/publish.md describes; to shield a metadata \
-                      service, block only its address";
-        warnings.note("gateway firewall", combine(blocked, remedy));
+                      routes; to shield a metadata service, block only its address";
+        let warning = combine(blocked, remedy).map(|w| w.see("the-host-does-not-forward-packets"));
+        warnings.note("gateway firewall", warning);
     }
 }
 

@@ -703,7 +703,7 @@ fn gateway_warning(problems: Vec<String>) -> Option<Warning> {
 fn port_warning(problems: Vec<String>) -> Option<Warning> {
     let remedy = "free the port, or change the label works.weave.publish; the daemon keeps \
                   retrying, and `weave status ports` shows where each port is open";
-    combine(problems, remedy)
+    combine(problems, remedy).map(|warning| warning.see("cannot-publish-port"))
 }
 
 #[cfg(test)]

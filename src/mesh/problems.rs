@@ -58,11 +58,14 @@ impl Problems {
 
         for (host, (at, reason)) in &self.refused {
             if *at + RETENTION > now {
-                warnings.push(Warning::new(
-                    format!("connection from {host} was refused: {reason}"),
-                    "if that host should be a peer, run `weave status` on it and compare its \
+                warnings.push(
+                    Warning::new(
+                        format!("connection from {host} was refused: {reason}"),
+                        "if that host should be a peer, run `weave status` on it and compare its \
                      settings with this host's",
-                ));
+                    )
+                    .see("a-peer-is-refused"),
+                );
             }
         }
         warnings

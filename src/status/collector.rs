@@ -358,7 +358,7 @@ impl Collector {
         let message = format!("{}{error}", crate::datapath::WARNING_PREFIX);
         let remedy = "encrypted traffic needs this device; if Docker runs in a container or a \
                       restricted service, give it access";
-        Some(Warning::new(message, remedy))
+        Some(Warning::new(message, remedy).see("the-daemon-cant-open-devnettun"))
     }
 
     /// Returns the ID of the container behind each local endpoint.
@@ -435,7 +435,7 @@ impl Collector {
                 format!("virtual IPs of swarm services do not work on this host: {reason}"),
                 "enable it in the kernel and restart the daemon; until then, create services with \
                  `--endpoint-mode dnsrr`",
-            ));
+            ).see("a-service-resolves-but-times-out-or-a-proxy-returns-504"));
         }
         if let Some(reason) = &services.no_flows {
             warnings.push(Warning::new(

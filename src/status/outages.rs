@@ -62,7 +62,7 @@ fn shut_out_hosts(report: &Report, names: &Nicknames) -> Option<Warning> {
         ),
         "launch the hosts that have the wrong password with the one that `weave password` prints \
          on the others, or run `weave remove HOST` if a host is gone for good",
-    ))
+    ).see("a-host-is-shut-out"))
 }
 
 fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
@@ -92,7 +92,7 @@ fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
 
     let remedy = "check that the host is up, and run `weave status` there; if it is gone for good, \
                   start its services on another host and run `weave remove HOST`";
-    Some(Warning::new(message, remedy))
+    Some(Warning::new(message, remedy).see("a-host-is-unreachable"))
 }
 
 fn crashing_services(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
@@ -137,10 +137,13 @@ fn closed_ports(report: &Report, names: &Nicknames) -> Option<Warning> {
         return None;
     }
 
-    Some(Warning::new(
-        format!("no host accepts a published port: {}", list(closed)),
-        "run `weave status` on the host of the container for the cause",
-    ))
+    Some(
+        Warning::new(
+            format!("no host accepts a published port: {}", list(closed)),
+            "run `weave status` on the host of the container for the cause",
+        )
+        .see("a-port-is-open-on-no-host"),
+    )
 }
 
 fn diverging_volumes(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
@@ -237,7 +240,8 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
         PathFault::Down => Warning::new(
             format!("no container traffic gets through between {paths}"),
             format!("check that both hosts are up, and {check_size}"),
-        ),
+        )
+        .see("a-peer-shows-no-route-to-host-or-timed-out"),
         PathFault::Lossy => Warning::new(
             format!("packets are being lost between {paths}"),
             "look for a saturated or faulty link, with `mtr HOST` and `ip -s link` on both hosts",
@@ -245,7 +249,8 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
         PathFault::Tcp => Warning::new(
             format!("UDP is blocked, so traffic takes a slower path over TCP between {paths}"),
             check_size,
-        ),
+        )
+        .see("udp-is-blocked"),
         PathFault::Relayed => Warning::new(
             format!("traffic is relayed, and so depends on a third host, between {paths}"),
             format!("{open_port}; if both are behind a NAT, forward that port to one of them"),

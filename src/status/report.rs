@@ -293,9 +293,16 @@ fn isolation_warning(mesh: &MeshStatus) -> Option<Warning> {
         "no peer is reachable, so local containers cannot reach containers on other hosts; {}: {}",
         failed.address, failed.reason
     );
+
+    let outcome = mesh.dial_outcomes.get(&failed.address);
+    if let Some(DialOutcome::PasswordRejected(_)) = outcome {
+        let remedy = "launch all hosts with the same WEAVE_PASSWORD";
+        return Some(Warning::new(message, remedy).see("a-peer-is-refused"));
+    }
+
     let remedy = "run `weave status connections` for each peer's error, or `weave connect \
                   --replace` if all peers have left; the daemon keeps retrying";
-    Some(Warning::new(message, remedy))
+    Some(Warning::new(message, remedy).see("a-host-is-unreachable"))
 }
 
 fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {
@@ -314,7 +321,7 @@ fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {
     let mut problems = Vec::new();
     if let Some(remedy) = remedy {
         let message = format!("no new addresses: {}", ipam.reason);
-        problems.push(Warning::new(message, remedy));
+        problems.push(Warning::new(message, remedy).see("no-new-addresses"));
     }
 
     // Each conflict message includes its remedy.
@@ -337,7 +344,7 @@ fn dns_problem(dns: &DnsStatus) -> Option<Warning> {
         return None;
     };
     let message = format!("weaveDNS is not listening: {reason}");
-    Some(Warning::new(message, remedy))
+    Some(Warning::new(message, remedy).see("weavedns-is-not-listening"))
 }
 
 fn proxy_problems(proxy: &ProxyStatus) -> Vec<Warning> {
@@ -414,6 +421,7 @@ mod tests {
 
         let warning = isolation_warning(&mesh).unwrap();
         assert!(warning.message.ends_with("wrong password"), "{warning}");
+        assert!(warning.remedy.contains("WEAVE_PASSWORD"), "{warning}");
     }
 
     #[test]

@@ -42,7 +42,7 @@ fn warning(address: IpAddr, container: &str, service: &str) -> Warning {
         "restart the container (for a task, use `docker service update --force`), and then \
          {RELOAD_SWARM_ALLOCATOR}"
     );
-    Warning::new(message, remedy)
+    Warning::new(message, remedy).see("swarm-allocates-an-address-twice")
 }
 
 #[cfg(test)]

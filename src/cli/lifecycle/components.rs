@@ -170,7 +170,9 @@ fn datapath_failure(report: &Report) -> Option<Failure> {
 fn tunnel_failure(report: &Report) -> Option<Failure> {
     let mut warnings = report.warnings.iter();
     let warning = warnings.find(|warning| warning.message.starts_with(tunnel::LISTEN_ERROR))?;
-    let Warning { message, remedy } = warning;
+    let Warning {
+        message, remedy, ..
+    } = warning;
     Some(Failure::new("tunnel", message, remedy, TUNNEL_TIMEOUT))
 }
 

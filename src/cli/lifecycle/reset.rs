@@ -157,8 +157,8 @@ async fn remove_networks(engine: &Engine, plugin: &str, is_running: bool) {
 
     if !remaining.is_empty() {
         eprintln!(
-            "weave: these networks were not removed and no longer have a driver: {}; to remove \
-             them, run `weave launch` and then `docker network rm`",
+            "weave: these networks were not removed and no longer have a driver: {}; remove \
+             them with `docker network rm`, and launch Weave Net first only if Docker refuses",
             remaining.join(" ")
         );
     }

@@ -36,7 +36,7 @@ pub struct Passwords {
 #[non_exhaustive]
 pub enum SetPasswordError {
     /// Other peers would be members afterwards, and the replica holds the records of the old ones.
-    #[error("the password is not that of the mesh which this host is in")]
+    #[error("a running daemon cannot switch to this password")]
     OtherMesh,
     /// Argon2 failed, probably for lack of memory.
     #[error("cannot derive a key from the password: {0}")]

@@ -169,6 +169,7 @@ fn duplicate_mac(endpoint: &Endpoint, other: &str, host: &str) -> Warning {
         message,
         "give each container its own, or let the plugin assign them",
     )
+    .see("a-mac-address-is-also-used-by-another-container")
 }
 
 /// Adds the likely cause and the remedy to the description of an IP address conflict.
@@ -192,6 +193,7 @@ fn duplicate_ip(conflict: String, segment: &SegmentId, is_replaced: bool) -> War
                  that instead"
             ),
         )
+        .see("swarm-allocates-an-address-twice")
     } else {
         Warning::new(
             conflict,
@@ -199,5 +201,6 @@ fn duplicate_ip(conflict: String, segment: &SegmentId, is_replaced: bool) -> War
              works.weave.network; otherwise, restart one of them, and give each host its own part \
              of the subnet (`--ip-range`)",
         )
+        .see("an-address-is-in-use-on-two-hosts")
     }
 }

@@ -108,6 +108,7 @@ fn spoofed(local: &Local, addresses: &BTreeSet<IpAddr>) -> Warning {
             "if it is a router or has a virtual IP, list the addresses in its label {ADDRESSES}"
         ),
     )
+    .see("weave-status-warns-about-spoofed-packets")
 }
 
 fn unrecorded(local: &Local) -> Warning {

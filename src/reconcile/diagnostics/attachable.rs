@@ -25,11 +25,14 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
         return Vec::new();
     }
 
-    vec![Warning::new(
-        format!(
-            "`docker swarm leave` would disconnect all containers from these attachable local \
+    vec![
+        Warning::new(
+            format!(
+                "`docker swarm leave` would disconnect all containers from these attachable local \
              networks: {names}"
-        ),
-        format!("recreate {names} without --attachable"),
-    )]
+            ),
+            format!("recreate {names} without --attachable"),
+        )
+        .see("weave-status-warns-about-docker-swarm-leave"),
+    ]
 }

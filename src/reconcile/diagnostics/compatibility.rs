@@ -99,7 +99,7 @@ fn check_minimum(name: &str, installed: &str, minimum: (u16, u16)) -> Option<War
              they require {name} {major}.{minor} or newer, but {installed} is installed"
         ),
         format!("upgrade {name} before upgrading the Engine"),
-    ))
+    ).see("namespace-time--does-not-exist"))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ pub(super) fn interfaces(snapshot: &Snapshot) -> Vec<Warning> {
         "containers are cut off: their network interface was deleted or is down, for example after \
          `weave reset` or `ip -all netns delete`",
         format!("restart them with `docker restart {names}`"),
-    )]
+    ).see("containers-are-cut-off")]
 }
 
 pub(super) fn sandboxes(snapshot: &Snapshot) -> Vec<Warning> {
@@ -38,5 +38,5 @@ pub(super) fn sandboxes(snapshot: &Snapshot) -> Vec<Warning> {
             "run `docker restart {names}`; if the warning returns, run dockerd in the host's mount \
              namespace, or grant the weave daemon CAP_SYS_PTRACE"
         ),
-    )]
+    ).see("cannot-open-the-network-namespace")]
 }

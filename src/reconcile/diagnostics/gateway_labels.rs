@@ -67,7 +67,7 @@ fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
         (Ok(_), _) => return None,
     };
     let message = format!("the label {key} has no effect on container {name}: {reason}");
-    Some(Warning::new(message, remedy))
+    Some(Warning::new(message, remedy).see("a-label-has-no-effect"))
 }
 
 /// Returns why a container that asks for a gateway does not use one, and the remedy.

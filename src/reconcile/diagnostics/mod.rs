@@ -106,10 +106,11 @@ fn lasting(
 
     let messages: BTreeSet<_> = problems.iter().map(|p| p.message.as_str()).collect();
     let remedies: BTreeSet<_> = problems.iter().map(|p| p.remedy.as_str()).collect();
-    Some(Warning::new(
-        Vec::from_iter(messages).join("; "),
-        Vec::from_iter(remedies).join("; "),
-    ))
+    Some(Warning {
+        message: Vec::from_iter(messages).join("; "),
+        remedy: Vec::from_iter(remedies).join("; "),
+        link: problems.iter().find_map(|p| p.link.clone()),
+    })
 }
 
 #[cfg(test)]

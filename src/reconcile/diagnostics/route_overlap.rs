@@ -52,7 +52,7 @@ fn overlap_warning(
     };
     let list = descriptions.join(", ");
     let message = format!("IPALLOC_RANGE {range} overlaps routes of this host: {list}");
-    Some(Warning::new(message, remedy))
+    Some(Warning::new(message, remedy).see("overlaps-routes-of-this-host"))
 }
 
 #[cfg(test)]

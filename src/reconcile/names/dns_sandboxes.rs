@@ -179,7 +179,10 @@ impl State {
         );
         let remedy = "start them with the flags that `weave dns-args` prints; under gVisor or Kata, \
                       also mount an /etc/resolv.conf with that server";
-        Some(Warning::new(message, remedy))
+        Some(
+            Warning::new(message, remedy)
+                .see("these-containers-cannot-resolve-names-on-other-hosts"),
+        )
     }
 
     /// Groups the endpoints by sandbox. No group is empty.

@@ -141,7 +141,10 @@ fn warning(deps: &Dependencies, local: &LocalNetworks) -> Option<Warning> {
              subnet of at least one is assigned automatically{more}",
             network.name, other.host
         );
-        return Some(Warning::new(message, deps.sharing().remedy(network)));
+        return Some(
+            Warning::new(message, deps.sharing().remedy(network))
+                .see("is-separate-from-the-network-of-the-same-name"),
+        );
     }
 
     let message = format!(
@@ -150,7 +153,10 @@ fn warning(deps: &Dependencies, local: &LocalNetworks) -> Option<Warning> {
         network.name, own.subnets, other.subnets, other.host
     );
     let remedy = "remove the network on both hosts and recreate it with the same --subnet";
-    Some(Warning::new(message, remedy))
+    Some(
+        Warning::new(message, remedy)
+            .see("containers-on-the-same-network-cant-communicate-across-hosts"),
+    )
 }
 
 /// Returns whether two networks of the same name cannot communicate, although the user did not

@@ -21,7 +21,8 @@ pub(super) fn overview(report: &Report, mesh: &MeshStatus, text: &mut Text) {
     } else {
         State::Bad
     };
-    text.add_field("Peers", format!("{known} ({reachable} reachable)"), state);
+    let peers = format!("{known} ({reachable} reachable), including this host");
+    text.add_field("Peers", peers, state);
 }
 
 /// Describes whether a password is set, and what follows from that.

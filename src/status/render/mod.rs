@@ -218,6 +218,9 @@ fn problems(report: &Report, text: &mut Text) {
         if !problem.remedy.is_empty() {
             text.add_row([state_cell(format!("    {}", problem.remedy), State::Faint)]);
         }
+        if let Some(link) = problem.link {
+            text.add_row([state_cell(format!("    see {link}"), State::Faint)]);
+        }
     }
     text.end_table();
 }

@@ -74,7 +74,7 @@ node2  direct, VXLAN  412 µs  0 %
  Version:  3.0.0, up 1d 2h
     Peer:  node1 (0101010101)
 Password:  set: container traffic is encrypted
-   Peers:  2 (2 reachable)
+   Peers:  2 (2 reachable), including this host
 Networks:  web
   Policy:  enforced on 0 endpoints, partly on 1; gaps at shop (see `weave status policy`); no container matches backup; outbound for 1 container
 "

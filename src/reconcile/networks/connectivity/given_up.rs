@@ -136,7 +136,7 @@ fn warning(containers: &BTreeSet<String>) -> Option<Warning> {
         format!(
             "run `docker start {names}`, which names the cause if that persists, or remove them"
         ),
-    ))
+    ).see("docker-has-given-up-restarting"))
 }
 
 #[cfg(test)]

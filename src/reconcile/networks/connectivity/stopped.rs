@@ -271,13 +271,16 @@ fn warning(problems: &[(String, String)]) -> Option<Warning> {
 
     let names = arguments(problems.iter().map(|(name, _)| name));
     let details: BTreeSet<_> = problems.iter().map(|(_, text)| text.as_str()).collect();
-    Some(Warning::new(
-        format!("stopped containers cannot start because their network was removed: {names}"),
-        format!(
-            "{}; or recreate or remove the containers",
-            Vec::from_iter(details).join("; ")
-        ),
-    ))
+    Some(
+        Warning::new(
+            format!("stopped containers cannot start because their network was removed: {names}"),
+            format!(
+                "{}; or recreate or remove the containers",
+                Vec::from_iter(details).join("; ")
+            ),
+        )
+        .see("stopped-containers-cannot-start"),
+    )
 }
 
 #[cfg(test)]
