@@ -5,7 +5,8 @@ that too. Its endpoints then change faster than a snapshot can be taken.
 
 After each false exit, Docker first deletes the endpoints and then records the exit (moby,
 daemon/monitor.go, handleContainerExit). If it is killed in between, live restore finds a running
-container that has addresses but no interfaces. Both also happen with Docker's bridge driver.
+container that has addresses but no interfaces. Both also happen with Docker's bridge driver, as
+findings/engine_takes_an_old_exit_for_a_new_one.sh shows.
 """
 
 import re
