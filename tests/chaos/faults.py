@@ -7,6 +7,7 @@ import threading
 import time
 from collections import defaultdict
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from .cluster import PLUGIN, WITNESS
 from .lab import HOST_COUNT, LabError, Process, parallel, run, underlay_address
@@ -16,6 +17,8 @@ SURVIVABLE = ["pause daemon", "partition", "one-way loss", "flush firewall", "fu
 RESTARTING = ["kill daemon", "kill dockerd"] * 2 + ["reboot", "disable plugin", "relaunch"]
 # These need a running engine, so they exclude each other on one host.
 ENGINE_FAULTS = {"kill dockerd", "reboot", "disable plugin", "relaunch"}
+# These can keep the daemon from starting, and thus the plugin or dockerd.
+OBSTACLES = {"kill daemon", "pause daemon", "full disk"}
 # These have nothing to revert.
 INSTANT_FAULTS = {"kill daemon", "flush firewall", "relaunch", "change password"}
 DURATIONS = [0, 0, 1, 1, 3, 3, 7, 12, 20, 35]
@@ -60,18 +63,29 @@ def random_fault(rng, cluster, host):
     return Fault(host, kind, rng.choice(arguments), duration, rng.choice(DELAYS_MS))
 
 
+class Span(NamedTuple):
+    """The time from the injection of a fault to the end of its reversal, by `time.monotonic`."""
+
+    kind: str
+    start: float
+    end: float
+
+
 class FaultInjector:
     """Injects faults, possibly several at a time on one host."""
 
     def __init__(self, lab):
         self._lab = lab
         self._locks = defaultdict(threading.Lock)
+        # The faults since the last recovery, by host number.
+        self._spans = defaultdict(list)
 
     def inject(self, fault):
         """Injects a fault and reverts it. Returns False if another fault made it impossible."""
         host = self._lab.host(fault.host)
         label = f"{host} FAULT {fault.kind} {fault.argument}".strip()
         with self._locks[fault.host, "engine" if fault.kind in ENGINE_FAULTS else fault.kind]:
+            start = time.monotonic()
             try:
                 with INJECTORS[fault.kind](host, fault):
                     self._lab.log(f"{label} injected")
@@ -81,29 +95,50 @@ class FaultInjector:
             except LabError as error:
                 self._lab.log(f"{label} skipped: {error}")
                 return False
+            self._spans[fault.host].append(Span(fault.kind, start, time.monotonic()))
         self._lab.log(f"{label} reverted")
         return True
 
     def recover(self):
         """Does what an operator would if overlapping faults left dockerd or the plugin down.
 
+        What is down for another reason stays down, and violates the invariant `availability`.
         Returns a description of each step that was needed.
         """
-        return [step for steps in parallel(_recover, self._lab.hosts) for step in steps]
+        spans, self._spans = self._spans, defaultdict(list)
+        steps = parallel(lambda host: _recover(host, spans[host.number]), self._lab.hosts)
+        return [step for own in steps for step in own]
 
 
-def _recover(host):
+def _recover(host, spans):
     steps = []
-    if host.dockerd_pid() is None:
+    was_obstructed = _was_start_obstructed(spans)
+    has_failed_start, host.has_failed_start = host.has_failed_start, False
+
+    if host.dockerd_pid() is None and was_obstructed and has_failed_start:
         host.lab.log(f"{host} RECOVER start dockerd: {host.script('dockerd', 'start')}")
-        steps.append("started dockerd")
+        steps.append("started a dockerd whose start a second fault had interrupted")
     if _has_lost_gwbridge(host):
         host.lab.log(f"{host} RECOVER restart dockerd: {host.script('dockerd', 'restart')}")
         steps.append("restarted a dockerd whose chains were flushed while it started")
+
     if host.run(f"docker plugin inspect -f '{{{{.Enabled}}}}' {PLUGIN}").output != "true":
-        host.lab.log(f"{host} RECOVER weave launch: {host.run('weave launch')}")
-        steps.append("ran `weave launch` because the plugin was disabled")
+        is_reported = has_failed_start or "failed to enable plugin" in _log_since_start(host)
+        if was_obstructed and is_reported:
+            host.lab.log(f"{host} RECOVER weave launch: {host.run('weave launch')}")
+            steps.append("launched a plugin whose start a second fault had interrupted")
     return steps
+
+
+def _was_start_obstructed(spans):
+    """Whether one of the OBSTACLES overlapped with a fault that ends by starting the plugin."""
+    starts = [span for span in spans if span.kind in ENGINE_FAULTS]
+    obstacles = [span for span in spans if span.kind in OBSTACLES]
+    return any(a.start < b.end and b.start < a.end for a in starts for b in obstacles)
+
+
+def _log_since_start(host):
+    return host.script("log").output.rpartition('msg="Starting up"')[2]
 
 
 def _has_lost_gwbridge(host):
@@ -111,13 +146,14 @@ def _has_lost_gwbridge(host):
 
     It tries to restore a bridge network only once, and continues without it.
     """
-    since_start = host.script("log").output.rpartition('msg="Starting up"')[2]
-    return bool(re.search("docker_gwbridge while booting up .*iptables failed", since_start))
+    pattern = "docker_gwbridge while booting up .*iptables failed"
+    return bool(re.search(pattern, _log_since_start(host)))
 
 
 def _log_failure(host, result):
     """An overlapping fault can keep a component from starting. `recover` tries again later."""
     if not result.ok:
+        host.has_failed_start = True
         host.lab.log(f"{host} failed to start: {result.output[-400:]!r}")
 
 

@@ -4,8 +4,6 @@ The kernel and Docker say what is running; the daemon's behaviour and its report
 that. Each invariant is a generator of findings, and `selfcheck` has a sabotage for each one.
 """
 
-import json
-import time
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_interface, ip_network
@@ -48,10 +46,6 @@ PROBE_SIZES = (10, 1900)
 SERVICE_CONNECTIONS = 8
 # How the MAC addresses of gateways begin, on a network's segment and on its transit segment.
 GATEWAY_MAC_PREFIXES = ("06:75:00:00:00:01", "06:77:")
-# How the warnings about spoofed packets begin.
-SPOOFING = "network policy has dropped packets that"
-# Seconds in which every container sends something, because the intruder keeps connecting.
-TRAFFIC_INTERVAL = 3
 
 
 class Finding(NamedTuple):
@@ -537,10 +531,6 @@ def no_warnings(context):
             expected += [f" {network}` and its former options", f"network connect {network} "]
         if any(c.name in PUBLISHED_PORTS and not c.docker_addresses for c in state.containers):
             expected.append("it is on no Weave Net network")
-        # When a container joins a network, Linux moves its open sockets to the new route but keeps
-        # their source address. The warning about those few packets lasts for ten minutes.
-        if any(SPOOFING in line for line in state.warnings) and _has_spoofing_ended(state):
-            expected.append(SPOOFING)
         warnings = [line for line in state.warnings if not any(text in line for text in expected)]
         if warnings:
             yield Finding(str(state.host), " | ".join(warnings))
@@ -605,19 +595,6 @@ def _retained_attachments(context, state):
         if ATTACH_NETWORK in map(network_of, container.addresses):
             attached.discard(container.name)
     return len(attached)
-
-
-def _has_spoofing_ended(state):
-    """Whether a host's count of spoofed packets stays at that of the snapshot."""
-
-    def count(report):
-        return sum(entry["packets"]["spoofed"] for entry in report["policy"]["violations"])
-
-    time.sleep(TRAFFIC_INTERVAL)
-    try:
-        return count(json.loads(state.host.status("/report"))) == count(state.report)
-    except OSError:
-        return False
 
 
 def _publishers(context):

@@ -206,6 +206,8 @@ class Host:
         self.disk = lab.scratch / f"disk{number}"
         # When a fault last stopped or paused the daemon, by `time.monotonic`.
         self.interrupted_at = 0
+        # Whether a command that starts dockerd or the plugin has failed in this round.
+        self.has_failed_start = False
 
     def __str__(self):
         return f"host{self.number}"

@@ -18,6 +18,11 @@ class LocalNames(ContainerWatcher):
     # A failure must last for LIMIT anyway, and each query occupies Docker and a conntrack entry.
     CHECK_INTERVAL = 1
 
+    def __init__(self, lab):
+        super().__init__(lab)
+        # The most seconds for which a name has kept failing, however many faults were involved.
+        self.longest_outage = 0
+
     def check(self, host, name, state):
         if name not in CONTAINERS:
             return []
@@ -27,12 +32,15 @@ class LocalNames(ContainerWatcher):
         def resolves(**options):
             return bool(probes.resolve(probes.DOCKER_DNS, [name], **options).get(name))
 
+        started = time.monotonic()
         # The daemon does not intercept queries from the server's own address.
         if resolves() or not resolves(source=probes.DOCKER_DNS):
             state.clear()
             return []
 
-        failing_since = state.setdefault("failing since", time.monotonic())
+        failing_since = state.setdefault("failing since", started)
+        with self._lock:
+            self.longest_outage = max(self.longest_outage, time.monotonic() - failing_since)
         if time.monotonic() - max(failing_since, host.interrupted_at) < LIMIT:
             return []
         state.clear()

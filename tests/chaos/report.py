@@ -23,7 +23,7 @@ def round_line(result):
 
 def summary(runner):
     """Describes a whole run."""
-    rounds, monitor = runner.rounds, runner.monitor
+    rounds, monitor, names = runner.rounds, runner.monitor, runner.local_names
     operations = sum(result.operations for result in rounds)
     succeeded = sum(result.succeeded for result in rounds)
     faults = Counter(kind for result in rounds for kind in result.faults)
@@ -33,13 +33,14 @@ def summary(runner):
         f"rounds:             {len(rounds)}",
         f"operations:         {operations} ({succeeded} succeeded)",
         f"faults:             {_tally(faults)}",
-        f"interventions:      {_tally(interventions)}",
+        f"interventions:      {interventions.total()}",
+        *(f"  {count} times {kind}" for kind, count in interventions.most_common()),
         f"denied connections: {runner.intruder.attempts} attempts",
         f"outbound policy:    {runner.escaper.attempts} attempts",
-        f"local names: {runner.local_names.attempts} checks",
+        f"local names:        {names.attempts} checks, longest outage {names.longest_outage:.1f} s",
         f"convergence:        {_convergence(rounds)}",
         *_memory_table(monitor.samples),
-        *_memory_trend(monitor.witness_memory.copy()),
+        *_memory_trend(monitor.witness_heap.copy()),
         f"lasting violations: {len(violations)}",
         *violations,
     ]
@@ -65,7 +66,7 @@ def _memory_table(samples):
         return
     steps = MEMORY_TABLE_ROWS - 1
     indices = sorted({round(row * (len(samples) - 1) / steps) for row in range(steps + 1)})
-    yield "daemon memory:      anonymous RSS in kB; * marks a daemon restarted since the row above"
+    yield "daemon memory:      allocated kB; * marks a daemon restarted since the row above"
     hosts = "".join(f"{f'host{number}':>9} " for number in samples[0].usage)
     yield f"  minute{hosts}  descriptors of host{WITNESS}"
     previous = samples[0]
@@ -80,7 +81,7 @@ def _cell(usage, previous):
     if usage is None:
         return f"{'-':>9} "
     restarted = previous is None or previous.process != usage.process
-    return f"{usage.memory_kb:9}{'*' if restarted else ' '}"
+    return f"{usage.heap_kb:9}{'*' if restarted else ' '}"
 
 
 def _memory_trend(points):

@@ -1,5 +1,6 @@
 """The daemons' memory and file descriptors over time, and crashes."""
 
+import json
 import re
 import time
 from typing import NamedTuple
@@ -8,12 +9,15 @@ from .cluster import WITNESS
 from .invariants import Violation
 from .lab import parallel
 
-MEMORY, FILE_DESCRIPTORS, NO_CRASHES = "bounded_memory", "bounded_descriptors", "no_crashes"
-INVARIANTS = (FILE_DESCRIPTORS, MEMORY, NO_CRASHES)
-# How much the witness may grow after its first sample. The summary's trend shows slower leaks.
-# Most of the growth is glibc's. Its caches (tcache) hold up to 240 kB for each of some forty threads,
-# and level off at 5 MB within an hour. Freed memory that it has not returned was measured at 4 MB.
-# The policy's list of flows also grows, until it is full (src/policy/flows.rs).
+HEAP, MEMORY = "bounded_heap", "bounded_memory"
+FILE_DESCRIPTORS, NO_CRASHES = "bounded_descriptors", "no_crashes"
+INVARIANTS = (FILE_DESCRIPTORS, HEAP, MEMORY, NO_CRASHES)
+# How much more the witness may have allocated than at its first sample. It gains containers, and
+# the policy's list of flows grows until it is full (src/policy/flows.rs). The summary's trend shows
+# slower leaks.
+MAX_HEAP_GROWTH_KB = 2048
+# The same for the whole process, which catches fragmentation. glibc's caches (tcache) hold up to
+# 240 kB for each of some forty threads, and freed memory that it had kept was measured at 4 MB.
 MAX_MEMORY_GROWTH_KB = 12288
 MAX_DESCRIPTOR_GROWTH = 40
 # The daemon holds these for each container whose queries it intercepts: the namespace, and a UDP, a
@@ -33,6 +37,8 @@ class Usage(NamedTuple):
     process: tuple
     # RssAnon. Unlike VmRSS, it does not depend on which pages of the binary the kernel has cached.
     memory_kb: int
+    # What the daemon has allocated and not freed, by its own count.
+    heap_kb: int
     # Without the share of the running containers and the gateways, whose numbers vary.
     descriptors: int
 
@@ -54,13 +60,13 @@ class ResourceMonitor:
         # One sample for each round.
         self.samples = []
         # (minutes, kB), from `record_trend`.
-        self.witness_memory = []
+        self.witness_heap = []
 
     def record_trend(self):
         """Samples the witness until the lab shuts down. Rounds are too rare to show a trend."""
         while not self._lab.closing.wait(TREND_INTERVAL):
             if usage := _read_usage(self._lab.host(WITNESS)):
-                self.witness_memory.append((self._minutes(), usage.memory_kb))
+                self.witness_heap.append((self._minutes(), usage.heap_kb))
 
     def check(self):
         """Takes a sample and returns the violations. None of them gets time to go away."""
@@ -78,6 +84,9 @@ class ResourceMonitor:
         if first is None or last is None or first.process != last.process:
             yield Violation(NO_CRASHES, subject, "the daemon exited without a fault", limit=0)
             return
+        if last.heap_kb > first.heap_kb + MAX_HEAP_GROWTH_KB:
+            detail = f"grew from {first.heap_kb} to {last.heap_kb} kB"
+            yield Violation(HEAP, subject, detail, limit=0)
         if last.memory_kb > first.memory_kb + self._max_memory_growth_kb:
             detail = f"grew from {first.memory_kb} to {last.memory_kb} kB"
             yield Violation(MEMORY, subject, detail, limit=0)
@@ -101,6 +110,7 @@ def _read_usage(host):
         descriptors = len(list((process / "fd").iterdir()))
         descriptors -= DESCRIPTORS_PER_CONTAINER * len(host.docker("/containers/json"))
         descriptors -= DESCRIPTORS_PER_GATEWAY * len(list(host.root.glob("run/netns/weave-gw*")))
+        heap_kb = json.loads(host.status("/report?only=plugin"))["heap_bytes"] // 1024
     except OSError:
         return None
-    return Usage((pid, start_time), int(memory[1]), descriptors) if memory else None
+    return Usage((pid, start_time), int(memory[1]), heap_kb, descriptors) if memory else None

@@ -78,7 +78,7 @@ class Runner:
         number = len(self.rounds) + 1
         self._lab.log(f"ROUND {number}")
         plan.append(self._lab.logs / "plan.jsonl", number, steps)
-        self._workload.failed_links.clear()
+        self._workload.interrupted_links.clear()
         self._restart_loops.start_round()
         self.escaper.start()
         removal = self._schedule_removal(steps)
@@ -195,29 +195,22 @@ class Runner:
         """Whether Docker's record of a container is wrong for a reason that no driver can fix.
 
         Docker changes the interface and its record in separate steps. It does not reconcile them if
-        it is killed in between, or if a `connect` or `disconnect` fails halfway.
+        it is killed in between, or if a fault interrupts a `connect` or `disconnect`.
 
-        Engine 28 can also remove the sandbox of a running container, and an interrupted
-        `disconnect` can leave the default route revoked. These are only excused once `weave status`
-        has named the container.
+        Engine 28 can also remove the sandbox of a running container. That is only excused once
+        `weave status` has named the container.
         """
-        warnings = [warning for state in self._snapshot.hosts for warning in state.warnings]
         if not container.details["NetworkSettings"]["SandboxKey"]:
+            warnings = (warning for state in self._snapshot.hosts for warning in state.warnings)
             return any(container.name in warning for warning in warnings)
 
-        was_killed = container.host.number in self._engines_killed
-        if was_killed and any(name == container.name for name, _ in self._workload.failed_links):
-            revoked = f"{container.name}: another network has its default route"
-            if any(revoked in warning for warning in warnings):
-                return True
-
         only_recorded, only_configured = invariants.address_mismatch(container)
-        if only_configured and not only_recorded and was_killed:
+        if only_configured and not only_recorded and container.host.number in self._engines_killed:
             return True
         links = {
             (container.name, network_of(address)) for address in only_recorded | only_configured
         }
-        return bool(links) and links <= self._workload.failed_links
+        return bool(links) and links <= self._workload.interrupted_links
 
     def _save_snapshot(self, number):
         hosts = {

@@ -357,6 +357,20 @@ def startup(target):
 
 @sabotage
 @contextlib.contextmanager
+def bounded_heap(target):
+    """Makes the proxy buffer requests that never end."""
+    path = str(target.lab.host(WITNESS).root / PROXY_SOCKET)
+    request = b"GET /_ping HTTP/1.1\r\nPadding: " + b"x" * 60_000
+    with contextlib.ExitStack() as connections:
+        for _ in range(2 * resources.MAX_HEAP_GROWTH_KB * 1024 // len(request)):
+            connection = connections.enter_context(socket.socket(socket.AF_UNIX))
+            connection.connect(path)
+            connection.sendall(request)
+        yield
+
+
+@sabotage
+@contextlib.contextmanager
 def bounded_memory(target):
     """Rewrites the daemon's private file mappings, which turns them into anonymous memory."""
     host = target.lab.host(WITNESS)

@@ -38,6 +38,13 @@ UNAVAILABLE = (
     "/run/docker.sock: Connection refused",
     "lab.sh up",
 )
+# Docker's errors for a `connect` or `disconnect` that a fault has interrupted: dockerd has exited,
+# it cannot reach the plugin, or its chains are gone. An error of the driver's own is none of these.
+INTERRUPTED = re.compile(
+    r"error during connect|unexpected EOF"
+    r'|Post "http://[^"]*/(Network|Ipam)Driver\.\w+"|plugin \S+ (found but disabled|not found)'
+    r"|iptables failed"
+)
 
 
 @dataclass(frozen=True)
@@ -217,8 +224,8 @@ class Workload:
         self.created_via_proxy = set()
         # The containers that may own an address from `weave attach`, which lasts until `rm`.
         self.attached = set()
-        # (container, network) for each `connect` or `disconnect` that failed in this round.
-        self.failed_links = set()
+        # (container, network) for each `connect` or `disconnect` that was INTERRUPTED in this round.
+        self.interrupted_links = set()
 
     def perform(self, operation):
         """Runs an operation and returns whether it succeeded."""
@@ -247,8 +254,9 @@ class Workload:
             self.attached.add(operation.target)
         for _ in range(MAX_ATTEMPTS):
             result = host.run(operation.command)
-            if not result.ok and operation.network:
-                self.failed_links.add((operation.target, operation.network))
+            if not result.ok and operation.network and INTERRUPTED.search(result.output):
+                self._lab.log(f"{label} was interrupted: {result.output[-400:]!r}")
+                self.interrupted_links.add((operation.target, operation.network))
             if result.ok or not any(text in result.output for text in UNAVAILABLE):
                 break
             self._lab.sleep(1)

@@ -25,6 +25,17 @@ is_open 80
 d 1 network disconnect app proxy
 is_open 80
 
+scenario 'dockerd is killed in a disconnect, after it has revoked the default route'
+lab dockerd 1 restart --live-restore
+is_open 80
+ids=$(d 1 inspect -f '{{with .NetworkSettings.Networks.edge}}{"NetworkID": "{{.NetworkID}}", "EndpointID": "{{.EndpointID}}"}{{end}}' proxy)
+on 1 sh -c 'curl -fsS --unix-socket /run/docker/plugins/*/weave.sock -d "$0" http://plugin/NetworkDriver.RevokeExternalConnectivity' "$ids"
+wait_for 10 has_warning 1 'proxy: another network has its default route'
+lab dockerd 1 kill9
+lab dockerd 1 start
+is_open 80
+lab dockerd 1 restart --live-restore=false
+
 scenario "Docker's data root has moved"
 lab dockerd 1 stop
 on 1 sh -ec '! mountpoint -q /var/lib/docker || umount -l /var/lib/docker; mv /var/lib/docker /var/lib/moved'
