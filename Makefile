@@ -30,7 +30,7 @@ ifneq ($(findstring command line,$(foreach name,$(DAEMON_SETTINGS),$(origin $(na
 $(error make takes no settings. After `make install`, run: WEAVE_PASSWORD='...' weave launch PEER...)
 endif
 
-.PHONY: help root deps demo-deps kernel-deps release-deps test-deps plugin install uninstall release push quick check findings-index unit-tests integration-tests engines lab-test own-engine-test test test-all page-test upgrade-test kernel-test vm-test chaos-test chaos-self-check release-check bench fuzz lab lab-down demo
+.PHONY: help root deps demo-deps kernel-deps release-deps test-deps plugin install uninstall release push quick check findings-index verification-page unit-tests integration-tests engines lab-test own-engine-test test test-all page-test upgrade-test kernel-test vm-test chaos-test chaos-self-check release-check bench fuzz lab lab-down demo
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
@@ -85,12 +85,16 @@ check: ## check formatting, lints, documentation, dependencies and workflows
 	@$(PART) clippy nice cargo clippy --locked --all-targets -- -D warnings
 	@$(PART) documentation env RUSTDOCFLAGS="-D warnings" nice cargo doc --locked --no-deps
 	@$(PART) 'index of findings' sh -c 'tests/findings_index.sh | diff findings/README.md - || { echo "run: make findings-index"; exit 1; }'
+	@$(PART) 'verification page' python3 -m tests.release_check --check-page
 	@hash cargo-deny actionlint || { echo "run: make test-deps" >&2; exit 1; }
 	@$(PART) 'licences, bans and sources of dependencies' tests/dependencies.sh
 	@$(PART) workflows actionlint .github/workflows/*.yml
 
 findings-index: ## regenerate findings/README.md
 	tests/findings_index.sh >findings/README.md
+
+verification-page: ## regenerate docs/development/verification.md, which marks the results for older source
+	python3 -m tests.release_check --render
 
 unit-tests:
 	@$(PART) 'unit tests' $(call RUN_TESTS,$(UNIT_TESTS))

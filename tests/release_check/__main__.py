@@ -1,56 +1,43 @@
 """Runs the checks that the gate leaves out, and records them in docs/development/verification.md.
 
-Needs root, and a working tree without uncommitted changes to the product. A check that has passed
-with the current product is skipped, so an interrupted run can be repeated.
+Needs root, and a working tree without uncommitted changes. A check that has passed with the
+current product is skipped, so an interrupted run can be repeated.
 BUNDLE selects a bundle that was built from this commit.
 Exit code 0: no selected check has failed; 1: some have; 2: the checks could not be run.
 """
 
 import argparse
 import datetime
-import fcntl
-import json
 import os
 import platform
 import shutil
 import subprocess
 import sys
 import tempfile
-from pathlib import Path
 
 from ..chaos.lab import REPOSITORY
-from . import page
+from . import page, results
 from .checks import all_checks
+from .results import git
 
-RESULTS = Path(__file__).with_name("results.json")
 PAGE = REPOSITORY / "docs/development/verification.md"
 LOGS = REPOSITORY / "target/release-check"
-# The files from which the plugin is built.
-PRODUCT = ["src", "Cargo.toml", "Cargo.lock", "config.json", ".cargo", "rust-toolchain.toml"]
+# What the checks write.
+OUTPUTS = [results.FILE, PAGE, REPOSITORY / "benches/RESULTS.*"]
 # These would narrow a check, or make it test something else. make passes its variables in MAKEFLAGS.
 OVERRIDES = """ARCH BINARIES BINARY BUNDLES CASES ENGINE FROM_BINARY GOLDEN KERNEL MAKEFLAGS MFLAGS
     OPTIONS PARTS TEST""".split()
 
 
-def git(*arguments):
-    return subprocess.run(["git", *arguments], cwd=REPOSITORY, capture_output=True, text=True)
+def render(checks):
+    return page.render(checks, results.load(), results.source_digest())
 
 
-def has_same_product(commit):
-    return git("diff", "--quiet", commit, "--", *PRODUCT).returncode == 0
-
-
-def update_results(checks, new):
-    """Adds the `new` results, rewrites the page, and returns all results."""
-    with open(RESULTS, "r+") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        results = json.load(file) | new
-
-        file.seek(0)
-        file.truncate()
-        print(json.dumps(results, indent=2, sort_keys=True), file=file)
-        PAGE.write_text(page.render(checks, results))
-    return results
+def is_checked_out(commit):
+    """Whether the working tree is that of `commit`, apart from the OUTPUTS."""
+    others = [".", *(f":!{path.relative_to(REPOSITORY)}" for path in OUTPUTS)]
+    is_same = git("diff", "--quiet", commit, "--", *others).returncode == 0
+    return is_same and not git("ls-files", "--others", "--exclude-standard").stdout
 
 
 def run(check, commit, bundle):
@@ -73,13 +60,15 @@ def run(check, commit, bundle):
             stderr=subprocess.STDOUT,
         )
 
-    return {
-        "commit": commit,
-        "date": datetime.date.today().isoformat(),
-        "kernel": platform.release().partition("-")[0],
-        "passed": process.returncode == 0,
-        "summary": " ".join(check.summarise(log.read_text(errors="replace")).split()),
-    }
+    return results.Run(
+        check=check.name,
+        commit=commit,
+        source=results.source_digest(),
+        date=datetime.date.today().isoformat(),
+        kernel=platform.release().partition("-")[0],
+        passed=process.returncode == 0,
+        figures=check.read(log.read_text(errors="replace")),
+    )
 
 
 def refuse(reason):
@@ -90,15 +79,32 @@ def refuse(reason):
 def main():
     parser = argparse.ArgumentParser(prog="python3 -m tests.release_check", description=__doc__)
     parser.add_argument("patterns", nargs="*", help="run only the checks whose name contains one")
-    patterns = parser.parse_args().patterns or [""]
+    parser.add_argument("--render", action="store_true", help="only rewrite the page")
+    parser.add_argument("--check-page", action="store_true", help="fail if the page is out of date")
+    arguments = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)
 
     checks = all_checks()
+    if arguments.check_page:
+        if PAGE.read_text() != render(checks):
+            return refuse(f"{PAGE.name} is out of date: run `make verification-page`")
+        return 0
+
+    if foreign := results.foreign_commits(results.load()):
+        return refuse(
+            f"{', '.join(foreign)} not found in the history of HEAD: fetch all of it, or remove "
+            f"those runs from {results.FILE.name} and repeat them"
+        )
+    if arguments.render:
+        PAGE.write_text(render(checks))
+        return 0
+
+    patterns = arguments.patterns or [""]
     selected = [check for check in checks if any(pattern in check.name for pattern in patterns)]
     if not selected:
         return refuse(f"no check matches; the checks are {', '.join(c.name for c in checks)}")
-    if not has_same_product("HEAD"):
-        return refuse(f"commit the changes to {', '.join(PRODUCT)} first")
+    if not is_checked_out("HEAD"):
+        return refuse("commit or remove the changes that `git status` lists")
 
     commit = git("rev-parse", "--short=8", "HEAD").stdout.strip()
     LOGS.mkdir(parents=True, exist_ok=True)
@@ -113,21 +119,22 @@ def run_all(checks, selected, commit, bundle):
     """Runs those of the `selected` checks that are due, and returns the exit code."""
     failed = []
     for check in selected:
-        previous = update_results(checks, {}).get(check.name)
-        if previous and previous["passed"] and has_same_product(previous["commit"]):
-            print(f"{check.name}: has passed at {previous['commit']}")
+        previous = results.latest(results.load()).get(check.name)
+        if previous and previous.passed and previous.source == results.source_digest():
+            print(f"{check.name}: has passed at {previous.commit}")
             continue
         if check.needs and not os.environ.get(check.needs):
             print(f"{check.name}: skipped, because {check.needs} is not set")
             continue
 
         result = run(check, commit, bundle)
-        if not has_same_product(commit):
-            return refuse(f"the product has changed during {check.name}, whose result is dropped")
+        if not is_checked_out(commit):
+            return refuse(f"files have changed during {check.name}, whose result is dropped")
 
-        update_results(checks, {check.name: result})
-        print(f"{check.name}: {'passed' if result['passed'] else 'FAILED'} {result['summary']}")
-        if not result["passed"]:
+        results.append(result)
+        PAGE.write_text(render(checks))
+        print(f"{check.name}: {'passed' if result.passed else 'FAILED'} {result.figures}")
+        if not result.passed:
             failed.append(check.name)
 
     if failed:
