@@ -88,6 +88,16 @@ assert_denied 2 router tcp 10.40.0.10 80 1 10.40.0.3
 d 2 rm -f router >/dev/null
 inside 2 other ip address del 10.40.0.3/32 dev eth0
 
+scenario 'a DHCP client needs a label'
+printf '%s\n' 'interface eth0' 'start 10.40.8.1' 'end 10.40.8.254' 'lease_file /dev/null' >"$WORK/udhcpd.conf"
+inside 1 near busybox udhcpd "$WORK/udhcpd.conf"
+gets_lease() { inside 2 "$1" busybox udhcpc -i eth0 -n -q -t 2 -T 3 -s /bin/true; } # CONTAINER
+run 2 guest web $(at 8) --label $ADDRESSES=0.0.0.0,10.40.8.0/24
+wait_for 10 gets_lease guest
+assert_refused 'no lease' gets_lease other
+on 1 pkill -f '^busybox udhcpd'
+d 2 rm -f guest >/dev/null
+
 scenario 'trace and status explain the verdicts'
 assert_exit 0 '`shop/api:80` in the label matches' weave 2 trace api db:80
 assert_exit 0 'ping to fd00:40::10: replied' weave 2 trace shop/api fd00:40::10
