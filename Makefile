@@ -151,8 +151,7 @@ chaos-test: $(if $(BUNDLE),,plugin) ## random operations and faults on four engi
 chaos-self-check: $(if $(BUNDLE),,plugin) ## prove that every invariant of chaos-test can fail (as root)
 	python3 -m tests.chaos --self-check
 
-release-check: export override PROFILE := release
-release-check: root test-deps $(if $(BUNDLE),,plugin) ## run everything that test-all leaves out, and write docs/development/verification.md (ONLY=parts of names, ENGINE_29=its directory)
+release-check: root test-deps ## run everything that test-all leaves out, and write docs/development/verification.md (ONLY=parts of names, ENGINE_29=its directory)
 	@rootfs-build/deps.sh checks
 	python3 -m tests.release_check $(ONLY)
 

@@ -13,7 +13,7 @@ build() {
   local cargo_version needed target host profile=${PROFILE:-release} directory with_tests=()
   directory=$profile
   case $profile in
-    release) echo 'Building the optimised binary. The first build takes 6 to 12 minutes on two cores.' >&2 ;;
+    release) echo 'Building the optimised binary. The first build takes 10 to 20 minutes on two cores.' >&2 ;;
     dev) echo 'Building an unoptimised binary. The first build takes 3 to 7 minutes on two cores.' >&2 && directory=debug ;;
     gate) ;;
     *) fail "expected PROFILE=release, dev or gate, got '$profile'" ;;

@@ -1,13 +1,13 @@
 """The faults: choosing them at random, injecting them, and reverting them."""
 
 import contextlib
+import math
 import re
 import signal
 import threading
 import time
 from collections import defaultdict
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from .cluster import PLUGIN, WITNESS
 from .lab import HOST_COUNT, LabError, Process, parallel, run, underlay_address
@@ -63,12 +63,16 @@ def random_fault(rng, cluster, host):
     return Fault(host, kind, rng.choice(arguments), duration, rng.choice(DELAYS_MS))
 
 
-class Span(NamedTuple):
+@dataclass
+class Span:
     """The time from the injection of a fault to the end of its reversal, by `time.monotonic`."""
 
     kind: str
     start: float
-    end: float
+    end: float = math.inf
+
+    def overlaps(self, start, end):
+        return self.start < end and start < self.end
 
 
 class FaultInjector:
@@ -77,15 +81,19 @@ class FaultInjector:
     def __init__(self, lab):
         self._lab = lab
         self._locks = defaultdict(threading.Lock)
-        # The faults since the last recovery, by host number.
-        self._spans = defaultdict(list)
+
+    def start_round(self):
+        """From now on, the faults of earlier rounds explain nothing."""
+        for host in self._lab.hosts:
+            host.faults, host.has_failed_start = [], False
 
     def inject(self, fault):
         """Injects a fault and reverts it. Returns False if another fault made it impossible."""
         host = self._lab.host(fault.host)
         label = f"{host} FAULT {fault.kind} {fault.argument}".strip()
         with self._locks[fault.host, "engine" if fault.kind in ENGINE_FAULTS else fault.kind]:
-            start = time.monotonic()
+            span = Span(fault.kind, time.monotonic())
+            host.faults.append(span)
             try:
                 with INJECTORS[fault.kind](host, fault):
                     self._lab.log(f"{label} injected")
@@ -94,8 +102,9 @@ class FaultInjector:
                     self._lab.sleep(fault.duration)
             except LabError as error:
                 self._lab.log(f"{label} skipped: {error}")
+                host.faults.remove(span)
                 return False
-            self._spans[fault.host].append(Span(fault.kind, start, time.monotonic()))
+            span.end = time.monotonic()
         self._lab.log(f"{label} reverted")
         return True
 
@@ -105,15 +114,13 @@ class FaultInjector:
         What is down for another reason stays down, and violates the invariant `availability`.
         Returns a description of each step that was needed.
         """
-        spans, self._spans = self._spans, defaultdict(list)
-        steps = parallel(lambda host: _recover(host, spans[host.number]), self._lab.hosts)
-        return [step for own in steps for step in own]
+        return [step for steps in parallel(_recover, self._lab.hosts) for step in steps]
 
 
-def _recover(host, spans):
+def _recover(host):
     steps = []
-    was_obstructed = _was_start_obstructed(spans)
-    has_failed_start, host.has_failed_start = host.has_failed_start, False
+    was_obstructed = _was_start_obstructed(host.faults)
+    has_failed_start = host.has_failed_start
 
     if host.dockerd_pid() is None and was_obstructed and has_failed_start:
         host.lab.log(f"{host} RECOVER start dockerd: {host.script('dockerd', 'start')}")
@@ -134,7 +141,7 @@ def _was_start_obstructed(spans):
     """Whether one of the OBSTACLES overlapped with a fault that ends by starting the plugin."""
     starts = [span for span in spans if span.kind in ENGINE_FAULTS]
     obstacles = [span for span in spans if span.kind in OBSTACLES]
-    return any(a.start < b.end and b.start < a.end for a in starts for b in obstacles)
+    return any(a.overlaps(b.start, b.end) for a in starts for b in obstacles)
 
 
 def _log_since_start(host):

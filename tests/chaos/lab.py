@@ -208,6 +208,8 @@ class Host:
         self.interrupted_at = 0
         # Whether a command that starts dockerd or the plugin has failed in this round.
         self.has_failed_start = False
+        # The faults of this round, as `faults.Span`.
+        self.faults = []
 
     def __str__(self):
         return f"host{self.number}"

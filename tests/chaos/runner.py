@@ -79,6 +79,7 @@ class Runner:
         self._lab.log(f"ROUND {number}")
         plan.append(self._lab.logs / "plan.jsonl", number, steps)
         self._workload.interrupted_links.clear()
+        self._injector.start_round()
         self._restart_loops.start_round()
         self.escaper.start()
         removal = self._schedule_removal(steps)

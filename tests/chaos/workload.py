@@ -2,6 +2,7 @@
 
 import re
 import threading
+import time
 from collections import defaultdict
 from dataclasses import dataclass, replace
 
@@ -23,6 +24,7 @@ from .cluster import (
     USER_NETWORKS,
     ipv4_subnet,
 )
+from .faults import RESTARTING
 from .lab import HOST_COUNT, parallel
 
 # Relative frequencies of the operations on an existing container.
@@ -38,12 +40,10 @@ UNAVAILABLE = (
     "/run/docker.sock: Connection refused",
     "lab.sh up",
 )
-# Docker's errors for a `connect` or `disconnect` that a fault has interrupted: dockerd has exited,
-# it cannot reach the plugin, or its chains are gone. An error of the driver's own is none of these.
+# Docker's errors if dockerd has exited or cannot reach the plugin. The driver's own are different.
 INTERRUPTED = re.compile(
     r"error during connect|unexpected EOF"
     r'|Post "http://[^"]*/(Network|Ipam)Driver\.\w+"|plugin \S+ (found but disabled|not found)'
-    r"|iptables failed"
 )
 
 
@@ -224,7 +224,8 @@ class Workload:
         self.created_via_proxy = set()
         # The containers that may own an address from `weave attach`, which lasts until `rm`.
         self.attached = set()
-        # (container, network) for each `connect` or `disconnect` that was INTERRUPTED in this round.
+        # (container, network) for each `connect` or `disconnect` that a fault has interrupted in this
+        # round.
         self.interrupted_links = set()
 
     def perform(self, operation):
@@ -253,8 +254,9 @@ class Workload:
         if operation.kind == "attach":
             self.attached.add(operation.target)
         for _ in range(MAX_ATTEMPTS):
+            start = time.monotonic()
             result = host.run(operation.command)
-            if not result.ok and operation.network and INTERRUPTED.search(result.output):
+            if not result.ok and operation.network and _was_interrupted(host, start, result):
                 self._lab.log(f"{label} was interrupted: {result.output[-400:]!r}")
                 self.interrupted_links.add((operation.target, operation.network))
             if result.ok or not any(text in result.output for text in UNAVAILABLE):
@@ -269,3 +271,13 @@ class Workload:
         if operation.kind == "proxy run":
             self.created_via_proxy.update(re.findall("[0-9a-f]{64}", result.output))
         return True
+
+
+def _was_interrupted(host, start, result):
+    """Whether a fault on the host explains the failure of a command that began at `start`.
+
+    A driver that hangs by itself causes the same errors as a fault, so they don't suffice.
+    """
+    spans = [span for span in host.faults if span.kind in RESTARTING + ["pause daemon"]]
+    is_concurrent = any(span.overlaps(start, time.monotonic()) for span in spans)
+    return is_concurrent and bool(INTERRUPTED.search(result.output))

@@ -2,12 +2,12 @@
 
 Needs root, and a working tree without uncommitted changes. A check that has passed with the
 current product is skipped, so an interrupted run can be repeated.
-BUNDLE selects a bundle that was built from this commit.
 Exit code 0: no selected check has failed; 1: some have; 2: the checks could not be run.
 """
 
 import argparse
 import datetime
+import fcntl
 import os
 import platform
 import shutil
@@ -40,6 +40,22 @@ def is_checked_out(commit):
     return is_same and not git("ls-files", "--others", "--exclude-standard").stdout
 
 
+def clean_environment():
+    environment = {name: value for name, value in os.environ.items() if name not in OVERRIDES}
+    return environment | {"PROFILE": "release"}
+
+
+def build(bundle):
+    """Builds the plugin from the working tree into `bundle`. Returns whether that succeeded."""
+    # Other invocations also write to plugin/.
+    with open(LOGS / "build.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if subprocess.run(REPOSITORY / "rootfs-build/build.sh", env=clean_environment()).returncode:
+            return False
+        shutil.copytree(REPOSITORY / "plugin", bundle, dirs_exist_ok=True)
+    return True
+
+
 def run(check, commit, bundle):
     """Runs a check, and returns its result."""
     log = LOGS / f"{check.name}.log"
@@ -47,8 +63,8 @@ def run(check, commit, bundle):
 
     # A lab's name becomes part of the names of devices and cgroups.
     lab = check.name.replace(".", "").replace("standalone", "alone")
-    environment = {name: value for name, value in os.environ.items() if name not in OVERRIDES}
-    environment |= {"BUNDLE": str(bundle), "LAB": lab, "PROFILE": "release"} | check.environment
+    environment = clean_environment() | {"BUNDLE": str(bundle), "LAB": lab} | check.environment
+    source = results.source_digest()
     with open(log, "w") as output:
         process = subprocess.run(
             check.command,
@@ -63,7 +79,7 @@ def run(check, commit, bundle):
     return results.Run(
         check=check.name,
         commit=commit,
-        source=results.source_digest(),
+        source=source,
         date=datetime.date.today().isoformat(),
         kernel=platform.release().partition("-")[0],
         passed=process.returncode == 0,
@@ -111,7 +127,8 @@ def main():
 
     # Some checks rebuild plugin/, one of them for another architecture.
     with tempfile.TemporaryDirectory(dir=LOGS) as bundle:
-        shutil.copytree(os.environ.get("BUNDLE") or REPOSITORY / "plugin", bundle, dirs_exist_ok=True)
+        if not build(bundle):
+            return refuse("failed to build the plugin")
         return run_all(checks, selected, commit, bundle)
 
 
@@ -128,11 +145,13 @@ def run_all(checks, selected, commit, bundle):
             continue
 
         result = run(check, commit, bundle)
-        if not is_checked_out(commit):
-            return refuse(f"files have changed during {check.name}, whose result is dropped")
+        is_unchanged = is_checked_out(commit)
+        if is_unchanged or not result.passed:
+            results.append(result)
+            PAGE.write_text(render(checks))
+        if not is_unchanged:
+            return refuse(f"files have changed during {check.name}, so only a failure is recorded")
 
-        results.append(result)
-        PAGE.write_text(render(checks))
         print(f"{check.name}: {'passed' if result.passed else 'FAILED'} {result.figures}")
         if not result.passed:
             failed.append(check.name)

@@ -139,8 +139,10 @@ def _benchmarks():
 
 def _read_goals(output):
     """Reads the datapath's table of goals, and the lines of the other benchmarks that have one."""
-    rows = re.findall(r"^\| (.+) \| (.+) \| (\S+) \|.*\| (at .+) \| (?:not met|failed) \|$", output, re.M)
-    missed = [f"{situation}, {what}: {value}, not {goal}" for situation, what, value, goal in rows]
+    row = r"^\| (.+) \| (.+) \| (\S*) \| [^|]* \| (at .+) \| (?:not met|failed) \|$"
+    missed = []
+    for situation, what, value, goal in re.findall(row, output, re.M):
+        missed.append(f"{situation}, {what}: {value or 'no result'}, not {goal}")
     missed += [" ".join(line.split()) for line in re.findall(r"^(.+): NOT MET$", output, re.M)]
 
     met = re.findall(r"\| met \|$|at most \d+: ok$", output, re.M)

@@ -54,13 +54,14 @@ def latest(runs):
     return {run.check: run for run in runs}
 
 
-def source_digest(root=REPOSITORY):
-    """Identifies the PRODUCT in a working tree. It needs no history, which CI may not have."""
+def source_digest():
+    """Identifies the PRODUCT in the working tree. It needs no history, which CI may not have."""
     digest = hashlib.sha256()
     for name in PRODUCT:
-        for path in sorted([root / name, *(root / name).rglob("*")]):
-            if path.is_file():
-                digest.update(f"{path.relative_to(root)}\0".encode() + path.read_bytes())
+        for path in sorted([REPOSITORY / name, *(REPOSITORY / name).rglob("*")]):
+            # Editors leave hidden files and backups.
+            if path.is_file() and not path.name.startswith((".", "#")) and path.name[-1] != "~":
+                digest.update(f"{path.relative_to(REPOSITORY)}\0".encode() + path.read_bytes())
     return digest.hexdigest()[:16]
 
 
