@@ -30,7 +30,10 @@ class LocalNames(ContainerWatcher):
             self.attempts += 1
 
         def resolves(**options):
-            return bool(probes.resolve(probes.DOCKER_DNS, [name], **options).get(name))
+            # Docker can forward an AAAA query. The lab has no server for it, so whether Docker then
+            # responds depends on the rate limit for ICMP errors, and not on the daemon.
+            answers = probes.resolve(probes.DOCKER_DNS, [name], ipv4_only=[name], **options)
+            return bool(answers.get(name))
 
         started = time.monotonic()
         # The daemon does not intercept queries from the server's own address.

@@ -66,7 +66,7 @@ def _memory_table(samples):
         return
     steps = MEMORY_TABLE_ROWS - 1
     indices = sorted({round(row * (len(samples) - 1) / steps) for row in range(steps + 1)})
-    yield "daemon memory:      allocated kB; * marks a daemon restarted since the row above"
+    yield "daemon memory:      allocated kB without flow records; * marks a restart since the row above"
     hosts = "".join(f"{f'host{number}':>9} " for number in samples[0].usage)
     yield f"  minute{hosts}  descriptors of host{WITNESS}"
     previous = samples[0]

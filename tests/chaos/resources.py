@@ -12,10 +12,13 @@ from .lab import parallel
 HEAP, MEMORY = "bounded_heap", "bounded_memory"
 FILE_DESCRIPTORS, NO_CRASHES = "bounded_descriptors", "no_crashes"
 INVARIANTS = (FILE_DESCRIPTORS, HEAP, MEMORY, NO_CRASHES)
-# How much more the witness may have allocated than at its first sample. It gains containers, and
-# the policy's list of flows grows until it is full (src/policy/flows.rs). The summary's trend shows
-# slower leaks.
+# How much more the witness may have allocated than at its first sample, when it had few containers.
+# The summary's trend shows slower leaks.
 MAX_HEAP_GROWTH_KB = 2048
+# The daemon keeps a record of each flow for a day, and of each of the policy's counters for an hour
+# (src/policy/flows.rs). With thousands of them, both were measured at this size.
+KB_PER_FLOW_RECORD = 0.73
+COUNTER_SETS = ("inbound", "outbound", "denied", "audited")
 # The same for the whole process, which catches fragmentation. glibc's caches (tcache) hold up to
 # 240 kB for each of some forty threads, and freed memory that it had kept was measured at 4 MB.
 MAX_MEMORY_GROWTH_KB = 12288
@@ -37,7 +40,7 @@ class Usage(NamedTuple):
     process: tuple
     # RssAnon. Unlike VmRSS, it does not depend on which pages of the binary the kernel has cached.
     memory_kb: int
-    # What the daemon has allocated and not freed, by its own count.
+    # What the daemon has allocated and not freed, by its own count, without the flow records.
     heap_kb: int
     # Without the share of the running containers and the gateways, whose numbers vary.
     descriptors: int
@@ -110,7 +113,19 @@ def _read_usage(host):
         descriptors = len(list((process / "fd").iterdir()))
         descriptors -= DESCRIPTORS_PER_CONTAINER * len(host.docker("/containers/json"))
         descriptors -= DESCRIPTORS_PER_GATEWAY * len(list(host.root.glob("run/netns/weave-gw*")))
-        heap_kb = json.loads(host.status("/report?only=plugin"))["heap_bytes"] // 1024
+        heap_kb = _read_heap_kb(host)
     except OSError:
         return None
     return Usage((pid, start_time), int(memory[1]), heap_kb, descriptors) if memory else None
+
+
+def _read_heap_kb(host):
+    heap_kb = json.loads(host.status("/report?only=plugin"))["heap_bytes"] / 1024
+    records = len(json.loads(host.status("/report?only=flows"))["flows"])
+
+    # The table exists only while a network has a policy.
+    table = host.run("ip netns exec weave nft -j list table bridge weave-policy")
+    for entry in json.loads(table.output)["nftables"] if table.ok else []:
+        if "set" in entry and entry["set"]["name"].startswith(COUNTER_SETS):
+            records += len(entry["set"].get("elem", []))
+    return round(heap_kb - records * KB_PER_FLOW_RECORD)
