@@ -18,6 +18,7 @@ from .cluster import (
     PRIVATE_PORT,
     PROXY_SOCKET,
     STATIC_ADDRESSES,
+    SUBNETS,
     WITNESS,
     Cluster,
     ipv4_subnet,
@@ -282,7 +283,9 @@ def published_ports(target):
 
 @sabotage
 def no_leaked_gateways(target):
-    return target.on_host(3, "ip netns add weave-gw-sabotage", "ip netns delete weave-gw-sabotage")
+    """Adds more gateways than there are networks, because a host need not have all that it may."""
+    each = f"seq -f weave-gw-sabotage%g 0 {len(SUBNETS)} | xargs -n 1 ip netns"
+    return target.on_host(3, f"{each} add", f"{each} delete")
 
 
 @sabotage
