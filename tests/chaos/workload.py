@@ -40,10 +40,12 @@ UNAVAILABLE = (
     "/run/docker.sock: Connection refused",
     "lab.sh up",
 )
-# Docker's errors if dockerd has exited or cannot reach the plugin. The driver's own are different.
+# Docker's errors if dockerd has exited or cannot reach the plugin, and the driver's for Docker's
+# retry in that case (findings/docker_repeats_a_plugin_call_without_its_contents.sh).
 INTERRUPTED = re.compile(
     r"error during connect|unexpected EOF"
     r'|Post "http://[^"]*/(Network|Ipam)Driver\.\w+"|plugin \S+ (found but disabled|not found)'
+    r"|Docker retried this call with an empty body"
 )
 
 
