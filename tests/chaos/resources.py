@@ -19,8 +19,8 @@ MAX_HEAP_GROWTH_KB = 2048
 # (src/policy/flows.rs). With thousands of them, both were measured at this size.
 KB_PER_FLOW_RECORD = 0.73
 COUNTER_SETS = ("inbound", "outbound", "denied", "audited")
-# The same for the whole process, which catches fragmentation. glibc's caches (tcache) hold up to
-# 240 kB for each of some forty threads, and freed memory that it had kept was measured at 4 MB.
+# How much the whole process may grow, which catches fragmentation. glibc's caches (tcache) hold up
+# to 240 kB for each of some forty threads, and freed memory that it had kept was measured at 4 MB.
 MAX_MEMORY_GROWTH_KB = 12288
 MAX_DESCRIPTOR_GROWTH = 40
 # The daemon holds these for each container whose queries it intercepts: the namespace, and a UDP, a

@@ -226,8 +226,7 @@ class Workload:
         self.created_via_proxy = set()
         # The containers that may own an address from `weave attach`, which lasts until `rm`.
         self.attached = set()
-        # (container, network) for each `connect` or `disconnect` that a fault has interrupted in this
-        # round.
+        # (container, network) for each `connect` or `disconnect` interrupted in this round.
         self.interrupted_links = set()
 
     def perform(self, operation):
