@@ -25,11 +25,11 @@ static ZONE: LazyLock<Zone> = LazyLock::new(zone);
 /// Handles `bytes` as a query from each kind of client, and as a response from Docker or an
 /// upstream server.
 pub fn message(bytes: &[u8]) {
-    let (zone, query) = (&*ZONE, Parsed::new(bytes));
+    let query = Parsed::new(bytes);
     for source in [HOST, CONTAINER, [192, 0, 2, 1]] {
         for transport in [Transport::Udp, Transport::Tcp] {
             let mut scratch = Scratch::new([1; 32]);
-            let decision = zone.answer(&query, Source::for_test(source), transport, &mut scratch);
+            let decision = ZONE.answer(&query, Source::for_test(source), transport, &mut scratch);
             match decision {
                 Decision::Reply(..) => {
                     assert_eq!(scratch.out[..2], bytes[..2]);
@@ -43,7 +43,7 @@ pub fn message(bytes: &[u8]) {
             }
         }
     }
-    intercept(zone, &query);
+    intercept(&ZONE, &query);
 
     client::check(bytes, bytes);
     intercepted::addresses_from_docker(bytes);

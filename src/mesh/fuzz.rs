@@ -14,6 +14,9 @@ use crate::mesh::session::framing::split;
 use crate::mesh::session::handshake::{Handshake, Role};
 use crate::mesh::session::identity::Identity;
 
+/// The first byte of the inputs that [`message`] also decodes as frames.
+const FRAMES_MARKER: u8 = 0xff;
+
 /// Generating an identity takes longer than most inputs.
 static CREDENTIALS: LazyLock<Arc<Credentials>> = LazyLock::new(|| {
     let identity = Identity::generate();
@@ -59,20 +62,15 @@ pub fn message(bytes: &[u8]) {
     let _ = LinkInfo::decode(bytes);
     let _ = RotationInfo::decode(bytes);
     let _ = lapsed::decode(bytes);
-    frames(bytes);
+
+    // The key exchange is slow, so most inputs go without it.
+    if let [FRAMES_MARKER, rest @ ..] = bytes {
+        frames(rest);
+    }
 }
 
 /// Feeds arbitrary bytes to the frame decoder, which must never yield a message.
 fn frames(bytes: &[u8]) {
-    // A key exchange takes a hundred times as long as the rest, and the decoder has no use for the
-    // key unless it has a whole frame.
-    let Some((prefix, frame)) = bytes.split_first_chunk() else {
-        return;
-    };
-    if usize::from(u16::from_be_bytes(*prefix)) != frame.len() {
-        return;
-    }
-
     let Some(transport) = session() else {
         return;
     };

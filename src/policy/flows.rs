@@ -524,7 +524,8 @@ mod tests {
 
     #[test]
     fn violations_from_before_a_restart_are_recent_only_once_they_recur() {
-        let (mut log, now) = (FlowLog::default(), Instant::now());
+        let mut log = FlowLog::default();
+        let now = Instant::now();
         log.inherit_counters();
 
         for (packets, recent) in [(3, 0), (3, 0), (4, 1)] {

@@ -431,11 +431,12 @@ impl Collector {
         warnings.extend(vip_conflicts::find(&network.endpoints, &services.services));
 
         if let Some(reason) = &services.unsupported {
-            warnings.push(Warning::new(
-                format!("virtual IPs of swarm services do not work on this host: {reason}"),
-                "enable it in the kernel and restart the daemon; until then, create services with \
-                 `--endpoint-mode dnsrr`",
-            ).see("a-service-resolves-but-times-out-or-a-proxy-returns-504"));
+            let message =
+                format!("virtual IPs of swarm services do not work on this host: {reason}");
+            let remedy = "enable it in the kernel and restart the daemon; until then, create \
+                          services with `--endpoint-mode dnsrr`";
+            let warning = Warning::new(message, remedy);
+            warnings.push(warning.see("a-service-resolves-but-times-out-or-a-proxy-returns-504"));
         }
         if let Some(reason) = &services.no_flows {
             warnings.push(Warning::new(

@@ -53,7 +53,8 @@ impl PolicyState {
         let assigned = assigned.map_or(&[][..], Vec::as_slice);
 
         let mut foreign = BTreeSet::new();
-        let (mut has_own, mut has_assigned) = (false, false);
+        let mut has_own = false;
+        let mut has_assigned = false;
         for subject in recent {
             let Subject::Spoofed { port: its, address } = subject else {
                 continue;

@@ -16,7 +16,7 @@ use crate::attach::Attachments;
 use crate::common::labels::ContainerLabels;
 use crate::common::types::EndpointId;
 use crate::common::warnings::{Warning, Warnings};
-use crate::docker::engine::{EngineError, parse_address};
+use crate::docker::engine::EngineError;
 use crate::docker::mirror::{Container, Containers, Mirror};
 use crate::labels::workloads::Workloads;
 use crate::linux::interfaces::GWBRIDGE;
@@ -149,8 +149,7 @@ fn current_addresses<'a>(
     for container in containers {
         let mut addresses = Vec::new();
         for endpoint in &container.attachments {
-            addresses.extend(parse_address(&endpoint.ip_address));
-            addresses.extend(parse_address(&endpoint.global_ipv6_address));
+            addresses.extend(endpoint.addresses());
         }
         current.insert(container.id.as_str(), addresses);
     }

@@ -128,15 +128,14 @@ fn warning(containers: &BTreeSet<String>) -> Option<Warning> {
     }
 
     let names = arguments(containers);
-    Some(Warning::new(
-        format!(
-            "Docker has given up restarting these containers, because it could not connect them \
-             to their network: {names}"
-        ),
-        format!(
-            "run `docker start {names}`, which names the cause if that persists, or remove them"
-        ),
-    ).see("docker-has-given-up-restarting"))
+    let message = format!(
+        "Docker has given up restarting these containers, because it could not connect them to \
+         their network: {names}"
+    );
+    let remedy = format!(
+        "run `docker start {names}`, which names the cause if that persists, or remove them"
+    );
+    Some(Warning::new(message, remedy).see("docker-has-given-up-restarting"))
 }
 
 #[cfg(test)]
