@@ -92,9 +92,7 @@ def tcp_listeners(addresses, port):
             address
             for address, client in clients.items()
             if client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] == TCP_ESTABLISHED
-            # Only a connection to an own address has it as its source. A list of addresses would
-            # miss one that Docker is adding or removing.
-            and client.getsockname()[0] != str(address)
+            and not _is_own(address, client)
         }
 
 
@@ -116,6 +114,20 @@ def resolve(server, names, source="0.0.0.0", ipv4_only=()):
     answers |= {(name, 6): [] for name in ipv4_only}
     complete = [name for name in names if (name, 4) in answers and (name, 6) in answers]
     return {name: answers[name, 4] + answers[name, 6] for name in complete}
+
+
+def _is_own(address, client):
+    """Whether `client` has connected to its own container, whose addresses can change any time."""
+    if client.getsockname()[0] == str(address):
+        return True
+
+    # A retransmitted SYN keeps its source, but is delivered locally once the address has been added.
+    with socket.socket(client.family) as probe:
+        try:
+            probe.bind((str(address), 0))
+        except OSError:
+            return False
+    return True
 
 
 def _dns_query(number, name, record_type):
