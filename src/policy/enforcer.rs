@@ -758,6 +758,12 @@ impl Inner {
                 let state = self.state.lock();
                 flows.handle_counters(set, counters, |subject| state.attribute(subject), now)
             };
+            if matches!(set, CounterSet::Spoofed(..)) {
+                let state = self.state.lock();
+                flows.explain(set, |subject, seen| {
+                    state.is_from_leaving_container(subject, seen)
+                });
+            }
             reader.delete(set, expired)?;
         }
         Ok(())

@@ -65,6 +65,14 @@ pub(super) struct Sighting {
     pub allowed_subnets: Vec<IpNet>,
 }
 
+/// A total or a spoofed address whose counter has grown recently.
+#[derive(Debug)]
+pub(super) struct RecentViolation {
+    pub subject: Subject,
+    /// Whether its last increase had a harmless cause.
+    pub is_explained: bool,
+}
+
 /// The flows and violations that this host has seen.
 #[derive(Debug, Default)]
 pub(super) struct FlowLog {
@@ -103,6 +111,8 @@ struct Reading {
     changed: Instant,
     /// Whether the value dates from before this daemon, and so may be much older than `changed`.
     is_inherited: bool,
+    /// See [`RecentViolation::is_explained`].
+    is_explained: bool,
     attribution: Attribution,
 }
 
@@ -323,20 +333,40 @@ impl FlowLog {
         violations
     }
 
+    /// Marks counters of `set` as explained, until they grow again. `is_explained` also gets the
+    /// time at which the counter was last seen to grow.
+    pub(super) fn explain(
+        &mut self,
+        set: CounterSet,
+        is_explained: impl Fn(&Subject, Instant) -> bool,
+    ) {
+        for (key, reading) in self.counters.entry(set).or_default() {
+            if let Some(subject) = set.decode(key) {
+                reading.is_explained |= is_explained(&subject, reading.changed);
+            }
+        }
+    }
+
     /// Returns the totals and the spoofed addresses whose counters have grown recently.
-    pub(super) fn recent_violations(&self, now: Instant) -> Vec<Subject> {
-        let mut subjects = Vec::new();
+    pub(super) fn recent_violations(&self, now: Instant) -> Vec<RecentViolation> {
+        let mut violations = Vec::new();
         for (set, readings) in &self.counters {
             if matches!(set, CounterSet::Flows(..)) {
                 continue;
             }
             for (key, reading) in readings {
-                if !reading.is_inherited && now.duration_since(reading.changed) < WARNING_LIFETIME {
-                    subjects.extend(set.decode(key));
+                if !reading.is_inherited
+                    && now.duration_since(reading.changed) < WARNING_LIFETIME
+                    && let Some(subject) = set.decode(key)
+                {
+                    violations.push(RecentViolation {
+                        subject,
+                        is_explained: reading.is_explained,
+                    });
                 }
             }
         }
-        subjects
+        violations
     }
 
     /// Adds what a counter has gained since its `last` reading, and returns the new reading.
@@ -370,6 +400,7 @@ impl FlowLog {
             counter,
             changed: now,
             is_inherited: false,
+            is_explained: false,
             attribution,
         }
     }

@@ -121,7 +121,8 @@ def _is_own(address, client):
     if client.getsockname()[0] == str(address):
         return True
 
-    # A retransmitted SYN keeps its source, but is delivered locally once the address has been added.
+    # A busy machine leaves time for the SYN to be retransmitted. It keeps its source, but is
+    # delivered locally if the container has been given the address meanwhile.
     with socket.socket(client.family) as probe:
         try:
             probe.bind((str(address), 0))

@@ -1,4 +1,7 @@
+use std::path::PathBuf;
+
 use super::*;
+use crate::policy::counters::Subject;
 use crate::policy::party::Verdict;
 use crate::policy::party::tests::port;
 use crate::policy::workload::ALLOW;
@@ -333,4 +336,36 @@ fn status_names_missing_sources_and_hosts_that_do_not_enforce() {
             .warnings(&client)
             .contains("not set on this host, but `edge/*` on other")
     );
+}
+
+#[test]
+fn only_a_removal_at_the_same_time_explains_the_hosts_spoofed_packets() {
+    let mut host = TestHost::new(1);
+    host.start(1, "db", Some("none"));
+    host.start(2, "client", None);
+    let exposed = Port {
+        sandbox: PathBuf::new(),
+        ..port(3, None)
+    };
+    host.admit_port(3, exposed, Workload::default());
+    host.state.refresh(host.now);
+
+    let is_explained = |host: &TestHost, sender: u8, owner: u8, seen: Instant| {
+        let subject = Subject::Spoofed {
+            port: port_name(&endpoint(sender)),
+            address: [10, 40, 0, owner].into(),
+        };
+        host.state.is_from_leaving_container(&subject, seen)
+    };
+    let minute = Duration::from_secs(60);
+    let earlier = host.now;
+    assert!(!is_explained(&host, 3, 2, earlier), "still running");
+
+    host.now += minute;
+    host.remove(2);
+    assert!(is_explained(&host, 3, 2, host.now));
+    assert!(!is_explained(&host, 3, 2, earlier));
+    assert!(!is_explained(&host, 3, 2, host.now + minute));
+    assert!(!is_explained(&host, 3, 9, host.now), "an unused address");
+    assert!(!is_explained(&host, 1, 2, host.now), "sent by a container");
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use humantime::format_duration;
 use ipnet::IpNet;
@@ -10,11 +11,16 @@ use super::{Local, PolicyState};
 use crate::common::types::EndpointId;
 use crate::common::warnings::Warning;
 use crate::policy::counters::{Reason, Subject};
+use crate::policy::flows::RecentViolation;
 use crate::policy::ruleset::{DATAGRAM_TIMEOUT, MAX_REQUESTS, TCP_TIMEOUT};
 use crate::policy::workload::ADDRESSES;
 
 /// Maximum number of addresses that a warning lists.
 const MAX_LISTED: usize = 4;
+
+/// How long before or after an endpoint's removal its last packets may be noticed. Counters are
+/// read every ten seconds, and a busy Docker can take twice as long to remove the endpoint.
+const LEAVING_WINDOW: Duration = Duration::from_secs(30);
 
 impl PolicyState {
     /// Replaces the addresses that each local endpoint's container has been given on any network.
@@ -25,11 +31,37 @@ impl PolicyState {
         self.assigned_addresses = addresses;
     }
 
+    /// Returns whether a counter is of packets that this host has forwarded from the address of a
+    /// local endpoint, which was removed at about the time when they were `seen`.
+    ///
+    /// Docker sets an interface down before it removes the address. In between, open sockets use
+    /// the container's default route, and a host that exposes the network routes them back to it.
+    pub(in crate::policy) fn is_from_leaving_container(
+        &self,
+        subject: &Subject,
+        seen: Instant,
+    ) -> bool {
+        let Subject::Spoofed { port, address } = subject else {
+            return false;
+        };
+        let Some(host) = self.local.get(port).filter(|local| local.port.is_host()) else {
+            return false;
+        };
+
+        self.departed.iter().any(|old| {
+            old.port.is_some()
+                && old.party.segment == host.party.segment
+                && old.party.addresses.contains(address)
+                && seen < old.at + LEAVING_WINDOW
+                && old.at < seen + LEAVING_WINDOW
+        })
+    }
+
     /// Returns the warnings for the counters that have grown recently.
-    pub(in crate::policy) fn violation_warnings(&self, recent: &[Subject]) -> Vec<Warning> {
+    pub(in crate::policy) fn violation_warnings(&self, recent: &[RecentViolation]) -> Vec<Warning> {
         let mut warnings = Vec::new();
-        for subject in recent {
-            let Subject::Total { port, reason } = subject else {
+        for violation in recent {
+            let Subject::Total { port, reason } = &violation.subject else {
                 continue;
             };
             let Some(local) = self.local.get(port) else {
@@ -47,16 +79,21 @@ impl PolicyState {
     }
 
     /// Returns the warning about a port's spoofed packets, unless they all came from sockets that
-    /// have kept the container's address on another network.
-    fn spoofing_warning(&self, local: &Local, port: &str, recent: &[Subject]) -> Option<Warning> {
+    /// have kept an address after their container has joined or left a network.
+    fn spoofing_warning(
+        &self,
+        local: &Local,
+        port: &str,
+        recent: &[RecentViolation],
+    ) -> Option<Warning> {
         let assigned = self.assigned_addresses.get(&local.endpoint);
         let assigned = assigned.map_or(&[][..], Vec::as_slice);
 
         let mut foreign = BTreeSet::new();
         let mut has_own = false;
-        let mut has_assigned = false;
-        for subject in recent {
-            let Subject::Spoofed { port: its, address } = subject else {
+        let mut has_harmless = false;
+        for violation in recent {
+            let Subject::Spoofed { port: its, address } = &violation.subject else {
                 continue;
             };
             if its != port {
@@ -69,14 +106,14 @@ impl PolicyState {
                 || *address == local.port.mac.link_local()
             {
                 has_own = true;
-            } else if assigned.iter().any(|net| net.contains(address)) {
-                has_assigned = true;
+            } else if violation.is_explained || assigned.iter().any(|net| net.contains(address)) {
+                has_harmless = true;
             } else {
                 foreign.insert(*address);
             }
         }
 
-        if has_assigned && !has_own && foreign.is_empty() {
+        if has_harmless && !has_own && foreign.is_empty() {
             return None;
         }
         Some(spoofed(local, &foreign))

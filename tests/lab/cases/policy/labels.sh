@@ -77,7 +77,7 @@ wait_for 10 has_violations 2 spoofed
 before=$(spoofed_packets)
 assert_denied 2 moved udp 10.40.0.10 80 1 "$former"
 wait_for 5 has_changed "$before" spoofed_packets
-has_no_warning 2 'not its own'
+wait_for 10 has_no_warning 2 'not its own'
 d 2 network disconnect bridge moved
 has_no_warning 2 'not its own'
 d 2 rm -f moved >/dev/null
