@@ -167,6 +167,14 @@ plugin_enabled() { [[ $(d "$1" plugin inspect -f '{{.Enabled}}' "$PLUGIN") == tr
 # Prints the daemon's PID on host N. The supervisor does not match, as it has no further arguments.
 daemon_pid() { on "$1" pgrep -f '^/weave plugin .'; }
 
+# Kills the daemon on host N, and waits for the supervisor to start the next one.
+kill_and_replace_daemon() { # N
+  local old
+  old=$(daemon_pid "$1")
+  on "$1" kill -9 "$old"
+  wait_for 10 has_changed "$old" daemon_pid "$1"
+}
+
 # ---- networks and containers ------------------------------------------------------------------------
 
 network() { # N NAME [ARGS...]

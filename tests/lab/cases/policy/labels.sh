@@ -70,9 +70,7 @@ has_no_warning 2 'not its own'
 
 # The next daemon inherits the counter, and learns the address from Docker again.
 spoofed_packets() { on 2 curl -sf http://127.0.0.1:6782/metrics | grep '^weave_policy_violations_total.*"spoofed"'; }
-old=$(daemon_pid 2)
-on 2 kill -9 "$old"
-wait_for 10 has_changed "$old" daemon_pid 2
+kill_and_replace_daemon 2
 wait_for 10 has_violations 2 spoofed
 before=$(spoofed_packets)
 assert_denied 2 moved udp 10.40.0.10 80 1 "$former"

@@ -7,9 +7,7 @@ restart_setup
 on 1 ip -all netns delete
 wait_for 20 on 1 ip -n weave link show lo
 for round in 1 2 3; do
-  old=$(daemon_pid 1)
-  on 1 kill -9 "$old"
-  wait_for 10 has_changed "$old" daemon_pid 1
+  kill_and_replace_daemon 1
   wait_for_recovery 1
   within 5 d 1 run --rm --network web lab true
 done

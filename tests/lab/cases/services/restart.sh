@@ -14,16 +14,9 @@ wait_for 60 has_ready_tasks 2 site 6
 vip=$(vip site)
 wait_for 10 has_answers 2 probe "$vip" 80 6
 
-kill_daemon() { # N: also waits for the supervisor to restart it
-  local old
-  old=$(daemon_pid "$1")
-  on "$1" kill -9 "$old"
-  wait_for 10 has_changed "$old" daemon_pid "$1"
-}
-
 scenario 'daemons restart under load'
 load_start 200
-kill_daemon 2
+kill_and_replace_daemon 2
 wait_for 20 has_ready_tasks 2 site 6
 sleep 4
 load_stop "the client's plugin killed"
@@ -34,7 +27,7 @@ load_start 200
 lab dockerd 1 stop
 alone() { has_connections 2 1; }
 wait_for 20 alone
-kill_daemon 2
+kill_and_replace_daemon 2
 wait_for 20 alone
 sleep 4
 wait_for 20 has_ready_tasks 2 site 6
