@@ -73,8 +73,12 @@ spoofed_packets() { on 2 curl -sf http://127.0.0.1:6782/metrics | grep '^weave_p
 kill_and_replace_daemon 2
 wait_for 10 has_violations 2 spoofed
 before=$(spoofed_packets)
-assert_denied 2 moved udp 10.40.0.10 80 1 "$former"
-wait_for 5 has_changed "$before" spoofed_packets
+# What is dropped is the ARP request, and the kernel sends no new one in the second after its last.
+is_counted_again() {
+  assert_denied 2 moved udp 10.40.0.10 80 1 "$former"
+  has_changed "$before" spoofed_packets
+}
+wait_for 10 is_counted_again
 wait_for 10 has_no_warning 2 'not its own'
 d 2 network disconnect bridge moved
 has_no_warning 2 'not its own'
