@@ -491,6 +491,18 @@ no_veths_left() { # N
 # Checks only ports, since bridges remain as long as their networks exist.
 no_ports_left() { omits '^vp' links_in_weave_namespace "$1"; } # N
 
+# A worker deletes a swarm's network when it stops a task, and never retries. The bridges must stay
+# for as long as its engine has such a network.
+assert_no_links_left() { # N
+  local networks
+  if (wait_for 5 no_links_left "$1") 2>/dev/null; then return; fi
+
+  networks=$(d "$1" network ls -f "driver=$PLUGIN" -f scope=swarm --format '{{.Name}}' | xargs)
+  [[ -n $networks ]] || fail "links left on host$1: $(links_in_weave_namespace "$1" | xargs)"
+  no_ports_left "$1" || fail "ports left on host$1, whose engine still has $networks"
+  echo "skipped: the check for leaked bridges on host$1, whose engine still has $networks"
+}
+
 # An engine takes a moment to reap its child processes.
 no_zombies_left() { omits '^ *[0-9]+ +Z' on "$1" ps -eo pid=,stat=,comm=; } # N
 
@@ -523,7 +535,7 @@ residue_check() {
   [[ -z $services ]] || wait_for 20 no_tasks_left "${engines[@]}"
   [[ $is_manager != true ]] || wait_for 20 remove_networks 1
   for number in "${engines[@]}"; do
-    wait_for 5 no_links_left "$number"
+    assert_no_links_left "$number"
     wait_for 5 no_veths_left "$number"
     wait_for 5 no_zombies_left "$number"
   done
