@@ -9,6 +9,7 @@ container that has addresses but no interfaces. Both also happen with Docker's b
 findings/engine_takes_an_old_exit_for_a_new_one.sh shows.
 """
 
+import json
 import re
 from collections import defaultdict
 from datetime import datetime, timezone
@@ -19,6 +20,8 @@ from .invariants import address_mismatch
 FALSE_EXIT = re.compile(r'time="(\S+)" .*"([0-9a-f]{64}) cleanup: .* cannot delete running task')
 # How many false exits make a loop.
 MIN_REPETITIONS = 3
+# runc with the state directory that dockerd gives it for containers.
+RUNC = "runc --root /run/docker/runtime-runc/moby"
 
 
 class RestartLoops:
@@ -45,6 +48,10 @@ class RestartLoops:
                     if self._run(state.host, f"docker rm -f {id}"):
                         self._removed.add(id)
                         interventions.append("removed a container that Docker kept restarting")
+                    elif _has_unstarted_task(state.host, id):
+                        # Docker cannot remove such a container until the task has exited.
+                        if self._run(state.host, f"{RUNC} kill {id} KILL"):
+                            interventions.append("killed a task that Docker had never started")
                 elif times[-1] > self._round_start and _is_cut_off_by_exit(state, id, times[-1]):
                     if self._run(state.host, f"docker restart -t 1 {id}"):
                         interventions.append("restarted a container that Docker had cut off")
@@ -62,6 +69,12 @@ def _false_exits(host):
     for time, id in FALSE_EXIT.findall(host.script("log").output):
         exits[id].append(datetime.fromisoformat(time))
     return exits
+
+
+def _has_unstarted_task(host, id):
+    """Whether runc has created a container's process, but was never told to start it."""
+    result = host.run(f"{RUNC} state {id}")
+    return result.ok and json.loads(result.output)["status"] == "created"
 
 
 def _is_cut_off_by_exit(state, id, exited_at):
