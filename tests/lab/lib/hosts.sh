@@ -491,16 +491,32 @@ no_veths_left() { # N
 # Checks only ports, since bridges remain as long as their networks exist.
 no_ports_left() { omits '^vp' links_in_weave_namespace "$1"; } # N
 
-# A worker deletes a swarm's network when it stops a task, and never retries. The bridges must stay
-# for as long as its engine has such a network.
+# Only a worker's own engine deletes a swarm's network there, as it stops or removes a task. The
+# network's devices must stay for as long as it has not done so.
 assert_no_links_left() { # N
-  local networks
   if (wait_for 5 no_links_left "$1") 2>/dev/null; then return; fi
 
-  networks=$(d "$1" network ls -f "driver=$PLUGIN" -f scope=swarm --format '{{.Name}}' | xargs)
-  [[ -n $networks ]] || fail "links left on host$1: $(links_in_weave_namespace "$1" | xargs)"
-  no_ports_left "$1" || fail "ports left on host$1, whose engine still has $networks"
-  echo "skipped: the check for leaked bridges on host$1, whose engine still has $networks"
+  wait_for 5 no_links_leaked "$1"
+  echo "skipped: the check for devices of these networks, which the engine of host$1 still has:" \
+    "$(worker_networks "$1" | xargs)"
+}
+
+# Prints the IDs of the plugin's swarm networks. A manager would list those of all nodes.
+worker_networks() { # N
+  [[ $(d "$1" info -f '{{.Swarm.ControlAvailable}}') == false ]] || return 0
+  d "$1" network ls -q --no-trunc -f "driver=$PLUGIN" -f scope=swarm
+}
+
+# Accepts the devices of the worker's networks, but no ports. Their names end like that of the bridge,
+# whose alias has the network's ID.
+no_links_leaked() { # N
+  local id tag links
+  links=$(links_in_weave_namespace "$1") || return 1
+  for id in $(worker_networks "$1"); do
+    tag=$(on "$1" ip -n weave -o link show | sed -n "s/^[0-9]*: br-\([^:]*\):.* swarm:$id .*/\1/p")
+    links=$(sed -E "/^(br|v[txy])-$tag(@|\$)/d" <<<"$links")
+  done
+  prints '' echo "$links"
 }
 
 # An engine takes a moment to reap its child processes.

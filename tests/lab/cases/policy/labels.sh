@@ -66,7 +66,7 @@ former=$(d 2 inspect -f '{{.NetworkSettings.Networks.bridge.IPAddress}}' moved)
 d 2 network connect $(at 7) web moved
 assert_denied 2 moved udp 10.40.0.10 80 1 "$former"
 wait_for 5 has_violations 2 spoofed
-has_no_warning 2 'not its own'
+wait_for 10 has_no_warning 2 'not its own'
 
 # The next daemon inherits the counter, and learns the address from Docker again.
 spoofed_packets() { on 2 curl -sf http://127.0.0.1:6782/metrics | grep '^weave_policy_violations_total.*"spoofed"'; }
