@@ -20,6 +20,8 @@ from .invariants import address_mismatch
 FALSE_EXIT = re.compile(r'time="(\S+)" .*"([0-9a-f]{64}) cleanup: .* cannot delete running task')
 # How many false exits make a loop.
 MIN_REPETITIONS = 3
+# Docker's error when it has failed to kill a container (moby, daemon/kill.go).
+NO_EXIT = "did not receive an exit event"
 # runc with the state directory that dockerd gives it for containers.
 RUNC = "runc --root /run/docker/runtime-runc/moby"
 
@@ -45,22 +47,29 @@ class RestartLoops:
                     continue
 
                 if len(times) >= MIN_REPETITIONS:
-                    if self._run(state.host, f"docker rm -f {id}"):
-                        self._removed.add(id)
-                        interventions.append("removed a container that Docker kept restarting")
-                    elif _has_unstarted_task(state.host, id):
-                        # Docker cannot remove such a container until the task has exited.
-                        if self._run(state.host, f"{RUNC} kill {id} KILL"):
-                            interventions.append("killed a task that Docker had never started")
+                    interventions += self._remove(state.host, id)
                 elif times[-1] > self._round_start and _is_cut_off_by_exit(state, id, times[-1]):
-                    if self._run(state.host, f"docker restart -t 1 {id}"):
+                    if self._run(state.host, f"docker restart -t 1 {id}").ok:
                         interventions.append("restarted a container that Docker had cut off")
         return interventions
+
+    def _remove(self, host, id):
+        removal = self._run(host, f"docker rm -f {id}")
+        if removal.ok:
+            self._removed.add(id)
+            return ["removed a container that Docker kept restarting"]
+
+        # A start that is stuck in the plugin also has such a task, but it holds the container's
+        # lock, so the removal would time out instead.
+        if NO_EXIT in removal.output and _has_unstarted_task(host, id):
+            if self._run(host, f"{RUNC} kill {id} KILL").ok:
+                return ["killed a task that Docker had never started"]
+        return []
 
     def _run(self, host, command):
         result = host.run(command)
         self._lab.log(f"{host} RECOVER {command}: {result}")
-        return result.ok
+        return result
 
 
 def _false_exits(host):
@@ -73,7 +82,7 @@ def _false_exits(host):
 
 def _has_unstarted_task(host, id):
     """Whether runc has created a container's process, but was never told to start it."""
-    result = host.run(f"{RUNC} state {id}")
+    result = host.run(f"{RUNC} state {id} 2>/dev/null")
     return result.ok and json.loads(result.output)["status"] == "created"
 
 
