@@ -507,8 +507,8 @@ worker_networks() { # N
   d "$1" network ls -q --no-trunc -f "driver=$PLUGIN" -f scope=swarm
 }
 
-# Accepts the devices of the worker's networks, but no ports. Their names end like that of the bridge,
-# whose alias has the network's ID.
+# Accepts the devices of the worker's networks, but no ports. Their names end like that of the
+# bridge, whose alias has the network's ID.
 no_links_leaked() { # N
   local id tag links
   links=$(links_in_weave_namespace "$1") || return 1
