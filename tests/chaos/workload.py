@@ -47,6 +47,9 @@ INTERRUPTED = re.compile(
     r'|Post "http://[^"]*/(Network|Ipam)Driver\.\w+"|plugin \S+ (found but disabled|not found)'
     r"|Docker retried this call with an empty body"
 )
+# Docker records the addresses before it calls Join, and keeps them if that fails
+# (findings/refused_connect_keeps_its_address.sh).
+JOIN_WITHOUT_SPACE = re.compile(r"NetworkDriver\.Join: .*No space left on device")
 
 
 @dataclass(frozen=True)
@@ -279,6 +282,12 @@ def _was_interrupted(host, start, result):
 
     A driver that hangs by itself causes the same errors as a fault, so they don't suffice.
     """
-    spans = [span for span in host.faults if span.kind in RESTARTING + ["pause daemon"]]
-    is_concurrent = any(span.overlaps(start, time.monotonic()) for span in spans)
-    return is_concurrent and bool(INTERRUPTED.search(result.output))
+    if INTERRUPTED.search(result.output):
+        causes = RESTARTING + ["pause daemon"]
+    elif JOIN_WITHOUT_SPACE.search(result.output):
+        causes = ["full disk"]
+    else:
+        return False
+
+    now = time.monotonic()
+    return any(span.kind in causes and span.overlaps(start, now) for span in host.faults)
