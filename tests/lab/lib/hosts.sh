@@ -494,9 +494,12 @@ no_ports_left() { omits '^vp' links_in_weave_namespace "$1"; } # N
 # Only a worker's own engine deletes a swarm's network there, as it stops or removes a task. The
 # network's devices must stay for as long as it has not done so.
 assert_no_links_left() { # N
+  local leaked
+  # The subshell keeps a timeout from ending the case.
   if (wait_for 5 no_links_left "$1") 2>/dev/null; then return; fi
 
-  wait_for 5 no_links_leaked "$1"
+  leaked=$(leaked_links "$1")
+  [[ -z $leaked ]] || fail "links left on host$1: $(xargs <<<"$leaked")"
   echo "skipped: the check for devices of these networks, which the engine of host$1 still has:" \
     "$(worker_networks "$1" | xargs)"
 }
@@ -507,16 +510,16 @@ worker_networks() { # N
   d "$1" network ls -q --no-trunc -f "driver=$PLUGIN" -f scope=swarm
 }
 
-# Accepts the devices of the worker's networks, but no ports. Their names end like that of the
-# bridge, whose alias has the network's ID.
-no_links_leaked() { # N
+# Prints all links but the bridges and tunnel devices of the worker's networks. Their names end like
+# that of the bridge, whose alias has the network's ID.
+leaked_links() { # N
   local id tag links
   links=$(links_in_weave_namespace "$1") || return 1
   for id in $(worker_networks "$1"); do
     tag=$(on "$1" ip -n weave -o link show | sed -n "s/^[0-9]*: br-\([^:]*\):.* swarm:$id .*/\1/p")
     links=$(sed -E "/^(br|v[txy])-$tag(@|\$)/d" <<<"$links")
   done
-  prints '' echo "$links"
+  echo "$links"
 }
 
 # An engine takes a moment to reap its child processes.
