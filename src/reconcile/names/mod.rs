@@ -22,7 +22,7 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
     ));
     tasks.spawn(dns_names::watch(
         daemon.docker.clone(),
-        daemon.networks.joined(),
+        daemon.networks.clone(),
         daemon.attachments.endpoints(),
         daemon.gateways.outside_addresses(),
         dns_names::Names::new(daemon.settings.dns_domain.clone(), has_server),

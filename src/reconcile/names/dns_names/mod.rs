@@ -12,11 +12,12 @@ use crate::attach::{Attached, AttachedEndpoints};
 use crate::common::lookup::short_id;
 use crate::common::types::{DnsName, SegmentId};
 use crate::dns::{Binding, Dns, LocalChanges, LocalContainer};
+use crate::docker::engine::EndpointSettings;
 use crate::docker::mirror::{
     Container, ContainerChanges, Containers, Detail, Gwbridge, Mirror, Query,
 };
 use crate::gateway::OutsideAddresses;
-use crate::network::JoinedEndpoints;
+use crate::network::{JoinedEndpoints, Networks};
 
 /// How long the first update waits for the containers' aliases. Until that update, other hosts keep
 /// the names from the daemon's previous run, and Docker is asked about local ones.
@@ -24,11 +25,11 @@ const INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Publishes the names of local containers and of the host to weaveDNS, until shutdown.
 ///
-/// The first update contains all containers, and later ones only those that have changed. `joined`
-/// holds Docker's endpoints, which map network IDs to segments.
+/// The first update contains all containers, and later ones only those that have changed. Of the
+/// endpoints that Docker lists on our networks, only those that have joined count.
 pub(super) async fn watch(
     mut docker: Mirror,
-    mut joined: watch::Receiver<JoinedEndpoints>,
+    networks: Networks,
     mut attached: watch::Receiver<AttachedEndpoints>,
     mut outside: watch::Receiver<OutsideAddresses>,
     mut names: Names,
@@ -42,15 +43,19 @@ pub(super) async fn watch(
     {
         return;
     }
-    names.handle_joined(&joined.borrow_and_update());
+    let mut joined = networks.joined();
     names.handle_attached(&attached.borrow_and_update());
     outside.mark_changed();
 
     let deadline = Instant::now() + INSPECTION_TIMEOUT;
     let mut is_publishing = false;
     loop {
-        // An endpoint gets its outside address before Docker reports it.
+        // An endpoint joins and gets its outside address before Docker reports it, so those are
+        // read afterwards.
         let changes = docker.take_changes();
+        let ours = networks.endpoints_by_network().into_keys();
+        names.handle_networks(ours.map(|id| id.to_string()).collect());
+        names.handle_joined(&joined.borrow_and_update());
         if outside.has_changed().unwrap_or(false) {
             names.outside.clone_from(&outside.borrow_and_update());
         }
@@ -69,10 +74,7 @@ pub(super) async fn watch(
                 names.handle_gwbridge(&docker.gwbridge.borrow_and_update());
                 changed
             }
-            changed = joined.changed() => {
-                names.handle_joined(&joined.borrow_and_update());
-                changed
-            }
+            changed = joined.changed() => changed,
             changed = attached.changed() => {
                 names.handle_attached(&attached.borrow_and_update());
                 changed
@@ -86,7 +88,7 @@ pub(super) async fn watch(
 
 /// A sans-IO state machine that computes container names incrementally.
 ///
-/// The cost of an update is proportional to the size of the change.
+/// Only the containers that a change affects are computed again.
 #[derive(Debug)]
 pub(super) struct Names {
     domain: DnsName,
@@ -94,8 +96,11 @@ pub(super) struct Names {
     /// the names on swarm networks.
     has_server: bool,
     containers: BTreeMap<String, Arc<Container>>,
-    /// The segments of our networks, by network ID. A network never changes its segment.
+    /// The segments of the joined endpoints, by endpoint ID. Docker also lists the endpoint of a
+    /// connect that has failed, whose address may by now belong to another container.
     segments: BTreeMap<String, SegmentId>,
+    /// The IDs of our networks.
+    networks: BTreeSet<String>,
     attached: AttachedEndpoints,
     gwbridge: Gwbridge,
     outside: OutsideAddresses,
@@ -111,6 +116,7 @@ impl Names {
             has_server,
             containers: BTreeMap::new(),
             segments: BTreeMap::new(),
+            networks: BTreeSet::new(),
             attached: AttachedEndpoints::new(),
             gwbridge: Gwbridge::new(),
             outside: OutsideAddresses::new(),
@@ -130,54 +136,25 @@ impl Names {
         }
     }
 
-    /// Learns our networks and their segments from the joined endpoints.
+    /// Replaces the IDs of our networks.
+    fn handle_networks(&mut self, networks: BTreeSet<String>) {
+        let changed = &self.networks ^ &networks;
+        self.networks = networks;
+        self.mark_containers(|attachment| changed.contains(&attachment.network_id));
+    }
+
+    /// Replaces the joined endpoints.
     fn handle_joined(&mut self, joined: &JoinedEndpoints) {
-        let known = self.segments.len();
-        for endpoint in joined.values() {
-            let network = endpoint.network.as_str();
-            if self.segments.contains_key(network)
-                || endpoint.segment.is_swarm() && !self.has_server
-            {
-                continue;
-            }
-            self.segments
-                .insert(network.to_owned(), endpoint.segment.clone());
-
-            // Containers that were seen before their network have no names on it yet.
-            for id in self.containers_on(network) {
-                self.mark_changed(id);
+        let mut segments = BTreeMap::new();
+        for (id, endpoint) in joined {
+            if self.has_server || !endpoint.segment.is_swarm() {
+                segments.insert(id.to_string(), endpoint.segment.clone());
             }
         }
 
-        // This visits every container, so it is done only when the map has grown.
-        if self.segments.len() > known {
-            self.forget_unused_networks(joined);
-        }
-    }
-
-    /// Returns the IDs of the containers that are connected to a network.
-    fn containers_on(&self, network: &str) -> Vec<String> {
-        let mut ids = Vec::new();
-        for container in self.containers.values() {
-            if container
-                .attachments
-                .iter()
-                .any(|a| a.network_id == network)
-            {
-                ids.push(container.id.clone());
-            }
-        }
-        ids
-    }
-
-    /// Forgets the networks that have neither a joined endpoint nor a container.
-    fn forget_unused_networks(&mut self, joined: &JoinedEndpoints) {
-        let attachments = self.containers.values().flat_map(|c| &c.attachments);
-        let used: BTreeSet<&str> = attachments
-            .map(|attachment| attachment.network_id.as_str())
-            .chain(joined.values().map(|joined| joined.network.as_str()))
-            .collect();
-        self.segments.retain(|id, _| used.contains(id.as_str()));
+        let changed = changed_keys(&self.segments, &segments);
+        self.segments = segments;
+        self.mark_containers(|attachment| changed.contains(&attachment.endpoint_id));
     }
 
     /// Replaces the endpoints created by `weave attach` and `weave expose`.
@@ -234,10 +211,23 @@ impl Names {
         self.changed.insert(id);
     }
 
+    /// Marks the containers that have an endpoint for which `is_affected` holds.
+    fn mark_containers(&mut self, is_affected: impl Fn(&EndpointSettings) -> bool) {
+        let mut affected = Vec::new();
+        for container in self.containers.values() {
+            if container.attachments.iter().any(&is_affected) {
+                affected.push(container.id.clone());
+            }
+        }
+        for id in affected {
+            self.mark_changed(id);
+        }
+    }
+
     /// Returns whether a container is on one of our segments, through Docker or `weave attach`.
     fn is_ours(&self, id: &str, container: &Container) -> bool {
         let mut attachments = container.attachments.iter();
-        attachments.any(|attachment| self.segments.contains_key(&attachment.network_id))
+        attachments.any(|attachment| self.segments.contains_key(&attachment.endpoint_id))
             || self.attached_to(id).next().is_some()
     }
 
@@ -271,15 +261,18 @@ impl Names {
             local.source_addresses.extend(outside);
         }
         for attachment in &container.attachments {
-            local.source_addresses.extend(attachment.addresses());
+            if !self.networks.contains(&attachment.network_id) {
+                local.source_addresses.extend(attachment.addresses());
+            }
         }
 
         // Names are bound only to its addresses on our own networks.
         for attachment in &container.attachments {
-            let Some(segment) = self.segments.get(&attachment.network_id) else {
+            let Some(segment) = self.segments.get(&attachment.endpoint_id) else {
                 continue;
             };
             local.segments.insert(segment.clone());
+            local.source_addresses.extend(attachment.addresses());
 
             let mut names = self.aliases(id, container, &attachment.endpoint_id);
             names.extend_from_slice(&own_names);

@@ -237,14 +237,22 @@ fn incremental_updates_converge_in_any_order() {
 }
 
 #[test]
-fn removed_networks_do_not_accumulate() {
-    let mut names = names_of(&joined(), &AttachedEndpoints::new());
-    for network in ["n2", "n3", "n4"] {
+fn an_endpoint_that_docker_lists_counts_only_while_it_is_joined() {
+    let mut names = names_of(&JoinedEndpoints::new(), &AttachedEndpoints::new());
+    let mut known = BTreeMap::new();
+    apply_changes(&mut names, &mut known);
+    names.handle_networks(["n1".to_owned()].into());
+
+    let address: IpAddr = [10, 1, 0, 2].into();
+    for is_joined in [false, true, false] {
         let mut joined = joined();
-        for endpoint in joined.values_mut() {
-            endpoint.network = network.parse().unwrap();
-        }
+        joined.retain(|_, _| is_joined);
         names.handle_joined(&joined);
+        apply_changes(&mut names, &mut known);
+
+        let shop = &known["c1c1c1"];
+        assert_eq!(!shop.bindings.is_empty(), is_joined);
+        assert_eq!(!shop.segments.is_empty(), is_joined);
+        assert_eq!(shop.source_addresses.contains(&address), is_joined);
     }
-    assert!(names.segments.keys().eq(["n1", "n4"]));
 }
