@@ -760,7 +760,7 @@ impl Inner {
             };
             if matches!(set, CounterSet::Spoofed(..)) {
                 let state = self.state.lock();
-                flows.explain(set, |subject, seen| {
+                flows.explain(set, now, |subject, seen| {
                     state.is_from_leaving_container(subject, seen)
                 });
             }

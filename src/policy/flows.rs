@@ -39,6 +39,11 @@ const CROWDED: usize = 8192;
 /// How long a warning about a violation lasts after its last packet.
 const WARNING_LIFETIME: Duration = Duration::from_secs(600);
 
+/// How many unexplained increases a counter remembers, and their minimum interval. They span more
+/// than the minute that one cause can explain, so an increase from before that is not forgotten.
+const MAX_UNEXPLAINED: usize = 8;
+const UNEXPLAINED_INTERVAL: Duration = Duration::from_secs(10);
+
 /// What a counter contributes to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Attribution {
@@ -69,7 +74,7 @@ pub(super) struct Sighting {
 #[derive(Debug)]
 pub(super) struct RecentViolation {
     pub subject: Subject,
-    /// Whether its last increase had a harmless cause.
+    /// For a spoofed address, whether all recent increases had a harmless cause.
     pub is_explained: bool,
 }
 
@@ -111,8 +116,8 @@ struct Reading {
     changed: Instant,
     /// Whether the value dates from before this daemon, and so may be much older than `changed`.
     is_inherited: bool,
-    /// See [`RecentViolation::is_explained`].
-    is_explained: bool,
+    /// When the counter has recently grown without a known cause. See [`FlowLog::explain`].
+    unexplained: Vec<Instant>,
     attribution: Attribution,
 }
 
@@ -333,17 +338,34 @@ impl FlowLog {
         violations
     }
 
-    /// Marks counters of `set` as explained, until they grow again. `is_explained` also gets the
-    /// time at which the counter was last seen to grow.
+    /// Looks for harmless causes of the recent increases in `set`, which has been read at `now`.
+    ///
+    /// `is_explained` gets the time at which an increase was seen. It is asked again at every call,
+    /// because the cause may become known only later.
     pub(super) fn explain(
         &mut self,
         set: CounterSet,
+        now: Instant,
         is_explained: impl Fn(&Subject, Instant) -> bool,
     ) {
         for (key, reading) in self.counters.entry(set).or_default() {
-            if let Some(subject) = set.decode(key) {
-                reading.is_explained |= is_explained(&subject, reading.changed);
+            let Some(subject) = set.decode(key) else {
+                continue;
+            };
+
+            let has_grown = reading.changed == now && !reading.is_inherited;
+            let times = &mut reading.unexplained;
+            let is_due = times
+                .last()
+                .is_none_or(|last| *last + UNEXPLAINED_INTERVAL <= now);
+            if has_grown && is_due {
+                if times.len() == MAX_UNEXPLAINED {
+                    times.remove(0);
+                }
+                times.push(now);
             }
+
+            times.retain(|seen| now < *seen + WARNING_LIFETIME && !is_explained(&subject, *seen));
         }
     }
 
@@ -361,7 +383,7 @@ impl FlowLog {
                 {
                     violations.push(RecentViolation {
                         subject,
-                        is_explained: reading.is_explained,
+                        is_explained: reading.unexplained.is_empty(),
                     });
                 }
             }
@@ -377,9 +399,9 @@ impl FlowLog {
         current: Option<Attribution>,
         now: Instant,
     ) -> Reading {
-        let (before, former) = match last {
-            Some(last) => (last.counter, last.attribution),
-            None => (Counter::default(), Attribution::None),
+        let (before, former, unexplained) = match last {
+            Some(last) => (last.counter, last.attribution, last.unexplained),
+            None => (Counter::default(), Attribution::None, Vec::new()),
         };
         let increase = Counter {
             packets: counter.packets - before.packets,
@@ -400,7 +422,7 @@ impl FlowLog {
             counter,
             changed: now,
             is_inherited: false,
-            is_explained: false,
+            unexplained,
             attribution,
         }
     }
@@ -564,6 +586,32 @@ mod tests {
             log.handle_counters(CounterSet::Totals, vec![total], |_| None, now);
             assert_eq!(log.recent_violations(now).len(), recent);
         }
+    }
+
+    #[test]
+    fn a_harmless_cause_explains_only_the_increases_around_it() {
+        let set = CounterSet::Spoofed(4);
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut log = FlowLog::default();
+
+        // The cause covers the 30 seconds before it.
+        let mut read = |seconds, packets, cause: Option<u64>| {
+            let counter = (vec![0; 20], Counter { packets, bytes: 0 });
+            log.handle_counters(set, vec![counter], |_| None, at(seconds));
+
+            let covers = |seen| cause.is_some_and(|cause| at(cause - 30) <= seen);
+            log.explain(set, at(seconds), |_, seen| covers(seen));
+            log.recent_violations(at(seconds))[0].is_explained
+        };
+
+        assert!(!read(100, 1, None));
+        assert!(!read(110, 2, None));
+        assert!(read(120, 2, Some(115)), "both increases precede the cause");
+
+        assert!(!read(200, 3, None));
+        assert!(!read(500, 4, Some(500)), "the earlier increase remains");
+        assert!(read(800, 4, None), "the earlier increase has expired");
     }
 
     #[test]
