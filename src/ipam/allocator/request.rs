@@ -270,14 +270,17 @@ fn choose_address(
         }
     }
 
+    let static_address = sources.iter().find_map(|source| {
+        let number = next_free(cx, source, space, &RangeSet::default())?;
+        Some((*source, number))
+    })?;
+
+    // This visits every peer's ranges, which is too slow to do for each request that is waiting.
     let is_exhausted = |source: &Source| searches.is_exhausted(cx, &source.need(space));
     if !sources.iter().all(is_exhausted) {
         return None;
     }
-    sources.iter().find_map(|source| {
-        let number = next_free(cx, source, space, &RangeSet::default())?;
-        Some((*source, number))
-    })
+    Some(static_address)
 }
 
 /// Returns the next free address of a source that is neither reserved nor `avoided`.
