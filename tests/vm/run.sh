@@ -148,7 +148,7 @@ swarm() {
   launch 3 WEAVE_PEERS=vm1 WEAVE_PUBLISH_PORTS=8081
   on 1 docker swarm init --advertise-addr 192.168.88.1
   token=$(on 1 docker swarm join-token -q worker)
-  for number in 2 3; do on $number "docker swarm join --token $token 192.168.88.1:2377"; done
+  for number in 2 3; do join_swarm $number "$token"; done
   eventually on 1 "docker network create -d $PLUGIN --attachable open && docker network create -d $PLUGIN --attachable -o encrypted secret"
   on 1 docker service create -d --network open --name shop --mode global -p 8080:80 --no-resolve-image lab
   eventually eval '[[ $(on 1 docker service ps -q -f desired-state=running shop | wc -l) == 3 ]]'
@@ -169,6 +169,15 @@ swarm() {
   eventually eval "curl_port 3 8081; on 3 weave status | grep -q 'clients of port 8081/tcp'"
   on 1 docker service rm late labelled
   done_with 'the status reports a port that the routing mesh has taken'
+}
+
+# Docker stops waiting after 20 s, which an emulated machine can exceed, and continues in the background.
+join_swarm() { # N TOKEN
+  local output
+  if ! output=$(on "$1" "docker swarm join --token $2 192.168.88.1:2377" 2>&1); then
+    [[ $output == *'will continue in the background'* ]] || fail "vm$1 cannot join the swarm: $output"
+  fi
+  eventually on "$1" "docker info -f '{{.Swarm.LocalNodeState}}' | grep -x active"
 }
 
 curl_port() { on "$1" curl -s -m 5 "http://192.168.88.$1:${2:-8080}"; }
