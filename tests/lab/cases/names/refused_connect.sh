@@ -4,6 +4,7 @@
 . "$(dirname "$0")/../../lib/names.sh"
 
 mesh_up 1
+serve_external_names
 local_network 1 web 10.40
 run 1 probe web
 run 1 first bridge --label works.weave.allow=api:http
@@ -19,5 +20,5 @@ echo "Docker lists '$(address 1 first web)' for the first container, and $second
 scenario "the daemon restarts, and reads Docker's records again"
 kill_and_replace_daemon 1
 wait_for 20 prints "NOERROR $second" ask second.weave.local
-unknown=$(ask nobody.weave.local)
-prints "$unknown" ask first.weave.local
+# An unknown name is left to Docker, which forwards it.
+prints "NOERROR $EXTERNAL" ask first.weave.local
