@@ -89,6 +89,8 @@ image() { # [ARCH]
   # shellcheck disable=SC2064
   trap "umount '$root'" EXIT
   mirror=$("$REPO/tests/lab/host/mirror.sh")
+  # For the same reason as in `start`. QEMU reads this when it runs the packages' scripts.
+  [[ $arch != arm64 ]] || export QEMU_CPU=max,pauth-impdef=on
   (IFS=,; mmdebstrap --variant=important --architectures="$arch" --include="linux-image-$arch,${PACKAGES[*]}" \
     --customize-hook='chroot "$1" systemctl -q enable systemd-networkd' \
     --customize-hook='chroot "$1" systemctl -q disable firewalld ufw apt-daily.timer apt-daily-upgrade.timer' \
