@@ -14,7 +14,10 @@ pub(super) fn interfaces(snapshot: &Snapshot) -> Vec<Warning> {
     vec![Warning::new(
         "containers are cut off: their network interface was deleted or is down, for example after \
          `weave reset` or `ip -all netns delete`",
-        format!("restart them with `docker restart {names}`"),
+        format!(
+            "restart them with `docker restart {names}`; but after a failed `docker network \
+             connect`, stop the container, disconnect it from that network, and start it"
+        ),
     ).see("containers-are-cut-off")]
 }
 
