@@ -38,6 +38,7 @@ pub(crate) struct Subsystems {
     pub(crate) paths: Paths,
     pub(crate) store: Store,
     pub(crate) warnings: Warnings,
+    /// A client for background tasks, whose timeout is too long for a caller to wait for.
     pub(crate) engine: Engine,
     pub(crate) docker: Mirror,
     /// The ID of the managed plugin, if the daemon runs as one.

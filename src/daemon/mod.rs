@@ -273,7 +273,7 @@ async fn build(
         paths: context.paths.clone(),
         store: context.store.clone(),
         warnings: warnings.clone(),
-        engine: context.engine.clone(),
+        engine: context.engine.for_background(),
         docker: context.docker.clone(),
         plugin: context.plugin.clone(),
         legacy_sockets: context.toggles.sockets().to_vec(),

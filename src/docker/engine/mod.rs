@@ -38,6 +38,9 @@ use crate::common::tick;
 pub(crate) const MAX_API_VERSION: (u16, u16) = (1, 51);
 /// Default timeout for a request.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the requests of background tasks. It outlasts the Engine's own limit of 20 s on a
+/// request to the swarm (moby, `daemon/cluster/cluster.go`, `swarmRequestTimeout`).
+const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between attempts to reconnect to the Engine.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Time within which an Engine that is being restarted normally listens again.
@@ -105,6 +108,8 @@ pub(crate) fn found<T>(response: Result<T, EngineError>) -> Result<Option<T>, En
 pub(crate) struct Engine {
     socket: Arc<Path>,
     timeout: Duration,
+    /// The timeout of [`container`](Self::container), which waits for the container's lock.
+    inspection_timeout: Duration,
     shutdown: ShutdownState,
 }
 
@@ -120,6 +125,7 @@ impl Engine {
         Self {
             socket: socket.into().into(),
             timeout: DEFAULT_TIMEOUT,
+            inspection_timeout: DEFAULT_TIMEOUT,
             shutdown: Arc::default(),
         }
     }
@@ -169,7 +175,22 @@ impl Engine {
     #[must_use]
     pub(crate) fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
+        self.inspection_timeout = timeout;
         self
+    }
+
+    /// Returns a client for a task that retries until it succeeds, and that nobody waits for.
+    ///
+    /// The Engine keeps working on a request that has been abandoned. With a short timeout, the
+    /// retries would pile up in a slow Engine, and none of them would get its response. The
+    /// inspection of a container keeps its timeout, because a locked container costs the Engine
+    /// little, and must not hold up the others.
+    #[must_use]
+    pub(crate) fn for_background(&self) -> Self {
+        Self {
+            timeout: self.timeout.max(BACKGROUND_TIMEOUT),
+            ..self.clone()
+        }
     }
 
     /// Returns system information, including the Engine's swarm state.
@@ -273,8 +294,9 @@ impl Engine {
 
     /// Inspects a container by name or ID.
     pub(crate) async fn container(&self, name: &str) -> Result<ContainerDetail, EngineError> {
-        self.get(&format!("/containers/{}/json", escape(name)))
-            .await
+        let path = format!("/containers/{}/json", escape(name));
+        let engine = self.clone().with_timeout(self.inspection_timeout);
+        engine.get(&path).await
     }
 
     /// Returns whether the Engine states that a container does not exist. A request that fails for
@@ -659,6 +681,23 @@ pub(crate) mod tests {
         let engine = Engine::new(path).with_timeout(Duration::from_millis(20));
         let error = engine.info().await.unwrap_err();
         assert!(matches!(error, EngineError::Timeout { .. }), "{error}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn background_tasks_wait_longer_except_for_a_container() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("d.sock");
+        let _listener = tokio::net::UnixListener::bind(&path).unwrap();
+        let engine = Engine::new(path).for_background();
+        let waited = |error| match error {
+            EngineError::Timeout { timeout, .. } => timeout,
+            error => panic!("{error}"),
+        };
+
+        let listing = engine.all_networks().await.unwrap_err();
+        assert_eq!(waited(listing), BACKGROUND_TIMEOUT);
+        let inspection = engine.container("locked").await.unwrap_err();
+        assert_eq!(waited(inspection), DEFAULT_TIMEOUT);
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Schedules queries to the Engine, as a sans-IO state machine.
 //!
 //! Identical queries are coalesced, so at most one of each is in flight however many events arrive.
-//! A query that is invalidated in flight is repeated after a delay equal to its latency, so it
-//! occupies the Engine at most half of the time. Failed queries are retried.
+//! A query that is invalidated in flight is repeated after a delay equal to its latency, up to a
+//! limit, so it normally occupies the Engine at most half of the time. Failed queries are retried.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,6 +17,9 @@ const MAX_IN_FLIGHT: usize = 8;
 
 /// Delay before a failed query is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Maximum delay before an invalidated query is repeated, since the Engine may have recovered.
+const MAX_REPEAT_DELAY: Duration = Duration::from_secs(5);
 
 /// Delay before a list is polled again after an event.
 ///
@@ -132,7 +135,7 @@ impl WorkQueue {
 
         if in_flight.is_stale {
             let latency = now - in_flight.since;
-            self.schedule(query.clone(), now + latency);
+            self.schedule(query.clone(), now + latency.min(MAX_REPEAT_DELAY));
         }
         !in_flight.is_stale
     }
@@ -203,6 +206,18 @@ mod tests {
         assert!(queries.handle_response(&inspect("a"), now + 101 * MS));
         queries.handle_outcome(inspect("a"), Outcome::Done, now + 101 * MS);
         assert_eq!(queries.poll_timeout(), None);
+    }
+
+    #[test]
+    fn a_long_wait_does_not_delay_the_repetition_as_long() {
+        let (mut queries, now) = (WorkQueue::default(), Instant::now());
+        queries.request(Query::Networks, now);
+        assert_eq!(queries.poll(now), Some(Query::Networks));
+        queries.request(Query::Networks, now);
+
+        let later = now + 4 * MAX_REPEAT_DELAY;
+        assert!(!queries.handle_response(&Query::Networks, later));
+        assert_eq!(queries.poll_timeout(), Some(later + MAX_REPEAT_DELAY));
     }
 
     #[test]
