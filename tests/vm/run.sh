@@ -146,7 +146,8 @@ swarm() {
   done
   start 3
   launch 3 WEAVE_PEERS=vm1 WEAVE_PUBLISH_PORTS=8081
-  on 1 docker swarm init --advertise-addr 192.168.88.1
+  # Emulated machines miss the default heartbeat of 5 s when they are busy.
+  on 1 docker swarm init --advertise-addr 192.168.88.1 --dispatcher-heartbeat 30s
   token=$(on 1 docker swarm join-token -q worker)
   for number in 2 3; do join_swarm $number "$token"; done
   eventually on 1 "docker network create -d $PLUGIN --attachable open && docker network create -d $PLUGIN --attachable -o encrypted secret"
@@ -183,10 +184,12 @@ join_swarm() { # N TOKEN
 curl_port() { on "$1" curl -s -m 5 "http://192.168.88.$1:${2:-8080}"; }
 
 both_kinds() {
-  local network
+  local network number
   for network in open secret; do
-    on 1 "docker run -d --name of_$network --network $network lab"
-    on 3 "docker run -d --name of_$network --network $network lab"
+    # Docker gives an attachment to a swarm network only 20 s.
+    for number in 1 3; do
+      eventually on $number "docker rm -f of_$network; docker run -d --name of_$network --network $network lab"
+    done
     eventually fetches 1 of_$network "http://$(on 3 "docker inspect -f '{{.NetworkSettings.Networks.$network.IPAddress}}' of_$network")"
     eventually fetches 3 of_$network "http://$(on 1 "docker inspect -f '{{.NetworkSettings.Networks.$network.IPAddress}}' of_$network")"
   done
