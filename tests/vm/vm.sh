@@ -89,7 +89,7 @@ image() { # [ARCH]
   # shellcheck disable=SC2064
   trap "umount '$root'" EXIT
   mirror=$("$REPO/tests/lab/host/mirror.sh")
-  # For the same reason as in `start`. QEMU reads this when it runs the packages' scripts.
+  # The packages' scripts run under QEMU, whose default cipher for return addresses is slow.
   [[ $arch != arm64 ]] || export QEMU_CPU=max,pauth-impdef=on
   (IFS=,; mmdebstrap --variant=important --architectures="$arch" --include="linux-image-$arch,${PACKAGES[*]}" \
     --customize-hook='chroot "$1" systemctl -q enable systemd-networkd' \

@@ -198,11 +198,16 @@ run() { # N NAME NETWORK [ARGS...]: a long-running container
 
 # Adds `--runtime slow` to host N, which delays container starts by SECONDS.
 slow_runtime() { # N SECONDS
-  local program=$WORK/slow-runc-$1
-  printf '#!/bin/sh\ncase " $* " in *" create "*) sleep %s ;; esac\nexec runc "$@"\n' "$2" >"$program"
+  add_slow_runtime "$1" "$2" create runc
+}
+
+# Adds the runtime `slow` to host N: a runc that sleeps first if it is given ARGUMENT.
+add_slow_runtime() { # N SECONDS ARGUMENT DEFAULT-RUNTIME
+  local program=$WORK/slow-runc-$1 config
+  printf '#!/bin/sh\ncase " $* " in *" %s "*) sleep %s ;; esac\nexec runc "$@"\n' "$3" "$2" >"$program"
   chmod +x "$program"
-  on "$1" sh -c 'echo "{\"runtimes\": {\"slow\": {\"path\": \"$1\"}}}" >/etc/docker/daemon.json
-    kill -HUP "$(cat /run/docker.pid)"' - "$program"
+  printf -v config '{"default-runtime": "%s", "runtimes": {"slow": {"path": "%s"}}}' "$4" "$program"
+  on "$1" sh -c 'echo "$1" >/etc/docker/daemon.json; kill -HUP "$(cat /run/docker.pid)"' - "$config"
   wait_for 10 knows_slow_runtime "$1"
 }
 knows_slow_runtime() { d "$1" info -f '{{json .Runtimes}}' | matches '"slow"'; }
