@@ -57,6 +57,9 @@ class RestartLoops:
         removal = self._run(host, f"docker rm -f {id}")
         if removal.ok:
             self._removed.add(id)
+            # The log outlives a container, and `docker rm -f` also succeeds if that is gone.
+            if "No such container" in removal.output:
+                return []
             return ["removed a container that Docker kept restarting"]
 
         # A start that is stuck in the plugin also has such a task, but it holds the container's
