@@ -23,6 +23,9 @@ STATUS_ADDRESS = ("127.0.0.1", 6782)
 # Seconds. Longer than lab.sh waits for dockerd, so that its more specific error wins.
 COMMAND_TIMEOUT = 300
 HTTP_TIMEOUT = 20
+CONNTRACK_BUCKETS = Path("/sys/module/nf_conntrack/parameters/hashsize")
+# The kernel's default on a machine with 1 to 4 GB (Documentation/networking/nf_conntrack-sysctl).
+MIN_CONNTRACK_BUCKETS = 65536
 LIBC = ctypes.CDLL(None, use_errno=True)
 
 
@@ -109,6 +112,7 @@ class Lab:
         self._lock_file = None
 
     def __enter__(self):
+        _require_conntrack_buckets()
         self._lock()
         self.logs.mkdir(parents=True, exist_ok=True)
         try:
@@ -297,3 +301,22 @@ def _enter(namespace):
     """Moves the calling thread into the namespace that is open as this file."""
     if LIBC.setns(namespace.fileno(), 0) != 0:
         raise OSError(ctypes.get_errno(), f"setns to {namespace.name} failed")
+
+
+def _require_conntrack_buckets():
+    """Raises LabError if the kernel would lose probes because its conntrack table is too small.
+
+    All namespaces share one hash table, to which the probes add hundreds of thousands of entries.
+    The kernel silently drops new connections once a chain is longer than 50 (MIN_CHAINLEN in
+    net/netfilter/nf_conntrack_core.c). Failed checks are repeated, which keeps the table full.
+    """
+    # A module that is not loaded yet will get the default size.
+    if not CONNTRACK_BUCKETS.exists():
+        return
+
+    buckets = int(CONNTRACK_BUCKETS.read_text())
+    if buckets < MIN_CONNTRACK_BUCKETS:
+        raise LabError(
+            f"the conntrack table has only {buckets} buckets, so the kernel would drop probes: "
+            f"run `echo {MIN_CONNTRACK_BUCKETS} >{CONNTRACK_BUCKETS}`"
+        )
