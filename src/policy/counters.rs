@@ -121,7 +121,8 @@ impl CounterSet {
         let flows = FlowSet::ALL
             .into_iter()
             .flat_map(|set| [Self::Flows(set, 4), Self::Flows(set, 6)]);
-        flows.chain([Self::Spoofed(4), Self::Spoofed(6), Self::Totals])
+        // Read in this order, a total has no spoofed packet whose address is still unknown.
+        flows.chain([Self::Totals, Self::Spoofed(4), Self::Spoofed(6)])
     }
 
     pub(super) fn name(self) -> String {

@@ -79,7 +79,8 @@ impl PolicyState {
     }
 
     /// Returns the warning about a port's spoofed packets, unless they all came from sockets that
-    /// have kept an address after their container has joined or left a network.
+    /// have kept an address after their container has joined or left a network. The host is only
+    /// reported for the addresses of others in its subnets.
     fn spoofing_warning(
         &self,
         local: &Local,
@@ -101,10 +102,16 @@ impl PolicyState {
             }
 
             // The source address is the port's own if another part of the frame was spoofed.
-            if address.is_unspecified()
+            let is_own = address.is_unspecified()
                 || local.port.addresses.contains(address)
-                || *address == local.port.mac.link_local()
-            {
+                || *address == local.port.mac.link_local();
+            let is_in_network = local.port.subnets.iter().any(|net| net.contains(address));
+
+            if local.port.is_host() && (is_own || !is_in_network) {
+                // Like any router, the host reports a packet that it cannot deliver. Only the quoted
+                // packet has another address of the network. The source can be on any interface.
+                has_harmless = true;
+            } else if is_own {
                 has_own = true;
             } else if violation.is_explained || assigned.iter().any(|net| net.contains(address)) {
                 has_harmless = true;

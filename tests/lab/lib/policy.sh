@@ -45,6 +45,10 @@ has_violations() { # N REASON
   on "$1" curl -sf http://127.0.0.1:6782/metrics | matches -E "^weave_policy_violations_total.*reason=\"$2\"} [1-9]"
 }
 
+spoofed_packets() { # N
+  on "$1" curl -sf http://127.0.0.1:6782/metrics | grep '^weave_policy_violations_total.*"spoofed"'
+}
+
 # ---- the example ---------------------------------------------------------------------------------
 
 # Runs a command of examples/README.md. Debian's Compose 1.29 cannot recreate containers on later

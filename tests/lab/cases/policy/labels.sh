@@ -69,14 +69,13 @@ wait_for 5 has_violations 2 spoofed
 wait_for 10 has_no_warning 2 'not its own'
 
 # The next daemon inherits the counter, and learns the address from Docker again.
-spoofed_packets() { on 2 curl -sf http://127.0.0.1:6782/metrics | grep '^weave_policy_violations_total.*"spoofed"'; }
 kill_and_replace_daemon 2
 wait_for 10 has_violations 2 spoofed
-before=$(spoofed_packets)
+before=$(spoofed_packets 2)
 # What is dropped is the ARP request, and the kernel sends no new one in the second after its last.
 is_counted_again() {
   assert_denied 2 moved udp 10.40.0.10 80 1 "$former"
-  has_changed "$before" spoofed_packets
+  has_changed "$before" spoofed_packets 2
 }
 wait_for 10 is_counted_again
 wait_for 10 has_no_warning 2 'not its own'
