@@ -121,7 +121,7 @@ impl CounterSet {
         let flows = FlowSet::ALL
             .into_iter()
             .flat_map(|set| [Self::Flows(set, 4), Self::Flows(set, 6)]);
-        // Read in this order, a total has no spoofed packet whose address is still unknown.
+        // The totals are read first, so that the address of every spoofed packet in them is known.
         flows.chain([Self::Totals, Self::Spoofed(4), Self::Spoofed(6)])
     }
 

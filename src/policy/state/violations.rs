@@ -108,8 +108,8 @@ impl PolicyState {
             let is_in_network = local.port.subnets.iter().any(|net| net.contains(address));
 
             if local.port.is_host() && (is_own || !is_in_network) {
-                // Like any router, the host reports a packet that it cannot deliver. Only the quoted
-                // packet has another address of the network. The source can be on any interface.
+                // The host sends an ICMP error, from any of its addresses, if it cannot deliver a
+                // packet. Policy drops that because it quotes another address of the network.
                 has_harmless = true;
             } else if is_own {
                 has_own = true;

@@ -21,31 +21,34 @@ assert_causes_drop() { # SOURCE DESTINATION
   wait_for 10 has_changed "$before" spoofed_packets 1
 }
 
-scenario 'the host reports a packet that it cannot deliver, from either of its addresses'
+scenario 'the host sends an ICMP error about an undeliverable packet, from either of its addresses'
 for use_inbound in 0 1; do
   on 1 sysctl -qw net.ipv4.icmp_errors_use_inbound_ifaddr=$use_inbound
-  d 1 network connect --ip 10.40.0.7 web client
+  d 1 network connect --ip 10.40.0.6 web client
   # The host can only send its ICMP error if it still knows the client's MAC address.
-  wait_for 5 on 1 ping -c 1 -W 1 10.40.0.7
-  begin_to_leave 10.40.0.7
-  assert_causes_drop 10.40.0.7 10.40.0.99
+  wait_for 5 on 1 ping -c 1 -W 1 10.40.0.6
+  begin_to_leave 10.40.0.6
+  assert_causes_drop 10.40.0.6 10.40.0.99
   d 1 network disconnect web client
   has_no_warning 1 'this host forwarded'
 done
 
 scenario 'open sockets use the default route while Docker removes the interface'
 # On a busy machine, the removal can come too long after the packet to explain it.
-for address in 10.40.0.{21..23}; do
-  d 1 network connect --ip "$address" web client
-  begin_to_leave "$address"
-  assert_causes_drop "$address" 10.40.0.10
+for attempt in 1 2 3; do
+  # A new daemon does not warn about the packets of an earlier attempt.
+  if ((attempt > 1)); then kill_and_replace_daemon 1; fi
+
+  d 1 network connect --ip 10.40.0.7 web client
+  begin_to_leave 10.40.0.7
+  assert_causes_drop 10.40.0.7 10.40.0.10
   d 1 network disconnect web client
-  if has_no_warning 1 "$address"; then break; fi
+  if has_no_warning 1 'this host forwarded'; then break; fi
 done
-has_no_warning 1 "$address"
+has_no_warning 1 'this host forwarded'
 
 scenario 'another address of the network is reported'
 inside 1 client ip address add 10.40.0.8/32 dev eth0
 assert_denied 1 client udp 10.40.0.10 80 1 10.40.0.8
-wait_for 5 has_warning 1 'this host forwarded from addresses of the network itself (10.40.0.8'
+wait_for 5 has_warning 1 'this host forwarded from addresses of the network itself (10.40.0.8)'
 weave 1 hide 10.40.9.9/16 >/dev/null
