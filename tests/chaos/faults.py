@@ -2,7 +2,6 @@
 
 import contextlib
 import math
-import re
 import signal
 import threading
 import time
@@ -125,9 +124,6 @@ def _recover(host):
     if host.dockerd_pid() is None and was_obstructed and has_failed_start:
         host.lab.log(f"{host} RECOVER start dockerd: {host.script('dockerd', 'start')}")
         steps.append("started a dockerd whose start a second fault had interrupted")
-    if _has_lost_gwbridge(host):
-        host.lab.log(f"{host} RECOVER restart dockerd: {host.script('dockerd', 'restart')}")
-        steps.append("restarted a dockerd whose chains were flushed while it started")
 
     if host.run(f"docker plugin inspect -f '{{{{.Enabled}}}}' {PLUGIN}").output != "true":
         is_reported = has_failed_start or "failed to enable plugin" in _log_since_start(host)
@@ -146,15 +142,6 @@ def _was_start_obstructed(spans):
 
 def _log_since_start(host):
     return host.script("log").output.rpartition('msg="Starting up"')[2]
-
-
-def _has_lost_gwbridge(host):
-    """Whether dockerd has started without docker_gwbridge, because its own chains had vanished.
-
-    It tries to restore a bridge network only once, and continues without it.
-    """
-    pattern = "docker_gwbridge while booting up .*iptables failed"
-    return bool(re.search(pattern, _log_since_start(host)))
 
 
 def _log_failure(host, result):
@@ -206,7 +193,8 @@ def _kill_dockerd(host, fault):
         # The next dockerd needs the locks that this one holds until it has exited.
         while dockerd.send_signal(0):
             time.sleep(0.01)
-    _log_failure(host, host.script("dockerd", "start", fault.argument))
+    with host.firewall_lock:
+        _log_failure(host, host.script("dockerd", "start", fault.argument))
 
 
 @contextlib.contextmanager
@@ -214,7 +202,8 @@ def _reboot(host, fault):
     with _signalled(host, fault, 1, signal.SIGKILL):
         host.script("poweroff")
     yield
-    _log_failure(host, host.script("poweron"))
+    with host.firewall_lock:
+        _log_failure(host, host.script("poweron"))
 
 
 @contextlib.contextmanager
@@ -261,7 +250,8 @@ def _one_way_loss(host, fault):
 @contextlib.contextmanager
 def _flush_firewall(host, fault):
     _wait_for_request(host, fault)
-    host.run("nft flush ruleset").require()
+    with host.firewall_lock:
+        host.run("nft flush ruleset").require()
     yield
 
 

@@ -214,6 +214,9 @@ class Host:
         self.has_failed_start = False
         # The faults of this round, as `faults.Span`.
         self.faults = []
+        # Delays a flush while dockerd starts. Even without the plugin, dockerd cannot set up its
+        # bridges if its chains vanish meanwhile.
+        self.firewall_lock = threading.Lock()
 
     def __str__(self):
         return f"host{self.number}"
