@@ -73,6 +73,9 @@ class Span:
     def overlaps(self, start, end):
         return self.start < end and start < self.end
 
+    def seconds_within(self, start, end):
+        return max(0, min(self.end, end) - max(self.start, start))
+
 
 class FaultInjector:
     """Injects faults, possibly several at a time on one host."""
@@ -95,6 +98,9 @@ class FaultInjector:
             host.faults.append(span)
             try:
                 with INJECTORS[fault.kind](host, fault):
+                    if fault.kind == "pause daemon":
+                        # The daemon was running while the fault waited for a request.
+                        span.start = time.monotonic()
                     self._lab.log(f"{label} injected")
                     if fault.kind in RESTARTING or fault.kind == "pause daemon":
                         host.interrupted_at = time.monotonic()

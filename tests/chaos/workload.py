@@ -50,6 +50,10 @@ INTERRUPTED = re.compile(
 # Docker records the addresses before it calls Join, and keeps them if that fails
 # (findings/refused_connect_keeps_its_address.sh).
 JOIN_WITHOUT_SPACE = re.compile(r"NetworkDriver\.Join: .*No space left on device")
+# The driver's own timeout keeps running while the daemon is paused. A pause explains it if it has
+# taken at least half of the 10 s (CALL_TIMEOUT in src/plugin/calls.rs).
+JOIN_TIMED_OUT = re.compile(r"NetworkDriver\.Join: timed out after")
+MIN_PAUSE_SECONDS = 5
 
 
 @dataclass(frozen=True)
@@ -282,6 +286,11 @@ def _was_interrupted(host, start, result):
 
     A driver that hangs by itself causes the same errors as a fault, so they don't suffice.
     """
+    now = time.monotonic()
+    if JOIN_TIMED_OUT.search(result.output):
+        pauses = [span for span in host.faults if span.kind == "pause daemon"]
+        return any(span.seconds_within(start, now) >= MIN_PAUSE_SECONDS for span in pauses)
+
     if INTERRUPTED.search(result.output):
         causes = RESTARTING + ["pause daemon"]
     elif JOIN_WITHOUT_SPACE.search(result.output):
@@ -289,5 +298,4 @@ def _was_interrupted(host, start, result):
     else:
         return False
 
-    now = time.monotonic()
     return any(span.kind in causes and span.overlaps(start, now) for span in host.faults)
