@@ -42,6 +42,9 @@ pub(super) struct Layout {
     /// Set if the network has published ports.
     pub transit: Option<Transit>,
     pub frontends: Vec<Frontend>,
+    /// The slots of a previous daemon's frontends whose backends are not known yet. Their
+    /// TCP connections are kept, but stall.
+    pub restoring: BTreeSet<Slot>,
     /// The transit sockets of the local backends.
     pub arrivals: BTreeMap<Socket, Arrival>,
     /// The sockets of all backends, including those that only finish their connections. Those on
@@ -188,6 +191,7 @@ impl Layout {
             non_public: NonPublic::default(),
             transit: None,
             frontends: Vec::new(),
+            restoring: BTreeSet::new(),
             arrivals: BTreeMap::new(),
             targets: BTreeSet::new(),
             replaceable: BTreeSet::new(),

@@ -47,12 +47,10 @@ impl Translations {
         }
         let containers = layouts.iter().flat_map(|layout| &layout.containers);
         let mut in_use: BTreeSet<_> = containers.map(|container| container.outside).collect();
-        in_use.extend(
-            layouts
-                .iter()
-                .flat_map(|layout| &layout.frontends)
-                .map(|frontend| frontend.slot),
-        );
+        for layout in layouts {
+            in_use.extend(layout.frontends.iter().map(|frontend| frontend.slot));
+            in_use.extend(&layout.restoring);
+        }
         Self {
             sockets: all,
             in_use,

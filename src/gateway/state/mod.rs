@@ -7,6 +7,7 @@
 
 pub(super) mod ports;
 pub(super) mod ranks;
+mod restoring;
 pub(super) mod scope;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,7 @@ use tracing::debug;
 
 use self::ports::{Distance, Located, Publication};
 use self::ranks::{Ranks, current_claimants};
+use self::restoring::Restoring;
 use self::scope::{Config, OwnAddress};
 use super::GatewayError;
 use super::addresses::{Slot, Station};
@@ -147,6 +149,7 @@ pub(super) struct State {
     non_public: NonPublic,
     /// When the unused gateways are removed.
     unused_until: BTreeMap<SegmentId, Instant>,
+    restoring: Restoring,
     /// This host's last records.
     own: BTreeMap<SegmentId, GatewayRecord>,
     /// What the kernel reports about the ports.
@@ -158,6 +161,7 @@ impl State {
     pub(super) fn new(config: Config, mut stored: Stored, ranks: Ranks) -> Self {
         stored.routed.append(&mut stored.restricted);
         Self {
+            restoring: Restoring::new(&stored, &config.accepted),
             config,
             stored,
             remembered: BTreeSet::new(),
@@ -399,7 +403,8 @@ impl State {
             }
         }
 
-        self.stored.frontends.retain(|_, key| claimed.contains(key));
+        let frontends = &mut self.stored.frontends;
+        frontends.retain(|slot, key| claimed.contains(key) || self.restoring.contains(*slot));
         let segments = open.iter().map(|key| key.segment.clone()).collect();
         for key in open {
             // A port without a slot stays closed, about which its backends' hosts warn.
@@ -468,7 +473,9 @@ impl State {
 
     /// Adds and removes gateways as needed for the `reserved` ports, and returns their layouts.
     pub(super) fn plan(&mut self, reserved: &Reserved, now: Instant) -> Vec<Layout> {
+        self.restoring.handle_time(now);
         let mut used = self.allocate_frontends(reserved);
+        used.extend(self.restoring.segments().cloned());
         let routed = self.stored.routed.values();
         used.extend(routed.map(|routed| routed.segment.clone()));
 
@@ -770,6 +777,8 @@ impl State {
                 own.push(publication);
             }
         }
+
+        self.restoring.add_to(&mut layout, &own);
 
         // The record of a failed host must not lead to a local container that has reused its address.
         let local = layout.outside_addresses();

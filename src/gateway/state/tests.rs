@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::ranks::{RETURN_TIMEOUT, Ranks};
+use super::restoring::RESTORE_TIMEOUT;
 use super::scope::{Config, OwnAddress};
 use super::{Admission, LINGER, Outcome, Running, State, Stored};
 use crate::common::types::{EndpointId, Mac, PeerId, SegmentId};
@@ -533,6 +534,62 @@ fn a_backend_from_before_a_restart_is_only_a_fallback() {
     assert_eq!(c.choices(), [address(1)]);
     c.hear(&mut b);
     assert_eq!(c.choices(), [address(2)]);
+}
+
+#[test]
+fn a_restart_keeps_the_connections_of_a_port_whose_record_is_late() {
+    let [mut a, mut b, mut c] = three_hosts("web", "web");
+    let before = c.frontend(false).slot;
+    c.restart(Stored {
+        uplink: UplinkNetwork::DualStack,
+        ..c.state.stored()
+    });
+
+    // The cache has only a replica that has left since.
+    c.hear(&mut a);
+    c.layout();
+    a.stop("web", 1);
+    c.hear(&mut a);
+    c.layout();
+
+    c.now += RESTORE_TIMEOUT - Duration::from_secs(1);
+    assert!(c.sockets().is_empty());
+    assert_eq!(c.layout().unwrap().restoring, [before].into());
+    assert_eq!(c.state.uplink_network(), UplinkNetwork::DualStack);
+
+    c.hear(&mut b);
+    assert_eq!(c.frontend(false).slot, before);
+}
+
+#[test]
+fn a_restart_waits_only_briefly_and_only_for_the_ports_of_other_hosts() {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.start("web", 1, &["80"]);
+    b.start("api", 2, &["81"]);
+    b.hear(&mut a);
+    assert_eq!(b.layout().unwrap().open_frontends().count(), 2);
+
+    b.restart(b.state.stored());
+    b.stop("api", 2);
+    assert_eq!(b.layout().unwrap().restoring.len(), 1);
+
+    b.now += RESTORE_TIMEOUT;
+    assert!(b.layout().unwrap().restoring.is_empty());
+    b.now += LINGER;
+    assert_eq!(b.layout(), None);
+}
+
+#[test]
+fn a_restart_creates_no_gateway_for_a_closed_port() {
+    let [_, _, mut c] = three_hosts("web", "web");
+    c.layout();
+    c.state.handle_consent(Vec::new(), config(3).accepted);
+    c.layout();
+    c.now += LINGER;
+    assert_eq!(c.layout(), None);
+
+    c.restart(c.state.stored());
+    assert_eq!(c.layout(), None);
 }
 
 #[test]

@@ -1,0 +1,41 @@
+#!/usr/bin/env bash
+# Connections to a container on another host outlive a daemon that restarts without its record. The
+# cache lacks the latest records, and those that a restarting peer has yet to publish again.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/publish.sh"
+
+# There, the daemon's NAT chains for IPv6 are the only ones.
+prefer_engine 20.10
+launch_up 2 --publish-ports 81
+outside_up
+network 2 web --subnet 10.40.0.0/16 --ipv6 --subnet fd40::/64
+backend 2 echo web --label "$PUBLISH=81:80"
+assert_response "echo $CLIENT" outside "tcp $UNDERLAY.1 81"
+assert_response "echo $CLIENT6" outside 'tcp fd77::1 81'
+wait_for_preferred_transports
+
+probe outside "hold $UNDERLAY.1 81 $WORK/stop" >"$WORK/ipv4" &
+ipv4=$!
+probe outside "hold fd77::1 81 $WORK/stop" >"$WORK/ipv6" &
+ipv6=$!
+for file in ipv4 ipv6; do wait_for 5 test -s "$WORK/$file"; done
+assert_contains "$(on 1 nft list table ip weave-publish)" 'tcp . 81'
+
+one=$(daemon_pid 1)
+two=$(daemon_pid 2)
+on 2 kill -STOP "$two"
+on 1 sh -ec "kill -STOP $one; rm -r /run/weave/peer-records; kill -KILL $one"
+wait_for 10 omits 'tcp . 81' on 1 nft list table ip weave-publish
+# The clients must send something meanwhile.
+pause 1
+on 2 kill -CONT "$two"
+
+wait_for 10 lists_port 1 '81/tcp echo 1/1 host1 host2'
+touch "$WORK/stop"
+wait $ipv4 $ipv6
+assert_eq "$(uniq -c "$WORK/ipv4" | xargs)" "2 echo $CLIENT"
+assert_eq "$(uniq -c "$WORK/ipv6" | xargs)" "2 echo $CLIENT6"
+
+clean_host 2
+for number in 1 2; do wait_for 15 has_no_gateway $number; done
+launch_down
