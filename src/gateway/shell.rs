@@ -248,15 +248,18 @@ impl Gateways {
         if let Some(reason) = shared.update().await.remove(&segment) {
             return Err(NoGateway(reason));
         }
+        Ok(addresses)
+    }
 
+    /// Waits briefly for Docker to have the uplink network that the admitted endpoints need.
+    pub(crate) async fn wait_for_uplink(&self) {
         // While Docker restarts, it reports nothing, and restores the network by itself.
-        let needed = *shared.needed_uplink.borrow();
-        let mut actual = shared.actual_uplink.subscribe();
+        let needed = *self.0.needed_uplink.borrow();
+        let mut actual = self.0.actual_uplink.subscribe();
         let is_enough = actual.wait_for(|actual| actual.is_none_or(|actual| actual >= needed));
         if timeout(UPLINK_TIMEOUT, is_enough).await.is_err() {
             debug!("starting the container without the uplink network");
         }
-        Ok(addresses)
     }
 
     /// Records whether Docker has given an endpoint its container's default route, and waits
@@ -720,5 +723,18 @@ impl Gateways {
         let store = Store::at("/nonexistent");
         let egress = Egress::for_test(Path::new("/nonexistent"));
         Self::new(config, networks, egress, store.clone(), store)
+    }
+
+    /// Stands in for the task on a host whose gateways work, but whose Docker cannot create the
+    /// uplink network.
+    pub(crate) async fn run_without_uplink(self) {
+        self.0.needed_uplink.send_replace(UplinkNetwork::Ipv4);
+        self.set_uplink(UplinkNetwork::Absent);
+        loop {
+            self.0.wake.notified().await;
+            for caller in mem::take(&mut *self.0.waiting.lock()) {
+                let _ = caller.send(Failures::new());
+            }
+        }
     }
 }

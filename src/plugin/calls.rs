@@ -31,6 +31,8 @@ use crate::policy::Enforcer;
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much of [`CALL_TIMEOUT`] a call may spend waiting for the daemon to finish starting.
 const READY_TIMEOUT: Duration = Duration::from_secs(8);
+/// How far into [`CALL_TIMEOUT`] `Join` may wait for what a container can start without.
+const JOIN_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long `GetCapabilities` waits for the scope, which is decided within two seconds.
 const SCOPE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -154,7 +156,7 @@ impl Calls {
             "CreateEndpoint" => self.invoke(body, Drivers::create_endpoint).await,
             "EndpointOperInfo" => self.invoke(body, Drivers::endpoint_info).await,
             "DeleteEndpoint" => self.invoke(body, Drivers::delete_endpoint).await,
-            "Join" => self.invoke(body, Drivers::join).await,
+            "Join" => self.join(body).await,
             "Leave" => self.invoke(body, Drivers::leave).await,
             "ProgramExternalConnectivity" => self.invoke(body, Drivers::program_external).await,
             "RevokeExternalConnectivity" => self.invoke(body, Drivers::revoke_external).await,
@@ -208,6 +210,13 @@ impl Calls {
         }
 
         drivers.create_network(request).await
+    }
+
+    /// Handles `NetworkDriver.Join`, whose deadline includes the wait for the drivers.
+    async fn join(&mut self, body: &[u8]) -> Result<Value, CallError> {
+        let deadline = Instant::now() + JOIN_WAIT_TIMEOUT;
+        let drivers = self.wait_for_drivers().await?;
+        drivers.join(parse(body)?, deadline).await
     }
 
     /// Waits for the drivers, and calls `method` with the parsed request.
@@ -300,7 +309,7 @@ mod tests {
     use super::*;
     use crate::common::store::Store;
     use crate::config::Paths;
-    use crate::plugin::tests::doubles::{IpamGuard, NetworksGuard};
+    use crate::plugin::tests::doubles::{self, IpamGuard, NetworksGuard};
 
     const METHODS: [&str; 19] = [
         "Plugin.Activate",
@@ -425,6 +434,32 @@ mod tests {
         assert_eq!((status, begin.elapsed()), (200, CALL_TIMEOUT));
         let error = reply["Error"].as_str().unwrap();
         assert_eq!(error, "weave: IpamDriver.ReleasePool: timed out after 10s");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_join_succeeds_without_the_uplink_network() {
+        let (drivers, _guards) = doubles::drivers(Engine::new("/nonexistent/docker.sock"));
+        tokio::spawn(drivers.gateways.clone().run_without_uplink());
+        let (later, receiver) = watch::channel(Some(drivers));
+        let calls = Calls::with_scope(Scope::Local, receiver);
+        let body = r#"{
+            "NetworkID": "n",
+            "Options": {"com.docker.network.generic": {"works.weave.gateway": "true"}},
+            "IPv4Data": [{"Pool": "10.6.0.0/16"}]
+        }"#;
+        let reply = invoke(&calls, "NetworkDriver.CreateNetwork", body).await;
+        assert_eq!(reply, (200, json!({})));
+        let body = r#"{"NetworkID":"n","EndpointID":"e","Interface":{"Address":"10.6.0.2/16"}}"#;
+        invoke(&calls, "NetworkDriver.CreateEndpoint", body).await;
+
+        let drivers = later.send_replace(None);
+        let body = r#"{"NetworkID":"n","EndpointID":"e","SandboxKey":"/nonexistent/netns"}"#;
+        let call = invoke(&calls, "NetworkDriver.Join", body);
+        let ((_, reply), ()) = tokio::join!(call, async {
+            tokio::time::sleep(READY_TIMEOUT - Duration::from_millis(500)).await;
+            later.send_replace(drivers);
+        });
+        assert!(reply["Gateway"].is_string(), "{reply}");
     }
 
     #[tokio::test]

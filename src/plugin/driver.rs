@@ -11,6 +11,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use ipnet::IpNet;
 use serde_json::{Value, json};
+use tokio::time::{Instant, timeout_at};
+use tracing::warn;
 
 use super::calls::Drivers;
 use super::egress::{Candidate, EgressCheck};
@@ -159,7 +161,13 @@ impl Drivers {
     ///
     /// Unless the response names a gateway or the network is internal, Docker provides external
     /// connectivity through `docker_gwbridge`.
-    pub(super) async fn join(&self, request: wire::EndpointRequest) -> Result<Value, CallError> {
+    ///
+    /// At `deadline`, it stops waiting for what only the container's first packets need.
+    pub(super) async fn join(
+        &self,
+        request: wire::EndpointRequest,
+        deadline: Instant,
+    ) -> Result<Value, CallError> {
         let (network, endpoint) = ids(&request)?;
         let sandbox = match request.sandbox_key.as_str() {
             "" => None,
@@ -186,17 +194,27 @@ impl Drivers {
             .request
             .as_ref()
             .is_ok_and(|wanted| wanted.egress.is_some());
-        match self.admit(&request, joining, attachment.mtu).await {
-            Ok(gateways) => {
-                self.wait_for_names(&endpoint, has_egress && !gateways.is_empty())
-                    .await;
-                Ok(join_response(&attachment, &gateways))
-            }
+        let gateways = match self.admit(&request, joining, attachment.mtu).await {
+            Ok(gateways) => gateways,
             Err(error) => {
                 self.networks.leave(endpoint).await;
-                Err(error)
+                return Err(error);
             }
+        };
+
+        // Each wait is short, but after a slow admission they would make the call time out.
+        let has_gateway = !gateways.is_empty();
+        let ready = async {
+            if has_gateway {
+                self.gateways.wait_for_uplink().await;
+            }
+            self.wait_for_names(&endpoint, has_egress && has_gateway)
+                .await;
+        };
+        if timeout_at(deadline, ready).await.is_err() {
+            warn!("timed out preparing the container; its first packets and queries may be lost");
         }
+        Ok(join_response(&attachment, &gateways))
     }
 
     /// Applies a joining container's labels. Returns the addresses of its gateway, if it gets one.
@@ -510,7 +528,7 @@ mod tests {
             .await
             .unwrap();
         let join = parse(json!({"NetworkID": "n1", "EndpointID": "e1"}));
-        let joined = driver.join(join).await.unwrap();
+        let joined = driver.join(join, Instant::now()).await.unwrap();
         assert_eq!(joined["InterfaceName"]["DstPrefix"], "eth");
     }
 
@@ -593,7 +611,7 @@ mod tests {
             .await
             .unwrap();
         let join = parse(json!({"NetworkID": "n1", "EndpointID": "e1"}));
-        let joined = driver.join(join).await.unwrap();
+        let joined = driver.join(join, Instant::now()).await.unwrap();
         assert_eq!(joined["InterfaceName"]["DstPrefix"], "ethwe");
         let route = json!({"Destination": "224.0.0.0/4", "RouteType": 1, "NextHop": ""});
         assert_eq!(joined["StaticRoutes"][0], route);
