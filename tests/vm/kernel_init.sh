@@ -20,7 +20,9 @@ ln -s /proc/self/fd /host/dev/fd
 ln -s /proc/self/fd/0 /host/dev/stdin
 mount -t tmpfs tmpfs /host/tmp
 mount -t tmpfs tmpfs /host/run
-mkdir /host/run/shared
+mkdir /host/run/shared /host/run/host
+# The job needs what the mounts above have hidden.
+mount -o bind /host /host/run/host
 mount -t 9p -o $options,cache=mmap shared /host/run/shared
 
 # Without udev, nothing else creates /dev/net/tun.

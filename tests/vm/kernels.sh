@@ -54,7 +54,8 @@ archive() { (cd "$1" && find . | busybox cpio -o -H newc 2>/dev/null); } # DIREC
 
 # Fills the directory that the guest shares. Its script `job` leaves the file `passed` on success.
 prepare() { # BINARY...
-  local binary filters name
+  local binary filters name checkout
+  checkout=$(realpath "$HERE/../..")
   read -ra filters <<<"--include-ignored --skip manual_ ${TEST:-${FILTERS[*]}}"
   mkdir -p "$scratch"/{shared/tests,root/bin}
   install "$(command -v busybox)" "$scratch/root/bin/"
@@ -69,6 +70,8 @@ prepare() { # BINARY...
 
   {
     for name in PATH "${!PROPTEST_@}" "${!RUST_@}"; do echo "export $name=${!name@Q}"; done
+    # Some tests read files of the checkout, which may be below /tmp.
+    echo "mkdir -p ${checkout@Q} && mount --bind /run/host${checkout@Q} ${checkout@Q} || exit"
     echo 'cd /run/shared && touch running'
     echo "for binary in tests/*; do \$binary --color never ${filters[*]@Q} || rm -f running; done"
     echo '[[ ! -e running ]] || mv running passed'
