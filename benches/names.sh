@@ -11,6 +11,9 @@ export LAB=${LAB:-names}
 . tests/lab/lib/names.sh
 . benches/lib/compare.sh
 
+# How many times as long a lookup may take while another container floods the resolver.
+FLOOD_RATIO_GOAL=2
+
 # Prints the median response time in microseconds.
 latency() { in_container "$1" client python3 -S "$CLIENTS/dns.py" time 127.0.0.11 "${@:2}"; } # N NAME TRANSPORT
 
@@ -33,7 +36,7 @@ queries() {
 # Compares one container's lookups while another asks for FLOOD-NAME as fast as it can with those on a
 # quiet host. A lookup that fails counts as 0.1 s.
 during_flood() { # WHAT SERVER NAME TRANSPORT FLOOD-NAME
-  local round flooder
+  local round flooder comparison verdict=ok
   local lookups=(in_container 3 remote env TIMEOUT=0.1 python3 -S "$CLIENTS/dns.py" time "${@:2:3}")
   rm -f "$WORK/quiet" "$WORK/flooded"
   for ((round = 0; round < ${ROUNDS:-9}; round++)); do
@@ -47,7 +50,10 @@ during_flood() { # WHAT SERVER NAME TRANSPORT FLOOD-NAME
     # Let the queues drain.
     pause 1
   done
-  compare "$4: $1 during a flood of $5 / without (target: 2)" µs flooded quiet
+
+  comparison=$(compare "$4: $1 during a flood of $5 / without" µs flooded quiet)
+  awk -v ratio="${comparison##* }" "BEGIN {exit (ratio > $FLOOD_RATIO_GOAL)}" || verdict='NOT MET'
+  echo "$comparison, at most $FLOOD_RATIO_GOAL: $verdict"
 }
 
 floods() {

@@ -146,13 +146,4 @@ def _read_goals(output):
     missed += [" ".join(line.split()) for line in re.findall(r"^(.+): NOT MET$", output, re.M)]
 
     met = re.findall(r"\| met \|$|at most \d+: ok$", output, re.M)
-
-    # The names benchmark prints an upper limit for a ratio, and no verdict.
-    comparison = r"^(.+) \(target: ([\d.]+)\): .+, ratio ([\d.]+)$"
-    for what, target, ratio in re.findall(comparison, output, re.M):
-        if float(ratio) <= float(target):
-            met.append(what)
-        else:
-            missed.append(f"{what}: {ratio}, not at most {target}")
-
     return {"goals": len(met) + len(missed), "missed": missed}
