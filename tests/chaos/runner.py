@@ -5,7 +5,7 @@ import json
 import time
 from dataclasses import asdict, dataclass
 
-from . import invariants, plan, surplus_tasks, visitor
+from . import invariants, plan, surplus_tasks, unallocated_tasks, visitor
 from .cluster import network_of
 from .convergence import converge
 from .faults import Fault, FaultInjector
@@ -151,6 +151,7 @@ class Runner:
             if violations:
                 self._interventions += self._restart_loops.repair(self._snapshot)
                 self._interventions += surplus_tasks.repair(self._lab, self._snapshot)
+                self._interventions += unallocated_tasks.repair(self._lab, self._snapshot)
         return violations
 
     def _replace_unscheduled_tasks(self):
