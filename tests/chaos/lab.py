@@ -136,10 +136,9 @@ class Lab:
         os.unlink(self._lock_file.name)
         self._lock_file.close()
 
-    def has_logged(self, *parts):
-        """Whether any host's dockerd has logged a line that contains all the `parts`."""
-        lines = (line for host in self.hosts for line in host.script("log").output.splitlines())
-        return any(all(part in line for part in parts) for line in lines)
+    def has_logged(self, message):
+        """Whether the log of any host's dockerd contains `message`."""
+        return any(message in host.script("log").output for host in self.hosts)
 
     def host(self, number):
         return self.hosts[number - 1]

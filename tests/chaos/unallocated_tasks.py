@@ -18,10 +18,20 @@ def repair(lab, snapshot):
     for task in snapshot.tasks:
         if task["Status"]["State"] != "new" or task["DesiredState"] != "running":
             continue
-        if not lab.has_logged(f"failed to allocate network IP for task {task['ID']}", REFUSAL):
+        if not any(_was_denied_by_full_disk(host, task) for host in lab.hosts):
             continue
 
         manager = lab.host(MANAGER)
         lab.log(f"{manager} RECOVER allocate task {task['ID']}: {manager.run(FREE_A_NETWORK)}")
         return ["made swarm ask again for an address that a full disk had denied"]
     return []
+
+
+def _was_denied_by_full_disk(host, task):
+    """Whether the test filled the host's disk in this round, and that failed the last attempt."""
+    if not any(span.kind == "full disk" for span in host.faults):
+        return False
+
+    message = f"failed to allocate network IP for task {task['ID']}"
+    failures = [line for line in host.script("log").output.splitlines() if message in line]
+    return bool(failures) and REFUSAL in failures[-1]

@@ -50,6 +50,7 @@ INTERRUPTED = re.compile(
 # Docker records the addresses before it calls Join, and keeps them if that fails
 # (findings/refused_connect_keeps_its_address.sh).
 JOIN_WITHOUT_SPACE = re.compile(r"NetworkDriver\.Join: .*No space left on device")
+JOIN_WITHOUT_TABLE = re.compile(r"NetworkDriver\.Join: .*nf_tables rejected .*No such file")
 # The driver's own timeout keeps running while the daemon is paused. A pause explains it if it has
 # taken at least half of the 10 s (CALL_TIMEOUT in src/plugin/calls.rs).
 JOIN_TIMED_OUT = re.compile(r"NetworkDriver\.Join: timed out after")
@@ -295,6 +296,8 @@ def _was_interrupted(host, start, result):
         causes = RESTARTING + ["pause daemon"]
     elif JOIN_WITHOUT_SPACE.search(result.output):
         causes = ["full disk"]
+    elif JOIN_WITHOUT_TABLE.search(result.output):
+        causes = ["flush firewall"]
     else:
         return False
 

@@ -17,7 +17,8 @@ INTERVENTIONS = """\
 ## Interventions
 
 The test with random faults makes these repairs in place of an operator, each under
-[stated conditions](../../tests/README.md#chaos-test). Without them, it would have failed."""
+[stated conditions](../../tests/README.md#chaos-test). Without them, it could have failed. Like the figures above,
+these counts are those of each seed's latest run."""
 
 FUZZING = """\
 ## Fuzzing
