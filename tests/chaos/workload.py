@@ -50,6 +50,7 @@ INTERRUPTED = re.compile(
 # Docker records the addresses before it calls Join, and keeps them if that fails
 # (findings/refused_connect_keeps_its_address.sh).
 JOIN_WITHOUT_SPACE = re.compile(r"NetworkDriver\.Join: .*No space left on device")
+# The same happens if a flush deletes a table while Join sets up the container's gateway.
 JOIN_WITHOUT_TABLE = re.compile(r"NetworkDriver\.Join: .*nf_tables rejected .*No such file")
 # The driver's own timeout keeps running while the daemon is paused. A pause explains it if it has
 # taken at least half of the 10 s (CALL_TIMEOUT in src/plugin/calls.rs).
