@@ -11,11 +11,11 @@ use tokio::time::Instant;
 use super::AttachmentReport;
 use super::endpoints::{Attached, AttachedEndpoints};
 use crate::common::spans;
+/// The IPAM holder name for the host's own addresses.
+pub(super) use crate::common::types::HOST;
 use crate::common::types::{DnsName, EndpointId, Mac, NetworkId, SegmentId};
 use crate::common::warnings::Warning;
 use crate::datapath::port_name;
-/// The IPAM holder name for the host's own addresses.
-pub(super) use crate::network::HOST;
 use crate::network::{AddressSpec, NetworkSpec};
 
 /// Prefix of the IDs of attachment networks. Docker's IDs never contain a hyphen.

@@ -6,10 +6,10 @@ use super::client::Client;
 use super::lifecycle::docker_host::DockerHost;
 use super::lifecycle::install;
 use crate::common::lookup;
+use crate::common::types::HOST;
 use crate::config::Paths;
 use crate::datapath::NAMESPACE;
 use crate::docker::engine::{Engine, EngineError};
-use crate::network::HOST;
 use crate::reconcile::networks::connectivity::is_own;
 use crate::status::render::Section;
 

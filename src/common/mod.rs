@@ -13,6 +13,7 @@ pub(crate) mod nicknames;
 pub mod port_range;
 pub(crate) mod quota;
 pub(crate) mod socket_file;
+pub(crate) mod source_key;
 pub(crate) mod spans;
 pub mod store;
 pub(crate) mod subnet;

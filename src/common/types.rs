@@ -10,6 +10,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
+/// Placeholder container name for addresses that `weave expose` assigns to the host. It cannot
+/// collide with a real name, because container names contain no colons.
+pub const HOST: &str = "weave:expose";
+
 /// An error from parsing a value.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 #[error("expected {expected}, got {got:?}")]

@@ -2,6 +2,7 @@
 
 use tokio::task::JoinSet;
 
+use super::adapters::GatewayPolicy;
 use super::context::DaemonContext;
 use crate::common::warnings::Warning;
 use crate::dns::{Dns, DnsConfig, Interceptor};
@@ -43,7 +44,7 @@ pub(super) fn start_interceptor(
     mounts: Mounts,
     egress: Egress,
 ) -> Option<Interceptor> {
-    match Interceptor::start(dns, mounts, egress) {
+    match Interceptor::start(dns, mounts, Box::new(GatewayPolicy(egress))) {
         Ok(interceptor) => Some(interceptor),
         Err(error) => {
             let warning = Warning::new(

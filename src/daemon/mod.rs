@@ -4,6 +4,7 @@
 //! the drivers exist. The firewall rules and the VXLAN filter are installed before the ports that
 //! they protect are opened.
 
+mod adapters;
 mod context;
 mod dns;
 pub(crate) mod failed_start;
@@ -229,7 +230,7 @@ async fn build(
     let mounts = Mounts::start(context.paths.run(), networks.joined());
     let services = start_services(&mesh, &networks, mounts.clone());
     let ipam = ipam::start(context, &mesh)
-        .with_networks(networks.clone())
+        .with_segments(adapters::NetworkSegments(networks.clone()))
         .with_mesh(mesh.clone());
     let dns = dns::start(context, &mesh, tasks);
     let interceptor = dns

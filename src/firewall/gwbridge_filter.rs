@@ -21,11 +21,11 @@ use std::slice;
 use super::spoofing::{self, Claim, owners_set};
 use super::tables::{GWBRIDGE_TABLE, Rules};
 use crate::linux::ip_version::IpVersion::{self, V4, V6};
+use crate::linux::ip_version::NEIGHBOUR_ADVERTISEMENT;
 use crate::linux::nftables::{
     Batch, ChainKind, ConntrackStatus, Element, Family, Field, Hook, Key, KeyType,
     PRIORITY_BRIDGE_FILTER, PRIORITY_FILTER, PRIORITY_RAW, Rule,
 };
-use crate::tunnel::packet::frame::NEIGHBOUR_ADVERTISEMENT;
 
 const PREROUTING_CHAIN: &str = "prerouting";
 const FORWARD_CHAIN: &str = "forward";

@@ -58,7 +58,6 @@ use self::state::Entry;
 use crate::common::types::{NetworkId, PeerId, SegmentId};
 use crate::config::TAKEOVER_AFTER;
 use crate::mesh::Mesh;
-use crate::network::Networks;
 
 pub mod allocator;
 mod appended;
@@ -75,6 +74,7 @@ mod quorum;
 pub mod range;
 pub mod ring;
 mod scoped_subnet;
+mod segments;
 mod shell;
 pub mod state;
 mod statics;
@@ -90,6 +90,7 @@ pub use allocator::MeshCommand;
 pub use gc::{InUse, Reconciled, SegmentUsage, SwarmUsage};
 pub use pools::{CreatedPools, Pool, SubnetOrigin, SubnetPool};
 pub use scoped_subnet::ScopedSubnet;
+pub(crate) use segments::Segments;
 pub use status::{IpamState, IpamStatus, PeerShare, SubnetStatus};
 
 /// How long a request for a pool waits for Docker to create another network with the same subnet,
@@ -258,7 +259,7 @@ pub struct Ipam {
     /// The allocator, or the error that prevented it from starting.
     shared: Result<Arc<Shared>, IpamError>,
     /// Used to look up the addresses of containers on other hosts.
-    networks: Option<Networks>,
+    segments: Option<Arc<dyn Segments>>,
     /// Explains which peers are missing when there is no quorum.
     mesh: Option<Mesh>,
     /// The segment for which this handle allocates and claims the addresses of named containers.
@@ -271,7 +272,7 @@ impl Ipam {
     pub(crate) fn unavailable(reason: String) -> Self {
         Self {
             shared: Err(IpamError::Store(reason)),
-            networks: None,
+            segments: None,
             mesh: None,
             segment: None,
         }
@@ -485,7 +486,7 @@ impl Ipam {
 
     /// Returns the segment for a named container's address in `subnet`, if it has a name.
     fn named_segment(&self, subnet: IpNet) -> Option<SegmentId> {
-        let selected = || Some(self.networks.as_ref()?.segment_for_attachments(subnet));
+        let selected = || Some(self.segments.as_ref()?.segment_for_attachments(subnet));
         let segment = self.segment.clone().or_else(selected);
         segment.filter(SegmentId::is_named)
     }

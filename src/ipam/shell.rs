@@ -112,7 +112,7 @@ impl Ipam {
 
         Ok(Self {
             shared: Ok(shared),
-            networks: None,
+            segments: None,
             mesh: None,
             segment: None,
         })
@@ -517,7 +517,7 @@ mod tests {
             let state = State::new(me, config.range, 1);
             Self {
                 shared: Ok(Shared::new(config, state).0),
-                networks: None,
+                segments: None,
                 mesh: None,
                 segment: None,
             }
@@ -539,7 +539,7 @@ mod tests {
         };
         let ipam = Ipam {
             shared: Ok(shared),
-            networks: None,
+            segments: None,
             mesh: None,
             segment: None,
         };

@@ -5,6 +5,7 @@
 //! its current user.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -12,19 +13,18 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use super::allocator::Allocator;
-use super::{Granted, Ipam, IpamError};
+use super::{Granted, Ipam, IpamError, Segments};
 use crate::common::types::SegmentId;
-use crate::network::Networks;
 
 /// Time limit for finding an unused address. Docker is blocked in the meantime.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Ipam {
-    /// Makes the allocator skip addresses that are in use on `networks`, unless a specific address
+    /// Makes the allocator skip addresses that are in use on `segments`, unless a specific address
     /// is requested.
     #[must_use]
-    pub(crate) fn with_networks(mut self, networks: Networks) -> Self {
-        self.networks = Some(networks);
+    pub(crate) fn with_segments(mut self, segments: impl Segments + 'static) -> Self {
+        self.segments = Some(Arc::new(segments));
         self
     }
 
@@ -69,19 +69,20 @@ impl Ipam {
     /// Returns whether the network driver knows an endpoint with this address. Without a named
     /// `segment`, it may be on any segment with the subnet.
     pub(super) fn is_used_by_endpoint(&self, address: IpNet, segment: Option<&SegmentId>) -> bool {
-        let Some(networks) = &self.networks else {
+        let Some(segments) = &self.segments else {
             return false;
         };
 
         match segment {
-            Some(segment) => networks.is_used_on(segment, address.addr()),
-            None => networks.is_used(address),
+            Some(segment) => segments.is_used_on(segment, address.addr()),
+            None => segments.is_used(address),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
     use std::path::Path;
 
     use tokio::sync::mpsc;
@@ -90,24 +91,37 @@ mod tests {
     use crate::common::types::PeerId;
     use crate::ipam::{AddressRequest, AddressSpace, Config, PoolRequest};
 
-    /// Starts an allocator that checks addresses against the returned networks.
-    fn start(dir: &Path) -> (Ipam, Networks) {
+    /// Segments on which another host's containers have every address of this subnet.
+    #[derive(Debug)]
+    struct Occupied(IpNet);
+
+    impl Segments for Occupied {
+        fn is_used(&self, address: IpNet) -> bool {
+            self.0.contains(&address.addr())
+        }
+
+        fn is_used_on(&self, _: &SegmentId, address: IpAddr) -> bool {
+            self.0.contains(&address)
+        }
+
+        fn segment_for_attachments(&self, subnet: IpNet) -> SegmentId {
+            SegmentId::of_subnets([subnet])
+        }
+    }
+
+    fn start(dir: &Path, segments: Occupied) -> Ipam {
         let me = PeerId::from_bytes([1; 16]);
         let config = Config::new(me, "host1", "10.32.0.0/12".parse().unwrap());
         let (_events, of_mesh) = mpsc::channel(1);
-        let networks = Networks::in_memory(dir);
         let ipam = Ipam::start(config, dir, drop, of_mesh).unwrap();
-        (ipam.with_networks(networks.clone()), networks)
+        ipam.with_segments(segments)
     }
 
     #[tokio::test]
     async fn skips_remotely_used_addresses_until_exhausted() {
         let dir = tempfile::tempdir().unwrap();
-        let (ipam, networks) = start(dir.path());
         // Another host's containers have the lower half of the subnet.
-        for last in 0..8 {
-            networks.add_remote_endpoint(format!("10.6.0.{last}/28").parse().unwrap());
-        }
+        let ipam = start(dir.path(), Occupied("10.6.0.0/29".parse().unwrap()));
 
         let request = PoolRequest {
             space: AddressSpace::Local,
@@ -142,7 +156,7 @@ mod tests {
             ipam.request_address(any.clone()).await.unwrap();
         }
         let used = ipam.request_address(any.clone()).await.unwrap();
-        assert!(used.addr() < "10.6.0.8".parse::<std::net::IpAddr>().unwrap());
+        assert!(used.addr() < "10.6.0.8".parse::<IpAddr>().unwrap());
         // Rejecting an explicitly requested address is left to the network driver.
         let named = AddressRequest {
             address: "10.6.0.5".parse().ok(),

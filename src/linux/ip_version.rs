@@ -1,4 +1,4 @@
-//! The two versions of IP, and their special addresses.
+//! The two versions of IP, their special addresses, and the messages of neighbour discovery.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -7,6 +7,13 @@ use ipnet::IpNet;
 /// The link-local addresses of IPv6, which neighbour discovery uses (RFC 4291, section 2.5.6).
 pub const LINK_LOCAL: IpNet =
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
+
+/// The ICMPv6 type of a router advertisement (RFC 4861, section 4.2).
+pub const ROUTER_ADVERTISEMENT: u8 = 134;
+/// The ICMPv6 type of a neighbour solicitation (RFC 4861, section 4.3).
+pub const NEIGHBOUR_SOLICITATION: u8 = 135;
+/// The ICMPv6 type of a neighbour advertisement (RFC 4861, section 4.4).
+pub const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 
 /// A version of IP. [`nftables`](super::nftables) adds the fields of its packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

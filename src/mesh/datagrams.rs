@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::mesh::session::admission::source_key;
+use crate::common::source_key::source_key;
 
 /// The first bytes of a datagram connection. The magic number of a session differs in the last
 /// byte.

@@ -43,11 +43,7 @@ use crate::common::types::{EndpointId, Mac, NetworkId, ParseError, PeerId, Segme
 /// The option that carries a network's VNI from the swarm manager to all nodes.
 pub const VNI_OPTION: &str = "works.weave.vni";
 
-/// Placeholder container name for addresses that `weave expose` assigns to the host. It cannot
-/// collide with a real name, because container names contain no colons.
-pub const HOST: &str = "weave:expose";
-
-/// How [`HOST`] appears in messages.
+/// How [`HOST`](crate::common::types::HOST) appears in messages.
 const EXPOSED: &str = "`weave expose`";
 
 /// How to stop swarm from allocating addresses that are in use.

@@ -741,7 +741,7 @@ mod tests {
         }
 
         /// Simulates a container with `address` on another host.
-        pub(crate) fn add_remote_endpoint(&self, address: IpNet) {
+        fn add_remote_endpoint(&self, address: IpNet) {
             // Each container has its own host.
             let mut id = [9; 16];
             id[..6].copy_from_slice(&Mac::of_ip(address.addr()).octets());
@@ -802,6 +802,16 @@ mod tests {
         let started = Networks::start(config, 1500, datapath, stores, events, publish);
         // The in-memory datapath never blocks.
         started.now_or_never().unwrap()
+    }
+
+    #[tokio::test]
+    async fn address_of_a_remote_endpoint_is_used() {
+        let dir = tempfile::tempdir().unwrap();
+        let networks = Networks::in_memory(dir.path());
+        networks.add_remote_endpoint("10.6.0.2/28".parse().unwrap());
+
+        assert!(networks.is_used("10.6.0.2/28".parse().unwrap()));
+        assert!(!networks.is_used("10.6.0.3/28".parse().unwrap()));
     }
 
     #[tokio::test]

@@ -26,12 +26,12 @@ use super::tls::{Tls, TlsError};
 use super::{ApiError, ListenerStatus, ProxyStatus};
 use crate::common::quota::{Quota, Slot};
 use crate::common::socket_file::{SocketError, SocketFile};
+use crate::common::source_key::source_key;
 use crate::config::{
     DEDICATED_PROXY_SOCKET, MissingTlsFile, Paths, ProxyAddress, Settings, TlsSource,
 };
 use crate::docker::engine::{Engine, EngineError, daemon_tls};
 use crate::linux::tcp;
-use crate::mesh::session::admission::source_key;
 
 /// Maximum number of concurrent clients. Further clients wait to be accepted.
 const MAX_CONNECTIONS: usize = 400;

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::common::task::run_blocking;
+use crate::common::types::HOST;
 use crate::common::types::{EndpointId, SegmentId};
 use crate::common::warnings::Warning;
 use crate::docker::mirror::Container;
 use crate::gateway::RestrictedEndpoint;
-use crate::network::HOST;
 use crate::policy::{EGRESS, EgressStatus};
 use crate::subsystems::Subsystems;
 

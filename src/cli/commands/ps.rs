@@ -12,9 +12,10 @@ use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::{containers, terminal};
 use crate::common::lookup::{self, Ambiguous};
+use crate::common::types::HOST;
 use crate::config::Paths;
 use crate::gateway::is_transit_endpoint;
-use crate::network::{EndpointStatus, HOST};
+use crate::network::EndpointStatus;
 use crate::status::Report;
 use crate::status::render::Section;
 

@@ -4,16 +4,13 @@
 //! server. Only the response to a new query from the host therefore opens an address. Docker's
 //! response decides no more than whether a query is left to Docker.
 
-use std::sync::Arc;
-
 use hickory_proto::op::ResponseCode;
 use tracing::{debug, trace};
 
 use crate::common::types::DnsName;
 use crate::dns::answer::external::ExternalQuery;
 use crate::dns::answer::{Outcome, Parsed, error_reply};
-use crate::gateway::Restricted;
-use crate::policy::Verdict;
+use crate::dns::outbound::ContainerPolicy;
 use crate::resolver::client::{self, Transport};
 use crate::resolver::message::{Record, answers, response_code};
 
@@ -22,7 +19,7 @@ use crate::resolver::message::{Record, answers, response_code};
 /// `docker_may_know` tells whether a listed name may also be that of a container or a service.
 /// `probe` returns Docker's response to an A query for the name, if there is one in time.
 pub(super) async fn resolve(
-    container: &Arc<Restricted>,
+    container: &dyn ContainerPolicy,
     query: &[u8],
     transport: Transport,
     docker_may_know: impl FnOnce(&DnsName) -> bool,
@@ -42,7 +39,7 @@ pub(super) async fn resolve(
 
     let name = external.name();
     if let Some(name) = &name
-        && container.allowlist().resolves(name)
+        && container.allows_lookup(name)
     {
         if docker_may_know(name) && names_neighbour(container, probe.await) {
             return None;
@@ -62,13 +59,13 @@ pub(super) async fn resolve(
 
     // Docker's SERVFAIL, or REFUSED, would end a search through the domains of `resolv.conf`.
     if let Some(name) = name {
-        container.record_lookup(&name, Verdict::Denied);
+        container.record_denied(&name);
     }
     Some((external.error(ResponseCode::NXDomain), Outcome::Unknown))
 }
 
 /// Returns whether Docker's response has an address on one of the container's networks.
-fn names_neighbour(container: &Restricted, from_docker: Option<Vec<u8>>) -> bool {
+fn names_neighbour(container: &dyn ContainerPolicy, from_docker: Option<Vec<u8>>) -> bool {
     let records = from_docker.as_deref().and_then(answers).unwrap_or_default();
     let mut addresses = records.iter().filter_map(Record::address);
     addresses.any(|address| container.is_neighbour(address))
@@ -76,7 +73,7 @@ fn names_neighbour(container: &Restricted, from_docker: Option<Vec<u8>>) -> bool
 
 /// Looks up a listed name, opens its addresses, and returns the response for the container.
 async fn look_up(
-    container: &Arc<Restricted>,
+    container: &dyn ContainerPolicy,
     name: &DnsName,
     external: &ExternalQuery<'_>,
 ) -> Option<Vec<u8>> {
@@ -88,7 +85,7 @@ async fn look_up(
 
     let relayed = external.relay(&response)?;
     if relayed.has_answers {
-        container.record_lookup(name, Verdict::Allowed);
+        container.record_allowed(name);
     }
     if !relayed.addresses.is_empty()
         && let Err(error) = container.open(name.clone(), relayed.addresses).await

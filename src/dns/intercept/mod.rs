@@ -34,7 +34,7 @@ use crate::common::backoff::Backoff;
 use crate::common::task::blocking;
 use crate::common::tick;
 use crate::common::types::EndpointId;
-use crate::gateway::Egress;
+use crate::dns::outbound::OutboundPolicy;
 use crate::linux::netns::NetNs;
 use crate::sandbox::{self, Installation, MountedSandbox, Mounts, Outcomes};
 
@@ -71,7 +71,7 @@ pub(crate) struct Interceptor {
 #[derive(Debug)]
 struct Context {
     shared: Arc<Shared>,
-    egress: Egress,
+    egress: Box<dyn OutboundPolicy>,
     sandboxes: watch::Receiver<Sandboxes>,
     started: Instant,
     /// Requests an early renewal of all leases.
@@ -90,7 +90,11 @@ impl Interceptor {
     ///
     /// # Errors
     /// Fails if the thread or its runtime cannot be created.
-    pub(crate) fn start(dns: &Dns, mounts: Mounts, egress: Egress) -> io::Result<Self> {
+    pub(crate) fn start(
+        dns: &Dns,
+        mounts: Mounts,
+        egress: Box<dyn OutboundPolicy>,
+    ) -> io::Result<Self> {
         let (sandboxes, receiver) = watch::channel(Sandboxes::new());
         let renewal = Arc::new(Notify::new());
         let context = Arc::new(Context {
@@ -212,7 +216,7 @@ impl Context {
     ) -> Result<(), RedirectError> {
         let responder = Responder {
             shared: &self.shared,
-            egress: &self.egress,
+            egress: self.egress.as_ref(),
             sandboxes: &self.sandboxes,
             path: &path,
             redirect: &redirect,

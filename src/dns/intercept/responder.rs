@@ -25,8 +25,8 @@ use crate::dns::Shared;
 use crate::dns::answer::intercepted::{self, Intercepted, Interception};
 use crate::dns::answer::{MAX_QUERY_SIZE, Outcome, Parsed, Scratch, Zone};
 use crate::dns::counters::IGNORED;
+use crate::dns::outbound::OutboundPolicy;
 use crate::dns::sandbox::{Sandbox, Sandboxes};
-use crate::gateway::Egress;
 use crate::linux::transparent::Addresses;
 use crate::resolver::client::{Transport, read_message, write_message};
 use crate::resolver::message::HEADER;
@@ -57,7 +57,7 @@ const ERROR_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Responder<'a> {
     pub(super) shared: &'a Shared,
-    pub(super) egress: &'a Egress,
+    pub(super) egress: &'a dyn OutboundPolicy,
     pub(super) sandboxes: &'a watch::Receiver<Sandboxes>,
     /// The sandbox's key in `sandboxes`.
     pub(super) path: &'a Path,
@@ -308,7 +308,7 @@ impl Responder<'_> {
                 .is_none_or(|sandbox| sandbox.docker_may_know(name))
         };
         egress::resolve(
-            &container,
+            container.as_ref(),
             query,
             transport,
             docker_may_know,

@@ -12,12 +12,23 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use super::*;
 use crate::common::store::Store;
 use crate::common::types::SegmentId;
+use crate::dns::ContainerPolicy;
 use crate::dns::{
     Binding, DnsConfig, LocalContainer, OtherNames, Sandbox, SandboxNetwork, Sandboxes,
 };
 use crate::linux::netns::tests::{eventually, sh};
 use crate::linux::nftables::tests::{nft, reload_ruleset};
 use crate::mesh::MeshEvent;
+
+/// A host on which no container has outbound policy.
+#[derive(Debug)]
+struct Unrestricted;
+
+impl OutboundPolicy for Unrestricted {
+    fn container(&self, _: &Path) -> Option<Box<dyn ContainerPolicy>> {
+        None
+    }
+}
 
 /// Generous, to tolerate a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -70,7 +81,7 @@ impl Fixture {
         let (mounts, _joined) = runtime.block_on(async { Mounts::for_test(&path) });
 
         let fixture = Self {
-            interceptor: Interceptor::start(&dns, mounts, Egress::for_test(dir.path())).unwrap(),
+            interceptor: Interceptor::start(&dns, mounts, Box::new(Unrestricted)).unwrap(),
             dns,
             path,
             dir,

@@ -14,11 +14,11 @@ use crate::gateway::addresses::Slot;
 use crate::gateway::layout::Layout;
 use crate::linux::ip_version::IpVersion::{self, V6};
 use crate::linux::ip_version::LINK_LOCAL;
+use crate::linux::ip_version::{
+    NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_ADVERTISEMENT,
+};
 use crate::linux::nftables::{
     Batch, ChainKind, Element, Family, Field, Hook, KeyType, PRIORITY_BRIDGE_FILTER, Rule,
-};
-use crate::tunnel::packet::frame::{
-    NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_ADVERTISEMENT,
 };
 
 pub(super) const TABLE: &str = "weave-routed";

@@ -10,6 +10,7 @@ use tracing::debug;
 
 use super::context::Context;
 use crate::common::subnet::overlap;
+use crate::common::types::HOST;
 use crate::ipam::holder::Holder;
 use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, SubnetOrigin, SubnetPool, subnet_v6};
 use crate::ipam::range::address;
@@ -17,7 +18,6 @@ use crate::ipam::state::{AddressKey, Entry};
 use crate::ipam::{
     AddressRequest, AddressSpace, CreatedPools, InUse, IpamError, Pool, PoolRequest,
 };
-use crate::network::HOST;
 
 /// Window for detecting a pool that overlaps a network on the host.
 ///

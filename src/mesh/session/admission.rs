@@ -7,11 +7,12 @@
 //! additionally caps the number of handshakes in progress.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::ConnId;
 use super::refusal::Penalty;
+use crate::common::source_key::source_key;
 
 /// Maximum number of inbound handshakes in progress.
 const MAX_HALF_OPEN: usize = 128;
@@ -138,17 +139,6 @@ impl HandshakeLimiter {
     }
 }
 
-/// Returns the rate-limiting key for an address. For IPv6 this is the /64 prefix, because one host
-/// can use every address in it (RFC 4291, section 2.5.4). Any local user can use every loopback
-/// address.
-pub(crate) fn source_key(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        address if address.is_loopback() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address => address,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -268,13 +258,6 @@ mod tests {
         assert!(admission.begin(ConnId(1), source(0), || false, now));
         assert!(admission.begin(ConnId(2), source(2000), || true, now));
         assert!(admission.begin(ConnId(3), source(2001), || false, now + SHARED_FAILURE_COST));
-    }
-
-    #[test]
-    fn all_loopback_addresses_count_as_one() {
-        let keys = ["127.0.0.1", "127.9.8.7", "::1", "::ffff:127.2.0.1"];
-        let keys = BTreeSet::from(keys.map(|text| source_key(text.parse().unwrap())));
-        assert_eq!(keys.len(), 1);
     }
 
     #[test]

@@ -8,9 +8,10 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::common::types::HOST;
 use crate::common::types::{EndpointId, Mac, SegmentId};
 use crate::network::record::EndpointRecord;
-use crate::network::{EXPOSED, EndpointSpec, HOST};
+use crate::network::{EXPOSED, EndpointSpec};
 
 /// An endpoint on this host, as it is persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

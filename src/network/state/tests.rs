@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::super::{EncryptionSettings, HOST, NetworkOptions, Pool, SharedPeers, Transport};
+use super::super::{EncryptionSettings, NetworkOptions, Pool, SharedPeers, Transport};
 use super::vni::vni_of;
 use super::*;
 use crate::common::forwarding::{Forwarding, MacTable, Via};
+use crate::common::types::HOST;
 use crate::network::record::EndpointRecord;
 
 fn endpoint_spec(network: &str, id: &str, ip: &str) -> EndpointSpec {

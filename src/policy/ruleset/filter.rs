@@ -15,11 +15,11 @@ use super::packet::{Direction, IcmpTypes, View, port_name, to_group, versions};
 use super::peers::Peers;
 use super::replies::Replies;
 use crate::linux::ip_version::IpVersion::{self, V6};
+use crate::linux::ip_version::{NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION};
 use crate::linux::nftables::packet::TCP;
 use crate::linux::nftables::{Field, Rule, Verdict, octets};
 use crate::policy::compiler::{Filter, PortRules};
 use crate::policy::counters::{FlowSet, Reason};
-use crate::tunnel::packet::frame::{NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION};
 
 /// The multicast addresses (RFC 5771 and RFC 4291).
 const MULTICAST: [IpNet; 2] = [

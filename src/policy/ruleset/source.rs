@@ -20,12 +20,12 @@ use super::{count, fragments, headers, peers};
 use crate::firewall::spoofing::{self, NEIGHBOUR_TARGET};
 use crate::linux::ip_version::IpVersion::{self, V4, V6};
 use crate::linux::ip_version::LINK_LOCAL;
+use crate::linux::ip_version::{
+    NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_ADVERTISEMENT,
+};
 use crate::linux::nftables::{Field, KeyType, Rule, Verdict, octets};
 use crate::policy::compiler::PortRules;
 use crate::policy::counters::{CounterSet, Reason};
-use crate::tunnel::packet::frame::{
-    NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_ADVERTISEMENT,
-};
 
 /// The chains that count and drop a frame at its sender's port and at its receiver's.
 const SPOOFED: &str = "spoofed";

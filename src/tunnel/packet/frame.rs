@@ -13,11 +13,6 @@ pub(crate) const UDP: u8 = 17;
 pub(crate) const ICMP: u8 = 1;
 pub(crate) const ICMP6: u8 = 58;
 
-// ICMPv6 types of neighbour discovery (RFC 4861, sections 4.2 to 4.4).
-pub(crate) const ROUTER_ADVERTISEMENT: u8 = 134;
-pub(crate) const NEIGHBOUR_SOLICITATION: u8 = 135;
-pub(crate) const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
-
 const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 const ETHERTYPE_VLAN: [u16; 2] = [0x8100, 0x88a8];

@@ -1,0 +1,42 @@
+//! The interface through which outbound policy decides on a container's external lookups.
+
+use std::error::Error;
+use std::fmt::Debug;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use futures_util::future::BoxFuture;
+
+use crate::common::types::DnsName;
+
+/// Finds the containers that have outbound policy.
+pub(crate) trait OutboundPolicy: Debug + Send + Sync {
+    /// Returns the policy of the container whose network namespace is at `sandbox`, if it has one.
+    fn container(&self, sandbox: &Path) -> Option<Box<dyn ContainerPolicy>>;
+}
+
+/// The outbound policy of one container. No method may block, because containers share a thread.
+pub(crate) trait ContainerPolicy: Send + Sync {
+    /// Returns whether the container may look up the external `name`.
+    fn allows_lookup(&self, name: &DnsName) -> bool;
+
+    /// Returns whether `address` is on one of the container's networks.
+    fn is_neighbour(&self, address: IpAddr) -> bool;
+
+    /// Returns the DNS servers that Docker would forward the container's queries to.
+    fn name_servers(&self) -> Vec<SocketAddr>;
+
+    /// Records an allowed lookup of a name that exists.
+    fn record_allowed(&self, name: &DnsName);
+
+    /// Records a denied lookup.
+    fn record_denied(&self, name: &DnsName);
+
+    /// Lets the container connect to the `addresses` of `name`, as far as its policy allows.
+    /// Completes once the kernel passes that traffic, or has rejected the change.
+    fn open(
+        &self,
+        name: DnsName,
+        addresses: Vec<IpAddr>,
+    ) -> BoxFuture<'_, Result<(), Box<dyn Error + Send + Sync>>>;
+}

@@ -1,0 +1,21 @@
+//! The queries that the allocator makes about segments and their endpoints.
+
+use std::fmt::Debug;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use crate::common::types::SegmentId;
+
+/// A view of the segments, with the endpoints of all hosts.
+pub(crate) trait Segments: Debug + Send + Sync {
+    /// Returns whether an endpoint has `address` on a segment that a new local container with that
+    /// address would join. The prefix length is that of the subnet.
+    fn is_used(&self, address: IpNet) -> bool;
+
+    /// Returns whether an endpoint on `segment` has `address`.
+    fn is_used_on(&self, segment: &SegmentId, address: IpAddr) -> bool;
+
+    /// Returns the segment that `weave attach` joins for an address in `subnet`.
+    fn segment_for_attachments(&self, subnet: IpNet) -> SegmentId;
+}
