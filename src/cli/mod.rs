@@ -294,6 +294,8 @@ enum Command {
 
 /// Runs the command in `args`, which starts with the program name, and returns its exit code.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    process::panic_hook::install();
+
     let args: Vec<_> = args.into_iter().collect();
     if let Some(message) = retired::explain(&args) {
         eprintln!("weave: {message}");

@@ -1,8 +1,6 @@
-//! Log output of the daemon, including its panics.
+//! Log output of the daemon.
 
-use std::backtrace::Backtrace;
-use std::io::{self, IsTerminal, Write};
-use std::{panic, thread};
+use std::io::{self, IsTerminal};
 
 use tracing::{Level, Metadata};
 use tracing_subscriber::filter::{FilterExt, filter_fn};
@@ -31,7 +29,7 @@ impl std::fmt::Debug for FilterHandle {
     }
 }
 
-/// Installs the global log subscriber, which writes to stderr, and the panic hook.
+/// Installs the global log subscriber, which writes to stderr.
 ///
 /// In the plugin, dockerd and the supervisor add their own timestamps to each line, and dockerd
 /// logs stdout as `info` and stderr as `error`. The plugin therefore omits timestamps and writes
@@ -50,7 +48,6 @@ pub(super) fn start(filter: &LogFilter, in_plugin: bool) -> FilterHandle {
 
     let (filter, handle) = reload::Layer::new(with_spans(filter));
     registry().with(output.with_filter(filter)).init();
-    log_panics();
     FilterHandle(handle)
 }
 
@@ -65,26 +62,13 @@ fn with_spans(filter: &LogFilter) -> BoxedFilter {
     Box::new(filter.targets().or(spans))
 }
 
-/// Prints a backtrace for every panic. `RUST_BACKTRACE` cannot be set in a plugin, and a crash may
-/// be hard to reproduce.
-fn log_panics() {
-    panic::set_hook(Box::new(|panic| {
-        let thread = thread::current();
-        let name = thread.name().unwrap_or("<unnamed>");
-
-        // Bypass the subscriber, in which the panic may have occurred. The message comes first in
-        // case the backtrace fails. A failed write cannot be reported anywhere.
-        let mut stderr = io::stderr().lock();
-        let _ = writeln!(stderr, "thread '{name}' {panic}");
-        let _ = write!(stderr, "stack backtrace:\n{}", Backtrace::force_capture());
-    }));
-}
-
 #[cfg(test)]
 mod tests {
+    use std::os::unix::process::ExitStatusExt;
     use std::process::Command;
 
     use super::*;
+    use crate::cli::process::panic_hook;
     use crate::common::spans;
     use crate::config::{Paths, Settings};
 
@@ -92,24 +76,34 @@ mod tests {
     const CHILD_VARIABLE: &str = "LOGGING_TEST_CHILD";
 
     #[test]
-    fn warnings_have_spans_and_panics_have_backtraces() {
+    fn warnings_have_spans_and_a_panicking_thread_aborts() {
         if std::env::var_os(CHILD_VARIABLE).is_some() {
             let args = ["--log-level=warn".to_owned()];
             let (settings, _) =
                 Settings::load(std::iter::empty(), &args, &Paths::below("/nonexistent"));
+            panic_hook::install();
             start(&settings.log_level, true);
             let _span = spans::endpoint("n1", "e1").entered();
             tracing::info!("hidden");
             tracing::warn!("shown");
-            panic!("on purpose");
+
+            // Like a task that is never awaited, this thread's failure would otherwise go unnoticed.
+            let _ = std::thread::spawn(|| panic!("on purpose")).join();
+            return;
         }
-        let name = "cli::process::logging::tests::warnings_have_spans_and_panics_have_backtraces";
+        let name =
+            "cli::process::logging::tests::warnings_have_spans_and_a_panicking_thread_aborts";
+        // The directory receives the core dump, if those are enabled.
+        let dir = tempfile::tempdir().unwrap();
         let output = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", name, "--nocapture"])
             .env(CHILD_VARIABLE, "1")
             .env_remove("RUST_BACKTRACE")
+            .current_dir(&dir)
             .output()
             .unwrap();
+        assert_eq!(output.status.signal(), Some(libc::SIGABRT));
+
         let stdout = String::from_utf8_lossy(&output.stdout);
         let warning = "WARN network{id=n1}:endpoint{id=e1}: shown";
         assert!(

@@ -1,4 +1,5 @@
 //! Runs the daemon in this process.
 
 mod logging;
+pub(super) mod panic_hook;
 pub(super) mod start;
