@@ -65,12 +65,12 @@ pub fn records(
             continue;
         }
 
-        let (running, ready, exclusive_on) = (1_u32, 1_u32, Vec::<SegmentId>::new());
+        let (running, ready, crashing) = (1_u32, 1_u32, 0_u32);
         let service = format!("{}/{}", container.project(), container.service());
         add(
             Kind::PLACEMENT,
             &service,
-            encode(&(running, ready, exclusive_on)),
+            encode(&(running, ready, crashing)),
         );
         if options.names {
             add(Kind::NAME, &id, container.names());

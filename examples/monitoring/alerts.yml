@@ -32,12 +32,6 @@ groups:
         annotations:
           summary: "Service {{ $labels.service }} keeps crashing on {{ $labels.instance }}"
           remedy: "On that host, find the container with docker ps and the cause with docker logs."
-      - alert: WeaveServiceDiverges
-        expr: max by (service) (weave_service_diverging_hosts)
-        for: 1m
-        annotations:
-          summary: "Service {{ $labels.service }} runs on {{ $value }} hosts, each with a volume of its own"
-          remedy: "Remove the copy that should not run. If all are intended, give them the label works.weave.replicated=true."
       - alert: WeaveMeshInTwo
         expr: count(weave_build_info) > min(weave_peers{reachable="true"})
         for: 5m

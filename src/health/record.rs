@@ -1,12 +1,10 @@
 //! The gossip records that carry a host's observations (`docs/development/protocol.md`).
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::common::types::{PeerId, SegmentId};
+use crate::common::types::PeerId;
 use crate::mesh::codec;
 use crate::network::PathFault;
 
@@ -19,8 +17,6 @@ pub(crate) struct Placement {
     pub containers: u32,
     /// How many of them are running, and not starting, unhealthy, paused or crashing.
     pub ready: u32,
-    /// The segments on which the service expects to be the only copy, because it has a volume.
-    pub exclusive_on: BTreeSet<SegmentId>,
     /// How many of the containers keep crashing.
     pub crashing: u32,
 }
@@ -45,11 +41,6 @@ pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
     codec::decode(FORMAT_VERSION, value).ok()
 }
 
-/// Like [`decode`], but also accepts the shorter form without [`Placement::crashing`].
-pub(super) fn decode_placement(value: &[u8]) -> Option<Placement> {
-    decode(value).or_else(|| decode(&[value, &[0]].concat()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -63,24 +54,12 @@ mod tests {
             [Kind::PLACEMENT.0, Kind::CONDITION.0],
         );
 
-        let mut placement = Placement {
+        let placement = Placement {
             containers: 3,
             ready: 2,
-            exclusive_on: [SegmentId::of_name("web")].into(),
             crashing: 1,
         };
-        assert_format(
-            "record/placement-crashing",
-            &placement,
-            encode,
-            decode_placement,
-        );
-
-        let value = encode(&placement);
-        let shorter = &value[..value.len() - 1];
-        assert_bytes("record/placement", shorter);
-        placement.crashing = 0;
-        assert_eq!(decode_placement(shorter), Some(placement));
+        assert_format("record/placement", &placement, encode, decode);
 
         let peer = |byte| PeerId::from_bytes([byte; 16]);
         let condition = Condition {

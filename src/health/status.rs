@@ -31,9 +31,6 @@ pub(crate) struct ServiceHealth {
     pub name: String,
     /// The hosts that run it.
     pub hosts: Vec<ServiceHost>,
-    /// The hosts that run it on the same network, each with a volume of its own. Empty unless there
-    /// are several.
-    pub diverging_hosts: Vec<PeerId>,
 }
 
 /// The containers of a service on one host.

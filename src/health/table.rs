@@ -9,7 +9,7 @@ use super::record::{self, Condition, Placement};
 use super::status::{
     AddressUsage, FaultyPath, FullNetwork, HealthStatus, LostHost, ServiceHealth, ServiceHost,
 };
-use crate::common::types::{PeerId, SegmentId};
+use crate::common::types::PeerId;
 use crate::mesh::{Kind, MeshEvent, Presence, Records};
 use crate::network::PathFault;
 
@@ -217,7 +217,7 @@ impl Table {
         {
             let (services, presence) = &host.services;
             for (name, value) in services.iter() {
-                if let Some(placement) = record::decode_placement(value) {
+                if let Some(placement) = record::decode(value) {
                     let reachable = *presence == Presence::Reachable;
                     by_name
                         .entry(name)
@@ -271,12 +271,10 @@ fn log_changes(old: &Condition, new: &Condition) {
 /// Combines the placements of a service, each given with its host and whether that is reachable.
 fn service(name: &[u8], placements: Vec<(PeerId, bool, Placement)>) -> ServiceHealth {
     let mut hosts = Vec::new();
-    let mut claims = BTreeMap::<SegmentId, Vec<PeerId>>::new();
     for (peer, reachable, placement) in placements {
         let Placement {
             containers,
             ready,
-            exclusive_on,
             crashing,
         } = placement;
         hosts.push(ServiceHost {
@@ -286,21 +284,11 @@ fn service(name: &[u8], placements: Vec<(PeerId, bool, Placement)>) -> ServiceHe
             ready,
             crashing,
         });
-
-        // A second copy is the usual way to replace one on a dead host.
-        if reachable {
-            for segment in exclusive_on {
-                claims.entry(segment).or_default().push(peer);
-            }
-        }
     }
 
-    let contested = claims.into_values().filter(|peers| peers.len() > 1);
-    let diverging: BTreeSet<_> = contested.flatten().collect();
     ServiceHealth {
         name: printable(name),
         hosts,
-        diverging_hosts: diverging.into_iter().collect(),
     }
 }
 
@@ -349,11 +337,10 @@ mod tests {
         }
     }
 
-    fn database_on(network: &str) -> Observations {
+    fn database() -> Observations {
         let placement = Placement {
             containers: 1,
             ready: 1,
-            exclusive_on: [SegmentId::of_name(network)].into(),
             crashing: 0,
         };
         Observations {
@@ -372,7 +359,7 @@ mod tests {
     #[test]
     fn a_host_is_lost_with_its_services_once_it_has_failed() {
         let mut pair = Pair::new();
-        pair.other.set_observations(database_on("web"));
+        pair.other.set_observations(database());
 
         for (presence, ready, lost) in [
             (Presence::Reachable, 1, 0),
@@ -408,36 +395,13 @@ mod tests {
     fn a_host_that_has_left_is_not_missed() {
         let mut pair = Pair::new();
         pair.other.set_leaving(true);
-        pair.other.set_observations(database_on("web"));
+        pair.other.set_observations(database());
 
         let expected = HealthStatus {
             departed_hosts: vec![OTHER],
             ..HealthStatus::default()
         };
         assert_eq!(pair.status(Presence::Failed), expected);
-    }
-
-    #[test]
-    fn volumes_diverge_only_on_a_common_network_of_reachable_hosts() {
-        let mut pair = Pair::new();
-        pair.own.set_observations(database_on("web"));
-
-        pair.other.set_observations(database_on("staging"));
-        assert_eq!(
-            pair.status(Presence::Reachable).services[0].diverging_hosts,
-            []
-        );
-
-        pair.other.set_observations(database_on("web"));
-        assert_eq!(
-            pair.status(Presence::Reachable).services[0].diverging_hosts,
-            [OWN, OTHER]
-        );
-
-        assert_eq!(
-            pair.status(Presence::Missing).services[0].diverging_hosts,
-            []
-        );
     }
 
     #[test]

@@ -19,8 +19,6 @@ pub(crate) const DNS_OPTION: &str = "works.weave.dns";
 pub(crate) const MULTICAST_OPTION: &str = "works.weave.multicast";
 /// The option that, if false, sends multicast and ARP requests to all hosts.
 pub(crate) const PRUNE_OPTION: &str = "works.weave.prune";
-/// The label that declares that a service with a volume is meant to run on several hosts.
-pub(crate) const REPLICATED: &str = "works.weave.replicated";
 
 const PREFIX: &str = "works.weave.";
 
@@ -34,7 +32,7 @@ const ROLE_LABEL: &str = "works.weave.role";
 const MAX_EDITS: usize = 2;
 
 /// Every key, with the places in which it has an effect.
-const KEYS: [(&str, &[Place]); 13] = [
+const KEYS: [(&str, &[Place]); 12] = [
     (ADDRESSES, &[Place::ContainerLabel]),
     (ALLOW, &[Place::ContainerLabel, Place::NetworkOption]),
     (AUDIT, &[Place::ContainerLabel, Place::NetworkOption]),
@@ -49,7 +47,6 @@ const KEYS: [(&str, &[Place]); 13] = [
     (NAME_OPTION, &[Place::NetworkOption, Place::IpamOption]),
     (PRUNE_OPTION, &[Place::NetworkOption]),
     (PUBLISH, &[Place::ContainerLabel]),
-    (REPLICATED, &[Place::ContainerLabel]),
     (VNI_OPTION, &[Place::NetworkOption]),
 ];
 
@@ -248,7 +245,7 @@ mod tests {
             hint(Place::ContainerLabel, "works.weave.deny").unwrap(),
             format!(
                 "the known ones are {ADDRESSES}, {ALLOW}, {AUDIT}, {EGRESS}, {FIXED_IP}, {GATEWAY}, \
-                 {PUBLISH}, {REPLICATED}"
+                 {PUBLISH}"
             )
         );
     }

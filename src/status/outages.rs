@@ -10,8 +10,7 @@ use super::render::{abridged, duration};
 use super::report::Report;
 use crate::common::nicknames::Nicknames;
 use crate::common::warnings::Warning;
-use crate::health::{FaultyPath, HealthStatus, ServiceHealth};
-use crate::labels::keys::REPLICATED;
+use crate::health::{FaultyPath, HealthStatus};
 use crate::network::PathFault;
 use crate::tunnel::path::probe::BASE_PLPMTU;
 
@@ -29,7 +28,6 @@ pub(crate) fn find(report: &Report) -> Vec<Warning> {
         paths(PathFault::Down),
         crashing_services(health, names),
         closed_ports(report, names),
-        diverging_volumes(health, names),
         full_networks(health, names),
         paths(PathFault::Lossy),
     ];
@@ -146,37 +144,6 @@ fn closed_ports(report: &Report, names: &Nicknames) -> Option<Warning> {
     )
 }
 
-fn diverging_volumes(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
-    let describe = |service: &ServiceHealth| {
-        let hosts = list(
-            service
-                .diverging_hosts
-                .iter()
-                .map(|peer| names.unique(*peer)),
-        );
-        format!("{} (on {hosts})", service.name)
-    };
-    let diverging = health
-        .services
-        .iter()
-        .filter(|s| !s.diverging_hosts.is_empty());
-    let services = list(diverging.map(describe));
-    if services.is_empty() {
-        return None;
-    }
-
-    Some(Warning::new(
-        format!(
-            "a service with a volume runs on several hosts, so its clients see different data: \
-             {services}"
-        ),
-        format!(
-            "remove the copy that should not run, for example with `docker compose rm --stop \
-             SERVICE` on its host; if all are intended, give them the label {REPLICATED}=true"
-        ),
-    ))
-}
-
 fn full_networks(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
     let mut hosts = BTreeMap::<_, BTreeSet<_>>::new();
     for full in &health.full_networks {
@@ -291,8 +258,6 @@ mod tests {
                 "host node3 has been unreachable for 1m 15s; services that are down: shop/api; \
                  services that still run elsewhere: shop",
                 "a service keeps crashing: shop/cache (on node1)",
-                "a service with a volume runs on several hosts, so its clients see different \
-                 data: shop/db (on node1, node2)",
                 "containers cannot start, because a network has no free address: web (all 5 in \
                  use; on node2)",
                 "packets are being lost between node1 and node2 (about 15 %)",
@@ -300,7 +265,7 @@ mod tests {
             ]
         );
         assert!(
-            warnings(&report)[5]
+            warnings(&report)[4]
                 .remedy
                 .starts_with("allow UDP port 6783 ")
         );

@@ -643,10 +643,7 @@ pub(crate) mod examples {
                 service("shop", &[2, 3]),
                 service("shop/api", &[3]),
                 crashing_service("shop/cache", 1),
-                ServiceHealth {
-                    diverging_hosts: vec![one, two],
-                    ..service("shop/db", &[1, 2])
-                },
+                service("shop/db", &[1, 2]),
             ],
             lost_hosts: vec![LostHost {
                 peer: three,
@@ -679,7 +676,6 @@ pub(crate) mod examples {
         ServiceHealth {
             name: name.into(),
             hosts: hosts.iter().map(host).collect(),
-            diverging_hosts: Vec::new(),
         }
     }
 

@@ -289,11 +289,6 @@ pub(crate) struct PortBinding {
 
 /// A volume or bind mount of a container.
 pub(crate) struct Mount {
-    /// The volume's driver. Empty for other mounts.
-    pub driver: String,
-    /// Whether the container may write to it.
-    #[serde(rename = "RW")]
-    pub is_writable: bool,
     /// The path on the host.
     pub source: PathBuf,
     /// The path in the container.
@@ -316,8 +311,6 @@ pub(crate) struct ContainerDetail {
     /// The host-dependent configuration.
     pub host_config: HostConfig,
     pub network_settings: NetworkSettings,
-    /// The volumes and bind mounts.
-    pub mounts: Vec<Mount>,
 }
 
 /// The response to `GET /images/ID/json`.

@@ -45,8 +45,6 @@ pub(crate) struct Container {
     pub network_mode: String,
     /// Whether any of the container's ports is published on the host.
     pub publishes_ports: bool,
-    /// Whether the container can write to a volume of the driver `local`.
-    pub has_local_volume: bool,
     /// Fields that lists omit; `None` until the container has been inspected.
     pub detail: Option<Detail>,
 }
@@ -113,7 +111,6 @@ impl Container {
             attachments: attachments(container.network_settings),
             network_mode: container.host_config.network_mode,
             publishes_ports: container.ports.iter().any(|port| port.public_port != 0),
-            has_local_volume: has_local_volume(&container.mounts),
             labels: container.labels,
             image: container.image_id,
             id: container.id,
@@ -132,7 +129,6 @@ impl Container {
             attachments: attachments(container.network_settings),
             network_mode: container.host_config.network_mode,
             publishes_ports,
-            has_local_volume: has_local_volume(&container.mounts),
             labels: container.config.labels,
             image: container.image,
             id: container.id,
@@ -217,12 +213,6 @@ fn attachments(settings: engine::NetworkSettings) -> Vec<EndpointSettings> {
         ..attachment
     };
     settings.networks.into_values().map(plain).collect()
-}
-
-fn has_local_volume(mounts: &[engine::Mount]) -> bool {
-    mounts
-        .iter()
-        .any(|mount| mount.driver == "local" && mount.is_writable)
 }
 
 fn state(state: &str, health: &str) -> TaskState {

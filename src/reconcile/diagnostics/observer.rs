@@ -18,7 +18,6 @@ use super::probes::sandboxes::SandboxProbe;
 use super::snapshot::{Connected, Labelled, Snapshot};
 use crate::attach::AttachedEndpoints;
 use crate::common::labels::ContainerLabels;
-use crate::common::types::SegmentId;
 use crate::docker::engine::{EngineError, Network};
 use crate::docker::mirror::{Container, Containers, Query, Restarted};
 use crate::gateway::has_gateway_label;
@@ -319,13 +318,9 @@ async fn connected(
     all.extend(restarted.iter().map(|(id, one)| (id, &one.container)));
     all.extend(containers.running().map(|one| (&one.id, one)));
 
-    let mut segments = BTreeMap::<String, BTreeSet<_>>::new();
-    for attached in daemon.attachments.endpoints().borrow().values() {
-        let owner = attached.owner().to_owned();
-        segments
-            .entry(owner)
-            .or_default()
-            .insert(attached.segment.clone());
+    let mut attached = BTreeSet::new();
+    for endpoint in daemon.attachments.endpoints().borrow().values() {
+        attached.insert(endpoint.owner().to_owned());
     }
     let joined = daemon.networks.joined().borrow().clone();
     let settled: BTreeSet<_> = previous.running().map(|container| &container.id).collect();
@@ -339,17 +334,18 @@ async fn connected(
             image,
             ..
         } = &**container;
-        let mut segments = segments.remove(id).unwrap_or_default();
-        let endpoints = container.endpoints().filter_map(|(id, _)| joined.get(&id));
-        segments.extend(endpoints.map(|endpoint| endpoint.segment.clone()));
+        let mut is_connected = attached.contains(id)
+            || container
+                .endpoints()
+                .any(|(id, _)| joined.contains_key(&id));
 
         let restarted = restarted.get(id);
-        if segments.is_empty() && restarted.is_some_and(|one| one.is_waiting || one.is_crashing) {
-            segments = segments_between_runs(daemon, snapshot, container);
+        if !is_connected && restarted.is_some_and(|one| one.is_waiting || one.is_crashing) {
+            is_connected = is_connected_between_runs(daemon, snapshot, container);
         }
 
         let is_new = previous.is_known() && !settled.contains(id) && restarted.is_none();
-        if segments.is_empty() || is_new || containers.is_stopping(container) {
+        if !is_connected || is_new || containers.is_stopping(container) {
             continue;
         }
 
@@ -357,34 +353,30 @@ async fn connected(
         connected.push(Connected {
             container: Arc::clone(container),
             identity: Identity::new(name, ContainerLabels::new(labels, image.as_ref())),
-            segments,
             is_crashing: restarted.is_some_and(|restarted| restarted.is_crashing),
         });
     }
     Ok(connected)
 }
 
-/// Returns the segments of a container that has no endpoints, because it waits for a restart.
-fn segments_between_runs(
+/// Returns whether a container belongs to one of our networks, although it has no endpoints while
+/// it waits for a restart.
+fn is_connected_between_runs(
     daemon: &Subsystems,
     snapshot: &Snapshot,
     container: &Container,
-) -> BTreeSet<SegmentId> {
-    let mut segments = BTreeSet::new();
+) -> bool {
     for attachment in &container.attachments {
         if let Ok(network) = attachment.network_id.parse()
-            && let Some(spec) = daemon.networks.spec(&network)
+            && daemon.networks.spec(&network).is_some()
         {
-            segments.insert(spec.segment());
+            return true;
         }
     }
 
     // Docker knows nothing of `weave attach`, and removes a swarm network with its last endpoint.
-    let mut known = snapshot.connected.iter();
-    if segments.is_empty()
-        && let Some(known) = known.find(|known| known.container.id == container.id)
-    {
-        segments.clone_from(&known.segments);
-    }
-    segments
+    snapshot
+        .connected
+        .iter()
+        .any(|known| known.container.id == container.id)
 }

@@ -8,7 +8,7 @@ use ipnet::Ipv4Net;
 
 use super::probes::sandboxes::MissingSandboxes;
 use crate::common::labels::LabelMap;
-use crate::common::types::{EndpointId, PeerId, SegmentId};
+use crate::common::types::{EndpointId, PeerId};
 use crate::docker::engine::{Network, SwarmInfo, Version};
 use crate::docker::mirror::{Container, Containers, ServiceKeys};
 use crate::gateway::PortStatus;
@@ -64,7 +64,6 @@ pub(super) struct Snapshot {
 pub(super) struct Connected {
     pub container: Arc<Container>,
     pub identity: Identity,
-    pub segments: BTreeSet<SegmentId>,
     pub is_crashing: bool,
 }
 

@@ -64,16 +64,6 @@ fn outages(metrics: &mut Snapshot, report: &Report) {
             .lost_services()
             .map(|service| (labels(&[("service", &service.name)]), 1)),
     );
-
-    let diverging = health
-        .services
-        .iter()
-        .filter(|s| !s.diverging_hosts.is_empty());
-    metrics.gauges(
-        "weave_service_diverging_hosts",
-        "Hosts that run the same service with a volume of their own, if there are several",
-        diverging.map(|s| (labels(&[("service", &s.name)]), s.diverging_hosts.len())),
-    );
 }
 
 fn paths(metrics: &mut Snapshot, report: &Report) {

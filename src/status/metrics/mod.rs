@@ -711,7 +711,6 @@ mod tests {
             r#"weave_peer_lost{peer="node3",id="0303030303"} 1"#,
             r#"weave_service_lost{service="shop/api"} 1"#,
             r#"weave_service_crashing_containers{service="shop/cache"} 1"#,
-            r#"weave_service_diverging_hosts{service="shop/db"} 2"#,
             r#"weave_peer_path_fault{peer="node2",id="0202020202",fault="lossy"} 1"#,
             r#"weave_network_used_addresses{network="web"} 3"#,
             r#"weave_service_containers{service="shop/db",ready="true"} 1"#,

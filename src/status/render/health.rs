@@ -97,7 +97,7 @@ fn services(report: &Report, limit: usize, text: &mut Text) {
 }
 
 fn is_healthy(service: &ServiceHealth) -> bool {
-    service.ready() == service.containers() && service.diverging_hosts.is_empty()
+    service.ready() == service.containers()
 }
 
 fn hosts(report: &Report, limit: usize, text: &mut Text) {

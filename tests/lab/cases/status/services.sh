@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# Every host lists the services of all hosts, and reports a crash loop, a second copy of one with a
-# volume, a full subnet and a dead host. Replicas, a restart of the daemon and `weave reset` leave
-# no warning.
+# Every host lists the services of all hosts, and reports a crash loop, a full subnet and a dead
+# host. Replicas, a restart of the daemon and `weave reset` leave no warning.
 # Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
@@ -13,9 +12,9 @@ replica() { # N SERVICE [ARGS...]
 
 mesh_up 4
 ipam_network 4 shop --subnet 10.90.0.0/24
-replica 1 web -v cache:/cache --label works.weave.replicated=true
-replica 3 web -v cache:/cache --label works.weave.replicated=true
-replica 2 db -v data:/data
+replica 1 web
+replica 3 web
+replica 2 db
 replica 3 api
 replica 4 worker
 wait_for 20 has_row 1 'shop/web 2/2 host1, host3 -'
@@ -45,13 +44,6 @@ touch "$WORK/repaired"
 wait_for 60 has_row 1 'shop/queue 1/1 host2 -'
 wait_for 20 weave 1 status --check
 d 2 rm -f cache queue >/dev/null
-
-# A second database is reported on a host that runs neither copy.
-replica 3 db -v data:/data
-wait_for 20 warns_first 1 'its clients see different data: shop/db (on host2, host3)'
-has_metric 1 '^weave_service_diverging_hosts\{service="shop/db"\} 2' || fail 'no metric for the second copy'
-d 3 rm -f db >/dev/null
-wait_for 20 is_quiet 1 2 3
 
 # A subnet is reported as full exactly when no container can start, also on a host without it.
 ipam_network 2 tiny --subnet 10.91.0.0/29
