@@ -23,7 +23,6 @@ pub struct Warning {
     /// How to resolve the problem. Empty only if the message already says so.
     pub remedy: String,
     /// The section of the troubleshooting guide about the problem, if there is one.
-    #[serde(default)]
     pub link: Option<String>,
 }
 

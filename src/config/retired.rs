@@ -1,4 +1,4 @@
-//! Obsolete flags and environment variables, most of them from Weave Net 2.x.
+//! The flags and environment variables of Weave Net that are obsolete in this version.
 
 /// Pairs of a migration hint and the space-separated names that it applies to. A flag that ends in
 /// `=` takes a value, which may be passed as the next argument.
@@ -84,14 +84,6 @@ const RETIRED: &[(&str, &str)] = &[
         "--min-protocol-version=",
     ),
     ("use --ipalloc-init consensus=COUNT", "--init-peer-count="),
-    (
-        "`weave password --change` changes the password on all hosts",
-        "--password-old= WEAVE_PASSWORD_OLD",
-    ),
-    (
-        "the tunnel has one thread for each CPU, up to eight",
-        "--tunnel-workers= WEAVE_TUNNEL_WORKERS",
-    ),
     ("use `weave version`", "--version"),
     ("use LOG_LEVEL=debug", "WEAVE_DEBUG"),
     (

@@ -25,10 +25,9 @@ pub struct DnsStatus {
     pub listening: Result<SocketAddr, String>,
     /// Whether it is a problem if the server is not listening: its address was set explicitly, or a
     /// running container was started with it.
-    #[serde(default)]
     pub server_required: bool,
     /// Number of local containers whose queries to Docker's embedded DNS server are intercepted.
-    #[serde(default, rename = "intercepted_containers")]
+    #[serde(rename = "intercepted_containers")]
     pub intercepted: usize,
     /// The servers to which external names are forwarded.
     pub upstreams: Vec<SocketAddr>,

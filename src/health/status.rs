@@ -46,7 +46,6 @@ pub(crate) struct ServiceHost {
     /// How many of them are running, and not starting, unhealthy, paused or crashing.
     pub ready: u32,
     /// How many of them keep crashing.
-    #[serde(default)]
     pub crashing: u32,
 }
 

@@ -83,6 +83,7 @@ fn ring_state_record() {
         global: true,
     };
     let ranges: Box<[Range]> = [Range::new(0x0a20_0000, 0x0a27_ffff)].into();
+    let on_segment = ScopedSubnet::new(subnet(), Some(&SegmentId::of_name("web")));
     let record = PeerRingState {
         generation: 1,
         revision: 2,
@@ -106,22 +107,10 @@ fn ring_state_record() {
         swarm_pools: [subnet()].into(),
         subnets: [("web".to_owned(), subnet())].into(),
         used: [(ring_subnet(), 10)].into_iter().collect(),
-        statics: [].into(),
+        statics: [(ring_subnet(), 80), (on_segment, 90)].into(),
     };
     assert_bytes("record/ring-state-key", wire::RING_STATE_KEY);
-
-    // The shorter form ends before the length of the list of static addresses.
-    let encoded = wire::encode(&record);
-    let shorter = &encoded[..encoded.len() - 1];
-    assert_bytes("record/ring-state", shorter);
-    assert_eq!(wire::decode(shorter).as_ref(), Some(&record));
-
-    let on_segment = ScopedSubnet::new(subnet(), Some(&SegmentId::of_name("web")));
-    let record = PeerRingState {
-        statics: [(ring_subnet(), 80), (on_segment, 90)].into(),
-        ..record
-    };
-    assert_value("record/ring-state-statics", &record);
+    assert_value("record/ring-state", &record);
 }
 
 #[test]

@@ -60,7 +60,6 @@ use crate::config::TAKEOVER_AFTER;
 use crate::mesh::Mesh;
 
 pub mod allocator;
-mod appended;
 pub mod clock;
 pub mod gc;
 #[cfg(test)]

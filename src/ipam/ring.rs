@@ -162,7 +162,6 @@ pub struct PeerRingState {
     /// Number of owned addresses in use, per ring subnet. May lag behind.
     pub used: Table<ScopedSubnet, u64>,
     /// The static addresses that the peer remembers, in ascending order.
-    #[serde(deserialize_with = "super::appended::or_default")]
     pub statics: Box<[(ScopedSubnet, u128)]>,
 }
 

@@ -137,10 +137,8 @@ pub struct State {
     /// The networks that have several pools.
     pub networks: NetworkPools,
     /// The static addresses that were requested on this host, or on one that it has taken over.
-    #[serde(deserialize_with = "super::appended::or_default")]
     pub statics: StaticAddresses,
     /// The pools of named segments, by serial number.
-    #[serde(deserialize_with = "super::appended::or_default")]
     pub bindings: BTreeMap<u32, Binding>,
 }
 

@@ -191,18 +191,13 @@ fn rotations() {
     );
     assert_bytes("handshake/rotation", keyring.id().0);
 
-    let mut info = RotationInfo {
+    let info = RotationInfo {
         proof: keyring.proof_for(ONE),
         is_stored: true,
-        has_outdated_setting: false,
+        has_outdated_setting: true,
     };
-    let shorter = super::codec::encode(1, &(info.proof, info.is_stored));
-    assert_bytes("record/rotation", &shorter);
-    assert_eq!(RotationInfo::decode(&shorter).as_ref(), Some(&info));
-
-    info.has_outdated_setting = true;
     assert_format(
-        "record/rotation-with-setting",
+        "record/rotation",
         &info,
         RotationInfo::encode,
         RotationInfo::decode,

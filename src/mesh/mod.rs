@@ -380,7 +380,6 @@ pub struct RotationStatus {
     /// The members that are not known to have stored the latest replacement.
     pub pending: Vec<PeerId>,
     /// The members whose settings still have a replaced password.
-    #[serde(default)]
     pub outdated_settings: Vec<PeerId>,
     /// The members that have refused the latest replacement, because they have accepted a conflicting one.
     pub diverged: Vec<PeerId>,
@@ -424,7 +423,6 @@ pub struct MeshStatus {
     /// The state of the password, if it has been replaced at runtime.
     pub rotation: Option<RotationStatus>,
     /// The unreachable peers whose traffic is stopped, because they are no longer members.
-    #[serde(default)]
     pub shut_out: Vec<PeerId>,
     /// The configured targets.
     pub targets: Vec<TargetStatus>,

@@ -373,9 +373,9 @@ impl Enforcer {
         // An unreachable host is missed only if it has protected containers.
         let enforcing = self.0.state.lock().enforcing_hosts();
         for host in responsive.union(&enforcing) {
-            match responses.remove(host).and_then(Body::into_findings) {
-                Some(findings) => survey.add(&nickname(*host), findings),
-                None => survey.silent_hosts.push(nickname(*host)),
+            match responses.remove(host) {
+                Some(Body::Observed(findings)) => survey.add(&nickname(*host), findings),
+                _ => survey.silent_hosts.push(nickname(*host)),
             }
         }
         survey
@@ -492,7 +492,7 @@ impl Enforcer {
                     .requests
                     .respond(from, message.id, Body::Located(containers));
             }
-            Body::Confirmed | Body::Observed(_) | Body::ObservedEgress(..) | Body::Located(_) => {
+            Body::Confirmed | Body::Observed(_) | Body::Located(_) => {
                 self.0.requests.handle_response(from, message);
             }
         }
@@ -516,7 +516,7 @@ impl Enforcer {
     async fn report(self, host: PeerId, id: u64) {
         let mut findings = self.findings().await;
         findings.truncate(MAX_FINDINGS_LEN);
-        self.0.requests.respond(host, id, Body::observed(findings));
+        self.0.requests.respond(host, id, Body::Observed(findings));
     }
 
     /// Waits until the kernel's table reflects all earlier changes, or the attempt has failed.

@@ -31,16 +31,6 @@ fn records_and_messages() {
     let db = workload("shop/db", &[(ALLOW, "api:5432"), (AUDIT, "true")]);
     assert_record("policy/party", &Party::new(&port(1, Some("edge/*")), &db));
     let db = db.identity.unwrap();
-    let observed = Body::Observed(Findings {
-        observations: [Observation::new(
-            &db,
-            Some((&db, Traffic::Ping, Verdict::Audited)),
-        )]
-        .into(),
-        blind_spots: [BlindSpot::new(&db, Cause::Restarted)].into(),
-        is_truncated: true,
-        ..Findings::default()
-    });
     let usage = [
         Use::Nothing,
         Use::Lost,
@@ -51,7 +41,16 @@ fn records_and_messages() {
         client: db.clone(),
         used,
     });
-    let with_egress = Body::ObservedEgress(Findings::default(), usage.into());
+    let observed = Body::Observed(Findings {
+        observations: [Observation::new(
+            &db,
+            Some((&db, Traffic::Ping, Verdict::Audited)),
+        )]
+        .into(),
+        blind_spots: [BlindSpot::new(&db, Cause::Restarted)].into(),
+        is_truncated: true,
+        usage: usage.into(),
+    });
     let located = Body::Located([("e1".to_owned(), db)].into());
     for (name, body) in [
         ("policy/confirm", Body::Confirm("e1".to_owned())),
@@ -60,7 +59,6 @@ fn records_and_messages() {
         ("policy/observed", observed),
         ("policy/locate", Body::Locate("db".to_owned())),
         ("policy/located", located),
-        ("policy/observed-egress", with_egress),
     ] {
         assert_record(name, &Message { id: 300, body });
     }

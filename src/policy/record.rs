@@ -1,12 +1,11 @@
 //! The gossip records and unicast messages of network policy.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use serde::{Deserialize, Serialize};
 
-use super::egress::Usage;
 use super::survey::Findings;
 use super::workload::Identity;
 
@@ -55,28 +54,6 @@ pub(super) enum Body {
     Locate(String),
     /// The response to `Locate`, by the short ID of each endpoint.
     Located(BTreeMap<String, Identity>),
-    /// The response to `Observe` from a host that has had containers with outbound policy.
-    ObservedEgress(Findings, BTreeSet<Usage>),
-}
-
-impl Body {
-    /// Returns the response to `Observe`.
-    pub(super) fn observed(mut findings: Findings) -> Self {
-        if findings.usage.is_empty() {
-            return Self::Observed(findings);
-        }
-        let usage = std::mem::take(&mut findings.usage);
-        Self::ObservedEgress(findings, usage)
-    }
-
-    /// The inverse of [`observed`](Self::observed).
-    pub(super) fn into_findings(self) -> Option<Findings> {
-        match self {
-            Self::Observed(findings) => Some(findings),
-            Self::ObservedEgress(findings, usage) => Some(Findings { usage, ..findings }),
-            _ => None,
-        }
-    }
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Bytes {

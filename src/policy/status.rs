@@ -22,7 +22,6 @@ pub struct PolicyStatus {
     /// The local containers that have outbound policy.
     ///
     /// Status reports fill it in.
-    #[serde(default)]
     pub egress: Vec<EgressStatus>,
     /// The packets that violated a policy.
     pub violations: Vec<Violations>,

@@ -15,7 +15,6 @@ use crate::mesh::codec;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
     pub(super) observations: BTreeSet<Observation>,
-    #[serde(default)]
     pub(super) usage: BTreeSet<Usage>,
     /// Each blind spot with the nickname of a host that has reported it.
     pub(super) blind_spots: Vec<(BlindSpot, String)>,
@@ -31,8 +30,7 @@ pub(super) struct Findings {
     pub observations: BTreeSet<Observation>,
     pub blind_spots: BTreeSet<BlindSpot>,
     pub is_truncated: bool,
-    /// What the containers with outbound policy have used. Messages carry it separately.
-    #[serde(skip)]
+    /// The destinations that the containers with outbound policy have used.
     pub usage: BTreeSet<Usage>,
 }
 

@@ -33,7 +33,6 @@ pub(crate) struct Report {
     /// Time since the daemon started, in seconds.
     pub(crate) uptime_seconds: u64,
     /// The heap memory that the daemon has allocated and not yet freed.
-    #[serde(default)]
     pub(crate) heap_bytes: usize,
     /// The network scope reported to Docker, or `None` until it has been determined.
     pub(crate) scope: Option<ScopeReport>,
@@ -47,7 +46,6 @@ pub(crate) struct Report {
     /// [`Report::problems`] has the complete list.
     pub(crate) warnings: Vec<Warning>,
     /// The services and faults of all hosts.
-    #[serde(default)]
     pub(crate) health: HealthStatus,
     /// Peers and connections; `None` until the mesh has started.
     pub(crate) mesh: Option<MeshStatus>,
@@ -76,7 +74,6 @@ pub(crate) struct Report {
     /// Virtual IPs of swarm services.
     pub(crate) services: Vec<ServiceStatus>,
     /// The ports that are published on every host.
-    #[serde(default)]
     pub(crate) ports: Vec<PortStatus>,
     /// Kernel features that this host lacks.
     pub(crate) missing_features: Vec<MissingFeature>,

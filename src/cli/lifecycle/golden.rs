@@ -17,10 +17,7 @@ fn saved_settings_of_each_release_are_loaded() {
         let written = WRITTEN.load(&Store::at(&dir)).unwrap();
         let loaded = serde_json::to_value(saved).unwrap();
         for (field, value) in written.as_object().unwrap() {
-            // Launch needed this field until the daemon could read its password file again.
-            if field != "password_modified" {
-                assert_eq!(loaded[field], *value, "{field} in {}", dir.display());
-            }
+            assert_eq!(loaded[field], *value, "{field} in {}", dir.display());
         }
     }
 }

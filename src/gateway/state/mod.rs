@@ -57,9 +57,6 @@ pub(crate) type OutsideAddresses = BTreeMap<EndpointId, Vec<IpAddr>>;
 pub(super) struct Stored {
     gateways: BTreeMap<SegmentId, Slot>,
     routed: BTreeMap<EndpointId, Routed>,
-    /// The routed endpoints with outbound policy, while they are on disk. A version that does not
-    /// know that policy must not route them.
-    restricted: BTreeMap<EndpointId, Routed>,
     frontends: BTreeMap<Slot, FrontendKey>,
     /// The slot of the pool that was assigned last. Slots are reused as late as possible, because
     /// the host still tracks the connections of their previous holders.
@@ -158,8 +155,7 @@ pub(super) struct State {
 
 /// Inputs. Those that return a Boolean report whether the plan may have changed.
 impl State {
-    pub(super) fn new(config: Config, mut stored: Stored, ranks: Ranks) -> Self {
-        stored.routed.append(&mut stored.restricted);
+    pub(super) fn new(config: Config, stored: Stored, ranks: Ranks) -> Self {
         Self {
             restoring: Restoring::new(&stored, &config.accepted),
             config,
@@ -422,12 +418,7 @@ impl State {
 /// Outputs.
 impl State {
     pub(super) fn stored(&self) -> Stored {
-        let mut stored = self.stored.clone();
-        let restricted = stored
-            .routed
-            .extract_if(.., |_, routed| routed.egress.is_some());
-        stored.restricted = restricted.collect();
-        stored
+        self.stored.clone()
     }
 
     /// Returns the endpoints with outbound policy.

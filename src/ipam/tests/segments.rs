@@ -183,13 +183,3 @@ fn removed_project_leaves_nothing_in_the_ring() {
     let state = pair.allocator(0).state();
     assert!(state.owned_ranges.is_empty() && state.bindings.is_empty());
 }
-
-#[test]
-fn snapshot_without_the_appended_fields_is_loaded() {
-    let snapshot = Entry::Snapshot(Box::new(State::new(id(1), range(), 1)));
-    let encoded = wire::encode(&snapshot);
-
-    // Two empty lists and a counter.
-    let shorter = &encoded[..encoded.len() - 3];
-    assert_eq!(wire::decode_exact(shorter), Some(snapshot));
-}

@@ -206,16 +206,6 @@ impl RotationInfo {
     }
 
     pub(in crate::mesh) fn decode(value: &[u8]) -> Option<Self> {
-        if let Ok(info) = codec::decode(FORMAT, value) {
-            return Some(info);
-        }
-
-        // The last field was appended later.
-        let (proof, is_stored) = codec::decode(FORMAT, value).ok()?;
-        Some(Self {
-            proof,
-            is_stored,
-            has_outdated_setting: false,
-        })
+        codec::decode(FORMAT, value).ok()
     }
 }
