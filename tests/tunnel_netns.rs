@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::io::IoSlice;
 use std::net::{SocketAddr, UdpSocket};
 use std::num::NonZeroUsize;
-use std::process::{Child, Command, Output as Outcome, Stdio};
+use std::process::{Child, Command, Output as ProcessOutput, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Barrier, Mutex, Weak};
 use std::thread;
@@ -34,7 +34,7 @@ fn sh(line: &str) -> String {
     text
 }
 
-fn try_sh(line: &str) -> Outcome {
+fn try_sh(line: &str) -> ProcessOutput {
     Command::new("sh").args(["-c", line]).output().unwrap()
 }
 

@@ -25,7 +25,7 @@ use self::commands::{
 };
 use self::error::CommandError;
 use self::lifecycle::{launch, reset, toggle, uninstall};
-use self::outcome::Outcome;
+use self::outcome::CommandOutcome;
 use self::process::start;
 use crate::config::{HOST_ROOT_VARIABLE, Paths, SettingArgs};
 use crate::control::{self, Component};
@@ -491,7 +491,7 @@ fn run(cli: Cli, paths: Paths) -> u8 {
 }
 
 /// Like [`execute`], for a command that says whether it has changed anything.
-fn change(json: bool, command: impl Future<Output = Result<Outcome, CommandError>>) -> u8 {
+fn change(json: bool, command: impl Future<Output = Result<CommandOutcome, CommandError>>) -> u8 {
     execute(outcome::report(json, command))
 }
 

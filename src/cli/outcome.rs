@@ -12,7 +12,7 @@ use super::terminal;
 
 /// What a successful command has changed.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Outcome {
+pub(super) struct CommandOutcome {
     changed: bool,
     /// A phrase for each change, such as "stopped the plugin".
     changes: Vec<String>,
@@ -21,7 +21,7 @@ pub(super) struct Outcome {
     addresses: Option<Vec<String>>,
 }
 
-impl Outcome {
+impl CommandOutcome {
     /// Returns the outcome of a command that found everything as it was requested.
     pub(super) fn unchanged() -> Self {
         Self::default()
@@ -53,7 +53,7 @@ impl Outcome {
 /// goes to standard error.
 pub(super) async fn report(
     json: bool,
-    command: impl Future<Output = Result<Outcome, CommandError>>,
+    command: impl Future<Output = Result<CommandOutcome, CommandError>>,
 ) -> Result<(), CommandError> {
     if json {
         let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);

@@ -44,7 +44,7 @@ pub(crate) use self::password::STORED_PASSWORD;
 pub use self::paths::Paths;
 pub(crate) use self::paths::{HOST_ROOT_VARIABLE, MANAGED_SOCKET_NAME};
 pub use self::peers::{Host, PeerAddress};
-pub use self::ports::Port;
+pub use self::ports::ControlPort;
 pub(crate) use self::proxy::DEDICATED_PROXY_SOCKET;
 pub use self::proxy::ProxyAddress;
 pub use self::raw::RawSettings;

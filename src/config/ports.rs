@@ -2,9 +2,9 @@
 
 /// The mesh port (TCP and UDP). VXLAN uses the next port, so the valid range is 1 to 65534.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Port(pub(super) u16);
+pub struct ControlPort(pub(super) u16);
 
-impl Port {
+impl ControlPort {
     /// Parses the mesh port.
     pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
         let port = port_number(text).filter(|port| *port < u16::MAX);

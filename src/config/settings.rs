@@ -13,7 +13,8 @@ use super::values::{
     self, DnsMode, LegacySocket, Scope, Show, any, named, number, parsed, some, switch,
 };
 use super::{
-    AllocationInit, DockerSocket, LogFilter, PasswordState, PeerAddress, Port, ProxyAddress, Source,
+    AllocationInit, ControlPort, DockerSocket, LogFilter, PasswordState, PeerAddress, ProxyAddress,
+    Source,
 };
 use crate::common::port_range::PortRange;
 use crate::common::types::{DnsName, Secret};
@@ -174,8 +175,8 @@ settings! {
         values::subnets_or_none,
 
     /// TCP and UDP port of the mesh; VXLAN uses the next port
-    "WEAVE_PORT", "--port" => One("PORT") port: Port = Port(6783);
-        Port::parse,
+    "WEAVE_PORT", "--port" => One("PORT") port: ControlPort = ControlPort(6783);
+        ControlPort::parse,
 
     /// Local address to bind to and advertise to peers
     "WEAVE_HOST", "--host" => One("IP") host: Option<IpAddr> = None, "all addresses";

@@ -14,7 +14,7 @@ use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
 
 use super::ports::port_number;
-use super::{AllocationInit, DockerSocket, PeerAddress, Port, ProxyAddress};
+use super::{AllocationInit, ControlPort, DockerSocket, PeerAddress, ProxyAddress};
 use crate::common::port_range::PortRange;
 use crate::common::types::{DnsName, ParseError, Secret};
 
@@ -345,7 +345,7 @@ show! {
     Secret => |_| "set".to_owned();
     PathBuf => |path| path.display().to_string();
     Duration => |time| humantime::format_duration(*time).to_string();
-    Port => |port| port.0.to_string();
+    ControlPort => |port| port.0.to_string();
     Scope => name;
     u16, u32, usize, String, Regex, DnsName => ToString::to_string;
     IpAddr, SocketAddr, IpNet, Ipv4Net, PortRange => ToString::to_string;

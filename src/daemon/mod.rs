@@ -383,7 +383,7 @@ fn start_gateways(
     tasks.spawn(gateways.clone().run(gateway::Dependencies {
         namespace: datapath.namespace().ok().cloned(),
         run_dir: context.paths.run(),
-        mesh_ports: port_filter::Ports {
+        mesh_ports: port_filter::MeshPorts {
             control: settings.port.control(),
             vxlan: settings.port.vxlan(),
         },

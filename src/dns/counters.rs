@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::answer::{Outcome, QueryKind};
+use super::answer::{QueryKind, QueryOutcome};
 use super::status::{AnswerTimeBucket, AnswerTimes, DnsCounters, OUTCOMES};
 
 /// Labels for query types, in the order of [`QueryKind`].
@@ -26,10 +26,10 @@ const BUCKET_BOUNDS: [Duration; 9] = [
 ];
 
 /// A query's type, its outcome and, unless it was forwarded or dropped, its response time.
-pub(super) type Sample = (QueryKind, Outcome, Option<Duration>);
+pub(super) type Sample = (QueryKind, QueryOutcome, Option<Duration>);
 
 /// The sample for a dropped query.
-pub(super) const IGNORED: Sample = (QueryKind::Other, Outcome::Ignored, None);
+pub(super) const IGNORED: Sample = (QueryKind::Other, QueryOutcome::Ignored, None);
 
 /// Counters since the daemon started.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ impl Counters {
 
     /// Records a query that could not be forwarded, and the reason.
     pub(super) fn add_failure(&self, kind: QueryKind, reason: String) {
-        self.add(&[(kind, Outcome::Failed, None)]);
+        self.add(&[(kind, QueryOutcome::Failed, None)]);
         self.0.lock().last_failure = Some(reason);
     }
 
@@ -91,10 +91,10 @@ mod tests {
         let counters = Counters::default();
         let took = |micros| Some(Duration::from_micros(micros));
         counters.add(&[
-            (QueryKind::A, Outcome::Found, took(3)),
-            (QueryKind::A, Outcome::Found, took(1_000_000)),
-            (QueryKind::Ptr, Outcome::Unknown, took(5)),
-            (QueryKind::Other, Outcome::Forwarded, None),
+            (QueryKind::A, QueryOutcome::Found, took(3)),
+            (QueryKind::A, QueryOutcome::Found, took(1_000_000)),
+            (QueryKind::Ptr, QueryOutcome::Unknown, took(5)),
+            (QueryKind::Other, QueryOutcome::Forwarded, None),
         ]);
         counters.add_failure(QueryKind::Aaaa, "why".to_owned());
         let read = counters.read();

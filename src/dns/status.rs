@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::answer::Outcome;
+use super::answer::QueryOutcome;
 use super::record::Registration;
 use crate::common::types::{DnsName, PeerId, SegmentId};
 
@@ -55,8 +55,8 @@ impl DnsStatus {
     pub(crate) const STARTING: &str = "not started";
 }
 
-/// Labels for query outcomes, in the order of [`Outcome`].
-pub(super) const OUTCOMES: [&str; Outcome::Failed as usize + 1] = [
+/// Labels for query outcomes, in the order of [`QueryOutcome`].
+pub(super) const OUTCOMES: [&str; QueryOutcome::Failed as usize + 1] = [
     "found",
     "empty",
     "unknown",

@@ -37,7 +37,7 @@ const VETH_DIGITS: usize = 7;
 
 /// The ports that are closed to containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ports {
+pub struct MeshPorts {
     /// Port used by the mesh (TCP) and the tunnel (UDP).
     pub control: u16,
     /// VXLAN UDP port.
@@ -53,7 +53,11 @@ pub struct Ports {
 ///
 /// # Errors
 /// Fails if the kernel rejects the rules. The previous rules then remain in effect.
-pub fn close(ports: Ports, interfaces: &BTreeSet<String>, by_port: bool) -> Result<(), NftError> {
+pub fn close(
+    ports: MeshPorts,
+    interfaces: &BTreeSet<String>,
+    by_port: bool,
+) -> Result<(), NftError> {
     let mut rules = Rules::new(PORTS);
     ports.close_interfaces(&mut rules, interfaces, by_port);
     if by_port {
@@ -62,7 +66,7 @@ pub fn close(ports: Ports, interfaces: &BTreeSet<String>, by_port: bool) -> Resu
     tables::set(rules)
 }
 
-impl Ports {
+impl MeshPorts {
     /// Builds the `inet` table, which filters interfaces that receive only container traffic.
     fn close_interfaces(self, rules: &mut Rules, interfaces: &BTreeSet<String>, by_port: bool) {
         let carries_containers = |name: &str| is_own(name) || (!by_port && is_docker_bridge(name));
@@ -221,7 +225,7 @@ mod tests {
     use crate::linux::packet::PacketSocket;
     use crate::linux::{interfaces, sysctl};
 
-    const MESH: Ports = Ports {
+    const MESH: MeshPorts = MeshPorts {
         control: 6783,
         vxlan: 6784,
     };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::port_filter::{self, Ports};
+use super::port_filter::{self, MeshPorts};
 use super::tables;
 use crate::common::task::blocking;
 use crate::common::warnings::{Warning, Warnings};
@@ -32,7 +32,7 @@ const REJECTED_REMEDY: &str = "check with `nft list tables` that no other progra
 /// Reconciles the firewall rules with the host's current interfaces.
 #[derive(Debug)]
 pub struct Firewall {
-    ports: Ports,
+    ports: MeshPorts,
     /// Whether the kernel is believed to support filtering by bridge port.
     by_port: bool,
     warnings: Warnings,
@@ -41,7 +41,7 @@ pub struct Firewall {
 impl Firewall {
     /// Blocks containers from the mesh's ports.
     pub async fn start(settings: &Settings, warnings: Warnings) -> Self {
-        let ports = Ports {
+        let ports = MeshPorts {
             control: settings.port.control(),
             vxlan: settings.port.vxlan(),
         };

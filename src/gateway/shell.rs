@@ -43,7 +43,7 @@ use crate::common::task::blocking;
 use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId};
 use crate::common::warnings::{Warning, Warnings};
-use crate::firewall::port_filter::Ports;
+use crate::firewall::port_filter::MeshPorts;
 use crate::firewall::source_filter::Protected;
 use crate::firewall::tables;
 use crate::linux::interfaces::{self, InterfaceAddress};
@@ -88,7 +88,7 @@ pub(crate) struct Dependencies<P> {
     /// The host's `/run`.
     pub run_dir: PathBuf,
     /// The ports that routed containers must not reach.
-    pub mesh_ports: Ports,
+    pub mesh_ports: MeshPorts,
     /// The records of the kind `GATEWAY`.
     pub mesh_events: MeshEvents,
     /// Replaces this host's records.

@@ -261,7 +261,7 @@ pub type JoinedEndpoints = BTreeMap<EndpointId, Joined>;
 
 /// An endpoint that has a bridge port.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Port {
+pub struct EndpointPort {
     /// The segment of the endpoint's network.
     pub segment: SegmentId,
     /// The endpoint's MAC address.
@@ -276,7 +276,7 @@ pub struct Port {
     pub access: AccessOptions,
 }
 
-impl Port {
+impl EndpointPort {
     /// Returns whether the endpoint is the host's own, from `weave expose`.
     pub fn is_host(&self) -> bool {
         self.sandbox.as_os_str().is_empty()
@@ -284,7 +284,7 @@ impl Port {
 }
 
 /// The local endpoints that have a bridge port, including those of the host.
-pub type Ports = BTreeMap<EndpointId, Port>;
+pub type EndpointPorts = BTreeMap<EndpointId, EndpointPort>;
 
 /// The segments that use pruning, with the bridge port names of their local containers.
 pub type PrunedPorts = BTreeMap<SegmentId, BTreeSet<String>>;

@@ -24,9 +24,10 @@ use tracing::{debug, warn};
 use super::device_worker::DeviceWorker;
 use super::state::{Action, AddressUser, Attachments, Definitions, NetworkState, SavedPaths};
 use super::{
-    AccessOptions, Attachment, Config, EndpointSpec, EndpointStatus, EndpointsByNetwork,
-    JoinedEndpoints, Listeners, ListenersUnknown, MulticastStatus, NetworkDirectory, NetworkError,
-    NetworkSpec, NetworkStatus, Ports, PrunedPorts, SelectedTransport, SharedPeers, Sharing,
+    AccessOptions, Attachment, Config, EndpointPorts, EndpointSpec, EndpointStatus,
+    EndpointsByNetwork, JoinedEndpoints, Listeners, ListenersUnknown, MulticastStatus,
+    NetworkDirectory, NetworkError, NetworkSpec, NetworkStatus, PrunedPorts, SelectedTransport,
+    SharedPeers, Sharing,
 };
 use crate::common::store::{Discard, Document, Store, StoreError};
 use crate::common::task::run_blocking;
@@ -126,7 +127,7 @@ struct Inner {
     /// The last known path to each peer.
     saved_paths: Writer<SavedPaths>,
     joined: watch::Sender<JoinedEndpoints>,
-    ports: watch::Sender<Ports>,
+    ports: watch::Sender<EndpointPorts>,
     pruned_ports: watch::Sender<PrunedPorts>,
     shared_peers: watch::Sender<SharedPeers>,
     publish: Box<dyn Fn(Kind, Records) + Send + Sync>,
@@ -451,7 +452,7 @@ impl Networks {
 
     /// Subscribes to the local endpoints that have a bridge port. The port of a removed endpoint
     /// is deleted asynchronously.
-    pub fn ports(&self) -> watch::Receiver<Ports> {
+    pub fn ports(&self) -> watch::Receiver<EndpointPorts> {
         self.inner.ports.subscribe()
     }
 

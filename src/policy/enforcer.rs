@@ -37,7 +37,7 @@ use crate::firewall::gwbridge_guard::GwbridgeGuard;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::NftError;
 use crate::mesh::{Kind, MeshEvent, MeshEvents, Records};
-use crate::network::{AccessOptions, Networks, Ports};
+use crate::network::{AccessOptions, EndpointPorts, Networks};
 
 /// The local workloads. Without them, ports stay closed until Docker reports their labels.
 const DOCUMENT: Document<StoredWorkloads, Discard> = Document::new("workload-labels");
@@ -135,7 +135,7 @@ struct Inner {
     wake: Notify,
     requests: Requests,
     networks: Networks,
-    ports: watch::Receiver<Ports>,
+    ports: watch::Receiver<EndpointPorts>,
     namespace: Option<NetNs>,
     store: Store,
     publish: Box<dyn Fn(Kind, Records) + Send + Sync>,

@@ -32,7 +32,9 @@ mod workload;
 
 pub use self::address_ranges::AddressRanges;
 pub use self::counters::Reason;
-pub use self::egress::{Allowlist, Destination, EGRESS, NonPublic, Ports, Reach, Usage, Use};
+pub use self::egress::{
+    AllowedPorts, Allowlist, Destination, EGRESS, NonPublic, Reach, Usage, Use,
+};
 pub use self::enforcer::{AdmitError, Dependencies, Enforcer, MonitorError};
 pub use self::flows::FLOW_LIFETIME;
 pub use self::party::{Decision, Guard, Mode, Verdict};

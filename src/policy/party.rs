@@ -10,7 +10,7 @@ use super::address_ranges::AddressRanges;
 use super::rule::{Entry, Name, Rules, Source, Traffic};
 use super::workload::{Identity, Labels, Workload};
 use crate::common::types::{Mac, SegmentId};
-use crate::network::{AccessOptions, Port};
+use crate::network::{AccessOptions, EndpointPort};
 
 /// An endpoint with its identity and rules.
 ///
@@ -81,7 +81,7 @@ pub struct Decision {
 }
 
 impl Party {
-    pub(super) fn new(port: &Port, workload: &Workload) -> Self {
+    pub(super) fn new(port: &EndpointPort, workload: &Workload) -> Self {
         Self {
             segment: port.segment.clone(),
             mac: port.mac,
@@ -266,7 +266,7 @@ impl Guard {
 }
 
 /// Returns the addresses from which an endpoint may send in addition to its own.
-pub(super) fn address_ranges(port: &Port, workload: &Workload) -> Vec<IpNet> {
+pub(super) fn address_ranges(port: &EndpointPort, workload: &Workload) -> Vec<IpNet> {
     // The host routes between the segment and other networks.
     if port.is_host() {
         return AddressRanges::all().subnets().to_vec();
@@ -303,9 +303,9 @@ pub(super) mod tests {
     use crate::policy::{ALLOW, AUDIT};
 
     /// Returns the port of the endpoint with 10.40.0.`number` and fd00::`number`.
-    pub(in crate::policy) fn port(number: u8, option: Option<&str>) -> Port {
+    pub(in crate::policy) fn port(number: u8, option: Option<&str>) -> EndpointPort {
         let ipv6 = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, number.into());
-        Port {
+        EndpointPort {
             segment: SegmentId::of_name("web"),
             mac: Mac::new([2, 0, 0, 0, 0, number]),
             addresses: vec![[10, 40, 0, number].into(), ipv6.into()],

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::attach::ATTACHMENTS_DOCUMENT;
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
-use crate::cli::outcome::{self, Outcome};
+use crate::cli::outcome::{self, CommandOutcome};
 use crate::cli::{containers, terminal};
 use crate::common::store::{Discard, Document, Store};
 use crate::config::Paths;
@@ -54,12 +54,12 @@ pub(in crate::cli) async fn change(
     command: &Command,
     paths: &Paths,
     client: &Client,
-) -> Result<Outcome, CommandError> {
+) -> Result<CommandOutcome, CommandError> {
     let before = affected_state(command, paths, client).await;
     let response = client.command(command).await?;
     terminal::print(&format_response(command, &response))?;
 
-    let mut outcome = Outcome::unchanged();
+    let mut outcome = CommandOutcome::unchanged();
     if let Some(change) = describe(command)
         && affected_state(command, paths, client).await != before
     {

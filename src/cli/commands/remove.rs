@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
-use crate::cli::outcome::{self, Outcome};
+use crate::cli::outcome::{self, CommandOutcome};
 use crate::cli::{advice, terminal};
 use crate::common::lookup::{self, Ambiguous, Match};
 use crate::common::types::{PeerId, Secret};
@@ -84,7 +84,7 @@ struct Hosts {
 }
 
 impl Remove {
-    pub(in crate::cli) async fn run(self, client: &Client) -> Result<Outcome, CommandError> {
+    pub(in crate::cli) async fn run(self, client: &Client) -> Result<CommandOutcome, CommandError> {
         let password = self.change.read(client).await?;
         let hosts = Hosts::fetch(client).await?;
         let mesh = mesh_status(client).await?;
@@ -109,7 +109,7 @@ impl Remove {
                 eprintln!("weave: warning: the password stays, so whoever knows it can still join");
             }
             report_spread(client).await?;
-            return Ok(Outcome::unchanged());
+            return Ok(CommandOutcome::unchanged());
         }
 
         let outcome = rotate(client, &hosts, &remove, password, self.change.yes).await?;
@@ -192,13 +192,13 @@ impl Remove {
         &self,
         client: &Client,
         remove: &[&PeerStatus],
-    ) -> Result<Outcome, CommandError> {
+    ) -> Result<CommandOutcome, CommandError> {
         // Nothing would keep a running host out. The daemon's error says what does.
         if self.all_except || remove.iter().any(|host| host.reachable) {
             current_password(client).await?;
         }
 
-        let mut outcome = Outcome::unchanged();
+        let mut outcome = CommandOutcome::unchanged();
         if remove.is_empty() {
             return Ok(outcome);
         }
@@ -231,14 +231,14 @@ impl Password {
         Ok(terminal::print(&format!("{text}\n"))?)
     }
 
-    async fn replace(self, client: &Client) -> Result<Outcome, CommandError> {
+    async fn replace(self, client: &Client) -> Result<CommandOutcome, CommandError> {
         // Fail before asking for confirmation if there is no password to replace.
         current_password(client).await?;
 
         let password = self.change.read(client).await?;
         if matches!(password, NewPassword::Current) {
             report_spread(client).await?;
-            return Ok(Outcome::unchanged());
+            return Ok(CommandOutcome::unchanged());
         }
 
         let hosts = Hosts::fetch(client).await?;
@@ -377,7 +377,7 @@ async fn rotate(
     remove: &[&PeerStatus],
     password: NewPassword,
     is_confirmed: bool,
-) -> Result<Outcome, CommandError> {
+) -> Result<CommandOutcome, CommandError> {
     let password = match password {
         NewPassword::Random => None,
         NewPassword::Chosen(password) => Some(password),
@@ -410,7 +410,7 @@ async fn rotate(
     terminal::print(WHAT_NEXT)?;
     report_spread(client).await?;
 
-    let mut outcome = Outcome::changed("replaced the password");
+    let mut outcome = CommandOutcome::changed("replaced the password");
     if !remove.is_empty() {
         outcome.add(format!("removed {}", render::rotation::names(remove)));
     }

@@ -1,10 +1,10 @@
 //! Describes how the settings of a launch differ from the previous ones.
 
-use crate::cli::outcome::Outcome;
+use crate::cli::outcome::CommandOutcome;
 use crate::config::Settings;
 
 /// Adds each setting that differs to `outcome`, except for the password, whose value is secret.
-pub(super) fn add_settings(outcome: &mut Outcome, before: &Settings, after: &Settings) {
+pub(super) fn add_settings(outcome: &mut CommandOutcome, before: &Settings, after: &Settings) {
     for (old, new) in before.effective().into_iter().zip(after.effective()) {
         if old.value != new.value && new.setting != "WEAVE_PASSWORD" {
             outcome.add(format!(
@@ -41,7 +41,7 @@ mod tests {
             let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
             Settings::load([], &arguments, &Paths::of_host()).0
         });
-        let mut outcome = Outcome::unchanged();
+        let mut outcome = CommandOutcome::unchanged();
         add_settings(&mut outcome, &before, &after);
         json!(outcome)["changes"].clone()
     }

@@ -27,7 +27,7 @@ use super::{bundle, changes, preflight};
 use crate::cli::client::Client;
 use crate::cli::commands::docker_env;
 use crate::cli::error::CommandError;
-use crate::cli::outcome::Outcome;
+use crate::cli::outcome::CommandOutcome;
 use crate::cli::{advice, terminal};
 use crate::common::store::{self, Store};
 use crate::common::types::Secret;
@@ -82,7 +82,7 @@ impl Launch {
         paths: &Paths,
         client: &Client,
         enable_by_default: Option<bool>,
-    ) -> Result<Outcome, CommandError> {
+    ) -> Result<CommandOutcome, CommandError> {
         terminal::notices(self.settings.validate(std::env::vars_os())?);
         if !nix::unistd::geteuid().is_root() {
             return Err(CommandError::Failed(format!(
@@ -159,16 +159,19 @@ impl Launch {
 }
 
 /// Creates the plugin if it does not exist, without starting it.
-pub(in crate::cli) async fn setup(paths: &Paths, client: &Client) -> Result<Outcome, CommandError> {
+pub(in crate::cli) async fn setup(
+    paths: &Paths,
+    client: &Client,
+) -> Result<CommandOutcome, CommandError> {
     let engine = DockerHost::from_env(paths, client).await?.engine;
     let outcome = install::retry(async || {
         if install::find(&engine, paths).await?.is_some() {
-            return Ok(Outcome::unchanged());
+            return Ok(CommandOutcome::unchanged());
         }
 
         let archive = bundle::archive(bundle::MANIFEST, &fs::read("/proc/self/exe")?)?;
         engine.create_plugin(NAME, archive.into()).await?;
-        Ok(Outcome::changed("installed the plugin"))
+        Ok(CommandOutcome::changed("installed the plugin"))
     })
     .await?;
 
@@ -179,14 +182,17 @@ pub(in crate::cli) async fn setup(paths: &Paths, client: &Client) -> Result<Outc
 }
 
 /// Stops the plugin. Kernel forwarding continues, but traffic through the tunnel is interrupted.
-pub(in crate::cli) async fn stop(paths: &Paths, client: &Client) -> Result<Outcome, CommandError> {
+pub(in crate::cli) async fn stop(
+    paths: &Paths,
+    client: &Client,
+) -> Result<CommandOutcome, CommandError> {
     let docker = DockerHost::from_env(paths, client).await?;
     if let Some(plugin) = install::find(&docker.engine, paths).await?
         && plugin.enabled
     {
         docker.engine.disable_plugin(&plugin.name).await?;
         docker.warn_proxy_stopped();
-        return Ok(Outcome::changed("stopped the plugin"));
+        return Ok(CommandOutcome::changed("stopped the plugin"));
     }
 
     if client.get("/healthz").await.is_ok() {
@@ -197,7 +203,7 @@ pub(in crate::cli) async fn stop(paths: &Paths, client: &Client) -> Result<Outco
     }
 
     terminal::print("weave is not running\n")?;
-    Ok(Outcome::unchanged())
+    Ok(CommandOutcome::unchanged())
 }
 
 /// Whether to enable each optional component. `None` keeps its state.
@@ -427,7 +433,11 @@ impl<'a> Launcher<'a> {
     }
 
     /// Carries out the plan, and returns what it has changed.
-    async fn launch(&self, plan: &Plan, switches: Switches) -> Result<Outcome, CommandError> {
+    async fn launch(
+        &self,
+        plan: &Plan,
+        switches: Switches,
+    ) -> Result<CommandOutcome, CommandError> {
         let snapshot = self.snapshot().await?;
 
         let reloaded = self.try_reload(plan, switches, &snapshot).await?;
@@ -442,9 +452,9 @@ impl<'a> Launcher<'a> {
         terminal::print(&verified.next_steps)?;
 
         let Some(plugin) = &self.plugin else {
-            return Ok(Outcome::changed("installed and started the plugin"));
+            return Ok(CommandOutcome::changed("installed and started the plugin"));
         };
-        let mut outcome = Outcome::unchanged();
+        let mut outcome = CommandOutcome::unchanged();
         if snapshot.had_other_program(&plan.program) {
             outcome.add(describe_upgrade(self.before.version.as_deref()));
         } else if is_restarted && plugin.enabled {

@@ -13,7 +13,7 @@ use super::install;
 use crate::attach::AttachCommand;
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
-use crate::cli::outcome::Outcome;
+use crate::cli::outcome::CommandOutcome;
 use crate::cli::{advice, containers, terminal};
 use crate::common::store::Store;
 use crate::config::{DEDICATED_PROXY_SOCKET, Paths};
@@ -47,7 +47,7 @@ impl Reset {
         self,
         paths: &Paths,
         client: &Client,
-    ) -> Result<Outcome, CommandError> {
+    ) -> Result<CommandOutcome, CommandError> {
         let question = "Leave the mesh, and delete this host's identity, settings and password?";
         terminal::confirm_destructive(question, self.yes)?;
 
@@ -57,7 +57,7 @@ impl Reset {
         if !is_installed(engine, paths, client).await? {
             remove_uplink_network(engine).await;
             remove_runtime_state(paths)?;
-            return Ok(Outcome::unchanged());
+            return Ok(CommandOutcome::unchanged());
         }
         self.transfer_ranges(client).await?;
 
@@ -70,7 +70,7 @@ impl Reset {
                  then run: weave reset --force\n",
                 advice::stop_service("disable --now")
             ))?;
-            return Ok(Outcome::changed("transferred this host's IP ranges"));
+            return Ok(CommandOutcome::changed("transferred this host's IP ranges"));
         }
 
         // These steps need the daemon, which may be down in a forced reset.
@@ -99,7 +99,9 @@ impl Reset {
                 Vec::from_iter(attached).join(" ")
             );
         }
-        Ok(Outcome::changed("removed the plugin and this host's state"))
+        Ok(CommandOutcome::changed(
+            "removed the plugin and this host's state",
+        ))
     }
 
     /// Hands this host's IP ranges to another peer. With `--force`, a failure is only printed.

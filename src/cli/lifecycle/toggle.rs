@@ -8,7 +8,7 @@ use super::docker_host::DockerHost;
 use crate::cli::client::Client;
 use crate::cli::commands::remote;
 use crate::cli::error::CommandError;
-use crate::cli::outcome::Outcome;
+use crate::cli::outcome::CommandOutcome;
 use crate::cli::terminal;
 use crate::config::{Paths, SettingArgs};
 use crate::control::{Command, Component};
@@ -28,7 +28,7 @@ impl Enable {
         component: Component,
         paths: &Paths,
         client: &Client,
-    ) -> Result<Outcome, CommandError> {
+    ) -> Result<CommandOutcome, CommandError> {
         terminal::notices(self.settings.validate([])?);
         if !self.settings.arguments().is_empty() {
             let text = "this command takes no settings; pass them to `weave launch`";
@@ -62,7 +62,7 @@ pub(in crate::cli) async fn disable(
     component: Component,
     paths: &Paths,
     client: &Client,
-) -> Result<Outcome, CommandError> {
+) -> Result<CommandOutcome, CommandError> {
     // Docker is needed only for the warning, so it does not have to be running.
     let docker = match component {
         Component::Proxy => DockerHost::from_env(paths, client).await.ok(),

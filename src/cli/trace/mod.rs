@@ -80,7 +80,7 @@ struct Resolution<'a> {
 
 /// The result of one step of a trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outcome {
+enum StepOutcome {
     Passed,
     Warning,
     Failed,
@@ -165,11 +165,11 @@ impl<'a> Tracer<'a> {
     fn describe_source(&self, name: &str) -> io::Result<()> {
         if self.sources.is_empty() {
             let text = format!("{name} is on no Weave Net network");
-            return print_step(Outcome::Warning, "source", &text);
+            return print_step(StepOutcome::Warning, "source", &text);
         }
 
         let text = format!("{name} is on {}", self.networks(&self.sources));
-        print_step(Outcome::Passed, "source", &text)
+        print_step(StepOutcome::Passed, "source", &text)
     }
 
     /// Resolves a name as the source container would, or else as that of a container or service.
@@ -187,7 +187,7 @@ impl<'a> Tracer<'a> {
         if host.contains('/') || self.is_container_id(host).await? {
             let addresses = self.look_up_container(host).await?;
             let text = format!("{host} has {}", list(addresses.keys()));
-            print_step(Outcome::Passed, "name", &text)?;
+            print_step(StepOutcome::Passed, "name", &text)?;
             return Ok(found(addresses));
         }
 
@@ -201,7 +201,7 @@ impl<'a> Tracer<'a> {
                 self.check_external_name(host).await?;
 
                 let text = format!("{error}; looking for a container or service with that name");
-                print_step(Outcome::Failed, "name", &text)?;
+                print_step(StepOutcome::Failed, "name", &text)?;
                 Ok(Resolution {
                     addresses: self.look_up_container(host).await?,
                     has_failed: true,
@@ -236,7 +236,7 @@ impl<'a> Tracer<'a> {
             hidden.extend(near.flat_map(|endpoint| &endpoint.addresses));
         }
         if hidden.is_empty() || !hidden.is_disjoint(addresses) {
-            return Ok(print_step(Outcome::Passed, "name", &text)?);
+            return Ok(print_step(StepOutcome::Passed, "name", &text)?);
         }
 
         let text = format!(
@@ -244,7 +244,7 @@ impl<'a> Tracer<'a> {
              `extra_hosts`",
             list(hidden)
         );
-        Ok(print_step(Outcome::Warning, "name", &text)?)
+        Ok(print_step(StepOutcome::Warning, "name", &text)?)
     }
 
     /// Fails if a name does not resolve only because the hosts that have it are unreachable.
@@ -271,7 +271,7 @@ impl<'a> Tracer<'a> {
 
         let hosts = list(hosts);
         let text = format!("{name} does not resolve, because it is on {hosts} (unreachable)");
-        print_step(Outcome::Failed, "name", &text)?;
+        print_step(StepOutcome::Failed, "name", &text)?;
         Err(CommandError::Unreachable(format!(
             "{name} is only on unreachable hosts: {hosts}; see `weave status connections`"
         )))
@@ -502,11 +502,11 @@ impl<'a> Tracer<'a> {
         let subject = format!("{address} is the virtual IP of {}", service.service);
         if tasks.is_empty() {
             let text = format!("{subject}, which has no ready tasks");
-            print_step(Outcome::Failed, "service", &text)?;
+            print_step(StepOutcome::Failed, "service", &text)?;
             return Ok(vec![(address, Forecast::Broken)]);
         }
         let text = format!("{subject}, which balances over {}", list(&tasks));
-        print_step(Outcome::Passed, "service", &text)?;
+        print_step(StepOutcome::Passed, "service", &text)?;
 
         // A connection may go to any task, so there is a forecast only if they all agree.
         let mut forecasts = Vec::new();
@@ -547,7 +547,7 @@ impl<'a> Tracer<'a> {
         let location = format!("{name} is on {}", self.networks(&[to]));
         let Some(from) = self.source_on(to) else {
             let text = format!("{location}, but the source is not");
-            print_step(Outcome::Failed, "network", &text)?;
+            print_step(StepOutcome::Failed, "network", &text)?;
             if self.is_on_link(address) {
                 return Ok(Forecast::Elsewhere);
             }
@@ -558,13 +558,13 @@ impl<'a> Tracer<'a> {
         let source_has_subnet = from.addresses.iter().all(|own| self.is_on_link(*own));
         if self.is_on_link(address) || !source_has_subnet {
             let text = format!("{location}, like the source");
-            print_step(Outcome::Passed, "network", &text)?;
+            print_step(StepOutcome::Passed, "network", &text)?;
         } else {
             let text = format!(
                 "{location}, but the network does not have that subnet on this host; see `weave \
                  status`"
             );
-            print_step(Outcome::Warning, "network", &text)?;
+            print_step(StepOutcome::Warning, "network", &text)?;
         }
 
         let (transport, text) = self.check_transport(to);
@@ -582,12 +582,12 @@ impl<'a> Tracer<'a> {
                 _ => "keeps crashing",
             };
             let text = format!("{name} {state}; see `docker ps` on {}", to.host);
-            print_step(Outcome::Warning, "container", &text)?;
+            print_step(StepOutcome::Warning, "container", &text)?;
         }
 
         match self.check_policy(from, address).await? {
             Forecast::Open if self.is_path_down(to) => Ok(Forecast::PathDown),
-            Forecast::Open if transport == Outcome::Failed => Ok(Forecast::Broken),
+            Forecast::Open if transport == StepOutcome::Failed => Ok(Forecast::Broken),
             Forecast::Open if unready.is_some() => Ok(Forecast::NotReady),
             forecast => Ok(forecast),
         }
@@ -602,7 +602,7 @@ impl<'a> Tracer<'a> {
         if verdict.is_none() {
             let text =
                 format!("{address} is not the address of a container on this host's networks");
-            print_step(Outcome::Warning, "network", &text)?;
+            print_step(StepOutcome::Warning, "network", &text)?;
         }
 
         Ok(match self.traffic {
@@ -613,38 +613,41 @@ impl<'a> Tracer<'a> {
     }
 
     /// Describes how frames get to the host of `to`, and whether that path is sound.
-    fn check_transport(&self, to: &EndpointStatus) -> (Outcome, String) {
+    fn check_transport(&self, to: &EndpointStatus) -> (StepOutcome, String) {
         let segments = &self.report.segments;
         let segment = segments.iter().find(|segment| segment.id == to.segment);
         let mtu = segment.and_then(|segment| segment.mtu).unwrap_or_default();
         if to.local {
-            return (Outcome::Passed, format!("both are on this host; MTU {mtu}"));
+            return (
+                StepOutcome::Passed,
+                format!("both are on this host; MTU {mtu}"),
+            );
         }
 
         let host = &to.host;
         if self.is_cut_off(to) {
             let text =
                 format!("{host} or its daemon is unreachable; see `weave status connections`");
-            return (Outcome::Failed, text);
+            return (StepOutcome::Failed, text);
         }
 
         let paths = &self.report.transports;
         let Some(path) = paths.iter().find(|path| Some(path.peer) == to.peer) else {
             let text = format!("no transport to {host} has been selected yet");
-            return (Outcome::Warning, text);
+            return (StepOutcome::Warning, text);
         };
 
         if self.is_path_down(to) {
             let reason = &path.selected.reason;
             let text = format!("the path to {host} is down: {reason}; see `weave status`");
-            return (Outcome::Failed, text);
+            return (StepOutcome::Failed, text);
         }
 
         let is_encrypted =
             segment.is_some_and(|segment| segment.networks.iter().any(|network| network.encrypted));
         let text = match (path.selected.transport, &path.selected.reason) {
             (Transport::None, reason) => {
-                return (Outcome::Failed, format!("none to {host}: {reason}"));
+                return (StepOutcome::Failed, format!("none to {host}: {reason}"));
             }
             (Transport::Vxlan, _) if is_encrypted => {
                 format!("tunnel to {host} (the network is encrypted)")
@@ -654,15 +657,15 @@ impl<'a> Tracer<'a> {
 
         if let Some(percent) = self.loss_to(path.peer) {
             let text = format!("{text}, which loses about {percent} % of round trips");
-            return (Outcome::Warning, text);
+            return (StepOutcome::Warning, text);
         }
 
         match path.mtu {
             Some(path_mtu) if path_mtu < mtu => (
-                Outcome::Warning,
+                StepOutcome::Warning,
                 format!("{text}; MTU {mtu}, but the path carries only {path_mtu}"),
             ),
-            _ => (Outcome::Passed, format!("{text}; MTU {mtu}")),
+            _ => (StepOutcome::Passed, format!("{text}; MTU {mtu}")),
         }
     }
 
@@ -675,7 +678,7 @@ impl<'a> Tracer<'a> {
         let is_same_family = |from: &&IpAddr| from.is_ipv4() == to.is_ipv4();
         let Some(&from) = source.addresses.iter().find(is_same_family) else {
             let text = format!("the source has no address in the family of {to}");
-            print_step(Outcome::Failed, "network", &text)?;
+            print_step(StepOutcome::Failed, "network", &text)?;
             return Ok(Forecast::Elsewhere);
         };
 
@@ -725,32 +728,32 @@ impl<'a> Tracer<'a> {
             let outcome = match response {
                 Response::Timeout if is_unknown => {
                     text += "; UDP servers and routers may ignore probes";
-                    Outcome::Warning
+                    StepOutcome::Warning
                 }
                 _ if is_unknown && *forecast == Forecast::PathDown => {
                     text += "; the path may drop larger packets";
-                    Outcome::Warning
+                    StepOutcome::Warning
                 }
                 _ if is_unknown && *forecast == Forecast::NotReady => {
                     text += "; the kernel responds even while the server does not";
-                    Outcome::Warning
+                    StepOutcome::Warning
                 }
                 _ if is_unknown => {
                     text += "; a route leads to that address, but maybe to another holder of it";
-                    Outcome::Warning
+                    StepOutcome::Warning
                 }
-                Response::Reply(_) => Outcome::Passed,
-                Response::PingOnly => Outcome::Warning,
+                Response::Reply(_) => StepOutcome::Passed,
+                Response::PingOnly => StepOutcome::Warning,
                 _ if conclusion == Conclusion::Reachable => {
                     text += "; clients fall back to the other address family";
-                    Outcome::Warning
+                    StepOutcome::Warning
                 }
-                _ => Outcome::Failed,
+                _ => StepOutcome::Failed,
             };
             print_step(outcome, "probe", &text)?;
 
             // Only what leaves our networks passes the host's firewall.
-            if outcome == Outcome::Failed && !is_prohibited && !self.is_on_link(*address) {
+            if outcome == StepOutcome::Failed && !is_prohibited && !self.is_on_link(*address) {
                 print_firewall(*address)?;
             }
         }
@@ -885,12 +888,12 @@ fn describe_sharing(source: &ContainerDetail, owner: &ContainerDetail) -> Result
     // Docker leaves the source in the old namespace, whose interfaces it has removed.
     if owner.state.pid == 0 || !source::is_same_namespace(source, owner)? {
         let text = format!("{text}, which has stopped or restarted since");
-        print_step(Outcome::Failed, "source", &text)?;
+        print_step(StepOutcome::Failed, "source", &text)?;
         return Err(CommandError::Unreachable(format!(
             "{name} has lost its network; restart it while {other} is running"
         )));
     }
-    Ok(print_step(Outcome::Passed, "source", &text)?)
+    Ok(print_step(StepOutcome::Passed, "source", &text)?)
 }
 
 /// Returns the endpoints of a local container, which are the host's if it uses the host's network.
@@ -903,11 +906,11 @@ fn endpoints_of<'a>(report: &'a Report, container: &ContainerDetail) -> Vec<&'a 
     report.endpoints.iter().filter(is_own).collect()
 }
 
-fn summarise(verdict: Verdict) -> (Outcome, &'static str) {
+fn summarise(verdict: Verdict) -> (StepOutcome, &'static str) {
     match verdict {
-        Verdict::Allowed => (Outcome::Passed, "allowed"),
-        Verdict::Audited => (Outcome::Warning, "allowed only because of audit mode"),
-        Verdict::Denied => (Outcome::Failed, "denied"),
+        Verdict::Allowed => (StepOutcome::Passed, "allowed"),
+        Verdict::Audited => (StepOutcome::Warning, "allowed only because of audit mode"),
+        Verdict::Denied => (StepOutcome::Failed, "denied"),
     }
 }
 
@@ -916,16 +919,16 @@ fn summarise(verdict: Verdict) -> (Outcome, &'static str) {
 fn print_firewall(address: IpAddr) -> io::Result<bool> {
     let rules = firewall::dropping_rules(IpVersion::of(address));
     for rule in &rules {
-        print_step(Outcome::Warning, "firewall", rule)?;
+        print_step(StepOutcome::Warning, "firewall", rule)?;
     }
     Ok(!rules.is_empty())
 }
 
-fn print_step(outcome: Outcome, step: &str, text: &str) -> io::Result<()> {
+fn print_step(outcome: StepOutcome, step: &str, text: &str) -> io::Result<()> {
     let outcome = match outcome {
-        Outcome::Passed => "ok",
-        Outcome::Warning => "note",
-        Outcome::Failed => "FAIL",
+        StepOutcome::Passed => "ok",
+        StepOutcome::Warning => "note",
+        StepOutcome::Failed => "FAIL",
     };
 
     // Names come from other hosts, and must not inject escape sequences.

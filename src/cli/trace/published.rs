@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use super::destination::Destination;
 use super::probe::{self, Response};
-use super::{Outcome, crash_of, is_named, list, print_step};
+use super::{StepOutcome, crash_of, is_named, list, print_step};
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::lifecycle::docker_host::DockerHost;
@@ -59,22 +59,30 @@ pub(super) async fn trace(
     let nicknames = report.nicknames();
     let subject = format!("{} publishes {}", status.service, status.port);
     if status.open_on.is_empty() {
-        print_step(Outcome::Failed, "port", &format!("{subject} on no host"))?;
+        print_step(
+            StepOutcome::Failed,
+            "port",
+            &format!("{subject} on no host"),
+        )?;
         return Err(unserved());
     }
     let hosts = list(status.open_on.iter().map(|peer| nicknames.unique(*peer)));
-    print_step(Outcome::Passed, "port", &format!("{subject} on {hosts}"))?;
+    print_step(
+        StepOutcome::Passed,
+        "port",
+        &format!("{subject} on {hosts}"),
+    )?;
 
     if breaks_loopback_limits(status, from, frontend) {
         let text = "loopback addresses have the port only over IPv4, and for the host itself";
-        print_step(Outcome::Failed, "host", text)?;
+        print_step(StepOutcome::Failed, "host", text)?;
         return Err(unreachable());
     }
 
     if let Some(address) = frontend {
         let (outcome, text) = check_host(&report, status, address);
         print_step(outcome, "host", &text)?;
-        if outcome == Outcome::Failed {
+        if outcome == StepOutcome::Failed {
             return Err(unreachable());
         }
     }
@@ -83,7 +91,7 @@ pub(super) async fn trace(
     if from.is_loopback() {
         source = loopback_client();
         let text = format!("containers see {from} as {source}");
-        print_step(Outcome::Warning, "source", &text)?;
+        print_step(StepOutcome::Warning, "source", &text)?;
     }
 
     let mut servers = Vec::new();
@@ -100,7 +108,7 @@ pub(super) async fn trace(
         let target = Traffic::Port(status.port.protocol, backend.target.saturating_add(offset));
         let (name, place) = (&backend.container, nicknames.unique(backend.peer));
         let text = format!("{name} on {place} serves it at {address}, port {target}");
-        print_step(Outcome::Passed, "backend", &text)?;
+        print_step(StepOutcome::Passed, "backend", &text)?;
 
         let decide = PolicyCommand::Decide {
             segment: status.segment.clone(),
@@ -123,7 +131,7 @@ pub(super) async fn trace(
         let text = format!(
             "no reachable host has a ready container with an address in the family of {from}"
         );
-        print_step(Outcome::Failed, "backend", &text)?;
+        print_step(StepOutcome::Failed, "backend", &text)?;
         return Err(unserved());
     }
     if verdicts.iter().all(|verdict| *verdict == Verdict::Denied) {
@@ -150,14 +158,14 @@ pub(super) async fn trace(
         outcomes.push(probe_port(address, *traffic).await?);
     }
 
-    if outcomes.contains(&Outcome::Failed) {
+    if outcomes.contains(&StepOutcome::Failed) {
         return Err(CommandError::Unreachable(format!(
             "{from} cannot reach {host} ({traffic}): check that {} listens on port {} at all of \
              its addresses, or correct the label works.weave.publish",
             status.service, servers[0].target
         )));
     }
-    if outcomes.is_empty() || outcomes.contains(&Outcome::Warning) {
+    if outcomes.is_empty() || outcomes.contains(&StepOutcome::Warning) {
         return Err(CommandError::Failed(format!(
             "cannot tell whether {from} reaches {host} ({traffic}): the port admits it, but the \
              server has not answered this host; run `weave trace` on {}",
@@ -166,7 +174,7 @@ pub(super) async fn trace(
     }
 
     let text = format!("none can be sent as {from}, so the firewalls on its way are not checked");
-    Ok(print_step(Outcome::Warning, "probe", &text)?)
+    Ok(print_step(StepOutcome::Warning, "probe", &text)?)
 }
 
 /// Probes each server on this host from its own namespace, where no policy applies.
@@ -175,7 +183,7 @@ async fn probe_local_servers(
     client: &Client,
     report: &Report,
     servers: &[Server<'_>],
-) -> Result<Vec<Outcome>, CommandError> {
+) -> Result<Vec<StepOutcome>, CommandError> {
     let own = report.mesh.as_ref().map(|mesh| mesh.id);
     let docker = DockerHost::connect(None, paths, client).await?;
 
@@ -188,9 +196,9 @@ async fn probe_local_servers(
         let probe = probe::probe(server.address, server.target);
         let response = probe::in_namespace(&namespace, probe)?;
         let outcome = match response {
-            Response::Reply(_) | Response::PingOnly => Outcome::Passed,
-            Response::Refusal => Outcome::Failed,
-            Response::Timeout | Response::Error(_) => Outcome::Warning,
+            Response::Reply(_) | Response::PingOnly => StepOutcome::Passed,
+            Response::Refusal => StepOutcome::Failed,
+            Response::Timeout | Response::Error(_) => StepOutcome::Warning,
         };
         let text = format!("{} inside {name}: {response}", server.target);
         print_step(outcome, "probe", &text)?;
@@ -201,12 +209,12 @@ async fn probe_local_servers(
 
 /// Probes the published port from this host. Silence proves nothing, because a policy that admits
 /// the client may deny this host.
-async fn probe_port(address: IpAddr, traffic: Traffic) -> Result<Outcome, CommandError> {
+async fn probe_port(address: IpAddr, traffic: Traffic) -> Result<StepOutcome, CommandError> {
     let response = probe::probe(address, traffic).await;
     let outcome = match response {
-        Response::Reply(_) => Outcome::Passed,
-        Response::Refusal => Outcome::Failed,
-        _ => Outcome::Warning,
+        Response::Reply(_) => StepOutcome::Passed,
+        Response::Refusal => StepOutcome::Failed,
+        _ => StepOutcome::Warning,
     };
 
     let text = format!("{traffic} from this host to {address}: {response}");
@@ -246,23 +254,23 @@ fn breaks_loopback_limits(status: &PortStatus, from: IpAddr, frontend: Option<Ip
 }
 
 /// Checks that `address` belongs to a host on which the port is open.
-fn check_host(report: &Report, status: &PortStatus, address: IpAddr) -> (Outcome, String) {
+fn check_host(report: &Report, status: &PortStatus, address: IpAddr) -> (StepOutcome, String) {
     let owners = owners(report, address);
 
     // Hosts advertise only some of their addresses, and none of a NAT or a load balancer.
     let [owner] = owners[..] else {
         let text = format!("assuming that {address} leads to one of these hosts");
-        return (Outcome::Warning, text);
+        return (StepOutcome::Warning, text);
     };
     let name = report.nicknames().unique(owner);
     if status.open_on.contains(&owner) {
-        (Outcome::Passed, format!("{address} belongs to {name}"))
+        (StepOutcome::Passed, format!("{address} belongs to {name}"))
     } else if status.declined_by.iter().any(|d| d.peers.contains(&owner)) {
         let text = format!("{name} has declined the port; see `weave status ports`");
-        (Outcome::Failed, text)
+        (StepOutcome::Failed, text)
     } else {
         let text = format!("the port is not open on {name}; run `weave status` there");
-        (Outcome::Failed, text)
+        (StepOutcome::Failed, text)
     }
 }
 

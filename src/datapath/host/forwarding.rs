@@ -54,14 +54,14 @@ impl RemotePort {
 
 /// Interface indexes of a bridge's ports.
 #[derive(Debug, Default)]
-pub(super) struct Ports {
+pub(super) struct PortIndexes {
     /// Ports that lead to other hosts.
     pub(super) remote: BTreeMap<RemotePort, u32>,
     /// Ports of local containers, keyed by the container's MAC address.
     pub(super) local: BTreeMap<Mac, u32>,
 }
 
-impl Ports {
+impl PortIndexes {
     /// Returns `true` if every remote port that `forwarding` needs exists.
     pub(super) fn suffice_for(&self, forwarding: &Forwarding) -> bool {
         ports_used(forwarding)
@@ -102,7 +102,7 @@ pub(super) fn ports_used(forwarding: &Forwarding) -> BTreeSet<RemotePort> {
 }
 
 /// Returns all FDB entries that implement `forwarding`.
-pub(super) fn entries(forwarding: &Forwarding, ports: &Ports) -> BTreeSet<FdbEntry> {
+pub(super) fn entries(forwarding: &Forwarding, ports: &PortIndexes) -> BTreeSet<FdbEntry> {
     let remote = forwarding.unicast.iter().chain(forwarding.learned.iter());
     let macs = remote
         .map(|(mac, _)| mac)
@@ -117,7 +117,7 @@ pub(super) fn entries(forwarding: &Forwarding, ports: &Ports) -> BTreeSet<FdbEnt
 pub(super) fn changes_between(
     before: &Forwarding,
     after: &Forwarding,
-    ports: &Ports,
+    ports: &PortIndexes,
 ) -> Vec<FdbChange> {
     let unicast = after.unicast.differences(&before.unicast);
     let learned = after.learned.differences(&before.learned);
@@ -139,7 +139,7 @@ pub(super) fn changes_between(
 }
 
 /// Returns the FDB entries for one MAC address.
-pub(super) fn entries_for(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> Vec<FdbEntry> {
+pub(super) fn entries_for(mac: Mac, forwarding: &Forwarding, ports: &PortIndexes) -> Vec<FdbEntry> {
     match ports.local.get(&mac) {
         Some(port) => vec![FdbEntry::Bridge {
             mac,
@@ -151,7 +151,7 @@ pub(super) fn entries_for(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> V
 }
 
 /// Returns the bridge entry and, if applicable, the VXLAN entry for a remote MAC address.
-fn remote_entries(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> Vec<FdbEntry> {
+fn remote_entries(mac: Mac, forwarding: &Forwarding, ports: &PortIndexes) -> Vec<FdbEntry> {
     // An endpoint's address stays where it is. A learned one follows the frames sent from it.
     let (via, on_move) = if let Some(via) = forwarding.unicast.get(mac) {
         (via, OnMove::Sticky)
@@ -182,7 +182,7 @@ fn remote_entries(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> Vec<FdbEn
 }
 
 /// Returns the VXLAN entries for broadcast, multicast and unknown unicast frames.
-fn flood(forwarding: &Forwarding, ports: &Ports) -> impl Iterator<Item = FdbEntry> {
+fn flood(forwarding: &Forwarding, ports: &PortIndexes) -> impl Iterator<Item = FdbEntry> {
     forwarding.flood.iter().filter_map(|via| {
         let (port, host) = RemotePort::towards(*via);
         Some(FdbEntry::Vxlan {
@@ -286,12 +286,12 @@ mod tests {
         }
     }
 
-    fn ports(local: BTreeMap<Mac, u32>) -> Ports {
+    fn ports(local: BTreeMap<Mac, u32>) -> PortIndexes {
         let remote = RemotePort::ALL.into_iter().zip([100, 101, 102]).collect();
-        Ports { remote, local }
+        PortIndexes { remote, local }
     }
 
-    fn some_ports() -> impl Strategy<Value = Ports> {
+    fn some_ports() -> impl Strategy<Value = PortIndexes> {
         btree_map((0_u8..8).prop_map(mac), 0_u32..4, 0..4).prop_map(ports)
     }
 

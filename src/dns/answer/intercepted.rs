@@ -17,7 +17,9 @@ use rand::seq::SliceRandom;
 
 use super::reply::{Data, Reply};
 use super::request::{ClientEdns, Parsed, QueryError, Request};
-use super::{Lookup, MAX_UDP_SIZE, Outcome, QueryKind, Scratch, Zone, keep_family, size_limit};
+use super::{
+    Lookup, MAX_UDP_SIZE, QueryKind, QueryOutcome, Scratch, Zone, keep_family, size_limit,
+};
 use crate::common::lookup::is_short_id;
 use crate::common::types::{DnsName, SegmentId};
 use crate::dns::acl::Client;
@@ -33,7 +35,7 @@ const DOCKER_TTL: u32 = 600;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::dns) enum Interception {
     /// Send the response that was written to the output buffer.
-    Reply(QueryKind, Outcome),
+    Reply(QueryKind, QueryOutcome),
     /// Pass the query to Docker.
     Pass(QueryKind),
     /// Docker may resolve the name differently. Send [`probe`] to Docker, and
@@ -109,7 +111,7 @@ impl Zone {
                 return Interception::Pass(kind);
             };
             self.write_like_docker(request, edns, transport, Some(&name), scratch);
-            return Interception::Reply(kind, Outcome::Found);
+            return Interception::Reply(kind, QueryOutcome::Found);
         }
 
         // A name in the domain gets the same response as from the server.
@@ -193,9 +195,9 @@ impl Zone {
 
         self.write_like_docker(request, edns, intercepted.transport, None, scratch);
         if scratch.addresses.is_empty() {
-            return Interception::Reply(kind, Outcome::Empty);
+            return Interception::Reply(kind, QueryOutcome::Empty);
         }
-        Interception::Reply(kind, Outcome::Found)
+        Interception::Reply(kind, QueryOutcome::Found)
     }
 
     /// Returns the addresses of `name` if it has the form `NAME.NETWORK`.

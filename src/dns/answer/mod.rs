@@ -40,7 +40,7 @@ const MAX_TCP_SIZE: u16 = u16::MAX;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Decision {
     /// Send the response that was written to the output buffer.
-    Reply(QueryKind, Outcome),
+    Reply(QueryKind, QueryOutcome),
     /// Forward the query to the upstream servers.
     Forward(QueryKind),
     /// Hold the query until the client is identified.
@@ -60,7 +60,7 @@ pub(super) enum QueryKind {
 
 /// The result of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum QueryOutcome {
     /// Answered with addresses or names.
     Found,
     /// The name exists but has no records of this type (NODATA).
@@ -269,21 +269,21 @@ impl Zone {
         transport: Transport,
         result: LookupResult,
         scratch: &mut Scratch,
-    ) -> Outcome {
+    ) -> QueryOutcome {
         let limit = size_limit(transport, edns);
         let mut reply = Reply::begin(&mut scratch.out, request, limit, edns);
 
         // Only version 0 of EDNS exists (RFC 6891, section 6.1.3).
         if edns.is_some_and(|edns| edns.version > 0) {
             reply.finish(ResponseCode::BADVERS, MAX_UDP_SIZE);
-            return Outcome::Refused;
+            return QueryOutcome::Refused;
         }
 
         let mut all_fit = true;
         let (code, outcome) = match result {
-            LookupResult::NxDomain => (ResponseCode::NXDomain, Outcome::Unknown),
+            LookupResult::NxDomain => (ResponseCode::NXDomain, QueryOutcome::Unknown),
             LookupResult::Addresses if scratch.addresses.is_empty() => {
-                (ResponseCode::NoError, Outcome::Empty)
+                (ResponseCode::NoError, QueryOutcome::Empty)
             }
             LookupResult::Addresses => {
                 // Clients tend to use the first address, so spread the load but prefer this host.
@@ -291,12 +291,12 @@ impl Zone {
                 scratch.addresses.sort_by_key(|(_, is_local)| !is_local);
                 let records = scratch.addresses.iter().map(|(ip, _)| Data::Address(*ip));
                 all_fit = reply.push_all(self.ttl, records);
-                (ResponseCode::NoError, Outcome::Found)
+                (ResponseCode::NoError, QueryOutcome::Found)
             }
             LookupResult::Names(mut names) => {
                 names.shuffle(&mut scratch.random);
                 all_fit = reply.push_all(self.ttl, names.iter().map(Data::Name));
-                (ResponseCode::NoError, Outcome::Found)
+                (ResponseCode::NoError, QueryOutcome::Found)
             }
         };
 
@@ -369,7 +369,7 @@ fn refuse(query: &[u8], error: QueryError, scratch: &mut Scratch) -> Decision {
         QueryError::NotAQuery => Decision::Ignore,
         QueryError::Refused(code) => {
             scratch.out.extend_from_slice(&error_reply(query, code));
-            Decision::Reply(QueryKind::Other, Outcome::Refused)
+            Decision::Reply(QueryKind::Other, QueryOutcome::Refused)
         }
     }
 }

@@ -192,7 +192,7 @@ fn local_addresses_come_first_and_all_in_random_order() {
     for _ in 0..100 {
         scratch.out.clear();
         let decision = zone.answer(&message, host, Transport::Tcp, &mut scratch);
-        assert_eq!(decision, Decision::Reply(QueryKind::A, Outcome::Found));
+        assert_eq!(decision, Decision::Reply(QueryKind::A, QueryOutcome::Found));
         let answers = Message::from_vec(&scratch.out).unwrap().answers;
         let remote = |record: &Record| record.data.to_string().starts_with("10.8.");
         assert_eq!(answers.len(), 62);
@@ -210,7 +210,7 @@ fn malformed_queries_are_rejected_and_responses_ignored() {
         let mut changed = bytes.clone();
         change(&mut changed);
         match handle(&changed, HOST, Transport::Udp) {
-            (Decision::Reply(_, Outcome::Refused), reply) => Some(reply[3] & 0x0f),
+            (Decision::Reply(_, QueryOutcome::Refused), reply) => Some(reply[3] & 0x0f),
             (Decision::Ignore, _) => None,
             (other, _) => panic!("{other:?}"),
         }
@@ -240,7 +240,7 @@ fn malformed_queries_are_rejected_and_responses_ignored() {
 
 #[test]
 fn only_a_small_query_with_at_most_an_opt_record_is_answered() {
-    let refused = Decision::Reply(QueryKind::Other, Outcome::Refused);
+    let refused = Decision::Reply(QueryKind::Other, QueryOutcome::Refused);
     let with_record = |name| {
         let mut message = query(name, RecordType::A);
         let data = RData::A("192.0.2.1".parse().unwrap());
@@ -250,7 +250,7 @@ fn only_a_small_query_with_at_most_an_opt_record_is_answered() {
     assert_eq!(with_record("foo.weave.local."), refused);
     assert_eq!(with_record("example.org."), Decision::Forward(QueryKind::A));
 
-    let found = Decision::Reply(QueryKind::A, Outcome::Found);
+    let found = Decision::Reply(QueryKind::A, QueryOutcome::Found);
     let mut padded = query("foo.weave.local.", RecordType::A).to_vec().unwrap();
     for (size, expected) in [(MAX_QUERY_SIZE, found), (MAX_QUERY_SIZE + 1, refused)] {
         padded.resize(size, 0);

@@ -9,7 +9,7 @@ use tracing::{debug, trace};
 
 use crate::common::types::DnsName;
 use crate::dns::answer::external::ExternalQuery;
-use crate::dns::answer::{Outcome, Parsed, error_reply};
+use crate::dns::answer::{Parsed, QueryOutcome, error_reply};
 use crate::dns::outbound::ContainerPolicy;
 use crate::resolver::client::{self, Transport};
 use crate::resolver::message::{Record, answers, response_code};
@@ -24,13 +24,13 @@ pub(super) async fn resolve(
     transport: Transport,
     docker_may_know: impl FnOnce(&DnsName) -> bool,
     probe: impl Future<Output = Option<Vec<u8>>>,
-) -> Option<(Vec<u8>, Outcome)> {
+) -> Option<(Vec<u8>, QueryOutcome)> {
     let parsed = Parsed::new(query);
     let external = match ExternalQuery::new(&parsed, transport) {
         Ok(external) => external,
-        Err(code) => return Some((error_reply(query, code), Outcome::Refused)),
+        Err(code) => return Some((error_reply(query, code), QueryOutcome::Refused)),
     };
-    let failure = || (external.error(ResponseCode::ServFail), Outcome::Failed);
+    let failure = || (external.error(ResponseCode::ServFail), QueryOutcome::Failed);
 
     let reversed = external.reversed_address();
     if reversed.is_some_and(|address| container.is_neighbour(address)) {
@@ -45,7 +45,7 @@ pub(super) async fn resolve(
             return None;
         }
         return match look_up(container, name, &external).await {
-            Some(response) => Some((response, Outcome::Forwarded)),
+            Some(response) => Some((response, QueryOutcome::Forwarded)),
             None => Some(failure()),
         };
     }
@@ -61,7 +61,10 @@ pub(super) async fn resolve(
     if let Some(name) = name {
         container.record_denied(&name);
     }
-    Some((external.error(ResponseCode::NXDomain), Outcome::Unknown))
+    Some((
+        external.error(ResponseCode::NXDomain),
+        QueryOutcome::Unknown,
+    ))
 }
 
 /// Returns whether Docker's response has an address on one of the container's networks.

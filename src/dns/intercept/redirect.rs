@@ -98,7 +98,7 @@ pub(super) struct Redirect {
     tcp: TcpListener,
     _entries: [Entry; 2],
     raw: RawSender,
-    ports: Ports,
+    ports: ListenerPorts,
     is_inherited: bool,
     /// Held while a socket is opened, which takes one of the threads that all sandboxes share.
     opening: Mutex<()>,
@@ -106,7 +106,7 @@ pub(super) struct Redirect {
 
 /// The ports of the daemon's sockets in a sandbox.
 #[derive(Debug, Clone, Copy)]
-struct Ports {
+struct ListenerPorts {
     udp: u16,
     tcp: u16,
 }
@@ -221,7 +221,7 @@ impl Redirect {
 
         let udp = UdpSocket::from_std(udp.socket.into())?;
         let tcp = TcpListener::from_std(tcp.socket.into())?;
-        let ports = Ports {
+        let ports = ListenerPorts {
             udp: udp.local_addr()?.port(),
             tcp: tcp.local_addr()?.port(),
         };
@@ -256,7 +256,7 @@ impl Drop for Redirect {
     }
 }
 
-impl Ports {
+impl ListenerPorts {
     /// Returns the payload of a packet about the lease. A copy of an earlier table, which the container may have
     /// saved and loaded, does not match it.
     fn to_bytes(self) -> Vec<u8> {
@@ -268,7 +268,7 @@ fn table() -> Table {
     Table::new(TABLE, &[Family::Ipv4])
 }
 
-fn contents(ports: Ports) -> Batch {
+fn contents(ports: ListenerPorts) -> Batch {
     let key = [Field::IPV4_DESTINATION];
     let to_docker = Rule::new().equals(&Field::IPV4_DESTINATION, DOCKER.ip().octets());
 

@@ -23,7 +23,7 @@ use super::redirect::Redirect;
 use crate::common::types::DnsName;
 use crate::dns::Shared;
 use crate::dns::answer::intercepted::{self, Intercepted, Interception};
-use crate::dns::answer::{MAX_QUERY_SIZE, Outcome, Parsed, Scratch, Zone};
+use crate::dns::answer::{MAX_QUERY_SIZE, Parsed, QueryOutcome, Scratch, Zone};
 use crate::dns::counters::IGNORED;
 use crate::dns::outbound::OutboundPolicy;
 use crate::dns::sandbox::{Sandbox, Sandboxes};
@@ -299,7 +299,7 @@ impl Responder<'_> {
         self,
         query: &[u8],
         transport: Transport,
-    ) -> Option<(Vec<u8>, Outcome)> {
+    ) -> Option<(Vec<u8>, QueryOutcome)> {
         let container = self.egress.container(self.path)?;
         let docker_may_know = |name: &DnsName| {
             let sandboxes = self.sandboxes.borrow();
@@ -320,7 +320,7 @@ impl Responder<'_> {
     fn count(self, decision: Interception, started: Instant) {
         let sample = match decision {
             Interception::Reply(kind, outcome) => (kind, outcome, Some(started.elapsed())),
-            Interception::Pass(kind) => (kind, Outcome::Forwarded, None),
+            Interception::Pass(kind) => (kind, QueryOutcome::Forwarded, None),
             Interception::Probe | Interception::Ignore => IGNORED,
         };
         self.shared.counters.add(&[sample]);

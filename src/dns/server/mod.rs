@@ -18,7 +18,9 @@ use tokio::time::timeout;
 use self::datagrams::DatagramThread;
 use super::Shared;
 use super::acl::{Client, Origin, Source};
-use super::answer::{Decision, MAX_QUERY_SIZE, Outcome, Parsed, QueryKind, Scratch, error_reply};
+use super::answer::{
+    Decision, MAX_QUERY_SIZE, Parsed, QueryKind, QueryOutcome, Scratch, error_reply,
+};
 use super::counters::IGNORED;
 use crate::common::quota::Quota;
 use crate::linux::{arrival, tcp};
@@ -202,7 +204,9 @@ async fn forward(
 
     match shared.upstreams.forward(query, transport, from_host).await {
         Ok(answer) => {
-            shared.counters.add(&[(kind, Outcome::Forwarded, None)]);
+            shared
+                .counters
+                .add(&[(kind, QueryOutcome::Forwarded, None)]);
             answer
         }
         Err(error) => {

@@ -25,7 +25,7 @@ pub(crate) use self::containers::{
 pub(crate) use self::restarts::{Restarted, Restarts};
 pub(crate) use self::services::{KnownServices, ServiceKeys};
 pub(crate) use self::swarm::Swarm;
-use self::work_queue::{Outcome, WorkQueue};
+use self::work_queue::{PollOutcome, WorkQueue};
 use crate::common::swarm::{Service, ServiceId};
 use crate::common::types::NetworkId;
 use crate::docker::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, found};
@@ -335,8 +335,8 @@ impl Synchroniser {
                 match error {
                     // Back off: the Engine may be joining or leaving a swarm, or lack a quorum, and
                     // it logs every rejected request.
-                    EngineError::Refused { .. } => Outcome::Unchanged,
-                    _ => Outcome::Failed,
+                    EngineError::Refused { .. } => PollOutcome::Unchanged,
+                    _ => PollOutcome::Failed,
                 }
             }
         };
@@ -344,7 +344,7 @@ impl Synchroniser {
     }
 
     /// Stores a response in the cache. The outcome determines when the query is repeated.
-    fn apply(&mut self, query: &Query, response: QueryResult, now: Instant) -> Outcome {
+    fn apply(&mut self, query: &Query, response: QueryResult, now: Instant) -> PollOutcome {
         match response {
             QueryResult::Containers(list) => {
                 let mut ids = self.restarts.borrow().to_inspect(&list);
@@ -352,7 +352,7 @@ impl Synchroniser {
                 for id in ids {
                     self.queries.request(Query::Container(id), now);
                 }
-                Outcome::Settled
+                PollOutcome::Settled
             }
             QueryResult::Container(container) => {
                 if let Query::Container(id) = query {
@@ -362,7 +362,7 @@ impl Synchroniser {
                     let container = container.map(|container| *container);
                     self.update(|containers| containers.handle_inspected(id, container));
                 }
-                Outcome::Done
+                PollOutcome::Done
             }
             QueryResult::Gwbridge(bridge) => {
                 let addresses = bridge
@@ -371,25 +371,25 @@ impl Synchroniser {
                     .map(|(id, container)| (id, container.addresses()))
                     .collect();
                 replace(&self.gwbridge, addresses);
-                Outcome::Done
+                PollOutcome::Done
             }
             QueryResult::Networks(networks) => {
                 replace(&self.networks, Some(networks));
-                Outcome::Settled
+                PollOutcome::Settled
             }
             QueryResult::Swarm(swarm) => self.apply_swarm(swarm, now),
             QueryResult::Services((services, keys)) => {
                 replace(&self.service_keys, keys);
                 if replace(&self.services, Some(services)) {
-                    Outcome::Changed
+                    PollOutcome::Changed
                 } else {
-                    Outcome::Unchanged
+                    PollOutcome::Unchanged
                 }
             }
         }
     }
 
-    fn apply_swarm(&mut self, swarm: Swarm, now: Instant) -> Outcome {
+    fn apply_swarm(&mut self, swarm: Swarm, now: Instant) -> PollOutcome {
         // Only managers can list services, so that query starts and stops with this node's role.
         if swarm.is_known_non_manager() {
             self.queries.cancel(&Query::Services);
@@ -403,11 +403,11 @@ impl Synchroniser {
         let old = self.swarm.send_replace(Some(swarm));
         if is_standalone {
             // Joining a swarm produces an event, so frequent polling is unnecessary.
-            Outcome::Settled
+            PollOutcome::Settled
         } else if *self.swarm.borrow() != old {
-            Outcome::Changed
+            PollOutcome::Changed
         } else {
-            Outcome::Unchanged
+            PollOutcome::Unchanged
         }
     }
 

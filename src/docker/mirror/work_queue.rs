@@ -32,7 +32,7 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The outcome of a query, which determines when it is repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum PollOutcome {
     /// The query failed. Retry after [`RETRY_DELAY`].
     Failed,
     /// The state has changed, and further changes may follow without an event. Reset the backoff.
@@ -141,19 +141,19 @@ impl WorkQueue {
     }
 
     /// Reschedules a completed query according to its outcome.
-    pub(super) fn handle_outcome(&mut self, query: Query, outcome: Outcome, now: Instant) {
+    pub(super) fn handle_outcome(&mut self, query: Query, outcome: PollOutcome, now: Instant) {
         let delay = match outcome {
-            Outcome::Failed => RETRY_DELAY,
-            Outcome::Settled => RESYNC_INTERVAL,
-            Outcome::Done => {
+            PollOutcome::Failed => RETRY_DELAY,
+            PollOutcome::Settled => RESYNC_INTERVAL,
+            PollOutcome::Done => {
                 self.polls.remove(&query);
                 return;
             }
-            Outcome::Changed => {
+            PollOutcome::Changed => {
                 self.polls.remove(&query);
                 self.next_poll_delay(&query)
             }
-            Outcome::Unchanged => self.next_poll_delay(&query),
+            PollOutcome::Unchanged => self.next_poll_delay(&query),
         };
         self.schedule(query, now + delay);
     }
@@ -204,7 +204,7 @@ mod tests {
         assert_eq!(queries.poll_timeout(), Some(now + 100 * MS));
         assert_eq!(queries.poll(now + 100 * MS), Some(inspect("a")));
         assert!(queries.handle_response(&inspect("a"), now + 101 * MS));
-        queries.handle_outcome(inspect("a"), Outcome::Done, now + 101 * MS);
+        queries.handle_outcome(inspect("a"), PollOutcome::Done, now + 101 * MS);
         assert_eq!(queries.poll_timeout(), None);
     }
 
@@ -234,7 +234,7 @@ mod tests {
         assert!(!queries.has_spare_capacity(now));
         for query in in_flight {
             assert!(queries.handle_response(&query, now));
-            queries.handle_outcome(query, Outcome::Failed, now);
+            queries.handle_outcome(query, PollOutcome::Failed, now);
         }
         assert_eq!(queries.poll(now), Some(inspect(&MAX_IN_FLIGHT.to_string())));
         assert!(queries.has_spare_capacity(now));
@@ -246,7 +246,7 @@ mod tests {
     fn polling_backs_off_exponentially_after_a_change() {
         let (mut queries, mut now) = (WorkQueue::default(), Instant::now());
         let list = Query::Containers;
-        let mut delays = |outcomes: &[Outcome]| -> Vec<Duration> {
+        let mut delays = |outcomes: &[PollOutcome]| -> Vec<Duration> {
             queries.request(list.clone(), now);
             let delays = outcomes.iter().map(|outcome| {
                 assert_eq!(queries.poll(now), Some(list.clone()));
@@ -258,11 +258,11 @@ mod tests {
             delays.collect()
         };
         let expected = [50, 50, 200, 800, 3200, 12800, 30000, 30000].map(|ms| ms * MS);
-        let mut outcomes = [Outcome::Unchanged; 8];
-        outcomes[1] = Outcome::Changed;
+        let mut outcomes = [PollOutcome::Unchanged; 8];
+        outcomes[1] = PollOutcome::Changed;
         assert_eq!(delays(&outcomes), expected);
         // An event resets the backoff.
         assert_eq!(delays(&outcomes[..1]), [50 * MS]);
-        assert_eq!(delays(&[Outcome::Settled]), [RESYNC_INTERVAL]);
+        assert_eq!(delays(&[PollOutcome::Settled]), [RESYNC_INTERVAL]);
     }
 }

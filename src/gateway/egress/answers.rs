@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::common::types::DnsName;
-use crate::policy::Ports;
+use crate::policy::AllowedPorts;
 
 /// Maximum number of pairs of an address and a name. The largest DNS message has fewer.
 pub(super) const MAX_ANSWERS: usize = 4096;
 
 /// An address with ports that are open there, which is an element of one of the kernel's sets.
-pub(super) type Opening = (IpAddr, Ports);
+pub(super) type Opening = (IpAddr, AllowedPorts);
 
 /// An address and its name, which is unknown if only a previous daemon has seen the answer.
 type Key = (IpAddr, Option<DnsName>);
@@ -22,7 +22,7 @@ type Rank = (bool, u64);
 /// The most recent answers, and the ports that they open.
 #[derive(Debug, Default)]
 pub(super) struct Answers {
-    answers: BTreeMap<Key, (Rank, BTreeSet<Ports>)>,
+    answers: BTreeMap<Key, (Rank, BTreeSet<AllowedPorts>)>,
     by_rank: BTreeMap<Rank, Key>,
     /// The number of answers that need each opening.
     openings: BTreeMap<Opening, usize>,
@@ -41,7 +41,7 @@ impl Answers {
     pub(super) fn handle_answer(
         &mut self,
         name: &DnsName,
-        addresses: impl IntoIterator<Item = (IpAddr, BTreeSet<Ports>)>,
+        addresses: impl IntoIterator<Item = (IpAddr, BTreeSet<AllowedPorts>)>,
     ) -> Change {
         let mut change = Change::default();
         for (address, ports) in addresses {
@@ -67,7 +67,7 @@ impl Answers {
     }
 
     /// Returns the ports that are open at an address.
-    pub(super) fn ports(&self, address: IpAddr) -> BTreeSet<Ports> {
+    pub(super) fn ports(&self, address: IpAddr) -> BTreeSet<AllowedPorts> {
         let later = self.openings.range((address, None)..).map(|(key, _)| key);
         let own = later.take_while(|(other, _)| *other == address);
         own.map(|(_, ports)| *ports).collect()
@@ -86,7 +86,7 @@ impl Answers {
         names.into_iter().map(|(_, name)| name).collect()
     }
 
-    fn insert(&mut self, key: Key, mut ports: BTreeSet<Ports>, change: &mut Change) {
+    fn insert(&mut self, key: Key, mut ports: BTreeSet<AllowedPorts>, change: &mut Change) {
         let mut before = BTreeSet::new();
         if let Some((rank, ports)) = self.answers.remove(&key) {
             self.by_rank.remove(&rank);
@@ -141,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    const ALL_PORTS: Ports = None;
+    const ALL_PORTS: AllowedPorts = None;
 
     fn address(number: usize) -> IpAddr {
         Ipv4Addr::from_bits(number as u32).into()

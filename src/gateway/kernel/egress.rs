@@ -21,7 +21,7 @@ use crate::linux::nftables::{
     self, Batch, ChainKind, Data, Element, Family, Field, Hook, KeyType, PRIORITY_BRIDGE_FILTER,
     PRIORITY_FILTER, PRIORITY_RAW, Rule,
 };
-use crate::policy::{Allowlist, Destination, Ports, Protocol, Traffic, Verdict};
+use crate::policy::{AllowedPorts, Allowlist, Destination, Protocol, Traffic, Verdict};
 
 pub(in crate::gateway) const TABLE: &str = "weave-egress";
 
@@ -42,7 +42,7 @@ const IPV4_FIRST_BYTE: Field = Field::network(0, KeyType::Integer(1));
 const WITH_LONG_OPTIONS: u8 = 0x47;
 
 /// Returns the name of the set with the addresses at which answers have opened these `ports`.
-pub(in crate::gateway) fn addresses_set(port: &str, ports: Ports) -> String {
+pub(in crate::gateway) fn addresses_set(port: &str, ports: AllowedPorts) -> String {
     match ports {
         Some(range) => format!(
             "{port}-{}-{}-{}",
@@ -269,7 +269,7 @@ fn confine(batch: &mut Batch, port: &str, subnets: &[IpNet]) {
     batch.add_elements("ports", &[Element::interface(port).to(goto(first))]);
 }
 
-fn with_ports(ports: Ports) -> Rule {
+fn with_ports(ports: AllowedPorts) -> Rule {
     let Some(range) = ports else {
         return Rule::new();
     };

@@ -34,7 +34,7 @@ use super::findings::Findings;
 use super::layout::{Layout, Socket};
 use super::state::Outcome;
 
-use crate::firewall::port_filter::Ports;
+use crate::firewall::port_filter::MeshPorts;
 use crate::firewall::tables::{PUBLISHED, Rules};
 use crate::linux::fdb::FdbWriter;
 use crate::linux::ip_version::IpVersion;
@@ -119,7 +119,7 @@ impl Kernel {
     pub(super) fn open(
         run_dir: PathBuf,
         weave: &NetNs,
-        mesh_ports: Ports,
+        mesh_ports: MeshPorts,
         install_rules: InstallRules,
     ) -> Result<Self, GatewayError> {
         let host = NetNs::current()?;

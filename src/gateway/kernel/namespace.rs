@@ -14,7 +14,7 @@ use super::uplink::MAX_MTU;
 use super::{egress, guard, transit};
 use crate::common::types::Mac;
 use crate::datapath::{GATEWAY_MAC, bridge_name, host_name};
-use crate::firewall::port_filter::Ports;
+use crate::firewall::port_filter::MeshPorts;
 use crate::gateway::GatewayError;
 use crate::gateway::addresses::{Link, Slot};
 use crate::gateway::layout::{Interfaces, Layout, Socket, transport_protocol};
@@ -68,7 +68,7 @@ const DISABLED: [(&str, &str); 7] = [
 pub(super) struct Surroundings {
     /// The host's `/run`.
     pub run_dir: PathBuf,
-    pub mesh_ports: Ports,
+    pub mesh_ports: MeshPorts,
     pub in_host: Netlink,
     /// A connection to the namespace of the segments' bridges.
     pub in_weave: Netlink,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::limit;
-use crate::firewall::port_filter::Ports;
+use crate::firewall::port_filter::MeshPorts;
 use crate::gateway::addresses::{Link, Station};
 use crate::gateway::layout::{self, Layout, Socket};
 use crate::linux::ip_version::IpVersion;
@@ -62,7 +62,7 @@ pub(super) fn interface(link: Link) -> &'static str {
 
 /// Returns the contents of the table. `mesh` are the ports that containers must not reach, and
 /// `limit` is the number of connections that one port may get from other hosts.
-pub(super) fn table(layout: &Layout, mesh: Ports, limit: u32) -> Batch {
+pub(super) fn table(layout: &Layout, mesh: MeshPorts, limit: u32) -> Batch {
     let mut batch = Batch::new(Family::Ipv4, TABLE);
     for &version in layout.versions() {
         batch.family = version.family();
@@ -287,7 +287,7 @@ fn translate_sources(batch: &mut Batch, layout: &Layout, version: IpVersion) {
 /// This includes UDP replies, which leave with the host's own address: an accomplice could forge a
 /// request from a peer's VXLAN port. The chain follows NAT, which has copied the headers, so the
 /// sender can no longer change them.
-fn close_mesh_ports(batch: &mut Batch, mesh: Ports) {
+fn close_mesh_ports(batch: &mut Batch, mesh: MeshPorts) {
     let request = Rule::new().is_original();
     let closed = [
         Rule::new().destination_port(UDP, mesh.control),

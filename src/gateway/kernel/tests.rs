@@ -19,7 +19,7 @@ use super::Kernel;
 use super::transit;
 use crate::common::types::{Mac, PeerId, SegmentId};
 use crate::datapath::{bridge_name, host_name};
-use crate::firewall::port_filter::Ports;
+use crate::firewall::port_filter::MeshPorts;
 use crate::firewall::tables::{PUBLISHED, Rules};
 use crate::gateway::addresses::gateway_range;
 use crate::gateway::addresses::{Link, Slot, Station, loopback_client};
@@ -44,7 +44,7 @@ const GATEWAY: Slot = Slot(2);
 const OUTSIDE: Slot = Slot(256);
 const FRONTENDS: [(Protocol, Slot); 2] = [(Protocol::Tcp, Slot(300)), (Protocol::Udp, Slot(301))];
 const CONTAINER_MAC: Mac = Mac::new([2, 0, 0, 0, 0, 1]);
-const MESH: Ports = Ports {
+const MESH: MeshPorts = MeshPorts {
     control: 6783,
     vxlan: 6784,
 };

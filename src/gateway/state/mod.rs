@@ -42,7 +42,7 @@ use crate::datapath::port_name;
 use crate::linux::ip_version::IpVersion;
 use crate::mesh::{MeshEvent, Presence, Records};
 use crate::network::record::Record;
-use crate::network::{self, Ports};
+use crate::network::{EndpointPort, EndpointPorts};
 use crate::policy::NonPublic;
 
 /// How long an unused gateway is kept, so that a restarting container finds it again.
@@ -95,8 +95,8 @@ struct Routed {
 pub(super) struct Admission<'a> {
     pub endpoint: &'a EndpointId,
     /// All endpoints that have a bridge port.
-    pub ports: &'a Ports,
-    pub port: &'a network::Port,
+    pub ports: &'a EndpointPorts,
+    pub port: &'a EndpointPort,
     pub mtu: u16,
     pub is_encrypted: bool,
     pub request: &'a Request,
@@ -298,7 +298,7 @@ impl State {
     }
 
     /// Forgets the endpoints that no longer have a bridge port.
-    pub(super) fn handle_ports(&mut self, ports: &Ports) -> bool {
+    pub(super) fn handle_ports(&mut self, ports: &EndpointPorts) -> bool {
         self.remembered
             .retain(|endpoint| ports.contains_key(endpoint));
         let routed = &mut self.stored.routed;

@@ -19,7 +19,7 @@ use crate::gateway::restriction::Restriction;
 use crate::gateway::sockets::Reservations;
 use crate::mesh::{Kind, MeshEvent, Presence, Records};
 use crate::network::record::Record;
-use crate::network::{Port, Ports};
+use crate::network::{EndpointPort, EndpointPorts};
 use crate::policy::{Allowlist, Identity};
 
 /// A host with one network. It may publish ports at its address in 192.0.2.0/24, but not at its
@@ -27,7 +27,7 @@ use crate::policy::{Allowlist, Identity};
 struct Host {
     number: u8,
     state: State,
-    ports: Ports,
+    ports: EndpointPorts,
     now: Instant,
 }
 
@@ -36,7 +36,7 @@ impl Host {
         Self {
             number,
             state: State::new(config(number), Stored::default(), Ranks::default()),
-            ports: Ports::new(),
+            ports: EndpointPorts::new(),
             now: Instant::now(),
         }
     }
@@ -63,7 +63,7 @@ impl Host {
     /// Starts a container with the address of this `number`. All containers are ready then.
     fn start(&mut self, service: &str, number: u8, published: &[&str]) {
         let endpoint: EndpointId = format!("{service}{number}").parse().unwrap();
-        let port = Port {
+        let port = EndpointPort {
             segment: segment(),
             mac: Mac::new([2, 0, 0, 0, 0, number]),
             addresses: vec![address(number)],
@@ -681,7 +681,7 @@ fn nothing_is_left_after_the_last_container() {
     a.hear(&mut b);
     assert_eq!(a.state.uplink_network(), UplinkNetwork::Ipv4);
 
-    assert!(a.state.handle_ports(&Ports::new()));
+    assert!(a.state.handle_ports(&EndpointPorts::new()));
     b.hear(&mut a);
     a.hear(&mut b);
 

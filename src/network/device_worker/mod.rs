@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tracing::{Instrument, Span, debug, info, info_span, warn};
 
-use self::work::{Job, Outcome, Subject, Work};
+use self::work::{Job, JobOutcome, Subject, Work};
 use crate::common::types::SegmentId;
 use crate::common::warnings::Warning;
 use crate::datapath::{Datapath, DatapathError, DesiredState, PortSpec, port_name};
@@ -181,8 +181,8 @@ impl Shared {
         self.done.notify_waiters();
 
         match outcome {
-            Some(Outcome::Failed(error)) => warn!(error, "{desired} failed; retrying"),
-            Some(Outcome::Recovered) => info!("{desired} succeeded on retry"),
+            Some(JobOutcome::Failed(error)) => warn!(error, "{desired} failed; retrying"),
+            Some(JobOutcome::Recovered) => info!("{desired} succeeded on retry"),
             None => {}
         }
     }

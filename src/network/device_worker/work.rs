@@ -47,7 +47,7 @@ struct Problem {
 
 /// A change in a job's error state that should be logged.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum JobOutcome {
     /// The job failed for the first time, or for a different reason.
     Failed(String),
     /// The job succeeded after an earlier failure.
@@ -110,7 +110,7 @@ impl Work {
         job: Job,
         result: Result<(), DatapathError>,
         now: Instant,
-    ) -> Option<Outcome> {
+    ) -> Option<JobOutcome> {
         // If a newer job for the subject has arrived, only its result matters.
         let subject = job.desired.subject();
         if self.jobs.contains_key(&subject) {
@@ -120,7 +120,7 @@ impl Work {
         let Err(error) = result else {
             self.expedite_dependents(&job.desired, now);
             let problem = self.problems.remove(&subject);
-            return problem.map(|_| Outcome::Recovered);
+            return problem.map(|_| JobOutcome::Recovered);
         };
 
         // Missing devices are not this job's problem. Either they are still to be created, and it
@@ -177,11 +177,11 @@ impl Work {
     }
 
     /// Records a failure. Returns it for logging, unless the previous one had the same reason.
-    fn record_problem(&mut self, subject: Subject, problem: Problem) -> Option<Outcome> {
+    fn record_problem(&mut self, subject: Subject, problem: Problem) -> Option<JobOutcome> {
         let reason = problem.reason.clone();
         match self.problems.insert(subject, problem) {
             Some(previous) if previous.reason == reason => None,
-            _ => Some(Outcome::Failed(reason)),
+            _ => Some(JobOutcome::Failed(reason)),
         }
     }
 }
@@ -299,7 +299,7 @@ mod tests {
         let reason = "cannot set up VXLAN device vx-1: Address already in use";
         let job = work.next(now).unwrap();
         let outcome = work.finish(job, failure(), now);
-        assert_eq!(outcome, Some(Outcome::Failed(reason.to_owned())));
+        assert_eq!(outcome, Some(JobOutcome::Failed(reason.to_owned())));
         assert!(work.next(now).is_none() && !work.has_new_segments());
         let later = work.poll_timeout().unwrap();
         let job = work.next(later).unwrap();
@@ -311,7 +311,7 @@ mod tests {
         assert_eq!(work.problems(), [message]);
         let later = work.poll_timeout().unwrap();
         let job = work.next(later).unwrap();
-        assert_eq!(work.finish(job, Ok(()), later), Some(Outcome::Recovered));
+        assert_eq!(work.finish(job, Ok(()), later), Some(JobOutcome::Recovered));
         assert_eq!(work.problems(), Vec::<String>::new());
     }
 

@@ -11,8 +11,8 @@ use super::vni::vni_of;
 use crate::common::types::{EndpointId, Mac, NetworkId, SegmentId};
 use crate::datapath::port_name;
 use crate::network::{
-    AccessOptions, Config, EndpointSpec, EndpointsByNetwork, Joined, JoinedEndpoints, NetworkError,
-    NetworkSpec, Port, Ports, PrunedPorts, Sharing, VNI_OPTION,
+    AccessOptions, Config, EndpointPort, EndpointPorts, EndpointSpec, EndpointsByNetwork, Joined,
+    JoinedEndpoints, NetworkError, NetworkSpec, PrunedPorts, Sharing, VNI_OPTION,
 };
 
 /// This host's settings, networks and endpoints.
@@ -72,8 +72,8 @@ impl LocalHost {
     }
 
     /// Returns the endpoints that have a bridge port.
-    pub(in crate::network) fn ports(&self) -> Ports {
-        let mut ports = Ports::new();
+    pub(in crate::network) fn ports(&self) -> EndpointPorts {
+        let mut ports = EndpointPorts::new();
         for (id, endpoint) in &self.endpoints {
             let Some(sandbox) = &endpoint.sandbox else {
                 continue;
@@ -85,7 +85,7 @@ impl LocalHost {
                 // A network's options do not apply to the host's own endpoint.
                 None => AccessOptions::default(),
             };
-            let port = Port {
+            let port = EndpointPort {
                 segment: network.segment(),
                 mac: endpoint.assigned_mac,
                 addresses: endpoint.addresses(),

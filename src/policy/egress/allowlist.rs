@@ -22,7 +22,7 @@ const ENTRY_FORMAT: &str = "comma-separated entries DESTINATION[:PORT], where DE
                             `internet` or `*`";
 
 /// The destination ports of an entry, or `None` for all ports and protocols.
-pub type Ports = Option<PortRange>;
+pub type AllowedPorts = Option<PortRange>;
 
 /// A list of the destinations that a container may connect to, such as
 /// `api.example.com:443, 10.0.0.0/8`, or `none`.
@@ -33,7 +33,7 @@ pub struct Allowlist(pub(super) Vec<Entry>);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Entry {
     pub destination: Destination,
-    pub ports: Ports,
+    pub ports: AllowedPorts,
 }
 
 /// The names and addresses that an entry applies to.
@@ -53,7 +53,7 @@ pub enum Destination {
 
 impl Allowlist {
     /// Returns the entries.
-    pub fn entries(&self) -> impl Iterator<Item = (&Destination, Ports)> {
+    pub fn entries(&self) -> impl Iterator<Item = (&Destination, AllowedPorts)> {
         self.0.iter().map(|entry| (&entry.destination, entry.ports))
     }
 
@@ -72,7 +72,7 @@ impl Allowlist {
     }
 
     /// Returns the ports that the answer to a query can open.
-    pub fn ports_of_names(&self) -> BTreeSet<Ports> {
+    pub fn ports_of_names(&self) -> BTreeSet<AllowedPorts> {
         let mut all = BTreeSet::new();
         for (destination, ports) in self.entries() {
             if matches!(destination, Destination::Name(_) | Destination::Below(_)) {
@@ -83,7 +83,7 @@ impl Allowlist {
     }
 
     /// Returns the ports to open at an address with this `reach` that `name` has resolved to.
-    pub fn opened_by(&self, name: &DnsName, reach: Reach) -> BTreeSet<Ports> {
+    pub fn opened_by(&self, name: &DnsName, reach: Reach) -> BTreeSet<AllowedPorts> {
         let mut opened = BTreeSet::new();
         for (destination, ports) in self.entries() {
             // Others may control a name below a wildcard, and point it at the LAN (DNS rebinding).
@@ -117,7 +117,7 @@ impl Allowlist {
         &self,
         name: Option<&DnsName>,
         (address, reach): (IpAddr, Reach),
-        opened: BTreeSet<Ports>,
+        opened: BTreeSet<AllowedPorts>,
         traffic: Traffic,
     ) -> Decision {
         let mut open = opened;

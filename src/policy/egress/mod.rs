@@ -7,7 +7,7 @@ mod allowlist;
 mod reach;
 pub(super) mod usage;
 
-pub use self::allowlist::{Allowlist, Destination, Ports};
+pub use self::allowlist::{AllowedPorts, Allowlist, Destination};
 pub use self::reach::{NonPublic, Reach};
 pub use self::usage::{Usage, Use};
 

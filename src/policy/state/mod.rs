@@ -26,7 +26,7 @@ use super::workload::Workload;
 use crate::common::types::{EndpointId, PeerId, SegmentId};
 use crate::datapath::port_name;
 use crate::mesh::{Kind, MeshEvent, Presence, Records};
-use crate::network::{Port, Ports};
+use crate::network::{EndpointPort, EndpointPorts};
 
 /// How long this host keeps its interest in a segment after it has ceased to need it. Otherwise a
 /// restarting container would make all hosts withdraw their parties and reload their tables.
@@ -73,7 +73,7 @@ pub(super) struct PolicyState {
 #[derive(Debug)]
 struct Local {
     endpoint: EndpointId,
-    port: Port,
+    port: EndpointPort,
     workload: Workload,
     party: Arc<Party>,
 }
@@ -113,7 +113,7 @@ impl PolicyState {
     /// closed until Docker reports its labels.
     pub(super) fn new(
         me: PeerId,
-        ports: &Ports,
+        ports: &EndpointPorts,
         mut stored: StoredWorkloads,
         has_table: bool,
     ) -> Self {
@@ -155,7 +155,12 @@ impl PolicyState {
     }
 
     /// Adds or updates a local endpoint.
-    pub(super) fn handle_admit(&mut self, endpoint: &EndpointId, port: &Port, workload: Workload) {
+    pub(super) fn handle_admit(
+        &mut self,
+        endpoint: &EndpointId,
+        port: &EndpointPort,
+        workload: Workload,
+    ) {
         let party = Arc::new(Party::new(port, &workload));
         debug!(endpoint = endpoint.short(), identity = ?party.identity, guard = ?party.guard, "admitting an endpoint");
 
@@ -180,7 +185,7 @@ impl PolicyState {
     }
 
     /// Updates or removes the admitted endpoints. New ports are ignored until they are admitted.
-    pub(super) fn handle_ports(&mut self, ports: &Ports, now: Instant) {
+    pub(super) fn handle_ports(&mut self, ports: &EndpointPorts, now: Instant) {
         let is_changed =
             |_: &String, local: &mut Local| ports.get(&local.endpoint) != Some(&local.port);
         let changed: Vec<_> = self.local.extract_if(.., is_changed).collect();

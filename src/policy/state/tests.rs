@@ -10,7 +10,7 @@ use crate::policy::workload::tests::workload;
 /// A host whose endpoint `n` is `e{n}`, with the addresses of [`port`].
 pub(in crate::policy) struct TestHost {
     pub state: PolicyState,
-    ports: Ports,
+    ports: EndpointPorts,
     pub now: Instant,
 }
 
@@ -18,11 +18,11 @@ impl TestHost {
     pub(in crate::policy) fn new(number: u8) -> Self {
         let me = PeerId::from_bytes([number; 16]);
         let now = Instant::now();
-        let mut state = PolicyState::new(me, &Ports::new(), StoredWorkloads::new(), false);
+        let mut state = PolicyState::new(me, &EndpointPorts::new(), StoredWorkloads::new(), false);
         state.handle_mesh_event(MeshEvent::Current, now);
         Self {
             state,
-            ports: Ports::new(),
+            ports: EndpointPorts::new(),
             now,
         }
     }
@@ -36,7 +36,12 @@ impl TestHost {
         self.admit_port(number, port(number, option), workload);
     }
 
-    pub(in crate::policy) fn admit_port(&mut self, number: u8, port: Port, workload: Workload) {
+    pub(in crate::policy) fn admit_port(
+        &mut self,
+        number: u8,
+        port: EndpointPort,
+        workload: Workload,
+    ) {
         self.state.handle_admit(&endpoint(number), &port, workload);
         self.ports.insert(endpoint(number), port);
     }
@@ -153,7 +158,7 @@ fn a_removed_port_is_blocked_until_it_is_deleted() {
 #[test]
 fn a_container_may_send_from_the_addresses_of_all_its_endpoints() {
     let (mut server, mut client) = server_and_client();
-    let second = Port {
+    let second = EndpointPort {
         sandbox: port(2, None).sandbox,
         ..port(3, None)
     };
@@ -343,7 +348,7 @@ fn only_a_removal_at_the_same_time_explains_the_hosts_spoofed_packets() {
     let mut host = TestHost::new(1);
     host.start(1, "db", Some("none"));
     host.start(2, "client", None);
-    let exposed = Port {
+    let exposed = EndpointPort {
         sandbox: PathBuf::new(),
         ..port(3, None)
     };

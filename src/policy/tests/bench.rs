@@ -18,7 +18,7 @@ use crate::common::types::Mac;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::tests::nft;
 use crate::linux::packet::PacketSocket;
-use crate::network::Port;
+use crate::network::EndpointPort;
 use crate::policy::party::tests::port;
 use crate::policy::state::tests::{TestHost, exchange};
 use crate::policy::table::Table;
@@ -208,9 +208,9 @@ impl Bench {
             .unwrap();
     }
 
-    fn port(&self, number: u8, option: Option<&str>) -> Port {
+    fn port(&self, number: u8, option: Option<&str>) -> EndpointPort {
         let generation = self.generations[usize::from(number)];
-        Port {
+        EndpointPort {
             mac: Mac::new([2, 0, 0, 0, generation, number]),
             ..port(number, option)
         }

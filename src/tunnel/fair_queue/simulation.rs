@@ -41,7 +41,7 @@ struct LinkState {
 
 /// What has left the links.
 #[derive(Debug, Default)]
-struct Outcome {
+struct Delivered {
     bulk_bytes: usize,
     bulk_delay: Duration,
     pings: usize,
@@ -118,8 +118,8 @@ impl Host {
     }
 
     /// Runs for a second, and calls `load` at every step.
-    fn run(&mut self, mut load: impl FnMut(&mut Self)) -> Outcome {
-        let mut outcome = Outcome::default();
+    fn run(&mut self, mut load: impl FnMut(&mut Self)) -> Delivered {
+        let mut outcome = Delivered::default();
         for micros in (0..1_000_000).step_by(STEP.as_micros() as usize) {
             self.now += STEP;
             load(self);
@@ -158,7 +158,7 @@ impl Host {
         }
     }
 
-    fn transmit(&mut self, outcome: &mut Outcome) {
+    fn transmit(&mut self, outcome: &mut Delivered) {
         for link in &self.links {
             let link = &mut *link.1.borrow_mut();
             link.progress += link.megabits * STEP.as_micros() as usize / 8;
@@ -182,7 +182,7 @@ impl Host {
     }
 }
 
-impl Outcome {
+impl Delivered {
     /// Asserts that bulk traffic got at least 90 % of a link, and that no ping was slower.
     #[track_caller]
     fn assert(&self, megabits: usize, ping_millis: u64) {

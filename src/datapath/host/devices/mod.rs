@@ -19,7 +19,7 @@ pub(super) use self::errors::Errors;
 use self::errors::PortOwner;
 use self::groups::SegmentMdb;
 use self::tap_drops::TapDrops;
-use super::forwarding::{self, Ports, RemotePort};
+use super::forwarding::{self, PortIndexes, RemotePort};
 use super::{open_netlink, step, unsupported};
 use crate::common::forwarding::Forwarding;
 use crate::common::types::{Mac, SegmentId};
@@ -82,7 +82,7 @@ pub(super) struct Segment {
 #[derive(Debug)]
 struct Applied {
     forwarding: Forwarding,
-    ports: Ports,
+    ports: PortIndexes,
 }
 
 /// Returns the names of all devices that a segment can have, ingress devices first.
@@ -467,7 +467,7 @@ impl Devices {
         };
 
         let mut errors = Errors::default();
-        let ports = Ports {
+        let ports = PortIndexes {
             remote: self.ensure_remote_ports(&spec, bridge, forwarding.as_ref(), &mut errors)?,
             local: self.local_ports(&spec.id, bridge)?,
         };
@@ -593,7 +593,7 @@ impl Segment {
 
 impl Applied {
     /// Returns the entries that the kernel still has, given the ports that exist now.
-    fn into_entries(self, existing: &Ports) -> BTreeSet<FdbEntry> {
+    fn into_entries(self, existing: &PortIndexes) -> BTreeSet<FdbEntry> {
         forwarding::entries(&self.forwarding, &self.ports.retain_existing(existing))
     }
 }
