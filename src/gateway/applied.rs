@@ -7,25 +7,25 @@ use tracing::debug;
 use super::GatewayError;
 use super::kernel::Results;
 use super::layout::Layout;
-use super::state::Outcome;
+use super::state::GatewayCondition;
 use crate::common::types::SegmentId;
 
 /// The gateways that do not work, with the reasons.
 pub(super) type Failures = BTreeMap<SegmentId, String>;
 
-/// The outcomes of the last update that reached all of them.
+/// The conditions of the last update that reached all of them.
 #[derive(Debug, Default)]
-pub(super) struct LastApplied(Vec<(Layout, Outcome)>);
+pub(super) struct LastApplied(Vec<(Layout, GatewayCondition)>);
 
 impl LastApplied {
-    /// Takes the results of applying `layouts`. Returns the outcome for each of them, the gateways
+    /// Takes the results of applying `layouts`. Returns the condition for each of them, the gateways
     /// that do not work, and the problems that affect none.
     pub(super) fn update<'a>(
         &mut self,
         layouts: &'a [Layout],
         results: Result<Results, GatewayError>,
-    ) -> (Vec<(&'a Layout, Outcome)>, Failures, Vec<String>) {
-        let mut outcomes = Vec::new();
+    ) -> (Vec<(&'a Layout, GatewayCondition)>, Failures, Vec<String>) {
+        let mut conditions = Vec::new();
         let mut failures = Failures::new();
         let mut problems = Vec::new();
 
@@ -39,18 +39,18 @@ impl LastApplied {
 
         let mut gateways = results.gateways.into_iter();
         for layout in layouts {
-            let (mut outcome, result) = gateways
+            let (mut condition, result) = gateways
                 .next()
-                .unwrap_or_else(|| (self.last_outcome(layout), Ok(())));
+                .unwrap_or_else(|| (self.last_condition(layout), Ok(())));
             if shared_error.is_some() {
-                outcome.is_working &= self.last_outcome(layout).is_working;
+                condition.is_working &= self.last_condition(layout).is_working;
             }
-            if !outcome.is_working
+            if !condition.is_working
                 && let Some(error) = result.as_ref().err().or(shared_error.as_ref())
             {
                 failures.insert(layout.segment.clone(), error.to_string());
             }
-            outcomes.push((layout, outcome));
+            conditions.push((layout, condition));
         }
 
         for error in results.leftovers {
@@ -62,27 +62,27 @@ impl LastApplied {
                 problems.push(format!("failed to update the gateways: {error}"));
             }
         } else {
-            let applied = outcomes.iter();
+            let applied = conditions.iter();
             self.0 = applied
-                .map(|&(layout, outcome)| (layout.clone(), outcome))
+                .map(|&(layout, condition)| (layout.clone(), condition))
                 .collect();
         }
-        (outcomes, failures, problems)
+        (conditions, failures, problems)
     }
 
     /// Returns what is left of a gateway that could not be updated. Its backends stay reachable for
     /// other hosts, and it works in full if it needs no change.
-    fn last_outcome(&self, layout: &Layout) -> Outcome {
-        let Some((last, outcome)) = self
+    fn last_condition(&self, layout: &Layout) -> GatewayCondition {
+        let Some((last, condition)) = self
             .0
             .iter()
             .find(|(last, _)| last.segment == layout.segment)
         else {
-            return Outcome::default();
+            return GatewayCondition::default();
         };
-        Outcome {
-            is_working: outcome.is_working && last == layout,
-            ..*outcome
+        GatewayCondition {
+            is_working: condition.is_working && last == layout,
+            ..*condition
         }
     }
 }
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
     use crate::gateway::addresses::Slot;
 
-    const WORKING: Outcome = Outcome {
+    const WORKING: GatewayCondition = GatewayCondition {
         transit_mtu: Some(1450),
         is_working: true,
     };
@@ -119,10 +119,14 @@ mod tests {
     #[test]
     fn a_gateway_that_cannot_be_removed_affects_no_other() {
         let layouts = layouts();
-        let (outcomes, failures, problems) =
+        let (conditions, failures, problems) =
             LastApplied::default().update(&layouts, results(3, vec![error()]));
 
-        assert!(outcomes.iter().all(|(_, outcome)| *outcome == WORKING));
+        assert!(
+            conditions
+                .iter()
+                .all(|(_, condition)| *condition == WORKING)
+        );
         assert_eq!((failures.len(), problems.len()), (0, 1));
     }
 
@@ -132,11 +136,11 @@ mod tests {
         let mut results = results(3, Vec::new()).unwrap();
         results.host_rules = Some(error());
 
-        let (outcomes, failures, _) = LastApplied::default().update(&layouts, Ok(results));
+        let (conditions, failures, _) = LastApplied::default().update(&layouts, Ok(results));
         assert!(
-            outcomes
+            conditions
                 .iter()
-                .all(|(_, outcome)| outcome.transit_mtu.is_some())
+                .all(|(_, condition)| condition.transit_mtu.is_some())
         );
         assert_eq!(failures.len(), 3);
     }
@@ -148,14 +152,14 @@ mod tests {
         applied.update(&layouts[..2], results(2, Vec::new()));
 
         layouts[1].has_ipv6 = true;
-        let (outcomes, failures, _) = applied.update(&layouts, Err(error()));
+        let (conditions, failures, _) = applied.update(&layouts, Err(error()));
 
-        let outcomes = Vec::from_iter(outcomes.into_iter().map(|(_, outcome)| outcome));
-        let outdated = Outcome {
+        let conditions = Vec::from_iter(conditions.into_iter().map(|(_, condition)| condition));
+        let outdated = GatewayCondition {
             is_working: false,
             ..WORKING
         };
-        assert_eq!(outcomes, [WORKING, outdated, Outcome::default()]);
+        assert_eq!(conditions, [WORKING, outdated, GatewayCondition::default()]);
         assert!(
             failures
                 .keys()

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::addresses::Link;
 use super::addresses::gateway_range;
 use super::kernel::probe::Path;
-use super::label::Port;
+use super::label::PublishedPort;
 use super::layout::Layout;
 use crate::common::warnings::{Warning, Warnings};
 use crate::linux::interfaces::{InterfaceAddress, UPLINK_BRIDGE};
@@ -20,12 +20,12 @@ const LIMIT_WARNING_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Default)]
 pub(super) struct Findings {
     /// The packets that each port's limit has dropped.
-    pub over_limit: BTreeMap<Port, u64>,
+    pub over_limit: BTreeMap<PublishedPort, u64>,
     /// The ports whose clients another program's rule has recently taken, with one of the
     /// addresses.
-    pub diverted: BTreeMap<Port, IpAddr>,
+    pub diverted: BTreeMap<PublishedPort, IpAddr>,
     /// The same for the ports to which such a rule has sent clients.
-    pub redirected: BTreeMap<Port, IpAddr>,
+    pub redirected: BTreeMap<PublishedPort, IpAddr>,
     /// The paths on which the host's firewall cuts the gateways off.
     pub blocked: BTreeSet<Path>,
 }
@@ -36,7 +36,7 @@ pub(super) struct Monitor {
     /// `None` before the first inspection, whose counts may be those of a previous daemon.
     latest: Option<Findings>,
     /// The ports that have been at their limit, each with the end of its warning.
-    full: BTreeMap<Port, Instant>,
+    full: BTreeMap<PublishedPort, Instant>,
 }
 
 impl Monitor {
@@ -46,14 +46,14 @@ impl Monitor {
                 self.full.insert(*port, now + LIMIT_WARNING_TIMEOUT);
             }
         }
-        let is_current = |port: &Port| findings.over_limit.contains_key(port);
+        let is_current = |port: &PublishedPort| findings.over_limit.contains_key(port);
         self.full
             .retain(|port, until| now < *until && is_current(port));
         self.latest = Some(findings);
     }
 
     /// Returns the number of packets that a port's limit has dropped.
-    pub(super) fn over_limit(&self, port: &Port) -> u64 {
+    pub(super) fn over_limit(&self, port: &PublishedPort) -> u64 {
         let latest = self.latest.as_ref();
         latest
             .and_then(|f| f.over_limit.get(port).copied())
@@ -61,7 +61,7 @@ impl Monitor {
     }
 
     /// Returns the ports that another program has taken.
-    pub(super) fn diverted(&self) -> BTreeSet<Port> {
+    pub(super) fn diverted(&self) -> BTreeSet<PublishedPort> {
         let ports = self.latest.iter().flat_map(|f| f.diverted.keys());
         ports.copied().collect()
     }

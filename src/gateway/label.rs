@@ -39,7 +39,7 @@ const ENTRY_FORMAT: &str = "[ADDRESS|SUBNET:]PUBLISHED[:TARGET][/tcp|udp], with 
 
 /// A published port, or a range of them. The text form is `[ADDRESS|SUBNET:]FIRST[-LAST]/PROTOCOL`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Port {
+pub(crate) struct PublishedPort {
     pub first: u16,
     pub last: u16,
     pub protocol: Protocol,
@@ -57,7 +57,7 @@ pub(crate) struct Request {
     /// Whether to route the container through a gateway. `None` leaves that to its network.
     pub is_routed: Option<bool>,
     /// The published ports, each with the container's own port, or the first of its range.
-    pub ports: Vec<(Port, u16)>,
+    pub ports: Vec<(PublishedPort, u16)>,
     /// Its outbound policy. The label gives only the identity and the list.
     pub egress: Option<Restriction>,
 }
@@ -126,7 +126,7 @@ impl Request {
     }
 }
 
-impl Port {
+impl PublishedPort {
     /// Returns whether the port is meant to be open at this address of a host.
     pub(crate) fn includes(&self, address: IpAddr) -> bool {
         self.subnet.is_none_or(|subnet| subnet.contains(&address))
@@ -176,7 +176,7 @@ impl Port {
     }
 }
 
-impl fmt::Display for Port {
+impl fmt::Display for PublishedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(subnet) = self.subnet {
             let text = if subnet.prefix_len() == subnet.max_prefix_len() {
@@ -197,7 +197,7 @@ impl fmt::Display for Port {
     }
 }
 
-impl FromStr for Port {
+impl FromStr for PublishedPort {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
@@ -206,11 +206,11 @@ impl FromStr for Port {
     }
 }
 
-as_text!(Port);
+as_text!(PublishedPort);
 
 /// Parses the value of [`PUBLISH`]. Entries are separated by commas or spaces.
-fn parse_list(text: &str) -> Result<Vec<(Port, u16)>, ParseError> {
-    let mut ports: Vec<(Port, u16)> = Vec::new();
+fn parse_list(text: &str) -> Result<Vec<(PublishedPort, u16)>, ParseError> {
+    let mut ports: Vec<(PublishedPort, u16)> = Vec::new();
     let entries = text.split(|c: char| c == ',' || c.is_whitespace());
     for entry in entries.filter(|entry| !entry.is_empty()) {
         let (port, target) =
@@ -229,7 +229,7 @@ fn parse_list(text: &str) -> Result<Vec<(Port, u16)>, ParseError> {
     Ok(ports)
 }
 
-fn parse_entry(entry: &str) -> Option<(Port, u16)> {
+fn parse_entry(entry: &str) -> Option<(PublishedPort, u16)> {
     let (rest, is_udp) = split_protocol(entry);
     let (subnet, numbers) = if let Some(bracketed) = rest.strip_prefix('[') {
         let (subnet, numbers) = bracketed.split_once("]:")?;
@@ -244,7 +244,7 @@ fn parse_entry(entry: &str) -> Option<(Port, u16)> {
     let (published, target) = numbers.split_once(':').unwrap_or((numbers, numbers));
     let (first, last) = parse_numbers(published)?;
     let (target, last_target) = parse_numbers(target)?;
-    let port = Port {
+    let port = PublishedPort {
         first,
         last,
         protocol: if is_udp { Protocol::Udp } else { Protocol::Tcp },

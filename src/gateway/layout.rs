@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 
 use super::addresses::{Link, Slot, Station};
-use super::label::Port;
+use super::label::PublishedPort;
 use super::restriction::Restriction;
 use crate::common::types::{Mac, SegmentId};
 use crate::linux::ip_version::IpVersion;
@@ -59,7 +59,7 @@ pub(super) struct Layout {
 pub(super) struct Frontend {
     pub slot: Slot,
     pub version: IpVersion,
-    pub port: Port,
+    pub port: PublishedPort,
     /// The port to which the host translates the first. It is the container's, as with `-p`, so
     /// that the same rules in `DOCKER-USER` match.
     pub target: u16,
@@ -75,7 +75,7 @@ pub(super) struct Frontend {
 /// Where the connections to a transit socket go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Arrival {
-    pub port: Port,
+    pub port: PublishedPort,
     pub backend: Socket,
 }
 
@@ -132,7 +132,7 @@ impl Socket {
     }
 
     /// Returns the sockets of a range like `port` that starts with this one.
-    pub(super) fn range(self, port: Port) -> impl Iterator<Item = Self> {
+    pub(super) fn range(self, port: PublishedPort) -> impl Iterator<Item = Self> {
         let numbers = port.numbers_from(self.port);
         numbers.map(move |port| Self { port, ..self })
     }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::label::Port;
+use super::label::PublishedPort;
 use crate::common::port_range::PortRange;
 
 /// A host's gateway for one network. Keyed by the network's segment.
@@ -15,7 +15,7 @@ pub(super) struct GatewayRecord {
     /// The MTU of its interface on the transit segment in bytes, or `None` while it has none.
     pub transit_mtu: Option<u16>,
     /// The ports that the host has opened for this network, each with its service.
-    pub open: BTreeSet<(Port, String)>,
+    pub open: BTreeSet<(PublishedPort, String)>,
     /// The host's addresses at which any of them is open.
     pub addresses: BTreeSet<IpAddr>,
     pub backends: Vec<Backend>,
@@ -46,7 +46,7 @@ pub(super) struct Backend {
 /// An entry of a backend's label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Claim {
-    pub port: Port,
+    pub port: PublishedPort,
     /// The port in the container, or the first of its range.
     pub target: u16,
     /// A logical clock. A replica copies that of its service, and a newcomer exceeds those of its

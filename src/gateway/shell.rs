@@ -34,7 +34,7 @@ use super::kernel::{forwarding, limit, transit};
 use super::sockets::{HostBinder, Reservations, Reserved};
 use super::state::scope::{Config, OwnAddress};
 use super::state::{
-    Admission, LINGER, Outcome, OutsideAddresses, Running, State, Stored, Unreported,
+    Admission, GatewayCondition, LINGER, OutsideAddresses, Running, State, Stored, Unreported,
 };
 use super::status::PortStatus;
 use crate::common::port_range::PortRange;
@@ -584,12 +584,16 @@ impl<P: Fn(Kind, Records)> Worker<P> {
 
     /// Leaves the transit segments that are no longer needed, and those on which the gateway has
     /// lost its interface, so that the next update creates a new one.
-    async fn release_transit(&mut self, layouts: &[Layout], applied: &[(&Layout, Outcome)]) {
+    async fn release_transit(
+        &mut self,
+        layouts: &[Layout],
+        applied: &[(&Layout, GatewayCondition)],
+    ) {
         let networks = &self.shared.networks;
         transit::leave_others(networks, layouts).await;
 
-        for (layout, outcome) in applied {
-            if layout.transit.is_some() && outcome.is_working && outcome.transit_mtu.is_none() {
+        for (layout, condition) in applied {
+            if layout.transit.is_some() && condition.is_working && condition.transit_mtu.is_none() {
                 networks.leave(transit::endpoint(&layout.segment)).await;
             }
         }

@@ -12,7 +12,7 @@ use std::net::{IpAddr, Shutdown, SocketAddr};
 use socket2::{Domain, Type};
 use thiserror::Error;
 
-use super::label::Port;
+use super::label::PublishedPort;
 use super::layout::Socket;
 use crate::linux::fd_store::{self, Stored};
 use crate::linux::ip_version::IpVersion;
@@ -38,13 +38,13 @@ pub(super) struct Wanted {
 
 /// The addresses at which each port is reserved. The unspecified address stands for all but the
 /// loopback addresses.
-pub(super) type Reserved = BTreeMap<Port, BTreeSet<IpAddr>>;
+pub(super) type Reserved = BTreeMap<PublishedPort, BTreeSet<IpAddr>>;
 
 /// The sockets that this daemon has bound, with one for each port of a range.
 #[derive(Debug)]
 pub(super) struct Reservations<B: Binder> {
     binder: B,
-    bound: BTreeMap<Port, BTreeMap<IpAddr, Vec<B::Reservation>>>,
+    bound: BTreeMap<PublishedPort, BTreeMap<IpAddr, Vec<B::Reservation>>>,
     /// The sockets of the previous daemon, until the first call to [`reserve`](Self::reserve).
     inherited: BTreeMap<Socket, B::Reservation>,
 }
@@ -96,7 +96,10 @@ impl Reservations<HostBinder> {
 impl<B: Binder> Reservations<B> {
     /// Binds the `wanted` ports, and closes all other sockets. Returns what is bound, and a
     /// description of each port that is not.
-    pub(super) fn reserve(&mut self, wanted: &BTreeMap<Port, Wanted>) -> (Reserved, Vec<String>) {
+    pub(super) fn reserve(
+        &mut self,
+        wanted: &BTreeMap<PublishedPort, Wanted>,
+    ) -> (Reserved, Vec<String>) {
         self.bound.retain(|port, _| wanted.contains_key(port));
 
         let (mut reserved, mut problems) = (Reserved::new(), Vec::new());
@@ -124,7 +127,11 @@ impl<B: Binder> Reservations<B> {
 
     /// Fails if a process or a local container has one of a port's numbers where it must be free.
     /// This is repeated while the port is open, because the other can come later.
-    fn check_free(&self, port: Port, wanted: &BTreeMap<Port, Wanted>) -> Result<(), BindError> {
+    fn check_free(
+        &self,
+        port: PublishedPort,
+        wanted: &BTreeMap<PublishedPort, Wanted>,
+    ) -> Result<(), BindError> {
         for &address in &wanted[&port].must_be_free {
             // These entries are for other hosts' containers too.
             let covering = [address, IpVersion::of(address).unspecified()];
@@ -156,7 +163,7 @@ impl<B: Binder> Reservations<B> {
     /// two different servers. Only loopback addresses are exempt, where DNS resolvers tend to be.
     fn reserve_port(
         &mut self,
-        port: Port,
+        port: PublishedPort,
         wanted: &Wanted,
         mut before: BTreeMap<IpAddr, Vec<B::Reservation>>,
     ) -> Result<BTreeSet<IpAddr>, BindError> {
@@ -233,7 +240,7 @@ impl Binder for HostBinder {
 }
 
 /// Returns a socket for each of a port's numbers.
-fn sockets(port: Port, address: IpAddr) -> impl Iterator<Item = Socket> {
+fn sockets(port: PublishedPort, address: IpAddr) -> impl Iterator<Item = Socket> {
     let first = Socket {
         address,
         protocol: port.protocol,
@@ -360,7 +367,7 @@ mod tests {
     #[test]
     fn inherited_sockets_are_used_once() {
         let mut reservations = Reservations::new(|_| Err(io::ErrorKind::AddrInUse.into()));
-        let [first, second]: [Port; 2] = ["80", "81"].map(|port| port.parse().unwrap());
+        let [first, second]: [PublishedPort; 2] = ["80", "81"].map(|port| port.parse().unwrap());
         for port in [first, second] {
             for address in IpVersion::BOTH.map(IpVersion::unspecified) {
                 reservations
@@ -385,7 +392,7 @@ mod tests {
                 must_be_free: addresses(free),
                 ..Wanted::default()
             };
-            let ipv6: Port = "[::/0]:80-81/udp".parse().unwrap();
+            let ipv6: PublishedPort = "[::/0]:80-81/udp".parse().unwrap();
             let mut reservations = Reservations::inherit();
             let mut is_open = |is_ipv4_local| {
                 let ipv4 = "0.0.0.0/0:80/udp".parse().unwrap();

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::label::Port;
+use super::label::PublishedPort;
 use crate::common::port_range::PortRange;
 use crate::common::types::{PeerId, SegmentId};
 
@@ -14,7 +14,7 @@ use crate::common::types::{PeerId, SegmentId};
 pub(crate) struct PortStatus {
     /// The port, such as `80/tcp`, `8000-8099/tcp` or `10.0.0.0/8:53/udp`.
     #[cfg_attr(test, schemars(with = "String"))]
-    pub port: Port,
+    pub port: PublishedPort,
     /// The service, or the container if it belongs to none.
     pub service: String,
     /// The segment of the service's network.

@@ -32,7 +32,7 @@ use super::GatewayError;
 use super::addresses::{Link, Slot};
 use super::findings::Findings;
 use super::layout::{Layout, Socket};
-use super::state::Outcome;
+use super::state::GatewayCondition;
 
 use crate::firewall::port_filter::MeshPorts;
 use crate::firewall::tables::{PUBLISHED, Rules};
@@ -69,7 +69,7 @@ pub(super) struct Kernel {
 #[derive(Debug, Default)]
 pub(super) struct Results {
     /// The result for each layout, in their order.
-    pub gateways: Vec<(Outcome, Result<(), GatewayError>)>,
+    pub gateways: Vec<(GatewayCondition, Result<(), GatewayError>)>,
     /// Why unused gateways could not be removed. The next call tries again.
     pub leftovers: Vec<GatewayError>,
     /// Why the host's own rules could not be installed. Other hosts do not depend on them.
@@ -172,11 +172,11 @@ impl Kernel {
             for layout in layouts {
                 let result = self.apply_gateway(bridges, layout, limit);
                 let namespace = self.gateways.get(&layout.slot).and_then(Option::as_ref);
-                let outcome = Outcome {
+                let condition = GatewayCondition {
                     transit_mtu: namespace.and_then(|namespace| namespace.transit_mtu),
                     is_working: result.is_ok(),
                 };
-                results.gateways.push((outcome, result));
+                results.gateways.push((condition, result));
             }
         }
 

@@ -26,7 +26,7 @@ use crate::gateway::addresses::{Link, Slot, Station, loopback_client};
 use crate::gateway::egress::Egress;
 use crate::gateway::findings::Findings;
 use crate::gateway::kernel::{self};
-use crate::gateway::label::Port;
+use crate::gateway::label::PublishedPort;
 use crate::gateway::layout::{Arrival, Choices, Container, Frontend, Layout, Socket, Transit};
 use crate::gateway::restriction::{RestrictedEndpoint, Restriction};
 use crate::linux::conntrack;
@@ -152,7 +152,7 @@ impl Host {
         layout.has_ipv6 = true;
         for version in IpVersion::BOTH {
             for (protocol, slot) in FRONTENDS {
-                let port = Port {
+                let port = PublishedPort {
                     first: PUBLISHED_PORT,
                     last: PUBLISHED_PORT,
                     protocol,

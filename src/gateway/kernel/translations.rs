@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::gateway::addresses::Slot;
-use crate::gateway::label::Port;
+use crate::gateway::label::PublishedPort;
 use crate::gateway::layout::{Layout, Socket, transport_protocol};
 use crate::linux::conntrack;
 use crate::linux::ip_version::IpVersion;
@@ -23,7 +23,7 @@ pub(in crate::gateway) struct Translations {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::gateway) struct Translation {
     /// The entry that the socket belongs to.
-    pub port: Port,
+    pub port: PublishedPort,
     pub slot: Slot,
     pub target: u16,
 }

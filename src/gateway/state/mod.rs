@@ -3,7 +3,7 @@
 //! It combines the routed containers of this host with the records of other hosts. After the
 //! `handle_*` methods, the shell asks for the [ports](State::wanted_ports) to reserve, for a
 //! [plan](State::plan) that uses those that it got, and for the [records](State::records) that
-//! describe the outcome.
+//! describe the result.
 
 pub(super) mod ports;
 pub(super) mod ranks;
@@ -30,7 +30,7 @@ use super::GatewayError;
 use super::addresses::{Slot, Station};
 use super::findings::Monitor;
 use super::kernel::uplink::UplinkNetwork;
-use super::label::{Port, Request};
+use super::label::{PublishedPort, Request};
 use super::layout::{Arrival, Container, Frontend, Layout, Socket, Transit};
 use super::record::{AcceptedRecord, Backend, Claim, GatewayRecord};
 use super::restriction::{RestrictedEndpoint, Restriction};
@@ -71,7 +71,7 @@ pub(super) struct Stored {
 struct FrontendKey {
     segment: SegmentId,
     service: String,
-    port: Port,
+    port: PublishedPort,
     is_loopback: bool,
 }
 
@@ -122,7 +122,7 @@ pub(super) struct Unreported {
 
 /// What the kernel has made of a gateway's layout.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Outcome {
+pub(super) struct GatewayCondition {
     pub transit_mtu: Option<u16>,
     pub is_working: bool,
 }
@@ -451,7 +451,7 @@ impl State {
     }
 
     /// Returns the ports that this host should open.
-    pub(super) fn wanted_ports(&self) -> BTreeMap<Port, Wanted> {
+    pub(super) fn wanted_ports(&self) -> BTreeMap<PublishedPort, Wanted> {
         let mut all = BTreeMap::new();
         for publication in self.publications().iter().filter(|p| p.is_winner()) {
             let wanted = self.config.wanted(publication, &self.addresses);
@@ -503,7 +503,7 @@ impl State {
     /// whether the host has an address that an entry names.
     pub(super) fn records(
         &mut self,
-        applied: &[(&Layout, Outcome)],
+        applied: &[(&Layout, GatewayCondition)],
         is_local: impl Fn(IpAddr) -> bool,
     ) -> Records {
         let diverted = self.monitor.diverted();
@@ -511,13 +511,13 @@ impl State {
         let external: Vec<_> = external.map(|own| own.address).collect();
 
         let mut records = BTreeMap::new();
-        for (layout, outcome) in applied.iter().filter(|(l, _)| l.transit.is_some()) {
+        for (layout, condition) in applied.iter().filter(|(l, _)| l.transit.is_some()) {
             let mut record = GatewayRecord {
-                transit_mtu: outcome.transit_mtu,
+                transit_mtu: condition.transit_mtu,
                 ..GatewayRecord::default()
             };
 
-            if outcome.is_working {
+            if condition.is_working {
                 for frontend in layout.open_frontends() {
                     let mut addresses = frontend.addresses.iter().copied();
                     if addresses.any(|address| address.is_unspecified() || is_local(address))

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 use crate::common::port_range::PortRange;
 use crate::common::types::{PeerId, SegmentId};
-use crate::gateway::label::Port;
+use crate::gateway::label::PublishedPort;
 use crate::gateway::layout::{Choices, Socket};
 use crate::gateway::record::{Backend, Claim};
 use crate::linux::ip_version::IpVersion;
@@ -42,7 +42,7 @@ pub(super) enum Distance {
 /// A port as one service claims it.
 #[derive(Debug, Clone)]
 pub(super) struct Publication<'a> {
-    pub port: Port,
+    pub port: PublishedPort,
     pub segment: &'a SegmentId,
     pub service: &'a str,
     pub rank: u64,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ports::Publication;
 use crate::common::types::SegmentId;
-use crate::gateway::label::Port;
+use crate::gateway::label::PublishedPort;
 
 /// How long a service without containers can return and get its port back.
 pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -15,7 +15,7 @@ pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 /// A service that claims a port, or has recently done so.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(in crate::gateway) struct Claimant {
-    port: Port,
+    port: PublishedPort,
     segment: SegmentId,
     service: String,
     rank: u64,
@@ -70,7 +70,7 @@ impl Ranks {
         all: &[Publication<'_>],
         segment: &SegmentId,
         service: &str,
-        port: Port,
+        port: PublishedPort,
     ) -> u64 {
         let mut rivals = Vec::new();
         for other in all.iter().filter(|other| other.port.overlaps(&port)) {

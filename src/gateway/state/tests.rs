@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::ranks::{RETURN_TIMEOUT, Ranks};
 use super::restoring::RESTORE_TIMEOUT;
 use super::scope::{Config, OwnAddress};
-use super::{Admission, LINGER, Outcome, Running, State, Stored};
+use super::{Admission, GatewayCondition, LINGER, Running, State, Stored};
 use crate::common::types::{EndpointId, Mac, PeerId, SegmentId};
 use crate::gateway::addresses::Station;
 use crate::gateway::kernel::translations::Translations;
@@ -157,11 +157,11 @@ impl Host {
 
     fn records(&mut self) -> Records {
         let layout = self.layout();
-        let outcome = Outcome {
+        let condition = GatewayCondition {
             transit_mtu: Some(1450),
             is_working: true,
         };
-        let applied = Vec::from_iter(layout.iter().map(|layout| (layout, outcome)));
+        let applied = Vec::from_iter(layout.iter().map(|layout| (layout, condition)));
         self.state.records(&applied, |_| true)
     }
 
