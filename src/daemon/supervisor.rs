@@ -120,6 +120,7 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
         remedy: "make sure that its directory can be created and is writable for dockerd",
     })?;
     let log = Arc::new(Mutex::new(log));
+    log_line("the plugin is starting", io::stdout(), &log);
 
     open_files::raise_limit();
     let mut sockets = HeldSockets::default();
@@ -150,7 +151,7 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
             let _ = sockets.serve(&channel);
             sockets
         });
-        let (status, shutdown_requested) = wait(&mut daemon, &signals)?;
+        let (status, shutdown_requested) = wait(&mut daemon, &signals, &log)?;
         sockets = store.join().unwrap_or_default();
 
         // Let the daemon's last lines, such as a panic message, reach the log before ours.
@@ -158,13 +159,20 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
             let _ = copier.join();
         }
 
+        if shutdown_requested {
+            return Ok(());
+        }
+
         // The daemon exits successfully when it needs Docker to query the plugin's scope again.
-        if shutdown_requested || status.success() {
+        if status.success() {
+            let message = "the plugin is stopping because the daemon has shut down";
+            log_line(message, io::stdout(), &log);
             return Ok(());
         }
 
         if status.code() != Some(RESTART_CODE.into()) {
-            log_crash(status, &log);
+            let message = format!("{CRASH_MESSAGE} ({status}); restarting it");
+            log_line(&message, io::stderr(), &log);
             thread::sleep(RESTART_INTERVAL.saturating_sub(started.elapsed()));
         }
     }
@@ -180,11 +188,13 @@ fn spawn_daemon(program: &Path, plugin_id: &str, stdin: OwnedFd) -> io::Result<C
         .spawn()
 }
 
-fn log_crash(status: ExitStatus, log: &Mutex<LogWriter>) {
-    let line = format!("{CRASH_MESSAGE} ({status}); restarting it\n");
+/// Writes one of the supervisor's own messages to `to` and the log. `tests/lab/lib/crashes.sh`
+/// relies on their wording.
+fn log_line(message: &str, mut to: impl Write, log: &Mutex<LogWriter>) {
+    let line = format!("{message}\n");
 
-    // Neither a closed pipe nor a full disk may prevent the restart.
-    let _ = io::stderr().write_all(line.as_bytes());
+    // Neither a closed pipe nor a full disk may stop the supervisor.
+    let _ = to.write_all(line.as_bytes());
     let _ = log.lock().append(line.as_bytes());
 }
 
@@ -257,12 +267,17 @@ fn roots_on_host(plugin_mounts: &str, host_mounts: &str) -> Vec<PathBuf> {
 
 /// Waits for the daemon to exit, forwarding SIGTERM and SIGINT to it as SIGTERM. Returns its exit
 /// status and whether shutdown was requested.
-fn wait(daemon: &mut Child, signals: &SigSet) -> io::Result<(ExitStatus, bool)> {
+fn wait(
+    daemon: &mut Child,
+    signals: &SigSet,
+    log: &Mutex<LogWriter>,
+) -> io::Result<(ExitStatus, bool)> {
     let mut shutdown_requested = false;
     loop {
         if signals.wait()? != Signal::SIGCHLD {
             shutdown_requested = true;
             kill(Pid::from_raw(daemon.id().cast_signed()), Signal::SIGTERM)?;
+            log_line("the plugin is stopping on request", io::stdout(), log);
         } else if let Some(status) = daemon.try_wait()? {
             return Ok((status, shutdown_requested));
         }
