@@ -42,7 +42,7 @@ typed() { # N COMMAND
   local command=${2/host1 host2/127.0.0.1}
   command=${command/ nginx:alpine/ weave-readme-nginx}
   command=${command/ alpine / weave-readme-alpine }
-  (cd "$REPO" && BINARY=$WORK/weave timeout 900 bash -c "$command")
+  (cd "$REPO" && BINARY=$WORK/weave timeout 900 bash -c "$command") || record_abort $? "host$1" "$command"
 }
 readme_hosts() { echo 1; }
 
@@ -99,7 +99,12 @@ stand_in_images weave-readme-alpine weave-readme-nginx docker
 readme_follow Install
 follow_quick_start
 publish_a_port
+
+# The reset deletes the log, but the descriptor keeps it readable to its last line.
+exec {log}</run/weave/log
 readme_follow Uninstall
+crashes_in_log <&"$log" >>"$CRASHES"
+assert_no_crashes
 
 remove_fixtures
 assert_empty traces

@@ -1,6 +1,6 @@
 //! Runs a daemon with a temporary directory as its host root, in a new network namespace.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
@@ -17,7 +17,10 @@ pub(crate) const STATUS: &str = "127.0.0.1:6782";
 /// Time allowed for startup on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A daemon process, which is killed on drop.
+/// The file in the host root that receives the daemon's output.
+const LOG: &str = "daemon.log";
+
+/// A daemon process, which is killed on drop. The test fails if the daemon has panicked or exited.
 pub(crate) struct Daemon {
     process: Child,
     root: tempfile::TempDir,
@@ -53,6 +56,7 @@ impl Daemon {
             .args(["daemon", "--log-level", "error", "--nickname", "middle"])
             .args(args)
             .envs(variables.iter().copied())
+            .stderr(File::create(root.path().join(LOG)).unwrap())
             .spawn()
             .unwrap();
         let daemon = Self { process, root };
@@ -66,7 +70,12 @@ impl Daemon {
 
     /// Runs the CLI against this daemon.
     pub(crate) fn command(&self, args: &[&str]) -> Output {
-        weave(self.root.path()).args(args).output().unwrap()
+        let output = weave(self.root.path()).args(args).output().unwrap();
+        assert!(
+            output.status.code().is_some(),
+            "weave {args:?} crashed: {output:?}"
+        );
+        output
     }
 
     /// Repeats a command, given as words separated by spaces, until its output contains `expected`.
@@ -95,9 +104,18 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
+        let exit = self.process.try_wait();
         let _ = self.process.kill();
         let _ = self.process.wait();
         let _ = umount2(&self.path("run/netns/weave"), MntFlags::MNT_DETACH);
+
+        let log = fs::read_to_string(self.path(LOG)).unwrap();
+        eprint!("{log}");
+        if !std::thread::panicking() {
+            // A daemon that has panicked may still have been printing its backtrace.
+            assert!(!log.contains("panicked at"), "the daemon panicked");
+            assert_eq!(exit.unwrap(), None, "the daemon exited");
+        }
     }
 }
 

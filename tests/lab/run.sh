@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the cases whose path below cases/ contains one of the PATTERNs (default: all), each in a
-# fresh lab with the engine selected by ENGINE, and checks for leaks after each. Cases mostly wait,
-# so LANES of them run in parallel. Logs go to TEST_LOGS (default: /tmp/weave-lab-tests/$LAB).
+# fresh lab with the engine selected by ENGINE, and checks for leaks and crashes after each. Cases
+# mostly wait, so LANES of them run in parallel. Logs go to TEST_LOGS (default: /tmp/weave-lab-tests/$LAB).
 # CASES=core selects only the cases in core-cases.txt, and CASES=gate omits those in release-cases.txt.
 set -uo pipefail
 
@@ -57,9 +57,10 @@ show_hosts() {
   done
 }
 
-# Prints the first error from an assertion, the lab or Docker, or else the failing line.
+# Prints the first crash, or error from an assertion, the lab or Docker, or else the failing line.
 reason() { # LOG
-  grep -m 1 -E '^(failed:|lab:|Error |docker:)' "$1" || grep -m 1 '^failed' "$1" || echo 'see its log'
+  grep -m 1 '^failed: crash' "$1" ||
+    grep -m 1 -E '^(failed:|lab:|Error |docker:)' "$1" || grep -m 1 '^failed' "$1" || echo 'see its log'
 }
 
 # Prints the result of each scenario, and what was skipped. A failure ends the case, because the
@@ -91,6 +92,14 @@ run_case() { # FILE LOG
   timeout 600 bash -c ". '$HERE/lib/hosts.sh'; residue_check" >>"$2" 2>&1 </dev/null
 }
 
+# Also follows a case that has failed, because a crash is then the likely cause.
+check_for_crashes() { # LOG
+  local output
+  output=$(bash -c '. "$0"; assert_no_crashes "$1"' "$HERE/lib/hosts.sh" "$1" 2>&1 </dev/null) && return
+  echo "$output" >>"$1"
+  return 1
+}
+
 # Pops the next case from the queue. Fails if the queue is empty.
 next_case() {
   (
@@ -104,13 +113,15 @@ next_case() {
 }
 
 lane() { # N
-  local name log begin
+  local name log begin has_passed
   export LAB=$LAB-$1
   trap 'lab down >/dev/null 2>&1' EXIT
   trap 'exit 130' INT TERM
   while name=$(next_case); do
-    log=$logs/${name//\//-}.log begin=$SECONDS
-    if run_case "$HERE/cases/$name.sh" "$log"; then
+    log=$logs/${name//\//-}.log begin=$SECONDS has_passed=true
+    run_case "$HERE/cases/$name.sh" "$log" || has_passed=false
+    check_for_crashes "$log" || has_passed=false
+    if $has_passed; then
       { echo "ok $name ($((SECONDS - begin)) s)"; scenarios "$log" passed; } >"$log.shown"
     else
       show_hosts >>"$log" 2>&1

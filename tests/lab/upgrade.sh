@@ -87,7 +87,6 @@ upgrade_host() { # N PASSWORD
 upgrade_mesh() { # PASSWORD
   local number
   programs=([1]=$old [2]=$old [3]=$old) addresses=()
-  lab down
   PROGRAM=$old launch_up 3 ${1:+"--password=$1"} 2> >(sed '/no password is set/d' >&2)
   for number in 1 2 3; do
     runs "$number" || fail "host$number does not run the old version"
@@ -98,6 +97,7 @@ upgrade_mesh() { # PASSWORD
   done
   before=$(snapshot)
   for number in 1 2 3; do upgrade_host "$number" "$1"; done
+  lab down
 }
 
 [[ -n ${FROM_BINARY:-}${FROM:-} ]] || fail 'usage: make upgrade-test FROM=GIT-REF, or FROM_BINARY=PATH'
@@ -105,10 +105,14 @@ old=${FROM_BINARY:-$(build "$FROM")}
 old=$(realpath -e "$old")
 ! cmp -s "$old" "$WEAVE" || fail "$old and $WEAVE are the same program"
 
-trap 'lab down' EXIT
+# An earlier run may have left its lab and its crashes.
+lab down
+find "$WORK" -maxdepth 1 -type f -delete
+trap 'code=$?; lab down; ((code == 0)) || cat "$CRASHES" >&2' EXIT
+
 printf '%-9s %-9s %-16s %5s %5s\n' password upgraded 'pings, 20 per s' sent lost
 upgrade_mesh ''
 upgrade_mesh secret
-lab down
 FROM_BINARY=$old "$LIB/../cases/restarts/unnoticed.sh"
+assert_no_crashes
 echo "ok: upgraded from ${FROM_BINARY:-$FROM}"

@@ -11,6 +11,7 @@ set -euo pipefail
 HERE=$(cd "$(dirname "$0")" && pwd)
 REPO=$(cd "$HERE/../.." && pwd)
 . "$REPO/tests/lab/lib/readme.sh"
+. "$REPO/tests/lab/lib/crashes.sh"
 export STATE=${STATE:-$REPO/target/vm}
 BUNDLES=${BUNDLES:-$STATE/bundles}
 PLUGIN=weaveworks/net-plugin:latest
@@ -27,8 +28,20 @@ done_with() { printf 'ok %5d s  %s\n' $SECONDS "$*"; }
 eventually() { # CMD...: repeated until it succeeds
   local deadline=$((SECONDS + SECONDS_TO_WAIT))
   until "$@" >"$STATE/last" 2>&1; do
+    ! grep -A 1 'panicked at' "$STATE/last" >&2 || fail "crash: $*"
     ((SECONDS < deadline)) || { cat "$STATE/last" >&2; fail "timed out after $SECONDS_TO_WAIT s: $*"; }
     sleep 2
+  done
+}
+
+# Fails if the plugin has crashed on one of the machines. The journal includes earlier boots.
+check_journals() { # N...
+  local number crashes
+  for number in "$@"; do
+    on "$number" journalctl --unit docker --output cat >"$STATE/journal"
+    grep -q 'plugin=' "$STATE/journal" || fail "the journal of vm$number lacks the plugin's output"
+    crashes=$(crashes_in_log <"$STATE/journal")
+    [[ -z $crashes ]] || fail "crash on vm$number: $crashes"
   done
 }
 
@@ -129,6 +142,8 @@ restarts() {
   vm reboot 2
   eventually reaches 1 c1 10.5.2.10
   done_with 'a container is back after a reboot'
+  # A power cut loses the end of the journal.
+  check_journals 1
   vm cut 1
   vm up 1
   eventually reaches 2 c2 10.5.1.10
@@ -199,6 +214,7 @@ both_kinds() {
 
 if [[ $# != 0 ]]; then
   for stage in "$@"; do "$stage"; done
+  check_journals 1 2
   exit
 fi
 prepare
@@ -210,4 +226,5 @@ firewall
 restarts
 swarm
 both_kinds
+check_journals 1 2 3
 vm down

@@ -79,7 +79,5 @@ pool_id() { # N SUBNET
   call "$1" RequestPool "{\"AddressSpace\":\"weavelocal\",\"Pool\":\"$2\"}" | jq -r .PoolID
 }
 
-kill_daemon() { on "$1" kill -9 "$(daemon_pid "$1")"; }
-
 # The plugin's supervisor restarts a daemon that has crashed.
 daemon_responds() { status "$1" >/dev/null; }

@@ -12,6 +12,8 @@ UNDERLAY=192.168.77
 # Scratch directory. run.sh also stores its logs here.
 WORK=/tmp/weave-lab-tests/$LAB
 mkdir -p "$WORK"
+# The crashes that have been found so far; see crashes.sh.
+CRASHES=$WORK/crashes
 # How long a recovery must last. The daemon's repairs run every 2 s, so this includes one.
 STABLE_SECONDS=3
 
@@ -21,6 +23,7 @@ set -o errtrace
 
 fail() { echo "failed: $*" >&2; exit 1; }
 . "$LIB/enter.sh"
+. "$LIB/crashes.sh"
 
 # Starts the next part of a long case. run.sh reports each part by this name.
 scenario() { echo "scenario: $*"; } # NAME
@@ -34,7 +37,12 @@ matches() { # GREP-ARGS... PATTERN
 
 # ---- hosts ------------------------------------------------------------------------------------------
 
-lab() { "$LIB/../lab.sh" "$@"; }
+# Runs lab.sh. Looks for crashes first if the command deletes logs.
+lab() { # COMMAND...
+  case $1 in down | poweroff | reboot) record_crashes ;; esac
+  "$LIB/../lab.sh" "$@"
+}
+
 # Runs docker on host N. It exits too soon to benefit from garbage collection or a second thread.
 d() { GOGC=800 GOMAXPROCS=1 on "$1" docker "${@:2}"; }
 
@@ -166,14 +174,6 @@ plugin_enabled() { [[ $(d "$1" plugin inspect -f '{{.Enabled}}' "$PLUGIN") == tr
 
 # Prints the daemon's PID on host N. The supervisor does not match, as it has no further arguments.
 daemon_pid() { on "$1" pgrep -f '^/weave plugin .'; }
-
-# Kills the daemon on host N, and waits for the supervisor to start the next one.
-kill_and_replace_daemon() { # N
-  local old
-  old=$(daemon_pid "$1")
-  on "$1" kill -9 "$old"
-  wait_for 10 has_changed "$old" daemon_pid "$1"
-}
 
 # ---- networks and containers ------------------------------------------------------------------------
 

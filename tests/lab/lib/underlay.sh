@@ -4,19 +4,29 @@
 
 STATE=$(mktemp -d)
 processes=()
+declare -A daemon_pids=()
 trap 'underlay_down' EXIT
 
+# Stops all processes, records the daemons' crashes, and deletes the namespaces.
 underlay_down() {
   local name
+  for name in "${!daemon_pids[@]}"; do
+    kill "${daemon_pids[$name]}" 2>/dev/null || echo "$name: the daemon has exited early" >>"$CRASHES"
+  done
+  for name in "${!daemon_pids[@]}"; do
+    wait "${daemon_pids[$name]}" || echo "$name: exit code $? from the daemon" >>"$CRASHES"
+    crashes_in_log <"$STATE/$name.log" | sed "s/^/$name: /" >>"$CRASHES"
+  done
+
   kill "${processes[@]}" 2>/dev/null || true
   wait 2>/dev/null || true
   for name in "$STATE"/*/run/netns/weave; do umount -l "$name" 2>/dev/null || true; done
   for name in $(ip netns list | awk -v lab="under-$LAB-" 'index($1, lab) == 1 {print $1}'); do ip netns del "$name"; done
   rm -rf "$STATE"
-  processes=()
+  processes=() daemon_pids=()
 }
 
-inside() { ip netns exec "under-$LAB-$1" "${@:2}"; } # HOST CMD...
+inside() { ip netns exec "under-$LAB-$1" "${@:2}" || record_abort $? "$@"; } # HOST CMD...
 
 background() { # HOST CMD...: a process that ends with the case
   ip netns exec "under-$LAB-$1" "${@:2}" >"$STATE/background" 2>&1 &
@@ -74,7 +84,7 @@ daemons() { # HOSTS ADDRESSES [K=V...]
     mkdir -p "$STATE/$host"/{run/docker/plugins,var/lib}
     ip netns exec "under-$LAB-$host" env -i "PATH=$PATH" "${@:3}" "WEAVE_HOST_ROOT=$STATE/$host" \
       "$BUNDLE/rootfs/weave" daemon --no-dns --nickname "$host" $2 >"$STATE/$host.log" 2>&1 &
-    processes+=($!)
+    daemon_pids[$host]=$!
   done
 }
 

@@ -17,6 +17,7 @@ original=$(identity 1)
 # Host 3 starts with host 1's identity and IPAM state.
 on 1 tar -C /var/lib/weave -c identity.json ipam | on 3 sh -c 'mkdir -p /var/lib/weave && tar -C /var/lib/weave -x'
 assert_eq "$(identity 3)" "$original" "identity of the clone"
+expect_exit 3 'exit status: 1'
 lab plugin 3 install "WEAVE_PEERS=$(peer_list 3)" WEAVE_DNS=true
 # The clone opens sessions, regenerates its identity and then has to reconnect.
 wait_for 20 has_changed "$original" identity 3

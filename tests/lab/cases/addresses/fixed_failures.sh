@@ -15,9 +15,7 @@ allow_on 2
 
 scenario 'a restart of the daemon'
 task=$(task_container 3 server)
-daemon=$(daemon_pid 3)
-on 3 kill -9 "$daemon"
-wait_for 10 has_changed "$daemon" daemon_pid 3
+kill_and_replace_daemon 3
 mesh_ready 3
 recovers 10 leads_to 1 $ADDRESS 3 server
 assert_eq "$(task_container 3 server)" "$task" 'the task'

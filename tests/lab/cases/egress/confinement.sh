@@ -135,7 +135,7 @@ wait $holder
 assert_contains "$(<"$held")" two
 
 scenario 'a crash delays lookups, and Docker restarts with and without its containers'
-on 1 kill -9 "$(daemon_pid 1)"
+kill_daemon 1
 wait_for 10 connects 1 app TCP4:deb.pkg.example:7000
 lab dockerd 1 restart
 wait_for 10 connects 1 app TCP4:api.example:7000

@@ -42,7 +42,7 @@ run 2 c5 weave
 wait_for 5 reaches 1 c1 "$(address 2 c5 weave)"
 
 scenario 'attachments survive a daemon crash'
-on 1 kill -9 "$(daemon_pid 1)"
+kill_daemon 1
 wait_for 15 has_connections 1 1
 reaches 2 c2 "$default1"
 assert_reachable_again 2 c2 "$default1"

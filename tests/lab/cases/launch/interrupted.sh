@@ -19,6 +19,7 @@ interrupt() { # CONDITION COMMAND...
   wait_for 10 eval "$1"
   local pid
   pid=$(daemon_pid 1)
+  expect_exit 1 'signal: 9'
   on 1 sh -c "kill -9 $pid; rm /var/lib/weave/attachments.new"
   if wait $!; then fail "weave ${*:2} was not interrupted"; fi
   mesh_ready 2

@@ -33,7 +33,7 @@ wait_for 5 has_targets 1 $UNDERLAY.9:7000
 assert_contains "$(weave 1 forget $UNDERLAY.77 2>&1)" 'weave status targets'
 
 # Targets persist across a crash and a relaunch, unless launch is given new peers.
-on 1 kill -9 "$(daemon_pid 1)"
+kill_daemon 1
 wait_for 20 has_targets 1 $UNDERLAY.9:7000
 weave 1 stop
 launch 1 --resume >/dev/null

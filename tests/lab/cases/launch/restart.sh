@@ -15,8 +15,7 @@ wait_for_preferred_transports
 ping=$WORK/ping
 ping_start 2 c2 "$one" "$ping"
 before=$(daemon_pid 1)
-kill_again() { on 1 kill -9 "$(daemon_pid 1)"; }
-for _ in 1 2 3 4 5; do wait_for 10 kill_again; done
+for _ in 1 2 3 4 5; do wait_for 10 kill_daemon 1; done
 wait_for 20 has_connections 1 1
 assert_ne "$(daemon_pid 1)" "$before" 'PIDs of the daemon'
 plugin_enabled 1

@@ -51,7 +51,7 @@ reverse=$(awk -F. '{print $4 "." $3 "." $2 "." $1 ".in-addr.arpa"}' <<<"$host")
 prints "NOERROR door.weave.local. gate.weave.local." dns_query 2 "$reverse" PTR
 
 # Records survive a daemon crash and a reboot.
-on 1 kill -9 "$(daemon_pid 1)"
+kill_daemon 1
 wait_for 15 has_connections 1 1
 recovers 10 prints "NOERROR $one" dns_query_in 2 c2 c1.weave.local
 wait_for 10 prints "NOERROR $host" answered 2 gate

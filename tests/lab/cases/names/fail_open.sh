@@ -55,7 +55,7 @@ scenario "the daemon is killed, and its supervisor cannot restart it"
 daemon=$(daemon_pid 1)
 supervisor=$(on 1 ps -o ppid= -p "$daemon")
 on 1 kill -STOP $supervisor
-on 1 kill -KILL "$daemon"
+kill_daemon 1
 wait_for 5 prints '' in_container 1 proxy ss -wanH
 docker_answers
 wait_for 5 prints 'near on host1' page near

@@ -78,7 +78,7 @@ assert_all_recover
 
 scenario "host 2's daemon is killed"
 begin=$(now_ms)
-on 2 kill -9 "$(daemon_pid 2)"
+kill_daemon 2
 wait_for 20 answers_all 2
 wait_for 20 answers_all 1
 echo "back after $(($(now_ms) - begin)) ms"

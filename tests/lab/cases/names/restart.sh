@@ -22,7 +22,7 @@ scenario "the daemon is killed, and its supervisor cannot restart it yet"
 daemon=$(daemon_pid 1)
 supervisor=$(on 1 ps -o ppid= -p "$daemon")
 on 1 kill -STOP $supervisor
-on 1 kill -KILL "$daemon"
+kill_daemon 1
 wait_for 5 prints '' in_container 1 near ss -wanH
 # On a busy machine, the steps below outlast the lease. fail_open.sh covers its expiry.
 in_container 1 near nft 'flush set ip weave-dns lease; add element ip weave-dns lease { 127.0.0.11 timeout 10m }'

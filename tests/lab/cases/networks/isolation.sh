@@ -96,6 +96,7 @@ for number in 1 2; do
     --gateway $UNDERLAY.$number --ip-range $UNDERLAY.$((64 + 32 * number))/27 lan >/dev/null
 done
 run 2 near lan
+expect_exit 1 'exit status: 0'
 on 1 kill "$(daemon_pid 1)"
 wait_for 60 has_connections 1 1
 wait_for 30 uses_transport 1 2 vxlan

@@ -31,7 +31,7 @@ follow() {
 }
 follow &
 follower=$!
-on 1 kill -9 "$(daemon_pid 1)"
+kill_daemon 1
 wait_for 10 log_contains 1 'exited unexpectedly'
 lab plugin 1 disable -f
 log_contains 1 'joined the IPAM ring'

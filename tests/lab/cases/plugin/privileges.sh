@@ -9,7 +9,7 @@ daemon=$(daemon_pid 1)
 supervisor=$(on 1 ps -o ppid= -p "$daemon")
 for process in $supervisor $daemon; do assert_restricted 1 "$process"; done
 
-on 1 kill -9 "$daemon"
+kill_daemon 1
 has_restarted() { has_changed "$daemon" daemon_pid 1 && weave 1 status; }
 wait_for 15 has_restarted
 assert_restricted 1 "$(daemon_pid 1)"

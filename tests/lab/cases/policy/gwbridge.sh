@@ -46,7 +46,7 @@ on 1 nft flush ruleset
 wait_for 5 has_table
 assert_shielded
 
-on 1 kill -9 "$(daemon_pid 1)"
+kill_daemon 1
 assert_denied 1 bridged udp "$db" 81
 wait_for 30 has_connections 1 1
 wait_for 5 has_element protected4 "$db"

@@ -22,7 +22,7 @@ assert_eq "$(d 1 exec directory ls -A /proxy)" weave.sock
 
 restart_plugin 1
 wait_for 10 all_ping
-on 1 kill -9 "$(daemon_pid 1)"
+kill_daemon 1
 wait_for 10 all_ping
 wait_for 10 weave 1 stop-proxy
 weave 1 launch-proxy >/dev/null

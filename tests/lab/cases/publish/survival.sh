@@ -29,7 +29,7 @@ for file in inbound outbound; do wait_for 5 test -s "$WORK/$file"; done
 is_restarted() { has_changed "$2" daemon_pid "$1" && has_connections "$1" 2; } # N OLD-PID
 for number in 1 2; do
   old=$(daemon_pid $number)
-  on $number kill -9 "$old"
+  kill_daemon $number
   wait_for 10 is_restarted $number "$old"
 done
 restart_plugin 1

@@ -25,7 +25,7 @@ scenario 'while no daemon runs'
 wait_for 5 prints 2 value 1 '{{.dns.intercepted_containers}}'
 before=$(held)
 on 1 kill -STOP "$supervisor"
-on 1 kill -KILL "$(daemon_pid 1)"
+kill_daemon 1
 for port in 'tcp 6782' 'tcp 6783' 'udp 6783' 'tcp 12375' 'tcp 5353' 'udp 5353' 'tcp 8080' 'udp 8082'; do
   assert_refused 'Address already in use' can_bind $port
 done

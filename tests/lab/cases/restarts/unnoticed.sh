@@ -63,7 +63,7 @@ for number in 1 2 3; do
 done
 
 for number in 1 2 3; do
-  on $number kill -9 "$(daemon_pid $number)"
+  kill_daemon $number
   assert_unnoticed "the crash of host$number"
 done
 

@@ -67,7 +67,7 @@ wait_for 30 refused 2 "this host was removed from the swarm"
 reaches 1 c1 "$(address 3 c3 web)"
 
 # The host stays excluded after all daemons restart.
-for number in 1 2 3; do on "$number" pkill -9 -f '^/weave plugin'; done
+for number in 1 2 3; do kill_plugin "$number"; done
 for number in 1 3; do wait_for 40 has_connections "$number" 1; done
 wait_for 30 refused 2 "this host was removed from the swarm"
 is_alone 2 || fail "the removed host has a peer again"

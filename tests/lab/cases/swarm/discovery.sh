@@ -29,6 +29,6 @@ wait_for 30 has_scope 3 global
 mesh_ready 3
 recovers 10 frames_go_to 1 $data.2 $data.3
 # Restart only the plugin. The engine does not repeat its discovery notifications.
-on 2 pkill -KILL -f '^/weave plugin'
+kill_plugin 2
 wait_for 15 has_connections 2 2
 recovers 10 frames_go_to 1 $data.2 $data.3

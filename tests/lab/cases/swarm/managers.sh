@@ -24,7 +24,7 @@ lab dockerd 1 kill9
 lab dockerd 1 start
 wait_for 20 state_is 1 locked
 mesh_ready 3
-for number in 1 2 3; do on "$number" pkill -9 -f '^/weave plugin'; done
+for number in 1 2 3; do kill_plugin "$number"; done
 sleep 1
 mesh_ready 3
 state_is 1 locked || fail 'the manager is not locked any more'

@@ -70,7 +70,7 @@ answers_all() {
   local number
   for number in 1 3; do on 2 nsenter -t "$inside" -n ping -n -c 1 -w 5 "${there[number]}" || return 1; done
 }
-on 2 kill -9 "$(daemon_pid 2)"
+kill_daemon 2
 begin=$(limit_ms)
 wait_for 20 has_connections 2 2
 meshed=$(limit_ms)

@@ -21,7 +21,7 @@ all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}"
 
 # VXLAN keeps working while a daemon restarts and has no tunnel keys yet.
 ping_start 1 c1 "${there[2]}" "$WORK/ping"
-on 2 kill -9 "$(daemon_pid 2)"
+kill_daemon 2
 wait_for 30 uses_transport 2 1 'vxlan both hosts trust the subnet'
 assert_nothing_lost 1 "$WORK/ping" "during a daemon crash"
 
