@@ -318,7 +318,7 @@ mod tests {
             }
         }
 
-        /// Delivers the other host's records with a verdict, and returns our status.
+        /// Delivers the other host's records with `presence`, and returns our status.
         fn status(&mut self, presence: Presence) -> HealthStatus {
             let now = Instant::now();
             let of_host = match presence {

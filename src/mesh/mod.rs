@@ -155,7 +155,7 @@ impl Key {
     }
 }
 
-/// The mesh's verdict on a host's records of one kind, from the most to the least reliable.
+/// How far a host's records of one kind can be relied on, from the most to the least reliable.
 ///
 /// A host's containers keep running while its daemon restarts, so its records are kept in any case.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -177,7 +177,7 @@ pub enum Presence {
 /// An event that the mesh delivers to its subscribers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MeshEvent {
-    /// Another peer's records of one kind, or the verdict on them, have changed.
+    /// Another peer's records of one kind, or their presence, have changed.
     ///
     /// Of the records that describe the mesh itself, only [`Kind::PEER`] is reported. Every host has
     /// it, so its presence is that of the host.

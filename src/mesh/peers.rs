@@ -50,7 +50,7 @@ impl Peers {
         }
     }
 
-    /// Returns the verdict on a peer's records of one kind.
+    /// Returns the presence of a peer's records of one kind.
     pub(super) fn presence(&self, peer: PeerId, kind: Kind, is_stale: bool) -> Presence {
         if self.has_failed(peer) || (is_stale && self.failed_records.contains(&(peer, kind))) {
             Presence::Failed

@@ -47,7 +47,7 @@ struct Task {
 /// What one peer, possibly this one, has advertised.
 #[derive(Debug, Default)]
 struct Peer {
-    /// Whether the peer is a manager, and the verdict on what it says as one.
+    /// Whether the peer is a manager, and the presence of its service records.
     is_manager: bool,
     list_presence: Presence,
     /// The services that the peer listed when it last was a manager. They stay in use while no
@@ -55,7 +55,7 @@ struct Peer {
     services: BTreeMap<ServiceId, Service>,
     /// The swarm nodes that this manager reports as down.
     down: BTreeSet<String>,
-    /// The peer's [`Backend`]s, and the verdict on them.
+    /// The peer's [`Backend`]s, and their presence.
     tasks: Records,
     task_presence: Presence,
 }
@@ -839,7 +839,7 @@ mod tests {
             self.down = down;
         }
 
-        /// Receives the records of another host, with the mesh's verdict on them.
+        /// Receives the records of another host, with their presence.
         fn hear(&mut self, other: &Self, presence: Presence) {
             for (kind, records) in &other.published {
                 self.balancer.handle_mesh_event(MeshEvent::records(

@@ -1,4 +1,4 @@
-//! The verdict on a host's records, through failures and restarts.
+//! The presence of a host's records, through failures and restarts.
 
 use weave_net::mesh::FAILURE_TIMEOUT;
 use weave_net::mesh::gossip::records::PeerInfo;
@@ -84,7 +84,7 @@ impl Scenario {
     }
 
     /// Runs the mesh, and calls `check` with each delivery of the subject's records: their kind, the
-    /// instance that has published them, and the verdict.
+    /// instance that has published them, and their presence.
     fn run(&mut self, time: Duration, check: impl Fn(Kind, Option<u64>, Presence)) {
         self.sim.run(time);
 
@@ -116,8 +116,8 @@ impl Scenario {
         }
     }
 
-    /// Returns the verdicts of all other hosts on the records that they have.
-    fn verdicts(&self) -> BTreeSet<Presence> {
+    /// Returns the presence of the subject's records on all other hosts.
+    fn presences(&self) -> BTreeSet<Presence> {
         let all = self
             .observers
             .iter()
@@ -228,7 +228,7 @@ fn a_restart_of_the_daemon_takes_no_record_away() {
         scenario.run(ms(60_000), check);
 
         assert_eq!(
-            scenario.verdicts(),
+            scenario.presences(),
             [Presence::Reachable].into(),
             "seed {seed}"
         );
@@ -241,9 +241,9 @@ fn an_unreachable_host_is_missing_and_then_failed_even_if_the_others_restart() {
     scenario.stop(false);
 
     scenario.run(FAILURE_TIMEOUT - ms(1), |_, _, _| {});
-    assert_eq!(scenario.verdicts(), [Presence::Missing].into());
+    assert_eq!(scenario.presences(), [Presence::Missing].into());
     scenario.run(NOTICED_AFTER, |_, _, _| {});
-    assert_eq!(scenario.verdicts(), [Presence::Failed].into());
+    assert_eq!(scenario.presences(), [Presence::Failed].into());
 
     let other = (scenario.subject + 1) % scenario.sim.nodes.len();
     scenario.sim.restart(other, &scenario.setup, false);
@@ -263,8 +263,8 @@ fn a_host_whose_containers_were_silent_first_fails_at_once() {
     }
 
     scenario.run(ms(1000), |_, _, _| {});
-    assert_eq!(scenario.verdicts(), [Presence::Reachable].into());
+    assert_eq!(scenario.presences(), [Presence::Reachable].into());
     scenario.stop(true);
     scenario.run(NOTICED_AFTER, |_, _, _| {});
-    assert_eq!(scenario.verdicts(), [Presence::Failed].into());
+    assert_eq!(scenario.presences(), [Presence::Failed].into());
 }

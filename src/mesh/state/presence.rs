@@ -1,4 +1,4 @@
-//! Decides which peers are reachable, and delivers their records with the verdict on them.
+//! Decides which peers are reachable, and delivers each set of records with its presence.
 
 use std::time::Instant;
 
@@ -48,7 +48,7 @@ impl MeshState {
         }
     }
 
-    /// Delivers the verdict on the peers that have been unreachable for too long.
+    /// Reports the peers that have been unreachable for too long as failed.
     pub(super) fn report_failures(&mut self, now: Instant) {
         let failed = self.peers.take_failed(now);
         for peer in &failed {
@@ -97,7 +97,7 @@ impl MeshState {
             .collect()
     }
 
-    /// Delivers all records of a peer again, because the verdict on them has changed.
+    /// Delivers all records of a peer again, because their presence has changed.
     fn deliver_records(&mut self, owner: PeerId) {
         for event in self.record_events(owner) {
             self.actions.event(event);

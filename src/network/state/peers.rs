@@ -31,7 +31,7 @@ pub(super) struct Peer {
     pub(super) address: Option<IpAddr>,
     /// The transport to the peer, once probing has selected one.
     pub(super) selected: Option<SelectedTransport>,
-    /// Its records on all segments, with the mesh's verdict on them.
+    /// Its records on all segments, with their presence.
     records: BTreeMap<Kind, (Records, Presence)>,
     /// Its decoded records on the joined segments.
     pub(super) segments: BTreeMap<SegmentId, SegmentRecord>,
