@@ -48,7 +48,6 @@ impl Health {
 
     /// Replaces this host's observations.
     pub(crate) fn set_observations(&self, observations: Observations) {
-        self.mesh.set_silent(observations.silent_peers());
         self.update(|table| table.set_observations(observations));
     }
 

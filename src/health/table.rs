@@ -1,6 +1,6 @@
 //! The observations of all hosts, as a sans-IO state machine.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use tracing::info;
@@ -44,17 +44,6 @@ struct Host {
     /// The [`Placement`]s by name.
     services: (Records, Presence),
     condition: (Condition, Presence),
-}
-
-impl Observations {
-    /// Returns the peers to which no path works.
-    pub(super) fn silent_peers(&self) -> BTreeSet<PeerId> {
-        let down = self
-            .paths
-            .iter()
-            .filter(|(_, fault, _)| *fault == PathFault::Down);
-        down.map(|(peer, ..)| *peer).collect()
-    }
 }
 
 impl Table {
@@ -383,9 +372,7 @@ mod tests {
     #[test]
     fn the_path_to_an_unreachable_host_is_no_fault_of_its_own() {
         let mut pair = Pair::new();
-        let observations = path_to(OTHER, PathFault::Down);
-        assert_eq!(observations.silent_peers(), [OTHER].into());
-        pair.own.set_observations(observations);
+        pair.own.set_observations(path_to(OTHER, PathFault::Down));
 
         assert_eq!(pair.status(Presence::Reachable).faulty_paths.len(), 1);
         assert_eq!(pair.status(Presence::Failed).faulty_paths.len(), 0);

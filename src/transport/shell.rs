@@ -240,6 +240,7 @@ impl Shell {
                         .set_records(Kind::MAPPING, &record.into_iter().collect());
                 }
                 Action::SetTransport(peer, choice) => self.set_transport(peer, choice).await,
+                Action::ReportSilent(peers) => self.mesh.set_silent(peers),
             }
         }
     }

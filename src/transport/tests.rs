@@ -36,6 +36,7 @@ struct Host {
     connections: Vec<Action>,
     mapping: Option<SocketAddr>,
     links: Vec<PeerId>,
+    silent: BTreeSet<PeerId>,
 }
 
 impl Host {
@@ -61,6 +62,7 @@ impl Host {
             connections: Vec::new(),
             mapping: None,
             links: Vec::new(),
+            silent: BTreeSet::new(),
         };
         host.reach(PEER, ADDRESS);
         host.share();
@@ -138,6 +140,7 @@ impl Host {
                 Action::Probe(peers) => self.probed = peers,
                 Action::Connect(..) | Action::Disconnect(_) => self.connections.push(action),
                 Action::PublishMapping(mapping) => self.mapping = mapping,
+                Action::ReportSilent(peers) => self.silent = peers,
                 Action::SetTransport(peer, choice) => {
                     // Peers that are in the topology must be logged with their nickname.
                     let known = self.status().peers.iter().any(|known| known.id == peer);
@@ -207,6 +210,38 @@ fn excluded_peer_that_returns_gets_a_new_probe_generation() {
         .handle_mesh_event(MeshEvent::Excluded { peer: PEER }, host.now);
     host.reach(PEER, ADDRESS);
     assert_ne!(host.probed[&PEER], before);
+}
+
+#[test]
+fn a_peer_is_reported_as_silent_while_no_transport_works() {
+    for encrypt in [false, true] {
+        let mut host = Host::new(ME, encrypt);
+        host.wait(SECOND * 14);
+        assert!(host.silent.is_empty());
+        host.wait(SECOND * 30);
+        assert_eq!(host.silent, [PEER].into());
+
+        host.path(PEER, direct_to_own_address());
+        host.wait(SECOND * 5);
+        assert!(host.silent.is_empty());
+
+        host.path(PEER, PathState::Down);
+        host.wait(SECOND * 30);
+        assert_eq!(host.silent, [PEER].into());
+
+        host.selector.handle_shared(SharedPeers::new());
+        host.run_actions();
+        assert!(host.silent.is_empty());
+    }
+}
+
+#[test]
+fn a_peer_whose_daemon_has_stopped_is_not_silent() {
+    let mut host = Host::new(ME, true);
+    host.path(PEER, direct_to_own_address());
+    host.lose();
+    host.wait(SECOND * 60);
+    assert!(host.silent.is_empty());
 }
 
 #[test]

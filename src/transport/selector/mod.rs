@@ -11,6 +11,7 @@ mod connect;
 mod nat;
 mod paths;
 mod relay;
+mod silence;
 mod vxlan;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -64,6 +65,8 @@ pub(super) enum Action {
     PublishMapping(Option<SocketAddr>),
     /// Notify the networks of a peer's new transport. See [`PathSelector::describe`].
     SetTransport(PeerId, Choice),
+    /// Report to the mesh the peers to which no transport has worked for a while.
+    ReportSilent(BTreeSet<PeerId>),
 }
 
 /// What is known and has been decided about one peer.
@@ -109,6 +112,8 @@ pub(super) struct Peer {
     chooser: Chooser,
     /// The choice last reported to the networks.
     reported: Option<Choice>,
+    /// Since when no transport has worked, although the peer shares a segment with this host.
+    down_since: Option<Instant>,
 }
 
 /// Selects the transport and the tunnel path for each peer.
@@ -143,6 +148,8 @@ pub(super) struct PathSelector {
     filter_update_at: Option<Instant>,
     /// When [`Config::former_senders`] expires. `None` until the first recomputation.
     former_until: Option<Instant>,
+    /// The peers last reported to the mesh as silent.
+    silent: BTreeSet<PeerId>,
     actions: VecDeque<Action>,
 }
 
@@ -167,6 +174,7 @@ impl PathSelector {
             changed: false,
             decide_at: None,
             pause_until: None,
+            silent: BTreeSet::new(),
             actions: VecDeque::new(),
         }
     }
@@ -412,6 +420,7 @@ impl PathSelector {
         self.update_senders(now);
         self.update_probes(now);
         self.update_choices(now);
+        self.update_silent(now);
         bring_forward(&mut self.decide_at, self.query_at);
     }
 
@@ -529,6 +538,7 @@ impl Peer {
             observed_address: None,
             chooser: Chooser::default(),
             reported: None,
+            down_since: None,
         }
     }
 
