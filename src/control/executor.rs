@@ -415,8 +415,10 @@ impl Executor {
 
         // Announced first, so that the news has spread by the time that the transfer is confirmed.
         self.daemon.health.set_leaving(true);
+        self.daemon.mesh.set_leaving(true);
         let result = self.daemon.ipam.reset().await;
         self.daemon.health.set_leaving(result.is_ok());
+        self.daemon.mesh.set_leaving(result.is_ok());
         result.map_err(ipam_error)
     }
 

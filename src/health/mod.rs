@@ -19,7 +19,6 @@ pub(crate) use self::status::{AddressUsage, FaultyPath, HealthStatus, ServiceHea
 pub(crate) use self::status::{FullNetwork, LostHost};
 pub(crate) use self::table::Observations;
 use self::table::Table;
-use crate::common::types::PeerId;
 use crate::mesh::{Kind, Mesh};
 
 /// A cloneable handle to the observations of all hosts.
@@ -51,14 +50,9 @@ impl Health {
         self.update(|table| table.set_observations(observations));
     }
 
-    /// Tells the other hosts whether this one is leaving for good, so that they do not miss it.
+    /// Sets whether this host is leaving, so that the status of other hosts reports no outage.
     pub(crate) fn set_leaving(&self, is_leaving: bool) {
         self.update(|table| table.set_leaving(is_leaving));
-    }
-
-    /// Returns the hosts that have announced that they are leaving, and are gone.
-    pub(crate) fn departed_hosts(&self) -> Vec<PeerId> {
-        self.table.lock().departed_hosts()
     }
 
     /// Returns the services and faults of all hosts.

@@ -128,7 +128,7 @@ impl Table {
         records
     }
 
-    pub(super) fn departed_hosts(&self) -> Vec<PeerId> {
+    fn departed_hosts(&self) -> Vec<PeerId> {
         let mut departed = Vec::new();
         for (peer, host) in &self.hosts {
             if host.absent_since.is_some() && host.condition.0.is_leaving {

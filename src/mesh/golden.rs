@@ -75,6 +75,7 @@ fn kinds() {
         Kind::COMPLETE,
     ];
     assert_bytes("record/kinds", kinds.map(|kind| kind.0));
+    assert_bytes("record/kind-of-departure", [Kind::LEAVING.0]);
 }
 
 #[test]

@@ -174,6 +174,12 @@ impl Mesh {
         });
     }
 
+    /// Sets whether this peer is leaving permanently. If so, the others [forget](Self::forget) it
+    /// within seconds of its becoming unreachable. A restart withdraws the announcement.
+    pub fn set_leaving(&self, is_leaving: bool) {
+        self.change(|shell| shell.state.set_leaving(is_leaving, Instant::now()));
+    }
+
     /// Removes an unreachable peer and its records from the whole mesh. The peer may rejoin later.
     pub fn forget(&self, peer: PeerId) {
         self.change(|shell| shell.state.forget(peer, Instant::now()));

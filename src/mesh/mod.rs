@@ -119,8 +119,10 @@ impl Kind {
     pub const LAPSED: Self = Self(20);
     /// The containers of one service on the peer, for status output.
     pub const PLACEMENT: Self = Self(21);
-    /// The faults that the peer observes, and whether it is leaving the mesh.
+    /// The faults that the peer observes, for status output.
     pub const CONDITION: Self = Self(22);
+    /// Announces that the peer is leaving permanently, and can be forgotten once it is unreachable.
+    pub const LEAVING: Self = Self(23);
 
     /// Returns whether the records describe the mesh itself. Those never outlive their epoch.
     fn is_internal(self) -> bool {
@@ -132,6 +134,7 @@ impl Kind {
                 | Self::COMPLETE
                 | Self::ROTATION
                 | Self::LAPSED
+                | Self::LEAVING
         )
     }
 }

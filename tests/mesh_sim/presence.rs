@@ -268,3 +268,44 @@ fn a_host_whose_containers_were_silent_first_fails_at_once() {
     scenario.run(NOTICED_AFTER, |_, _, _| {});
     assert_eq!(scenario.presences(), [Presence::Failed].into());
 }
+
+#[test]
+fn a_host_is_forgotten_only_if_it_stops_while_it_is_leaving() {
+    for (seed, withdraws, restarts) in [
+        (0, false, false),
+        (1, false, false),
+        (2, true, false),
+        (3, false, true),
+    ] {
+        let mut scenario = Scenario::new(seed);
+        let subject = scenario.subject;
+        let id = scenario.sim.nodes[subject].id;
+        let count_forgetting = |sim: &Sim| {
+            let nodes = sim.nodes.iter();
+            nodes.filter(|node| node.forgotten.contains(&id)).count()
+        };
+
+        for is_leaving in [true, !withdraws] {
+            let sim = &mut scenario.sim;
+            sim.nodes[subject].state.set_leaving(is_leaving, sim.now);
+            sim.drain(subject);
+            sim.run(ms(10_000));
+        }
+        assert_eq!(count_forgetting(&scenario.sim), 0, "seed {seed}");
+
+        if restarts {
+            scenario.stop(false);
+            scenario.restart();
+            scenario.sim.run(ms(30_000));
+            for node in &mut scenario.sim.nodes {
+                node.forgotten.clear();
+            }
+        }
+        scenario.stop(false);
+        scenario.sim.run(ms(15_000));
+
+        let others = scenario.sim.nodes.len() - 1;
+        let expected = if withdraws || restarts { 0 } else { others };
+        assert_eq!(count_forgetting(&scenario.sim), expected, "seed {seed}");
+    }
+}

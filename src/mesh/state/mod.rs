@@ -5,6 +5,7 @@
 //! this module only passes events between them.
 
 mod authorisation;
+mod departure;
 mod presence;
 mod rotation;
 
@@ -1149,6 +1150,7 @@ impl MeshState {
             self.process_changes(owner, changes, now);
         }
 
+        self.forget_departed(now);
         for peer in self.peers.expired(self.config.forget_after, now) {
             self.forget(peer, now);
         }

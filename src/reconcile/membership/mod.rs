@@ -30,10 +30,6 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
         daemon.mesh.clone(),
         daemon.ipam.clone(),
     ));
-    tasks.spawn(removed_hosts::forget_departed(
-        daemon.mesh.clone(),
-        daemon.health.clone(),
-    ));
     tasks.spawn(peers_file::watch(
         daemon.mesh.clone(),
         daemon.store.clone(),

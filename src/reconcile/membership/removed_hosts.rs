@@ -1,5 +1,4 @@
-//! Completes the departure of hosts, so that `weave remove` and `weave reset` end in the same state:
-//! the host owns no IP ranges, and is neither listed nor dialled.
+//! Reclaims the IP ranges of the hosts that `weave remove` has shut out.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -7,15 +6,11 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::health::Health;
 use crate::ipam::Ipam;
 use crate::mesh::Mesh;
 
 /// Interval between checks. Jittered, so that few hosts compete for one takeover.
 const CHECK_INTERVAL: Range<Duration> = Duration::from_secs(20)..Duration::from_secs(60);
-
-/// Interval between checks for hosts that have been reset. Jittered, so that one host acts first.
-const DEPARTURE_INTERVAL: Range<Duration> = Duration::from_secs(2)..Duration::from_secs(6);
 
 /// Takes over the ranges of each host that `weave remove` has shut out, until shutdown.
 ///
@@ -34,19 +29,6 @@ pub(super) async fn reclaim(mesh: Mesh, ipam: Ipam) {
         match ipam.remove_peers(&removed).await {
             Ok(()) => reclaimed.extend(removed),
             Err(error) => tracing::debug!(%error, "failed to reclaim the ranges of a removed host"),
-        }
-    }
-}
-
-/// Drops the records of each host that has announced its `weave reset` and gone, until shutdown.
-///
-/// Such a host has transferred its ranges, and the allocators evict it by themselves.
-pub(super) async fn forget_departed(mesh: Mesh, health: Health) {
-    loop {
-        sleep(rand::random_range(DEPARTURE_INTERVAL)).await;
-
-        for peer in health.departed_hosts() {
-            mesh.forget(peer);
         }
     }
 }
