@@ -247,6 +247,8 @@ enum Command {
     /// Shut hosts out of the mesh permanently, and reclaim their addresses
     #[command(after_help = REMOVE_HELP)]
     Remove(remove::Remove),
+    /// Reclaim the IP ranges of a dead peer; to shut it out too, use `weave remove`
+    Rmpeer(remove::Rmpeer),
     /// Print the password with which new hosts can join, or change it on all hosts
     #[command(after_help = PASSWORD_HELP)]
     Password(remove::Password),
@@ -462,6 +464,7 @@ fn run(cli: Cli, paths: Paths) -> u8 {
         // Changing the running daemon.
         Command::Remote(command) => execute(remote::run(command, json, &paths, &client)),
         Command::Remove(command) => change(json, command.run(&client)),
+        Command::Rmpeer(command) => execute(command.run(&client)),
         Command::Password(command) => execute(command.run(json, &client)),
         Command::LaunchPlugin(command) => {
             change(json, command.run(Component::Plugin, &paths, &client))

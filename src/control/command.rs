@@ -61,10 +61,12 @@ pub(crate) enum Command {
     /// Allocate, claim, look up or release a container's IP addresses
     #[command(subcommand)]
     Ipam(AddressCommand),
-    /// Reclaim the IP ranges of a dead peer; to shut it out too, use `weave remove`
+    /// Takes over the IP ranges of a dead peer and forgets it. Unlike [`PasswordCommand::Evict`],
+    /// this records no removal, because the peer may still have the password.
+    #[command(skip)]
     Rmpeer {
-        /// Peer nickname or ID, as shown by `weave status ipam`
-        peer: String,
+        /// The dead peer.
+        peer: PeerId,
     },
     /// Wait until IP address allocation is ready
     Prime,

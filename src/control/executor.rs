@@ -18,7 +18,6 @@ use super::reload::Reloader;
 use super::targets::Targets;
 use super::toggles::Toggles;
 use crate::attach::{AttachCommand, AttachError};
-use crate::common::lookup;
 use crate::common::store::StoreError;
 use crate::common::task::run_blocking;
 use crate::common::types::{DnsName, PeerId, Secret};
@@ -61,7 +60,12 @@ impl Control for Executor {
             Command::Forget { peers } => self.forget(peers),
             Command::Ipam(command) => self.addresses(command).await,
             Command::Rmpeer { peer } => {
-                self.remove_peer(&peer).await?;
+                self.daemon
+                    .ipam
+                    .remove_peer(peer)
+                    .await
+                    .map_err(ipam_error)?;
+                self.daemon.mesh.forget(peer);
                 Ok(Vec::new())
             }
             Command::Prime => {
@@ -152,26 +156,6 @@ fn dns_error(error: DnsError) -> ControlError {
         DnsError::Store(error) => ControlError::Store(error.to_string()),
         error => ControlError::Refused(error.to_string()),
     }
-}
-
-/// A peer that `weave rmpeer` may refer to.
-struct KnownPeer {
-    id: PeerId,
-    nickname: String,
-    is_reachable: bool,
-}
-
-/// Returns the peer whose ID, ID prefix or nickname is `name`. Fails if several peers match.
-fn resolve_peer(name: &str, peers: &[KnownPeer]) -> Result<Option<PeerId>, ControlError> {
-    let ids = to_strings(peers.iter().map(|peer| peer.id));
-    let candidates = ids
-        .iter()
-        .zip(peers)
-        .map(|(id, peer)| (id.as_str(), peer.nickname.as_str()));
-
-    let found = lookup::resolve(name, candidates)
-        .map_err(|error| ControlError::Refused(error.to_string()))?;
-    Ok(found.and_then(|id| id.parse().ok()))
 }
 
 impl Executor {
@@ -300,9 +284,12 @@ impl Executor {
         let mut listed = self.daemon.mesh.removed();
         listed.extend(candidates.iter().map(|candidate| candidate.peer.id));
 
-        for KnownPeer { id, nickname, .. } in self.known_peers() {
-            if listed.insert(id) {
-                candidates.push(Candidate::without_records(id, nickname));
+        let Ok(ipam) = self.daemon.ipam.status() else {
+            return candidates;
+        };
+        for owner in ipam.subnets.into_iter().flat_map(|status| status.peers) {
+            if listed.insert(owner.peer) {
+                candidates.push(Candidate::without_records(owner.peer, owner.nickname));
             }
         }
         candidates
@@ -420,80 +407,6 @@ impl Executor {
         self.daemon.health.set_leaving(result.is_ok());
         self.daemon.mesh.set_leaving(result.is_ok());
         result.map_err(ipam_error)
-    }
-
-    async fn remove_peer(&self, name: &str) -> Result<(), ControlError> {
-        let peer = self.find_dead_peer(name)?;
-        self.daemon
-            .ipam
-            .remove_peer(peer)
-            .await
-            .map_err(ipam_error)?;
-        self.daemon.mesh.forget(peer);
-        Ok(())
-    }
-
-    /// Resolves a nickname or ID to exactly one unreachable peer, searching both the mesh's peers
-    /// and the owners of IP ranges.
-    fn find_dead_peer(&self, name: &str) -> Result<PeerId, ControlError> {
-        let mut known = self.known_peers();
-        let reachable: BTreeSet<_> = known
-            .iter()
-            .filter(|peer| peer.is_reachable)
-            .map(|peer| peer.id)
-            .collect();
-
-        // A reinstalled host has the same nickname as the dead peer that it replaces. The name then
-        // refers to the dead one.
-        let is_dead = |peer: &KnownPeer| !reachable.contains(&peer.id);
-        if known
-            .iter()
-            .any(|peer| peer.nickname == name && is_dead(peer))
-        {
-            known.retain(|peer| peer.nickname != name || is_dead(peer));
-        }
-
-        let Some(peer) = resolve_peer(name, &known)? else {
-            return Err(ControlError::Refused(format!(
-                "no such peer: {name}; run `weave status ipam` to list the peers that own addresses"
-            )));
-        };
-        if peer == self.daemon.mesh.id() {
-            return Err(ControlError::Refused(format!(
-                "cannot remove {name}: it is this host; run `weave reset` to transfer its addresses"
-            )));
-        }
-        if reachable.contains(&peer) {
-            return Err(ControlError::Refused(format!(
-                "cannot remove {name}: it is still reachable; stop it first, or run `weave reset` \
-                 on it"
-            )));
-        }
-        Ok(peer)
-    }
-
-    /// Returns the mesh's peers and the owners of IP ranges. A peer may occur several times.
-    fn known_peers(&self) -> Vec<KnownPeer> {
-        let mut known = Vec::new();
-        for peer in self.daemon.mesh.status().peers {
-            known.push(KnownPeer {
-                id: peer.id,
-                nickname: peer.nickname,
-                is_reachable: peer.reachable,
-            });
-        }
-
-        let Ok(ipam) = self.daemon.ipam.status() else {
-            return known;
-        };
-        for owner in ipam.subnets.into_iter().flat_map(|status| status.peers) {
-            known.push(KnownPeer {
-                id: owner.peer,
-                nickname: owner.nickname,
-                is_reachable: owner.reachable,
-            });
-        }
-        known
     }
 
     /// Applies `change` to the stored targets and passes the result to the mesh.

@@ -203,7 +203,7 @@ pub(crate) mod tests {
         let valid = [
             r#"{"connect":{"replace":true,"peers":["h1","[fd00::1]:1"]}}"#,
             r#"{"forget":{"peers":["h1"]}}"#,
-            r#"{"rmpeer":{"peer":"h1"}}"#,
+            r#"{"rmpeer":{"peer":"01010101010101010101010101010101"}}"#,
             r#""reset""#,
             r#"{"attachments":{"hide":{"addresses":["net:default"]}}}"#,
             r#"{"toggle":{"component":"plugin","on":false}}"#,
@@ -229,7 +229,7 @@ pub(crate) mod tests {
             (r#"{"connect":{"replace":false,"peers":["h:x"]}}"#, "400"),
             (r#"{"forget":{"peers":["h"],"force":true}}"#, "400"),
             (&large, "413"),
-            (r#"{"rmpeer":{"peer":"nobody"}}"#, "409"),
+            (r#"{"forget":{"peers":["nobody"]}}"#, "409"),
             (
                 r#"{"ipam":{"claim":{"container":"c","address":"x"}}}"#,
                 "400",

@@ -26,7 +26,6 @@ pub(in crate::cli) async fn run(
         Command::DnsAdd(entry) | Command::DnsRemove(entry) => {
             containers::replace_names_with_ids(&mut entry.what, paths, client).await;
         }
-        Command::Rmpeer { .. } => terminal::progress("reclaiming the peer's IP ranges"),
         Command::Prime => terminal::progress("waiting for IPAM to become ready"),
         _ => {}
     }

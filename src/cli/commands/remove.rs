@@ -1,4 +1,6 @@
 //! `weave remove` and `weave password`: replace the mesh's password, for all or some of its members.
+//!
+//! `weave rmpeer` only reclaims a host's IP ranges, but resolves its name in the same way.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -43,6 +45,12 @@ pub(in crate::cli) struct Remove {
     all_except: bool,
     #[command(flatten)]
     change: Change,
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Rmpeer {
+    /// Peer nickname or ID, as shown by `weave status ipam`
+    peer: String,
 }
 
 #[derive(Debug, Args)]
@@ -92,7 +100,7 @@ impl Remove {
         let remove = if self.all_except {
             self.all_others(&hosts, &mesh)?
         } else {
-            self.named(&hosts, &mesh, &password)?
+            hosts.named(&self.hosts, &mesh, &password)?
         };
         if !mesh.password {
             return self.evict(client, &remove).await;
@@ -115,47 +123,6 @@ impl Remove {
         let outcome = rotate(client, &hosts, &remove, password, self.change.yes).await?;
         reclaim_addresses(client, &remove).await;
         Ok(outcome)
-    }
-
-    /// Returns the hosts that the arguments name, without those that are gone already.
-    fn named<'a>(
-        &self,
-        hosts: &'a Hosts,
-        mesh: &MeshStatus,
-        password: &NewPassword,
-    ) -> Result<Vec<&'a PeerStatus>, CommandError> {
-        let mut remove = Vec::new();
-        for name in &self.hosts {
-            let Some(host) = hosts.find(name)? else {
-                if !hosts.was_removed(name, password) {
-                    return Err(hosts.no_such_host(name));
-                }
-                eprintln!("weave: {name} has already been removed");
-                continue;
-            };
-
-            if let Some(earlier) = hosts.predecessor(name, host) {
-                let text = format!(
-                    "{name} ({}) has already been removed; to remove the host that has its name \
-                     now, run: weave remove {}",
-                    earlier.id.short(),
-                    host.id.short()
-                );
-                // Only the password shows that the operator does not mean the replacement.
-                if !matches!(password, NewPassword::Current) {
-                    return Err(CommandError::Usage(text));
-                }
-                eprintln!("weave: {text}");
-            } else if host.id == mesh.id {
-                return Err(CommandError::Usage(format!(
-                    "cannot remove {name}: it is this host; run the command on another host, or \
-                     run `weave reset` to leave the mesh"
-                )));
-            } else if !remove.contains(&host) {
-                remove.push(host);
-            }
-        }
-        Ok(remove)
     }
 
     /// Returns all hosts but this one and those that the arguments name.
@@ -213,6 +180,27 @@ impl Remove {
         eprintln!("weave: the mesh has no password, so a removed host can join again");
         outcome.add(format!("removed {names}"));
         Ok(outcome)
+    }
+}
+
+impl Rmpeer {
+    pub(in crate::cli) async fn run(self, client: &Client) -> Result<(), CommandError> {
+        let hosts = Hosts::fetch(client).await?;
+        let mesh = mesh_status(client).await?;
+
+        for host in hosts.named(&[self.peer], &mesh, &NewPassword::Random)? {
+            if host.reachable {
+                return Err(CommandError::Failed(format!(
+                    "cannot remove {}: it is still reachable; stop it first, or run `weave reset` \
+                     on it",
+                    render::rotation::names(&[host])
+                )));
+            }
+
+            terminal::progress("reclaiming the peer's IP ranges");
+            client.command(&Command::Rmpeer { peer: host.id }).await?;
+        }
+        Ok(())
     }
 }
 
@@ -282,6 +270,47 @@ impl Hosts {
             candidates: query(client, PasswordCommand::Candidates).await?,
             removals: query(client, PasswordCommand::Removals).await?,
         })
+    }
+
+    /// Returns the hosts that `names` refer to, without those that are gone already.
+    fn named(
+        &self,
+        names: &[String],
+        mesh: &MeshStatus,
+        password: &NewPassword,
+    ) -> Result<Vec<&PeerStatus>, CommandError> {
+        let mut remove = Vec::new();
+        for name in names {
+            let Some(host) = self.find(name)? else {
+                if !self.was_removed(name, password) {
+                    return Err(self.no_such_host(name));
+                }
+                eprintln!("weave: {name} has already been removed");
+                continue;
+            };
+
+            if let Some(earlier) = self.predecessor(name, host) {
+                let text = format!(
+                    "{name} ({}) has already been removed; to remove the host that has its name \
+                     now, run: weave remove {}",
+                    earlier.id.short(),
+                    host.id.short()
+                );
+                // Only the password shows that the operator does not mean the replacement.
+                if !matches!(password, NewPassword::Current) {
+                    return Err(CommandError::Usage(text));
+                }
+                eprintln!("weave: {text}");
+            } else if host.id == mesh.id {
+                return Err(CommandError::Usage(format!(
+                    "cannot remove {name}: it is this host; run the command on another host, or \
+                     run `weave reset` to leave the mesh"
+                )));
+            } else if !remove.contains(&host) {
+                remove.push(host);
+            }
+        }
+        Ok(remove)
     }
 
     /// Returns the current host that `name` refers to.

@@ -38,12 +38,14 @@ wait_for 10 prints "$(address 1 late1 web)" weave 3 dns-lookup late1
 
 # Host 2 gets a new identity. Its containers keep running with the same addresses.
 kept=$(address 2 c1 web)
+former=$(value 2 '{{.mesh.id}}')
 d 2 plugin disable -f "$PLUGIN" >/dev/null
 on 2 rm /var/lib/weave/identity.json
 d 2 plugin enable "$PLUGIN" >/dev/null
 for number in 1 2 3; do wait_for 20 has_connections $number 2; done
 wait_for 10 has_ring 2
-wait_for 9 weave 1 rmpeer host2
+assert_refused 'is ambiguous' weave 1 rmpeer host2
+wait_for 9 weave 1 rmpeer "$former"
 wait_for 15 nothing_lost 1
 assert_refused "used by" d 1 run --rm --network web --ip "$kept" lab true
 run_many 2 late web 3 >>"$WORK/addresses"
