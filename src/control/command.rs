@@ -70,7 +70,8 @@ pub(crate) enum Command {
     },
     /// Wait until IP address allocation is ready
     Prime,
-    /// Transfers all of this host's IP ranges to another peer.
+    /// Transfers all of this host's IP ranges to another peer. The caller must hold a
+    /// [`ResetLock`](super::ResetLock) until it has removed the plugin.
     #[command(skip)]
     Reset,
     /// Attaches or detaches a container or this host.

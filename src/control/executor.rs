@@ -15,6 +15,7 @@ use super::command::{
     PolicyCommand,
 };
 use super::reload::Reloader;
+use super::reset::Departure;
 use super::targets::Targets;
 use super::toggles::Toggles;
 use crate::attach::{AttachCommand, AttachError};
@@ -40,6 +41,7 @@ pub(crate) struct Executor {
     pub(crate) daemon: Arc<Subsystems>,
     pub(crate) status: Arc<Collector>,
     pub(crate) reloader: Reloader,
+    pub(crate) departure: Departure,
     /// Makes the daemon exit for a restart. `None` if there is no supervisor to start it again.
     pub(crate) restart: Option<Arc<Notify>>,
     pub(crate) toggles: Arc<Toggles>,
@@ -73,7 +75,7 @@ impl Control for Executor {
                 Ok(Vec::new())
             }
             Command::Reset => {
-                self.reset().await?;
+                self.departure.start().await?;
                 Ok(Vec::new())
             }
             Command::Attachments(command) => self.attach(command).await,
@@ -395,18 +397,6 @@ impl Executor {
         let reason = "weaveDNS is disabled: set WEAVE_DNS=true to enable it";
         let off = || ControlError::Refused(reason.to_owned());
         self.daemon.dns.as_ref().ok_or_else(off)
-    }
-
-    async fn reset(&self) -> Result<(), ControlError> {
-        self.toggles.leave();
-
-        // Announced first, so that the news has spread by the time that the transfer is confirmed.
-        self.daemon.health.set_leaving(true);
-        self.daemon.mesh.set_leaving(true);
-        let result = self.daemon.ipam.reset().await;
-        self.daemon.health.set_leaving(result.is_ok());
-        self.daemon.mesh.set_leaving(result.is_ok());
-        result.map_err(ipam_error)
     }
 
     /// Applies `change` to the stored targets and passes the result to the mesh.

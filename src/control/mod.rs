@@ -4,6 +4,7 @@ mod command;
 mod executor;
 mod lookup;
 mod reload;
+mod reset;
 pub(crate) mod socket;
 mod targets;
 pub(crate) mod toggles;
@@ -14,6 +15,7 @@ pub(crate) use self::command::{
 };
 pub(crate) use self::executor::Executor;
 pub(crate) use self::reload::{Process, Reloader};
+pub(crate) use self::reset::{Departure, ResetLock};
 pub(crate) use self::targets::Targets;
 
 /// The stored documents in which commands override the daemon's settings.

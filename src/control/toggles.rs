@@ -29,7 +29,7 @@ pub(crate) struct Toggles {
     stored: Mutex<StoredToggles>,
     plugin: watch::Sender<bool>,
     proxy: watch::Sender<bool>,
-    /// Whether the `weave` network should exist. Follows `plugin`, except after [`Self::leave`].
+    /// Whether the `weave` network should exist. Follows `plugin`, except during `weave reset`.
     network: watch::Sender<bool>,
     /// The legacy sockets of the plugin component.
     sockets: Vec<LegacySocket>,
@@ -79,10 +79,11 @@ impl Toggles {
         self.network.subscribe()
     }
 
-    /// Stops maintaining the `weave` network, so that `weave reset` can remove it. The plugin
-    /// component stays enabled, because Docker calls the driver during the removal.
-    pub(crate) fn leave(&self) {
-        self.network.send_replace(false);
+    /// Suspends the maintenance of the `weave` network, so that `weave reset` can remove it, or
+    /// resumes it. The plugin component stays enabled, because the removal needs the driver.
+    pub(crate) fn set_leaving(&self, is_leaving: bool) {
+        self.network
+            .send_replace(!is_leaving && *self.plugin.borrow());
     }
 
     /// Subscribes to whether the proxy is enabled.
@@ -150,8 +151,10 @@ mod tests {
         let proxy = toggles.proxy();
         assert!(toggles.switch(Component::Proxy, None).unwrap());
         assert!(!proxy.has_changed().unwrap());
-        toggles.leave();
+        toggles.set_leaving(true);
         assert!(on(&toggles) && !*toggles.network().borrow());
+        toggles.set_leaving(false);
+        assert!(*toggles.network().borrow());
         assert_eq!(toggles.sockets().len(), 2);
         assert!(!toggles.switch(Component::Plugin, Some(false)).unwrap());
         assert!(!toggles.switch(Component::Plugin, None).unwrap());

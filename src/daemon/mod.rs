@@ -31,7 +31,7 @@ use crate::common::store::Store;
 use crate::common::task::blocking;
 use crate::common::warnings::Warning;
 use crate::config::{LoadedSettings, Paths};
-use crate::control::{Executor, Process, Reloader, Targets, socket};
+use crate::control::{Departure, Executor, Process, Reloader, Targets, socket};
 use crate::datapath::{self, DatapathConfig, HostDatapath, namespace_pin};
 use crate::firewall::port_filter;
 use crate::firewall::reconciler::Firewall;
@@ -429,6 +429,12 @@ fn serve_status(
             daemon: Arc::clone(daemon),
             process,
             lock: Mutex::default(),
+        },
+        departure: Departure {
+            daemon: Arc::clone(daemon),
+            toggles: context.toggles.clone(),
+            is_plugin: is_supervised,
+            task: Default::default(),
         },
         restart: is_supervised.then(|| Arc::clone(&context.restart)),
         toggles: context.toggles.clone(),

@@ -463,9 +463,17 @@ impl Ipam {
     }
 
     /// Leaves the ring and transfers all of this host's ranges to another peer.
+    ///
+    /// Whatever the result, call [`Self::cancel_reset`] if the host stays after all.
     pub async fn reset(&self) -> Result<(), IpamError> {
         self.request(Allocator::reset).await?;
         Ok(())
+    }
+
+    /// Stays in the ring after [`Self::reset`], and claims the addresses that are still in use.
+    pub fn cancel_reset(&self) {
+        // Without an allocator there is nothing to cancel.
+        let _ = self.with(Allocator::cancel_reset);
     }
 
     /// Waits up to eight seconds for the ring to be bootstrapped.

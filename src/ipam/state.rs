@@ -211,6 +211,8 @@ pub enum Entry {
     Bind(u32, Binding),
     /// That pool was released.
     Unbind(u32),
+    /// This peer is no longer leaving.
+    Stay,
 }
 
 impl State {
@@ -279,6 +281,7 @@ impl State {
             Entry::JoinRing(ring_info) => self.join_ring(ring_info),
             Entry::NewIncarnation(generation) => self.start_incarnation(*generation),
             Entry::Leave => self.leaves = true,
+            Entry::Stay => self.leaves = false,
             Entry::StoredPeerState(updates) => self.seen.extend(updates.clone()),
             Entry::Contact(at) => self.contact = Some(*at),
 

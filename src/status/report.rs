@@ -258,8 +258,8 @@ fn mesh_problems(mesh: &MeshStatus, health: &HealthStatus) -> Vec<Warning> {
                 "the mesh at {address} has replaced this host's password, so any host that admits \
                  this one may have been removed"
             ),
-            "run `weave reset`, and launch with the password that `weave password` prints on a \
-             member",
+            "run `weave reset --force`, and launch with the password that `weave password` prints \
+             on a member",
         ));
     }
 

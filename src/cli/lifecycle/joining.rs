@@ -50,7 +50,7 @@ pub(super) enum NotJoined {
     #[error(
         "some peers have rejected this host's password, so those that have admitted it may be \
          former members\n\
-         if the password was replaced, run `weave reset`, and launch with the one that \
+         if the password was replaced, run `weave reset --force`, and launch with the one that \
          `weave password` prints on a member; otherwise launch the other peers with this one\n\
          the plugin is running with the new settings"
     )]

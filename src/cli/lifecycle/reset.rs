@@ -17,7 +17,7 @@ use crate::cli::outcome::CommandOutcome;
 use crate::cli::{advice, containers, terminal};
 use crate::common::store::Store;
 use crate::config::{DEDICATED_PROXY_SOCKET, Paths};
-use crate::control::Command;
+use crate::control::{Command, ResetLock};
 use crate::datapath::NAMESPACE;
 use crate::docker::engine::Engine;
 use crate::firewall::tables;
@@ -59,10 +59,13 @@ impl Reset {
             remove_runtime_state(paths)?;
             return Ok(CommandOutcome::unchanged());
         }
-        self.transfer_ranges(client).await?;
+        let plugin = install::find(engine, paths).await?;
+
+        // If the plugin is still running when this is dropped, the host stays in the mesh.
+        let lock = ResetLock::acquire(paths);
+        let is_transferred = self.transfer_ranges(client, &lock).await?;
 
         // A daemon that is not the plugin cannot be stopped from here, and still uses its state.
-        let plugin = install::find(engine, paths).await?;
         let is_enabled = plugin.as_ref().is_some_and(|plugin| plugin.enabled);
         if !is_enabled && client.get("/healthz").await.is_ok() {
             terminal::print(&format!(
@@ -84,12 +87,23 @@ impl Reset {
             terminal::progress("removing the plugin");
             // Docker needs the driver to remove its networks, so remove the plugin last.
             remove_networks(engine, &plugin.name, is_enabled).await;
-            engine.remove_plugin(&plugin.name).await?;
+            engine.remove_plugin(&plugin.name).await.map_err(|error| {
+                CommandError::Failed(format!(
+                    "cannot remove the plugin: {error}\n\
+                     run `weave reset` again; to keep this host instead, run `weave launch` and \
+                     repeat any `weave expose`"
+                ))
+            })?;
             docker.warn_proxy_stopped();
         }
         remove_uplink_network(engine).await;
-        remove_runtime_state(paths)?;
-        remove_directory(&paths.state())?;
+        let unfinished = |error: io::Error| {
+            CommandError::Failed(format!(
+                "{error}\nthe plugin has been removed; to finish, run: weave reset --force"
+            ))
+        };
+        remove_runtime_state(paths).map_err(unfinished)?;
+        remove_directory(&paths.state()).map_err(unfinished)?;
 
         containers::warn_of_affected(engine, paths).await;
         if !attached.is_empty() {
@@ -104,25 +118,50 @@ impl Reset {
         ))
     }
 
-    /// Hands this host's IP ranges to another peer. With `--force`, a failure is only printed.
-    async fn transfer_ranges(&self, client: &Client) -> Result<(), CommandError> {
+    /// Hands this host's IP ranges to another peer. With `--force`, a failure is only printed, and
+    /// the result is `false`.
+    async fn transfer_ranges(
+        &self,
+        client: &Client,
+        lock: &io::Result<ResetLock>,
+    ) -> Result<bool, CommandError> {
         terminal::progress("transferring this host's IP ranges");
 
-        match client.command(&Command::Reset).await {
-            Ok(_) => Ok(()),
-            Err(error) if self.force => {
-                eprintln!("weave: cannot transfer IP ranges: {error}");
-                Ok(())
-            }
-            Err(CommandError::NotRunning { .. }) => Err(CommandError::Failed(
-                "cannot transfer this host's IP ranges: the daemon is not running\n\
-                 run `weave launch` first, or run `weave reset --force` and then reclaim the \
-                 ranges with `weave remove` on another host"
-                    .to_owned(),
-            )),
-            Err(error) => Err(error),
+        let (cause, remedy) = match request_transfer(client, lock).await {
+            Ok(()) => return Ok(true),
+            Err(error @ CommandError::NotRoot { .. }) => return Err(error),
+            Err(CommandError::NotRunning { .. }) => (
+                "the daemon is not running".to_owned(),
+                "run `weave launch` first",
+            ),
+            Err(error) => (error.to_string(), "try again once that is resolved"),
+        };
+
+        let problem = format!("cannot transfer this host's IP ranges: {cause}");
+        if !self.force {
+            return Err(CommandError::Failed(format!(
+                "{problem}\n{remedy}, or run `weave reset --force` and then reclaim the ranges \
+                 with `weave remove` on another host"
+            )));
         }
+        eprintln!("weave: {problem}\nif other hosts still list this one, run `weave remove` there");
+        Ok(false)
     }
+}
+
+/// Asks the daemon to transfer its IP ranges, provided that the lock was acquired.
+async fn request_transfer(
+    client: &Client,
+    lock: &io::Result<ResetLock>,
+) -> Result<(), CommandError> {
+    if let Err(error) = lock {
+        // The client explains the usual causes: the daemon has not run, or the user is not root.
+        client.get("/healthz").await?;
+        return Err(CommandError::Failed(error.to_string()));
+    }
+
+    client.command(&Command::Reset).await?;
+    Ok(())
 }
 
 /// Returns whether this host has the plugin, a running daemon or any stored state.

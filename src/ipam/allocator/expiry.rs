@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::bootstrap::Bootstrap;
 use super::context::Context;
+use super::departure;
 use super::request::{Claim, RequestKind, Source, allocated, borrow};
 use super::search::Searches;
 use super::takeover::required_consents;
@@ -24,7 +25,7 @@ pub(super) fn expire(
         RequestKind::Removal(peer) => {
             return Err(IpamError::Waiting(takeover_delay_reason(cx, *peer)));
         }
-        RequestKind::Departure => return expire_departure(cx),
+        RequestKind::Departure => return departure::expire(cx),
         RequestKind::Exact(claim) => {
             if let Some(response) = grant_without_owner(cx, claim) {
                 return response;
@@ -63,20 +64,6 @@ fn grant_without_owner(cx: &mut Context, claim: &Claim) -> Option<Response> {
         return Some(borrow(cx, claim));
     }
     None
-}
-
-fn expire_departure(cx: &Context) -> Response {
-    let reason = if !cx.state().transfers.is_empty() {
-        "this host's IP ranges were transferred, but the recipient has not acknowledged them yet"
-    } else if cx.state().is_frozen() {
-        "cannot transfer this host's IP ranges while another peer's ranges are being taken over: \
-         try again"
-    } else {
-        // No other peer of the ring is reachable.
-        return Ok(None);
-    };
-
-    Err(IpamError::Waiting(reason.to_owned()))
 }
 
 /// Explains why no other peer has provided an address for any of `needs`.

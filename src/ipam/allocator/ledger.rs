@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use tracing::info;
 
 use super::suspects::Suspects;
 use crate::common::types::PeerId;
@@ -150,9 +151,22 @@ impl Ledger {
 
     /// Records that this peer is leaving, and keeps the earlier state for [`Self::undo_reset`].
     pub(super) fn reset(&mut self) {
+        self.save_for_undo();
+        self.persist(Entry::Leave);
+    }
+
+    /// Keeps the state for [`Self::undo_reset`], in case the next step of a reset is not written.
+    pub(super) fn save_for_undo(&mut self) {
         self.before_reset
             .get_or_insert_with(|| Box::new(self.state.clone()));
-        self.persist(Entry::Leave);
+    }
+
+    /// Records that this peer is no longer leaving, if it was.
+    pub(super) fn stay(&mut self) {
+        if self.state.leaves {
+            info!(range = %self.state.range, "staying in the IPAM ring");
+            self.persist(Entry::Stay);
+        }
     }
 
     pub(super) fn take_before_reset(&mut self) -> Option<Box<State>> {
@@ -161,7 +175,9 @@ impl Ledger {
 
     /// Restores the ring ownership of `before`. No entry is needed, because the journal is
     /// rewritten from a snapshot after a failed write.
-    pub(super) fn undo_reset(&mut self, before: State) {
+    pub(super) fn undo_reset(&mut self, mut before: State) {
+        // The reset may have been cancelled during the write.
+        before.leaves &= self.state.leaves;
         self.state = before.with_uses_of(&self.state);
         self.dirty = true;
     }

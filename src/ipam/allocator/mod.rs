@@ -26,6 +26,7 @@ mod bindings;
 mod bootstrap;
 mod collector;
 mod context;
+mod departure;
 mod expiry;
 mod fence;
 mod ledger;
@@ -120,6 +121,9 @@ impl Allocator {
             cx.ledger.persist(Entry::Snapshot(snapshot));
         }
         cx.ledger.persist(Entry::Started);
+
+        // A completed `weave reset` would have deleted the journal.
+        cx.ledger.stay();
 
         // The daemon may have stopped between recording its eviction and starting a new
         // incarnation.
@@ -249,6 +253,7 @@ impl Allocator {
                 // A confirmation for an earlier incarnation says nothing about this one.
                 if incarnation == cx.state().incarnation() {
                     cx.fence.handle_not_evicted(from);
+                    cx.peers.record_response(from);
                 }
             }
             Message::Agreed(consent) => self.takeovers.handle_consent(cx, sender, &consent),
@@ -346,6 +351,10 @@ impl Allocator {
             }
         }
         let is_tick = std::mem::take(&mut self.is_tick_due);
+
+        if is_tick && self.pending.has_departure() {
+            departure::probe_successor(&mut self.cx);
+        }
 
         // Publishing only now spares the other peers the intermediate states.
         let votes = self.bootstrap.votes_to_publish(&self.cx);
@@ -720,11 +729,22 @@ impl Allocator {
     }
 
     /// Leaves the ring and transfers all ranges, including addresses that are in use.
+    ///
+    /// Even if the request fails, the peer is leaving until [`Self::cancel_reset`] or a restart, so
+    /// that the others take over its ranges after a forced reset.
     pub fn reset(&mut self, id: u64) {
         info!(range = %self.state().range, "leaving the IPAM ring");
         self.cx.ledger.reset();
-        transfer::transfer_all(&mut self.cx);
+        self.cx.peers.clear_responses();
+        departure::probe_successor(&mut self.cx);
         self.submit(id, RequestKind::Departure);
+    }
+
+    /// Stays in the ring after [`Self::reset`]. If the ranges have been transferred already, this
+    /// peer claims the addresses that it uses, and requests new ranges when it needs them.
+    pub(super) fn cancel_reset(&mut self) {
+        self.pending.cancel_departures(&mut self.cx);
+        self.cx.ledger.stay();
     }
 
     /// Completes request `id` once all earlier changes are on disk.

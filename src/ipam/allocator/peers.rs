@@ -20,6 +20,8 @@ pub(super) struct Peers {
     /// Peers whose ring state was loaded from disk and has not been received since startup.
     silent: BTreeSet<PeerId>,
     reachable: BTreeSet<PeerId>,
+    /// Peers that have responded to an eviction check since this peer started to leave.
+    responded: BTreeSet<PeerId>,
     /// When each peer's takeover timeout started.
     unreachable_since: BTreeMap<PeerId, Instant>,
     /// Peers that an operator or the swarm has removed on this host.
@@ -42,6 +44,7 @@ impl Peers {
             view,
             view_dirty: false,
             reachable: BTreeSet::new(),
+            responded: BTreeSet::new(),
             unreachable_since: BTreeMap::new(),
             evicted: BTreeSet::new(),
         }
@@ -243,6 +246,19 @@ impl Peers {
 
     pub(super) fn is_reachable(&self, peer: PeerId) -> bool {
         self.reachable.contains(&peer)
+    }
+
+    /// Returns whether a peer is reachable, and has responded since [`Self::clear_responses`].
+    pub(super) fn has_responded(&self, peer: PeerId) -> bool {
+        self.is_reachable(peer) && self.responded.contains(&peer)
+    }
+
+    pub(super) fn record_response(&mut self, peer: PeerId) {
+        self.responded.insert(peer);
+    }
+
+    pub(super) fn clear_responses(&mut self) {
+        self.responded.clear();
     }
 
     /// Marks a peer as reachable, which also cancels its eviction.

@@ -51,6 +51,12 @@ struct PendingRequest {
     arrived: Instant,
 }
 
+impl PendingRequest {
+    fn is_departure(&self) -> bool {
+        matches!(self.kind, RequestKind::Departure)
+    }
+}
+
 impl PendingRequests {
     /// Completes a request immediately if possible, and queues it otherwise.
     pub(super) fn submit(
@@ -163,6 +169,22 @@ impl PendingRequests {
             if !pending.kind.needs().is_empty() {
                 pending.deadline = now + TRANSFER_TIMEOUT;
             }
+        }
+    }
+
+    /// Returns whether a request is waiting for this peer's departure.
+    pub(super) fn has_departure(&self) -> bool {
+        self.requests.values().any(PendingRequest::is_departure)
+    }
+
+    /// Fails the requests that are waiting for this peer's departure.
+    pub(super) fn cancel_departures(&mut self, cx: &mut Context) {
+        for (id, _) in self
+            .requests
+            .extract_if(.., |_, pending| pending.is_departure())
+        {
+            let error = IpamError::Waiting("the reset was cancelled".to_owned());
+            cx.ledger.reply(id, Err(error));
         }
     }
 

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::context::Context;
+use super::departure;
 use super::search::Searches;
-use super::transfer::transfer_all;
 use crate::common::types::PeerId;
 use crate::ipam::holder::Holder;
 use crate::ipam::range::{Range, RangeSet, address, number};
@@ -155,13 +155,7 @@ pub(super) fn grant(
         RequestKind::Exact(claim) => return grant_exact(cx, searches, claim),
         RequestKind::Ready => cx.state().ring_info.is_some(),
         RequestKind::Removal(peer) => cx.peers.view().of(*peer).is_none(),
-        RequestKind::Departure => {
-            // Retry: a takeover may have been in progress, or not yet known to the other peers.
-            if has_ranges_to_transfer(cx) {
-                transfer_all(cx);
-            }
-            cx.state().transfers.is_empty() && !has_ranges_to_transfer(cx)
-        }
+        RequestKind::Departure => departure::advance(cx),
     };
 
     if is_done { Some(Ok(None)) } else { None }
@@ -205,22 +199,6 @@ pub(super) fn allocated(address: IpAddr, prefix: u8, undo: Option<Entry>) -> Res
     IpNet::new(address, prefix)
         .map(|net| Some(Granted { net, undo }))
         .map_err(|_| IpamError::Invalid(format!("invalid prefix length {prefix} for {address}")))
-}
-
-/// Returns whether this departing peer still owns ranges that another peer could accept.
-fn has_ranges_to_transfer(cx: &Context) -> bool {
-    let state = cx.state();
-    if state.owned(&state.range.into()).is_empty() || cx.is_fenced() {
-        return false;
-    }
-
-    cx.peers
-        .reachable()
-        .any(|peer| match cx.peers.view().of(*peer) {
-            Some(peer_state) => Some(peer_state.ring_id) == state.ring_id(),
-            // The peer may be about to join.
-            None => true,
-        })
 }
 
 fn grant_any(

@@ -77,47 +77,6 @@ pub(super) fn serve_claims(cx: &mut Context, claimant: Incarnation, peer_state: 
     }
 }
 
-/// Transfers this peer's ranges in all opened ring subnets to the reachable peer with the
-/// fewest ranges, if there is one.
-///
-/// Its slots in unopened subnets are taken over after it has left.
-pub(super) fn transfer_all(cx: &mut Context) {
-    let Some(recipient) = choose_successor(cx) else {
-        return;
-    };
-    if check_can_donate(cx, recipient).is_err() {
-        return;
-    }
-
-    // The main range is included even if no peer has opened it.
-    let mut ring_subnets = cx.ring_subnets();
-    ring_subnets.insert(cx.state().range.into());
-
-    for ring_subnet in ring_subnets {
-        let owned = cx.state().owned(&ring_subnet).into_owned();
-        for range in owned.iter() {
-            start_transfer(cx, recipient, ring_subnet, range, false);
-        }
-    }
-}
-
-/// Returns the reachable peer in this epoch that has the fewest ranges.
-fn choose_successor(cx: &Context) -> Option<Incarnation> {
-    let range_count = |peer_state: &PeerRingState| -> usize {
-        peer_state
-            .owned_ranges
-            .values()
-            .map(|ranges| ranges.len())
-            .sum()
-    };
-
-    let epoch = cx.state().epoch();
-    cx.ring_peers()
-        .filter(|(peer, peer_state)| cx.peers.is_reachable(*peer) && peer_state.epoch == epoch)
-        .min_by_key(|(_, peer_state)| range_count(peer_state))
-        .map(|(peer, peer_state)| peer_state.incarnation(peer))
-}
-
 /// Stops advertising the transfers up to `number`, which the recipient has accepted.
 fn handle_acknowledgement(cx: &mut Context, recipient: Incarnation, number: u64) {
     // A taker may rely on the transfers that were listed when this peer consented.
@@ -238,7 +197,8 @@ fn refuse_used(cx: &Context, holders: &[Holder], space: AddressSpace) -> Refusal
     Refusal::InUse(format!("{holder} on host {}", cx.config().nickname))
 }
 
-fn check_can_donate(cx: &Context, to: Incarnation) -> Result<(), Refusal> {
+/// Fails if this peer must not transfer ranges to `to` at present.
+pub(super) fn check_can_donate(cx: &Context, to: Incarnation) -> Result<(), Refusal> {
     if cx.is_fenced() {
         return Err(unavailable(
             "has been cut off from the majority of its peers for too long",
@@ -259,7 +219,8 @@ fn unavailable(reason: &str) -> Refusal {
     Refusal::Unavailable(reason.to_owned())
 }
 
-fn start_transfer(
+/// Gives up an owned range, and advertises its transfer to `to`.
+pub(super) fn start_transfer(
     cx: &mut Context,
     to: Incarnation,
     ring_subnet: ScopedSubnet,

@@ -17,6 +17,7 @@ use crate::ipam::paxos::{Ballot, PaxosRecord};
 use crate::ipam::wire::{Message, Refusal};
 
 mod collection;
+mod departure;
 mod segments;
 mod statics;
 
