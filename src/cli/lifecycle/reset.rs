@@ -73,6 +73,9 @@ impl Reset {
                  then run: weave reset --force\n",
                 advice::stop_service("disable --now")
             ))?;
+            if !is_transferred {
+                return Ok(CommandOutcome::unchanged());
+            }
             return Ok(CommandOutcome::changed("transferred this host's IP ranges"));
         }
 
