@@ -30,6 +30,10 @@ pub(crate) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) {
     names::start(daemon, tasks);
     networks::start(daemon, tasks);
 
+    tasks.spawn(sync::inspect_existing(
+        daemon.docker.clone(),
+        daemon.networks.clone(),
+    ));
     tasks.spawn(sync::sync_swarm(
         daemon.docker.clone(),
         daemon.mesh.clone(),

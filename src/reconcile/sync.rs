@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use std::collections::BTreeSet;
+
 use super::service_tasks::tasks;
 use crate::attach::Attachments;
 use crate::config::PeerAddress;
-use crate::docker::mirror::Mirror;
+use crate::docker::mirror::{Containers, Mirror, Query};
 use crate::mesh::Mesh;
 use crate::network::Networks;
 use crate::services::Services;
@@ -78,4 +80,23 @@ pub(super) async fn sync_swarm(docker: Mirror, mesh: Mesh, services: Services) {
             mesh.set_swarm_nodes(nodes.iter().map(|node| node.id.clone()).collect());
         }
     }
+}
+
+/// Has the mirror inspect our containers that started before the daemon. Docker's list omits their
+/// sandboxes, stop timeouts and endpoint options.
+pub(super) async fn inspect_existing(mut docker: Mirror, networks: Networks) {
+    let containers = match docker.containers.wait_for(Containers::is_known).await {
+        Ok(containers) => containers.clone(),
+        Err(_) => return,
+    };
+
+    let ports = networks.ports().borrow().clone();
+    let mut queries = BTreeSet::new();
+    for container in containers.running() {
+        let is_ours = container.endpoints().any(|(id, _)| ports.contains_key(&id));
+        if is_ours && container.detail.is_none() {
+            queries.insert(Query::Container(container.id.clone()));
+        }
+    }
+    docker.request(queries);
 }

@@ -19,7 +19,7 @@ use super::snapshot::{Connected, Labelled, Snapshot};
 use crate::attach::AttachedEndpoints;
 use crate::common::labels::ContainerLabels;
 use crate::docker::engine::{EngineError, Network};
-use crate::docker::mirror::{Container, Containers, Query, Restarted};
+use crate::docker::mirror::{Container, Containers, Restarted};
 use crate::gateway::has_gateway_label;
 use crate::network::JoinedEndpoints;
 use crate::policy::Identity;
@@ -38,8 +38,8 @@ const MESH_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between listings of the host's routes, and between failed queries for the version.
 const SLOW_INTERVAL: Duration = Duration::from_secs(30);
 
-/// For how many rounds after a change the containers are examined. A container counts as connected
-/// from its second round.
+/// The number of rounds after a change in which the containers are examined. A container counts as
+/// connected from its second round.
 const ROUNDS_PER_CHANGE: u8 = 2;
 
 /// The snapshot, and the state of the probes that fill it.
@@ -142,9 +142,6 @@ impl Observer {
 
         let current = docker.containers.borrow().clone();
         let previous = std::mem::replace(&mut snapshot.containers, current);
-        if !previous.is_known() {
-            inspect_listed(&self.daemon, &snapshot.containers);
-        }
 
         snapshot.networks = docker.networks.borrow().clone().unwrap_or_default();
         snapshot.swarm = docker.swarm.borrow().clone().unwrap_or_default().info;
@@ -251,20 +248,6 @@ async fn probe<T, E: Display>(
         Err(_) => debug!("timed out checking {subject}"),
     }
     None
-}
-
-/// Has our containers that started before the daemon inspected, because lists omit endpoint
-/// options.
-fn inspect_listed(daemon: &Subsystems, containers: &Containers) {
-    let ports = daemon.networks.ports().borrow().clone();
-    let mut queries = BTreeSet::new();
-    for container in containers.running() {
-        let is_ours = container.endpoints().any(|(id, _)| ports.contains_key(&id));
-        if is_ours && container.detail.is_none() {
-            queries.insert(Query::Container(container.id.clone()));
-        }
-    }
-    daemon.docker.request(queries);
 }
 
 async fn labelled(
