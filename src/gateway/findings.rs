@@ -1,4 +1,4 @@
-//! What the kernel reports about the published ports, and the warnings about that.
+//! Turns the kernel's counters and probe results for published ports into warnings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,10 +21,11 @@ const LIMIT_WARNING_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) struct Findings {
     /// The packets that each port's limit has dropped.
     pub over_limit: BTreeMap<PublishedPort, u64>,
-    /// The ports whose clients another program's rule has recently taken, with one of the
-    /// addresses.
+    /// The ports whose connections another program's NAT rule has recently diverted, each with one
+    /// affected address.
     pub diverted: BTreeMap<PublishedPort, IpAddr>,
-    /// The same for the ports to which such a rule has sent clients.
+    /// The ports to which another program's NAT rule has recently redirected connections, each with
+    /// one affected address.
     pub redirected: BTreeMap<PublishedPort, IpAddr>,
     /// The paths on which the host's firewall cuts the gateways off.
     pub blocked: BTreeSet<Path>,
@@ -33,7 +34,7 @@ pub(super) struct Findings {
 /// The latest findings.
 #[derive(Debug, Default)]
 pub(super) struct Monitor {
-    /// `None` before the first inspection, whose counts may be those of a previous daemon.
+    /// `None` before the first inspection, whose counts may date from a previous daemon.
     latest: Option<Findings>,
     /// The ports that have been at their limit, each with the end of its warning.
     full: BTreeMap<PublishedPort, Instant>,
@@ -60,13 +61,13 @@ impl Monitor {
             .unwrap_or(0)
     }
 
-    /// Returns the ports that another program has taken.
+    /// Returns the ports whose connections another program's NAT rule diverts.
     pub(super) fn diverted(&self) -> BTreeSet<PublishedPort> {
         let ports = self.latest.iter().flat_map(|f| f.diverted.keys());
         ports.copied().collect()
     }
 
-    /// Returns whether the host's firewall keeps outside clients from the ports in a version of IP.
+    /// Returns whether the host's firewall blocks external clients of this IP version.
     pub(super) fn is_blocked(&self, version: IpVersion) -> bool {
         let latest = self.latest.as_ref();
         latest.is_some_and(|findings| findings.blocked.contains(&(Link::Hairpin, version)))

@@ -1,4 +1,4 @@
-//! What a container's labels ask of a gateway.
+//! Parses the container labels that configure gateways and published ports.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -30,7 +30,7 @@ pub(crate) const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// Maximum number of entries in a label. Each takes addresses on the uplink, and has its own rules.
 const MAX_ENTRIES: usize = 100;
 
-/// Maximum number of ports in a label. Each costs a host that opens it at least two sockets.
+/// Maximum number of ports in a label. A host needs at least two sockets for each open port.
 const MAX_PORTS: usize = 1024;
 
 const ENTRY_FORMAT: &str = "[ADDRESS|SUBNET:]PUBLISHED[:TARGET][/tcp|udp], with ports from 1 to \
@@ -47,7 +47,7 @@ pub(crate) struct PublishedPort {
     pub subnet: Option<IpNet>,
 }
 
-/// What a container asks for. The default asks for nothing.
+/// The gateway features that a container's labels request. The default requests none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Request {
     /// The container's name.
@@ -58,7 +58,7 @@ pub(crate) struct Request {
     pub is_routed: Option<bool>,
     /// The published ports, each with the container's own port, or the first of its range.
     pub ports: Vec<(PublishedPort, u16)>,
-    /// Its outbound policy. The label gives only the identity and the list.
+    /// The container's outbound policy. Only the identity and the allowlist come from labels.
     pub egress: Option<Restriction>,
 }
 
@@ -103,8 +103,8 @@ impl Request {
             return Err(invalid(GATEWAY, error));
         }
 
-        // Such a container has its service's labels, but runs another command. Compose withholds
-        // the service's `ports` from it too.
+        // A container of `docker compose run` has its service's labels, but runs another command.
+        // Compose withholds the service's `ports` from it too.
         if labels.own(COMPOSE_ONE_OFF) == Some("True") {
             ports.clear();
         }
@@ -137,7 +137,7 @@ impl PublishedPort {
         self.first..=self.last
     }
 
-    /// Returns as many consecutive numbers as this has, from `first` on.
+    /// Returns a range of the same length that starts at `first`.
     pub(crate) fn numbers_from(&self, first: u16) -> RangeInclusive<u16> {
         first..=first.saturating_add(self.last - self.first)
     }
@@ -161,7 +161,7 @@ impl PublishedPort {
             .is_some_and(|subnet| subnet.addr().is_loopback())
     }
 
-    /// Returns whether the two have a port in common, at whatever address.
+    /// Returns whether both ranges have a protocol and a port number in common, ignoring addresses.
     pub(super) fn shares_number(&self, other: &Self) -> bool {
         self.protocol == other.protocol && self.first <= other.last && other.first <= self.last
     }

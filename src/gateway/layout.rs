@@ -14,8 +14,8 @@ use crate::linux::nftables::{Element, address, octets};
 use crate::linux::routing::{Entry, MAIN_TABLE};
 use crate::policy::{NonPublic, Protocol};
 
-/// The priorities of routing rules. The kernel tries one after the other, so the few that match
-/// most packets precede those for other hosts.
+/// The priorities of routing rules. The kernel evaluates rules in order, so the few local rules,
+/// which match most packets, precede the rules for other hosts.
 const PRIORITY_LOCAL: u32 = 100;
 const PRIORITY_REMOTE: u32 = 200;
 
@@ -35,7 +35,7 @@ pub(super) struct Layout {
     pub has_ipv6: bool,
     /// The routed containers on this host.
     pub containers: Vec<Container>,
-    /// The subnets of their network.
+    /// The subnets of the containers' network.
     pub subnets: BTreeSet<IpNet>,
     /// The addresses that `internet` does not open. Only set if a container is restricted.
     pub non_public: NonPublic,
@@ -47,32 +47,33 @@ pub(super) struct Layout {
     pub restoring: BTreeSet<Slot>,
     /// The transit sockets of the local backends.
     pub arrivals: BTreeMap<Socket, Arrival>,
-    /// The sockets of all backends, including those that only finish their connections. Those on
-    /// other hosts have their transit ports.
+    /// The sockets of all backends, including draining ones. Remote backends are listed with their
+    /// transit ports.
     pub targets: BTreeSet<Socket>,
-    /// The targets for which another could stand in if they refuse a connection.
+    /// The targets whose refused connections can be retried on another backend.
     pub replaceable: BTreeSet<Socket>,
 }
 
-/// A published port in one version of IP. The host translates it to the slot's addresses.
+/// A published port in one IP version. The host translates it to the slot's addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Frontend {
     pub slot: Slot,
     pub version: IpVersion,
     pub port: PublishedPort,
-    /// The port to which the host translates the first. It is the container's, as with `-p`, so
-    /// that the same rules in `DOCKER-USER` match.
+    /// The port to which the host translates the first published port. As with `-p`, this is the
+    /// container's port, so that the same rules in `DOCKER-USER` match.
     pub target: u16,
     /// The host's addresses at which the port is open, where the unspecified address stands for all
-    /// but the loopback addresses. Without any, the frontend only finishes its connections.
+    /// but the loopback addresses. If empty, the frontend is draining.
     pub addresses: BTreeSet<IpAddr>,
-    /// Whether it is meant for the loopback addresses, and only reachable over the hairpin link.
+    /// Whether the frontend serves the loopback addresses, and is reachable only over the hairpin
+    /// link.
     pub is_loopback: bool,
-    /// For a range, the backends' sockets have its first port, which is `target`.
+    /// The backends. For a range, each socket has the first target port, `target`.
     pub choices: Choices,
 }
 
-/// Where the connections to a transit socket go.
+/// The local backend and the published port behind a transit socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Arrival {
     pub port: PublishedPort,
@@ -83,21 +84,22 @@ pub(super) struct Arrival {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Choices {
     pub nearest: Vec<Socket>,
-    /// Further ones for the connections that a backend has refused.
+    /// Fallback backends, for connections that a backend has refused.
     pub others: Vec<Socket>,
-    /// Those on hosts that may only be restarting their daemons. They just keep their UDP flows.
+    /// Backends on unreachable hosts, whose daemons may only be restarting. They keep their UDP
+    /// flows, but get no new connections.
     pub uncertain: Vec<Socket>,
 }
 
 /// A routed container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Container {
-    /// The name of its port on the segment's bridge.
+    /// The name of the container's port on the segment's bridge.
     pub port: String,
     pub mac: Mac,
     pub addresses: Vec<IpAddr>,
     pub mtu: u16,
-    /// Its outside address.
+    /// The slot of the container's outside address.
     pub outside: Slot,
     pub egress: Option<Restriction>,
 }
@@ -118,7 +120,7 @@ pub(super) struct Interfaces {
     pub uplink: u32,
     pub hairpin: u32,
     pub segment: Option<u32>,
-    /// With its MTU in bytes.
+    /// The transit interface's index, and its MTU in bytes.
     pub transit: Option<(u32, u16)>,
 }
 
@@ -131,7 +133,7 @@ impl Socket {
         }
     }
 
-    /// Returns the sockets of a range like `port` that starts with this one.
+    /// Returns consecutive sockets starting at `self`, one for each number in `port`.
     pub(super) fn range(self, port: PublishedPort) -> impl Iterator<Item = Self> {
         let numbers = port.numbers_from(self.port);
         numbers.map(move |port| Self { port, ..self })
@@ -162,7 +164,7 @@ impl Socket {
 }
 
 impl Frontend {
-    /// Returns the links over which the host sends it connections.
+    /// Returns the links over which the host sends connections to this frontend.
     pub(super) fn links(&self) -> &'static [Link] {
         if self.is_loopback {
             &[Link::Hairpin]
@@ -248,8 +250,8 @@ impl Layout {
         !may_stay && !choices.nearest.contains(&first) && !choices.others.contains(&first)
     }
 
-    /// Returns the gateway's routes. All neighbours except the host are permanent, so no container
-    /// can attract the packets for another.
+    /// Returns the gateway's routes, rules and neighbour entries. Only the host's MAC address is
+    /// resolved dynamically, so no container can attract another container's packets.
     pub(super) fn routing(&self, interfaces: Interfaces) -> BTreeSet<Entry> {
         let mut entries = BTreeSet::new();
         for &version in self.versions() {

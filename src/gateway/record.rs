@@ -12,16 +12,18 @@ use crate::common::port_range::PortRange;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GatewayRecord {
-    /// The MTU of its interface on the transit segment in bytes, or `None` while it has none.
+    /// The MTU of the gateway's interface on the transit segment in bytes, or `None` while it has
+    /// none.
     pub transit_mtu: Option<u16>,
     /// The ports that the host has opened for this network, each with its service.
     pub open: BTreeSet<(PublishedPort, String)>,
-    /// The host's addresses at which any of them is open.
+    /// The host's addresses at which any of these ports is open.
     pub addresses: BTreeSet<IpAddr>,
     pub backends: Vec<Backend>,
 }
 
-/// The ports that a host opens for other hosts' containers, if there are any. Its ID is empty.
+/// The ports that a host opens for other hosts' containers, if there are any. The record's ID is
+/// empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AcceptedRecord {
     pub ports: Vec<PortRange>,
@@ -34,11 +36,11 @@ pub(super) struct Backend {
     /// The name under which replicas on one network share their ports.
     pub service: String,
     pub addresses: Vec<IpAddr>,
-    /// The MTU of its interface in bytes.
+    /// The MTU of the container's interface in bytes.
     pub mtu: u16,
-    /// Whether its network has the option `encrypted`.
+    /// Whether the container's network has the option `encrypted`.
     pub is_encrypted: bool,
-    /// Whether it is running, healthy and not being stopped.
+    /// Whether the container is running, healthy and not being stopped.
     pub is_ready: bool,
     pub claims: Vec<Claim>,
 }
@@ -49,8 +51,9 @@ pub(super) struct Claim {
     pub port: PublishedPort,
     /// The port in the container, or the first of its range.
     pub target: u16,
-    /// A logical clock. A replica copies that of its service, and a newcomer exceeds those of its
-    /// rivals. The lowest wins, so a port stays with the service that has it.
+    /// A logical clock that orders competing claims. A replica copies its service's rank, and a new
+    /// service gets a higher rank than its rivals. The lowest rank wins, so a port stays with its
+    /// current owner.
     pub rank: u64,
     /// The port to which other gateways send the connections. It is random, so that a host with an
     /// outdated record does not reach the next container that has the same address. A range keeps

@@ -1,4 +1,4 @@
-//! What the gateways store about an endpoint with [outbound policy](super::egress).
+//! The stored state of an endpoint with [outbound policy](super::egress).
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use crate::policy::{Allowlist, Identity};
 pub(crate) struct Restriction {
     pub identity: Identity,
     pub allowlist: Allowlist,
-    /// The DNS servers that the container or dockerd names. Without any, those of the host apply.
+    /// The DNS servers configured for the container or dockerd. If empty, the host's servers apply.
     pub name_servers: Vec<IpAddr>,
     /// All subnets of the endpoint's network.
     pub subnets: Vec<IpNet>,

@@ -21,18 +21,18 @@ use crate::policy::Protocol;
 /// The kind of the sockets in the file descriptor store.
 const KIND: &str = "port";
 
-/// Where this host would like to open a port.
+/// The addresses at which this host should reserve a port.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Wanted {
-    /// The name of a container that asks for it.
+    /// The name of a container that publishes the port.
     pub container: String,
-    /// Whether a container of this host asks for it.
+    /// Whether a local container publishes the port.
     pub is_local: bool,
-    /// The versions of IP in which it is meant for all addresses.
+    /// The IP versions for which to bind the wildcard address.
     pub everywhere: BTreeSet<IpVersion>,
-    /// The known addresses for which it is meant.
+    /// The specific addresses at which to open the port.
     pub addresses: BTreeSet<IpAddr>,
-    /// Further addresses at which no process or local container may have it.
+    /// Further addresses at which no process or local container may use the port.
     pub must_be_free: BTreeSet<IpAddr>,
 }
 
@@ -94,8 +94,8 @@ impl Reservations<HostBinder> {
 }
 
 impl<B: Binder> Reservations<B> {
-    /// Binds the `wanted` ports, and closes all other sockets. Returns what is bound, and a
-    /// description of each port that is not.
+    /// Binds the `wanted` ports, and closes all other sockets. Returns the reserved addresses, and
+    /// a description of each port that could not be bound.
     pub(super) fn reserve(
         &mut self,
         wanted: &BTreeMap<PublishedPort, Wanted>,
@@ -116,7 +116,8 @@ impl<B: Binder> Reservations<B> {
                 )),
             }
         }
-        // An inherited socket that is no longer wanted may have been in the way.
+        // A bind may have conflicted with an unwanted inherited socket. Close these sockets and
+        // retry.
         let had_leftovers = !self.inherited.is_empty();
         self.inherited.clear();
         if had_leftovers && !problems.is_empty() {
@@ -125,15 +126,16 @@ impl<B: Binder> Reservations<B> {
         (reserved, problems)
     }
 
-    /// Fails if a process or a local container has one of a port's numbers where it must be free.
-    /// This is repeated while the port is open, because the other can come later.
+    /// Fails if a process or a local container uses the port at an address in
+    /// [`Wanted::must_be_free`]. The check is repeated while the port is open, because a conflict
+    /// can arise later.
     fn check_free(
         &self,
         port: PublishedPort,
         wanted: &BTreeMap<PublishedPort, Wanted>,
     ) -> Result<(), BindError> {
         for &address in &wanted[&port].must_be_free {
-            // These entries are for other hosts' containers too.
+            // Our own reservations for other remote containers are not conflicts.
             let covering = [address, IpVersion::of(address).unspecified()];
             let mut shared = BTreeSet::new();
             for (other, bound) in &self.bound {
@@ -146,7 +148,7 @@ impl<B: Binder> Reservations<B> {
             }
 
             for socket in sockets(port, address).filter(|s| !shared.contains(&s.port)) {
-                // Whose an inherited socket is will be known at the next call.
+                // Skip inherited sockets; the next pass assigns them to entries.
                 let is_inherited =
                     |address| self.inherited.contains_key(&Socket { address, ..socket });
                 if !covering.into_iter().any(is_inherited) {
@@ -160,7 +162,8 @@ impl<B: Binder> Reservations<B> {
     }
 
     /// Binds a port at all wanted addresses or at none, so that a name of the host never leads to
-    /// two different servers. Only loopback addresses are exempt, where DNS resolvers tend to be.
+    /// two different servers. Only loopback addresses are exempt, because stub resolvers often
+    /// listen there.
     fn reserve_port(
         &mut self,
         port: PublishedPort,
@@ -183,7 +186,8 @@ impl<B: Binder> Reservations<B> {
                 .map_or_else(|| bind_all(address), Ok)
         };
         for version in &wanted.everywhere {
-            // If a process has it at any address, the known addresses tell at which.
+            // The wildcard bind fails if a process uses the port at any address. Binding each known
+            // address below then identifies the conflict.
             if let Ok(sockets) = take(version.unspecified()) {
                 bound.insert(version.unspecified(), sockets);
             }
@@ -222,7 +226,8 @@ impl Binder for HostBinder {
         let is_tcp = socket.protocol == Protocol::Tcp;
         let socket = bind(socket)?;
 
-        // The kernel remembers that the port was bound as reusable, until a socket has listened on it.
+        // The kernel caches that the port was bound with `SO_REUSEADDR`. Listening briefly clears
+        // that flag.
         if is_tcp {
             socket.set_reuse_address(true)?;
             socket.listen(0)?;
@@ -249,9 +254,9 @@ fn sockets(port: PublishedPort, address: IpAddr) -> impl Iterator<Item = Socket>
     first.range(port)
 }
 
-/// Binds a socket that no other can share.
+/// Binds a socket for exclusive use.
 fn bind(socket: Socket) -> io::Result<socket2::Socket> {
-    // The port may have just passed from one entry to another.
+    // The descriptor store may still hold a socket that another entry has just released.
     fd_store::wait_for_removals();
 
     let address = SocketAddr::new(socket.address, socket.port);
@@ -269,8 +274,8 @@ fn bind(socket: Socket) -> io::Result<socket2::Socket> {
         bound.set_freebind_v4(true)?;
     }
 
-    // The closed connections of a previous server must not be in the way. Afterwards, the option
-    // would let another socket share the port, because this one does not listen.
+    // `SO_REUSEADDR` ignores a previous server's connections in `TIME_WAIT`. Clear it after
+    // binding, because it would let another socket share a port on which nothing listens.
     bound.set_reuse_address(socket.protocol == Protocol::Tcp)?;
     bound.bind(&address.into())?;
     bound.set_reuse_address(false)?;

@@ -1,4 +1,4 @@
-//! The addresses that one container has got from DNS. Sans-IO.
+//! The addresses that one container has received in DNS answers. Sans-IO.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,16 +7,16 @@ use std::net::IpAddr;
 use crate::common::types::DnsName;
 use crate::policy::AllowedPorts;
 
-/// Maximum number of pairs of an address and a name. The largest DNS message has fewer.
+/// Maximum number of (address, name) pairs. This exceeds the capacity of the largest DNS message.
 pub(super) const MAX_ANSWERS: usize = 4096;
 
-/// An address with ports that are open there, which is an element of one of the kernel's sets.
+/// An address and its allowed ports. Each opening is an element of an nftables set.
 pub(super) type Opening = (IpAddr, AllowedPorts);
 
 /// An address and its name, which is unknown if only a previous daemon has seen the answer.
 type Key = (IpAddr, Option<DnsName>);
 
-/// Orders the answers for eviction: first those that open nothing, then the least recent ones.
+/// The eviction order: answers that open no port go first, then the least recent answers.
 type Rank = (bool, u64);
 
 /// The most recent answers, and the ports that they open.
@@ -29,7 +29,7 @@ pub(super) struct Answers {
     sequence: u64,
 }
 
-/// What must change in the kernel.
+/// The elements to add to and delete from the kernel's sets.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Change {
     pub opened: BTreeSet<Opening>,
@@ -50,8 +50,8 @@ impl Answers {
         change
     }
 
-    /// Adopts the openings that the kernel has and this does not. Returns what the kernel must
-    /// change to agree then.
+    /// Adopts any unknown openings that were `found` in the kernel. Returns the change that brings
+    /// the kernel in line with the recorded answers.
     pub(super) fn handle_found(&mut self, found: &BTreeSet<Opening>) -> Change {
         for &(address, ports) in found {
             if !self.openings.contains_key(&(address, ports)) {

@@ -15,7 +15,7 @@ use crate::linux::netns::NetNs;
 use crate::linux::nftables::{self, Batch, Connection, Counter, Element, Family, NftError};
 use crate::policy::{Traffic, Verdict};
 
-/// The sets of one endpoint. It keeps the gateway's namespace alive.
+/// The nftables sets of one endpoint. The netlink connection keeps the gateway's namespace alive.
 #[derive(Debug)]
 pub(super) struct Filter {
     pub endpoint: RestrictedEndpoint,
@@ -27,11 +27,11 @@ pub(super) struct Filter {
     readings: BTreeMap<(IpVersion, Verdict), BTreeMap<Vec<u8>, Counter>>,
 }
 
-/// What the counters have gained since they were last read.
+/// The increase of each counter since the last reading.
 #[derive(Debug, Default)]
 pub(super) struct Increases {
     pub flows: BTreeMap<IpAddr, Vec<(Traffic, Verdict, Counter)>>,
-    /// Whether an allowed flow may have found no room for its counter.
+    /// Whether the counter set for allowed flows was full, so that a flow may be missing.
     pub was_full: bool,
 }
 
@@ -46,7 +46,7 @@ impl Filter {
         }
     }
 
-    /// Returns the addresses that the gateway has open.
+    /// Reads the open addresses and their ports from the gateway's sets.
     pub(super) fn openings(&mut self) -> Result<BTreeSet<Opening>, NftError> {
         let mut openings = BTreeSet::new();
         for version in self.versions() {
@@ -76,7 +76,7 @@ impl Filter {
         self.connected(|connection| connection.apply(&batch))
     }
 
-    /// Reads the counters. With `deletes_idle`, it makes room by deleting the unchanged ones.
+    /// Reads the counters. With `deletes_idle`, also deletes the unchanged counters to free space.
     pub(super) fn read_counters(&mut self, deletes_idle: bool) -> Result<Increases, NftError> {
         let mut increases = Increases::default();
         let mut readings = BTreeMap::new();

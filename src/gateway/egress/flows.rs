@@ -18,15 +18,15 @@ const MAX_FLOWS: usize = 2048;
 /// Maximum number of stopped clients and their flows together. The oldest clients are dropped.
 const MAX_STOPPED: usize = 16_384;
 
-/// What a container has sent packets to.
+/// The destination of an outbound flow or DNS query.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Target {
-    /// A name that it has looked up.
+    /// A name that the container has looked up.
     Lookup(DnsName),
     /// A port of a name or an address.
     Connection(Destination, Traffic),
-    /// One of its own DNS servers, to which Docker can forward queries from inside the container.
-    /// It is not suggested, because the entry would let all names out.
+    /// One of the container's DNS servers, to which Docker can forward queries from inside the
+    /// container. It is never suggested, because allowing it would permit queries for any name.
     NameServer(IpAddr, Traffic),
 }
 
@@ -36,7 +36,7 @@ pub(super) struct FlowLog(BTreeMap<Identity, Client>);
 
 #[derive(Debug, Default)]
 struct Client {
-    /// The label of the container that has started last.
+    /// The allowlist of the most recently started container.
     allowlist: Allowlist,
     running: usize,
     /// When the last container stopped, if none is running.
@@ -56,7 +56,7 @@ impl FlowLog {
         client.running += 1;
         client.stopped = None;
 
-        // The verdicts of another label would mislead.
+        // Verdicts that were recorded under a different allowlist would be misleading.
         if client.allowlist != *allowlist {
             client.allowlist = allowlist.clone();
             client.flows.clear();
@@ -135,7 +135,7 @@ impl FlowLog {
         all
     }
 
-    /// Returns what a label must allow for each client.
+    /// Returns the lookups and connections that a suggested label must allow for each client.
     pub(super) fn usage(&mut self, now: Instant) -> BTreeSet<Usage> {
         self.expire(now);
 
@@ -161,7 +161,7 @@ impl FlowLog {
         all
     }
 
-    /// Drops the stopped clients that are too old or too many.
+    /// Drops stopped clients once they expire, and the oldest ones beyond [`MAX_STOPPED`].
     fn expire(&mut self, now: Instant) {
         let mut stopped = Vec::new();
         for (identity, client) in &self.0 {

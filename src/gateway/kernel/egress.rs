@@ -1,11 +1,12 @@
 //! The nftables rules for [restricted](crate::gateway::egress) containers.
 //!
-//! In a gateway, each of them has a chain with its list, and dynamic sets for the addresses of its
-//! names and for its counters. These are named after its bridge port, so the next container with
-//! its address inherits nothing. [`super::guard`] has verified the source of its packets.
+//! In a gateway, each restricted container has a chain with its allowlist, and dynamic sets for its
+//! resolved addresses and its counters. Chains and sets are named after the bridge port, so a
+//! container that reuses the address inherits nothing. [`super::guard`] has already verified the
+//! packets' source addresses.
 //!
-//! On the segments' bridges, a table of the same name keeps it from using a neighbour as a router,
-//! or from making one reply to an external address.
+//! On the segments' bridges, a table of the same name keeps the container from using a neighbour as
+//! a router, or from making a neighbour reply to an external address.
 
 use std::net::IpAddr;
 
@@ -28,7 +29,7 @@ pub(in crate::gateway) const TABLE: &str = "weave-egress";
 /// Maximum number of counters in a set. Idle ones are deleted within 20 seconds.
 pub(in crate::gateway) const MAX_COUNTERS: u32 = 4096;
 
-/// The maps from a container's address to the chain with its list, and to the one that counts.
+/// The verdict maps from a container's address to its allowlist chain and to its counting chain.
 const LISTS: &str = "lists";
 const COUNTERS: &str = "counters";
 
@@ -131,7 +132,8 @@ fn add_common_chains(batch: &mut Batch, layout: &Layout, version: IpVersion) {
     batch.add_verdict_map(LISTS, version.key_type());
     batch.add_verdict_map(COUNTERS, version.key_type());
 
-    // The sender could otherwise change the port after conntrack and the list have seen it.
+    // Force a private copy of the header. The sender could otherwise change the port in shared
+    // memory after conntrack and the allowlist have checked it.
     batch.add_base_chain("raw", ChainKind::Filter, Hook::Prerouting, PRIORITY_RAW);
     for protocol in [TCP, UDP] {
         let copy = from(SEGMENT)
@@ -157,7 +159,7 @@ fn add_common_chains(batch: &mut Batch, layout: &Layout, version: IpVersion) {
     }
     batch.add_rule("allow-public", &Rule::new().goto("allow"));
 
-    // A connection lasts even if its address has been evicted.
+    // An established connection continues even if its address is evicted from the set.
     let established = || state(ESTABLISHED);
     let request = established().is_original().and(&from(SEGMENT));
     let reply = established().is_reply().and(&to(SEGMENT));
@@ -194,7 +196,8 @@ fn add_container(batch: &mut Batch, container: &Container, list: &Allowlist, ver
         batch.add_small_counter_set(set, Field::key_type(&flow), MAX_COUNTERS);
     }
 
-    // An ICMP error could quote a neighbour's connection, and would then go to its other end.
+    // Drop related packets: a forged ICMP error that quotes a neighbour's connection would be
+    // forwarded to that connection's remote end.
     let is_not_new = Rule::new().bits_equal(&Field::CONNTRACK_STATE, &NEW.to_ne_bytes(), &[0; 4]);
     let mut rules = vec![is_not_new.count_and_drop()];
     for ports in list.ports_of_names() {
@@ -232,8 +235,8 @@ fn add_container(batch: &mut Batch, container: &Container, list: &Allowlist, ver
     }
 }
 
-/// Passes only those packets from `port` whose source is on its link, and whose destination is too
-/// unless they go to the gateway.
+/// Accepts packets from `port` only if the source is on-link. The destination must be on-link too,
+/// unless the frame goes to the gateway.
 fn confine(batch: &mut Batch, port: &str, subnets: &[IpNet]) {
     let mut sources = subnets.to_vec();
     let mut destinations = subnets.to_vec();

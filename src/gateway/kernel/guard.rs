@@ -24,7 +24,7 @@ use crate::linux::nftables::{
 pub(super) const TABLE: &str = "weave-routed";
 pub(super) const FAMILIES: &[Family] = &[Family::Bridge];
 
-/// The start of the names of the gateways' ports.
+/// The name prefix of the gateways' bridge ports.
 pub(super) const PORT_PREFIX: &str = "vg";
 
 const PORTS: &str = "ports";
@@ -63,7 +63,8 @@ pub(super) fn table(layouts: &[Layout], has_ports: bool) -> Batch {
     batch
 }
 
-/// Adds the set of the routed containers' ports, and those that pair each port with its addresses.
+/// Adds the set of the routed containers' ports, and the sets that pair each port with its
+/// addresses.
 fn add_sets(batch: &mut Batch, layouts: &[Layout]) {
     let containers = || layouts.iter().flat_map(|layout| &layout.containers);
     let ports = containers().map(|container| Element::interface(&container.port));
@@ -92,8 +93,8 @@ fn to_gateway() -> Vec<Rule> {
         rules.push(claim.frames.in_set(&key, owners).accept());
     }
 
-    // These can come from a link-local address. The gateway would send its errors about any other
-    // source to the outside.
+    // Neighbour solicitations may have a link-local source. Other unverified sources are dropped,
+    // because the gateway would send ICMP errors to them over the uplink.
     let solicitation = V6
         .icmp_type(NEIGHBOUR_SOLICITATION)
         .in_subnet(&V6.source(), LINK_LOCAL);

@@ -1,8 +1,8 @@
 //! The nftables rules with which the host translates its published ports to its gateways.
 //!
 //! The connections are tracked and forwarded like those of Docker's `-p`, so the host's firewall
-//! treats them alike. Docker's consent to forward them comes with the [uplink](super::uplink)
-//! network. Only the chains that guard the gateways see more than the first packet of a connection.
+//! treats them alike. Docker's rules accept them because of the [uplink](super::uplink) network.
+//! Only the chains that guard the gateways see more than the first packet of a connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -40,7 +40,8 @@ const FRONTENDS: &str = "frontends";
 const PORTS: &str = "ports";
 const PORT_KEY: [Field; 2] = [Field::PROTOCOL, Field::DESTINATION_PORT];
 
-/// After the filter chains of other programs, so that only the probes that they accept are counted.
+/// A priority after the filter chains of other programs, so that only the probes that they accept
+/// are counted.
 const PRIORITY_LAST: i32 = 10_000;
 
 /// Returns the contents of the table without any gateways, which is empty.
@@ -81,8 +82,8 @@ pub(in crate::gateway) fn rules(layouts: &[Layout], open: &Translations, limit: 
     rules
 }
 
-/// Drops the packets that claim to be from the gateways' range, before conntrack can take them for
-/// the start of a connection. Another link may have a part of that range, and keeps working.
+/// Drops packets with a spoofed source in the gateways' range, before conntrack creates an entry
+/// for them. The reverse path check exempts any other link that uses a part of that range.
 fn guard_sources(batch: &mut Batch, version: IpVersion) {
     let forged = Rule::new()
         .name_lacks_prefix(&Field::INPUT_INTERFACE, UPLINK_BRIDGE)
@@ -93,8 +94,9 @@ fn guard_sources(batch: &mut Batch, version: IpVersion) {
     batch.add_rule("sources", &forged.count_and_drop());
 }
 
-/// Forwards nothing to a frontend but translated connections, and nothing to a gateway's other
-/// addresses but replies. Docker's consent also covers neighbours that route to them.
+/// Forwards only translated connections to a frontend, and only replies to a gateway's other
+/// addresses. Docker's own rules would also accept packets that a neighbouring machine routes
+/// directly to these addresses.
 fn guard_gateways(batch: &mut Batch, layouts: &[Layout], version: IpVersion) {
     let mut frontends = BTreeSet::new();
     for frontend in layouts.iter().flat_map(|layout| &layout.frontends) {
@@ -116,7 +118,7 @@ fn guard_gateways(batch: &mut Batch, layouts: &[Layout], version: IpVersion) {
     for link in Link::ALL {
         let address = octets(Slot::PROBE.address_on(link, version));
         let probe = Rule::new().equals(&destination[0], address);
-        // A VPN's routes can capture the range.
+        // Check the output interface, because a VPN's routes can capture the gateways' range.
         let arrived = probe.clone().named(&Field::OUTPUT_INTERFACE, link.bridge());
         rules.extend([arrived.count(&destination, PROBES), probe.count_and_drop()]);
     }
@@ -126,7 +128,8 @@ fn guard_gateways(batch: &mut Batch, layouts: &[Layout], version: IpVersion) {
     batch.add_base_chain("forward", ChainKind::Filter, Hook::Forward, PRIORITY_LAST);
     batch.add_rules("forward", rules);
 
-    // In IPv6, any local user can choose the source, which only the translation replaces.
+    // Drop local packets that address a frontend directly. In IPv6, any local user can choose a
+    // source address, and only translated connections have it replaced.
     let direct = Rule::new()
         .in_subnet(&destination[0], gateway_range(version))
         .in_set(&destination, FRONTENDS)
@@ -136,7 +139,7 @@ fn guard_gateways(batch: &mut Batch, layouts: &[Layout], version: IpVersion) {
 }
 
 /// Masquerades the routed containers unless Docker or the administrator has done so. Docker omits
-/// that for IPv6 before Engine 27, and with `"iptables": false`.
+/// masquerading for IPv6 before Engine 27, and with `"iptables": false`.
 fn masquerade_outbound(batch: &mut Batch, version: IpVersion) {
     let outbound = Rule::new()
         .named(&Field::INPUT_INTERFACE, UPLINK_BRIDGE)
@@ -161,7 +164,8 @@ fn recognise_requests(batch: &mut Batch, open: &Translations, version: IpVersion
     let mut others = vec![
         Rule::new().not_in_set(&PORT_KEY, PORTS),
         Rule::new().differs(&Field::DESTINATION_TYPE, local),
-        // Conntrack also picks up connections that a process had before it tracked them.
+        // Require a SYN, because conntrack also picks up a process's existing connections
+        // midstream.
         Rule::new().tcp_flags(SYN, 0),
     ];
     if version == IpVersion::V6 {
@@ -225,7 +229,7 @@ fn choose_link(batch: &mut Batch, version: IpVersion) {
     let probe = octets(Slot::PROBE.address_on(Link::Hairpin, version));
     let unicast = u32::from(libc::RTN_UNICAST).to_ne_bytes();
     let mut rules = vec![
-        // A probe stands in for a client outside.
+        // Translate a probe like a connection from an external client.
         Rule::new()
             .named(&Field::INPUT_INTERFACE, HAIRPIN_BRIDGE)
             .equals(&version.destination(), probe)
@@ -238,13 +242,14 @@ fn choose_link(batch: &mut Batch, version: IpVersion) {
         Rule::new()
             .differs(&Field::SOURCE_TYPE, unicast)
             .count_and_drop(),
-        // Backends take these addresses for the host and its containers. Others are not checked,
-        // because the routes of a host with several uplinks can be asymmetric.
+        // Backends attribute sources in this range to the host and its containers. Other sources
+        // are not checked, because a host with several uplinks can have asymmetric routes.
         Rule::new()
             .in_subnet(&version.source(), gateway_range(version))
             .not_named(&Field::INPUT_INTERFACE, UPLINK_BRIDGE)
             .count_and_drop(),
-        // Docker lets nothing but its own bridges out through the hairpin link.
+        // Docker forwards to the hairpin link only from its own bridges, so exposed networks use
+        // the uplink.
         Rule::new()
             .name_starts_with(&Field::INPUT_INTERFACE, EXPOSED_INTERFACE)
             .goto(uplink),
@@ -255,8 +260,8 @@ fn choose_link(batch: &mut Batch, version: IpVersion) {
     batch.add_rules("prerouting", rules);
 }
 
-/// Adds the chains [`DIVERTED`] and [`REDIRECTED`], which record where the clients of other
-/// translations were going, and where they have ended up.
+/// Adds the chains [`DIVERTED`] and [`REDIRECTED`], which record the original and the new
+/// destination of connections that other programs have translated.
 fn notice_diversions(batch: &mut Batch, version: IpVersion) {
     let original = [
         version.original_destination(),
@@ -281,7 +286,7 @@ fn notice_diversions(batch: &mut Batch, version: IpVersion) {
     }
 }
 
-/// Limits the translated connections, and replaces the sources that no reply would reach.
+/// Applies the connection limit, and SNATs the clients that a reply could not otherwise reach.
 fn finish_requests(batch: &mut Batch, version: IpVersion, limit: u32) {
     let destination = version.destination();
     let range = gateway_range(version);
@@ -304,7 +309,8 @@ fn finish_requests(batch: &mut Batch, version: IpVersion, limit: u32) {
         let from_loopback = hairpin
             .clone()
             .in_subnet(&version.source(), version.loopback());
-        // Any user can send from such an address to another one, whose backends may be on other hosts.
+        // Any user can send from a loopback address to an external address of the host, whose
+        // backends may be remote. Only connections to a loopback address count as loopback clients.
         let to_loopback =
             Rule::new().in_subnet(&version.original_destination(), version.loopback());
         rules.push(
@@ -316,8 +322,9 @@ fn finish_requests(batch: &mut Batch, version: IpVersion, limit: u32) {
         rules.push(from_loopback.snat_to(Slot::HOST.address_on(Link::Hairpin, version)));
     }
 
-    // Engine 28 drops what arrives for a container's address from any other interface. Containers
-    // get another address than the host itself, so that network policy can tell them apart.
+    // Engine 28 drops packets for a container's address from any interface but its bridge.
+    // Containers get a different source address from the host itself, so that network policy can
+    // tell them apart.
     let local = u32::from(libc::RTN_LOCAL).to_ne_bytes();
     let from_container = hairpin.differs(&Field::SOURCE_TYPE, local);
     rules.push(from_container.snat_to(Slot::CLIENTS.address_on(Link::Hairpin, version)));

@@ -7,17 +7,18 @@ use crate::linux::sysctl;
 /// The counter set of the packets that a limit has dropped, by destination socket.
 pub(super) const OVER_LIMIT: &str = "over-limit";
 
-/// Each count of a port's connections can reach this fraction of a table, and stays below a sixth.
-/// In a gateway's table, a port has up to six: from outside, from this host and from other hosts, in
-/// both versions of IP.
+/// The conntrack table's size is divided by this number to give a port's limit. Even with headroom,
+/// each count stays below a sixth of the table. A gateway keeps up to six counts for a port: from
+/// outside, from this host and from other hosts, for both IP versions.
 const TABLE_SHARES: u32 = 9;
 
 /// The default of `nf_conntrack_max` on machines with more than 4 GB (Linux,
 /// `nf_conntrack_init_start`).
 const DEFAULT_TABLE_SIZE: u32 = 262_144;
 
-/// For each new connection, the kernel looks up all those that it counts with it. Spreading them
-/// over buckets at random keeps that short. At the limit, a bucket has at least this many on average.
+/// The minimum mean number of connections in a bucket when a port is at its limit. For each new
+/// connection, the kernel walks all connections with the same key, so spreading them over random
+/// buckets keeps the walk short.
 const BUCKET_MEAN: u32 = 128;
 const MAX_BUCKETS: u32 = 256;
 
@@ -41,7 +42,7 @@ pub(super) fn add_refusals(batch: &mut Batch, socket: &[Field]) {
 }
 
 /// Adds `set`, and returns a rule that admits at least `limit` connections for each value of `key`.
-/// The rule belongs into a NAT chain, which sees each connection once.
+/// The rule belongs in a NAT chain, which sees each connection once.
 pub(super) fn enforce(batch: &mut Batch, set: &str, key: &[Field], limit: u32) -> Rule {
     let (buckets, size) = buckets(limit);
     let key = [key, &[Field::random(buckets)]].concat();

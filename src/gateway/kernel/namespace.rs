@@ -29,20 +29,21 @@ use crate::linux::nftables::table::Table;
 use crate::linux::routing::Entry;
 use crate::linux::sysctl;
 
-/// The start of the namespaces' names, which end with the number of their [`Slot`].
+/// The name prefix of the gateways' namespaces. It is followed by the [`Slot`] number.
 pub(super) const NAME_PREFIX: &str = "weave-gw";
 
 /// The parameters that make the namespace a router.
 const FORWARDING: [&str; 2] = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"];
 
-/// With this parameter, a stray TCP segment would be tracked as a connection for five days.
+/// Disabled, because a stray TCP segment would otherwise be tracked as a connection for five days.
 const LOOSE_TRACKING: &str = "net/netfilter/nf_conntrack_tcp_loose";
 
-/// With these parameters, most denied datagrams would get no error, and their senders would wait.
+/// Disabled, because most denied datagrams would otherwise get no ICMP error, and their senders
+/// would wait for a timeout.
 const ICMP_RATE_LIMITS: [&str; 2] = ["net/ipv4/icmp_ratelimit", "net/ipv6/icmp/ratelimit"];
 
 /// The parameters below `net/netfilter` that decide how long a connection lasts. A gateway copies
-/// them from the host, which alone tracks the connections of `-p`.
+/// them from the host, so that connections last as long as with Docker's `-p`.
 const TRACKING: [&str; 6] = [
     "nf_conntrack_udp_timeout",
     "nf_conntrack_udp_timeout_stream",
@@ -63,7 +64,7 @@ const DISABLED: [(&str, &str); 7] = [
     ("ipv6", "accept_dad"),
 ];
 
-/// What all gateways are connected to.
+/// The netlink connections and settings that all gateways share.
 #[derive(Debug)]
 pub(super) struct Surroundings {
     /// The host's `/run`.
@@ -84,7 +85,7 @@ pub(super) struct Namespace {
     table: Table,
     egress: Table,
     routing: BTreeSet<Entry>,
-    /// The layout that the tracked connections agree with.
+    /// The layout against which the conntrack entries were last checked.
     tracked: Option<Layout>,
     /// The MTU of the interface on the transit segment, in bytes.
     pub transit_mtu: Option<u16>,
@@ -149,7 +150,8 @@ impl Namespace {
         };
         self.transit_mtu = interfaces.transit.map(|(_, mtu)| mtu);
 
-        // A container is filtered before it is translated. The guard has cut off those that have left.
+        // Install the egress filter before the NAT rules, so that no container is ever unfiltered.
+        // The guard has already cut off the containers that have left.
         self.egress
             .ensure_or_remove(egress::gateway_table(layout))?;
         let rules = rules::table(layout, around.mesh_ports, limit);
@@ -215,7 +217,8 @@ impl Namespace {
         let (outer, inner) = self.connect(in_weave, &port, bridge.index, SEGMENT, GATEWAY_MAC)?;
 
         // The gateways of all hosts have the same MAC address, and often the same IP address. Like
-        // the ports that lead to other hosts, this one is isolated, so they never meet.
+        // the ports that lead to other hosts, the gateway's port is isolated, so its frames never
+        // leave this host.
         if !outer.isolated {
             in_weave.attach_isolated(&port, bridge.index)?;
         }
@@ -245,7 +248,7 @@ impl Namespace {
         if link.is_none() {
             let waiting = host_name(&transit::endpoint(&layout.segment));
             match around.in_host.move_link(&waiting, &self.namespace, TRANSIT) {
-                // The local backends must not depend on it.
+                // Local backends must keep working without the transit interface.
                 Err(error) if error.is(Errno::ENODEV) => return Ok(None),
                 moved => moved?,
             }
@@ -261,8 +264,8 @@ impl Namespace {
         Ok(Some((link.index, link.mtu.try_into().unwrap_or(MAX_MTU))))
     }
 
-    /// Connects the interface `name` to a bridge, unless it is. Returns both ends of the veth pair,
-    /// the bridge's first.
+    /// Connects the interface `name` to a bridge, unless it is already connected. Returns both ends
+    /// of the veth pair, starting with the bridge port.
     fn connect(
         &mut self,
         outside: &mut Netlink,

@@ -22,7 +22,7 @@ const PORT: u16 = 9;
 /// How many probes in a row must be lost. Docker takes a moment to restore its rules.
 const MAX_LOST: u32 = 3;
 
-/// The link into which a probe is sent, and its version of IP.
+/// The link into which a probe is sent, and its IP version.
 pub(in crate::gateway) type Path = (Link, IpVersion);
 
 /// The probes that have been sent.
@@ -33,7 +33,7 @@ pub(super) struct Probes(BTreeMap<Path, History>);
 struct History {
     /// The host's count of the probes that have arrived.
     arrived: u64,
-    /// The number of probes since that has last changed.
+    /// The number of probes sent since `arrived` last changed.
     unanswered: u32,
 }
 
@@ -52,8 +52,9 @@ pub(in crate::gateway) fn needed(layouts: &[Layout]) -> BTreeMap<Path, Slot> {
 }
 
 impl Probes {
-    /// Takes in the host's counts by destination, and forgets the paths that are not `needed`.
-    /// Returns whether a count has started over, as it does if another program deletes the table.
+    /// Records the host's probe counters by destination, and forgets the paths that are not
+    /// `needed`. Returns whether a counter was reset, which happens if another program deletes the
+    /// table.
     pub(in crate::gateway) fn update(
         &mut self,
         needed: &BTreeMap<Path, Slot>,

@@ -2,7 +2,7 @@
 //!
 //! A gateway forwards only two kinds of connections, with their replies and ICMP errors: from a
 //! routed container to the uplink, and from the host or the transit segment to a backend's
-//! published port. [`super::guard`] has verified the source of what arrives from the segment.
+//! published port. [`super::guard`] has verified the source of packets from the segment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::linux::user_namespace;
 pub(super) const TABLE: &str = "weave-router";
 pub(super) const FAMILIES: &[Family] = &[Family::Ipv4, Family::Ipv6];
 
-/// The names of a gateway's interfaces. Those that lead to the host have a common prefix.
+/// The names of a gateway's interfaces. The interfaces that lead to the host have a common prefix.
 const HOST_PREFIX: &str = "host-";
 const UPLINK: &str = "host-uplink";
 const HAIRPIN: &str = "host-hairpin";
@@ -82,10 +82,10 @@ pub(super) fn table(layout: &Layout, mesh: MeshPorts, limit: u32) -> Batch {
     batch
 }
 
-/// Marks each connection with where it came from, and routes its replies by that mark.
+/// Marks each connection with its ingress link or sending gateway, and routes replies by that mark.
 fn remember_senders(batch: &mut Batch) {
-    // Two hosts can pass on connections that look alike, such as those from their 127.0.0.1. Zones
-    // keep them apart, and the kernel then gives one of them another source port.
+    // Two hosts can forward connections with identical tuples, for example from their loopback
+    // clients. Conntrack zones keep these apart, and the kernel then rewrites one source port.
     let zone = Field::link(Station::MARK_OFFSET, KeyType::Integer(2));
     batch.add_base_chain("raw", ChainKind::Filter, Hook::Prerouting, PRIORITY_RAW);
     batch.add_rule("raw", &from(TRANSIT).set_original_zone(&zone));
@@ -139,7 +139,8 @@ fn choose_backends(batch: &mut Batch, layout: &Layout, version: IpVersion) {
     batch.add_rule("destinations", &to_frontend);
 }
 
-/// The host has already translated the ports of a range.
+/// Returns rules that DNAT to one of `backends`, chosen uniformly at random. For a range, they keep
+/// the port, which the host has already translated.
 fn random_choice(backends: &[Socket], is_range: bool) -> Vec<Rule> {
     let mut rules = Vec::new();
     for (remaining, backend) in (1..=backends.len() as u32).rev().zip(backends) {
@@ -169,7 +170,7 @@ fn deliver_arrivals(batch: &mut Batch, layout: &Layout, version: IpVersion, limi
     batch.add_verdict_map(ARRIVALS, Field::key_type(&key));
     limit::add_refusals(batch, &key);
     for (index, ((port, translation), sockets)) in groups.into_iter().enumerate() {
-        // Each host that has the port open has a limit of its own, so their sum needs another.
+        // Each host that opens the port enforces its own limit. This limit bounds their total.
         let set = format!("connections-{}-{}", port.protocol as u8, port.first);
         let over_limit = limit::enforce(batch, &set, &[], limit);
         let deliver = match translation {
@@ -205,7 +206,7 @@ fn filter(batch: &mut Batch, layout: &Layout, version: IpVersion) {
     batch.add_rules(
         "to-client",
         [
-            // The route to the gateway that the request came from is missing.
+            // A reply to another gateway gets here only if the route to that gateway is missing.
             Rule::new()
                 .differs(&Field::MARK, layout::mark(Link::Uplink).to_ne_bytes())
                 .differs(&Field::MARK, layout::mark(Link::Hairpin).to_ne_bytes())
@@ -230,7 +231,7 @@ fn filter(batch: &mut Batch, layout: &Layout, version: IpVersion) {
     }
     let is_tracked = (NEW | ESTABLISHED | RELATED).to_ne_bytes();
     rules.extend([
-        // Nothing would translate such a packet.
+        // Drop invalid and untracked packets, which NAT would not translate.
         Rule::new()
             .bits_equal(&Field::CONNTRACK_STATE, &is_tracked, &[0; 4])
             .count_and_drop(),
@@ -257,15 +258,15 @@ fn translate_sources(batch: &mut Batch, layout: &Layout, version: IpVersion) {
     batch.add_map(OUTSIDE, version.key_type(), version.key_type());
     batch.add_elements(OUTSIDE, &elements);
 
-    // The gateway's own packets are probes.
+    // Match only the segment, so that the gateway's own probes are not translated or dropped.
     let outbound = from(SEGMENT).and(&to(UPLINK));
     let mut rules = vec![
         outbound.clone().snat_from(&version.source(), OUTSIDE),
         outbound.count_and_drop(),
     ];
 
-    // A backend would not reply to these clients through the gateway. Worse, network policy could
-    // take them for containers.
+    // SNAT clients whose address lies in the network's subnets. A backend would reply to them
+    // on-link instead of through the gateway, and network policy could mistake them for containers.
     for subnet in &layout.subnets {
         if version.has(subnet.addr()) {
             let is_ambiguous = to(SEGMENT).in_subnet(&version.source(), *subnet);
@@ -293,8 +294,8 @@ fn close_mesh_ports(batch: &mut Batch, mesh: MeshPorts) {
         Rule::new().destination_port(UDP, mesh.control),
         Rule::new().destination_port(UDP, mesh.vxlan),
         request.destination_port(TCP, mesh.control),
-        // Conntrack takes this for a simultaneous open, with which a backend could connect to
-        // whichever port a forged request has come from.
+        // Conntrack treats a SYN in the reply direction as a simultaneous open, with which a
+        // backend could connect to whichever port a forged request has come from.
         reply().tcp_flags(SYN | ACK, SYN),
     ];
 
@@ -303,10 +304,10 @@ fn close_mesh_ports(batch: &mut Batch, mesh: MeshPorts) {
     batch.add_rules("mesh", closed.map(|r| r.and(&to_host()).count_and_drop()));
 }
 
-/// Gives a packet the hop that the gateway is about to take from it, if it would expire otherwise.
-/// A cloud's metadata service sends with just enough hops for a container on a bridge.
+/// Raises a TTL or hop limit of 1 to 2, so that the packet survives the gateway's extra hop. A
+/// cloud's metadata service sends with just enough hops for a container on a bridge.
 ///
-/// The host has counted a hop and will count the next, so a loop still ends.
+/// The host still decrements the value on each pass, so a routing loop ends.
 fn hide_hop(batch: &mut Batch, version: IpVersion) {
     // RFC 791, section 3.1, and RFC 8200, section 3.
     let offset = if version == IpVersion::V4 { 8 } else { 7 };

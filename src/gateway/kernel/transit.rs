@@ -2,14 +2,15 @@
 //!
 //! A transit segment is an ordinary segment whose only endpoints are gateways. It therefore has the
 //! same transports as any other, and is encrypted whenever the network itself is. A host that only
-//! accepts a port joins just this, and needs to know nothing about the network's containers.
+//! accepts a port joins just the transit segment, and needs to know nothing about the network's
+//! containers.
 
 use crate::common::types::{EndpointId, NetworkId, SegmentId, Vni};
 use crate::gateway::addresses::Station;
 use crate::gateway::layout::Layout;
 use crate::network::{EndpointSpec, NetworkError, NetworkOptions, NetworkSpec, Networks};
 
-/// The start of the IDs of transit networks and of their endpoints. None of Docker's has a hyphen.
+/// The ID prefix of transit networks and their endpoints. Docker's IDs never contain a hyphen.
 const PREFIX: &str = "gw-";
 
 /// Returns whether a network is a transit segment, which Docker does not know.
@@ -17,12 +18,12 @@ pub(crate) fn is_transit_network(network: &NetworkId) -> bool {
     network.as_str().starts_with(PREFIX)
 }
 
-/// Returns whether an endpoint is that of a gateway on a transit segment.
+/// Returns whether an endpoint belongs to a gateway on a transit segment.
 pub(crate) fn is_transit_endpoint(endpoint: &EndpointId) -> bool {
     endpoint.as_str().starts_with(PREFIX)
 }
 
-/// Returns whether a bridge port is that of a gateway on a transit segment.
+/// Returns whether a bridge port belongs to a gateway on a transit segment.
 pub(super) fn is_transit_port(name: &str) -> bool {
     name.contains(PREFIX)
 }
@@ -32,8 +33,8 @@ pub(in crate::gateway) fn endpoint(segment: &SegmentId) -> EndpointId {
     id(segment).parse().expect("the ID has valid characters")
 }
 
-/// Joins the transit segment of a gateway, unless this host has done so. The interface is left in
-/// the host's namespace.
+/// Joins the transit segment of a gateway, unless this host has already joined. The interface is
+/// left in the host's namespace.
 ///
 /// # Errors
 /// Fails if the segment's VNI is in use, or if its devices cannot be created.
@@ -81,14 +82,14 @@ pub(in crate::gateway) async fn leave_others(networks: &Networks, layouts: &[Lay
 fn spec(segment: &SegmentId, is_encrypted: bool) -> NetworkSpec {
     let mut options = NetworkOptions {
         encrypted: is_encrypted,
-        // There is no multicast, so nobody needs to be asked about it.
+        // A transit segment carries no multicast, so it needs no querier.
         flood: true,
         ..NetworkOptions::default()
     };
 
     if segment.is_swarm() {
-        // Only a swarm network can be encrypted without a password, and it must bring a VNI. This
-        // one is below those that managers allocate.
+        // Only a swarm network can be encrypted without a password, and it must specify a VNI. This
+        // VNI is below the range that managers allocate.
         options.vni = Vni::try_from(1 + segment.tag() % (Vni::MAX / 2)).ok();
     } else {
         // No user can join this segment, because the option that names one rejects colons.

@@ -1,4 +1,4 @@
-//! What the host translates for the gateways, and which of its conntrack entries disagree with that.
+//! The host's NAT mappings for the gateways, and the detection of stale conntrack entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,14 +15,14 @@ use crate::policy::Protocol;
 pub(in crate::gateway) struct Translations {
     /// The open sockets, where the unspecified address stands for all but the loopback addresses.
     pub sockets: BTreeMap<Socket, Translation>,
-    /// The outside addresses, and those of the frontends, including closed ones.
+    /// The slots of all outside addresses and frontends, including closed frontends.
     in_use: BTreeSet<Slot>,
 }
 
 /// The destination of the connections to an open socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::gateway) struct Translation {
-    /// The entry that the socket belongs to.
+    /// The label entry that the socket belongs to.
     pub port: PublishedPort,
     pub slot: Slot,
     pub target: u16,
@@ -91,8 +91,9 @@ impl Translations {
         entry: &conntrack::Entry,
         is_local: impl Fn(IpAddr) -> bool,
     ) -> bool {
-        // The other side's packets would keep such an entry alive, and with it their way to nowhere
-        // (moby#8795). Without it, datagrams reach the next container, and the host resets TCP.
+        // An entry for an unused slot is stale. Inbound packets would keep refreshing it, so the
+        // flow would stay black-holed (moby#8795). Once the entry is deleted, datagrams reach the
+        // next container, and the host resets TCP connections.
         for (inner, outer) in [
             (entry.source, entry.reply_destination),
             (entry.reply_source, entry.destination),

@@ -1,7 +1,7 @@
 //! Decides which service gets a port on this host, and which of its backends get new connections.
 //!
 //! A host opens a port for another host's containers only if its own settings list that port,
-//! because it is the one that bears the risk.
+//! because the opening host bears the risk.
 //!
 //! A host's own containers go first. Among the other services, all hosts decide alike, because they
 //! have the same records, unless the mesh is partitioned.
@@ -17,7 +17,7 @@ use crate::gateway::record::{Backend, Claim};
 use crate::linux::ip_version::IpVersion;
 use crate::policy::Protocol;
 
-/// A backend, and where it is.
+/// A backend with its segment and host.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Located<'a> {
     pub segment: &'a SegmentId,
@@ -28,7 +28,7 @@ pub(super) struct Located<'a> {
     pub backend: &'a Backend,
 }
 
-/// How good a choice a backend's host is, starting with the best.
+/// The reachability of a backend's host, ordered from most to least preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Distance {
     Local,
@@ -48,7 +48,8 @@ pub(super) struct Publication<'a> {
     pub rank: u64,
     /// Whether this host has agreed to pass the port on to other hosts.
     pub is_accepted: bool,
-    /// Whether any other claim goes first, whatever its rank.
+    /// Whether this claim yields to other claims regardless of rank, because its hosts have failed
+    /// or an update has superseded it.
     must_yield: bool,
     pub backends: Vec<(Located<'a>, &'a Claim)>,
     /// The service that has the port instead, and one of its containers.
@@ -127,8 +128,8 @@ impl<'a> Publication<'a> {
         self.is_candidate() && self.winner.is_none()
     }
 
-    /// Returns the publication with only the backends to which this host passes the connections at
-    /// its loopback addresses, or at the others.
+    /// Returns a copy with only the backends that this host may forward to. Loopback addresses and
+    /// ports that the host has not accepted lead only to local backends.
     pub(super) fn permitted(&self, is_loopback: bool) -> Self {
         let mut permitted = self.clone();
         if is_loopback || !self.is_accepted {
@@ -152,7 +153,7 @@ impl<'a> Publication<'a> {
     }
 
     /// Returns the sockets to which this host sends the connections for each backend. For a range,
-    /// they have its first port.
+    /// each socket has the first port.
     pub(in crate::gateway) fn sockets(
         &self,
         version: IpVersion,
@@ -173,11 +174,11 @@ impl<'a> Publication<'a> {
         })
     }
 
-    /// Returns the ready backends for which `is_current` holds. Those on unreachable hosts get new
-    /// connections only if there are no others, and those on failed hosts come last.
+    /// Returns the ready backends for which `is_current` holds. Backends on unreachable hosts get
+    /// new connections only if there are no others, and backends on failed hosts come last.
     ///
-    /// While none is ready, a TCP client retries until one is. Datagrams would just be lost, so they go
-    /// to the others, whose flows thus last as long as with `-p`.
+    /// While no backend is ready, TCP clients retransmit their SYN. Datagrams would be lost, so
+    /// they go to the unready backends, and UDP flows last as long as with `-p`.
     pub(in crate::gateway) fn choices(
         &self,
         version: IpVersion,

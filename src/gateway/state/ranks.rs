@@ -9,7 +9,7 @@ use super::ports::Publication;
 use crate::common::types::SegmentId;
 use crate::gateway::label::PublishedPort;
 
-/// How long a service without containers can return and get its port back.
+/// How long a service keeps its rank after its last container has gone.
 pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A service that claims a port, or has recently done so.
@@ -25,8 +25,8 @@ pub(in crate::gateway) struct Claimant {
 #[derive(Debug, Default)]
 pub(in crate::gateway) struct Ranks(BTreeMap<Claimant, Instant>);
 
-/// Returns the services that claim ports. Those that wait must keep their places too, or they would
-/// start over with the lowest rank.
+/// Returns the services that claim ports. This includes services that are waiting for a port, which
+/// would otherwise start over with the lowest rank.
 pub(super) fn current_claimants(all: &[Publication<'_>]) -> Vec<Claimant> {
     let mut claimants = Vec::new();
     for publication in all {
@@ -81,8 +81,9 @@ impl Ranks {
             }
         }
 
-        // A service that restarts or changes its entry stays ahead of those that were waiting, but
-        // not of those that have got their ports freely, because their ranks have started over.
+        // A service that restarts or changes its entry regains its rank, ahead of the rivals that
+        // were waiting. It does not displace a rival that claimed the port while it was free,
+        // because ranks start over at that point.
         for claimant in self.0.keys() {
             if (&claimant.segment, &*claimant.service) == (segment, service)
                 && claimant.port.overlaps(&port)

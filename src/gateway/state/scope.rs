@@ -87,8 +87,9 @@ impl Config {
             }
         }
 
-        // Clients that prefer one version of IP must not reach another host's container instead of
-        // a process that has the other.
+        // If the port is opened for only one IP version, it must be free in the other. Otherwise a
+        // client could reach a remote container instead of a local process, depending on which
+        // version it prefers.
         if !publication.is_local() {
             for own in own.iter().filter(|own| own.is_external()) {
                 let version = IpVersion::of(own.address);
