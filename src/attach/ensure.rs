@@ -17,7 +17,7 @@ use crate::linux::netns::NetNs;
 use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool, Sharing};
 use crate::policy::Workload;
 
-/// What to do about an interface that exists, but cannot be repaired.
+/// The action to take if an interface exists but cannot be repaired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum IfBroken {
     Replace,

@@ -32,7 +32,8 @@ pub(super) struct Attachment {
     /// The IPAM holder name of the address.
     pub(super) holder: String,
     pub(super) address: IpNet,
-    /// The segment that the interface has joined, or `None` for that of the address's subnet.
+    /// The segment that the interface has joined, or `None` if the address's subnet selects the
+    /// segment.
     pub(super) segment: Option<SegmentId>,
     /// The network that the user has named, or `None` if the subnet selects the segment.
     #[serde(default, skip_serializing_if = "Option::is_none")]

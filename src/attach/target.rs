@@ -7,7 +7,7 @@ use std::str::FromStr;
 use crate::common::types::{ParseError, as_text};
 use crate::network::AddressSpec;
 
-/// What to expose to the host.
+/// The network or address to expose to the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Target {
     /// A Docker network, by its name or ID.

@@ -8,7 +8,7 @@ use crate::common::types::Secret;
 /// Minimum number of characters of a good password (OWASP ASVS 4.0, requirement 2.1.1).
 const MIN_PASSWORD_LEN: usize = 12;
 
-/// Where init scripts without systemd send dockerd's output.
+/// The file to which init scripts without systemd send dockerd's output.
 const DOCKER_LOG_FILE: &str = "/var/log/docker.log";
 
 /// Prints a warning if `password` is short enough to be guessed.

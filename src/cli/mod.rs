@@ -326,7 +326,8 @@ fn parse(args: Vec<OsString>) -> Result<Cli, clap::Error> {
     if args.get(1).is_none_or(|arg| arg == "--help" || arg == "-h") {
         command = with_summary_help(command);
     }
-    // Not part of `command`, because the man page would lose the descriptions of the others.
+    // Not part of `command`, because the man page would lose the descriptions of the hidden
+    // arguments.
     command = command.mut_subcommand("launch", hide_uncommon_arguments);
 
     let matches = command.try_get_matches_from(normalise(args))?;

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::error::CommandError;
 use super::terminal;
 
-/// What a successful command has changed.
+/// The changes that a successful command has made.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct CommandOutcome {
     changed: bool,
@@ -73,7 +73,7 @@ pub(super) async fn report(
         text += &format!("changed: {change}\n");
     }
 
-    // Scripts capture the addresses, so those are all that such a command prints there.
+    // Scripts capture the addresses from stdout, so the changes go to stderr.
     if outcome.addresses.is_some() {
         eprint!("{text}");
         return Ok(());

@@ -27,7 +27,7 @@ pub(crate) enum Match {
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("{reference} is ambiguous: specify one of {}", choices.join(", "))]
 pub struct Ambiguous {
-    /// What the user typed.
+    /// The name or ID as the user typed it.
     pub reference: String,
     /// An unambiguous reference to each of the objects.
     pub choices: Vec<String>,

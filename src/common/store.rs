@@ -154,7 +154,7 @@ impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
         }
     }
 
-    /// Returns what the file holds.
+    /// Returns the file's content.
     pub(crate) fn content(&self) -> &T {
         &self.content
     }

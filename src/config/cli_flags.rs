@@ -334,7 +334,7 @@ fn check_unknown_variable(name: &str) -> Result<Option<String>, InvalidSetting> 
             "unexpected environment variable '{name}' found\n\n  \
              tip: a similar variable exists: '{similar}'"
         ))),
-        // It may belong to another program.
+        // The variable may belong to another program.
         None => Ok(Some(format!("ignoring unknown variable {name}"))),
     }
 }

@@ -13,8 +13,8 @@ pub(crate) const MANAGED_SOCKET_NAME: &str = "weave.sock";
 /// The directory for persistent state, relative to the root directory.
 const STATE: &str = "var/lib/weave";
 
-/// Where a snap sees the host's root directory. On the host itself, this directory is empty (snapd,
-/// `cmd/snap-confine/mount-support.c`).
+/// The path at which a snap sees the host's root directory. On the host itself, this directory is
+/// empty (snapd, `cmd/snap-confine/mount-support.c`).
 const SNAP_HOST_ROOT: &str = "var/lib/snapd/hostfs";
 
 /// Resolves the host paths that the daemon and the CLI use.

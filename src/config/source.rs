@@ -1,4 +1,4 @@
-//! Where the value of a setting comes from.
+//! Tracks the origin of each setting's value.
 
 use std::fmt;
 

@@ -11,7 +11,7 @@ use crate::common::task::run_blocking;
 use crate::config::{LoadedSettings, LogFilter, PasswordState, Settings};
 use crate::subsystems::Subsystems;
 
-/// What a reload needs from the process that runs the daemon.
+/// The operations that a reload needs from the process that runs the daemon.
 pub(crate) trait Process: Debug + Send + Sync {
     /// Loads the settings as a new daemon would. Blocks the thread.
     fn load_settings(&self) -> LoadedSettings;

@@ -65,7 +65,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 /// Those in containers are taken last, and their queries have timed out by then.
 const INHERITANCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What is to happen once the daemon has shut down.
+/// The action that follows the daemon's shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exit {
     /// The plugin or the service ends.

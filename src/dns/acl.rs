@@ -20,7 +20,7 @@ use crate::linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE, is_docker_bridge, 
 /// network, by the name of the device.
 pub(crate) type Bridges = BTreeMap<String, bool>;
 
-/// What is behind one of the host's interfaces.
+/// The kind of clients behind one of the host's interfaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Behind {
     Containers,
@@ -29,7 +29,7 @@ pub(super) enum Behind {
     Others,
 }
 
-/// Where a query comes from.
+/// The source address and ingress interface of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Source {
     pub(super) address: IpAddr,

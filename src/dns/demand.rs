@@ -13,7 +13,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long it outlasts its last client, which may be restarting.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// Who last had the address. This is stored, because containers start before Docker reports them.
+/// The last owner of the server's address. This is stored, because containers start before Docker
+/// reports them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Holder {

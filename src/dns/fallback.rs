@@ -7,8 +7,8 @@ use std::net::IpAddr;
 
 use crate::resolver::{self, MAX_SERVERS};
 
-/// Where local stub resolvers list the servers that they forward to: systemd-resolved.service(8)
-/// and NetworkManager.conf(5).
+/// The files in which local stub resolvers list the servers that they forward to:
+/// systemd-resolved.service(8) and NetworkManager.conf(5).
 pub(super) const STUB_UPSTREAMS: [&str; 2] = [
     "/run/systemd/resolve/resolv.conf",
     "/run/NetworkManager/no-stub-resolv.conf",

@@ -77,7 +77,7 @@ const DOCUMENT: Document<Vec<AddedName>, Discard> = Document::new(NAMES_DOCUMENT
 /// The name of the document that `weave dns-add` and `weave dns-remove` change.
 pub(crate) const NAMES_DOCUMENT: &str = "dns-names";
 
-/// Who last had the server's default address.
+/// The last owner of the server's default address.
 const HOLDER: Document<Holder, Discard> = Document::new("dns-server");
 
 /// Maximum number of UDP queries held until their client is identified. Excess ones are dropped.
@@ -142,7 +142,7 @@ pub struct DnsConfig {
 }
 
 impl DnsConfig {
-    /// Returns the address to listen on, which changes with that of Docker's bridge.
+    /// Returns the address to listen on, which by default follows the address of Docker's bridge.
     fn listen_address(&self) -> Result<SocketAddr, ListenError> {
         if let Some(address) = self.listen {
             return Ok(address);
@@ -219,7 +219,7 @@ pub enum ListenError {
     /// No address is configured, and Docker's bridge has none.
     #[error("{}", no_bridge_reason())]
     NoBridge,
-    /// No address is configured, and that of Docker's bridge could not be read.
+    /// No address is configured, and the address of Docker's bridge could not be read.
     #[error("failed to list this host's addresses: {0}")]
     Interfaces(String),
     /// The sockets could not be set up.
@@ -471,7 +471,7 @@ impl Dns {
     pub fn update_containers(&self, changes: LocalChanges) {
         let mut containers = changes.values().flatten();
         if containers.any(|container| !container.source_addresses.is_empty()) {
-            // Their queries may come from a new bridge.
+            // These containers' queries may come from a new bridge.
             self.refresh_interfaces();
         }
         let has_clients = changes
@@ -490,7 +490,8 @@ impl Dns {
         }
     }
 
-    /// Replaces the interfaces that lead to containers. The server ignores those of internal networks.
+    /// Replaces the interfaces that lead to containers. The server ignores queries from internal
+    /// networks.
     pub(crate) fn set_bridges(&self, bridges: Bridges) {
         *self.shared.bridges.lock() = bridges;
         self.refresh_interfaces();

@@ -1,4 +1,4 @@
-//! What a container can resolve from inside its network namespace.
+//! The networks and names that a container can resolve from inside its network namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -44,7 +44,7 @@ const TARGET_OWNERS_SET: &str = "target-owners";
 /// The target of a neighbour advertisement without extension headers (RFC 4861, section 4.4).
 const TARGET: Field = Field::network(48, KeyType::Ipv6);
 
-/// What is known about the bridge. Addresses are paired with the name of their port.
+/// The bridge's ports and addresses. Addresses are paired with the name of their port.
 #[derive(Debug, Default)]
 pub(super) struct Layout {
     pub bridge: String,

@@ -20,7 +20,7 @@ const CONTAINERS_SET: &str = "to-containers";
 /// none. Listing the exceptions covers a new network at once, even while the daemon is stopped.
 const OTHERS_SET: &str = "other-bridges";
 
-/// What is known about the host's interfaces.
+/// The host's interfaces, and which of them are Docker's bridges.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ingress {
     /// The names of all interfaces.

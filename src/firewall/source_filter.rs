@@ -22,7 +22,7 @@ const HOSTS_SET: &str = "hosts";
 const PREROUTING_CHAIN: &str = "prerouting";
 const CONTAINERS_CHAIN: &str = "from-containers";
 
-/// What the table is derived from.
+/// The host addresses and container subnets from which the table is built.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Protected {
     hosts: BTreeSet<IpAddr>,

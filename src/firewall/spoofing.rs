@@ -1,4 +1,4 @@
-//! What the rules against spoofing on a bridge have in common.
+//! Building blocks for the anti-spoofing rules on bridges.
 //!
 //! Network policy, the gateways and the shield on `docker_gwbridge` each decide which port may use
 //! which address. This module says where a frame claims an address, so that all three check the

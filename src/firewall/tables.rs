@@ -33,7 +33,7 @@ pub const FORWARDING: &str = "weave-forwarding";
 /// Desired tables by name. Global, because the host has only one firewall.
 static TABLES: Mutex<BTreeMap<&str, HostTable>> = Mutex::new(BTreeMap::new());
 
-/// What the tables know about the host's interfaces. Locked after [`TABLES`].
+/// The list of host interfaces that the tables use. Locked after [`TABLES`].
 static INGRESS: Mutex<Ingress> = Mutex::new(Ingress::new());
 
 /// Notified when the kernel rejects a table.
@@ -133,12 +133,12 @@ pub fn set(rules: Rules) -> Result<(), NftError> {
     table.set(rules)
 }
 
-/// Returns what is known about the host's interfaces.
+/// Returns the last known list of the host's interfaces.
 pub fn ingress() -> Ingress {
     INGRESS.lock().clone()
 }
 
-/// Changes what is known about the host's interfaces, and updates the tables that depend on it. If
+/// Changes the recorded list of the host's interfaces, and updates the tables that depend on it. If
 /// the kernel rejects one, [`restore`] retries.
 pub fn update_ingress(change: impl FnOnce(&mut Ingress)) {
     let mut tables = tables();

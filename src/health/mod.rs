@@ -1,4 +1,4 @@
-//! What each host runs and which faults it observes, shared so that every host can report outages.
+//! Shares each host's services and faults, so that every host can report outages.
 //!
 //! The diagnostics pass this host's [`Observations`] to [`Health`], which publishes them as
 //! [records](record). [`Health::status`] combines them with those of the other hosts. Nothing but

@@ -67,7 +67,7 @@ pub(crate) struct FaultyPath {
     pub from: PeerId,
     /// The other end.
     pub to: PeerId,
-    /// What is wrong.
+    /// The kind of fault.
     pub fault: PathFault,
     /// The approximate share of lost round trips, if the path is lossy.
     pub loss_percent: Option<u8>,
@@ -85,7 +85,7 @@ pub(crate) struct FullNetwork {
     pub usable_addresses: u64,
 }
 
-/// The use of the IPv4 addresses from which this host assigns those of a network's containers.
+/// The utilisation of the IPv4 range from which this host allocates for a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct AddressUsage {

@@ -16,7 +16,7 @@ use crate::network::PathFault;
 /// The most faults of each kind that a host reports. One that has more is itself the cause.
 const MAX_FAULTS: usize = 32;
 
-/// What this host runs and observes.
+/// This host's services, path faults and address usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Observations {
     /// The local services by name, or `None` until Docker has listed its containers.

@@ -40,7 +40,7 @@ pub struct InUse {
     pub global: BTreeSet<(IpNet, IpAddr)>,
     /// Gateways and auxiliary addresses.
     pub reserved: BTreeSet<(IpNet, IpAddr, AddressSpace)>,
-    /// What the swarm has allocated on all of its nodes.
+    /// The addresses that the swarm has allocated on all of its nodes.
     pub swarm: SwarmUsage,
     /// Subnets in which Docker's API does not list every address of the given address space.
     /// Nothing is freed there.
@@ -56,24 +56,25 @@ pub struct InUse {
     pub networks: Vec<BTreeSet<Pool>>,
     /// The IDs, short IDs and names of the containers that may hold addresses.
     pub containers: BTreeSet<String>,
-    /// What is in use on each named segment.
+    /// The addresses in use on each named segment.
     pub segments: BTreeMap<SegmentId, SegmentUsage>,
     /// The IDs of all networks, whatever their drivers.
     pub network_ids: BTreeSet<String>,
 }
 
-/// What this host uses on a named segment, which has addresses of its own.
+/// The addresses that this host uses on a named segment. Each named segment allocates
+/// independently.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SegmentUsage {
     /// The addresses of this host's endpoints.
     pub local: BTreeSet<(IpNet, IpAddr)>,
     /// Gateways and auxiliary addresses. They are in [`InUse::reserved`] too.
     pub reserved: BTreeSet<(IpNet, IpAddr)>,
-    /// Those of [`InUse::driver_endpoints`] that are on this segment.
+    /// The subset of [`InUse::driver_endpoints`] on this segment.
     pub driver_endpoints: BTreeSet<IpAddr>,
 }
 
-/// What this host's Engine knows about the swarm's allocations.
+/// The swarm's allocations, as far as this host's Engine can list them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum SwarmUsage {
     /// The Engine is starting or locked, or is a manager without a quorum.
@@ -95,6 +96,6 @@ pub enum SwarmUsage {
 pub struct Reconciled {
     /// Number of addresses and pools that were freed.
     pub freed: usize,
-    /// Number of those that Docker does not list and that further snapshots may free.
+    /// Number of addresses and pools that Docker does not list and that further snapshots may free.
     pub suspected: usize,
 }

@@ -157,9 +157,9 @@ pub enum SubnetOrigin {
 /// The pools that Docker has requested for a new network from this run of the daemon.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CreatedPools {
-    /// How they got their subnets.
+    /// The origin of each pool's subnet.
     pub origins: Vec<SubnetOrigin>,
-    /// Those that cannot belong to another network with the same subnet.
+    /// The pools that cannot belong to another network with the same subnet.
     pub identified: Vec<Pool>,
 }
 

@@ -167,7 +167,7 @@ pub enum Entry {
     Accept(PeerId, Vec<Transfer>),
     /// This peer proposed or consented to a takeover.
     Agree(TakeoverProposal),
-    /// That takeover was aborted.
+    /// The agreed takeover was aborted.
     AbortTakeover,
     /// This peer took over the ranges of an incarnation.
     TakeOver {
@@ -175,9 +175,9 @@ pub enum Entry {
         incarnation: Incarnation,
         /// The evictions that it had been advertising.
         announced: BTreeSet<Incarnation>,
-        /// Its slots.
+        /// The evicted incarnation's slots.
         slots: BTreeSet<u16>,
-        /// Its ranges in all ring subnets that any peer has opened.
+        /// The evicted incarnation's ranges in all ring subnets that any peer has opened.
         owned_ranges: BTreeMap<ScopedSubnet, RangeSet>,
     },
     /// Another peer took over the ranges of an incarnation.
@@ -203,13 +203,13 @@ pub enum Entry {
     Started,
     /// A network with several pools was added (`true`) or removed.
     Network(BTreeSet<Pool>, bool),
-    /// Like `Release`, but the search for a free address does not return to this one.
+    /// Like `Release`, but the search for a free address does not return to this address.
     Skip(AddressKey, Holder),
     /// The address was requested as a static one.
     Static(AddressKey),
     /// The pool with this serial number belongs to a named segment.
     Bind(u32, Binding),
-    /// That pool was released.
+    /// The pool with this serial number was released.
     Unbind(u32),
     /// This peer is no longer leaving.
     Stay,
@@ -836,8 +836,8 @@ impl State {
             return;
         }
 
-        // What this peer knew about the others may not hold in the new epoch. Its peers will
-        // advertise which evictions apply in it.
+        // The stored ring states and evictions may not hold in the new epoch. The peers in that
+        // epoch will advertise which evictions apply.
         self.agreed = None;
         self.unconfirmed_removals.append(&mut self.removed);
         self.announced.clear();

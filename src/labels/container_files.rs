@@ -29,7 +29,7 @@ const NETWORK_DATABASE: &str = "network/files/local-kv.db";
 /// namespace.
 const ADMIN_CAPABILITIES: [&str; 3] = ["NET_ADMIN", "SYS_ADMIN", "ALL"];
 
-/// Which of our labels occur in one container's configuration, or in any.
+/// The kinds of Weave Net labels that occur in the configuration of one or more containers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Mentions {
     pub policy: bool,
@@ -101,12 +101,13 @@ impl StoredContainer {
     }
 }
 
-/// A cache of what each container mentions. Labels never change, so each file is read only once.
+/// A cache of each container's [`Mentions`]. Labels never change, so each file is read only once.
 #[derive(Debug, Default)]
 pub(super) struct ContainerFiles(Mutex<BTreeMap<OsString, Mentions>>);
 
 impl ContainerFiles {
-    /// Returns what the containers in the data root mention, or `None` if there are none.
+    /// Returns the kinds of labels that the containers in the data root use, or `None` if there are
+    /// no containers.
     pub(super) fn scan(&self, root: &Path) -> io::Result<Option<Mentions>> {
         let directory = root.join("containers");
         let ids = fs::read_dir(&directory)?

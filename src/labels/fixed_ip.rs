@@ -213,7 +213,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns what a task on five kinds of network gets, as `NETWORK=ADDRESS`, or the error.
+    /// Returns the addresses that a task on five kinds of network gets, as `NETWORK=ADDRESS`, or
+    /// the error.
     fn outcome(label: &str, slot: Option<u32>) -> String {
         let network = |number: u8, ipam: &str, option: &str, range: &str| {
             let config = json!({

@@ -73,11 +73,11 @@ pub(crate) enum Place {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Error)]
 #[error("unknown {place} {key}; {hint}")]
 pub(crate) struct UnknownKey {
-    /// Where the key was found.
+    /// The place in which the key was found.
     pub place: Place,
     /// The key as the user wrote it.
     pub key: String,
-    /// What the user should write instead.
+    /// A suggested correction.
     pub hint: String,
 }
 

@@ -1,4 +1,4 @@
-//! Reads what the labels and options of Docker's objects ask of Weave Net's features.
+//! Reads the Weave Net labels and options of Docker's objects.
 
 pub(crate) mod container_files;
 pub(crate) mod fixed_ip;

@@ -34,8 +34,8 @@ use crate::policy::Workload;
 /// Timeout for identifying a starting container. It leaves half of a plugin call's time.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The same while the Engine is not known to respond. It answers no request until it has restarted
-/// its containers, which waits for this lookup.
+/// The lookup timeout while the Engine is not known to respond. A starting Engine answers no
+/// request until it has restarted its containers, and those restarts wait for this lookup.
 const RESTART_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A cloneable handle for looking up workloads.
@@ -46,20 +46,20 @@ pub(crate) struct Workloads {
     paths: Paths,
     store: Store,
     images: Arc<Images>,
-    /// What the Engine last reported about itself, which includes its data root.
+    /// The Engine's last reported state, which includes its data root.
     reported: watch::Receiver<Option<Swarm>>,
     files: Arc<ContainerFiles>,
     unstarted: Arc<UnstartedTasks>,
 }
 
-/// What the labels of a joining container say.
+/// A joining container's identity and parsed labels.
 #[derive(Debug)]
 pub(crate) struct Joining {
-    /// Its ID, if Docker's API has been asked and has responded.
+    /// The container's ID, if Docker's API has been asked and has responded.
     pub id: Option<String>,
-    /// Its names and its network policy.
+    /// The container's names and network policy.
     pub workload: Workload,
-    /// What it asks of a gateway.
+    /// The gateway features that the container requests.
     pub request: Result<Request, LabelError>,
 }
 
@@ -207,7 +207,7 @@ impl Workloads {
 
     /// Returns whether it is certain that no container on this host has one of our labels.
     async fn is_host_unlabelled(&self) -> bool {
-        // The stored data root may be that of an earlier Engine, and still exist.
+        // The stored data root may belong to an earlier Engine, and still exist.
         let Some(data_root) = self.reported.borrow().as_ref().map(|s| s.data_root.clone()) else {
             return false;
         };

@@ -181,7 +181,7 @@ pub(crate) fn bind(
     }
 
     let socket = match open() {
-        // The settings may have changed, so that a socket of our own is in the way.
+        // The settings may have changed, so that an inherited socket occupies the port.
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let has_port = |socket: &Socket| address_of(socket).map(|own| own.port());
             drop(take_if(|own, socket| {

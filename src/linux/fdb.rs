@@ -39,7 +39,7 @@ pub enum FdbEntry {
         mac: Mac,
         /// The interface index of the port.
         port: u32,
-        /// What happens if the address appears on another port.
+        /// The entry's behaviour if the address appears on another port.
         on_move: OnMove,
     },
     /// Maps an address to a remote VXLAN host. Only [`FLOOD`] can have more than one host.
@@ -53,7 +53,7 @@ pub enum FdbEntry {
     },
 }
 
-/// What happens to a bridge entry when a frame from its address arrives on another port.
+/// The behaviour of a bridge entry when a frame from its address arrives on another port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OnMove {
     /// The entry stays on its port. Before Linux 4.20, it moves but still does not expire.

@@ -27,7 +27,7 @@ pub enum EnterError {
          outer container denies them"
     )]
     Refused {
-        /// What was attempted.
+        /// The operation that was refused.
         operation: &'static str,
         /// The link in `/proc` that it was attempted on.
         path: String,

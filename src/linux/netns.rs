@@ -28,9 +28,9 @@ pub struct NetNs {
 /// The mount namespace in which a container's network namespace is mounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SandboxMount {
-    /// That of this process.
+    /// This process's mount namespace.
     Here,
-    /// Only one of Docker's.
+    /// One of Docker's mount namespaces, but not this process's.
     Elsewhere,
 }
 

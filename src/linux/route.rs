@@ -26,7 +26,7 @@ pub struct IpRoute {
     pub interface: u32,
 }
 
-/// Where the kernel would send a packet.
+/// The result of a route lookup.
 #[derive(Debug, Clone, Copy)]
 struct Egress {
     interface: u32,

@@ -16,7 +16,7 @@ use crate::common::types::PeerId;
 pub struct Index {
     /// The number of times that each entry was added.
     entries: BTreeMap<u64, u16>,
-    /// Keyed, so that nobody can choose keys that collide. No result depends on its key.
+    /// Randomly seeded, so that a peer cannot choose colliding keys. No result depends on the seed.
     hasher: RandomState,
 }
 
@@ -25,7 +25,7 @@ pub struct Index {
 pub struct Found<'a, T> {
     /// The record's owner.
     pub owner: PeerId,
-    /// What the subscriber keeps about that owner.
+    /// The subscriber's state for that owner.
     pub host: &'a T,
     /// The record's ID.
     pub id: &'a [u8],

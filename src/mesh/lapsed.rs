@@ -146,7 +146,8 @@ impl Lapsed {
     pub(super) fn poll_report(&mut self, now: Instant) -> Option<(Key, Option<Bytes>)> {
         self.report_at.take_if(|at| *at <= now)?;
 
-        // That this host has left a swarm says nothing about the nodes that have stayed in it.
+        // Report only lapses that concern other hosts. This host's departure from a swarm does not
+        // affect the remaining nodes.
         let mut peers = BTreeSet::new();
         for (peer, entry) in &self.peers {
             let concerns_others = matches!(entry.cause, Lapse::Refused | Lapse::PasswordRetired);

@@ -121,7 +121,7 @@ impl Members {
 
     /// Replaces this host's membership.
     pub(super) fn set_membership(&mut self, membership: Membership, is_restricted: bool) {
-        // What is known about the nodes of one swarm says nothing about another.
+        // The recorded nodes are valid only within one swarm.
         if membership.removed.swarm != self.membership.removed.swarm {
             self.nodes.clear();
             self.seen.clear();

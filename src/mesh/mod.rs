@@ -187,9 +187,10 @@ pub enum MeshEvent {
     Records {
         /// The owner of the records.
         owner: PeerId,
-        /// Their kind.
+        /// The kind of the records.
         kind: Kind,
-        /// All of them. They replace those of the previous event, and are empty if none is left.
+        /// All of the owner's records of this kind, possibly none. They replace the previous
+        /// event's records.
         records: Records,
         /// How far they can be relied on.
         presence: Presence,
@@ -364,7 +365,7 @@ impl Candidate {
 pub struct Removal {
     /// The host's identity.
     pub id: PeerId,
-    /// Its nickname at the time, or an empty string if that was unknown.
+    /// The host's nickname at the time, or an empty string if that was unknown.
     pub nickname: String,
     /// Whether this daemon has made the removal, and no other host has had the name since.
     pub is_name_unused: bool,

@@ -20,7 +20,7 @@ pub const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the tombstone of a forgotten peer is kept.
 const FORGOTTEN_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// What is known about each other peer.
+/// The advertised details and the reachability of the other peers.
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     infos: BTreeMap<PeerId, PeerInfo>,

@@ -18,7 +18,7 @@ pub struct Records(Arc<Packed>);
 struct Packed {
     /// Each ID, followed by its value.
     bytes: Box<[u8]>,
-    /// Where each ID and each value ends in `bytes`.
+    /// The end offsets of each ID and each value in `bytes`.
     ends: Box<[[u32; 2]]>,
     /// The [`Tag`] and position of each record, sorted. Most kinds are never searched by tag.
     tags: OnceLock<Box<[(Tag, u32)]>>,

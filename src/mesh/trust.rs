@@ -1,4 +1,4 @@
-//! What a host remembers about its credentials, so that a restart does not restore lost trust.
+//! Persists the history of a host's credentials, so that a restart does not restore lost trust.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(super) struct Trust {
     keyring: Option<StoredKeyring>,
     /// Every password that this host's settings have had.
     seen: BTreeSet<Fingerprint>,
-    /// Those of `seen` that preceded the keyring, which therefore replaces them.
+    /// The passwords in `seen` that preceded the keyring, which therefore replaces them.
     superseded: BTreeSet<Fingerprint>,
     /// The credentials with which peers could join.
     pub(super) accepted: BTreeSet<Credential>,

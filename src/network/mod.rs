@@ -61,7 +61,7 @@ pub struct Config {
     pub id: PeerId,
     /// This host's nickname.
     pub nickname: String,
-    /// Where frames may be sent in plaintext.
+    /// The settings that decide where frames may be sent in plaintext.
     pub encryption: EncryptionSettings,
     /// Upper limit on the container MTU in bytes (`WEAVE_MTU`).
     pub mtu: Option<u16>,
@@ -122,17 +122,17 @@ impl NetworkSpec {
     }
 }
 
-/// Which networks on other hosts share the segment of a local-scope network that has no
+/// Selects which networks on other hosts share the segment of a local-scope network that has no
 /// `works.weave.network` driver option.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Sharing {
-    /// Those with the same subnets, which the user has specified.
+    /// Networks with the same subnets, which the user has specified.
     #[default]
     BySubnets,
-    /// Those with this name, which the user has passed to our IPAM driver.
+    /// Networks with this name, which the user has passed to our IPAM driver.
     ByName(String),
-    /// Those on this segment, of any scope. It is that of the network named in `weave expose`.
+    /// Networks of any scope on this segment, which belongs to the network named in `weave expose`.
     Segment(SegmentId),
     /// None, because an allocator chose a subnet of the Docker network with this ID.
     HostOnly(NetworkId),
@@ -162,7 +162,7 @@ pub struct NetworkOptions {
     pub vni: Option<Vni>,
     /// `works.weave.network`: the segment of a local-scope network.
     pub segment: Option<String>,
-    /// What selects the segment if neither `vni` nor `segment` is set.
+    /// Selects the segment if neither `vni` nor `segment` is set.
     #[serde(default)]
     pub sharing: Sharing,
     /// The value of `com.docker.network.driver.mtu`, in bytes.
@@ -226,7 +226,7 @@ impl EndpointSpec {
     }
 }
 
-/// What Docker needs to attach a container.
+/// The interface and routes that Docker needs to attach a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attachment {
     /// The interface in the host namespace that Docker moves into the container.

@@ -75,7 +75,7 @@ pub struct EndpointStatus {
     pub local: bool,
 }
 
-/// Where one segment's multicast and address resolution requests are sent.
+/// The recipients of one segment's multicast and address resolution requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct MulticastStatus {

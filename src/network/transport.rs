@@ -43,7 +43,7 @@ pub struct SelectedTransport {
     pub fault: Option<PathFault>,
 }
 
-/// What is wrong with the path between two hosts. The order of variants is part of the protocol.
+/// A fault of the path between two hosts. The order of variants is part of the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]

@@ -31,7 +31,8 @@ use crate::policy::Enforcer;
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much of [`CALL_TIMEOUT`] a call may spend waiting for the daemon to finish starting.
 const READY_TIMEOUT: Duration = Duration::from_secs(8);
-/// How far into [`CALL_TIMEOUT`] `Join` may wait for what a container can start without.
+/// How far into [`CALL_TIMEOUT`] `Join` may wait for steps that are not essential to a container's
+/// start.
 const JOIN_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long `GetCapabilities` waits for the scope, which is decided within two seconds.
 const SCOPE_TIMEOUT: Duration = Duration::from_secs(3);

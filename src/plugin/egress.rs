@@ -60,7 +60,7 @@ enum Obstacle {
 /// A container that is joining a network.
 #[derive(Debug)]
 pub(super) struct Candidate<'a> {
-    /// Its ID, if Docker's API has reported it.
+    /// The container's ID, if Docker's API has reported it.
     pub id: Option<String>,
     pub sandbox: &'a Path,
     pub network: &'a NetworkId,
@@ -68,7 +68,7 @@ pub(super) struct Candidate<'a> {
     pub has_ports: bool,
 }
 
-/// What the checks need.
+/// The dependencies of the checks on a container with outbound policy.
 #[derive(Debug)]
 pub(super) struct EgressCheck<'a> {
     pub engine: &'a Engine,
@@ -79,7 +79,7 @@ pub(super) struct EgressCheck<'a> {
 }
 
 impl EgressCheck<'_> {
-    /// Adds what a container's label does not tell to its `restriction`.
+    /// Fills in the fields of `restriction` that do not come from the container's label.
     ///
     /// # Errors
     /// Fails if the container would have a way out besides its gateways.

@@ -17,7 +17,8 @@ use crate::network::{
 };
 use crate::policy::{ALLOW, AUDIT, Rules};
 
-/// Where the Engine puts the user's `--opt` values (libnetwork `netlabel.GenericData`).
+/// The key under which the Engine puts the user's `--opt` values (libnetwork
+/// `netlabel.GenericData`).
 const GENERIC: &str = "com.docker.network.generic";
 /// The option that `--internal` sets (libnetwork `netlabel.Internal`).
 const INTERNAL: &str = "com.docker.network.internal";

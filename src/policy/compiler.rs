@@ -233,8 +233,8 @@ impl Compiler {
             selectors.extend(party.resolve(&entry.source).map(Selector::Client));
         }
 
-        // The grants of others that can apply to the endpoint: those for its names, for any subnet
-        // and for everyone.
+        // Add the other endpoints' grants that can apply to this endpoint: grants for its names,
+        // for any subnet and for everyone.
         for name in party.names() {
             let source = Source::Named(name);
             let from_source = self.datagram_grants.range((source.clone(), None)..);
@@ -457,7 +457,7 @@ fn selected(mac: Mac, group: &Group, selectors: &Selectors) -> BTreeSet<SetEleme
     elements
 }
 
-/// Returns whether an endpoint drops what its rules do not allow.
+/// Returns whether an endpoint drops the traffic that its rules do not allow.
 fn is_closed(party: &Party) -> bool {
     let guard = party.guard.as_ref();
     guard.is_some_and(|guard| guard.mode != Mode::Audit)

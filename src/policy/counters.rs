@@ -32,23 +32,23 @@ pub(super) enum FlowSet {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Reason {
-    /// No rule allowed it, and it was dropped.
+    /// No rule allowed the packet, and it was dropped.
     Denied,
-    /// No rule allowed it, but it was let through in audit mode.
+    /// No rule allowed the packet, but it was let through in audit mode.
     Audited,
-    /// Its sender used an address that is not its own, and it was dropped.
+    /// The packet was dropped, because its sender does not own the source address.
     Spoofed,
-    /// It arrived with addresses that contradict the records of the endpoints, and was dropped.
+    /// The packet was dropped on arrival, because its addresses contradict the endpoints' records.
     Unverified,
-    /// Its headers could not be relied on, as in a tiny first fragment, and it was dropped.
+    /// The packet was dropped, because its headers were unreliable, as in a tiny first fragment.
     Malformed,
-    /// It was a request that could not be recorded, so its replies need a grant.
+    /// The packet was a request that could not be recorded, so its replies need a grant.
     Unrecorded,
-    /// It was denied, and looks like the reply to a request whose record has expired.
+    /// The packet was denied, and looks like the reply to a request whose record has expired.
     Late,
 }
 
-/// What one of the kernel's counters counts.
+/// The traffic that a kernel counter measures.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Subject {
     Flow {

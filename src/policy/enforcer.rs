@@ -59,7 +59,7 @@ const MONITOR_LEASE: Duration = Duration::from_secs(10);
 
 /// Interval for reading the counters and retrying a failed installation.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
-/// The same while the deletion of a port is awaited.
+/// The maintenance interval while a port's deletion is pending.
 const DELETION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval for checking whether another program has changed the table.
@@ -110,7 +110,7 @@ pub struct Dependencies<P, S> {
     pub publish: P,
     /// Sends a message of the kind `POLICY`.
     pub send: S,
-    /// Returns what the containers with outbound policy have used. It may block.
+    /// Returns the destinations that the containers with outbound policy have used. It may block.
     pub usage: Box<dyn Fn() -> BTreeSet<Usage> + Send + Sync>,
 }
 
@@ -292,8 +292,8 @@ impl Enforcer {
             .change(|state, _| state.handle_assigned_addresses(addresses));
     }
 
-    /// Makes all local ports count their flows for the next ten seconds. Returns whether some did
-    /// not do so already.
+    /// Makes all local ports count their flows for the next ten seconds. Returns whether any port
+    /// was not counting yet.
     ///
     /// # Errors
     /// Fails if the kernel rejects the rules.
@@ -685,7 +685,7 @@ impl Inner {
         }
     }
 
-    /// Returns what this host has observed, and what it knows that it has missed.
+    /// Returns this host's observations and blind spots.
     fn findings(&self) -> Findings {
         let mut flows = self.flows.lock();
         let is_current = self.update_flows(&mut flows);

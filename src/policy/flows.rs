@@ -22,7 +22,7 @@ use super::workload::Identity;
 use crate::common::types::SegmentId;
 use crate::linux::nftables::Counter;
 
-/// Maximum number of denied flows, and of all others. Neither kind can displace the other.
+/// Maximum number of denied flows, and of all other flows. Neither kind can displace the other.
 const MAX_FLOWS: usize = 4096;
 
 /// How long an idle flow is listed. Suggestions include it for as long as its server is running, so
@@ -44,7 +44,7 @@ const WARNING_LIFETIME: Duration = Duration::from_secs(600);
 const MAX_UNEXPLAINED: usize = 8;
 const UNEXPLAINED_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What a counter contributes to.
+/// The flow or violation to which a counter contributes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Attribution {
     Flow(Box<Sighting>),
@@ -64,7 +64,7 @@ pub(super) struct Sighting {
     pub server_address: IpAddr,
     /// The server's bridge port, if the flow was counted there.
     pub server_port: Option<String>,
-    /// What the server's policy last decided, or `None` if it has none.
+    /// The last verdict of the server's policy, or `None` if the server has no policy.
     pub decision: Option<Verdict>,
     /// For outside clients, the subnets from which the server's policy allowed the flow's port.
     pub allowed_subnets: Vec<IpNet>,
@@ -98,7 +98,7 @@ struct FlowId {
     port: Traffic,
     /// A rule for a subnet decides differently for each IP version.
     is_ipv6: bool,
-    /// Such a rule also admits only some of the outside clients.
+    /// A rule for a subnet also admits only some of the outside clients.
     outside_verdict: Option<Verdict>,
 }
 
@@ -391,7 +391,7 @@ impl FlowLog {
         violations
     }
 
-    /// Adds what a counter has gained since its `last` reading, and returns the new reading.
+    /// Adds a counter's increase since its `last` reading, and returns the new reading.
     fn handle_increase(
         &mut self,
         last: Option<Reading>,

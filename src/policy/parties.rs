@@ -30,7 +30,7 @@ pub(super) struct Located<'a> {
     pub party: Party,
 }
 
-/// What parties can be found by.
+/// A key by which parties are indexed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum Query {
     Mac(Mac),
@@ -60,7 +60,7 @@ impl Parties {
         }
     }
 
-    /// Returns what replacing the records of `host` would change.
+    /// Returns the changes that would result from replacing the records of `host`.
     pub(super) fn compare<'a>(&self, host: PeerId, records: &'a Records) -> Update<'a> {
         let old = self.hosts.get(&host).cloned().unwrap_or_default();
 

@@ -45,29 +45,29 @@ pub struct Guard {
     pub option: Option<Rules>,
 }
 
-/// What happens to connections that no rule allows.
+/// The treatment of connections that no rule allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// They are dropped.
+    /// The connections are dropped.
     Enforce,
-    /// They are recorded and let through.
+    /// The connections are recorded and let through.
     Audit,
-    /// They are dropped, because the container's labels are unknown or malformed.
+    /// The connections are dropped, because the container's labels are unknown or malformed.
     Closed,
 }
 
-/// What policy does with a connection.
+/// The policy's decision on a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// It is dropped.
+    /// The connection is dropped.
     Denied,
-    /// It would be dropped, but the destination is in audit mode.
+    /// The connection would be dropped, but the destination is in audit mode.
     Audited,
-    /// A rule allows it, or the destination has no policy.
+    /// A rule allows the connection, or the destination has no policy.
     Allowed,
 }
 
@@ -248,8 +248,8 @@ impl Guard {
             return Some(guard);
         };
 
-        // The user may have repeated the image's value, so it still restricts an open container. It
-        // never adds to what the network allows.
+        // The user may have repeated the image's value, so an inherited label still restricts an
+        // open container. It never extends the network's rules.
         if !is_inherited || guard.option.is_none() {
             guard.label = allow.clone();
         }

@@ -24,7 +24,7 @@ const MAX_FIXED_RANGES: usize = 8;
 pub(super) struct Guess {
     /// In ascending order.
     pub ranges: Vec<RangeInclusive<u16>>,
-    /// What the user should check. Each continues a sentence about the client.
+    /// Notes for the user to check. Each note continues a sentence whose subject is the client.
     pub notes: Vec<String>,
 }
 

@@ -46,7 +46,7 @@ pub(super) enum Body {
     Confirm(String),
     /// The response to `Confirm`.
     Confirmed,
-    /// Requests what the receiver has observed.
+    /// Requests the receiver's findings.
     Observe,
     /// The response to `Observe`.
     Observed(Findings),

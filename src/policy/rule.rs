@@ -29,7 +29,7 @@ pub struct Rules(pub Vec<Entry>);
 /// One entry of [`Rules`]: `SOURCE[:PORT[-PORT][/tcp|udp]]`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entry {
-    /// Who may connect.
+    /// The clients that may connect.
     pub source: Source,
     /// The destination ports, or `None` for all ports and protocols.
     pub ports: Option<PortRange>,
@@ -86,7 +86,8 @@ pub enum Protocol {
     Udp = 17,
 }
 
-/// What a client connects to. The text forms are `80/tcp`, `53/udp`, `ping` and `ip/112`.
+/// The protocol and port that a client connects to. The text forms are `80/tcp`, `53/udp`, `ping`
+/// and `ip/112`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Traffic {
     /// A TCP or UDP port.
@@ -133,7 +134,7 @@ impl Name {
         }
     }
 
-    /// Returns what is expected instead, if the name without a leading slash is probably a mistake.
+    /// Returns the expected syntax, if the name without a leading slash is probably a mistake.
     fn likely_mistake(&self) -> Option<&'static str> {
         const NUMBER: &str = "SOURCE:PORT or a valid subnet; a name that looks like a number needs \
                               a prefix, as in `./2048` or `/2048`";
@@ -326,7 +327,7 @@ pub(super) fn write_list(f: &mut fmt::Formatter<'_>, entries: &[impl fmt::Displa
     Ok(())
 }
 
-/// Parses an entry into its ports and what precedes them.
+/// Parses an entry into its source or destination, and its ports.
 pub(super) fn split_ports<T: FromStr<Err = ParseError>>(
     text: &str,
 ) -> Result<(T, Option<PortRange>), ParseError> {

@@ -92,7 +92,7 @@ pub struct FlowKey {
     pub server: Identity,
     /// The protocol and the server's port.
     pub port: Traffic,
-    /// What the server's policy does with them.
+    /// The verdict of the server's policy.
     pub verdict: Verdict,
     /// The segment that carried them.
     pub segment: SegmentId,

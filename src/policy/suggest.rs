@@ -19,7 +19,7 @@ pub struct Suggestion {
     pub problems: Vec<String>,
 }
 
-/// A client, what it has connected to, and the current verdict.
+/// A client, the port that it has connected to, and the current verdict.
 type ObservedFlow = (Identity, Traffic, Verdict);
 
 /// The pairs of client and server that talk on a port that is not ephemeral.
@@ -35,12 +35,12 @@ struct Label {
     problems: Vec<String>,
 }
 
-/// What has been observed about the containers of one service.
+/// The observed traffic of one service's containers.
 #[derive(Debug, Default)]
 struct Observed<'a> {
-    /// The flows to them, if they have been observed as servers.
+    /// The inbound flows, if the containers have been observed as servers.
     flows: Option<Vec<&'a ObservedFlow>>,
-    /// What they have used, if they have outbound policy.
+    /// The external destinations used, if the containers have outbound policy.
     uses: Vec<&'a Use>,
 }
 
@@ -119,7 +119,8 @@ impl Label {
         label.shorten(server);
         label.note_omissions(server, flows);
 
-        // Whatever the syntax becomes, a label that keeps a container from starting is not printed.
+        // Never print a label that does not parse, because it would keep the container from
+        // starting.
         if let Err(error) = label.rules.to_string().parse::<Rules>() {
             let problem = format!("cannot write a label for {server}: {error}");
             label.problems.push(problem);
@@ -240,7 +241,7 @@ impl Label {
     }
 }
 
-/// Sorts what the survey has about `project`, or about all projects.
+/// Groups the survey's observations by project and service, optionally only for `project`.
 fn group<'a>(survey: &'a Survey, project: Option<&str>) -> Projects<'a> {
     let mut projects = Projects::new();
     for Observation { server, flow } in &survey.observations {

@@ -1,4 +1,4 @@
-//! What the hosts of the mesh have observed, and what they know that they have missed.
+//! The flows that the hosts of the mesh have observed, and the known gaps in those observations.
 
 use std::collections::{BTreeMap, BTreeSet};
 

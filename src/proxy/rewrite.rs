@@ -81,7 +81,7 @@ impl Call {
     }
 }
 
-/// What became of the containers created through the proxy.
+/// The number of containers created through the proxy, by outcome.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Counts {
     pub(super) attached: u64,

@@ -131,7 +131,7 @@ fn take_records<'a>(bytes: &mut &'a [u8], count: u16) -> Option<Vec<Record<'a>>>
     (0..count).map(|_| Record::take(bytes)).collect()
 }
 
-/// What follows the labels of a name.
+/// The terminator of an encoded name: the root label or a compression pointer.
 #[derive(Debug, PartialEq, Eq)]
 enum NameEnd {
     Root,

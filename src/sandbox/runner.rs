@@ -24,16 +24,17 @@ const CLEANUP_DELAY: Duration = Duration::from_secs(1);
 /// first attempt, and while it is not mounted.
 pub(crate) type Outcomes = BTreeMap<PathBuf, Result<(), String>>;
 
-/// What one feature maintains in one sandbox, such as rules and sockets.
+/// The resources that one feature maintains in one sandbox, such as rules and sockets.
 pub(crate) trait Installation: Send + 'static {
-    /// The reason why it does not work.
+    /// The reason why the installation does not work.
     type Error: Display + Send;
 
-    /// Installs it, calls [`MountedSandbox::report_working`], and keeps it up to date. After `Ok`,
-    /// this is called again at once.
+    /// Installs the resources, calls [`MountedSandbox::report_working`], and keeps them up to date.
+    /// After `Ok`, this is called again at once.
     ///
-    /// It is cancelled when the sandbox is unmounted or no longer wanted. Whatever keeps the
-    /// namespace alive, such as a socket, must therefore belong to the future and not to `self`.
+    /// The future is cancelled when the sandbox is unmounted or no longer wanted. Whatever keeps
+    /// the namespace alive, such as a socket, must therefore belong to the future and not to
+    /// `self`.
     fn maintain(
         &mut self,
         sandbox: &MountedSandbox,
@@ -42,7 +43,7 @@ pub(crate) trait Installation: Send + 'static {
     /// Returns the delay after `error`, which follows this many other `failures`.
     fn retry_delay(&self, error: &Self::Error, failures: u32) -> Duration;
 
-    /// Removes it from a sandbox that is no longer wanted, but still exists.
+    /// Removes the resources from a sandbox that is no longer wanted, but still exists.
     fn remove(self, namespace: NetNs) -> impl Future<Output = Result<(), Self::Error>> + Send;
 }
 
@@ -54,7 +55,7 @@ pub(crate) struct MountedSandbox {
     outcomes: watch::Sender<Outcomes>,
 }
 
-/// What the task of a sandbox has to do.
+/// The current phase of a sandbox's task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     AwaitMount,

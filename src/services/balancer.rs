@@ -44,7 +44,7 @@ struct Task {
     backend: Backend,
 }
 
-/// What one peer, possibly this one, has advertised.
+/// The decoded records of one peer, which may be this host.
 #[derive(Debug, Default)]
 struct Peer {
     /// Whether the peer is a manager, and the presence of its service records.
@@ -124,7 +124,7 @@ impl LoadBalancer {
         records
     }
 
-    /// Replaces what the local engine says about the swarm, and returns the [`Kind::SERVICE`] records.
+    /// Replaces the local Engine's view of the swarm, and returns the [`Kind::SERVICE`] records.
     ///
     /// `services` is `None` if it is not a manager. `down` are the nodes that it reports as down.
     pub(super) fn handle_services(
@@ -310,7 +310,8 @@ impl LoadBalancer {
             .and_then(|value| BTreeSet::decode(value).ok())
             .unwrap_or_default();
 
-        // What a manager says counts for more while it is reachable, and that affects any service.
+        // A manager's records take precedence while it is reachable, so a change can affect any
+        // service.
         let was_believed = peer.is_believed();
         peer.is_manager = is_manager;
         peer.list_presence = presence;

@@ -38,7 +38,7 @@ const VERIFY_DELAY: Duration = Duration::from_secs(1);
 /// container keeps whatever rules it has.
 pub(super) type WantedVips = BTreeMap<PathBuf, Option<Vec<Arc<VipTable>>>>;
 
-/// What the installations in all containers share.
+/// State shared by the installations in all containers.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) wanted: watch::Sender<WantedVips>,

@@ -240,7 +240,7 @@ impl Services {
         }
     }
 
-    /// Passes what the engine says about the swarm to the balancer and to the mesh.
+    /// Passes the Engine's view of the swarm to the balancer and to the mesh.
     fn publish_services(&self, state: &mut State) {
         if let Some(services) = &state.services {
             let records = state

@@ -45,7 +45,8 @@ pub(super) fn warnings(report: &Report) -> Vec<Warning> {
     warnings
 }
 
-/// Such a host does not count as lost, because its records are withheld.
+/// Warns about hosts that are shut out. They do not count as lost, because their records are
+/// withheld.
 fn shut_out_hosts(report: &Report, names: &Nicknames) -> Option<Warning> {
     // Without a password, these are nodes that have left their swarm on purpose.
     let mesh = report.mesh.as_ref().filter(|mesh| mesh.password)?;

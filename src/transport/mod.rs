@@ -44,7 +44,7 @@ pub(crate) struct Config {
     pub(crate) port: u16,
     /// The VXLAN UDP port.
     pub(crate) vxlan_port: u16,
-    /// Which transports may carry frames.
+    /// The settings that decide which transports may carry frames.
     pub(crate) encryption: EncryptionSettings,
     /// The hosts that the VXLAN filter allowed when the daemon started.
     pub(crate) former_senders: BTreeSet<IpAddr>,

@@ -65,7 +65,7 @@ impl Flows {
         }
         terminal::print(&self.list(client).await?)?;
 
-        // Spoofed packets belong to no flow, but whoever looks for a missing one needs to know.
+        // Spoofed packets belong to no flow, but may explain why an expected flow is missing.
         let warnings: Vec<Warning> = client.policy(PolicyCommand::Violations).await?;
         for warning in warnings {
             eprintln!("weave: {warning}");

@@ -25,7 +25,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// error whose cause has just been removed.
 const LISTENER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The same for the tunnel, which the daemon retries every five seconds.
+/// Timeout for a tunnel that has failed to start. The daemon retries every five seconds.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Timeout for the default network after an error. The daemon's backoff is at most 10 s.

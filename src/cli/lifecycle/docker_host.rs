@@ -135,7 +135,7 @@ fn is_same_socket(a: &DockerSocket, b: &DockerSocket) -> bool {
     }
 }
 
-/// What accepts connections on a socket.
+/// The kind of process that listens on a socket.
 #[derive(Debug, PartialEq, Eq)]
 enum Listener {
     None,

@@ -13,7 +13,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a host that is alone waits for a peer that has not answered yet.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What a launch requires of the host's connections.
+/// The connectivity that the host must reach for a launch to succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expectation {
     /// The host may stay alone, unless its password is the reason.
@@ -98,7 +98,8 @@ impl Expectation {
     /// Checks the state at the end of the wait, given whether the host was connected before the launch.
     pub(super) fn check(self, progress: Progress, was_connected: bool) -> Result<(), NotJoined> {
         match self {
-            // Whichever host has admitted this one may be a removed one.
+            // With a replaced password, the peer that admitted this host may itself have been
+            // removed.
             _ if progress.is_replaced => Err(NotJoined::Replaced),
             // Members recognise only some replaced passwords, so any rejection is suspect.
             _ if progress.has_joined && progress.is_rejected && !was_connected => {

@@ -239,7 +239,7 @@ enum Method {
     RestartPlugin,
 }
 
-/// What the daemon says about itself before the launch. It is empty if the daemon does not respond.
+/// The daemon's state before the launch. Empty if the daemon does not respond.
 #[derive(Default)]
 struct Before {
     version: Option<String>,
@@ -578,7 +578,7 @@ impl<'a> Launcher<'a> {
 
     /// Starts or restarts the daemon as planned, and waits until it responds.
     async fn restart(&self, plan: &Plan) -> Result<(), CommandError> {
-        // From here on, the next launch completes this one if it is interrupted.
+        // Save the settings as pending, so that the next launch can complete an interrupted one.
         let pending = SavedSettings::pending(&plan.wanted, self.plugin.as_ref());
         self.store_settings(plan, &pending)?;
         let configured =

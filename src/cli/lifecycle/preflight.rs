@@ -22,7 +22,7 @@ pub(super) fn check_settings(
 ) -> Result<Settings, CommandError> {
     let (merged, rejected) = requested.clone().or(previous.clone()).load(paths);
 
-    // One setting can invalidate another, as a new range does a subnet outside it.
+    // One setting can invalidate another: a new range may exclude the default subnet, for example.
     let (_, already_rejected) = previous.load(paths);
     for Rejected {
         setting,

@@ -33,7 +33,7 @@ const TRUST: [(&str, &str); 3] = [
     ("WEAVE_PUBLISH_ADDRESSES", "none"),
 ];
 
-/// Describes what a host without its record does.
+/// The warning for a host whose saved settings are lost.
 pub(in crate::cli) const LOST: &str =
     "the settings of the last launch are lost, so this host trusts no subnet and publishes no port";
 

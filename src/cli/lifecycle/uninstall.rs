@@ -20,7 +20,7 @@ use crate::gateway::is_gateway_port;
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
 
-/// Where the systemd service is installed, according to docs/guides/install.md.
+/// The path of the systemd unit, according to docs/guides/install.md.
 const SERVICE_UNIT: &str = "/etc/systemd/system/weave.service";
 
 /// The reason to keep the state and the network devices.

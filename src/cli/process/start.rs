@@ -76,7 +76,7 @@ impl Plugin {
     }
 }
 
-/// Where the daemon's settings come from.
+/// The sources of the daemon's settings.
 #[derive(Debug)]
 struct Sources {
     args: Vec<String>,

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use super::probe::Response;
 
-/// What a trace expects for one address, before it sends a probe.
+/// The result that a trace expects for one address, before it sends a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Forecast {
-    /// Nothing stands in the way.
+    /// No check has found a reason for the connection to fail.
     Open,
     /// Policy denies the connection to every container behind the address.
     Denied,

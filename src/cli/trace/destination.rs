@@ -6,7 +6,7 @@ use std::str::FromStr;
 use crate::common::types::ParseError;
 use crate::policy::Traffic;
 
-/// A host and what to send to it.
+/// A destination host, with the protocol and port to probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Destination {
     pub host: String,

@@ -71,7 +71,7 @@ type Candidates<'a> = BTreeMap<String, Vec<&'a EndpointStatus>>;
 /// The addresses of a destination, each with its endpoint if the name has selected one.
 type Addresses<'a> = BTreeMap<IpAddr, Option<&'a EndpointStatus>>;
 
-/// Where the name of the destination leads.
+/// The result of resolving the destination's name.
 struct Resolution<'a> {
     addresses: Addresses<'a>,
     /// Whether the source fails to resolve the name, so that it cannot find these addresses itself.
@@ -172,7 +172,7 @@ impl<'a> Tracer<'a> {
         print_step(StepOutcome::Passed, "source", &text)
     }
 
-    /// Resolves a name as the source container would, or else as that of a container or service.
+    /// Resolves a name as the source container would, or else as a container or service name.
     async fn resolve(&self, host: &str) -> Result<Resolution<'a>, CommandError> {
         let found = |addresses| Resolution {
             addresses,
@@ -183,7 +183,7 @@ impl<'a> Tracer<'a> {
             return Ok(found([(address, None)].into()));
         }
 
-        // These are not names that the source would look up.
+        // `PROJECT/SERVICE` and container IDs are not DNS names, so skip the source's resolver.
         if host.contains('/') || self.is_container_id(host).await? {
             let addresses = self.look_up_container(host).await?;
             let text = format!("{host} has {}", list(addresses.keys()));
@@ -316,7 +316,7 @@ impl<'a> Tracer<'a> {
     async fn look_up_container(&self, name: &str) -> Result<Addresses<'a>, CommandError> {
         let mut candidates = self.candidates(name).await?;
 
-        // What shares a network with the source is more likely to be meant.
+        // Prefer the candidates that share a network with the source.
         let is_near = |endpoint: &&EndpointStatus| self.source_on(endpoint).is_some();
         if candidates.values().flatten().any(is_near) {
             candidates.retain(|_, endpoints| {
@@ -437,7 +437,7 @@ impl<'a> Tracer<'a> {
         namesakes
     }
 
-    /// Interprets a name as that of a container, as a service, or as an ID, in that order.
+    /// Interprets a name as a container name, as a service, or as an ID, in that order.
     async fn candidates(&self, name: &str) -> Result<Candidates<'a>, CommandError> {
         let mut candidates = Candidates::new();
 
@@ -752,7 +752,7 @@ impl<'a> Tracer<'a> {
             };
             print_step(outcome, "probe", &text)?;
 
-            // Only what leaves our networks passes the host's firewall.
+            // Only traffic that leaves our networks passes the host's firewall.
             if outcome == StepOutcome::Failed && !is_prohibited && !self.is_on_link(*address) {
                 print_firewall(*address)?;
             }
@@ -781,7 +781,7 @@ impl<'a> Tracer<'a> {
         own.flat_map(|segment| &segment.networks)
     }
 
-    /// Returns what the host of an endpoint reports of its service, if no container is ready there.
+    /// Returns the status of an endpoint's service on its host, if no container is ready there.
     async fn unready_service(
         &self,
         endpoint: &EndpointStatus,
@@ -875,7 +875,7 @@ fn describe_crashes(report: &Report, is_selected: impl Fn(&ServiceHealth) -> boo
     crashing
 }
 
-/// Returns whether `name` is that of `service`, with or without its project.
+/// Returns whether `name` refers to `service`, with or without its project.
 fn is_named(service: &str, name: &str) -> bool {
     service == name || service.rsplit('/').next() == Some(name)
 }

@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 /// How long to wait for a response to a datagram, and the interval between pings.
 const DATAGRAM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What came back from a probe.
+/// The response to a probe.
 #[derive(Debug)]
 pub(super) enum Response {
     /// The server replied after this time.

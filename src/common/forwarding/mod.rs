@@ -38,7 +38,7 @@ pub struct Forwarding {
     pub neighbours: Option<Neighbours>,
 }
 
-/// What is needed to send address resolution requests only to the owner of the address.
+/// The tables needed to send address resolution requests only to the owner of the address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Neighbours {
     /// The MAC address for each IP address that exactly one endpoint has, local or remote.

@@ -207,7 +207,7 @@ impl HostDatapath {
             .await
     }
 
-    /// Returns what the kernel has been unable to prune.
+    /// Returns the kernel limitations that have prevented pruning.
     pub fn pruning_limits(&self) -> PruningLimits {
         match &self.inner {
             Ok(inner) => inner.pruning_limits.lock().clone(),

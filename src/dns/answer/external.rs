@@ -31,7 +31,7 @@ pub(in crate::dns) struct ExternalQuery<'a> {
     transport: Transport,
 }
 
-/// What an upstream server has responded.
+/// An upstream server's response, prepared for the client.
 #[derive(Debug)]
 pub(in crate::dns) struct Relayed {
     /// The response for the client.
@@ -73,7 +73,7 @@ impl<'a> ExternalQuery<'a> {
     pub(in crate::dns) fn upstream_query(&self) -> Vec<u8> {
         let question = self.request.raw_question;
         let (name, rest) = question.split_at(question.len() - TYPE_AND_CLASS_LEN);
-        // The lengths of labels are below the code of `A`.
+        // Length bytes are at most 63, so lowercasing leaves them unchanged.
         [
             &QUERY_HEADER[..],
             &name.to_ascii_lowercase(),
@@ -140,7 +140,7 @@ mod tests {
         query
     }
 
-    /// Returns what the client gets if the server adds these records to its response.
+    /// Returns the response that the client gets if the server adds these records to its response.
     fn relay(transport: Transport, add: impl FnOnce(&mut Message)) -> (Message, Relayed) {
         let query = query("Api.Example.");
         let bytes = query.to_vec().unwrap();

@@ -186,7 +186,7 @@ impl Zone {
             }
         }
 
-        // Docker shuffles all addresses, so those of this host get no preference.
+        // Docker shuffles all addresses, so local addresses get no preference.
         scratch.addresses.clear();
         let addresses = addresses.into_iter().map(|address| (address, false));
         scratch.addresses.extend(addresses);

@@ -67,7 +67,7 @@ pub(crate) struct Interceptor {
     renewal: Arc<Notify>,
 }
 
-/// What the tasks of all sandboxes share.
+/// State shared by the tasks of all sandboxes.
 #[derive(Debug)]
 struct Context {
     shared: Arc<Shared>,

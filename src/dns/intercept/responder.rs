@@ -135,7 +135,7 @@ impl Responder<'_> {
         }
     }
 
-    /// Handles a datagram that must wait. Returns what [`send`](Self::send) does.
+    /// Handles a datagram that must wait. Returns the result of [`send`](Self::send).
     async fn finish_datagram(self, query: Vec<u8>, addresses: Addresses) -> bool {
         let mut scratch = Scratch::new(rand::random());
         let decision = self
@@ -270,7 +270,7 @@ impl Responder<'_> {
         decision
     }
 
-    /// Returns what weaveDNS makes of a query. Leaves any response in `scratch.out`.
+    /// Looks up a query in the weaveDNS zone. Leaves any response in `scratch.out`.
     fn ask_zone(
         self,
         query: &[u8],

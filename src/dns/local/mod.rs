@@ -128,7 +128,7 @@ impl Local {
             return Err(DnsError::NameTooLong(name));
         }
 
-        // A name without addresses of its own follows those of its container.
+        // A name without explicit addresses resolves to its container's current addresses.
         let follows_container = request.addresses.is_empty();
         if follows_container {
             let container = container.ok_or(DnsError::Incomplete)?;
@@ -212,7 +212,7 @@ impl Local {
 }
 
 impl AddedName {
-    /// Returns what remains of this entry without `addresses`. An empty set removes all of it.
+    /// Returns this entry with `addresses` removed. An empty set removes the whole entry.
     fn without_addresses(&self, addresses: &BTreeSet<IpAddr>) -> Option<Self> {
         if addresses.is_empty() {
             return None;

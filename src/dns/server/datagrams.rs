@@ -56,7 +56,7 @@ pub(super) fn start(
     sockets.into_iter().map(start).collect()
 }
 
-/// What the sockets of the `SO_REUSEPORT` group share.
+/// State shared by the sockets of the `SO_REUSEPORT` group.
 struct Group {
     /// The number of sockets before the one for floods.
     ordinary: u32,
@@ -124,7 +124,8 @@ impl DatagramThread {
 
 impl Drop for DatagramThread {
     fn drop(&mut self) {
-        // Waking the thread shuts the socket down for good. It ends with the process instead.
+        // Waking the thread would shut down the socket that the next daemon inherits. Let the
+        // thread end with the process instead.
         if self.socket.is_passed_on() {
             return;
         }

@@ -63,8 +63,7 @@ impl Table {
         }
     }
 
-    /// Replaces `addresses` with those for a [`tree_key`], each with a flag that is true if it is
-    /// local.
+    /// Fills `addresses` with the addresses of a [`tree_key`], each flagged if it is local.
     ///
     /// Returns whether the name, or a name below it, is visible to the client.
     pub(super) fn find(
@@ -173,7 +172,7 @@ impl Table {
         own.map_or(0, |(_, owner)| owner.entries)
     }
 
-    /// Returns the total number of entries, and the number of those that are not current.
+    /// Returns the total number of entries, and how many of them are not current.
     pub(super) fn count(&self) -> (usize, usize) {
         let mut total = 0;
         let mut unreachable = 0;

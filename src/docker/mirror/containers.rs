@@ -23,11 +23,11 @@ use crate::docker::engine::{self, ContainerDetail, EndpointSettings, Event};
 const DEFAULT_HEALTH_RETRIES: u32 = 3;
 
 /// How long a container that has received its stop signal may take to exit, beyond its own
-/// `--stop-timeout`. Docker's default is 10 seconds, and events do not tell that of `docker stop
-/// -t`.
+/// `--stop-timeout`. Docker's default is 10 seconds, and events do not report the timeout of
+/// `docker stop -t`.
 const STOP_MARGIN: Duration = Duration::from_secs(30);
 
-/// The same for a swarm task, whose grace period only the managers know.
+/// The stop margin for a swarm task, whose grace period only the managers know.
 const TASK_STOP_MARGIN: Duration = Duration::from_secs(600);
 
 /// A running container.
@@ -398,7 +398,8 @@ impl Containers {
             match (known, &listed) {
                 (Some(known), Some(listed)) if known.is_as_listed(listed) => {}
                 (Some(_), Some(_)) => to_inspect.push(id),
-                // They disagree on whether the container runs, and the list may be the older one.
+                // The list and the event disagree on whether the container runs, and the list may
+                // be older.
                 _ if follows_recent_event => to_inspect.push(id),
                 // No event contradicts the list.
                 _ => self.set(&id, listed),

@@ -25,7 +25,8 @@ use crate::ipam::{AddressSpace, Granted, Pool, ScopedSubnet};
 const ENDPOINT: Holder = Holder::Docker(AddressSpace::Local);
 const GATEWAY: Holder = Holder::Gateway(AddressSpace::Local);
 
-/// What unbound pools have allocated from shared subnets. The bindings are durable state.
+/// The addresses that unbound pools have allocated from shared subnets. The bindings are durable
+/// state.
 #[derive(Debug, Default)]
 pub(super) struct Bindings {
     /// The pool of each address that no endpoint has been created with yet.
@@ -116,7 +117,8 @@ impl Bindings {
         };
         cx.ledger.persist(Entry::Bind(serial, binding));
 
-        // These also stay reserved in the shared subnet, in case the binding is lost.
+        // The gateway and auxiliary addresses also stay reserved in the shared subnet, in case the
+        // binding is lost.
         for address in reserved {
             cx.ledger.hold(segment_key(cx, address, segment), &GATEWAY);
         }

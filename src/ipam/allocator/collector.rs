@@ -24,7 +24,7 @@ const OWN_NAMES: &str = "weave:";
 pub(super) struct Collector {
     /// Addresses released since the last snapshot was applied. The next one may still list them.
     released: BTreeSet<AddressKey>,
-    /// The same for pools.
+    /// Pools released since the last snapshot was applied.
     released_pools: BTreeSet<IpNet>,
 }
 

@@ -1,4 +1,4 @@
-//! What this peer knows about the others: their ring states, reachability and evictions.
+//! The ring states, reachability and evictions of the other peers.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};

@@ -151,7 +151,8 @@ fn other_ring(cx: &Context, members: &[&PeerRingState]) -> Option<String> {
         own_members.push(&peer_state.nickname);
     }
 
-    // The smaller ring is most likely that of a new host, which allocated before it met the others.
+    // The smaller ring most likely belongs to a new host, which allocated before it met the other
+    // hosts.
     let strays = match members.len().cmp(&own_members.len()) {
         Ordering::Less => theirs.clone(),
         Ordering::Greater => hosts(own_members),

@@ -14,7 +14,7 @@ use crate::ipam::state::{AddressKey, Entry};
 use crate::ipam::wire::{RangeQuery, Refusal};
 use crate::ipam::{AddressSpace, Granted, IpamError, Pool, Response, ScopedSubnet};
 
-/// What a request is waiting for.
+/// The resource or event that a request is waiting for.
 #[derive(Debug, Clone)]
 pub(super) enum RequestKind {
     /// Any address, from the first source that has a free one on this host.

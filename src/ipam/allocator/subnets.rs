@@ -30,12 +30,12 @@ const COLLISION_WINDOW: Duration = Duration::from_secs(2);
 /// requests, which may take a second.
 const CREATION_WINDOW: Duration = Duration::from_secs(5);
 
-/// Age at which a pool can no longer be that of a network which is yet to be created. Docker
-/// retries a call to a driver for 30 s.
+/// Age at which a pool can no longer belong to a network which is yet to be created. Docker retries
+/// a call to a driver for 30 s.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What Docker's requests have revealed about its networks. The assigned subnets themselves are
-/// durable state.
+/// The networks that Docker is creating, as inferred from its pool requests. The assigned subnets
+/// themselves are durable state.
 #[derive(Debug, Default)]
 pub(super) struct Subnets {
     /// Pools of the local networks that Docker is creating.

@@ -79,7 +79,7 @@ struct Attempt {
 }
 
 impl Attempt {
-    /// Returns whether a consenting peer has a newer ring state of the target than this one.
+    /// Returns whether a consenting peer has a newer ring state of the target than this peer has.
     fn is_behind(&self, cx: &Context) -> bool {
         cx.peers.view().revision(&self.target) < self.target_revision
     }

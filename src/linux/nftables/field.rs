@@ -76,7 +76,7 @@ impl Field {
     /// The destination that the packet's IPv4 connection had before any translation.
     pub const ORIGINAL_IPV4_DESTINATION: Self =
         Self::new(Expr::OriginalDestination(Family::Ipv4), KeyType::Ipv4);
-    /// The same for IPv6.
+    /// The destination that the packet's IPv6 connection had before any translation.
     pub const ORIGINAL_IPV6_DESTINATION: Self =
         Self::new(Expr::OriginalDestination(Family::Ipv6), KeyType::Ipv6);
     /// The packet's conntrack state, in host byte order: one bit each for invalid, established,

@@ -143,7 +143,7 @@ pub struct Element {
 pub struct Counter {
     /// The number of packets. A GSO super-packet counts as one.
     pub packets: u64,
-    /// Their total length in bytes, without the Ethernet header.
+    /// The packets' total length in bytes, without the Ethernet header.
     pub bytes: u64,
 }
 

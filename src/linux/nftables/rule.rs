@@ -27,7 +27,7 @@ pub struct Rule(Vec<Expr>);
 pub enum ConntrackStatus {
     /// The connection is established.
     Assured = 1 << 2,
-    /// Its destination is translated.
+    /// The connection's destination is translated.
     DestinationNat = 1 << 5,
 }
 

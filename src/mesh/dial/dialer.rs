@@ -611,7 +611,8 @@ impl Dialer {
 
         if let Some(candidate) = self.candidates.get_mut(&address) {
             candidate.is_refused = refusal.is_auth_failure();
-            // A host that has refused this one soon rate limits it, which must not hide the cause.
+            // A peer that refuses this host soon rate limits it too. Keep the original refusal as
+            // the cause.
             let was_refused = candidate
                 .refusal
                 .as_ref()

@@ -26,7 +26,7 @@ const MAX_REJECTED: usize = 256;
 /// How long a rejected peer is tracked.
 const REJECTION_RETENTION: Duration = Duration::from_secs(30);
 
-/// What to do about a session with a new neighbour.
+/// The decision on a session with a new neighbour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Admission {
     Accept,

@@ -46,7 +46,8 @@ pub(crate) async fn run(
     let mut found = Lookups::new();
     let mut failures = 0;
     loop {
-        // Report at once what needs no lookup: IP addresses, and names from the last round.
+        // Report at once the targets that need no lookup: IP addresses, and names from the last
+        // round.
         let sources = configured.borrow_and_update().clone();
         let names = names(&sources);
         found.retain(|name, _| names.contains(name));

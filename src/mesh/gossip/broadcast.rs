@@ -96,7 +96,8 @@ impl Context<'_> {
 pub(crate) struct Broadcast {
     own: PeerId,
     neighbours: BTreeMap<ConnId, Neighbour>,
-    /// The owners with changes that have not been pushed yet, and their position before those.
+    /// The owners with changes that have not been pushed yet, and their position before those
+    /// changes.
     changed: BTreeMap<PeerId, Position>,
     /// The owners in `changed` whose links changed.
     urgent: BTreeSet<PeerId>,

@@ -54,9 +54,9 @@ pub struct RotationId(pub [u8; 16]);
 pub struct RemovedHost {
     /// The host's identity, which is never admitted again.
     pub id: PeerId,
-    /// Its nickname at the time, or an empty string if that was unknown.
+    /// The host's nickname at the time, or an empty string if that was unknown.
     pub nickname: String,
-    /// Its addresses at the time.
+    /// The host's addresses at the time.
     pub addresses: Vec<SocketAddr>,
 }
 

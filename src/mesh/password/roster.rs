@@ -1,4 +1,4 @@
-//! Which peers belong to the mesh under the latest rotation of its password.
+//! Tracks which peers belong to the mesh under the latest rotation of its password.
 //!
 //! Every host publishes a [`Kind::ROTATION`] record with a proof that it has that rotation. The
 //! proof admits the records of a host that joined later and is therefore not listed, and it shows
@@ -20,7 +20,7 @@ use crate::mesh::{Key, Kind, codec};
 /// Format version of [`Kind::ROTATION`] records.
 const FORMAT: u8 = 1;
 
-/// The passwords, and what the peers have shown about theirs.
+/// The passwords, and each peer's progress in adopting the latest rotation.
 #[derive(Debug, Default)]
 pub(in crate::mesh) struct Roster {
     passwords: Passwords,
@@ -178,7 +178,7 @@ impl Roster {
         Some(info.encode())
     }
 
-    /// Drops what a forgotten peer has shown.
+    /// Drops the rotation status of a forgotten peer.
     pub(in crate::mesh) fn forget(&mut self, peer: PeerId) {
         self.up_to_date.remove(&peer);
         self.outdated_settings.remove(&peer);

@@ -41,7 +41,7 @@ pub(crate) struct HandshakeLimiter {
     half_open: BTreeMap<ConnId, IpAddr>,
     /// The time at which each source's bucket will be empty.
     empty_at: BTreeMap<IpAddr, Instant>,
-    /// The same for the shared bucket, which the handshakes in progress can overfill.
+    /// The time at which the shared bucket will be empty. Handshakes in progress can overfill it.
     shared_empty_at: Option<Instant>,
     /// The sources that have had a session. Peers behind NAT do not advertise theirs.
     authenticated: BTreeSet<IpAddr>,

@@ -220,7 +220,7 @@ impl Refusal {
     }
 }
 
-/// What a failed handshake costs its source address in the rate limiter.
+/// The cost that the rate limiter charges to the source address of a failed handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Penalty {
     /// No cost.

@@ -111,7 +111,7 @@ impl MeshState {
             if self.knows_running_instance(peer) {
                 return self.report_reachable(peer, now);
             }
-            // Its new records, or the link that confirms them, are on their way.
+            // The peer's new records, or the link that confirms them, are on their way.
             self.peers.mark_dirty(peer);
         }
 

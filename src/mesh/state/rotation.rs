@@ -264,7 +264,8 @@ impl MeshState {
             roster.handle_record(*peer, self.replica.get(*peer, &RotationInfo::key()));
         }
 
-        // Closing a session makes this host send on the others, where the keyring must come first.
+        // Send the keyring before closing any session, because a close triggers messages on the
+        // remaining sessions.
         for (conn, link) in self.sessions.iter() {
             if roster.admits(link.peer()) {
                 self.actions

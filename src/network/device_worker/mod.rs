@@ -39,7 +39,7 @@ struct State {
     busy: Option<Subject>,
 }
 
-/// What the worker does next.
+/// The worker's next step.
 enum Next {
     Run(Job),
     /// Sleep until a failed job is due for a retry, or a new one is added.

@@ -117,7 +117,7 @@ impl Forwarder {
         self.invalidate_macs(segment, [mac]);
     }
 
-    /// Marks what depends on a remote endpoint.
+    /// Marks the forwarding entries that depend on a remote endpoint as outdated.
     pub(super) fn invalidate_remote_endpoint(
         &mut self,
         segment: &SegmentId,

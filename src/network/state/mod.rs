@@ -711,7 +711,7 @@ impl NetworkState {
             self.handle_delete_endpoint(id);
         }
 
-        // Any other network without endpoints may just have been created for its first one.
+        // Any other network without endpoints may just have been created for its first endpoint.
         self.remove_unused_swarm_networks(|id| networks.contains(id));
     }
 
@@ -763,7 +763,8 @@ impl NetworkState {
                 self.handle_path_change(peer);
             }
             MeshEvent::Unreachable { peer } => {
-                // Its records stay, because its containers keep running while its daemon is down.
+                // The peer's records stay, because its containers keep running while its daemon is
+                // down.
                 if let Some(known) = self.peers.get_mut(peer) {
                     known.reachable = false;
                 }

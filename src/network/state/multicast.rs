@@ -144,7 +144,7 @@ pub(super) fn groups(
 
 /// Returns the groups that a peer needs on a segment.
 pub(super) fn needed_by<'a>(peer: &'a Peer, segment: &SegmentId) -> NeededGroups<'a> {
-    // Its containers may still be running and joining groups.
+    // An unreachable peer's containers may still be running and joining groups.
     if !peer.reachable {
         return Err(NeedsAllGroups::Unreachable);
     }

@@ -1,4 +1,4 @@
-//! What this host knows about the other peers: their records, and the path to each.
+//! The records of the other peers, and the path to each peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,7 @@ pub(super) struct Peer {
     pub(super) selected: Option<SelectedTransport>,
     /// Its records on all segments, with their presence.
     records: BTreeMap<Kind, (Records, Presence)>,
-    /// Its decoded records on the joined segments.
+    /// The peer's decoded records on the joined segments.
     pub(super) segments: BTreeMap<SegmentId, SegmentRecord>,
     pub(super) listeners: BTreeMap<SegmentId, Listeners>,
 }

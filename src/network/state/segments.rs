@@ -14,7 +14,7 @@ use crate::datapath::{DesiredState, SegmentSpec};
 use crate::mesh::Records;
 use crate::network::record::{Record, SegmentRecord};
 
-/// What the datapath has last been told about each local segment.
+/// The spec of each local segment, as last sent to the datapath.
 #[derive(Debug, Default)]
 pub(super) struct Segments {
     requested: BTreeMap<SegmentId, SegmentSpec>,

@@ -41,7 +41,7 @@ pub(super) struct Entry {
 pub enum Destination {
     /// A name, and the addresses that the container has got for it.
     Name(DnsName),
-    /// `*.NAME`: the same for the names below this one, at any depth.
+    /// `*.NAME`: all subdomains of a name, at any depth, and their resolved addresses.
     Below(DnsName),
     /// The addresses in a subnet.
     Subnet(IpNet),
@@ -86,7 +86,8 @@ impl Allowlist {
     pub fn opened_by(&self, name: &DnsName, reach: Reach) -> BTreeSet<AllowedPorts> {
         let mut opened = BTreeSet::new();
         for (destination, ports) in self.entries() {
-            // Others may control a name below a wildcard, and point it at the LAN (DNS rebinding).
+            // An attacker may control a name below a wildcard, and point it at the LAN (DNS
+            // rebinding).
             let is_trusted = match reach {
                 Reach::Public => true,
                 Reach::Private => matches!(destination, Destination::Name(_)),
@@ -175,7 +176,7 @@ fn decision(verdict: Verdict, reason: String) -> Decision {
     Decision { verdict, reason }
 }
 
-/// Checks that a name can be that of an external host. Returns what is expected instead.
+/// Checks that a name is valid for an external host. The error describes the expected form.
 fn check_name(name: &DnsName) -> Result<(), &'static str> {
     let mut labels = name.labels().rev();
     // No top-level domain is a number (RFC 3696, section 2).

@@ -1,4 +1,4 @@
-//! Tells public addresses from those that a name must not lead a container to.
+//! Classifies addresses as public, private or reserved, to limit which ones a DNS answer can open.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,7 +12,7 @@ const RESERVED: [IpNet; 13] = [
     ipv4([127, 0, 0, 0], 8),
     ipv4([169, 254, 0, 0], 16),
     ipv4([224, 0, 0, 0], 3),
-    // The same, and the addresses that embed one of IPv4 (RFC 4291 and RFC 6052).
+    // The IPv6 equivalents, and addresses that embed an IPv4 address (RFC 4291 and RFC 6052).
     ipv6([0, 0, 0], 8),
     ipv6([0xfe80, 0, 0], 10),
     ipv6([0xff00, 0, 0], 8),
@@ -42,7 +42,8 @@ const PRIVATE: [IpNet; 7] = [
 /// The prefix length of an IPv6 link (RFC 4291, section 2.5.1). An address from DHCPv6 has none.
 const IPV6_LINK_PREFIX: u8 = 64;
 
-/// Which entries of a list can open an address, besides `*` and those with the address itself.
+/// The class of an address, which decides the allowlist entries that can open it. `*` and entries
+/// that contain the address itself always can.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
     /// `internet`, wildcards and exact names.

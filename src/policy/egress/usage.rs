@@ -1,4 +1,4 @@
-//! What containers have used outside their networks, and the label that allows just that.
+//! The external destinations that containers have used, and the label that allows exactly these.
 
 use std::collections::BTreeSet;
 
@@ -8,25 +8,25 @@ use super::allowlist::{Allowlist, Destination, Entry};
 use crate::policy::rule::{MAX_ENTRIES, PortRange, Traffic};
 use crate::policy::workload::Identity;
 
-/// One fact about the containers of a service that has the label.
+/// One observed activity of a service with outbound policy.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Usage {
     /// The service, or the container if it belongs to none.
     pub client: Identity,
-    /// What it has done.
+    /// The observed activity.
     pub used: Use,
 }
 
 /// Something that the label of a container has allowed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Use {
-    /// It has run. A container without any other use gets a label too.
+    /// The container has run. A container without any other use gets a label too.
     Nothing,
-    /// Something that is no longer known.
+    /// Activity whose record has been lost.
     Lost,
-    /// It has looked up a name that exists.
+    /// The container has looked up a name that exists.
     Lookup(Destination),
-    /// It has sent packets to a name or an address.
+    /// The container has sent packets to a name or an address.
     Connection(Destination, Traffic),
 }
 

@@ -16,7 +16,8 @@ use crate::linux::nftables::{Field, KeyType, Rule, Verdict};
 /// 8 bytes long, so the 20 bytes of a TCP header take 24.
 const UDP_LEN: u16 = 8;
 const TCP_LEN: u16 = 24;
-/// For all other protocols. It covers an ICMPv6 error up to the ports of a quoted fragment.
+/// The minimum for all other protocols. It covers an ICMPv6 error up to the ports of a quoted
+/// fragment.
 const OTHER_LEN: u16 = 64;
 
 /// Lengths of the IPv4 header without options and with the most (RFC 791).

@@ -1,4 +1,4 @@
-//! Makes sure that the headers which the rules read are those which the receiver gets.
+//! Ensures that a sender cannot change a packet's headers after the rules have read them.
 //!
 //! A frame can refer to memory that its sender can still write to. The kernel copies the start of a
 //! frame before a rule changes it, so these rules store a byte of the frame back into it.

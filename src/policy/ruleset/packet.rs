@@ -1,4 +1,4 @@
-//! Where the rules find the fields of a packet.
+//! The locations of the packet fields that the rules match.
 
 use std::ops::RangeInclusive;
 

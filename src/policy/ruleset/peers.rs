@@ -98,7 +98,8 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    /// Matches if the peer's IP address is that of a pinned endpoint, or if it is not.
+    /// Matches if the peer's IP address belongs to a pinned endpoint. If `is_pinned` is false, the
+    /// match is inverted.
     pub(super) fn has_pinned_address(self, view: &View, is_pinned: bool) -> Rule {
         let key = [Field::number(self.tag), view.peer_address.clone()];
         let set = addresses(self.ip, true);

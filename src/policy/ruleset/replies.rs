@@ -24,10 +24,10 @@ use crate::policy::rule::Protocol;
 
 /// How long an established TCP connection may be idle. This is conntrack's default.
 pub(in crate::policy) const TCP_TIMEOUT: Duration = Duration::from_secs(5 * 24 * 3600);
-/// The same after the container has closed its side, and may still wait for a response.
+/// The idle timeout after the container has closed its side, and may still wait for a response.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The same before the handshake, and once the peer has closed or reset the connection. This is
-/// conntrack's default for `SYN_SENT` and `TIME_WAIT`.
+/// The idle timeout before the handshake, and once the peer has closed or reset the connection.
+/// This is conntrack's default for `SYN_SENT` and `TIME_WAIT`.
 const TRANSIENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long replies to a datagram pass after the last packet in either direction. RFC 4787 (REQ-5)
 /// recommends at least five minutes for a NAT.
@@ -68,7 +68,7 @@ pub(super) struct DynamicSet {
 enum Set {
     /// The container's TCP connections.
     Connections,
-    /// Those of them that the peer has closed.
+    /// The TCP connections that the peer has closed.
     Closing,
     /// The container's other requests.
     Datagrams,
@@ -84,12 +84,12 @@ enum Set {
     Contacted,
 }
 
-/// What identifies the peer in a key. See [`super::peers`].
+/// The fields that identify the peer in a key. See [`super::peers`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Binding {
-    /// Its IP and MAC address.
+    /// The peer's IP and MAC address.
     Pinned,
-    /// Its IP address alone, because a virtual router replies from another MAC address.
+    /// The peer's IP address alone, because a virtual router replies from another MAC address.
     Unpinned,
 }
 
@@ -97,7 +97,7 @@ enum Binding {
 #[derive(Debug)]
 struct Datagram {
     matches: Rule,
-    /// What stands for the container's port.
+    /// The field that serves as the container's port in a key.
     port: Field,
 }
 
@@ -529,7 +529,8 @@ fn listening_key(view: &View) -> Vec<Field> {
     vec![view.own_address.clone(), view.own_port.clone()]
 }
 
-/// It has no MAC address, so that it also covers the next holder of the client's address.
+/// Returns the key for a served client. The key has no MAC address, so that it also covers the next
+/// holder of the client's address.
 fn served_key(view: &View, port: &Field) -> Vec<Field> {
     vec![
         view.peer_address.clone(),

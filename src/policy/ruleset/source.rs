@@ -285,7 +285,7 @@ impl Check<'_> {
         }
 
         // The host forwards for its containers on other networks, which could otherwise use it to
-        // send from the free addresses of this one.
+        // send from the free addresses of this network.
         if port.is_host {
             for subnet in port.subnets.iter().filter(|subnet| ip.has(subnet.addr())) {
                 rules.push(not_own.clone().in_subnet(field, *subnet));
@@ -295,7 +295,7 @@ impl Check<'_> {
     }
 
     /// Matches an address that does not belong with the frame's MAC address, although one of the
-    /// two is that of a pinned endpoint.
+    /// two belongs to a pinned endpoint.
     fn not_owned(&self, ip: IpVersion, frames: &Rule, field: &Field) -> Vec<Rule> {
         let not_owned = frames
             .clone()

@@ -25,7 +25,8 @@ struct Side {
 }
 
 impl PolicyState {
-    /// Returns what a counter contributes to, or `None` if its port is unknown.
+    /// Returns the flow or violation that a counter contributes to, or `None` if its port is
+    /// unknown.
     pub(in crate::policy) fn attribute(&self, subject: &Subject) -> Option<Attribution> {
         match *subject {
             Subject::Flow {
@@ -87,7 +88,7 @@ impl PolicyState {
             sighting.allowed_subnets = party.allowed_subnets(traffic);
         }
 
-        // At the server's port, the set tells what the kernel has really done.
+        // At the server's port, the set gives the kernel's actual verdict.
         match set {
             FlowSet::Outbound => {}
             FlowSet::Inbound => sighting.key.verdict = Verdict::Allowed,

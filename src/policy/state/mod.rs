@@ -268,7 +268,8 @@ impl PolicyState {
 
     /// Returns this host's records of each kind.
     pub(super) fn records(&self) -> Vec<(Kind, Records)> {
-        // Which parties are needed depends on the other hosts, which keep the previous ones until then.
+        // The other hosts' records decide which parties to publish, so wait for the replay.
+        // Meanwhile, those hosts keep the previous daemon's records.
         if !self.is_replayed {
             return Vec::new();
         }

@@ -12,7 +12,7 @@ use crate::policy::rule::{Name, Rules, Source};
 use crate::policy::status::{PolicyStatus, Protected};
 use crate::policy::workload::{ALLOW, Labels};
 
-/// What warnings need to know about a segment.
+/// The details of a segment that policy warnings need.
 #[derive(Debug, Clone)]
 pub struct NetworkView {
     /// The segment.

@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// the allocator's grace period, a leaked address is reclaimed within 70 s.
 const IDLE_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What [`reconcile`] needs.
+/// The dependencies of [`reconcile`].
 #[derive(Debug)]
 pub(super) struct Dependencies {
     pub attachments: Attachments,

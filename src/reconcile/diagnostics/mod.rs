@@ -37,7 +37,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 
 const AT_ONCE: Grace = Grace::Checks(1);
 
-/// For problems that also appear briefly while a container starts or stops.
+/// The grace period for problems that also appear briefly while a container starts or stops.
 const SECOND_ROUND: Grace = Grace::Checks(2);
 
 /// Returns the problems of one kind. It may have no side effects.

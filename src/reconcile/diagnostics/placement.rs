@@ -10,7 +10,7 @@ use crate::health::Placement;
 /// The most services that a host publishes. Every other host stores a record for each.
 const MAX_SERVICES: usize = 256;
 
-/// How many of those may be single containers, of which a host can have thousands.
+/// How many of those services may be single containers, of which a host can have thousands.
 const MAX_SINGLE_CONTAINERS: usize = 16;
 
 /// Returns the local services by name.

@@ -19,7 +19,7 @@ use crate::network::PathFault;
 use crate::policy::Identity;
 use crate::reconcile::networks::connectivity::is_own;
 
-/// What is known about this host. Facts that are not known yet are empty.
+/// The observed state of this host. Facts that are not known yet are empty.
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
     /// This host.
@@ -73,7 +73,7 @@ pub(super) struct Labelled {
     pub container: Arc<Container>,
     /// The labels of its image, or `None` if that has been removed.
     pub image: Option<LabelMap>,
-    /// Its endpoints that have a gateway, with whether that has the default route.
+    /// The container's endpoints that have a gateway, each with whether it has the default route.
     pub routed: BTreeMap<EndpointId, bool>,
     /// Whether it is on one of our networks that is not internal.
     pub has_external_network: bool,

@@ -81,7 +81,7 @@ pub(super) async fn retire_nodes(docker: Mirror, mesh: Mesh, ipam: Ipam, store: 
     }
 }
 
-/// What to do about the removed node with this address.
+/// The action to take for the removed node with this address.
 #[derive(Debug, PartialEq, Eq)]
 enum Action {
     /// Take over the ranges of its peer.

@@ -21,7 +21,7 @@ const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The addresses of the configured peers whose names have been resolved.
 type Resolved = BTreeMap<String, BTreeSet<IpAddr>>;
 
-/// What [`sync_quorum`] needs.
+/// The dependencies of [`sync_quorum`].
 #[derive(Debug)]
 pub(super) struct Dependencies {
     pub docker: Mirror,

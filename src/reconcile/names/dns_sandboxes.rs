@@ -73,7 +73,7 @@ pub(super) async fn watch(
     }
 }
 
-/// What is known about the local containers and their networks.
+/// The latest state of the local containers and their networks.
 #[derive(Debug, Default)]
 struct State {
     joined: JoinedEndpoints,

@@ -149,7 +149,7 @@ async fn forgotten(
                     .collect();
                 endpoints.retain(|id, _| !known.contains(id.as_str()));
             }
-            // Its endpoints have gone with it.
+            // The network is gone, and so are its endpoints.
             Err(error) if error.is_not_found() => {
                 gone.insert(network);
             }

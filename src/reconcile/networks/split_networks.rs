@@ -21,7 +21,7 @@ const TOPIC: &str = "networks of the same name";
 /// This host's local networks with their records, by name.
 type LocalNetworks = BTreeMap<String, (Network, NetworkRecord)>;
 
-/// What [`watch`] needs.
+/// The dependencies of [`watch`].
 #[derive(Debug)]
 pub(super) struct Dependencies {
     pub docker: Mirror,

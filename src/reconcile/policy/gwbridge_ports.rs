@@ -50,7 +50,7 @@ struct Listed {
 /// The listed containers, by endpoint ID.
 type Listing = BTreeMap<String, Listed>;
 
-/// What [`watch`] needs.
+/// The dependencies of [`watch`].
 #[derive(Debug)]
 pub(super) struct Dependencies {
     pub docker: Mirror,

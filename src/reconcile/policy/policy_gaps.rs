@@ -12,7 +12,7 @@ use crate::docker::engine::Network;
 use crate::docker::mirror::Container;
 use crate::policy::{ALLOW, Gap, POLICY_LABELS};
 
-/// What the search needs to know about this host.
+/// The containers and networks of this host that are searched for policy gaps.
 #[derive(Debug)]
 pub(super) struct Host<'a> {
     pub containers: &'a [Arc<Container>],

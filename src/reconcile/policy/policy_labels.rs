@@ -37,7 +37,7 @@ struct Connection {
 /// The containers that have bridge ports, by ID.
 type Connections<'a> = BTreeMap<&'a str, Connection>;
 
-/// What [`sync`] needs.
+/// The dependencies of [`sync`].
 #[derive(Debug)]
 pub(super) struct Dependencies {
     pub attachments: Attachments,

@@ -69,7 +69,7 @@ pub(super) enum Action {
     ReportSilent(BTreeSet<PeerId>),
 }
 
-/// What is known and has been decided about one peer.
+/// One peer's addresses, probe results and selected transport.
 pub(super) struct Peer {
     nickname: String,
     /// The underlay address at which this host reaches the peer.

@@ -75,7 +75,7 @@ impl PathSelector {
 }
 
 impl Peer {
-    /// Forgets what the tunnel has found out. Returns the action that removes the peer from the
+    /// Forgets the tunnel's probe results. Returns the action that removes the peer from the
     /// tunnel, if it is there.
     fn leave_tunnel(&mut self, id: PeerId, now: Instant) -> Option<Action> {
         let paths = self.paths.take()?;

@@ -10,7 +10,7 @@ use crate::tunnel::packet::classifier::QueueId;
 /// Number of queues for which a lane keeps its capacity when it is empty.
 const IDLE_CAPACITY: usize = 256;
 
-/// Where a lane's items go, if that can be slower than the workers.
+/// The destination of a lane's items, for destinations that can be slower than the workers.
 pub(crate) trait Outlet: Clone {
     /// Returns a number that no other outlet has while this one exists.
     fn id(&self) -> i32;

@@ -122,7 +122,8 @@ impl<T> Queue<T> {
     /// Applies CoDel's control law (RFC 8289, section 3.3), which tolerates bursts but makes TCP
     /// give up a standing queue.
     fn should_drop(&mut self, quantum: usize, now: Instant) -> bool {
-        // What one turn clears is not a standing queue, however long it has waited for that turn.
+        // A backlog that one turn clears is not a standing queue, however long it has waited for
+        // that turn.
         let outlasts_turn = self.backlog > quantum && self.entries.len() > 1;
         let exceeds_target = self.backlog > TARGET_BACKLOG || self.delay(now) > TARGET_DELAY;
         if !outlasts_turn || !exceeds_target {

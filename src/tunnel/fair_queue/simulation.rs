@@ -39,7 +39,7 @@ struct LinkState {
     is_watched: bool,
 }
 
-/// What has left the links.
+/// The amount and delay of the traffic that the links have delivered.
 #[derive(Debug, Default)]
 struct Delivered {
     bulk_bytes: usize,

@@ -14,7 +14,7 @@ const LARGE_READ: usize = 10 * 1024;
 /// turn sends, but lets a burst be processed before it has left the CPU's cache.
 pub(super) const MIN_BYTES: usize = QUANTUM * 5 / 3;
 
-/// What is left of one batch.
+/// The reads and bytes that remain in one batch.
 #[derive(Debug)]
 pub(super) struct Budget {
     reads: usize,

@@ -30,7 +30,7 @@ struct State {
     stopped: bool,
 }
 
-/// What a worker must do before it requests its next turn.
+/// The step that a worker must take before it requests its next turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Next {
     /// Read pending input without blocking.

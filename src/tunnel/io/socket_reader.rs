@@ -38,7 +38,7 @@ pub(crate) struct SocketReader {
     state: State,
 }
 
-/// What the reader keeps between messages.
+/// The state that the reader keeps between messages.
 struct State {
     me: PeerId,
     classifier: Classifier,

@@ -72,7 +72,8 @@ impl Classifier {
 fn fragment_identification(frame: &[u8], layout: &Layout) -> Option<u16> {
     match layout.version {
         Version::V4 => word(frame, layout.l3 + ipv4::IDENTIFICATION),
-        // It is the last field of the fragment header, which precedes the transport header.
+        // The identification is the last field of the fragment header, which precedes the transport
+        // header.
         Version::V6 => word(frame, layout.l4 - 2),
     }
 }

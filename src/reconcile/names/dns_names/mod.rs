@@ -50,8 +50,8 @@ pub(super) async fn watch(
     let deadline = Instant::now() + INSPECTION_TIMEOUT;
     let mut is_publishing = false;
     loop {
-        // An endpoint joins and gets its outside address before Docker reports it, so those are
-        // read afterwards.
+        // An endpoint joins and gets its outside address before Docker reports it, so read Docker's
+        // changes first.
         let changes = docker.take_changes();
         let ours = networks.endpoints_by_network().into_keys();
         names.handle_networks(ours.map(|id| id.to_string()).collect());
@@ -196,7 +196,7 @@ impl Names {
         changes
     }
 
-    /// Marks a container for publication, and asks for what the container list omits about it.
+    /// Marks a container for publication, and queries the details that the container list omits.
     fn mark_changed(&mut self, id: String) {
         if let Some(container) = self.containers.get(&id)
             && self.is_ours(&id, container)

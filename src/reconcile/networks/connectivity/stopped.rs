@@ -217,7 +217,8 @@ impl Dangling<'_> {
     }
 }
 
-/// Returns whether the daemon creates the network of this name, and nobody else has done so.
+/// Returns whether the daemon creates the network of this name, and no foreign network has taken
+/// the name.
 fn is_repairable(deps: &Dependencies, name: &str, networks: &[Network]) -> bool {
     let is_ours =
         |network: &Network| network.scope != "swarm" && is_own(network, deps.plugin.as_deref());
