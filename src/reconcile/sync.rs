@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use std::collections::BTreeSet;
-
 use super::service_tasks::tasks;
 use crate::attach::Attachments;
 use crate::config::PeerAddress;
