@@ -292,6 +292,14 @@ impl Executor {
         for owner in ipam.subnets.into_iter().flat_map(|status| status.peers) {
             if listed.insert(owner.peer) {
                 candidates.push(Candidate::without_records(owner.peer, owner.nickname));
+                continue;
+            }
+
+            // Only the ring remembers the name of a peer that has been offline since this boot.
+            for Candidate { peer, .. } in &mut candidates {
+                if peer.id == owner.peer && peer.nickname.is_empty() {
+                    peer.nickname.clone_from(&owner.nickname);
+                }
             }
         }
         candidates
