@@ -62,7 +62,7 @@ const DEFAULT_MTU: u16 = 1500;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How long the sockets of the previous daemon wait for their users, once all subsystems exist.
-/// Those in containers are taken last, and their queries have timed out by then.
+/// Sockets in containers are taken last, and their queries have timed out by then.
 const INHERITANCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The action that follows the daemon's shutdown.

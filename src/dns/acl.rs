@@ -88,7 +88,8 @@ impl Acl {
                 None if DOCKER_BRIDGES.contains(&&*name) || name == UPLINK_BRIDGE => {
                     Behind::Containers
                 }
-                // A user-defined network may be internal until it is reported.
+                // Treat an unknown Docker bridge as possibly internal until Docker reports its
+                // network.
                 None if is_docker_bridge(&name) || is_exposed(&name) => continue,
                 None => Behind::Others,
             };

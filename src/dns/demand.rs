@@ -77,7 +77,7 @@ impl Demand {
         }
 
         if has_clients == Some(true) {
-            // The first client is the one that was announced.
+            // The first client fulfils the pending request for the server.
             if self.used_until.is_none() {
                 self.requested_until = None;
             }

@@ -133,7 +133,7 @@ pub struct DnsConfig {
     pub ttl: u32,
     /// Whether to run the server, besides intercepting queries.
     pub has_server: bool,
-    /// Whether it runs only while a container needs it.
+    /// Whether the server runs only while a container needs it.
     pub is_on_demand: bool,
     /// The server's address. Defaults to port 53 on Docker's bridge.
     pub listen: Option<SocketAddr>,

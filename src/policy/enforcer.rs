@@ -286,7 +286,8 @@ impl Enforcer {
     }
 
     /// Records the addresses that the container of each local endpoint has been given on any
-    /// network. Packets from those are dropped like any spoofed ones, but raise no warning.
+    /// network. Packets from these addresses are dropped like any spoofed packets, but raise no
+    /// warning.
     pub fn set_assigned_addresses(&self, addresses: BTreeMap<EndpointId, Vec<IpNet>>) {
         self.0
             .change(|state, _| state.handle_assigned_addresses(addresses));
@@ -370,7 +371,7 @@ impl Enforcer {
         let mut survey = Survey::default();
         survey.add(&nickname(self.0.me), self.findings().await);
 
-        // An unreachable host is missed only if it has protected containers.
+        // An unreachable host is reported as silent only if it has protected containers.
         let enforcing = self.0.state.lock().enforcing_hosts();
         for host in responsive.union(&enforcing) {
             match responses.remove(host) {

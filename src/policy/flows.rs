@@ -173,8 +173,8 @@ impl FlowLog {
 
     /// Adds the current contents of a set, and returns the keys to delete from it.
     ///
-    /// `attribute` returns `None` if the counter's port no longer exists, and otherwise what it
-    /// currently stands for. The sets of one pass should have the same `now`.
+    /// `attribute` returns `None` if the counter's port no longer exists, and otherwise the
+    /// counter's current attribution. The sets of one pass should have the same `now`.
     pub(super) fn handle_counters(
         &mut self,
         set: CounterSet,
@@ -297,7 +297,7 @@ impl FlowLog {
 
         for Record { sighting, .. } in self.flows.values() {
             let key = &sighting.key;
-            // There is nothing to put a label on.
+            // A server that is known only by its address has no container to label.
             if key.server.subnet().is_some() {
                 continue;
             }
@@ -322,7 +322,7 @@ impl FlowLog {
 
         let mut violations = Vec::new();
         for owner in current {
-            // A series must exist before its first increase, or Prometheus misses that.
+            // A series must exist before its first increase, or Prometheus misses the increase.
             let mut packets = BTreeMap::from(Reason::ALL.map(|reason| (reason, 0)));
             if let Some(counted) = self.violations.get(&owner) {
                 packets.extend(counted);
@@ -465,7 +465,8 @@ impl FlowLog {
         }
         debug!(excess, is_denied, "evicting flows from the full log");
 
-        // A sender that is not a known endpoint can choose any address, so all count as one.
+        // A sender that is not a known endpoint can choose any address, so all such senders count
+        // as one client.
         let mut by_client = BTreeMap::<_, Vec<_>>::new();
         for (id, record) in flows {
             let client = id.client.subnet().is_none().then_some(&id.client);

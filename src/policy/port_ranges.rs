@@ -71,7 +71,7 @@ impl Guess {
     fn add_ephemeral(&mut self, ports: &[u16], has_control_flow: bool) {
         let (observed, highest) = match *ports {
             [] => return,
-            // Some services have a fixed port up here, such as gRPC's 50051.
+            // Some services have a fixed port in the ephemeral range, such as gRPC's 50051.
             [port] if !has_control_flow => {
                 self.ranges.push(port..=port);
                 self.notes.push(format!(

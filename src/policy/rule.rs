@@ -405,7 +405,7 @@ impl fmt::Display for PortRange {
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A party that is known only by its address has that as its name.
+        // A party that is known only by its address uses the address as its name.
         let is_address = matches!(self, Self::Plain(name) if name.parse::<IpAddr>().is_ok());
         if self.likely_mistake().is_some() && !is_address {
             f.write_str("/")?;

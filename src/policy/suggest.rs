@@ -196,7 +196,7 @@ impl Label {
         joints.sort_unstable();
         let joints: BTreeSet<_> = joints.iter().take(excess).map(|joint| joint.1).collect();
 
-        // From the end, so that a removal does not move the remaining joints.
+        // Merge from the end, so that removals do not shift the remaining indexes.
         for &index in joints.iter().rev() {
             let next = entries.remove(index + 1);
             if let (Some(range), Some(next)) = (&mut entries[index].ports, next.ports) {
@@ -287,7 +287,7 @@ fn to_yaml(service: &Identity, key: &str, value: &impl Display, notes: &[String]
     };
 
     for note in notes {
-        // Names come from labels, and must not end the comment.
+        // Escape the note, because a newline in a name from a label would end the YAML comment.
         text += &format!("{comment} {}\n", note.escape_debug());
     }
     text

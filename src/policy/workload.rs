@@ -290,8 +290,8 @@ impl fmt::Display for Identity {
 
 /// Returns a container's project and service.
 ///
-/// An orchestrator overrides all of its labels, even if the image has the same values. One that
-/// is not inherited therefore vouches for the others.
+/// An orchestrator overrides all of its labels, even if the image has the same values. One label
+/// that is not inherited therefore vouches for the orchestrator's other labels.
 fn service_of(labels: ContainerLabels<'_>) -> Option<(Option<&str>, &str)> {
     if labels.own(SWARM_TASK).is_some()
         && let Some(full_name) = labels.any(SWARM_SERVICE)

@@ -44,7 +44,7 @@ struct Task {
     backend: Backend,
 }
 
-/// The decoded records of one peer, which may be this host.
+/// The services and tasks advertised by one peer, which may be this host.
 #[derive(Debug, Default)]
 struct Peer {
     /// Whether the peer is a manager, and the presence of its service records.

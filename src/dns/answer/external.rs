@@ -86,7 +86,8 @@ impl<'a> ExternalQuery<'a> {
     /// Turns the response to [`upstream_query`](Self::upstream_query) into one for the client.
     /// Returns `None` if it is malformed or reports a failure.
     pub(in crate::dns) fn relay(&self, upstream: &[u8]) -> Option<Relayed> {
-        // The records can point into the question, which must therefore keep its length.
+        // Compression pointers in the records use absolute offsets, so the question must keep its
+        // length.
         if question_of(upstream)?.len() != self.request.raw_question.len() {
             return None;
         }

@@ -114,7 +114,7 @@ impl Zone {
             return Interception::Reply(kind, QueryOutcome::Found);
         }
 
-        // A name in the domain gets the same response as from the server.
+        // A name in the weaveDNS domain gets the same response as from the host's weaveDNS server.
         let client = Client::Sandbox(sandbox);
         if lookup == Some(Lookup::Name)
             && self
@@ -164,7 +164,8 @@ impl Zone {
             return Interception::Pass(kind);
         };
 
-        // Anybody can choose an alias with dots, so it must not replace a name on another network.
+        // Try `NAME.NETWORK` first. Any container can choose an alias with dots, and must not be
+        // able to shadow a name on another network.
         let mut is_contested = sandbox.other_names.may_contain(&name);
         let mut addresses = self.search_qualified(&name, sandbox);
         if addresses.is_empty() {
@@ -218,7 +219,8 @@ impl Zone {
     fn search_unqualified(&self, name: &str, sandbox: &Sandbox) -> Vec<IpAddr> {
         let addresses = self.search(name, sandbox.networks.iter());
 
-        // The names of `weave dns-add` are on no segment. They must not hide external ones.
+        // The names of `weave dns-add` belong to no segment. Match them only for a single label, so
+        // that they cannot shadow external names.
         if !addresses.is_empty() || name.contains('.') {
             return addresses;
         }
@@ -323,8 +325,8 @@ impl Zone {
         name.below(&self.domain)
     }
 
-    /// Appends a response with `pointer`, or else with the addresses in `scratch`. Like those of
-    /// Docker, it is not authoritative and has no OPT record.
+    /// Appends a response with `pointer`, or else with the addresses in `scratch`. Like Docker's
+    /// responses, it is not authoritative and has no OPT record.
     fn write_like_docker(
         &self,
         request: &Request<'_>,

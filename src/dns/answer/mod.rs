@@ -162,8 +162,8 @@ impl Zone {
             return Decision::Ignore;
         }
 
-        // An external address gets no response, not even an error. It may yet turn out to be that
-        // of a container that Docker has not reported.
+        // An external address gets no response, not even an error. The query waits, because the
+        // address may belong to a container that Docker has not reported.
         if origin == Origin::Foreign {
             return Decision::Wait;
         }
@@ -178,7 +178,7 @@ impl Zone {
             return Decision::Forward(kind);
         };
 
-        // External names are the same for all containers, but ours depend on who is asking.
+        // External names are the same for all containers, but weaveDNS names depend on the client.
         let Origin::Known(client) = origin else {
             return Decision::Wait;
         };
@@ -212,7 +212,7 @@ impl Zone {
 
         if question.query_type == RecordType::PTR && key.starts_with("arpa.") {
             let net = question.name.parse_arpa_name().ok()?;
-            // A shorter name stands for a whole subnet.
+            // A reverse name with fewer labels denotes a subnet, not an address.
             if net.prefix_len() != net.max_prefix_len() {
                 return None;
             }

@@ -1,8 +1,8 @@
 //! Resolves the remaining names of a container with outbound policy, for which Docker forwards none.
 //!
-//! The container controls everything in its namespace, including what seems to come from Docker's
-//! server. Only the response to a new query from the host therefore opens an address. Docker's
-//! response decides no more than whether a query is left to Docker.
+//! The container controls everything in its namespace, including packets that seem to come from
+//! Docker's server. Only the response to a new query from the host therefore opens an address.
+//! Docker's response decides no more than whether a query is left to Docker.
 
 use hickory_proto::op::ResponseCode;
 use tracing::{debug, trace};
@@ -16,7 +16,7 @@ use crate::resolver::message::{Record, answers, response_code};
 
 /// Returns the response to a query, or `None` if the name is one of Docker's.
 ///
-/// `docker_may_know` tells whether a listed name may also be that of a container or a service.
+/// `docker_may_know` tells whether a listed name may also belong to a container or a service.
 /// `probe` returns Docker's response to an A query for the name, if there is one in time.
 pub(super) async fn resolve(
     container: &dyn ContainerPolicy,

@@ -223,7 +223,7 @@ impl Context {
             switch: &switch,
         };
         let serve = async {
-            // The queries wait in the sockets meanwhile.
+            // Wait until the zone is restored. Meanwhile, queries queue in the inherited sockets.
             if redirect.is_inherited() {
                 let deadline = self.started + RESTORE_TIMEOUT;
                 let _ = timeout_at(deadline, responder.wait_until(Zone::is_restored_for)).await;
@@ -232,7 +232,8 @@ impl Context {
         };
 
         tokio::select! {
-            // Docker's own packets may pass, so releasing the lease restores its names.
+            // The container's firewall blocks our packets, but may accept Docker's. Releasing the
+            // lease returns the queries to Docker.
             () = serve => Err(RedirectError::Firewall),
             () = self.renew_lease(&redirect) => Ok(()),
         }

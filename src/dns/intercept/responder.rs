@@ -41,7 +41,8 @@ const MAX_CONNECTIONS: usize = 64;
 /// How long a query waits for Docker to report its container. That takes tens of milliseconds.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Timeout for a probe. Docker answers its own names within milliseconds, and forwards the others.
+/// Timeout for a probe. Docker answers its own names within milliseconds, and forwards all other
+/// queries.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for a query to Docker over TCP. Docker gives each of up to three servers 4 s.
@@ -130,7 +131,7 @@ impl Responder<'_> {
                 pending.push(self.finish_datagram(query.to_vec(), addresses));
             }
 
-            // Containers take turns after every query.
+            // Yield after every query, so that one container cannot starve the others.
             yield_now().await;
         }
     }
@@ -245,7 +246,7 @@ impl Responder<'_> {
         transport: Transport,
         scratch: &mut Scratch,
     ) -> Interception {
-        // The need for a probe ends if the container is reported in time.
+        // Wait briefly for Docker to report the container, which can make the probe unnecessary.
         if self.ask_zone(query, transport, None, scratch) == Interception::Probe {
             let _ = timeout(REPORT_TIMEOUT, self.wait_until(Zone::knows_container_of)).await;
         }

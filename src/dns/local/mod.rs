@@ -222,7 +222,8 @@ impl AddedName {
         rest.addresses
             .retain(|address| !addresses.contains(address));
 
-        // An entry that lost its last address would start to follow its container.
+        // Remove an entry that loses its last address, or it would resolve to its container's
+        // addresses.
         if rest.addresses.is_empty() && !self.addresses.is_empty() {
             return None;
         }

@@ -222,7 +222,8 @@ impl Datagrams {
         let batch = self.buffers.entries(count);
         let sources = batch.map(|(received, _)| received.from.ip()).collect();
 
-        // The lock is held until the kernel has the result, which is therefore the latest.
+        // Hold the lock while updating the kernel, so that an older list cannot replace a newer
+        // one.
         let mut flooders = self.group.flooders.lock();
         if let Some(clients) = flooders.handle_backlog(sources, Instant::now()) {
             let result = steering::set_apart(&*self.socket, self.group.ordinary, &clients);

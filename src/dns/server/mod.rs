@@ -143,7 +143,7 @@ async fn serve_connection(mut stream: TcpStream, from: Source, shared: &Shared) 
         };
         timeout(IDLE_TIMEOUT, write_message(&mut stream, &reply)).await??;
 
-        // Connections take turns after every query.
+        // Yield after every query, so that one connection cannot starve the others.
         yield_now().await;
     }
 }

@@ -112,8 +112,8 @@ impl Allowlist {
         )
     }
 
-    /// Decides on a connection to `address`, at which answers have `opened` these ports. `name` is
-    /// what the address has been found under.
+    /// Decides on a connection to `address`, which was resolved from `name`. `opened` lists the
+    /// ports that DNS answers have opened at that address.
     pub fn decide(
         &self,
         name: Option<&DnsName>,

@@ -13,7 +13,7 @@ use crate::policy::counters::{CounterSet, FlowSet, Reason, TOTALS};
 #[derive(Debug, Clone, Copy)]
 struct Frames {
     direction: Direction,
-    /// Whether they are from or to the network's gateway.
+    /// Whether the frames are from or to the network's gateway.
     via_gateway: bool,
 }
 
@@ -149,7 +149,7 @@ fn count_with_ports(ip: IpVersion, frames: Frames) -> Vec<Rule> {
         );
     }
 
-    // A flow that is older than its counter has no first packet, so the ports decide.
+    // If counting starts in the middle of a flow, infer its direction from the port numbers.
     let to_client = ip
         .packets()
         .within(

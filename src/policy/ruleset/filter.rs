@@ -67,7 +67,7 @@ pub(super) fn add_chains(chains: &mut Chains, name: &str, port: &PortRules) -> V
         }
     }
 
-    // The addresses in it have been validated.
+    // Accept ARP, whose addresses the source check has already validated.
     rules.push(Rule::new().ether_type(libc::ETH_P_ARP).accept());
     rules.push(Rule::new().goto(&denied));
     rules
@@ -76,8 +76,9 @@ pub(super) fn add_chains(chains: &mut Chains, name: &str, port: &PortRules) -> V
 impl IpFilter<'_> {
     /// Matches the packets that are addressed to the container.
     ///
-    /// Containers inherit `ip_forward` from the host, and Linux accepts the addresses of all its
-    /// interfaces on each. A grant must not reach those.
+    /// Containers inherit `ip_forward` from the host, and Linux accepts the addresses of all
+    /// interfaces on any interface. A grant must not reach forwarded destinations or the addresses
+    /// of other interfaces.
     fn destinations(&self) -> Vec<Rule> {
         let ip = self.ip;
         let destination = ip.destination();
@@ -157,7 +158,8 @@ impl IpFilter<'_> {
             rules.push(ip.icmp_types(types).jump(errors));
         }
 
-        // Without a fragment header, so that it cannot occupy the reassembly queue.
+        // Accept neighbour discovery only without a fragment header, so that it cannot occupy the
+        // reassembly queue.
         if ip == V6 {
             let discovery = ip.icmp_types(&(NEIGHBOUR_SOLICITATION..=NEIGHBOUR_ADVERTISEMENT));
             rules.push(

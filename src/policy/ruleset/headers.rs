@@ -132,8 +132,9 @@ fn copy_ip(malformed: &str) -> Vec<Rule> {
         rules.push(Rule::new().store_back(&byte).then(Verdict::Return));
     }
 
-    // Newer kernels refuse all of these for a later fragment, of which the rules read no more than
-    // the IP header. The newest also refuse to store into a fragment header, which then stays shared.
+    // Newer kernels refuse all of these stores for a later fragment, of which the rules read no
+    // more than the IP header. The newest also refuse to store into a fragment header, which then
+    // stays shared.
     rules.push(V6.packets().store_back(&END_OF_FRAGMENT_HEADER));
     for ip in IpVersion::BOTH {
         let copied = ip.packets().store_back(&ip.destination());

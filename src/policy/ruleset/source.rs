@@ -46,7 +46,7 @@ const NEIGHBOUR_MESSAGE_LEN: u16 = 32;
 /// RFC 3810), and router and neighbour solicitations (RFC 4861).
 const TYPES_WITHOUT_SOURCE: [u8; 5] = [131, 132, 143, 133, NEIGHBOUR_SOLICITATION];
 
-/// The check of the frames that a local container sends, or of those that it receives.
+/// The source check for one direction of a local container's port.
 struct Check<'a> {
     port: &'a PortRules,
     direction: Direction,
@@ -187,7 +187,8 @@ impl Check<'_> {
         let advertisement = V6.icmp_type(NEIGHBOUR_ADVERTISEMENT);
         let mut rules = self.foreign_address(V6, &advertisement, &NEIGHBOUR_TARGET);
 
-        // Duplicate address detection makes a container that is starting give up the target.
+        // A forged duplicate address detection probe would make a starting container give up its
+        // address.
         let detection = without_source().and(&V6.icmp_type(NEIGHBOUR_SOLICITATION));
         rules.extend(self.foreign_address(V6, &detection, &NEIGHBOUR_TARGET));
 

@@ -1,4 +1,4 @@
-//! Reports the protected containers, and where a policy is not what the user asked for.
+//! Reports the protected containers, and warns about policies that may not work as intended.
 
 use std::collections::{BTreeMap, BTreeSet};
 
