@@ -79,6 +79,12 @@ def crates(target):
     for line in tree.splitlines():
         depth, name, version = line.split()[:3]
         key = name, version.removeprefix("v")
+        del ancestors[int(depth) :]
+        # The workspace's other crates are part of the project.
+        if ancestors and manifests[key]["source"] is None:
+            ancestors.append(ancestors[0])
+            continue
+
         if key not in packages:
             crate = manifests[key]
             # Old manifests write "MIT/Apache-2.0".
@@ -86,7 +92,6 @@ def crates(target):
             texts = licence_texts(crate, licence) if ancestors else []
             purl = PackageURL("cargo", name=name, version=crate["version"])
             packages[key] = Package(purl, licence, texts, crate["repository"], checksums[key])
-        del ancestors[int(depth) :]
         if ancestors:
             ancestors[-1].dependencies.add(packages[key].purl)
         ancestors.append(packages[key])
