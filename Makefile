@@ -9,6 +9,10 @@ LAB_SH := tests/lab/lab.sh
 PART := tests/part.sh
 # Runs each argument, a list of targets, in a make of its own, all at the same time.
 PARALLEL := tests/parallel.sh
+# The same, but one after another, and keeps the results in target/results/.
+RECORD := tests/record.sh
+# What upgrade-test starts from: the latest release, or an earlier commit until there is one.
+PREVIOUS_RELEASE := ec9eb899
 # The Cargo profile of the tests, and of the plugin in the targets that share their build.
 TEST_PROFILE = $(or $(PROFILE),dev)
 # Tests that need root are marked as ignored, and so are those that only run by hand.
@@ -30,7 +34,7 @@ ifneq ($(findstring command line,$(foreach name,$(DAEMON_SETTINGS),$(origin $(na
 $(error make takes no settings. After `make install`, run: WEAVE_PASSWORD='...' weave launch PEER...)
 endif
 
-.PHONY: help root deps demo-deps kernel-deps release-deps test-deps plugin install uninstall release push quick check findings-index verification-page unit-tests integration-tests engines lab-test own-engine-test test test-all page-test upgrade-test kernel-test vm-test chaos-test chaos-self-check release-check bench fuzz lab lab-down demo
+.PHONY: help root deps demo-deps kernel-deps release-deps test-deps long-deps plugin install uninstall release push quick check findings-index unit-tests integration-tests engines lab-test own-engine-test test test-all page-test upgrade-test kernel-test vm-test chaos-test chaos-fresh chaos-self-check release-check minor-release-check bench fuzz lab lab-down demo
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
@@ -53,6 +57,9 @@ release-deps: ## also install the tools that make release needs
 
 test-deps: ## also install test dependencies
 	@$(PART) dependencies rootfs-build/deps.sh tests
+
+long-deps: test-deps ## also install the dependencies of the checks that the gate leaves out
+	@rootfs-build/deps.sh long
 
 plugin: ## build the static binary and the bundle in plugin/ (PROFILE=dev skips optimisation)
 	@$(PART) 'build of the plugin' rootfs-build/build.sh
@@ -85,16 +92,12 @@ check: ## check formatting, lints, documentation, dependencies and workflows
 	@$(PART) clippy nice cargo clippy --locked --all-targets -- -D warnings
 	@$(PART) documentation env RUSTDOCFLAGS="-D warnings" nice cargo doc --locked --no-deps
 	@$(PART) 'index of findings' sh -c 'tests/findings_index.sh | diff findings/README.md - || { echo "run: make findings-index"; exit 1; }'
-	@$(PART) 'verification page' python3 -m tests.release_check --check-page
 	@hash cargo-deny actionlint || { echo "run: make test-deps" >&2; exit 1; }
 	@$(PART) 'licences, bans and sources of dependencies' tests/dependencies.sh
 	@$(PART) workflows actionlint .github/workflows/*.yml
 
 findings-index: ## regenerate findings/README.md
 	tests/findings_index.sh >findings/README.md
-
-verification-page: ## regenerate docs/development/verification.md, which marks the results for older source
-	python3 -m tests.release_check --render
 
 unit-tests:
 	@$(PART) 'unit tests' $(call RUN_TESTS,$(UNIT_TESTS))
@@ -131,6 +134,7 @@ test-all: root test-deps ## what CI runs: make test with full simulations, the o
 page-test: ## render the status page in Chromium; screenshots go to target/page
 	cargo test --locked --lib status::tests -- --include-ignored --nocapture
 
+upgrade-test: export FROM ?= $(PREVIOUS_RELEASE)
 upgrade-test: $(if $(BUNDLE),,plugin) ## upgrade three hosts one at a time under traffic (as root; FROM=git ref, or FROM_BINARY=its static binary)
 	tests/lab/upgrade.sh
 
@@ -148,12 +152,24 @@ vm-test: ## test the plugin on stock Debian machines in qemu, amd64 and arm64 to
 chaos-test: $(if $(BUNDLE),,plugin) ## random operations and faults on four engines (as root; SEED=1 MINUTES=15 MODE=standalone|swarm ENGINE=20.10|26|28)
 	python3 -m tests.chaos $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(MODE),--mode $(MODE))
 
+# Exit code 3 means that Docker itself broke, which says nothing about the plugin.
+chaos-fresh: $(if $(BUNDLE),,plugin) ## chaos-test with a random seed, and up to two more if a run is inconclusive
+	@for attempt in 1 2 3; do \
+	  python3 -m tests.chaos --seed $$RANDOM $(if $(MINUTES),--minutes $(MINUTES)) $(if $(MODE),--mode $(MODE)); \
+	  code=$$?; ((code == 3)) || exit $$code; done; \
+	  echo 'chaos-fresh: all three runs were inconclusive' >&2; exit 3
+
 chaos-self-check: $(if $(BUNDLE),,plugin) ## prove that every invariant of chaos-test can fail (as root)
 	python3 -m tests.chaos --self-check
 
-release-check: root test-deps ## run everything that test-all leaves out, and write docs/development/verification.md (ONLY=parts of names, ENGINE_29=its directory)
-	@rootfs-build/deps.sh checks
-	python3 -m tests.release_check $(ONLY)
+release-check: root long-deps ## check a release candidate: every lab case and the upgrade, with the release build or BINARY=
+	@$(RECORD) lab-test upgrade-test
+
+# vm-test would reuse the bundles of an earlier commit, and needs more than one BINARY. The datapath
+# benchmark comes last, because it changes benches/RESULTS.md.
+minor-release-check: root long-deps ## also for a minor release: the older engines, the virtual machines and the benchmarks
+	rm -rf target/vm/bundles
+	@$(RECORD) 'lab-test ENGINE='{26,20.10} 'vm-test BINARY=' 'bench NAME='{recovery,names,policy,publish,egress,datapath}
 
 bench: root ## run a benchmark of benches/README.md (NAME=datapath, OTHER=another binary to compare with)
 	@benches/run.sh $(or $(NAME),datapath) $(OTHER)

@@ -2,7 +2,7 @@
 # Installs the build and runtime dependencies on Debian and Ubuntu. The arguments `demo`, `kernels`
 # and `release` add those of `make demo`, `make kernel-test` and `make release`, and `tests` those of
 # all other checks, tests and benchmarks. Downloads only what is missing, and nothing listens on a port.
-# `checks` adds what only `make release-check` needs.
+# `long` adds what only the checks outside the gate need.
 # ARCH=amd64 or arm64 adds the toolchain for that architecture.
 set -euo pipefail
 export DEBIAN_FRONTEND=noninteractive
@@ -16,7 +16,7 @@ packages=(
 )
 for_lab=(jq iperf3 socat tcpdump busybox-static iputils-ping curl procps util-linux perl-base)
 for_tests=(
-  ethtool nftables openssl python3 python3-jsonschema docker-compose python3-venv shellcheck dnsmasq-base
+  ethtool kmod nftables openssl python3 python3-jsonschema docker-compose python3-venv shellcheck dnsmasq-base
   ansible-core python3-configobj python3-jsonpatch python3-requests # the last three for cloud-init
   redis-tools wireguard-tools dnsperf # for the benches
 )
@@ -27,12 +27,12 @@ from_conda_forge=(actionlint=1.7.12 cargo-deny=0.19.0 cargo-nextest=0.9.132)
 for_cases=(docker-compose=5.5.1 etcd=3.4.16)
 case ${1:-} in
   '') ;;
-  checks) packages+=(chromium g++ default-jdk-headless git golang-go musl-tools nodejs python3-pip) ;;
+  long) packages+=(chromium g++ default-jdk-headless git golang-go musl-tools nodejs python3-pip) ;;
   demo) packages+=("${for_lab[@]}") ;;
   kernels) packages+=(qemu-system-x86 busybox-static jq nftables ethtool) ;;
   release) packages+=(python3-venv) ;;
   tests) packages+=("${for_lab[@]}" "${for_tests[@]}") ;;
-  *) echo "deps: expected 'checks', 'demo', 'kernels', 'release', 'tests' or nothing, got '$1'" >&2; exit 1 ;;
+  *) echo "deps: expected 'demo', 'kernels', 'long', 'release', 'tests' or nothing, got '$1'" >&2; exit 1 ;;
 esac
 
 if ! command -v apt-get >/dev/null; then

@@ -1,4 +1,5 @@
-# Pushing the tag vVERSION runs the gate and creates a draft release for a maintainer to publish.
+# Pushing the tag vVERSION runs the gate, builds and checks the release, and creates a draft for a
+# maintainer to publish. The time limits add up to two hours.
 name: Release
 
 on:
@@ -14,7 +15,7 @@ jobs:
 
   build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 45
     container: rust:bookworm
     steps:
       - uses: actions/checkout@v5
@@ -37,32 +38,21 @@ jobs:
           path: release/
           if-no-files-found: error
 
-  # The gate tests another build. See ci.yml for the container's options.
-  lab:
+  # The parts of `make release-check`, as jobs that can be repeated separately.
+  check:
     needs: build
-    runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    container:
-      image: rust:bookworm
-      options: --privileged --init --cgroupns=host
-      volumes:
-        - /var/lib
-        - /lib/modules:/lib/modules:ro
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - uses: actions/download-artifact@v4
-        with:
-          name: release
-          path: release
-      - run: BINARY=release/weave-amd64 make test-deps lab-test
+    strategy:
+      fail-fast: false
+      matrix:
+        check: [lab-test, upgrade-test]
+    uses: ./.github/workflows/long-check.yml
+    with:
+      check: ${{ matrix.check }}
+      binary: release/weave-amd64
+      minutes: 75
 
   draft:
-    needs: [gate, lab]
+    needs: [gate, check]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -71,6 +61,11 @@ jobs:
         with:
           name: release
           path: release
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: results *
+          path: results
+      - run: tar -czf release/check-results.tar.gz results
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --generate-notes release/*
         env:
           GH_REPO: ${{ github.repository }}

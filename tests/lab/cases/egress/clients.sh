@@ -5,7 +5,7 @@
 . "$LIB/egress.sh"
 
 for program in git go javac musl-gcc node; do
-  command -v $program >/dev/null || fail "$program is missing: run 'rootfs-build/deps.sh checks'"
+  command -v $program >/dev/null || fail "$program is missing: run 'make long-deps'"
 done
 
 rm -rf "$WWW"
