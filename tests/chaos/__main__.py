@@ -1,7 +1,8 @@
 """Runs random operations and random faults on four Docker Engines, and checks invariants.
 
 Needs root. LAB names the lab (default: chaos), and BUNDLE the plugin bundle (default: plugin/).
-Exit code 0: no lasting violation; 1: lasting violations; 2: the test failed or was interrupted.
+Exit code 0: no lasting violation; 1: lasting violations; 2: the test failed or was interrupted;
+3: inconclusive, because Docker itself broke.
 """
 
 import argparse
@@ -13,10 +14,12 @@ import time
 import traceback
 from pathlib import Path
 
-from . import plan, report, selfcheck
+from . import excuses, plan, report, selfcheck
 from .cluster import Cluster
 from .lab import REPOSITORY, Lab, LabError
 from .runner import Runner
+
+PASSED, VIOLATED, HARNESS_FAILED, INCONCLUSIVE = range(4)
 
 
 def parse_arguments():
@@ -43,7 +46,7 @@ def parse_arguments():
 
 
 def run_rounds(lab, arguments):
-    """Runs the test and prints its summary. Returns whether there was no lasting violation."""
+    """Runs the test and prints its summary. Returns the exit code."""
     cluster = Cluster(swarm=arguments.mode == "swarm", hardened=arguments.seed % 2 == 1)
     title = f"seed {arguments.seed}, {cluster}, engine {arguments.engine}"
     print(title)
@@ -51,25 +54,46 @@ def run_rounds(lab, arguments):
         rounds, minutes = plan.load(arguments.replay), math.inf
     else:
         rounds, minutes = plan.generate(arguments.seed, cluster), arguments.minutes
-    cluster.set_up(lab)
+
     runner = Runner(lab, cluster)
-    lab.background(runner.monitor.record_trend)
-    runner.intruder.start()
-    runner.local_names.start()
     start = time.monotonic()
+    code = PASSED
     try:
+        cluster.set_up(lab)
+        lab.background(runner.monitor.record_trend)
+        runner.intruder.start()
+        runner.local_names.start()
+        start = time.monotonic()
         for steps in rounds:
             print(report.round_line(runner.run_round(steps)))
             faults = sum(len(result.faults) for result in runner.rounds)
             is_done = faults >= arguments.faults or time.monotonic() - start >= minutes * 60
             if is_done or not runner.can_continue:
                 break
-    finally:
-        heading = f"==== {title}, {(time.monotonic() - start) / 60:.1f} minutes"
-        summary = f"{heading}\n{report.summary(runner)}\n"
-        (lab.logs / "summary.txt").write_text(summary)
-        print(f"\n{summary}", end="")
-    return not any(result.violations for result in runner.rounds)
+    except (Exception, KeyboardInterrupt) as error:
+        # A crash of the daemon may be the cause, so the run still has to be judged.
+        print_failure(error)
+        code = HARNESS_FAILED
+    runner.finish()
+
+    heading = f"==== {title}, {(time.monotonic() - start) / 60:.1f} minutes"
+    summary = f"{heading}\n{report.summary(runner)}\n"
+    (lab.logs / "summary.txt").write_text(summary)
+    print(f"\n{summary}", end="")
+
+    if runner.has_failed:
+        return VIOLATED
+    return INCONCLUSIVE if runner.breakdowns else code
+
+
+def print_failure(error):
+    """Says why the test itself has failed."""
+    if isinstance(error, KeyboardInterrupt):
+        print("chaos: interrupted", file=sys.stderr)
+    elif isinstance(error, LabError):
+        print(f"chaos: {error}", file=sys.stderr)
+    else:
+        traceback.print_exception(error)
 
 
 def main():
@@ -79,22 +103,20 @@ def main():
         signal.signal(number, signal.default_int_handler)
     bundle = Path(os.environ.get("BUNDLE") or REPOSITORY / "plugin").resolve()
     try:
+        excuses.require_findings()
         if os.geteuid() != 0:
             raise LabError("the lab needs root")
         if not (bundle / "rootfs/weave").is_file():
             raise LabError(f"no bundle in {bundle}: run `make plugin`, or set BUNDLE")
         with Lab(os.environ.get("LAB") or "chaos", arguments.engine, bundle) as lab:
             print(f"logs: {lab.logs}")
-            passed = selfcheck.run(lab) if arguments.self_check else run_rounds(lab, arguments)
-        return 0 if passed else 1
-    except KeyboardInterrupt:
-        print("chaos: interrupted", file=sys.stderr)
-    except LabError as error:
-        print(f"chaos: {error}", file=sys.stderr)
-    except Exception:
+            if arguments.self_check:
+                return PASSED if selfcheck.run(lab) else VIOLATED
+            return run_rounds(lab, arguments)
+    except (Exception, KeyboardInterrupt) as error:
         # Python's own exit code would be 1, which stands for a lasting violation.
-        traceback.print_exc()
-    return 2
+        print_failure(error)
+        return HARNESS_FAILED
 
 
 if __name__ == "__main__":

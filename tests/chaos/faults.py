@@ -9,7 +9,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 
 from .cluster import PLUGIN, WITNESS
-from .lab import HOST_COUNT, LabError, Process, parallel, run, underlay_address
+from .lab import HOST_COUNT, LabError, Process, run, underlay_address
 
 # The faults that leave the daemon's process alive, and those that end it. Repetition adds weight.
 SURVIVABLE = ["pause daemon", "partition", "one-way loss", "flush firewall", "full disk"]
@@ -17,7 +17,7 @@ RESTARTING = ["kill daemon", "kill dockerd"] * 2 + ["reboot", "disable plugin", 
 # These need a running engine, so they exclude each other on one host.
 ENGINE_FAULTS = {"kill dockerd", "reboot", "disable plugin", "relaunch"}
 # These can keep the daemon from starting, and thus the plugin or dockerd.
-OBSTACLES = {"kill daemon", "pause daemon", "full disk"}
+OBSTACLES = {"kill daemon", "pause daemon"}
 # These have nothing to revert.
 INSTANT_FAULTS = {"kill daemon", "flush firewall", "relaunch", "change password"}
 DURATIONS = [0, 0, 1, 1, 3, 3, 7, 12, 20, 35]
@@ -73,9 +73,6 @@ class Span:
     def overlaps(self, start, end):
         return self.start < end and start < self.end
 
-    def seconds_within(self, start, end):
-        return max(0, min(self.end, end) - max(self.start, start))
-
 
 class FaultInjector:
     """Injects faults, possibly several at a time on one host."""
@@ -87,13 +84,15 @@ class FaultInjector:
     def start_round(self):
         """From now on, the faults of earlier rounds explain nothing."""
         for host in self._lab.hosts:
-            host.faults, host.has_failed_start = [], False
+            host.faults = []
 
     def inject(self, fault):
         """Injects a fault and reverts it. Returns False if another fault made it impossible."""
         host = self._lab.host(fault.host)
         label = f"{host} FAULT {fault.kind} {fault.argument}".strip()
-        with self._locks[fault.host, "engine" if fault.kind in ENGINE_FAULTS else fault.kind]:
+        is_engine_fault = fault.kind in ENGINE_FAULTS
+        lock = self._locks[fault.host, "engine" if is_engine_fault else fault.kind]
+        with lock, host.restarting_plugin() if is_engine_fault else contextlib.nullcontext():
             span = Span(fault.kind, time.monotonic())
             host.faults.append(span)
             try:
@@ -113,47 +112,17 @@ class FaultInjector:
         self._lab.log(f"{label} reverted")
         return True
 
-    def recover(self):
-        """Does what an operator would if overlapping faults left dockerd or the plugin down.
 
-        What is down for another reason stays down, and violates the invariant `availability`.
-        Returns a description of each step that was needed.
-        """
-        return [step for steps in parallel(_recover, self._lab.hosts) for step in steps]
-
-
-def _recover(host):
-    steps = []
-    was_obstructed = _was_start_obstructed(host.faults)
-    has_failed_start = host.has_failed_start
-
-    if host.dockerd_pid() is None and was_obstructed and has_failed_start:
-        host.lab.log(f"{host} RECOVER start dockerd: {host.script('dockerd', 'start')}")
-        steps.append("started a dockerd whose start a second fault had interrupted")
-
-    if host.run(f"docker plugin inspect -f '{{{{.Enabled}}}}' {PLUGIN}").output != "true":
-        is_reported = has_failed_start or "failed to enable plugin" in _log_since_start(host)
-        if was_obstructed and is_reported:
-            host.lab.log(f"{host} RECOVER weave launch: {host.run('weave launch')}")
-            steps.append("launched a plugin whose start a second fault had interrupted")
-    return steps
-
-
-def _was_start_obstructed(spans):
+def was_start_obstructed(host):
     """Whether one of the OBSTACLES overlapped with a fault that ends by starting the plugin."""
-    starts = [span for span in spans if span.kind in ENGINE_FAULTS]
-    obstacles = [span for span in spans if span.kind in OBSTACLES]
+    starts = [span for span in host.faults if span.kind in ENGINE_FAULTS]
+    obstacles = [span for span in host.faults if span.kind in OBSTACLES]
     return any(a.overlaps(b.start, b.end) for a in starts for b in obstacles)
 
 
-def _log_since_start(host):
-    return host.script("log").output.rpartition('msg="Starting up"')[2]
-
-
 def _log_failure(host, result):
-    """An overlapping fault can keep a component from starting. `recover` tries again later."""
+    """A component that stays down violates the invariant `availability`."""
     if not result.ok:
-        host.has_failed_start = True
         host.lab.log(f"{host} failed to start: {result.output[-400:]!r}")
 
 
@@ -182,7 +151,9 @@ def _signalled(host, fault, pid, number):
 
 
 def _kill_daemon(host, fault):
-    return _signalled(host, fault, host.daemon_pid(), signal.SIGKILL)
+    pid = host.daemon_pid()
+    host.killed_daemons.add(pid)
+    return _signalled(host, fault, pid, signal.SIGKILL)
 
 
 @contextlib.contextmanager

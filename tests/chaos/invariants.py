@@ -605,7 +605,7 @@ def _publishers(context):
 
 def _proxy_containers(context):
     confirmed = context.workload.created_via_proxy
-    return [c for c in context.snapshot.containers if c.details["Id"] in confirmed]
+    return [c for c in context.snapshot.containers if c.id in confirmed]
 
 
 def _check_names(client, server, expected):

@@ -1,9 +1,11 @@
 """The lab and its hosts: a wrapper around tests/lab/lab.sh."""
 
+import contextlib
 import ctypes
 import fcntl
 import http.client
 import json
+import math
 import os
 import shutil
 import signal
@@ -23,6 +25,8 @@ STATUS_ADDRESS = ("127.0.0.1", 6782)
 # Seconds. Longer than lab.sh waits for dockerd, so that its more specific error wins.
 COMMAND_TIMEOUT = 300
 HTTP_TIMEOUT = 20
+# Seconds for which a daemon may outlive the command that has stopped its plugin.
+EXIT_TIMEOUT = 2
 CONNTRACK_BUCKETS = Path("/sys/module/nf_conntrack/parameters/hashsize")
 # The kernel's default on a machine with 1 to 4 GB (Documentation/networking/nf_conntrack-sysctl).
 MIN_CONNTRACK_BUCKETS = 65536
@@ -102,6 +106,7 @@ class Lab:
         self.name = name
         self.bundle = bundle
         self.logs = WORK_DIRECTORY / f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
+        self.visitor_log = self.logs / "visitor.log"
         # The path is predictable so that the next run can clean up after one that was killed.
         self.scratch = WORK_DIRECTORY / f"{name}.scratch"
         self.hosts = [Host(self, number) for number in range(1, HOST_COUNT + 1)]
@@ -138,7 +143,7 @@ class Lab:
 
     def has_logged(self, message):
         """Whether the log of any host's dockerd contains `message`."""
-        return any(message in host.script("log").output for host in self.hosts)
+        return any(message in host.dockerd_log() for host in self.hosts)
 
     def host(self, number):
         return self.hosts[number - 1]
@@ -210,8 +215,10 @@ class Host:
         self.disk = lab.scratch / f"disk{number}"
         # When a fault last stopped or paused the daemon, by `time.monotonic`.
         self.interrupted_at = 0
-        # Whether a command that starts dockerd or the plugin has failed in this round.
-        self.has_failed_start = False
+        # Until when the test may be the cause of a daemon's exit, by `time.monotonic`.
+        self.may_restart_until = 0
+        # The pids of the daemons that a fault kills, until `crashes` has seen them exit.
+        self.killed_daemons = set()
         # The faults of this round, as `faults.Span`.
         self.faults = []
         # Delays a flush while dockerd starts. Even without the plugin, dockerd cannot set up its
@@ -234,6 +241,19 @@ class Host:
     def script(self, command, *arguments):
         """Runs a command of lab.sh that takes the host's number as its first argument."""
         return self.lab.script(command, self.number, *arguments)
+
+    def dockerd_log(self):
+        """The output of dockerd and the plugin since the lab was created."""
+        return self.script("log").require()
+
+    @contextlib.contextmanager
+    def restarting_plugin(self):
+        """Declares that the test stops or restarts the plugin. The daemon still must not crash."""
+        self.may_restart_until = math.inf
+        try:
+            yield
+        finally:
+            self.may_restart_until = time.monotonic() + EXIT_TIMEOUT
 
     def docker(self, path):
         """Returns a decoded response of the Docker API."""
@@ -275,6 +295,7 @@ class Process:
     """
 
     def __init__(self, host, pid):
+        self.pid = pid
         try:
             self._pidfd = os.open(host.root / f"proc/{pid}", os.O_DIRECTORY)
         except OSError as error:
@@ -284,6 +305,9 @@ class Process:
         return self
 
     def __exit__(self, *_):
+        self.close()
+
+    def close(self):
         os.close(self._pidfd)
 
     def send_signal(self, number):

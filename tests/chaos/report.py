@@ -12,7 +12,11 @@ MIN_TREND_SAMPLES = 3
 
 def round_line(result):
     """Describes one round and its lasting violations."""
-    outcome = "FAILED" if result.violations else "converged"
+    outcome = "converged"
+    if result.violations:
+        outcome = "FAILED"
+    elif result.breakdowns:
+        outcome = "INCONCLUSIVE"
     line = (
         f"round {result.number}: {result.succeeded} of {result.operations} operations succeeded, "
         f"{len(result.faults)} faults, {result.interfaces} interfaces, "
@@ -27,14 +31,15 @@ def summary(runner):
     operations = sum(result.operations for result in rounds)
     succeeded = sum(result.succeeded for result in rounds)
     faults = Counter(kind for result in rounds for kind in result.faults)
-    interventions = Counter(step for result in rounds for step in result.interventions)
+    excuses = Counter(script for result in rounds for script in result.excuses)
     violations = [f"  round {r.number}: {violation}" for r in rounds for violation in r.violations]
+    violations += [f"  at the end: {violation}" for violation in runner.final_violations]
     lines = [
         f"rounds:             {len(rounds)}",
         f"operations:         {operations} ({succeeded} succeeded)",
         f"faults:             {_tally(faults)}",
-        f"interventions:      {interventions.total()}",
-        *(f"  {count} times {kind}" for kind, count in interventions.most_common()),
+        f"excuses:            {excuses.total()}",
+        *(f"  {count} times {script}" for script, count in excuses.most_common()),
         f"denied connections: {runner.intruder.attempts} attempts",
         f"outbound policy:    {runner.escaper.attempts} attempts",
         f"local names:        {names.attempts} checks, longest outage {names.longest_outage:.1f} s",
@@ -43,6 +48,7 @@ def summary(runner):
         *_memory_trend(monitor.witness_heap.copy()),
         f"lasting violations: {len(violations)}",
         *violations,
+        *(f"Docker broke:       {cause}" for cause in runner.breakdowns),
     ]
     return "\n".join(lines)
 
@@ -53,7 +59,7 @@ def _tally(counter):
 
 
 def _convergence(rounds):
-    times = [result.convergence for result in rounds if not result.violations]
+    times = [r.convergence for r in rounds if not r.violations and not r.breakdowns]
     if not times:
         return "no round converged"
     median, maximum = statistics.median(times), max(times)

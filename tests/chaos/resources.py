@@ -1,4 +1,4 @@
-"""The daemons' memory and file descriptors over time, and crashes."""
+"""The daemons' memory and file descriptors over time."""
 
 import json
 import re
@@ -6,12 +6,11 @@ import time
 from typing import NamedTuple
 
 from .cluster import WITNESS
-from .invariants import Violation
+from .invariants import AVAILABILITY, Violation
 from .lab import parallel
 
-HEAP, MEMORY = "bounded_heap", "bounded_memory"
-FILE_DESCRIPTORS, NO_CRASHES = "bounded_descriptors", "no_crashes"
-INVARIANTS = (FILE_DESCRIPTORS, HEAP, MEMORY, NO_CRASHES)
+INVARIANTS = ("bounded_descriptors", "bounded_heap", "bounded_memory")
+FILE_DESCRIPTORS, HEAP, MEMORY = INVARIANTS
 # How much more the witness may have allocated than at its first sample, when it had few containers.
 # The summary's trend shows slower leaks.
 MAX_HEAP_GROWTH_KB = 2048
@@ -75,7 +74,7 @@ class ResourceMonitor:
         """Takes a sample and returns the violations. None of them gets time to go away."""
         usage = dict(enumerate(parallel(_read_usage, self._lab.hosts), start=1))
         self.samples.append(Sample(self._minutes(), usage))
-        return {*self._check_witness(), *self._check_logs()}
+        return set(self._check_witness())
 
     def _minutes(self):
         return (time.monotonic() - self._start) / 60
@@ -83,10 +82,12 @@ class ResourceMonitor:
     def _check_witness(self):
         subject = str(self._lab.host(WITNESS))
         history = [sample.usage[WITNESS] for sample in self.samples]
-        first, last = history[0], history[-1]
-        if first is None or last is None or first.process != last.process:
-            yield Violation(NO_CRASHES, subject, "the daemon exited without a fault", limit=0)
+        last = history[-1]
+        if last is None:
+            yield Violation(AVAILABILITY, subject, "cannot read the daemon's resource usage")
             return
+
+        first = next(usage for usage in history if usage and usage.process == last.process)
         if last.heap_kb > first.heap_kb + MAX_HEAP_GROWTH_KB:
             detail = f"grew from {first.heap_kb} to {last.heap_kb} kB"
             yield Violation(HEAP, subject, detail, limit=0)
@@ -96,11 +97,6 @@ class ResourceMonitor:
         if last.descriptors > first.descriptors + MAX_DESCRIPTOR_GROWTH:
             detail = f"grew from {first.descriptors} to {last.descriptors}"
             yield Violation(FILE_DESCRIPTORS, subject, detail, limit=0)
-
-    def _check_logs(self):
-        for host in self._lab.hosts:
-            for location in set(re.findall(r"panicked at ([\w./:-]+)", host.script("log").output)):
-                yield Violation(NO_CRASHES, f"{host} at {location}", "the daemon panicked", limit=0)
 
 
 def _read_usage(host):

@@ -7,7 +7,7 @@ import socket
 import time
 from dataclasses import replace
 
-from . import invariants, resources, snapshot, visitor
+from . import crashes, invariants, resources, snapshot, visitor
 from .cluster import (
     ATTACH_NETWORK,
     DEFAULT_NETWORK,
@@ -57,6 +57,7 @@ class Target:
         self.cluster = Cluster(swarm=True, hardened=False)
         self.workload = Workload(lab)
         self.monitor = resources.ResourceMonitor(lab, MAX_MEMORY_GROWTH_KB)
+        self.crashes = crashes.CrashMonitor(lab)
         self.watchers = {kind.INVARIANT: kind(lab) for kind in (Intruder, LocalNames)}
         self.watchers[Escaper.INVARIANT] = Escaper(lab, self.cluster)
 
@@ -75,6 +76,8 @@ class Target:
         """Returns the violations of one invariant, from the same functions that a round calls."""
         if name in resources.INVARIANTS:
             violations = self.monitor.check()
+        elif name in crashes.INVARIANTS:
+            violations = self.crashes.take_violations()
         elif name in self.watchers:
             violations = self.watchers[name].take_violations()
         elif name == invariants.STARTUP:
@@ -92,6 +95,12 @@ class Target:
         self.lab.host(number).run(command).require()
         yield
         self.lab.host(number).run(undo).require()
+
+    @contextlib.contextmanager
+    def relaunching(self, number, command, undo):
+        """Like `on_host`, for commands that stop the plugin."""
+        with self.lab.host(number).restarting_plugin(), self.on_host(number, command, undo):
+            yield
 
     def repeating(self, number, command):
         """Runs a command again and again, because the daemon restores its rules every two seconds."""
@@ -124,9 +133,13 @@ def run(lab):
     """Tries all sabotages and prints a line for each. Returns whether all were detected."""
     names = [function.__name__ for function in invariants.STATE_INVARIANTS]
     names += [invariants.AVAILABILITY, invariants.STARTUP, Intruder.INVARIANT, LocalNames.INVARIANT]
-    names += [Escaper.INVARIANT, *resources.INVARIANTS]
+    names += [Escaper.INVARIANT, *resources.INVARIANTS, *crashes.INVARIANTS]
     if missing := set(names) - SABOTAGES.keys():
         raise LabError(f"invariants without a sabotage: {sorted(missing)}")
+    return _try_sabotages(lab, names)
+
+
+def _try_sabotages(lab, names):
     target = Target(lab)
     target.set_up()
     failures = 0
@@ -137,13 +150,16 @@ def run(lab):
             violation = _wait_for_violation(target, name)
         print(f"ok      {violation}"[:160] if violation else f"not ok  [{name}] was not violated")
         failures += violation is None
+    _expect_healthy(target, invariants.AVAILABILITY)
     print(f"{len(names) - failures} of {len(names)} invariants detected their sabotage")
     return failures == 0
 
 
 def _expect_healthy(target, name):
     """Waits until an invariant holds and the previous sabotage has no effect any more."""
-    if lasting := converge(target.lab, target.check_state).lasting | target.check(name):
+    lasting = converge(target.lab, target.check_state).lasting
+    lasting |= target.crashes.take_violations() | target.check(name)
+    if lasting:
         raise LabError(f"violations without a sabotage: {'; '.join(map(str, sorted(lasting)))}")
 
 
@@ -156,7 +172,8 @@ def _wait_for_violation(target, name):
     deadline = time.monotonic() + DETECTION_TIMEOUT
     while time.monotonic() < deadline:
         # A watcher reports each violation only once.
-        lasting = check() if name in target.watchers else converge(target.lab, check).lasting
+        is_watched = name in target.watchers or name in crashes.INVARIANTS
+        lasting = check() if is_watched else converge(target.lab, check).lasting
         if lasting:
             return min(lasting)
         target.lab.sleep(1)
@@ -187,7 +204,7 @@ def used_addresses_allocated(target):
 @sabotage
 def no_leaked_addresses(target):
     # The container exists, so garbage collection leaves the address alone.
-    owner = target.container("h3a").details["Id"]
+    owner = target.container("h3a").id
     allocate = f"weave ipam allocate {owner} {ipv4_subnet(ATTACH_NETWORK)}"
     return target.on_host(3, allocate, f"weave ipam release {owner}")
 
@@ -203,7 +220,7 @@ def full_mesh(target):
 @sabotage
 def removed_hosts(target):
     rename = "weave launch --nickname"
-    return target.on_host(3, f"{rename} {visitor.NICKNAME}", f"{rename} host3")
+    return target.relaunching(3, f"{rename} {visitor.NICKNAME}", f"{rename} host3")
 
 
 @sabotage
@@ -350,7 +367,7 @@ def operations_return(target):
 
 @sabotage
 def availability(target):
-    return target.on_host(3, "weave stop", "weave launch")
+    return target.relaunching(3, "weave stop", "weave launch")
 
 
 @sabotage
@@ -400,8 +417,33 @@ def bounded_descriptors(target):
 
 @sabotage
 @contextlib.contextmanager
+def no_panics(target):
+    """Prints the panic hook's message while dockerd is down. A reboot then erases the log."""
+    host = target.lab.host(3)
+    with host.restarting_plugin():
+        host.script("dockerd", "kill9").require()
+        stderr = host.root / f"proc/{host.daemon_pid()}/fd/2"
+        stderr.write_text("thread 'main' panicked at sabotage.rs:1:1:\n")
+        host.run("until grep -q sabotage.rs /run/weave/log; do sleep 0.01; done").require()
+        host.script("reboot").require()
+    yield
+
+
+@sabotage
+@contextlib.contextmanager
 def no_crashes(target):
-    host = target.lab.host(WITNESS)
+    """Aborts a daemon at a time when it would be allowed to restart."""
+    host = target.lab.host(2)
+    with host.restarting_plugin(), Process(host, host.daemon_pid()) as daemon:
+        daemon.send_signal(signal.SIGABRT)
+        yield
+
+
+@sabotage
+@contextlib.contextmanager
+def no_restarts(target):
+    """Kills a daemon as the OOM killer would, with the signal that the faults also use."""
+    host = target.lab.host(1)
     with Process(host, host.daemon_pid()) as daemon:
         daemon.send_signal(signal.SIGKILL)
     yield

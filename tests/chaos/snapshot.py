@@ -41,6 +41,10 @@ class Container:
     interfaces: list = field(default_factory=list)
 
     @property
+    def id(self):
+        return self.details["Id"]
+
+    @property
     def name(self):
         return self.details["Name"].lstrip("/")
 
@@ -105,6 +109,8 @@ class HostState:
     report: dict
     warnings: list[str]
     containers: list[Container]
+    # The names of all containers by ID, including those that are not running.
+    container_names: dict[str, str]
     # The names of Docker's networks.
     networks: set[str]
     # Endpoints that Docker lists although no running container has them. Docker leaves them behind
@@ -151,6 +157,10 @@ class Snapshot:
     @property
     def interfaces(self):
         return [interface for container in self.containers for interface in container.interfaces]
+
+    @property
+    def warnings(self):
+        return [warning for state in self.hosts for warning in state.warnings]
 
     @property
     def swarm_addresses(self):
@@ -209,6 +219,7 @@ def _read_host(host):
         report = json.loads(host.status("/report"))
         warnings = host.status("/healthz").splitlines()[1:]
         containers = _read_containers(host)
+        listed = host.docker("/containers/json?all=1")
         networks = [n for n in host.docker("/networks") if n["Name"] in SUBNETS]
         endpoints = [e for network in networks for e in _read_endpoints(host, network["Id"])]
         # The kernel warns on stderr if a device changes during a dump.
@@ -226,6 +237,7 @@ def _read_host(host):
         report=report,
         warnings=warnings,
         containers=containers,
+        container_names={c["Id"]: c["Names"][0].lstrip("/") for c in listed if c["Names"]},
         networks={network["Name"] for network in networks},
         stale_endpoints=[e for e in endpoints if in_use.isdisjoint(e.addresses)],
         exposed=_under_test(host_addresses),

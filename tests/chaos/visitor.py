@@ -36,11 +36,12 @@ def visiting(lab):
         _connect(lab, namespace)
         cleanup.callback(run, "ip", "-n", namespace, "link", "delete", "eth0")
 
-        log = cleanup.enter_context(open(lab.logs / f"{NICKNAME}.log", "a"))
+        log = cleanup.enter_context(open(lab.visitor_log, "a"))
         daemon = cleanup.enter_context(
-            subprocess.Popen(command, env=environment, stdout=log, stderr=log)
+            # In its own process group, so that Ctrl-C does not look like a crash.
+            subprocess.Popen(command, env=environment, stdout=log, stderr=log, process_group=0)
         )
-        cleanup.callback(daemon.kill)
+        cleanup.callback(_stop, daemon, log)
         _wait_until_known(lab)
         yield
 
@@ -60,6 +61,13 @@ def remove(lab, at, first):
         number = number % HOST_COUNT + 1
         lab.sleep(1)
     raise LabError(f"no host has removed the {NICKNAME}")
+
+
+def _stop(daemon, log):
+    """Kills the visitor. It has no supervisor, so this logs an earlier exit for `crashes`."""
+    if daemon.poll() is not None:
+        print(f"the daemon exited unexpectedly (return code {daemon.returncode})", file=log)
+    daemon.kill()
 
 
 def _connect(lab, namespace):
@@ -94,5 +102,5 @@ def _wait_until_known(lab):
     deadline = time.monotonic() + JOIN_TIMEOUT
     while not all(_knows_visitor(host) for host in lab.hosts):
         if time.monotonic() > deadline:
-            raise LabError(f"the {NICKNAME} has not joined: see {lab.logs}/{NICKNAME}.log")
+            raise LabError(f"the {NICKNAME} has not joined: see {lab.visitor_log}")
         lab.sleep(0.5)

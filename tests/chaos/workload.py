@@ -40,22 +40,14 @@ UNAVAILABLE = (
     "/run/docker.sock: Connection refused",
     "lab.sh up",
 )
-# Docker's errors if dockerd has exited or cannot reach the plugin, and the driver's for Docker's
-# retry in that case (findings/docker_repeats_a_plugin_call_without_its_contents.sh).
-INTERRUPTED = re.compile(
-    r"error during connect|unexpected EOF"
-    r'|Post "http://[^"]*/(Network|Ipam)Driver\.\w+"|plugin \S+ (found but disabled|not found)'
+# The client's errors if dockerd has exited.
+LOST_ENGINE = re.compile(r"error during connect|unexpected EOF")
+# Docker's errors if it cannot reach the plugin, and the driver's for Docker's retry in that case
+# (findings/docker_repeats_a_plugin_call_without_its_contents.sh).
+LOST_PLUGIN = re.compile(
+    r'Post "http://[^"]*/(Network|Ipam)Driver\.\w+"|plugin \S+ (found but disabled|not found)'
     r"|Docker retried this call with an empty body"
 )
-# Docker records the addresses before it calls Join, and keeps them if that fails
-# (findings/refused_connect_keeps_its_address.sh).
-JOIN_WITHOUT_SPACE = re.compile(r"NetworkDriver\.Join: .*No space left on device")
-# The same happens if a flush deletes a table while Join sets up the container's gateway.
-JOIN_WITHOUT_TABLE = re.compile(r"NetworkDriver\.Join: .*nf_tables rejected .*No such file")
-# The driver's own timeout keeps running while the daemon is paused. A pause explains it if it has
-# taken at least half of the 10 s (CALL_TIMEOUT in src/plugin/calls.rs).
-JOIN_TIMED_OUT = re.compile(r"NetworkDriver\.Join: timed out after")
-MIN_PAUSE_SECONDS = 5
 
 
 @dataclass(frozen=True)
@@ -235,8 +227,13 @@ class Workload:
         self.created_via_proxy = set()
         # The containers that may own an address from `weave attach`, which lasts until `rm`.
         self.attached = set()
-        # (container, network) for each `connect` or `disconnect` interrupted in this round.
-        self.interrupted_links = set()
+        # (kind, container, network) for each `connect` or `disconnect` of this round that has
+        # failed because a fault stopped the plugin, or dockerd.
+        self.lost_plugin, self.lost_engine = set(), set()
+
+    def start_round(self):
+        """From now on, the failures of earlier rounds explain nothing."""
+        self.lost_plugin, self.lost_engine = set(), set()
 
     def perform(self, operation):
         """Runs an operation and returns whether it succeeded."""
@@ -266,9 +263,8 @@ class Workload:
         for _ in range(MAX_ATTEMPTS):
             start = time.monotonic()
             result = host.run(operation.command)
-            if not result.ok and operation.network and _was_interrupted(host, start, result):
-                self._lab.log(f"{label} was interrupted: {result.output[-400:]!r}")
-                self.interrupted_links.add((operation.target, operation.network))
+            if not result.ok and operation.network:
+                self._record_interruption(operation, start, result.output)
             if result.ok or not any(text in result.output for text in UNAVAILABLE):
                 break
             self._lab.sleep(1)
@@ -282,24 +278,13 @@ class Workload:
             self.created_via_proxy.update(re.findall("[0-9a-f]{64}", result.output))
         return True
 
+    def _record_interruption(self, operation, start, error):
+        """Records a failure if a fault explains it. A driver that hangs causes the same errors."""
+        host, now = self._lab.host(operation.host), time.monotonic()
+        faults = {span.kind for span in host.faults if span.overlaps(start, now)}
+        link = (operation.kind, operation.target, operation.network)
 
-def _was_interrupted(host, start, result):
-    """Whether a fault on the host explains the failure of a command that began at `start`.
-
-    A driver that hangs by itself causes the same errors as a fault, so they don't suffice.
-    """
-    now = time.monotonic()
-    if JOIN_TIMED_OUT.search(result.output):
-        pauses = [span for span in host.faults if span.kind == "pause daemon"]
-        return any(span.seconds_within(start, now) >= MIN_PAUSE_SECONDS for span in pauses)
-
-    if INTERRUPTED.search(result.output):
-        causes = RESTARTING + ["pause daemon"]
-    elif JOIN_WITHOUT_SPACE.search(result.output):
-        causes = ["full disk"]
-    elif JOIN_WITHOUT_TABLE.search(result.output):
-        causes = ["flush firewall"]
-    else:
-        return False
-
-    return any(span.kind in causes and span.overlaps(start, now) for span in host.faults)
+        if LOST_PLUGIN.search(error) and faults & {*RESTARTING, "pause daemon"}:
+            self.lost_plugin.add(link)
+        if LOST_ENGINE.search(error) and "kill dockerd" in faults:
+            self.lost_engine.add(link)
