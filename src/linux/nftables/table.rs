@@ -36,7 +36,7 @@ pub struct Table {
     /// An idle connection to `namespace`.
     connection: Option<Connection>,
     state: State,
-    /// What [`ensure`](Self::ensure) has written, unless anything was written since.
+    /// The batch that [`ensure`](Self::ensure) has written, unless anything was written since.
     ensured: Option<Batch>,
 }
 
@@ -319,6 +319,18 @@ impl Table {
             }
         }
 
+        let result = self.connected(|_, connection| connection.apply_all(&[&delete, contents]));
+        if result.is_ok() || wanted.0.keys().all(|family| found.0.contains_key(family)) {
+            return result;
+        }
+
+        // Another program may have loaded a conflicting table since the listing. The first attempt
+        // does not delete unlisted tables, because a deletion costs an RCU grace period.
+        for family in wanted.0.keys() {
+            delete.family = *family;
+            delete.add_table();
+            delete.delete_table();
+        }
         self.connected(|_, connection| connection.apply_all(&[&delete, contents]))
     }
 
@@ -346,12 +358,20 @@ impl Table {
                 (NFT_MSG_GETRULE, NFT_MSG_NEWRULE),
                 (NFT_MSG_GETSET, NFT_MSG_NEWSET),
             ] {
-                connection.dump(request, family, &filter, &what, |body| {
+                let listed = connection.dump(request, family, &filter, &what, |body| {
                     // The kernel does not filter chains by table.
                     if find_text(body, NFTA_TABLE_NAME) == Some(self.name) {
                         found.record(family, response, body);
                     }
-                })?;
+                });
+
+                // A table that was deleted meanwhile counts as empty. It stays in the listing, so
+                // that `overwrite` also deletes any copy that has been loaded since.
+                if listed.as_ref().is_err_and(NftError::is_missing) {
+                    found.0.insert(family, Objects::default());
+                    break;
+                }
+                listed?;
             }
         }
         Ok(found)
@@ -368,9 +388,17 @@ impl Table {
         }
 
         for (family, set) in sets {
-            connection.elements(family, self.name, &set, |body| {
+            let listed = connection.elements(family, self.name, &set, |body| {
                 found.record(family, NFT_MSG_NEWSETELEM, body);
-            })?;
+            });
+
+            match listed {
+                // The set or its table was deleted meanwhile.
+                Err(error) if error.is_missing() => {
+                    found.0.entry(family).or_default().sets.remove(&set);
+                }
+                listed => listed?,
+            }
         }
         Ok(found)
     }
@@ -439,6 +467,7 @@ fn clear_objects(batch: &mut Batch, found: &Objects, wanted: &Objects) {
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
+    use std::thread;
     use std::time::Duration;
 
     use super::*;
@@ -593,6 +622,57 @@ mod tests {
             assert!(owner().has_foreign_objects().unwrap());
             table.replace(&contents()).unwrap();
             assert_eq!(seen(), 0);
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn concurrent_deletions_fail_neither_a_replacement_nor_a_listing() {
+        let namespace = NetNs::anonymous().unwrap();
+        let other = Connection::open_in(&namespace).unwrap();
+        let mut table = owner().in_namespace(namespace);
+        let mut delete = table.batch();
+        delete.add_table();
+        delete.delete_table();
+
+        thread::scope(|scope| {
+            let deleter = scope.spawn(|| {
+                for _ in 0..200 {
+                    thread::sleep(Duration::from_millis(1));
+                    other.apply(&delete).unwrap();
+                }
+            });
+            while !deleter.is_finished() {
+                table.replace(&contents()).unwrap();
+                for _ in 0..10 {
+                    assert!(!table.has_foreign_objects().unwrap());
+                }
+            }
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_change_between_the_listing_and_the_write_is_overwritten() {
+        in_namespace(|| {
+            let mut table = owner();
+            let mut wanted = Contents::default();
+            record(&mut wanted, &contents());
+            table.replace(&contents()).unwrap();
+            let original = listing();
+
+            let conflict = "add table ip t; add set ip t peers { type ether_addr; }";
+            for (before, after) in [
+                ("add table ip t", "flush ruleset"),
+                ("flush ruleset", conflict),
+            ] {
+                nft(&[before]);
+                let found = table.list_objects(&Connection::open().unwrap()).unwrap();
+                nft(&[after]);
+
+                table.overwrite(&found, &wanted, &contents()).unwrap();
+                assert_eq!(listing(), original, "{after}");
+            }
         });
     }
 
