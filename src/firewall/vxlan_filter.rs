@@ -65,12 +65,18 @@ pub fn resume(
     known: BTreeSet<IpAddr>,
     is_allowed: impl Fn(IpAddr) -> bool,
 ) -> Result<BTreeSet<IpAddr>, NftError> {
-    let is_changed = matches!(tables::owner(VXLAN).has_foreign_objects(), Ok(true));
-    let mut addresses = if is_changed {
-        tracing::warn!("discarding the peers in table {VXLAN}, which another program had changed");
-        known
-    } else {
-        addresses_in(PEERS_SET).unwrap_or(known)
+    let mut addresses = match tables::owner(VXLAN).has_foreign_objects() {
+        Ok(false) => addresses_in(PEERS_SET).unwrap_or(known),
+        Ok(true) => {
+            tracing::warn!(
+                "discarding the peers in table {VXLAN}, which another program had changed"
+            );
+            known
+        }
+        Err(error) => {
+            tracing::warn!(%error, "failed to check table {VXLAN}; discarding its peers");
+            known
+        }
     };
 
     addresses.retain(|address| is_allowed(*address));
