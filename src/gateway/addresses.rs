@@ -10,16 +10,22 @@ use crate::common::types::{Mac, PeerId};
 use crate::linux::interfaces::{HAIRPIN_BRIDGE, UPLINK_BRIDGE};
 use crate::linux::ip_version::IpVersion;
 
-/// Returns the address with which a backend sees the clients at 127.0.0.1.
+/// Returns the source address that a backend sees for clients that connect from 127.0.0.1.
 pub(crate) fn loopback_client() -> IpAddr {
     Slot::CLIENTS.address(IpVersion::V4)
 }
 
-/// Returns the subnet that contains those of both [links](Link) to the host.
+/// Returns the host's address on the uplink bridge, with the prefix length of the uplink's subnet.
+pub(crate) fn uplink_address(version: IpVersion) -> IpNet {
+    let prefix_len = Link::Uplink.subnet(version).prefix_len();
+    IpNet::new_assert(Slot::HOST.address(version), prefix_len)
+}
+
+/// Returns the subnet that contains the subnets of both [links](Link) to the host.
 ///
-/// The link-local range (RFC 3927) conflicts with nobody's networks, and this part of it avoids
-/// the clouds' services from 169.254.169.0 upwards. The unique local prefix (RFC 4193) spells
-/// `weave`.
+/// The link-local range (RFC 3927) does not conflict with routed networks, and this part of it
+/// avoids the clouds' services from 169.254.169.0 upwards. The unique local prefix (RFC 4193)
+/// spells `weave`.
 pub(super) fn gateway_range(version: IpVersion) -> IpNet {
     match version {
         IpVersion::V4 => IpNet::new_assert(Ipv4Addr::new(169, 254, 64, 0).into(), 18),
@@ -67,15 +73,16 @@ impl Link {
 pub(super) struct Slot(pub u16);
 
 impl Slot {
-    /// The sources of the host's loopback clients, on the uplink, and of its containers, on the
-    /// hairpin link. No interface has them, or other programs would masquerade their clients as these.
+    /// The SNAT addresses for the host's loopback clients (on the uplink) and for its containers
+    /// (on the hairpin link). They are not assigned to an interface, because other programs'
+    /// masquerading rules would then use them as source addresses too.
     pub(super) const CLIENTS: Self = Self(1);
 
     /// The host's own address.
     pub(super) const HOST: Self = Self(254);
 
-    /// The addresses of the gateways. Each network needs another one, because Docker cannot give a
-    /// container the same gateway address on two interfaces.
+    /// The addresses of the gateways. Each network needs its own address, because Docker cannot
+    /// give a container the same gateway address on two interfaces.
     pub(super) const GATEWAYS: RangeInclusive<u16> = 2..=253;
 
     /// The destination of [probes](crate::gateway::kernel::probe), which no interface has.

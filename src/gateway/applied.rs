@@ -1,7 +1,9 @@
-//! Decides which gateways an error affects. The kernel keeps forwarding with what it has.
+//! Decides which gateways are affected by a failed update. The kernel keeps forwarding with the
+//! previous configuration.
 
 use std::collections::BTreeMap;
 
+use nix::errno::Errno;
 use tracing::debug;
 
 use super::GatewayError;
@@ -13,13 +15,13 @@ use crate::common::types::SegmentId;
 /// The gateways that do not work, with the reasons.
 pub(super) type Failures = BTreeMap<SegmentId, String>;
 
-/// The conditions of the last update that reached all of them.
+/// The layouts and conditions of the last update in which no shared step failed.
 #[derive(Debug, Default)]
 pub(super) struct LastApplied(Vec<(Layout, GatewayCondition)>);
 
 impl LastApplied {
-    /// Takes the results of applying `layouts`. Returns the condition for each of them, the gateways
-    /// that do not work, and the problems that affect none.
+    /// Takes the results of applying `layouts`. Returns the condition for each layout, the gateways
+    /// that do not work, and the problems that affect no gateway.
     pub(super) fn update<'a>(
         &mut self,
         layouts: &'a [Layout],
@@ -70,8 +72,8 @@ impl LastApplied {
         (conditions, failures, problems)
     }
 
-    /// Returns what is left of a gateway that could not be updated. Its backends stay reachable for
-    /// other hosts, and it works in full if it needs no change.
+    /// Returns the condition for a gateway that could not be updated. Its backends stay reachable
+    /// from other hosts, and the gateway still counts as working if its layout is unchanged.
     fn last_condition(&self, layout: &Layout) -> GatewayCondition {
         let Some((last, condition)) = self
             .0
@@ -87,12 +89,40 @@ impl LastApplied {
     }
 }
 
+/// Returns the remedy for the errors of an update.
+pub(super) fn remedy(results: &Result<Results, GatewayError>) -> &'static str {
+    let mut errors = Vec::new();
+    match results {
+        Ok(results) => {
+            errors.extend(&results.host_rules);
+            for (_, result) in &results.gateways {
+                errors.extend(result.as_ref().err());
+            }
+        }
+        Err(error) => errors.push(error),
+    }
+
+    let lacks_feature = errors.iter().any(|error| match error {
+        GatewayError::Rules(error) => error.is_unsupported(),
+        GatewayError::Devices(error) => error.is(Errno::EOPNOTSUPP),
+        _ => false,
+    });
+    if lacks_feature {
+        "check that the kernel has the features that docs/reference/limits.md lists; the daemon \
+         keeps retrying"
+    } else {
+        "if this persists, check that no other program changes the devices and nftables tables \
+         named `weave-...`; the daemon keeps retrying"
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::io;
 
     use super::*;
     use crate::gateway::addresses::Slot;
+    use crate::linux::nftables::NftError;
 
     const WORKING: GatewayCondition = GatewayCondition {
         transit_mtu: Some(1450),
@@ -114,6 +144,17 @@ mod tests {
 
     fn error() -> GatewayError {
         io::Error::other("busy").into()
+    }
+
+    #[test]
+    fn the_remedy_names_kernel_features_only_if_one_is_missing() {
+        for (errno, expected) in [(Errno::EOPNOTSUPP, true), (Errno::EPERM, false)] {
+            let error = NftError::Refused {
+                what: "table t".to_owned(),
+                source: errno.into(),
+            };
+            assert_eq!(remedy(&Err(error.into())).contains("kernel"), expected);
+        }
     }
 
     #[test]

@@ -43,16 +43,17 @@ mod shell;
 mod sockets;
 mod state;
 mod status;
+mod uplink;
 
 use std::io;
 
 use thiserror::Error;
 
-pub(crate) use self::addresses::loopback_client;
+pub(crate) use self::addresses::{loopback_client, uplink_address};
 pub(crate) use self::egress::{Egress, MIN_EGRESS_ENGINE, Restricted};
 pub(crate) use self::kernel::forwarding::{restore_forwarding, resume_forwarding};
 pub(crate) use self::kernel::transit::{is_transit_endpoint, is_transit_network};
-pub(crate) use self::kernel::uplink::{UPLINK_NETWORK, UplinkNetwork};
+pub(crate) use self::kernel::uplink::MAX_MTU;
 pub(crate) use self::kernel::{iptables, is_gateway_port, remove_all};
 pub(crate) use self::label::{
     COMPOSE_ONE_OFF, GATEWAY, GATEWAY_LABELS, LabelError, PUBLISH, Request, has_gateway_label,
@@ -64,6 +65,7 @@ pub(crate) use self::state::{OutsideAddresses, Running};
 #[cfg(test)]
 pub(crate) use self::status::DeclinedStatus;
 pub(crate) use self::status::{BackendStatus, PortStatus};
+pub(crate) use self::uplink::{UPLINK_NETWORK, UplinkNetwork};
 use crate::linux::netlink::NetlinkError;
 use crate::linux::nftables::NftError;
 use crate::network::NetworkError;

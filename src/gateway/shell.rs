@@ -15,28 +15,27 @@ use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{MissedTickBehavior, timeout};
-use tracing::debug;
+use tracing::{debug, warn};
 
+use super::GatewayError;
 use super::addresses::Station;
-use super::applied::{Failures, LastApplied};
+use super::applied::{Failures, LastApplied, remedy};
 use super::egress::Egress;
 use super::findings::{Findings, combine, forwarding_warning, overlap_warning};
 use super::kernel::host_rules;
 use super::kernel::{self, Kernel, Results};
+use super::kernel::{forwarding, limit, transit};
 use super::label::Request;
 use super::layout::Layout;
 use super::restriction::RestrictedEndpoint;
-use super::state::ranks::{Claimant, Ranks};
-
-use super::GatewayError;
-use super::kernel::uplink::UplinkNetwork;
-use super::kernel::{forwarding, limit, transit};
 use super::sockets::{HostBinder, Reservations, Reserved};
+use super::state::ranks::{Claimant, Ranks};
 use super::state::scope::{Config, OwnAddress};
 use super::state::{
     Admission, GatewayCondition, LINGER, OutsideAddresses, Running, State, Stored, Unreported,
 };
 use super::status::PortStatus;
+use super::uplink::{ForwardingStep, Uplink, UplinkNetwork};
 use crate::common::port_range::PortRange;
 use crate::common::store::{Discard, Document, Saved, Store};
 use crate::common::task::blocking;
@@ -54,10 +53,10 @@ use crate::mesh::{Kind, MeshEvent, MeshEvents, Records};
 use crate::network::Networks;
 use crate::policy::NonPublic;
 
-/// The gateways and their containers. Without it, the containers must be restarted.
+/// The gateways and their containers. If this file is lost, the containers must be restarted.
 const DOCUMENT: Document<Stored, Discard> = Document::new("gateways");
 
-/// The services that claim ports. Those of this host must keep their ranks after a reboot.
+/// The services that claim ports. They are saved so that they keep their ranks after a reboot.
 const CLAIMANTS: Document<BTreeSet<Claimant>, Discard> = Document::new("port-claimants");
 
 /// Interval for repairs and retries, and for noticing new addresses of the host.
@@ -73,6 +72,8 @@ const UPLINK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a starting container waits for its ports to be opened on this host.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 
+const GATEWAYS_TOPIC: &str = "gateways";
+
 /// The reason why a container that needs a gateway must not start.
 #[derive(Debug, Error)]
 #[error(
@@ -81,7 +82,7 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 )]
 pub(crate) struct NoGateway(String);
 
-/// What the task needs besides the state.
+/// The dependencies of [`Gateways::run`].
 pub(crate) struct Dependencies<P> {
     /// The namespace of the segments' bridges, or `None` if there is no datapath.
     pub namespace: Option<NetNs>,
@@ -112,31 +113,26 @@ struct Shared {
     waiting: Mutex<Vec<oneshot::Sender<Failures>>>,
     wake: Notify,
     outside_addresses: watch::Sender<OutsideAddresses>,
-    needed_uplink: watch::Sender<UplinkNetwork>,
-    /// `None` until Docker has reported its networks.
-    actual_uplink: watch::Sender<Option<UplinkNetwork>>,
+    uplink: watch::Sender<Uplink>,
 }
 
-/// The task that owns everything outside the process.
+/// The task that owns the sockets, the kernel's objects and the state files.
 struct Worker<P> {
     shared: Arc<Shared>,
     dependencies: Dependencies<P>,
-    /// `None` while there are no gateways, so that other hosts pay for no threads or sockets.
+    /// `None` while there are no gateways, which saves its threads and sockets.
     kernel: Option<Kernel>,
-    /// Whether the kernel may have gateways that the state does not.
-    has_leftovers: bool,
+    /// Whether the kernel may have gateways, including those that the state has dropped.
+    kernel_has_gateways: bool,
     reservations: Reservations<HostBinder>,
     saved: Saved<Stored>,
     saved_claimants: Saved<BTreeSet<Claimant>>,
-    /// What the kernel got in the last update that reached all gateways.
+    /// The layouts of the last update that reached all gateways.
     last_applied: LastApplied,
-    /// The host's addresses, as of the last update with gateways or ports on any host.
+    /// The host's addresses, as last listed. Empty while the state is idle.
     addresses: Vec<InterfaceAddress>,
-    /// What the sources of containers are checked with, once that has been set.
+    /// The configuration of the source filter, or `None` before the first update.
     protected: Option<Protected>,
-    /// What the last update needed. Forwarding is turned on only when this changes, as Docker does.
-    last_needed: UplinkNetwork,
-    maintains_forwarding: bool,
     next_inspection: Instant,
 }
 
@@ -144,7 +140,7 @@ impl Gateways {
     /// How long an unused gateway is kept.
     pub(crate) const LINGER: Duration = LINGER;
 
-    /// Restores the state from the stores, of which the first must be cleared on reboot. Nothing
+    /// Restores the state from the stores. `runtime_store` must be cleared on reboot. Nothing
     /// happens until [`run`](Self::run) is called.
     pub(crate) fn new(
         config: Config,
@@ -158,10 +154,18 @@ impl Gateways {
         let mut state = State::new(config, DOCUMENT.load(&runtime_store), ranks);
         state.handle_ports(&networks.ports().borrow());
 
-        // The rules are still in place, so lookups need not wait for the first update.
+        // The previous daemon's rules are still in place, so the DNS lookups of restricted
+        // containers need not wait for the first update.
         let restricted = state.restricted();
         if !restricted.is_empty() {
-            egress.set_non_public(non_public(&interfaces::addresses().unwrap_or_default()));
+            match interfaces::addresses() {
+                Ok(addresses) => egress.set_non_public(non_public(&addresses)),
+                Err(error) => warn!(
+                    %error,
+                    "failed to list the host's addresses; until a retry succeeds, the lookups of \
+                     restricted containers open addresses only for exact names"
+                ),
+            }
             egress.restore(&restricted);
         }
 
@@ -174,21 +178,19 @@ impl Gateways {
             waiting: Mutex::default(),
             wake: Notify::new(),
             outside_addresses: watch::Sender::new(state.outside_addresses()),
-            needed_uplink: watch::Sender::new(state.uplink_network()),
-            actual_uplink: watch::Sender::new(None),
+            uplink: watch::Sender::new(Uplink::new(state.uplink_network())),
             state: Mutex::new(state),
         }))
     }
 
     /// Maintains the gateways until the mesh shuts down.
     pub(crate) async fn run<P: Fn(Kind, Records)>(self, dependencies: Dependencies<P>) {
+        // If this listing fails, the first update repeats it and reports the error.
+        let existing = kernel::existing(&dependencies.run_dir);
         let worker = Worker {
-            has_leftovers: !kernel::existing(&dependencies.run_dir).is_empty(),
+            kernel_has_gateways: !existing.is_ok_and(|slots| slots.is_empty()),
             saved: Saved::load(&DOCUMENT, &self.0.runtime_store),
             saved_claimants: Saved::load(&CLAIMANTS, &self.0.durable_store),
-            // The first update also removes a table that a saved ruleset has brought back.
-            maintains_forwarding: true,
-            last_needed: UplinkNetwork::Absent,
             addresses: Vec::new(),
             shared: self.0,
             dependencies,
@@ -204,10 +206,10 @@ impl Gateways {
     /// Routes an endpoint that has joined `network` through a gateway, if its container or its
     /// network asks for that. Returns the addresses for its default routes, if so.
     ///
-    /// `mtu` is that of its interface, in bytes.
+    /// `mtu` is the MTU of the endpoint's interface, in bytes.
     ///
     /// # Errors
-    /// Fails if the gateway does not work. The caller must then remove the port.
+    /// Fails if the gateway does not work. The caller must then remove the endpoint's bridge port.
     pub(crate) async fn admit(
         &self,
         network: &NetworkId,
@@ -225,7 +227,8 @@ impl Gateways {
             return Ok(Vec::new());
         }
 
-        // The ports are read under the lock, or they could lack an endpoint that was admitted meanwhile.
+        // Read the bridge ports under the lock. An older copy could lack an endpoint that was
+        // admitted meanwhile, and the state would then forget that endpoint.
         let (segment, addresses) = shared.change(|state| {
             let ports = shared.networks.ports().borrow().clone();
             let Some(port) = ports.get(endpoint) else {
@@ -253,11 +256,9 @@ impl Gateways {
 
     /// Waits briefly for Docker to have the uplink network that the admitted endpoints need.
     pub(crate) async fn wait_for_uplink(&self) {
-        // While Docker restarts, it reports nothing, and restores the network by itself.
-        let needed = *self.0.needed_uplink.borrow();
-        let mut actual = self.0.actual_uplink.subscribe();
-        let is_enough = actual.wait_for(|actual| actual.is_none_or(|actual| actual >= needed));
-        if timeout(UPLINK_TIMEOUT, is_enough).await.is_err() {
+        let mut uplink = self.0.uplink.subscribe();
+        let created = uplink.wait_for(|uplink| !uplink.is_pending());
+        if timeout(UPLINK_TIMEOUT, created).await.is_err() {
             debug!("starting the container without the uplink network");
         }
     }
@@ -273,7 +274,7 @@ impl Gateways {
         }
     }
 
-    /// Records that Docker has loaded the driver anew, and so may have forgotten its endpoints.
+    /// Records that Docker has reloaded the driver, and so may have forgotten its endpoints.
     pub(crate) fn handle_activation(&self) {
         self.0.state.lock().handle_activation();
     }
@@ -309,14 +310,14 @@ impl Gateways {
         self.0.outside_addresses.subscribe()
     }
 
-    /// Subscribes to what the uplink network must support.
-    pub(crate) fn needed_uplink(&self) -> watch::Receiver<UplinkNetwork> {
-        self.0.needed_uplink.subscribe()
+    /// Subscribes to the state of the uplink, which includes the network that Docker should have.
+    pub(crate) fn uplink(&self) -> watch::Receiver<Uplink> {
+        self.0.uplink.subscribe()
     }
 
-    /// Reports what Docker's uplink network supports.
+    /// Reports the uplink network that Docker has.
     pub(crate) fn set_uplink(&self, actual: UplinkNetwork) {
-        if self.0.actual_uplink.send_replace(Some(actual)) != Some(actual) {
+        if self.0.change_uplink(|uplink| uplink.handle_report(actual)) {
             self.0.wake.notify_one();
         }
     }
@@ -343,6 +344,15 @@ impl Shared {
             self.outside_addresses.send_replace(outside);
         }
         result
+    }
+
+    /// Passes an event to the uplink's state machine. Returns whether its state has changed.
+    fn change_uplink(&self, change: impl FnOnce(&mut Uplink)) -> bool {
+        self.uplink.send_if_modified(|uplink| {
+            let before = *uplink;
+            change(uplink);
+            *uplink != before
+        })
     }
 
     /// Asks the kernel about the default routes that Docker does not report.
@@ -380,7 +390,7 @@ impl Shared {
         self.wake.notify_one();
         match failures.await {
             Ok(failures) => failures,
-            // The daemon is shutting down, and Docker must not be told that all is well.
+            // The daemon is shutting down. Never return, or Docker's call would appear to succeed.
             Err(_) => std::future::pending().await,
         }
     }
@@ -388,7 +398,8 @@ impl Shared {
 
 impl<P: Fn(Kind, Records)> Worker<P> {
     async fn run(mut self) {
-        // The gateways of a previous daemon keep working until the cached records are replayed.
+        // Wait for the cached records, because a plan without them would close other hosts' ports.
+        // The previous daemon's gateways keep forwarding meanwhile.
         loop {
             match self.dependencies.mesh_events.recv().await {
                 Some(MeshEvent::Current) => break,
@@ -398,7 +409,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         }
 
         // A saved ruleset may have brought back the host's table.
-        if !self.has_leftovers
+        if !self.kernel_has_gateways
             && let Err(error) = blocking(|| tables::set(host_rules::none())).await
         {
             debug!(%error, "failed to remove the rules for published ports");
@@ -423,8 +434,8 @@ impl<P: Fn(Kind, Records)> Worker<P> {
                 }
             }
 
-            let needs_repairs = self.has_leftovers
-                || self.maintains_forwarding
+            let needs_repairs = self.kernel_has_gateways
+                || shared.uplink.borrow().forwarding_step() != ForwardingStep::Skip
                 || !self.saved_claimants.content().is_empty()
                 || !shared.state.lock().is_idle();
             is_changed = tokio::select! {
@@ -444,28 +455,53 @@ impl<P: Fn(Kind, Records)> Worker<P> {
 
     /// Brings the sockets, the kernel, the records and the warnings in line with the state.
     async fn update(&mut self) -> Failures {
+        // 1. Read the host's addresses, which decide where ports open and which subnets are public.
+        //    Rules built without them would allow too much, so the kernel then keeps its old rules.
+        if let Err(error) = self.read_addresses().await {
+            return self.report_unknown_addresses(&error);
+        }
+
+        // 2. Bind the ports before planning, because only ports that no process uses may be opened.
         self.shared.state.lock().handle_time(Instant::now());
-        let (reserved, mut port_problems) = self.reserve_ports().await;
+        let wanted = self.shared.state.lock().wanted_ports();
+        let (reserved, mut port_problems) = self.reservations.reserve(&wanted);
+
+        // 3. Plan, and list the restricted endpoints under the same lock, so that the two agree.
         let (layouts, restricted) = {
             let mut state = self.shared.state.lock();
             (state.plan(&reserved, Instant::now()), state.restricted())
         };
+
+        // 4. Save before changing the kernel, so that the next daemon knows every slot in use.
         self.save();
 
+        // 5. Join the transit segments. This creates the interfaces that step 7 gives to gateways.
         let transit_failures = self.join_transit(&layouts).await;
-        let limit = limit::connections_per_port();
+
+        // 6. Read the final counters of departed restricted endpoints, before step 7 deletes them.
         self.update_egress(&restricted, Egress::retain).await;
+
+        // 7. Update the devices, routes and rules.
+        let limit = limit::connections_per_port();
         let results = self.apply(&layouts, limit).await;
-        self.update_egress(&restricted, Egress::add).await;
+        let remedy = remedy(&results);
         let (applied, failures, mut problems) = self.last_applied.update(&layouts, results);
 
+        // 8. Serve the lookups of new restricted endpoints, now that their address sets exist.
+        self.update_egress(&restricted, Egress::add).await;
+
+        // 9. Leave the unused transit segments, now that no route leads to them.
         self.release_transit(&layouts, &applied).await;
+
+        // 10. Inspect the ports before publishing the records, which must omit blocked ports.
         self.inspect(&layouts).await;
         let records = self.shared.state.lock().records(&applied, route::is_local);
         (self.dependencies.publish)(Kind::GATEWAY, records);
 
+        // 11. Update the source filter, which protects the addresses in those records.
         self.protect_sources().await;
 
+        // 12. Report the problems of all steps.
         for (segment, reason) in transit_failures.iter().chain(&failures) {
             problems.push(format!(
                 "the gateway of segment {segment} does not work: {reason}"
@@ -474,7 +510,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         let state = self.shared.state.lock();
         port_problems.extend(state.problems());
         let warnings = &self.dependencies.warnings;
-        warnings.note("gateways", gateway_warning(problems));
+        warnings.note(GATEWAYS_TOPIC, combine(problems, remedy));
         warnings.note("published ports", port_warning(port_problems));
         warnings.note("gateway range", overlap_warning(&layouts, &self.addresses));
         state.monitor.report(warnings, limit);
@@ -493,26 +529,46 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         }
     }
 
-    async fn reserve_ports(&mut self) -> (Reserved, Vec<String>) {
-        if !self.shared.state.lock().is_idle() {
-            match blocking(interfaces::addresses).await {
-                Ok(addresses) => self.addresses = addresses,
-                Err(error) => debug!(%error, "failed to list the addresses; keeping the last ones"),
-            }
-            let own = own_addresses(&self.addresses);
-            let non_public = non_public(&self.addresses);
-            self.shared.egress.set_non_public(non_public.clone());
-
-            let mut state = self.shared.state.lock();
-            state.handle_addresses(own);
-            state.handle_non_public(non_public);
+    /// Passes the host's addresses to the state and to outbound policy. Fails only if there is no
+    /// earlier listing to fall back on.
+    async fn read_addresses(&mut self) -> io::Result<()> {
+        if self.shared.state.lock().is_idle() {
+            self.addresses.clear();
+            return Ok(());
         }
 
-        let wanted = self.shared.state.lock().wanted_ports();
-        self.reservations.reserve(&wanted)
+        match blocking(interfaces::addresses).await {
+            Ok(addresses) => self.addresses = addresses,
+            Err(error) if self.addresses.is_empty() => return Err(error),
+            Err(error) => debug!(%error, "failed to list the addresses; keeping the last ones"),
+        }
+        let own = own_addresses(&self.addresses);
+        let non_public = non_public(&self.addresses);
+        self.shared.egress.set_non_public(non_public.clone());
+
+        let mut state = self.shared.state.lock();
+        state.handle_addresses(own);
+        state.handle_non_public(non_public);
+        Ok(())
     }
 
-    /// Reads what the rules have recorded, unless that has just been done.
+    /// Warns that an update was skipped, and returns a failure for every gateway.
+    fn report_unknown_addresses(&self, error: &io::Error) -> Failures {
+        let reason = format!("cannot list the host's addresses: {error}");
+        let warning = Warning::new(
+            format!("failed to update the gateways: {reason}"),
+            "raise the daemon's limit on open files; the daemon keeps retrying",
+        );
+        self.dependencies.warnings.set(GATEWAYS_TOPIC, warning);
+
+        let state = self.shared.state.lock();
+        state
+            .segments()
+            .map(|segment| (segment.clone(), reason.clone()))
+            .collect()
+    }
+
+    /// Reads the rules' counters and sends probes, at most once per [`INSPECTION_INTERVAL`].
     async fn inspect(&mut self, layouts: &[Layout]) {
         let now = Instant::now();
         if self.kernel.is_some() && now < self.next_inspection {
@@ -521,9 +577,8 @@ impl<P: Fn(Kind, Records)> Worker<P> {
 
         let findings = match self.kernel.take() {
             Some(mut kernel) => {
-                // Without Docker's network, the probes would only repeat the warning about that.
-                let needed = *self.shared.needed_uplink.borrow();
-                let may_probe = *self.shared.actual_uplink.borrow() >= Some(needed);
+                // Probes fail without the uplink network, whose absence has its own warning.
+                let may_probe = self.shared.uplink.borrow().is_ready();
                 let layouts = layouts.to_vec();
                 let (findings, kernel) =
                     blocking(move || (kernel.inspect(&layouts, may_probe), kernel)).await;
@@ -583,7 +638,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
     }
 
     /// Leaves the transit segments that are no longer needed, and those on which the gateway has
-    /// lost its interface, so that the next update creates a new one.
+    /// lost its interface, so that the next update creates a new interface.
     async fn release_transit(
         &mut self,
         layouts: &[Layout],
@@ -599,68 +654,59 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         }
     }
 
+    /// Applies the layouts to the kernel, in the order that the [uplink](super::uplink) requires.
     async fn apply(&mut self, layouts: &[Layout], limit: u32) -> Result<Results, GatewayError> {
-        let mut needed = self.shared.state.lock().uplink_network();
-        // Docker restores its network while it starts, and must not lose the bridge meanwhile.
-        let is_unused = layouts.is_empty()
-            && *self.shared.actual_uplink.borrow() == Some(UplinkNetwork::Absent);
-
-        self.update_forwarding(needed, !is_unused).await?;
+        let shared = Arc::clone(&self.shared);
+        let needed = shared.state.lock().uplink_network();
+        let has_gateways = !layouts.is_empty();
+        shared.change_uplink(|uplink| uplink.handle_plan(needed, has_gateways));
+        self.update_forwarding().await?;
 
         let mut results = Results::default();
-        let needs_kernel = !layouts.is_empty();
-        if needs_kernel || self.has_leftovers {
-            self.has_leftovers = true;
+        self.kernel_has_gateways |= has_gateways;
+        if self.kernel_has_gateways {
             results = self.apply_to_kernel(layouts.to_vec(), limit).await?;
         }
         if results.host_rules.is_some() {
             return Ok(results);
         }
+        let forwards_ipv6 = forwarding::is_on()?;
+        shared.change_uplink(|uplink| uplink.handle_rules_installed(forwards_ipv6));
 
-        // Docker may open the host's firewall only now that our rules are in place. With its nftables
-        // backend, it refuses IPv6 while forwarding is off.
-        if needed == UplinkNetwork::DualStack && !forwarding::is_on() {
-            needed = UplinkNetwork::Ipv4;
-        }
-        let needed_uplink = &self.shared.needed_uplink;
-        needed_uplink.send_if_modified(|sent| mem::replace(sent, needed) != needed);
-
-        if !needs_kernel && results.leftovers.is_empty() {
-            self.has_leftovers = false;
+        if !has_gateways && results.leftovers.is_empty() {
+            self.kernel_has_gateways = false;
             let kernel = self.kernel.take();
             blocking(move || drop(kernel)).await;
-        }
-        if is_unused && results.leftovers.is_empty() {
-            blocking(kernel::remove_bridges).await?;
+
+            if !shared.uplink.borrow().is_in_use() {
+                blocking(kernel::remove_bridges).await?;
+            }
         }
         Ok(results)
     }
 
-    /// Turns IPv6 forwarding on if the gateways have begun to need it, and off unless `is_used`.
-    async fn update_forwarding(
-        &mut self,
-        needed: UplinkNetwork,
-        is_used: bool,
-    ) -> Result<(), GatewayError> {
-        let must_enable = needed == UplinkNetwork::DualStack && self.last_needed != needed;
-        if must_enable || self.maintains_forwarding {
-            let store = self.shared.durable_store.clone();
-            let update = move || {
-                if must_enable {
-                    forwarding::enable(&store)?;
-                }
-                let dropped = forwarding::maintain(&store, is_used)?;
-                Ok::<_, GatewayError>((dropped, forwarding::needs_maintenance(&store)))
-            };
-
-            self.maintains_forwarding = true;
-            let (dropped, maintains_forwarding) = blocking(update).await?;
-            self.maintains_forwarding = maintains_forwarding;
-            self.dependencies
-                .warnings
-                .note("ipv6 forwarding", forwarding_warning(&dropped));
+    /// Performs the uplink's next [`ForwardingStep`]. After a failure, the next update repeats it.
+    async fn update_forwarding(&mut self) -> Result<(), GatewayError> {
+        let uplink = *self.shared.uplink.borrow();
+        if uplink.forwarding_step() == ForwardingStep::Skip {
+            return Ok(());
         }
-        self.last_needed = needed;
+
+        let store = self.shared.durable_store.clone();
+        let update = move || {
+            if uplink.forwarding_step() == ForwardingStep::Enable {
+                forwarding::enable(&store)?;
+            }
+            let dropped = forwarding::maintain(&store, uplink.is_in_use())?;
+            Ok::<_, GatewayError>((dropped, forwarding::was_off(&store)?))
+        };
+        let (dropped, needs_maintenance) = blocking(update).await?;
+
+        self.shared
+            .change_uplink(|uplink| uplink.handle_forwarding(needs_maintenance));
+        self.dependencies
+            .warnings
+            .note("ipv6 forwarding", forwarding_warning(&dropped));
         Ok(())
     }
 
@@ -701,12 +747,6 @@ fn non_public(addresses: &[InterfaceAddress]) -> NonPublic {
     NonPublic::new(addresses.iter().map(|own| own.net))
 }
 
-fn gateway_warning(problems: Vec<String>) -> Option<Warning> {
-    let remedy = "check that the kernel has the features that docs/reference/limits.md lists; \
-                  the daemon keeps retrying";
-    combine(problems, remedy)
-}
-
 fn port_warning(problems: Vec<String>) -> Option<Warning> {
     let remedy = "free the port, or change the label works.weave.publish; the daemon keeps \
                   retrying, and `weave status ports` shows where each port is open";
@@ -732,7 +772,7 @@ impl Gateways {
     /// Stands in for the task on a host whose gateways work, but whose Docker cannot create the
     /// uplink network.
     pub(crate) async fn run_without_uplink(self) {
-        self.0.needed_uplink.send_replace(UplinkNetwork::Ipv4);
+        self.0.uplink.send_replace(Uplink::new(UplinkNetwork::Ipv4));
         self.set_uplink(UplinkNetwork::Absent);
         loop {
             self.0.wake.notified().await;

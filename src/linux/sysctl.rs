@@ -19,8 +19,18 @@ pub(crate) fn set(namespace: &NetNs, names: &[String], value: &str) -> io::Resul
 /// Returns the value of a numeric sysctl in the calling thread's namespace, or `None` if it cannot
 /// be read.
 pub(crate) fn number(name: &str) -> Option<u32> {
-    let text = fs::read_to_string(Path::new("/proc/sys").join(name)).ok()?;
-    text.trim_end().parse().ok()
+    try_number(name).ok().flatten()
+}
+
+/// Like [`number`], but returns `None` only if the sysctl does not exist or is not a number.
+///
+/// # Errors
+/// Fails if the sysctl exists but cannot be read.
+pub(crate) fn try_number(name: &str) -> io::Result<Option<u32>> {
+    match fs::read_to_string(Path::new("/proc/sys").join(name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        text => Ok(text?.trim_end().parse().ok()),
+    }
 }
 
 /// Like [`set`], for one sysctl in the calling thread's namespace.

@@ -88,7 +88,8 @@ impl Egress {
         self.context.flows.lock().flows(Instant::now())
     }
 
-    /// Returns what the running and the recently stopped containers have used. This blocks.
+    /// Returns the destinations that the running and the recently stopped containers have used.
+    /// This blocks.
     pub(crate) fn usage(&self) -> BTreeSet<Usage> {
         self.read_counters();
         self.context.flows.lock().usage(Instant::now())
@@ -119,8 +120,8 @@ impl Egress {
         }
     }
 
-    /// Removes all but these `endpoints`. The kernel should still have the counters of the others.
-    /// This blocks.
+    /// Removes all endpoints except `endpoints`. Call this before deleting their rules, so that the
+    /// final counters can be read. This blocks.
     pub(super) fn retain(&self, endpoints: &[RestrictedEndpoint]) {
         let containers = self.containers.borrow().clone();
         for (sandbox, container) in containers {
@@ -135,7 +136,7 @@ impl Egress {
     }
 
     pub(super) fn set_non_public(&self, non_public: NonPublic) {
-        *self.context.non_public.lock() = non_public;
+        *self.context.non_public.lock() = Some(non_public);
     }
 
     fn read_counters(&self) {
@@ -151,11 +152,31 @@ impl Egress {
 
 #[cfg(test)]
 impl Egress {
-    /// Returns a handle for a host whose `/run` is `dir`, and whose other files are below that.
+    /// Returns a handle for a host whose `/run` is `dir`, and whose other files are below `dir`
+    /// too.
     pub(crate) fn for_test(dir: &Path) -> Self {
-        Self::new(
-            dir.to_owned(),
-            Resolver::new(crate::config::Paths::below(dir)),
-        )
+        let resolver = Resolver::new(crate::config::Paths::below(dir));
+        let egress = Self::new(dir.to_owned(), resolver);
+        egress.set_non_public(NonPublic::default());
+        egress
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Paths;
+    use crate::policy::Reach;
+
+    #[test]
+    fn no_address_is_public_until_the_subnets_of_the_host_are_known() {
+        let dir = Path::new("/nonexistent");
+        let egress = Egress::new(dir.to_owned(), Resolver::new(Paths::below(dir)));
+        let reach = |address: &str| egress.context.reach(address.parse().unwrap());
+        assert_eq!(reach("192.0.2.7"), Reach::Private);
+        assert_eq!(reach("169.254.169.254"), Reach::Reserved);
+
+        egress.set_non_public(NonPublic::default());
+        assert_eq!(reach("192.0.2.7"), Reach::Public);
     }
 }

@@ -19,16 +19,18 @@ use crate::linux::nftables::{Counter, NftError};
 use crate::policy::{Allowlist, Decision, Destination, NonPublic, Reach, Traffic, Verdict};
 use crate::resolver::{DNS_PORT, Resolver};
 
-/// How many names of an address a flow is recorded under. Suggestions list further ones as lookups.
+/// Maximum number of names under which a flow is recorded. Suggestions list any further names of
+/// the address as lookups.
 const MAX_NAMES_PER_FLOW: usize = 16;
 
-/// What all restricted containers share.
+/// State shared by all restricted containers.
 #[derive(Debug)]
 pub(super) struct Context {
     /// The host's `/run`.
     pub run_dir: PathBuf,
     pub resolver: Resolver,
-    pub non_public: Mutex<NonPublic>,
+    /// `None` until the host's addresses have been listed.
+    pub non_public: Mutex<Option<NonPublic>>,
     pub flows: Mutex<FlowLog>,
 }
 
@@ -36,15 +38,17 @@ pub(super) struct Context {
 #[derive(Debug)]
 pub(crate) struct Restricted {
     context: Arc<Context>,
-    /// That of its first endpoint. The others differ only in their subnets.
+    /// The first endpoint's restriction. The other endpoints differ only in their subnets.
     restriction: Restriction,
-    /// The segment under which its lookups are listed.
+    /// The segment under which the container's lookups are listed.
     segment: SegmentId,
-    /// The subnets of all of its networks. They are not in `state`, which is slow to lock.
+    /// The subnets of all the container's networks. Kept outside `state`, whose lock is held during
+    /// netlink calls.
     subnets: Mutex<Vec<IpNet>>,
-    /// Held while `state` is awaited, which takes one of the threads that all containers share.
+    /// Serialises calls to `open`, so that they occupy at most one thread of the shared blocking
+    /// pool while they wait for `state`.
     turn: tokio::sync::Mutex<()>,
-    /// Held during transactions, so that an address is known only once it is open.
+    /// Locked during nftables transactions, so that no caller sees an address before it is open.
     state: Mutex<State>,
 }
 
@@ -56,7 +60,7 @@ struct State {
     is_applied: bool,
 }
 
-/// For name resolution. None of these methods blocks.
+/// Methods for the DNS responder. None of them blocks.
 impl Restricted {
     pub(crate) fn allowlist(&self) -> &Allowlist {
         &self.restriction.allowlist
@@ -81,9 +85,9 @@ impl Restricted {
             .collect()
     }
 
-    /// Records that the container has looked up an external name, which exists if that was allowed.
+    /// Records a lookup of an external name. Callers report an allowed name only if it exists.
     pub(crate) fn record_lookup(&self, name: &DnsName, verdict: Verdict) {
-        // Programs look up addresses and misspelt containers too, which no label would list.
+        // Skip reverse lookups and misspelt container names, which no allowlist would contain.
         if name.labels().next_back() == Some("arpa") || name.labels().count() == 1 {
             return;
         }
@@ -94,8 +98,8 @@ impl Restricted {
         self.record(&self.segment, Target::Lookup(name.clone()), verdict, query);
     }
 
-    /// Opens the `addresses` that an upstream server has given for `name`, as far as the list
-    /// allows. Returns once all gateways pass them.
+    /// Opens the `addresses` that an upstream server has given for `name`, as far as the allowlist
+    /// allows. Returns once all gateways accept traffic to the addresses.
     ///
     /// # Errors
     /// Fails if a gateway rejects the change.
@@ -109,7 +113,7 @@ impl Restricted {
         blocking(move || this.handle_answer(&name, addresses)).await
     }
 
-    /// Decides on a connection to an external address, which has been found under `name`.
+    /// Evaluates the allowlist for a connection to an external `address`, resolved from `name`.
     pub(crate) async fn decide(
         self: Arc<Self>,
         name: Option<DnsName>,
@@ -124,7 +128,7 @@ impl Restricted {
     }
 }
 
-/// For [`Egress`](super::Egress). All of these methods block.
+/// Methods for [`Egress`](super::Egress). All of them block.
 impl Restricted {
     pub(super) fn new(context: Arc<Context>, endpoint: &RestrictedEndpoint) -> Self {
         let restriction = endpoint.restriction.clone();
@@ -144,7 +148,7 @@ impl Restricted {
         container
     }
 
-    /// Adds an endpoint, unless it is known. Its gateway gets the addresses that are open.
+    /// Adds an endpoint if it is new, and opens the already resolved addresses in its gateway.
     pub(super) fn add(&self, endpoint: &RestrictedEndpoint) {
         let mut state = self.state.lock();
         if state
@@ -237,7 +241,7 @@ impl Restricted {
 
         let name_servers = self.name_servers();
         for (address, flows) in increases.flows {
-            // A name would not open a reserved address.
+            // Record a reserved address as such, because allowing its name would not open it.
             let mut destinations = Vec::new();
             if self.reach(address) != Reach::Reserved {
                 let names = answers.names(address).into_iter().take(MAX_NAMES_PER_FLOW);
@@ -248,7 +252,8 @@ impl Restricted {
             }
 
             for (traffic, verdict, increase) in flows {
-                // Only an entry with all ports would allow other traffic than TCP and UDP.
+                // Protocols other than TCP and UDP need an entry without ports, which would also
+                // allow DNS. Treat such traffic to a name server like a query.
                 let port = match traffic {
                     Traffic::Port(_, port @ 1..) => port,
                     _ => DNS_PORT,
@@ -263,7 +268,8 @@ impl Restricted {
                     continue;
                 }
 
-                // The packets are listed under the latest name, but any may have been meant.
+                // The client may have used any of the address's names. Record the flow under each
+                // name, but count its packets only under the latest.
                 let mut counter = increase;
                 for destination in &destinations {
                     let target = Target::Connection(destination.clone(), traffic);
@@ -286,7 +292,21 @@ impl Restricted {
     }
 
     fn reach(&self, address: IpAddr) -> Reach {
-        self.context.non_public.lock().reach(address)
+        self.context.reach(address)
+    }
+}
+
+impl Context {
+    pub(super) fn reach(&self, address: IpAddr) -> Reach {
+        if let Some(non_public) = &*self.non_public.lock() {
+            return non_public.reach(address);
+        }
+
+        // Fail closed: any address could be on one of the host's own subnets.
+        match NonPublic::default().reach(address) {
+            Reach::Public | Reach::Private => Reach::Private,
+            Reach::Reserved => Reach::Reserved,
+        }
     }
 }
 
@@ -299,8 +319,8 @@ impl State {
         restrictions.flat_map(|one| &one.subnets).copied().collect()
     }
 
-    /// Makes the answers and all gateways agree. A restarted daemon lacks the addresses of the
-    /// gateways, and a new gateway lacks those of the daemon.
+    /// Synchronises the recorded answers with the sets of all gateways. A restarted daemon adopts
+    /// the gateways' addresses, and a new gateway receives the daemon's.
     fn reconcile(&mut self) -> Result<(), NftError> {
         self.is_applied = false;
         for filter in &mut self.filters {

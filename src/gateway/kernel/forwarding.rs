@@ -1,12 +1,14 @@
 //! Turns on IPv6 forwarding for dual-stack gateways, without side effects on the rest of the host.
 //!
-//! Docker would do that too, but not with its nftables backend, and either leaves the host an open
-//! router or drops the packets of all other programs. So the daemon goes first. It keeps the routes
-//! from router advertisements, and a table limits forwarding to containers and guests.
+//! Docker enables forwarding too, except with its nftables backend, but it either leaves the host
+//! an open router or drops the forwarded packets of all other programs. The daemon therefore
+//! enables forwarding before Docker does. It preserves the routes from router advertisements, and
+//! installs a table that limits forwarding to containers and guests.
 //!
-//! Writing the global sysctl sets that of each interface, even if its value stays the same. The
-//! daemon therefore turns forwarding off for the loopback interface, where it has no effect. Once it
-//! is on there, somebody else has asked for forwarding, and the daemon leaves it to them.
+//! Writing the global sysctl overwrites each interface's sysctl, even if the global value is
+//! unchanged. As a marker, the daemon disables forwarding on the loopback interface, where it has
+//! no effect. If the marker is overwritten, another program or the administrator has enabled
+//! forwarding, and the daemon stops managing it.
 //!
 //! All functions block.
 
@@ -17,7 +19,7 @@ use std::{fs, io};
 
 use tracing::{debug, warn};
 
-use crate::common::store::{Discard, Document, Store};
+use crate::common::store::{Document, Report, Store, StoreError};
 use crate::firewall::ingress;
 use crate::firewall::tables::{self, FORWARDING, Rules};
 use crate::gateway::GatewayError;
@@ -32,7 +34,7 @@ use crate::linux::sysctl;
 
 /// Whether forwarding was off when the gateways needed it. This outlasts a reboot, after which
 /// Docker restores the uplink network by itself.
-const WAS_OFF: Document<bool, Discard> = Document::new("ipv6-forwarding");
+const WAS_OFF: Document<bool, Report> = Document::new("ipv6-forwarding");
 
 const GLOBAL: &str = "net/ipv6/conf/all/forwarding";
 const LOOPBACK: &str = "net/ipv6/conf/lo/forwarding";
@@ -42,18 +44,22 @@ const DROPPED: &str = "dropped";
 const DROPPED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether the host forwards IPv6.
-pub(in crate::gateway) fn is_on() -> bool {
-    sysctl::number(GLOBAL) == Some(1)
+pub(in crate::gateway) fn is_on() -> io::Result<bool> {
+    Ok(sysctl::try_number(GLOBAL)? == Some(1))
 }
 
-/// Returns whether [`maintain`] has anything to do.
-pub(in crate::gateway) fn needs_maintenance(store: &Store) -> bool {
-    WAS_OFF.load(store)
+/// Returns whether the daemon has turned forwarding on, and must therefore [`maintain`] it.
+pub(in crate::gateway) fn was_off(store: &Store) -> io::Result<bool> {
+    match WAS_OFF.load(store) {
+        // The file is only ever written with `true`.
+        Err(StoreError::Malformed { .. }) => Ok(true),
+        loaded => loaded.map_err(io::Error::other),
+    }
 }
 
-/// Turns forwarding on, unless it is.
+/// Turns IPv6 forwarding on if it is off.
 pub(in crate::gateway) fn enable(store: &Store) -> Result<(), GatewayError> {
-    if sysctl::number(GLOBAL) != Some(0) {
+    if sysctl::try_number(GLOBAL)? != Some(0) {
         return Ok(());
     }
 
@@ -67,9 +73,12 @@ pub(in crate::gateway) fn enable(store: &Store) -> Result<(), GatewayError> {
 
 /// Turns forwarding on again after a reboot. This must precede Docker's restoring of its networks.
 pub(crate) fn resume_forwarding(store: &Store) {
-    if WAS_OFF.load(store)
-        && let Err(error) = enable(store)
-    {
+    let result = match was_off(store) {
+        Ok(true) => enable(store),
+        Ok(false) => Ok(()),
+        Err(error) => Err(error.into()),
+    };
+    if let Err(error) = result {
         warn!(%error, "failed to turn on IPv6 forwarding");
     }
 }
@@ -80,11 +89,15 @@ pub(in crate::gateway) fn maintain(
     store: &Store,
     is_needed: bool,
 ) -> Result<BTreeSet<String>, GatewayError> {
-    if is_ours(store) {
+    if is_ours(store)? {
         let bridges = Bridges::list()?;
         if is_needed || bridges.use_ipv6()? {
             tables::set(rules(&bridges))?;
-            let dropped = Connection::open()?.counters(Family::Ipv6, FORWARDING, DROPPED)?;
+            let dropped = match Connection::open()?.counters(Family::Ipv6, FORWARDING, DROPPED) {
+                // The ruleset has been flushed. The firewall's reconciler restores the table.
+                Err(error) if error.is_missing() => Vec::new(),
+                dropped => dropped?,
+            };
             let name = |key: &[u8]| {
                 String::from_utf8_lossy(key)
                     .trim_end_matches('\0')
@@ -107,21 +120,21 @@ pub(in crate::gateway) fn maintain(
 /// # Errors
 /// Fails if the sysctl, the interfaces or the state directory are inaccessible.
 pub(crate) fn restore_forwarding(store: &Store) -> Result<bool, GatewayError> {
-    let is_ours = is_ours(store);
+    let is_ours = is_ours(store)?;
     let stays_on = is_ours && Bridges::list()?.use_ipv6()?;
     if is_ours && !stays_on {
         debug!("turning IPv6 forwarding off again");
         sysctl::write(GLOBAL, "0")?;
     }
-    if WAS_OFF.load(store) {
+    if was_off(store)? {
         WAS_OFF.remove(store).map_err(io::Error::other)?;
     }
     Ok(stays_on)
 }
 
 /// Returns whether the host forwards only because this daemon has asked for it.
-fn is_ours(store: &Store) -> bool {
-    WAS_OFF.load(store) && is_on() && sysctl::number(LOOPBACK) == Some(0)
+fn is_ours(store: &Store) -> io::Result<bool> {
+    Ok(was_off(store)? && is_on()? && sysctl::try_number(LOOPBACK)? == Some(0))
 }
 
 /// Makes the interfaces that accept router advertisements do so even while they forward.
@@ -130,7 +143,7 @@ fn keep_advertisements() -> io::Result<()> {
     for entry in fs::read_dir("/proc/sys/net/ipv6/conf")? {
         let interface = entry?.file_name().to_string_lossy().into_owned();
         let name = format!("net/ipv6/conf/{interface}/accept_ra");
-        if sysctl::number(&name) == Some(1) && !ingress.leads_to_containers(&interface) {
+        if sysctl::try_number(&name)? == Some(1) && !ingress.leads_to_containers(&interface) {
             debug!(interface, "keeping router advertisements");
             sysctl::write(&name, "2")?;
         }
@@ -141,9 +154,9 @@ fn keep_advertisements() -> io::Result<()> {
 /// The names of the host's bridges, except those of the gateways.
 #[derive(Debug, Default)]
 struct Bridges {
-    /// Those that only have containers and virtual machines behind them, whoever manages these.
+    /// Bridges whose ports lead only to containers and virtual machines, of any manager.
     of_guests: BTreeSet<String>,
-    /// Those with a port that may lead to other machines.
+    /// Bridges with a port that may lead to other machines.
     external: BTreeSet<String>,
 }
 
@@ -171,8 +184,8 @@ impl Bridges {
         Ok(bridges)
     }
 
-    /// Returns whether guests have IPv6. Their manager would have turned forwarding on, had it not
-    /// found it so.
+    /// Returns whether a guest bridge has a routable IPv6 address. Its manager relies on
+    /// forwarding, but may not have written the sysctl because it was already on.
     fn use_ipv6(&self) -> io::Result<bool> {
         Ok(interfaces::addresses()?.iter().any(|own| {
             matches!(own.net.addr(), IpAddr::V6(address) if !address.is_unicast_link_local())
@@ -190,7 +203,7 @@ fn rules(bridges: &Bridges) -> Rules {
     ] {
         accepted.extend(ingress::containers(interface));
 
-        // Listing the exceptions covers a new bridge at once.
+        // Match all bridges except the external ones, so that a new bridge works immediately.
         let mut guests = Rule::new().named(kind, "bridge");
         for name in &bridges.external {
             guests = guests.not_named(interface, name);
@@ -207,7 +220,8 @@ fn rules(bridges: &Bridges) -> Rules {
     rules.begin(Family::Ipv6);
     rules.add_ingress_sets();
 
-    // The chain follows the host's firewall, so it records only what that would have forwarded.
+    // The chain runs after the host's firewall, so it records only packets that the firewall
+    // accepts.
     let batch = &mut rules.batch;
     let record = Rule::new().update(&[Field::INPUT_INTERFACE], DROPPED, DROPPED_TIMEOUT);
     batch.add_dynamic_set(DROPPED, KeyType::Interface, DROPPED_TIMEOUT, None);
@@ -220,4 +234,50 @@ fn rules(bridges: &Bridges) -> Rules {
     batch.add_rules("forward", accepted.into_iter().map(Rule::accept));
     batch.add_rules("forward", [record, Rule::new().count_and_drop()]);
     rules
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::firewall::tables::tests::serialise_tests;
+    use crate::linux::netns::tests::{in_namespace, sh};
+
+    /// Runs `test` in a namespace in which the daemon has turned forwarding on. It gets the store
+    /// and the path of [`WAS_OFF`].
+    fn with_forwarding(test: impl FnOnce(&Store, &Path) + Send) {
+        let _running = serialise_tests();
+        in_namespace(|| {
+            let dir = tempfile::tempdir().unwrap();
+            let store = Store::open(dir.path()).unwrap();
+            sysctl::write(GLOBAL, "0").unwrap();
+            enable(&store).unwrap();
+            test(&store, &dir.path().join("ipv6-forwarding.json"));
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_flush_does_not_fail_maintenance() {
+        with_forwarding(|store, _| {
+            sh("nft flush ruleset");
+            assert!(maintain(store, true).unwrap().is_empty());
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn an_unreadable_state_file_does_not_make_the_host_an_open_router() {
+        with_forwarding(|store, file| {
+            fs::write(file, "malformed").unwrap();
+            maintain(store, true).unwrap();
+            assert!(sh("nft list tables").contains(FORWARDING));
+
+            fs::remove_file(file).unwrap();
+            fs::create_dir(file).unwrap();
+            assert!(maintain(store, true).is_err());
+            assert!(sh("nft list tables").contains(FORWARDING));
+        });
+    }
 }

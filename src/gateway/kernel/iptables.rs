@@ -1,15 +1,15 @@
 //! Makes Engines before 28 forward connections to the gateways, with one rule in their own chain.
 //!
-//! Docker puts the rules for `-p` into the same chain, so ours follows `DOCKER-USER` as they do. It
-//! flushes the chain when it starts. The rule is written with the host's own `iptables`, because
-//! that may be either variant.
+//! Docker puts the rules for `-p` into the same chain, so our rule also runs after `DOCKER-USER`.
+//! Docker flushes the chain when it starts. The rule is written with the host's `iptables` program,
+//! which may use either the legacy or the nftables backend.
 
 use std::fs;
 use std::process::{Command, Stdio};
 
 use tracing::debug;
 
-use super::uplink::UplinkNetwork;
+use crate::gateway::uplink::UplinkNetwork;
 use crate::linux::interfaces::UPLINK_BRIDGE;
 use crate::linux::ip_version::IpVersion;
 
@@ -56,7 +56,8 @@ pub(crate) fn programs(versions: &[IpVersion]) -> Vec<String> {
         };
         programs.push(format!("{family}tables"));
 
-        // Docker may have another `PATH`. Calling the legacy program would create its table.
+        // dockerd may find the legacy variant through a different `PATH`. Use that variant only if
+        // its filter table exists, because running it would create the table.
         let tables = fs::read_to_string(format!("/proc/net/{family}_tables_names"));
         if tables.is_ok_and(|tables| tables.lines().any(|table| table == "filter")) {
             programs.push(format!("{family}tables-legacy"));

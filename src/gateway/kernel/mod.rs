@@ -16,8 +16,8 @@ pub(super) mod translations;
 pub(super) mod uplink;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use tracing::{debug, warn};
 
@@ -54,12 +54,12 @@ pub(super) struct Kernel {
     around: Surroundings,
     install_rules: InstallRules,
     bridges: [Bridge; 2],
-    /// The translations that the host's tracked connections agree with.
+    /// The translations against which the host's conntrack entries were last checked.
     tracked: Option<Translations>,
     probes: Probes,
     guard: Table,
     egress: Table,
-    /// The gateways that exist, with `None` for those of a previous daemon.
+    /// The existing gateways. The value is `None` until this daemon has opened the namespace.
     gateways: BTreeMap<Slot, Option<Namespace>>,
     /// The gateways that have a port on their segment's bridge.
     on_segment: BTreeSet<Slot>,
@@ -86,7 +86,7 @@ pub(crate) fn is_gateway_port(name: &str) -> bool {
 /// # Errors
 /// Fails if a namespace or a bridge cannot be removed.
 pub(crate) fn remove_all(run_dir: &Path) -> Result<(), GatewayError> {
-    for slot in existing(run_dir) {
+    for slot in existing(run_dir)? {
         NetNs::forget(run_dir, &namespace_name(slot))?;
     }
     remove_bridges()
@@ -104,18 +104,28 @@ pub(super) fn remove_bridges() -> Result<(), GatewayError> {
 }
 
 /// Returns the gateways that have a namespace.
-pub(super) fn existing(run_dir: &Path) -> Vec<Slot> {
-    let files = fs::read_dir(run_dir.join("netns")).into_iter().flatten();
-    let names = files
-        .flatten()
-        .filter_map(|f| f.file_name().into_string().ok());
-    names
-        .filter_map(|name| name.strip_prefix(NAME_PREFIX)?.parse().ok().map(Slot))
-        .collect()
+pub(super) fn existing(run_dir: &Path) -> io::Result<Vec<Slot>> {
+    let files = match fs::read_dir(run_dir.join("netns")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        files => files?,
+    };
+
+    let mut slots = Vec::new();
+    for file in files {
+        if let Some(number) = file?
+            .file_name()
+            .to_string_lossy()
+            .strip_prefix(NAME_PREFIX)
+            && let Ok(number) = number.parse()
+        {
+            slots.push(Slot(number));
+        }
+    }
+    Ok(slots)
 }
 
 impl Kernel {
-    /// Connects to the host's namespace and to `weave`, that of the segments' bridges.
+    /// Connects to the host's namespace and to `weave`, the namespace of the segments' bridges.
     pub(super) fn open(
         run_dir: PathBuf,
         weave: &NetNs,
@@ -123,7 +133,7 @@ impl Kernel {
         install_rules: InstallRules,
     ) -> Result<Self, GatewayError> {
         let host = NetNs::current()?;
-        let gateways = existing(&run_dir).into_iter();
+        let gateways = existing(&run_dir)?.into_iter();
         Ok(Self {
             gateways: gateways.map(|slot| (slot, None)).collect(),
             around: Surroundings {
@@ -197,8 +207,8 @@ impl Kernel {
         Ok(results)
     }
 
-    /// Reads what the rules for the applied `layouts` have recorded. With `may_probe`, it also
-    /// sends probes, which the next call evaluates.
+    /// Reads the counters and dynamic sets of the applied `layouts`. With `may_probe`, also sends
+    /// probes, which the next call evaluates.
     ///
     /// # Errors
     /// Fails if the kernel cannot be queried.
@@ -312,8 +322,8 @@ impl Kernel {
     }
 }
 
-/// Returns the keys of a set in both versions of IP with their numbers of packets. A table has a
-/// set only where it needs one.
+/// Returns the keys of a set with their packet counts, for both IP versions. A missing set counts
+/// as empty, because sets are created only where they are needed.
 fn counts(
     connection: &Connection,
     table: &str,

@@ -990,12 +990,12 @@ fn a_gateway_forwards_super_frames_of_any_size() {
 fn a_restarted_daemon_removes_an_unused_gateway() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
-    assert_eq!(kernel::existing(host.run_dir.path()), [GATEWAY]);
+    assert_eq!(kernel::existing(host.run_dir.path()).unwrap(), [GATEWAY]);
 
     host.apply(&[]);
     host.namespace.run(kernel::remove_bridges).unwrap().unwrap();
 
-    assert!(kernel::existing(host.run_dir.path()).is_empty());
+    assert!(kernel::existing(host.run_dir.path()).unwrap().is_empty());
     let left = run(&host.namespace, "ip -brief link; nft list tables");
     assert!(!left.contains("weave") && !left.contains("vethw"), "{left}");
 }

@@ -1,91 +1,24 @@
-//! The bridges that connect all gateways to the host, and the Docker network on the uplink bridge.
+//! The bridges that connect all gateways to the host.
 
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use nix::errno::Errno;
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
-use crate::docker::engine::{Network, parse_address};
 use crate::gateway::GatewayError;
-use crate::gateway::addresses::{Link, Slot, loopback_client};
+use crate::gateway::addresses::{Link, Slot};
 use crate::gateway::layout::Layout;
-use crate::linux::interfaces::UPLINK_BRIDGE;
 use crate::linux::ip_version::IpVersion;
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
 use crate::linux::routing::{Entry, MAIN_TABLE};
 use crate::linux::sysctl;
 
-/// The name of the Docker network on the uplink bridge.
-pub(crate) const UPLINK_NETWORK: &str = "weave_uplink";
+/// The MTU of the gateways' bridges and veth pairs. It is the largest possible, so that only the
+/// MTUs of routes limit a packet's size.
+pub(crate) const MAX_MTU: u16 = u16::MAX;
 
-/// The option with which Docker forwards connections from anywhere to a network, since Engine 28.
-/// It ends with the version of IP.
-const GATEWAY_MODE: &str = "com.docker.network.bridge.gateway_mode_ipv";
-const UNPROTECTED: &str = "nat-unprotected";
-
-/// The MTU of the links that never limit a packet's size. Routes do that instead.
-pub(super) const MAX_MTU: u16 = u16::MAX;
-
-/// What the Docker network on the uplink bridge supports. Each variant includes the previous ones.
-///
-/// The network has no containers. It makes Docker open the host's firewall for the gateways, where
-/// no `accept` in a table of ours could override a `drop`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum UplinkNetwork {
-    #[default]
-    Absent,
-    Ipv4,
-    /// This makes Docker enable IPv6 forwarding on the host, so it is not the default.
-    DualStack,
-}
-
-impl UplinkNetwork {
-    /// Returns whether an existing network has the [definition](Self::definition) that it would get now.
-    pub(crate) fn is_current(network: &Network, is_unprotected: bool) -> bool {
-        let host = Slot::HOST.address(IpVersion::V4);
-        let mut pools = network.ipam.config.iter();
-        network.options.contains_key(&format!("{GATEWAY_MODE}4")) == is_unprotected
-            && pools.any(|pool| parse_address(&pool.gateway) == Some(host))
-    }
-
-    /// Returns the body of the request that creates the network. Engines before 28 cannot make it
-    /// admit connections to the gateways (`is_unprotected`), and need [`iptables`](super::iptables) instead.
-    pub(crate) fn definition(self, is_unprotected: bool) -> Value {
-        let has_ipv6 = self == Self::DualStack;
-        let mut options = json!({
-            "com.docker.network.bridge.name": UPLINK_BRIDGE,
-            "com.docker.network.driver.mtu": MAX_MTU.to_string(),
-        });
-
-        let mut pools = Vec::new();
-        for &version in IpVersion::all(has_ipv6) {
-            let gateway = Slot::HOST.address(version);
-            pools.push(json!({ "Subnet": Link::Uplink.subnet(version), "Gateway": gateway }));
-            if is_unprotected {
-                let number = if version == IpVersion::V4 { 4 } else { 6 };
-                options[format!("{GATEWAY_MODE}{number}")] = json!(UNPROTECTED);
-            }
-        }
-        // This range has no free address, so no container can be connected among the gateways.
-        pools[0]["IPRange"] = json!(IpNet::new_assert(Slot(0).address(IpVersion::V4), 31));
-        pools[0]["AuxiliaryAddresses"] = json!({ "loopback-clients": loopback_client() });
-
-        json!({
-            "Name": UPLINK_NETWORK,
-            "CheckDuplicate": true,
-            "Driver": "bridge",
-            "EnableIPv6": has_ipv6,
-            "IPAM": { "Config": pools },
-            "Options": options,
-        })
-    }
-}
-
-/// The bridge of a link, as far as this daemon has configured it.
+/// A link's bridge on the host, with the configuration that this daemon has applied to it.
 #[derive(Debug)]
 pub(super) struct Bridge {
     link: Link,
@@ -116,8 +49,9 @@ impl Bridge {
         let bridge = match in_host.link(name)? {
             Some(bridge) => bridge,
             None => {
-                // Docker does not delete a bridge that it has not created, even if it is pruned.
-                // If it has been faster, the bridge is recreated after a prune.
+                // Docker deletes only the bridges that it has created, so this one survives
+                // `docker network prune`. If Docker wins the race to create the bridge, a prune
+                // deletes it, and the next call creates it again.
                 match in_host.add_bridge(name) {
                     Err(error) if error.is(Errno::EEXIST) => {}
                     added => added?,
@@ -158,7 +92,8 @@ impl Bridge {
         in_host.set_mac(index, Slot::HOST.mac())?;
         in_host.set_mtu(&[index], MAX_MTU)?;
 
-        // An adopted bridge may have the address that must mean only the host's clients.
+        // An existing bridge may have the address that is reserved for the host's clients. Other
+        // programs would masquerade their traffic to that address, and pass for those clients.
         let clients = Slot::CLIENTS.address_on(self.link, IpVersion::V4);
         let prefix_len = self.link.subnet(IpVersion::V4).prefix_len();
         in_host.remove_address(index, IpNet::new_assert(clients, prefix_len))?;

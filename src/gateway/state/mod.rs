@@ -2,7 +2,7 @@
 //!
 //! It combines the routed containers of this host with the records of other hosts. After the
 //! `handle_*` methods, the shell asks for the [ports](State::wanted_ports) to reserve, for a
-//! [plan](State::plan) that uses those that it got, and for the [records](State::records) that
+//! [plan](State::plan) that uses the reserved ports, and for the [records](State::records) that
 //! describe the result.
 
 pub(super) mod ports;
@@ -29,13 +29,13 @@ use self::scope::{Config, OwnAddress};
 use super::GatewayError;
 use super::addresses::{Slot, Station};
 use super::findings::Monitor;
-use super::kernel::uplink::UplinkNetwork;
 use super::label::{PublishedPort, Request};
 use super::layout::{Arrival, Container, Frontend, Layout, Socket, Transit};
 use super::record::{AcceptedRecord, Backend, Claim, GatewayRecord};
 use super::restriction::{RestrictedEndpoint, Restriction};
 use super::sockets::{Reserved, Wanted};
 use super::status::{BackendStatus, DeclinedStatus, PortStatus};
+use super::uplink::UplinkNetwork;
 use crate::common::port_range::PortRange;
 use crate::common::types::{EndpointId, Mac, PeerId, SegmentId};
 use crate::datapath::port_name;
@@ -58,15 +58,17 @@ pub(super) struct Stored {
     gateways: BTreeMap<SegmentId, Slot>,
     routed: BTreeMap<EndpointId, Routed>,
     frontends: BTreeMap<Slot, FrontendKey>,
+    /// The hosts whose claims each frontend [waits for](restoring) after a restart.
+    backend_hosts: BTreeMap<Slot, BTreeSet<PeerId>>,
     /// The slot of the pool that was assigned last. Slots are reused as late as possible, because
     /// the host still tracks the connections of their previous holders.
     last_assigned: u16,
-    /// What the gateways need from Docker, as of the last plan.
+    /// The Docker network that the gateways need on the uplink, as of the last plan.
     uplink: UplinkNetwork,
 }
 
-/// What the frontends with one slot are for. They keep it for as long as the service claims the
-/// port, so that their connections can finish.
+/// Identifies the frontends that share a slot. They keep the slot for as long as the service claims
+/// the port, so that their connections can drain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct FrontendKey {
     segment: SegmentId,
@@ -102,12 +104,12 @@ pub(super) struct Admission<'a> {
     pub request: &'a Request,
 }
 
-/// What Docker reports about a running container that publishes ports.
+/// The state of a running container that publishes ports, as reported by Docker.
 #[derive(Debug)]
 pub(crate) struct Running {
     pub name: String,
-    /// Whether it is ready for connections, or `None` until its first health check. That is also
-    /// the case after a restart of Docker, which the container may have survived.
+    /// Whether the container is ready for connections, or `None` until its first health check. A
+    /// container that survives a restart of Docker also returns to `None`.
     pub is_ready: Option<bool>,
 }
 
@@ -116,11 +118,11 @@ pub(crate) struct Running {
 pub(super) struct Unreported {
     pub endpoint: EndpointId,
     pub sandbox: PathBuf,
-    /// The addresses that the route would lead to.
+    /// The next hops of a default route through the gateway.
     pub gateway: Vec<IpAddr>,
 }
 
-/// What the kernel has made of a gateway's layout.
+/// The result of applying a gateway's layout to the kernel.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct GatewayCondition {
     pub transit_mtu: Option<u16>,
@@ -132,9 +134,9 @@ pub(super) struct GatewayCondition {
 pub(super) struct State {
     config: Config,
     stored: Stored,
-    /// The routed endpoints that have joined since this daemon has started, and since Docker has last
-    /// loaded the driver. Engine 29 forgets the others: it reports no change of their default route,
-    /// and fails to connect a network that would take it.
+    /// The routed endpoints that have joined since this daemon has started, and since Docker has
+    /// last loaded the driver. Engine 29 forgets older endpoints: it reports no change of their
+    /// default route, and fails to connect a network that would take over that route.
     remembered: BTreeSet<EndpointId>,
     remote: BTreeMap<SegmentId, BTreeMap<PeerId, (GatewayRecord, Presence)>>,
     /// The ports that other hosts open for containers elsewhere.
@@ -149,15 +151,15 @@ pub(super) struct State {
     restoring: Restoring,
     /// This host's last records.
     own: BTreeMap<SegmentId, GatewayRecord>,
-    /// What the kernel reports about the ports.
+    /// The results of the latest inspection of the published ports.
     pub monitor: Monitor,
 }
 
-/// Inputs. Those that return a Boolean report whether the plan may have changed.
+/// Inputs. Methods that return a Boolean report whether the plan may have changed.
 impl State {
     pub(super) fn new(config: Config, stored: Stored, ranks: Ranks) -> Self {
         Self {
-            restoring: Restoring::new(&stored, &config.accepted),
+            restoring: Restoring::new(&stored),
             config,
             stored,
             remembered: BTreeSet::new(),
@@ -258,12 +260,12 @@ impl State {
         !routed.backend.claims.is_empty()
     }
 
-    /// Records that Docker has loaded the driver anew.
+    /// Records that Docker has reloaded the driver.
     pub(super) fn handle_activation(&mut self) {
         self.remembered.clear();
     }
 
-    /// Updates the backends' names and readiness. Those that are not `running` are not ready.
+    /// Updates the backends' names and readiness. Backends that are not `running` are not ready.
     pub(super) fn handle_running(&mut self, running: &BTreeMap<EndpointId, Running>) -> bool {
         let mut is_changed = false;
         for (endpoint, Routed { backend, .. }) in &mut self.stored.routed {
@@ -322,7 +324,7 @@ impl State {
         false
     }
 
-    /// Lets time pass for the services that have left.
+    /// Refreshes the ranks of current claimants, and expires the ranks of services that have left.
     pub(super) fn handle_time(&mut self, now: Instant) {
         let claimants = current_claimants(&self.publications());
         self.ranks.update(claimants, now);
@@ -346,12 +348,28 @@ impl State {
             if let Ok(Ok(segment)) = str::from_utf8(id).map(SegmentId::parse)
                 && let Ok(record) = GatewayRecord::decode(value)
             {
+                for backend in &record.backends {
+                    self.restoring
+                        .handle_remote_backend(owner, &segment, backend);
+                }
                 let hosts = self.remote.entry(segment).or_default();
                 hosts.insert(owner, (record.validated(), presence));
                 is_changed = true;
             }
         }
         is_changed
+    }
+
+    /// Gives up the previous daemon's frontends that must no longer wait for other hosts.
+    fn update_restoring(&mut self, now: Instant) {
+        let restoring = &mut self.restoring;
+        restoring.handle_time(now);
+        restoring.handle_consent(|port| self.config.opens_for_others(port, &self.addresses));
+        for routed in self.stored.routed.values() {
+            if routed.has_default_route {
+                restoring.handle_local_backend(&routed.segment, &routed.backend);
+            }
+        }
     }
 
     fn allocate_gateway(&mut self, segment: &SegmentId) -> Result<Slot, GatewayError> {
@@ -403,7 +421,7 @@ impl State {
         frontends.retain(|slot, key| claimed.contains(key) || self.restoring.contains(*slot));
         let segments = open.iter().map(|key| key.segment.clone()).collect();
         for key in open {
-            // A port without a slot stays closed, about which its backends' hosts warn.
+            // A port without a slot stays closed. The hosts of its backends report the warning.
             if !self.stored.frontends.values().any(|known| *known == key)
                 && let Ok(slot) = self.allocate_from_pool()
             {
@@ -445,7 +463,12 @@ impl State {
         &self.ranks
     }
 
-    /// Returns whether there is nothing to maintain, on this host or for another.
+    /// Returns the segments that have a gateway on this host.
+    pub(super) fn segments(&self) -> impl Iterator<Item = &SegmentId> {
+        self.stored.gateways.keys()
+    }
+
+    /// Returns whether there is nothing to maintain, on this host or for another host.
     pub(super) fn is_idle(&self) -> bool {
         self.stored.gateways.is_empty() && self.remote.is_empty()
     }
@@ -464,13 +487,14 @@ impl State {
 
     /// Adds and removes gateways as needed for the `reserved` ports, and returns their layouts.
     pub(super) fn plan(&mut self, reserved: &Reserved, now: Instant) -> Vec<Layout> {
-        self.restoring.handle_time(now);
+        self.update_restoring(now);
         let mut used = self.allocate_frontends(reserved);
         used.extend(self.restoring.segments().cloned());
         let routed = self.stored.routed.values();
         used.extend(routed.map(|routed| routed.segment.clone()));
 
-        // A network without a gateway has no open ports, about which its backends' hosts warn.
+        // A network without a gateway has no open ports. The hosts of its backends report the
+        // warning.
         used.retain(|segment| self.allocate_gateway(segment).is_ok());
         self.unused_until
             .retain(|segment, _| !used.contains(segment));
@@ -490,6 +514,11 @@ impl State {
             layouts.push(self.layout(segment, *slot, &publications, reserved));
         }
 
+        let frontends = &self.stored.frontends;
+        self.stored.backend_hosts = self
+            .restoring
+            .backend_hosts(frontends, &publications, &used);
+
         let in_use = layouts.iter().filter(|l| used.contains(&l.segment));
         self.stored.uplink = match in_use.map(|layout| layout.has_ipv6).max() {
             None => UplinkNetwork::Absent,
@@ -499,8 +528,8 @@ impl State {
         layouts
     }
 
-    /// Returns this host's records, given its layouts and what has become of them. `is_local` tells
-    /// whether the host has an address that an entry names.
+    /// Returns this host's records, given its layouts and their outcomes. `is_local` tells whether
+    /// the host has an address that a label entry names.
     pub(super) fn records(
         &mut self,
         applied: &[(&Layout, GatewayCondition)],
@@ -591,7 +620,7 @@ impl State {
         problems
     }
 
-    /// Returns what Docker's network on the uplink bridge must support, as of the last plan.
+    /// Returns the Docker network that the gateways need on the uplink, as of the last plan.
     pub(super) fn uplink_network(&self) -> UplinkNetwork {
         self.stored.uplink
     }
@@ -710,7 +739,7 @@ impl State {
         by_setting.into_iter().map(declined).collect()
     }
 
-    /// Returns the loopback addresses at which this host opens a port, or the others.
+    /// Returns either the loopback or the non-loopback addresses at which this host opens a port.
     fn open_at(
         &self,
         publication: &Publication<'_>,
@@ -721,7 +750,8 @@ impl State {
             return BTreeSet::new();
         };
 
-        // IPv6 makes the host a router, which is pointless if no client can reach it that way.
+        // Opening a port for IPv6 turns on forwarding, which is pointless without an external IPv6
+        // address.
         let mut own = self.addresses.iter();
         let uses_ipv6 = own.any(|own| own.address.is_ipv6() && own.is_external());
         let permitted = publication.permitted(is_loopback);
@@ -889,6 +919,12 @@ impl FrontendKey {
         }
     }
 
+    fn is_claimed_by(&self, segment: &SegmentId, backend: &Backend) -> bool {
+        self.segment == *segment
+            && self.service == backend.service
+            && backend.claims.iter().any(|claim| claim.port == self.port)
+    }
+
     fn is_for(&self, publication: &Publication<'_>) -> bool {
         (self.port, &self.segment, &*self.service)
             == (publication.port, publication.segment, publication.service)
@@ -929,7 +965,8 @@ fn add_backends(
     }
 }
 
-/// Adds the frontends with one slot, which lead from the host's `addresses` to the usable backends.
+/// Adds the frontends that share a slot, which lead from the host's `addresses` to the usable
+/// backends.
 fn add_frontends(
     layout: &mut Layout,
     publication: &Publication<'_>,
@@ -944,7 +981,8 @@ fn add_frontends(
         let addresses = addresses.iter().copied().filter(|own| version.has(*own));
         let addresses: BTreeSet<_> = addresses.collect();
 
-        // Only the host translates the ports of a range, so all backends must have the same.
+        // Only the host translates the ports of a range, so all backends must use the same target
+        // ports.
         let choices = publication.choices(version, |distance, socket| {
             !addresses.is_empty()
                 && is_current(distance, socket)
@@ -969,9 +1007,9 @@ fn add_frontends(
 }
 
 /// Returns the transit ports for an endpoint's single ports. They are distinct, not zero, and in
-/// none of its ranges.
+/// none of the endpoint's target ranges.
 fn transit_ports(endpoint: &EndpointId, request: &Request) -> impl Iterator<Item = u16> {
-    // Docker's IDs are random.
+    // Docker's endpoint IDs are random, so their hash gives a random first port.
     let mut hasher = DefaultHasher::new();
     endpoint.hash(&mut hasher);
     let first = (hasher.finish() as u16).max(1);

@@ -1,78 +1,111 @@
 //! Keeps the connections to other hosts' backends through a restart of the daemon.
 //!
-//! A new daemon starts with the mesh's cache, which lacks the latest records, and those that a
-//! restarting peer has yet to publish again. If it freed the slot of every frontend that no record
-//! claims, the host would reset their connections.
+//! A new daemon starts with the mesh's cache, which can lack recent records, and the records of a
+//! peer that is restarting too. Freeing the slot of every unclaimed frontend would reset
+//! connections to backends that still exist.
+//!
+//! The daemon therefore saves the hosts of each frontend's backends, and the next daemon keeps the
+//! frontend until it has seen a claim from each of those hosts. From then on, a missing claim means
+//! that the backend has left.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::ports::Publication;
 use super::{FrontendKey, Stored};
-use crate::common::port_range::PortRange;
-use crate::common::types::SegmentId;
+use crate::common::types::{PeerId, SegmentId};
 use crate::gateway::addresses::Slot;
-use crate::gateway::kernel::uplink::UplinkNetwork;
+use crate::gateway::label::PublishedPort;
 use crate::gateway::layout::Layout;
+use crate::gateway::record::Backend;
+use crate::gateway::uplink::UplinkNetwork;
 
-/// How long the frontends are kept. The mesh gives a restarted peer as long to publish its records.
+/// How long a frontend waits for claims. The mesh gives a restarted peer the same time to publish
+/// its records.
 pub(super) const RESTORE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The previous daemon's frontends whose backends were all on other hosts.
+/// The previous daemon's frontends that are waiting for the claims of other hosts.
 #[derive(Debug)]
 pub(super) struct Restoring {
-    frontends: BTreeMap<Slot, FrontendKey>,
-    /// Whether any of its gateways had IPv6.
+    frontends: BTreeMap<Slot, Waiting>,
+    /// Whether any of the previous daemon's gateways had IPv6.
     had_ipv6: bool,
-    /// Set by the first plan, because loading the cache can take seconds.
-    until: Option<Instant>,
+    /// The end of the wait. The first plan sets it, because loading the cache can take seconds.
+    deadline: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    key: FrontendKey,
+    /// The hosts that had a backend, and whose claim this daemon has not seen. Never empty.
+    hosts: BTreeSet<PeerId>,
 }
 
 impl Restoring {
-    /// Selects the frontends at the `accepted` ports, which this host opens for other hosts.
-    pub(super) fn new(stored: &Stored, accepted: &[PortRange]) -> Self {
-        let mut frontends = stored.frontends.clone();
-        frontends.retain(|_, key| {
-            !key.is_loopback
-                && key.port.range().is_within(accepted)
-                && stored.gateways.contains_key(&key.segment)
-        });
-
-        // A local backend keeps its frontend by itself. If it has left, its connections must end at
-        // once, or they could reach the next container with its address.
-        for routed in stored.routed.values() {
-            frontends.retain(|_, key| {
-                key.segment != routed.segment || key.service != routed.backend.service
-            });
+    pub(super) fn new(stored: &Stored) -> Self {
+        let mut frontends = BTreeMap::new();
+        for (slot, hosts) in stored.backend_hosts.clone() {
+            if let Some(key) = stored.frontends.get(&slot).cloned() {
+                frontends.insert(slot, Waiting { key, hosts });
+            }
         }
 
         Self {
             frontends,
             had_ipv6: stored.uplink == UplinkNetwork::DualStack,
-            until: None,
+            deadline: None,
         }
     }
 
-    /// Gives up all frontends [`RESTORE_TIMEOUT`] after the first call. A claim does not end the
-    /// wait, because the service may have further hosts.
+    /// Gives up all frontends [`RESTORE_TIMEOUT`] after the first call.
     pub(super) fn handle_time(&mut self, now: Instant) {
-        if *self.until.get_or_insert(now + RESTORE_TIMEOUT) <= now {
+        if *self.deadline.get_or_insert(now + RESTORE_TIMEOUT) <= now {
             self.frontends.clear();
         }
+    }
+
+    /// Gives up the frontends whose ports this host may no longer open for other hosts.
+    pub(super) fn handle_consent(&mut self, may_open: impl Fn(PublishedPort) -> bool) {
+        self.frontends
+            .retain(|_, waiting| may_open(waiting.key.port));
+    }
+
+    /// Stops waiting for `host` at the frontends that its backend claims.
+    pub(super) fn handle_remote_backend(
+        &mut self,
+        host: PeerId,
+        segment: &SegmentId,
+        backend: &Backend,
+    ) {
+        self.frontends.retain(|_, waiting| {
+            if waiting.key.is_claimed_by(segment, backend) {
+                waiting.hosts.remove(&host);
+            }
+            !waiting.hosts.is_empty()
+        });
+    }
+
+    /// Gives up the frontends that a local backend claims. The claim keeps them while the backend
+    /// runs. When it leaves, its connections must be reset at once, or they could reach the next
+    /// container with the same address.
+    pub(super) fn handle_local_backend(&mut self, segment: &SegmentId, backend: &Backend) {
+        self.frontends
+            .retain(|_, waiting| !waiting.key.is_claimed_by(segment, backend));
     }
 
     pub(super) fn contains(&self, slot: Slot) -> bool {
         self.frontends.contains_key(&slot)
     }
 
-    /// Returns the networks whose gateways must stay.
+    /// Returns the segments whose gateways must stay for the waiting frontends.
     pub(super) fn segments(&self) -> impl Iterator<Item = &SegmentId> {
-        self.frontends.values().map(|key| &key.segment)
+        self.frontends.values().map(|waiting| &waiting.key.segment)
     }
 
-    /// Adds the frontends that none of the network's `publications` claims to its layout.
+    /// Adds a network's waiting frontends to its layout, unless one of its `publications` already
+    /// keeps them.
     pub(super) fn add_to(&self, layout: &mut Layout, publications: &[&Publication<'_>]) {
-        for (slot, key) in &self.frontends {
+        for (slot, Waiting { key, .. }) in &self.frontends {
             let is_claimed = publications.iter().any(|known| key.is_for(known));
             if key.segment == layout.segment && !is_claimed {
                 layout.restoring.insert(*slot);
@@ -80,5 +113,33 @@ impl Restoring {
                 layout.has_ipv6 |= self.had_ipv6;
             }
         }
+    }
+
+    /// Returns the hosts that the next daemon must wait for, by frontend. This omits the frontends
+    /// with a [local backend](Self::handle_local_backend), and those whose segment is not `used`,
+    /// because their gateway is about to be removed.
+    pub(super) fn backend_hosts(
+        &self,
+        frontends: &BTreeMap<Slot, FrontendKey>,
+        publications: &[Publication<'_>],
+        used: &BTreeSet<SegmentId>,
+    ) -> BTreeMap<Slot, BTreeSet<PeerId>> {
+        // The daemon may restart again before the current wait is over.
+        let mut all = BTreeMap::new();
+        for (slot, waiting) in &self.frontends {
+            all.insert(*slot, waiting.hosts.clone());
+        }
+
+        for (slot, key) in frontends {
+            if !key.is_loopback
+                && used.contains(&key.segment)
+                && let Some(publication) = publications.iter().find(|known| key.is_for(known))
+                && !publication.is_local()
+            {
+                let hosts = publication.backends.iter().map(|(located, _)| located.peer);
+                all.entry(*slot).or_default().extend(hosts);
+            }
+        }
+        all
     }
 }

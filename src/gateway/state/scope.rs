@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use super::ports::Publication;
 use crate::common::port_range::PortRange;
 use crate::common::types::PeerId;
+use crate::gateway::label::PublishedPort;
 use crate::gateway::sockets::Wanted;
 use crate::linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE};
 use crate::linux::ip_version::IpVersion;
@@ -49,40 +50,18 @@ impl Config {
     /// Returns where this host would open a port, given its `own` addresses.
     pub(super) fn wanted(&self, publication: &Publication<'_>, own: &[OwnAddress]) -> Wanted {
         let port = publication.port;
-        let needs_dns = self.has_dns && port.numbers().contains(&DNS_PORT);
-        let is_selected = |net: IpNet| {
-            port.subnet.is_none_or(|subnet| subnet.contains(&net))
-                && self.allowed.iter().any(|allowed| allowed.contains(&net))
-        };
-
-        let mut candidates = vec![HOSTNAME_ADDRESS];
-        for OwnAddress {
-            address, interface, ..
-        } in own
-        {
-            let is_for_dns = needs_dns && DOCKER_BRIDGES.contains(&interface.as_str());
-            if !is_for_dns && !interface.starts_with(UPLINK_BRIDGE) {
-                candidates.push(*address);
-            }
-        }
-        // An address that the entry names may come from a `local` route, or move here later.
-        let named = port.subnet.filter(|s| s.prefix_len() == s.max_prefix_len());
-        let named = named.map(|subnet| subnet.addr());
-        candidates.extend(named.filter(|named| own.iter().all(|own| own.address != *named)));
-
         let mut wanted = Wanted {
             container: publication.container().to_owned(),
             is_local: publication.is_local(),
             ..Wanted::default()
         };
-        for address in candidates.into_iter().filter(|a| is_routable(*a)) {
-            let may_open = !address.is_loopback() || publication.is_local();
-            if may_open && is_selected(address.into()) {
+        for address in self.selected_addresses(port, own) {
+            if !address.is_loopback() || publication.is_local() {
                 wanted.addresses.insert(address);
             }
         }
         for &version in IpVersion::all(self.has_ipv6) {
-            if !needs_dns && is_selected(version.everything()) {
+            if !self.conflicts_with_dns(port) && self.is_selected(port, version.everything()) {
                 wanted.everywhere.insert(version);
             }
         }
@@ -99,6 +78,45 @@ impl Config {
             }
         }
         wanted
+    }
+
+    /// Returns whether the settings let this host open a port for other hosts' containers, given
+    /// its `own` addresses.
+    pub(super) fn opens_for_others(&self, port: PublishedPort, own: &[OwnAddress]) -> bool {
+        let addresses = self.selected_addresses(port, own);
+        port.range().is_within(&self.accepted) && !addresses.iter().all(IpAddr::is_loopback)
+    }
+
+    /// Returns the addresses that both the port's entry and the settings select.
+    fn selected_addresses(&self, port: PublishedPort, own: &[OwnAddress]) -> Vec<IpAddr> {
+        let needs_dns = self.conflicts_with_dns(port);
+        let mut candidates = vec![HOSTNAME_ADDRESS];
+        for OwnAddress {
+            address, interface, ..
+        } in own
+        {
+            let is_for_dns = needs_dns && DOCKER_BRIDGES.contains(&interface.as_str());
+            if !is_for_dns && !interface.starts_with(UPLINK_BRIDGE) {
+                candidates.push(*address);
+            }
+        }
+        // An address that the entry names may come from a `local` route, or move here later.
+        let named = port.subnet.filter(|s| s.prefix_len() == s.max_prefix_len());
+        let named = named.map(|subnet| subnet.addr());
+        candidates.extend(named.filter(|named| own.iter().all(|own| own.address != *named)));
+
+        candidates
+            .retain(|&address| is_routable(address) && self.is_selected(port, address.into()));
+        candidates
+    }
+
+    fn is_selected(&self, port: PublishedPort, net: IpNet) -> bool {
+        port.subnet.is_none_or(|subnet| subnet.contains(&net))
+            && self.allowed.iter().any(|allowed| allowed.contains(&net))
+    }
+
+    fn conflicts_with_dns(&self, port: PublishedPort) -> bool {
+        self.has_dns && port.numbers().contains(&DNS_PORT)
     }
 }
 

@@ -11,12 +11,12 @@ use super::{Admission, GatewayCondition, LINGER, Running, State, Stored};
 use crate::common::types::{EndpointId, Mac, PeerId, SegmentId};
 use crate::gateway::addresses::Station;
 use crate::gateway::kernel::translations::Translations;
-use crate::gateway::kernel::uplink::UplinkNetwork;
 use crate::gateway::label::Request;
 use crate::gateway::layout::{Frontend, Layout, Socket};
 use crate::gateway::record::GatewayRecord;
 use crate::gateway::restriction::Restriction;
 use crate::gateway::sockets::Reservations;
+use crate::gateway::uplink::UplinkNetwork;
 use crate::mesh::{Kind, MeshEvent, Presence, Records};
 use crate::network::record::Record;
 use crate::network::{EndpointPort, EndpointPorts};
@@ -577,6 +577,83 @@ fn a_restart_waits_only_briefly_and_only_for_the_ports_of_other_hosts() {
     assert!(b.layout().unwrap().restoring.is_empty());
     b.now += LINGER;
     assert_eq!(b.layout(), None);
+}
+
+/// Returns a host whose service `web` has port 80, and one that had the port open for it and has
+/// restarted without its record.
+fn backend_and_restarted_host() -> [Host; 2] {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.start("web", 1, &["80"]);
+    b.hear(&mut a);
+    b.layout();
+
+    b.restart(b.state.stored());
+    assert_eq!(b.layout().unwrap().restoring.len(), 1);
+    [a, b]
+}
+
+#[test]
+fn a_restart_keeps_a_port_that_the_local_replica_does_not_publish() {
+    for (port, has_default_route) in [("82", true), ("81", false)] {
+        let [mut a, mut b] = [1, 2].map(Host::new);
+        a.start("web", 1, &["81"]);
+        b.hear(&mut a);
+        let slot = b.frontend(false).slot;
+        b.start("web", 2, &[port]);
+        b.state
+            .handle_default_route(&"web2".parse().unwrap(), has_default_route);
+        b.layout();
+
+        // The second restart happens while the record is still missing.
+        for _ in 0..2 {
+            b.restart(b.state.stored());
+            assert_eq!(b.layout().unwrap().restoring, [slot].into());
+        }
+    }
+}
+
+#[test]
+fn a_restart_does_not_delay_the_reset_when_the_remote_backend_leaves() {
+    let [mut a, mut b] = backend_and_restarted_host();
+    b.hear(&mut a);
+    a.stop("web", 1);
+    b.hear(&mut a);
+    assert!(b.layout().unwrap().restoring.is_empty());
+}
+
+#[test]
+fn a_restart_does_not_delay_the_reset_when_a_new_local_backend_leaves() {
+    let [_, mut b] = backend_and_restarted_host();
+    b.start("web", 2, &["80"]);
+    b.layout();
+    b.stop("web", 2);
+    assert!(b.layout().unwrap().restoring.is_empty());
+}
+
+#[test]
+fn a_restart_does_not_delay_the_reset_when_consent_is_withdrawn() {
+    let Config {
+        allowed, accepted, ..
+    } = config(2);
+    for (addresses, ports) in [(allowed, Vec::new()), (Vec::new(), accepted)] {
+        let [_, mut b] = backend_and_restarted_host();
+        b.state.handle_consent(addresses, ports);
+        assert!(b.layout().unwrap().restoring.is_empty());
+    }
+}
+
+#[test]
+fn a_restart_does_not_keep_an_unused_gateway() {
+    let [_, _, mut c] = three_hosts("web", "web");
+    c.layout();
+    c.state.handle_consent(Vec::new(), config(3).accepted);
+    assert!(c.layout().is_some(), "the gateway lingers");
+
+    c.restart(c.state.stored());
+    c.layout();
+    assert_eq!(c.state.uplink_network(), UplinkNetwork::Absent);
+    c.now += LINGER;
+    assert_eq!(c.layout(), None);
 }
 
 #[test]

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use ipnet::IpNet;
+use serde_json::{Value, json};
 use thiserror::Error;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::debug;
@@ -11,11 +13,14 @@ use crate::common::backoff::Backoff;
 use crate::common::task::blocking;
 use crate::common::tick;
 use crate::common::warnings::{Warning, Warnings};
-use crate::docker::engine::{Engine, EngineError, Network, found, parse_version};
+use crate::docker::engine::{Engine, EngineError, Network, found, parse_address, parse_version};
 use crate::docker::mirror::Mirror;
 use crate::gateway::iptables;
-use crate::gateway::{Gateways, UPLINK_NETWORK, UplinkNetwork};
+use crate::gateway::{
+    Gateways, MAX_MTU, UPLINK_NETWORK, UplinkNetwork, loopback_client, uplink_address,
+};
 use crate::linux::interfaces::UPLINK_BRIDGE;
+use crate::linux::ip_version::IpVersion;
 
 /// Delay before another attempt after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -31,6 +36,11 @@ const RULE_INTERVAL: Duration = Duration::from_secs(2);
 /// The first version of the Engine that can make a network unprotected.
 const UNPROTECTED_SINCE: (u16, u16) = (28, 0);
 
+/// The option that makes Docker forward connections from anywhere to a network, and its value. The
+/// option's name ends with the IP version.
+const GATEWAY_MODE: &str = "com.docker.network.bridge.gateway_mode_ipv";
+const UNPROTECTED: &str = "nat-unprotected";
+
 const TOPIC: &str = "uplink network";
 
 #[derive(Debug, Error)]
@@ -43,7 +53,7 @@ enum UplinkError {
     NameInUse,
 }
 
-/// What [`maintain`] needs.
+/// The dependencies of [`maintain`].
 #[derive(Debug)]
 pub(super) struct Dependencies {
     pub docker: Mirror,
@@ -54,7 +64,7 @@ pub(super) struct Dependencies {
 
 /// Runs until shutdown.
 pub(super) async fn maintain(deps: Dependencies) {
-    let mut needed = deps.gateways.needed_uplink();
+    let mut uplink = deps.gateways.uplink();
     let mut networks = deps.docker.networks.clone();
     // The Engine may have been upgraded when it returns.
     let mut is_connected = deps.docker.is_connected.clone();
@@ -71,11 +81,12 @@ pub(super) async fn maintain(deps: Dependencies) {
         may_exist |= networks.borrow_and_update().iter().flatten().any(is_ours);
         if may_exist {
             // A container that restarts needs it again in a moment.
-            let is_needed = needed.wait_for(|needed| *needed != UplinkNetwork::Absent);
+            let is_needed = uplink.wait_for(|uplink| uplink.requested() != UplinkNetwork::Absent);
             let _ = timeout(Gateways::LINGER, is_needed).await;
         }
 
-        let mut wanted = *needed.borrow_and_update();
+        let requested = uplink.borrow().requested();
+        let mut wanted = requested;
         if wanted != UplinkNetwork::DualStack
             || !*is_connected.borrow()
             || ipv6_retry <= Instant::now()
@@ -100,7 +111,7 @@ pub(super) async fn maintain(deps: Dependencies) {
                     continue;
                 }
                 Err(error) => {
-                    // Whatever has failed may be what has kept IPv6 from working.
+                    // The earlier IPv6 failure may have had the same cause, so try IPv6 again.
                     without_ipv6 = None;
                     debug!(%error, "failed to update the network {UPLINK_NETWORK}");
                     deps.warnings.note(TOPIC, warning(wanted, &error));
@@ -113,7 +124,7 @@ pub(super) async fn maintain(deps: Dependencies) {
         deps.warnings.note(TOPIC, without_ipv6.clone());
 
         let changed = tokio::select! {
-            changed = needed.changed() => changed,
+            changed = uplink.wait_for(|uplink| uplink.requested() != requested) => changed.map(drop),
             changed = networks.changed() => changed,
             changed = is_connected.changed() => changed,
             () = sleep_until(ipv6_retry), if without_ipv6.is_some() => Ok(()),
@@ -156,7 +167,7 @@ async fn reconcile(deps: &Dependencies, wanted: UplinkNetwork) -> Result<bool, U
         } else {
             UplinkNetwork::Ipv4
         };
-        let is_current = UplinkNetwork::is_current(&network, is_unprotected);
+        let is_current = is_current(&network, is_unprotected);
         if wanted != UplinkNetwork::Absent && actual >= wanted && is_current {
             report(actual).await;
             return Ok(is_unprotected);
@@ -174,12 +185,54 @@ async fn reconcile(deps: &Dependencies, wanted: UplinkNetwork) -> Result<bool, U
     if wanted != UplinkNetwork::Absent {
         debug!(?wanted, "creating the network {UPLINK_NETWORK}");
         engine
-            .create_network(&wanted.definition(is_unprotected))
+            .create_network(&definition(wanted, is_unprotected))
             .await
             .map_err(UplinkError::Create)?;
         report(wanted).await;
     }
     Ok(is_unprotected)
+}
+
+/// Returns whether an existing network has the [`definition`] that it would get now.
+fn is_current(network: &Network, is_unprotected: bool) -> bool {
+    let host = uplink_address(IpVersion::V4).addr();
+    let mut pools = network.ipam.config.iter();
+    network.options.contains_key(&format!("{GATEWAY_MODE}4")) == is_unprotected
+        && pools.any(|pool| parse_address(&pool.gateway) == Some(host))
+}
+
+/// Returns the body of the request that creates the network. Engines before 28 cannot make a
+/// network admit inbound connections (`is_unprotected`), and need an [`iptables`] rule instead.
+fn definition(network: UplinkNetwork, is_unprotected: bool) -> Value {
+    let has_ipv6 = network == UplinkNetwork::DualStack;
+    let mut options = json!({
+        "com.docker.network.bridge.name": UPLINK_BRIDGE,
+        "com.docker.network.driver.mtu": MAX_MTU.to_string(),
+    });
+
+    let mut pools = Vec::new();
+    for &version in IpVersion::all(has_ipv6) {
+        let host = uplink_address(version);
+        pools.push(json!({ "Subnet": host.trunc(), "Gateway": host.addr() }));
+        if is_unprotected {
+            let number = if version == IpVersion::V4 { 4 } else { 6 };
+            options[format!("{GATEWAY_MODE}{number}")] = json!(UNPROTECTED);
+        }
+    }
+
+    // This range has no free address, so Docker cannot connect a container to the uplink bridge.
+    let first = uplink_address(IpVersion::V4).network();
+    pools[0]["IPRange"] = json!(IpNet::new_assert(first, 31));
+    pools[0]["AuxiliaryAddresses"] = json!({ "loopback-clients": loopback_client() });
+
+    json!({
+        "Name": UPLINK_NETWORK,
+        "CheckDuplicate": true,
+        "Driver": "bridge",
+        "EnableIPv6": has_ipv6,
+        "IPAM": { "Config": pools },
+        "Options": options,
+    })
 }
 
 /// Restores the rule that older Engines need, until it is cancelled.

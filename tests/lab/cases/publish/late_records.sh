@@ -29,6 +29,7 @@ restart_without_records() {
   one=$(daemon_pid 1)
   two=$(daemon_pid 2)
   on 2 kill -STOP "$two"
+  expect_exit 1 'signal: 9'
   on 1 sh -ec "kill -STOP $one; rm -rf /run/weave/peer-records; kill -KILL $one"
   wait_for 10 omits 'tcp . 81' on 1 nft list table ip weave-publish
 
@@ -61,6 +62,9 @@ hold_connections
 kill_and_replace_daemon 1
 wait_for 10 lists_port 1 '81/tcp echo 1/1 host1 host2'
 launch 1 --publish-ports none >/dev/null
+wait_for 10 omits 'tcp . 81' on 1 nft list table ip weave-publish
+# wait_for would outlast the daemon's 20 s wait for records, so check that the frontend is gone.
+assert_omits 81/tcp on 1 cat /run/weave/gateways.json
 for file in ipv4 ipv6; do wait_for 5 grep -q reset "$WORK/$file"; done
 
 for number in 1 2; do clean_host $number; done
