@@ -74,11 +74,11 @@ record_crashes() {
 # Asserts that nothing has crashed since the case began. Also looks for panics in the FILEs and in
 # the scratch files, which have the output of commands and of daemons outside the plugin.
 assert_no_crashes() { # [FILE...]
-  local crashes
+  local found
   record_crashes
-  crashes=$(
+  found=$(
     [[ ! -e $CRASHES ]] || awk '!seen[$0]++' "$CRASHES"
     grep -IHs -A 1 -d skip -D skip --exclude="${CRASHES##*/}" 'panicked at' "$WORK"/* "$@" || true
   )
-  [[ -z $crashes ]] || fail "crash: $crashes"
+  [[ -z $found ]] || fail "crash: $found"
 }
