@@ -28,7 +28,7 @@ use super::kernel::{forwarding, limit, transit};
 use super::label::Request;
 use super::layout::Layout;
 use super::restriction::RestrictedEndpoint;
-use super::sockets::{HostBinder, Reservations, Reserved};
+use super::sockets::{HostBinder, Reservations};
 use super::state::ranks::{Claimant, Ranks};
 use super::state::scope::{Config, OwnAddress};
 use super::state::{
