@@ -26,7 +26,8 @@ else
 RUN_TESTS = cargo test --locked --no-fail-fast --profile $(TEST_PROFILE) $(1) -- $(SELECTED_TESTS) --test-threads 1
 endif
 # The thousands of small unit tests compile four times faster unoptimised.
-UNIT_TESTS = --lib --config profile.$(TEST_PROFILE).package.weave-net.opt-level=0
+PACKAGES := weave-net $(patsubst crates/%,weave-%,$(wildcard crates/*))
+UNIT_TESTS = --lib $(PACKAGES:%=--config profile.$(TEST_PROFILE).package.%.opt-level=0)
 
 # make would expand `$` in a password, and show it in the process list for the whole build.
 DAEMON_SETTINGS := $(filter-out WEAVE_LAB_%,$(filter SETTINGS EXTRA_ARGS WEAVE_% IPALLOC_%,$(.VARIABLES)))
@@ -83,11 +84,11 @@ push: plugin ## push the plugin to REGISTRY=host[:port]
 	rootfs-build/push.sh "$(REGISTRY)" $(PLUGIN)
 
 quick: ## check the formatting, and run the unit tests that need no root (TEST=part of a name)
-	cargo fmt --check
+	cargo fmt --all --check
 	cargo test --locked --quiet --lib $(TEST)
 
 check: ## check formatting, lints, documentation, dependencies and workflows
-	@$(PART) formatting cargo fmt --check
+	@$(PART) formatting cargo fmt --all --check
 	@$(PART) shellcheck nice tests/shellcheck.sh
 	@$(PART) clippy nice cargo clippy --locked --all-targets -- -D warnings
 	@$(PART) documentation env RUSTDOCFLAGS="-D warnings" nice cargo doc --locked --no-deps
@@ -132,7 +133,7 @@ test-all: root test-deps ## what CI runs: make test with full simulations, the o
 	@$(PARALLEL) 'own-engine-test test CASES=gate' check
 
 page-test: ## render the status page in Chromium; screenshots go to target/page
-	cargo test --locked --lib status::tests -- --include-ignored --nocapture
+	cargo test --locked -p weave-net --lib status::tests -- --include-ignored --nocapture
 
 upgrade-test: export FROM ?= $(PREVIOUS_RELEASE)
 upgrade-test: $(if $(BUNDLE),,plugin) ## upgrade three hosts one at a time under traffic (as root; FROM=git ref, or FROM_BINARY=its static binary)

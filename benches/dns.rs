@@ -6,6 +6,8 @@
 //! Run with `make bench NAME=dns`; dnsperf must be installed. The thresholds assume an idle
 //! machine. With `DNS_BENCH_BOUNDS=off`, missing them is reported but is not a failure.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the benchmark")]
+
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -13,7 +15,7 @@ use std::process::{Command, ExitCode};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use weave_net::dns::{Binding, LocalContainer};
+use weave_dns::{Binding, LocalContainer};
 
 #[path = "../tests/dns_peer/mod.rs"]
 mod dns_peer;

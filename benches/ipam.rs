@@ -6,6 +6,8 @@
 //! Run as root with `make bench NAME=ipam`. The thresholds assume an idle machine. With
 //! `IPAM_BENCH_BOUNDS=off`, missing them is not a failure.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the benchmark")]
+
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

@@ -74,7 +74,8 @@ def crates(target):
     checksums = {(crate["name"], crate["version"]): crate.get("checksum") for crate in locked}
 
     # The graph in the metadata would include the features that only tests enable.
-    tree = output("cargo", "tree", "--locked", "--edges=normal", f"--target={target}", "--prefix=depth", "--format= {p}")
+    selection = "--package=weave-net", "--edges=normal", f"--target={target}"
+    tree = output("cargo", "tree", "--locked", *selection, "--prefix=depth", "--format= {p}")
     packages, ancestors = {}, []
     for line in tree.splitlines():
         depth, name, version = line.split()[:3]

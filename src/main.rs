@@ -1,6 +1,8 @@
+//! The `weave` binary.
+
 use std::process::ExitCode;
 
-use weave_net::linux::memory::CountingAllocator;
+use weave_linux::memory::CountingAllocator;
 
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;

@@ -4,28 +4,28 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::{Mutex, watch};
+use weave_common::store::Store;
+use weave_common::warnings::Warnings;
+use weave_config::{LegacySocket, LoadedSettings, Paths, Settings};
+use weave_datapath::HostDatapath;
+use weave_dns::{Dns, Interceptor};
+use weave_docker::engine::Engine;
+use weave_docker::mirror::Mirror;
+use weave_gateway::{Egress, Gateways};
+use weave_ipam::Ipam;
+use weave_mesh::Mesh;
+use weave_network::Networks;
+use weave_policy::Enforcer;
+use weave_sandbox::Mounts;
+use weave_services::Services;
+use weave_transport::path_mtu::PathMtus;
 
 use crate::attach::Attachments;
-use crate::common::store::Store;
-use crate::common::warnings::Warnings;
-use crate::config::{LegacySocket, LoadedSettings, Paths, Settings};
-use crate::datapath::HostDatapath;
-use crate::dns::{Dns, Interceptor};
-use crate::docker::engine::Engine;
-use crate::docker::mirror::Mirror;
-use crate::gateway::{Egress, Gateways};
 use crate::health::Health;
-use crate::ipam::Ipam;
 use crate::labels::workloads::Workloads;
-use crate::mesh::Mesh;
-use crate::network::Networks;
 use crate::plugin::scope::ScopeSelector;
 use crate::plugin::sockets::Sockets;
-use crate::policy::Enforcer;
 use crate::proxy::Proxy;
-use crate::sandbox::Mounts;
-use crate::services::Services;
-use crate::transport::path_mtu::PathMtus;
 
 /// The settings, Docker's state and the subsystems of a running daemon.
 #[derive(Debug)]

@@ -1,5 +1,7 @@
 //! End-to-end tests of weaveDNS with real meshes on loopback sockets.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
 mod dns_peer;
 
 use std::time::{Duration, Instant};

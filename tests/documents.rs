@@ -1,6 +1,8 @@
 //! Checks the Markdown files and the warnings for broken links, and the former for driver names
 //! that lack a tag.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
@@ -137,7 +139,8 @@ fn no_link_is_broken() {
 fn warnings_link_to_existing_headings() {
     let anchors = anchors(&read(&root().join("docs/guides/troubleshooting.md")));
     let mut count = 0;
-    for (path, text) in files(&root().join("src"), ".rs") {
+    let sources = ["src", "crates"].map(|directory| files(&root().join(directory), ".rs"));
+    for (path, text) in sources.into_iter().flatten() {
         for argument in text.split(".see(").skip(1) {
             let anchor = argument.split('"').nth(1).unwrap();
             assert!(anchors.contains(anchor), "{}: {anchor}", path.display());

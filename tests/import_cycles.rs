@@ -1,4 +1,6 @@
-//! Checks the import graph of `src/`: top-level modules are layered, and files form no cycles.
+//! Checks that the files of a crate form no import cycles. Cargo checks the same between crates.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -6,64 +8,25 @@ use std::path::Path;
 
 use regex_lite::Regex;
 
-/// The top-level modules, from the lowest layer to the highest.
-const ORDER: [&str; 29] = [
-    "common",
-    "config",
-    "resolver",
-    "linux",
-    "docker",
-    "mesh",
-    "tunnel",
-    "datapath",
-    "firewall",
-    "network",
-    "transport",
-    "multicast",
-    "sandbox",
-    "services",
-    "policy",
-    "gateway",
-    "ipam",
-    "dns",
-    "health",
-    "labels",
-    "plugin",
-    "attach",
-    "proxy",
-    "subsystems",
-    "reconcile",
-    "status",
-    "control",
-    "daemon",
-    "cli",
-];
-
-/// A path relative to the crate root, such as `["mesh", "Mesh"]`.
+/// A path relative to the crate root, such as `["handle", "Mesh"]`.
 type ItemPath = Vec<String>;
 
 /// The paths that each file refers to, keyed by the file's module.
 type Imports = BTreeMap<ItemPath, Vec<ItemPath>>;
 
 #[test]
-fn modules_import_only_from_lower_layers() {
-    let rank = |path: &ItemPath| {
-        let rank = ORDER.iter().position(|module| *module == path[0]);
-        rank.unwrap_or_else(|| panic!("{} is missing from ORDER", path[0]))
-    };
-    let mut violations = Vec::new();
-    for (module, paths) in source_imports() {
-        for path in paths.iter().filter(|path| rank(path) > rank(&module)) {
-            violations.push(format!("{} imports {}", module.join("::"), path.join("::")));
-        }
-    }
-    assert!(violations.is_empty(), "{}", violations.join("\n"));
-}
-
-#[test]
 fn files_form_no_cycles() {
-    let cycles = cycles(&source_imports());
-    assert!(cycles.is_empty(), "{}", cycles.join("\n"));
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let libraries = fs::read_dir(root.join("crates")).unwrap();
+    let mut packages = vec![root.to_owned()];
+    packages.extend(libraries.map(|entry| entry.unwrap().path()));
+
+    for package in packages {
+        let mut imports = Imports::new();
+        read_directory(&package.join("src"), &[], &mut imports);
+        let cycles = cycles(&imports);
+        assert!(cycles.is_empty(), "{}: {cycles:#?}", package.display());
+    }
 }
 
 #[test]
@@ -86,23 +49,16 @@ fn a_cycle_through_a_re_export_is_found() {
     assert_eq!(cycles(&files.map(parse).into()), ["a::x <-> a::y"]);
 }
 
-fn source_imports() -> Imports {
-    let mut all = Imports::new();
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    read_directory(&source, &[], &mut all);
-    all
-}
-
-/// Adds the files below `directory`, except tests and the crate roots.
+/// Adds the files below `directory`, except tests and the binary.
 fn read_directory(directory: &Path, parent: &[String], all: &mut Imports) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_str().unwrap();
-        if ["tests", "fuzz", "lib", "main"].contains(&name) {
+        if ["tests", "testing", "fuzz", "main"].contains(&name) {
             continue;
         }
         let mut module = parent.to_vec();
-        if name != "mod" {
+        if name != "mod" && name != "lib" {
             module.push(name.to_owned());
         }
         if path.is_dir() {
@@ -203,7 +159,7 @@ fn cycles(all: &Imports) -> Vec<String> {
 
 /// Returns the file that defines `path`, following re-exports.
 fn defining_file<'a>(all: &'a Imports, path: &[String]) -> Option<&'a ItemPath> {
-    let mut prefixes = (1..=path.len()).rev();
+    let mut prefixes = (0..=path.len()).rev();
     let (file, imports) = prefixes.find_map(|length| all.get_key_value(&path[..length]))?;
     let name = path.get(file.len());
     match imports

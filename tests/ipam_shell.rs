@@ -1,6 +1,8 @@
 //! Tests of the allocator through its public handle: call sequences recorded from Docker, restarts,
 //! a full disk, and throughput.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -11,14 +13,14 @@ use ipnet::IpNet;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use tokio::sync::mpsc;
-use weave_net::common::types::PeerId;
-use weave_net::config::PeerAddress;
-use weave_net::ipam::gc::MISSES_TO_COLLECT;
-use weave_net::ipam::{
+use weave_common::types::PeerId;
+use weave_config::PeerAddress;
+use weave_ipam::gc::MISSES_TO_COLLECT;
+use weave_ipam::{
     AddressRequest, AddressSpace, Config, InUse, Init, Ipam, IpamError, IpamState, MeshCommand,
     Pool, PoolRequest,
 };
-use weave_net::mesh::{Kind, Mesh, MeshConfig, MeshEvent};
+use weave_mesh::{Kind, Mesh, MeshConfig, MeshEvent};
 
 fn config() -> Config {
     let me = PeerId::from_bytes([1; 16]);

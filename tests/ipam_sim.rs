@@ -7,23 +7,24 @@
 //! `IPAM_SIM_SEED=N` replays one schedule and prints each host's journal entries.
 //! `EFFORT` scales the number of schedules.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use effort::scaled;
 use ipnet::IpNet;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use weave_net::common::types::PeerId;
-use weave_net::ipam::allocator::{Action, Allocator};
-use weave_net::ipam::clock::Reading;
-use weave_net::ipam::ring::Incarnation;
-use weave_net::ipam::state::{Entry, State};
-use weave_net::ipam::{Config, Init, MeshCommand, Response};
-
-use effort::scaled;
+use weave_common::types::PeerId;
+use weave_ipam::allocator::{Action, Allocator};
+use weave_ipam::clock::Reading;
+use weave_ipam::ring::Incarnation;
+use weave_ipam::state::{Entry, State};
+use weave_ipam::{Config, Init, MeshCommand, Response};
 
 mod effort;
 mod ipam_ring;

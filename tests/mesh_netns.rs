@@ -2,20 +2,21 @@
 //!
 //! Requires root and the `ip` command.
 
-use std::fs;
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
 use std::sync::mpsc;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use nix::sched::{CloneFlags, unshare};
 use tempfile::NamedTempFile;
 use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use weave_net::common::types::PeerId;
-use weave_net::mesh::{Kind, Mesh, MeshConfig, MeshEvent, MeshEvents};
+use weave_common::types::PeerId;
+use weave_mesh::{Kind, Mesh, MeshConfig, MeshEvent, MeshEvents};
 
 /// Small enough for the mesh to be fully connected (see `mesh::dial::view`).
 const HOSTS: usize = 12;

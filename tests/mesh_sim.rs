@@ -1,30 +1,29 @@
 //! Deterministic simulations of whole meshes in virtual time. Each run is determined by a seed,
 //! which is printed on failure.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use effort::scaled;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use weave_net::common::types::PeerId;
-use weave_net::mesh::gossip::message::{
+use weave_common::types::PeerId;
+use weave_mesh::gossip::message::{
     Delta, Digest, Entry, Goodbye, MAX_MESSAGE, Message, Position, Routed,
 };
-use weave_net::mesh::password::{PasswordKey, Passwords, RotationId};
-use weave_net::mesh::signature::{Signer, x25519_key};
-use weave_net::mesh::state::{
-    Action, ConnId, KnownPeer, Lapse, MeshState, MeshStateConfig, Session,
-};
-use weave_net::mesh::{
+use weave_mesh::password::{PasswordKey, Passwords, RotationId};
+use weave_mesh::signature::{Signer, x25519_key};
+use weave_mesh::state::{Action, ConnId, KnownPeer, Lapse, MeshState, MeshStateConfig, Session};
+use weave_mesh::{
     CacheWrite, ConnectionState, Key, Kind, Membership, MeshEvent, Presence, Records, Refusal,
     TargetStatus,
 };
 use x25519_dalek::{PublicKey, StaticSecret};
-
-use effort::scaled;
 
 mod effort;
 #[path = "mesh_sim/presence.rs"]

@@ -1,5 +1,7 @@
 //! Runs several peers in one process, connected over loopback TCP.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
 mod stopwatch;
 
 use std::io::{Read, Write};
@@ -9,10 +11,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use stopwatch::Stopwatch;
 use tokio::time::timeout;
-use weave_net::common::store::Store;
-use weave_net::common::types::{PeerId, Secret};
-use weave_net::config::PeerAddress;
-use weave_net::mesh::{ConnectionState, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents, MeshStatus};
+use weave_common::store::Store;
+use weave_common::types::{PeerId, Secret};
+use weave_config::PeerAddress;
+use weave_mesh::{ConnectionState, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents, MeshStatus};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -1,5 +1,7 @@
 //! Tests the tunnel between hosts simulated by network namespaces. Needs root.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
 mod stopwatch;
 
 use std::collections::BTreeMap;
@@ -14,11 +16,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use stopwatch::Stopwatch;
-use weave_net::common::forwarding::{Forwarding, Via};
-use weave_net::common::types::{PeerId, SegmentId, Vni};
-use weave_net::linux::netns::NetNs;
-use weave_net::linux::tap::{Tap, VNET_HEADER, VnetHeader};
-use weave_net::tunnel::{
+use weave_common::forwarding::{Forwarding, Via};
+use weave_common::types::{PeerId, SegmentId, Vni};
+use weave_linux::netns::NetNs;
+use weave_linux::tap::{Tap, VNET_HEADER, VnetHeader};
+use weave_tunnel::{
     OVERHEAD, Output, PeerPaths, StreamAddresses, Tunnel, TunnelConfig, TunnelError, TunnelStatus,
 };
 use zeroize::Zeroizing;

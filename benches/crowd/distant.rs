@@ -14,17 +14,17 @@ use rustls_pki_types::UnixTime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
-use weave_net::common::types::PeerId;
-use weave_net::mesh::gossip::message::{Message, Position, Routed};
-use weave_net::mesh::gossip::records::{LinkInfo, PeerInfo};
-use weave_net::mesh::gossip::replica::Replica;
-use weave_net::mesh::password::Passwords;
-use weave_net::mesh::relay_auth::RelayAuth;
-use weave_net::mesh::session::credentials::Credentials;
-use weave_net::mesh::session::framing;
-use weave_net::mesh::session::handshake::{Established, Handshake, Role};
-use weave_net::mesh::session::identity::Identity;
-use weave_net::mesh::{Kind, Mesh};
+use weave_common::types::PeerId;
+use weave_mesh::gossip::message::{Message, Position, Routed};
+use weave_mesh::gossip::records::{LinkInfo, PeerInfo};
+use weave_mesh::gossip::replica::Replica;
+use weave_mesh::password::Passwords;
+use weave_mesh::relay_auth::RelayAuth;
+use weave_mesh::session::credentials::Credentials;
+use weave_mesh::session::framing;
+use weave_mesh::session::handshake::{Established, Handshake, Role};
+use weave_mesh::session::identity::Identity;
+use weave_mesh::{Kind, Mesh};
 
 use crate::transports::Transports;
 use crate::{Host, PORT};
@@ -41,7 +41,7 @@ const EPOCH: u64 = 1 << 32;
 type TransportsByPeer = Arc<Mutex<BTreeMap<PeerId, Transports>>>;
 
 /// Starts the hosts, each with a session to one of the `hubs`.
-pub async fn start(hosts: Vec<Host>, hubs: &[(IpAddr, Mesh)]) {
+pub(crate) async fn start(hosts: Vec<Host>, hubs: &[(IpAddr, Mesh)]) {
     let identities: Vec<_> = hosts.iter().map(|_| Identity::generate()).collect();
     let addresses = hosts.iter().map(|host| host.address);
     let peers: Vec<_> = identities

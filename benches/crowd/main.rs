@@ -27,6 +27,8 @@
 //! When `change` has finished, it prints the MAC address and start time of each new container, in
 //! seconds since midnight UTC.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the benchmark")]
+
 mod distant;
 mod records;
 mod transports;
@@ -41,7 +43,7 @@ use nix::time::ClockId;
 use nix::unistd::Pid;
 use parking_lot::Mutex;
 use tokio::time::sleep;
-use weave_net::mesh::{Kind, Mesh, MeshConfig, MeshEvent, Records};
+use weave_mesh::{Kind, Mesh, MeshConfig, MeshEvent, Records};
 
 use self::records::{Container, Options, records};
 use self::transports::Transports;
@@ -228,7 +230,7 @@ async fn main() {
             mesh_size: hosts,
         }
     };
-    weave_net::linux::open_files::raise_limit();
+    weave_linux::open_files::raise_limit();
     let distant = hosts.saturating_sub(NEIGHBOURS + 1);
     let mut neighbours = Vec::new();
     for host in (distant..others).map(host) {

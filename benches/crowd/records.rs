@@ -6,9 +6,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use bytes::Bytes;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
-use weave_net::common::types::{Mac, SegmentId};
-use weave_net::mesh::{Kind, Records, codec};
-use weave_net::network::Listeners;
+use weave_common::types::{Mac, SegmentId};
+use weave_mesh::{Kind, Records, codec};
+use weave_network::Listeners;
 
 /// The format version of the records.
 const RECORD_VERSION: u8 = 1;
@@ -21,14 +21,14 @@ const SERVICES_PER_GROUP: u32 = 4;
 
 /// The optional records that the hosts publish.
 #[derive(Clone, Copy)]
-pub struct Options {
+pub(crate) struct Options {
     pub names: bool,
     pub policy: bool,
 }
 
 /// A simulated container. Its addresses and names are derived from its global index.
 #[derive(Clone, Copy)]
-pub struct Container {
+pub(crate) struct Container {
     pub index: u32,
     pub network: u32,
     /// Whether the engine has reported it. Until then, it has only an endpoint.
@@ -36,7 +36,7 @@ pub struct Container {
 }
 
 /// Returns all records of a host with these containers.
-pub fn records(
+pub(crate) fn records(
     host: &str,
     containers: impl Iterator<Item = Container>,
     options: Options,
@@ -88,7 +88,7 @@ pub fn records(
 
 impl Container {
     /// Creates a running container in a mesh with this number of networks.
-    pub fn new(index: u32, networks: u32) -> Self {
+    pub(crate) fn new(index: u32, networks: u32) -> Self {
         Self {
             index,
             network: index % SERVICES / SERVICES_PER_GROUP % networks,
@@ -96,7 +96,7 @@ impl Container {
         }
     }
 
-    pub fn mac(self) -> Mac {
+    pub(crate) fn mac(self) -> Mac {
         Mac::of_ip(self.address().into())
     }
 

@@ -10,31 +10,31 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, interval_at};
-use weave_net::common::types::PeerId;
-use weave_net::datapath::probe_frame;
-use weave_net::datapath::probe_io::{MAX_PROBE_SIZE, Message, PROBE_VNI};
-use weave_net::linux::tap::VNET_HEADER;
-use weave_net::mesh::TunnelKeys;
-use weave_net::tunnel::{Output, Tunnel, TunnelConfig};
+use weave_common::types::PeerId;
+use weave_datapath::probe_frame;
+use weave_datapath::probe_io::{MAX_PROBE_SIZE, Message, PROBE_VNI};
+use weave_linux::tap::VNET_HEADER;
+use weave_mesh::TunnelKeys;
+use weave_tunnel::{Output, Tunnel, TunnelConfig};
 
 use crate::PORT;
 
 const VXLAN_PORT: u16 = PORT + 1;
 
-/// A daemon probes five idle peers per second (`src/transport/probe_schedule.rs`).
+/// A daemon probes five idle peers per second (`crates/transport/src/probe_schedule.rs`).
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The sequence number of a probe on a working path (`src/transport/vxlan_probe.rs`).
+/// The sequence number of a probe on a working path (`crates/transport/src/vxlan_probe.rs`).
 const ROUTINE_PROBE_SEQ: u64 = 1 << 31;
 /// The frame size of a full-size probe, in bytes.
 const FULL_SIZE: u16 = 1464;
 
-pub struct Transports(Arc<Tunnel>);
+pub(crate) struct Transports(Arc<Tunnel>);
 
 impl Transports {
     /// Starts the transports of one host in a mesh of `mesh_size`. `send` passes a tunnel handshake
     /// message to the mesh.
-    pub fn start(
+    pub(crate) fn start(
         keys: TunnelKeys,
         address: IpAddr,
         mesh_size: u32,
@@ -60,7 +60,7 @@ impl Transports {
     }
 
     /// Handles a tunnel handshake message from the mesh.
-    pub fn handle_message(&self, from: PeerId, payload: Bytes) {
+    pub(crate) fn handle_message(&self, from: PeerId, payload: Bytes) {
         self.0.handle_mesh_message(from, payload);
     }
 }

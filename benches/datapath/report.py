@@ -130,7 +130,7 @@ def _table(headings, rows, labels=1):
 
 def _commit():
     script = """git rev-parse --short HEAD 2>/dev/null || { echo unknown; exit; }
-        git diff --quiet HEAD -- src Cargo.toml Cargo.lock || echo with uncommitted changes"""
+        git diff --quiet HEAD -- src crates Cargo.toml Cargo.lock || echo with uncommitted changes"""
     return sh(script, cwd=REPOSITORY).replace("\n", " ")
 
 

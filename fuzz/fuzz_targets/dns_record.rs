@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_net::dns::fuzz::record(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_dns::fuzz::record(bytes));

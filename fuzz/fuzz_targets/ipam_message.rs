@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_net::fuzz::ipam_message(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_ipam::fuzz::message(bytes));

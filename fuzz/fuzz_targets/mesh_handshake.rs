@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_net::mesh::fuzz::handshake(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_mesh::fuzz::handshake(bytes));

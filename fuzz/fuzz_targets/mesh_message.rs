@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_net::mesh::fuzz::message(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_mesh::fuzz::message(bytes));

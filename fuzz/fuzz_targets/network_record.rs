@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_net::network::fuzz::record(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_network::fuzz::record(bytes));

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_net::fuzz::tunnel_datagram(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_tunnel::fuzz::datagram(bytes));

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_net::fuzz::tunnel_handshake(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_tunnel::fuzz::handshake(bytes));

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_net::fuzz::vxlan_probe(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weave_datapath::fuzz::vxlan_probe(bytes));

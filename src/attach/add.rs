@@ -2,14 +2,14 @@
 
 use ipnet::IpNet;
 use tracing::debug;
+use weave_common::types::NetworkId;
+use weave_docker::engine::Network;
+use weave_ipam::IpamError;
+use weave_network::{AddressSpec, NetworkStatus};
 
 use super::ensure::IfBroken;
 use super::record::{Attachment, holder};
 use super::{AttachError, LOAD_TOPIC, Shared, pool_conflict, refused, wrong_subnet};
-use crate::common::types::NetworkId;
-use crate::docker::engine::Network;
-use crate::ipam::IpamError;
-use crate::network::{AddressSpec, NetworkStatus};
 
 /// The networks that a new address may conflict with.
 struct Surroundings {

@@ -3,10 +3,10 @@
 use clap::{ArgAction, Subcommand};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use weave_common::types::DnsName;
+use weave_network::AddressSpec;
 
 use super::target::Target;
-use crate::common::types::DnsName;
-use crate::network::AddressSpec;
 
 /// Commands that attach containers or this host to a network without going through Docker.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::common::types::{DnsName, EndpointId, SegmentId};
+use weave_common::types::{DnsName, EndpointId, SegmentId};
 
 /// The DNS-related properties of an endpoint created by `weave attach` or `weave expose`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,18 +4,18 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use tracing::{Instrument, debug, warn};
+use weave_common::task::blocking;
+use weave_common::types::{EndpointId, Mac};
+use weave_datapath::{Datapath, DesiredState, port_name};
+use weave_docker::engine::EngineError;
+use weave_linux::interfaces::is_exposed;
+use weave_linux::netlink::NetlinkError;
+use weave_linux::netns::NetNs;
+use weave_network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool, Sharing};
+use weave_policy::Workload;
 
 use super::record::Attachment;
 use super::{AttachError, Shared, interface, refused};
-use crate::common::task::blocking;
-use crate::common::types::{EndpointId, Mac};
-use crate::datapath::{Datapath, DesiredState, port_name};
-use crate::docker::engine::EngineError;
-use crate::linux::interfaces::is_exposed;
-use crate::linux::netlink::NetlinkError;
-use crate::linux::netns::NetNs;
-use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool, Sharing};
-use crate::policy::Workload;
 
 /// The action to take if an interface exists but cannot be repaired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

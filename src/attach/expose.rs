@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv4Net};
-
-use crate::firewall::tables::{self, EXPOSED as TABLE, Rules};
-use crate::linux::nftables::{
+use weave_firewall::tables::{self, EXPOSED as TABLE, Rules};
+use weave_linux::nftables::{
     Batch, ChainKind, Family, Field, Hook, NAT_PRIORITY_STEP, NftError, PRIORITY_FILTER,
     PRIORITY_SOURCE_NAT, Rule, Verdict,
 };
@@ -85,10 +84,11 @@ fn fill(batch: &mut Batch, subnets: &[Ipv4Net]) {
 
 #[cfg(test)]
 mod tests {
+    use weave_firewall::tables::testing::{restored, serialise_tests};
+    use weave_linux::netns::NetNs;
+    use weave_linux::testing::{nft, reload_ruleset};
+
     use super::*;
-    use crate::firewall::tables::tests::{restored, serialise_tests};
-    use crate::linux::netns::NetNs;
-    use crate::linux::nftables::tests::{nft, reload_ruleset};
 
     #[test]
     #[ignore = "needs root"]

@@ -12,14 +12,14 @@ use futures_util::future::join_all;
 use ipnet::IpNet;
 use tokio::sync::{RwLockWriteGuard, watch};
 use tokio::time::{Instant, sleep, timeout_at};
+use weave_common::store::{Discard, Document, Store};
+use weave_datapath::host_name;
+use weave_ipam::IpamError;
+use weave_linux::interfaces;
+use weave_network::AddressSpec;
 
 use super::record::{Attachment, is_attachment_network};
 use super::{Attachments, Shared};
-use crate::common::store::{Discard, Document, Store};
-use crate::datapath::host_name;
-use crate::ipam::IpamError;
-use crate::linux::interfaces;
-use crate::network::AddressSpec;
 
 /// The [`Intents`]. Without them, the addresses of an interrupted command may leak.
 const DOCUMENT: Document<BTreeSet<Intent>, Discard> = Document::new("attachment-intents");

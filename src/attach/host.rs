@@ -3,17 +3,17 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weave_common::lookup;
+use weave_common::subnet::overlap;
+use weave_common::types::SegmentId;
+use weave_docker::address_pools::BUILTIN_IPAM_DRIVER;
+use weave_docker::engine::{Network, found, parse_address};
+use weave_linux::interfaces;
+use weave_network::{AddressSpec, NetworkSpec, Pool};
 
 use super::record::{Attachment, DockerNetwork, HOST};
 use super::target::Target;
 use super::{AttachError, Shared, refused};
-use crate::common::lookup;
-use crate::common::subnet::overlap;
-use crate::common::types::SegmentId;
-use crate::docker::address_pools::BUILTIN_IPAM_DRIVER;
-use crate::docker::engine::{Network, found, parse_address};
-use crate::linux::interfaces;
-use crate::network::{AddressSpec, NetworkSpec, Pool};
 use crate::plugin::sharing::SharingResolver;
 
 impl Shared {

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
+use weave_linux::interfaces::EXPOSED_INTERFACE;
+use weave_linux::netlink::{Netlink, NetlinkError};
+use weave_linux::netns::NetNs;
+use weave_linux::sysctl;
 
 use super::record::Attachment;
-use crate::linux::interfaces::EXPOSED_INTERFACE;
-use crate::linux::netlink::{Netlink, NetlinkError};
-use crate::linux::netns::NetNs;
-use crate::linux::sysctl;
 
 /// Name of a container's first attached interface, as in Weave Net. It cannot collide with Docker's
 /// names, which are numbered from `ethwe0`.
@@ -90,8 +90,9 @@ mod tests {
     use std::fs;
     use std::process::Command;
 
+    use weave_linux::testing::in_namespace;
+
     use super::*;
-    use crate::linux::netns::tests::in_namespace;
 
     #[test]
     #[ignore = "needs root"]

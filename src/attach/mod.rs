@@ -30,6 +30,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use ipnet::IpNet;
 use tokio::sync::{Mutex, RwLock, watch};
 use tracing::debug;
+use weave_common::lookup;
+use weave_common::store::{Discard, Document, Report, Store};
+use weave_common::task::blocking;
+use weave_common::warnings::{Warning, Warnings};
+use weave_config::Paths;
+use weave_datapath::HostDatapath;
+use weave_docker::engine::{ContainerDetail, Engine};
+use weave_docker::runtime;
+use weave_ipam::Ipam;
+use weave_network::{AddressSpec, Networks};
+use weave_policy::Enforcer;
 
 pub(crate) use self::command::{AttachCommand, AttachError};
 pub(crate) use self::endpoints::{Attached, AttachedEndpoints};
@@ -37,18 +48,7 @@ use self::gc::Intents;
 pub(super) use self::record::is_attachment_network;
 use self::record::{Attachment, HOST, Naming, attached_endpoints};
 pub(crate) use self::status::AttachmentReport;
-use crate::common::lookup;
-use crate::common::store::{Discard, Document, Report, Store};
-use crate::common::task::blocking;
-use crate::common::warnings::{Warning, Warnings};
-use crate::config::Paths;
-use crate::datapath::HostDatapath;
-use crate::docker::engine::{ContainerDetail, Engine};
-use crate::docker::runtime;
-use crate::ipam::Ipam;
 use crate::labels::workloads::Workloads;
-use crate::network::{AddressSpec, Networks};
-use crate::policy::Enforcer;
 
 /// The attachments, in the durable store.
 const DOCUMENT: Document<Vec<Attachment>, Report> = Document::new(ATTACHMENTS_DOCUMENT);

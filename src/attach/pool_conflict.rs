@@ -1,11 +1,10 @@
 //! Detects addresses that Docker's built-in IPAM driver may later assign to a container.
 
 use ipnet::IpNet;
-
-use crate::common::types::SegmentId;
-use crate::docker::address_pools::BUILTIN_IPAM_DRIVER;
-use crate::docker::engine::{IpamConfig, Network, parse_address};
-use crate::network::NetworkStatus;
+use weave_common::types::SegmentId;
+use weave_docker::address_pools::BUILTIN_IPAM_DRIVER;
+use weave_docker::engine::{IpamConfig, Network, parse_address};
+use weave_network::NetworkStatus;
 
 /// Returns an error message if `address` is in a pool from which Docker allocates on this host.
 /// `wanted` is the segment that it would join.
@@ -57,8 +56,9 @@ fn allocation_range(address: IpNet, config: &IpamConfig) -> Option<IpNet> {
 
 #[cfg(test)]
 mod tests {
+    use weave_network::SegmentStatus;
+
     use super::*;
-    use crate::network::SegmentStatus;
 
     #[test]
     fn only_addresses_in_dockers_pool_conflict() {

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
+use weave_common::warnings::Warning;
+use weave_docker::mirror::Containers;
+use weave_linux::netns::NetNs;
 
 use super::ensure::IfBroken;
 use super::record::Attachment;
 use super::{AttachError, Attachments, Shared};
-use crate::common::warnings::Warning;
-use crate::docker::mirror::Containers;
-use crate::linux::netns::NetNs;
 
 /// Polling interval. No event reports a destroyed namespace or another program's changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

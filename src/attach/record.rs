@@ -7,16 +7,16 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
+use weave_common::spans;
+/// The IPAM holder name for the host's own addresses.
+pub(super) use weave_common::types::HOST;
+use weave_common::types::{DnsName, EndpointId, Mac, NetworkId, SegmentId};
+use weave_common::warnings::Warning;
+use weave_datapath::port_name;
+use weave_network::{AddressSpec, NetworkSpec};
 
 use super::AttachmentReport;
 use super::endpoints::{Attached, AttachedEndpoints};
-use crate::common::spans;
-/// The IPAM holder name for the host's own addresses.
-pub(super) use crate::common::types::HOST;
-use crate::common::types::{DnsName, EndpointId, Mac, NetworkId, SegmentId};
-use crate::common::warnings::Warning;
-use crate::datapath::port_name;
-use crate::network::{AddressSpec, NetworkSpec};
 
 /// Prefix of the IDs of attachment networks. Docker's IDs never contain a hyphen.
 const PREFIX: &str = "attach-";

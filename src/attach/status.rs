@@ -2,8 +2,7 @@
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-
-use crate::common::types::{EndpointId, Mac};
+use weave_common::types::{EndpointId, Mac};
 
 /// An address added by `weave attach` or `weave expose`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,8 +4,8 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use crate::common::types::{ParseError, as_text};
-use crate::network::AddressSpec;
+use weave_common::types::{ParseError, as_text};
+use weave_network::AddressSpec;
 
 /// The network or address to expose to the host.
 #[derive(Debug, Clone, PartialEq, Eq)]

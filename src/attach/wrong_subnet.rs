@@ -2,9 +2,8 @@
 //! network's.
 
 use ipnet::IpNet;
-
-use crate::common::types::{NetworkId, SegmentId};
-use crate::network::{AddressSpec, NetworkRecord, NetworkStatus};
+use weave_common::types::{NetworkId, SegmentId};
+use weave_network::{AddressSpec, NetworkRecord, NetworkStatus};
 
 /// Returns an error message if `spec` lies inside a Docker network but would not be on its segment.
 /// `wanted` is the segment that it would join.
@@ -96,8 +95,9 @@ fn exists(segment: &SegmentId, status: &NetworkStatus) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use weave_network::SegmentStatus;
+
     use super::*;
-    use crate::network::SegmentStatus;
 
     fn segment(segment: SegmentId, network: &str, subnet: &str) -> SegmentStatus {
         SegmentStatus {

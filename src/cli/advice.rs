@@ -3,7 +3,7 @@
 use std::env;
 use std::path::Path;
 
-use crate::common::types::Secret;
+use weave_common::types::Secret;
 
 /// Minimum number of characters of a good password (OWASP ASVS 4.0, requirement 2.1.1).
 const MIN_PASSWORD_LEN: usize = 12;

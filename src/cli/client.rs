@@ -10,10 +10,10 @@ use hyper::{Request, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
+use weave_common::http_client::{self, RequestError};
+use weave_config::Paths;
 
 use super::error::CommandError;
-use crate::common::http_client::{self, RequestError};
-use crate::config::Paths;
 use crate::control::{COMMAND_TIMEOUT, Command, PolicyCommand};
 use crate::daemon::failed_start;
 use crate::status::Report;

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use weave_common::lookup;
+use weave_common::types::HOST;
+use weave_config::Paths;
+use weave_datapath::NAMESPACE;
+use weave_docker::engine::{Engine, EngineError};
+
 use super::client::Client;
 use super::lifecycle::docker_host::DockerHost;
 use super::lifecycle::install;
-use crate::common::lookup;
-use crate::common::types::HOST;
-use crate::config::Paths;
-use crate::datapath::NAMESPACE;
-use crate::docker::engine::{Engine, EngineError};
 use crate::reconcile::networks::connectivity::is_own;
 use crate::status::render::Section;
 

@@ -4,12 +4,12 @@ use std::io;
 use std::path::PathBuf;
 
 use thiserror::Error;
+use weave_common::lookup::Ambiguous;
+use weave_common::store::StoreError;
+use weave_config::InvalidSetting;
+use weave_docker::engine::EngineError;
 
 use super::{DENIED, FAILED, NOT_RUNNING, UNREACHABLE, USAGE, advice};
-use crate::common::lookup::Ambiguous;
-use crate::common::store::StoreError;
-use crate::config::InvalidSetting;
-use crate::docker::engine::EngineError;
 
 /// An error that ends a command.
 #[derive(Debug, Error)]

@@ -18,6 +18,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
+use weave_config::{HOST_ROOT_VARIABLE, Paths, SettingArgs};
 
 use self::client::Client;
 use self::commands::{
@@ -27,7 +28,6 @@ use self::error::CommandError;
 use self::lifecycle::{launch, reset, toggle, uninstall};
 use self::outcome::CommandOutcome;
 use self::process::start;
-use crate::config::{HOST_ROOT_VARIABLE, Paths, SettingArgs};
 use crate::control::{self, Component};
 
 /// Exit code for success.

@@ -12,11 +12,11 @@ use clap::{Args, Subcommand};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use weave_common::types::{DnsName, PeerId, Secret, SegmentId};
+use weave_config::PeerAddress;
+use weave_policy::Traffic;
 
 use crate::attach::AttachCommand;
-use crate::common::types::{DnsName, PeerId, Secret, SegmentId};
-use crate::config::PeerAddress;
-use crate::policy::Traffic;
 use crate::status::ReportSource;
 
 /// Timeout for a request on the control socket.
@@ -120,11 +120,11 @@ pub(crate) enum Command {
 pub(crate) enum PasswordCommand {
     /// Returns a password with which a new host can join.
     Show,
-    /// Returns the [known peers](crate::mesh::Candidate) as one JSON document.
+    /// Returns the [known peers](weave_mesh::Candidate) as one JSON document.
     Candidates,
-    /// Returns the [removed hosts](crate::mesh::Removal) as one JSON document.
+    /// Returns the [removed hosts](weave_mesh::Removal) as one JSON document.
     Removals,
-    /// [Replaces](crate::mesh::Mesh::rotate) the password. The response is empty.
+    /// [Replaces](weave_mesh::Mesh::rotate) the password. The response is empty.
     Rotate {
         /// The members that get the new password.
         keep: BTreeSet<PeerId>,
@@ -146,13 +146,13 @@ pub(crate) enum PolicyCommand {
     /// Counts the flows of all containers for a few seconds. The response is whether that was not
     /// the case already.
     Monitor,
-    /// Returns the [observations of all hosts](crate::policy::Survey).
+    /// Returns the [observations of all hosts](weave_policy::Survey).
     Survey,
-    /// Returns the [warnings about dropped packets](crate::policy::Enforcer::violation_warnings).
+    /// Returns the [warnings about dropped packets](weave_policy::Enforcer::violation_warnings).
     Violations,
-    /// Returns the [containers of a service](crate::policy::Enforcer::locate) on all hosts.
+    /// Returns the [containers of a service](weave_policy::Enforcer::locate) on all hosts.
     Locate(String),
-    /// Returns the [decision](crate::policy::Decision) on a connection.
+    /// Returns the [decision](weave_policy::Decision) on a connection.
     Decide {
         /// The segment of both addresses.
         segment: SegmentId,
@@ -163,7 +163,7 @@ pub(crate) enum PolicyCommand {
         /// The protocol and port.
         traffic: Traffic,
     },
-    /// Returns the [decision](crate::policy::Decision) of outbound policy on a lookup or a
+    /// Returns the [decision](weave_policy::Decision) of outbound policy on a lookup or a
     /// connection, or `null` if the container has no such policy.
     Egress {
         /// The path of the container's network namespace.

@@ -9,6 +9,14 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::timeout;
+use weave_common::store::StoreError;
+use weave_common::task::run_blocking;
+use weave_common::types::{DnsName, PeerId, Secret};
+use weave_config::{PasswordState, PeerAddress};
+use weave_dns::{Dns, DnsError, NameRequest};
+use weave_ipam::IpamError;
+use weave_mesh::password::PasswordKey;
+use weave_mesh::{Candidate, RotateError};
 
 use super::command::{
     AddressCommand, Command, Component, Control, ControlError, DnsEntryArgs, PasswordCommand,
@@ -19,14 +27,6 @@ use super::reset::Departure;
 use super::targets::Targets;
 use super::toggles::Toggles;
 use crate::attach::{AttachCommand, AttachError};
-use crate::common::store::StoreError;
-use crate::common::task::run_blocking;
-use crate::common::types::{DnsName, PeerId, Secret};
-use crate::config::{PasswordState, PeerAddress};
-use crate::dns::{Dns, DnsError, NameRequest};
-use crate::ipam::IpamError;
-use crate::mesh::password::PasswordKey;
-use crate::mesh::{Candidate, RotateError};
 use crate::status::render::Section;
 use crate::status::{Collector, Report, ReportSource};
 use crate::subsystems::Subsystems;

@@ -6,8 +6,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::common::types::{DnsName, SegmentId};
-use crate::dns::Dns;
+use weave_common::types::{DnsName, SegmentId};
+use weave_dns::Dns;
+
 use crate::subsystems::Subsystems;
 
 /// Returns the addresses of a name in weaveDNS. As in a container, `NAME.NETWORK` comes first.

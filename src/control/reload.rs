@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use tokio::sync::Mutex;
 use tracing::info;
+use weave_common::task::run_blocking;
+use weave_config::{LoadedSettings, LogFilter, PasswordState, Settings};
 
 use super::command::ControlError;
-use crate::common::task::run_blocking;
-use crate::config::{LoadedSettings, LogFilter, PasswordState, Settings};
 use crate::subsystems::Subsystems;
 
 /// The operations that a reload needs from the process that runs the daemon.
@@ -20,7 +20,7 @@ pub(crate) trait Process: Debug + Send + Sync {
     fn set_log_filter(&self, filter: &LogFilter);
 }
 
-/// Reloads the password and the [reloadable settings](crate::config::RELOADABLE). The others come
+/// Reloads the password and the [reloadable settings](weave_config::RELOADABLE). The others come
 /// from the environment and the arguments of the process, which cannot change.
 #[derive(Debug)]
 pub(crate) struct Reloader {

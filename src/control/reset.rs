@@ -14,10 +14,10 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{info, warn};
+use weave_config::Paths;
 
 use super::command::ControlError;
 use super::toggles::Toggles;
-use crate::config::Paths;
 use crate::subsystems::Subsystems;
 
 /// Interval for checking whether the command is still running.

@@ -14,10 +14,10 @@ use warp::Filter;
 use warp::body::BodyDeserializeError;
 use warp::http::StatusCode;
 use warp::reject::{LengthRequired, PayloadTooLarge, Rejection};
+use weave_common::socket_file::SocketFile;
+use weave_common::warnings::{Warning, Warnings};
 
 use super::{COMMAND_TIMEOUT, Command, Control, ControlError};
-use crate::common::socket_file::SocketFile;
-use crate::common::warnings::{Warning, Warnings};
 use crate::status::http;
 use crate::status::serve::{self, HttpResponse, Routes};
 
@@ -130,9 +130,9 @@ pub(crate) mod tests {
     use tokio::net::UnixStream;
     use warp::http::Request;
     use warp::http::header::CONTENT_LENGTH;
+    use weave_common::http_server;
 
     use super::*;
-    use crate::common::http_server;
     use crate::status::render::Section;
     use crate::status::report::examples;
     use crate::status::{Report, ReportSource};

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-
-use crate::common::store::{Document, Report, Store, StoreError};
-use crate::config::PeerAddress;
+use weave_common::store::{Document, Report, Store, StoreError};
+use weave_config::PeerAddress;
 
 /// The overrides, which only the operator can repeat.
 pub(super) const DOCUMENT: Document<Targets, Report> = Document::new("peer-overrides");

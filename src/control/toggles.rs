@@ -4,10 +4,10 @@
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use weave_common::store::{Document, Report, Store, StoreError};
+use weave_common::task::run_blocking;
+use weave_config::LegacySocket;
 
-use crate::common::store::{Document, Report, Store, StoreError};
-use crate::common::task::run_blocking;
-use crate::config::LegacySocket;
 use crate::control::{Component, ControlError};
 
 /// The switches, which only the operator can set again.

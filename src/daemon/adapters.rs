@@ -8,13 +8,12 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use ipnet::IpNet;
-
-use crate::common::types::{DnsName, SegmentId};
-use crate::dns::{ContainerPolicy, OutboundPolicy};
-use crate::gateway::{Egress, Restricted};
-use crate::ipam::Segments;
-use crate::network::Networks;
-use crate::policy::Verdict;
+use weave_common::types::{DnsName, SegmentId};
+use weave_dns::{ContainerPolicy, OutboundPolicy};
+use weave_gateway::{Egress, Restricted};
+use weave_ipam::Segments;
+use weave_network::Networks;
+use weave_policy::Verdict;
 
 /// Shows IPAM which addresses the endpoints use.
 #[derive(Debug)]

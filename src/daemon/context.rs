@@ -9,14 +9,14 @@ use std::time::Instant;
 
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
+use weave_common::store::Store;
+use weave_common::warnings::{Warning, Warnings};
+use weave_config::{LegacySocket, LoadedSettings, Paths, Scope, Settings};
+use weave_docker::engine::Engine;
+use weave_docker::mirror::Mirror;
+use weave_linux::notify::{Channel, Message};
 
-use crate::common::store::Store;
-use crate::common::warnings::{Warning, Warnings};
-use crate::config::{LegacySocket, LoadedSettings, Paths, Scope, Settings};
 use crate::control::toggles::Toggles;
-use crate::docker::engine::Engine;
-use crate::docker::mirror::Mirror;
-use crate::linux::notify::{Channel, Message};
 use crate::plugin::calls::{Calls, Drivers};
 use crate::plugin::scope::{Membership, ScopeSelector};
 use crate::plugin::sockets::{self, Sockets};

@@ -1,15 +1,15 @@
 //! Starts weaveDNS and connects it to the mesh.
 
 use tokio::task::JoinSet;
+use weave_common::warnings::Warning;
+use weave_dns::{Dns, DnsConfig, Interceptor};
+use weave_gateway::Egress;
+use weave_mesh::{Kind, Mesh, Records};
+use weave_resolver::Resolver;
+use weave_sandbox::Mounts;
 
 use super::adapters::GatewayPolicy;
 use super::context::DaemonContext;
-use crate::common::warnings::Warning;
-use crate::dns::{Dns, DnsConfig, Interceptor};
-use crate::gateway::Egress;
-use crate::mesh::{Kind, Mesh, Records};
-use crate::resolver::Resolver;
-use crate::sandbox::Mounts;
 
 /// Starts weaveDNS, unless the settings disable it.
 pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()>) -> Option<Dns> {

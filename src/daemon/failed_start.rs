@@ -14,8 +14,8 @@ use std::{future, io, thread};
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::fchdir;
+use weave_config::{MANAGED_SOCKET_NAME, Paths};
 
-use crate::config::{MANAGED_SOCKET_NAME, Paths};
 use crate::plugin::calls::Calls;
 use crate::plugin::plugin_socket::PluginSocket;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::{io, thread};
 
-use crate::linux::fd_store;
-use crate::linux::notify::{Channel, Message};
+use weave_linux::fd_store;
+use weave_linux::notify::{Channel, Message};
 
 /// The sockets that outlive a daemon, by name. The supervisor never uses them.
 #[derive(Debug, Default)]

@@ -1,12 +1,12 @@
 //! Starts the IP address allocator and connects it to the mesh.
 
 use ipnet::IpNet;
+use weave_common::warnings::Warning;
+use weave_ipam::watermark::Watermark;
+use weave_ipam::{Config, Init, Ipam, MeshCommand};
+use weave_mesh::{Kind, Mesh};
 
 use super::context::DaemonContext;
-use crate::common::warnings::Warning;
-use crate::ipam::watermark::Watermark;
-use crate::ipam::{Config, Init, Ipam, MeshCommand};
-use crate::mesh::{Kind, Mesh};
 use crate::reconcile::membership::quorum;
 
 /// Directory of the allocator's journal, relative to the state directory.

@@ -24,36 +24,34 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
+use weave_common::store::Store;
+use weave_common::task::blocking;
+use weave_common::warnings::Warning;
+use weave_config::{LoadedSettings, Paths};
+use weave_datapath::{DatapathConfig, HostDatapath, namespace_pin};
+use weave_firewall::port_filter;
+use weave_firewall::reconciler::Firewall;
+use weave_gateway::{Egress, Gateways};
+use weave_linux::fd_store;
+use weave_mesh::{Kind, Mesh, MeshConfig};
+use weave_network::{EncryptionSettings, Networks, Stores};
+use weave_policy::Enforcer;
+use weave_resolver::Resolver;
+use weave_sandbox::Mounts;
+use weave_services::Services;
+use weave_transport::{path_mtu, vxlan_senders};
 
 use self::context::DaemonContext;
 use crate::attach::{self, Attachments};
-use crate::common::store::Store;
-use crate::common::task::blocking;
-use crate::common::warnings::Warning;
-use crate::config::{LoadedSettings, Paths};
 use crate::control::{Departure, Executor, Process, Reloader, Targets, socket};
-use crate::datapath::{self, DatapathConfig, HostDatapath, namespace_pin};
-use crate::firewall::port_filter;
-use crate::firewall::reconciler::Firewall;
-use crate::gateway::{self, Egress, Gateways};
 use crate::health::Health;
 use crate::labels::workloads::Workloads;
-use crate::linux::fd_store;
-use crate::mesh::{Kind, Mesh, MeshConfig};
-use crate::multicast;
-use crate::network::{self, EncryptionSettings, Networks, Stores};
 use crate::plugin::calls::Drivers;
-use crate::policy::{self, Enforcer};
 use crate::proxy::{Proxy, bind_mounts};
 use crate::reconcile;
 use crate::reconcile::membership::certificate::Certificates;
-use crate::resolver::Resolver;
-use crate::sandbox::Mounts;
-use crate::services::Services;
 use crate::status::{Collector, http};
 use crate::subsystems::Subsystems;
-use crate::transport::path_mtu;
-use crate::transport::{self, vxlan_senders};
 
 /// Underlay MTU to assume if the kernel does not report one: that of Ethernet (RFC 894).
 const DEFAULT_MTU: u16 = 1500;
@@ -100,7 +98,7 @@ pub(crate) async fn run(
     }
     // Docker restores its networks as soon as the plugin responds.
     let store = Store::at(paths.state());
-    blocking(move || gateway::resume_forwarding(&store)).await;
+    blocking(move || weave_gateway::resume_forwarding(&store)).await;
     let certificates = Certificates::start(paths.clone(), Store::at(paths.state())).await;
     let context = DaemonContext::open(
         loaded,
@@ -187,7 +185,7 @@ async fn build(
     context: &DaemonContext,
     certificates: Certificates,
     tasks: &mut JoinSet<()>,
-) -> (Arc<Subsystems>, transport::Config) {
+) -> (Arc<Subsystems>, weave_transport::Config) {
     let settings = &context.settings;
     let warnings = &context.warnings;
     let datapath = Arc::new(open_datapath(context).await);
@@ -302,7 +300,7 @@ async fn build(
 }
 
 /// Restores the filter for VXLAN senders, and returns the configuration of the transports.
-async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> transport::Config {
+async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> weave_transport::Config {
     let settings = &context.settings;
 
     let mut encryption = EncryptionSettings::new(settings);
@@ -314,7 +312,7 @@ async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> transpor
     )
     .await;
 
-    transport::Config {
+    weave_transport::Config {
         address: settings.host,
         port: settings.port.control(),
         vxlan_port: settings.port.vxlan(),
@@ -324,8 +322,12 @@ async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> transpor
 }
 
 /// Spawns the tasks that select transports, track multicast listeners and discover path MTUs.
-fn start_forwarding(daemon: &Subsystems, transport: transport::Config, tasks: &mut JoinSet<()>) {
-    tasks.spawn(transport::run(
+fn start_forwarding(
+    daemon: &Subsystems,
+    transport: weave_transport::Config,
+    tasks: &mut JoinSet<()>,
+) {
+    tasks.spawn(weave_transport::run(
         transport,
         daemon.loaded.subscribe(),
         daemon.mesh.clone(),
@@ -333,7 +335,7 @@ fn start_forwarding(daemon: &Subsystems, transport: transport::Config, tasks: &m
         Arc::clone(&daemon.datapath),
         daemon.warnings.clone(),
     ));
-    tasks.spawn(multicast::run(
+    tasks.spawn(weave_multicast::run(
         Arc::clone(&daemon.datapath),
         daemon.networks.clone(),
     ));
@@ -364,7 +366,7 @@ fn start_gateways(
     tasks: &mut JoinSet<()>,
 ) -> Gateways {
     let settings = &context.settings;
-    let config = gateway::Config {
+    let config = weave_gateway::Config {
         me: mesh.id(),
         allowed: settings.publish_addresses.clone(),
         accepted: settings.publish_ports.clone(),
@@ -380,7 +382,7 @@ fn start_gateways(
     );
 
     tasks.spawn(egress.run());
-    tasks.spawn(gateways.clone().run(gateway::Dependencies {
+    tasks.spawn(gateways.clone().run(weave_gateway::Dependencies {
         namespace: datapath.namespace().ok().cloned(),
         run_dir: context.paths.run(),
         mesh_ports: port_filter::MeshPorts {
@@ -459,7 +461,7 @@ async fn open_datapath(context: &DaemonContext) -> HostDatapath {
         Ok(datapath) => datapath,
         Err(error) => {
             let warning = Warning::new(
-                format!("{}{error}", datapath::WARNING_PREFIX),
+                format!("{}{error}", weave_datapath::WARNING_PREFIX),
                 "use a kernel with network namespaces and packet sockets, and if Docker runs in a \
                  container, make that container privileged",
             );
@@ -512,7 +514,7 @@ async fn start_networks(
     datapath: &Arc<HostDatapath>,
 ) -> Networks {
     let settings = &context.settings;
-    let config = network::Config {
+    let config = weave_network::Config {
         id: mesh.id(),
         nickname: settings.nickname.clone(),
         encryption,
@@ -545,7 +547,7 @@ fn start_policy(
     egress: Egress,
 ) -> Enforcer {
     let sender = mesh.clone();
-    Enforcer::start(policy::Dependencies {
+    Enforcer::start(weave_policy::Dependencies {
         me: mesh.id(),
         networks: networks.clone(),
         namespace: datapath.namespace().ok().cloned(),

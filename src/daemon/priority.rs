@@ -8,9 +8,8 @@
 use std::time::Duration;
 
 use tracing::{debug, warn};
-
-use crate::common::tick;
-use crate::linux::cgroup::{CgroupError, CpuWeight};
+use weave_common::tick;
+use weave_linux::cgroup::{CgroupError, CpuWeight};
 
 /// The plugin's CPU weight, as a multiple of a container's default. The systemd unit has the same.
 const WEIGHT_FACTOR: u32 = 10;

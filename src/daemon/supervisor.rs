@@ -24,13 +24,13 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::{AccessFlags, Pid, access};
 use parking_lot::Mutex;
 use thiserror::Error;
+use weave_linux::mount_namespace::{self, EnterError};
+use weave_linux::notify::Channel;
+use weave_linux::open_files;
 
 use super::failed_start;
 use super::held_sockets::HeldSockets;
 use super::log_file::LogWriter;
-use crate::linux::mount_namespace::{self, EnterError};
-use crate::linux::notify::Channel;
-use crate::linux::open_files;
 
 /// Mount point of the plugin's socket directory. On the host, the directory is named after the
 /// plugin ID (moby, `daemon/pkg/plugin/manager_linux.go`).

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use weave_mesh::{Kind, Mesh};
 
 pub(crate) use self::record::Placement;
 pub(crate) use self::status::{AddressUsage, FaultyPath, HealthStatus, ServiceHealth, ServiceHost};
@@ -19,7 +20,6 @@ pub(crate) use self::status::{AddressUsage, FaultyPath, HealthStatus, ServiceHea
 pub(crate) use self::status::{FullNetwork, LostHost};
 pub(crate) use self::table::Observations;
 use self::table::Table;
-use crate::mesh::{Kind, Mesh};
 
 /// A cloneable handle to the observations of all hosts.
 #[derive(Debug, Clone)]

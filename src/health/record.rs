@@ -3,10 +3,9 @@
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-use crate::common::types::PeerId;
-use crate::mesh::codec;
-use crate::network::PathFault;
+use weave_common::types::PeerId;
+use weave_mesh::codec;
+use weave_network::PathFault;
 
 const FORMAT_VERSION: u8 = 1;
 
@@ -43,9 +42,10 @@ pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
+    use weave_common::golden::{assert_bytes, assert_format};
+    use weave_mesh::Kind;
+
     use super::*;
-    use crate::common::golden::{assert_bytes, assert_format};
-    use crate::mesh::Kind;
 
     #[test]
     fn records_match_the_golden_file() {

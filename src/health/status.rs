@@ -1,9 +1,8 @@
 //! Status types for the services and faults of all hosts.
 
 use serde::{Deserialize, Serialize};
-
-use crate::common::types::PeerId;
-use crate::network::PathFault;
+use weave_common::types::PeerId;
+use weave_network::PathFault;
 
 /// The services and faults of all hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use tracing::info;
+use weave_common::types::PeerId;
+use weave_mesh::{Kind, MeshEvent, Presence, Records};
+use weave_network::PathFault;
 
 use super::record::{self, Condition, Placement};
 use super::status::{
     AddressUsage, FaultyPath, FullNetwork, HealthStatus, LostHost, ServiceHealth, ServiceHost,
 };
-use crate::common::types::PeerId;
-use crate::mesh::{Kind, MeshEvent, Presence, Records};
-use crate::network::PathFault;
 
 /// The most faults of each kind that a host reports. One that has more is itself the cause.
 const MAX_FAULTS: usize = 32;

@@ -13,10 +13,9 @@ use std::{fs, io};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
-
-use crate::common::labels::LabelMap;
-use crate::gateway::GATEWAY_LABELS;
-use crate::policy::POLICY_LABELS;
+use weave_common::labels::LabelMap;
+use weave_gateway::GATEWAY_LABELS;
+use weave_policy::POLICY_LABELS;
 
 /// A container's configuration, in its directory.
 pub(super) const CONFIG: &str = "config.v2.json";

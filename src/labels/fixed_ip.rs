@@ -6,9 +6,8 @@ use std::str::FromStr;
 
 use ipnet::Ipv4Net;
 use thiserror::Error;
-
-use crate::docker::engine::{IpamConfig, Network, parse_address};
-use crate::network::VNI_OPTION;
+use weave_docker::engine::{IpamConfig, Network, parse_address};
+use weave_network::VNI_OPTION;
 
 /// The label with a task's addresses, one for each network on which it has a fixed one.
 pub(crate) const FIXED_IP: &str = "works.weave.fixed-ip";

@@ -12,11 +12,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tracing::debug;
-
-use crate::common::labels::LabelMap;
-use crate::common::store::{Discard, Document, Saved, Store};
-use crate::docker::engine::{Engine, EngineError, found};
-use crate::policy::Workload;
+use weave_common::labels::LabelMap;
+use weave_common::store::{Discard, Document, Saved, Store};
+use weave_docker::engine::{Engine, EngineError, found};
+use weave_policy::Workload;
 
 /// The labels by image ID. Docker reports them again for the images that still exist.
 const DOCUMENT: Document<BTreeMap<String, LabelMap>, Discard> = Document::new("image-labels");
@@ -129,9 +128,10 @@ impl Images {
 
 #[cfg(test)]
 mod tests {
+    use weave_docker::testing::FakeEngine;
+    use weave_policy::AUDIT;
+
     use super::*;
-    use crate::docker::engine::tests::FakeEngine;
-    use crate::policy::AUDIT;
 
     #[tokio::test]
     async fn labels_outlive_their_image_until_its_last_container_is_removed() {

@@ -6,12 +6,12 @@
 use std::fmt;
 
 use thiserror::Error;
+use weave_gateway::{GATEWAY, PUBLISH};
+use weave_ipam::pools::NAME_OPTION;
+use weave_network::VNI_OPTION;
+use weave_policy::{ADDRESSES, ALLOW, AUDIT, EGRESS};
 
 use super::fixed_ip::FIXED_IP;
-use crate::gateway::{GATEWAY, PUBLISH};
-use crate::ipam::pools::NAME_OPTION;
-use crate::network::VNI_OPTION;
-use crate::policy::{ADDRESSES, ALLOW, AUDIT, EGRESS};
 
 /// The option that, if false, leaves the DNS queries of a network's containers to Docker.
 pub(crate) const DNS_OPTION: &str = "works.weave.dns";

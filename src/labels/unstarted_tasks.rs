@@ -11,11 +11,11 @@ use std::path::Path;
 use std::{fs, io};
 
 use parking_lot::Mutex;
+use weave_common::labels::LabelMap;
+use weave_docker::json::read_from_docker;
 
 use super::container_files::CONFIG;
 use super::fixed_ip::FIXED_IP;
-use crate::common::labels::LabelMap;
-use crate::docker::json::read_from_docker;
 
 /// How Go prints the zero time.
 const NEVER: &str = "0001-01-01T00:00:00Z";

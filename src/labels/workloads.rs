@@ -15,21 +15,21 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::timeout;
+use weave_common::labels::{ContainerLabels, LabelMap};
+use weave_common::store::Store;
+use weave_common::task::blocking;
+use weave_common::types::{EndpointId, NetworkId};
+use weave_config::Paths;
+use weave_docker::data_root::DataRoot;
+use weave_docker::engine::{Engine, EngineError, dockerd};
+use weave_docker::mirror::Swarm;
+use weave_gateway::{LabelError, Request, has_gateway_label};
+use weave_policy::Workload;
 
 use super::container_files::{ContainerFiles, Mentions, StoredContainer};
 use super::fixed_ip::FIXED_IP;
 use super::images::Images;
 use super::unstarted_tasks::{UnstartedTask, UnstartedTasks};
-use crate::common::labels::{ContainerLabels, LabelMap};
-use crate::common::store::Store;
-use crate::common::task::blocking;
-use crate::common::types::{EndpointId, NetworkId};
-use crate::config::Paths;
-use crate::docker::data_root::DataRoot;
-use crate::docker::engine::{Engine, EngineError, dockerd};
-use crate::docker::mirror::Swarm;
-use crate::gateway::{LabelError, Request, has_gateway_label};
-use crate::policy::Workload;
 
 /// Timeout for identifying a starting container. It leaves half of a plugin call's time.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -337,10 +337,10 @@ impl Workloads {
 mod tests {
     use std::fs;
 
+    use weave_docker::testing::FakeEngine;
+    use weave_policy::{ALLOW, Labels};
+
     use super::*;
-    use crate::docker::engine::tests::FakeEngine;
-    use crate::policy::ALLOW;
-    use crate::policy::Labels;
 
     async fn join(workloads: &Workloads) -> Joining {
         workloads

@@ -9,20 +9,20 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{Instrument, Span, info_span};
+use weave_common::spans;
+use weave_common::types::{EndpointId, NetworkId};
+use weave_config::Scope;
+use weave_dns::Interceptor;
+use weave_docker::engine::Engine;
+use weave_gateway::Gateways;
+use weave_ipam::{Ipam, Pool};
+use weave_network::Networks;
+use weave_policy::Enforcer;
 
 use super::error::CallError;
 use super::scope::ScopeSelector;
 use super::{network_spec, wire};
-use crate::common::spans;
-use crate::common::types::{EndpointId, NetworkId};
-use crate::config::Scope;
-use crate::dns::Interceptor;
-use crate::docker::engine::Engine;
-use crate::gateway::Gateways;
-use crate::ipam::{Ipam, Pool};
 use crate::labels::workloads::Workloads;
-use crate::network::Networks;
-use crate::policy::Enforcer;
 
 /// Timeout for every call.
 ///
@@ -306,10 +306,10 @@ fn error_response(call: &str, error: &CallError) -> (StatusCode, Value) {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use weave_common::store::Store;
+    use weave_config::Paths;
 
     use super::*;
-    use crate::common::store::Store;
-    use crate::config::Paths;
     use crate::plugin::tests::doubles::{self, IpamGuard, NetworksGuard};
 
     const METHODS: [&str; 19] = [

@@ -6,9 +6,9 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
+use weave_docker::engine::{Engine, EngineError, Network, found};
+use weave_ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
 
-use crate::docker::engine::{Engine, EngineError, Network, found};
-use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
 use crate::labels::keys::MULTICAST_OPTION;
 
 /// The driver of the `weave` network. It is a legacy plugin, because only those can provide local

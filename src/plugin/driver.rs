@@ -1,5 +1,5 @@
 //! The remote network driver: translates Docker's requests into calls to
-//! [`Networks`](crate::network::Networks).
+//! [`Networks`](weave_network::Networks).
 //!
 //! Every handler must tolerate duplicate requests, late requests and unknown IDs: Docker repeats
 //! calls after it restarts, but does not replay them after the plugin restarts.
@@ -13,6 +13,9 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 use tracing::warn;
+use weave_common::types::{EndpointId, Mac, NetworkId};
+use weave_docker::engine::parse_version;
+use weave_network::{Attachment, EndpointSpec, NetworkError};
 
 use super::calls::Drivers;
 use super::egress::{Candidate, EgressCheck};
@@ -20,11 +23,8 @@ use super::error::{CallError, in_field, invalid};
 use super::network_spec::{self, string_options};
 use super::sharing::SharingResolver;
 use super::wire;
-use crate::common::types::{EndpointId, Mac, NetworkId};
-use crate::docker::engine::parse_version;
 use crate::labels::keys::MULTICAST_OPTION;
 use crate::labels::workloads::Joining;
-use crate::network::{Attachment, EndpointSpec, NetworkError};
 
 /// Default prefix of interface names in containers.
 ///
@@ -452,9 +452,10 @@ fn mac_option(option: Option<&Value>) -> Result<Option<Mac>, CallError> {
 
 #[cfg(test)]
 mod tests {
+    use weave_docker::engine::Engine;
+    use weave_docker::testing::FakeEngine;
+
     use super::*;
-    use crate::docker::engine::Engine;
-    use crate::docker::engine::tests::FakeEngine;
     use crate::plugin::tests::doubles::drivers;
 
     fn no_engine() -> Engine {
@@ -650,7 +651,7 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(first["Options"]["foo"], "bar");
-        assert!(first["Options"][crate::network::VNI_OPTION].is_string());
+        assert!(first["Options"][weave_network::VNI_OPTION].is_string());
         let again = request(first["Options"].clone());
         let again = driver.allocate_network(again).await.unwrap();
         assert_eq!(again, first);

@@ -5,13 +5,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use thiserror::Error;
+use weave_common::types::NetworkId;
+use weave_docker::engine::{Engine, EngineError, parse_version};
+use weave_gateway::{MIN_EGRESS_ENGINE, Restriction};
+use weave_network::Networks;
 
-use crate::common::types::NetworkId;
-use crate::docker::engine::{Engine, EngineError, parse_version};
-use crate::gateway::{MIN_EGRESS_ENGINE, Restriction};
 use crate::labels::container_files::StoredContainer;
 use crate::labels::workloads::Workloads;
-use crate::network::Networks;
 
 /// Timeout for each request to Docker. A plugin call has time for several.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

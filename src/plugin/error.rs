@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use thiserror::Error;
+use weave_common::types::{NetworkId, ParseError};
+use weave_docker::engine::EngineError;
+use weave_gateway::{LabelError, NoGateway};
+use weave_ipam::IpamError;
+use weave_linux::interfaces::InterfaceAddress;
+use weave_network::{AddressUser, NetworkError};
+use weave_policy::AdmitError;
 
 use super::egress::Unenforceable;
-use crate::common::types::{NetworkId, ParseError};
-use crate::docker::engine::EngineError;
-use crate::gateway::{LabelError, NoGateway};
-use crate::ipam::IpamError;
 use crate::labels::fixed_ip::{FIXED_IP, InvalidFixedIp};
 use crate::labels::keys::UnknownKey;
-use crate::linux::interfaces::InterfaceAddress;
-use crate::network::{AddressUser, NetworkError};
-use crate::policy::AdmitError;
 
 /// An error from handling a plugin call.
 #[derive(Debug, Error)]

@@ -15,17 +15,17 @@ use std::time::Duration;
 use ipnet::IpNet;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
+use weave_common::labels::ContainerLabels;
+use weave_common::swarm::{is_same_slot, slot_number};
+use weave_common::types::{EndpointId, NetworkId, SegmentId};
+use weave_docker::engine::found;
+use weave_ipam::{AddressRequest, AddressSpace, IpamError};
+use weave_network::AddressUser;
 
 use super::calls::Drivers;
 use super::error::FixedIpError;
-use crate::common::labels::ContainerLabels;
-use crate::common::swarm::{is_same_slot, slot_number};
-use crate::common::types::{EndpointId, NetworkId, SegmentId};
-use crate::docker::engine::found;
-use crate::ipam::{AddressRequest, AddressSpace, IpamError};
 use crate::labels::fixed_ip::{self, FIXED_IP, FixedIps, InvalidFixedIp};
 use crate::labels::unstarted_tasks::UnstartedTask;
-use crate::network::AddressUser;
 
 /// How long a task waits for its predecessor's address, whose release may not have been gossiped
 /// yet. Docker starts no other container on the network in the meantime.
@@ -294,10 +294,10 @@ mod tests {
     use std::fs;
 
     use serde_json::{Value, json};
+    use weave_docker::testing::FakeEngine;
+    use weave_network::VNI_OPTION;
 
     use super::*;
-    use crate::docker::engine::tests::FakeEngine;
-    use crate::network::VNI_OPTION;
     use crate::plugin::tests::doubles::{IpamGuard, NetworksGuard, drivers};
     use crate::plugin::wire;
 

@@ -1,20 +1,20 @@
-//! The remote IPAM driver: translates Docker's requests into calls to [`Ipam`](crate::ipam::Ipam).
+//! The remote IPAM driver: translates Docker's requests into calls to [`Ipam`](weave_ipam::Ipam).
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
+use weave_common::subnet::overlap;
+use weave_docker::address_pools::UNSPECIFIED_SUBNET_SINCE;
+use weave_docker::engine::parse_version;
+use weave_ipam::{AddressRequest, AddressSpace, Pool, PoolRequest};
+use weave_linux::interfaces::{self, InterfaceAddress};
 
 use super::calls::Drivers;
 use super::error::{CallError, invalid};
 use super::network_spec::string_options;
 use super::wire;
-use crate::common::subnet::overlap;
-use crate::docker::address_pools::UNSPECIFIED_SUBNET_SINCE;
-use crate::docker::engine::parse_version;
-use crate::ipam::{AddressRequest, AddressSpace, Pool, PoolRequest};
 use crate::labels::keys::{self, Place};
-use crate::linux::interfaces::{self, InterfaceAddress};
 
 /// The name of [`AddressSpace::Local`].
 const LOCAL_SPACE: &str = "weavelocal";
@@ -222,9 +222,10 @@ fn parse_address(text: &str) -> Result<Option<IpAddr>, CallError> {
 
 #[cfg(test)]
 mod tests {
+    use weave_docker::engine::Engine;
+    use weave_docker::testing::FakeEngine;
+
     use super::*;
-    use crate::docker::engine::Engine;
-    use crate::docker::engine::tests::FakeEngine;
     use crate::plugin::tests::doubles::drivers;
 
     fn pool(space: &str, pool: &str, sub_pool: &str) -> wire::RequestPoolRequest {

@@ -5,17 +5,17 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::Value;
-
-use super::wire;
-use crate::common::types::{self, NetworkId, ParseError};
-use crate::docker::engine;
-use crate::gateway::GATEWAY;
-use crate::ipam::pools::NAME_OPTION;
-use crate::labels::keys::{self, DNS_OPTION, MULTICAST_OPTION, PRUNE_OPTION, Place, UnknownKey};
-use crate::network::{
+use weave_common::types::{self, NetworkId, ParseError};
+use weave_docker::engine;
+use weave_gateway::GATEWAY;
+use weave_ipam::pools::NAME_OPTION;
+use weave_network::{
     AccessOptions, NetworkError, NetworkOptions, NetworkSpec, Pool, Sharing, VNI_OPTION,
 };
-use crate::policy::{ALLOW, AUDIT, Rules};
+use weave_policy::{ALLOW, AUDIT, Rules};
+
+use super::wire;
+use crate::labels::keys::{self, DNS_OPTION, MULTICAST_OPTION, PRUNE_OPTION, Place, UnknownKey};
 
 /// The key under which the Engine puts the user's `--opt` values (libnetwork
 /// `netlabel.GenericData`).

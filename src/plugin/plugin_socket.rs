@@ -14,11 +14,11 @@ use tokio::time::timeout;
 use warp::Filter;
 use warp::path::FullPath;
 use warp::reply::{self, Reply, Response};
+use weave_common::http_server;
+use weave_common::socket_file::{SocketError, SocketFile};
 
 use super::calls::Calls;
 use super::wire::CONTENT_TYPE;
-use crate::common::http_server;
-use crate::common::socket_file::{SocketError, SocketFile};
 
 /// Maximum size of a request body, in bytes. Docker's requests are a few kilobytes, or more with
 /// many published ports.
@@ -116,9 +116,9 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::UnixStream;
     use tokio::sync::{oneshot, watch};
+    use weave_config::Scope;
 
     use super::*;
-    use crate::config::Scope;
 
     fn calls() -> Calls {
         let drivers = watch::channel(None).1;

@@ -10,12 +10,11 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info};
-
-use crate::common::store::{Discard, Document, Store};
-use crate::common::warnings::Warning;
-use crate::config::Scope;
-use crate::docker::engine::Engine;
-use crate::docker::mirror::Swarm;
+use weave_common::store::{Discard, Document, Store};
+use weave_common::warnings::Warning;
+use weave_config::Scope;
+use weave_docker::engine::Engine;
+use weave_docker::mirror::Swarm;
 
 /// How long to wait for Docker to report its swarm state when the files on disk are inconclusive.
 /// When the plugin is first enabled, the API is up and responds within milliseconds.
@@ -258,9 +257,9 @@ fn now() -> u64 {
 #[cfg(test)]
 mod tests {
     use tokio::time::sleep;
+    use weave_docker::testing::FakeEngine;
 
     use super::*;
-    use crate::docker::engine::tests::FakeEngine;
 
     /// Returns a selector and the sender that reports Docker's swarm state to it.
     fn selector(

@@ -11,16 +11,16 @@
 use std::time::Duration;
 
 use ipnet::IpNet;
+use weave_common::subnet::overlap;
+use weave_common::types::{NetworkId, SegmentId};
+use weave_docker::address_pools::{self, BUILTIN_IPAM_DRIVER};
+use weave_docker::engine::{Engine, Network};
+use weave_ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, subnet_v6};
+use weave_ipam::{Ipam, SubnetOrigin};
+use weave_network::{NetworkError, NetworkSpec, Networks, Sharing, VNI_OPTION};
 
 use super::error::CallError;
 use super::{network_spec, wire};
-use crate::common::subnet::overlap;
-use crate::common::types::{NetworkId, SegmentId};
-use crate::docker::address_pools::{self, BUILTIN_IPAM_DRIVER};
-use crate::docker::engine::{Engine, Network};
-use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, subnet_v6};
-use crate::ipam::{Ipam, SubnetOrigin};
-use crate::network::{NetworkError, NetworkSpec, Networks, Sharing, VNI_OPTION};
 
 /// The address space of local networks in Docker's built-in IPAM driver.
 const BUILTIN_ADDRESS_SPACE: &str = "LocalDefault";

@@ -6,8 +6,7 @@
 
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-
-use crate::docker::json::read_from_docker;
+use weave_docker::json::read_from_docker;
 
 /// The content type of replies (moby `pkg/plugins/transport`).
 pub(super) const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";

@@ -11,13 +11,12 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::sleep;
-
-use crate::common::task::blocking;
-use crate::common::warnings::{Warning, Warnings};
-use crate::config::{DEDICATED_PROXY_SOCKET, Paths, ProxyAddress};
-use crate::docker::engine::{Engine, EngineError, found};
-use crate::docker::mirror::Containers;
-use crate::linux::bind_mount;
+use weave_common::task::blocking;
+use weave_common::warnings::{Warning, Warnings};
+use weave_config::{DEDICATED_PROXY_SOCKET, Paths, ProxyAddress};
+use weave_docker::engine::{Engine, EngineError, found};
+use weave_docker::mirror::Containers;
+use weave_linux::bind_mount;
 
 /// How often the socket files are checked for a new inode.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

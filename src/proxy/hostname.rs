@@ -1,6 +1,6 @@
 //! Derives a container's hostname from its name or a label.
 
-use crate::config::Settings;
+use weave_config::Settings;
 
 /// Maximum length of a hostname including its domain, in bytes (the kernel's `HOST_NAME_MAX`).
 const MAX_HOSTNAME_LEN: usize = 64;

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use std::ops::Range;
 
 use serde_json::{Deserializer, Map, Value};
+use weave_ipam::pools::DEFAULT_NETWORK;
+use weave_linux::interfaces::{self, GWBRIDGE};
 
 use super::links::BRIDGE;
-use crate::ipam::pools::DEFAULT_NETWORK;
-use crate::linux::interfaces::{self, GWBRIDGE};
 
 /// The top-level fields that describe the default bridge's endpoint, with their empty values.
 /// Docker 29 and later omit them when there is no such endpoint.

@@ -5,9 +5,9 @@
 //! that is only on the default bridge can only be linked there.
 
 use serde_json::{Map, Value};
+use weave_docker::engine::ContainerDetail;
 
 use super::fields::{list_field, object_field};
-use crate::docker::engine::ContainerDetail;
 
 /// Name of Docker's default bridge network.
 pub(super) const BRIDGE: &str = "bridge";

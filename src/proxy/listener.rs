@@ -19,19 +19,19 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
+use weave_common::quota::{Quota, Slot};
+use weave_common::socket_file::{SocketError, SocketFile};
+use weave_common::source_key::source_key;
+use weave_config::{
+    DEDICATED_PROXY_SOCKET, MissingTlsFile, Paths, ProxyAddress, Settings, TlsSource,
+};
+use weave_docker::engine::{Engine, EngineError, daemon_tls};
+use weave_linux::tcp;
 
 use super::forward::forward;
 use super::rewrite::Rewriter;
 use super::tls::{Tls, TlsError};
 use super::{ApiError, ListenerStatus, ProxyStatus};
-use crate::common::quota::{Quota, Slot};
-use crate::common::socket_file::{SocketError, SocketFile};
-use crate::common::source_key::source_key;
-use crate::config::{
-    DEDICATED_PROXY_SOCKET, MissingTlsFile, Paths, ProxyAddress, Settings, TlsSource,
-};
-use crate::docker::engine::{Engine, EngineError, daemon_tls};
-use crate::linux::tcp;
 
 /// Maximum number of concurrent clients. Further clients wait to be accepted.
 const MAX_CONNECTIONS: usize = 400;

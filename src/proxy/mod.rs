@@ -39,10 +39,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use thiserror::Error;
 use warp::reply::{self, Reply, Response};
+use weave_config::ProxyAddress;
+use weave_docker::engine::EngineError;
 
 pub(crate) use self::listener::Proxy;
-use crate::config::ProxyAddress;
-use crate::docker::engine::EngineError;
 
 /// The state of the Docker API proxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

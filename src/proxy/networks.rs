@@ -4,12 +4,12 @@
 use std::net::Ipv4Addr;
 
 use ipnet::IpNet;
+use weave_docker::engine::{Engine, Network, found};
+use weave_ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
+use weave_network::AddressSpec;
 
 use super::ApiError;
 use super::create::Placement;
-use crate::docker::engine::{Engine, Network, found};
-use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
-use crate::network::AddressSpec;
 use crate::plugin::default_network::{self, LEGACY_DRIVERS, name_of_subnet};
 
 /// Returns a placement for each of `specs`, creating networks as needed. The first is the
@@ -122,8 +122,9 @@ async fn ensure(
 
 #[cfg(test)]
 mod tests {
+    use weave_docker::testing::FakeEngine;
+
     use super::*;
-    use crate::docker::engine::tests::FakeEngine;
 
     const WEAVE: &str =
         r#"{"Name":"weave","Driver":"weavemesh","IPAM":{"Config":[{"Subnet":"10.32.0.0/12"}]}}"#;

@@ -12,12 +12,12 @@ use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 use tracing::{debug, warn};
+use weave_config::{Paths, Settings};
+use weave_docker::engine::{Engine, EngineError, found, parse_version};
 
 use super::create::Placement;
 use super::links::{Link, without_link};
 use super::{ApiError, create, inspect, networks, selection, start};
-use crate::config::{Paths, Settings};
-use crate::docker::engine::{Engine, EngineError, found, parse_version};
 use crate::plugin::default_network;
 
 /// First API version in which `start` has no body.

@@ -1,11 +1,11 @@
 //! Decides which containers the proxy puts on Weave networks.
 
 use serde_json::{Map, Value};
+use weave_common::types::ParseError;
+use weave_network::AddressSpec;
 
 use super::create::{DEFAULT_NETWORK_MODES, endpoints};
 use super::fields::{field, list_field, object_field, text_field};
-use crate::common::types::ParseError;
-use crate::network::AddressSpec;
 
 /// Prefix of the environment variable that lists a container's addresses.
 const CIDR_VARIABLE: &str = "WEAVE_CIDR=";

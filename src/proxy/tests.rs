@@ -6,10 +6,10 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
+use weave_config::{Paths, Settings};
 
 use super::forward::{MAX_HEAD_SIZE, forward};
 use super::*;
-use crate::config::{Paths, Settings};
 
 const CREATE: &str = "POST /v1.41/containers/create?name=db HTTP/1.1\r\nHost: d\r\n";
 

@@ -14,9 +14,9 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{self, RootCertStore, ServerConfig};
+use weave_config::{Paths, TlsFiles, read_small};
 
 use super::client_certificate::{ClientVerifier, v1_public_key};
-use crate::config::{Paths, TlsFiles, read_small};
 
 /// Maximum size of a certificate or key file, in bytes.
 const MAX_FILE_SIZE: u64 = 1 << 20;

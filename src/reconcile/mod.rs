@@ -1,7 +1,7 @@
 //! Background tasks that make the subsystems follow Docker's state, and warn about conflicts.
 //!
 //! [`start`] spawns them, and the folders group them by subject. Each file holds one task, or one
-//! view of the [mirror](crate::docker::mirror) that a task needs. A task takes only the handles that
+//! view of the [mirror](weave_docker::mirror) that a task needs. A task takes only the handles that
 //! it uses. The diagnostics, which observe all subsystems, are the exception.
 
 mod addresses;

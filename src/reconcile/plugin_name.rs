@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tracing::debug;
+use weave_docker::engine::Engine;
 
-use crate::docker::engine::Engine;
 use crate::subsystems::Subsystems;
 
 /// Delay before listing Docker's plugins again.

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::swarm::{ServiceId, TaskState};
-use crate::common::types::EndpointId;
-use crate::docker::mirror::Containers;
-use crate::services::Backend;
+use weave_common::swarm::{ServiceId, TaskState};
+use weave_common::types::EndpointId;
+use weave_docker::mirror::Containers;
+use weave_services::Backend;
 
 /// The labels in which swarm records a task's service ID, node ID and name.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.id";

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use weave_config::PeerAddress;
+use weave_docker::mirror::{Containers, Mirror, Query};
+use weave_mesh::Mesh;
+use weave_network::Networks;
+use weave_services::Services;
+
 use super::service_tasks::tasks;
 use crate::attach::Attachments;
-use crate::config::PeerAddress;
-use crate::docker::mirror::{Containers, Mirror, Query};
-use crate::mesh::Mesh;
-use crate::network::Networks;
-use crate::services::Services;
 
 /// Forwards the running containers and the attachments to the networks and the load balancer.
 pub(super) async fn sync_containers(

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
+use weave_common::warnings::Warning;
 
 use super::render;
-use crate::common::warnings::Warning;
 
 /// Time that a subsystem gets to respond. Well below the timeout for the whole report.
 const TIMEOUT: Duration = Duration::from_secs(2);

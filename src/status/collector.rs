@@ -3,6 +3,24 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use weave_common::nicknames::Nicknames;
+use weave_common::task::{blocking, run_blocking};
+use weave_common::types::{EndpointId, NetworkId, SegmentId};
+use weave_common::warnings::Warning;
+use weave_config::Scope;
+use weave_datapath::{DatapathError, HostDatapath};
+use weave_dns::DnsStatus;
+use weave_ipam::IpamStatus;
+use weave_linux::link::LinkTraffic;
+use weave_linux::{memory, tap};
+use weave_mesh::MeshStatus;
+use weave_network::{
+    EndpointStatus, MulticastStatus, NetworkDirectory, NetworkStatus, TransportStatus,
+};
+use weave_policy::{Flow, NetworkView, PolicyStatus};
+use weave_services::{ServiceStatus, ServicesStatus};
+use weave_tunnel::TunnelStatus;
+
 use super::cache::StatusCache;
 use super::render::Section;
 use super::report::{
@@ -11,25 +29,8 @@ use super::report::{
 use super::source::ReportSource;
 use super::{egress, outages, transports, vip_conflicts};
 use crate::attach::AttachmentReport;
-use crate::common::nicknames::Nicknames;
-use crate::common::task::{blocking, run_blocking};
-use crate::common::types::{EndpointId, NetworkId, SegmentId};
-use crate::common::warnings::Warning;
-use crate::config::Scope;
-use crate::datapath::{DatapathError, HostDatapath};
-use crate::dns::DnsStatus;
 use crate::health::HealthStatus;
-use crate::ipam::IpamStatus;
-use crate::linux::link::LinkTraffic;
-use crate::linux::{memory, tap};
-use crate::mesh::MeshStatus;
-use crate::network::{
-    EndpointStatus, MulticastStatus, NetworkDirectory, NetworkStatus, TransportStatus,
-};
-use crate::policy::{Flow, NetworkView, PolicyStatus};
-use crate::services::{ServiceStatus, ServicesStatus};
 use crate::subsystems::Subsystems;
-use crate::tunnel::TunnelStatus;
 
 /// The names of this host's Docker networks.
 type NetworkNames = BTreeMap<NetworkId, String>;
@@ -355,7 +356,7 @@ impl Collector {
         self.daemon.loaded.borrow().settings.password.as_ref()?;
         let error = tap::check_support().err()?;
 
-        let message = format!("{}{error}", crate::datapath::WARNING_PREFIX);
+        let message = format!("{}{error}", weave_datapath::WARNING_PREFIX);
         let remedy = "encrypted traffic needs this device; if Docker runs in a container or a \
                       restricted service, give it access";
         Some(Warning::new(message, remedy).see("the-daemon-cant-open-devnettun"))

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::common::task::run_blocking;
-use crate::common::types::HOST;
-use crate::common::types::{EndpointId, SegmentId};
-use crate::common::warnings::Warning;
-use crate::docker::mirror::Container;
-use crate::gateway::RestrictedEndpoint;
-use crate::policy::{EGRESS, EgressStatus};
+use weave_common::task::run_blocking;
+use weave_common::types::{EndpointId, HOST, SegmentId};
+use weave_common::warnings::Warning;
+use weave_docker::mirror::Container;
+use weave_gateway::RestrictedEndpoint;
+use weave_policy::{EGRESS, EgressStatus};
+
 use crate::subsystems::Subsystems;
 
 /// Returns the restricted containers, and a warning about the gaps that make their labels pointless.

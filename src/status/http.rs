@@ -9,18 +9,17 @@ use std::time::Duration;
 use clap::ValueEnum;
 use serde::Deserialize;
 use thiserror::Error;
-
 use tokio::time::timeout;
 use warp::Filter;
 use warp::http::StatusCode;
 use warp::reject::{InvalidQuery, MethodNotAllowed, Reject, Rejection};
+use weave_common::task::run_blocking;
+use weave_common::warnings::{Warning, Warnings};
+use weave_linux::tcp;
 
 use super::render::{self, Section, Style};
 use super::serve::{self, HttpResponse, Routes};
 use super::{Report, ReportSource, metrics};
-use crate::common::task::run_blocking;
-use crate::common::warnings::{Warning, Warnings};
-use crate::linux::tcp;
 
 const TOPIC: &str = "status address";
 
@@ -289,13 +288,12 @@ fn internal_error(error: impl Display) -> HttpResponse {
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpStream;
+    use tokio::net::{TcpListener, TcpStream};
     use warp::http::Request;
+    use weave_common::http_server;
 
     use super::*;
-    use crate::common::http_server;
     use crate::control::socket::tests::Fake;
-    use tokio::net::TcpListener;
 
     async fn start(source: Fake) -> SocketAddr {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

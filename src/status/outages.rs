@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use weave_common::nicknames::Nicknames;
+use weave_common::warnings::Warning;
+use weave_network::PathFault;
+use weave_tunnel::path::probe::BASE_PLPMTU;
+
 use super::render::{abridged, duration};
 use super::report::Report;
-use crate::common::nicknames::Nicknames;
-use crate::common::warnings::Warning;
 use crate::health::{FaultyPath, HealthStatus};
-use crate::network::PathFault;
-use crate::tunnel::path::probe::BASE_PLPMTU;
 
 /// The most hosts, services or paths that one warning names.
 const MAX_NAMES: usize = 5;
@@ -234,8 +235,9 @@ fn list(names: impl IntoIterator<Item = String>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weave_common::types::PeerId;
+
     use super::*;
-    use crate::common::types::PeerId;
     use crate::status::report::examples;
 
     fn messages(report: &Report) -> Vec<String> {

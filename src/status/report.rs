@@ -5,24 +5,24 @@
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weave_common::nicknames::Nicknames;
+use weave_common::types::{NetworkId, SegmentId, Vni};
+use weave_common::warnings::Warning;
+use weave_config::{EffectiveSetting, Rejected, Scope};
+use weave_dns::{DnsStatus, no_bridge_reason};
+use weave_gateway::PortStatus;
+use weave_ipam::{IpamState, IpamStatus};
+use weave_linux::link::LinkTraffic;
+use weave_mesh::{ConnectionState, ConnectionStatus, DialOutcome, MeshStatus, PeerStatus};
+use weave_network::{EndpointStatus, MulticastStatus, TransportStatus};
+use weave_policy::{Flow, PolicyStatus};
+use weave_services::ServiceStatus;
+use weave_tunnel::TunnelStatus;
 
 use crate::attach::AttachmentReport;
-use crate::common::nicknames::Nicknames;
-use crate::common::types::{NetworkId, SegmentId, Vni};
-use crate::common::warnings::Warning;
-use crate::config::{EffectiveSetting, Rejected, Scope};
-use crate::dns::{DnsStatus, no_bridge_reason};
-use crate::gateway::PortStatus;
 use crate::health::HealthStatus;
-use crate::ipam::{IpamState, IpamStatus};
-use crate::linux::link::LinkTraffic;
-use crate::mesh::{ConnectionState, ConnectionStatus, DialOutcome, MeshStatus, PeerStatus};
-use crate::network::{EndpointStatus, MulticastStatus, TransportStatus};
 use crate::plugin::sockets::SocketStatus;
-use crate::policy::{Flow, PolicyStatus};
 use crate::proxy::ProxyStatus;
-use crate::services::ServiceStatus;
-use crate::tunnel::TunnelStatus;
 
 /// A snapshot of the daemon's state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -454,24 +454,25 @@ pub(crate) mod examples {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
+    use weave_common::swarm::TaskState;
+    use weave_common::types::{Mac, PeerId};
+    use weave_config::{Paths, ProxyAddress, Settings};
+    use weave_dns::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry};
+    use weave_ipam::{PeerShare, SubnetStatus};
+    use weave_linux::link::Traffic;
+    use weave_mesh::{MeshCounters, TargetStatus};
+    use weave_network::{FloodedHost, GroupStatus, PathFault, SelectedTransport, Transport};
+    use weave_policy::{
+        EgressStatus, FlowKey, Gap, Guard, Identity, Mode, Protected, Reason, Verdict, Violations,
+    };
+    use weave_services::{BackendStatus, Certainty};
+    use weave_tunnel::TunnelPeerStatus;
+
     use super::*;
-    use crate::common::swarm::TaskState;
-    use crate::common::types::{Mac, PeerId};
-    use crate::config::{Paths, ProxyAddress, Settings};
-    use crate::dns::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry};
     use crate::health::{
         AddressUsage, FaultyPath, FullNetwork, LostHost, ServiceHealth, ServiceHost,
     };
-    use crate::ipam::{PeerShare, SubnetStatus};
-    use crate::linux::link::Traffic;
-    use crate::mesh::{MeshCounters, TargetStatus};
-    use crate::network::{FloodedHost, GroupStatus, PathFault, SelectedTransport, Transport};
-    use crate::policy::{
-        EgressStatus, FlowKey, Gap, Guard, Identity, Mode, Protected, Reason, Verdict, Violations,
-    };
     use crate::proxy::ListenerStatus;
-    use crate::services::{BackendStatus, Certainty};
-    use crate::tunnel::TunnelPeerStatus;
 
     /// Returns a report whose settings have the password `hunter2`, an invalid MTU and one peer.
     pub(crate) fn report() -> Report {
@@ -591,7 +592,7 @@ pub(crate) mod examples {
                 service: "shop".into(),
                 segment: SegmentId::of_name("web"),
                 taken_by: None,
-                backends: vec![crate::gateway::BackendStatus {
+                backends: vec![weave_gateway::BackendStatus {
                     container: "shop.1".into(),
                     peer: PeerId::from_bytes([2; 16]),
                     addresses: vec![[10, 1, 0, 2].into()],
@@ -600,7 +601,7 @@ pub(crate) mod examples {
                     reachable: true,
                 }],
                 open_on: vec![PeerId::from_bytes([2; 16]), PeerId::from_bytes([1; 16])],
-                declined_by: vec![crate::gateway::DeclinedStatus {
+                declined_by: vec![weave_gateway::DeclinedStatus {
                     peers: vec![PeerId::from_bytes([3; 16])],
                     publish_ports: vec!["80".parse().unwrap()],
                 }],

@@ -3,18 +3,14 @@
 //! After changing one of those types or its documentation, update the published schema with
 //! `GOLDEN=add cargo test --lib golden`.
 
-use std::borrow::Cow;
 use std::{env, fs};
 
+use schemars::Schema;
 use schemars::generate::SchemaSettings;
 use schemars::transform::{RecursiveTransform, Transform};
-use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde_json::Value;
 
 use super::report::Report;
-use crate::common::types::{DnsName, EndpointId, Mac, NetworkId, PeerId, SegmentId, Vni};
-use crate::config::ProxyAddress;
-use crate::policy::{Rules, Traffic};
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/report.schema.json");
 
@@ -22,38 +18,6 @@ const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/report.schema.json
 const QUANTITIES: [&str; 9] = [
     "age", "delay", "idle", "mtu", "retry", "rtt", "size", "ttl", "uptime",
 ];
-
-/// Implements [`JsonSchema`] for types that are serialised as a single JSON value.
-macro_rules! scalar_schemas {
-    ($($name:ident: $json_type:literal),+ $(,)?) => {$(
-        impl JsonSchema for $name {
-            fn inline_schema() -> bool {
-                true
-            }
-
-            fn schema_name() -> Cow<'static, str> {
-                std::any::type_name::<Self>().into()
-            }
-
-            fn json_schema(_: &mut SchemaGenerator) -> Schema {
-                json_schema!({ "type": $json_type })
-            }
-        }
-    )+};
-}
-
-scalar_schemas! {
-    DnsName: "string",
-    EndpointId: "string",
-    Mac: "string",
-    NetworkId: "string",
-    PeerId: "string",
-    ProxyAddress: "string",
-    Rules: "string",
-    SegmentId: "string",
-    Traffic: "string",
-    Vni: "integer",
-}
 
 fn generate() -> Schema {
     // The schema describes output, in which optional fields are present and `null`.

@@ -7,8 +7,7 @@ use prometheus_client::encoding::prometheus_text;
 use warp::filters::BoxedFilter;
 use warp::http::{HeaderValue, StatusCode, header};
 use warp::reply::{Reply, Response};
-
-use crate::common::http_server::{self, Limits, Listener};
+use weave_common::http_server::{self, Limits, Listener};
 
 const LIMITS: Limits = Limits {
     connections: 64,

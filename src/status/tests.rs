@@ -14,17 +14,17 @@ use std::time::Duration;
 
 use base64::Engine;
 use serde_json::{Value, json};
+use weave_common::types::{Mac, PeerId, SegmentId, Vni};
+use weave_common::warnings::Warnings;
+use weave_config::Scope;
+use weave_ipam::PeerShare;
+use weave_mesh::{ConnectionState, ConnectionStatus, PeerStatus};
+use weave_network::{EndpointStatus, SelectedTransport, Transport, TransportStatus};
+use weave_policy::{Flow, FlowKey, Identity, Verdict};
 
 use super::report::{NetworkReport, SegmentReport, examples};
 use super::{Report, http, outages};
-use crate::common::types::{Mac, PeerId, SegmentId, Vni};
-use crate::common::warnings::Warnings;
-use crate::config::Scope;
 use crate::control::socket::tests::Fake;
-use crate::ipam::PeerShare;
-use crate::mesh::{ConnectionState, ConnectionStatus, PeerStatus};
-use crate::network::{EndpointStatus, SelectedTransport, Transport, TransportStatus};
-use crate::policy::{Flow, FlowKey, Identity, Verdict};
 
 /// A name that injects a script unless the page escapes it.
 const HOSTILE: &str = "<img src=x onerror=alert(1)>";

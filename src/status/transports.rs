@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::nicknames::Nicknames;
-use crate::common::task::blocking;
-use crate::datapath::{HostDatapath, mtu};
-use crate::network::{Transport, TransportStatus};
-use crate::transport::path_mtu::PathMtus;
-use crate::tunnel::TunnelStatus;
+use weave_common::nicknames::Nicknames;
+use weave_common::task::blocking;
+use weave_datapath::{HostDatapath, mtu};
+use weave_network::{Transport, TransportStatus};
+use weave_transport::path_mtu::PathMtus;
+use weave_tunnel::TunnelStatus;
 
 /// Returns the tunnel's status with nicknames filled in, or `None` if there is no tunnel.
 pub(super) async fn tunnel(datapath: &HostDatapath, names: &Nicknames) -> Option<TunnelStatus> {

@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::common::types::SegmentId;
-use crate::common::warnings::Warning;
-use crate::network::{EndpointStatus, RELOAD_SWARM_ALLOCATOR};
-use crate::services::ServiceStatus;
+use weave_common::types::SegmentId;
+use weave_common::warnings::Warning;
+use weave_network::{EndpointStatus, RELOAD_SWARM_ALLOCATOR};
+use weave_services::ServiceStatus;
 
 /// Returns a warning for each of `endpoints` that has a virtual IP of its own network.
 pub(super) fn find(endpoints: &[EndpointStatus], services: &[ServiceStatus]) -> Vec<Warning> {
@@ -47,8 +47,9 @@ fn warning(address: IpAddr, container: &str, service: &str) -> Warning {
 
 #[cfg(test)]
 mod tests {
+    use weave_common::types::Mac;
+
     use super::*;
-    use crate::common::types::Mac;
 
     fn endpoint(container: &str, network: &str, address: &str) -> EndpointStatus {
         let address = address.parse().unwrap();

@@ -7,7 +7,7 @@ from .cluster import CONTAINERS
 from .watcher import ContainerWatcher
 
 # Seconds for which a name may fail although Docker has it. Each interruption of the daemon can cost
-# the lease of 5 s, and 4 s in which its successor restores the names (src/dns/intercept/).
+# the lease of 5 s, and 4 s in which its successor restores the names (crates/dns/src/intercept/).
 LIMIT = 10
 
 

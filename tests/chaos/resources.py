@@ -15,7 +15,7 @@ FILE_DESCRIPTORS, HEAP, MEMORY = INVARIANTS
 # The summary's trend shows slower leaks.
 MAX_HEAP_GROWTH_KB = 2048
 # The daemon keeps a record of each flow for a day, and of each of the policy's counters for an hour
-# (src/policy/flows.rs). With thousands of them, both were measured at this size.
+# (crates/policy/src/flows.rs). With thousands of them, both were measured at this size.
 KB_PER_FLOW_RECORD = 0.73
 COUNTER_SETS = ("inbound", "outbound", "denied", "audited")
 # How much the whole process may grow, which catches fragmentation. glibc's caches (tcache) hold up
@@ -23,10 +23,10 @@ COUNTER_SETS = ("inbound", "outbound", "denied", "audited")
 MAX_MEMORY_GROWTH_KB = 12288
 MAX_DESCRIPTOR_GROWTH = 40
 # The daemon holds these for each container whose queries it intercepts: the namespace, and a UDP, a
-# TCP and a raw socket (src/dns/intercept/redirect.rs).
+# TCP and a raw socket (crates/dns/src/intercept/redirect.rs).
 DESCRIPTORS_PER_CONTAINER = 4
 # And these for each gateway: the namespace, an nftables socket, an rtnetlink socket with the four
-# descriptors of its runtime (src/linux/netlink.rs), and the TAP device of the transit segment.
+# descriptors of its runtime (crates/linux/src/netlink.rs), and the TAP device of the transit segment.
 DESCRIPTORS_PER_GATEWAY = 8
 # Seconds between two samples of the memory trend.
 TREND_INTERVAL = 10

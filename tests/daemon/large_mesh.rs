@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use weave_net::mesh::{Mesh, MeshConfig};
+use weave_mesh::{Mesh, MeshConfig};
 
 use crate::process::Daemon;
 

@@ -2,6 +2,8 @@
 //!
 //! Each test runs in its own network namespace, which needs root.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
 mod golden;
 mod large_mesh;
 mod overload;

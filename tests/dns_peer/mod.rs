@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
-use weave_net::common::store::Store;
-use weave_net::config::Paths;
-use weave_net::dns::{Dns, DnsConfig, LocalChanges, NameRequest};
-use weave_net::mesh::{Mesh, MeshConfig};
-use weave_net::resolver::Resolver;
+use weave_common::store::Store;
+use weave_config::Paths;
+use weave_dns::{Dns, DnsConfig, LocalChanges, NameRequest};
+use weave_mesh::{Mesh, MeshConfig};
+use weave_resolver::Resolver;
 
 /// Generous, to tolerate a heavily loaded machine.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A mesh peer with its own DNS server.
-pub struct Peer {
+pub(crate) struct Peer {
     pub mesh: Mesh,
     pub dns: Dns,
     pub server: SocketAddr,
@@ -24,7 +24,7 @@ pub struct Peer {
 
 impl Peer {
     /// Starts a peer that connects to `target`, if given.
-    pub async fn start(target: Option<SocketAddr>) -> Self {
+    pub(crate) async fn start(target: Option<SocketAddr>) -> Self {
         let config = MeshConfig {
             bind: Some(Ipv4Addr::LOCALHOST.into()),
             port: 0,
@@ -64,14 +64,14 @@ impl Peer {
     }
 
     /// Returns the mesh's listen address.
-    pub async fn mesh_address(&self) -> SocketAddr {
+    pub(crate) async fn mesh_address(&self) -> SocketAddr {
         let status = self.mesh.status();
         status.listening.unwrap()
     }
 }
 
 /// Builds a request that adds `name` for `address`.
-pub fn request(name: &str, address: [u8; 4]) -> NameRequest {
+pub(crate) fn request(name: &str, address: [u8; 4]) -> NameRequest {
     NameRequest {
         name: Some(name.parse().unwrap()),
         container: None,
@@ -80,7 +80,7 @@ pub fn request(name: &str, address: [u8; 4]) -> NameRequest {
 }
 
 /// Builds an A query for a name in the domain.
-pub fn query(name: &str) -> Vec<u8> {
+pub(crate) fn query(name: &str) -> Vec<u8> {
     let mut query = Message::new(7, MessageType::Query, OpCode::Query);
     let name = Name::from_ascii(format!("{name}.weave.local.")).unwrap();
     query.add_query(Query::query(name, RecordType::A));
@@ -88,7 +88,7 @@ pub fn query(name: &str) -> Vec<u8> {
 }
 
 /// Returns a UDP socket connected to `server`.
-pub fn client_socket(server: SocketAddr) -> UdpSocket {
+pub(crate) fn client_socket(server: SocketAddr) -> UdpSocket {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.connect(server).unwrap();
     socket
@@ -98,7 +98,7 @@ pub fn client_socket(server: SocketAddr) -> UdpSocket {
 }
 
 /// Sends a query and returns the number of answer records, or `None` if there is no response.
-pub fn answers(socket: &UdpSocket, query: &[u8]) -> Option<u8> {
+pub(crate) fn answers(socket: &UdpSocket, query: &[u8]) -> Option<u8> {
     let mut buffer = [0; 512];
     socket.send(query).ok()?;
     socket.recv(&mut buffer).ok()?;

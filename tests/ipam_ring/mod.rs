@@ -9,15 +9,15 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use weave_net::common::types::PeerId;
-use weave_net::ipam::allocator::{Action, Allocator};
-use weave_net::ipam::clock::Reading;
-use weave_net::ipam::state::State;
-use weave_net::ipam::{Config, Init, MeshCommand};
-use weave_net::mesh::gossip::message::{MAX_PAYLOAD, MAX_VALUE};
+use weave_common::types::PeerId;
+use weave_ipam::allocator::{Action, Allocator};
+use weave_ipam::clock::Reading;
+use weave_ipam::state::State;
+use weave_ipam::{Config, Init, MeshCommand};
+use weave_mesh::gossip::message::{MAX_PAYLOAD, MAX_VALUE};
 
 /// The measured cost of a ring.
-pub struct Ring {
+pub(crate) struct Ring {
     peers: usize,
     addresses: usize,
     time: Duration,
@@ -29,7 +29,7 @@ pub struct Ring {
 
 impl Ring {
     /// Returns whether each peer needs less than 1 MiB and all messages fit the mesh's size limit.
-    pub fn within_bounds(&self) -> bool {
+    pub(crate) fn within_bounds(&self) -> bool {
         self.stored < 1 << 20 && self.memory < 1 << 20 && self.largest <= MAX_PAYLOAD
     }
 }
@@ -58,7 +58,7 @@ fn resident_bytes() -> usize {
 }
 
 /// Runs `count` peers, nine of them voters, until each has allocated `each` addresses from a /12.
-pub fn converge(count: usize, each: usize) -> Ring {
+pub(crate) fn converge(count: usize, each: usize) -> Ring {
     let range: IpNet = "10.32.0.0/12".parse().unwrap();
     let id = |n: usize| PeerId::from_bytes((n as u128 + 1).to_be_bytes());
     let before = resident_bytes();

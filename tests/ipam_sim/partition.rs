@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use weave_net::ipam::range::Range;
+use weave_ipam::range::Range;
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! The presence of a host's records, through failures and restarts.
 
-use weave_net::mesh::FAILURE_TIMEOUT;
-use weave_net::mesh::gossip::records::PeerInfo;
+use weave_mesh::FAILURE_TIMEOUT;
+use weave_mesh::gossip::records::PeerInfo;
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Simulations of swarm membership: a removed node is excluded, however it behaves.
 
 use rustls_pki_types::UnixTime;
-use weave_net::mesh::{Removed, Swarm, SwarmNode};
+use weave_mesh::{Removed, Swarm, SwarmNode};
 
 use super::*;
 

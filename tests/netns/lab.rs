@@ -12,38 +12,38 @@ use std::time::{Duration, Instant};
 
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use weave_net::common::forwarding::{Forwarding, Via};
-use weave_net::common::types::{EndpointId, Mac, SegmentId};
-use weave_net::datapath::{
+use weave_common::forwarding::{Forwarding, Via};
+use weave_common::types::{EndpointId, Mac, SegmentId};
+use weave_datapath::{
     Datapath, DatapathConfig, DesiredState, HostDatapath, NAMESPACE, PortSpec, SegmentSpec,
     host_name, port_name,
 };
-use weave_net::linux::link::VethSpec;
-use weave_net::linux::netlink::Netlink;
-use weave_net::linux::netns::NetNs;
-use weave_net::linux::packet::PacketSocket;
+use weave_linux::link::VethSpec;
+use weave_linux::netlink::Netlink;
+use weave_linux::netns::NetNs;
+use weave_linux::packet::PacketSocket;
 
-pub const VXLAN_PORT: u16 = 6784;
+pub(crate) const VXLAN_PORT: u16 = 6784;
 /// Timeout for events that are expected to happen.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to watch for events that must not happen.
-pub const QUIET_PERIOD: Duration = Duration::from_millis(150);
+pub(crate) const QUIET_PERIOD: Duration = Duration::from_millis(150);
 /// IEEE 802 local experimental EtherType 1.
 const ETHERTYPE_EXPERIMENTAL: [u8; 2] = [0x88, 0xb5];
 
-pub struct Lab {
+pub(crate) struct Lab {
     pub hosts: Vec<Host>,
     _switch: NetNs,
 }
 
-pub struct Host {
+pub(crate) struct Host {
     pub namespace: NetNs,
     pub address: IpAddr,
     pub datapath: HostDatapath,
     run_dir: tempfile::TempDir,
 }
 
-pub struct Container {
+pub(crate) struct Container {
     pub host: usize,
     pub namespace: NetNs,
     pub ip: Ipv4Addr,
@@ -53,11 +53,11 @@ pub struct Container {
 }
 
 impl Lab {
-    pub fn new(hosts: u8) -> Self {
+    pub(crate) fn new(hosts: u8) -> Self {
         Self::with_underlay(hosts, 1500, false)
     }
 
-    pub fn with_underlay(hosts: u8, mtu: u16, ipv6: bool) -> Self {
+    pub(crate) fn with_underlay(hosts: u8, mtu: u16, ipv6: bool) -> Self {
         assert!(nix::unistd::geteuid().is_root(), "these tests need root");
         let switch = NetNs::anonymous().unwrap();
         let mut netlink = Netlink::open(&switch).unwrap();
@@ -95,7 +95,7 @@ impl Lab {
     }
 
     /// Sets up the segment on all hosts.
-    pub async fn ensure(&self, spec: &SegmentSpec) {
+    pub(crate) async fn ensure(&self, spec: &SegmentSpec) {
         for host in &self.hosts {
             host.datapath
                 .apply(DesiredState::Segment(spec.clone()))
@@ -105,7 +105,7 @@ impl Lab {
     }
 
     /// Installs forwarding entries for `containers` on all hosts.
-    pub async fn connect(&self, segment: &SegmentId, containers: &[&Container]) {
+    pub(crate) async fn connect(&self, segment: &SegmentId, containers: &[&Container]) {
         for (number, host) in self.hosts.iter().enumerate() {
             let forwarding = self.forwarding(segment, number, containers);
             let set = host
@@ -116,7 +116,7 @@ impl Lab {
     }
 
     /// Returns the forwarding state that `host` needs to reach the segment's remote containers.
-    pub fn forwarding(
+    pub(crate) fn forwarding(
         &self,
         segment: &SegmentId,
         host: usize,
@@ -136,12 +136,12 @@ impl Lab {
     }
 
     /// Simulates Docker starting a container.
-    pub async fn run(&self, host: usize, spec: &SegmentSpec, ip: [u8; 4]) -> Container {
+    pub(crate) async fn run(&self, host: usize, spec: &SegmentSpec, ip: [u8; 4]) -> Container {
         let mac = Mac::of_ip(ip.into());
         self.run_with_mac(host, spec, ip, mac).await
     }
 
-    pub async fn run_with_mac(
+    pub(crate) async fn run_with_mac(
         &self,
         host: usize,
         spec: &SegmentSpec,
@@ -189,7 +189,7 @@ impl Lab {
     }
 
     /// Simulates Docker stopping a container.
-    pub async fn stop(&self, container: Container) {
+    pub(crate) async fn stop(&self, container: Container) {
         let datapath = &self.hosts[container.host].datapath;
         let port = port_name(&container.endpoint);
         datapath
@@ -212,17 +212,17 @@ impl Host {
     }
 
     /// Simulates a daemon restart.
-    pub fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.datapath = open(&self.namespace, &self.run_dir);
     }
 
     /// Returns the names of the devices in the host namespace.
-    pub fn links(&self) -> Vec<String> {
+    pub(crate) fn links(&self) -> Vec<String> {
         links(&self.namespace)
     }
 
     /// Starts capturing frames on the underlay interface.
-    pub fn tap(&self) -> PacketSocket {
+    pub(crate) fn tap(&self) -> PacketSocket {
         listen(&self.namespace, "eth0")
     }
 }
@@ -234,7 +234,7 @@ impl Drop for Host {
 }
 
 impl Container {
-    pub fn udp(&self) -> UdpSocket {
+    pub(crate) fn udp(&self) -> UdpSocket {
         let address = (Ipv4Addr::UNSPECIFIED, 7);
         // A child process forked by another test may briefly hold the previous socket open.
         let bind = || self.namespace.run(|| UdpSocket::bind(address).ok());
@@ -243,12 +243,12 @@ impl Container {
         socket
     }
 
-    pub fn tap(&self) -> PacketSocket {
+    pub(crate) fn tap(&self) -> PacketSocket {
         listen(&self.namespace, "eth0")
     }
 
     /// Sends a non-IP frame with arbitrary source and destination addresses.
-    pub fn send_frame(&self, from: Mac, to: Mac, text: &str) {
+    pub(crate) fn send_frame(&self, from: Mac, to: Mac, text: &str) {
         let frame = [
             &to.octets()[..],
             &from.octets(),
@@ -262,12 +262,12 @@ impl Container {
     }
 
     /// Returns `true` if a UDP round trip to `other` succeeds within the default timeout.
-    pub fn reaches(&self, other: &Container) -> bool {
+    pub(crate) fn reaches(&self, other: &Container) -> bool {
         self.reaches_within(other, TIMEOUT)
     }
 
     /// Returns `true` if a UDP round trip to `other` succeeds within `limit` in each direction.
-    pub fn reaches_within(&self, other: &Container, limit: Duration) -> bool {
+    pub(crate) fn reaches_within(&self, other: &Container, limit: Duration) -> bool {
         let (here, there) = (self.udp(), other.udp());
         let target = SocketAddr::from((other.ip, 7));
         for socket in [&here, &there] {
@@ -303,13 +303,13 @@ fn index(namespace: &NetNs, interface: &str) -> u32 {
     netlink.link(interface).unwrap().unwrap().index
 }
 
-pub fn links(namespace: &NetNs) -> Vec<String> {
+pub(crate) fn links(namespace: &NetNs) -> Vec<String> {
     let links = Netlink::open(namespace).unwrap().links(None).unwrap();
     links.into_iter().map(|link| link.name).collect()
 }
 
 /// Runs one `ip` command per line in `namespace`, and returns the output of the last one.
-pub fn ip(namespace: &NetNs, commands: &str) -> String {
+pub(crate) fn ip(namespace: &NetNs, commands: &str) -> String {
     let mut printed = String::new();
     for command in commands.lines() {
         let output = namespace.run(|| {
@@ -325,7 +325,7 @@ pub fn ip(namespace: &NetNs, commands: &str) -> String {
 }
 
 /// Adds an address to `eth0`, and waits until it receives packets.
-pub fn add_address(namespace: &NetNs, address: IpAddr) {
+pub(crate) fn add_address(namespace: &NetNs, address: IpAddr) {
     let prefix = if address.is_ipv6() { "64 nodad" } else { "24" };
     ip(namespace, &format!("addr add {address}/{prefix} dev eth0"));
 
@@ -337,7 +337,7 @@ pub fn add_address(namespace: &NetNs, address: IpAddr) {
 }
 
 /// Polls `condition` until it returns `Some`. Panics on timeout.
-pub fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(value) = condition() {
@@ -358,7 +358,7 @@ fn wait_for_port(namespace: &NetNs, port: &str) {
 }
 
 /// Returns the next captured frame, or `None` on timeout.
-pub fn next_frame(socket: &PacketSocket, timeout: Duration) -> Option<Vec<u8>> {
+pub(crate) fn next_frame(socket: &PacketSocket, timeout: Duration) -> Option<Vec<u8>> {
     let mut ready = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
     let timeout = PollTimeout::try_from(timeout).unwrap();
     if poll(&mut ready, timeout).unwrap() == 0 {
@@ -371,7 +371,7 @@ pub fn next_frame(socket: &PacketSocket, timeout: Duration) -> Option<Vec<u8>> {
 }
 
 /// Counts captured frames that contain `text`, until `enough` have arrived or the timeout expires.
-pub fn count(socket: &PacketSocket, text: &str, enough: usize, timeout: Duration) -> usize {
+pub(crate) fn count(socket: &PacketSocket, text: &str, enough: usize, timeout: Duration) -> usize {
     let deadline = Instant::now() + timeout;
     let mut found = 0;
     while found < enough
@@ -384,7 +384,8 @@ pub fn count(socket: &PacketSocket, text: &str, enough: usize, timeout: Duration
 }
 
 /// Sets the Don't Fragment flag on a socket's packets, like `ping -M do`.
-pub fn forbid_fragments(socket: &UdpSocket) {
+#[expect(unsafe_code, reason = "neither std nor socket2 has this option")]
+pub(crate) fn forbid_fragments(socket: &UdpSocket) {
     let value = libc::IP_PMTUDISC_DO;
     // SAFETY: the pointer and the length describe `value`, which outlives the call.
     let result = unsafe {

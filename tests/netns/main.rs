@@ -2,6 +2,8 @@
 //!
 //! Requires root and iproute2, but not Docker.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
 mod lab;
 mod pruning;
 
@@ -15,17 +17,17 @@ use lab::{
     Container, Lab, QUIET_PERIOD, TIMEOUT, VXLAN_PORT, add_address, count, forbid_fragments, ip,
     links, wait_for,
 };
-use weave_net::common::forwarding::{Forwarding, MacTable, Via};
-use weave_net::common::types::{Mac, PeerId, SegmentId, Vni};
-use weave_net::datapath::probe_io::{Message, ProbeIo};
-use weave_net::datapath::{
+use weave_common::forwarding::{Forwarding, MacTable, Via};
+use weave_common::types::{Mac, PeerId, SegmentId, Vni};
+use weave_datapath::probe_io::{Message, ProbeIo};
+use weave_datapath::{
     Arrival, Datapath, DatapathError, DesiredState, Learned, PortSpec, SegmentSpec, host_name, mtu,
     port_name, tap_name,
 };
-use weave_net::linux::fdb::{FdbEntry, OnMove};
-use weave_net::linux::netlink::Netlink;
-use weave_net::linux::netns::NetNs;
-use weave_net::transport::vxlan_probe::{ProbeResult, Target, VxlanProbes};
+use weave_linux::fdb::{FdbEntry, OnMove};
+use weave_linux::netlink::Netlink;
+use weave_linux::netns::NetNs;
+use weave_transport::vxlan_probe::{ProbeResult, Target, VxlanProbes};
 
 const BROADCAST: Mac = Mac::new([0xff; 6]);
 

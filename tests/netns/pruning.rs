@@ -5,10 +5,10 @@ use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weave_net::common::forwarding::{Groups, Neighbours, Via};
-use weave_net::datapath::{Datapath, SegmentSpec, port_name};
-use weave_net::linux::netlink::Netlink;
-use weave_net::linux::packet::PacketSocket;
+use weave_common::forwarding::{Groups, Neighbours, Via};
+use weave_datapath::{Datapath, SegmentSpec, port_name};
+use weave_linux::netlink::Netlink;
+use weave_linux::packet::PacketSocket;
 
 use crate::lab::{Container, Lab, QUIET_PERIOD, TIMEOUT, add_address, ip, next_frame};
 use crate::{devices, forwarding_state, segment};

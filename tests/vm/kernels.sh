@@ -9,7 +9,7 @@ set -euo pipefail
 HERE=$(cd "$(dirname "$0")" && pwd)
 CACHE=${WEAVE_LAB_CACHE:-/var/cache/weave-lab}/kernels
 declare -A SUITES=([5.10]=bullseye [6.1]=bookworm [6.12]=trixie)
-# The tests whose outcome depends on the kernel's version.
+# The tests whose outcome depends on the kernel's version. A unit test's name starts with its crate.
 FILTERS=(
   policy::tests:: firewall:: linux::nftables:: linux::conntrack:: linux::route:: datapath::host::resolution::
   services::sandbox:: services::support:: services::reconciler:: pruning:: dns::intercept:: gateway::
@@ -52,28 +52,45 @@ download() ( # KERNEL
 
 archive() { (cd "$1" && find . | busybox cpio -o -H newc 2>/dev/null); } # DIRECTORY
 
+# Prints the names of a binary's tests, each after that of its crate, as in `linux::route::tests::a`.
+list_tests() { # BINARY
+  local crate=${1##*/}
+  crate=${crate%-*} crate=${crate#weave_}
+  "$1" --list --include-ignored --skip manual_ | sed -n "s/\(.*\): test$/$crate::\1/p"
+}
+
 # Fills the directory that the guest shares. Its script `job` leaves the file `passed` on success.
 prepare() { # BINARY...
-  local binary filters name checkout
+  local binary name checkout word words filters=() options=(--color never --include-ignored)
   checkout=$(realpath "$HERE/../..")
-  read -ra filters <<<"--include-ignored --skip manual_ ${TEST:-${FILTERS[*]}}"
-  mkdir -p "$scratch"/{shared/tests,root/bin}
+  read -ra words <<<"${TEST:-${FILTERS[*]}}"
+  for word in "${words[@]}"; do
+    if [[ $word == -* ]]; then options+=("$word"); else filters+=("$word"); fi
+  done
+  ((${#filters[@]})) || filters=("${FILTERS[@]}")
+  mkdir -p "$scratch"/{shared/tests,shared/selected,root/bin}
   install "$(command -v busybox)" "$scratch/root/bin/"
   install "$HERE/kernel_init.sh" "$scratch/root/init"
 
   for binary in "$@"; do
-    if "$binary" --list "${filters[@]}" | grep ': test$' >/dev/null; then
+    if list_tests "$binary" | grep -F "${filters[@]/#/-e}" >"$scratch/shared/selected/${binary##*/}"; then
       cp "$binary" "$scratch/shared/tests/"
     fi
   done
-  compgen -G "$scratch/shared/tests/*" >/dev/null || fail "no test matches: ${filters[*]}"
+  # A filter that a renamed module has left behind would otherwise test nothing.
+  for word in "${filters[@]}"; do
+    grep -rqF "$word" "$scratch/shared/selected" || fail "no test matches '$word'"
+  done
 
   {
     for name in PATH "${!PROPTEST_@}" "${!RUST_@}"; do echo "export $name=${!name@Q}"; done
     # Some tests read files of the checkout, which may be below /tmp.
     echo "mkdir -p ${checkout@Q} && mount --bind /run/host${checkout@Q} ${checkout@Q} || exit"
     echo 'cd /run/shared && touch running'
-    echo "for binary in tests/*; do \$binary --color never ${filters[*]@Q} || rm -f running; done"
+    for binary in "$scratch"/shared/tests/*; do
+      name=${binary##*/}
+      echo "tests/$name ${options[*]@Q} --exact \$(cut -d: -f3- selected/$name) || rm -f running"
+    done
     echo '[[ ! -e running ]] || mv running passed'
   } >"$scratch/shared/job"
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 /// A backoff schedule. It has no state and no clock: the caller counts its retries, adds any jitter
 /// and schedules the timer.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Backoff {
+pub struct Backoff {
     initial: Duration,
     max: Duration,
     growth: Growth,
@@ -19,12 +19,12 @@ enum Growth {
 
 impl Backoff {
     /// Creates a backoff whose delay starts at `initial` and doubles up to `max`.
-    pub(crate) const fn exponential(initial: Duration, max: Duration) -> Self {
+    pub const fn exponential(initial: Duration, max: Duration) -> Self {
         Self::with_factor(initial, 2, max)
     }
 
     /// Creates a backoff whose delay starts at `initial` and is multiplied by `factor` up to `max`.
-    pub(crate) const fn with_factor(initial: Duration, factor: u32, max: Duration) -> Self {
+    pub const fn with_factor(initial: Duration, factor: u32, max: Duration) -> Self {
         Self {
             initial,
             max,
@@ -33,7 +33,7 @@ impl Backoff {
     }
 
     /// Creates a backoff whose delay starts at `step` and grows by `step` up to `max`.
-    pub(crate) const fn linear(step: Duration, max: Duration) -> Self {
+    pub const fn linear(step: Duration, max: Duration) -> Self {
         Self {
             initial: step,
             max,
@@ -42,7 +42,7 @@ impl Backoff {
     }
 
     /// Returns the delay after `retries` earlier retries. Zero gives the initial delay.
-    pub(crate) fn delay(self, retries: u32) -> Duration {
+    pub fn delay(self, retries: u32) -> Duration {
         let multiplier = match self.growth {
             Growth::Linear => retries.saturating_add(1),
             Growth::Exponential { factor } => factor.saturating_pow(retries),
@@ -51,7 +51,7 @@ impl Backoff {
     }
 
     /// Returns whether the delay has reached its maximum after `retries` retries.
-    pub(crate) fn is_at_max(self, retries: u32) -> bool {
+    pub fn is_at_max(self, retries: u32) -> bool {
         self.delay(retries) == self.max
     }
 }

@@ -1,20 +1,22 @@
 //! Compares encodings with the golden file `tests/golden/wire.txt`; see `tests/golden/README.md`.
 
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
 use std::fmt::Debug;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 
-const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/wire.txt");
+const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/wire.txt");
 
 /// Stands in for fields that a later version appends.
-pub(crate) const LATER_FIELDS: &[u8] = b"\x01\x05later";
+pub const LATER_FIELDS: &[u8] = b"\x01\x05later";
 
 /// Asserts that `bytes` equal the entry `name`.
 ///
 /// With `GOLDEN=add` in the environment, a missing entry is appended. Existing entries are never
 /// overwritten.
 #[track_caller]
-pub(crate) fn assert_bytes(name: &str, bytes: impl AsRef<[u8]>) {
+pub fn assert_bytes(name: &str, bytes: impl AsRef<[u8]>) {
     let hex: String = bytes.as_ref().iter().map(|b| format!("{b:02x}")).collect();
 
     let text = fs::read_to_string(FILE).unwrap();
@@ -37,7 +39,7 @@ pub(crate) fn assert_bytes(name: &str, bytes: impl AsRef<[u8]>) {
 /// Asserts that `value` encodes to the entry `name`, and that it decodes from that entry both with
 /// and without unknown trailing fields.
 #[track_caller]
-pub(crate) fn assert_format<T: PartialEq + Debug, B: AsRef<[u8]>>(
+pub fn assert_format<T: PartialEq + Debug, B: AsRef<[u8]>>(
     name: &str,
     value: &T,
     encode: impl Fn(&T) -> B,

@@ -17,7 +17,7 @@ use thiserror::Error;
 
 /// An error from sending a request.
 #[derive(Debug, Error)]
-pub(crate) enum RequestError {
+pub enum RequestError {
     /// Connecting failed, for example because nothing is listening or permission was denied.
     #[error(transparent)]
     NotConnected(io::Error),
@@ -27,7 +27,7 @@ pub(crate) enum RequestError {
 }
 
 /// Sends a request on a new connection and returns the response once its headers have arrived.
-pub(crate) async fn request(
+pub async fn request(
     socket: &Path,
     request: Request<Bytes>,
 ) -> Result<Response<Incoming>, RequestError> {

@@ -26,20 +26,20 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Limits on the resources that clients can consume.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
+pub struct Limits {
     /// Maximum number of concurrent connections. A further one replaces another over TCP, and waits
     /// on a Unix socket, to which only root has access.
-    pub(crate) connections: usize,
+    pub connections: usize,
     /// Maximum lifetime of a connection, so that idle clients cannot occupy all slots.
-    pub(crate) connection_lifetime: Duration,
+    pub connection_lifetime: Duration,
     /// Timeout for reading the request headers.
-    pub(crate) header_timeout: Duration,
+    pub header_timeout: Duration,
     /// Maximum size of the request headers in bytes. hyper requires at least 8192.
-    pub(crate) max_header_size: usize,
+    pub max_header_size: usize,
 }
 
 /// A listening socket.
-pub(crate) trait Listener: Send + 'static {
+pub trait Listener: Send + 'static {
     /// An accepted connection.
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
 
@@ -65,7 +65,7 @@ impl Listener for UnixListener {
 }
 
 /// Serves connections until the future is dropped. Use `graceful` to drain in-flight requests.
-pub(crate) async fn serve<R: Reply + 'static>(
+pub async fn serve<R: Reply + 'static>(
     listener: impl Listener,
     routes: BoxedFilter<(R,)>,
     limits: Option<Limits>,
@@ -136,8 +136,9 @@ fn evict(clients: &mut Vec<(IpAddr, AbortHandle)>) {
 }
 
 /// Passes a request directly to `routes` and returns the response's status and body.
-#[cfg(test)]
-pub(crate) async fn respond<R: Reply + 'static>(
+#[cfg(any(test, feature = "test-utils"))]
+#[allow(clippy::unwrap_used, reason = "a panic fails the test")]
+pub async fn respond<R: Reply + 'static>(
     routes: &BoxedFilter<(R,)>,
     request: warp::http::Request<String>,
 ) -> (warp::http::StatusCode, bytes::Bytes) {

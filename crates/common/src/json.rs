@@ -1,33 +1,31 @@
 //! JSON forms of standard types whose derived form would expose Rust's, for `#[serde(with)]`.
 
 /// A [`Duration`](std::time::Duration) as a fractional number of seconds.
-pub(crate) mod seconds {
+pub mod seconds {
     use std::time::Duration;
 
     use serde::{Deserialize, Deserializer, Serializer, de};
 
-    pub(crate) fn serialize<S: Serializer>(
-        duration: &Duration,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
+    /// Writes this form.
+    pub fn serialize<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_f64(duration.as_secs_f64())
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Duration, D::Error> {
+    /// Reads this form.
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
         let seconds = f64::deserialize(deserializer)?;
         Duration::try_from_secs_f64(seconds).map_err(de::Error::custom)
     }
 }
 
 /// An optional [`Duration`](std::time::Duration) as a fractional number of seconds, or `null`.
-pub(crate) mod optional_seconds {
+pub mod optional_seconds {
     use std::time::Duration;
 
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-    pub(crate) fn serialize<S: Serializer>(
+    /// Writes this form.
+    pub fn serialize<S: Serializer>(
         duration: &Option<Duration>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
@@ -35,7 +33,8 @@ pub(crate) mod optional_seconds {
         seconds.serialize(serializer)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+    /// Reads this form.
+    pub fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<Duration>, D::Error> {
         let seconds = Option::<f64>::deserialize(deserializer)?;
@@ -46,21 +45,23 @@ pub(crate) mod optional_seconds {
 
 /// The result of binding a socket as two fields, of which exactly one is `null`. Use it together
 /// with `#[serde(flatten)]`.
-pub(crate) mod listening {
+pub mod listening {
     use std::net::SocketAddr;
 
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+    /// The address of a listening socket, or the reason why there is none.
     #[derive(Serialize, Deserialize)]
-    #[cfg_attr(test, derive(schemars::JsonSchema))]
-    pub(crate) struct Fields {
+    #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+    pub struct Fields {
         /// The address of the socket, unless it is not listening.
         listening: Option<SocketAddr>,
         /// Why the socket is not listening, if it is not.
         listen_error: Option<String>,
     }
 
-    pub(crate) fn serialize<S: Serializer>(
+    /// Writes this form.
+    pub fn serialize<S: Serializer>(
         result: &Result<SocketAddr, String>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
@@ -71,7 +72,8 @@ pub(crate) mod listening {
         fields.serialize(serializer)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+    /// Reads this form.
+    pub fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Result<SocketAddr, String>, D::Error> {
         let fields = Fields::deserialize(deserializer)?;

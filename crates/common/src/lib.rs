@@ -1,25 +1,30 @@
 //! Types and helpers that several features share.
+//!
+//! Start with [`types`] for the identifiers that all crates use, [`store`] for state files, and
+//! [`warnings`] for reporting a problem to the operator.
 
-pub(crate) mod backoff;
+pub mod backoff;
 pub mod forwarding;
-#[cfg(test)]
-pub(crate) mod golden;
-pub(crate) mod http_client;
-pub(crate) mod http_server;
-pub(crate) mod json;
+#[cfg(any(test, feature = "test-utils"))]
+pub mod golden;
+pub mod http_client;
+pub mod http_server;
+pub mod json;
 pub mod labels;
 pub mod lookup;
-pub(crate) mod nicknames;
+pub mod nicknames;
 pub mod port_range;
-pub(crate) mod quota;
-pub(crate) mod socket_file;
-pub(crate) mod source_key;
-pub(crate) mod spans;
+pub mod quota;
+#[cfg(feature = "schema")]
+mod schema;
+pub mod socket_file;
+pub mod source_key;
+pub mod spans;
 pub mod store;
-pub(crate) mod subnet;
-pub(crate) mod suspects;
-pub(crate) mod swarm;
+pub mod subnet;
+pub mod suspects;
+pub mod swarm;
 pub mod task;
-pub(crate) mod tick;
+pub mod tick;
 pub mod types;
 pub mod warnings;

@@ -17,9 +17,12 @@ const SHORT_ID_LEN: usize = 12;
 
 /// How a reference matches an object. A greater value takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Match {
+pub enum Match {
+    /// The text is a prefix of the ID.
     IdPrefix,
+    /// The text is the name.
     Name,
+    /// The text is the full ID.
     Id,
 }
 
@@ -34,7 +37,7 @@ pub struct Ambiguous {
 }
 
 /// Returns how `reference` matches the object with this ID and name, if it does.
-pub(crate) fn compare(reference: &str, id: &str, name: &str) -> Option<Match> {
+pub fn compare(reference: &str, id: &str, name: &str) -> Option<Match> {
     if reference.is_empty() {
         None
     } else if reference == id {
@@ -49,7 +52,7 @@ pub(crate) fn compare(reference: &str, id: &str, name: &str) -> Option<Match> {
 }
 
 /// Returns whether `reference` could select an object by a prefix of its ID.
-pub(crate) fn could_be_prefix(reference: &str) -> bool {
+pub fn could_be_prefix(reference: &str) -> bool {
     reference.len() >= MIN_PREFIX_LEN && reference.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
@@ -59,7 +62,7 @@ pub(crate) fn could_be_prefix(reference: &str) -> bool {
 ///
 /// # Errors
 /// Fails if objects with different IDs share the best match.
-pub(crate) fn resolve<'a>(
+pub fn resolve<'a>(
     reference: &str,
     objects: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> Result<Option<&'a str>, Ambiguous> {
@@ -88,12 +91,12 @@ pub(crate) fn resolve<'a>(
 }
 
 /// Abbreviates an ID as Docker does.
-pub(crate) fn short_id(id: &str) -> &str {
+pub fn short_id(id: &str) -> &str {
     id.get(..SHORT_ID_LEN).unwrap_or(id)
 }
 
 /// Returns whether `text` has the form of a [`short_id`], in any case.
-pub(crate) fn is_short_id(text: &str) -> bool {
+pub fn is_short_id(text: &str) -> bool {
     text.len() == SHORT_ID_LEN && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 

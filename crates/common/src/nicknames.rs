@@ -6,7 +6,7 @@ use super::types::PeerId;
 
 /// The nicknames of a set of peers. They default to the hostname, and need not be unique.
 #[derive(Debug, Default)]
-pub(crate) struct Nicknames {
+pub struct Nicknames {
     by_peer: BTreeMap<PeerId, String>,
     /// The nicknames that several peers have.
     shared: BTreeSet<String>,
@@ -14,7 +14,7 @@ pub(crate) struct Nicknames {
 
 impl Nicknames {
     /// Collects the nicknames. A peer may occur more than once, and empty nicknames are ignored.
-    pub(crate) fn new<'a>(peers: impl IntoIterator<Item = (PeerId, &'a str)>) -> Self {
+    pub fn new<'a>(peers: impl IntoIterator<Item = (PeerId, &'a str)>) -> Self {
         let mut names = Self::default();
         let mut owners = BTreeMap::new();
         for (peer, nickname) in peers {
@@ -30,7 +30,7 @@ impl Nicknames {
     }
 
     /// Returns the peer's nickname, or its short ID if it has none. Use it next to the peer's ID.
-    pub(crate) fn get(&self, peer: PeerId) -> String {
+    pub fn get(&self, peer: PeerId) -> String {
         match self.by_peer.get(&peer) {
             Some(nickname) => nickname.clone(),
             None => peer.short(),
@@ -38,7 +38,7 @@ impl Nicknames {
     }
 
     /// Like [`get`](Self::get), but adds the short ID if another peer has the same nickname.
-    pub(crate) fn unique(&self, peer: PeerId) -> String {
+    pub fn unique(&self, peer: PeerId) -> String {
         let nickname = self.get(peer);
         if self.is_shared(&nickname) {
             return peer.called(&nickname);
@@ -47,7 +47,7 @@ impl Nicknames {
     }
 
     /// Returns whether several peers have this nickname.
-    pub(crate) fn is_shared(&self, nickname: &str) -> bool {
+    pub fn is_shared(&self, nickname: &str) -> bool {
         self.shared.contains(nickname)
     }
 }

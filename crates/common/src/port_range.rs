@@ -48,14 +48,14 @@ impl PortRange {
 }
 
 /// Parses `FIRST[-LAST]`.
-pub(crate) fn parse_numbers(text: &str) -> Option<(u16, u16)> {
+pub fn parse_numbers(text: &str) -> Option<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (first.parse().ok()?, last.parse().ok()?);
     (first != 0 && first <= last).then_some((first, last))
 }
 
 /// Removes the optional `/tcp` or `/udp` from the end of `text`, and returns whether it was `/udp`.
-pub(crate) fn split_protocol(text: &str) -> (&str, bool) {
+pub fn split_protocol(text: &str) -> (&str, bool) {
     match text.strip_suffix("/udp") {
         Some(rest) => (rest, true),
         None => (text.strip_suffix("/tcp").unwrap_or(text), false),

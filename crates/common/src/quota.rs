@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 /// Limits the slots that are in use, both in total and for each client `K`.
 #[derive(Debug)]
-pub(crate) struct Quota<K> {
+pub struct Quota<K> {
     total: usize,
     per_client: usize,
     usage: Arc<Mutex<Usage<K>>>,
@@ -15,7 +15,7 @@ pub(crate) struct Quota<K> {
 
 /// A slot of a [`Quota`], which is released when dropped.
 #[derive(Debug)]
-pub(crate) struct Slot<K: Ord> {
+pub struct Slot<K: Ord> {
     client: K,
     usage: Arc<Mutex<Usage<K>>>,
 }
@@ -29,7 +29,7 @@ struct Usage<K> {
 
 impl<K: Ord + Copy> Quota<K> {
     /// Creates `total` slots, of which a client can hold `per_client`.
-    pub(crate) fn new(total: usize, per_client: usize) -> Self {
+    pub fn new(total: usize, per_client: usize) -> Self {
         let usage = Usage {
             total: 0,
             by_client: BTreeMap::new(),
@@ -42,7 +42,7 @@ impl<K: Ord + Copy> Quota<K> {
     }
 
     /// Takes a slot, unless the client has its share or none is left.
-    pub(crate) fn try_acquire(&self, client: K) -> Option<Slot<K>> {
+    pub fn try_acquire(&self, client: K) -> Option<Slot<K>> {
         let mut usage = self.usage.lock();
         let held = usage.by_client.get(&client).copied().unwrap_or(0);
         if held >= self.per_client || usage.total >= self.total {
@@ -58,7 +58,7 @@ impl<K: Ord + Copy> Quota<K> {
     }
 
     /// Returns the number of slots in use.
-    pub(crate) fn used(&self) -> usize {
+    pub fn used(&self) -> usize {
         self.usage.lock().total
     }
 }

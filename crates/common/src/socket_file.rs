@@ -10,7 +10,7 @@ use tokio::net::UnixListener;
 /// An error creating a Unix socket.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-pub(crate) enum SocketError {
+pub enum SocketError {
     /// Another process, such as a second daemon, is listening on the path.
     #[error("another process is already listening on {path}", path = .0.display())]
     InUse(PathBuf),
@@ -29,7 +29,7 @@ pub(crate) enum SocketError {
 
 /// A guard that removes the socket file when dropped.
 #[derive(Debug)]
-pub(crate) struct SocketFile {
+pub struct SocketFile {
     path: PathBuf,
     inode: u64,
 }
@@ -39,7 +39,7 @@ impl SocketFile {
     ///
     /// The socket is created with mode 0600. `grant_access` may change its owner or mode before it
     /// is moved into place.
-    pub(crate) fn bind(
+    pub fn bind(
         path: PathBuf,
         grant_access: impl FnOnce(&Path) -> io::Result<()>,
     ) -> Result<(UnixListener, Self), SocketError> {
@@ -51,7 +51,7 @@ impl SocketFile {
     }
 
     /// Gives the socket a second name on the same file system, replacing a stale socket there.
-    pub(crate) fn link(&self, path: PathBuf) -> Result<Self, SocketError> {
+    pub fn link(&self, path: PathBuf) -> Result<Self, SocketError> {
         ensure_replaceable(&path)?;
 
         // Unlike a rename, a new link cannot replace an existing file.

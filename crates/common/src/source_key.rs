@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// Returns the rate-limiting key for an address. For IPv6 this is the /64 prefix, because one host
 /// can use every address in it (RFC 4291, section 2.5.4). Any local user can use every loopback
 /// address.
-pub(crate) fn source_key(address: IpAddr) -> IpAddr {
+pub fn source_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         address if address.is_loopback() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),

@@ -3,11 +3,11 @@
 use tracing::{Span, info_span};
 
 /// Returns the span for work on a network, shown as `network{id=...}`.
-pub(crate) fn network(id: &str) -> Span {
+pub fn network(id: &str) -> Span {
     info_span!("network", %id)
 }
 
 /// Returns the span for work on an endpoint, shown as `network{id=...}:endpoint{id=...}`.
-pub(crate) fn endpoint(network_id: &str, id: &str) -> Span {
+pub fn endpoint(network_id: &str, id: &str) -> Span {
     info_span!(parent: &network(network_id), "endpoint", %id)
 }

@@ -57,34 +57,35 @@ pub enum StoreError {
 /// The declaration of a state file: its name, the type `T` of its content, and whether to
 /// [`Discard`] or [`Report`] it if it is unreadable.
 #[derive(Debug)]
-pub(crate) struct Document<T, IfUnreadable> {
+pub struct Document<T, IfUnreadable> {
     name: &'static str,
     marker: PhantomData<fn(IfUnreadable) -> T>,
 }
 
 /// Marks a [`Document`] that the daemon can rebuild or do without.
 #[derive(Debug)]
-pub(crate) enum Discard {}
+pub enum Discard {}
 
 /// Marks a [`Document`] whose loss the operator must know about.
 #[derive(Debug)]
-pub(crate) enum Report {}
+pub enum Report {}
 
 impl<T, IfUnreadable> Document<T, IfUnreadable> {
     /// Declares the file `NAME.json`.
-    pub(crate) const fn new(name: &'static str) -> Self {
+    pub const fn new(name: &'static str) -> Self {
         Self {
             name,
             marker: PhantomData,
         }
     }
 
-    pub(crate) const fn name(&self) -> &'static str {
+    /// Returns the name of the document in its store.
+    pub const fn name(&self) -> &'static str {
         self.name
     }
 
     /// Saves the content and waits until it is on disk. An unchanged file is not rewritten.
-    pub(crate) fn save(&self, store: &Store, content: &T) -> Result<(), StoreError>
+    pub fn save(&self, store: &Store, content: &T) -> Result<(), StoreError>
     where
         T: Serialize,
     {
@@ -92,14 +93,14 @@ impl<T, IfUnreadable> Document<T, IfUnreadable> {
     }
 
     /// Removes the file. Succeeds if it does not exist.
-    pub(crate) fn remove(&self, store: &Store) -> Result<(), StoreError> {
+    pub fn remove(&self, store: &Store) -> Result<(), StoreError> {
         store.remove(self.name)
     }
 }
 
 impl<T: DeserializeOwned> Document<T, Discard> {
     /// Returns the content, which is empty if the file is missing or unreadable.
-    pub(crate) fn load(&self, store: &Store) -> T
+    pub fn load(&self, store: &Store) -> T
     where
         T: Default,
     {
@@ -107,7 +108,7 @@ impl<T: DeserializeOwned> Document<T, Discard> {
     }
 
     /// Returns the content, or `None` if the file is missing or unreadable.
-    pub(crate) fn load_if_present(&self, store: &Store) -> Option<T> {
+    pub fn load_if_present(&self, store: &Store) -> Option<T> {
         match store.load(self.name) {
             Ok(content) => content,
             Err(error) => {
@@ -120,7 +121,7 @@ impl<T: DeserializeOwned> Document<T, Discard> {
 
 impl<T: DeserializeOwned> Document<T, Report> {
     /// Returns the content, which is empty if the file is missing.
-    pub(crate) fn load(&self, store: &Store) -> Result<T, StoreError>
+    pub fn load(&self, store: &Store) -> Result<T, StoreError>
     where
         T: Default,
     {
@@ -128,7 +129,7 @@ impl<T: DeserializeOwned> Document<T, Report> {
     }
 
     /// Returns the content, or `None` if the file is missing.
-    pub(crate) fn load_if_present(&self, store: &Store) -> Result<Option<T>, StoreError> {
+    pub fn load_if_present(&self, store: &Store) -> Result<Option<T>, StoreError> {
         store.load(self.name)
     }
 }
@@ -136,7 +137,7 @@ impl<T: DeserializeOwned> Document<T, Report> {
 /// A document that is saved whenever its content changes. A file is never created for the default
 /// content.
 #[derive(Debug)]
-pub(crate) struct Saved<T: 'static> {
+pub struct Saved<T: 'static> {
     document: &'static Document<T, Discard>,
     store: Store,
     content: T,
@@ -145,7 +146,7 @@ pub(crate) struct Saved<T: 'static> {
 
 impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
     /// Loads the document.
-    pub(crate) fn load(document: &'static Document<T, Discard>, store: &Store) -> Self {
+    pub fn load(document: &'static Document<T, Discard>, store: &Store) -> Self {
         Self {
             document,
             store: store.clone(),
@@ -155,13 +156,13 @@ impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
     }
 
     /// Returns the file's content.
-    pub(crate) fn content(&self) -> &T {
+    pub fn content(&self) -> &T {
         &self.content
     }
 
     /// Saves `content` if it differs, and returns whether the file now holds it. A failure is
     /// logged, and the next call retries.
-    pub(crate) fn update(&mut self, content: T) -> bool {
+    pub fn update(&mut self, content: T) -> bool {
         if content == self.content {
             return true;
         }
@@ -284,7 +285,7 @@ pub fn replace(path: &Path, text: &[u8]) -> io::Result<File> {
 }
 
 /// Like [`replace`], with the given permission bits.
-pub(crate) fn replace_with_mode(path: &Path, text: &[u8], mode: u32) -> io::Result<File> {
+pub fn replace_with_mode(path: &Path, text: &[u8], mode: u32) -> io::Result<File> {
     let temporary = path.with_extension("new");
 
     let result = write_and_rename(&temporary, path, text, mode);

@@ -3,6 +3,6 @@
 use ipnet::IpNet;
 
 /// Returns whether two subnets have an address in common.
-pub(crate) fn overlap(one: &IpNet, other: &IpNet) -> bool {
+pub fn overlap(one: &IpNet, other: &IpNet) -> bool {
     one.contains(other) || other.contains(one)
 }

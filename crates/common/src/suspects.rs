@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 /// How long an object must stay missing before it is due.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Grace {
+pub enum Grace {
     /// This many checks in a row, including the first.
     Checks(u8),
     /// This long after the first check that missed it.
@@ -21,7 +21,7 @@ pub(crate) enum Grace {
 
 /// The objects that the latest check has missed, as a sans-IO state machine.
 #[derive(Debug)]
-pub(crate) struct Suspects<K> {
+pub struct Suspects<K> {
     grace: Grace,
     absences: BTreeMap<K, Absence>,
 }
@@ -35,7 +35,8 @@ struct Absence {
 }
 
 impl<K: Ord> Suspects<K> {
-    pub(crate) fn new(grace: Grace) -> Self {
+    /// Creates an empty set, whose suspects each get this grace period.
+    pub fn new(grace: Grace) -> Self {
         Self {
             grace,
             absences: BTreeMap::new(),
@@ -43,7 +44,7 @@ impl<K: Ord> Suspects<K> {
     }
 
     /// Records a check that has missed exactly these objects. All other suspects are cleared.
-    pub(crate) fn record_check(&mut self, missing: impl IntoIterator<Item = K>, now: Instant) {
+    pub fn record_check(&mut self, missing: impl IntoIterator<Item = K>, now: Instant) {
         let previous = std::mem::take(&mut self.absences);
 
         for key in missing {
@@ -60,19 +61,19 @@ impl<K: Ord> Suspects<K> {
     }
 
     /// Returns whether an object has been missing for the whole grace period.
-    pub(crate) fn is_due(&self, key: &K) -> bool {
+    pub fn is_due(&self, key: &K) -> bool {
         let absence = self.absences.get(key);
         absence.is_some_and(|absence| absence.outlasts(self.grace))
     }
 
     /// Returns the suspects that are due, in order.
-    pub(crate) fn due(&self) -> impl Iterator<Item = &K> {
+    pub fn due(&self) -> impl Iterator<Item = &K> {
         self.absences.keys().filter(|key| self.is_due(key))
     }
 
     /// Returns the suspects that are due and restarts their grace period, which limits how often
     /// the Engine is asked about an object that it still has.
-    pub(crate) fn take_due(&mut self) -> Vec<K>
+    pub fn take_due(&mut self) -> Vec<K>
     where
         K: Clone,
     {
@@ -87,17 +88,17 @@ impl<K: Ord> Suspects<K> {
     }
 
     /// Clears a suspect. Returns whether it was one.
-    pub(crate) fn remove(&mut self, key: &K) -> bool {
+    pub fn remove(&mut self, key: &K) -> bool {
         self.absences.remove(key).is_some()
     }
 
     /// Clears the suspects for which `keep` returns false.
-    pub(crate) fn retain(&mut self, mut keep: impl FnMut(&K) -> bool) {
+    pub fn retain(&mut self, mut keep: impl FnMut(&K) -> bool) {
         self.absences.retain(|key, _| keep(key));
     }
 
     /// Returns the number of suspects, whether they are due or not.
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.absences.len()
     }
 }

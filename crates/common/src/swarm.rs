@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 use super::types::NetworkId;
 
 /// The label that Docker gives the containers of swarm tasks.
-pub(crate) const SWARM_TASK: &str = "com.docker.swarm.task.id";
+pub const SWARM_TASK: &str = "com.docker.swarm.task.id";
 
 /// Swarm's identifier of a service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct ServiceId(pub String);
+pub struct ServiceId(pub String);
 
 /// A service and its VIPs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Service {
+pub struct Service {
     /// The name that the user gave the service.
     pub name: String,
     /// The service's virtual address on each network.
@@ -24,9 +24,9 @@ pub(crate) struct Service {
 
 /// Whether a running task accepts connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum TaskState {
+pub enum TaskState {
     /// The task accepts connections.
     Ready,
     /// The task's health check has not succeeded yet.
@@ -41,13 +41,13 @@ pub(crate) enum TaskState {
 
 /// Returns the slot in the name of a task, `SERVICE.SLOT.TASK`. The task of a global service has
 /// the ID of its node there, and no slot.
-pub(crate) fn slot_number(task: &str) -> Option<u32> {
+pub fn slot_number(task: &str) -> Option<u32> {
     task.rsplit('.').nth(1)?.parse().ok()
 }
 
 /// Returns whether two containers are tasks in the same slot of a service, or of a global service on
 /// the same node, judging by their names.
-pub(crate) fn is_same_slot(one: &str, other: &str) -> bool {
+pub fn is_same_slot(one: &str, other: &str) -> bool {
     match (one.rsplit_once('.'), other.rsplit_once('.')) {
         (Some((slot, _)), Some((other_slot, _))) => slot.contains('.') && slot == other_slot,
         _ => false,

@@ -17,19 +17,19 @@ static ORIGIN: LazyLock<Instant> = LazyLock::new(|| std::time::Instant::now().in
 
 /// Sleeps until the shared tick that is closest to `duration` from now, which may be up to half a
 /// second early or late.
-pub(crate) async fn sleep(duration: Duration) {
+pub async fn sleep(duration: Duration) {
     sleep_until(closest(duration)).await;
 }
 
 /// Returns an interval on the shared ticks. `period` must be a whole number of seconds, and the
 /// first tick is about one period away.
-pub(crate) fn interval(period: Duration) -> Interval {
+pub fn interval(period: Duration) -> Interval {
     interval_at(closest(period), period)
 }
 
 /// Returns the first multiple of `resolution` on the shared schedule that is more than `delay`
 /// away. `resolution` should divide a second.
-pub(crate) fn after(delay: Duration, resolution: Duration) -> Instant {
+pub fn after(delay: Duration, resolution: Duration) -> Instant {
     let earliest = Instant::now() + delay;
     let excess = earliest.duration_since(*ORIGIN).as_nanos() % resolution.as_nanos();
     // Cannot truncate: the excess is less than `resolution`.

@@ -47,6 +47,7 @@ pub fn parse_bool(text: &str) -> Result<bool, ParseError> {
 }
 
 /// Implements `Serialize` and `Deserialize` in terms of `Display` and `FromStr`.
+#[macro_export]
 macro_rules! as_text {
     ($($name:ty),+) => {$(
         impl serde::Serialize for $name {
@@ -64,7 +65,7 @@ macro_rules! as_text {
     )+};
 }
 
-pub(crate) use as_text;
+pub use as_text;
 
 /// Serialises an identifier as text in human-readable formats, and as bytes in binary formats.
 macro_rules! text_or_bytes {

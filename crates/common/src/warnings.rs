@@ -16,7 +16,7 @@ const TROUBLESHOOTING: &str = "docs/guides/troubleshooting.md";
 
 /// A problem that needs the operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Warning {
     /// A description of the problem.
     pub message: String,

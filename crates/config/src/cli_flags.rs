@@ -30,7 +30,7 @@ pub struct InvalidSetting(String);
 
 impl InvalidSetting {
     /// Creates an error in clap's format. `value` is `None` if it must not be shown.
-    pub(crate) fn new(name: &str, value: Option<&str>, reason: impl Display) -> Self {
+    pub fn new(name: &str, value: Option<&str>, reason: impl Display) -> Self {
         let value = value.map(|value| format!(" '{value}'")).unwrap_or_default();
         Self(format!("invalid value{value} for '{name}': {reason}"))
     }
@@ -62,7 +62,7 @@ pub struct SettingArgs {
 
 impl SettingArgs {
     /// Returns the settings as `--flag=value` arguments for [`Settings::load`].
-    pub(crate) fn arguments(&self) -> Vec<String> {
+    pub fn arguments(&self) -> Vec<String> {
         self.values
             .iter()
             .filter_map(|(setting, value)| Some(format!("{}={value}", setting.flag()?)))
@@ -74,7 +74,7 @@ impl SettingArgs {
     ///
     /// # Errors
     /// Fails on the first invalid value, and on a variable that looks like a misspelled setting.
-    pub(crate) fn validate(
+    pub fn validate(
         &self,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Vec<String>, InvalidSetting> {
@@ -99,7 +99,7 @@ impl SettingArgs {
 
     /// Rewrites Go-style long flags (`-port`), which Weave Net 2.x accepted, to use two dashes.
     /// Otherwise clap would parse `-host` as `-h`.
-    pub(crate) fn normalise(argument: OsString) -> OsString {
+    pub fn normalise(argument: OsString) -> OsString {
         let Some(text) = argument.to_str() else {
             return argument;
         };

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use crate::common::types::ParseError;
+use weave_common::types::ParseError;
 
 /// Default path of the Docker socket.
 const DEFAULT_PATH: &str = "/run/docker.sock";
@@ -15,7 +15,7 @@ pub struct DockerSocket(PathBuf);
 
 impl DockerSocket {
     /// Returns the path on the host.
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.0
     }
 }

@@ -9,7 +9,7 @@ use thiserror::Error;
 
 /// An error from [`read_small`]. The message omits the path.
 #[derive(Debug, Error)]
-pub(crate) enum FileError {
+pub enum FileError {
     #[error("cannot read the file: {0}")]
     Io(#[from] io::Error),
     #[error("not a regular file")]
@@ -19,7 +19,7 @@ pub(crate) enum FileError {
 }
 
 /// Reads a regular file of at most `limit` bytes.
-pub(crate) fn read_small(path: &Path, limit: u64) -> Result<Vec<u8>, FileError> {
+pub fn read_small(path: &Path, limit: u64) -> Result<Vec<u8>, FileError> {
     // Without `O_NONBLOCK`, opening a FIFO that has no writer would block indefinitely.
     let file = File::options()
         .read(true)

@@ -4,7 +4,7 @@ use std::fmt;
 use std::num::NonZeroU16;
 use std::str::FromStr;
 
-use crate::common::types::ParseError;
+use weave_common::types::ParseError;
 
 /// How the IPAM ring is bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,6 +10,8 @@
 //!
 //! Commands are stricter than the plugin: [`SettingArgs`] rejects invalid input before anything
 //! changes.
+//!
+//! Start reading at the table in `settings.rs`, and then at [`Settings::load`].
 
 mod cli_flags;
 mod daemon_flags;
@@ -34,26 +36,20 @@ mod values;
 
 pub use self::cli_flags::{InvalidSetting, SettingArgs};
 pub use self::docker_socket::DockerSocket;
-pub(crate) use self::file::read_small;
+pub use self::file::read_small;
 pub use self::ipalloc::AllocationInit;
-pub(crate) use self::load::LoadedSettings;
-pub use self::load::Rejected;
+pub use self::load::{LoadedSettings, Rejected};
 pub use self::log_filter::LogFilter;
-pub use self::password::PasswordState;
-pub(crate) use self::password::STORED_PASSWORD;
-pub use self::paths::Paths;
-pub(crate) use self::paths::{HOST_ROOT_VARIABLE, MANAGED_SOCKET_NAME};
+pub use self::password::{PasswordState, STORED_PASSWORD};
+pub use self::paths::{HOST_ROOT_VARIABLE, MANAGED_SOCKET_NAME, Paths};
 pub use self::peers::{Host, PeerAddress};
 pub use self::ports::ControlPort;
-pub(crate) use self::proxy::DEDICATED_PROXY_SOCKET;
-pub use self::proxy::ProxyAddress;
+pub use self::proxy::{DEDICATED_PROXY_SOCKET, ProxyAddress};
 pub use self::raw::RawSettings;
-pub use self::settings::{EffectiveSetting, Settings};
-pub(crate) use self::settings::{LAUNCH_DEFAULTS, RELOADABLE};
+pub use self::settings::{EffectiveSetting, LAUNCH_DEFAULTS, RELOADABLE, Settings};
 pub use self::source::Source;
 pub use self::tls::{MissingTlsFile, TlsFiles, TlsSource};
-pub(crate) use self::values::TAKEOVER_AFTER;
-pub use self::values::{DnsMode, LegacySocket, Scope};
+pub use self::values::{DnsMode, LegacySocket, Scope, TAKEOVER_AFTER};
 
 #[cfg(test)]
 mod tests;

@@ -31,14 +31,16 @@ const NOT_UTF8: &str = "must be valid UTF-8";
 
 /// The settings in effect, and the input that was rejected when they were loaded.
 #[derive(Debug, Clone)]
-pub(crate) struct LoadedSettings {
-    pub(crate) settings: Settings,
-    pub(crate) rejected: Vec<Rejected>,
+pub struct LoadedSettings {
+    /// The effective settings.
+    pub settings: Settings,
+    /// The invalid values that were ignored.
+    pub rejected: Vec<Rejected>,
 }
 
 /// A setting that was ignored because it is invalid, unknown or obsolete.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Rejected {
     /// The name of the setting, as the user wrote it.
     pub setting: String,
@@ -69,7 +71,7 @@ impl Settings {
     ///
     /// The command line takes precedence over `EXTRA_ARGS`, which takes precedence over environment
     /// variables. Lists from all sources are concatenated.
-    pub(crate) fn load(
+    pub fn load(
         environment: impl IntoIterator<Item = (OsString, OsString)>,
         arguments: &[String],
         paths: &Paths,

@@ -9,29 +9,79 @@ use tracing_subscriber::filter::Targets;
 
 use super::values::{ParseResult, Show};
 
-/// The prefix of this crate's log targets.
-const CRATE: &str = env!("CARGO_CRATE_NAME");
+/// The prefix of every crate name in the workspace, and thus of all of our log targets.
+const OWN_PREFIX: &str = "weave_";
+
+/// The name of the top-level crate. In a filter, it stands for the whole program.
+const PROGRAM: &str = "weave_net";
+
+/// The names that a filter accepts: the directories in `crates/` and the modules in `src/`. A test
+/// compares the list with the source tree.
+const MODULES: &[&str] = &[
+    "attach",
+    "cli",
+    "common",
+    "config",
+    "control",
+    "daemon",
+    "datapath",
+    "dns",
+    "docker",
+    "firewall",
+    "gateway",
+    "health",
+    "ipam",
+    "labels",
+    "linux",
+    "mesh",
+    "multicast",
+    "network",
+    "plugin",
+    "policy",
+    "proxy",
+    "reconcile",
+    "resolver",
+    "sandbox",
+    "services",
+    "status",
+    "subsystems",
+    "transport",
+    "tunnel",
+];
 
 /// Selects the messages to log. Written as in `info,ipam=debug`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogFilter {
     default: Level,
-    /// The levels of individual modules, by full path.
+    /// The levels of individual modules, by a path such as `mesh::gossip`.
     modules: BTreeMap<String, Level>,
 }
 
 impl LogFilter {
     /// Returns the filter for events. Dependencies log only warnings and errors, unless the default
     /// level is `trace`.
-    pub(crate) fn targets(&self) -> Targets {
+    pub fn targets(&self) -> Targets {
         let dependencies = match self.default {
             Level::TRACE | Level::ERROR => self.default,
             _ => Level::WARN,
         };
-        Targets::new()
+        let own = self.modules.get(PROGRAM).unwrap_or(&self.default);
+        let mut targets = Targets::new()
             .with_default(dependencies)
-            .with_target(CRATE, self.default)
-            .with_targets(self.modules.clone())
+            .with_target(OWN_PREFIX, *own);
+
+        // A path starts with either a library or a module of the top-level crate.
+        for (path, level) in &self.modules {
+            targets = targets
+                .with_target(format!("{OWN_PREFIX}{path}"), *level)
+                .with_target(format!("{PROGRAM}::{path}"), *level);
+        }
+        targets
+    }
+
+    /// Returns whether a log target belongs to this program rather than to a dependency.
+    pub fn is_own_target(target: &str) -> bool {
+        target.starts_with(OWN_PREFIX)
     }
 
     /// Parses a comma-separated list of `LEVEL` and `MODULE=LEVEL`. Later entries take precedence.
@@ -63,8 +113,7 @@ impl fmt::Display for LogFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(level_name(self.default))?;
         for (path, level) in &self.modules {
-            let module = path.split_once("::").map_or(CRATE, |(_, module)| module);
-            write!(f, ",{module}={}", level_name(*level))?;
+            write!(f, ",{path}={}", level_name(*level))?;
         }
         Ok(())
     }
@@ -100,44 +149,27 @@ fn level_name(level: Level) -> &'static str {
     }
 }
 
-/// Returns the full path of a module that is named with or without the crate. Only the top-level
-/// module is validated.
+/// Returns the path of a module without the optional `weave_net::`. Only the first segment of the
+/// path is validated.
 fn module_path(name: &str) -> ParseResult<String> {
-    static EXPECTED: LazyLock<String> = LazyLock::new(|| {
-        let modules = Vec::from_iter(top_level_modules()).join(", ");
-        format!("one of these modules before `=`: {modules}")
-    });
+    static EXPECTED: LazyLock<String> =
+        LazyLock::new(|| format!("one of these modules before `=`: {}", MODULES.join(", ")));
 
-    let mut parts: Vec<&str> = name.split("::").collect();
-    if parts.first() != Some(&CRATE) {
-        parts.insert(0, CRATE);
+    let path = match name.split_once("::") {
+        Some((PROGRAM, path)) => path,
+        _ => name,
+    };
+    let first = path.split_once("::").map_or(path, |(first, _)| first);
+    if name != PROGRAM && !MODULES.contains(&first) {
+        return Err(EXPECTED.as_str());
     }
-    match parts.get(1) {
-        Some(top) if !top_level_modules().any(|module| module == *top) => Err(EXPECTED.as_str()),
-        _ => Ok(parts.join("::")),
-    }
-}
-
-/// Iterates over the modules that the crate root declares, so that a new one needs no registration.
-fn top_level_modules() -> impl Iterator<Item = &'static str> {
-    include_str!("../lib.rs")
-        .lines()
-        .filter_map(declared_module)
-        .filter(|module| *module != "fuzz")
-}
-
-/// Returns the name in a module declaration of any visibility, such as `pub mod dns;`.
-fn declared_module(line: &str) -> Option<&str> {
-    let (visibility, name) = line.strip_suffix(';')?.split_once("mod ")?;
-    if visibility.is_empty() || visibility.starts_with("pub") {
-        Some(name)
-    } else {
-        None
-    }
+    Ok(path.to_owned())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     #[test]
@@ -169,11 +201,21 @@ mod tests {
     }
 
     #[test]
-    fn private_modules_are_recognised() {
-        for line in ["mod proxy;", "pub mod proxy;", "pub(crate) mod proxy;"] {
-            assert_eq!(declared_module(line), Some("proxy"), "{line}");
+    fn every_library_and_top_level_module_can_be_named() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let mut names = Vec::new();
+        for directory in ["crates", "src"] {
+            for entry in root.join(directory).read_dir().unwrap() {
+                let path = entry.unwrap().path();
+                if path.is_dir() || path.extension().is_some_and(|extension| extension == "rs") {
+                    names.push(path.file_stem().unwrap().to_str().unwrap().to_owned());
+                }
+            }
         }
-        assert_eq!(declared_module("// mod proxy;"), None);
+        names.retain(|name| name != "lib" && name != "main");
+        names.sort();
+
+        assert_eq!(names, MODULES);
     }
 
     #[test]
@@ -183,11 +225,15 @@ mod tests {
             targets.would_enable(target, &level)
         };
         let filter = "info,ipam=debug,mesh=error";
-        assert!(enables(filter, "weave_net::ipam::shell", Level::DEBUG));
-        assert!(enables(filter, "weave_net::dns", Level::INFO));
-        assert!(!enables(filter, "weave_net::dns", Level::DEBUG));
-        assert!(!enables(filter, "weave_net::mesh", Level::WARN));
-        assert!(enables("weave_net=debug", "weave_net::dns", Level::DEBUG));
+        assert!(enables(filter, "weave_ipam::shell", Level::DEBUG));
+        assert!(enables(filter, "weave_dns", Level::INFO));
+        assert!(!enables(filter, "weave_dns", Level::DEBUG));
+        assert!(!enables(filter, "weave_mesh", Level::WARN));
+        assert!(enables("weave_net=debug", "weave_dns", Level::DEBUG));
+        assert!(enables("mesh=debug", "weave_mesh::shell", Level::DEBUG));
+        assert!(enables("proxy=debug", "weave_net::proxy", Level::DEBUG));
+        assert!(!enables("network=debug", "weave_net::proxy", Level::DEBUG));
+        assert!(enables("config=debug", module_path!(), Level::DEBUG));
         assert!(!enables("debug", "hyper", Level::INFO));
         assert!(enables("trace", "hyper", Level::TRACE));
     }

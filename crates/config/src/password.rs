@@ -5,14 +5,14 @@ use std::path::Path;
 use std::string::FromUtf8Error;
 
 use thiserror::Error;
+use weave_common::types::Secret;
 
 use super::Paths;
 use super::file::{FileError, read_small};
-use crate::common::types::Secret;
 
 /// File in which `weave launch` stores the password, because `docker plugin inspect` shows all
 /// settings.
-pub(crate) const STORED_PASSWORD: &str = "/var/lib/weave/password";
+pub const STORED_PASSWORD: &str = "/var/lib/weave/password";
 
 /// Maximum size of a password file, in bytes.
 pub(super) const MAX_PASSWORD_FILE_SIZE: u64 = 4096;

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use super::DockerSocket;
 
 /// Environment variable that overrides the host's root directory, for tests.
-pub(crate) const HOST_ROOT_VARIABLE: &str = "WEAVE_HOST_ROOT";
+pub const HOST_ROOT_VARIABLE: &str = "WEAVE_HOST_ROOT";
 
 /// File name of the managed plugin's socket, as in the plugin manifest.
-pub(crate) const MANAGED_SOCKET_NAME: &str = "weave.sock";
+pub const MANAGED_SOCKET_NAME: &str = "weave.sock";
 
 /// The directory for persistent state, relative to the root directory.
 const STATE: &str = "var/lib/weave";
@@ -30,7 +30,7 @@ pub struct Paths {
 
 impl Paths {
     /// Returns the paths relative to `/`.
-    pub(crate) fn of_host() -> Self {
+    pub fn of_host() -> Self {
         Self::below("/")
     }
 
@@ -55,19 +55,19 @@ impl Paths {
 
     /// Sets the Docker socket. `None` selects the default.
     #[must_use]
-    pub(crate) fn with_docker_socket(mut self, socket: Option<&DockerSocket>) -> Self {
+    pub fn with_docker_socket(mut self, socket: Option<&DockerSocket>) -> Self {
         let elsewhere = socket.filter(|socket| **socket != DockerSocket::default());
         self.docker_socket = elsewhere.map(|socket| socket.path().to_owned());
         self
     }
 
     /// Returns whether the Docker socket is at its default path.
-    pub(crate) const fn has_default_docker_socket(&self) -> bool {
+    pub const fn has_default_docker_socket(&self) -> bool {
         self.docker_socket.is_none()
     }
 
     /// Returns the runtime directory, `/run`.
-    pub(crate) fn run(&self) -> PathBuf {
+    pub fn run(&self) -> PathBuf {
         self.root.join("run")
     }
 
@@ -80,17 +80,17 @@ impl Paths {
     }
 
     /// Returns the daemon's control socket, which the CLI connects to.
-    pub(crate) fn control_socket(&self) -> PathBuf {
+    pub fn control_socket(&self) -> PathBuf {
         self.root.join("run/weave/control.sock")
     }
 
     /// Returns the file that holds the plugin's recent log output.
-    pub(crate) fn plugin_log(&self) -> PathBuf {
+    pub fn plugin_log(&self) -> PathBuf {
         self.root.join("run/weave/log")
     }
 
     /// Returns the Docker Engine API socket, by default `/run/docker.sock`.
-    pub(crate) fn docker_socket(&self) -> PathBuf {
+    pub fn docker_socket(&self) -> PathBuf {
         match &self.docker_socket {
             Some(named) => self.resolve(named),
             None => self.root.join("run/docker.sock"),
@@ -98,7 +98,7 @@ impl Paths {
     }
 
     /// Returns the directory in which Docker discovers legacy plugins.
-    pub(crate) fn legacy_plugins(&self) -> PathBuf {
+    pub fn legacy_plugins(&self) -> PathBuf {
         self.root.join("run/docker/plugins")
     }
 
@@ -106,12 +106,12 @@ impl Paths {
     ///
     /// Docker mounts the socket's directory into the plugin (moby,
     /// `daemon/pkg/plugin/manager_linux.go`).
-    pub(crate) fn managed_socket(&self, plugin: &str) -> PathBuf {
+    pub fn managed_socket(&self, plugin: &str) -> PathBuf {
         self.legacy_plugins().join(plugin).join(MANAGED_SOCKET_NAME)
     }
 
     /// Resolves a host path, such as one from a setting, against the root directory.
-    pub(crate) fn resolve(&self, path: &Path) -> PathBuf {
+    pub fn resolve(&self, path: &Path) -> PathBuf {
         if let Ok(rest) = path.strip_prefix(Path::new("/").join(STATE)) {
             return self.state.join(rest);
         }

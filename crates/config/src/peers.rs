@@ -4,8 +4,9 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
+use weave_common::types::{ParseError, as_text};
+
 use super::ports::port_number;
-use crate::common::types::{ParseError, as_text};
 
 /// Maximum length of a hostname in text form, without the trailing dot (RFC 1035, section 2.3.4).
 const MAX_HOST_NAME: usize = 253;
@@ -31,7 +32,7 @@ pub enum Host {
 
 impl PeerAddress {
     /// Returns the hostname or IP address.
-    pub(crate) const fn host(&self) -> &Host {
+    pub const fn host(&self) -> &Host {
         &self.host
     }
 
@@ -129,7 +130,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::config::tests::check;
+    use crate::tests::check;
 
     #[test]
     fn peers_are_hosts_or_addresses_with_or_without_port() {

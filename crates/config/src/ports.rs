@@ -12,12 +12,12 @@ impl ControlPort {
     }
 
     /// Returns the port for mesh sessions (TCP) and the tunnel (UDP).
-    pub(crate) const fn control(self) -> u16 {
+    pub const fn control(self) -> u16 {
         self.0
     }
 
     /// Returns the UDP port for VXLAN.
-    pub(crate) const fn vxlan(self) -> u16 {
+    pub const fn vxlan(self) -> u16 {
         self.0 + 1
     }
 }

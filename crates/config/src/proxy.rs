@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use crate::common::types::{ParseError, as_text};
+use weave_common::types::{ParseError, as_text};
 
 /// Default TCP port of the proxy, as in Weave Net 2.x.
 const PORT: u16 = 12375;
@@ -15,7 +15,7 @@ const SOCKET: &str = "/var/run/weave/weave.sock";
 
 /// A second name of the default socket, in a directory that containers can bind-mount. The
 /// directory holds nothing else and is never removed, not even by `weave reset`.
-pub(crate) const DEDICATED_PROXY_SOCKET: &str = "/var/run/weave-proxy/weave.sock";
+pub const DEDICATED_PROXY_SOCKET: &str = "/var/run/weave-proxy/weave.sock";
 
 /// A listen address of the proxy, in `DOCKER_HOST` syntax.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +26,9 @@ pub enum ProxyAddress {
     Tcp(SocketAddr),
 }
 
+#[cfg(feature = "schema")]
+weave_common::scalar_schemas!(ProxyAddress: "string");
+
 impl Default for ProxyAddress {
     fn default() -> Self {
         Self::Unix(SOCKET.into())
@@ -35,13 +38,13 @@ impl Default for ProxyAddress {
 impl ProxyAddress {
     /// Returns whether this is a TCP address.
     #[must_use]
-    pub(crate) const fn is_tcp(&self) -> bool {
+    pub const fn is_tcp(&self) -> bool {
         matches!(self, Self::Tcp(_))
     }
 
     /// Returns whether both addresses are equal, given that `/var/run` is a symlink to `/run`.
     #[must_use]
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
+    pub fn is_same(&self, other: &Self) -> bool {
         let normalised = |address: &Self| address.to_string().replace("///var/run/", "///run/");
         normalised(self) == normalised(other)
     }
@@ -52,7 +55,7 @@ impl ProxyAddress {
     /// The proxy uses its default port, on loopback if `docker` is a loopback address and on all
     /// interfaces otherwise.
     #[must_use]
-    pub(crate) fn for_docker_host(docker: &str) -> Option<Self> {
+    pub fn for_docker_host(docker: &str) -> Option<Self> {
         let text = docker.strip_prefix("tcp://")?;
         let ip = match text.parse() {
             Ok(Self::Tcp(address)) if address.ip().is_loopback() => address.ip(),
@@ -64,7 +67,7 @@ impl ProxyAddress {
 
     /// Returns the address that a local client connects to, replacing a wildcard with loopback.
     #[must_use]
-    pub(crate) fn for_local_client(self) -> Self {
+    pub fn for_local_client(self) -> Self {
         match self {
             Self::Tcp(mut address) if address.ip().is_unspecified() => {
                 address.set_ip(match address.ip() {

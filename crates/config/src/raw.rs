@@ -18,7 +18,7 @@ pub struct RawSettings(BTreeMap<String, String>);
 impl RawSettings {
     /// Collects settings from environment variables and arguments. Arguments take precedence,
     /// except that lists are concatenated.
-    pub(crate) fn new(
+    pub fn new(
         variables: impl IntoIterator<Item = (String, String)>,
         arguments: &[String],
     ) -> Self {
@@ -46,7 +46,7 @@ impl RawSettings {
     /// Fills in unspecified settings from `previous`. A new password or password file replaces all
     /// of the previous password settings.
     #[must_use]
-    pub(crate) fn or(mut self, mut previous: Self) -> Self {
+    pub fn or(mut self, mut previous: Self) -> Self {
         if self.contains(PASSWORD) || self.contains(PASSWORD_FILE) {
             for name in [PASSWORD, PASSWORD_FILE, EXTRA_ARGS] {
                 previous.0.remove(name);
@@ -61,7 +61,7 @@ impl RawSettings {
 
     /// Returns the name of the setting whose default is to be restored. `text` is its variable, or
     /// a flag with or without the dashes.
-    pub(crate) fn parse_unset(text: &str) -> Result<&'static str, &'static str> {
+    pub fn parse_unset(text: &str) -> Result<&'static str, &'static str> {
         let names = [text.to_owned(), format!("--{text}"), format!("-{text}")];
         let Some(setting) = names.iter().find_map(|name| settings::by_name(name)) else {
             return Err("expected the flag or variable of a setting, like mtu or WEAVE_MTU");
@@ -78,18 +78,18 @@ impl RawSettings {
 
     /// Removes the settings with these names, so that they have their defaults.
     #[must_use]
-    pub(crate) fn without(mut self, names: &[&str]) -> Self {
+    pub fn without(mut self, names: &[&str]) -> Self {
         self.0.retain(|name, _| !names.contains(&name.as_str()));
         self
     }
 
     /// Returns whether the setting with this name (its variable, or else its flag) was given.
-    pub(crate) fn contains(&self, name: &str) -> bool {
+    pub fn contains(&self, name: &str) -> bool {
         self.0.contains_key(name)
     }
 
     /// Returns the flags that have no variable and whose values differ from those in `other`.
-    pub(crate) fn differing_flags(&self, other: &Self) -> BTreeSet<String> {
+    pub fn differing_flags(&self, other: &Self) -> BTreeSet<String> {
         let mut flags = BTreeSet::new();
         for name in self.0.keys().chain(other.0.keys()) {
             if name.starts_with('-') && self.0.get(name) != other.0.get(name) {
@@ -101,7 +101,7 @@ impl RawSettings {
 
     /// Replaces the password settings with a reference to `file`.
     #[must_use]
-    pub(crate) fn with_password_file(mut self, file: &str) -> Self {
+    pub fn with_password_file(mut self, file: &str) -> Self {
         for (name, value) in [(PASSWORD, ""), (PASSWORD_FILE, file)] {
             self.0.insert(name.to_owned(), value.to_owned());
         }
@@ -110,7 +110,7 @@ impl RawSettings {
 
     /// Gives each variable that is unset or empty its value in `defaults`.
     #[must_use]
-    pub(crate) fn with_defaults(mut self, defaults: &[(&str, &str)]) -> Self {
+    pub fn with_defaults(mut self, defaults: &[(&str, &str)]) -> Self {
         for (name, default) in defaults {
             let value = self.0.entry((*name).to_owned()).or_default();
             if value.is_empty() {
@@ -121,7 +121,7 @@ impl RawSettings {
     }
 
     /// Returns the daemon's environment. Settings that have only a flag are passed in `EXTRA_ARGS`.
-    pub(crate) fn variables(&self) -> BTreeMap<String, String> {
+    pub fn variables(&self) -> BTreeMap<String, String> {
         let mut variables = BTreeMap::new();
         let mut flags = Vec::new();
         for (name, value) in &self.0 {
@@ -140,7 +140,7 @@ impl RawSettings {
     }
 
     /// Parses these settings as the daemon will, and returns them with those that it will reject.
-    pub(crate) fn load(&self, paths: &Paths) -> (Settings, Vec<Rejected>) {
+    pub fn load(&self, paths: &Paths) -> (Settings, Vec<Rejected>) {
         let variables = self.variables().into_iter();
         let environment = variables.map(|(name, value)| (name.into(), value.into()));
         Settings::load(environment, &[], paths)
@@ -183,7 +183,7 @@ impl RawSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::PasswordState;
+    use crate::PasswordState;
 
     fn raw(variables: &[(&str, &str)], line: &str) -> RawSettings {
         let variables = variables

@@ -8,6 +8,8 @@ use std::time::Duration;
 use ipnet::{IpNet, Ipv4Net};
 use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
+use weave_common::port_range::PortRange;
+use weave_common::types::{DnsName, Secret};
 
 use super::values::{
     self, DnsMode, LegacySocket, Scope, Show, any, named, number, parsed, some, switch,
@@ -16,19 +18,17 @@ use super::{
     AllocationInit, ControlPort, DockerSocket, LogFilter, PasswordState, PeerAddress, ProxyAddress,
     Source,
 };
-use crate::common::port_range::PortRange;
-use crate::common::types::{DnsName, Secret};
 
 /// The defaults of `weave launch` and `weave daemon`. These settings are unset in a plugin that was
 /// installed with `docker plugin install`.
-pub(crate) const LAUNCH_DEFAULTS: [(&str, &str); 3] = [
+pub const LAUNCH_DEFAULTS: [(&str, &str); 3] = [
     ("WEAVE_DNS", "auto"),
     ("WEAVE_LEGACY_SOCKETS", "true"),
     ("WEAVE_DEFAULT_NETWORK", "true"),
 ];
 
 /// Settings that a running daemon can change. It also reads its password file again.
-pub(crate) const RELOADABLE: [&str; 6] = [
+pub const RELOADABLE: [&str; 6] = [
     "WEAVE_PEERS",
     "WEAVE_TRUSTED_SUBNETS",
     "WEAVE_PUBLISH_PORTS",
@@ -413,7 +413,7 @@ fn stem(name: &str) -> &str {
 
 /// A setting and its effective value, as shown by `weave status settings`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct EffectiveSetting {
     /// The name of the setting's variable or flag.
     pub setting: String,
@@ -427,7 +427,7 @@ pub struct EffectiveSetting {
 
 impl Settings {
     /// Returns every setting with its effective value and source. Passwords are redacted.
-    pub(crate) fn effective(&self) -> Vec<EffectiveSetting> {
+    pub fn effective(&self) -> Vec<EffectiveSetting> {
         SETTINGS
             .iter()
             .map(|setting| EffectiveSetting {
@@ -448,27 +448,27 @@ impl Settings {
     }
 
     /// Returns whether weaveDNS is enabled, which it is by default.
-    pub(crate) fn resolves_names(&self) -> bool {
+    pub fn resolves_names(&self) -> bool {
         self.dns != Some(DnsMode::Off) && !self.no_dns
     }
 
     /// Returns whether weaveDNS has its server, which takes a port of the host while it runs.
-    pub(crate) fn serves_names(&self) -> bool {
+    pub fn serves_names(&self) -> bool {
         self.dns.is_some() && self.resolves_names()
     }
 
     /// Returns whether that server runs only while a container needs it.
-    pub(crate) fn serves_names_on_demand(&self) -> bool {
+    pub fn serves_names_on_demand(&self) -> bool {
         self.dns == Some(DnsMode::Auto) && self.dns_listen_address.is_none()
     }
 
     /// Returns the subnet for networks that do not specify one.
-    pub(crate) fn default_subnet(&self) -> IpNet {
+    pub fn default_subnet(&self) -> IpNet {
         IpNet::V4(self.ipalloc_default_subnet.unwrap_or(self.ipalloc_range))
     }
 
     /// Returns the listen addresses of the Docker API proxy.
-    pub(crate) fn proxy_addresses(&self) -> Vec<ProxyAddress> {
+    pub fn proxy_addresses(&self) -> Vec<ProxyAddress> {
         if self.proxy_listen.is_empty() {
             vec![ProxyAddress::default()]
         } else {

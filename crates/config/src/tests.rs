@@ -414,7 +414,7 @@ fn manifest() -> String {
 
 #[test]
 fn the_plugin_manifest_matches_the_settings_table() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("config.json");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config.json");
     let Ok(text) = std::fs::read_to_string(&path) else {
         return;
     };
@@ -427,14 +427,14 @@ fn the_plugin_manifest_matches_the_settings_table() {
     }
     assert!(
         text == expected,
-        "config.json differs from src/config/settings.rs. To regenerate its variables, run: \
-         WRITE_MANIFEST=1 cargo test --lib manifest"
+        "config.json differs from crates/config/src/settings.rs. To regenerate its variables, run: \
+         WRITE_MANIFEST=1 cargo test -p weave-config manifest"
     );
 }
 
 #[test]
 fn the_documentation_matches_the_settings_table() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/settings.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/settings.md");
     let Ok(text) = std::fs::read_to_string(&path) else {
         return;
     };

@@ -37,7 +37,7 @@ pub struct TlsFiles {
 
 impl TlsFiles {
     /// Returns each file together with the flag that specifies it.
-    pub(crate) fn named(&self) -> impl Iterator<Item = (&'static str, &PathBuf)> {
+    pub fn named(&self) -> impl Iterator<Item = (&'static str, &PathBuf)> {
         let authority = self.authority.iter().map(|path| ("--tlscacert", path));
         let own = [("--tlscert", &self.certificate), ("--tlskey", &self.key)];
         authority.chain(own)
@@ -46,7 +46,7 @@ impl TlsFiles {
 
 impl Settings {
     /// Returns the source of the proxy's TLS configuration. Specifying any TLS file enables TLS.
-    pub(crate) fn proxy_tls(&self) -> TlsSource {
+    pub fn proxy_tls(&self) -> TlsSource {
         let names_file =
             self.tlscacert.is_some() || self.tlscert.is_some() || self.tlskey.is_some();
         if self.tls || self.tlsverify || names_file {
@@ -78,7 +78,7 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Paths;
+    use crate::Paths;
 
     fn source(line: &str) -> TlsSource {
         let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();

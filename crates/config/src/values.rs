@@ -12,18 +12,18 @@ use clap::ValueEnum;
 use ipnet::{IpNet, Ipv4Net};
 use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
+use weave_common::port_range::PortRange;
+use weave_common::types::{DnsName, ParseError, Secret};
 
 use super::ports::port_number;
 use super::{AllocationInit, ControlPort, DockerSocket, PeerAddress, ProxyAddress};
-use crate::common::port_range::PortRange;
-use crate::common::types::{DnsName, ParseError, Secret};
 
 /// Default IP allocation range.
 pub(super) const DEFAULT_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 32, 0, 0), 12);
 
 /// Default time that a peer must be unreachable before its IP ranges are reclaimed. One day exceeds
 /// the usual downtime for repairing a host.
-pub(crate) const TAKEOVER_AFTER: Duration = Duration::from_secs(24 * 3600);
+pub const TAKEOVER_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 /// Minimum takeover delay. A peer that is unreachable for less time may just be restarting.
 const MIN_TAKEOVER_AFTER: Duration = Duration::from_secs(10);
@@ -59,7 +59,7 @@ impl Show for DnsMode {
 
 /// The network scope that the driver reports to Docker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Scope {
     /// Global on a swarm node, local on a standalone host.
@@ -88,7 +88,7 @@ pub enum LegacySocket {
 
 impl LegacySocket {
     /// Returns the driver name, which is the socket's file name without `.sock`.
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Weave => "weave",
             Self::Weavemesh => "weavemesh",

@@ -2,17 +2,19 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::common::types::Mac;
-use crate::tunnel::packet::frame::{fold, sum};
+use weave_common::types::Mac;
+use weave_tunnel::packet::frame::{fold, sum};
 
 const BROADCAST: Mac = Mac::new([0xff; 6]);
 /// The all-nodes multicast group (RFC 4291, section 2.7.1).
-pub(crate) const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+pub const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ETHERTYPE_ARP: u16 = 0x0806;
-pub(crate) const ETHERTYPE_IPV4: u16 = 0x0800;
-pub(crate) const ETHERTYPE_IPV6: u16 = 0x86dd;
+/// The EtherType of IPv4 (RFC 894).
+pub const ETHERTYPE_IPV4: u16 = 0x0800;
+/// The EtherType of IPv6 (RFC 2464).
+pub const ETHERTYPE_IPV6: u16 = 0x86dd;
 /// IPv6 next header value for ICMPv6 (RFC 4443, section 1).
-pub(crate) const ICMPV6: u8 = 58;
+pub const ICMPV6: u8 = 58;
 
 /// Builds a frame that announces to the whole segment that `address` is at `mac`.
 pub(super) fn announcement(mac: Mac, address: IpAddr) -> Vec<u8> {
@@ -61,7 +63,7 @@ fn neighbour_advertisement(mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
 }
 
 /// Returns the MAC address of a group (RFC 1112, section 6.4, and RFC 2464, section 7).
-pub(crate) fn multicast_mac(group: IpAddr) -> Mac {
+pub fn multicast_mac(group: IpAddr) -> Mac {
     match group {
         IpAddr::V4(ip) => {
             let [_, a, b, c] = ip.octets();
@@ -75,12 +77,12 @@ pub(crate) fn multicast_mac(group: IpAddr) -> Mac {
 }
 
 /// Builds an Ethernet header.
-pub(crate) fn ethernet(to: Mac, from: Mac, ethertype: u16) -> Vec<u8> {
+pub fn ethernet(to: Mac, from: Mac, ethertype: u16) -> Vec<u8> {
     [&to.octets()[..], &from.octets(), &ethertype.to_be_bytes()].concat()
 }
 
 /// Computes the ICMPv6 checksum, including the pseudo-header (RFC 4443, section 2.3).
-pub(crate) fn icmpv6_checksum(from: Ipv6Addr, to: Ipv6Addr, body: &[u8]) -> u16 {
+pub fn icmpv6_checksum(from: Ipv6Addr, to: Ipv6Addr, body: &[u8]) -> u16 {
     let mut bytes = [from.octets(), to.octets()].concat();
     bytes.extend((body.len() as u32).to_be_bytes());
     bytes.extend([0, 0, 0, ICMPV6]);
@@ -89,7 +91,7 @@ pub(crate) fn icmpv6_checksum(from: Ipv6Addr, to: Ipv6Addr, body: &[u8]) -> u16 
 }
 
 /// Computes the Internet checksum (RFC 1071).
-pub(crate) fn checksum(bytes: &[u8]) -> u16 {
+pub fn checksum(bytes: &[u8]) -> u16 {
     !fold(sum(bytes))
 }
 

@@ -1,7 +1,8 @@
 //! Pins the format of VXLAN probes (`docs/development/protocol.md`).
 
+use weave_common::golden::{assert_bytes, assert_format};
+
 use super::probe_io::{Message, PROBE_VNI};
-use crate::common::golden::{assert_bytes, assert_format};
 
 #[test]
 fn vxlan_probe() {

@@ -4,16 +4,20 @@
 //! host's firewall does not apply. The sockets that carry frames between hosts stay in the host
 //! namespace. The container end of each veth pair is also created there, so that Docker can find
 //! it. The devices outlive the daemon, so VXLAN and host-local traffic continue across a restart.
+//!
+//! Start reading at the trait [`Datapath`], which [`HostDatapath`] implements with netlink.
 
-pub(crate) mod frames;
+pub mod frames;
+#[cfg(any(test, feature = "test-utils"))]
+pub mod fuzz;
 #[cfg(test)]
 mod golden;
 mod host;
 pub mod mtu;
-pub(crate) mod namespace_pin;
+pub mod namespace_pin;
 pub mod probe_io;
-#[cfg(test)]
-pub(crate) mod tests;
+#[cfg(any(test, feature = "test-utils"))]
+pub mod testing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,17 +25,16 @@ use std::net::IpAddr;
 
 pub use host::{DatapathConfig, HostDatapath, NAMESPACE, ProbeSockets, PruningLimits, probe_frame};
 use thiserror::Error;
-
-use crate::common::forwarding::Forwarding;
-use crate::common::types::{EndpointId, Mac, SegmentId, Vni};
-use crate::linux::interfaces::OWN_VETH;
+use weave_common::forwarding::Forwarding;
+use weave_common::types::{EndpointId, Mac, SegmentId, Vni};
+use weave_linux::interfaces::OWN_VETH;
 
 /// The start of a warning that containers cannot be connected, which makes `weave launch` fail.
-pub(crate) const WARNING_PREFIX: &str = "the datapath is unavailable: ";
+pub const WARNING_PREFIX: &str = "the datapath is unavailable: ";
 
 /// The MAC address of every gateway on its segment. It stays on its host, and the gateway installs
 /// its FDB entry, so the forwarding state neither replaces nor removes that.
-pub(crate) const GATEWAY_MAC: Mac = Mac::new([0x06, 0x75, 0, 0, 0, 1]);
+pub const GATEWAY_MAC: Mac = Mac::new([0x06, 0x75, 0, 0, 0, 1]);
 
 /// Desired configuration of a segment's devices on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -175,7 +178,7 @@ pub trait Datapath: Send + Sync + 'static {
 }
 
 /// Returns the name of the bridge for the segment with this tag.
-pub(crate) fn bridge_name(tag: u32) -> String {
+pub fn bridge_name(tag: u32) -> String {
     format!("br-{tag:08x}")
 }
 

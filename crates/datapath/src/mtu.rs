@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-use crate::tunnel::packet::wire::OVERHEAD;
+use weave_tunnel::packet::wire::OVERHEAD;
 
 /// VXLAN overhead in bytes, excluding the outer IP header: inner Ethernet, VXLAN and UDP headers
 /// (RFC 7348, section 5).
@@ -15,10 +15,10 @@ const VXLAN_OVERHEAD: u32 = 14 + 8 + 8;
 const TUNNEL_OVERHEAD: u32 = 14 + OVERHEAD as u32 + 8;
 
 /// Size of the largest underlay packet that the tunnel sends (an Ethernet jumbo frame), in bytes.
-const MAX_TUNNEL_PACKET: u32 = crate::tunnel::path::probe::MAX_PLPMTU as u32 + 8 + 20;
+const MAX_TUNNEL_PACKET: u32 = weave_tunnel::path::probe::MAX_PLPMTU as u32 + 8 + 20;
 
 /// Minimum IPv4 MTU (RFC 791, section 3.2). The kernel rejects smaller device MTUs.
-pub const MIN_IPV4: u16 = 68;
+pub(crate) const MIN_IPV4: u16 = 68;
 
 /// Minimum IPv6 MTU (RFC 8200, section 5).
 pub const MIN_IPV6: u16 = 1280;

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use weave_common::tick;
+use weave_common::warnings::{Warning, Warnings};
+
 use super::host::HostDatapath;
-use crate::common::tick;
-use crate::common::warnings::{Warning, Warnings};
 
 /// Interval between checks that the datapath's namespace is still mounted. The mount matters only
 /// after the daemon exits, and a graceful shutdown checks once more.
@@ -13,7 +14,7 @@ const NAMESPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps the datapath's network namespace mounted, so that it outlives the daemon. Cleanup scripts
 /// often delete every namespace that `ip netns` lists. Also restores the datapath's nftables table.
-pub(crate) async fn keep_namespace_pinned(datapath: Arc<HostDatapath>, warnings: Warnings) {
+pub async fn keep_namespace_pinned(datapath: Arc<HostDatapath>, warnings: Warnings) {
     if !datapath.is_available() {
         return;
     }

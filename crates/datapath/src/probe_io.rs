@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use crate::common::types::{PeerId, Vni};
+use weave_common::types::{PeerId, Vni};
 
 /// VNI reserved for probes. It is never assigned to a segment.
 pub const PROBE_VNI: Vni = Vni::LAST;
@@ -47,7 +47,7 @@ pub struct Message {
 
 impl Message {
     /// Encoded length in bytes.
-    pub const LEN: usize = 16;
+    pub(crate) const LEN: usize = 16;
 
     /// Encodes the message without padding.
     pub fn encode(&self) -> [u8; Self::LEN] {

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
+use weave_common::forwarding::Forwarding;
+use weave_common::types::SegmentId;
 
 use super::{
     Datapath, DatapathError, DesiredState, Inventory, Learned, PortSpec, SegmentSpec, port_name,
 };
-use crate::common::forwarding::Forwarding;
-use crate::common::types::SegmentId;
 
 /// Simulated device state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Devices {
+pub struct Devices {
     /// The segments, by tag.
     pub segments: BTreeMap<u32, SegmentSpec>,
     /// The forwarding table of each segment.
@@ -28,19 +28,19 @@ pub(crate) struct Devices {
 
 /// A datapath that only records the state applied to it.
 #[derive(Debug, Default)]
-pub(crate) struct MemoryDatapath {
+pub struct MemoryDatapath {
     devices: Mutex<Devices>,
     updates: Notify,
 }
 
 impl MemoryDatapath {
     /// Returns the devices, so that a test can inspect them or simulate an external change.
-    pub(crate) fn devices(&self) -> MutexGuard<'_, Devices> {
+    pub fn devices(&self) -> MutexGuard<'_, Devices> {
         self.devices.lock()
     }
 
     /// Simulates the bridges learning these addresses.
-    pub(crate) fn learn(&self, learned: Learned) {
+    pub fn learn(&self, learned: Learned) {
         self.devices().learned = Some(learned);
         self.updates.notify_one();
     }

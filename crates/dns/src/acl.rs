@@ -10,15 +10,15 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use weave_linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE, is_docker_bridge, is_exposed};
 
 use super::host::Interfaces;
 use super::local::LocalContainer;
 use super::sandbox::Sandbox;
-use crate::linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE, is_docker_bridge, is_exposed};
 
 /// Whether each of Docker's bridges and each interface of `weave expose` belongs to an internal
 /// network, by the name of the device.
-pub(crate) type Bridges = BTreeMap<String, bool>;
+pub type Bridges = BTreeMap<String, bool>;
 
 /// The kind of clients behind one of the host's interfaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,7 +169,7 @@ impl Acl {
     }
 }
 
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "test-utils"))]
 impl Source {
     /// The interface of [`Source::for_test`].
     pub(super) const TEST_INTERFACE: u32 = 1;

@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use crate::resolver::{self, MAX_SERVERS};
+use weave_resolver::MAX_SERVERS;
 
 /// The files in which local stub resolvers list the servers that they forward to:
 /// systemd-resolved.service(8) and NetworkManager.conf(5).
@@ -17,7 +17,7 @@ pub(super) const STUB_UPSTREAMS: [&str; 2] = [
 /// Returns the usable servers of the first `resolv.conf` in `files` that has any, excluding `own`.
 pub(super) fn servers(files: impl IntoIterator<Item = String>, own: Option<IpAddr>) -> Vec<IpAddr> {
     for file in files {
-        let mut servers: Vec<_> = resolver::name_servers(&file)
+        let mut servers: Vec<_> = weave_resolver::name_servers(&file)
             .map(|server| server.ip())
             .filter(|server| is_reachable_from_containers(*server) && Some(*server) != own)
             .collect();

@@ -1,10 +1,12 @@
-//! Fuzz targets for this module's parsers; see [`crate::fuzz`].
+//! Fuzz targets for this crate's parsers; see `tests/fuzz_corpus.rs`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
 use hickory_proto::op::Message;
+use weave_common::types::{PeerId, SegmentId};
+use weave_resolver::client::{self, Transport};
 
 use super::acl::{Behind, Source};
 use super::answer::intercepted::{self, Intercepted, Interception};
@@ -13,8 +15,6 @@ use super::local::LocalContainer;
 use super::record::{Binding, Registration};
 use super::sandbox::{Sandbox, SandboxNetwork};
 use super::table::Table;
-use crate::common::types::{PeerId, SegmentId};
-use crate::resolver::client::{self, Transport};
 
 const HOST: [u8; 4] = [172, 17, 0, 1];
 const CONTAINER: [u8; 4] = [172, 17, 0, 2];

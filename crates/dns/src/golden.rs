@@ -1,8 +1,9 @@
 //! Pins the format of the name record (`docs/development/protocol.md`).
 
+use weave_common::golden::assert_format;
+use weave_common::types::SegmentId;
+
 use super::record::{Binding, Registration};
-use crate::common::golden::assert_format;
-use crate::common::types::SegmentId;
 
 #[test]
 fn record() {

@@ -5,8 +5,7 @@ use std::io;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-
-use crate::linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE, addresses, names_by_index};
+use weave_linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE, addresses, names_by_index};
 
 /// The interfaces, host addresses and bridge subnets used to classify clients.
 #[derive(Debug, Default)]
@@ -45,7 +44,7 @@ pub(super) fn bridge_address() -> io::Result<Option<IpAddr>> {
 }
 
 /// Returns the reason that weaveDNS reports while no Docker bridge has an address.
-pub(crate) fn no_bridge_reason() -> String {
+pub fn no_bridge_reason() -> String {
     format!(
         "neither {} has an IPv4 address",
         DOCKER_BRIDGES.join(" nor ")

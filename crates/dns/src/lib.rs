@@ -6,13 +6,15 @@
 //! - Those that containers send to Docker's embedded DNS server are intercepted (`intercept/`).
 //! - The host, and containers that were started with `weave dns-args`, query the server
 //!   (`server/`). It forwards external names to the host's DNS servers.
+//!
+//! Start reading at [`Dns`], which holds the names, and then at `answer/`, which answers a query.
 
 mod acl;
 mod answer;
 mod counters;
 mod demand;
 mod fallback;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "test-utils"))]
 pub mod fuzz;
 #[cfg(test)]
 mod golden;
@@ -38,32 +40,31 @@ use rand::seq::SliceRandom;
 use thiserror::Error;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
-
 use tracing::{debug, info, warn};
+use weave_common::lookup::Ambiguous;
+use weave_common::quota::Quota;
+use weave_common::store::{Discard, Document, Saved, Store, StoreError};
+use weave_common::task::run_blocking;
+use weave_common::types::{DnsName, PeerId};
+use weave_mesh::{Kind, MeshEvents, Records};
+use weave_resolver::{DNS_PORT, Resolver};
+use weave_sandbox::Outcomes;
 
-pub(crate) use self::acl::Bridges;
+pub use self::acl::Bridges;
 use self::answer::Zone;
 use self::counters::Counters;
 use self::demand::{Demand, Holder};
-pub(crate) use self::host::no_bridge_reason;
-pub(crate) use self::intercept::Interceptor;
+pub use self::host::no_bridge_reason;
+pub use self::intercept::Interceptor;
 use self::local::{AddedName, Local};
 pub use self::local::{LocalChanges, LocalContainer};
-pub(crate) use self::outbound::{ContainerPolicy, OutboundPolicy};
+pub use self::outbound::{ContainerPolicy, OutboundPolicy};
 pub use self::record::Binding;
-pub(crate) use self::sandbox::{OtherNames, Sandbox, SandboxNetwork, Sandboxes};
+pub use self::sandbox::{OtherNames, Sandbox, SandboxNetwork, Sandboxes};
 use self::server::Server;
 pub use self::status::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry, DnsStatus};
 use self::table::{Table, tree_key};
 use self::upstream::Upstreams;
-use crate::common::lookup::Ambiguous;
-use crate::common::quota::Quota;
-use crate::common::store::{Discard, Document, Saved, Store, StoreError};
-use crate::common::task::run_blocking;
-use crate::common::types::{DnsName, PeerId};
-use crate::mesh::{Kind, MeshEvents, Records};
-use crate::resolver::{DNS_PORT, Resolver};
-use crate::sandbox::Outcomes;
 
 /// Interval at which the host's addresses and DNS servers are polled for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -75,7 +76,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const DOCUMENT: Document<Vec<AddedName>, Discard> = Document::new(NAMES_DOCUMENT);
 
 /// The name of the document that `weave dns-add` and `weave dns-remove` change.
-pub(crate) const NAMES_DOCUMENT: &str = "dns-names";
+pub const NAMES_DOCUMENT: &str = "dns-names";
 
 /// The last owner of the server's default address.
 const HOLDER: Document<Holder, Discard> = Document::new("dns-server");
@@ -97,13 +98,13 @@ const BATCH_SIZE: usize = 4;
 ///
 /// With Docker's default of `ndots:0`, a short name is first queried as is, and Docker's embedded
 /// DNS answers with only the containers on the same host.
-pub(crate) const SEARCH_FIRST: &str = "ndots:1";
+pub const SEARCH_FIRST: &str = "ndots:1";
 
 /// Returns the search domains for a container.
 ///
 /// If `hostname` is in a subdomain of `domain`, that subdomain comes first, so that short names
 /// resolve to the container's siblings.
-pub(crate) fn search_domains(hostname: Option<&str>, domain: &DnsName) -> Vec<String> {
+pub fn search_domains(hostname: Option<&str>, domain: &DnsName) -> Vec<String> {
     let mut domains = Vec::new();
     if let Some(parent) = hostname.and_then(parent_domain)
         && parent.is_within(domain)
@@ -154,8 +155,9 @@ impl DnsConfig {
     }
 
     /// Creates a test configuration with all host paths under `dir`.
-    #[cfg(test)]
-    pub(crate) fn for_test(dir: &std::path::Path) -> Self {
+    #[cfg(any(test, feature = "test-utils"))]
+    #[allow(clippy::unwrap_used, reason = "a panic fails the test")]
+    pub fn for_test(dir: &std::path::Path) -> Self {
         Self {
             id: PeerId::from_bytes([1; 16]),
             domain: "weave.local".parse().unwrap(),
@@ -163,7 +165,7 @@ impl DnsConfig {
             has_server: true,
             is_on_demand: false,
             listen: None,
-            resolver: Resolver::new(crate::config::Paths::below(dir)),
+            resolver: Resolver::new(weave_config::Paths::below(dir)),
         }
     }
 }
@@ -382,7 +384,7 @@ impl Dns {
     ///
     /// # Errors
     /// Returns why the server is not listening.
-    pub(crate) async fn request_server(&self) -> Result<(), ListenError> {
+    pub async fn request_server(&self) -> Result<(), ListenError> {
         let mut listening = self.shared.listening.subscribe();
         if self
             .change_demand(|demand| demand.handle_request(Instant::now()))
@@ -492,7 +494,7 @@ impl Dns {
 
     /// Replaces the interfaces that lead to containers. The server ignores queries from internal
     /// networks.
-    pub(crate) fn set_bridges(&self, bridges: Bridges) {
+    pub fn set_bridges(&self, bridges: Bridges) {
         *self.shared.bridges.lock() = bridges;
         self.refresh_interfaces();
     }
@@ -501,7 +503,7 @@ impl Dns {
     ///
     /// # Errors
     /// Fails if `name` is the domain itself, or if the result would be too long.
-    pub(crate) fn qualify(&self, name: &DnsName) -> Result<DnsName, DnsError> {
+    pub fn qualify(&self, name: &DnsName) -> Result<DnsName, DnsError> {
         self.shared.read(|zone| qualify(&zone.domain, name))
     }
 
@@ -511,22 +513,22 @@ impl Dns {
     }
 
     /// Removes names added with [`add`](Self::add). An omitted name or address list matches all.
-    pub(crate) fn remove(&self, request: NameRequest) -> Result<(), DnsError> {
+    pub fn remove(&self, request: NameRequest) -> Result<(), DnsError> {
         self.change_added(|local, domain| local.without_name(domain, request))
     }
 
     /// Returns the IDs of containers that have added names but are not running.
-    pub(crate) fn absent_containers(&self) -> BTreeSet<String> {
+    pub fn absent_containers(&self) -> BTreeSet<String> {
         self.shared.read(|zone| zone.local.absent_containers())
     }
 
     /// Removes the added names of a deleted container.
-    pub(crate) fn forget_container(&self, id: &str) -> Result<(), DnsError> {
+    pub fn forget_container(&self, id: &str) -> Result<(), DnsError> {
         self.change_added(|local, _| Ok(local.without_container(id)))
     }
 
     /// Sets the TTL of future answers, in seconds.
-    pub(crate) fn set_ttl(&self, ttl: u32) {
+    pub fn set_ttl(&self, ttl: u32) {
         self.shared.write(|zone| zone.ttl = ttl);
     }
 
@@ -564,7 +566,7 @@ impl Dns {
     }
 
     /// Returns all entries, sorted by their labels from right to left.
-    pub(crate) fn entries(&self) -> Vec<DnsEntry> {
+    pub fn entries(&self) -> Vec<DnsEntry> {
         let mut entries = Vec::new();
         for (owner, records, reachable) in self.shared.read(|zone| zone.table.records()) {
             for (_, value) in records.iter() {

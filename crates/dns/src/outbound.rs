@@ -6,17 +6,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use futures_util::future::BoxFuture;
-
-use crate::common::types::DnsName;
+use weave_common::types::DnsName;
 
 /// Finds the containers that have outbound policy.
-pub(crate) trait OutboundPolicy: Debug + Send + Sync {
+pub trait OutboundPolicy: Debug + Send + Sync {
     /// Returns the policy of the container whose network namespace is at `sandbox`, if it has one.
     fn container(&self, sandbox: &Path) -> Option<Box<dyn ContainerPolicy>>;
 }
 
 /// The outbound policy of one container. No method may block, because containers share a thread.
-pub(crate) trait ContainerPolicy: Send + Sync {
+pub trait ContainerPolicy: Send + Sync {
     /// Returns whether the container may look up the external `name`.
     fn allows_lookup(&self, name: &DnsName) -> bool;
 

@@ -4,9 +4,8 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-
-use crate::common::types::{DnsName, SegmentId};
-use crate::mesh::codec::{self, FormatError};
+use weave_common::types::{DnsName, SegmentId};
+use weave_mesh::codec::{self, FormatError};
 
 /// Format version of these records. Values with another version come from a newer daemon and are
 /// ignored.

@@ -4,40 +4,41 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::common::types::{DnsName, EndpointId, SegmentId};
+use weave_common::types::{DnsName, EndpointId, SegmentId};
 
 /// The sandboxes whose queries are intercepted, by the path of their network namespace.
-pub(crate) type Sandboxes = BTreeMap<PathBuf, Sandbox>;
+pub type Sandboxes = BTreeMap<PathBuf, Sandbox>;
 
 /// A network namespace, with the networks on which weaveDNS resolves names for it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Sandbox {
+pub struct Sandbox {
     /// The container's ID, once Docker has reported it. Its entry point runs before that.
-    pub(crate) container: Option<String>,
+    pub container: Option<String>,
     /// Whether Docker has reported the container's links and the names of its networks.
-    pub(crate) is_inspected: bool,
+    pub is_inspected: bool,
     /// The networks, in the order in which Docker would search them. Only a container with outbound
     /// policy can have none.
-    pub(crate) networks: Vec<SandboxNetwork>,
+    pub networks: Vec<SandboxNetwork>,
     /// The names that Docker may resolve on the container's other networks.
-    pub(crate) other_names: OtherNames,
+    pub other_names: OtherNames,
 }
 
 /// One of the networks of a [`Sandbox`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct SandboxNetwork {
+pub struct SandboxNetwork {
     /// The container's endpoint on the network.
-    pub(crate) endpoint: EndpointId,
-    pub(crate) segment: SegmentId,
+    pub endpoint: EndpointId,
+    /// The segment that the network belongs to.
+    pub segment: SegmentId,
     /// The network's name in Docker. The networks of `weave attach` have none.
-    pub(crate) name: Option<String>,
+    pub name: Option<String>,
     /// The targets of `--link`, by alias.
-    pub(crate) links: BTreeMap<String, String>,
+    pub links: BTreeMap<String, String>,
 }
 
 /// The names on networks that are left to Docker.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) enum OtherNames {
+pub enum OtherNames {
     /// Any name may exist there. Only Docker knows the names on a swarm network, for example.
     #[default]
     Unknown,
@@ -77,7 +78,7 @@ impl Sandbox {
 
 impl OtherNames {
     /// Returns whether `name` may be among the names, in any case.
-    pub(crate) fn may_contain(&self, name: &str) -> bool {
+    pub fn may_contain(&self, name: &str) -> bool {
         let Self::Within(sets) = self else {
             return true;
         };

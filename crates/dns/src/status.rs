@@ -5,14 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use weave_common::types::{DnsName, PeerId, SegmentId};
 
 use super::answer::QueryOutcome;
 use super::record::Registration;
-use crate::common::types::{DnsName, PeerId, SegmentId};
 
 /// The status of weaveDNS.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DnsStatus {
     /// The domain that weaveDNS is authoritative for.
     pub domain: DnsName,
@@ -20,8 +20,11 @@ pub struct DnsStatus {
     #[serde(rename = "ttl_seconds")]
     pub ttl: u32,
     /// The listen address, or the reason why the server is not listening.
-    #[serde(flatten, with = "crate::common::json::listening")]
-    #[cfg_attr(test, schemars(with = "crate::common::json::listening::Fields"))]
+    #[serde(flatten, with = "weave_common::json::listening")]
+    #[cfg_attr(
+        feature = "schema",
+        schemars(with = "weave_common::json::listening::Fields")
+    )]
     pub listening: Result<SocketAddr, String>,
     /// Whether it is a problem if the server is not listening: its address was set explicitly, or a
     /// running container was started with it.
@@ -52,7 +55,7 @@ pub struct DnsStatus {
 
 impl DnsStatus {
     /// Error in `listening` until the server has first tried to bind its address.
-    pub(crate) const STARTING: &str = "not started";
+    pub const STARTING: &str = "not started";
 }
 
 /// Labels for query outcomes, in the order of [`QueryOutcome`].
@@ -68,7 +71,7 @@ pub(super) const OUTCOMES: [&str; QueryOutcome::Failed as usize + 1] = [
 
 /// Query counters since startup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DnsCounters {
     /// Number of queries by type (`A`, `AAAA`, `PTR` or `other`) and outcome.
     pub by_type: BTreeMap<String, BTreeMap<String, u64>>,
@@ -82,25 +85,25 @@ pub struct DnsCounters {
 
 /// A histogram of answer times.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AnswerTimes {
     /// Cumulative buckets, in ascending order.
     pub buckets: Vec<AnswerTimeBucket>,
     /// The number of answers.
     pub count: u64,
     /// The sum of all answer times.
-    #[serde(rename = "sum_seconds", with = "crate::common::json::seconds")]
-    #[cfg_attr(test, schemars(with = "f64"))]
+    #[serde(rename = "sum_seconds", with = "weave_common::json::seconds")]
+    #[cfg_attr(feature = "schema", schemars(with = "f64"))]
     pub sum: Duration,
 }
 
 /// A bucket of the histogram of answer times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AnswerTimeBucket {
     /// The upper bound.
-    #[serde(rename = "up_to_seconds", with = "crate::common::json::seconds")]
-    #[cfg_attr(test, schemars(with = "f64"))]
+    #[serde(rename = "up_to_seconds", with = "weave_common::json::seconds")]
+    #[cfg_attr(feature = "schema", schemars(with = "f64"))]
     pub bound: Duration,
     /// The number of answers that took at most this long.
     pub count: u64,
@@ -120,7 +123,7 @@ impl AnswerTimes {
 
 impl DnsCounters {
     /// Returns the number of queries per outcome, summed over all types.
-    pub(crate) fn total(&self) -> [(&'static str, u64); OUTCOMES.len()] {
+    pub fn total(&self) -> [(&'static str, u64); OUTCOMES.len()] {
         OUTCOMES.map(|outcome| {
             let counts = self
                 .by_type
@@ -133,7 +136,7 @@ impl DnsCounters {
 
 /// A name with one of its addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DnsEntry {
     /// The name.
     pub name: DnsName,

@@ -6,11 +6,11 @@ use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::timeout;
+use weave_resolver::client::{MAX_MESSAGE_LEN, read_message, write_message};
 
 use super::answer::MAX_QUERY_SIZE;
 use super::server::MAX_CONNECTIONS_PER_CLIENT;
 use super::*;
-use crate::resolver::client::{MAX_MESSAGE_LEN, read_message, write_message};
 
 /// Generous, to tolerate a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(20);

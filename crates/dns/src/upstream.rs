@@ -13,10 +13,9 @@ use thiserror::Error;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 use tracing::debug;
-
-use crate::resolver::client::{self, Transport};
-use crate::resolver::message::question_of;
-use crate::resolver::{self, MAX_SERVERS};
+use weave_resolver::MAX_SERVERS;
+use weave_resolver::client::{self, Transport};
+use weave_resolver::message::question_of;
 
 /// Per-server timeout for each round of attempts. Clients retry after five seconds.
 const ATTEMPT_TIMEOUTS: [Duration; 2] = [Duration::from_millis(1500); 2];
@@ -159,7 +158,7 @@ async fn acquire_permit(permits: &Semaphore) -> Result<SemaphorePermit<'_>, Upst
 
 /// Returns the servers listed in `resolv_conf`, excluding this server's address `own`.
 pub(super) fn servers(resolv_conf: &str, own: Option<SocketAddr>) -> Vec<SocketAddr> {
-    resolver::name_servers(resolv_conf)
+    weave_resolver::name_servers(resolv_conf)
         .filter(|server| Some(*server) != own)
         .take(MAX_SERVERS)
         .collect()
@@ -169,9 +168,9 @@ pub(super) fn servers(resolv_conf: &str, own: Option<SocketAddr>) -> Vec<SocketA
 mod tests {
     use tokio::net::UdpSocket;
     use tokio::time::Instant;
+    use weave_resolver::message::HEADER;
 
     use super::*;
-    use crate::resolver::message::HEADER;
 
     /// Builds an A query for `a.` with the message ID `number`.
     fn query(number: u8) -> Vec<u8> {

@@ -8,10 +8,10 @@ use sha2::{Digest, Sha256};
 use super::engine::{Info, parse_version};
 
 /// The name of Docker's built-in IPAM driver.
-pub(crate) const BUILTIN_IPAM_DRIVER: &str = "default";
+pub const BUILTIN_IPAM_DRIVER: &str = "default";
 
 /// First Docker version that supports unspecified subnets such as `0.0.0.0/24` (moby#50114).
-pub(crate) const UNSPECIFIED_SUBNET_SINCE: (u16, u16) = (29, 0);
+pub const UNSPECIFIED_SUBNET_SINCE: (u16, u16) = (29, 0);
 
 /// The ranges and subnet sizes that apply without `default-address-pools` (moby,
 /// `daemon/libnetwork/ipamutils`, `localScopeDefaultNetworks`).
@@ -24,7 +24,7 @@ const BUILTIN_POOLS: [(Ipv4Net, u8); 5] = [
 ];
 
 /// Returns whether the Engine could have chosen `subnet` by itself.
-pub(crate) fn could_choose(info: &Info, subnet: &IpNet) -> bool {
+pub fn could_choose(info: &Info, subnet: &IpNet) -> bool {
     // Each pool is a range, and the prefix length of the subnets that it is divided into.
     let mut pools = vec![(unique_local_range(&info.id), 64)];
     for pool in &info.default_address_pools {

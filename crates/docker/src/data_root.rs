@@ -3,10 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-
-use crate::common::store::{Discard, Document, Store, StoreError};
-use crate::config::Paths;
-use crate::linux::dockerd_mounts;
+use weave_common::store::{Discard, Document, Store, StoreError};
+use weave_config::Paths;
+use weave_linux::dockerd_mounts;
 
 /// The data root, which the Engine reports again once it is up.
 const DOCUMENT: Document<DataRoot, Discard> = Document::new("docker-data-root");
@@ -17,19 +16,19 @@ const OPEN_FILE: &str = "volumes/metadata.db";
 
 /// The data root that the Engine last reported. The default is Docker's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DataRoot {
+pub struct DataRoot {
     /// The path in dockerd's mount namespace.
     pub data_root: PathBuf,
 }
 
 impl DataRoot {
     /// Returns the stored data root, or `None` if the Engine has never reported one.
-    pub(crate) fn load(store: &Store) -> Option<Self> {
+    pub fn load(store: &Store) -> Option<Self> {
         DOCUMENT.load_if_present(store)
     }
 
     /// Returns the data root of the running dockerd, which may have moved since it was stored.
-    pub(crate) fn in_use(paths: &Paths) -> Option<Self> {
+    pub fn in_use(paths: &Paths) -> Option<Self> {
         if !may_be_running(paths) {
             return None;
         }
@@ -42,12 +41,12 @@ impl DataRoot {
     ///
     /// # Errors
     /// Fails if the document cannot be written.
-    pub(crate) fn save(&self, store: &Store) -> Result<(), StoreError> {
+    pub fn save(&self, store: &Store) -> Result<(), StoreError> {
         DOCUMENT.save(store, self)
     }
 
     /// Returns a path to the data root that this process can open.
-    pub(crate) fn resolve(&self, paths: &Paths) -> PathBuf {
+    pub fn resolve(&self, paths: &Paths) -> PathBuf {
         let data_root = paths.resolve(&self.data_root);
 
         if !may_be_running(paths) {

@@ -6,6 +6,7 @@ use serde::{Deserialize, Deserializer};
 ///
 /// A field that is missing or `null` gets its default value, because the Engine encodes empty lists
 /// in both ways.
+#[macro_export]
 macro_rules! read_from_docker {
     ($($(#[$struct_attr:meta])* $vis:vis struct $name:ident {
         $($(#[$field_attr:meta])* pub $field:ident: $type:ty,)*
@@ -15,16 +16,16 @@ macro_rules! read_from_docker {
         #[serde(default, rename_all = "PascalCase")]
         $vis struct $name {$(
             $(#[$field_attr])*
-            #[serde(deserialize_with = "crate::docker::json::or_default")]
+            #[serde(deserialize_with = "weave_docker::json::or_default")]
             pub $field: $type,
         )*}
     )*};
 }
 
-pub(crate) use read_from_docker;
+pub use read_from_docker;
 
 /// Deserialises `null` as the default value.
-pub(crate) fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+pub fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de> + Default,

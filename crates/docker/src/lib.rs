@@ -1,12 +1,20 @@
 //! The Docker Engine API client ([`engine`]), and a cache of the Engine's state that follows its
 //! event stream ([`mirror`]).
+//!
+//! This crate knows none of our features. Start reading at [`engine::Engine`] for a request, or at
+//! [`mirror::Mirror`] for the cache.
 
-pub(crate) mod address_pools;
+// Serde takes paths as strings, so `read_from_docker!` cannot use `$crate`.
+extern crate self as weave_docker;
 
-pub(crate) mod data_root;
-pub(crate) mod engine;
+pub mod address_pools;
 
-pub(crate) mod json;
+pub mod data_root;
+pub mod engine;
 
-pub(crate) mod mirror;
-pub(crate) mod runtime;
+pub mod json;
+
+pub mod mirror;
+pub mod runtime;
+#[cfg(any(test, feature = "test-utils"))]
+pub mod testing;

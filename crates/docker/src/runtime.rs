@@ -5,14 +5,14 @@ use std::fs;
 /// Whether a container runs under gVisor, which reads the sandbox's interfaces once, at startup.
 ///
 /// `runtime` is the name of its OCI runtime, and `pid` the host PID of its first process.
-pub(crate) fn is_gvisor(runtime: &str, pid: u32) -> bool {
+pub fn is_gvisor(runtime: &str, pid: u32) -> bool {
     // The runtime can be registered under any name, but Docker reports gVisor's sandbox process as
     // the container's first process.
     runtime.contains("runsc") || arguments(pid).starts_with(b"runsc-sandbox\0")
 }
 
 /// Whether a container's sockets belong to another network stack than that of its sandbox.
-pub(crate) fn has_own_network_stack(runtime: &str, pid: u32) -> bool {
+pub fn has_own_network_stack(runtime: &str, pid: u32) -> bool {
     // This spares most containers a look at their process.
     if runtime == "runc" {
         return false;

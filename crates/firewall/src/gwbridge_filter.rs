@@ -18,14 +18,15 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::slice;
 
-use super::spoofing::{self, Claim, owners_set};
-use super::tables::{GWBRIDGE_TABLE, Rules};
-use crate::linux::ip_version::IpVersion::{self, V4, V6};
-use crate::linux::ip_version::NEIGHBOUR_ADVERTISEMENT;
-use crate::linux::nftables::{
+use weave_linux::ip_version::IpVersion::{self, V4, V6};
+use weave_linux::ip_version::NEIGHBOUR_ADVERTISEMENT;
+use weave_linux::nftables::{
     Batch, ChainKind, ConntrackStatus, Element, Family, Field, Hook, Key, KeyType,
     PRIORITY_BRIDGE_FILTER, PRIORITY_FILTER, PRIORITY_RAW, Rule,
 };
+
+use super::spoofing::{self, Claim, owners_set};
+use super::tables::{GWBRIDGE_TABLE, Rules};
 
 const PREROUTING_CHAIN: &str = "prerouting";
 const FORWARD_CHAIN: &str = "forward";

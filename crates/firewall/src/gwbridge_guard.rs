@@ -13,16 +13,16 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::watch;
+use weave_common::types::Mac;
+use weave_linux::fdb::{FdbChange, FdbEntry, FdbWriter, OnMove};
+use weave_linux::interfaces::GWBRIDGE;
+use weave_linux::link::Link;
+use weave_linux::netlink::{Netlink, NetlinkError};
+use weave_linux::netns::NetNs;
+use weave_linux::nftables::NftError;
 
 use super::gwbridge_filter::Layout;
 use super::tables::{self, GWBRIDGE_TABLE, Rules};
-use crate::common::types::Mac;
-use crate::linux::fdb::{FdbChange, FdbEntry, FdbWriter, OnMove};
-use crate::linux::interfaces::GWBRIDGE;
-use crate::linux::link::Link;
-use crate::linux::netlink::{Netlink, NetlinkError};
-use crate::linux::netns::NetNs;
-use crate::linux::nftables::NftError;
 
 /// The reason why the bridge is not guarded.
 #[derive(Debug, Error)]
@@ -240,11 +240,11 @@ mod tests {
     use std::net::UdpSocket;
     use std::time::Duration;
 
+    use weave_linux::packet::PacketSocket;
+    use weave_linux::testing::{in_namespace, nft, reload_ruleset, sh};
+
     use super::*;
-    use crate::firewall::tables::tests::{restored, serialise_tests};
-    use crate::linux::netns::tests::{in_namespace, sh};
-    use crate::linux::nftables::tests::{nft, reload_ruleset};
-    use crate::linux::packet::PacketSocket;
+    use crate::tables::testing::{restored, serialise_tests};
 
     /// The networks of `docker_gwbridge` and `docker0`.
     const INNER: u8 = 18;

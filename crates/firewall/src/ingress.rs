@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 use std::slice;
 
-use crate::linux::interfaces::{
+use weave_linux::interfaces::{
     DOCKER_BRIDGES, EXPOSED_INTERFACE, HAIRPIN_BRIDGE, UPLINK_BRIDGE, USER_BRIDGE,
     is_docker_bridge, is_exposed,
 };
-use crate::linux::nftables::{Element, Field, Rule};
+use weave_linux::nftables::{Element, Field, Rule};
 
 /// The interfaces that are known to lead to containers.
 const CONTAINERS_SET: &str = "to-containers";

@@ -8,6 +8,8 @@
 //! - [`gwbridge_guard`] shields protected containers on `docker_gwbridge`, with the rules in
 //!   `gwbridge_filter`.
 //! - [`reconciler`] reapplies the rules when interfaces change or another program changes them.
+//!
+//! Start reading at [`tables`], which the filters build on.
 
 mod gwbridge_filter;
 pub mod gwbridge_guard;
@@ -15,6 +17,6 @@ pub mod ingress;
 pub mod port_filter;
 pub mod reconciler;
 pub mod source_filter;
-pub(crate) mod spoofing;
+pub mod spoofing;
 pub mod tables;
 pub mod vxlan_filter;

@@ -12,14 +12,15 @@
 use std::collections::BTreeSet;
 use std::slice;
 
-use super::ingress::is_own;
-use super::tables::{self, PORTS, Rules};
-use crate::linux::interfaces::{OWN_VETH, is_docker_bridge};
-use crate::linux::ip_version::IpVersion;
-use crate::linux::nftables::packet::{TCP, UDP};
-use crate::linux::nftables::{
+use weave_linux::interfaces::{OWN_VETH, is_docker_bridge};
+use weave_linux::ip_version::IpVersion;
+use weave_linux::nftables::packet::{TCP, UDP};
+use weave_linux::nftables::{
     ChainKind, Element, Family, Field, Hook, KeyType, NftError, PRIORITY_FILTER, PRIORITY_RAW, Rule,
 };
+
+use super::ingress::is_own;
+use super::tables::{self, PORTS, Rules};
 
 /// Set in the `inet` table: interfaces that receive only container traffic.
 const CONTAINERS_SET: &str = "containers";
@@ -53,7 +54,7 @@ pub struct MeshPorts {
 ///
 /// # Errors
 /// Fails if the kernel rejects the rules. The previous rules then remain in effect.
-pub fn close(
+pub(crate) fn close(
     ports: MeshPorts,
     interfaces: &BTreeSet<String>,
     by_port: bool,
@@ -215,15 +216,15 @@ mod tests {
     use std::process::{Command, Stdio};
     use std::time::Duration;
 
+    use weave_linux::interfaces::EXPOSED_INTERFACE;
+    use weave_linux::netlink::Netlink;
+    use weave_linux::netns::NetNs;
+    use weave_linux::packet::PacketSocket;
+    use weave_linux::testing::{eventually, in_namespace, reload_ruleset, sh};
+    use weave_linux::{interfaces, sysctl};
+
     use super::*;
-    use crate::firewall::tables::tests::{restored, serialise_tests};
-    use crate::linux::interfaces::EXPOSED_INTERFACE;
-    use crate::linux::netlink::Netlink;
-    use crate::linux::netns::NetNs;
-    use crate::linux::netns::tests::{eventually, in_namespace, sh};
-    use crate::linux::nftables::tests::reload_ruleset;
-    use crate::linux::packet::PacketSocket;
-    use crate::linux::{interfaces, sysctl};
+    use crate::tables::testing::{restored, serialise_tests};
 
     const MESH: MeshPorts = MeshPorts {
         control: 6783,

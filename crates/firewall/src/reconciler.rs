@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tracing::debug;
+use weave_common::task::blocking;
+use weave_common::warnings::{Warning, Warnings};
+use weave_config::Settings;
+use weave_linux::interfaces;
+use weave_linux::nftables::NftError;
+use weave_linux::notifications::{self, KernelNotifications};
 
 use super::port_filter::{self, MeshPorts};
 use super::tables;
-use crate::common::task::blocking;
-use crate::common::warnings::{Warning, Warnings};
-use crate::config::Settings;
-use crate::linux::interfaces;
-use crate::linux::nftables::NftError;
-use crate::linux::notifications::{self, KernelNotifications};
 
 /// Debounce delay for interface and firewall notifications, which arrive in bursts.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);

@@ -11,12 +11,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weave_linux::interfaces::{InterfaceAddress, UPLINK_BRIDGE};
+use weave_linux::ip_version::{IpVersion, LINK_LOCAL};
+use weave_linux::nftables::{ChainKind, Element, Field, Hook, NftError, PRIORITY_RAW, Rule};
 
 use super::ingress;
 use super::tables::{self, Rules, SOURCES};
-use crate::linux::interfaces::{InterfaceAddress, UPLINK_BRIDGE};
-use crate::linux::ip_version::{IpVersion, LINK_LOCAL};
-use crate::linux::nftables::{ChainKind, Element, Field, Hook, NftError, PRIORITY_RAW, Rule};
 
 const HOSTS_SET: &str = "hosts";
 const PREROUTING_CHAIN: &str = "prerouting";
@@ -50,7 +50,7 @@ impl Protected {
     ///
     /// # Errors
     /// Fails if the kernel rejects the rules. The previous rules then remain in effect until
-    /// [`tables::restore`] succeeds.
+    /// `tables::restore` succeeds.
     pub fn apply(&self) -> Result<(), NftError> {
         let mut rules = Rules::new(SOURCES);
         for version in IpVersion::BOTH {

@@ -6,22 +6,25 @@
 
 use std::net::IpAddr;
 
-use crate::linux::ip_version::IpVersion::{self, V4, V6};
-use crate::linux::nftables::{Element, Field, KeyType, Rule, octets};
+use weave_linux::ip_version::IpVersion::{self, V4, V6};
+use weave_linux::nftables::{Element, Field, KeyType, Rule, octets};
 
 /// The target of a neighbour solicitation or advertisement (RFC 4861, sections 4.3 and 4.4).
-pub(crate) const NEIGHBOUR_TARGET: Field = Field::transport(8, KeyType::Ipv6);
+pub const NEIGHBOUR_TARGET: Field = Field::transport(8, KeyType::Ipv6);
 
 /// A kind of frame, and the field in which it names the address of its sender.
 #[derive(Debug)]
-pub(crate) struct Claim {
+pub struct Claim {
+    /// A rule that matches this kind of frame.
     pub frames: Rule,
+    /// The field that holds the claimed address.
     pub address: Field,
+    /// The IP version of that address.
     pub version: IpVersion,
 }
 
 /// Returns the claims in the headers of IP packets and in ARP.
-pub(crate) fn claims() -> [Claim; 3] {
+pub fn claims() -> [Claim; 3] {
     let claim = |frames, address, version| Claim {
         frames,
         address,
@@ -38,7 +41,7 @@ pub(crate) fn claims() -> [Claim; 3] {
 /// `target`.
 ///
 /// A frame can refer to memory that its sender still writes to, so these must precede the checks.
-pub(crate) fn copy_addresses(target: &Field) -> [Rule; 4] {
+pub fn copy_addresses(target: &Field) -> [Rule; 4] {
     [
         V4.packets().store_back(&V4.destination()),
         Rule::arp().store_back(&Field::ARP_TARGET_ADDRESS),
@@ -48,7 +51,7 @@ pub(crate) fn copy_addresses(target: &Field) -> [Rule; 4] {
 }
 
 /// Returns the name of the set that pairs each port with its addresses.
-pub(crate) fn owners_set(version: IpVersion) -> &'static str {
+pub fn owners_set(version: IpVersion) -> &'static str {
     match version {
         V4 => "owners4",
         V6 => "owners6",
@@ -56,12 +59,12 @@ pub(crate) fn owners_set(version: IpVersion) -> &'static str {
 }
 
 /// Returns the type of that set's keys.
-pub(crate) fn owner_type(version: IpVersion) -> KeyType {
+pub fn owner_type(version: IpVersion) -> KeyType {
     KeyType::concat([KeyType::Interface, version.key_type()])
 }
 
 /// Returns the element of that set which lets `port` use `address`.
-pub(crate) fn owner(port: &str, address: IpAddr) -> Element {
+pub fn owner(port: &str, address: IpAddr) -> Element {
     let mut element = Element::interface(port);
     element.key.extend(octets(address));
     element

@@ -1,7 +1,7 @@
 //! Installs and maintains the daemon's own nftables tables in the host namespace.
 //!
 //! Other programs can change the tables, and the kernel may reject them temporarily. This module
-//! therefore keeps the desired contents of each table, and [`restore`] reinstalls any that differ.
+//! therefore keeps the desired contents of each table, and `restore` reinstalls any that differ.
 //! Sets are updated element by element, which preserves the table's counters.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tracing::debug;
+use weave_linux::nftables::table::Table;
+use weave_linux::nftables::{Batch, Element, Family, Key, KeyType, NftError};
 
 use super::ingress::Ingress;
-use crate::linux::nftables::table::Table;
-use crate::linux::nftables::{Batch, Element, Family, Key, KeyType, NftError};
 
 /// Table that blocks container access to the mesh ports.
 pub(super) const PORTS: &str = "weave-ports";
@@ -102,7 +102,7 @@ impl Rules {
     }
 
     /// Returns a batch that creates the table with all of its elements.
-    pub(crate) fn contents(&self) -> Batch {
+    pub fn contents(&self) -> Batch {
         let mut batch = self.batch.clone();
         self.diff_sets(&mut batch, &Sets::new());
         batch
@@ -123,7 +123,7 @@ impl Rules {
 ///
 /// # Errors
 /// Fails if the kernel rejects the rules. The previous rules then remain in effect until
-/// [`restore`] succeeds.
+/// `restore` succeeds.
 pub fn set(rules: Rules) -> Result<(), NftError> {
     let mut tables = tables();
     let table = tables.entry(rules.table).or_insert_with(|| HostTable {
@@ -139,7 +139,7 @@ pub fn ingress() -> Ingress {
 }
 
 /// Changes the recorded list of the host's interfaces, and updates the tables that depend on it. If
-/// the kernel rejects one, [`restore`] retries.
+/// the kernel rejects one, `restore` retries.
 pub fn update_ingress(change: impl FnOnce(&mut Ingress)) {
     let mut tables = tables();
     let before = ingress().sets();
@@ -182,7 +182,7 @@ impl HostTable {
 ///
 /// # Errors
 /// Fails if the kernel rejects any table. The others are still restored.
-pub fn restore() -> Result<(), NftError> {
+pub(crate) fn restore() -> Result<(), NftError> {
     let mut result = Ok(());
     for table in tables().values_mut() {
         if !table.owner.verify() {
@@ -192,8 +192,8 @@ pub fn restore() -> Result<(), NftError> {
     result
 }
 
-/// Waits until the kernel rejects a call to [`set`]. The caller should then retry with [`restore`].
-pub async fn rejected() {
+/// Waits until the kernel rejects a call to [`set`]. The caller should then retry with `restore`.
+pub(crate) async fn rejected() {
     REJECTED.notified().await;
 }
 
@@ -225,15 +225,15 @@ fn tables() -> MutexGuard<'static, BTreeMap<&'static str, HostTable>> {
     TABLES.lock()
 }
 
-#[cfg(test)]
-pub(crate) mod tests {
+/// Helpers for tests that install tables.
+#[cfg(any(test, feature = "test-utils"))]
+#[allow(clippy::unwrap_used, reason = "a panic fails the test")]
+pub mod testing {
     use super::*;
-    use crate::linux::netns::NetNs;
-    use crate::linux::nftables::tests::nft;
 
     /// Serialises tests that install rules, and resets the desired state for each. The tests use
     /// separate namespaces but share the process-wide `TABLES`.
-    pub(crate) fn serialise_tests() -> MutexGuard<'static, ()> {
+    pub fn serialise_tests() -> MutexGuard<'static, ()> {
         static RUNNING: Mutex<()> = Mutex::new(());
         let running = RUNNING.lock();
         forget();
@@ -246,7 +246,7 @@ pub(crate) mod tests {
     }
 
     /// Restores all tables, and returns the names of those that needed it.
-    pub(crate) fn restored() -> Vec<&'static str> {
+    pub fn restored() -> Vec<&'static str> {
         let mut changed = Vec::new();
         for (name, table) in tables().iter_mut() {
             if !table.owner.verify() {
@@ -256,6 +256,15 @@ pub(crate) mod tests {
         restore().unwrap();
         changed
     }
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_linux::netns::NetNs;
+    use weave_linux::testing::nft;
+
+    use super::testing::*;
+    use super::*;
 
     #[test]
     #[ignore = "needs root"]

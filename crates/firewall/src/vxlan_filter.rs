@@ -19,14 +19,15 @@ use std::net::IpAddr;
 use std::slice;
 use std::time::Duration;
 
-use super::ingress;
-use super::tables::{self, Rules, VXLAN};
-use crate::datapath::probe_io::PROBE_VNI;
-use crate::linux::ip_version::IpVersion;
-use crate::linux::nftables::packet::UDP;
-use crate::linux::nftables::{
+use weave_datapath::probe_io::PROBE_VNI;
+use weave_linux::ip_version::IpVersion;
+use weave_linux::nftables::packet::UDP;
+use weave_linux::nftables::{
     Batch, ChainKind, Element, Field, Hook, KeyType, NftError, PRIORITY_FILTER, Rule, address, keys,
 };
+
+use super::ingress;
+use super::tables::{self, Rules, VXLAN};
 
 const PEERS_SET: &str = "peers";
 const INPUT_CHAIN: &str = "input";
@@ -88,7 +89,7 @@ pub fn resume(
 ///
 /// # Errors
 /// Fails if the kernel rejects the rules. The previous rules then remain in effect until
-/// [`tables::restore`] succeeds.
+/// `tables::restore` succeeds.
 pub fn allow(port: u16, addresses: &BTreeSet<IpAddr>) -> Result<(), NftError> {
     let mut rules = Rules::new(VXLAN);
     for version in IpVersion::BOTH {
@@ -265,14 +266,13 @@ mod tests {
     use std::time::Duration;
 
     use nix::unistd::{Uid, setfsuid};
+    use weave_linux::netlink::Netlink;
+    use weave_linux::netns::NetNs;
+    use weave_linux::packet::PacketSocket;
+    use weave_linux::testing::{in_namespace, nft, reload_ruleset, sh};
 
     use super::*;
-    use crate::firewall::tables::tests::{restored, serialise_tests};
-    use crate::linux::netlink::Netlink;
-    use crate::linux::netns::NetNs;
-    use crate::linux::netns::tests::{in_namespace, sh};
-    use crate::linux::nftables::tests::{nft, reload_ruleset};
-    use crate::linux::packet::PacketSocket;
+    use crate::tables::testing::{restored, serialise_tests};
 
     /// Gives this host the address 1 on an underlay, and returns a namespace with the hosts 2 to 4.
     fn underlay() -> NetNs {
@@ -490,7 +490,7 @@ mod tests {
             let peers = ["192.0.2.1", "198.51.100.1", "2001:db8::1"];
             let peers = BTreeSet::from(peers.map(|peer| peer.parse().unwrap()));
             allow(6784, &peers).unwrap();
-            tables::tests::forget();
+            tables::testing::forget();
             assert_eq!(resume(|_| true).unwrap(), peers);
             let trusted = BTreeSet::from(["2001:db8::1".parse().unwrap()]);
             assert_eq!(resume(|address| address.is_ipv6()).unwrap(), trusted);
@@ -510,12 +510,12 @@ mod tests {
             assert_eq!(addresses_in(PEERS_SET).unwrap(), left);
 
             reload_ruleset();
-            tables::tests::forget();
+            tables::testing::forget();
             let known = BTreeSet::from([[192, 0, 2, 3].into()]);
             assert_eq!(resume(6784, known.clone(), is_allowed).unwrap(), known);
 
             nft(&["add element ip weave-vxlan peers { 192.0.2.4 }"]);
-            tables::tests::forget();
+            tables::testing::forget();
             assert_eq!(resume(6784, known.clone(), is_allowed).unwrap(), known);
         });
     }

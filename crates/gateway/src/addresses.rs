@@ -5,18 +5,17 @@ use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-
-use crate::common::types::{Mac, PeerId};
-use crate::linux::interfaces::{HAIRPIN_BRIDGE, UPLINK_BRIDGE};
-use crate::linux::ip_version::IpVersion;
+use weave_common::types::{Mac, PeerId};
+use weave_linux::interfaces::{HAIRPIN_BRIDGE, UPLINK_BRIDGE};
+use weave_linux::ip_version::IpVersion;
 
 /// Returns the source address that a backend sees for clients that connect from 127.0.0.1.
-pub(crate) fn loopback_client() -> IpAddr {
+pub fn loopback_client() -> IpAddr {
     Slot::CLIENTS.address(IpVersion::V4)
 }
 
 /// Returns the host's address on the uplink bridge, with the prefix length of the uplink's subnet.
-pub(crate) fn uplink_address(version: IpVersion) -> IpNet {
+pub fn uplink_address(version: IpVersion) -> IpNet {
     let prefix_len = Link::Uplink.subnet(version).prefix_len();
     IpNet::new_assert(Slot::HOST.address(version), prefix_len)
 }
@@ -85,7 +84,7 @@ impl Slot {
     /// give a container the same gateway address on two interfaces.
     pub(super) const GATEWAYS: RangeInclusive<u16> = 2..=253;
 
-    /// The destination of [probes](crate::gateway::kernel::probe), which no interface has.
+    /// The destination of [probes](crate::kernel::probe), which no interface has.
     pub(super) const PROBE: Self = Self(255);
 
     /// The outside addresses of routed containers and the addresses of frontends, up to the end of

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use nix::errno::Errno;
 use tracing::debug;
+use weave_common::types::SegmentId;
 
 use super::GatewayError;
 use super::kernel::Results;
 use super::layout::Layout;
 use super::state::GatewayCondition;
-use crate::common::types::SegmentId;
 
 /// The gateways that do not work, with the reasons.
 pub(super) type Failures = BTreeMap<SegmentId, String>;
@@ -120,9 +120,10 @@ pub(super) fn remedy(results: &Result<Results, GatewayError>) -> &'static str {
 mod tests {
     use std::io;
 
+    use weave_linux::nftables::NftError;
+
     use super::*;
-    use crate::gateway::addresses::Slot;
-    use crate::linux::nftables::NftError;
+    use crate::addresses::Slot;
 
     const WORKING: GatewayCondition = GatewayCondition {
         transit_mtu: Some(1450),

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::addresses::Link;
-use super::addresses::gateway_range;
+use weave_common::warnings::{Warning, Warnings};
+use weave_linux::interfaces::{InterfaceAddress, UPLINK_BRIDGE};
+use weave_linux::ip_version::IpVersion;
+
+use super::addresses::{Link, gateway_range};
 use super::kernel::probe::Path;
 use super::label::PublishedPort;
 use super::layout::Layout;
-use crate::common::warnings::{Warning, Warnings};
-use crate::linux::interfaces::{InterfaceAddress, UPLINK_BRIDGE};
-use crate::linux::ip_version::IpVersion;
 
 /// How long a port is reported after it has last been at its limit.
 const LIMIT_WARNING_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,9 +1,10 @@
 //! Pins the format of the gateway record (`docs/development/protocol.md`).
 
+use weave_common::golden::{assert_bytes, assert_format};
+use weave_mesh::Kind;
+use weave_network::record::Record;
+
 use super::record::{AcceptedRecord, Backend, Claim, GatewayRecord};
-use crate::common::golden::{assert_bytes, assert_format};
-use crate::mesh::Kind;
-use crate::network::record::Record;
 
 #[test]
 fn record() {

@@ -7,25 +7,25 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 use thiserror::Error;
+use weave_common::labels::{ContainerLabels, LabelMap};
+use weave_common::port_range::{PortRange, parse_numbers, split_protocol};
+use weave_common::subnet::overlap;
+use weave_common::types::{ParseError, as_text, parse_bool};
+use weave_policy::{EGRESS, Identity, Protocol};
 
 use super::restriction::Restriction;
-use crate::common::labels::{ContainerLabels, LabelMap};
-use crate::common::port_range::{PortRange, parse_numbers, split_protocol};
-use crate::common::subnet::overlap;
-use crate::common::types::{ParseError, as_text, parse_bool};
-use crate::policy::{EGRESS, Identity, Protocol};
 
 /// The container label that lists the ports to publish.
-pub(crate) const PUBLISH: &str = "works.weave.publish";
+pub const PUBLISH: &str = "works.weave.publish";
 
 /// The container label and network option that routes containers through a gateway.
-pub(crate) const GATEWAY: &str = "works.weave.gateway";
+pub const GATEWAY: &str = "works.weave.gateway";
 
 /// The labels that make up a [`Request`].
-pub(crate) const GATEWAY_LABELS: [&str; 3] = [PUBLISH, GATEWAY, EGRESS];
+pub const GATEWAY_LABELS: [&str; 3] = [PUBLISH, GATEWAY, EGRESS];
 
 /// The label that is `True` on the containers of `docker compose run`.
-pub(crate) const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
+pub const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 
 /// Maximum number of entries in a label. Each takes addresses on the uplink, and has its own rules.
 const MAX_ENTRIES: usize = 100;
@@ -39,7 +39,7 @@ const ENTRY_FORMAT: &str = "[ADDRESS|SUBNET:]PUBLISHED[:TARGET][/tcp|udp], with 
 
 /// A published port, or a range of them. The text form is `[ADDRESS|SUBNET:]FIRST[-LAST]/PROTOCOL`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PublishedPort {
+pub struct PublishedPort {
     pub first: u16,
     pub last: u16,
     pub protocol: Protocol,
@@ -49,7 +49,7 @@ pub(crate) struct PublishedPort {
 
 /// The gateway features that a container's labels request. The default requests none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Request {
+pub struct Request {
     /// The container's name.
     pub(super) container: String,
     /// The name that all replicas of the container have in common.
@@ -65,14 +65,14 @@ pub(crate) struct Request {
 /// A malformed label.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("invalid label {key} on container {container}: {source}")]
-pub(crate) struct LabelError {
+pub struct LabelError {
     key: &'static str,
     container: String,
     source: ParseError,
 }
 
 /// Returns whether `labels` has one of [`GATEWAY_LABELS`].
-pub(crate) fn has_gateway_label(labels: &LabelMap) -> bool {
+pub fn has_gateway_label(labels: &LabelMap) -> bool {
     GATEWAY_LABELS.iter().any(|key| labels.contains_key(*key))
 }
 
@@ -81,7 +81,7 @@ impl Request {
     ///
     /// # Errors
     /// Fails if a label is malformed, or if they contradict each other.
-    pub(crate) fn new(name: &str, labels: ContainerLabels<'_>) -> Result<Self, LabelError> {
+    pub fn new(name: &str, labels: ContainerLabels<'_>) -> Result<Self, LabelError> {
         let invalid = |key, source| LabelError {
             key,
             container: name.to_owned(),
@@ -128,12 +128,12 @@ impl Request {
 
 impl PublishedPort {
     /// Returns whether the port is meant to be open at this address of a host.
-    pub(crate) fn includes(&self, address: IpAddr) -> bool {
+    pub fn includes(&self, address: IpAddr) -> bool {
         self.subnet.is_none_or(|subnet| subnet.contains(&address))
     }
 
     /// Returns the port numbers.
-    pub(crate) fn numbers(&self) -> RangeInclusive<u16> {
+    pub fn numbers(&self) -> RangeInclusive<u16> {
         self.first..=self.last
     }
 
@@ -143,7 +143,7 @@ impl PublishedPort {
     }
 
     /// Returns the ports without their addresses.
-    pub(crate) fn range(&self) -> PortRange {
+    pub fn range(&self) -> PortRange {
         PortRange {
             first: self.first,
             last: self.last,

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use weave_common::types::{Mac, SegmentId};
+use weave_linux::ip_version::IpVersion;
+use weave_linux::nftables::{Element, address, octets};
+use weave_linux::routing::{Entry, MAIN_TABLE};
+use weave_policy::{NonPublic, Protocol};
 
 use super::addresses::{Link, Slot, Station};
 use super::label::PublishedPort;
 use super::restriction::Restriction;
-use crate::common::types::{Mac, SegmentId};
-use crate::linux::ip_version::IpVersion;
-use crate::linux::nftables::{Element, address, octets};
-use crate::linux::routing::{Entry, MAIN_TABLE};
-use crate::policy::{NonPublic, Protocol};
 
 /// The priorities of routing rules. The kernel evaluates rules in order, so the few local rules,
 /// which match most packets, precede the rules for other hosts.

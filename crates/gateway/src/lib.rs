@@ -12,7 +12,7 @@
 //!
 //! - **Outbound.** A routed container has its default route through the gateway, which translates
 //!   it to an *outside address* of its own. Docker masquerades that, because the uplink bridge
-//!   belongs to one of its networks. [`egress`] can restrict the destinations.
+//!   belongs to one of its networks. `egress` can restrict the destinations.
 //! - **Inbound.** The host translates each published port to the address of a *frontend* on the
 //!   gateway, and forwards the connection as it does for Docker's `-p`. The gateway picks a
 //!   *backend* and translates the destination again, but not the source. The host's own connections
@@ -25,7 +25,7 @@
 //! its traffic. Everything that a gateway delivers passes the container's bridge port, and thus
 //! network policy.
 //!
-//! [`state`] is the pure core, which derives a [`layout`] for each gateway. [`kernel`] applies
+//! `state` is the pure core, which derives a `layout` for each gateway. `kernel` applies
 //! those, and [`Gateways`] is the entry point.
 
 mod addresses;
@@ -48,31 +48,29 @@ mod uplink;
 use std::io;
 
 use thiserror::Error;
+use weave_linux::netlink::NetlinkError;
+use weave_linux::nftables::NftError;
+use weave_network::NetworkError;
 
-pub(crate) use self::addresses::{loopback_client, uplink_address};
-pub(crate) use self::egress::{Egress, MIN_EGRESS_ENGINE, Restricted};
-pub(crate) use self::kernel::forwarding::{restore_forwarding, resume_forwarding};
-pub(crate) use self::kernel::transit::{is_transit_endpoint, is_transit_network};
-pub(crate) use self::kernel::uplink::MAX_MTU;
-pub(crate) use self::kernel::{iptables, is_gateway_port, remove_all};
-pub(crate) use self::label::{
+pub use self::addresses::{loopback_client, uplink_address};
+pub use self::egress::{Egress, MIN_EGRESS_ENGINE, Restricted};
+pub use self::kernel::forwarding::{restore_forwarding, resume_forwarding};
+pub use self::kernel::transit::{is_transit_endpoint, is_transit_network};
+pub use self::kernel::uplink::MAX_MTU;
+pub use self::kernel::{iptables, is_gateway_port, remove_all};
+pub use self::label::{
     COMPOSE_ONE_OFF, GATEWAY, GATEWAY_LABELS, LabelError, PUBLISH, Request, has_gateway_label,
 };
-pub(crate) use self::restriction::{RestrictedEndpoint, Restriction};
-pub(crate) use self::shell::{Dependencies, Gateways, NoGateway};
-pub(crate) use self::state::scope::Config;
-pub(crate) use self::state::{OutsideAddresses, Running};
-#[cfg(test)]
-pub(crate) use self::status::DeclinedStatus;
-pub(crate) use self::status::{BackendStatus, PortStatus};
-pub(crate) use self::uplink::{UPLINK_NETWORK, UplinkNetwork};
-use crate::linux::netlink::NetlinkError;
-use crate::linux::nftables::NftError;
-use crate::network::NetworkError;
+pub use self::restriction::{RestrictedEndpoint, Restriction};
+pub use self::shell::{Dependencies, Gateways, NoGateway};
+pub use self::state::scope::Config;
+pub use self::state::{OutsideAddresses, Running};
+pub use self::status::{BackendStatus, DeclinedStatus, PortStatus};
+pub use self::uplink::{UPLINK_NETWORK, UplinkNetwork};
 
 /// The reason why a gateway does not work.
 #[derive(Debug, Error)]
-pub(crate) enum GatewayError {
+pub enum GatewayError {
     /// A namespace or one of its parameters is inaccessible.
     #[error("cannot configure a network namespace: {0}")]
     Namespace(#[from] io::Error),

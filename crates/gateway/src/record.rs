@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use weave_common::port_range::PortRange;
 
 use super::label::PublishedPort;
-use crate::common::port_range::PortRange;
 
 /// A host's gateway for one network. Keyed by the network's segment.
 

@@ -5,15 +5,17 @@ use std::path::PathBuf;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weave_common::types::{EndpointId, SegmentId};
+use weave_policy::{Allowlist, Identity};
 
 use super::addresses::Slot;
-use crate::common::types::{EndpointId, SegmentId};
-use crate::policy::{Allowlist, Identity};
 
 /// The outbound policy of one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Restriction {
+pub struct Restriction {
+    /// The names under which flows list the container.
     pub identity: Identity,
+    /// The destinations in the container's label.
     pub allowlist: Allowlist,
     /// The DNS servers configured for the container or dockerd. If empty, the host's servers apply.
     pub name_servers: Vec<IpAddr>,
@@ -25,10 +27,14 @@ pub(crate) struct Restriction {
 
 /// An endpoint of a restricted container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RestrictedEndpoint {
+pub struct RestrictedEndpoint {
+    /// Docker's ID of the endpoint.
     pub id: EndpointId,
+    /// The segment whose gateway routes the endpoint.
     pub segment: SegmentId,
+    /// The path of the container's network namespace.
     pub sandbox: PathBuf,
+    /// The outbound policy to enforce.
     pub restriction: Restriction,
     pub(super) gateway: Slot,
     pub(super) addresses: Vec<IpAddr>,

@@ -16,15 +16,29 @@ use thiserror::Error;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{MissedTickBehavior, timeout};
 use tracing::{debug, warn};
+use weave_common::port_range::PortRange;
+use weave_common::store::{Discard, Document, Saved, Store};
+use weave_common::task::blocking;
+use weave_common::tick;
+use weave_common::types::{EndpointId, NetworkId};
+use weave_common::warnings::{Warning, Warnings};
+use weave_firewall::port_filter::MeshPorts;
+use weave_firewall::source_filter::Protected;
+use weave_firewall::tables;
+use weave_linux::interfaces::{self, InterfaceAddress};
+use weave_linux::netlink::{Netlink, NetlinkError};
+use weave_linux::netns::NetNs;
+use weave_linux::route;
+use weave_mesh::{Kind, MeshEvent, MeshEvents, Records};
+use weave_network::Networks;
+use weave_policy::NonPublic;
 
 use super::GatewayError;
 use super::addresses::Station;
 use super::applied::{Failures, LastApplied, remedy};
 use super::egress::Egress;
 use super::findings::{Findings, combine, forwarding_warning, overlap_warning};
-use super::kernel::host_rules;
-use super::kernel::{self, Kernel, Results};
-use super::kernel::{forwarding, limit, transit};
+use super::kernel::{self, Kernel, Results, forwarding, host_rules, limit, transit};
 use super::label::Request;
 use super::layout::Layout;
 use super::restriction::RestrictedEndpoint;
@@ -36,22 +50,6 @@ use super::state::{
 };
 use super::status::PortStatus;
 use super::uplink::{ForwardingStep, Uplink, UplinkNetwork};
-use crate::common::port_range::PortRange;
-use crate::common::store::{Discard, Document, Saved, Store};
-use crate::common::task::blocking;
-use crate::common::tick;
-use crate::common::types::{EndpointId, NetworkId};
-use crate::common::warnings::{Warning, Warnings};
-use crate::firewall::port_filter::MeshPorts;
-use crate::firewall::source_filter::Protected;
-use crate::firewall::tables;
-use crate::linux::interfaces::{self, InterfaceAddress};
-use crate::linux::netlink::{Netlink, NetlinkError};
-use crate::linux::netns::NetNs;
-use crate::linux::route;
-use crate::mesh::{Kind, MeshEvent, MeshEvents, Records};
-use crate::network::Networks;
-use crate::policy::NonPublic;
 
 /// The gateways and their containers. If this file is lost, the containers must be restarted.
 const DOCUMENT: Document<Stored, Discard> = Document::new("gateways");
@@ -80,10 +78,10 @@ const GATEWAYS_TOPIC: &str = "gateways";
     "cannot set up the gateway for works.weave.publish, works.weave.egress or \
      works.weave.gateway: {0}; see `weave status`"
 )]
-pub(crate) struct NoGateway(String);
+pub struct NoGateway(String);
 
 /// The dependencies of [`Gateways::run`].
-pub(crate) struct Dependencies<P> {
+pub struct Dependencies<P> {
     /// The namespace of the segments' bridges, or `None` if there is no datapath.
     pub namespace: Option<NetNs>,
     /// The host's `/run`.
@@ -94,12 +92,13 @@ pub(crate) struct Dependencies<P> {
     pub mesh_events: MeshEvents,
     /// Replaces this host's records.
     pub publish: P,
+    /// Receives the problems that the status reports.
     pub warnings: Warnings,
 }
 
 /// A cloneable handle to the gateways of this host.
 #[derive(Debug, Clone)]
-pub(crate) struct Gateways(Arc<Shared>);
+pub struct Gateways(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -138,11 +137,11 @@ struct Worker<P> {
 
 impl Gateways {
     /// How long an unused gateway is kept.
-    pub(crate) const LINGER: Duration = LINGER;
+    pub const LINGER: Duration = LINGER;
 
     /// Restores the state from the stores. `runtime_store` must be cleared on reboot. Nothing
     /// happens until [`run`](Self::run) is called.
-    pub(crate) fn new(
+    pub fn new(
         config: Config,
         networks: Networks,
         egress: Egress,
@@ -184,7 +183,7 @@ impl Gateways {
     }
 
     /// Maintains the gateways until the mesh shuts down.
-    pub(crate) async fn run<P: Fn(Kind, Records)>(self, dependencies: Dependencies<P>) {
+    pub async fn run<P: Fn(Kind, Records)>(self, dependencies: Dependencies<P>) {
         // If this listing fails, the first update repeats it and reports the error.
         let existing = kernel::existing(&dependencies.run_dir);
         let worker = Worker {
@@ -210,7 +209,7 @@ impl Gateways {
     ///
     /// # Errors
     /// Fails if the gateway does not work. The caller must then remove the endpoint's bridge port.
-    pub(crate) async fn admit(
+    pub async fn admit(
         &self,
         network: &NetworkId,
         endpoint: &EndpointId,
@@ -255,7 +254,7 @@ impl Gateways {
     }
 
     /// Waits briefly for Docker to have the uplink network that the admitted endpoints need.
-    pub(crate) async fn wait_for_uplink(&self) {
+    pub async fn wait_for_uplink(&self) {
         let mut uplink = self.0.uplink.subscribe();
         let created = uplink.wait_for(|uplink| !uplink.is_pending());
         if timeout(UPLINK_TIMEOUT, created).await.is_err() {
@@ -265,7 +264,7 @@ impl Gateways {
 
     /// Records whether Docker has given an endpoint its container's default route, and waits
     /// briefly for its ports to be opened or closed.
-    pub(crate) async fn set_default_route(&self, endpoint: &EndpointId, has_it: bool) {
+    pub async fn set_default_route(&self, endpoint: &EndpointId, has_it: bool) {
         let handle = |state: &mut State| state.handle_default_route(endpoint, has_it);
         if self.0.change(handle) {
             let _ = timeout(PUBLISH_TIMEOUT, self.0.update()).await;
@@ -275,24 +274,24 @@ impl Gateways {
     }
 
     /// Records that Docker has reloaded the driver, and so may have forgotten its endpoints.
-    pub(crate) fn handle_activation(&self) {
+    pub fn handle_activation(&self) {
         self.0.state.lock().handle_activation();
     }
 
     /// Returns whether the container in `sandbox` has its default route through an endpoint that
     /// Docker may have forgotten.
-    pub(crate) fn has_forgotten_route(&self, sandbox: &Path) -> bool {
+    pub fn has_forgotten_route(&self, sandbox: &Path) -> bool {
         self.0.state.lock().has_forgotten_route(sandbox)
     }
 
     /// Returns whether an endpoint has its container's default route, or `None` if it has no
     /// gateway.
-    pub(crate) fn has_default_route(&self, endpoint: &EndpointId) -> Option<bool> {
+    pub fn has_default_route(&self, endpoint: &EndpointId) -> Option<bool> {
         self.0.state.lock().has_default_route(endpoint)
     }
 
     /// Reports the running containers that publish ports, by endpoint.
-    pub(crate) fn set_running(&self, running: &BTreeMap<EndpointId, Running>) {
+    pub fn set_running(&self, running: &BTreeMap<EndpointId, Running>) {
         if self.0.state.lock().handle_running(running) {
             self.0.wake.notify_one();
         }
@@ -300,35 +299,35 @@ impl Gateways {
 
     /// Sets the addresses at which this host opens published ports, and the ports that it opens for
     /// other hosts. Waits briefly for ports to be opened or closed.
-    pub(crate) async fn set_consent(&self, addresses: Vec<IpNet>, ports: Vec<PortRange>) {
+    pub async fn set_consent(&self, addresses: Vec<IpNet>, ports: Vec<PortRange>) {
         self.0.state.lock().handle_consent(addresses, ports);
         let _ = timeout(PUBLISH_TIMEOUT, self.0.update()).await;
     }
 
     /// Subscribes to the addresses from which the host sees the routed containers.
-    pub(crate) fn outside_addresses(&self) -> watch::Receiver<OutsideAddresses> {
+    pub fn outside_addresses(&self) -> watch::Receiver<OutsideAddresses> {
         self.0.outside_addresses.subscribe()
     }
 
     /// Subscribes to the state of the uplink, which includes the network that Docker should have.
-    pub(crate) fn uplink(&self) -> watch::Receiver<Uplink> {
+    pub fn uplink(&self) -> watch::Receiver<Uplink> {
         self.0.uplink.subscribe()
     }
 
     /// Reports the uplink network that Docker has.
-    pub(crate) fn set_uplink(&self, actual: UplinkNetwork) {
+    pub fn set_uplink(&self, actual: UplinkNetwork) {
         if self.0.change_uplink(|uplink| uplink.handle_report(actual)) {
             self.0.wake.notify_one();
         }
     }
 
     /// Returns the endpoints with outbound policy.
-    pub(crate) fn restricted(&self) -> Vec<RestrictedEndpoint> {
+    pub fn restricted(&self) -> Vec<RestrictedEndpoint> {
         self.0.state.lock().restricted()
     }
 
     /// Returns the published ports of all hosts.
-    pub(crate) fn status(&self) -> Vec<PortStatus> {
+    pub fn status(&self) -> Vec<PortStatus> {
         self.0.state.lock().status()
     }
 }
@@ -753,12 +752,12 @@ fn port_warning(problems: Vec<String>) -> Option<Warning> {
     combine(problems, remedy).map(|warning| warning.see("cannot-publish-port"))
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "test-utils"))]
 impl Gateways {
     /// Returns a handle without a task, for tests whose containers ask for no gateway.
-    pub(crate) fn in_memory(networks: Networks) -> Self {
+    pub fn in_memory(networks: Networks) -> Self {
         let config = Config {
-            me: crate::common::types::PeerId::from_bytes([1; 16]),
+            me: weave_common::types::PeerId::from_bytes([1; 16]),
             allowed: Vec::new(),
             accepted: Vec::new(),
             has_dns: false,
@@ -771,7 +770,7 @@ impl Gateways {
 
     /// Stands in for the task on a host whose gateways work, but whose Docker cannot create the
     /// uplink network.
-    pub(crate) async fn run_without_uplink(self) {
+    pub async fn run_without_uplink(self) {
         self.0.uplink.send_replace(Uplink::new(UplinkNetwork::Ipv4));
         self.set_uplink(UplinkNetwork::Absent);
         loop {

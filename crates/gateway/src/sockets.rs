@@ -11,12 +11,12 @@ use std::net::{IpAddr, Shutdown, SocketAddr};
 
 use socket2::{Domain, Type};
 use thiserror::Error;
+use weave_linux::fd_store::{self, Stored};
+use weave_linux::ip_version::IpVersion;
+use weave_policy::Protocol;
 
 use super::label::PublishedPort;
 use super::layout::Socket;
-use crate::linux::fd_store::{self, Stored};
-use crate::linux::ip_version::IpVersion;
-use crate::policy::Protocol;
 
 /// The kind of the sockets in the file descriptor store.
 const KIND: &str = "port";
@@ -286,8 +286,9 @@ fn bind(socket: Socket) -> io::Result<socket2::Socket> {
 mod tests {
     use std::net::{TcpListener, UdpSocket};
 
+    use weave_linux::testing::{in_namespace, sh};
+
     use super::*;
-    use crate::linux::netns::tests::{in_namespace, sh};
 
     fn addresses(texts: &[&str]) -> BTreeSet<IpAddr> {
         texts.iter().map(|text| text.parse().unwrap()).collect()
@@ -316,7 +317,7 @@ mod tests {
     }
 
     impl<B: Binder> Reservations<B> {
-        pub(in crate::gateway) fn new(binder: B) -> Self {
+        pub(crate) fn new(binder: B) -> Self {
             Self {
                 binder,
                 bound: BTreeMap::new(),

@@ -3,17 +3,17 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use weave_common::port_range::PortRange;
+use weave_common::types::{PeerId, SegmentId};
 
 use super::label::PublishedPort;
-use crate::common::port_range::PortRange;
-use crate::common::types::{PeerId, SegmentId};
 
 /// A port that a service publishes with the label `works.weave.publish`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct PortStatus {
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct PortStatus {
     /// The port, such as `80/tcp`, `8000-8099/tcp` or `10.0.0.0/8:53/udp`.
-    #[cfg_attr(test, schemars(with = "String"))]
+    #[cfg_attr(feature = "schema", schemars(with = "String"))]
     pub port: PublishedPort,
     /// The service, or the container if it belongs to none.
     pub service: String,
@@ -34,19 +34,19 @@ pub(crate) struct PortStatus {
 
 /// Hosts with the same setting that do not open a port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct DeclinedStatus {
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct DeclinedStatus {
     /// The hosts.
     pub peers: Vec<PeerId>,
     /// Their value of `WEAVE_PUBLISH_PORTS`, such as `80` and `53/udp`.
-    #[cfg_attr(test, schemars(with = "Vec<String>"))]
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
     pub publish_ports: Vec<PortRange>,
 }
 
 /// A container behind a published port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct BackendStatus {
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BackendStatus {
     /// The container's name.
     pub container: String,
     /// The container's host.

@@ -15,7 +15,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The name of the Docker network on the uplink bridge.
-pub(crate) const UPLINK_NETWORK: &str = "weave_uplink";
+pub const UPLINK_NETWORK: &str = "weave_uplink";
 
 /// The IP versions of the Docker network on the uplink bridge. Each variant includes the previous
 /// ones.
@@ -24,7 +24,7 @@ pub(crate) const UPLINK_NETWORK: &str = "weave_uplink";
 /// gateways, because an `accept` in our tables cannot override a `drop` in Docker's.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum UplinkNetwork {
+pub enum UplinkNetwork {
     /// There is no network.
     #[default]
     Absent,
@@ -47,7 +47,7 @@ pub(super) enum ForwardingStep {
 
 /// The state of this host's uplink.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Uplink {
+pub struct Uplink {
     /// The network that the last plan needs.
     needed: UplinkNetwork,
     /// Whether the last plan has gateways, including unused ones that linger.
@@ -112,7 +112,7 @@ impl Uplink {
     }
 
     /// Returns the network that Docker should have.
-    pub(crate) fn requested(&self) -> UplinkNetwork {
+    pub fn requested(&self) -> UplinkNetwork {
         self.requested
     }
 

@@ -7,8 +7,7 @@
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
-
-use crate::linux::clock;
+use weave_linux::clock;
 
 /// Maximum difference at which two clocks are considered to agree.
 const TOLERANCE: Duration = Duration::from_secs(60);
@@ -36,7 +35,7 @@ pub(super) struct Clock {
 
 impl Reading {
     /// Returns the time elapsed since `earlier`, or `None` if it cannot be determined.
-    pub fn since(&self, earlier: &Self) -> Option<Duration> {
+    pub(crate) fn since(&self, earlier: &Self) -> Option<Duration> {
         let by_wall_clock = if self.is_trusted && earlier.is_trusted {
             self.time.checked_sub(earlier.time)
         } else {

@@ -14,9 +14,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use weave_common::types::SegmentId;
 
 use super::{AddressSpace, Pool};
-use crate::common::types::SegmentId;
 
 /// Minimum time between two snapshots.
 pub const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(10);

@@ -5,14 +5,14 @@ use std::fmt::Debug;
 use ipnet::IpNet;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use weave_common::golden::{assert_bytes, assert_format};
+use weave_common::types::{PeerId, SegmentId};
 
 use super::paxos::{Ballot, PaxosRecord};
 use super::range::Range;
 use super::ring::{Epoch, Held, Incarnation, PeerRingState, RingId, TakeoverProposal, Transfer};
 use super::wire::{self, Consent, Envelope, Message, RangeRequest, Refusal};
 use super::{AddressSpace, ScopedSubnet};
-use crate::common::golden::{assert_bytes, assert_format};
-use crate::common::types::{PeerId, SegmentId};
 
 fn assert_value<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, value: &T) {
     assert_format(name, value, wire::encode, wire::decode);

@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
 use tracing::{debug, warn};
+use weave_common::store;
 
 use super::state::{Entry, State};
 use super::wire;
-use crate::common::store;
 
 /// The journal is compacted once it exceeds both this size in bytes and five times its snapshot.
 const COMPACTION_THRESHOLD: u64 = 4 << 20;
@@ -255,17 +255,18 @@ fn checksum(bytes: &[u8]) -> [u8; 4] {
 
 #[cfg(test)]
 mod tests {
+    use weave_common::types::PeerId;
+
     use super::*;
-    use crate::common::types::PeerId;
-    use crate::ipam::AddressSpace;
-    use crate::ipam::holder::Holder;
-    use crate::ipam::range::Range;
-    use crate::ipam::ring::{Epoch, RingId};
-    use crate::ipam::state::RingInfo;
+    use crate::AddressSpace;
+    use crate::holder::Holder;
+    use crate::range::Range;
+    use crate::ring::{Epoch, RingId};
+    use crate::state::RingInfo;
 
     impl Journal {
         /// Makes all further appends fail with `ENOSPC`.
-        pub(in crate::ipam) fn fill_disk(&mut self) {
+        pub(crate) fn fill_disk(&mut self) {
             let full = OpenOptions::new().write(true).open("/dev/full");
             self.file = full.unwrap();
         }

@@ -1,6 +1,9 @@
 //! IP address management (IPAM): subnets for networks and addresses for containers, unique across
 //! all hosts.
 //!
+//! Start reading at [`Ipam`], the handle that the drivers call. The sans-IO state machine behind it
+//! is in [`allocator`].
+//!
 //! # Why no address is allocated twice
 //!
 //! Addresses come from *ring subnets*: the main range, each user-supplied subnet outside it, and
@@ -39,8 +42,7 @@
 //!   the peers connect. Both sides keep running, nothing is overwritten, and the status explains
 //!   how to recover.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,25 +52,27 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
+use weave_common::types::{NetworkId, PeerId, SegmentId};
+use weave_config::TAKEOVER_AFTER;
+use weave_mesh::Mesh;
 
 use self::allocator::Allocator;
 use self::holder::Holder;
 use self::shell::Shared;
 use self::state::Entry;
-use crate::common::types::{NetworkId, PeerId, SegmentId};
-use crate::config::TAKEOVER_AFTER;
-use crate::mesh::Mesh;
 
 pub mod allocator;
 pub mod clock;
+#[cfg(any(test, feature = "test-utils"))]
+pub mod fuzz;
 pub mod gc;
 #[cfg(test)]
 mod golden;
 mod holder;
 mod journal;
 mod network_pools;
-pub(crate) mod paxos;
-pub(crate) mod pools;
+mod paxos;
+pub mod pools;
 mod quorum;
 pub mod range;
 pub mod ring;
@@ -82,14 +86,14 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod unused;
-pub(crate) mod watermark;
-pub(crate) mod wire;
+pub mod watermark;
+mod wire;
 
 pub use allocator::MeshCommand;
 pub use gc::{InUse, Reconciled, SegmentUsage, SwarmUsage};
 pub use pools::{CreatedPools, Pool, SubnetOrigin, SubnetPool};
 pub use scoped_subnet::ScopedSubnet;
-pub(crate) use segments::Segments;
+pub use segments::Segments;
 pub use status::{IpamState, IpamStatus, PeerShare, SubnetStatus};
 
 /// How long a request for a pool waits for Docker to create another network with the same subnet,
@@ -268,7 +272,7 @@ pub struct Ipam {
 impl Ipam {
     /// Creates a handle whose operations all fail with `reason`, so that the daemon can run without
     /// an allocator.
-    pub(crate) fn unavailable(reason: String) -> Self {
+    pub fn unavailable(reason: String) -> Self {
         Self {
             shared: Err(IpamError::Store(reason)),
             segments: None,
@@ -279,7 +283,7 @@ impl Ipam {
 
     /// Returns a handle on which [`Self::allocate`] and [`Self::claim`] apply to `segment`. By
     /// default, the subnet selects it as it does for `weave attach`.
-    pub(crate) fn on_segment(&self, segment: Option<SegmentId>) -> Self {
+    pub fn on_segment(&self, segment: Option<SegmentId>) -> Self {
         Self {
             segment,
             ..self.clone()
@@ -287,7 +291,7 @@ impl Ipam {
     }
 
     /// Returns whether the allocator has started. Requests can still fail if the disk is full.
-    pub(crate) fn is_available(&self) -> bool {
+    pub fn is_available(&self) -> bool {
         self.shared.is_ok()
     }
 
@@ -403,7 +407,7 @@ impl Ipam {
     }
 
     /// Waits until all earlier changes are on disk.
-    pub(crate) async fn flush(&self) -> Result<(), IpamError> {
+    pub async fn flush(&self) -> Result<(), IpamError> {
         self.change(|_| ()).await
     }
 
@@ -439,12 +443,12 @@ impl Ipam {
     }
 
     /// Returns the subnets for networks that are created without `--subnet`.
-    pub(crate) fn subnet_pool(&self) -> Result<SubnetPool, IpamError> {
+    pub fn subnet_pool(&self) -> Result<SubnetPool, IpamError> {
         self.with(|allocator| allocator.config().subnet_pool())
     }
 
     /// Changes the bootstrap mode. Has no effect once the ring exists.
-    pub(crate) fn set_init(&self, init: Init) -> Result<(), IpamError> {
+    pub fn set_init(&self, init: Init) -> Result<(), IpamError> {
         self.with(|allocator| allocator.set_init(init))
     }
 
@@ -457,7 +461,7 @@ impl Ipam {
 
     /// Like [`remove_peer`](Self::remove_peer) for several peers. One at a time, each takeover
     /// would wait for the consent of the others.
-    pub(crate) async fn remove_peers(&self, peers: &BTreeSet<PeerId>) -> Result<(), IpamError> {
+    pub async fn remove_peers(&self, peers: &BTreeSet<PeerId>) -> Result<(), IpamError> {
         let removals = peers.iter().map(|peer| self.remove_peer(*peer));
         join_all(removals).await.into_iter().collect()
     }

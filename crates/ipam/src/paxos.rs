@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weave_common::types::PeerId;
 
-use crate::common::types::PeerId;
-use crate::ipam::ring::Incarnation;
+use crate::ring::Incarnation;
 
 /// Maximum number of initial peers. Other peers obtain their ranges by transfer.
 const MAX_INITIAL_PEERS: usize = 32;

@@ -7,16 +7,16 @@ use std::str::FromStr;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use weave_common::subnet::overlap;
 
 use super::range::{Range, address, number};
 use super::{AddressSpace, IpamError};
-use crate::common::subnet::overlap;
 
 /// The IPAM option that gives a network its cluster-wide name.
-pub(crate) const NAME_OPTION: &str = "works.weave.network";
+pub const NAME_OPTION: &str = "works.weave.network";
 
 /// The name of the default network, whose subnet comes from the settings.
-pub(crate) const DEFAULT_NETWORK: &str = "weave";
+pub const DEFAULT_NETWORK: &str = "weave";
 
 /// The ranges for automatic subnets if the network `weave` occupies the entire main range. The
 /// first one follows the default main range, and the second one precedes Docker's address pools.
@@ -74,7 +74,7 @@ impl Pool {
     /// # Errors
     ///
     /// Returns [`IpamError::Invalid`] if `range` is not within `subnet`.
-    pub(crate) fn new(
+    pub fn new(
         space: AddressSpace,
         subnet: IpNet,
         range: Option<IpNet>,
@@ -205,14 +205,14 @@ impl SubnetPool {
 
     /// Iterates over the subnets in the order in which a named network tries them. It depends only
     /// on the name, so all hosts agree on it.
-    pub(crate) fn subnets_for(self, name: &str) -> impl Iterator<Item = IpNet> + use<> {
+    pub fn subnets_for(self, name: &str) -> impl Iterator<Item = IpNet> + use<> {
         let digest = Sha256::digest(name.as_bytes());
         let start = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
         self.subnets_from(start)
     }
 
     /// Returns whether `subnet` is one of the pool's subnets.
-    pub(crate) fn offers(&self, subnet: &IpNet) -> bool {
+    pub fn offers(&self, subnet: &IpNet) -> bool {
         self.has(subnet) && subnet.prefix_len() == self.prefix
     }
 
@@ -258,7 +258,7 @@ impl SubnetPool {
 ///
 /// The result is a unique local prefix (RFC 4193, section 3.2.2), which all hosts compute without
 /// coordination.
-pub(crate) fn subnet_v6(name: &str) -> IpNet {
+pub fn subnet_v6(name: &str) -> IpNet {
     // After the prefix fd00::/8, the hash supplies the global ID and the subnet ID.
     let digest = Sha256::digest(name.as_bytes());
     let mut octets = [0; 16];

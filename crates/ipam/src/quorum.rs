@@ -5,8 +5,9 @@
 
 use std::collections::BTreeSet;
 
+use weave_mesh::{ConnectionState, Mesh, MeshStatus};
+
 use super::{Ipam, IpamError};
-use crate::mesh::{ConnectionState, Mesh, MeshStatus};
 
 /// Maximum number of missing peers that an error message lists.
 const MAX_LISTED: usize = 5;
@@ -14,7 +15,7 @@ const MAX_LISTED: usize = 5;
 impl Ipam {
     /// Makes quorum errors name the peers that are missing from this mesh.
     #[must_use]
-    pub(crate) fn with_mesh(mut self, mesh: Mesh) -> Self {
+    pub fn with_mesh(mut self, mesh: Mesh) -> Self {
         self.mesh = Some(mesh);
         self
     }

@@ -17,7 +17,7 @@ pub struct Range {
 
 impl Range {
     /// Creates the range `first..=last`.
-    pub const fn new(first: u128, last: u128) -> Self {
+    pub(crate) const fn new(first: u128, last: u128) -> Self {
         Self { first, last }
     }
 
@@ -68,7 +68,7 @@ impl Range {
     }
 
     /// Returns whether the range contains `address`.
-    pub const fn contains(self, address: u128) -> bool {
+    pub(crate) const fn contains(self, address: u128) -> bool {
         self.first <= address && address <= self.last
     }
 
@@ -103,7 +103,7 @@ pub(super) fn number(address: IpAddr) -> u128 {
 }
 
 /// Converts an integer to an address of the same family as `net`.
-pub fn address(net: &IpNet, number: u128) -> IpAddr {
+pub(crate) fn address(net: &IpNet, number: u128) -> IpAddr {
     match net {
         // A number within an IPv4 subnet has 32 bits.
         IpNet::V4(_) => IpAddr::V4(Ipv4Addr::from(number as u32)),
@@ -156,7 +156,7 @@ impl RangeSet {
     }
 
     /// Returns whether the set contains `address`.
-    pub fn contains(&self, address: u128) -> bool {
+    pub(crate) fn contains(&self, address: u128) -> bool {
         self.0
             .range(..=address)
             .next_back()
@@ -183,7 +183,7 @@ impl RangeSet {
     }
 
     /// Adds a range, merging it with overlapping and adjacent ones.
-    pub fn insert(&mut self, range: Range) {
+    pub(crate) fn insert(&mut self, range: Range) {
         let mut merged = range;
 
         // Extend a preceding range that touches the new one.
@@ -206,7 +206,7 @@ impl RangeSet {
     }
 
     /// Removes all addresses in `range`.
-    pub fn remove(&mut self, range: Range) {
+    pub(crate) fn remove(&mut self, range: Range) {
         // Shorten a preceding range that reaches into `range`, or split it if it reaches beyond.
         if let Some((&first, &last)) = self.0.range(..range.first).next_back()
             && last >= range.first
@@ -227,7 +227,7 @@ impl RangeSet {
     }
 
     /// Adds several ranges.
-    pub fn extend(&mut self, ranges: impl IntoIterator<Item = Range>) {
+    pub(crate) fn extend(&mut self, ranges: impl IntoIterator<Item = Range>) {
         for range in ranges {
             self.insert(range);
         }

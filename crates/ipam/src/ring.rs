@@ -1,6 +1,6 @@
 //! The ring, assembled from the ownership state that each peer publishes.
 //!
-//! Each [`PeerRingState`] has a single writer, so updates never conflict. The newest state of each
+//! Each `PeerRingState` has a single writer, so updates never conflict. The newest state of each
 //! incarnation wins, regardless of the order of arrival.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,11 +10,11 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use weave_common::types::PeerId;
 
 use super::range::{Range, RangeSet};
 use super::scoped_subnet::ScopedSubnet;
 use super::table::Table;
-use crate::common::types::PeerId;
 
 /// Identifies a ring. Derived from the range and the initial peers, so that independently
 /// bootstrapped rings have different IDs.
@@ -113,7 +113,7 @@ pub struct Held {
 
 /// The ring state that one peer publishes: its ranges, transfers and networks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct PeerRingState {
+pub(crate) struct PeerRingState {
     /// The generation number of the peer's incarnation.
     pub generation: u64,
     /// Incremented when the state changes, except for the fields that may lag behind.
@@ -167,7 +167,7 @@ pub struct PeerRingState {
 
 impl PeerRingState {
     /// Returns the incarnation of `peer` that published this state.
-    pub fn incarnation(&self, peer: PeerId) -> Incarnation {
+    pub(crate) fn incarnation(&self, peer: PeerId) -> Incarnation {
         Incarnation {
             peer,
             generation: self.generation,
@@ -175,7 +175,7 @@ impl PeerRingState {
     }
 
     /// Returns the peer's ranges in a ring subnet, whether or not it has opened the subnet.
-    pub fn owned(&self, ring_subnet: &ScopedSubnet) -> RangeSet {
+    pub(crate) fn owned(&self, ring_subnet: &ScopedSubnet) -> RangeSet {
         match self.owned_ranges.get(ring_subnet) {
             Some(ranges) => ranges.iter().copied().collect(),
             None => slots_of(ring_subnet, &self.slots, self.slots_total),
@@ -364,7 +364,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    pub(in super::super) fn any_peer_state() -> impl Strategy<Value = PeerRingState> {
+    pub(crate) fn any_peer_state() -> impl Strategy<Value = PeerRingState> {
         let ranges = prop::collection::vec((0u128..250, 0u128..5), 0..6);
         (
             0u64..3,

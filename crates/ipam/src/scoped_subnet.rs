@@ -4,8 +4,7 @@ use std::ops::Deref;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
-
-use crate::common::types::SegmentId;
+use weave_common::types::SegmentId;
 
 /// A subnet, either on one named segment or shared by all other networks.
 ///

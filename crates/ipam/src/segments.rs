@@ -4,11 +4,10 @@ use std::fmt::Debug;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-
-use crate::common::types::SegmentId;
+use weave_common::types::SegmentId;
 
 /// A view of the segments, with the endpoints of all hosts.
-pub(crate) trait Segments: Debug + Send + Sync {
+pub trait Segments: Debug + Send + Sync {
     /// Returns whether an endpoint has `address` on a segment that a new local container with that
     /// address would join. The prefix length is that of the subnet.
     fn is_used(&self, address: IpNet) -> bool;

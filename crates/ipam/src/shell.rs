@@ -15,14 +15,14 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
+use weave_common::types::PeerId;
+use weave_mesh::{Kind, MeshEvent, MeshEvents, Presence, Records};
 
 use super::allocator::{Action, Allocator, MeshCommand};
 use super::clock::{Clock, unix_time};
 use super::journal::{self, Journal};
 use super::state::State;
 use super::{Config, Granted, Ipam, IpamError, Response};
-use crate::common::types::PeerId;
-use crate::mesh::{Kind, MeshEvent, MeshEvents, Presence, Records};
 
 /// Maximum number of mesh events processed per lock acquisition.
 const MAX_EVENT_BATCH: usize = 256;
@@ -499,30 +499,31 @@ impl JournalWriter {
     }
 }
 
+#[cfg(any(test, feature = "test-utils"))]
+impl Ipam {
+    /// Creates a handle whose requests never complete.
+    pub fn silent() -> Self {
+        let me = weave_common::types::PeerId::from_bytes([1; 16]);
+        let config = Config::new(me, "host1", ipnet::Ipv4Net::default().into());
+        let state = State::new(me, config.range, 1);
+        Self {
+            shared: Ok(Shared::new(config, state).0),
+            segments: None,
+            mesh: None,
+            segment: None,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::IpAddr;
 
     use ipnet::IpNet;
+    use weave_common::types::PeerId;
 
     use super::*;
-    use crate::common::types::PeerId;
-    use crate::ipam::AddressRequest;
-
-    impl Ipam {
-        /// Creates a handle whose requests never complete.
-        pub(crate) fn silent() -> Self {
-            let me = PeerId::from_bytes([1; 16]);
-            let config = Config::new(me, "host1", ipnet::Ipv4Net::default().into());
-            let state = State::new(me, config.range, 1);
-            Self {
-                shared: Ok(Shared::new(config, state).0),
-                segments: None,
-                mesh: None,
-                segment: None,
-            }
-        }
-    }
+    use crate::AddressRequest;
 
     /// Starts an allocator without a thread. The test drives the returned writer.
     fn start(dir: &Path) -> (Ipam, JournalWriter) {

@@ -9,8 +9,8 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weave_common::types::{NetworkId, PeerId, SegmentId};
 
-use super::AddressSpace;
 use super::clock::Reading;
 use super::holder::Holder;
 use super::network_pools::NetworkPools;
@@ -23,8 +23,7 @@ use super::ring::{
 use super::scoped_subnet::ScopedSubnet;
 use super::statics::StaticAddresses;
 use super::table::Table;
-use super::wire;
-use crate::common::types::{NetworkId, PeerId, SegmentId};
+use super::{AddressSpace, wire};
 
 /// A ring subnet and an address within it.
 pub type AddressKey = (ScopedSubnet, u128);
@@ -367,7 +366,7 @@ impl State {
 
     /// Returns the ring subnet for `subnet`: the main range if that contains it and no named
     /// segment has it, otherwise the subnet itself.
-    pub fn ring_subnet(&self, subnet: ScopedSubnet) -> ScopedSubnet {
+    pub(crate) fn ring_subnet(&self, subnet: ScopedSubnet) -> ScopedSubnet {
         if subnet.segment.is_none() && self.range.contains(&subnet.net) {
             return self.range.into();
         }
@@ -406,7 +405,7 @@ impl State {
     }
 
     /// Returns the addresses of a container.
-    pub fn lookup(&self, container: &str) -> Vec<IpNet> {
+    pub(crate) fn lookup(&self, container: &str) -> Vec<IpNet> {
         let found = self.lookup_with_keys(container);
         found.into_iter().map(|(_, net)| net).collect()
     }
@@ -532,7 +531,7 @@ impl State {
     }
 
     /// Returns the local holders of an address, whether or not this peer owns it.
-    pub fn holders(&self, key: &AddressKey) -> &[Holder] {
+    pub(crate) fn holders(&self, key: &AddressKey) -> &[Holder] {
         self.used
             .get(&key.0)
             .and_then(|used| used.get(&key.1))
@@ -592,7 +591,7 @@ impl State {
     }
 
     /// Returns this peer's current incarnation.
-    pub fn incarnation(&self) -> Incarnation {
+    pub(crate) fn incarnation(&self) -> Incarnation {
         Incarnation {
             peer: self.owner,
             generation: self.generation,
@@ -609,7 +608,7 @@ impl State {
     }
 
     /// Returns the ID and epoch of this peer's ring.
-    pub fn ring(&self) -> Option<(RingId, Epoch)> {
+    pub(crate) fn ring(&self) -> Option<(RingId, Epoch)> {
         Some((self.ring_id()?, self.epoch()))
     }
 

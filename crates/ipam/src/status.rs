@@ -5,22 +5,21 @@ use std::fmt;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-
-use crate::common::types::PeerId;
+use weave_common::types::PeerId;
 
 /// The state of address allocation on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct IpamStatus {
     /// Whether addresses can be allocated.
     pub state: IpamState,
     /// A human-readable explanation of `state`.
     pub reason: String,
     /// The main range (`IPALLOC_RANGE`).
-    #[cfg_attr(test, schemars(with = "String"))]
+    #[cfg_attr(feature = "schema", schemars(with = "String"))]
     pub range: IpNet,
     /// The subnet of the default network.
-    #[cfg_attr(test, schemars(with = "String"))]
+    #[cfg_attr(feature = "schema", schemars(with = "String"))]
     pub default_subnet: IpNet,
     /// The ring ID, once the ring has been bootstrapped.
     pub ring: Option<String>,
@@ -34,7 +33,7 @@ pub struct IpamStatus {
 
 /// Whether this host can allocate addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum IpamState {
     /// There is no ring yet, and no request is waiting for one.
@@ -64,10 +63,10 @@ impl fmt::Display for IpamState {
 
 /// The state of one subnet from which addresses are allocated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SubnetStatus {
     /// The subnet.
-    #[cfg_attr(test, schemars(with = "String"))]
+    #[cfg_attr(feature = "schema", schemars(with = "String"))]
     pub subnet: IpNet,
     /// The named segment that has these addresses to itself, or a hash of its name if this host has
     /// no network on it.
@@ -93,7 +92,7 @@ impl fmt::Display for SubnetStatus {
 
 /// The share of one peer in a subnet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PeerShare {
     /// The peer.
     pub peer: PeerId,

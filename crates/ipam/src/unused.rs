@@ -11,10 +11,10 @@ use std::time::Duration;
 use ipnet::IpNet;
 use tokio::time::Instant;
 use tracing::debug;
+use weave_common::types::SegmentId;
 
 use super::allocator::Allocator;
 use super::{Granted, Ipam, IpamError, Segments};
-use crate::common::types::SegmentId;
 
 /// Time limit for finding an unused address. Docker is blocked in the meantime.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,7 +23,7 @@ impl Ipam {
     /// Makes the allocator skip addresses that are in use on `segments`, unless a specific address
     /// is requested.
     #[must_use]
-    pub(crate) fn with_segments(mut self, segments: impl Segments + 'static) -> Self {
+    pub fn with_segments(mut self, segments: impl Segments + 'static) -> Self {
         self.segments = Some(Arc::new(segments));
         self
     }
@@ -86,10 +86,10 @@ mod tests {
     use std::path::Path;
 
     use tokio::sync::mpsc;
+    use weave_common::types::PeerId;
 
     use super::*;
-    use crate::common::types::PeerId;
-    use crate::ipam::{AddressRequest, AddressSpace, Config, PoolRequest};
+    use crate::{AddressRequest, AddressSpace, Config, PoolRequest};
 
     /// Segments on which another host's containers have every address of this subnet.
     #[derive(Debug)]

@@ -11,18 +11,18 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use tracing::{debug, warn};
+use weave_common::store::{Discard, Document, Store};
 
 use super::journal::Journal;
 use super::ring::PeerRingState;
 use super::{MeshCommand, wire};
-use crate::common::store::{Discard, Document, Store};
 
 /// The watermark. Without it, any journal counts as current, as after a reboot.
 const DOCUMENT: Document<Revision, Discard> = Document::new("ipam-revision");
 
 /// The latest revision of its ring state that this peer has published since the host booted.
 #[derive(Debug, Clone)]
-pub(crate) struct Watermark {
+pub struct Watermark {
     store: Store,
 }
 
@@ -34,12 +34,12 @@ struct Revision {
 
 impl Watermark {
     /// Keeps the watermark in `store`, which must be separate from the journal.
-    pub(crate) fn new(store: Store) -> Self {
+    pub fn new(store: Store) -> Self {
         Self { store }
     }
 
     /// Advances the watermark if `command` publishes the ring state, which is on disk by then.
-    pub(crate) fn observe(&self, command: &MeshCommand) {
+    pub fn observe(&self, command: &MeshCommand) {
         if let MeshCommand::Publish(records) = command
             && let Some(value) = records.get(wire::RING_STATE_KEY)
             && let Some(published) = wire::decode::<PeerRingState>(value)
@@ -52,7 +52,7 @@ impl Watermark {
     ///
     /// # Errors
     /// Fails if the journal cannot be read or deleted.
-    pub(crate) fn discard_outdated_journal(&self, dir: &Path) -> io::Result<()> {
+    pub fn discard_outdated_journal(&self, dir: &Path) -> io::Result<()> {
         let published = DOCUMENT.load(&self.store);
         let Some(state) = Journal::read(dir)? else {
             return Ok(());
@@ -88,9 +88,10 @@ impl Watermark {
 
 #[cfg(test)]
 mod tests {
+    use weave_common::types::PeerId;
+
     use super::*;
-    use crate::common::types::PeerId;
-    use crate::ipam::state::State;
+    use crate::state::State;
 
     #[test]
     fn only_a_journal_behind_the_watermark_is_discarded() {

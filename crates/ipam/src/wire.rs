@@ -123,8 +123,8 @@ mod tests {
 
     use super::super::ring::tests::any_peer_state;
     use super::*;
-    use crate::ipam::paxos::PaxosRecord;
-    use crate::ipam::ring::PeerRingState;
+    use crate::paxos::PaxosRecord;
+    use crate::ring::PeerRingState;
 
     proptest! {
         #[test]

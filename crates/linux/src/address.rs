@@ -12,11 +12,11 @@ use netlink_packet_route::route::{
     RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use nix::errno::Errno;
+use weave_common::types::Mac;
 
 use super::link::Link;
 use super::netlink::{Message, Netlink, NetlinkError, Result};
 use super::netns::NetNs;
-use crate::common::types::Mac;
 
 impl Netlink {
     /// Moves a device to another namespace and renames it.

@@ -21,7 +21,7 @@ pub(super) const CONTROL_LEN: usize =
 ///
 /// # Errors
 /// Returns the OS error.
-pub(crate) fn enable(socket: &impl AsFd) -> io::Result<()> {
+pub fn enable(socket: &impl AsFd) -> io::Result<()> {
     if is_ipv6(socket)? {
         setsockopt(socket, sockopt::Ipv6RecvPacketInfo, &true)?;
     } else {
@@ -34,7 +34,7 @@ pub(crate) fn enable(socket: &impl AsFd) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if the kernel does not report it.
-pub(crate) fn of_connection(stream: &impl AsFd) -> io::Result<u32> {
+pub fn of_connection(stream: &impl AsFd) -> io::Result<u32> {
     enable(stream)?;
     let (level, option) = if is_ipv6(stream)? {
         (libc::IPPROTO_IPV6, libc::IPV6_2292PKTOPTIONS)

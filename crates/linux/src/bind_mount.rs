@@ -28,7 +28,7 @@ const MOVE_MOUNT_T_SYMLINKS: libc::c_int = 0x10;
 ///
 /// # Errors
 /// On kernels before 5.2, without `CAP_SYS_CHROOT` or `CAP_SYS_PTRACE`, or if the process exited.
-pub(crate) fn replace_socket(socket: &Path, pid: u32, target: &Path) -> io::Result<bool> {
+pub fn replace_socket(socket: &Path, pid: u32, target: &Path) -> io::Result<bool> {
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
     let current = fs::metadata(socket)?;
 

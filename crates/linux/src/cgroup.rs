@@ -15,22 +15,25 @@ const DEFAULT_WEIGHT: u32 = 100;
 
 /// An error from [`CpuWeight`].
 #[derive(Debug, Error)]
-pub(crate) enum CgroupError {
+pub enum CgroupError {
     /// The process has no CPU cgroup that is named after its container.
     #[error("the container runtime has not given it a CPU cgroup of its own")]
     Shared,
     /// A file is missing, as it is if the CPU controller is disabled, or is not accessible.
     #[error("cannot {operation} {}: {source}", path.display())]
     File {
+        /// The verb for the failed operation.
         operation: &'static str,
+        /// The file that was accessed.
         path: PathBuf,
+        /// The kernel's error.
         source: io::Error,
     },
 }
 
 /// The file that determines a cgroup's share of the CPU time while its siblings compete for it.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct CpuWeight {
+pub struct CpuWeight {
     path: PathBuf,
     default: u32,
 }
@@ -40,7 +43,7 @@ impl CpuWeight {
     ///
     /// # Errors
     /// Fails if the container shares its cgroup with other processes.
-    pub(crate) fn of_container(id: &str) -> Result<Self, CgroupError> {
+    pub fn of_container(id: &str) -> Result<Self, CgroupError> {
         let cgroups = fs::read_to_string(OWN_CGROUPS);
         let cgroups = cgroups.map_err(failed("read", Path::new(OWN_CGROUPS)))?;
         Self::find(&cgroups, id).ok_or(CgroupError::Shared)
@@ -51,7 +54,7 @@ impl CpuWeight {
     ///
     /// # Errors
     /// Fails if the CPU controller is disabled, or its files are read-only.
-    pub(crate) fn raise_default(&self, factor: u32) -> Result<bool, CgroupError> {
+    pub fn raise_default(&self, factor: u32) -> Result<bool, CgroupError> {
         let current = fs::read_to_string(&self.path).map_err(failed("read", &self.path))?;
         if current.trim() != self.default.to_string() {
             return Ok(false);

@@ -13,19 +13,19 @@ use nix::time::{ClockId, clock_gettime};
 const HARDWARE_CLOCKS: &str = "/sys/class/rtc";
 
 /// Returns the unique ID of the current boot, or `None` if it is unavailable.
-pub(crate) fn boot_id() -> Option<u128> {
+pub fn boot_id() -> Option<u128> {
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     u128::from_str_radix(&text.trim().replace('-', ""), 16).ok()
 }
 
 /// Returns the time since boot, including time spent suspended.
-pub(crate) fn uptime() -> Duration {
+pub fn uptime() -> Duration {
     // Available since Linux 2.6.39.
     clock_gettime(ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from)
 }
 
 /// Returns whether the system clock is synchronised, as reported to the kernel by an NTP client.
-pub(crate) fn is_synchronised() -> bool {
+pub fn is_synchronised() -> bool {
     let mut timex = MaybeUninit::<libc::timex>::zeroed();
     // SAFETY: all zeroes is a valid `timex` and requests no changes. The kernel writes to the
     // structure, which outlives the call.
@@ -34,7 +34,7 @@ pub(crate) fn is_synchronised() -> bool {
 }
 
 /// Returns the current Unix time of the RTC that set the system clock at boot.
-pub(crate) fn hardware_time() -> Option<Duration> {
+pub fn hardware_time() -> Option<Duration> {
     for clock in fs::read_dir(HARDWARE_CLOCKS).ok()?.flatten() {
         let read = |name: &str| -> Option<u64> {
             let text = fs::read_to_string(clock.path().join(name)).ok()?;

@@ -47,19 +47,21 @@ const CONNECTION_ORIENTED: [u8; 3] = [
 /// A connection tracking entry, with its addresses before and after NAT. The ports are 0 if the
 /// protocol has none.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Entry {
+pub struct Entry {
     /// The layer 4 protocol number.
-    pub(crate) protocol: u8,
-    pub(crate) source: SocketAddr,
-    pub(crate) destination: SocketAddr,
+    pub protocol: u8,
+    /// The source before NAT.
+    pub source: SocketAddr,
+    /// The destination before NAT.
+    pub destination: SocketAddr,
     /// The destination after NAT.
-    pub(crate) reply_source: SocketAddr,
+    pub reply_source: SocketAddr,
     /// The source after NAT.
-    pub(crate) reply_destination: SocketAddr,
+    pub reply_destination: SocketAddr,
     /// Whether a reply has been seen.
     pub(crate) is_answered: bool,
     /// Whether the connection is open. Always true for protocols other than TCP.
-    pub(crate) is_open: bool,
+    pub is_open: bool,
     /// Whether a TCP connection has been reset.
     is_reset: bool,
     /// The original tuple, the zone and the ID, which identify the entry to the kernel.
@@ -72,7 +74,7 @@ pub(crate) struct Entry {
 ///
 /// # Errors
 /// Fails if the table cannot be dumped.
-pub(crate) fn for_each(mut visit: impl FnMut(Entry)) -> io::Result<()> {
+pub fn for_each(mut visit: impl FnMut(Entry)) -> io::Result<()> {
     let socket = nfnetlink::open()?;
 
     // Avoid the dump if possible. It walks a table shared by all namespaces, which takes
@@ -97,7 +99,7 @@ pub(crate) fn for_each(mut visit: impl FnMut(Entry)) -> io::Result<()> {
 /// # Errors
 /// Fails if the table cannot be dumped. If an entry cannot be deleted, the others still are, and
 /// the last error is returned.
-pub(crate) fn delete_if(is_stale: impl Fn(&Entry) -> bool) -> io::Result<()> {
+pub fn delete_if(is_stale: impl Fn(&Entry) -> bool) -> io::Result<()> {
     // The socket of the dump is busy until the dump ends, so the deletions need their own.
     let socket = nfnetlink::open()?;
 
@@ -123,12 +125,12 @@ impl Entry {
     ///
     /// After a reset from the server, the entry gives its translation to the client's next
     /// connection from the same port. After a regular close it does not.
-    pub(crate) fn can_move(&self) -> bool {
+    pub fn can_move(&self) -> bool {
         !self.is_connection() || !self.is_answered || self.is_reset
     }
 
     /// Returns the destination before and after NAT, if the entry is for IPv4.
-    pub(crate) fn ipv4_destinations(&self) -> Option<(Ipv4Addr, Ipv4Addr)> {
+    pub fn ipv4_destinations(&self) -> Option<(Ipv4Addr, Ipv4Addr)> {
         match (self.destination.ip(), self.reply_source.ip()) {
             (IpAddr::V4(before), IpAddr::V4(after)) => Some((before, after)),
             _ => None,
@@ -291,8 +293,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::linux::netns::tests::{in_namespace, sh};
-    use crate::linux::nftables::tests::nft;
+    use crate::testing::{in_namespace, nft, sh};
 
     fn entries() -> Vec<Entry> {
         let mut entries = Vec::new();

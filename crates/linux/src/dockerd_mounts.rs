@@ -27,7 +27,7 @@ static LAST_SCAN: Mutex<Option<Scan>> = Mutex::new(None);
 ///
 /// The path is returned unchanged if it refers to the same file in both namespaces, if no dockerd
 /// is running, or if it is unknown which of several dockerd processes reported it.
-pub(crate) fn resolve(path: &Path) -> PathBuf {
+pub fn resolve(path: &Path) -> PathBuf {
     match only_dockerd() {
         Some(dockerd) => resolve_in(dockerd.pid, path),
         None => path.to_owned(),
@@ -36,7 +36,7 @@ pub(crate) fn resolve(path: &Path) -> PathBuf {
 
 /// Returns the paths of the files that dockerd has open, in its mount namespace. There are none
 /// unless exactly one dockerd is running.
-pub(crate) fn open_files() -> impl Iterator<Item = PathBuf> {
+pub fn open_files() -> impl Iterator<Item = PathBuf> {
     let files =
         only_dockerd().and_then(|dockerd| fs::read_dir(format!("/proc/{}/fd", dockerd.pid)).ok());
     files
@@ -53,7 +53,7 @@ pub(super) fn alternatives(path: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns whether Docker uses a mount namespace other than this process's own.
-pub(crate) fn has_other_namespace() -> bool {
+pub fn has_other_namespace() -> bool {
     in_other_namespaces().next().is_some()
 }
 

@@ -36,15 +36,17 @@ static CLIENT: OnceLock<Client> = OnceLock::new();
 
 /// A socket of which the manager has a copy.
 #[derive(Debug)]
-pub(crate) struct Stored<T> {
-    pub(crate) socket: T,
-    pub(crate) entry: Entry,
+pub struct Stored<T> {
+    /// This process's copy.
+    pub socket: T,
+    /// The handle to the manager's copy.
+    pub entry: Entry,
 }
 
 /// The manager's copy of a socket, which is closed when this is dropped. The default is none.
 #[derive(Debug, Default)]
 #[must_use]
-pub(crate) struct Entry(Option<String>);
+pub struct Entry(Option<String>);
 
 #[derive(Debug)]
 struct Client {
@@ -60,7 +62,7 @@ struct Client {
 ///
 /// # Errors
 /// Fails if the manager does not respond as expected. The daemon then works without the store.
-pub(crate) fn open(is_plugin: bool, sandboxes: &Path) -> io::Result<()> {
+pub fn open(is_plugin: bool, sandboxes: &Path) -> io::Result<()> {
     let mut passed = notify::passed_by_systemd();
     let channel = if is_plugin {
         Channel::to_supervisor()?
@@ -105,7 +107,7 @@ pub(crate) fn open(is_plugin: bool, sandboxes: &Path) -> io::Result<()> {
 }
 
 /// Stores a socket. `kind` must have no hyphen.
-pub(crate) fn add(kind: &str, socket: &impl AsFd) -> Entry {
+pub fn add(kind: &str, socket: &impl AsFd) -> Entry {
     let Some(client) = CLIENT.get() else {
         return Entry::default();
     };
@@ -124,7 +126,7 @@ pub(crate) fn add(kind: &str, socket: &impl AsFd) -> Entry {
 }
 
 /// Takes the previous daemon's sockets of one kind.
-pub(crate) fn take(kind: &str) -> Vec<Stored<Socket>> {
+pub fn take(kind: &str) -> Vec<Stored<Socket>> {
     take_if(|own, _| own == kind)
 }
 
@@ -132,13 +134,13 @@ pub(crate) fn take(kind: &str) -> Vec<Stored<Socket>> {
 ///
 /// # Errors
 /// Fails if the kernel cannot be queried.
-pub(crate) fn kind_in(namespace: &impl AsFd) -> io::Result<String> {
+pub fn kind_in(namespace: &impl AsFd) -> io::Result<String> {
     // The number is not reused while a socket keeps the namespace alive.
     Ok(format!("{NAMESPACE_KIND}{}", fstat(namespace)?.st_ino))
 }
 
 /// Returns whether a name or kind is that of a socket in another network namespace.
-pub(crate) fn is_in_namespace(name: &str) -> bool {
+pub fn is_in_namespace(name: &str) -> bool {
     name.starts_with(NAMESPACE_KIND)
 }
 
@@ -146,7 +148,7 @@ pub(crate) fn is_in_namespace(name: &str) -> bool {
 ///
 /// # Errors
 /// Returns the error of `open`.
-pub(crate) fn take_or_open(
+pub fn take_or_open(
     kind: &str,
     socket_type: Type,
     open: impl FnOnce() -> io::Result<Socket>,
@@ -169,7 +171,7 @@ pub(crate) fn take_or_open(
 ///
 /// # Errors
 /// Returns the error of `open`.
-pub(crate) fn bind(
+pub fn bind(
     kind: &str,
     address: SocketAddr,
     open: impl Fn() -> io::Result<Socket>,
@@ -197,14 +199,14 @@ pub(crate) fn bind(
 }
 
 /// Returns the address of a socket, unless it has none.
-pub(crate) fn address_of(socket: &Socket) -> Option<SocketAddr> {
+pub fn address_of(socket: &Socket) -> Option<SocketAddr> {
     let address = socket.local_addr().ok()?.as_socket()?;
     (address.port() != 0).then_some(address)
 }
 
 /// Waits until the manager has closed the sockets whose entries have been dropped, so that their
 /// addresses are free. This blocks, usually for microseconds and at most for a second.
-pub(crate) fn wait_for_removals() {
+pub fn wait_for_removals() {
     let Some(client) = CLIENT.get() else {
         return;
     };
@@ -224,7 +226,7 @@ pub(crate) fn wait_for_removals() {
 }
 
 /// Closes the previous daemon's sockets that nobody has taken.
-pub(crate) fn close_inherited() {
+pub fn close_inherited() {
     for unused in take_if(|_, _| true) {
         debug!(address = ?address_of(&unused.socket), "closing a socket of the previous daemon");
     }
@@ -232,7 +234,7 @@ pub(crate) fn close_inherited() {
 
 /// Makes the manager keep its copies from now on, even if their entries are dropped. Call this
 /// before the daemon shuts down.
-pub(crate) fn freeze() {
+pub fn freeze() {
     if let Some(client) = CLIENT.get() {
         client.is_frozen.store(true, Ordering::Relaxed);
     }

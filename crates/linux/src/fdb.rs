@@ -15,12 +15,12 @@ use netlink_packet_route::neighbour::{
 };
 use nix::errno::Errno;
 use nix::sys::socket::SockProtocol;
+use weave_common::types::Mac;
 
 use super::netlink::{Message, Netlink, NetlinkError, Request, Result};
 use super::netns::NetNs;
 use super::nfnetlink;
 use super::notifications::KernelNotifications;
-use crate::common::types::Mac;
 
 /// The all-zeros MAC address. A VXLAN device floods frames without a matching entry to every host
 /// listed under it.
@@ -416,7 +416,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::linux::netns::tests::{eventually, in_namespace, sh};
+    use crate::testing::{eventually, in_namespace, sh};
 
     #[test]
     #[ignore = "needs root"]

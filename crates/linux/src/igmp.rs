@@ -48,14 +48,14 @@ const FILTER: [SockFilter; 9] = [
 /// A bridge does not pass forwarded unicast frames to its own device, so the socket costs them
 /// nothing.
 #[derive(Debug)]
-pub(crate) struct IgmpSocket(AsyncFd<PacketSocket>);
+pub struct IgmpSocket(AsyncFd<PacketSocket>);
 
 impl IgmpSocket {
     /// Opens a socket on the bridge with this name. Must be called within the async runtime.
     ///
     /// # Errors
     /// Returns `ENODEV` if the bridge does not exist.
-    pub(crate) fn open(namespace: &NetNs, bridge: &str) -> io::Result<Self> {
+    pub fn open(namespace: &NetNs, bridge: &str) -> io::Result<Self> {
         let socket = PacketSocket::open(namespace)?;
         let options = SockRef::from(&socket);
         options.attach_filter(&FILTER)?;
@@ -70,7 +70,7 @@ impl IgmpSocket {
     }
 
     /// Waits until [`try_receive`](Self::try_receive) may have a frame or an error.
-    pub(crate) async fn readable(&self) -> io::Result<()> {
+    pub async fn readable(&self) -> io::Result<()> {
         let peek =
             |socket: &PacketSocket| Ok(recv(socket.as_raw_fd(), &mut [], MsgFlags::MSG_PEEK)?);
         let interest = Interest::READABLE | Interest::ERROR;
@@ -81,7 +81,7 @@ impl IgmpSocket {
     ///
     /// # Errors
     /// Returns `ENETDOWN` if the bridge went down or was deleted.
-    pub(crate) fn try_receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<Option<&'a [u8]>> {
+    pub fn try_receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<Option<&'a [u8]>> {
         match recv(self.0.as_raw_fd(), buffer, MsgFlags::empty()) {
             Ok(length) => Ok(Some(&buffer[..length])),
             Err(Errno::EAGAIN) => Ok(None),
@@ -90,7 +90,7 @@ impl IgmpSocket {
     }
 
     /// Returns whether the receive buffer has overflowed since the last call.
-    pub(crate) fn take_loss(&self) -> io::Result<bool> {
+    pub fn take_loss(&self) -> io::Result<bool> {
         // `struct tpacket_stats`: reading it resets the counters.
         let mut statistics = [0_u32; 2];
         let mut length = size_of_val(&statistics) as libc::socklen_t;
@@ -112,7 +112,7 @@ impl IgmpSocket {
     }
 
     /// Sends a frame, including its Ethernet header, on the device with this name.
-    pub(crate) fn send(&self, device: &str, frame: &[u8]) -> io::Result<()> {
+    pub fn send(&self, device: &str, frame: &[u8]) -> io::Result<()> {
         let socket = self.0.get_ref();
         socket.send(index_of(socket, device)?, frame)
     }

@@ -10,7 +10,7 @@ use nix::net::if_::if_nameindex;
 use nix::sys::socket::SockaddrStorage;
 
 /// The bridge of Docker's default network.
-pub const DEFAULT_BRIDGE: &str = "docker0";
+pub(crate) const DEFAULT_BRIDGE: &str = "docker0";
 
 /// The bridge, and the network, that Docker adds to containers whose networks have no gateway.
 pub const GWBRIDGE: &str = "docker_gwbridge";
@@ -34,7 +34,7 @@ pub const DOCKER_BRIDGES: [&str; 2] = [DEFAULT_BRIDGE, GWBRIDGE];
 
 /// Docker names the bridge of a user-defined network with this prefix and the first 12 digits of
 /// the network ID.
-pub(crate) const USER_BRIDGE: &str = "br-";
+pub const USER_BRIDGE: &str = "br-";
 const USER_BRIDGE_DIGITS: usize = 12;
 
 /// An address assigned to an interface.

@@ -1,17 +1,20 @@
 //! Linux kernel interfaces: namespaces, netlink, nftables, TAP devices and sockets.
 //!
-//! These are the only modules that may use `unsafe`.
+//! This is the only crate that may use `unsafe`.
+//!
+//! Each module wraps one interface. Start with [`netns`], since most calls act on the calling
+//! thread's network namespace, and then read [`netlink`] or [`nftables`].
 
 mod address;
-pub(crate) mod arrival;
-pub(crate) mod bind_mount;
-pub(crate) mod cgroup;
-pub(crate) mod clock;
-pub(crate) mod conntrack;
-pub(crate) mod dockerd_mounts;
-pub(crate) mod fd_store;
+pub mod arrival;
+pub mod bind_mount;
+pub mod cgroup;
+pub mod clock;
+pub mod conntrack;
+pub mod dockerd_mounts;
+pub mod fd_store;
 pub mod fdb;
-pub(crate) mod igmp;
+pub mod igmp;
 pub mod interfaces;
 pub mod ip_version;
 pub mod link;
@@ -22,20 +25,22 @@ pub mod netlink;
 pub mod netns;
 mod nfnetlink;
 pub mod nftables;
-pub(crate) mod notifications;
-pub(crate) mod notify;
+pub mod notifications;
+pub mod notify;
 pub mod open_files;
 pub mod packet;
-pub(crate) mod port;
-pub(crate) mod privileges;
+pub mod port;
+pub mod privileges;
 mod processes;
 pub mod route;
-pub(crate) mod routing;
-pub(crate) mod steering;
-pub(crate) mod sysctl;
+pub mod routing;
+pub mod steering;
+pub mod sysctl;
 pub mod tap;
-pub(crate) mod tcp;
-pub(crate) mod time_slice;
-pub(crate) mod transparent;
-pub(crate) mod udp;
-pub(crate) mod user_namespace;
+pub mod tcp;
+#[cfg(any(test, feature = "test-utils"))]
+pub mod testing;
+pub mod time_slice;
+pub mod transparent;
+pub mod udp;
+pub mod user_namespace;

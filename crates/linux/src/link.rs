@@ -14,11 +14,11 @@ use netlink_packet_route::link::{
 use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
+use weave_common::types::{Mac, Vni};
 
 use super::ip_version::IpVersion;
 use super::netlink::{Message, Netlink, NetlinkError, Request, Result};
 use super::netns::NetNs;
-use crate::common::types::{Mac, Vni};
 
 /// Maximum length of an alias, excluding the terminating NUL (`IFALIASZ - 1`, linux/if.h).
 const MAX_ALIAS_LEN: usize = 255;
@@ -81,7 +81,7 @@ pub struct VxlanSpec {
 
 /// Cumulative traffic counters for one direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Traffic {
     /// The number of UDP datagrams for the tunnel, or of frames for a device.
     pub packets: u64,
@@ -91,7 +91,7 @@ pub struct Traffic {
 
 /// A device's traffic counters since it was created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LinkTraffic {
     /// Transmitted traffic.
     pub sent: Traffic,
@@ -164,7 +164,7 @@ impl Netlink {
     }
 
     /// Looks up a device by index.
-    pub fn link_by_index(&mut self, index: u32) -> Result<Option<Link>> {
+    pub(crate) fn link_by_index(&mut self, index: u32) -> Result<Option<Link>> {
         let mut message = LinkMessage::default();
         message.header.index = index;
         found_link(self.request((Message::GetLink(message), 0)))
@@ -604,8 +604,8 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::linux::netns::tests::in_namespace;
-    use crate::linux::packet::PacketSocket;
+    use crate::packet::PacketSocket;
+    use crate::testing::in_namespace;
 
     #[test]
     #[ignore = "needs root"]

@@ -44,7 +44,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
 }
 
 /// Returns the bytes in use, or 0 unless [`CountingAllocator`] is the global allocator.
-pub(crate) fn allocated() -> usize {
+pub fn allocated() -> usize {
     ALLOCATED.load(Ordering::Relaxed)
 }
 
@@ -53,14 +53,14 @@ pub(crate) fn allocated() -> usize {
 /// By default, glibc creates up to eight arenas per CPU (`M_ARENA_MAX` in mallopt(3)), and each
 /// retains its freed memory. The daemon has a dozen or more threads, most of which allocate very
 /// little.
-pub(crate) fn share_heap() {
+pub fn share_heap() {
     // SAFETY: `mallopt` takes no pointers. It fails only for unknown parameters, and then has no
     // effect.
     unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
 }
 
 /// Returns freed memory to the system. On its own, glibc trims only the top of the heap.
-pub(crate) fn release() {
+pub fn release() {
     // SAFETY: malloc_trim(3) takes no pointers and touches only unallocated memory.
     unsafe { libc::malloc_trim(0) };
 }

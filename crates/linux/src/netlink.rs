@@ -81,7 +81,7 @@ fn describe_refusal(reason: &str, message: &str) -> String {
 pub type Result<T> = std::result::Result<T, NetlinkError>;
 
 /// A request and the flags to set in addition to `NLM_F_REQUEST` and `NLM_F_ACK`.
-pub type Request = (Message, u16);
+pub(crate) type Request = (Message, u16);
 
 /// An rtnetlink connection in one network namespace.
 #[derive(Debug)]
@@ -132,7 +132,7 @@ impl Netlink {
     }
 
     /// Sends one request and returns the response messages, excluding the ACK.
-    pub fn request(&mut self, request: Request) -> Result<Vec<Message>> {
+    pub(crate) fn request(&mut self, request: Request) -> Result<Vec<Message>> {
         match self.batch(vec![request])?.pop() {
             Some(response) => response,
             None => Err(NetlinkError::Malformed {
@@ -144,7 +144,7 @@ impl Netlink {
     /// Sends several requests and returns one result for each.
     ///
     /// The requests are processed in order, and a failure does not affect the others.
-    pub fn batch(&mut self, requests: Vec<Request>) -> Result<Vec<Result<Vec<Message>>>> {
+    pub(crate) fn batch(&mut self, requests: Vec<Request>) -> Result<Vec<Result<Vec<Message>>>> {
         // Without an ACK, a successful change would get no response.
         let requests = requests
             .into_iter()
@@ -159,7 +159,7 @@ impl Netlink {
     }
 
     /// Dumps all objects of one type, retrying if the dump is interrupted.
-    pub fn dump(&mut self, message: &Message) -> Result<Vec<Message>> {
+    pub(crate) fn dump(&mut self, message: &Message) -> Result<Vec<Message>> {
         for _ in 0..MAX_DUMP_ATTEMPTS {
             let mut responses = self.call(vec![(message.clone(), NLM_F_DUMP)])?;
             let response = responses.pop().transpose()?.unwrap_or_default();

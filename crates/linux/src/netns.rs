@@ -27,7 +27,7 @@ pub struct NetNs {
 
 /// The mount namespace in which a container's network namespace is mounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SandboxMount {
+pub enum SandboxMount {
     /// This process's mount namespace.
     Here,
     /// One of Docker's mount namespaces, but not this process's.
@@ -72,7 +72,7 @@ impl NetNs {
     }
 
     /// Returns where [`open_sandbox`](Self::open_sandbox) would find a namespace, if anywhere.
-    pub(crate) fn find_sandbox(run_dir: &Path, key: &Path) -> Option<SandboxMount> {
+    pub fn find_sandbox(run_dir: &Path, key: &Path) -> Option<SandboxMount> {
         let path = sandbox_path(run_dir, key);
         if find_mounted(path.clone())? == path {
             return Some(SandboxMount::Here);
@@ -236,34 +236,8 @@ fn mount_here(path: &Path) -> io::Result<()> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use std::process::Command;
-    use std::time::{Duration, Instant};
-
+mod tests {
     use super::*;
-
-    /// Runs a test in a new network namespace. Needs root.
-    pub(crate) fn in_namespace(test: impl FnOnce() + Send) {
-        NetNs::anonymous().unwrap().run(test).unwrap();
-    }
-
-    /// Runs a script in the current namespace, and returns its output. Every command must succeed.
-    pub(crate) fn sh(script: &str) -> String {
-        let output = Command::new("sh").args(["-ec", script]).output().unwrap();
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{script}: {error}");
-        String::from_utf8(output.stdout).unwrap()
-    }
-
-    /// Polls `condition` until it holds. The timeout only detects a hang.
-    #[track_caller]
-    pub(crate) fn eventually(mut condition: impl FnMut() -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(120);
-        while !condition() {
-            assert!(Instant::now() < deadline, "timed out");
-            thread::sleep(Duration::from_millis(20));
-        }
-    }
 
     #[test]
     fn sandboxes_are_found_where_the_host_s_run_is() {

@@ -243,7 +243,7 @@ pub(super) fn find_text(bytes: &[u8], kind: u16) -> Option<&str> {
 }
 
 /// Encodes an IP address as an attribute's payload.
-pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
+pub fn octets(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
@@ -251,7 +251,7 @@ pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
 }
 
 /// Decodes an IP address, whose length determines its family.
-pub(crate) fn address(payload: &[u8]) -> Option<IpAddr> {
+pub fn address(payload: &[u8]) -> Option<IpAddr> {
     if let Ok(ipv4) = <[u8; 4]>::try_from(payload) {
         return Some(ipv4.into());
     }

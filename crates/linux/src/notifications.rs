@@ -73,7 +73,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A subscription to one kind of notification in one network namespace.
 #[derive(Debug)]
-pub(crate) struct KernelNotifications {
+pub struct KernelNotifications {
     socket: AsyncFd<OwnedFd>,
     /// Selects the message types of interest.
     is_wanted: fn(u16) -> bool,
@@ -96,25 +96,25 @@ impl KernelNotifications {
     }
 
     /// Subscribes to interface and route changes in the calling thread's namespace.
-    pub(crate) fn of_interfaces() -> io::Result<Self> {
+    pub fn of_interfaces() -> io::Result<Self> {
         let socket = open(SockProtocol::NetlinkRoute, GROUP_LINKS | GROUP_ROUTES)?;
         Self::new(socket, |_| true)
     }
 
     /// Subscribes to changes to the nftables ruleset in the calling thread's namespace.
-    pub(crate) fn of_firewall() -> io::Result<Self> {
+    pub fn of_firewall() -> io::Result<Self> {
         let socket = open(SockProtocol::NetlinkNetFilter, GROUP_NFTABLES)?;
         Self::new(socket, |kind| kind == NEW_GENERATION)
     }
 
     /// Subscribes to changes to the nftables ruleset in `namespace`, and keeps that alive.
-    pub(crate) fn of_firewall_in(namespace: &NetNs) -> io::Result<Self> {
+    pub fn of_firewall_in(namespace: &NetNs) -> io::Result<Self> {
         let socket = namespace.run(|| open(SockProtocol::NetlinkNetFilter, GROUP_NFTABLES))??;
         Self::new(socket, |kind| kind == NEW_GENERATION)
     }
 
     /// Subscribes to interface changes in `namespace`, and keeps that alive.
-    pub(crate) fn of_links_in(namespace: &NetNs) -> io::Result<Self> {
+    pub fn of_links_in(namespace: &NetNs) -> io::Result<Self> {
         let socket = namespace.run(|| open(SockProtocol::NetlinkRoute, GROUP_LINKS))??;
         Self::new(socket, |_| true)
     }
@@ -126,12 +126,12 @@ impl KernelNotifications {
     }
 
     /// Waits for a notification, and discards any others that are queued.
-    pub(crate) async fn changed(&self) -> io::Result<()> {
+    pub async fn changed(&self) -> io::Result<()> {
         self.messages().await.map(drop)
     }
 
     /// Discards the queued notifications, and returns whether there were any or some may be lost.
-    pub(crate) fn has_changed(&self) -> bool {
+    pub fn has_changed(&self) -> bool {
         let mut messages = Some(Vec::new());
         let drained = drain(self.socket.get_ref(), self.is_wanted, &mut messages);
 
@@ -162,18 +162,18 @@ impl KernelNotifications {
 
 /// A subscription to changes to this process's mount table (proc_pid_mounts(5)).
 #[derive(Debug)]
-pub(crate) struct MountNotifications(AsyncFd<OwnedFd>);
+pub struct MountNotifications(AsyncFd<OwnedFd>);
 
 impl MountNotifications {
     /// Subscribes. This must be called within the async runtime.
-    pub(crate) fn open() -> io::Result<Self> {
+    pub fn open() -> io::Result<Self> {
         let table = OwnedFd::from(File::open("/proc/self/mountinfo")?);
         // SAFETY: an `OwnedFd` keeps the same descriptor open until it is dropped.
         Ok(Self(unsafe { AsyncFd::register(table) }?))
     }
 
     /// Waits for a mount or an unmount. The first call returns at once.
-    pub(crate) async fn changed(&self) -> io::Result<()> {
+    pub async fn changed(&self) -> io::Result<()> {
         // The file is always readable, and each change triggers a new edge.
         self.0.readable().await?.clear_ready();
         Ok(())
@@ -183,7 +183,7 @@ impl MountNotifications {
 /// Waits for a notification on any of the subscriptions, for at most 30 seconds.
 ///
 /// If a subscription has failed, the limit is one second, so that the caller polls instead.
-pub(crate) async fn wait(notifications: &[io::Result<KernelNotifications>]) {
+pub async fn wait(notifications: &[io::Result<KernelNotifications>]) {
     let changes: Vec<_> = notifications
         .iter()
         .flatten()
@@ -259,7 +259,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::linux::netns::tests::in_namespace;
+    use crate::testing::in_namespace;
 
     #[test]
     #[ignore = "needs root"]

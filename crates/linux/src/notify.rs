@@ -26,7 +26,7 @@ const MAX_MESSAGE_LEN: usize = 512;
 
 /// A message. Only those that the daemon and its supervisor use are listed.
 #[derive(Debug)]
-pub(crate) enum Message {
+pub enum Message {
     /// The sender has started. From the supervisor, it follows the last stored descriptor.
     Ready,
     /// The receiver is to hold a descriptor under a name.
@@ -40,7 +40,7 @@ pub(crate) enum Message {
 
 /// One end of a connection for [`Message`]s. All methods block.
 #[derive(Debug)]
-pub(crate) struct Channel(OwnedFd);
+pub struct Channel(OwnedFd);
 
 impl Channel {
     /// Returns the supervisor's end, and the one that becomes the daemon's standard input. The
@@ -48,7 +48,7 @@ impl Channel {
     ///
     /// # Errors
     /// Fails if too many files are open.
-    pub(crate) fn pair() -> io::Result<(Self, OwnedFd)> {
+    pub fn pair() -> io::Result<(Self, OwnedFd)> {
         let (ours, theirs) = Socket::pair(Domain::UNIX, Type::SEQPACKET, None)?;
         Ok((Self(ours.into()), theirs.into()))
     }
@@ -72,7 +72,7 @@ impl Channel {
     ///
     /// # Errors
     /// Fails if nothing listens at `NOTIFY_SOCKET`.
-    pub(crate) fn to_systemd() -> io::Result<Option<Self>> {
+    pub fn to_systemd() -> io::Result<Option<Self>> {
         let address = env::var_os("NOTIFY_SOCKET");
         address.map(|address| Self::connect(&address)).transpose()
     }
@@ -81,7 +81,7 @@ impl Channel {
     ///
     /// # Errors
     /// Fails if the other end is closed.
-    pub(crate) fn send(&self, message: &Message) -> io::Result<()> {
+    pub fn send(&self, message: &Message) -> io::Result<()> {
         match message {
             Message::Ready => self.send_text("READY=1", None),
             Message::Store(name, fd) => self.send_descriptor(name, fd.as_fd()),
@@ -96,7 +96,7 @@ impl Channel {
     ///
     /// # Errors
     /// Fails if the other end is closed.
-    pub(crate) fn send_descriptor(&self, name: &str, fd: BorrowedFd<'_>) -> io::Result<()> {
+    pub fn send_descriptor(&self, name: &str, fd: BorrowedFd<'_>) -> io::Result<()> {
         // systemd would discard a TCP socket that is only bound, because that reports a hangup.
         self.send_text(&format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}"), Some(fd))
     }
@@ -106,7 +106,7 @@ impl Channel {
     ///
     /// # Errors
     /// Fails if the other end has been closed with unread messages.
-    pub(crate) fn receive(&self) -> io::Result<Option<Message>> {
+    pub fn receive(&self) -> io::Result<Option<Message>> {
         loop {
             let (text, fd) = match self.receive_text() {
                 Err(Errno::EINTR) => continue,

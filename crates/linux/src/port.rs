@@ -12,7 +12,7 @@ const TABLES: [&str; 2] = ["/proc/thread-self/net/udp", "/proc/thread-self/net/u
 ///
 /// # Errors
 /// Fails if the socket tables cannot be read.
-pub(crate) fn udp_socket(namespace: &NetNs, port: u16) -> io::Result<Option<u64>> {
+pub fn udp_socket(namespace: &NetNs, port: u16) -> io::Result<Option<u64>> {
     namespace.run(|| {
         for table in TABLES {
             let text = match fs::read_to_string(table) {
@@ -33,7 +33,7 @@ pub(crate) fn udp_socket(namespace: &NetNs, port: u16) -> io::Result<Option<u64>
 /// Describes the process that owns a socket inode, for example `dnsmasq (process 811)`.
 ///
 /// Returns `None` if no process visible in `/proc` has the socket open.
-pub(crate) fn process_of(socket: u64) -> Option<String> {
+pub fn process_of(socket: u64) -> Option<String> {
     let link = format!("socket:[{socket}]");
     let process = processes::all().find(|process| has_open(*process, &link))?;
     let name = fs::read_to_string(format!("/proc/{process}/comm")).ok()?;

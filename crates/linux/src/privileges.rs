@@ -36,14 +36,14 @@ struct Header {
 /// `struct __user_cap_data_struct`: one word of the effective, permitted and inheritable sets.
 type Words = [u32; 3];
 
-/// Sets `no_new_privs`, and drops all other capabilities than [`CAPABILITIES`] from every set.
+/// Sets `no_new_privs`, and drops all other capabilities than `CAPABILITIES` from every set.
 ///
 /// This affects the calling thread, and the threads and processes that it starts afterwards. It
 /// must therefore be called while the process has only one thread.
 ///
 /// # Errors
 /// Fails if a seccomp filter or a security module refuses a system call.
-pub(crate) fn restrict() -> io::Result<()> {
+pub fn restrict() -> io::Result<()> {
     let kept = CAPABILITIES.iter().map(|(_, number)| 1 << number).sum();
 
     set_no_new_privs()?;
@@ -98,11 +98,11 @@ mod tests {
     fn the_systemd_unit_and_the_documentation_have_the_same_capabilities() {
         let names = CAPABILITIES.map(|(name, _)| name);
 
-        let unit = include_str!("../../examples/systemd/weave.service");
+        let unit = include_str!("../../../examples/systemd/weave.service");
         let line = format!("\nCapabilityBoundingSet={}\n", names.join(" "));
         assert!(unit.contains(&line), "{line}");
 
-        let settings = include_str!("../../docs/reference/settings.md");
+        let settings = include_str!("../../../docs/reference/settings.md");
         for name in names {
             assert!(settings.contains(&format!("`{name}`")), "{name}");
         }

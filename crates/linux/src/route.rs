@@ -244,7 +244,7 @@ fn parse_egress(message: &Message) -> Option<Egress> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::linux::netns::tests::{in_namespace, sh};
+    use crate::testing::{in_namespace, sh};
 
     #[test]
     #[ignore = "needs root"]

@@ -12,13 +12,13 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use nix::errno::Errno;
+use weave_common::types::Mac;
 
 use super::address::family;
 use super::netlink::{Message, Netlink, Request, Result};
-use crate::common::types::Mac;
 
 /// The routing table that applies unless a rule selects another (`RT_TABLE_MAIN`).
-pub(crate) const MAIN_TABLE: u32 = 254;
+pub const MAIN_TABLE: u32 = 254;
 
 /// The bit of `RTAX_MTU` in a route's locked metrics. Older kernels ignore the MTU of an IPv6 route
 /// for forwarded packets unless it is locked.
@@ -26,26 +26,38 @@ const LOCK_MTU: u32 = 1 << 2;
 
 /// An entry of the kernel's routing state. The variants are in the order of their dependencies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Entry {
+pub enum Entry {
     /// A neighbour that no ARP packet or advertisement can change.
     Neighbour {
+        /// The interface index.
         device: u32,
+        /// The neighbour's IP address.
         address: IpAddr,
+        /// The neighbour's MAC address.
         mac: Mac,
     },
-    /// A route. `via` need not be in a subnet of the device, and `mtu` is in bytes.
+    /// A route.
     Route {
+        /// The ID of the routing table.
         table: u32,
+        /// The subnet that the route leads to.
         destination: IpNet,
+        /// The interface index.
         device: u32,
+        /// The next hop, which need not be in a subnet of the device.
         via: Option<IpAddr>,
+        /// The MTU in bytes, or `None` for the device's.
         mtu: Option<u16>,
     },
-    /// A rule that selects a table for the packets with a mark. Lower priorities come first.
+    /// A rule that selects a table for the packets with a mark.
     Rule {
+        /// Whether the rule is for IPv6 rather than IPv4.
         is_ipv6: bool,
+        /// The position among the rules. Lower priorities come first.
         priority: u32,
+        /// The packet mark to match.
         mark: u32,
+        /// The ID of the routing table.
         table: u32,
     },
 }
@@ -57,7 +69,7 @@ impl Netlink {
     /// # Errors
     /// Returns the first error. The other changes have still been applied, and the call can be
     /// repeated.
-    pub(crate) fn change_routing(
+    pub fn change_routing(
         &mut self,
         before: &BTreeSet<Entry>,
         after: &BTreeSet<Entry>,
@@ -87,7 +99,7 @@ impl Netlink {
     ///
     /// # Errors
     /// Returns the first error. The other entries have still been added.
-    pub(crate) fn restore_routing(&mut self, entries: &BTreeSet<Entry>) -> Result<()> {
+    pub fn restore_routing(&mut self, entries: &BTreeSet<Entry>) -> Result<()> {
         let mut requests = Vec::new();
         for entry in entries {
             let (message, mut flags) = entry.request(true);

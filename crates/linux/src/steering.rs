@@ -19,7 +19,7 @@ const IPV6_SOURCE_END: i32 = 20;
 ///
 /// # Errors
 /// Fails if `others` is zero, or if there are more than about 2,000 sources.
-pub(crate) fn set_apart(socket: &impl AsFd, others: u32, sources: &[IpAddr]) -> io::Result<()> {
+pub fn set_apart(socket: &impl AsFd, others: u32, sources: &[IpAddr]) -> io::Result<()> {
     let mut program = vec![
         load(libc::SKF_AD_OFF + libc::SKF_AD_PROTOCOL),
         skip_unless(libc::ETH_P_IPV6 as u32, 2),
@@ -76,7 +76,7 @@ mod tests {
     use socket2::{Domain, Socket, Type};
 
     use super::*;
-    use crate::linux::netns::tests::{eventually, in_namespace, sh};
+    use crate::testing::{eventually, in_namespace, sh};
 
     #[test]
     #[ignore = "needs root"]

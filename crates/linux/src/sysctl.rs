@@ -12,13 +12,13 @@ use super::netns::NetNs;
 ///
 /// # Errors
 /// Fails if a sysctl cannot be written.
-pub(crate) fn set(namespace: &NetNs, names: &[String], value: &str) -> io::Result<()> {
+pub fn set(namespace: &NetNs, names: &[String], value: &str) -> io::Result<()> {
     namespace.run(|| names.iter().try_for_each(|name| write(name, value)))?
 }
 
 /// Returns the value of a numeric sysctl in the calling thread's namespace, or `None` if it cannot
 /// be read.
-pub(crate) fn number(name: &str) -> Option<u32> {
+pub fn number(name: &str) -> Option<u32> {
     try_number(name).ok().flatten()
 }
 
@@ -26,7 +26,7 @@ pub(crate) fn number(name: &str) -> Option<u32> {
 ///
 /// # Errors
 /// Fails if the sysctl exists but cannot be read.
-pub(crate) fn try_number(name: &str) -> io::Result<Option<u32>> {
+pub fn try_number(name: &str) -> io::Result<Option<u32>> {
     match fs::read_to_string(Path::new("/proc/sys").join(name)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         text => Ok(text?.trim_end().parse().ok()),
@@ -34,7 +34,7 @@ pub(crate) fn try_number(name: &str) -> io::Result<Option<u32>> {
 }
 
 /// Like [`set`], for one sysctl in the calling thread's namespace.
-pub(crate) fn write(name: &str, value: &str) -> io::Result<()> {
+pub fn write(name: &str, value: &str) -> io::Result<()> {
     let path = Path::new("/proc/sys").join(name);
     match fs::read_to_string(&path) {
         Ok(current) if current.trim_end() == value => Ok(()),

@@ -21,14 +21,14 @@ const BACKLOG: i32 = 1024;
 const SMALL_BUFFER: usize = 8 << 10;
 
 /// A listener that outlives the daemon.
-pub(crate) type Listener = Stored<TcpListener>;
+pub type Listener = Stored<TcpListener>;
 
 /// Listens on `address`, or takes over the previous daemon's listener of this `kind`. The
 /// unspecified IPv6 address includes IPv4.
 ///
 /// # Errors
 /// Fails if the port is in use or the address is not local.
-pub(crate) fn listen(kind: &str, address: SocketAddr) -> io::Result<Listener> {
+pub fn listen(kind: &str, address: SocketAddr) -> io::Result<Listener> {
     let Stored { socket, entry } = fd_store::bind(kind, address, || {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         if address.is_ipv6() {
@@ -52,7 +52,7 @@ pub(crate) fn listen(kind: &str, address: SocketAddr) -> io::Result<Listener> {
 ///
 /// # Errors
 /// Returns the OS error.
-pub(crate) fn shrink_buffers(listener: &Socket) -> io::Result<()> {
+pub fn shrink_buffers(listener: &Socket) -> io::Result<()> {
     listener.set_recv_buffer_size(SMALL_BUFFER)?;
     listener.set_send_buffer_size(SMALL_BUFFER)
 }
@@ -61,7 +61,7 @@ pub(crate) fn shrink_buffers(listener: &Socket) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if `connection` is not a TCP socket.
-pub(crate) fn silence(connection: BorrowedFd<'_>) -> io::Result<Duration> {
+pub fn silence(connection: BorrowedFd<'_>) -> io::Result<Duration> {
     // SAFETY: `tcp_info` is plain data for which all zeroes is a valid value.
     let mut info: libc::tcp_info = unsafe { mem::zeroed() };
     let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;

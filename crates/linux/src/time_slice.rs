@@ -14,7 +14,7 @@ const SHORTEST_SLICE: u64 = 100_000;
 ///
 /// This does not change its share of the CPU time, and needs no capability. It has no effect before
 /// Linux 6.12. A failure is only logged.
-pub(crate) fn shorten() {
+pub fn shorten() {
     // Keep the policy and the nice value, which the operator may have chosen.
     let shortened = attributes().and_then(|mut attributes| {
         attributes.sched_runtime = SHORTEST_SLICE;

@@ -14,7 +14,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::tcp;
 
 /// Length in bytes of an IPv4 header without options (RFC 791, section 3.1).
-pub(crate) const IP_HEADER_LEN: usize = 20;
+pub const IP_HEADER_LEN: usize = 20;
 
 /// Length in bytes of a UDP header (RFC 768).
 const UDP_HEADER_LEN: usize = 8;
@@ -29,14 +29,14 @@ const VERSION_AND_LENGTH: u8 = 0x45;
 const BACKLOG: i32 = 64;
 
 /// Binds a UDP socket to an ephemeral port of `address`, for use with [`receive`].
-pub(crate) fn bind_udp(address: Ipv4Addr) -> io::Result<Socket> {
+pub fn bind_udp(address: Ipv4Addr) -> io::Result<Socket> {
     let socket = bind(Type::DGRAM, address)?;
     setsockopt(&socket, sockopt::Ipv4OrigDstAddr, &true)?;
     Ok(socket)
 }
 
 /// Listens on an ephemeral TCP port of `address`.
-pub(crate) fn bind_tcp(address: Ipv4Addr) -> io::Result<Socket> {
+pub fn bind_tcp(address: Ipv4Addr) -> io::Result<Socket> {
     let socket = bind(Type::STREAM, address)?;
     tcp::shrink_buffers(&socket)?;
     socket.listen(BACKLOG)?;
@@ -45,14 +45,16 @@ pub(crate) fn bind_tcp(address: Ipv4Addr) -> io::Result<Socket> {
 
 /// The addresses in the headers of a UDP datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Addresses {
-    pub(crate) source: SocketAddrV4,
-    pub(crate) destination: SocketAddrV4,
+pub struct Addresses {
+    /// The source address and port.
+    pub source: SocketAddrV4,
+    /// The destination address and port.
+    pub destination: SocketAddrV4,
 }
 
 /// Receives a datagram from a socket of [`bind_udp`], and returns its length and addresses. A
 /// datagram that exceeds `buffer` is truncated.
-pub(crate) fn receive(socket: &impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Addresses)> {
+pub fn receive(socket: &impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Addresses)> {
     let fd = socket.as_fd().as_raw_fd();
     let mut buffers = [IoSliceMut::new(buffer)];
     let mut control = nix::cmsg_space!(libc::sockaddr_in);
@@ -72,14 +74,14 @@ pub(crate) fn receive(socket: &impl AsFd, buffer: &mut [u8]) -> io::Result<(usiz
 
 /// Sends packets with any source address and port, without binding them (raw(7)).
 #[derive(Debug)]
-pub(crate) struct RawSender(Socket);
+pub struct RawSender(Socket);
 
 impl RawSender {
     /// Opens the socket, which receives nothing.
     ///
     /// # Errors
     /// Fails without `CAP_NET_RAW`.
-    pub(crate) fn open() -> io::Result<Self> {
+    pub fn open() -> io::Result<Self> {
         let protocol = Protocol::from(libc::IPPROTO_RAW);
         Socket::new(Domain::IPV4, Type::RAW.nonblocking(), Some(protocol)).map(Self)
     }
@@ -88,7 +90,7 @@ impl RawSender {
     ///
     /// # Errors
     /// See [`send`](Self::send).
-    pub(crate) fn send_udp(&self, addresses: Addresses, data: &[u8]) -> io::Result<()> {
+    pub fn send_udp(&self, addresses: Addresses, data: &[u8]) -> io::Result<()> {
         let Addresses {
             source,
             destination,
@@ -105,7 +107,7 @@ impl RawSender {
     ///
     /// # Errors
     /// Fails with `EPERM` if a rule drops the packet, and with `EMSGSIZE` if it exceeds the MTU.
-    pub(crate) fn send(
+    pub fn send(
         &self,
         source: Ipv4Addr,
         destination: Ipv4Addr,

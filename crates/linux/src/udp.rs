@@ -44,15 +44,15 @@ const TYPE_OFFSET: usize = offset_of!(libc::cmsghdr, cmsg_type);
 
 /// An outgoing message: one or more equally sized datagrams for a single destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Transmit {
+pub struct Transmit {
     /// The destination address.
-    pub(crate) to: SocketAddr,
+    pub to: SocketAddr,
     /// The byte range to send from the caller's buffer.
-    pub(crate) range: Range<usize>,
+    pub range: Range<usize>,
     /// Size of each datagram in bytes. The last one may be shorter.
-    pub(crate) datagram_size: usize,
+    pub datagram_size: usize,
     /// An opaque value that identifies this message in a [`SendFailure`].
-    pub(crate) tag: usize,
+    pub tag: usize,
 }
 
 impl Transmit {
@@ -64,7 +64,7 @@ impl Transmit {
     /// Appends `next` if both can be sent as one GSO message, and returns whether it did.
     ///
     /// The ranges must be adjacent, and only the final datagram may be shorter than the others.
-    pub(crate) fn join(&mut self, next: &Self) -> bool {
+    pub fn join(&mut self, next: &Self) -> bool {
         let is_continuation =
             self.to == next.to && self.tag == next.tag && self.range.end == next.range.start;
         if !is_continuation {
@@ -93,29 +93,29 @@ impl Transmit {
 
 /// Datagrams that could not be sent.
 #[derive(Debug)]
-pub(crate) struct SendFailure {
+pub struct SendFailure {
     /// The tag of the [`Transmit`] that failed.
-    pub(crate) tag: usize,
+    pub tag: usize,
     /// The number of datagrams that were not sent.
-    pub(crate) datagrams: usize,
+    pub datagrams: usize,
     /// The kernel's error.
-    pub(crate) error: io::Error,
+    pub error: io::Error,
 }
 
 /// An incoming message: one or more equally sized datagrams from a single source.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Received {
+pub struct Received {
     /// The source address.
-    pub(crate) from: SocketAddr,
+    pub from: SocketAddr,
     /// The index of the arrival interface after [`arrival::enable`], and otherwise zero.
-    pub(crate) interface: u32,
+    pub interface: u32,
     /// Size of each datagram in bytes. The last one may be shorter.
-    pub(crate) datagram_size: usize,
+    pub datagram_size: usize,
 }
 
 /// A UDP socket that sends and receives in batches.
 #[derive(Debug)]
-pub(crate) struct UdpSocket {
+pub struct UdpSocket {
     socket: Socket,
     /// Whether this is an IPv6 socket, which reaches IPv4 hosts through mapped addresses.
     is_dual_stack: bool,
@@ -132,7 +132,7 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Fails if the port is in use or the address is not local.
-    pub(crate) fn bind(address: Option<IpAddr>, port: u16) -> io::Result<Self> {
+    pub fn bind(address: Option<IpAddr>, port: u16) -> io::Result<Self> {
         match address {
             Some(address) => Self::bind_to(SocketAddr::new(address, port)),
             // Fall back to IPv4 on hosts without IPv6.
@@ -142,7 +142,7 @@ impl UdpSocket {
     }
 
     /// Wraps a bound, single-family socket without changing its options. GSO and GRO are not used.
-    pub(crate) fn of(Stored { socket, entry }: Stored<Socket>) -> Self {
+    pub fn of(Stored { socket, entry }: Stored<Socket>) -> Self {
         Self {
             socket,
             is_dual_stack: false,
@@ -157,7 +157,7 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Fails if the socket cannot be created, for example because too many files are open.
-    pub(crate) fn open_sender(&self) -> io::Result<Self> {
+    pub fn open_sender(&self) -> io::Result<Self> {
         let address = self.local_addr()?;
         let sender = Self {
             gso: self.gso.clone(),
@@ -175,7 +175,7 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Fails if the kernel does not support `SO_REUSEPORT` with a BPF program.
-    pub(crate) fn allow_senders(&self) -> io::Result<()> {
+    pub fn allow_senders(&self) -> io::Result<()> {
         // Setting this only after binding means that a second daemon still finds the port in use.
         self.socket.set_reuse_port(true)?;
 
@@ -235,7 +235,7 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Fails if `getsockname` fails.
-    pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.socket
             .local_addr()?
             .as_socket()
@@ -243,17 +243,17 @@ impl UdpSocket {
     }
 
     /// Returns whether the next daemon is going to get the socket.
-    pub(crate) fn is_passed_on(&self) -> bool {
+    pub fn is_passed_on(&self) -> bool {
         self.entry.is_passed_on()
     }
 
     /// Returns whether GSO is enabled.
-    pub(crate) fn has_gso(&self) -> bool {
+    pub fn has_gso(&self) -> bool {
         self.gso.load(Ordering::Relaxed)
     }
 
     /// Returns whether GRO is enabled.
-    pub(crate) fn has_gro(&self) -> bool {
+    pub fn has_gro(&self) -> bool {
         self.gro
     }
 
@@ -261,7 +261,7 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Returns the OS error.
-    pub(crate) fn unsent(&self) -> io::Result<usize> {
+    pub fn unsent(&self) -> io::Result<usize> {
         Ok(memory_info(self, libc::SK_MEMINFO_WMEM_ALLOC)? as usize)
     }
 
@@ -269,7 +269,7 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Returns the OS error.
-    pub(crate) fn receive_drops(&self) -> io::Result<u32> {
+    pub fn receive_drops(&self) -> io::Result<u32> {
         memory_info(self, libc::SK_MEMINFO_DROPS)
     }
 
@@ -277,12 +277,12 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Returns the OS error.
-    pub(crate) fn send_buffer_size(&self) -> io::Result<usize> {
+    pub fn send_buffer_size(&self) -> io::Result<usize> {
         self.socket.send_buffer_size()
     }
 
     /// Sets the limit for [`unsent`](Self::unsent), as far as the system allows.
-    pub(crate) fn set_send_buffer_size(&self, size: usize) {
+    pub fn set_send_buffer_size(&self, size: usize) {
         // The kernel doubles the value.
         request_send_buffer(&self.socket, size / 2);
     }
@@ -290,12 +290,7 @@ impl UdpSocket {
     /// Sends `transmits`, calling `failed` for datagrams that cannot be sent.
     ///
     /// Never blocks. If the socket's send buffer is full, datagrams fail with `WouldBlock`.
-    pub(crate) fn send(
-        &self,
-        buffer: &[u8],
-        transmits: &[Transmit],
-        mut failed: impl FnMut(SendFailure),
-    ) {
+    pub fn send(&self, buffer: &[u8], transmits: &[Transmit], mut failed: impl FnMut(SendFailure)) {
         let mut rest = transmits;
         while let Some(first) = rest.first() {
             let has_gso = self.has_gso();
@@ -328,7 +323,7 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Returns the OS error, such as `EMSGSIZE` if the datagram exceeds the device's MTU.
-    pub(crate) fn send_one(&self, to: SocketAddr, datagram: &[u8]) -> io::Result<()> {
+    pub fn send_one(&self, to: SocketAddr, datagram: &[u8]) -> io::Result<()> {
         self.socket
             .send_to_with_flags(datagram, &self.mapped(to).into(), libc::MSG_DONTWAIT)
             .map(drop)
@@ -443,7 +438,7 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Returns `WouldBlock` if there are none, or any other OS error.
-    pub(crate) fn receive(&self, buffers: &mut ReceiveBuffers) -> io::Result<usize> {
+    pub fn receive(&self, buffers: &mut ReceiveBuffers) -> io::Result<usize> {
         self.receive_with(buffers, libc::MSG_DONTWAIT)
     }
 
@@ -452,12 +447,12 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Returns the OS error.
-    pub(crate) fn wait(&self, buffers: &mut ReceiveBuffers) -> io::Result<usize> {
+    pub fn wait(&self, buffers: &mut ReceiveBuffers) -> io::Result<usize> {
         self.receive_with(buffers, libc::MSG_WAITFORONE)
     }
 
     /// Shuts the socket down and wakes all blocked receivers. The socket is unusable afterwards.
-    pub(crate) fn wake(&self) {
+    pub fn wake(&self) {
         // On an unconnected socket, `shutdown` fails but still wakes waiting threads (see
         // `inet_shutdown`).
         let _ = self.socket.shutdown(Shutdown::Both);
@@ -543,7 +538,7 @@ impl AsFd for UdpSocket {
 }
 
 /// Reusable buffers for one batch of incoming messages.
-pub(crate) struct ReceiveBuffers {
+pub struct ReceiveBuffers {
     data: Vec<Vec<u8>>,
     message_size: usize,
     addresses: Vec<libc::sockaddr_storage>,
@@ -556,7 +551,7 @@ pub(crate) struct ReceiveBuffers {
 impl ReceiveBuffers {
     /// Creates buffers of `message_size` bytes each. Longer messages are truncated, and with GRO a
     /// message holds up to 65,535 bytes. Pages become resident only when they are used.
-    pub(crate) fn of(message_size: usize) -> Self {
+    pub fn of(message_size: usize) -> Self {
         let nothing = Received {
             from: SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0),
             interface: 0,
@@ -575,7 +570,7 @@ impl ReceiveBuffers {
     }
 
     /// Returns the most messages that the next call can receive.
-    pub(crate) const fn batch_size(&self) -> usize {
+    pub const fn batch_size(&self) -> usize {
         if self.saw_gro {
             RECEIVE_BATCH_GRO
         } else {
@@ -584,18 +579,18 @@ impl ReceiveBuffers {
     }
 
     /// Returns the metadata and payload of the entry at index `at`.
-    pub(crate) fn entry(&mut self, at: usize) -> (Received, &mut [u8]) {
+    pub fn entry(&mut self, at: usize) -> (Received, &mut [u8]) {
         (self.received[at], &mut self.data[at])
     }
 
     /// Returns the metadata and payloads of the first `count` entries.
-    pub(crate) fn entries(&self, count: usize) -> impl Iterator<Item = (Received, &[u8])> {
+    pub fn entries(&self, count: usize) -> impl Iterator<Item = (Received, &[u8])> {
         let payloads = self.data.iter().map(Vec::as_slice);
         self.received.iter().copied().zip(payloads).take(count)
     }
 
     /// Returns the vector that holds the payload of an entry. The caller may swap it for another.
-    pub(crate) fn buffer(&mut self, at: usize) -> &mut Vec<u8> {
+    pub fn buffer(&mut self, at: usize) -> &mut Vec<u8> {
         &mut self.data[at]
     }
 
@@ -718,7 +713,7 @@ fn forbid_fragmentation(socket: &Socket, is_dual_stack: bool) -> io::Result<()> 
 ///
 /// # Errors
 /// Returns the OS error.
-pub(crate) fn unread(socket: impl AsFd) -> io::Result<usize> {
+pub fn unread(socket: impl AsFd) -> io::Result<usize> {
     Ok(memory_info(socket, libc::SK_MEMINFO_RMEM_ALLOC)? as usize)
 }
 
@@ -741,8 +736,8 @@ fn memory_info(socket: impl AsFd, counter: libc::c_int) -> io::Result<u32> {
     Ok(counters[counter as usize])
 }
 
-/// Sets a socket's buffers to [`SOCKET_BUFFER`], as far as the system allows.
-pub(crate) fn enlarge_buffers(socket: &Socket) {
+/// Sets a socket's buffers to `SOCKET_BUFFER`, as far as the system allows.
+pub fn enlarge_buffers(socket: &Socket) {
     // The FORCE options bypass the system limit but need CAP_NET_ADMIN. Without it, the size is
     // capped at the limit.
     if setsockopt(socket, sockopt::RcvBufForce, &SOCKET_BUFFER).is_err() {

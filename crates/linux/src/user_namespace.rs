@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 /// Returns whether this process is in the initial user namespace. If that is unknown, it is assumed
 /// to be.
-pub(crate) fn is_initial() -> bool {
+pub fn is_initial() -> bool {
     static IS_INITIAL: LazyLock<bool> = LazyLock::new(|| {
         let map = fs::read_to_string("/proc/self/uid_map");
         map.map_or(true, |map| maps_all_ids(&map))

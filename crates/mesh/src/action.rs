@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use weave_common::types::PeerId;
+
 use super::MeshEvent;
 use super::cache::CacheWrite;
 use super::dial::KnownPeer;
@@ -12,7 +14,6 @@ use super::lapsed::Lapse;
 use super::password::Keyring;
 use super::session::ConnId;
 use super::session::membership::Membership;
-use crate::common::types::PeerId;
 
 /// An operation that the shell must perform for the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]

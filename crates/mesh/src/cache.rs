@@ -13,10 +13,11 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use weave_common::types::PeerId;
+
 use super::gossip::message::{Delta, Message, Position};
 use super::gossip::replica::Replica;
 use super::session::handshake::PROTOCOL;
-use crate::common::types::PeerId;
 
 /// Batching delay for writes, since changes tend to arrive in bursts. It is short because changes
 /// that are unwritten when the daemon is killed are missing until a session is re-established.
@@ -238,8 +239,8 @@ mod tests {
     use rand_chacha::ChaCha8Rng;
 
     use super::*;
-    use crate::mesh::state::{Action, MeshState, MeshStateConfig};
-    use crate::mesh::{Key, Kind};
+    use crate::state::{Action, MeshState, MeshStateConfig};
+    use crate::{Key, Kind};
 
     const OWNER: PeerId = PeerId::from_bytes([7; 16]);
 
@@ -286,7 +287,7 @@ mod tests {
         }
     }
 
-    fn records(state: &MeshState) -> Vec<(PeerId, Kind, crate::mesh::Records)> {
+    fn records(state: &MeshState) -> Vec<(PeerId, Kind, crate::Records)> {
         let records = state
             .records()
             .map(|(id, kind, records)| (id, kind, records.clone()));

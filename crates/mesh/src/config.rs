@@ -6,18 +6,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use weave_common::types::{PeerId, Secret};
+use weave_config::{Paths, PeerAddress};
+use weave_resolver::Resolver;
+
 use super::dial::KnownPeer;
 use super::lapsed::Lapse;
 use super::session::membership::Swarm;
 use super::signature::Signer;
-use crate::common::types::{PeerId, Secret};
-use crate::config::{Paths, PeerAddress};
-use crate::resolver::Resolver;
 
 /// Default TCP port of the mesh, the same as the control port of the original Weave Net.
 const DEFAULT_PORT: u16 = 6783;
 
-/// Configuration for [`Mesh::start`](crate::mesh::Mesh::start).
+/// Configuration for [`Mesh::start`](crate::Mesh::start).
 #[derive(Debug, Clone)]
 pub struct MeshConfig {
     /// The nickname of this peer.
@@ -70,7 +71,7 @@ impl Default for MeshConfig {
     }
 }
 
-/// Initial configuration of a [`MeshState`](crate::mesh::state::MeshState).
+/// Initial configuration of a [`MeshState`](crate::state::MeshState).
 #[derive(Debug, Clone)]
 pub struct MeshStateConfig {
     /// The identifier of this peer.

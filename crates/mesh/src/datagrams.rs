@@ -11,8 +11,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-
-use crate::common::source_key::source_key;
+use weave_common::source_key::source_key;
 
 /// The first bytes of a datagram connection. The magic number of a session differs in the last
 /// byte.
@@ -31,7 +30,7 @@ const MAX_UNAUTHENTICATED_PER_SOURCE: usize = 16;
 /// # Errors
 ///
 /// Fails if the peer is unreachable.
-pub(crate) async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
+pub async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect(to).await?;
     stream.write_all(&MAGIC).await?;
     Ok(stream)
@@ -61,7 +60,7 @@ pub(super) fn is_datagram_prefix(prefix: &[u8]) -> bool {
 
 /// Limits the number of inbound datagram connections. Clones share the same counters.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ConnectionLimiter(Arc<Mutex<Counts>>);
+pub struct ConnectionLimiter(Arc<Mutex<Counts>>);
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -71,7 +70,7 @@ struct Counts {
 
 /// Counts one connection against the limits until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Permit {
+pub struct Permit {
     limiter: ConnectionLimiter,
     host: IpAddr,
     is_authenticated: bool,
@@ -79,7 +78,7 @@ pub(crate) struct Permit {
 
 impl ConnectionLimiter {
     /// Returns a permit for an unauthenticated connection from `address`, or `None` at the limit.
-    pub(crate) fn try_acquire(&self, address: IpAddr) -> Option<Permit> {
+    pub fn try_acquire(&self, address: IpAddr) -> Option<Permit> {
         let host = source_key(address);
         let mut counts = self.0.lock();
 
@@ -101,7 +100,7 @@ impl ConnectionLimiter {
 impl Permit {
     /// Marks the connection as authenticated. Returns false if there are too many authenticated
     /// connections, in which case it must be closed.
-    pub(crate) fn authenticate(&mut self) -> bool {
+    pub fn authenticate(&mut self) -> bool {
         let mut counts = self.limiter.0.lock();
         if !self.is_authenticated && counts.authenticated < MAX_AUTHENTICATED {
             counts.authenticated += 1;

@@ -8,6 +8,8 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use weave_common::warnings::Warning;
+
 use super::action::{Action, Actions};
 use super::gossip::message::{Delta, Goodbye, Message};
 use super::gossip::records::PeerInfo;
@@ -16,7 +18,6 @@ use super::rate_limit::RateLimit;
 use super::session::identity::MIN_IDENTITY_LIFETIME;
 use super::session::table::Sessions;
 use super::session::{ConnId, Session};
-use crate::common::warnings::Warning;
 
 /// The reason for closing a session because of a duplicate identity.
 pub(super) const CLOSE_REASON: &str = "duplicate peer identity";

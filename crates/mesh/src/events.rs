@@ -86,9 +86,10 @@ impl Subscriber {
 
 #[cfg(test)]
 mod tests {
+    use weave_common::types::PeerId;
+
     use super::*;
-    use crate::common::types::PeerId;
-    use crate::mesh::{Presence, Records};
+    use crate::{Presence, Records};
 
     #[tokio::test]
     async fn a_subscriber_lags_until_its_backlog_shrinks() {

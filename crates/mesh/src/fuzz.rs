@@ -1,18 +1,18 @@
-//! Fuzz targets for the mesh's network parsers; see [`crate::fuzz`].
+//! Fuzz targets for the mesh's network parsers; see `tests/fuzz_corpus.rs`.
 
 use std::sync::{Arc, LazyLock};
 
 use rustls_pki_types::UnixTime;
 
-use crate::mesh::gossip::message::Message;
-use crate::mesh::gossip::records::{LinkInfo, PeerInfo};
-use crate::mesh::lapsed;
-use crate::mesh::password::Passwords;
-use crate::mesh::password::roster::RotationInfo;
-use crate::mesh::session::credentials::Credentials;
-use crate::mesh::session::framing::split;
-use crate::mesh::session::handshake::{Handshake, Role};
-use crate::mesh::session::identity::Identity;
+use crate::gossip::message::Message;
+use crate::gossip::records::{LinkInfo, PeerInfo};
+use crate::lapsed;
+use crate::password::Passwords;
+use crate::password::roster::RotationInfo;
+use crate::session::credentials::Credentials;
+use crate::session::framing::split;
+use crate::session::handshake::{Handshake, Role};
+use crate::session::identity::Identity;
 
 /// The first byte of the inputs that [`message`] also decodes as frames.
 const FRAMES_MARKER: u8 = 0xff;

@@ -9,6 +9,8 @@ use bytes::Bytes;
 use rustls_pki_types::UnixTime;
 use snow::{HandshakeState, TransportState};
 use tokio::time::timeout;
+use weave_common::golden::{LATER_FIELDS, assert_bytes, assert_format};
+use weave_common::types::{PeerId, Secret};
 
 use super::gossip::message::{Delta, Digest, Goodbye, Message, Position, Routed};
 use super::gossip::records::{LinkInfo, PeerInfo};
@@ -21,9 +23,7 @@ use super::session::handshake::{Handshake, Role};
 use super::session::identity::Identity;
 use super::signature::{Signer, x25519_key};
 use super::{Key, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents, codec, lapsed};
-use crate::common::golden::{LATER_FIELDS, assert_bytes, assert_format};
-use crate::common::types::{PeerId, Secret};
-use crate::mesh::{Presence, Records};
+use crate::{Presence, Records};
 
 const SEED: [u8; 32] = [7; 32];
 const ONE: PeerId = PeerId::from_bytes([1; 16]);

@@ -13,6 +13,11 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until, timeout};
+use weave_common::store::Store;
+use weave_common::task::run_blocking;
+use weave_common::types::{PeerId, Secret};
+use weave_config::PeerAddress;
+use weave_linux::tcp::Listener;
 
 use super::config::MeshConfig;
 use super::events::Subscriber;
@@ -21,19 +26,13 @@ use super::router::SendError;
 use super::shell::Shell;
 use super::state::RotateError;
 use super::{CacheWrite, Candidate, Kind, MeshEvents, MeshStatus, Records, Removal, cache};
-use crate::common::store::Store;
-use crate::common::task::run_blocking;
-use crate::common::types::{PeerId, Secret};
-use crate::config::PeerAddress;
-use crate::linux::tcp::Listener;
-use crate::mesh::dial::targets::{self, TargetsBySource};
-use crate::mesh::gossip::message::Message;
-use crate::mesh::persistence;
-use crate::mesh::session::ConnId;
-use crate::mesh::session::connection::{ConnectionEvent, Handler};
-use crate::mesh::session::credentials::TunnelKeys;
-use crate::mesh::session::listener;
-use crate::mesh::session::membership::Swarm;
+use crate::dial::targets::{self, TargetsBySource};
+use crate::gossip::message::Message;
+use crate::persistence;
+use crate::session::connection::{ConnectionEvent, Handler};
+use crate::session::credentials::TunnelKeys;
+use crate::session::membership::Swarm;
+use crate::session::{ConnId, listener};
 
 /// Maximum number of accepted datagram streams waiting for the subscriber.
 const DATAGRAM_BACKLOG: usize = 16;

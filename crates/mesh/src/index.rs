@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::hash::{BuildHasher, Hash, RandomState};
 
+use weave_common::types::PeerId;
+
 use super::records::{Records, tag};
-use crate::common::types::PeerId;
 
 /// Maps keys, such as names or addresses, to the records of one kind that may have them.
 ///

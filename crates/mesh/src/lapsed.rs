@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use weave_common::types::PeerId;
 
 use super::{Key, Kind, codec};
-use crate::common::types::PeerId;
 
 /// Format version of [`Kind::LAPSED`] records, whose value is a list of peers.
 const FORMAT: u8 = 1;

@@ -8,16 +8,19 @@
 //! changed. Its counterparts on other hosts receive the whole set again, together with the
 //! [`Presence`] that says how far they can rely on it. They keep that set, whose memory the replica
 //! shares, and at most an [`Index`] of it.
+//!
+//! Start reading at [`Mesh`], the handle that other crates use. The protocol is the sans-IO state
+//! machine in [`state`], which `shell.rs` connects to sockets and timers.
 
 mod action;
 mod cache;
 pub mod codec;
 mod config;
-pub(crate) mod datagrams;
+pub mod datagrams;
 mod dial;
 mod duplicate_identity;
 mod events;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "test-utils"))]
 pub mod fuzz;
 #[cfg(test)]
 mod golden;
@@ -49,6 +52,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use weave_common::nicknames::Nicknames;
+use weave_common::types::PeerId;
+use weave_common::warnings::Warning;
 
 pub use self::cache::CacheWrite;
 pub use self::config::MeshConfig;
@@ -60,14 +66,11 @@ pub use self::peers::FAILURE_TIMEOUT;
 pub use self::records::{Change, Records};
 pub use self::router::SendError;
 pub use self::state::{PublishError, RotateError};
-use crate::common::nicknames::Nicknames;
-use crate::common::types::PeerId;
-use crate::common::warnings::Warning;
-pub use crate::mesh::session::credentials::TunnelKeys;
-pub use crate::mesh::session::membership::{
+pub use crate::session::credentials::TunnelKeys;
+pub use crate::session::membership::{
     Member, Membership, Proof, Removed, Swarm, SwarmNode, swarm_id,
 };
-pub use crate::mesh::session::refusal::Refusal;
+pub use crate::session::refusal::Refusal;
 
 /// The type of a record or message, which determines the subsystem that handles it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -99,12 +102,12 @@ impl Kind {
     /// A local-scope network on a standalone host, keyed by name.
     pub const NETWORK: Self = Self(11);
     /// A node that was removed from the swarm. Published by managers.
-    pub const REMOVED: Self = Self(12);
+    pub(crate) const REMOVED: Self = Self(12);
     /// Addresses that the peer's containers use on a segment in addition to their endpoint
     /// addresses.
     pub const LEARNED: Self = Self(13);
     /// Marks another kind as published since the daemon started, even if it has no records.
-    pub const COMPLETE: Self = Self(14);
+    pub(crate) const COMPLETE: Self = Self(14);
     /// The multicast groups that the peer's containers listen to on a segment.
     pub const LISTENERS: Self = Self(15);
     /// Whether the peer supports network policy, and the segments on which it uses it.
@@ -114,15 +117,15 @@ impl Kind {
     /// The peer's gateway for a segment, with the containers that publish ports through it.
     pub const GATEWAY: Self = Self(18);
     /// The proof that the peer has the latest rotation of the password.
-    pub const ROTATION: Self = Self(19);
+    pub(crate) const ROTATION: Self = Self(19);
     /// The unreachable peers that the peer believes to have lost their membership.
-    pub const LAPSED: Self = Self(20);
+    pub(crate) const LAPSED: Self = Self(20);
     /// The containers of one service on the peer, for status output.
     pub const PLACEMENT: Self = Self(21);
     /// The faults that the peer observes, for status output.
     pub const CONDITION: Self = Self(22);
     /// Announces that the peer is leaving permanently, and can be forgotten once it is unreachable.
-    pub const LEAVING: Self = Self(23);
+    pub(crate) const LEAVING: Self = Self(23);
 
     /// Returns whether the records describe the mesh itself. Those never outlive their epoch.
     fn is_internal(self) -> bool {
@@ -235,15 +238,10 @@ pub enum MeshEvent {
     },
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "test-utils"))]
 impl MeshEvent {
     /// Returns the event that delivers the records of a peer.
-    pub(crate) fn records(
-        owner: PeerId,
-        kind: Kind,
-        records: &Records,
-        presence: Presence,
-    ) -> Self {
+    pub fn records(owner: PeerId, kind: Kind, records: &Records, presence: Presence) -> Self {
         let records = records.clone();
         Self::Records {
             owner,
@@ -256,7 +254,7 @@ impl MeshEvent {
 
 /// The state of a connection to another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum ConnectionState {
     /// The TCP connect or the handshake is in progress.
@@ -277,7 +275,7 @@ impl fmt::Display for ConnectionState {
 
 /// The status of a session or of a connection attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ConnectionStatus {
     /// The remote address.
     pub address: SocketAddr,
@@ -292,21 +290,21 @@ pub struct ConnectionStatus {
     /// The remote peer's nickname, if known.
     pub nickname: Option<String>,
     /// The round-trip time of the last heartbeat.
-    #[serde(rename = "rtt_seconds", with = "crate::common::json::optional_seconds")]
-    #[cfg_attr(test, schemars(with = "Option<f64>"))]
+    #[serde(rename = "rtt_seconds", with = "weave_common::json::optional_seconds")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<f64>"))]
     pub rtt: Option<Duration>,
     /// The time until the next connection attempt.
     #[serde(
         rename = "retry_in_seconds",
-        with = "crate::common::json::optional_seconds"
+        with = "weave_common::json::optional_seconds"
     )]
-    #[cfg_attr(test, schemars(with = "Option<f64>"))]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<f64>"))]
     pub retry_in: Option<Duration>,
 }
 
 /// The status of one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PeerStatus {
     /// The peer.
     pub id: PeerId,
@@ -341,7 +339,7 @@ pub struct Candidate {
 
 impl Candidate {
     /// Returns a former member, of which the mesh knows nothing more.
-    pub(crate) fn without_records(id: PeerId, nickname: String) -> Self {
+    pub fn without_records(id: PeerId, nickname: String) -> Self {
         let peer = PeerStatus {
             id,
             nickname,
@@ -373,7 +371,7 @@ pub struct Removal {
 
 /// The state of a password that `weave remove` or `weave password --change` has replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RotationStatus {
     /// The number of successive replacements, starting at 1.
     pub generation: u64,
@@ -396,7 +394,7 @@ impl RotationStatus {
 
 /// Session statistics since the daemon started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MeshCounters {
     /// The number of sessions established.
     pub sessions: u64,
@@ -410,15 +408,18 @@ pub struct MeshCounters {
 
 /// A snapshot of the mesh as seen by this peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MeshStatus {
     /// The identifier of this peer.
     pub id: PeerId,
     /// The nickname of this peer.
     pub nickname: String,
     /// The listening address, or the reason why binding failed.
-    #[serde(flatten, with = "crate::common::json::listening")]
-    #[cfg_attr(test, schemars(with = "crate::common::json::listening::Fields"))]
+    #[serde(flatten, with = "weave_common::json::listening")]
+    #[cfg_attr(
+        feature = "schema",
+        schemars(with = "weave_common::json::listening::Fields")
+    )]
     pub listening: Result<SocketAddr, String>,
     /// Whether sessions are authenticated with a password.
     pub password: bool,
@@ -450,14 +451,14 @@ pub struct MeshStatus {
 
 impl MeshStatus {
     /// Returns the nicknames of all peers.
-    pub(crate) fn nicknames(&self) -> Nicknames {
+    pub fn nicknames(&self) -> Nicknames {
         Nicknames::new(self.peers.iter().map(|p| (p.id, p.nickname.as_str())))
     }
 }
 
 /// Outcome of dialling a target address, ordered from the most to the least conclusive.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "outcome", content = "detail", rename_all = "snake_case")]
 pub enum DialOutcome {
     /// The peer at this address is reachable, directly or through other peers.
@@ -478,7 +479,7 @@ pub enum DialOutcome {
 
 /// A host name or address that the mesh is configured to connect to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TargetStatus {
     /// The target as the user wrote it: `host[:port]`.
     pub target: String,

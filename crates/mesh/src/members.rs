@@ -18,16 +18,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rustls_pki_types::UnixTime;
+use weave_common::types::PeerId;
 
-use crate::common::types::PeerId;
-use crate::mesh::gossip::message::Delta;
-use crate::mesh::gossip::records::PeerInfo;
-use crate::mesh::gossip::replica::Replica;
-use crate::mesh::password::roster::Roster;
-use crate::mesh::session::Session;
-use crate::mesh::session::membership::{Member, Membership, Proof};
-use crate::mesh::session::refusal::Refusal;
-use crate::mesh::{Key, Kind, codec};
+use crate::gossip::message::Delta;
+use crate::gossip::records::PeerInfo;
+use crate::gossip::replica::Replica;
+use crate::password::roster::Roster;
+use crate::session::Session;
+use crate::session::membership::{Member, Membership, Proof};
+use crate::session::refusal::Refusal;
+use crate::{Key, Kind, codec};
 
 /// How long to keep the records of a peer that was known before this host joined a swarm. The peer
 /// may be about to join too, and its containers stay connected in the meantime.
@@ -451,7 +451,7 @@ fn removal_key(node: &str) -> Key {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mesh::session::membership::tests::{at, member, node};
+    use crate::session::membership::tests::{at, member, node};
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
 

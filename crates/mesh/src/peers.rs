@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use weave_common::types::PeerId;
+
 use super::action::Actions;
 use super::dial::dialer::Dialer;
 use super::dial::view::is_same_network;
@@ -11,7 +13,6 @@ use super::gossip::records::PeerInfo;
 use super::session::membership::Proof;
 use super::session::table::Sessions;
 use super::{Kind, MeshEvent, Presence};
-use crate::common::types::PeerId;
 
 /// How long a host may be unreachable before it counts as failed. A restart of its daemon takes
 /// about a second, and the rest is a margin for busy hosts and for the backoff of redialling.

@@ -5,13 +5,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
+use weave_common::store::{Document, Report, Store, StoreError};
+use weave_common::warnings::{Warning, Warnings};
 
 use super::dial::KnownPeer;
 use super::session::membership::{Proof, Removed};
 use super::trust::Trust;
-use crate::common::store::{Document, Report, Store, StoreError};
-use crate::common::warnings::{Warning, Warnings};
-use crate::mesh::session::identity::Identity;
+use crate::session::identity::Identity;
 
 /// The known peers, through which a restarted host finds the mesh again.
 const PEERS: Document<Vec<KnownPeer>, Report> = Document::new("known-peers");
@@ -173,8 +173,9 @@ fn unwritable(state: &PersistentState, error: &StoreError) -> Warning {
 
 #[cfg(test)]
 mod tests {
+    use weave_common::types::PeerId;
+
     use super::*;
-    use crate::common::types::PeerId;
 
     /// Spawns the writer task, which runs until the returned sender is dropped.
     fn start(

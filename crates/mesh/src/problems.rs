@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use weave_common::warnings::Warning;
+
 use super::session::refusal::Refusal;
-use crate::common::warnings::Warning;
 
 /// How long a problem is listed in the status after it last occurred. A host that keeps retrying
 /// does so within half this time.

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::common::types::PeerId;
-use crate::mesh::gossip::message::Routed;
-use crate::mesh::signature::Signer;
+use weave_common::types::PeerId;
+
+use crate::gossip::message::Routed;
+use crate::signature::Signer;
 
 /// Maximum number of senders tracked. Beyond it, one sender is evicted, and its recent messages
 /// could then be replayed.
@@ -85,8 +86,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::mesh::Kind;
-    use crate::mesh::session::identity::Identity;
+    use crate::Kind;
+    use crate::session::identity::Identity;
 
     #[test]
     fn replayed_and_forged_messages_are_rejected() {

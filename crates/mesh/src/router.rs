@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use thiserror::Error;
+use weave_common::types::PeerId;
 
 use super::action::Actions;
 use super::gossip::message::{MAX_PAYLOAD, Message, Routed};
@@ -14,7 +15,6 @@ use super::relay_auth::RelayAuth;
 use super::session::ConnId;
 use super::session::table::Sessions;
 use super::{Kind, MeshEvent};
-use crate::common::types::PeerId;
 
 /// Minimum interval between route computations, per advertised link. The cost of a computation is
 /// proportional to the number of links.

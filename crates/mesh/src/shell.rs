@@ -14,6 +14,9 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 use tracing::{Instrument, Span, field};
+use weave_common::store::Store;
+use weave_common::types::PeerId;
+use weave_common::warnings::{Warning, Warnings};
 
 use super::action::Action;
 use super::config::{MeshConfig, MeshStateConfig};
@@ -27,20 +30,17 @@ use super::session::{ConnId, Session};
 use super::state::MeshState;
 use super::trust::{self, Credential, Trust};
 use super::{CacheWrite, MeshCounters, MeshEvent, MeshStatus, RotationStatus, cache};
-use crate::common::store::Store;
-use crate::common::types::PeerId;
-use crate::common::warnings::{Warning, Warnings};
-use crate::mesh::dial::targets::TargetsBySource;
-use crate::mesh::gossip::message::Message;
-use crate::mesh::session::admission::HandshakeLimiter;
-use crate::mesh::session::connection::{
+use crate::dial::targets::TargetsBySource;
+use crate::gossip::message::Message;
+use crate::session::admission::HandshakeLimiter;
+use crate::session::connection::{
     self, CLOSE_TIMEOUT, ConnectionEvent, Failure, Handler, SendQueue, SendQueueReceiver,
 };
-use crate::mesh::session::credentials::Credentials;
-use crate::mesh::session::handshake::Role;
-use crate::mesh::session::identity::Identity;
-use crate::mesh::session::listener;
-use crate::mesh::session::refusal::Penalty;
+use crate::session::credentials::Credentials;
+use crate::session::handshake::Role;
+use crate::session::identity::Identity;
+use crate::session::listener;
+use crate::session::refusal::Penalty;
 
 /// How long a peer may be unreachable before its records are dropped from the mesh. Long enough for
 /// a host that is switched off over a long weekend.
@@ -735,13 +735,13 @@ mod tests {
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::time::timeout;
+    use weave_config::PeerAddress;
 
     use super::*;
-    use crate::config::PeerAddress;
-    use crate::mesh::gossip::message::Delta;
-    use crate::mesh::session::handshake::Handshake;
-    use crate::mesh::session::handshake::tests::credentials;
-    use crate::mesh::{Key, Kind, Mesh, Presence, Records};
+    use crate::gossip::message::Delta;
+    use crate::session::handshake::Handshake;
+    use crate::session::handshake::tests::credentials;
+    use crate::{Key, Kind, Mesh, Presence, Records};
 
     fn peer(address: SocketAddr) -> PeerAddress {
         address.to_string().parse().unwrap()

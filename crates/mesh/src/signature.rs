@@ -11,9 +11,8 @@ use curve25519_dalek::edwards::CompressedEdwardsY;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha512};
+use weave_common::types::PeerId;
 use zeroize::Zeroizing;
-
-use crate::common::types::PeerId;
 
 /// A peer's private signing key.
 pub struct Signer(Ed25519KeyPair);
@@ -26,7 +25,7 @@ impl Signer {
     }
 
     /// Returns the peer that has this key.
-    pub fn peer(&self) -> PeerId {
+    pub(crate) fn peer(&self) -> PeerId {
         peer_of(self.public_key()).expect("a derived public key is a point on the curve")
     }
 
@@ -78,7 +77,7 @@ impl Signature {
     ///
     /// If `known` is an already verified signature by `peer` with the same key, the derivation of
     /// the peer ID is skipped.
-    pub fn verify(&self, peer: PeerId, message: &[u8], known: Option<&Self>) -> bool {
+    pub(crate) fn verify(&self, peer: PeerId, message: &[u8], known: Option<&Self>) -> bool {
         let is_known = known.is_some_and(|known| known.key == self.key);
         let key = UnparsedPublicKey::new(&ED25519, self.key);
         (is_known || peer_of(self.key) == Some(peer))

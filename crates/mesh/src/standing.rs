@@ -29,10 +29,11 @@
 //! The standing is never stored. [`Standing::of`] derives it from the evidence, and
 //! `MeshState::apply_standing` applies it whenever that turns against a peer.
 
+use weave_common::types::PeerId;
+
 use super::gossip::replica::Replica;
 use super::lapsed::Lapsed;
 use super::members::Members;
-use crate::common::types::PeerId;
 
 /// How far a peer takes part in the mesh. This is independent of whether it is reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

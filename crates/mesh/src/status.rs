@@ -2,6 +2,9 @@
 
 use std::time::Instant;
 
+use weave_common::types::PeerId;
+use weave_common::warnings::Warning;
+
 use super::config::MeshStateConfig;
 use super::dial::Neighbourhood;
 use super::dial::dialer::Dialer;
@@ -18,8 +21,6 @@ use super::{
     ConnectionState, ConnectionStatus, Kind, MeshCounters, MeshStatus, PeerStatus, RotationStatus,
     TargetStatus,
 };
-use crate::common::types::PeerId;
-use crate::common::warnings::Warning;
 
 /// A read-only view of the parts of the state machine that the status covers.
 pub(super) struct StatusView<'a> {

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use weave_common::types::PeerId;
 
 use super::codec;
 use super::lapsed::Lapse;
 use super::password::{Fingerprint, Keyring, PasswordKey, Passwords};
-use crate::common::types::PeerId;
 
 /// Format version of the stored keyring.
 const FORMAT: u8 = 1;
@@ -102,7 +102,7 @@ impl<'de> Deserialize<'de> for StoredKeyring {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mesh::signature::Signer;
+    use crate::signature::Signer;
 
     #[test]
     fn only_a_new_password_takes_precedence_over_the_keyring() {

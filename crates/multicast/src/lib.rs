@@ -1,7 +1,7 @@
 //! Discovers which multicast groups the local containers listen to.
 //!
 //! The daemon acts as an IGMP and MLD querier for each segment, and reads the containers' reports
-//! from the segment's bridge. The [`network`](crate::network) module advertises the result, and
+//! from the segment's bridge. [`weave_network`] advertises the result, and
 //! other hosts then send this host only those groups.
 //!
 //! The bridge's own snooping stays off, so all containers on a host see every frame that reaches
@@ -11,9 +11,11 @@
 //! - `packet` parses reports and builds queries.
 //! - `querier` is the sans-IO state machine for one segment.
 //! - `shell` connects the queriers to their bridges.
+//!
+//! Start reading at [`run`].
 
 mod packet;
 mod querier;
 mod shell;
 
-pub(crate) use self::shell::run;
+pub use self::shell::run;

@@ -3,9 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use crate::common::forwarding::MLD_ROUTERS;
-use crate::common::types::Mac;
-use crate::datapath::frames::{
+use weave_common::forwarding::MLD_ROUTERS;
+use weave_common::types::Mac;
+use weave_datapath::frames::{
     ALL_NODES, ETHERTYPE_IPV4, ETHERTYPE_IPV6, ICMPV6, checksum, ethernet, icmpv6_checksum,
     multicast_mac,
 };

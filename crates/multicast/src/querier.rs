@@ -9,10 +9,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
 use tracing::trace;
+use weave_common::forwarding::{Groups, MLD_ROUTERS};
+use weave_network::Listeners;
 
 use super::packet::{Change, IGMP_ROUTERS, QUERY_INTERVAL, ROBUSTNESS};
-use crate::common::forwarding::{Groups, MLD_ROUTERS};
-use crate::network::Listeners;
 
 /// Time over which listeners spread their responses to a periodic query (RFC 3376, section 8.3).
 const RESPONSE_TIME: Duration = Duration::from_secs(10);

@@ -11,14 +11,14 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, sleep_until};
 use tracing::debug;
+use weave_common::types::SegmentId;
+use weave_datapath::{HostDatapath, bridge_name};
+use weave_linux::igmp::IgmpSocket;
+use weave_linux::netns::NetNs;
+use weave_network::{ListenersUnknown, Networks, PrunedPorts};
 
 use super::packet;
 use super::querier::Querier;
-use crate::common::types::SegmentId;
-use crate::datapath::{HostDatapath, bridge_name};
-use crate::linux::igmp::IgmpSocket;
-use crate::linux::netns::NetNs;
-use crate::network::{ListenersUnknown, Networks, PrunedPorts};
 
 /// Delay before reopening the socket, usually because the bridge is still being created.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -33,7 +33,7 @@ const MAX_BATCH: usize = 1024;
 const MAX_CHANGES: usize = 8192;
 
 /// Tracks the local listeners on each segment that uses pruning, and reports them to `networks`.
-pub(crate) async fn run(datapath: Arc<HostDatapath>, networks: Networks) {
+pub async fn run(datapath: Arc<HostDatapath>, networks: Networks) {
     // Without a datapath there are no containers.
     let Ok(namespace) = datapath.namespace() else {
         return;

@@ -4,8 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use ipnet::IpNet;
-
-use crate::common::types::{ParseError, as_text};
+use weave_common::types::{ParseError, as_text};
 
 /// An address request: a specific address (`ip:10.2.1.5/24`, where `ip:` is optional), any address
 /// in a subnet (`net:10.2.1.0/24`), or any address in the default subnet (`net:default`).

@@ -10,10 +10,9 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-use crate::common::subnet::overlap;
-use crate::common::types::{PeerId, SegmentId};
-use crate::mesh::{MeshEvent, Records, codec};
+use weave_common::subnet::overlap;
+use weave_common::types::{PeerId, SegmentId};
+use weave_mesh::{MeshEvent, Records, codec};
 
 /// Format version of [`NetworkRecord`].
 const FORMAT_VERSION: u8 = 2;
@@ -47,7 +46,7 @@ pub struct NetworkDirectory {
 }
 
 impl NetworkDirectory {
-    /// Applies an event of a subscription to [`Kind::NETWORK`](crate::mesh::Kind::NETWORK).
+    /// Applies an event of a subscription to [`Kind::NETWORK`](weave_mesh::Kind::NETWORK).
     pub fn handle_mesh_event(&self, event: MeshEvent) {
         let MeshEvent::Records { owner, records, .. } = event else {
             return;
@@ -89,9 +88,9 @@ impl NetworkDirectory {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use weave_mesh::{Kind, Presence};
 
     use super::*;
-    use crate::mesh::{Kind, Presence};
 
     fn record() -> NetworkRecord {
         NetworkRecord {
@@ -103,7 +102,7 @@ mod tests {
 
     #[test]
     fn record_matches_the_golden_file() {
-        crate::common::golden::assert_format(
+        weave_common::golden::assert_format(
             "record/network",
             &record(),
             NetworkRecord::encode,

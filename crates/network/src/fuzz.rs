@@ -1,4 +1,4 @@
-//! Fuzz targets for this module's decoders; see [`crate::fuzz`].
+//! Fuzz targets for this crate's decoders; see `tests/fuzz_corpus.rs`.
 
 use super::record::{EndpointRecord, LearnedRecord, Record, SegmentRecord};
 

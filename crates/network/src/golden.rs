@@ -4,11 +4,11 @@ use std::fmt::Debug;
 use std::net::SocketAddr;
 
 use ipnet::IpNet;
+use weave_common::golden::{assert_bytes, assert_format};
+use weave_common::types::{Mac, SegmentId};
+use weave_mesh::Kind;
 
 use super::record::{EndpointRecord, LearnedRecord, Listeners, Record, SegmentRecord};
-use crate::common::golden::{assert_bytes, assert_format};
-use crate::common::types::{Mac, SegmentId};
-use crate::mesh::Kind;
 
 const MAC: Mac = Mac::new([2, 0, 0, 0, 0, 1]);
 

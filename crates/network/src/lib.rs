@@ -7,14 +7,16 @@
 mod address_spec;
 mod device_worker;
 mod directory;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "test-utils"))]
 pub mod fuzz;
 #[cfg(test)]
 mod golden;
 mod networks;
-pub(crate) mod record;
+pub mod record;
 mod state;
 mod status;
+#[cfg(any(test, feature = "test-utils"))]
+mod testing;
 mod transport;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +28,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use weave_common::types::{EndpointId, Mac, NetworkId, ParseError, PeerId, SegmentId, Vni};
 
 pub use self::address_spec::AddressSpec;
 pub use self::directory::{NetworkDirectory, NetworkRecord};
@@ -36,14 +39,12 @@ pub use self::status::{
     EndpointStatus, FloodedHost, GroupStatus, MulticastStatus, NetworkStatus, SegmentStatus,
     TransportStatus,
 };
-pub(crate) use self::transport::is_within;
-pub use self::transport::{EncryptionSettings, PathFault, SelectedTransport, Transport};
-use crate::common::types::{EndpointId, Mac, NetworkId, ParseError, PeerId, SegmentId, Vni};
+pub use self::transport::{EncryptionSettings, PathFault, SelectedTransport, Transport, is_within};
 
 /// The option that carries a network's VNI from the swarm manager to all nodes.
 pub const VNI_OPTION: &str = "works.weave.vni";
 
-/// How [`HOST`](crate::common::types::HOST) appears in messages.
+/// How [`HOST`](weave_common::types::HOST) appears in messages.
 const EXPOSED: &str = "`weave expose`";
 
 /// How to stop swarm from allocating addresses that are in use.

@@ -20,6 +20,11 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
+use weave_common::store::{Discard, Document, Store, StoreError};
+use weave_common::task::run_blocking;
+use weave_common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId};
+use weave_datapath::{Datapath, host_name};
+use weave_mesh::{Kind, MeshEvents, Records};
 
 use super::device_worker::DeviceWorker;
 use super::state::{Action, AddressUser, Attachments, Definitions, NetworkState, SavedPaths};
@@ -29,11 +34,6 @@ use super::{
     NetworkDirectory, NetworkError, NetworkSpec, NetworkStatus, PrunedPorts, SelectedTransport,
     SharedPeers, Sharing,
 };
-use crate::common::store::{Discard, Document, Store, StoreError};
-use crate::common::task::run_blocking;
-use crate::common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId};
-use crate::datapath::{Datapath, host_name};
-use crate::mesh::{Kind, MeshEvents, Records};
 
 /// The networks, in the durable store. Lost ones are restored from Docker's definitions.
 const DEFINITIONS: Document<Definitions, Discard> = Document::new("networks");
@@ -723,24 +723,17 @@ fn warn_unsaved(saved: Result<(), NetworkError>) {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
     use tokio::sync::mpsc;
+    use weave_datapath::Arrival;
+    use weave_datapath::testing::MemoryDatapath;
+    use weave_mesh::{Kind, MeshEvent, Presence};
 
     use super::super::record::EndpointRecord;
     use super::super::{NetworkOptions, Pool};
     use super::*;
-    use crate::datapath::Arrival;
-    use crate::datapath::tests::MemoryDatapath;
-    use crate::mesh::Presence;
-    use crate::mesh::{Kind, MeshEvent};
-    use crate::network::EncryptionSettings;
+    use crate::testing::start;
 
     impl Networks {
-        /// Creates an instance backed by an in-memory datapath.
-        pub(crate) fn in_memory(dir: &std::path::Path) -> Self {
-            start(dir, Arc::default(), |_, _| {})
-        }
-
         /// Simulates a container with `address` on another host.
         fn add_remote_endpoint(&self, address: IpNet) {
             // Each container has its own host.
@@ -778,31 +771,6 @@ mod tests {
                 }
             });
         }
-    }
-
-    fn start(
-        dir: &std::path::Path,
-        datapath: Arc<MemoryDatapath>,
-        publish: impl Fn(Kind, Records) + Send + Sync + 'static,
-    ) -> Networks {
-        let config = Config {
-            id: PeerId::from_bytes([1; 16]),
-            nickname: "host1".to_owned(),
-            encryption: EncryptionSettings {
-                encrypt: false,
-                trusted: Vec::new(),
-            },
-            mtu: None,
-            multicast: false,
-        };
-        let stores = Stores {
-            durable: Store::at(dir.join("lib")),
-            runtime: Store::at(dir.join("run")),
-        };
-        let (_, events) = mpsc::channel(1);
-        let started = Networks::start(config, 1500, datapath, stores, events, publish);
-        // The in-memory datapath never blocks.
-        started.now_or_never().unwrap()
     }
 
     #[tokio::test]
@@ -1009,7 +977,7 @@ mod tests {
             start(self.dir.path(), Arc::clone(&self.datapath), |_, _| {})
         }
 
-        async fn until(&self, met: impl Fn(&crate::datapath::tests::Devices) -> bool) {
+        async fn until(&self, met: impl Fn(&weave_datapath::testing::Devices) -> bool) {
             let waited = async {
                 while !met(&self.datapath.devices()) {
                     tokio::task::yield_now().await;
@@ -1020,7 +988,7 @@ mod tests {
         }
     }
 
-    fn id(text: &str) -> crate::common::types::NetworkId {
+    fn id(text: &str) -> weave_common::types::NetworkId {
         text.parse().unwrap()
     }
 

@@ -7,21 +7,22 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-use crate::common::forwarding::Groups;
-use crate::common::types::Mac;
-use crate::mesh::codec::{self, FormatError};
+use weave_common::forwarding::Groups;
+use weave_common::types::Mac;
+use weave_mesh::codec::{self, FormatError};
 
 /// Format version of these records. Values with another version come from a newer daemon and are
 /// ignored.
 const FORMAT_VERSION: u8 = 1;
 
 /// Wire encoding of a record's value.
-pub(crate) trait Record: Serialize + DeserializeOwned {
+pub trait Record: Serialize + DeserializeOwned {
+    /// Returns the value to publish in the mesh.
     fn encode(&self) -> Bytes {
         codec::encode(FORMAT_VERSION, self)
     }
 
+    /// Parses a value that a peer has published.
     fn decode(value: &[u8]) -> Result<Self, FormatError> {
         codec::decode(FORMAT_VERSION, value)
     }
@@ -123,9 +124,9 @@ impl<'a> EndpointRecord<'a> {
 mod tests {
     use proptest::collection::btree_map;
     use proptest::prelude::*;
+    use weave_mesh::gossip::message::MAX_VALUE;
 
     use super::*;
-    use crate::mesh::gossip::message::MAX_VALUE;
 
     proptest! {
         #[test]

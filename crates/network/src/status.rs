@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weave_common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId, Vni};
+use weave_common::warnings::Warning;
 
 use super::SelectedTransport;
-use crate::common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId, Vni};
-use crate::common::warnings::Warning;
 
 /// The status of segments, endpoints and transports to peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub struct SegmentStatus {
 
 /// The state of one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct EndpointStatus {
     /// Docker's endpoint ID, truncated to 12 characters for remote endpoints.
     pub endpoint: EndpointId,
@@ -77,7 +77,7 @@ pub struct EndpointStatus {
 
 /// The recipients of one segment's multicast and address resolution requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MulticastStatus {
     /// The segment's identifier.
     pub segment: SegmentId,
@@ -95,7 +95,7 @@ pub struct MulticastStatus {
 
 /// A multicast group and its listeners.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct GroupStatus {
     /// The group's address.
     pub group: IpAddr,
@@ -105,7 +105,7 @@ pub struct GroupStatus {
 
 /// A host that receives all multicast groups.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FloodedHost {
     /// The host's nickname.
     pub host: String,
@@ -117,7 +117,7 @@ pub struct FloodedHost {
 ///
 /// The caller fills in the nickname and the MTU.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TransportStatus {
     /// The peer.
     pub peer: PeerId,

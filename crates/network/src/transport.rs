@@ -5,12 +5,11 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-
-use crate::config::Settings;
+use weave_config::Settings;
 
 /// The transport that carries frames to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Transport {
     /// Unencrypted kernel VXLAN.
@@ -33,7 +32,7 @@ impl fmt::Display for Transport {
 
 /// The transport selected for a peer, with a human-readable reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SelectedTransport {
     /// The transport that carries frames to the peer.
     pub transport: Transport,
@@ -45,7 +44,7 @@ pub struct SelectedTransport {
 
 /// A fault of the path between two hosts. The order of variants is part of the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum PathFault {
     /// No transport works.
@@ -81,7 +80,7 @@ pub struct EncryptionSettings {
 
 impl EncryptionSettings {
     /// Extracts the encryption settings. Trusted subnets count only if a password is set.
-    pub(crate) fn new(settings: &Settings) -> Self {
+    pub fn new(settings: &Settings) -> Self {
         Self {
             encrypt: settings.password.is_some(),
             trusted: match settings.password {
@@ -120,6 +119,6 @@ impl EncryptionSettings {
 }
 
 /// Returns whether any of `subnets` contains `address`.
-pub(crate) fn is_within(subnets: &[IpNet], address: IpAddr) -> bool {
+pub fn is_within(subnets: &[IpNet], address: IpAddr) -> bool {
     subnets.iter().any(|subnet| subnet.contains(&address))
 }

@@ -5,9 +5,9 @@ use std::net::Ipv6Addr;
 use std::str::FromStr;
 
 use ipnet::IpNet;
+use weave_common::types::{ParseError, as_text};
 
 use super::rule::Source;
-use crate::common::types::{ParseError, as_text};
 
 /// Maximum number of ranges. One rule compares an address with all of them, and the kernel allows
 /// 128 expressions in a rule (`NFT_RULE_MAXEXPRS`).

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weave_common::types::{Mac, PeerId, SegmentId};
+use weave_mesh::Records;
 
 use super::parties::{Located, Parties, Query};
 use super::party::{Mode, Party};
 use super::rule::{Name, PortRange, Source};
-use crate::common::types::{Mac, PeerId, SegmentId};
-use crate::mesh::Records;
 
 /// The number that stands for a [`Selector`] in the kernel. It is unique across segments.
 pub(super) type SelectorId = u32;
@@ -487,8 +487,8 @@ mod tests {
     use proptest::sample::select;
 
     use super::*;
-    use crate::policy::party::tests::party;
-    use crate::policy::record::encode;
+    use crate::party::tests::party;
+    use crate::record::encode;
 
     fn set(compiler: &mut Compiler, host: u8, party: Option<Party>, changes: &mut ElementChanges) {
         let records = party.iter().map(|party| ("e", encode(party))).collect();

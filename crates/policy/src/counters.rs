@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use weave_common::types::Mac;
+use weave_linux::nftables;
 
 use super::rule::{Protocol, Traffic};
-use crate::common::types::Mac;
-use crate::linux::nftables;
 
 /// The set that counts packets by port and [`Reason`]. Unlike in a [`FlowSet`], a sender cannot
 /// create more elements by varying its addresses or ports.
@@ -29,7 +29,7 @@ pub(super) enum FlowSet {
 
 /// Why a packet violated the policy, or reached one of its limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Reason {
     /// No rule allowed the packet, and it was dropped.
@@ -99,7 +99,7 @@ impl FlowSet {
 
 impl Reason {
     /// All reasons.
-    pub const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 7] = [
         Self::Denied,
         Self::Audited,
         Self::Spoofed,

@@ -15,6 +15,16 @@ use thiserror::Error;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, sleep_until, timeout};
 use tracing::{debug, warn};
+use weave_common::store::{Discard, Document, Store};
+use weave_common::task::{blocking, run_blocking};
+use weave_common::tick;
+use weave_common::types::{EndpointId, NetworkId, PeerId, SegmentId};
+use weave_common::warnings::Warning;
+use weave_firewall::gwbridge_guard::GwbridgeGuard;
+use weave_linux::netns::NetNs;
+use weave_linux::nftables::NftError;
+use weave_mesh::{Kind, MeshEvent, MeshEvents, Records};
+use weave_network::{AccessOptions, EndpointPorts, Networks};
 
 use super::counters::CounterSet;
 use super::egress::Usage;
@@ -28,16 +38,6 @@ use super::status::{Flow, Gap, PolicyStatus};
 use super::survey::{BlindSpot, Cause, Findings, Observation, Survey};
 use super::table::{CounterReader, Table};
 use super::workload::{Identity, Labels, Workload};
-use crate::common::store::{Discard, Document, Store};
-use crate::common::task::{blocking, run_blocking};
-use crate::common::tick;
-use crate::common::types::{EndpointId, NetworkId, PeerId, SegmentId};
-use crate::common::warnings::Warning;
-use crate::firewall::gwbridge_guard::GwbridgeGuard;
-use crate::linux::netns::NetNs;
-use crate::linux::nftables::NftError;
-use crate::mesh::{Kind, MeshEvent, MeshEvents, Records};
-use crate::network::{AccessOptions, EndpointPorts, Networks};
 
 /// The local workloads. Without them, ports stay closed until Docker reports their labels.
 const DOCUMENT: Document<StoredWorkloads, Discard> = Document::new("workload-labels");
@@ -777,10 +777,10 @@ impl fmt::Debug for Enforcer {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "test-utils"))]
 impl Enforcer {
     /// Returns an enforcer without a kernel or peers.
-    pub(crate) fn in_memory(networks: Networks) -> Self {
+    pub fn in_memory(networks: Networks) -> Self {
         Self::start(Dependencies {
             me: PeerId::from_bytes([1; 16]),
             networks,
@@ -796,14 +796,15 @@ impl Enforcer {
 
 #[cfg(test)]
 mod tests {
+    use weave_mesh::Presence;
+    use weave_network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool};
+
     use super::*;
-    use crate::mesh::Presence;
-    use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool};
-    use crate::policy::ALLOW;
-    use crate::policy::party::Party;
-    use crate::policy::party::tests::party;
-    use crate::policy::record::{Interest, Support, encode};
-    use crate::policy::workload::tests::workload;
+    use crate::ALLOW;
+    use crate::party::Party;
+    use crate::party::tests::party;
+    use crate::record::{Interest, Support, encode};
+    use crate::workload::tests::workload;
 
     async fn create_network(dir: &std::path::Path) -> Networks {
         let networks = Networks::in_memory(dir);

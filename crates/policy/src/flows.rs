@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use tracing::debug;
+use weave_common::types::SegmentId;
+use weave_linux::nftables::Counter;
 
 use super::counters::{CounterSet, FLOW_SET_SIZE, Reason, Subject};
 use super::losses::{Losses, Servers};
@@ -19,8 +21,6 @@ use super::rule::Traffic;
 use super::status::{Flow, FlowKey, Violations};
 use super::survey::{BlindSpot, Cause, Findings, Observation};
 use super::workload::Identity;
-use crate::common::types::SegmentId;
-use crate::linux::nftables::Counter;
 
 /// Maximum number of denied flows, and of all other flows. Neither kind can displace the other.
 const MAX_FLOWS: usize = 4096;
@@ -494,8 +494,8 @@ impl FlowLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::counters::FlowSet;
-    use crate::policy::workload::tests::workload;
+    use crate::counters::FlowSet;
+    use crate::workload::tests::workload;
 
     const SET: CounterSet = CounterSet::Flows(FlowSet::Inbound, 4);
 

@@ -4,6 +4,8 @@ use std::fmt::Debug;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use weave_common::golden::{assert_bytes, assert_format};
+use weave_mesh::Kind;
 
 use super::party::Party;
 use super::party::tests::port;
@@ -11,8 +13,6 @@ use super::record::{Body, Interest, Message, Support, decode, encode};
 use super::survey::{BlindSpot, Cause, Findings, Observation};
 use super::workload::tests::workload;
 use super::{ALLOW, AUDIT, Traffic, Usage, Use, Verdict};
-use crate::common::golden::{assert_bytes, assert_format};
-use crate::mesh::Kind;
 
 fn assert_record<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, record: &T) {
     assert_format(name, record, encode, |bytes| decode(bytes));

@@ -79,7 +79,7 @@ impl Losses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::workload::tests::workload;
+    use crate::workload::tests::workload;
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
 

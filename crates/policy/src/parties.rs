@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use weave_common::types::{Mac, PeerId, SegmentId};
+use weave_mesh::{Index, Records};
+
 use super::party::Party;
 use super::record::decode;
 use super::rule::{Name, Source};
-use crate::common::types::{Mac, PeerId, SegmentId};
-use crate::mesh::{Index, Records};
 
 /// The parties of one segment.
 #[derive(Debug, Clone)]

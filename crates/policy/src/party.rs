@@ -5,12 +5,12 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weave_common::types::{Mac, SegmentId};
+use weave_network::{AccessOptions, EndpointPort};
 
 use super::address_ranges::AddressRanges;
 use super::rule::{Entry, Name, Rules, Source, Traffic};
 use super::workload::{Identity, Labels, Workload};
-use crate::common::types::{Mac, SegmentId};
-use crate::network::{AccessOptions, EndpointPort};
 
 /// An endpoint with its identity and rules.
 ///
@@ -35,7 +35,7 @@ pub(super) struct Party {
 
 /// The rules that protect an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Guard {
     /// Whether the rules are enforced.
     pub mode: Mode,
@@ -47,7 +47,7 @@ pub struct Guard {
 
 /// The treatment of connections that no rule allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
     /// The connections are dropped.
@@ -60,7 +60,7 @@ pub enum Mode {
 
 /// The policy's decision on a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     /// The connection is dropped.
@@ -297,13 +297,14 @@ impl fmt::Display for Verdict {
 pub(super) mod tests {
     use std::net::Ipv6Addr;
 
+    use weave_common::labels::ContainerLabels;
+
     use super::*;
-    use crate::common::labels::ContainerLabels;
-    use crate::policy::workload::tests::workload;
-    use crate::policy::{ALLOW, AUDIT};
+    use crate::workload::tests::workload;
+    use crate::{ALLOW, AUDIT};
 
     /// Returns the port of the endpoint with 10.40.0.`number` and fd00::`number`.
-    pub(in crate::policy) fn port(number: u8, option: Option<&str>) -> EndpointPort {
+    pub(crate) fn port(number: u8, option: Option<&str>) -> EndpointPort {
         let ipv6 = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, number.into());
         EndpointPort {
             segment: SegmentId::of_name("web"),
@@ -321,7 +322,7 @@ pub(super) mod tests {
         }
     }
 
-    pub(in crate::policy) fn party(number: u8, name: &str, allow: Option<&str>) -> Party {
+    pub(crate) fn party(number: u8, name: &str, allow: Option<&str>) -> Party {
         let labels: Vec<_> = allow.map(|allow| (ALLOW, allow)).into_iter().collect();
         Party::new(&port(number, None), &workload(name, &labels))
     }

@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-
 use serde::{Deserialize, Serialize};
+use weave_mesh::codec;
+use weave_mesh::gossip::message::MAX_PAYLOAD;
 
 use super::survey::Findings;
 use super::workload::Identity;
-
-use crate::mesh::codec;
-use crate::mesh::gossip::message::MAX_PAYLOAD;
 
 const FORMAT_VERSION: u8 = 1;
 

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use weave_common::types::PeerId;
 
 use super::record::{Body, Message, encode};
-use crate::common::types::PeerId;
 
 /// Sends a best-effort message to a host.
 pub(super) type SendMessage = Box<dyn Fn(PeerId, Bytes) + Send + Sync>;

@@ -7,8 +7,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-
-use crate::common::types::{ParseError, as_text};
+use weave_common::types::{ParseError, as_text};
 
 /// The keyword for an empty list.
 const NONE: &str = "none";
@@ -25,6 +24,9 @@ const MAX_NAME_LEN: usize = 255;
 /// A list of the sources that may connect, such as `api:5432, backup/*`, or `none`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rules(pub Vec<Entry>);
+
+#[cfg(feature = "schema")]
+weave_common::scalar_schemas!(Rules: "string");
 
 /// One entry of [`Rules`]: `SOURCE[:PORT[-PORT][/tcp|udp]]`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,9 +100,12 @@ pub enum Traffic {
     Other(u8),
 }
 
+#[cfg(feature = "schema")]
+weave_common::scalar_schemas!(Traffic: "string");
+
 impl Entry {
     /// Returns whether the entry's ports include `traffic`. Every listed source may ping.
-    pub fn covers(&self, traffic: Traffic) -> bool {
+    pub(crate) fn covers(&self, traffic: Traffic) -> bool {
         traffic == Traffic::Ping || self.ports.is_none_or(|range| range.contains(traffic))
     }
 }

@@ -3,17 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use weave_common::types::SegmentId;
+use weave_common::warnings::Warning;
 
 use super::counters::Reason;
 use super::party::{Guard, Verdict};
 use super::rule::Traffic;
 use super::workload::Identity;
-use crate::common::types::SegmentId;
-use crate::common::warnings::Warning;
 
 /// The state of network policy on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PolicyStatus {
     /// The local containers that have a policy.
     pub protected: Vec<Protected>,
@@ -32,7 +32,7 @@ pub struct PolicyStatus {
 
 /// A local container with a policy, on one network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Protected {
     /// The container's name, or the ID of its endpoint until the name is known.
     pub container: String,
@@ -49,7 +49,7 @@ pub struct Protected {
 
 /// A way to reach a container that its policy does not cover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Gap {
     /// The container's name.
     pub container: String,
@@ -59,7 +59,7 @@ pub struct Gap {
 
 /// A local container whose gateways enforce its label `works.weave.egress`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct EgressStatus {
     /// The container's name.
     pub container: String,
@@ -71,7 +71,7 @@ pub struct EgressStatus {
 
 /// The unicast packets that violated a policy at the local containers of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Violations {
     /// The segment on which they were seen.
     pub segment: SegmentId,
@@ -84,7 +84,7 @@ pub struct Violations {
 
 /// The two parties of a flow and its verdict.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FlowKey {
     /// The party that opened the connections.
     pub client: Identity,
@@ -100,7 +100,7 @@ pub struct FlowKey {
 
 /// The traffic from one client to one port of a server, of which at least one is on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Flow {
     /// The parties and the verdict.
     #[serde(flatten)]

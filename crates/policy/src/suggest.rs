@@ -364,8 +364,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::policy::survey::{BlindSpot, Cause};
-    use crate::policy::workload::tests::workload;
+    use crate::survey::{BlindSpot, Cause};
+    use crate::workload::tests::workload;
 
     fn identity(name: &str) -> Identity {
         workload(name, &[]).identity.unwrap()

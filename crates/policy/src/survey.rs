@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use weave_mesh::codec;
 
 use super::egress::Usage;
 use super::party::Verdict;
 use super::rule::Traffic;
 use super::workload::Identity;
-use crate::mesh::codec;
 
 /// The findings of all hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -174,10 +174,11 @@ impl BlindSpot {
 
 #[cfg(test)]
 mod tests {
+    use weave_mesh::gossip::message::MAX_PAYLOAD;
+
     use super::*;
-    use crate::mesh::gossip::message::MAX_PAYLOAD;
-    use crate::policy::record::{Body, MAX_FINDINGS_LEN, Message, encode};
-    use crate::policy::workload::tests::workload;
+    use crate::record::{Body, MAX_FINDINGS_LEN, Message, encode};
+    use crate::workload::tests::workload;
 
     #[test]
     fn findings_that_do_not_fit_are_truncated_and_reported() {

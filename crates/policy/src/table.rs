@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use weave_linux::netns::NetNs;
+use weave_linux::nftables::{Batch, Connection, Counter, Element, Family, NftError, table};
+
 use super::compiler::{PortRules, SetElement};
 use super::counters::CounterSet;
 use super::ruleset;
-use crate::linux::netns::NetNs;
-use crate::linux::nftables::{Batch, Connection, Counter, Element, Family, NftError, table};
 
 const TABLE: &str = "weave-policy";
 

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weave_common::labels::{ContainerLabels, LabelMap};
+use weave_common::swarm::SWARM_TASK;
+use weave_common::types::{ParseError, parse_bool};
 
 use super::address_ranges::AddressRanges;
 use super::rule::{Name, Rules};
-use crate::common::labels::{ContainerLabels, LabelMap};
-use crate::common::swarm::SWARM_TASK;
-use crate::common::types::{ParseError, parse_bool};
 
 /// The container label and network option that lists the allowed sources.
 pub const ALLOW: &str = "works.weave.allow";
@@ -43,7 +43,7 @@ pub struct Workload {
 
 /// The names by which rules refer to a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Identity {
     /// The container's name. In a flow, a party that is not a known container has its IP address
     /// here, and the clients of a published port have `(outside)`. A destination of outbound policy
@@ -212,7 +212,7 @@ impl Identity {
     }
 
     /// Returns the stand-in for a party that is not a container.
-    pub(crate) fn stand_in(name: &str) -> Self {
+    pub fn stand_in(name: &str) -> Self {
         Self {
             name: name.into(),
             project: None,
@@ -248,7 +248,7 @@ impl Identity {
     }
 
     /// Returns the identity that all replicas of the container's service have in common.
-    pub(crate) fn without_replica(&self) -> Self {
+    pub fn without_replica(&self) -> Self {
         Self {
             name: self.service.as_ref().unwrap_or(&self.name).clone(),
             ..self.clone()
@@ -269,7 +269,7 @@ impl Identity {
     }
 
     /// Returns the name of the container's service, or its own name if it has none.
-    pub fn group(&self) -> Name {
+    pub(crate) fn group(&self) -> Name {
         match (self.project.clone(), self.service.clone()) {
             (Some(project), Some(service)) => Name::Service(project, service),
             (None, Some(service)) => Name::Plain(service),
@@ -323,7 +323,7 @@ pub(super) mod tests {
     type Pairs<'a> = &'a [(&'a str, &'a str)];
 
     /// Returns a container named `project/service` or `name`, with these labels.
-    pub(in crate::policy) fn workload(name: &str, labels: Pairs<'_>) -> Workload {
+    pub(crate) fn workload(name: &str, labels: Pairs<'_>) -> Workload {
         let compose = name
             .split_once('/')
             .map(|(project, service)| [(COMPOSE_PROJECT, project), (COMPOSE_SERVICE, service)]);

@@ -14,36 +14,48 @@ use tracing::trace;
 use super::message::{FLAGS, HEADER, RESPONSE, is_truncated, question_of, response_code};
 
 /// Maximum length of a DNS message in bytes (RFC 1035, section 4.2.2).
-pub(crate) const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
+pub const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
 
 /// Per-server timeout for each pass. The short first pass skips dead servers quickly. The second
 /// gives slow servers glibc's default of 5 s.
-pub(crate) const TIMEOUTS: [Duration; 2] = [Duration::from_millis(1500), Duration::from_secs(5)];
+pub const TIMEOUTS: [Duration; 2] = [Duration::from_millis(1500), Duration::from_secs(5)];
 
 /// The transport of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Transport {
+pub enum Transport {
+    /// One datagram for each message.
     Udp,
+    /// A stream in which each message has a length prefix.
     Tcp,
 }
 
 /// The reason why a query got no response.
 #[derive(Debug, Error)]
-pub(crate) enum QueryError {
+pub enum QueryError {
+    /// The list of servers is empty.
     #[error("no DNS server to query")]
     NoServers,
+    /// Sending the query or receiving the response failed.
     #[error("{server}: {error}")]
     Io {
+        /// The server that was queried.
         server: SocketAddr,
+        /// The socket's error.
         error: io::Error,
     },
+    /// The server did not respond in time.
     #[error("{server}: timed out after {} ms", after.as_millis())]
-    TimedOut { server: SocketAddr, after: Duration },
+    TimedOut {
+        /// The server that was queried.
+        server: SocketAddr,
+        /// How long the query waited.
+        after: Duration,
+    },
 }
 
 /// Like [`send_query`] over UDP, but repeats the query over TCP if the response is truncated. If
 /// that fails, returns the truncated response.
-pub(crate) async fn look_up(
+pub async fn look_up(
     servers: &[SocketAddr],
     query: &[u8],
     timeouts: &[Duration],
@@ -67,7 +79,7 @@ pub(crate) async fn look_up(
 ///
 /// # Errors
 /// If no server responds, returns the last failure.
-pub(crate) async fn send_query(
+pub async fn send_query(
     servers: &[SocketAddr],
     query: &[u8],
     transport: Transport,
@@ -168,7 +180,7 @@ async fn over_tcp(server: SocketAddr, query: &[u8], question: &[u8]) -> io::Resu
 ///
 /// # Errors
 /// Fails without reading the message if it is longer than `max_len` bytes.
-pub(crate) async fn read_message(stream: &mut TcpStream, max_len: usize) -> io::Result<Vec<u8>> {
+pub async fn read_message(stream: &mut TcpStream, max_len: usize) -> io::Result<Vec<u8>> {
     let length = usize::from(stream.read_u16().await?);
     if length > max_len {
         let text = format!("a message of {length} bytes exceeds the limit of {max_len}");
@@ -181,7 +193,7 @@ pub(crate) async fn read_message(stream: &mut TcpStream, max_len: usize) -> io::
 }
 
 /// Writes one length-prefixed message.
-pub(crate) async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+pub async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
     let mut bytes = length.to_be_bytes().to_vec();
     bytes.extend_from_slice(message);
@@ -201,7 +213,7 @@ fn restore_id(response: &mut [u8], query: &[u8]) {
 }
 
 /// Returns whether the response code is anything other than SERVFAIL, REFUSED or NOTIMP.
-pub(crate) fn is_conclusive(message: &[u8]) -> bool {
+pub fn is_conclusive(message: &[u8]) -> bool {
     !matches!(
         response_code(message),
         ResponseCode::ServFail | ResponseCode::Refused | ResponseCode::NotImp
@@ -223,9 +235,9 @@ fn matches_query(response: &[u8], id: [u8; 2], question: &[u8]) -> bool {
     question_of(response).is_none_or(|echoed| echoed.eq_ignore_ascii_case(question))
 }
 
-/// Runs the response checks on arbitrary input, for [`crate::fuzz`].
-#[cfg(any(test, fuzzing))]
-pub(crate) fn check(response: &[u8], query: &[u8]) {
+/// Runs the response checks on arbitrary input, for a fuzz target.
+#[cfg(any(test, feature = "test-utils"))]
+pub fn check(response: &[u8], query: &[u8]) {
     let question = question_of(query).unwrap_or_default();
     let id = query.first_chunk().copied().unwrap_or_default();
     if matches_query(response, id, question) {

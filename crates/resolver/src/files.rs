@@ -6,10 +6,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use nix::net::if_::if_nametoindex;
 
 /// The standard DNS port.
-pub(crate) const DNS_PORT: u16 = 53;
+pub const DNS_PORT: u16 = 53;
 
 /// Maximum number of name servers to use (glibc's `MAXNS`).
-pub(crate) const MAX_SERVERS: usize = 3;
+pub const MAX_SERVERS: usize = 3;
 
 /// Upper limit of the `ndots` option (glibc's `RES_MAXNDOTS`).
 const MAX_NDOTS: usize = 15;
@@ -31,7 +31,7 @@ pub(super) fn addresses_in(hosts: &str, name: &str) -> BTreeSet<IpAddr> {
 }
 
 /// Returns the name servers listed in a `resolv.conf`, in order.
-pub(crate) fn name_servers(resolv_conf: &str) -> impl Iterator<Item = SocketAddr> {
+pub fn name_servers(resolv_conf: &str) -> impl Iterator<Item = SocketAddr> {
     resolv_conf.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
         if words.next() != Some("nameserver") {

@@ -2,10 +2,12 @@
 //!
 //! It follows glibc's lookup rules, and rereads the host's `/etc/hosts` and `/etc/resolv.conf` for
 //! every lookup. The C library's resolver is not used, because a static binary has no NSS.
+//!
+//! Start reading at [`Resolver`]. weaveDNS also uses [`client`] and [`message`] to forward queries.
 
-pub(crate) mod client;
+pub mod client;
 mod files;
-pub(crate) mod message;
+pub mod message;
 mod servers;
 
 use std::collections::BTreeSet;
@@ -15,11 +17,11 @@ use std::path::Path;
 
 use thiserror::Error;
 use tracing::debug;
+use weave_config::Paths;
 
 use self::files::Configuration;
-pub(crate) use self::files::{DNS_PORT, MAX_SERVERS, name_servers};
+pub use self::files::{DNS_PORT, MAX_SERVERS, name_servers};
 use self::servers::Lookup;
-use crate::config::Paths;
 
 /// The host's resolver configuration (resolv.conf(5)).
 const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -29,13 +31,14 @@ const HOSTS: &str = "/etc/hosts";
 
 /// An error from resolving a host name.
 #[derive(Debug, Error)]
-pub(crate) enum ResolveError {
+pub enum ResolveError {
     /// The name does not exist or has no addresses.
     #[error("cannot resolve {0}: not found in /etc/hosts or DNS")]
     Unknown(String),
     /// A DNS server refused the query or could not determine whether the name exists.
     #[error("cannot resolve {name}: DNS query failed: {reason}")]
     Refused {
+        /// The name that was looked up.
         name: String,
         /// The server and its error.
         reason: String,
@@ -43,6 +46,7 @@ pub(crate) enum ResolveError {
     /// No DNS server responded.
     #[error("cannot resolve {name}: not in /etc/hosts, and no DNS server responded: {servers}")]
     NoResponse {
+        /// The name that was looked up.
         name: String,
         /// The servers that were queried, separated by commas.
         servers: String,
@@ -63,12 +67,12 @@ impl Resolver {
 
     /// Returns the current contents of the host's `resolv.conf`, or an empty string if it is
     /// unreadable.
-    pub(crate) fn resolv_conf(&self) -> String {
+    pub fn resolv_conf(&self) -> String {
         self.read(RESOLV_CONF)
     }
 
     /// Returns the host's current DNS servers.
-    pub(crate) fn name_servers(&self) -> Vec<SocketAddr> {
+    pub fn name_servers(&self) -> Vec<SocketAddr> {
         Configuration::parse(&self.resolv_conf(), "").servers
     }
 
@@ -76,7 +80,7 @@ impl Resolver {
     ///
     /// # Errors
     /// Fails if the name has no addresses, or if the DNS servers fail or do not respond.
-    pub(crate) async fn look_up(&self, name: &str) -> Result<BTreeSet<IpAddr>, ResolveError> {
+    pub async fn look_up(&self, name: &str) -> Result<BTreeSet<IpAddr>, ResolveError> {
         // An entry in the hosts file overrides DNS for both address families.
         let from_hosts = self.in_hosts_file(name);
         if !from_hosts.is_empty() {
@@ -89,12 +93,12 @@ impl Resolver {
     }
 
     /// Returns the addresses that the hosts file has for `name`.
-    pub(crate) fn in_hosts_file(&self, name: &str) -> BTreeSet<IpAddr> {
+    pub fn in_hosts_file(&self, name: &str) -> BTreeSet<IpAddr> {
         files::addresses_in(&self.read(HOSTS), name)
     }
 
     /// Reads a file on the host. Returns an empty string if it cannot be read.
-    pub(crate) fn read(&self, file: &str) -> String {
+    pub fn read(&self, file: &str) -> String {
         let bytes = fs::read(self.paths.resolve(Path::new(file)));
         String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
     }

@@ -10,19 +10,25 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 
 /// Length of a message's header in bytes (RFC 1035, section 4.1.1).
-pub(crate) const HEADER: usize = 12;
+pub const HEADER: usize = 12;
 
-/// Offsets of the header's fields.
-pub(crate) const FLAGS: usize = 2;
-pub(crate) const RESPONSE_CODE: usize = 3;
-pub(crate) const QUESTION_COUNT: usize = 4;
-pub(crate) const ANSWER_COUNT: usize = 6;
-pub(crate) const AUTHORITY_COUNT: usize = 8;
-pub(crate) const ADDITIONAL_COUNT: usize = 10;
+/// Offset of the first byte of flags in the header.
+pub const FLAGS: usize = 2;
+/// Offset of the byte whose low four bits are RCODE.
+pub const RESPONSE_CODE: usize = 3;
+/// Offset of QDCOUNT.
+pub const QUESTION_COUNT: usize = 4;
+/// Offset of ANCOUNT.
+pub const ANSWER_COUNT: usize = 6;
+/// Offset of NSCOUNT.
+pub const AUTHORITY_COUNT: usize = 8;
+/// Offset of ARCOUNT.
+pub const ADDITIONAL_COUNT: usize = 10;
 
-/// Flags in the third byte of the header.
-pub(crate) const RESPONSE: u8 = 0x80;
-pub(crate) const TRUNCATED: u8 = 0x02;
+/// The QR bit of the byte at [`FLAGS`].
+pub const RESPONSE: u8 = 0x80;
+/// The TC bit of the byte at [`FLAGS`].
+pub const TRUNCATED: u8 = 0x02;
 
 /// Maximum lengths in bytes of a label, and of a name with its length bytes (section 2.3.4).
 const MAX_LABEL_LEN: u8 = 63;
@@ -32,23 +38,25 @@ const MAX_NAME_LEN: usize = 255;
 const POINTER: u8 = 0xc0;
 
 /// Length in bytes of the type and the class that end a question.
-pub(crate) const TYPE_AND_CLASS_LEN: usize = 4;
+pub const TYPE_AND_CLASS_LEN: usize = 4;
 
 /// A resource record without its name (section 4.1.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Record<'a> {
-    pub(crate) kind: RecordType,
-    pub(crate) class: u16,
+pub struct Record<'a> {
+    /// The TYPE field.
+    pub kind: RecordType,
+    /// The CLASS field, which is 1 for the Internet.
+    pub class: u16,
     /// The TTL in seconds.
-    pub(crate) ttl: u32,
+    pub ttl: u32,
     data: &'a [u8],
     /// The whole record. Its names may point to earlier parts of its message.
-    pub(crate) encoded: &'a [u8],
+    pub encoded: &'a [u8],
 }
 
 impl<'a> Record<'a> {
     /// Takes a record from the start of `bytes`. Returns `None` if it is malformed.
-    pub(crate) fn take(bytes: &mut &'a [u8]) -> Option<Self> {
+    pub fn take(bytes: &mut &'a [u8]) -> Option<Self> {
         let start = *bytes;
         take_name(bytes)?;
         let kind = u16::from_be_bytes(take(bytes)?).into();
@@ -67,7 +75,7 @@ impl<'a> Record<'a> {
     }
 
     /// Returns the address in an A or AAAA record.
-    pub(crate) fn address(&self) -> Option<IpAddr> {
+    pub fn address(&self) -> Option<IpAddr> {
         match self.kind {
             RecordType::A => <[u8; 4]>::try_from(self.data).ok().map(IpAddr::from),
             RecordType::AAAA => <[u8; 16]>::try_from(self.data).ok().map(IpAddr::from),
@@ -78,7 +86,7 @@ impl<'a> Record<'a> {
 
 /// Returns the raw question section, if it holds exactly one valid, uncompressed question. A
 /// compression pointer would change its meaning when the question is copied into another message.
-pub(crate) fn question_of(message: &[u8]) -> Option<&[u8]> {
+pub fn question_of(message: &[u8]) -> Option<&[u8]> {
     let body = message.get(HEADER..)?;
     if count(message, QUESTION_COUNT) != 1 {
         return None;
@@ -92,7 +100,7 @@ pub(crate) fn question_of(message: &[u8]) -> Option<&[u8]> {
 }
 
 /// Returns the records in the answer section of a response, or `None` if it is malformed.
-pub(crate) fn answers(response: &[u8]) -> Option<Vec<Record<'_>>> {
+pub fn answers(response: &[u8]) -> Option<Vec<Record<'_>>> {
     take_records(
         &mut after_question(response)?,
         count(response, ANSWER_COUNT),
@@ -100,7 +108,7 @@ pub(crate) fn answers(response: &[u8]) -> Option<Vec<Record<'_>>> {
 }
 
 /// Like [`answers`], with the records in the authority section too.
-pub(crate) fn records(response: &[u8]) -> Option<(Vec<Record<'_>>, Vec<Record<'_>>)> {
+pub fn records(response: &[u8]) -> Option<(Vec<Record<'_>>, Vec<Record<'_>>)> {
     let mut rest = after_question(response)?;
     let answers = take_records(&mut rest, count(response, ANSWER_COUNT))?;
     let authorities = take_records(&mut rest, count(response, AUTHORITY_COUNT))?;
@@ -108,7 +116,7 @@ pub(crate) fn records(response: &[u8]) -> Option<(Vec<Record<'_>>, Vec<Record<'_
 }
 
 /// Returns the response code in a complete header.
-pub(crate) fn response_code(header: &[u8]) -> ResponseCode {
+pub fn response_code(header: &[u8]) -> ResponseCode {
     ResponseCode::from_low(header[RESPONSE_CODE] & 0x0f)
 }
 

@@ -4,9 +4,11 @@
 //! it there only later, and unmounts it without notice. `mounts.rs` follows the kernel's mount
 //! events to know which sandboxes exist. `runner.rs` gives each [`Installation`] a task for each
 //! sandbox, which starts with the mount, retries after failures, and cleans up in the end.
+//!
+//! Start reading at [`Installation`], which DNS and the load balancer implement.
 
 mod mounts;
 mod runner;
 
-pub(crate) use self::mounts::Mounts;
-pub(crate) use self::runner::{Installation, MountedSandbox, Outcomes, run};
+pub use self::mounts::Mounts;
+pub use self::runner::{Installation, MountedSandbox, Outcomes, run};

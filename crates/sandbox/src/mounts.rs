@@ -12,11 +12,10 @@ use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, warn};
-
-use crate::linux::dockerd_mounts;
-use crate::linux::netns::{NetNs, SandboxMount};
-use crate::linux::notifications::MountNotifications;
-use crate::network::JoinedEndpoints;
+use weave_linux::dockerd_mounts;
+use weave_linux::netns::{NetNs, SandboxMount};
+use weave_linux::notifications::MountNotifications;
+use weave_network::JoinedEndpoints;
 
 /// Batching delay for checking that sandboxes are still mounted, which visits all of them.
 const CHECK_DELAY: Duration = Duration::from_secs(1);
@@ -34,7 +33,7 @@ const POLLS_PER_WAIT: u32 = 200;
 
 /// A cloneable handle that tells which sandboxes are mounted.
 #[derive(Debug, Clone)]
-pub(crate) struct Mounts {
+pub struct Mounts {
     run_dir: PathBuf,
     /// Whether each sandbox of a joined endpoint is mounted, by its path.
     is_mounted: watch::Receiver<BTreeMap<PathBuf, bool>>,
@@ -60,7 +59,7 @@ enum State {
 impl Mounts {
     /// Spawns the task that tracks the sandboxes of `joined`, until that channel closes. `run_dir`
     /// is the host's `/run`.
-    pub(crate) fn start(run_dir: PathBuf, joined: watch::Receiver<JoinedEndpoints>) -> Self {
+    pub fn start(run_dir: PathBuf, joined: watch::Receiver<JoinedEndpoints>) -> Self {
         let notifications = MountNotifications::open()
             .inspect_err(|error| warn!(%error, "failed to watch the mount table; polling instead"));
         let (sender, is_mounted) = watch::channel(BTreeMap::new());
@@ -80,13 +79,13 @@ impl Mounts {
     }
 
     /// Returns the host's `/run`, below which the sandboxes are mounted.
-    pub(crate) fn run_dir(&self) -> &Path {
+    pub fn run_dir(&self) -> &Path {
         &self.run_dir
     }
 
     /// Returns the sandboxes of joined endpoints that are not mounted. Their container is either
     /// gone or still starting.
-    pub(crate) fn missing(&self) -> BTreeSet<PathBuf> {
+    pub fn missing(&self) -> BTreeSet<PathBuf> {
         let all = self.is_mounted.borrow();
         let missing = all.iter().filter(|(_, is_mounted)| !**is_mounted);
         missing.map(|(path, _)| path.clone()).collect()
@@ -207,13 +206,14 @@ impl State {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "test-utils"))]
+#[allow(clippy::unwrap_used, reason = "a panic fails the test")]
 impl Mounts {
     /// Tracks one sandbox, for as long as the returned sender exists.
-    pub(crate) fn for_test(sandbox: &Path) -> (Self, watch::Sender<JoinedEndpoints>) {
-        let joined = crate::network::Joined {
+    pub fn for_test(sandbox: &Path) -> (Self, watch::Sender<JoinedEndpoints>) {
+        let joined = weave_network::Joined {
             network: "n1".parse().unwrap(),
-            segment: crate::common::types::SegmentId::of_name("n1"),
+            segment: weave_common::types::SegmentId::of_name("n1"),
             subnets: Vec::new(),
             sandbox: sandbox.to_owned(),
             resolves_names: true,

@@ -11,10 +11,10 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{Instrument, debug, warn_span};
+use weave_common::task::blocking;
+use weave_linux::netns::NetNs;
 
 use super::mounts::Mounts;
-use crate::common::task::blocking;
-use crate::linux::netns::NetNs;
 
 /// Delay before cleaning up in a container that has left all our networks. Most such containers are
 /// exiting, and their namespace disappears anyway.
@@ -22,10 +22,10 @@ const CLEANUP_DELAY: Duration = Duration::from_secs(1);
 
 /// Whether an installation works in each sandbox, or else why not. A sandbox is absent until the
 /// first attempt, and while it is not mounted.
-pub(crate) type Outcomes = BTreeMap<PathBuf, Result<(), String>>;
+pub type Outcomes = BTreeMap<PathBuf, Result<(), String>>;
 
 /// The resources that one feature maintains in one sandbox, such as rules and sockets.
-pub(crate) trait Installation: Send + 'static {
+pub trait Installation: Send + 'static {
     /// The reason why the installation does not work.
     type Error: Display + Send;
 
@@ -49,7 +49,7 @@ pub(crate) trait Installation: Send + 'static {
 
 /// The sandbox of an [`Installation`].
 #[derive(Debug)]
-pub(crate) struct MountedSandbox {
+pub struct MountedSandbox {
     run_dir: PathBuf,
     path: PathBuf,
     outcomes: watch::Sender<Outcomes>,
@@ -65,7 +65,7 @@ enum Phase {
 
 /// Maintains an installation from `create` in each sandbox whose path is a key of `wanted`. Never
 /// returns. The tasks run on the caller's runtime.
-pub(crate) async fn run<T, I: Installation>(
+pub async fn run<T, I: Installation>(
     mounts: Mounts,
     mut wanted: watch::Receiver<BTreeMap<PathBuf, T>>,
     outcomes: watch::Sender<Outcomes>,
@@ -119,7 +119,7 @@ pub(crate) async fn run<T, I: Installation>(
 
 impl MountedSandbox {
     /// Returns Docker's `SandboxKey`.
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
@@ -127,13 +127,13 @@ impl MountedSandbox {
     ///
     /// # Errors
     /// Fails if it has just been unmounted, or cannot be entered.
-    pub(crate) async fn open(&self) -> io::Result<NetNs> {
+    pub async fn open(&self) -> io::Result<NetNs> {
         let (run_dir, path) = (self.run_dir.clone(), self.path.clone());
         blocking(move || NetNs::open_sandbox(&run_dir, &path)).await
     }
 
     /// Reports that the installation works.
-    pub(crate) fn report_working(&self) {
+    pub fn report_working(&self) {
         self.set_outcome(Some(Ok(())));
     }
 

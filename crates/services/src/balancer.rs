@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use tracing::debug;
+use weave_common::swarm::{Service, ServiceId, TaskState};
+use weave_common::types::{EndpointId, NetworkId, PeerId};
+use weave_mesh::{Index, Kind, MeshEvent, Presence, Records};
+use weave_network::record::Record;
 
 use super::record::{Backend, DOWN, MANAGER};
 use super::status::{BackendStatus, Certainty, ServiceStatus};
-use crate::common::swarm::{Service, ServiceId, TaskState};
-use crate::common::types::{EndpointId, NetworkId, PeerId};
-use crate::mesh::{Index, Kind, MeshEvent, Presence, Records};
-use crate::network::record::Record;
 
 /// The addresses of the tasks behind a VIP.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

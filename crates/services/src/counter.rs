@@ -7,8 +7,7 @@ use std::time::Instant;
 
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
-
-use crate::common::types::NetworkId;
+use weave_common::types::NetworkId;
 
 /// Number of open connections by network, VIP and task address.
 pub(super) type Connections = BTreeMap<(NetworkId, Ipv4Addr, Ipv4Addr), usize>;

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 
+use weave_common::golden::{assert_bytes, assert_format};
+use weave_common::swarm::{Service, ServiceId, TaskState};
+use weave_network::record::Record;
+
 use super::record::{Backend, DOWN, MANAGER};
-use crate::common::golden::{assert_bytes, assert_format};
-use crate::common::swarm::{Service, ServiceId, TaskState};
-use crate::network::record::Record;
 
 fn assert_record<T: Record + PartialEq + Debug>(name: &str, record: &T) {
     assert_format(name, record, T::encode, |bytes| T::decode(bytes).ok());

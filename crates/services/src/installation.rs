@@ -12,14 +12,14 @@ use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
+use weave_common::task::blocking;
+use weave_linux::netns::NetNs;
+use weave_linux::nftables::NftError;
+use weave_linux::notifications::KernelNotifications;
+use weave_sandbox::{Installation, MountedSandbox};
 
 use super::balancer::VipTable;
 use super::sandbox::Sandbox;
-use crate::common::task::blocking;
-use crate::linux::netns::NetNs;
-use crate::linux::nftables::NftError;
-use crate::linux::notifications::KernelNotifications;
-use crate::sandbox::{Installation, MountedSandbox};
 
 /// Maximum number of namespaces updated concurrently. The kernel serialises rule changes anyway.
 const MAX_CONCURRENT_UPDATES: usize = 2;

@@ -1,9 +1,11 @@
 //! Load balancing for the virtual IP addresses (VIPs) of swarm services.
 //!
 //! Docker assigns each service a VIP on each of its networks, but only sets up load balancers for
-//! its own overlay driver. This module balances on the client side instead, with DNAT rules in each
+//! its own overlay driver. This crate balances on the client side instead, with DNAT rules in each
 //! container's network namespace. Managers gossip the VIPs of each service, and every node gossips
 //! its running tasks.
+//!
+//! Start reading at [`Services`], and then at `balancer.rs`, which selects the backends.
 
 mod balancer;
 mod counter;
@@ -16,7 +18,6 @@ mod sandbox;
 mod status;
 mod support;
 
-pub(crate) use self::reconciler::Services;
-pub(crate) use self::record::Backend;
-
-pub(crate) use self::status::{BackendStatus, Certainty, ServiceStatus, ServicesStatus};
+pub use self::reconciler::Services;
+pub use self::record::Backend;
+pub use self::status::{BackendStatus, Certainty, ServiceStatus, ServicesStatus};

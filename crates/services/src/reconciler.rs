@@ -1,19 +1,26 @@
 //! Decides which VIPs each local container needs, from the mesh's records and the local endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use futures_util::future::OptionFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep_until;
 use tracing::{debug, warn};
+use weave_common::swarm::{Service, ServiceId};
+use weave_common::types::{EndpointId, NetworkId, PeerId};
+use weave_common::warnings::Warning;
+use weave_linux::conntrack;
+use weave_linux::netns::NetNs;
+use weave_mesh::{Kind, MeshEvents, Records};
+use weave_network::JoinedEndpoints;
+use weave_sandbox::{Mounts, Outcomes};
 
 use super::balancer::{LoadBalancer, VipTable};
 use super::counter::{Connections, Counter};
@@ -21,14 +28,6 @@ use super::installation::{Shared, VipRules, WantedVips};
 use super::record::Backend;
 use super::status::ServicesStatus;
 use super::support::{self, Support};
-use crate::common::swarm::{Service, ServiceId};
-use crate::common::types::{EndpointId, NetworkId, PeerId};
-use crate::common::warnings::Warning;
-use crate::linux::conntrack;
-use crate::linux::netns::NetNs;
-use crate::mesh::{Kind, MeshEvents, Records};
-use crate::network::JoinedEndpoints;
-use crate::sandbox::{self, Mounts, Outcomes};
 
 /// How long rules from a previous run are kept after startup, to give peers time to reconnect. The
 /// longer period applies until the local engine has reported its tasks.
@@ -37,7 +36,7 @@ const MAX_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// A cloneable handle to this host's service load balancing.
 #[derive(Debug, Clone)]
-pub(crate) struct Services {
+pub struct Services {
     inner: Arc<Inner>,
 }
 
@@ -79,7 +78,7 @@ struct State {
 
 impl Services {
     /// Starts the reconciler and adopts the containers that are already joined.
-    pub(crate) fn start(
+    pub fn start(
         id: PeerId,
         mounts: Mounts,
         mut joined: watch::Receiver<JoinedEndpoints>,
@@ -110,7 +109,7 @@ impl Services {
         let create =
             move |path: &Path| VipRules::new(Arc::clone(&shared), inherited.contains(path));
         let run_dir = mounts.run_dir().to_owned();
-        tokio::spawn(sandbox::run(
+        tokio::spawn(weave_sandbox::run(
             mounts,
             rules.wanted.subscribe(),
             sender,
@@ -142,7 +141,7 @@ impl Services {
 
     /// Replaces the set of local tasks, keyed by endpoint. Tasks on networks of other drivers are
     /// ignored.
-    pub(crate) fn set_tasks(&self, tasks: BTreeMap<EndpointId, Backend>) {
+    pub fn set_tasks(&self, tasks: BTreeMap<EndpointId, Backend>) {
         self.update(|state| {
             state.tasks = Some(tasks);
             self.publish_tasks(state);
@@ -150,7 +149,7 @@ impl Services {
     }
 
     /// Replaces the services known to the local engine. `None` means that it is not a manager.
-    pub(crate) fn set_services(&self, services: Option<BTreeMap<ServiceId, Service>>) {
+    pub fn set_services(&self, services: Option<BTreeMap<ServiceId, Service>>) {
         self.update(|state| {
             state.services = Some(services);
             self.publish_services(state);
@@ -158,7 +157,7 @@ impl Services {
     }
 
     /// Replaces the set of swarm nodes that the local engine reports as down.
-    pub(crate) fn set_down_nodes(&self, nodes: BTreeSet<String>) {
+    pub fn set_down_nodes(&self, nodes: BTreeSet<String>) {
         self.update(|state| {
             state.down = nodes;
             self.publish_services(state);
@@ -166,7 +165,7 @@ impl Services {
     }
 
     /// Returns the status of all services. Connection counts may come from a cache.
-    pub(crate) async fn status(&self) -> ServicesStatus {
+    pub async fn status(&self) -> ServicesStatus {
         let services = self.clone();
         let count = move || {
             let clients = services.state().clients_with_vips();
@@ -180,7 +179,7 @@ impl Services {
 
     /// Freezes all rules. Call this before stopping the mesh, so that the resulting disconnects are
     /// not mistaken for failed hosts.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         self.state().stopped = true;
     }
 
@@ -434,11 +433,11 @@ mod tests {
 
     use nix::sched::{CloneFlags, unshare};
     use tokio::sync::{mpsc, oneshot};
+    use weave_common::swarm::TaskState;
+    use weave_common::types::SegmentId;
+    use weave_network::Joined;
 
     use super::*;
-    use crate::common::swarm::TaskState;
-    use crate::common::types::SegmentId;
-    use crate::network::Joined;
 
     /// A network namespace, held by a thread that runs `nft` commands on request.
     struct Container {

@@ -1,29 +1,28 @@
 //! The gossip records for services, published by managers, and for tasks, published by every node.
 //!
-//! The record of a [service](crate::common::swarm::Service) is keyed by its ID.
+//! The record of a [service](weave_common::swarm::Service) is keyed by its ID.
 
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
-
-use crate::common::swarm::{ServiceId, TaskState};
-use crate::common::types::NetworkId;
+use weave_common::swarm::{ServiceId, TaskState};
+use weave_common::types::NetworkId;
 
 /// A running task on one network. Keyed by the short endpoint ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Backend {
+pub struct Backend {
     /// The service it belongs to.
-    pub(crate) service: ServiceId,
+    pub service: ServiceId,
     /// The network that the task is attached to.
-    pub(crate) network: NetworkId,
+    pub network: NetworkId,
     /// The task's address on the network.
-    pub(crate) address: Ipv4Addr,
+    pub address: Ipv4Addr,
     /// Whether the task accepts connections.
-    pub(crate) state: TaskState,
+    pub state: TaskState,
     /// Swarm's identifier of the node that the task runs on.
-    pub(crate) node: String,
+    pub node: String,
     /// The task's swarm slot. A new task in the same slot replaces this one.
-    pub(crate) slot: String,
+    pub slot: String,
 }
 
 /// ID of the empty record that identifies a manager. Its list of services overrides those of

@@ -14,15 +14,15 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use tracing::debug;
-
-use super::balancer::{BackendSet, VipTable};
-use crate::linux::conntrack;
-use crate::linux::nftables::packet::SYN;
-use crate::linux::nftables::table::Table;
-use crate::linux::nftables::{
+use weave_linux::conntrack;
+use weave_linux::nftables::packet::SYN;
+use weave_linux::nftables::table::Table;
+use weave_linux::nftables::{
     Batch, ChainKind, Data, Element, Family, Field, Hook, KeyType, NAT_PRIORITY_STEP, NftError,
     PRIORITY_DESTINATION_NAT, Rule, Verdict,
 };
+
+use super::balancer::{BackendSet, VipTable};
 
 const TABLE: &str = "weave";
 const OUTPUT: &str = "output";
@@ -385,11 +385,10 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use proptest::prelude::*;
+    use weave_linux::netns::NetNs;
+    use weave_linux::testing::{in_namespace, reload_ruleset};
 
     use super::*;
-    use crate::linux::netns::NetNs;
-    use crate::linux::netns::tests::in_namespace;
-    use crate::linux::nftables::tests::reload_ruleset;
 
     /// Timeout for events that are expected to happen.
     const TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,10 +4,11 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use weave_linux::conntrack;
+use weave_linux::netns::NetNs;
+
 use super::balancer::{BackendSet, VipTable};
 use super::sandbox::Sandbox;
-use crate::linux::conntrack;
-use crate::linux::netns::NetNs;
 
 /// A VIP and a task address for the probe, from the documentation range (RFC 5737).
 const VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);

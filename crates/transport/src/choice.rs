@@ -4,17 +4,18 @@
 //! used. Without that permission VXLAN is never selected, even if the tunnel is down.
 //!
 //! Both transports are probed continuously and in-band (see
-//! [`vxlan_probe`](crate::transport::vxlan_probe)). Probes therefore pass through the same ports,
+//! [`vxlan_probe`](crate::vxlan_probe)). Probes therefore pass through the same ports,
 //! firewalls, NICs and MTU limits as container traffic.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use weave_common::types::PeerId;
+use weave_network::{PathFault, Transport};
+use weave_tunnel::PathState;
+
 use super::Config;
 use super::vxlan_probe::ProbeResult;
-use crate::common::types::PeerId;
-use crate::network::{PathFault, Transport};
-use crate::tunnel::PathState;
 
 /// How long VXLAN must work before traffic switches back to it. Dampens a flapping path.
 pub(super) const VXLAN_HOLD_DOWN: Duration = Duration::from_secs(5);

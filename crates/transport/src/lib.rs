@@ -17,35 +17,38 @@
 //! VXLAN probes -----+    one choice        +---> TCP fallback connections
 //! shared segments -/     per peer           \--> transport of each peer
 //! ```
+//!
+//! Start reading at `choice.rs` for the rules, or at [`run`] for the task that applies them.
 
 mod choice;
 mod offload_probe;
-pub(crate) mod path_mtu;
+pub mod path_mtu;
 mod probe_schedule;
 mod selector;
 mod shell;
 #[cfg(test)]
 mod tests;
 pub mod vxlan_probe;
-pub(crate) mod vxlan_senders;
+pub mod vxlan_senders;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-pub(crate) use self::shell::run;
-use crate::network::EncryptionSettings;
+use weave_network::EncryptionSettings;
+
+pub use self::shell::run;
 
 /// Settings for transport selection.
 #[derive(Debug, Clone)]
-pub(crate) struct Config {
+pub struct Config {
     /// The address to listen on, or `None` for all addresses.
-    pub(crate) address: Option<IpAddr>,
+    pub address: Option<IpAddr>,
     /// The port that all peers use for TCP and for the tunnel's UDP.
-    pub(crate) port: u16,
+    pub port: u16,
     /// The VXLAN UDP port.
-    pub(crate) vxlan_port: u16,
+    pub vxlan_port: u16,
     /// The settings that decide which transports may carry frames.
-    pub(crate) encryption: EncryptionSettings,
+    pub encryption: EncryptionSettings,
     /// The hosts that the VXLAN filter allowed when the daemon started.
-    pub(crate) former_senders: BTreeSet<IpAddr>,
+    pub former_senders: BTreeSet<IpAddr>,
 }

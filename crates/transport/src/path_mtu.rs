@@ -8,12 +8,12 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
+use weave_common::types::PeerId;
+use weave_datapath::{DatapathError, HostDatapath, mtu};
+use weave_mesh::{Mesh, MeshEvent};
+use weave_network::Networks;
 
 use super::probe_schedule::round_robin;
-use crate::common::types::PeerId;
-use crate::datapath::{DatapathError, HostDatapath, mtu};
-use crate::mesh::{Mesh, MeshEvent};
-use crate::network::Networks;
 
 /// Polling interval. Path MTUs can change without a notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -29,7 +29,7 @@ type Mtus = BTreeMap<IpAddr, Option<u32>>;
 
 /// A cache of the kernel's path MTUs.
 #[derive(Debug, Default)]
-pub(crate) struct PathMtus {
+pub struct PathMtus {
     known: Mtus,
     /// Round-robin cursor: the last address of the previous sample.
     sampled: Option<IpAddr>,
@@ -41,7 +41,7 @@ impl PathMtus {
     ///
     /// Queries the new addresses and a sample of the cached ones. Most paths share a link, so a
     /// change in the sample triggers a query for all of `addresses`.
-    pub(crate) async fn update<F: Future<Output = Result<Vec<Option<u32>>, DatapathError>>>(
+    pub async fn update<F: Future<Output = Result<Vec<Option<u32>>, DatapathError>>>(
         &mut self,
         addresses: &BTreeSet<IpAddr>,
         kernel: impl Fn(Vec<IpAddr>) -> F,
@@ -64,7 +64,7 @@ impl PathMtus {
 }
 
 /// Keeps the networks' underlay MTU up to date until shutdown.
-pub(crate) async fn watch(
+pub async fn watch(
     cache: Arc<Mutex<PathMtus>>,
     mesh: Mesh,
     datapath: Arc<HostDatapath>,
@@ -117,7 +117,7 @@ async fn poll(
 /// Combines path MTUs into one underlay MTU in bytes, using [`mtu::common`].
 ///
 /// If `mtus` is empty, uses the MTU of the default route, and returns `None` if that is unknown.
-pub(crate) async fn underlay_mtu(datapath: &HostDatapath, mut mtus: Vec<u32>) -> Option<u16> {
+pub async fn underlay_mtu(datapath: &HostDatapath, mut mtus: Vec<u32>) -> Option<u16> {
     if mtus.is_empty() {
         let default = datapath.default_mtu().await.ok()??;
         mtus.push(default);

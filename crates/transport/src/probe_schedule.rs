@@ -8,8 +8,9 @@ use std::net::IpAddr;
 use std::ops::Bound;
 use std::time::{Duration, Instant};
 
+use weave_common::types::PeerId;
+
 use super::selector::{PathSelector, Peer};
-use crate::common::types::PeerId;
 
 /// Interval between probe rounds.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(1);

@@ -14,24 +14,24 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{sleep_until, timeout};
 use tracing::{debug, error, info};
+use weave_common::tick;
+use weave_common::types::PeerId;
+use weave_common::warnings::{Warning, Warnings};
+use weave_config::LoadedSettings;
+use weave_datapath::{DatapathError, HostDatapath};
+use weave_firewall::vxlan_filter;
+use weave_mesh::datagrams::{self, ConnectionLimiter};
+use weave_mesh::{Kind, Mesh, MeshEvent, MeshEvents};
+use weave_network::record::Record;
+use weave_network::{EncryptionSettings, Networks, SharedPeers};
+use weave_tunnel::io::stream::DatagramStream;
+use weave_tunnel::{Output, StreamAddresses, TunnelConfig, TunnelError};
 
 use super::choice::{Choice, Reason};
 use super::probe_schedule::{self, ActivePeers};
 use super::selector::{Action, PathSelector};
 use super::vxlan_probe::{ProbeResult, Target, VxlanProbes};
 use super::{Config, vxlan_senders};
-use crate::common::tick;
-use crate::common::types::PeerId;
-use crate::common::warnings::{Warning, Warnings};
-use crate::config::LoadedSettings;
-use crate::datapath::{DatapathError, HostDatapath};
-use crate::firewall::vxlan_filter;
-use crate::mesh::datagrams::{self, ConnectionLimiter};
-use crate::mesh::{Kind, Mesh, MeshEvent, MeshEvents};
-use crate::network::record::Record;
-use crate::network::{EncryptionSettings, Networks, SharedPeers};
-use crate::tunnel::io::stream::DatagramStream;
-use crate::tunnel::{Output, StreamAddresses, TunnelConfig, TunnelError};
 
 /// Interval between attempts to start the tunnel while it is not running.
 const TUNNEL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -40,7 +40,7 @@ const TUNNEL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs transport selection until shutdown. Returns immediately if there is no datapath.
-pub(crate) async fn run(
+pub async fn run(
     config: Config,
     settings: watch::Receiver<LoadedSettings>,
     mesh: Mesh,

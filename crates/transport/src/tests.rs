@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use ipnet::IpNet;
 use proptest::prelude::*;
+use weave_common::types::PeerId;
+use weave_mesh::{Kind, MeshEvent, MeshStatus, PeerStatus, Presence};
+use weave_network::record::Record;
+use weave_network::{EncryptionSettings, SelectedTransport, SharedPeers, Transport};
+use weave_tunnel::{PathState, PeerPaths};
 
 use super::Config;
 use super::probe_schedule::ActivePeers;
 use super::selector::{Action, PathSelector};
 use super::vxlan_probe::{ProbeResult, Target};
-use crate::common::types::PeerId;
-use crate::mesh::{Kind, MeshEvent, MeshStatus, PeerStatus, Presence};
-use crate::network::record::Record;
-use crate::network::{EncryptionSettings, SelectedTransport, SharedPeers, Transport};
-use crate::tunnel::{PathState, PeerPaths};
 
 const ME: PeerId = PeerId::from_bytes([1; 16]);
 const PEER: PeerId = PeerId::from_bytes([2; 16]);

@@ -18,11 +18,11 @@ use std::{io, mem, thread};
 
 use nix::libc;
 use tracing::debug;
+use weave_common::types::PeerId;
+use weave_datapath::probe_io::{MAX_PROBE_SIZE, Message, ProbeIo};
+use weave_tunnel::path::probe::{ProbeRequest, Prober};
 
 use super::offload_probe::OffloadProber;
-use crate::common::types::PeerId;
-use crate::datapath::probe_io::{MAX_PROBE_SIZE, Message, ProbeIo};
-use crate::tunnel::path::probe::{ProbeRequest, Prober};
 
 /// Minimum interval between scans for timed-out probes, of which a thousand may be in flight.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(20);

@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::common::task::blocking;
-use crate::common::warnings::{Warning, Warnings};
-use crate::firewall::vxlan_filter;
-use crate::network::EncryptionSettings;
+use weave_common::task::blocking;
+use weave_common::warnings::{Warning, Warnings};
+use weave_firewall::vxlan_filter;
+use weave_network::EncryptionSettings;
 
 /// Limits the existing VXLAN sender filter to what `encryption` allows, and returns the allowed
 /// senders. After a restart, that filter applies until the current peers are known.
 ///
 /// If the filter cannot be installed, removes all trusted subnets from `encryption`.
-pub(crate) async fn restore_filter(
+pub async fn restore_filter(
     encryption: &mut EncryptionSettings,
     port: u16,
     known: BTreeSet<IpAddr>,

@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use weave_common::types::PeerId;
+
 use super::packet::wire::Probe;
-use crate::common::types::PeerId;
 
 /// Maximum number of queued events.
 const MAX_EVENTS: usize = 1024;

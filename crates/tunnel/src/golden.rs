@@ -1,14 +1,14 @@
 //! Pins the tunnel's wire formats (`docs/development/protocol.md`).
 
+use weave_common::golden::{LATER_FIELDS, assert_bytes, assert_format};
+use weave_common::types::PeerId;
+use weave_linux::tap::Gso;
 use zeroize::Zeroizing;
 
 use super::crypto::cipher::Cipher;
 use super::crypto::handshake::{Handshake, Identity, Message, Step};
 use super::crypto::seal::SendKey;
 use super::packet::wire::{BodyHeader, BodyKind, Probe, Record, RelayHeader};
-use crate::common::golden::{LATER_FIELDS, assert_bytes, assert_format};
-use crate::common::types::PeerId;
-use crate::linux::tap::Gso;
 
 fn sealed(key: &SendKey) -> Vec<u8> {
     let header = BodyHeader::new(BodyKind::Frame(Gso::None), 0x01_0203);

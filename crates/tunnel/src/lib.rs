@@ -14,16 +14,20 @@
 //! forwards. `packet::wire` describes the wire format and what an eavesdropper can learn.
 //!
 //! `crypto`, `packet`, `path` and `fair_queue` are sans-IO. The threads are in `io` and `control`.
+//!
+//! Start reading at [`Tunnel`], which starts those threads.
 
 mod control;
-pub(crate) mod crypto;
+mod crypto;
 mod events;
 mod fair_queue;
+#[cfg(any(test, feature = "test-utils"))]
+pub mod fuzz;
 #[cfg(test)]
 mod golden;
-pub(crate) mod io;
-pub(crate) mod packet;
-pub(crate) mod path;
+pub mod io;
+pub mod packet;
+pub mod path;
 mod stats;
 mod status;
 
@@ -40,6 +44,10 @@ use bytes::Bytes;
 use rand::SeedableRng;
 use rand_chacha::ChaCha20Rng;
 use thiserror::Error;
+use weave_common::forwarding::Forwarding;
+use weave_common::types::{PeerId, SegmentId, Vni};
+use weave_linux::tap::{Tap, TapOffloads};
+use weave_linux::udp::UdpSocket;
 
 use self::control::{Control, Input};
 use self::crypto::cipher::{Cipher, RawKey};
@@ -52,13 +60,7 @@ use self::io::worker::{Readers, Worker};
 pub use self::packet::wire::OVERHEAD;
 use self::path::table::Segment;
 pub use self::status::{TunnelPeerStatus, TunnelStatus};
-use crate::common::forwarding::Forwarding;
-use crate::common::types::{PeerId, SegmentId, Vni};
-use crate::linux::tap::{Tap, TapOffloads};
-use crate::linux::udp::UdpSocket;
 
-/// Default UDP port of the tunnel. Weave Net used the same port for encrypted traffic.
-pub const PORT: u16 = 6783;
 /// Maximum default number of workers. Only one worker at a time can read from the kernel in each
 /// direction, so more workers would mostly wait.
 const MAX_DEFAULT_WORKERS: usize = 8;
@@ -82,7 +84,7 @@ pub struct TunnelConfig {
 }
 
 /// The start of the error about the tunnel's port, which makes `weave launch` fail.
-pub(crate) const LISTEN_ERROR: &str = "cannot listen on UDP port";
+pub const LISTEN_ERROR: &str = "cannot listen on UDP port";
 
 /// Error returned by tunnel operations.
 #[derive(Debug, Error)]

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use weave_linux::link::Traffic;
+
 use super::crypto::seal::OpenError;
-use crate::linux::link::Traffic;
 
 /// Reason for dropping a packet or frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-
-use crate::common::types::PeerId;
-use crate::linux::link::Traffic;
+use weave_common::types::PeerId;
+use weave_linux::link::Traffic;
 
 /// Status of the tunnel.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TunnelStatus {
     /// The UDP address that the tunnel listens on.
     pub listening: Option<SocketAddr>,
@@ -28,7 +27,7 @@ pub struct TunnelStatus {
 
 /// Status of the tunnel to one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TunnelPeerStatus {
     /// The peer's ID.
     pub peer: PeerId,

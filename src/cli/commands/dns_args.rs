@@ -3,14 +3,14 @@
 //! Only containers whose queries cannot be intercepted need them.
 
 use clap::Args;
+use weave_common::types::DnsName;
+use weave_dns::{SEARCH_FIRST, search_domains};
+use weave_resolver::DNS_PORT;
 
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::terminal;
-use crate::common::types::DnsName;
 use crate::control::Command;
-use crate::dns::{SEARCH_FIRST, search_domains};
-use crate::resolver::DNS_PORT;
 use crate::status::Report;
 use crate::status::render::Section;
 

@@ -3,11 +3,11 @@
 use std::borrow::Cow;
 
 use clap::Args;
+use weave_config::{DockerSocket, Paths, ProxyAddress};
 
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::terminal;
-use crate::config::{DockerSocket, Paths, ProxyAddress};
 use crate::status::render::Section;
 
 /// Environment variables that select a Docker client's endpoint and enable TLS.

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use tokio::time::sleep;
+use weave_common::warnings::Warning;
+use weave_policy::{Suggestion, Survey, Verdict};
 
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::terminal;
-use crate::common::warnings::Warning;
 use crate::control::PolicyCommand;
-use crate::policy::{Suggestion, Survey, Verdict};
 use crate::status::render::{self, Section};
 
 /// How long a single listing watches the containers whose flows are not counted all the time.

@@ -7,11 +7,11 @@ use std::{fs, io};
 use clap::Args;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
+use weave_config::Paths;
 
 use crate::cli::error::CommandError;
 use crate::cli::lifecycle::docker_host::listener_pid;
 use crate::cli::{advice, terminal};
-use crate::config::Paths;
 use crate::daemon::failed_start;
 use crate::daemon::log_file::{LogReader, tail};
 

@@ -7,15 +7,15 @@ use std::net::IpAddr;
 use clap::Args;
 use ipnet::IpNet;
 use serde::Serialize;
+use weave_common::lookup::{self, Ambiguous};
+use weave_common::types::HOST;
+use weave_config::Paths;
+use weave_gateway::is_transit_endpoint;
+use weave_network::EndpointStatus;
 
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::{containers, terminal};
-use crate::common::lookup::{self, Ambiguous};
-use crate::common::types::HOST;
-use crate::config::Paths;
-use crate::gateway::is_transit_endpoint;
-use crate::network::EndpointStatus;
 use crate::status::Report;
 use crate::status::render::Section;
 

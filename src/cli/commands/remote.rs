@@ -4,16 +4,16 @@ use std::io;
 use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
+use weave_common::store::{Discard, Document, Store};
+use weave_config::Paths;
+use weave_dns::NAMES_DOCUMENT;
 
 use crate::attach::ATTACHMENTS_DOCUMENT;
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::outcome::{self, CommandOutcome};
 use crate::cli::{containers, terminal};
-use crate::common::store::{Discard, Document, Store};
-use crate::config::Paths;
 use crate::control::{AddressCommand, Command, Component, TARGETS_DOCUMENT, TOGGLES_DOCUMENT};
-use crate::dns::NAMES_DOCUMENT;
 
 /// Executes `command` on the daemon and prints the response, as JSON if `json` is set.
 pub(in crate::cli) async fn run(
@@ -154,10 +154,11 @@ fn format_response(command: &Command, response: &[String]) -> String {
 mod tests {
     use std::sync::Arc;
 
+    use weave_common::warnings::Warnings;
+    use weave_config::PeerAddress;
+
     use super::*;
     use crate::attach::AttachCommand;
-    use crate::common::warnings::Warnings;
-    use crate::config::PeerAddress;
     use crate::control::socket;
     use crate::control::socket::tests::Fake;
 

@@ -12,16 +12,16 @@ use clap::Args;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
+use weave_common::lookup::{self, Ambiguous, Match};
+use weave_common::types::{PeerId, Secret};
+use weave_mesh::password::PasswordKey;
+use weave_mesh::{Candidate, MeshStatus, PeerStatus, Removal};
 
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::outcome::{self, CommandOutcome};
 use crate::cli::{advice, terminal};
-use crate::common::lookup::{self, Ambiguous, Match};
-use crate::common::types::{PeerId, Secret};
 use crate::control::{Command, PasswordCommand};
-use crate::mesh::password::PasswordKey;
-use crate::mesh::{Candidate, MeshStatus, PeerStatus, Removal};
 use crate::status::render::{self, Section};
 
 /// How long to wait for the reachable members to store the new password.

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
+use weave_config::Paths;
+use weave_docker::engine::Engine;
 
 use super::template;
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::{containers, terminal};
-use crate::config::Paths;
-use crate::docker::engine::Engine;
 use crate::status::outages;
 use crate::status::render::{Section, Style};
 

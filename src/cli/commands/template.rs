@@ -4,8 +4,7 @@
 //! Field lookup ignores case and underscores, so `.DNS.Entries` matches `dns.entries`.
 
 use serde_json::{Deserializer, Value};
-
-use crate::common::types::ParseError;
+use weave_common::types::ParseError;
 
 /// Maximum nesting depth of blocks.
 const MAX_DEPTH: usize = 64;

@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde_json::{Map, Value};
-
-use crate::common::store;
-use crate::config::Paths;
-use crate::docker::engine::{Engine, EngineError, Plugin};
-use crate::linux::dockerd_mounts;
+use weave_common::store;
+use weave_config::Paths;
+use weave_docker::engine::{Engine, EngineError, Plugin};
+use weave_linux::dockerd_mounts;
 
 /// The plugin's manifest.
 pub(super) const MANIFEST: &str = include_str!("../../../config.json");

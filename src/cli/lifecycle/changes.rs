@@ -1,7 +1,8 @@
 //! Describes how the settings of a launch differ from the previous ones.
 
+use weave_config::Settings;
+
 use crate::cli::outcome::CommandOutcome;
-use crate::config::Settings;
 
 /// Adds each setting that differs to `outcome`, except for the password, whose value is secret.
 pub(super) fn add_settings(outcome: &mut CommandOutcome, before: &Settings, after: &Settings) {
@@ -32,9 +33,9 @@ pub(super) fn add_settings(outcome: &mut CommandOutcome, before: &Settings, afte
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use weave_config::Paths;
 
     use super::*;
-    use crate::config::Paths;
 
     fn changes(before: &str, after: &str) -> Value {
         let [before, after] = [before, after].map(|line| {

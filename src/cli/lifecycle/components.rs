@@ -4,19 +4,17 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use tokio::time::{Instant, sleep};
+use weave_common::warnings::Warning;
+use weave_dns::DnsStatus;
+use weave_docker::engine::Engine;
+use weave_ipam::pools::DEFAULT_NETWORK;
 
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
-use crate::common::warnings::Warning;
-use crate::datapath;
-use crate::dns::DnsStatus;
-use crate::docker::engine::Engine;
-use crate::ipam::pools::DEFAULT_NETWORK;
 use crate::plugin::default_network;
 use crate::proxy::ListenerStatus;
 use crate::reconcile::networks::default_network::WARNING_PREFIX;
 use crate::status::Report;
-use crate::tunnel;
 
 /// Timeout for a component that has not reported an error yet.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -161,7 +159,9 @@ impl Components<'_> {
 
 fn datapath_failure(report: &Report) -> Option<Failure> {
     report.warnings.iter().find_map(|warning| {
-        let cause = warning.message.strip_prefix(datapath::WARNING_PREFIX)?;
+        let cause = warning
+            .message
+            .strip_prefix(weave_datapath::WARNING_PREFIX)?;
         let remedy = &warning.remedy;
         Some(Failure::new("datapath", cause, remedy, Duration::ZERO))
     })
@@ -169,7 +169,8 @@ fn datapath_failure(report: &Report) -> Option<Failure> {
 
 fn tunnel_failure(report: &Report) -> Option<Failure> {
     let mut warnings = report.warnings.iter();
-    let warning = warnings.find(|warning| warning.message.starts_with(tunnel::LISTEN_ERROR))?;
+    let warning =
+        warnings.find(|warning| warning.message.starts_with(weave_tunnel::LISTEN_ERROR))?;
     let Warning {
         message, remedy, ..
     } = warning;

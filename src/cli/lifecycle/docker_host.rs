@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use tokio::net::UnixStream;
 use tokio::time::timeout;
+use weave_common::store::{Store, StoreError};
+use weave_config::{DEDICATED_PROXY_SOCKET, DockerSocket, Paths, Settings};
+use weave_docker::engine::{Engine, found};
 
 use super::install;
 use super::saved_settings::SavedSettings;
 use crate::cli::client::Client;
 use crate::cli::commands::docker_env;
 use crate::cli::error::CommandError;
-use crate::common::store::{Store, StoreError};
-use crate::config::{DEDICATED_PROXY_SOCKET, DockerSocket, Paths, Settings};
-use crate::docker::engine::{Engine, found};
 use crate::status::render::Section;
 
 /// Timeout for Engine requests. A user is waiting, and a slow response is better than a failure.

@@ -2,8 +2,9 @@
 
 use std::fs;
 
+use weave_common::store::{Document, Report, Store};
+
 use super::saved_settings::{DOCUMENT, SavedSettings};
-use crate::common::store::{Document, Report, Store};
 
 /// The record as it is in the file, including any fields that [`SavedSettings`] would drop.
 const WRITTEN: Document<serde_json::Value, Report> = Document::new(DOCUMENT.name());

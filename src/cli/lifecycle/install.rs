@@ -7,19 +7,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use weave_common::store::{Store, StoreError};
+use weave_config::{Paths, RawSettings};
+use weave_docker::engine::{Engine, EngineError, Plugin};
 
 use super::bundle::{self, Variables};
 use super::saved_settings;
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::{advice, terminal};
-use crate::common::store::{Store, StoreError};
-use crate::config::{Paths, RawSettings};
 use crate::control::socket;
 use crate::daemon::failed_start;
 use crate::daemon::log_file::{LogReader, tail};
 use crate::daemon::supervisor::CRASH_MESSAGE;
-use crate::docker::engine::{Engine, EngineError, Plugin};
 
 /// Name of the plugin and its drivers. A plugin from a registry is prefixed with the registry.
 pub(in crate::cli) const NAME: &str = "weaveworks/net-plugin:latest";

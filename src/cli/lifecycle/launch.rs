@@ -15,6 +15,13 @@ use std::{fs, io};
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
+use weave_common::store::{self, Store};
+use weave_common::types::Secret;
+use weave_config::{
+    DockerSocket, LAUNCH_DEFAULTS, PasswordState, Paths, PeerAddress, ProxyAddress, RawSettings,
+    STORED_PASSWORD, SettingArgs, Settings, Source, TlsSource,
+};
+use weave_docker::engine::{Engine, EngineError, Plugin, daemon_tls};
 
 use super::components::Components;
 use super::docker_host::DockerHost;
@@ -29,18 +36,11 @@ use crate::cli::commands::docker_env;
 use crate::cli::error::CommandError;
 use crate::cli::outcome::CommandOutcome;
 use crate::cli::{advice, terminal};
-use crate::common::store::{self, Store};
-use crate::common::types::Secret;
-use crate::config::{
-    DockerSocket, LAUNCH_DEFAULTS, PasswordState, Paths, PeerAddress, ProxyAddress, RawSettings,
-    STORED_PASSWORD, SettingArgs, Settings, Source, TlsSource,
-};
 use crate::control::{
     Command, Component, OVERRIDE_DOCUMENTS, PasswordCommand, TARGETS_DOCUMENT, TOGGLES_DOCUMENT,
     Targets,
 };
 use crate::daemon::failed_start;
-use crate::docker::engine::{Engine, EngineError, Plugin, daemon_tls};
 use crate::status::Report;
 use crate::status::render::Section;
 use crate::status::report::no_password;

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use weave_common::types::PeerId;
+use weave_common::warnings::Warning;
+use weave_config::PeerAddress;
+use weave_mesh::{ConnectionState, DialOutcome, MeshStatus, TargetStatus};
+use weave_network::Transport;
 
 use super::joining::{Expectation, Progress};
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
-use crate::common::types::PeerId;
-use crate::common::warnings::Warning;
-use crate::config::PeerAddress;
-use crate::mesh::{ConnectionState, DialOutcome, MeshStatus, TargetStatus};
-use crate::network::Transport;
 use crate::status::Report;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

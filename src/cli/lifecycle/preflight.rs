@@ -3,12 +3,13 @@
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
+use weave_config::{
+    InvalidSetting, PasswordState, Paths, ProxyAddress, RawSettings, Rejected, Settings,
+};
+
 use super::docker_host::is_proxy_address;
 use crate::cli::advice;
 use crate::cli::error::CommandError;
-use crate::config::{
-    InvalidSetting, PasswordState, Paths, ProxyAddress, RawSettings, Rejected, Settings,
-};
 
 /// Checks the `requested` settings in combination with the `previous` ones, and returns the result
 /// of merging them.

@@ -7,6 +7,14 @@ use std::time::Duration;
 use std::{fs, io};
 
 use clap::Args;
+use weave_common::store::Store;
+use weave_config::{DEDICATED_PROXY_SOCKET, Paths};
+use weave_datapath::NAMESPACE;
+use weave_docker::engine::Engine;
+use weave_firewall::tables;
+use weave_gateway::UPLINK_NETWORK;
+use weave_ipam::pools::DEFAULT_NETWORK;
+use weave_linux::netns::NetNs;
 
 use super::docker_host::DockerHost;
 use super::install;
@@ -15,15 +23,7 @@ use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::outcome::CommandOutcome;
 use crate::cli::{advice, containers, terminal};
-use crate::common::store::Store;
-use crate::config::{DEDICATED_PROXY_SOCKET, Paths};
 use crate::control::{Command, ResetLock};
-use crate::datapath::NAMESPACE;
-use crate::docker::engine::Engine;
-use crate::firewall::tables;
-use crate::gateway::{self, UPLINK_NETWORK};
-use crate::ipam::pools::DEFAULT_NETWORK;
-use crate::linux::netns::NetNs;
 use crate::plugin::default_network::{self, LEGACY_DRIVER};
 use crate::reconcile::gateways::uplink_network;
 
@@ -221,7 +221,7 @@ pub(super) async fn remove_uplink_network(engine: &Engine) {
     let network = engine.network(UPLINK_NETWORK).await;
     if network.is_ok_and(|network| uplink_network::is_ours(&network)) {
         remove_network(engine, UPLINK_NETWORK).await;
-        gateway::iptables::revoke();
+        weave_gateway::iptables::revoke();
     }
 }
 
@@ -243,9 +243,9 @@ async fn remove_network(engine: &Engine, name: &str) {
 pub(super) fn remove_runtime_state(paths: &Paths) -> io::Result<()> {
     NetNs::forget(&paths.run(), NAMESPACE)?;
     tables::remove().map_err(io::Error::other)?;
-    gateway::remove_all(&paths.run())
+    weave_gateway::remove_all(&paths.run())
         .map_err(|error| io::Error::other(format!("cannot remove a gateway: {error}")))?;
-    let stays_on = gateway::restore_forwarding(&Store::at(paths.state()))
+    let stays_on = weave_gateway::restore_forwarding(&Store::at(paths.state()))
         .map_err(|error| io::Error::other(format!("cannot restore IPv6 forwarding: {error}")))?;
     if stays_on {
         eprintln!(

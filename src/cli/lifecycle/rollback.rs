@@ -7,18 +7,19 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use weave_common::store::{self, Store};
+use weave_config::Paths;
+use weave_datapath::NAMESPACE;
+use weave_docker::engine::{Engine, EngineError, Plugin, found};
+use weave_ipam::pools::DEFAULT_NETWORK;
+use weave_linux::netns::NetNs;
+
 use super::saved_settings::SavedSettings;
 use super::{bundle, install, reset};
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::terminal;
-use crate::common::store::{self, Store};
-use crate::config::Paths;
 use crate::control::Command;
-use crate::datapath::NAMESPACE;
-use crate::docker::engine::{Engine, EngineError, Plugin, found};
-use crate::ipam::pools::DEFAULT_NETWORK;
-use crate::linux::netns::NetNs;
 
 /// Everything that a launch can change, as it was before the launch.
 pub(super) struct Snapshot<'a> {

@@ -14,11 +14,11 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use weave_common::store::{Document, Report, Store, StoreError};
+use weave_config::{RELOADABLE, RawSettings};
+use weave_docker::engine::Plugin;
 
 use super::bundle::{self, Variables};
-use crate::common::store::{Document, Report, Store, StoreError};
-use crate::config::{RELOADABLE, RawSettings};
-use crate::docker::engine::Plugin;
 
 /// The record of the last launch. Continuing without it could drop the password.
 pub(super) const DOCUMENT: Document<SavedSettings, Report> = Document::new("launch");

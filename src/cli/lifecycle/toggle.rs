@@ -2,6 +2,7 @@
 //! disable a component of the running daemon.
 
 use clap::Args;
+use weave_config::{Paths, SettingArgs};
 
 use super::components::Components;
 use super::docker_host::DockerHost;
@@ -10,7 +11,6 @@ use crate::cli::commands::remote;
 use crate::cli::error::CommandError;
 use crate::cli::outcome::CommandOutcome;
 use crate::cli::terminal;
-use crate::config::{Paths, SettingArgs};
 use crate::control::{Command, Component};
 use crate::status::render::Section;
 

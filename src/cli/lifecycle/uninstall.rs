@@ -7,18 +7,18 @@ use std::path::Path;
 
 use thiserror::Error;
 use tokio::net::UnixStream;
+use weave_config::Paths;
+use weave_datapath::NAMESPACE;
+use weave_docker::engine::{Engine, Plugin, found};
+use weave_gateway::is_gateway_port;
+use weave_linux::netlink::Netlink;
+use weave_linux::netns::NetNs;
 
 use super::docker_host::DockerHost;
 use super::{install, reset};
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::{containers, terminal};
-use crate::config::Paths;
-use crate::datapath::NAMESPACE;
-use crate::docker::engine::{Engine, Plugin, found};
-use crate::gateway::is_gateway_port;
-use crate::linux::netlink::Netlink;
-use crate::linux::netns::NetNs;
 
 /// The path of the systemd unit, according to docs/guides/install.md.
 const SERVICE_UNIT: &str = "/etc/systemd/system/weave.service";

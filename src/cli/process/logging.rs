@@ -8,8 +8,7 @@ use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::{Filter, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, fmt, registry, reload};
-
-use crate::config::LogFilter;
+use weave_config::LogFilter;
 
 type BoxedFilter = Box<dyn Filter<Registry> + Send + Sync>;
 
@@ -51,11 +50,11 @@ pub(super) fn start(filter: &LogFilter, in_plugin: bool) -> FilterHandle {
     FilterHandle(handle)
 }
 
-/// Extends `filter` to this crate's `info` spans, so that warnings keep their context when `info`
+/// Extends `filter` to our own `info` spans, so that warnings keep their context when `info`
 /// events are disabled.
 fn with_spans(filter: &LogFilter) -> BoxedFilter {
     let is_context = |metadata: &Metadata<'_>| {
-        let is_own = metadata.target().starts_with(env!("CARGO_CRATE_NAME"));
+        let is_own = LogFilter::is_own_target(metadata.target());
         metadata.is_span() && is_own && *metadata.level() <= Level::INFO
     };
     let spans = filter_fn(is_context).with_max_level_hint(Level::INFO);
@@ -67,10 +66,11 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::process::Command;
 
+    use weave_common::spans;
+    use weave_config::{Paths, Settings};
+
     use super::*;
     use crate::cli::process::panic_hook;
-    use crate::common::spans;
-    use crate::config::{Paths, Settings};
 
     /// Set when a test runs in a process of its own, as the subscriber and the hook are global.
     const CHILD_VARIABLE: &str = "LOGGING_TEST_CHILD";

@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use clap::Args;
 use nix::sys::signal::SigSet;
+use weave_common::store::Store;
+use weave_config::{
+    LAUNCH_DEFAULTS, LoadedSettings, LogFilter, Paths, Rejected, SettingArgs, Settings,
+};
+use weave_linux::{fd_store, memory, open_files, privileges};
 
 use super::logging;
 use crate::cli::error::CommandError;
 use crate::cli::lifecycle::saved_settings::{LOST, LOST_REMEDY, SavedSettings};
 use crate::cli::{FAILED, OK, advice, terminal};
-use crate::common::store::Store;
-use crate::config::{
-    LAUNCH_DEFAULTS, LoadedSettings, LogFilter, Paths, Rejected, SettingArgs, Settings,
-};
 use crate::control::Process;
 use crate::daemon::{self, Exit, supervisor};
-use crate::linux::{fd_store, memory, open_files, privileges};
 
 /// Maximum time that shutdown waits for blocking system calls and disk I/O.
 ///

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use crate::common::types::ParseError;
-use crate::policy::Traffic;
+use weave_common::types::ParseError;
+use weave_policy::Traffic;
 
 /// A destination host, with the protocol and port to probe.
 #[derive(Debug, Clone, PartialEq, Eq)]

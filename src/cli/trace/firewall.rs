@@ -5,8 +5,8 @@
 
 use std::process::{Command, Stdio};
 
-use crate::gateway::iptables;
-use crate::linux::ip_version::IpVersion;
+use weave_gateway::iptables;
+use weave_linux::ip_version::IpVersion;
 
 /// The chain that Docker leaves to the administrator.
 const CHAIN: &str = "DOCKER-USER";

@@ -14,6 +14,15 @@ use std::path::PathBuf;
 
 use clap::Args;
 use futures_util::future::join_all;
+use weave_common::lookup::{Ambiguous, could_be_prefix};
+use weave_common::types::{DnsName, HOST, PeerId};
+use weave_config::Paths;
+use weave_docker::engine::{ContainerDetail, Engine};
+use weave_linux::ip_version::IpVersion;
+use weave_linux::netns::NetNs;
+use weave_network::{EndpointStatus, PathFault, Transport};
+use weave_policy::{Decision, Identity, Protocol, Traffic, Verdict};
+use weave_resolver::Resolver;
 
 use self::conclusion::{Conclusion, Forecast};
 use self::destination::Destination;
@@ -22,18 +31,8 @@ use super::client::Client;
 use super::error::CommandError;
 use super::lifecycle::docker_host::DockerHost;
 use super::terminal;
-use crate::common::lookup::{Ambiguous, could_be_prefix};
-use crate::common::types::HOST;
-use crate::common::types::{DnsName, PeerId};
-use crate::config::Paths;
 use crate::control::PolicyCommand;
-use crate::docker::engine::{ContainerDetail, Engine};
 use crate::health::{ServiceHealth, ServiceHost};
-use crate::linux::ip_version::IpVersion;
-use crate::linux::netns::NetNs;
-use crate::network::{EndpointStatus, PathFault, Transport};
-use crate::policy::{Decision, Identity, Protocol, Traffic, Verdict};
-use crate::resolver::Resolver;
 use crate::status::render::Section;
 use crate::status::{NetworkReport, Report};
 

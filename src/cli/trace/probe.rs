@@ -7,10 +7,10 @@ use std::{fmt, io};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
+use weave_datapath::frames::checksum;
+use weave_linux::netns::NetNs;
+use weave_policy::{Protocol, Traffic};
 
-use crate::datapath::frames::checksum;
-use crate::linux::netns::NetNs;
-use crate::policy::{Protocol, Traffic};
 use crate::status::render::duration;
 
 /// How long to wait for a response. It covers one retransmission of an ARP request and of a SYN.

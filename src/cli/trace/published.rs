@@ -5,18 +5,19 @@
 
 use std::net::IpAddr;
 
+use weave_common::types::PeerId;
+use weave_config::Paths;
+use weave_gateway::{BackendStatus, PortStatus, loopback_client};
+use weave_linux::netns::NetNs;
+use weave_policy::{Decision, Traffic, Verdict};
+
 use super::destination::Destination;
 use super::probe::{self, Response};
 use super::{StepOutcome, crash_of, is_named, list, print_step};
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::lifecycle::docker_host::DockerHost;
-use crate::common::types::PeerId;
-use crate::config::Paths;
 use crate::control::PolicyCommand;
-use crate::gateway::{BackendStatus, PortStatus, loopback_client};
-use crate::linux::netns::NetNs;
-use crate::policy::{Decision, Traffic, Verdict};
 use crate::status::Report;
 use crate::status::render::Section;
 

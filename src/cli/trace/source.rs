@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::{fs, io};
 
+use weave_common::labels::ContainerLabels;
+use weave_common::lookup::Ambiguous;
+use weave_docker::engine::{Container, ContainerDetail, Engine, found};
+use weave_network::EndpointStatus;
+use weave_policy::Identity;
+
 use crate::cli::error::CommandError;
-use crate::common::labels::ContainerLabels;
-use crate::common::lookup::Ambiguous;
-use crate::docker::engine::{Container, ContainerDetail, Engine, found};
-use crate::network::EndpointStatus;
-use crate::policy::Identity;
 
 /// How many containers in a row may share the namespace of the next. Renaming containers can turn
 /// such a chain into a cycle.
@@ -113,9 +114,9 @@ fn by_name<'a>(
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use weave_docker::testing::FakeEngine;
 
     use super::*;
-    use crate::docker::engine::tests::FakeEngine;
 
     #[tokio::test]
     async fn a_short_name_does_not_select_a_container_by_its_id() {

@@ -1,16 +1,16 @@
 //! Test doubles: networks with in-memory devices, and a single-peer IPAM.
 
 use tokio::sync::mpsc;
+use weave_common::types::PeerId;
+use weave_docker::engine::Engine;
+use weave_gateway::Gateways;
+use weave_ipam::{Init, Ipam};
+use weave_mesh::MeshEvent;
+use weave_network::Networks;
+use weave_policy::Enforcer;
 
-use crate::common::types::PeerId;
-use crate::docker::engine::Engine;
-use crate::gateway::Gateways;
-use crate::ipam::{self, Init, Ipam};
 use crate::labels::workloads::Workloads;
-use crate::mesh::MeshEvent;
-use crate::network::Networks;
 use crate::plugin::calls::Drivers;
-use crate::policy::Enforcer;
 
 /// Returns drivers that use both doubles and `engine`, and the guards that keep them alive.
 pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksGuard, IpamGuard)) {
@@ -49,7 +49,7 @@ pub(in crate::plugin) struct IpamGuard {
 impl IpamGuard {
     pub(in crate::plugin) fn start() -> (Ipam, Self) {
         let dir = tempfile::tempdir().unwrap();
-        let config = ipam::Config {
+        let config = weave_ipam::Config {
             me: PeerId::from_bytes([1; 16]),
             nickname: "host1".to_owned(),
             range: "10.32.0.0/12".parse().unwrap(),

@@ -14,11 +14,11 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use weave_config::Scope;
+use weave_docker::testing::FakeEngine;
 
 use super::calls::Calls;
 use super::plugin_socket::PluginSocket;
-use crate::config::Scope;
-use crate::docker::engine::tests::FakeEngine;
 
 pub(super) mod doubles;
 
@@ -265,7 +265,7 @@ impl Plugin {
                 for (option, value) in request["Options"].as_object().unwrap() {
                     assert_eq!(reply["Options"][option], *value, "{context}");
                 }
-                assert!(reply["Options"][crate::network::VNI_OPTION].is_string());
+                assert!(reply["Options"][weave_network::VNI_OPTION].is_string());
             }
             "NetworkDriver.CreateEndpoint" => {
                 let given = request["Interface"]["MacAddress"] != "";

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::sleep;
+use weave_config::LegacySocket;
+use weave_docker::engine::{Engine, EngineError};
+use weave_docker::mirror::{Containers, Mirror, Swarm};
+use weave_ipam::gc::SNAPSHOT_INTERVAL;
+use weave_ipam::{InUse, Ipam, SwarmUsage};
+use weave_network::Networks;
 
 use super::addresses_in_use;
 use crate::attach::Attachments;
-use crate::config::LegacySocket;
-use crate::docker::engine::{Engine, EngineError};
-use crate::docker::mirror::{Containers, Mirror, Swarm};
-use crate::ipam::gc::SNAPSHOT_INTERVAL;
-use crate::ipam::{InUse, Ipam, SwarmUsage};
-use crate::network::Networks;
 use crate::reconcile::plugin_name::PluginName;
 
 /// Delay before retrying a failed Docker request.

@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-
-use crate::common::lookup::short_id;
-use crate::common::types::SegmentId;
-use crate::docker::engine::{Engine, EngineError, IpamConfig, Network, found, parse_address};
-use crate::docker::mirror::{Container, Containers, Swarm};
-use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
-use crate::ipam::{AddressSpace, InUse, Pool, SwarmUsage};
+use weave_common::lookup::short_id;
+use weave_common::types::SegmentId;
+use weave_docker::engine::{Engine, EngineError, IpamConfig, Network, found, parse_address};
+use weave_docker::mirror::{Container, Containers, Swarm};
+use weave_ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
+use weave_ipam::{AddressSpace, InUse, Pool, SwarmUsage};
 
 /// The names of Docker's own IPAM drivers.
 const BUILT_IN_IPAM: [&str; 3] = ["", "default", "null"];
@@ -250,8 +249,9 @@ fn reserved_addresses(config: &IpamConfig) -> Vec<IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use weave_docker::testing::FakeEngine;
+
     use super::*;
-    use crate::docker::engine::tests::FakeEngine;
 
     const CONTAINERS: &str = r#"[{"Id":"c","NetworkSettings":{"Networks":{
         "a":{"NetworkID":"n1","IPAddress":"10.5.0.2","GlobalIPv6Address":"fd00::2"},

@@ -5,8 +5,9 @@
 
 use std::collections::BTreeSet;
 
+use weave_common::warnings::Warning;
+
 use super::snapshot::Snapshot;
-use crate::common::warnings::Warning;
 use crate::reconcile::networks::connectivity::arguments;
 
 /// Warns if leaving the swarm would disconnect containers from local networks.

@@ -6,9 +6,10 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
+use weave_common::warnings::Warning;
+use weave_docker::engine::{MAX_API_VERSION, SwarmInfo, Version, parse_version};
+
 use super::snapshot::Snapshot;
-use crate::common::warnings::Warning;
-use crate::docker::engine::{MAX_API_VERSION, SwarmInfo, Version, parse_version};
 
 /// Engine versions that can be upgraded to 29.5 or later without upgrading runc.
 ///

@@ -1,8 +1,9 @@
 //! Warns about running containers that have lost their interface or their sandbox.
 
+use weave_common::warnings::Warning;
+
 use super::probes::sandboxes::MissingSandboxes;
 use super::snapshot::Snapshot;
-use crate::common::warnings::Warning;
 use crate::reconcile::networks::connectivity::arguments;
 
 pub(super) fn interfaces(snapshot: &Snapshot) -> Vec<Warning> {

@@ -1,9 +1,10 @@
 //! Warns about running containers on which the label `works.weave.fixed-ip` has no effect.
 
+use weave_common::swarm::{SWARM_TASK, slot_number};
+use weave_common::warnings::Warning;
+use weave_docker::mirror::Container;
+
 use super::snapshot::Snapshot;
-use crate::common::swarm::{SWARM_TASK, slot_number};
-use crate::common::warnings::Warning;
-use crate::docker::mirror::Container;
 use crate::labels::fixed_ip::{FIXED_IP, FixedIps};
 
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
@@ -49,9 +50,9 @@ fn has_addresses(task: &Container, label: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use weave_docker::mirror::Containers;
 
     use super::*;
-    use crate::docker::mirror::Containers;
 
     #[test]
     fn only_containers_without_the_effect_are_reported() {

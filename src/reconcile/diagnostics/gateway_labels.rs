@@ -1,13 +1,14 @@
 //! Warns about containers whose labels for the gateways do not have the intended effect.
 
+use weave_common::labels::ContainerLabels;
+use weave_common::swarm::TaskState;
+use weave_common::warnings::Warning;
+use weave_docker::engine::parse_version;
+use weave_docker::mirror::Container;
+use weave_gateway::{GATEWAY, MIN_EGRESS_ENGINE, PUBLISH, PortStatus, Request};
+use weave_policy::EGRESS;
+
 use super::snapshot::{Labelled, Snapshot};
-use crate::common::labels::ContainerLabels;
-use crate::common::swarm::TaskState;
-use crate::common::warnings::Warning;
-use crate::docker::engine::parse_version;
-use crate::docker::mirror::Container;
-use crate::gateway::{GATEWAY, MIN_EGRESS_ENGINE, PUBLISH, PortStatus, Request};
-use crate::policy::EGRESS;
 
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
     let ineffective = snapshot.labelled.iter().filter_map(ineffective_label);

@@ -24,11 +24,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use weave_common::suspects::{Grace, Suspects};
+use weave_common::tick;
+use weave_common::warnings::Warning;
+
 use self::observer::Observer;
 use self::snapshot::Snapshot;
-use crate::common::suspects::{Grace, Suspects};
-use crate::common::tick;
-use crate::common::warnings::Warning;
 use crate::health::Observations;
 use crate::subsystems::Subsystems;
 

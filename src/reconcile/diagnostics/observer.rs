@@ -10,6 +10,12 @@ use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
+use weave_common::labels::ContainerLabels;
+use weave_docker::engine::{EngineError, Network};
+use weave_docker::mirror::{Container, Containers, Restarted};
+use weave_gateway::has_gateway_label;
+use weave_network::JoinedEndpoints;
+use weave_policy::Identity;
 
 use super::probes::addresses;
 use super::probes::interfaces::InterfaceProbe;
@@ -17,12 +23,6 @@ use super::probes::paths::PathProbe;
 use super::probes::sandboxes::SandboxProbe;
 use super::snapshot::{Connected, Labelled, Snapshot};
 use crate::attach::AttachedEndpoints;
-use crate::common::labels::ContainerLabels;
-use crate::docker::engine::{EngineError, Network};
-use crate::docker::mirror::{Container, Containers, Restarted};
-use crate::gateway::has_gateway_label;
-use crate::network::JoinedEndpoints;
-use crate::policy::Identity;
 use crate::reconcile::plugin_name::PluginName;
 use crate::subsystems::Subsystems;
 

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_common::swarm::TaskState;
+use weave_gateway::COMPOSE_ONE_OFF;
+
 use super::snapshot::{Connected, Snapshot};
-use crate::common::swarm::TaskState;
-use crate::gateway::COMPOSE_ONE_OFF;
 use crate::health::Placement;
 
 /// The most services that a host publishes. Every other host stores a record for each.
@@ -57,10 +58,11 @@ pub(super) fn services(snapshot: &Snapshot) -> BTreeMap<String, Placement> {
 
 #[cfg(test)]
 mod tests {
+    use weave_common::labels::ContainerLabels;
+    use weave_docker::mirror::Containers;
+    use weave_policy::Identity;
+
     use super::*;
-    use crate::common::labels::ContainerLabels;
-    use crate::docker::mirror::Containers;
-    use crate::policy::Identity;
 
     const DB: &str = r#""com.docker.compose.project":"shop","com.docker.compose.service":"db""#;
 

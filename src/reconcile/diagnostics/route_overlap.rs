@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use ipnet::Ipv4Net;
+use weave_common::warnings::Warning;
+use weave_linux::link::Link;
+use weave_linux::route::IpRoute;
 
 use super::snapshot::Snapshot;
-use crate::common::warnings::Warning;
-use crate::linux::link::Link;
-use crate::linux::route::IpRoute;
 
 /// Name of the bridge that Weave Net 2.x created on the host.
 const OLD_BRIDGE: &str = "weave";

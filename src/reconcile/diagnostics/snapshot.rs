@@ -5,18 +5,18 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
+use weave_common::labels::LabelMap;
+use weave_common::types::{EndpointId, PeerId};
+use weave_docker::engine::{Network, SwarmInfo, Version};
+use weave_docker::mirror::{Container, Containers, ServiceKeys};
+use weave_gateway::PortStatus;
+use weave_linux::link::Link;
+use weave_linux::route::IpRoute;
+use weave_network::PathFault;
+use weave_policy::Identity;
 
 use super::probes::sandboxes::MissingSandboxes;
-use crate::common::labels::LabelMap;
-use crate::common::types::{EndpointId, PeerId};
-use crate::docker::engine::{Network, SwarmInfo, Version};
-use crate::docker::mirror::{Container, Containers, ServiceKeys};
-use crate::gateway::PortStatus;
 use crate::health::AddressUsage;
-use crate::linux::link::Link;
-use crate::linux::route::IpRoute;
-use crate::network::PathFault;
-use crate::policy::Identity;
 use crate::reconcile::networks::connectivity::is_own;
 
 /// The observed state of this host. Facts that are not known yet are empty.

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_common::warnings::Warning;
+use weave_network::VNI_OPTION;
+
 use super::snapshot::Snapshot;
-use crate::common::warnings::Warning;
 use crate::labels::keys::{self, Place, UnknownKey};
-use crate::network::VNI_OPTION;
 use crate::plugin::network_spec;
 
 /// Docker's own drivers that accept options.
@@ -106,8 +107,9 @@ impl Findings {
 
 #[cfg(test)]
 mod tests {
+    use weave_docker::mirror::Containers;
+
     use super::*;
-    use crate::docker::mirror::Containers;
 
     fn networks(json: &str) -> Snapshot {
         Snapshot {

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::common::swarm::TaskState;
-use crate::common::task::blocking;
-use crate::common::types::EndpointId;
-use crate::docker::engine::Network;
-use crate::docker::mirror::{Containers, Mirror};
-use crate::firewall::tables;
-use crate::gateway::{Gateways, PUBLISH, Running};
+use weave_common::swarm::TaskState;
+use weave_common::task::blocking;
+use weave_common::types::EndpointId;
+use weave_docker::engine::Network;
+use weave_docker::mirror::{Containers, Mirror};
+use weave_firewall::tables;
+use weave_gateway::{Gateways, PUBLISH, Running};
 
 /// Follows the containers' readiness until shutdown.
 pub(super) async fn follow_readiness(docker: Mirror, gateways: Gateways) {

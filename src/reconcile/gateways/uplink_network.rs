@@ -8,19 +8,17 @@ use serde_json::{Value, json};
 use thiserror::Error;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::debug;
-
-use crate::common::backoff::Backoff;
-use crate::common::task::blocking;
-use crate::common::tick;
-use crate::common::warnings::{Warning, Warnings};
-use crate::docker::engine::{Engine, EngineError, Network, found, parse_address, parse_version};
-use crate::docker::mirror::Mirror;
-use crate::gateway::iptables;
-use crate::gateway::{
-    Gateways, MAX_MTU, UPLINK_NETWORK, UplinkNetwork, loopback_client, uplink_address,
+use weave_common::backoff::Backoff;
+use weave_common::task::blocking;
+use weave_common::tick;
+use weave_common::warnings::{Warning, Warnings};
+use weave_docker::engine::{Engine, EngineError, Network, found, parse_address, parse_version};
+use weave_docker::mirror::Mirror;
+use weave_gateway::{
+    Gateways, MAX_MTU, UPLINK_NETWORK, UplinkNetwork, iptables, loopback_client, uplink_address,
 };
-use crate::linux::interfaces::UPLINK_BRIDGE;
-use crate::linux::ip_version::IpVersion;
+use weave_linux::interfaces::UPLINK_BRIDGE;
+use weave_linux::ip_version::IpVersion;
 
 /// Delay before another attempt after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -17,15 +17,15 @@ use pkcs8::EncryptedPrivateKeyInfoRef;
 use serde_json::Value;
 use thiserror::Error;
 use tokio::sync::watch;
+use weave_common::store::Store;
+use weave_common::tick;
+use weave_config::{Paths, read_small};
+use weave_docker::data_root::DataRoot;
+use weave_docker::engine::Engine;
+use weave_docker::mirror;
+use weave_mesh::{Mesh, Swarm, SwarmNode, swarm_id};
 use zeroize::Zeroizing;
 
-use crate::common::store::Store;
-use crate::common::tick;
-use crate::config::{Paths, read_small};
-use crate::docker::data_root::DataRoot;
-use crate::docker::engine::Engine;
-use crate::docker::mirror;
-use crate::mesh::{Mesh, Swarm, SwarmNode, swarm_id};
 use crate::plugin::scope::Membership;
 
 /// Interval at which the files are read. Short, so that a joining node gets peers quickly.
@@ -368,8 +368,9 @@ async fn parse_key(
 mod tests {
     use std::fs;
 
+    use weave_docker::testing::FakeEngine;
+
     use super::*;
-    use crate::docker::engine::tests::FakeEngine;
 
     /// The response of an unlocked manager.
     const UNLOCKED: &str =

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
+use weave_common::store::Store;
+use weave_common::types::PeerId;
+use weave_docker::mirror::Mirror;
+use weave_ipam::Ipam;
+use weave_mesh::{Mesh, PeerStatus};
 
 use super::swarm_nodes::SwarmNodes;
-use crate::common::store::Store;
-use crate::common::types::PeerId;
-use crate::docker::mirror::Mirror;
-use crate::ipam::Ipam;
-use crate::mesh::{Mesh, PeerStatus};
 
 /// Interval between checks while a removal is pending.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -7,11 +7,11 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::common::store::Store;
-use crate::common::tick;
-use crate::common::warnings::{Warning, Warnings};
-use crate::config::PeerAddress;
-use crate::mesh::Mesh;
+use weave_common::store::Store;
+use weave_common::tick;
+use weave_common::warnings::{Warning, Warnings};
+use weave_config::PeerAddress;
+use weave_mesh::Mesh;
 
 const FILE_NAME: &str = "peers";
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::sleep;
+use weave_config::{AllocationInit, Host, LoadedSettings, Paths, PeerAddress, Scope, Settings};
+use weave_docker::mirror::{Mirror, Swarm};
+use weave_ipam::{Init, Ipam};
+use weave_linux::interfaces;
+use weave_resolver::Resolver;
 
-use crate::config::{AllocationInit, Host, LoadedSettings, Paths, PeerAddress, Scope, Settings};
-use crate::docker::mirror::{Mirror, Swarm};
-use crate::ipam::{Init, Ipam};
-use crate::linux::interfaces;
 use crate::plugin::scope::ScopeSelector;
-use crate::resolver::Resolver;
 
 /// Delay before resolving the names of peers again. DNS may not work yet when the host boots.
 const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(5);

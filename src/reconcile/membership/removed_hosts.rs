@@ -5,9 +5,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::time::sleep;
-
-use crate::ipam::Ipam;
-use crate::mesh::Mesh;
+use weave_ipam::Ipam;
+use weave_mesh::Mesh;
 
 /// Interval between checks. Jittered, so that few hosts compete for one takeover.
 const CHECK_INTERVAL: Range<Duration> = Duration::from_secs(20)..Duration::from_secs(60);

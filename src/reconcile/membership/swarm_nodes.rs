@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::common::store::{Discard, Document, Saved, Store};
-use crate::docker::mirror::Swarm;
+use weave_common::store::{Discard, Document, Saved, Store};
+use weave_docker::mirror::Swarm;
 
 /// The current nodes.
 const NODES: Document<Nodes, Discard> = Document::new("swarm-nodes");

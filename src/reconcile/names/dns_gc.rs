@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::dns::Dns;
-use crate::docker::engine::Engine;
+use weave_dns::Dns;
+use weave_docker::engine::Engine;
 
 /// Interval between checks for whether stopped containers have been removed.
 const GC_INTERVAL: Duration = Duration::from_secs(30);

@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use weave_common::types::EndpointId;
+use weave_common::warnings::{Warning, Warnings};
+use weave_dns::{Dns, Interceptor, OtherNames, Sandbox, SandboxNetwork, Sandboxes};
+use weave_docker::engine::Network;
+use weave_docker::mirror::{Container, Containers, EndpointDetail, Mirror, Query};
+use weave_docker::runtime;
+use weave_gateway::Egress;
+use weave_network::{Joined, JoinedEndpoints, Networks};
+use weave_sandbox::Outcomes;
+
 use crate::attach::{AttachedEndpoints, Attachments};
-use crate::common::types::EndpointId;
-use crate::common::warnings::{Warning, Warnings};
-use crate::dns::{Dns, Interceptor, OtherNames, Sandbox, SandboxNetwork, Sandboxes};
-use crate::docker::engine::Network;
-use crate::docker::mirror::{Container, Containers, EndpointDetail, Mirror, Query};
-use crate::docker::runtime;
-use crate::gateway::Egress;
-use crate::network::{Joined, JoinedEndpoints, Networks};
-use crate::sandbox::Outcomes;
 
 /// Docker's default network, on which it resolves no names.
 const DEFAULT_BRIDGE: &str = "bridge";
@@ -315,11 +316,11 @@ mod tests {
     use std::path::{Path, PathBuf};
 
     use serde_json::{Value, json};
+    use weave_common::store::Store;
+    use weave_common::types::SegmentId;
+    use weave_dns::DnsConfig;
 
     use super::*;
-    use crate::common::store::Store;
-    use crate::common::types::SegmentId;
-    use crate::dns::DnsConfig;
 
     /// Returns a state in which the sandbox `app` has an endpoint on each of our networks.
     fn state(containers: &[Value]) -> State {

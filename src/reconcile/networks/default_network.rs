@@ -5,11 +5,11 @@ use std::time::Duration;
 use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio::time::sleep;
+use weave_common::backoff::Backoff;
+use weave_common::warnings::{Warning, Warnings};
+use weave_docker::engine::{Engine, EngineError, Network};
+use weave_ipam::pools::DEFAULT_NETWORK;
 
-use crate::common::backoff::Backoff;
-use crate::common::warnings::{Warning, Warnings};
-use crate::docker::engine::{Engine, EngineError, Network};
-use crate::ipam::pools::DEFAULT_NETWORK;
 use crate::plugin::default_network::{LEGACY_DRIVER, NetworkError, check, definition};
 
 /// Delay before a failed creation is retried. The Engine API becomes available within seconds of
@@ -103,8 +103,9 @@ async fn create(engine: &Engine, subnet: IpNet) -> Result<(), NetworkError> {
 
 #[cfg(test)]
 mod tests {
+    use weave_docker::testing::FakeEngine;
+
     use super::*;
-    use crate::docker::engine::tests::FakeEngine;
 
     async fn create(response: (&str, &str)) -> Result<(), NetworkError> {
         let fake = FakeEngine::start(Some("1.41"), [response]);

@@ -12,16 +12,16 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
+use weave_common::suspects::{Grace, Suspects};
+use weave_common::tick;
+use weave_common::types::{EndpointId, NetworkId};
+use weave_docker::engine::Engine;
+use weave_docker::mirror::Containers;
+use weave_gateway::is_transit_network;
+use weave_network::{EndpointsByNetwork, JoinedEndpoints, Networks};
+use weave_sandbox::Mounts;
 
 use crate::attach::is_attachment_network;
-use crate::common::suspects::{Grace, Suspects};
-use crate::common::tick;
-use crate::common::types::{EndpointId, NetworkId};
-use crate::docker::engine::Engine;
-use crate::docker::mirror::Containers;
-use crate::gateway::is_transit_network;
-use crate::network::{EndpointsByNetwork, JoinedEndpoints, Networks};
-use crate::sandbox::Mounts;
 
 /// Interval between scans. A scan costs at most one Engine request for each network on which a
 /// container is starting.
@@ -165,10 +165,11 @@ async fn forgotten(
 
 #[cfg(test)]
 mod tests {
+    use weave_common::types::SegmentId;
+    use weave_docker::testing::FakeEngine;
+    use weave_network::Joined;
+
     use super::*;
-    use crate::common::types::SegmentId;
-    use crate::docker::engine::tests::FakeEngine;
-    use crate::network::Joined;
 
     fn endpoints() -> BTreeMap<EndpointId, NetworkId> {
         let on = |id: &str, network: &str| (id.parse().unwrap(), network.parse().unwrap());

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::sleep;
+use weave_common::types::NetworkId;
+use weave_docker::engine::Engine;
+use weave_ipam::Ipam;
+use weave_network::Networks;
 
 use super::connectivity::is_own;
-use crate::common::types::NetworkId;
-use crate::docker::engine::Engine;
-use crate::ipam::Ipam;
-use crate::network::Networks;
 use crate::plugin::sharing::SharingResolver;
 use crate::reconcile::plugin_name::PluginName;
 

@@ -9,11 +9,11 @@ mod swarm_allocation;
 
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
+use weave_docker::engine::Engine;
+use weave_docker::mirror::Mirror;
 
 use self::connectivity::{given_up, stopped};
 use super::plugin_name::PluginName;
-use crate::docker::engine::Engine;
-use crate::docker::mirror::Mirror;
 use crate::subsystems::Subsystems;
 
 /// Spawns the tasks.

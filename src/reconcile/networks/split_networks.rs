@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use tokio::sync::oneshot;
+use weave_common::types::NetworkId;
+use weave_common::warnings::{Warning, Warnings};
+use weave_docker::engine::{Engine, Network};
+use weave_docker::mirror::Mirror;
+use weave_ipam::Ipam;
+use weave_mesh::{Kind, Mesh, MeshEvent};
+use weave_network::{NetworkRecord, Networks};
 
-use crate::common::types::NetworkId;
-use crate::common::warnings::{Warning, Warnings};
-use crate::docker::engine::{Engine, Network};
-use crate::docker::mirror::Mirror;
-use crate::ipam::Ipam;
-use crate::mesh::{Kind, Mesh, MeshEvent};
-use crate::network::{NetworkRecord, Networks};
 use crate::plugin::default_network::is_automatic;
 use crate::plugin::sharing::SharingResolver;
 

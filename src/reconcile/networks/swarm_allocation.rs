@@ -12,9 +12,8 @@ use serde_json::json;
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-
-use crate::docker::engine::{Engine, EngineError, Network};
-use crate::docker::mirror::Swarm;
+use weave_docker::engine::{Engine, EngineError, Network};
+use weave_docker::mirror::Swarm;
 
 /// The name of the temporary network. It is fixed, so that the next attempt can clean up after a
 /// failed removal.
@@ -134,8 +133,9 @@ mod tests {
     use std::pin::pin;
     use std::task::{Context, Waker};
 
+    use weave_docker::testing::FakeEngine;
+
     use super::*;
-    use crate::docker::engine::tests::FakeEngine;
 
     const OURS: &str = r#"[{"Name":"web","Scope":"swarm","Driver":"ours"}]"#;
     const ALLOCATED: &str = r#"{"Driver":"ours"}"#;

@@ -9,19 +9,16 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tracing::debug;
-
-use crate::common::task::blocking;
-use crate::common::warnings::{Warning, Warnings};
-use crate::config::Paths;
-use crate::docker::engine::{Engine, EngineError, NetworkContainer, found};
-use crate::docker::mirror::Mirror;
-use crate::firewall::gwbridge_guard::{
-    BridgePorts, GwbridgeEndpoint, GwbridgeError, GwbridgeGuard,
-};
-use crate::linux::interfaces::GWBRIDGE;
-use crate::linux::netns::NetNs;
-use crate::linux::notifications::{self, KernelNotifications};
-use crate::policy::Enforcer;
+use weave_common::task::blocking;
+use weave_common::warnings::{Warning, Warnings};
+use weave_config::Paths;
+use weave_docker::engine::{Engine, EngineError, NetworkContainer, found};
+use weave_docker::mirror::Mirror;
+use weave_firewall::gwbridge_guard::{BridgePorts, GwbridgeEndpoint, GwbridgeError, GwbridgeGuard};
+use weave_linux::interfaces::GWBRIDGE;
+use weave_linux::netns::NetNs;
+use weave_linux::notifications::{self, KernelNotifications};
+use weave_policy::Enforcer;
 
 /// How Docker lists the sandbox of swarm's ingress load balancer, and the name of its file.
 const INGRESS_ID: &str = "ingress-sbox";

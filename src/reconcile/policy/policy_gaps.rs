@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::common::warnings::Warning;
-use crate::docker::engine::Network;
-use crate::docker::mirror::Container;
-use crate::policy::{ALLOW, Gap, POLICY_LABELS};
+use weave_common::warnings::Warning;
+use weave_docker::engine::Network;
+use weave_docker::mirror::Container;
+use weave_policy::{ALLOW, Gap, POLICY_LABELS};
 
 /// The containers and networks of this host that are searched for policy gaps.
 #[derive(Debug)]
@@ -175,9 +175,9 @@ fn incomplete(container: &Container, reason: &str) -> String {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use weave_docker::mirror::Containers;
 
     use super::*;
-    use crate::docker::mirror::Containers;
 
     /// Returns a list entry. The network `public` is ours and has the option, and `web` is ours.
     fn container(name: &str, allow: Option<&str>, networks: &[&str]) -> Value {

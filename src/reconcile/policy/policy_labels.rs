@@ -9,19 +9,19 @@ use std::time::Duration;
 use ipnet::IpNet;
 use tokio::time::sleep;
 use tracing::debug;
+use weave_common::labels::ContainerLabels;
+use weave_common::types::EndpointId;
+use weave_common::warnings::{Warning, Warnings};
+use weave_docker::engine::EngineError;
+use weave_docker::mirror::{Container, Containers, Mirror};
+use weave_linux::interfaces::GWBRIDGE;
+use weave_network::Networks;
+use weave_policy::{Enforcer, Workload};
 
 use super::assigned_addresses::AssignedAddresses;
 use super::policy_gaps::Host;
 use crate::attach::Attachments;
-use crate::common::labels::ContainerLabels;
-use crate::common::types::EndpointId;
-use crate::common::warnings::{Warning, Warnings};
-use crate::docker::engine::EngineError;
-use crate::docker::mirror::{Container, Containers, Mirror};
 use crate::labels::workloads::Workloads;
-use crate::linux::interfaces::GWBRIDGE;
-use crate::network::Networks;
-use crate::policy::{Enforcer, Workload};
 
 /// Delay before an image is inspected again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

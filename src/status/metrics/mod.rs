@@ -9,13 +9,14 @@ mod snapshot;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use weave_dns::DnsCounters;
+use weave_ipam::IpamStatus;
+use weave_mesh::{ConnectionState, MeshCounters, MeshStatus, PeerStatus};
+use weave_network::{EndpointStatus, Transport};
+use weave_tunnel::{TunnelPeerStatus, TunnelStatus};
+
 use self::snapshot::{Labels, Snapshot, labels, peer_labels};
 use super::Report;
-use crate::dns::DnsCounters;
-use crate::ipam::IpamStatus;
-use crate::mesh::{ConnectionState, MeshCounters, MeshStatus, PeerStatus};
-use crate::network::{EndpointStatus, Transport};
-use crate::tunnel::{TunnelPeerStatus, TunnelStatus};
 
 /// Renders all metrics for `report`.
 pub(super) fn page(report: &Report) -> Result<String, fmt::Error> {

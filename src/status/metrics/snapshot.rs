@@ -10,9 +10,8 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::Registry;
-
-use crate::common::types::PeerId;
-use crate::dns::AnswerTimes;
+use weave_common::types::PeerId;
+use weave_dns::AnswerTimes;
 
 /// Label names with their values.
 pub(super) type Labels = Vec<(&'static str, String)>;

@@ -1,11 +1,12 @@
 //! `weave status connections`: peer connections, and peers that are reached indirectly.
 
+use weave_common::nicknames::Nicknames;
+use weave_mesh::{ConnectionState, ConnectionStatus, MeshStatus, PeerStatus};
+use weave_network::TransportStatus;
+
 use super::duration;
 use super::mesh::{reached, transport};
 use super::text::{Cell, State, Text, cell, optional, state_cell};
-use crate::common::nicknames::Nicknames;
-use crate::mesh::{ConnectionState, ConnectionStatus, MeshStatus, PeerStatus};
-use crate::network::TransportStatus;
 use crate::status::Report;
 
 pub(super) fn connections(report: &Report, text: &mut Text) {

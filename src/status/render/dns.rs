@@ -1,7 +1,8 @@
 //! `weave status dns`: the weaveDNS listener, query statistics and entries.
 
+use weave_dns::DnsStatus;
+
 use super::text::{Text, cell, counts, list, optional, yes_or_no};
-use crate::dns::DnsStatus;
 use crate::status::Report;
 
 pub(super) fn dns(report: &Report, text: &mut Text) {

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_common::types::PeerId;
+use weave_mesh::PeerStatus;
+use weave_network::{PathFault, Transport};
+
 use super::mesh::transport;
 use super::text::{Cell, State, Text, cell, list, optional, state_cell};
 use super::{abridged, duration};
-use crate::common::types::PeerId;
 use crate::health::{FaultyPath, ServiceHealth};
-use crate::mesh::PeerStatus;
-use crate::network::{PathFault, Transport};
 use crate::status::Report;
 
 /// The most services and hosts that the overview lists. Those with a fault come first.

@@ -1,10 +1,11 @@
 //! The mesh's lines in the overview, `weave status peers` and `weave status targets`.
 
+use weave_common::nicknames::Nicknames;
+use weave_common::types::PeerId;
+use weave_mesh::{DialOutcome, MeshStatus, PeerStatus, RotationStatus};
+use weave_network::TransportStatus;
+
 use super::text::{State, Text, cell, list, optional, state_cell};
-use crate::common::nicknames::Nicknames;
-use crate::common::types::PeerId;
-use crate::mesh::{DialOutcome, MeshStatus, PeerStatus, RotationStatus};
-use crate::network::TransportStatus;
 use crate::status::Report;
 
 pub(super) fn overview(report: &Report, mesh: &MeshStatus, text: &mut Text) {

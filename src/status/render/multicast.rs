@@ -1,7 +1,8 @@
 //! `weave status multicast`.
 
+use weave_network::MulticastStatus;
+
 use super::text::{Text, cell};
-use crate::network::MulticastStatus;
 use crate::status::Report;
 
 pub(super) fn multicast(report: &Report, text: &mut Text) {

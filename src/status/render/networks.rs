@@ -1,9 +1,10 @@
 //! `weave status networks`, `weave status endpoints` and `weave status services`.
 
+use weave_common::swarm::TaskState;
+use weave_common::types::NetworkId;
+use weave_services::{BackendStatus, Certainty};
+
 use super::text::{State, Text, cell, list, optional, state_cell};
-use crate::common::swarm::TaskState;
-use crate::common::types::NetworkId;
-use crate::services::{BackendStatus, Certainty};
 use crate::status::Report;
 
 pub(super) fn networks(report: &Report, text: &mut Text) {

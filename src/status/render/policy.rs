@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use weave_policy::{Mode, PolicyStatus, Verdict};
+
 use super::text::{State, Text, cell, optional, state_cell};
 use super::{bytes, counted, duration};
-use crate::policy::{Mode, PolicyStatus, Verdict};
 use crate::status::Report;
 
 /// Returns the line for the overview, unless no container has a policy.

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_gateway::PortStatus;
+
 use super::text::{State, Text, cell, list, state_cell};
-use crate::gateway::PortStatus;
 use crate::status::Report;
 
 pub(super) fn ports(report: &Report, text: &mut Text) {

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use weave_common::nicknames::Nicknames;
+use weave_mesh::{MeshStatus, PeerStatus};
+
 use super::Style;
 use super::text::{State, Text, cell, list, state_cell, yes_or_no};
-use crate::common::nicknames::Nicknames;
-use crate::mesh::{MeshStatus, PeerStatus};
 
 /// Lists the hosts that are about to be removed, and those that will get the new password.
 pub(crate) fn plan(keep: &[&PeerStatus], remove: &[&PeerStatus], style: Style) -> String {
@@ -90,8 +91,9 @@ pub(crate) fn names(hosts: &[&PeerStatus]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weave_common::types::PeerId;
+
     use super::*;
-    use crate::common::types::PeerId;
 
     fn host(number: u8, nickname: &str, address: u8) -> PeerStatus {
         let id = PeerId::from_bytes([number; 16]);

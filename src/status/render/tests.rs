@@ -1,5 +1,6 @@
+use weave_common::types::PeerId;
+
 use super::*;
-use crate::common::types::PeerId;
 use crate::status::report::examples;
 
 fn shown(section: Section) -> String {

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use weave_tunnel::{TunnelPeerStatus, TunnelStatus};
+
 use super::text::{State, Text, cell, counts, optional, state_cell};
 use super::{bytes, duration};
 use crate::status::Report;
-use crate::tunnel::{TunnelPeerStatus, TunnelStatus};
 
 pub(super) fn tunnel(report: &Report, text: &mut Text) {
     let Some(tunnel) = &report.tunnel else {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::via::Via;
-use crate::common::types::Mac;
+use crate::types::Mac;
 
 /// Number of shards. The last byte of an address selects its shard.
 const SHARDS: usize = 256;

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::common::types::PeerId;
+use crate::types::PeerId;
 
 /// Transport and next hop for frames to another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

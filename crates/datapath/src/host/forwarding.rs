@@ -7,11 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::common::forwarding::{Forwarding, Via};
-use crate::common::types::Mac;
-use crate::datapath::{GATEWAY_MAC, tap_name};
-use crate::linux::fdb::{FLOOD, FdbChange, FdbEntry, OnMove};
-use crate::linux::ip_version::IpVersion;
+use weave_common::forwarding::{Forwarding, Via};
+use weave_common::types::Mac;
+use weave_linux::fdb::{FLOOD, FdbChange, FdbEntry, OnMove};
+use weave_linux::ip_version::IpVersion;
+
+use crate::{GATEWAY_MAC, tap_name};
 
 /// A bridge port that leads to other hosts.
 ///
@@ -268,10 +269,10 @@ mod tests {
 
     use proptest::collection::{btree_map, btree_set};
     use proptest::prelude::*;
+    use weave_common::forwarding::MacTable;
+    use weave_common::types::PeerId;
 
     use super::*;
-    use crate::common::forwarding::MacTable;
-    use crate::common::types::PeerId;
 
     fn mac(number: u8) -> Mac {
         Mac::new([2, 0, 0, 0, 0, number])

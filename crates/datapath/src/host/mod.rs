@@ -25,17 +25,17 @@ use resolution::Resolution;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::debug;
+use weave_common::forwarding::Forwarding;
+use weave_common::types::{Mac, PeerId, SegmentId};
+use weave_linux::fdb::{self, Learning};
+use weave_linux::link::LinkTraffic;
+use weave_linux::netlink::{self, Netlink, NetlinkError};
+use weave_linux::netns::NetNs;
+use weave_linux::packet::PacketSocket;
+use weave_linux::{memory, sysctl};
+use weave_tunnel::{Output, Tunnel, TunnelConfig, TunnelError};
 
 use super::{Datapath, DatapathError, DesiredState, Inventory, Learned, SegmentSpec, frames};
-use crate::common::forwarding::Forwarding;
-use crate::common::types::{Mac, PeerId, SegmentId};
-use crate::linux::fdb::{self, Learning};
-use crate::linux::link::LinkTraffic;
-use crate::linux::netlink::{self, Netlink, NetlinkError};
-use crate::linux::netns::NetNs;
-use crate::linux::packet::PacketSocket;
-use crate::linux::{memory, sysctl};
-use crate::tunnel::{Output, Tunnel, TunnelConfig, TunnelError};
 
 /// Name of the network namespace that holds the segments' devices.
 pub const NAMESPACE: &str = "weave";
@@ -235,7 +235,7 @@ impl HostDatapath {
     ///
     /// # Errors
     /// Fails if the datapath is unavailable or the kernel does not respond in time.
-    pub async fn restore_resolution(&self) -> Result<(), DatapathError> {
+    pub(crate) async fn restore_resolution(&self) -> Result<(), DatapathError> {
         self.run("restore the pruning of ARP requests", |inner| {
             inner.resolution.lock().restore();
             Ok(())

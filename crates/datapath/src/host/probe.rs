@@ -14,17 +14,17 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 use nix::sys::socket::{MsgFlags, recv};
 use parking_lot::Mutex;
 use tracing::debug;
+use weave_common::types::PeerId;
+use weave_linux::fdb::{FdbChange, FdbEntry};
+use weave_linux::ip_version::IpVersion;
+use weave_linux::link::VxlanSpec;
+use weave_linux::netns::NetNs;
+use weave_linux::packet::PacketSocket;
 
 use super::devices::Devices;
 use super::{probe_frame, step};
-use crate::common::types::PeerId;
-use crate::datapath::DatapathError;
-use crate::datapath::probe_io::{MAX_PROBE_SIZE, Message, PROBE_VNI, ProbeIo};
-use crate::linux::fdb::{FdbChange, FdbEntry};
-use crate::linux::ip_version::IpVersion;
-use crate::linux::link::VxlanSpec;
-use crate::linux::netns::NetNs;
-use crate::linux::packet::PacketSocket;
+use crate::DatapathError;
+use crate::probe_io::{MAX_PROBE_SIZE, Message, PROBE_VNI, ProbeIo};
 
 /// Name of the probe device for each version of IP.
 const DEVICE_NAMES: [(IpVersion, &str); 2] =

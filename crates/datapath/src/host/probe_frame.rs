@@ -1,12 +1,13 @@
 //! Encodes VXLAN probes as TCP/IPv4 frames, so that they are handled like container traffic.
 
-use crate::common::types::{Mac, PeerId};
-use crate::datapath::frames::ETHERTYPE_IPV4;
-use crate::datapath::probe_io::Message;
-use crate::linux::tap::{Gso, VNET_HEADER, VnetHeader};
-use crate::tunnel::packet::frame::{
+use weave_common::types::{Mac, PeerId};
+use weave_linux::tap::{Gso, VNET_HEADER, VnetHeader};
+use weave_tunnel::packet::frame::{
     ETHERNET, Layout, TCP, complete_checksum, fold, put, verify_checksum,
 };
+
+use crate::frames::ETHERTYPE_IPV4;
+use crate::probe_io::Message;
 
 /// Lengths of the IPv4 and TCP headers without options, in bytes (RFC 791, RFC 9293).
 const IP_HEADER: usize = 20;

@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::common::forwarding::Neighbours;
-use crate::linux::ip_version::IpVersion::V6;
-use crate::linux::netns::NetNs;
-use crate::linux::nftables::table::Table;
-use crate::linux::nftables::{
+use weave_common::forwarding::Neighbours;
+use weave_linux::ip_version::IpVersion::V6;
+use weave_linux::netns::NetNs;
+use weave_linux::nftables::table::Table;
+use weave_linux::nftables::{
     Batch, ChainKind, Data, Element, Family, Field, Hook, Key, KeyType, NftError, PRIORITY_RAW,
     Rule, Verdict,
 };
@@ -269,10 +269,10 @@ fn owner(tag: u32, address: IpAddr, state: &Neighbours) -> Option<Element> {
 mod tests {
     use std::sync::Arc;
 
+    use weave_common::forwarding::NeighbourTable;
+    use weave_linux::testing::{in_namespace, nft, reload_ruleset};
+
     use super::*;
-    use crate::common::forwarding::NeighbourTable;
-    use crate::linux::netns::tests::in_namespace;
-    use crate::linux::nftables::tests::{nft, reload_ruleset};
 
     /// The lab checks the other tables (`tests/lab/lib/listing.sh`), but has too few hosts for this
     /// one.
@@ -284,7 +284,8 @@ mod tests {
 
             // Other versions print some expressions differently.
             if nft(&["--version"]).contains(" v1.0.6 ") {
-                let listing = include_str!("../../../tests/golden/nftables/weave-resolution.nft");
+                let listing =
+                    include_str!("../../../../tests/golden/nftables/weave-resolution.nft");
                 assert_eq!(nft(&["--stateless", "--terse", "list ruleset"]), listing);
             }
         });

@@ -4,11 +4,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use ipnet::{IpNet, Ipv4Net};
+use weave_linux::link::Link;
+use weave_linux::route::IpRoute;
 
 use super::HostDatapath;
-use crate::datapath::DatapathError;
-use crate::linux::link::Link;
-use crate::linux::route::IpRoute;
+use crate::DatapathError;
 
 /// Documentation addresses (RFC 5737, RFC 3849). No real network uses them, so a route lookup
 /// yields the default route.

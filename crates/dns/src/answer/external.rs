@@ -7,16 +7,16 @@ use std::net::IpAddr;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
+use weave_common::types::DnsName;
+use weave_resolver::client::Transport;
+use weave_resolver::message::{
+    HEADER, Record, TYPE_AND_CLASS_LEN, question_of, records, response_code,
+};
 
 use super::intercepted::text_of;
 use super::reply::{Reply, error_reply};
 use super::request::{Parsed, QueryError, Request};
 use super::{MAX_UDP_SIZE, size_limit};
-use crate::common::types::DnsName;
-use crate::resolver::client::Transport;
-use crate::resolver::message::{
-    HEADER, Record, TYPE_AND_CLASS_LEN, question_of, records, response_code,
-};
 
 /// The header of a query that desires recursion, with one question and one additional record.
 const QUERY_HEADER: [u8; HEADER] = [0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 1];
@@ -26,14 +26,14 @@ const OPT_RECORD: [u8; 11] = [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0];
 
 /// A query that weaveDNS has no answer for.
 #[derive(Debug)]
-pub(in crate::dns) struct ExternalQuery<'a> {
+pub(crate) struct ExternalQuery<'a> {
     request: &'a Request<'a>,
     transport: Transport,
 }
 
 /// An upstream server's response, prepared for the client.
 #[derive(Debug)]
-pub(in crate::dns) struct Relayed {
+pub(crate) struct Relayed {
     /// The response for the client.
     pub response: Vec<u8>,
     pub has_answers: bool,
@@ -44,10 +44,7 @@ pub(in crate::dns) struct Relayed {
 impl<'a> ExternalQuery<'a> {
     /// # Errors
     /// Returns the response code for a message that is not a valid query.
-    pub(in crate::dns) fn new(
-        query: &'a Parsed<'a>,
-        transport: Transport,
-    ) -> Result<Self, ResponseCode> {
+    pub(crate) fn new(query: &'a Parsed<'a>, transport: Transport) -> Result<Self, ResponseCode> {
         match &query.request {
             Ok(request) => Ok(Self { request, transport }),
             Err(QueryError::Refused(code)) => Err(*code),
@@ -56,12 +53,12 @@ impl<'a> ExternalQuery<'a> {
     }
 
     /// Returns the name, unless no label could list it.
-    pub(in crate::dns) fn name(&self) -> Option<DnsName> {
+    pub(crate) fn name(&self) -> Option<DnsName> {
         text_of(&self.request.question.name)?.parse().ok()
     }
 
     /// Returns the address whose name the query asks for, if it is a reverse lookup.
-    pub(in crate::dns) fn reversed_address(&self) -> Option<IpAddr> {
+    pub(crate) fn reversed_address(&self) -> Option<IpAddr> {
         let question = &self.request.question;
         if question.query_type != RecordType::PTR {
             return None;
@@ -70,7 +67,7 @@ impl<'a> ExternalQuery<'a> {
     }
 
     /// Returns the query for an upstream server.
-    pub(in crate::dns) fn upstream_query(&self) -> Vec<u8> {
+    pub(crate) fn upstream_query(&self) -> Vec<u8> {
         let question = self.request.raw_question;
         let (name, rest) = question.split_at(question.len() - TYPE_AND_CLASS_LEN);
         // Length bytes are at most 63, so lowercasing leaves them unchanged.
@@ -85,7 +82,7 @@ impl<'a> ExternalQuery<'a> {
 
     /// Turns the response to [`upstream_query`](Self::upstream_query) into one for the client.
     /// Returns `None` if it is malformed or reports a failure.
-    pub(in crate::dns) fn relay(&self, upstream: &[u8]) -> Option<Relayed> {
+    pub(crate) fn relay(&self, upstream: &[u8]) -> Option<Relayed> {
         // Compression pointers in the records use absolute offsets, so the question must keep its
         // length.
         if question_of(upstream)?.len() != self.request.raw_question.len() {
@@ -118,7 +115,7 @@ impl<'a> ExternalQuery<'a> {
     }
 
     /// Returns a response without records.
-    pub(in crate::dns) fn error(&self, code: ResponseCode) -> Vec<u8> {
+    pub(crate) fn error(&self, code: ResponseCode) -> Vec<u8> {
         error_reply(self.request.bytes, code)
     }
 }

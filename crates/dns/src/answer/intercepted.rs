@@ -14,26 +14,26 @@ use std::net::IpAddr;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, RecordType};
 use rand::seq::SliceRandom;
+use weave_common::lookup::is_short_id;
+use weave_common::types::{DnsName, SegmentId};
+use weave_resolver::client::Transport;
+use weave_resolver::message::{Record, TYPE_AND_CLASS_LEN, answers, question_of};
 
 use super::reply::{Data, Reply};
 use super::request::{ClientEdns, Parsed, QueryError, Request};
 use super::{
     Lookup, MAX_UDP_SIZE, QueryKind, QueryOutcome, Scratch, Zone, keep_family, size_limit,
 };
-use crate::common::lookup::is_short_id;
-use crate::common::types::{DnsName, SegmentId};
-use crate::dns::acl::Client;
-use crate::dns::sandbox::{Sandbox, SandboxNetwork};
-use crate::dns::table::{Entry, tree_key};
-use crate::resolver::client::Transport;
-use crate::resolver::message::{Record, TYPE_AND_CLASS_LEN, answers, question_of};
+use crate::acl::Client;
+use crate::sandbox::{Sandbox, SandboxNetwork};
+use crate::table::{Entry, tree_key};
 
 /// The TTL in seconds of Docker's own answers, which tells them from forwarded ones (`respTTL`).
 const DOCKER_TTL: u32 = 600;
 
 /// How to handle an intercepted query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::dns) enum Interception {
+pub(crate) enum Interception {
     /// Send the response that was written to the output buffer.
     Reply(QueryKind, QueryOutcome),
     /// Pass the query to Docker.
@@ -47,16 +47,16 @@ pub(in crate::dns) enum Interception {
 
 /// An intercepted query.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::dns) struct Intercepted<'a> {
-    pub(in crate::dns) query: &'a Parsed<'a>,
-    pub(in crate::dns) transport: Transport,
+pub(crate) struct Intercepted<'a> {
+    pub(crate) query: &'a Parsed<'a>,
+    pub(crate) transport: Transport,
     /// Docker's own addresses for the name, after an [`Interception::Probe`].
-    pub(in crate::dns) from_docker: Option<&'a [IpAddr]>,
+    pub(crate) from_docker: Option<&'a [IpAddr]>,
 }
 
 impl Intercepted<'_> {
     /// Handles the query for a sandbox in which weaveDNS resolves no names.
-    pub(in crate::dns) fn without_zone(self) -> Interception {
+    pub(crate) fn without_zone(self) -> Interception {
         match &self.query.request {
             Ok(request) => Interception::Pass(QueryKind::of(request.question.query_type)),
             Err(QueryError::NotAQuery) => Interception::Ignore,
@@ -66,7 +66,7 @@ impl Intercepted<'_> {
 }
 
 /// Returns an A query for the name in `query`.
-pub(in crate::dns) fn probe(query: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn probe(query: &[u8]) -> Option<Vec<u8>> {
     let question = question_of(query)?;
     let name = &question[..question.len() - TYPE_AND_CLASS_LEN];
 
@@ -79,7 +79,7 @@ pub(in crate::dns) fn probe(query: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns the addresses in Docker's response to a [`probe`], unless Docker has forwarded it.
-pub(in crate::dns) fn addresses_from_docker(response: &[u8]) -> Vec<IpAddr> {
+pub(crate) fn addresses_from_docker(response: &[u8]) -> Vec<IpAddr> {
     let answers = answers(response).unwrap_or_default();
     let own = answers.iter().filter(|answer| answer.ttl == DOCKER_TTL);
     own.filter_map(Record::address).collect()
@@ -87,7 +87,7 @@ pub(in crate::dns) fn addresses_from_docker(response: &[u8]) -> Vec<IpAddr> {
 
 impl Zone {
     /// Handles a query from inside `sandbox`. Any response is appended to `scratch.out`.
-    pub(in crate::dns) fn intercept(
+    pub(crate) fn intercept(
         &self,
         intercepted: Intercepted<'_>,
         sandbox: &Sandbox,
@@ -132,13 +132,13 @@ impl Zone {
 
     /// Returns whether the sandbox's own container has been registered. Until then, an answer could
     /// lack it, or have a namesake on another host in its place.
-    pub(in crate::dns) fn knows_container_of(&self, sandbox: &Sandbox) -> bool {
+    pub(crate) fn knows_container_of(&self, sandbox: &Sandbox) -> bool {
         let id = sandbox.container.as_deref();
         self.table.is_complete() && id.is_some_and(|id| self.local.container(id).is_some())
     }
 
     /// Returns whether a restarted daemon knows all the names that the sandbox could resolve before.
-    pub(in crate::dns) fn is_restored_for(&self, sandbox: &Sandbox) -> bool {
+    pub(crate) fn is_restored_for(&self, sandbox: &Sandbox) -> bool {
         self.table.is_current() && sandbox.is_inspected && self.knows_container_of(sandbox)
     }
 
@@ -378,13 +378,13 @@ mod tests {
 
     use hickory_proto::op::{Message, MessageType, OpCode, Query};
     use proptest::prelude::*;
+    use weave_common::types::PeerId;
+    use weave_mesh::{Kind, MeshEvent, Presence};
 
     use super::*;
-    use crate::common::types::PeerId;
-    use crate::dns::record::{Binding, Registration};
-    use crate::dns::sandbox::OtherNames;
-    use crate::dns::table::Table;
-    use crate::mesh::{Kind, MeshEvent, Presence};
+    use crate::record::{Binding, Registration};
+    use crate::sandbox::OtherNames;
+    use crate::table::Table;
 
     const LOCAL: u8 = 1;
     const REMOTE: u8 = 2;

@@ -16,6 +16,8 @@ use hickory_proto::rr::{Name, RecordType};
 use rand::SeedableRng;
 use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
+use weave_common::types::DnsName;
+use weave_resolver::client::Transport;
 
 pub(super) use self::reply::error_reply;
 use self::reply::{Data, Reply};
@@ -24,8 +26,6 @@ pub(super) use self::request::{MAX_QUERY_SIZE, Parsed};
 use super::acl::{Acl, Client, Origin, Source};
 use super::local::{Local, LocalContainer};
 use super::table::{Table, tree_key};
-use crate::common::types::DnsName;
-use crate::resolver::client::Transport;
 
 /// Maximum UDP response size in bytes for clients without EDNS (RFC 1035, section 4.2.1).
 const MAX_PLAIN_UDP_SIZE: u16 = 512;

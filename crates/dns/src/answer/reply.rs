@@ -6,13 +6,13 @@ use std::net::IpAddr;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
-
-use super::request::{ClientEdns, DNSSEC_OK, Request};
-use crate::common::types::DnsName;
-use crate::resolver::message::{
+use weave_common::types::DnsName;
+use weave_resolver::message::{
     ADDITIONAL_COUNT, ANSWER_COUNT, AUTHORITY_COUNT, FLAGS, HEADER, QUESTION_COUNT, RESPONSE,
     RESPONSE_CODE, Record, TRUNCATED, question_of,
 };
+
+use super::request::{ClientEdns, DNSSEC_OK, Request};
 
 /// The Internet class.
 const CLASS_IN: u16 = 1;
@@ -192,7 +192,7 @@ impl<'a> Reply<'a> {
 }
 
 /// Builds an error response. Only the query's header needs to be valid.
-pub(in crate::dns) fn error_reply(query: &[u8], code: ResponseCode) -> Vec<u8> {
+pub(crate) fn error_reply(query: &[u8], code: ResponseCode) -> Vec<u8> {
     let mut reply = vec![0; HEADER];
     reply[..FLAGS].copy_from_slice(&query[..FLAGS]);
     reply[FLAGS] = RESPONSE | (query[FLAGS] & (OPCODE_MASK | RECURSION_DESIRED));

@@ -6,12 +6,11 @@
 use hickory_proto::op::{Header, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, RecordType};
 use hickory_proto::serialize::binary::BinDecodable;
-
-use crate::resolver::message::{HEADER, Record, question_of};
+use weave_resolver::message::{HEADER, Record, question_of};
 
 /// Maximum size of a query in bytes, over UDP and TCP. The longest question with an OPT record and
 /// padding takes 384 (RFC 8467, section 4.1), and Docker reads only 512 over UDP.
-pub(in crate::dns) const MAX_QUERY_SIZE: usize = 1024;
+pub(crate) const MAX_QUERY_SIZE: usize = 1024;
 
 /// The DO bit in the flags of an OPT record (RFC 3225, section 3).
 pub(super) const DNSSEC_OK: u16 = 0x8000;
@@ -20,8 +19,8 @@ const MALFORMED: QueryError = QueryError::Refused(ResponseCode::FormErr);
 
 /// A message from a client, and the query in it.
 #[derive(Debug)]
-pub(in crate::dns) struct Parsed<'a> {
-    pub(in crate::dns) bytes: &'a [u8],
+pub(crate) struct Parsed<'a> {
+    pub(crate) bytes: &'a [u8],
     pub(super) request: Result<Request<'a>, QueryError>,
 }
 
@@ -57,7 +56,7 @@ pub(super) struct ClientEdns {
 
 impl<'a> Parsed<'a> {
     /// Parses a message.
-    pub(in crate::dns) fn new(bytes: &'a [u8]) -> Self {
+    pub(crate) fn new(bytes: &'a [u8]) -> Self {
         Self {
             bytes,
             request: Request::read(bytes),

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode};
 use hickory_proto::rr::{RData, Record};
 use proptest::prelude::*;
+use weave_common::types::{PeerId, SegmentId};
+use weave_mesh::{Kind, MeshEvent, Presence};
 
 use super::*;
-use crate::common::types::{PeerId, SegmentId};
-use crate::dns::acl::Behind;
-use crate::dns::local::LocalContainer;
-use crate::dns::record::{Binding, Registration};
-use crate::mesh::{Kind, MeshEvent, Presence};
+use crate::acl::Behind;
+use crate::local::LocalContainer;
+use crate::record::{Binding, Registration};
 
 const HOST: [u8; 4] = [172, 17, 0, 1];
 const ON_WEB: [u8; 4] = [172, 18, 0, 2];

@@ -6,13 +6,13 @@
 
 use hickory_proto::op::ResponseCode;
 use tracing::{debug, trace};
+use weave_common::types::DnsName;
+use weave_resolver::client::{self, Transport};
+use weave_resolver::message::{Record, answers, response_code};
 
-use crate::common::types::DnsName;
-use crate::dns::answer::external::ExternalQuery;
-use crate::dns::answer::{Parsed, QueryOutcome, error_reply};
-use crate::dns::outbound::ContainerPolicy;
-use crate::resolver::client::{self, Transport};
-use crate::resolver::message::{Record, answers, response_code};
+use crate::answer::external::ExternalQuery;
+use crate::answer::{Parsed, QueryOutcome, error_reply};
+use crate::outbound::ContainerPolicy;
 
 /// Returns the response to a query, or `None` if the name is one of Docker's.
 ///

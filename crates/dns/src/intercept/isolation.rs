@@ -6,12 +6,11 @@
 //! connections sends many packets at once, so the few containers that use TCP get one beforehand.
 
 use std::future::poll_fn;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;

@@ -23,6 +23,12 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{debug, warn};
+use weave_common::backoff::Backoff;
+use weave_common::task::blocking;
+use weave_common::tick;
+use weave_common::types::EndpointId;
+use weave_linux::netns::NetNs;
+use weave_sandbox::{Installation, MountedSandbox, Mounts, Outcomes};
 
 use self::isolation::{Isolation, Switch};
 use self::redirect::{RENEWAL_INTERVAL, Redirect, RedirectError};
@@ -30,13 +36,7 @@ use self::responder::Responder;
 use super::answer::Zone;
 use super::sandbox::Sandboxes;
 use super::{Dns, Shared};
-use crate::common::backoff::Backoff;
-use crate::common::task::blocking;
-use crate::common::tick;
-use crate::common::types::EndpointId;
-use crate::dns::outbound::OutboundPolicy;
-use crate::linux::netns::NetNs;
-use crate::sandbox::{self, Installation, MountedSandbox, Mounts, Outcomes};
+use crate::outbound::OutboundPolicy;
 
 /// Maximum number of namespaces that are entered at a time. Replacing a table waits for the kernel
 /// for tens of milliseconds, and a restarted daemon replaces all of them.
@@ -60,7 +60,7 @@ const FIREWALL_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// A cloneable handle to the interception of queries.
 #[derive(Debug, Clone)]
-pub(crate) struct Interceptor {
+pub struct Interceptor {
     run_dir: PathBuf,
     sandboxes: watch::Sender<Sandboxes>,
     outcomes: watch::Receiver<Outcomes>,
@@ -90,11 +90,7 @@ impl Interceptor {
     ///
     /// # Errors
     /// Fails if the thread or its runtime cannot be created.
-    pub(crate) fn start(
-        dns: &Dns,
-        mounts: Mounts,
-        egress: Box<dyn OutboundPolicy>,
-    ) -> io::Result<Self> {
+    pub fn start(dns: &Dns, mounts: Mounts, egress: Box<dyn OutboundPolicy>) -> io::Result<Self> {
         let (sandboxes, receiver) = watch::channel(Sandboxes::new());
         let renewal = Arc::new(Notify::new());
         let context = Arc::new(Context {
@@ -110,7 +106,7 @@ impl Interceptor {
             context: Arc::clone(&context),
             isolation: Isolation::default(),
         };
-        let run = sandbox::run(mounts, receiver, dns.shared.outcomes.clone(), create);
+        let run = weave_sandbox::run(mounts, receiver, dns.shared.outcomes.clone(), create);
 
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -130,24 +126,24 @@ impl Interceptor {
 
     /// Renews all leases in the background. Call this at shutdown, so that a successor has as long
     /// as possible to take over.
-    pub(crate) fn renew_leases(&self) {
+    pub fn renew_leases(&self) {
         self.renewal.notify_waiters();
     }
 
     /// Replaces the sandboxes whose queries are intercepted.
-    pub(crate) fn set_sandboxes(&self, sandboxes: Sandboxes) {
+    pub fn set_sandboxes(&self, sandboxes: Sandboxes) {
         self.sandboxes.send_replace(sandboxes);
     }
 
     /// Subscribes to the outcomes.
-    pub(crate) fn outcomes(&self) -> watch::Receiver<Outcomes> {
+    pub fn outcomes(&self) -> watch::Receiver<Outcomes> {
         self.outcomes.clone()
     }
 
     /// Waits until the queries in the sandbox at `path` are intercepted and the names on the network
     /// of `endpoint` resolve, or until that has failed. Returns at once if Docker has not mounted
     /// the namespace yet.
-    pub(crate) async fn wait_until_ready(&self, path: &Path, endpoint: Option<&EndpointId>) {
+    pub async fn wait_until_ready(&self, path: &Path, endpoint: Option<&EndpointId>) {
         if !NetNs::is_sandbox(&self.run_dir, path) {
             return;
         }

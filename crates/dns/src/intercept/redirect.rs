@@ -29,19 +29,18 @@ use thiserror::Error;
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::Mutex;
-
-use crate::common::task::blocking;
-use crate::linux::fd_store::{self, Entry};
-use crate::linux::netns::NetNs;
-use crate::linux::nftables::packet::{ACK, SYN, TCP, UDP};
-use crate::linux::nftables::table::Table;
-use crate::linux::nftables::{
+use weave_common::task::blocking;
+use weave_linux::fd_store::{self, Entry};
+use weave_linux::netns::NetNs;
+use weave_linux::nftables::packet::{ACK, SYN, TCP, UDP};
+use weave_linux::nftables::table::Table;
+use weave_linux::nftables::{
     Batch, ChainKind, Element, Family, Field, Hook, KeyType, NftError, PRIORITY_MANGLE,
     PRIORITY_RAW, Rule, Verdict,
 };
-use crate::linux::transparent::{self, Addresses, IP_HEADER_LEN, RawSender};
-use crate::resolver::DNS_PORT;
-use crate::resolver::client::{MAX_MESSAGE_LEN, read_message, write_message};
+use weave_linux::transparent::{self, Addresses, IP_HEADER_LEN, RawSender};
+use weave_resolver::DNS_PORT;
+use weave_resolver::client::{MAX_MESSAGE_LEN, read_message, write_message};
 
 /// Interval at which [`Redirect::renew`] must be called.
 pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);

@@ -16,20 +16,20 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, trace};
+use weave_common::types::DnsName;
+use weave_linux::transparent::Addresses;
+use weave_resolver::client::{Transport, read_message, write_message};
+use weave_resolver::message::HEADER;
 
 use super::egress;
 use super::isolation::Switch;
 use super::redirect::Redirect;
-use crate::common::types::DnsName;
-use crate::dns::Shared;
-use crate::dns::answer::intercepted::{self, Intercepted, Interception};
-use crate::dns::answer::{MAX_QUERY_SIZE, Parsed, QueryOutcome, Scratch, Zone};
-use crate::dns::counters::IGNORED;
-use crate::dns::outbound::OutboundPolicy;
-use crate::dns::sandbox::{Sandbox, Sandboxes};
-use crate::linux::transparent::Addresses;
-use crate::resolver::client::{Transport, read_message, write_message};
-use crate::resolver::message::HEADER;
+use crate::Shared;
+use crate::answer::intercepted::{self, Intercepted, Interception};
+use crate::answer::{MAX_QUERY_SIZE, Parsed, QueryOutcome, Scratch, Zone};
+use crate::counters::IGNORED;
+use crate::outbound::OutboundPolicy;
+use crate::sandbox::{Sandbox, Sandboxes};
 
 /// Maximum number of UDP queries that wait for a probe or an upstream server. Further ones are
 /// dropped.

@@ -8,17 +8,16 @@ use std::thread;
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
+use weave_common::store::Store;
+use weave_common::types::SegmentId;
+use weave_linux::testing::{eventually, nft, reload_ruleset, sh};
+use weave_mesh::MeshEvent;
 
 use super::*;
-use crate::common::store::Store;
-use crate::common::types::SegmentId;
-use crate::dns::ContainerPolicy;
-use crate::dns::{
-    Binding, DnsConfig, LocalContainer, OtherNames, Sandbox, SandboxNetwork, Sandboxes,
+use crate::{
+    Binding, ContainerPolicy, DnsConfig, LocalContainer, OtherNames, Sandbox, SandboxNetwork,
+    Sandboxes,
 };
-use crate::linux::netns::tests::{eventually, sh};
-use crate::linux::nftables::tests::{nft, reload_ruleset};
-use crate::mesh::MeshEvent;
 
 /// A host on which no container has outbound policy.
 #[derive(Debug)]

@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use weave_common::lookup::{self, short_id};
+use weave_common::types::{DnsName, SegmentId};
+use weave_mesh::Records;
 
 use super::record::{Binding, Registration};
 use super::{DnsError, NameRequest, qualify};
-use crate::common::lookup::{self, short_id};
-use crate::common::types::{DnsName, SegmentId};
-use crate::mesh::Records;
 
 /// Maximum length of an added name in bytes. The name has to fit in a record key.
 pub(super) const MAX_ADDED_NAME_LEN: usize = 230;

@@ -1,5 +1,6 @@
+use weave_common::types::SegmentId;
+
 use super::*;
-use crate::common::types::SegmentId;
 
 fn local() -> Local {
     let mut local = Local::default();

@@ -11,16 +11,16 @@ use hickory_proto::op::ResponseCode;
 use parking_lot::Mutex;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::runtime::Handle;
+use weave_linux::udp::{ReceiveBuffers, Received, Transmit, UdpSocket};
+use weave_linux::{arrival, fd_store, steering};
+use weave_resolver::client::Transport;
 
 use super::floods::Flooders;
 use super::resolve;
-use crate::dns::Shared;
-use crate::dns::acl::Source;
-use crate::dns::answer::{Decision, MAX_QUERY_SIZE, Parsed, Scratch, error_reply};
-use crate::dns::counters::{IGNORED, Sample};
-use crate::linux::udp::{ReceiveBuffers, Received, Transmit, UdpSocket};
-use crate::linux::{arrival, fd_store, steering};
-use crate::resolver::client::Transport;
+use crate::Shared;
+use crate::acl::Source;
+use crate::answer::{Decision, MAX_QUERY_SIZE, Parsed, Scratch, error_reply};
+use crate::counters::{IGNORED, Sample};
 
 /// Receive buffer size per query in bytes. Longer datagrams are not valid queries and are
 /// truncated.

@@ -14,6 +14,9 @@ use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
+use weave_common::quota::Quota;
+use weave_linux::{arrival, tcp};
+use weave_resolver::client::{Transport, read_message, write_message};
 
 use self::datagrams::DatagramThread;
 use super::Shared;
@@ -22,9 +25,6 @@ use super::answer::{
     Decision, MAX_QUERY_SIZE, Parsed, QueryKind, QueryOutcome, Scratch, error_reply,
 };
 use super::counters::IGNORED;
-use crate::common::quota::Quota;
-use crate::linux::{arrival, tcp};
-use crate::resolver::client::{Transport, read_message, write_message};
 
 /// How long a query from an unknown client is held.
 ///

@@ -11,11 +11,12 @@ mod records;
 
 use std::net::IpAddr;
 
+use weave_common::types::{DnsName, PeerId, SegmentId};
+use weave_mesh::{Kind, MeshEvent, Presence, Records};
+
 pub(super) use self::records::Entry;
 use self::records::Names;
 use super::acl::Client;
-use crate::common::types::{DnsName, PeerId, SegmentId};
-use crate::mesh::{Kind, MeshEvent, Presence, Records};
 
 /// The names registered by all peers.
 #[derive(Debug)]

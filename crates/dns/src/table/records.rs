@@ -4,13 +4,13 @@
 //! the mesh's replica shares, and a lookup decodes the few that it needs.
 
 use std::collections::BTreeMap;
-
 use std::net::IpAddr;
 
+use weave_common::types::PeerId;
+use weave_mesh::{Index, Presence, Records};
+
 use super::tree_key;
-use crate::common::types::PeerId;
-use crate::dns::record::RegistrationRef;
-use crate::mesh::{Index, Presence, Records};
+use crate::record::RegistrationRef;
 
 /// How many levels below the domain the parents of a name are indexed. A name can have 126 parents,
 /// and hashing each of them would take quadratic time.
@@ -18,15 +18,15 @@ const INDEXED_LEVELS: usize = 4;
 
 /// A name with one of its addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::dns) struct Entry<'a> {
-    pub(in crate::dns) owner: PeerId,
-    pub(in crate::dns) presence: Presence,
+pub(crate) struct Entry<'a> {
+    pub(crate) owner: PeerId,
+    pub(crate) presence: Presence,
     /// The ID of its record. For a container's own names, that is the container's short ID.
-    pub(in crate::dns) id: &'a [u8],
-    pub(in crate::dns) name: &'a str,
-    pub(in crate::dns) address: IpAddr,
-    pub(in crate::dns) segment: Option<&'a str>,
-    pub(in crate::dns) container: Option<&'a str>,
+    pub(crate) id: &'a [u8],
+    pub(crate) name: &'a str,
+    pub(crate) address: IpAddr,
+    pub(crate) segment: Option<&'a str>,
+    pub(crate) container: Option<&'a str>,
 }
 
 /// The records of all peers, indexed by name and by address.

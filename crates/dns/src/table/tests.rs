@@ -4,9 +4,8 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
-
-use crate::dns::local::LocalContainer;
-use crate::dns::record::{Binding, Registration};
+use crate::local::LocalContainer;
+use crate::record::{Binding, Registration};
 
 fn peer(byte: u8) -> PeerId {
     PeerId::from_bytes([byte; 16])

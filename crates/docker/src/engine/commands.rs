@@ -19,19 +19,19 @@ const PLUGIN_CALL_TIMEOUT_SECS: u32 = 30;
 
 impl Engine {
     /// Force-removes a container.
-    pub(crate) async fn remove_container(&self, name: &str) -> Result<(), EngineError> {
+    pub async fn remove_container(&self, name: &str) -> Result<(), EngineError> {
         let path = format!("/containers/{}?force=true", escape(name));
         self.modify(Method::DELETE, &path, &Value::Null).await
     }
 
     /// Creates a network. `definition` is the body of `POST /networks/create`.
-    pub(crate) async fn create_network(&self, definition: &Value) -> Result<(), EngineError> {
+    pub async fn create_network(&self, definition: &Value) -> Result<(), EngineError> {
         self.modify(Method::POST, "/networks/create", definition)
             .await
     }
 
     /// Connects a container to a network. A stopped container gets its endpoint when it starts.
-    pub(crate) async fn connect_container(
+    pub async fn connect_container(
         &self,
         network: &str,
         container: &str,
@@ -43,7 +43,7 @@ impl Engine {
     }
 
     /// Disconnects a container from a network.
-    pub(crate) async fn disconnect_container(
+    pub async fn disconnect_container(
         &self,
         network: &str,
         container: &str,
@@ -54,17 +54,13 @@ impl Engine {
     }
 
     /// Removes a network.
-    pub(crate) async fn remove_network(&self, name: &str) -> Result<(), EngineError> {
+    pub async fn remove_network(&self, name: &str) -> Result<(), EngineError> {
         let path = format!("/networks/{}", escape(name));
         self.modify(Method::DELETE, &path, &Value::Null).await
     }
 
     /// Creates a plugin from a tar archive that contains its manifest and root file system.
-    pub(crate) async fn create_plugin(
-        &self,
-        name: &str,
-        archive: Bytes,
-    ) -> Result<(), EngineError> {
+    pub async fn create_plugin(&self, name: &str, archive: Bytes) -> Result<(), EngineError> {
         let path = format!("/plugins/create?name={name}");
         self.with_min_timeout(PLUGIN_OPERATION_TIMEOUT)
             .call(Method::POST, &path, "application/x-tar", archive)
@@ -73,29 +69,25 @@ impl Engine {
     }
 
     /// Changes the settings of a disabled plugin. Each setting has the form `NAME=VALUE`.
-    pub(crate) async fn set_plugin(
-        &self,
-        name: &str,
-        settings: &[String],
-    ) -> Result<(), EngineError> {
+    pub async fn set_plugin(&self, name: &str, settings: &[String]) -> Result<(), EngineError> {
         let path = format!("/plugins/{name}/set");
         self.modify(Method::POST, &path, &json!(settings)).await
     }
 
     /// Enables a plugin, which starts it now and whenever the Engine starts.
-    pub(crate) async fn enable_plugin(&self, name: &str) -> Result<(), EngineError> {
+    pub async fn enable_plugin(&self, name: &str) -> Result<(), EngineError> {
         let path = format!("/plugins/{name}/enable?timeout={PLUGIN_CALL_TIMEOUT_SECS}");
         self.modify(Method::POST, &path, &Value::Null).await
     }
 
     /// Disables a plugin, even if networks still use it.
-    pub(crate) async fn disable_plugin(&self, name: &str) -> Result<(), EngineError> {
+    pub async fn disable_plugin(&self, name: &str) -> Result<(), EngineError> {
         let path = format!("/plugins/{name}/disable?force=1");
         self.modify(Method::POST, &path, &Value::Null).await
     }
 
     /// Stops a plugin and removes it.
-    pub(crate) async fn remove_plugin(&self, name: &str) -> Result<(), EngineError> {
+    pub async fn remove_plugin(&self, name: &str) -> Result<(), EngineError> {
         let path = format!("/plugins/{name}?force=1");
         self.modify(Method::DELETE, &path, &Value::Null).await
     }

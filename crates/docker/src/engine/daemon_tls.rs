@@ -7,10 +7,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
+use weave_config::{Paths, TlsFiles};
+use weave_linux::dockerd_mounts;
 
 use super::dockerd::{ConfigFileError, Dockerd};
-use crate::config::{Paths, TlsFiles};
-use crate::linux::dockerd_mounts;
 
 /// The home directory of dockerd if `HOME` is unset.
 const DEFAULT_HOME: &str = "/root";
@@ -28,12 +28,14 @@ const TLS_VERIFY_VARIABLE: &str = "DOCKER_TLS_VERIFY";
 
 /// An error from [`detect`].
 #[derive(Debug, Error)]
-pub(crate) enum DetectError {
+pub enum DetectError {
+    /// The process of dockerd cannot be found or inspected.
     #[error(
         "cannot detect Docker's TLS settings: {0}; configure the proxy with --tlsverify, --tls or \
          --no-detect-tls"
     )]
     Process(io::Error),
+    /// Docker's configuration file cannot be used.
     #[error(transparent)]
     ConfigFile(#[from] ConfigFileError),
 }
@@ -44,7 +46,7 @@ pub(crate) enum DetectError {
 ///
 /// # Errors
 /// If the dockerd process cannot be found, or its configuration file cannot be read.
-pub(crate) fn detect(paths: &Paths) -> Result<Option<TlsFiles>, DetectError> {
+pub fn detect(paths: &Paths) -> Result<Option<TlsFiles>, DetectError> {
     let mut daemon = Dockerd::find(paths).map_err(DetectError::Process)?;
     daemon.config = daemon.read_config()?;
 

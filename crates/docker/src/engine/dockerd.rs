@@ -8,9 +8,8 @@ use std::{fs, io};
 use nix::sys::socket::{getsockopt, sockopt};
 use serde_json::Value;
 use thiserror::Error;
-
-use crate::config::Paths;
-use crate::linux::dockerd_mounts;
+use weave_config::Paths;
+use weave_linux::dockerd_mounts;
 
 /// The default for dockerd's `--config-file`.
 const CONFIG_FILE: &str = "/etc/docker/daemon.json";
@@ -18,7 +17,7 @@ const CONFIG_FILE: &str = "/etc/docker/daemon.json";
 /// The configuration file of dockerd is unreadable or malformed.
 #[derive(Debug, Error)]
 #[error("cannot read Docker's configuration file {path}: {error}", path = path.display())]
-pub(crate) struct ConfigFileError {
+pub struct ConfigFileError {
     path: PathBuf,
     error: io::Error,
 }
@@ -27,7 +26,7 @@ pub(crate) struct ConfigFileError {
 ///
 /// # Errors
 /// Fails if the dockerd process cannot be found, or its configuration file cannot be read.
-pub(crate) fn name_servers(paths: &Paths) -> io::Result<Vec<IpAddr>> {
+pub fn name_servers(paths: &Paths) -> io::Result<Vec<IpAddr>> {
     let mut daemon = Dockerd::find(paths)?;
     daemon.config = daemon.read_config().map_err(io::Error::other)?;
     Ok(daemon.name_servers())

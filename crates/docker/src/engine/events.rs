@@ -180,8 +180,8 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     use super::*;
-    use crate::docker::engine::RETRY_DELAY;
-    use crate::docker::engine::tests::FakeEngine;
+    use crate::engine::RETRY_DELAY;
+    use crate::testing::FakeEngine;
 
     #[tokio::test]
     async fn yields_events_until_the_stream_ends() {

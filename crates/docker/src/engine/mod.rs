@@ -5,8 +5,8 @@
 //! when the Engine restarts.
 
 mod commands;
-pub(crate) mod daemon_tls;
-pub(crate) mod dockerd;
+pub mod daemon_tls;
+pub mod dockerd;
 mod events;
 mod model;
 
@@ -21,21 +21,18 @@ use hyper::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HeaderMap, TRAILER, TRANSFER_ENCODING,
 };
 use hyper::{Method, Request, Response};
-pub(crate) use model::*;
+pub use model::*;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use thiserror::Error;
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
+use weave_common::{http_client, lookup, tick};
 use zeroize::Zeroizing;
 
-use crate::common::http_client;
-use crate::common::lookup;
-use crate::common::tick;
-
 /// The newest API version that this client has been tested with (Engine 28.5).
-pub(crate) const MAX_API_VERSION: (u16, u16) = (1, 51);
+pub const MAX_API_VERSION: (u16, u16) = (1, 51);
 /// Default timeout for a request.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the requests of background tasks. It outlasts the Engine's own limit of 20 s on a
@@ -58,33 +55,51 @@ const JSON: &str = "application/json";
 
 /// An error from an Engine API request. `call` is the path of the request.
 #[derive(Debug, Error)]
-pub(crate) enum EngineError {
+pub enum EngineError {
     /// The connection to Docker's socket failed.
     #[error("cannot connect to Docker at {path}: {reason}", path = path.display())]
-    Unreachable { path: PathBuf, reason: String },
+    Unreachable {
+        /// The Engine's socket.
+        path: PathBuf,
+        /// The underlying error.
+        reason: String,
+    },
     /// The request timed out.
     #[error("Docker API request {call} timed out after {timeout:?}")]
-    Timeout { call: String, timeout: Duration },
+    Timeout {
+        /// The request that failed.
+        call: String,
+        /// How long the request waited.
+        timeout: Duration,
+    },
     /// Docker responded with an error status.
     #[error("Docker API request {call} failed with status {status}: {message}")]
     Refused {
+        /// The request that failed.
         call: String,
+        /// The HTTP status code.
         status: u16,
+        /// The Engine's error message.
         message: String,
     },
     /// The response could not be read or parsed.
     #[error("invalid response to Docker API request {call}: {reason}")]
-    Malformed { call: String, reason: String },
+    Malformed {
+        /// The request that failed.
+        call: String,
+        /// The underlying error.
+        reason: String,
+    },
 }
 
 impl EngineError {
     /// Returns whether the Engine responded with 404 Not Found.
-    pub(crate) fn is_not_found(&self) -> bool {
+    pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Refused { status: 404, .. })
     }
 
     /// Returns whether the Engine responded with 409 Conflict.
-    pub(crate) fn is_conflict(&self) -> bool {
+    pub fn is_conflict(&self) -> bool {
         matches!(self, Self::Refused { status: 409, .. })
     }
 
@@ -96,7 +111,7 @@ impl EngineError {
 }
 
 /// Converts a 404 Not Found error into `Ok(None)`.
-pub(crate) fn found<T>(response: Result<T, EngineError>) -> Result<Option<T>, EngineError> {
+pub fn found<T>(response: Result<T, EngineError>) -> Result<Option<T>, EngineError> {
     match response {
         Err(error) if error.is_not_found() => Ok(None),
         response => response.map(Some),
@@ -105,7 +120,7 @@ pub(crate) fn found<T>(response: Result<T, EngineError>) -> Result<Option<T>, En
 
 /// A cloneable client for the Engine API.
 #[derive(Debug, Clone)]
-pub(crate) struct Engine {
+pub struct Engine {
     socket: Arc<Path>,
     timeout: Duration,
     /// The timeout of [`container`](Self::container), which waits for the container's lock.
@@ -121,7 +136,7 @@ type ShutdownState = Arc<Mutex<Option<(SystemTime, Instant)>>>;
 
 impl Engine {
     /// Creates a client for the given socket, which does not have to exist yet.
-    pub(crate) fn new(socket: impl Into<PathBuf>) -> Self {
+    pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self {
             socket: socket.into().into(),
             timeout: DEFAULT_TIMEOUT,
@@ -148,7 +163,7 @@ impl Engine {
     /// Returns the Engine's start time, taken from the PID file next to its socket.
     ///
     /// Returns `None` if the Engine has stopped, or is configured to write its PID file elsewhere.
-    pub(crate) fn started(&self) -> Option<SystemTime> {
+    pub fn started(&self) -> Option<SystemTime> {
         std::fs::metadata(self.socket.with_extension("pid"))
             .and_then(|file| file.modified())
             .ok()
@@ -173,7 +188,7 @@ impl Engine {
 
     /// Returns this client with a different request timeout.
     #[must_use]
-    pub(crate) fn with_timeout(mut self, timeout: Duration) -> Self {
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self.inspection_timeout = timeout;
         self
@@ -186,7 +201,7 @@ impl Engine {
     /// inspection of a container keeps its timeout, because a locked container costs the Engine
     /// little, and must not hold up the others.
     #[must_use]
-    pub(crate) fn for_background(&self) -> Self {
+    pub fn for_background(&self) -> Self {
         Self {
             timeout: self.timeout.max(BACKGROUND_TIMEOUT),
             ..self.clone()
@@ -194,7 +209,7 @@ impl Engine {
     }
 
     /// Returns system information, including the Engine's swarm state.
-    pub(crate) async fn info(&self) -> Result<Info, EngineError> {
+    pub async fn info(&self) -> Result<Info, EngineError> {
         let info: Info = self.get("/info").await?;
         if info.swarm.is_member() == Some(false) {
             // An Engine that begins to shut down during the request reports that it is not in a
@@ -206,28 +221,28 @@ impl Engine {
 
     /// Returns the versions of the Engine and its components. The Engine executes each component to
     /// obtain its version.
-    pub(crate) async fn version(&self) -> Result<Version, EngineError> {
+    pub async fn version(&self) -> Result<Version, EngineError> {
         self.get("/version").await
     }
 
     /// Returns the swarm's unlock key. Fails unless the Engine is an unlocked manager.
-    pub(crate) async fn unlock_key(&self) -> Result<Zeroizing<String>, EngineError> {
+    pub async fn unlock_key(&self) -> Result<Zeroizing<String>, EngineError> {
         let response: UnlockKey = self.get("/swarm/unlockkey").await?;
         Ok(Zeroizing::new(response.unlock_key))
     }
 
     /// Lists the swarm's nodes. Fails unless the Engine is a manager.
-    pub(crate) async fn nodes(&self) -> Result<Vec<Node>, EngineError> {
+    pub async fn nodes(&self) -> Result<Vec<Node>, EngineError> {
         self.get("/nodes").await
     }
 
     /// Lists the swarm's services. Fails unless the Engine is a manager.
-    pub(crate) async fn services(&self) -> Result<Vec<Service>, EngineError> {
+    pub async fn services(&self) -> Result<Vec<Service>, EngineError> {
         self.get("/services").await
     }
 
     /// Lists the swarm's tasks. Fails unless the Engine is a manager with a quorum.
-    pub(crate) async fn tasks(&self) -> Result<Vec<Task>, EngineError> {
+    pub async fn tasks(&self) -> Result<Vec<Task>, EngineError> {
         // By default the Engine omits the tasks that stand for standalone containers on attachable
         // networks (moby, `daemon/cluster/tasks.go`).
         let filter = filters("runtime", &["", "container", "attachment", "plugin"]);
@@ -236,40 +251,40 @@ impl Engine {
     }
 
     /// Lists the networks that use `driver`.
-    pub(crate) async fn networks(&self, driver: &str) -> Result<Vec<Network>, EngineError> {
+    pub async fn networks(&self, driver: &str) -> Result<Vec<Network>, EngineError> {
         let filter = filters("driver", &[driver]);
         self.get(&format!("/networks?filters={filter}")).await
     }
 
     /// Inspects a network by name, ID or ID prefix.
-    pub(crate) async fn network(&self, name: &str) -> Result<Network, EngineError> {
+    pub async fn network(&self, name: &str) -> Result<Network, EngineError> {
         self.get(&format!("/networks/{}", escape(name))).await
     }
 
     /// Lists all networks.
-    pub(crate) async fn all_networks(&self) -> Result<Vec<Network>, EngineError> {
+    pub async fn all_networks(&self) -> Result<Vec<Network>, EngineError> {
         self.get("/networks").await
     }
 
     /// Lists the installed managed plugins.
-    pub(crate) async fn plugins(&self) -> Result<Vec<Plugin>, EngineError> {
+    pub async fn plugins(&self) -> Result<Vec<Plugin>, EngineError> {
         self.get("/plugins").await
     }
 
     /// Lists the running containers with their endpoints.
-    pub(crate) async fn containers(&self) -> Result<Vec<Container>, EngineError> {
+    pub async fn containers(&self) -> Result<Vec<Container>, EngineError> {
         let engine = self.clone().with_timeout(LIST_TIMEOUT);
         engine.get("/containers/json").await
     }
 
     /// Lists the containers in any state.
-    pub(crate) async fn all_containers(&self) -> Result<Vec<Container>, EngineError> {
+    pub async fn all_containers(&self) -> Result<Vec<Container>, EngineError> {
         let engine = self.clone().with_timeout(LIST_TIMEOUT);
         engine.get("/containers/json?all=true").await
     }
 
     /// Lists the containers that are not running, including those that wait for a restart.
-    pub(crate) async fn stopped_containers(&self) -> Result<Vec<Container>, EngineError> {
+    pub async fn stopped_containers(&self) -> Result<Vec<Container>, EngineError> {
         let filter = filters("status", &["created", "restarting", "exited"]);
         let path = format!("/containers/json?all=true&filters={filter}");
         self.clone().with_timeout(LIST_TIMEOUT).get(&path).await
@@ -277,7 +292,7 @@ impl Engine {
 
     /// Lists the containers in any state that match a filter, such as `label` or `name`. This reads
     /// a snapshot, so it does not wait for containers that are starting.
-    pub(crate) async fn find_containers(
+    pub async fn find_containers(
         &self,
         filter: &str,
         value: &str,
@@ -288,12 +303,12 @@ impl Engine {
     }
 
     /// Inspects an image by ID.
-    pub(crate) async fn image(&self, id: &str) -> Result<Image, EngineError> {
+    pub async fn image(&self, id: &str) -> Result<Image, EngineError> {
         self.get(&format!("/images/{}/json", escape(id))).await
     }
 
     /// Inspects a container by name or ID.
-    pub(crate) async fn container(&self, name: &str) -> Result<ContainerDetail, EngineError> {
+    pub async fn container(&self, name: &str) -> Result<ContainerDetail, EngineError> {
         let path = format!("/containers/{}/json", escape(name));
         let engine = self.clone().with_timeout(self.inspection_timeout);
         engine.get(&path).await
@@ -301,7 +316,7 @@ impl Engine {
 
     /// Returns whether the Engine states that a container does not exist. A request that fails for
     /// any other reason proves nothing.
-    pub(crate) async fn confirms_container_removed(&self, id: &str) -> bool {
+    pub async fn confirms_container_removed(&self, id: &str) -> bool {
         let inspected = self.container(id).await;
         inspected.is_err_and(|error| error.is_not_found())
     }
@@ -309,7 +324,7 @@ impl Engine {
     /// Inspects the container that a user refers to, or returns `None` if there is none.
     ///
     /// Docker accepts an ID prefix of any length, so its choice is checked against our rules.
-    pub(crate) async fn resolve_container(
+    pub async fn resolve_container(
         &self,
         reference: &str,
     ) -> Result<Option<ContainerDetail>, EngineError> {
@@ -326,7 +341,7 @@ impl Engine {
     }
 
     /// Inspects a container and returns the raw JSON. `name` must already be percent-encoded.
-    pub(crate) async fn container_json(&self, name: &str) -> Result<Value, EngineError> {
+    pub async fn container_json(&self, name: &str) -> Result<Value, EngineError> {
         self.get(&format!("/containers/{name}/json")).await
     }
 
@@ -428,10 +443,7 @@ impl Engine {
     }
 
     /// Forwards a proxy client's request and returns the response, regardless of its status.
-    pub(crate) async fn pass(
-        &self,
-        mut request: Request<Bytes>,
-    ) -> Result<Response<Bytes>, EngineError> {
+    pub async fn pass(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, EngineError> {
         let call = request.uri().path().to_owned();
         remove_connection_headers(request.headers_mut());
         let (mut head, body) = self.send(request).await?.into_parts();
@@ -501,7 +513,7 @@ fn malformed(call: &str, reason: impl ToString) -> EngineError {
 }
 
 /// Parses the major and minor version: `(1, 41)` from `1.41`, `(28, 5)` from `28.5.2+dfsg1`.
-pub(crate) fn parse_version(version: &str) -> Option<(u16, u16)> {
+pub fn parse_version(version: &str) -> Option<(u16, u16)> {
     let mut parts = version
         .trim()
         .split(|c: char| !c.is_ascii_digit())
@@ -536,92 +548,11 @@ fn escape(text: &str) -> String {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use std::collections::BTreeMap;
-
-    use hyper_util::server::graceful::GracefulShutdown;
+mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use warp::Filter;
 
     use super::*;
-    use crate::common::http_server;
-
-    /// A fake Engine with canned responses, keyed by path without the version prefix.
-    ///
-    /// A key that starts with `409 ` or `400 ` selects that status. Unknown paths return 404.
-    pub(crate) struct FakeEngine {
-        dir: tempfile::TempDir,
-        task: tokio::task::JoinHandle<()>,
-        requests: Arc<std::sync::Mutex<Vec<String>>>,
-    }
-
-    impl FakeEngine {
-        pub(crate) fn start(
-            version: Option<&'static str>,
-            responses: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>,
-        ) -> Self {
-            let dir = tempfile::tempdir().unwrap();
-            let responses: BTreeMap<String, String> = responses
-                .into_iter()
-                .map(|(path, response)| (path.into(), response.into()))
-                .collect();
-            let requests = Arc::new(std::sync::Mutex::new(Vec::new()));
-            let log = Arc::clone(&requests);
-            let filter = warp::path::full().map(move |path: warp::path::FullPath| {
-                let path = path.as_str();
-                log.lock().unwrap().push(path.to_owned());
-                let builder = warp::http::Response::builder();
-                if path == "/_ping" {
-                    return match version {
-                        Some(version) => builder.header("Api-Version", version),
-                        None => builder,
-                    }
-                    .body("OK".to_owned());
-                }
-                let prefix = version.map(|version| format!("/v{version}"));
-                let bare = prefix.and_then(|prefix| path.strip_prefix(prefix.as_str()));
-                let bare = bare.unwrap_or(path);
-                if let Some(response) = responses.get(bare) {
-                    return builder.body(response.clone());
-                }
-                let failure = |status| Some((status, responses.get(&format!("{status} {bare}"))?));
-                match failure(409).or_else(|| failure(400)) {
-                    Some((status, response)) => builder.status(status).body(response.clone()),
-                    None => builder
-                        .status(404)
-                        .body(format!(r#"{{"message":"no {path}"}}"#)),
-                }
-            });
-            let listener = tokio::net::UnixListener::bind(dir.path().join("d.sock")).unwrap();
-            let task = tokio::spawn(async move {
-                let in_flight = GracefulShutdown::new();
-                http_server::serve(listener, filter.boxed(), None, &in_flight).await
-            });
-            Self {
-                dir,
-                task,
-                requests,
-            }
-        }
-
-        pub(crate) fn engine(&self) -> Engine {
-            Engine::new(self.socket())
-        }
-
-        pub(crate) fn socket(&self) -> PathBuf {
-            self.dir.path().join("d.sock")
-        }
-
-        pub(crate) fn requests(&self) -> Vec<String> {
-            self.requests.lock().unwrap().clone()
-        }
-    }
-
-    impl Drop for FakeEngine {
-        fn drop(&mut self) {
-            self.task.abort();
-        }
-    }
+    use crate::testing::FakeEngine;
 
     #[tokio::test]
     async fn negotiates_the_lower_api_version() {

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
+use weave_linux::interfaces::generated_bridge_name;
 
-use crate::docker::json::read_from_docker;
-use crate::linux::interfaces::generated_bridge_name;
+use crate::json::read_from_docker;
 
 read_from_docker! {
 /// The response to `GET /info`.
-pub(crate) struct Info {
+pub struct Info {
     /// The Engine's ID.
     #[serde(rename = "ID")]
     pub id: String,
@@ -19,6 +19,7 @@ pub(crate) struct Info {
     pub server_version: String,
     /// The value of `default-address-pools`. Empty if the Engine uses its built-in pools.
     pub default_address_pools: Vec<AddressPool>,
+    /// The host's name.
     pub name: String,
     /// Docker's data root directory.
     pub docker_root_dir: String,
@@ -31,7 +32,7 @@ pub(crate) struct Info {
 }
 
 /// A range from which Docker's built-in IPAM driver chooses subnets.
-pub(crate) struct AddressPool {
+pub struct AddressPool {
     /// The range in CIDR notation.
     pub base: String,
     /// The prefix length of the subnets.
@@ -39,7 +40,7 @@ pub(crate) struct AddressPool {
 }
 
 /// The response to `GET /version`.
-pub(crate) struct Version {
+pub struct Version {
     /// The Engine version, such as `28.5.2`.
     pub version: String,
     /// The oldest API version that the Engine accepts, such as `1.24`.
@@ -47,24 +48,26 @@ pub(crate) struct Version {
     pub min_api_version: String,
     /// The kernel version, such as `6.1.0-37-amd64`.
     pub kernel_version: String,
+    /// The Engine itself, and the programs that it runs containers with.
     pub components: Vec<Component>,
 }
 
 /// A component of the Engine.
-pub(crate) struct Component {
+pub struct Component {
     /// `Engine`, `containerd`, `runc`, ...
     pub name: String,
+    /// The component's version.
     pub version: String,
 }
 
 /// The plugins that an Engine uses.
-pub(crate) struct UsedPlugins {
+pub struct UsedPlugins {
     /// The authorisation plugins, which control access to the API.
     pub authorization: Vec<String>,
 }
 
 /// The Engine's swarm state.
-pub(crate) struct SwarmInfo {
+pub struct SwarmInfo {
     /// The node's identifier; empty outside a swarm.
     #[serde(rename = "NodeID")]
     pub node_id: String,
@@ -79,7 +82,7 @@ pub(crate) struct SwarmInfo {
 }
 
 /// A manager of the swarm.
-pub(crate) struct RemoteManager {
+pub struct RemoteManager {
     /// The identifier of the manager's node.
     #[serde(rename = "NodeID")]
     pub node_id: String,
@@ -88,7 +91,8 @@ pub(crate) struct RemoteManager {
 }
 
 /// A service in the response to `GET /services`.
-pub(crate) struct Service {
+pub struct Service {
+    /// The full ID.
     #[serde(rename = "ID")]
     pub id: String,
     /// The user-defined configuration.
@@ -98,21 +102,23 @@ pub(crate) struct Service {
 }
 
 /// The user-defined configuration of a [`Service`].
-pub(crate) struct ServiceSpec {
+pub struct ServiceSpec {
+    /// The name that the user has given it.
     pub name: String,
     /// The labels of the service itself, which its containers do not get.
     pub labels: BTreeMap<String, String>,
 }
 
 /// The virtual IPs of a [`Service`].
-pub(crate) struct ServiceEndpoint {
+pub struct ServiceEndpoint {
     /// One virtual IP per network; empty in endpoint mode `dnsrr`.
     #[serde(rename = "VirtualIPs")]
     pub virtual_ips: Vec<VirtualIp>,
 }
 
 /// A service's virtual IP on one network.
-pub(crate) struct VirtualIp {
+pub struct VirtualIp {
+    /// The network's full ID.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
     /// The address with prefix length.
@@ -120,7 +126,7 @@ pub(crate) struct VirtualIp {
 }
 
 /// A task in the response to `GET /tasks`.
-pub(crate) struct Task {
+pub struct Task {
     /// The task's observed state.
     pub status: TaskStatus,
     /// The task's addresses on each of its networks.
@@ -128,26 +134,29 @@ pub(crate) struct Task {
 }
 
 /// The observed state of a [`Task`].
-pub(crate) struct TaskStatus {
+pub struct TaskStatus {
     /// `new`, `pending`, `running`, `shutdown`, ...
     pub state: String,
 }
 
 /// The addresses of a [`Task`] on one network.
-pub(crate) struct TaskAttachment {
+pub struct TaskAttachment {
+    /// The network that the addresses are on.
     pub network: TaskNetwork,
     /// The addresses with prefix length.
     pub addresses: Vec<String>,
 }
 
 /// The network of a [`TaskAttachment`].
-pub(crate) struct TaskNetwork {
+pub struct TaskNetwork {
+    /// The full ID.
     #[serde(rename = "ID")]
     pub id: String,
 }
 
 /// A node in the response to `GET /nodes`.
-pub(crate) struct Node {
+pub struct Node {
+    /// The full ID.
     #[serde(rename = "ID")]
     pub id: String,
     /// The node's state, as the managers see it.
@@ -157,7 +166,7 @@ pub(crate) struct Node {
 }
 
 /// A node's state, as the managers see it.
-pub(crate) struct NodeStatus {
+pub struct NodeStatus {
     /// `unknown`, `down`, `ready` or `disconnected`.
     pub state: String,
     /// The node's address, as the managers see it.
@@ -165,7 +174,7 @@ pub(crate) struct NodeStatus {
 }
 
 /// The status of a manager [`Node`].
-pub(crate) struct ManagerStatus {
+pub struct ManagerStatus {
     /// Whether the manager is the leader.
     pub leader: bool,
     /// The manager's address, including the swarm port.
@@ -173,8 +182,10 @@ pub(crate) struct ManagerStatus {
 }
 
 /// The response to `GET /networks/ID`, or an element of the response to `GET /networks`.
-pub(crate) struct Network {
+pub struct Network {
+    /// The full ID.
     pub id: String,
+    /// The name that the user has given it.
     pub name: String,
     /// `local`, `global` or `swarm`.
     pub scope: String,
@@ -191,14 +202,17 @@ pub(crate) struct Network {
     pub ipam: NetworkIpam,
     /// The options for the network's driver.
     pub options: BTreeMap<String, String>,
+    /// The labels, by key.
     pub labels: BTreeMap<String, String>,
     /// The connected containers by ID. Only reported when a single network is inspected.
     pub containers: BTreeMap<String, NetworkContainer>,
 }
 
 /// A container on a [`Network`].
-pub(crate) struct NetworkContainer {
+pub struct NetworkContainer {
+    /// The container's name.
     pub name: String,
+    /// The endpoint's full ID.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
     /// The endpoint's MAC address.
@@ -212,7 +226,7 @@ pub(crate) struct NetworkContainer {
 }
 
 /// The IPAM configuration of a [`Network`].
-pub(crate) struct NetworkIpam {
+pub struct NetworkIpam {
     /// The IPAM driver's name.
     pub driver: String,
     /// The options for the IPAM driver (`--ipam-opt`).
@@ -222,7 +236,7 @@ pub(crate) struct NetworkIpam {
 }
 
 /// A subnet of a [`Network`].
-pub(crate) struct IpamConfig {
+pub struct IpamConfig {
     /// The subnet in CIDR notation.
     pub subnet: String,
     /// The range to allocate container addresses from (`--ip-range`); empty for the whole subnet.
@@ -235,7 +249,8 @@ pub(crate) struct IpamConfig {
 }
 
 /// A plugin in the response to `GET /plugins`.
-pub(crate) struct Plugin {
+pub struct Plugin {
+    /// The full ID.
     pub id: String,
     /// The plugin's name, which is also the name of its drivers.
     pub name: String,
@@ -248,13 +263,14 @@ pub(crate) struct Plugin {
 }
 
 /// The settings of a [`Plugin`].
-pub(crate) struct PluginSettings {
+pub struct PluginSettings {
     /// All environment variables declared in the manifest, as `NAME=VALUE`.
     pub env: Vec<String>,
 }
 
 /// A container in the response to `GET /containers/json`.
-pub(crate) struct Container {
+pub struct Container {
+    /// The full ID.
     pub id: String,
     /// The container's names, each beginning with a slash.
     pub names: Vec<String>,
@@ -265,7 +281,9 @@ pub(crate) struct Container {
     pub state: String,
     /// The human-readable state, including health: `Up 2 minutes (healthy)`.
     pub status: String,
+    /// The labels, by key.
     pub labels: BTreeMap<String, String>,
+    /// The container's endpoints.
     pub network_settings: NetworkSettings,
     /// The container's volumes and bind mounts.
     pub mounts: Vec<Mount>,
@@ -276,19 +294,19 @@ pub(crate) struct Container {
 }
 
 /// An exposed or published port of a [`Container`].
-pub(crate) struct ContainerPort {
+pub struct ContainerPort {
     /// The port on the host; 0 unless the port is published.
     pub public_port: u16,
 }
 
 /// The host's side of a published port.
-pub(crate) struct PortBinding {
+pub struct PortBinding {
     /// The port on the host.
     pub host_port: String,
 }
 
 /// A volume or bind mount of a container.
-pub(crate) struct Mount {
+pub struct Mount {
     /// The path on the host.
     pub source: PathBuf,
     /// The path in the container.
@@ -296,7 +314,8 @@ pub(crate) struct Mount {
 }
 
 /// The response to `GET /containers/ID/json`.
-pub(crate) struct ContainerDetail {
+pub struct ContainerDetail {
+    /// The full ID.
     pub id: String,
     /// The container's name, beginning with a slash.
     pub name: String,
@@ -310,17 +329,18 @@ pub(crate) struct ContainerDetail {
     pub config: ContainerConfig,
     /// The host-dependent configuration.
     pub host_config: HostConfig,
+    /// The container's endpoints.
     pub network_settings: NetworkSettings,
 }
 
 /// The response to `GET /images/ID/json`.
-pub(crate) struct Image {
+pub struct Image {
     /// The defaults for containers that are created from the image.
     pub config: ContainerConfig,
 }
 
 /// The runtime state of a container.
-pub(crate) struct ContainerState {
+pub struct ContainerState {
     /// Whether the container is running.
     pub running: bool,
     /// The host PID of the container's init process; 0 unless the container is running.
@@ -338,7 +358,7 @@ pub(crate) struct ContainerState {
 }
 
 /// The result of a container's health check.
-pub(crate) struct Health {
+pub struct Health {
     /// `starting`, `healthy` or `unhealthy`; empty if the container has no health check.
     pub status: String,
     /// Number of consecutive failed checks.
@@ -348,19 +368,19 @@ pub(crate) struct Health {
 }
 
 /// The result of one run of a health check.
-pub(crate) struct HealthCheckResult {
+pub struct HealthCheckResult {
     /// Exit code of the check; 0 means healthy.
     pub exit_code: i32,
 }
 
 /// The configuration of a health check.
-pub(crate) struct HealthCheck {
+pub struct HealthCheck {
     /// Consecutive failures after which the container is unhealthy; 0 selects Docker's default.
     pub retries: u32,
 }
 
 /// The host-independent configuration of a container.
-pub(crate) struct ContainerConfig {
+pub struct ContainerConfig {
     /// The health check, from the container or its image.
     pub healthcheck: HealthCheck,
     /// The value of `--hostname`; defaults to the short container ID.
@@ -371,28 +391,30 @@ pub(crate) struct ContainerConfig {
     pub stop_signal: String,
     /// The value of `--stop-timeout` in seconds, which is negative for none.
     pub stop_timeout: Option<i64>,
+    /// The labels, by key.
     pub labels: BTreeMap<String, String>,
 }
 
 /// The host-dependent configuration of a container.
-pub(crate) struct HostConfig {
+pub struct HostConfig {
     /// `--network`: `host`, `none`, `container:ID`, or a network's name.
     pub network_mode: String,
     /// The name of the OCI runtime, such as `runc`.
     pub runtime: String,
     /// The values of `--dns`.
     pub dns: Vec<String>,
+    /// The value of `--restart`.
     pub restart_policy: RestartPolicy,
 }
 
 /// The value of `--restart`.
-pub(crate) struct RestartPolicy {
+pub struct RestartPolicy {
     /// `always`, `unless-stopped` or `on-failure`; `no` or empty for none.
     pub name: String,
 }
 
 /// The endpoints of a container.
-pub(crate) struct NetworkSettings {
+pub struct NetworkSettings {
     /// The path of the network namespace. Only reported when a single container is inspected.
     pub sandbox_key: String,
     /// The container's endpoints, by network name.
@@ -402,10 +424,11 @@ pub(crate) struct NetworkSettings {
 }
 
 /// An endpoint of a container.
-pub(crate) struct EndpointSettings {
+pub struct EndpointSettings {
     /// The identifier of the endpoint's network.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
+    /// The endpoint's full ID.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
     /// The endpoint's IPv4 address, without prefix length.
@@ -437,6 +460,7 @@ pub(crate) struct Event {
 
 /// The object of an [`Event`], such as a container.
 pub(crate) struct Actor {
+    /// The full ID.
     #[serde(rename = "ID")]
     pub id: String,
     /// The object's name, labels and other attributes.
@@ -452,7 +476,7 @@ pub(crate) struct UnlockKey {
 
 impl SwarmInfo {
     /// Returns whether the Engine is in a swarm, or `None` if its state is inconclusive.
-    pub(crate) fn is_member(&self) -> Option<bool> {
+    pub fn is_member(&self) -> Option<bool> {
         match self.local_node_state.as_str() {
             "active" | "pending" | "locked" => Some(true),
             "inactive" => Some(false),
@@ -464,7 +488,7 @@ impl SwarmInfo {
 impl Task {
     /// Whether the task has ended. The swarm has then released its addresses, but still lists them
     /// in the task history (swarmkit, `manager/allocator/network.go`).
-    pub(crate) fn is_terminal(&self) -> bool {
+    pub fn is_terminal(&self) -> bool {
         matches!(
             self.status.state.as_str(),
             "complete" | "shutdown" | "failed" | "rejected" | "remove" | "orphaned"
@@ -474,7 +498,7 @@ impl Task {
 
 impl Network {
     /// Returns the network's subnets.
-    pub(crate) fn subnets(&self) -> impl Iterator<Item = IpNet> {
+    pub fn subnets(&self) -> impl Iterator<Item = IpNet> {
         self.ipam
             .config
             .iter()
@@ -482,7 +506,7 @@ impl Network {
     }
 
     /// Returns the name of the device of a network with the driver `bridge`.
-    pub(crate) fn bridge_name(&self) -> String {
+    pub fn bridge_name(&self) -> String {
         match self.options.get("com.docker.network.bridge.name") {
             Some(name) if !name.is_empty() => name.clone(),
             _ => generated_bridge_name(&self.id),
@@ -492,7 +516,7 @@ impl Network {
 
 impl NetworkContainer {
     /// Returns the endpoint's IP addresses.
-    pub(crate) fn addresses(&self) -> Vec<IpAddr> {
+    pub fn addresses(&self) -> Vec<IpAddr> {
         addresses([&self.ipv4_address, &self.ipv6_address])
     }
 }
@@ -505,14 +529,14 @@ fn addresses(texts: [&String; 2]) -> Vec<IpAddr> {
 }
 
 /// Parses the IP address from `ADDRESS` or `ADDRESS/LENGTH`.
-pub(crate) fn parse_address(text: &str) -> Option<IpAddr> {
+pub fn parse_address(text: &str) -> Option<IpAddr> {
     text.split('/').next()?.parse().ok()
 }
 
 impl Container {
     /// Returns the container's primary name, or its ID if it has none. Names of the form
     /// `/other/alias`, which `--link` adds, are skipped.
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
         names.find(|name| !name.contains('/')).unwrap_or(&self.id)
     }
@@ -520,7 +544,7 @@ impl Container {
 
 impl EndpointSettings {
     /// Returns the endpoint's IP addresses.
-    pub(crate) fn addresses(&self) -> Vec<IpAddr> {
+    pub fn addresses(&self) -> Vec<IpAddr> {
         addresses([&self.ip_address, &self.global_ipv6_address])
     }
 }

@@ -12,12 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use weave_common::swarm::{SWARM_TASK, TaskState};
+use weave_common::types::EndpointId;
 
 use super::signal;
-use crate::common::swarm::SWARM_TASK;
-use crate::common::swarm::TaskState;
-use crate::common::types::EndpointId;
-use crate::docker::engine::{self, ContainerDetail, EndpointSettings, Event};
+use crate::engine::{self, ContainerDetail, EndpointSettings, Event};
 
 /// Default for `--health-retries` (moby, `daemon/health.go`, `defaultProbeRetries`).
 const DEFAULT_HEALTH_RETRIES: u32 = 3;
@@ -32,14 +31,18 @@ const TASK_STOP_MARGIN: Duration = Duration::from_secs(600);
 
 /// A running container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Container {
+pub struct Container {
+    /// The full ID.
     pub id: String,
+    /// The name, without a leading slash.
     pub name: String,
     /// The ID of the container's image.
     pub image: String,
+    /// The labels, including those inherited from the image.
     pub labels: BTreeMap<String, String>,
     /// The container's readiness, derived from its health check and whether it is paused.
     pub state: TaskState,
+    /// The container's endpoints on all of its networks.
     pub attachments: Vec<EndpointSettings>,
     /// The value of `--network`.
     pub network_mode: String,
@@ -51,7 +54,7 @@ pub(crate) struct Container {
 
 /// The fields that the Engine reports only when a container is inspected.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Detail {
+pub struct Detail {
     /// The value of `--hostname`; defaults to the short container ID.
     pub hostname: String,
     /// The value of `--domainname`, or empty.
@@ -76,7 +79,7 @@ pub(crate) struct Detail {
 
 /// The settings of an endpoint that the Engine reports only when its container is inspected.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct EndpointDetail {
+pub struct EndpointDetail {
     /// The container's aliases on the network.
     pub aliases: Vec<String>,
     /// The targets of `--link`, by alias.
@@ -87,14 +90,14 @@ pub(crate) struct EndpointDetail {
 
 impl Container {
     /// Returns the container's endpoints with their IDs.
-    pub(crate) fn endpoints(&self) -> impl Iterator<Item = (EndpointId, &EndpointSettings)> {
+    pub fn endpoints(&self) -> impl Iterator<Item = (EndpointId, &EndpointSettings)> {
         self.attachments
             .iter()
             .filter_map(|a| Some((a.endpoint_id.parse().ok()?, a)))
     }
 
     /// Returns the ID or name of the container whose network namespace this one has joined.
-    pub(crate) fn namespace_owner(&self) -> Option<&str> {
+    pub fn namespace_owner(&self) -> Option<&str> {
         self.network_mode.strip_prefix("container:")
     }
 
@@ -249,11 +252,11 @@ fn inspected_state(container: &ContainerDetail) -> TaskState {
 }
 
 /// Changed containers by ID; `None` for a container that has exited.
-pub(crate) type ContainerChanges = BTreeMap<String, Option<Arc<Container>>>;
+pub type ContainerChanges = BTreeMap<String, Option<Arc<Container>>>;
 
 /// The running containers on this host.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Containers {
+pub struct Containers {
     /// Whether the first list has been received.
     is_known: bool,
     running: BTreeMap<String, Arc<Container>>,
@@ -270,17 +273,17 @@ pub(crate) struct Containers {
 
 impl Containers {
     /// Returns whether the first container list has been received.
-    pub(crate) fn is_known(&self) -> bool {
+    pub fn is_known(&self) -> bool {
         self.is_known
     }
 
     /// Returns the running containers.
-    pub(crate) fn running(&self) -> impl Iterator<Item = &Arc<Container>> {
+    pub fn running(&self) -> impl Iterator<Item = &Arc<Container>> {
         self.running.values()
     }
 
     /// Returns whether a container is known to have stopped or restarted since it ran in `sandbox`.
-    pub(crate) fn has_left_sandbox(&self, id: &str, sandbox: &Path) -> bool {
+    pub fn has_left_sandbox(&self, id: &str, sandbox: &Path) -> bool {
         let Some(container) = self.running.get(id) else {
             return self.is_known;
         };
@@ -290,7 +293,7 @@ impl Containers {
     }
 
     /// Returns the container names by endpoint ID.
-    pub(crate) fn names(&self) -> BTreeMap<EndpointId, String> {
+    pub fn names(&self) -> BTreeMap<EndpointId, String> {
         let endpoints = self.running().flat_map(|container| {
             let endpoints = container.endpoints();
             endpoints.map(|(endpoint, _)| (endpoint, container.name.clone()))
@@ -299,7 +302,7 @@ impl Containers {
     }
 
     /// Returns whether the container has received `SIGTERM`, `SIGKILL` or its custom stop signal.
-    pub(crate) fn is_stopping(&self, container: &Container) -> bool {
+    pub fn is_stopping(&self, container: &Container) -> bool {
         let Some(signals) = self.signals.get(&container.id) else {
             return false;
         };
@@ -466,38 +469,45 @@ impl Containers {
     }
 }
 
+#[cfg(any(test, feature = "test-utils"))]
+#[allow(clippy::unwrap_used, reason = "a panic fails the test")]
+impl Containers {
+    /// Builds the cache from a response to `GET /containers/json`.
+    pub fn of_list(json: &str) -> Self {
+        let mut containers = Self::default();
+        containers.handle_list(serde_json::from_str(json).unwrap());
+        containers
+    }
+
+    /// Builds the cache from responses to `GET /containers/ID/json`.
+    pub fn of_inspected(all: &[serde_json::Value]) -> Self {
+        let mut containers = Self::of_list("[]");
+        for json in all {
+            let container: ContainerDetail = serde_json::from_value(json.clone()).unwrap();
+            containers.handle_inspected(&container.id.clone(), Some(container));
+        }
+        containers
+    }
+
+    /// Simulates a `kill` event.
+    pub fn kill(&mut self, id: &str, signal: i32) -> bool {
+        let mut event = Event {
+            action: "kill".to_owned(),
+            ..Event::default()
+        };
+        let attributes = &mut event.actor.attributes;
+        attributes.insert("signal".to_owned(), signal.to_string());
+        self.handle_event(id, &event)
+    }
+}
+
 #[cfg(test)]
-pub(in super::super) mod tests {
+pub(crate) mod tests {
     use serde_json::json;
 
     use super::*;
 
     impl Containers {
-        /// Builds the cache from a response to `GET /containers/json`.
-        pub(crate) fn of_list(json: &str) -> Self {
-            let mut containers = Self::default();
-            containers.handle_list(serde_json::from_str(json).unwrap());
-            containers
-        }
-
-        /// Builds the cache from responses to `GET /containers/ID/json`.
-        pub(crate) fn of_inspected(all: &[serde_json::Value]) -> Self {
-            let mut containers = Self::of_list("[]");
-            for json in all {
-                let container: ContainerDetail = serde_json::from_value(json.clone()).unwrap();
-                containers.handle_inspected(&container.id.clone(), Some(container));
-            }
-            containers
-        }
-
-        /// Simulates a `kill` event.
-        pub(crate) fn kill(&mut self, id: &str, signal: i32) -> bool {
-            let mut event = event("kill");
-            let attributes = &mut event.actor.attributes;
-            attributes.insert("signal".to_owned(), signal.to_string());
-            self.handle_event(id, &event)
-        }
-
         /// Returns the changes, if receivers would be notified.
         fn published(&mut self) -> Option<ContainerChanges> {
             self.poll_changed().then(|| self.take_changes())

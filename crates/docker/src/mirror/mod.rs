@@ -18,25 +18,23 @@ use std::net::IpAddr;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
+use weave_common::swarm::{Service, ServiceId};
+use weave_common::types::NetworkId;
+use weave_linux::interfaces::GWBRIDGE;
 
-pub(crate) use self::containers::{
-    Container, ContainerChanges, Containers, Detail, EndpointDetail,
-};
-pub(crate) use self::restarts::{Restarted, Restarts};
-pub(crate) use self::services::{KnownServices, ServiceKeys};
-pub(crate) use self::swarm::Swarm;
+pub use self::containers::{Container, ContainerChanges, Containers, Detail, EndpointDetail};
+pub use self::restarts::{Restarted, Restarts};
+pub use self::services::{KnownServices, ServiceKeys};
+pub use self::swarm::Swarm;
 use self::work_queue::{PollOutcome, WorkQueue};
-use crate::common::swarm::{Service, ServiceId};
-use crate::common::types::NetworkId;
-use crate::docker::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, found};
-use crate::linux::interfaces::GWBRIDGE;
+use crate::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, found};
 
 /// The object types whose events are subscribed to.
 const EVENT_TYPES: [&str; 4] = ["container", "network", "node", "service"];
 
 /// A query that refreshes part of the cache.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Query {
+pub enum Query {
     /// List the running containers.
     Containers,
     /// List the networks.
@@ -54,11 +52,11 @@ pub(crate) enum Query {
 
 /// The containers' addresses on `docker_gwbridge`, by container ID. Docker reports them only when
 /// that network is inspected.
-pub(crate) type Gwbridge = BTreeMap<String, Vec<IpAddr>>;
+pub type Gwbridge = BTreeMap<String, Vec<IpAddr>>;
 
 /// A cloneable handle to the cached state of the Engine.
 #[derive(Debug, Clone)]
-pub(crate) struct Mirror {
+pub struct Mirror {
     /// The running containers on this host.
     pub containers: watch::Receiver<Containers>,
     /// The containers that their restart policy has restarted, including those that are waiting.
@@ -84,7 +82,7 @@ pub(crate) struct Mirror {
 
 impl Mirror {
     /// Starts mirroring an Engine, which does not have to be running yet.
-    pub(crate) fn start(engine: Engine, tasks: &mut JoinSet<()>) -> Self {
+    pub fn start(engine: Engine, tasks: &mut JoinSet<()>) -> Self {
         let synchroniser = Synchroniser {
             engine,
             queries: WorkQueue::default(),
@@ -124,7 +122,7 @@ impl Mirror {
     /// containers.
     ///
     /// The changes are consumed, so there must be only one caller.
-    pub(crate) fn take_changes(&self) -> ContainerChanges {
+    pub fn take_changes(&self) -> ContainerChanges {
         let mut changes = ContainerChanges::new();
         self.changes.send_if_modified(|containers| {
             changes = containers.take_changes();
@@ -135,14 +133,14 @@ impl Mirror {
     }
 
     /// Returns the network names by ID.
-    pub(crate) fn network_names(&self) -> BTreeMap<NetworkId, String> {
+    pub fn network_names(&self) -> BTreeMap<NetworkId, String> {
         let networks = self.networks.borrow();
         let named = |network: &Network| Some((network.id.parse().ok()?, network.name.clone()));
         networks.iter().flatten().filter_map(named).collect()
     }
 
     /// Queues low-priority queries, which are sent when no others are due.
-    pub(crate) fn request(&self, queries: BTreeSet<Query>) {
+    pub fn request(&self, queries: BTreeSet<Query>) {
         self.low_priority.send_if_modified(|low_priority| {
             let is_new = !queries.is_subset(low_priority);
             low_priority.extend(queries);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Container;
-use crate::docker::engine::{self, ContainerDetail, Event};
+use crate::engine::{self, ContainerDetail, Event};
 
 /// After how many crashes in a row a container counts as crashing.
 const CRASH_LOOP: u32 = 3;
@@ -21,7 +21,8 @@ const STABLE_RUN: Duration = Duration::from_secs(30);
 
 /// A container that is waiting for a restart, or is running after one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Restarted {
+pub struct Restarted {
+    /// The last known state of the container.
     pub container: Arc<Container>,
     /// Whether it has exited, and is waiting for its restart.
     pub is_waiting: bool,
@@ -31,7 +32,7 @@ pub(crate) struct Restarted {
 
 /// The restarted containers. One that is stopped, removed or restarted by hand is forgotten.
 #[derive(Debug, Default)]
-pub(crate) struct Restarts {
+pub struct Restarts {
     by_id: BTreeMap<String, History>,
 }
 
@@ -46,7 +47,7 @@ struct History {
 
 impl Restarts {
     /// Returns the containers by ID.
-    pub(crate) fn all(&self, now: Instant) -> BTreeMap<String, Restarted> {
+    pub fn all(&self, now: Instant) -> BTreeMap<String, Restarted> {
         let mut all = BTreeMap::new();
         for (id, history) in &self.by_id {
             let restarted = Restarted {

@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::docker::engine::{Engine, EngineError, parse_address};
+use weave_common::swarm::{Service, ServiceId};
 
-use crate::common::swarm::{Service, ServiceId};
+use crate::engine::{Engine, EngineError, parse_address};
 
 /// The driver for which Docker implements virtual IPs itself.
 const OVERLAY: &str = "overlay";
 
 /// The services by ID; `None` unless the Engine is a manager.
-pub(crate) type KnownServices = Option<BTreeMap<ServiceId, Service>>;
+pub type KnownServices = Option<BTreeMap<ServiceId, Service>>;
 
 /// The keys of the services' own labels, by service name.
-pub(crate) type ServiceKeys = BTreeMap<String, Vec<String>>;
+pub type ServiceKeys = BTreeMap<String, Vec<String>>;
 
 /// Fetches the services that have an IPv4 virtual IP on a network other than an overlay, and the
 /// label keys of all services.
@@ -57,7 +57,7 @@ pub(super) async fn find(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::docker::engine::tests::FakeEngine;
+    use crate::testing::FakeEngine;
 
     const SERVICES: &str = r#"[
         {"ID":"s1","Spec":{"Name":"web"},"Endpoint":{"VirtualIPs":[

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use crate::docker::engine::{Engine, EngineError, Event, Node, SwarmInfo};
+use crate::engine::{Engine, EngineError, Event, Node, SwarmInfo};
 
 /// The Engine's view of its swarm, if it is in one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Swarm {
+pub struct Swarm {
     /// The local node's swarm state.
     pub info: SwarmInfo,
     /// All nodes; `None` unless the Engine is a manager with a quorum.
@@ -20,7 +20,7 @@ pub(crate) struct Swarm {
 impl Swarm {
     /// Returns the addresses of all nodes by node ID, including nodes that are down. Returns `None`
     /// if the node list is unavailable.
-    pub(crate) fn node_addresses(&self) -> Option<BTreeMap<String, BTreeSet<IpAddr>>> {
+    pub fn node_addresses(&self) -> Option<BTreeMap<String, BTreeSet<IpAddr>>> {
         let mut by_node = BTreeMap::new();
         for node in self.nodes.as_ref()? {
             let addresses = node_addresses(node).filter_map(parse_host).collect();
@@ -30,14 +30,14 @@ impl Swarm {
     }
 
     /// Returns the IDs of the nodes that are known to be down.
-    pub(crate) fn down(&self) -> BTreeSet<String> {
+    pub fn down(&self) -> BTreeSet<String> {
         let down = self.nodes.iter().flatten().filter(|node| is_down(node));
         down.map(|node| node.id.clone()).collect()
     }
 
     /// Returns the addresses of other nodes. A worker knows only the managers; a manager also knows
     /// every node that is not down.
-    pub(crate) fn others(&self) -> BTreeSet<IpAddr> {
+    pub fn others(&self) -> BTreeSet<IpAddr> {
         let own = &self.info.node_id;
 
         let mut reported = Vec::new();
@@ -65,7 +65,7 @@ impl Swarm {
     ///
     /// Returns `None` if the Engine is starting or locked, has no quorum, or timed out listing the
     /// nodes.
-    pub(crate) fn leads(&self) -> Option<bool> {
+    pub fn leads(&self) -> Option<bool> {
         if self.is_known_non_manager() {
             return Some(false);
         }
@@ -77,7 +77,7 @@ impl Swarm {
 
     /// Returns whether the Engine is known not to be a manager. An Engine that is starting or
     /// locked may still turn out to be one.
-    pub(crate) fn is_known_non_manager(&self) -> bool {
+    pub fn is_known_non_manager(&self) -> bool {
         let state = self.info.local_node_state.as_str();
         matches!(state, "active" | "inactive") && !self.info.control_available
     }
@@ -137,8 +137,8 @@ fn parse_host(text: &str) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::docker::engine::tests::FakeEngine;
-    use crate::docker::engine::{Actor, Info};
+    use crate::engine::{Actor, Info};
+    use crate::testing::FakeEngine;
 
     const WORKER: &str = r#"{"Swarm":{"NodeID":"w","NodeAddr":"192.0.2.2","LocalNodeState":"active",
         "RemoteManagers":[{"NodeID":"m","Addr":"192.0.2.1:2377"},{"NodeID":"w","Addr":"x"}]}}"#;

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weave_common::backoff::Backoff;
 
 use super::Query;
-use crate::common::backoff::Backoff;
 
 /// Maximum number of concurrent queries.
 const MAX_IN_FLIGHT: usize = 8;

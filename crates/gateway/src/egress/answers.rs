@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::common::types::DnsName;
-use crate::policy::AllowedPorts;
+use weave_common::types::DnsName;
+use weave_policy::AllowedPorts;
 
 /// Maximum number of (address, name) pairs. This exceeds the capacity of the largest DNS message.
 pub(super) const MAX_ANSWERS: usize = 4096;

@@ -5,15 +5,16 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use weave_datapath::port_name;
+use weave_linux::ip_version::IpVersion;
+use weave_linux::netns::NetNs;
+use weave_linux::nftables::{self, Batch, Connection, Counter, Element, Family, NftError};
+use weave_policy::{Traffic, Verdict};
+
 use super::answers::{Change, Opening};
-use crate::datapath::port_name;
-use crate::gateway::kernel::egress::{self, MAX_COUNTERS, TABLE};
-use crate::gateway::kernel::namespace_name;
-use crate::gateway::restriction::RestrictedEndpoint;
-use crate::linux::ip_version::IpVersion;
-use crate::linux::netns::NetNs;
-use crate::linux::nftables::{self, Batch, Connection, Counter, Element, Family, NftError};
-use crate::policy::{Traffic, Verdict};
+use crate::kernel::egress::{self, MAX_COUNTERS, TABLE};
+use crate::kernel::namespace_name;
+use crate::restriction::RestrictedEndpoint;
 
 /// The nftables sets of one endpoint. The netlink connection keeps the gateway's namespace alive.
 #[derive(Debug)]

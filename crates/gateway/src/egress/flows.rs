@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
-use crate::common::types::{DnsName, SegmentId};
-use crate::linux::nftables::Counter;
-use crate::policy::{
+use weave_common::types::{DnsName, SegmentId};
+use weave_linux::nftables::Counter;
+use weave_policy::{
     Allowlist, Destination, FLOW_LIFETIME, Flow, FlowKey, Identity, Protocol, Traffic, Usage, Use,
     Verdict,
 };
-use crate::resolver::DNS_PORT;
+use weave_resolver::DNS_PORT;
 
 /// Maximum number of flows for each client and verdict. Beyond that, the older half is dropped.
 const MAX_FLOWS: usize = 2048;

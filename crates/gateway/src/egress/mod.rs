@@ -21,18 +21,18 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use weave_common::task::blocking;
+use weave_common::tick;
+use weave_policy::{Flow, NonPublic, Usage};
+use weave_resolver::Resolver;
 
 use self::restricted::Context;
-pub(crate) use self::restricted::Restricted;
+pub use self::restricted::Restricted;
 use super::restriction::RestrictedEndpoint;
-use crate::common::task::blocking;
-use crate::common::tick;
-use crate::policy::{Flow, NonPublic, Usage};
-use crate::resolver::Resolver;
 
 /// The first Engine that promises not to forward the DNS queries of an internal network from the
 /// host (CVE-2024-29018).
-pub(crate) const MIN_EGRESS_ENGINE: (u16, u16) = (26, 0);
+pub const MIN_EGRESS_ENGINE: (u16, u16) = (26, 0);
 
 /// Interval for reading the counters, and for restoring the addresses that the kernel has lost.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
@@ -42,14 +42,14 @@ pub(crate) type RestrictedContainers = BTreeMap<PathBuf, Arc<Restricted>>;
 
 /// A cloneable handle to the restricted containers of this host.
 #[derive(Debug, Clone)]
-pub(crate) struct Egress {
+pub struct Egress {
     context: Arc<Context>,
     containers: watch::Sender<RestrictedContainers>,
 }
 
 impl Egress {
     /// Creates a handle without containers. `run_dir` is the host's `/run`.
-    pub(crate) fn new(run_dir: PathBuf, resolver: Resolver) -> Self {
+    pub fn new(run_dir: PathBuf, resolver: Resolver) -> Self {
         let context = Context {
             run_dir,
             resolver,
@@ -63,7 +63,7 @@ impl Egress {
     }
 
     /// Maintains the sets and the flows while there are restricted containers. Never returns.
-    pub(crate) async fn run(self) {
+    pub async fn run(self) {
         let mut containers = self.subscribe();
         while containers.wait_for(|all| !all.is_empty()).await.is_ok() {
             tick::sleep(MAINTENANCE_INTERVAL).await;
@@ -73,24 +73,24 @@ impl Egress {
     }
 
     /// Returns the container in `sandbox`, if it is restricted.
-    pub(crate) fn container(&self, sandbox: &Path) -> Option<Arc<Restricted>> {
+    pub fn container(&self, sandbox: &Path) -> Option<Arc<Restricted>> {
         self.containers.borrow().get(sandbox).cloned()
     }
 
     /// Subscribes to the restricted containers.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<RestrictedContainers> {
+    pub fn subscribe(&self) -> watch::Receiver<RestrictedContainers> {
         self.containers.subscribe()
     }
 
     /// Returns the recent flows to external destinations, and the denied lookups. This blocks.
-    pub(crate) fn flows(&self) -> Vec<Flow> {
+    pub fn flows(&self) -> Vec<Flow> {
         self.read_counters();
         self.context.flows.lock().flows(Instant::now())
     }
 
     /// Returns the destinations that the running and the recently stopped containers have used.
     /// This blocks.
-    pub(crate) fn usage(&self) -> BTreeSet<Usage> {
+    pub fn usage(&self) -> BTreeSet<Usage> {
         self.read_counters();
         self.context.flows.lock().usage(Instant::now())
     }
@@ -150,12 +150,12 @@ impl Egress {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "test-utils"))]
 impl Egress {
     /// Returns a handle for a host whose `/run` is `dir`, and whose other files are below `dir`
     /// too.
     pub(crate) fn for_test(dir: &Path) -> Self {
-        let resolver = Resolver::new(crate::config::Paths::below(dir));
+        let resolver = Resolver::new(weave_config::Paths::below(dir));
         let egress = Self::new(dir.to_owned(), resolver);
         egress.set_non_public(NonPublic::default());
         egress
@@ -164,9 +164,10 @@ impl Egress {
 
 #[cfg(test)]
 mod tests {
+    use weave_config::Paths;
+    use weave_policy::Reach;
+
     use super::*;
-    use crate::config::Paths;
-    use crate::policy::Reach;
 
     #[test]
     fn no_address_is_public_until_the_subnets_of_the_host_are_known() {

@@ -8,16 +8,16 @@ use std::time::Instant;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use tracing::debug;
+use weave_common::task::blocking;
+use weave_common::types::{DnsName, SegmentId};
+use weave_linux::nftables::{Counter, NftError};
+use weave_policy::{Allowlist, Decision, Destination, NonPublic, Reach, Traffic, Verdict};
+use weave_resolver::{DNS_PORT, Resolver};
 
 use super::answers::Answers;
 use super::filter::{Filter, Increases};
 use super::flows::{FlowLog, Target};
-use crate::common::task::blocking;
-use crate::common::types::{DnsName, SegmentId};
-use crate::gateway::restriction::{RestrictedEndpoint, Restriction};
-use crate::linux::nftables::{Counter, NftError};
-use crate::policy::{Allowlist, Decision, Destination, NonPublic, Reach, Traffic, Verdict};
-use crate::resolver::{DNS_PORT, Resolver};
+use crate::restriction::{RestrictedEndpoint, Restriction};
 
 /// Maximum number of names under which a flow is recorded. Suggestions list any further names of
 /// the address as lookups.
@@ -36,7 +36,7 @@ pub(super) struct Context {
 
 /// A container with the label `works.weave.egress`.
 #[derive(Debug)]
-pub(crate) struct Restricted {
+pub struct Restricted {
     context: Arc<Context>,
     /// The first endpoint's restriction. The other endpoints differ only in their subnets.
     restriction: Restriction,
@@ -62,12 +62,13 @@ struct State {
 
 /// Methods for the DNS responder. None of them blocks.
 impl Restricted {
-    pub(crate) fn allowlist(&self) -> &Allowlist {
+    /// Returns the destinations in the container's label.
+    pub fn allowlist(&self) -> &Allowlist {
         &self.restriction.allowlist
     }
 
     /// Returns whether `address` is on one of the container's networks.
-    pub(crate) fn is_neighbour(&self, address: IpAddr) -> bool {
+    pub fn is_neighbour(&self, address: IpAddr) -> bool {
         self.subnets
             .lock()
             .iter()
@@ -75,7 +76,7 @@ impl Restricted {
     }
 
     /// Returns the DNS servers that Docker would forward the container's queries to.
-    pub(crate) fn name_servers(&self) -> Vec<SocketAddr> {
+    pub fn name_servers(&self) -> Vec<SocketAddr> {
         let own = &self.restriction.name_servers;
         if own.is_empty() {
             return self.context.resolver.name_servers();
@@ -86,7 +87,7 @@ impl Restricted {
     }
 
     /// Records a lookup of an external name. Callers report an allowed name only if it exists.
-    pub(crate) fn record_lookup(&self, name: &DnsName, verdict: Verdict) {
+    pub fn record_lookup(&self, name: &DnsName, verdict: Verdict) {
         // Skip reverse lookups and misspelt container names, which no allowlist would contain.
         if name.labels().next_back() == Some("arpa") || name.labels().count() == 1 {
             return;
@@ -103,7 +104,7 @@ impl Restricted {
     ///
     /// # Errors
     /// Fails if a gateway rejects the change.
-    pub(crate) async fn open(
+    pub async fn open(
         self: &Arc<Self>,
         name: DnsName,
         addresses: Vec<IpAddr>,
@@ -114,7 +115,7 @@ impl Restricted {
     }
 
     /// Evaluates the allowlist for a connection to an external `address`, resolved from `name`.
-    pub(crate) async fn decide(
+    pub async fn decide(
         self: Arc<Self>,
         name: Option<DnsName>,
         address: IpAddr,

@@ -1,4 +1,4 @@
-//! The nftables rules for [restricted](crate::gateway::egress) containers.
+//! The nftables rules for [restricted](crate::egress) containers.
 //!
 //! In a gateway, each restricted container has a chain with its allowlist, and dynamic sets for its
 //! resolved addresses and its counters. Chains and sets are named after the bridge port, so a
@@ -11,23 +11,23 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-
-use super::guard::PORT_PREFIX;
-use super::rules::{ESTABLISHED, NEW, SEGMENT, from, state, to};
-use crate::firewall::spoofing::{self, NEIGHBOUR_TARGET};
-use crate::gateway::layout::{Container, Layout, Socket};
-use crate::linux::ip_version::{IpVersion, LINK_LOCAL};
-use crate::linux::nftables::packet::{TCP, UDP};
-use crate::linux::nftables::{
+use weave_firewall::spoofing::{self, NEIGHBOUR_TARGET};
+use weave_linux::ip_version::{IpVersion, LINK_LOCAL};
+use weave_linux::nftables::packet::{TCP, UDP};
+use weave_linux::nftables::{
     self, Batch, ChainKind, Data, Element, Family, Field, Hook, KeyType, PRIORITY_BRIDGE_FILTER,
     PRIORITY_FILTER, PRIORITY_RAW, Rule,
 };
-use crate::policy::{AllowedPorts, Allowlist, Destination, Protocol, Traffic, Verdict};
+use weave_policy::{AllowedPorts, Allowlist, Destination, Protocol, Traffic, Verdict};
 
-pub(in crate::gateway) const TABLE: &str = "weave-egress";
+use super::guard::PORT_PREFIX;
+use super::rules::{ESTABLISHED, NEW, SEGMENT, from, state, to};
+use crate::layout::{Container, Layout, Socket};
+
+pub(crate) const TABLE: &str = "weave-egress";
 
 /// Maximum number of counters in a set. Idle ones are deleted within 20 seconds.
-pub(in crate::gateway) const MAX_COUNTERS: u32 = 4096;
+pub(crate) const MAX_COUNTERS: u32 = 4096;
 
 /// The verdict maps from a container's address to its allowlist chain and to its counting chain.
 const LISTS: &str = "lists";
@@ -43,7 +43,7 @@ const IPV4_FIRST_BYTE: Field = Field::network(0, KeyType::Integer(1));
 const WITH_LONG_OPTIONS: u8 = 0x47;
 
 /// Returns the name of the set with the addresses at which answers have opened these `ports`.
-pub(in crate::gateway) fn addresses_set(port: &str, ports: AllowedPorts) -> String {
+pub(crate) fn addresses_set(port: &str, ports: AllowedPorts) -> String {
     match ports {
         Some(range) => format!(
             "{port}-{}-{}-{}",
@@ -54,12 +54,12 @@ pub(in crate::gateway) fn addresses_set(port: &str, ports: AllowedPorts) -> Stri
 }
 
 /// Returns the name of the set with the counters of the flows that had this verdict.
-pub(in crate::gateway) fn counters_set(port: &str, verdict: Verdict) -> String {
+pub(crate) fn counters_set(port: &str, verdict: Verdict) -> String {
     format!("{port}-{verdict}")
 }
 
 /// Returns the destination in the key of a counter.
-pub(in crate::gateway) fn decode_flow(key: &[u8]) -> Option<(IpAddr, Traffic)> {
+pub(crate) fn decode_flow(key: &[u8]) -> Option<(IpAddr, Traffic)> {
     if let Some(socket) = Socket::from_key(key) {
         return Some((socket.address, Traffic::Port(socket.protocol, socket.port)));
     }

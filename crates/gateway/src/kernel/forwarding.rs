@@ -18,19 +18,19 @@ use std::time::Duration;
 use std::{fs, io};
 
 use tracing::{debug, warn};
-
-use crate::common::store::{Document, Report, Store, StoreError};
-use crate::firewall::ingress;
-use crate::firewall::tables::{self, FORWARDING, Rules};
-use crate::gateway::GatewayError;
-use crate::linux::interfaces::{self, UPLINK_BRIDGE};
-use crate::linux::link::Link;
-use crate::linux::netlink::Netlink;
-use crate::linux::netns::NetNs;
-use crate::linux::nftables::{
+use weave_common::store::{Document, Report, Store, StoreError};
+use weave_firewall::ingress;
+use weave_firewall::tables::{self, FORWARDING, Rules};
+use weave_linux::interfaces::{self, UPLINK_BRIDGE};
+use weave_linux::link::Link;
+use weave_linux::netlink::Netlink;
+use weave_linux::netns::NetNs;
+use weave_linux::nftables::{
     ChainKind, Connection, Family, Field, Hook, KeyType, PRIORITY_FILTER, Rule,
 };
-use crate::linux::sysctl;
+use weave_linux::sysctl;
+
+use crate::GatewayError;
 
 /// Whether forwarding was off when the gateways needed it. This outlasts a reboot, after which
 /// Docker restores the uplink network by itself.
@@ -44,12 +44,12 @@ const DROPPED: &str = "dropped";
 const DROPPED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether the host forwards IPv6.
-pub(in crate::gateway) fn is_on() -> io::Result<bool> {
+pub(crate) fn is_on() -> io::Result<bool> {
     Ok(sysctl::try_number(GLOBAL)? == Some(1))
 }
 
 /// Returns whether the daemon has turned forwarding on, and must therefore [`maintain`] it.
-pub(in crate::gateway) fn was_off(store: &Store) -> io::Result<bool> {
+pub(crate) fn was_off(store: &Store) -> io::Result<bool> {
     match WAS_OFF.load(store) {
         // The file is only ever written with `true`.
         Err(StoreError::Malformed { .. }) => Ok(true),
@@ -58,7 +58,7 @@ pub(in crate::gateway) fn was_off(store: &Store) -> io::Result<bool> {
 }
 
 /// Turns IPv6 forwarding on if it is off.
-pub(in crate::gateway) fn enable(store: &Store) -> Result<(), GatewayError> {
+pub(crate) fn enable(store: &Store) -> Result<(), GatewayError> {
     if sysctl::try_number(GLOBAL)? != Some(0) {
         return Ok(());
     }
@@ -72,7 +72,7 @@ pub(in crate::gateway) fn enable(store: &Store) -> Result<(), GatewayError> {
 }
 
 /// Turns forwarding on again after a reboot. This must precede Docker's restoring of its networks.
-pub(crate) fn resume_forwarding(store: &Store) {
+pub fn resume_forwarding(store: &Store) {
     let result = match was_off(store) {
         Ok(true) => enable(store),
         Ok(false) => Ok(()),
@@ -85,10 +85,7 @@ pub(crate) fn resume_forwarding(store: &Store) {
 
 /// Updates the table, and turns forwarding off once neither the gateways (`is_needed`) nor anything
 /// else uses it. Returns the interfaces whose packets the table has recently dropped.
-pub(in crate::gateway) fn maintain(
-    store: &Store,
-    is_needed: bool,
-) -> Result<BTreeSet<String>, GatewayError> {
+pub(crate) fn maintain(store: &Store, is_needed: bool) -> Result<BTreeSet<String>, GatewayError> {
     if is_ours(store)? {
         let bridges = Bridges::list()?;
         if is_needed || bridges.use_ipv6()? {
@@ -119,7 +116,7 @@ pub(in crate::gateway) fn maintain(
 ///
 /// # Errors
 /// Fails if the sysctl, the interfaces or the state directory are inaccessible.
-pub(crate) fn restore_forwarding(store: &Store) -> Result<bool, GatewayError> {
+pub fn restore_forwarding(store: &Store) -> Result<bool, GatewayError> {
     let is_ours = is_ours(store)?;
     let stays_on = is_ours && Bridges::list()?.use_ipv6()?;
     if is_ours && !stays_on {
@@ -240,9 +237,10 @@ fn rules(bridges: &Bridges) -> Rules {
 mod tests {
     use std::path::Path;
 
+    use weave_firewall::tables::testing::serialise_tests;
+    use weave_linux::testing::{in_namespace, sh};
+
     use super::*;
-    use crate::firewall::tables::tests::serialise_tests;
-    use crate::linux::netns::tests::{in_namespace, sh};
 
     /// Runs `test` in a namespace in which the daemon has turned forwarding on. It gets the store
     /// and the path of [`WAS_OFF`].

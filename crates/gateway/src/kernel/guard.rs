@@ -8,18 +8,18 @@
 //! The rules are in the forward hook, where both ports of a frame are known. The gateway's port is
 //! isolated, so frames from other hosts never reach it, and its FDB entry is sticky.
 
-use crate::datapath::GATEWAY_MAC;
-use crate::firewall::spoofing::{self, NEIGHBOUR_TARGET};
-use crate::gateway::addresses::Slot;
-use crate::gateway::layout::Layout;
-use crate::linux::ip_version::IpVersion::{self, V6};
-use crate::linux::ip_version::LINK_LOCAL;
-use crate::linux::ip_version::{
-    NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_ADVERTISEMENT,
+use weave_datapath::GATEWAY_MAC;
+use weave_firewall::spoofing::{self, NEIGHBOUR_TARGET};
+use weave_linux::ip_version::IpVersion::{self, V6};
+use weave_linux::ip_version::{
+    LINK_LOCAL, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_ADVERTISEMENT,
 };
-use crate::linux::nftables::{
+use weave_linux::nftables::{
     Batch, ChainKind, Element, Family, Field, Hook, KeyType, PRIORITY_BRIDGE_FILTER, Rule,
 };
+
+use crate::addresses::Slot;
+use crate::layout::Layout;
 
 pub(super) const TABLE: &str = "weave-routed";
 pub(super) const FAMILIES: &[Family] = &[Family::Bridge];

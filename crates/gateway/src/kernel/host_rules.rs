@@ -7,21 +7,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::limit;
-use super::translations::Translations;
-use crate::firewall::ingress;
-use crate::firewall::tables::{PUBLISHED, Rules};
-use crate::gateway::addresses::gateway_range;
-use crate::gateway::addresses::{Link, Slot, loopback_client};
-use crate::gateway::layout::Layout;
-use crate::linux::interfaces::{EXPOSED_INTERFACE, HAIRPIN_BRIDGE, UPLINK_BRIDGE};
-use crate::linux::ip_version::{IpVersion, LINK_LOCAL};
-use crate::linux::nftables::packet::SYN;
-use crate::linux::nftables::{
+use weave_firewall::ingress;
+use weave_firewall::tables::{PUBLISHED, Rules};
+use weave_linux::interfaces::{EXPOSED_INTERFACE, HAIRPIN_BRIDGE, UPLINK_BRIDGE};
+use weave_linux::ip_version::{IpVersion, LINK_LOCAL};
+use weave_linux::nftables::packet::SYN;
+use weave_linux::nftables::{
     Batch, ChainKind, ConntrackStatus, Data, Element, Field, Hook, KeyType, NAT_PRIORITY_STEP,
     PRIORITY_DESTINATION_NAT, PRIORITY_RAW, PRIORITY_SOURCE_NAT, Rule, octets,
 };
-use crate::policy::Protocol;
+use weave_policy::Protocol;
+
+use super::limit;
+use super::translations::Translations;
+use crate::addresses::{Link, Slot, gateway_range, loopback_client};
+use crate::layout::Layout;
 
 /// The counter set of the probes that have passed the host's firewall, by destination.
 pub(super) const PROBES: &str = "probes";
@@ -45,12 +45,12 @@ const PORT_KEY: [Field; 2] = [Field::PROTOCOL, Field::DESTINATION_PORT];
 const PRIORITY_LAST: i32 = 10_000;
 
 /// Returns the contents of the table without any gateways, which is empty.
-pub(in crate::gateway) fn none() -> Rules {
+pub(crate) fn none() -> Rules {
     Rules::new(PUBLISHED)
 }
 
 /// Returns the contents of the table. `limit` is the number of connections that one port may have.
-pub(in crate::gateway) fn rules(layouts: &[Layout], open: &Translations, limit: u32) -> Rules {
+pub(crate) fn rules(layouts: &[Layout], open: &Translations, limit: u32) -> Rules {
     let mut rules = none();
     if layouts.is_empty() {
         return rules;

@@ -8,10 +8,10 @@ use std::fs;
 use std::process::{Command, Stdio};
 
 use tracing::debug;
+use weave_linux::interfaces::UPLINK_BRIDGE;
+use weave_linux::ip_version::IpVersion;
 
-use crate::gateway::uplink::UplinkNetwork;
-use crate::linux::interfaces::UPLINK_BRIDGE;
-use crate::linux::ip_version::IpVersion;
+use crate::uplink::UplinkNetwork;
 
 const CHAIN: &str = "DOCKER";
 const RULE: [&str; 8] = [
@@ -26,12 +26,12 @@ const RULE: [&str; 8] = [
 ];
 
 /// How long `iptables` waits for another instance to finish, in seconds.
-pub(crate) const LOCK_TIMEOUT: &str = "2";
+pub const LOCK_TIMEOUT: &str = "2";
 
 /// Adds the rule wherever Docker's chain exists and lacks it. This blocks.
 ///
-/// Failures are only logged, since the [probes](super::probe) tell whether the rule was needed.
-pub(crate) fn allow(network: UplinkNetwork) {
+/// Failures are only logged, since the probes tell whether the rule was needed.
+pub fn allow(network: UplinkNetwork) {
     for program in programs(IpVersion::all(network == UplinkNetwork::DualStack)) {
         if !run(&program, "-C") && run(&program, "-I") {
             debug!(program, "allowed connections to the gateways");
@@ -40,14 +40,14 @@ pub(crate) fn allow(network: UplinkNetwork) {
 }
 
 /// Removes the rule wherever it exists. This blocks.
-pub(crate) fn revoke() {
+pub fn revoke() {
     for program in programs(&IpVersion::BOTH) {
         run(&program, "-D");
     }
 }
 
 /// Returns the programs for the filter tables that Docker may be using.
-pub(crate) fn programs(versions: &[IpVersion]) -> Vec<String> {
+pub fn programs(versions: &[IpVersion]) -> Vec<String> {
     let mut programs = Vec::new();
     for version in versions {
         let family = match version {

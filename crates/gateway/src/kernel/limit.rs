@@ -1,8 +1,8 @@
 //! Limits the connections to each published port, so that its clients cannot fill a conntrack table
 //! and thereby close the other ports.
 
-use crate::linux::nftables::{Batch, Field, Key, Rule};
-use crate::linux::sysctl;
+use weave_linux::nftables::{Batch, Field, Key, Rule};
+use weave_linux::sysctl;
 
 /// The counter set of the packets that a limit has dropped, by destination socket.
 pub(super) const OVER_LIMIT: &str = "over-limit";
@@ -27,7 +27,7 @@ const MAX_BUCKETS: u32 = 256;
 const HEADROOM: u32 = 5;
 
 /// Returns the number of connections that one port can always have.
-pub(in crate::gateway) fn connections_per_port() -> u32 {
+pub(crate) fn connections_per_port() -> u32 {
     // The size is the same in all namespaces, and zero means that it has no limit.
     let size = sysctl::number("net/netfilter/nf_conntrack_max").filter(|size| *size != 0);
     size.unwrap_or(DEFAULT_TABLE_SIZE) / TABLE_SHARES

@@ -4,7 +4,7 @@ pub(super) mod egress;
 pub(super) mod forwarding;
 mod guard;
 pub(super) mod host_rules;
-pub(crate) mod iptables;
+pub mod iptables;
 pub(super) mod limit;
 mod namespace;
 pub(super) mod probe;
@@ -20,6 +20,15 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use tracing::{debug, warn};
+use weave_firewall::port_filter::MeshPorts;
+use weave_firewall::tables::{PUBLISHED, Rules};
+use weave_linux::fdb::FdbWriter;
+use weave_linux::ip_version::IpVersion;
+use weave_linux::netlink::Netlink;
+use weave_linux::netns::NetNs;
+use weave_linux::nftables::table::Table;
+use weave_linux::nftables::{self, Connection, NftError};
+use weave_linux::{conntrack, interfaces, route};
 
 use self::host_rules::{DIVERTED, PROBES, REDIRECTED};
 use self::limit::OVER_LIMIT;
@@ -33,16 +42,6 @@ use super::addresses::{Link, Slot};
 use super::findings::Findings;
 use super::layout::{Layout, Socket};
 use super::state::GatewayCondition;
-
-use crate::firewall::port_filter::MeshPorts;
-use crate::firewall::tables::{PUBLISHED, Rules};
-use crate::linux::fdb::FdbWriter;
-use crate::linux::ip_version::IpVersion;
-use crate::linux::netlink::Netlink;
-use crate::linux::netns::NetNs;
-use crate::linux::nftables::table::Table;
-use crate::linux::nftables::{self, Connection, NftError};
-use crate::linux::{conntrack, interfaces, route};
 
 /// Installs the host's table.
 pub(super) type InstallRules = fn(Rules) -> Result<(), NftError>;
@@ -77,7 +76,7 @@ pub(super) struct Results {
 }
 
 /// Returns whether a device in the namespace of the segments belongs to a gateway.
-pub(crate) fn is_gateway_port(name: &str) -> bool {
+pub fn is_gateway_port(name: &str) -> bool {
     name.starts_with(guard::PORT_PREFIX) || transit::is_transit_port(name)
 }
 
@@ -85,7 +84,7 @@ pub(crate) fn is_gateway_port(name: &str) -> bool {
 ///
 /// # Errors
 /// Fails if a namespace or a bridge cannot be removed.
-pub(crate) fn remove_all(run_dir: &Path) -> Result<(), GatewayError> {
+pub fn remove_all(run_dir: &Path) -> Result<(), GatewayError> {
     for slot in existing(run_dir)? {
         NetNs::forget(run_dir, &namespace_name(slot))?;
     }

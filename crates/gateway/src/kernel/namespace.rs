@@ -7,27 +7,25 @@ use std::path::{Path, PathBuf};
 use ipnet::IpNet;
 use nix::errno::Errno;
 use tracing::debug;
+use weave_common::types::Mac;
+use weave_datapath::{GATEWAY_MAC, bridge_name, host_name};
+use weave_firewall::port_filter::MeshPorts;
+use weave_linux::fdb::{FdbChange, FdbEntry, FdbWriter, OnMove};
+use weave_linux::interfaces::OWN_VETH;
+use weave_linux::ip_version::IpVersion;
+use weave_linux::link::{self, VethSpec};
+use weave_linux::netlink::Netlink;
+use weave_linux::netns::NetNs;
+use weave_linux::nftables::table::Table;
+use weave_linux::routing::Entry;
+use weave_linux::{conntrack, sysctl};
 
 use super::rules::{self, SEGMENT, TRANSIT};
-
 use super::uplink::MAX_MTU;
 use super::{egress, guard, transit};
-use crate::common::types::Mac;
-use crate::datapath::{GATEWAY_MAC, bridge_name, host_name};
-use crate::firewall::port_filter::MeshPorts;
-use crate::gateway::GatewayError;
-use crate::gateway::addresses::{Link, Slot};
-use crate::gateway::layout::{Interfaces, Layout, Socket, transport_protocol};
-use crate::linux::conntrack;
-use crate::linux::fdb::{FdbChange, FdbEntry, FdbWriter, OnMove};
-use crate::linux::interfaces::OWN_VETH;
-use crate::linux::ip_version::IpVersion;
-use crate::linux::link::{self, VethSpec};
-use crate::linux::netlink::Netlink;
-use crate::linux::netns::NetNs;
-use crate::linux::nftables::table::Table;
-use crate::linux::routing::Entry;
-use crate::linux::sysctl;
+use crate::GatewayError;
+use crate::addresses::{Link, Slot};
+use crate::layout::{Interfaces, Layout, Socket, transport_protocol};
 
 /// The name prefix of the gateways' namespaces. It is followed by the [`Slot`] number.
 pub(super) const NAME_PREFIX: &str = "weave-gw";
@@ -375,7 +373,7 @@ fn must_move(entry: &conntrack::Entry, layout: &Layout) -> bool {
 }
 
 /// Returns the name of a gateway's namespace.
-pub(in crate::gateway) fn name(slot: Slot) -> String {
+pub(crate) fn name(slot: Slot) -> String {
     format!("{NAME_PREFIX}{}", slot.0)
 }
 

@@ -10,11 +10,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use socket2::{Domain, Socket, Type};
 use tracing::debug;
+use weave_linux::ip_version::IpVersion;
+use weave_linux::netns::NetNs;
 
-use crate::gateway::addresses::{Link, Slot};
-use crate::gateway::layout::{self, Layout};
-use crate::linux::ip_version::IpVersion;
-use crate::linux::netns::NetNs;
+use crate::addresses::{Link, Slot};
+use crate::layout::{self, Layout};
 
 /// The port of the discard service (RFC 863).
 const PORT: u16 = 9;
@@ -23,7 +23,7 @@ const PORT: u16 = 9;
 const MAX_LOST: u32 = 3;
 
 /// The link into which a probe is sent, and its IP version.
-pub(in crate::gateway) type Path = (Link, IpVersion);
+pub(crate) type Path = (Link, IpVersion);
 
 /// The probes that have been sent.
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ struct History {
 }
 
 /// Returns the paths that must be open, each with a gateway that can test it.
-pub(in crate::gateway) fn needed(layouts: &[Layout]) -> BTreeMap<Path, Slot> {
+pub(crate) fn needed(layouts: &[Layout]) -> BTreeMap<Path, Slot> {
     let mut paths = BTreeMap::new();
     for layout in layouts {
         for address in layout.outside_addresses().into_keys() {
@@ -55,7 +55,7 @@ impl Probes {
     /// Records the host's probe counters by destination, and forgets the paths that are not
     /// `needed`. Returns whether a counter was reset, which happens if another program deletes the
     /// table.
-    pub(in crate::gateway) fn update(
+    pub(crate) fn update(
         &mut self,
         needed: &BTreeMap<Path, Slot>,
         counts: &BTreeMap<IpAddr, u64>,
@@ -82,13 +82,13 @@ impl Probes {
     }
 
     /// Returns the paths on which the probes are lost.
-    pub(in crate::gateway) fn blocked(&self) -> BTreeSet<Path> {
+    pub(crate) fn blocked(&self) -> BTreeSet<Path> {
         let lost = self.0.iter().filter(|(_, h)| h.unanswered >= MAX_LOST);
         lost.map(|(path, _)| *path).collect()
     }
 
     /// Sends a probe from the gateway in `namespace`. This blocks.
-    pub(in crate::gateway) fn send(&mut self, namespace: &NetNs, gateway: Slot, path: Path) {
+    pub(crate) fn send(&mut self, namespace: &NetNs, gateway: Slot, path: Path) {
         match namespace.run(|| send(gateway, path)).flatten() {
             Ok(()) => self.0.entry(path).or_default().unanswered += 1,
             Err(error) => debug!(?path, %error, "failed to send a probe"),

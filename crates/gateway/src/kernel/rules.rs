@@ -7,18 +7,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::limit;
-use crate::firewall::port_filter::MeshPorts;
-use crate::gateway::addresses::{Link, Station};
-use crate::gateway::layout::{self, Layout, Socket};
-use crate::linux::ip_version::IpVersion;
-use crate::linux::nftables::packet::{ACK, RST, SYN, TCP, UDP};
-use crate::linux::nftables::{
+use weave_firewall::port_filter::MeshPorts;
+use weave_linux::ip_version::IpVersion;
+use weave_linux::nftables::packet::{ACK, RST, SYN, TCP, UDP};
+use weave_linux::nftables::{
     Batch, ChainKind, ConntrackStatus, Data, Element, Family, Field, Hook, KeyType,
     PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, PRIORITY_MANGLE, PRIORITY_RAW, PRIORITY_SOURCE_NAT,
     Rule, Verdict,
 };
-use crate::linux::user_namespace;
+use weave_linux::user_namespace;
+
+use super::limit;
+use crate::addresses::{Link, Station};
+use crate::layout::{self, Layout, Socket};
 
 pub(super) const TABLE: &str = "weave-router";
 pub(super) const FAMILIES: &[Family] = &[Family::Ipv4, Family::Ipv6];

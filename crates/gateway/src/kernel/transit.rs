@@ -5,21 +5,22 @@
 //! accepts a port joins just the transit segment, and needs to know nothing about the network's
 //! containers.
 
-use crate::common::types::{EndpointId, NetworkId, SegmentId, Vni};
-use crate::gateway::addresses::Station;
-use crate::gateway::layout::Layout;
-use crate::network::{EndpointSpec, NetworkError, NetworkOptions, NetworkSpec, Networks};
+use weave_common::types::{EndpointId, NetworkId, SegmentId, Vni};
+use weave_network::{EndpointSpec, NetworkError, NetworkOptions, NetworkSpec, Networks};
+
+use crate::addresses::Station;
+use crate::layout::Layout;
 
 /// The ID prefix of transit networks and their endpoints. Docker's IDs never contain a hyphen.
 const PREFIX: &str = "gw-";
 
 /// Returns whether a network is a transit segment, which Docker does not know.
-pub(crate) fn is_transit_network(network: &NetworkId) -> bool {
+pub fn is_transit_network(network: &NetworkId) -> bool {
     network.as_str().starts_with(PREFIX)
 }
 
 /// Returns whether an endpoint belongs to a gateway on a transit segment.
-pub(crate) fn is_transit_endpoint(endpoint: &EndpointId) -> bool {
+pub fn is_transit_endpoint(endpoint: &EndpointId) -> bool {
     endpoint.as_str().starts_with(PREFIX)
 }
 
@@ -29,7 +30,7 @@ pub(super) fn is_transit_port(name: &str) -> bool {
 }
 
 /// Returns the ID of the gateway's endpoint on the transit segment for `segment`.
-pub(in crate::gateway) fn endpoint(segment: &SegmentId) -> EndpointId {
+pub(crate) fn endpoint(segment: &SegmentId) -> EndpointId {
     id(segment).parse().expect("the ID has valid characters")
 }
 
@@ -38,7 +39,7 @@ pub(in crate::gateway) fn endpoint(segment: &SegmentId) -> EndpointId {
 ///
 /// # Errors
 /// Fails if the segment's VNI is in use, or if its devices cannot be created.
-pub(in crate::gateway) async fn join(
+pub(crate) async fn join(
     networks: &Networks,
     station: Station,
     segment: &SegmentId,
@@ -68,7 +69,7 @@ pub(in crate::gateway) async fn join(
 }
 
 /// Leaves the transit segments that none of `layouts` needs, including those from before a reboot.
-pub(in crate::gateway) async fn leave_others(networks: &Networks, layouts: &[Layout]) {
+pub(crate) async fn leave_others(networks: &Networks, layouts: &[Layout]) {
     let needed = layouts.iter().filter(|layout| layout.transit.is_some());
     let needed: Vec<_> = needed.map(|layout| network(&layout.segment)).collect();
 

@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::gateway::addresses::Slot;
-use crate::gateway::label::PublishedPort;
-use crate::gateway::layout::{Layout, Socket, transport_protocol};
-use crate::linux::conntrack;
-use crate::linux::ip_version::IpVersion;
-use crate::policy::Protocol;
+use weave_linux::conntrack;
+use weave_linux::ip_version::IpVersion;
+use weave_policy::Protocol;
+
+use crate::addresses::Slot;
+use crate::label::PublishedPort;
+use crate::layout::{Layout, Socket, transport_protocol};
 
 /// The host's translations in both directions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::gateway) struct Translations {
+pub(crate) struct Translations {
     /// The open sockets, where the unspecified address stands for all but the loopback addresses.
     pub sockets: BTreeMap<Socket, Translation>,
     /// The slots of all outside addresses and frontends, including closed frontends.
@@ -21,7 +22,7 @@ pub(in crate::gateway) struct Translations {
 
 /// The destination of the connections to an open socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::gateway) struct Translation {
+pub(crate) struct Translation {
     /// The label entry that the socket belongs to.
     pub port: PublishedPort,
     pub slot: Slot,
@@ -29,7 +30,7 @@ pub(in crate::gateway) struct Translation {
 }
 
 impl Translations {
-    pub(in crate::gateway) fn of(layouts: &[Layout]) -> Self {
+    pub(crate) fn of(layouts: &[Layout]) -> Self {
         let mut all = BTreeMap::new();
         for frontend in layouts.iter().flat_map(|layout| &layout.frontends) {
             let port = frontend.port;
@@ -58,7 +59,7 @@ impl Translations {
     }
 
     /// Returns the translation of a socket, provided that its address is one of this host's.
-    pub(in crate::gateway) fn get(&self, socket: Socket) -> Option<&Translation> {
+    pub(crate) fn get(&self, socket: Socket) -> Option<&Translation> {
         // The wildcard does not cover loopback addresses.
         let exact = self.sockets.get(&socket);
         if exact.is_some() || socket.address.is_loopback() {

@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use nix::errno::Errno;
+use weave_linux::ip_version::IpVersion;
+use weave_linux::netlink::Netlink;
+use weave_linux::netns::NetNs;
+use weave_linux::routing::{Entry, MAIN_TABLE};
+use weave_linux::sysctl;
 
-use crate::gateway::GatewayError;
-use crate::gateway::addresses::{Link, Slot};
-use crate::gateway::layout::Layout;
-use crate::linux::ip_version::IpVersion;
-use crate::linux::netlink::Netlink;
-use crate::linux::netns::NetNs;
-use crate::linux::routing::{Entry, MAIN_TABLE};
-use crate::linux::sysctl;
+use crate::GatewayError;
+use crate::addresses::{Link, Slot};
+use crate::layout::Layout;
 
 /// The MTU of the gateways' bridges and veth pairs. It is the largest possible, so that only the
 /// MTUs of routes limit a packet's size.
-pub(crate) const MAX_MTU: u16 = u16::MAX;
+pub const MAX_MTU: u16 = u16::MAX;
 
 /// A link's bridge on the host, with the configuration that this daemon has applied to it.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub(super) struct Bridge {
 }
 
 impl Bridge {
-    pub(in crate::gateway) fn new(link: Link) -> Self {
+    pub(crate) fn new(link: Link) -> Self {
         Self {
             link,
             index: None,
@@ -39,7 +39,7 @@ impl Bridge {
 
     /// Creates or repairs the bridge, routes the addresses on it to their gateways, and returns the
     /// bridge's index.
-    pub(in crate::gateway) fn apply(
+    pub(crate) fn apply(
         &mut self,
         host: &NetNs,
         in_host: &mut Netlink,

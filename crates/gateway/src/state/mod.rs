@@ -21,6 +21,14 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use tracing::debug;
+use weave_common::port_range::PortRange;
+use weave_common::types::{EndpointId, Mac, PeerId, SegmentId};
+use weave_datapath::port_name;
+use weave_linux::ip_version::IpVersion;
+use weave_mesh::{MeshEvent, Presence, Records};
+use weave_network::record::Record;
+use weave_network::{EndpointPort, EndpointPorts};
+use weave_policy::NonPublic;
 
 use self::ports::{Distance, Located, Publication};
 use self::ranks::{Ranks, current_claimants};
@@ -36,20 +44,12 @@ use super::restriction::{RestrictedEndpoint, Restriction};
 use super::sockets::{Reserved, Wanted};
 use super::status::{BackendStatus, DeclinedStatus, PortStatus};
 use super::uplink::UplinkNetwork;
-use crate::common::port_range::PortRange;
-use crate::common::types::{EndpointId, Mac, PeerId, SegmentId};
-use crate::datapath::port_name;
-use crate::linux::ip_version::IpVersion;
-use crate::mesh::{MeshEvent, Presence, Records};
-use crate::network::record::Record;
-use crate::network::{EndpointPort, EndpointPorts};
-use crate::policy::NonPublic;
 
 /// How long an unused gateway is kept, so that a restarting container finds it again.
 pub(super) const LINGER: Duration = Duration::from_secs(5);
 
 /// The outside addresses of the routed endpoints.
-pub(crate) type OutsideAddresses = BTreeMap<EndpointId, Vec<IpAddr>>;
+pub type OutsideAddresses = BTreeMap<EndpointId, Vec<IpAddr>>;
 
 /// The state that lasts as long as the kernel's devices do.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,7 +106,8 @@ pub(super) struct Admission<'a> {
 
 /// The state of a running container that publishes ports, as reported by Docker.
 #[derive(Debug)]
-pub(crate) struct Running {
+pub struct Running {
+    /// The container's name.
     pub name: String,
     /// Whether the container is ready for connections, or `None` until its first health check. A
     /// container that survives a restart of Docker also returns to `None`.

@@ -9,13 +9,14 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::common::port_range::PortRange;
-use crate::common::types::{PeerId, SegmentId};
-use crate::gateway::label::PublishedPort;
-use crate::gateway::layout::{Choices, Socket};
-use crate::gateway::record::{Backend, Claim};
-use crate::linux::ip_version::IpVersion;
-use crate::policy::Protocol;
+use weave_common::port_range::PortRange;
+use weave_common::types::{PeerId, SegmentId};
+use weave_linux::ip_version::IpVersion;
+use weave_policy::Protocol;
+
+use crate::label::PublishedPort;
+use crate::layout::{Choices, Socket};
+use crate::record::{Backend, Claim};
 
 /// A backend with its segment and host.
 #[derive(Debug, Clone, Copy)]
@@ -23,7 +24,7 @@ pub(super) struct Located<'a> {
     pub segment: &'a SegmentId,
     pub peer: PeerId,
     pub distance: Distance,
-    /// Whether the host has [failed](crate::mesh::Presence::Failed).
+    /// Whether the host has [failed](weave_mesh::Presence::Failed).
     pub has_failed: bool,
     pub backend: &'a Backend,
 }
@@ -106,14 +107,14 @@ pub(super) fn resolve<'a>(
 
 impl<'a> Publication<'a> {
     /// Returns the name of one of the containers, preferably a local one.
-    pub(in crate::gateway) fn container(&self) -> &'a str {
+    pub(crate) fn container(&self) -> &'a str {
         let all = self.backends.iter().map(|(located, _)| located);
         let nearest = all.min_by_key(|located| located.distance);
         nearest.map_or(self.service, |located| located.backend.container.as_str())
     }
 
     /// Returns whether one of the containers is on this host.
-    pub(in crate::gateway) fn is_local(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         let mut backends = self.backends.iter();
         backends.any(|(located, _)| located.distance == Distance::Local)
     }
@@ -140,7 +141,7 @@ impl<'a> Publication<'a> {
     }
 
     /// Returns the container's port of the backend that is most likely to get a connection.
-    pub(in crate::gateway) fn target(&self) -> u16 {
+    pub(crate) fn target(&self) -> u16 {
         let backends = self.backends.iter();
         let best =
             backends.min_by_key(|(located, _)| (!located.backend.is_ready, located.distance));
@@ -154,7 +155,7 @@ impl<'a> Publication<'a> {
 
     /// Returns the sockets to which this host sends the connections for each backend. For a range,
     /// each socket has the first port.
-    pub(in crate::gateway) fn sockets(
+    pub(crate) fn sockets(
         &self,
         version: IpVersion,
     ) -> impl Iterator<Item = (Located<'a>, Socket)> {
@@ -179,7 +180,7 @@ impl<'a> Publication<'a> {
     ///
     /// While no backend is ready, TCP clients retransmit their SYN. Datagrams would be lost, so
     /// they go to the unready backends, and UDP flows last as long as with `-p`.
-    pub(in crate::gateway) fn choices(
+    pub(crate) fn choices(
         &self,
         version: IpVersion,
         is_current: impl Fn(Distance, &Socket) -> bool,

@@ -1,20 +1,20 @@
-//! Gives new claims their [ranks](crate::gateway::record::Claim::rank).
+//! Gives new claims their [ranks](crate::record::Claim::rank).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use weave_common::types::SegmentId;
 
 use super::ports::Publication;
-use crate::common::types::SegmentId;
-use crate::gateway::label::PublishedPort;
+use crate::label::PublishedPort;
 
 /// How long a service keeps its rank after its last container has gone.
 pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A service that claims a port, or has recently done so.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(in crate::gateway) struct Claimant {
+pub(crate) struct Claimant {
     port: PublishedPort,
     segment: SegmentId,
     service: String,
@@ -23,7 +23,7 @@ pub(in crate::gateway) struct Claimant {
 
 /// The recent claimants, each with the time at which it is forgotten.
 #[derive(Debug, Default)]
-pub(in crate::gateway) struct Ranks(BTreeMap<Claimant, Instant>);
+pub(crate) struct Ranks(BTreeMap<Claimant, Instant>);
 
 /// Returns the services that claim ports. This includes services that are waiting for a port, which
 /// would otherwise start over with the lowest rank.
@@ -42,7 +42,7 @@ pub(super) fn current_claimants(all: &[Publication<'_>]) -> Vec<Claimant> {
 
 impl Ranks {
     /// Restores the [claimants](Self::claimants) that a previous daemon has known.
-    pub(in crate::gateway) fn new(claimants: BTreeSet<Claimant>, now: Instant) -> Self {
+    pub(crate) fn new(claimants: BTreeSet<Claimant>, now: Instant) -> Self {
         let until = now + RETURN_TIMEOUT;
         Self(
             claimants
@@ -53,14 +53,14 @@ impl Ranks {
     }
 
     /// Remembers the `current` claimants, and forgets those that have not returned.
-    pub(in crate::gateway) fn update(&mut self, current: Vec<Claimant>, now: Instant) {
+    pub(crate) fn update(&mut self, current: Vec<Claimant>, now: Instant) {
         self.0.retain(|_, until| now < *until);
         for claimant in current {
             self.0.insert(claimant, now + RETURN_TIMEOUT);
         }
     }
 
-    pub(in crate::gateway) fn claimants(&self) -> BTreeSet<Claimant> {
+    pub(crate) fn claimants(&self) -> BTreeSet<Claimant> {
         self.0.keys().cloned().collect()
     }
 

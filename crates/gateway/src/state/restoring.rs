@@ -11,14 +11,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use weave_common::types::{PeerId, SegmentId};
+
 use super::ports::Publication;
 use super::{FrontendKey, Stored};
-use crate::common::types::{PeerId, SegmentId};
-use crate::gateway::addresses::Slot;
-use crate::gateway::label::PublishedPort;
-use crate::gateway::layout::Layout;
-use crate::gateway::record::Backend;
-use crate::gateway::uplink::UplinkNetwork;
+use crate::addresses::Slot;
+use crate::label::PublishedPort;
+use crate::layout::Layout;
+use crate::record::Backend;
+use crate::uplink::UplinkNetwork;
 
 /// How long a frontend waits for claims. The mesh gives a restarted peer the same time to publish
 /// its records.

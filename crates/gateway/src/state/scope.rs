@@ -3,14 +3,14 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
+use weave_common::port_range::PortRange;
+use weave_common::types::PeerId;
+use weave_linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE};
+use weave_linux::ip_version::IpVersion;
 
 use super::ports::Publication;
-use crate::common::port_range::PortRange;
-use crate::common::types::PeerId;
-use crate::gateway::label::PublishedPort;
-use crate::gateway::sockets::Wanted;
-use crate::linux::interfaces::{DOCKER_BRIDGES, UPLINK_BRIDGE};
-use crate::linux::ip_version::IpVersion;
+use crate::label::PublishedPort;
+use crate::sockets::Wanted;
 
 const DNS_PORT: u16 = 53;
 
@@ -19,7 +19,8 @@ const HOSTNAME_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 
 /// This host's identity and settings.
 #[derive(Debug, Clone)]
-pub(crate) struct Config {
+pub struct Config {
+    /// This host's ID.
     pub me: PeerId,
     /// The addresses at which this host opens published ports (`WEAVE_PUBLISH_ADDRESSES`).
     pub allowed: Vec<IpNet>,
@@ -33,7 +34,7 @@ pub(crate) struct Config {
 
 /// An address of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::gateway) struct OwnAddress {
+pub(crate) struct OwnAddress {
     pub address: IpAddr,
     pub interface: String,
     pub leads_to_containers: bool,

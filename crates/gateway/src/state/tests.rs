@@ -4,23 +4,24 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use weave_common::types::{EndpointId, Mac, PeerId, SegmentId};
+use weave_mesh::{Kind, MeshEvent, Presence, Records};
+use weave_network::record::Record;
+use weave_network::{EndpointPort, EndpointPorts};
+use weave_policy::{Allowlist, Identity};
+
 use super::ranks::{RETURN_TIMEOUT, Ranks};
 use super::restoring::RESTORE_TIMEOUT;
 use super::scope::{Config, OwnAddress};
 use super::{Admission, GatewayCondition, LINGER, Running, State, Stored};
-use crate::common::types::{EndpointId, Mac, PeerId, SegmentId};
-use crate::gateway::addresses::Station;
-use crate::gateway::kernel::translations::Translations;
-use crate::gateway::label::Request;
-use crate::gateway::layout::{Frontend, Layout, Socket};
-use crate::gateway::record::GatewayRecord;
-use crate::gateway::restriction::Restriction;
-use crate::gateway::sockets::Reservations;
-use crate::gateway::uplink::UplinkNetwork;
-use crate::mesh::{Kind, MeshEvent, Presence, Records};
-use crate::network::record::Record;
-use crate::network::{EndpointPort, EndpointPorts};
-use crate::policy::{Allowlist, Identity};
+use crate::addresses::Station;
+use crate::kernel::translations::Translations;
+use crate::label::Request;
+use crate::layout::{Frontend, Layout, Socket};
+use crate::record::GatewayRecord;
+use crate::restriction::Restriction;
+use crate::sockets::Reservations;
+use crate::uplink::UplinkNetwork;
 
 /// A host with one network. It may publish ports at its address in 192.0.2.0/24, but not at its
 /// other one, and opens the ports below 100 for other hosts.

@@ -14,13 +14,13 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 use tracing::debug;
+use weave_common::types::{NetworkId, SegmentId};
 
 use super::context::Context;
-use crate::common::types::{NetworkId, SegmentId};
-use crate::ipam::holder::Holder;
-use crate::ipam::range::number;
-use crate::ipam::state::{AddressKey, Binding, Entry};
-use crate::ipam::{AddressSpace, Granted, Pool, ScopedSubnet};
+use crate::holder::Holder;
+use crate::range::number;
+use crate::state::{AddressKey, Binding, Entry};
+use crate::{AddressSpace, Granted, Pool, ScopedSubnet};
 
 const ENDPOINT: Holder = Holder::Docker(AddressSpace::Local);
 const GATEWAY: Holder = Holder::Gateway(AddressSpace::Local);

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use tracing::{debug, info};
+use weave_common::types::PeerId;
 
 use super::context::Context;
-use crate::common::types::PeerId;
-use crate::ipam::paxos::{PaxosRecord, PaxosState};
-use crate::ipam::range::describe;
-use crate::ipam::ring::{Epoch, Incarnation, RingId, count_slots};
-use crate::ipam::state::{Entry, RingInfo, State};
-use crate::ipam::{Config, Init};
+use crate::paxos::{PaxosRecord, PaxosState};
+use crate::range::describe;
+use crate::ring::{Epoch, Incarnation, RingId, count_slots};
+use crate::state::{Entry, RingInfo, State};
+use crate::{Config, Init};
 
 /// How long a seed peer waits before taking its slot. Other peers may know an earlier incarnation
 /// of it, which may have transferred parts of the slot.

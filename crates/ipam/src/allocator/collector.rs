@@ -1,20 +1,20 @@
 //! The garbage collector: applies snapshots of Docker's state, as described in
-//! [`gc`](crate::ipam::gc).
+//! [`gc`](crate::gc).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use tracing::debug;
+use weave_common::types::SegmentId;
 
 use super::context::Context;
 use super::subnets::{adopt_subnets, forget_network, record_network};
 use super::suspects::Resource;
-use crate::common::types::SegmentId;
-use crate::ipam::holder::Holder;
-use crate::ipam::range::address;
-use crate::ipam::state::{AddressKey, Entry};
-use crate::ipam::{AddressSpace, InUse, Reconciled, ScopedSubnet, SwarmUsage};
+use crate::holder::Holder;
+use crate::range::address;
+use crate::state::{AddressKey, Entry};
+use crate::{AddressSpace, InUse, Reconciled, ScopedSubnet, SwarmUsage};
 
 /// Prefix of holder names that belong to the daemon itself rather than to a container.
 const OWN_NAMES: &str = "weave:";

@@ -5,16 +5,16 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use rand_chacha::ChaCha8Rng;
+use weave_common::types::PeerId;
 
 use super::fence::Fence;
 use super::ledger::Ledger;
 use super::peers::Peers;
-use crate::common::types::PeerId;
-use crate::ipam::clock::Reading;
-use crate::ipam::range::{Range, RangeSet};
-use crate::ipam::ring::PeerRingState;
-use crate::ipam::state::State;
-use crate::ipam::{Config, Init, ScopedSubnet};
+use crate::clock::Reading;
+use crate::range::{Range, RangeSet};
+use crate::ring::PeerRingState;
+use crate::state::State;
+use crate::{Config, Init, ScopedSubnet};
 
 /// This peer's replica of the ring, with the settings and the current time.
 ///

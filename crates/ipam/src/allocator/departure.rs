@@ -8,13 +8,14 @@
 //!
 //! If all other peers are leaving too, the ring ends and nothing needs to be transferred.
 
+use weave_common::types::PeerId;
+
 use super::context::Context;
 use super::transfer::{check_can_donate, start_transfer};
-use crate::common::types::PeerId;
-use crate::ipam::range::Range;
-use crate::ipam::ring::{Incarnation, PeerRingState};
-use crate::ipam::wire::Message;
-use crate::ipam::{IpamError, Response, ScopedSubnet};
+use crate::range::Range;
+use crate::ring::{Incarnation, PeerRingState};
+use crate::wire::Message;
+use crate::{IpamError, Response, ScopedSubnet};
 
 /// Asks the preferred successor for a response. A peer that cannot write its journal sends none.
 pub(super) fn probe_successor(cx: &mut Context) {

@@ -2,16 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use weave_common::types::PeerId;
+
 use super::bootstrap::Bootstrap;
 use super::context::Context;
 use super::departure;
 use super::request::{Claim, RequestKind, Source, allocated, borrow};
 use super::search::Searches;
 use super::takeover::required_consents;
-use crate::common::types::PeerId;
-use crate::ipam::range::Range;
-use crate::ipam::wire::RangeQuery;
-use crate::ipam::{AddressSpace, IpamError, Response, ScopedSubnet};
+use crate::range::Range;
+use crate::wire::RangeQuery;
+use crate::{AddressSpace, IpamError, Response, ScopedSubnet};
 
 /// Returns the response to a request that has reached its deadline.
 pub(super) fn expire(

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use tracing::debug;
+use weave_common::types::PeerId;
+use weave_config::TAKEOVER_AFTER;
 
 use super::ledger::Ledger;
 use super::peers::Peers;
-use crate::common::types::PeerId;
-use crate::config::TAKEOVER_AFTER;
-use crate::ipam::clock::Reading;
-use crate::ipam::state::{Entry, State};
-use crate::ipam::wire::Message;
+use crate::clock::Reading;
+use crate::state::{Entry, State};
+use crate::wire::Message;
 
 /// Minimum interval between two counts of the reachable peers. Counting visits every peer.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);

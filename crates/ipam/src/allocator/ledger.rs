@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use tracing::info;
+use weave_common::types::PeerId;
+use weave_mesh::Records;
 
 use super::suspects::Suspects;
-use crate::common::types::PeerId;
-use crate::ipam::Response;
-use crate::ipam::holder::Holder;
-use crate::ipam::state::{AddressKey, Entry, State};
-use crate::ipam::wire::{self, Message};
-use crate::mesh::Records;
+use crate::Response;
+use crate::holder::Holder;
+use crate::state::{AddressKey, Entry, State};
+use crate::wire::{self, Message};
 
 /// An I/O operation that the shell must perform for the allocator.
 #[derive(Debug, Clone, PartialEq)]
@@ -30,7 +30,7 @@ pub enum Action {
 }
 
 /// A command for the mesh. Valid only while this peer's ID is
-/// [`Config::me`](crate::ipam::Config::me).
+/// [`Config::me`](crate::Config::me).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MeshCommand {
     /// Replace this peer's ring records.

@@ -48,6 +48,7 @@ use ipnet::IpNet;
 use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
 use tracing::{debug, info};
+use weave_common::types::{NetworkId, PeerId, SegmentId};
 
 use self::bindings::Bindings;
 use self::bootstrap::Bootstrap;
@@ -70,7 +71,6 @@ use super::{
     AddressRequest, AddressSpace, Config, CreatedPools, Granted, InUse, Init, IpamError,
     IpamStatus, Pool, PoolRequest, Reconciled, Response, ScopedSubnet,
 };
-use crate::common::types::{NetworkId, PeerId, SegmentId};
 
 /// Interval of periodic maintenance.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -447,7 +447,7 @@ impl Allocator {
 /// Requests. Call [`Allocator::at`] first.
 impl Allocator {
     /// Allocates a pool.
-    pub fn request_pool(&mut self, request: &PoolRequest) -> Result<Pool, IpamError> {
+    pub(crate) fn request_pool(&mut self, request: &PoolRequest) -> Result<Pool, IpamError> {
         self.subnets.request_pool(&mut self.cx, request)
     }
 
@@ -461,7 +461,7 @@ impl Allocator {
     }
 
     /// Releases a pool.
-    pub fn release_pool(&mut self, pool: Pool) {
+    pub(crate) fn release_pool(&mut self, pool: Pool) {
         self.collector.pool_released(pool.subnet);
         self.subnets.release_pool(&mut self.cx, pool);
         self.bindings.pool_released(&mut self.cx, pool);
@@ -469,12 +469,12 @@ impl Allocator {
 
     /// Records that Docker has created a network with these subnets. Later address requests are for
     /// containers.
-    pub fn network_created(&mut self, subnets: &[IpNet]) -> CreatedPools {
+    pub(crate) fn network_created(&mut self, subnets: &[IpNet]) -> CreatedPools {
         self.subnets.network_created(&mut self.cx, subnets)
     }
 
     /// Makes a pool of a new network allocate for the network's segment.
-    pub fn bind_pool(&mut self, pool: Pool, network: &NetworkId, segment: &SegmentId) {
+    pub(crate) fn bind_pool(&mut self, pool: Pool, network: &NetworkId, segment: &SegmentId) {
         self.bindings.bind(&mut self.cx, pool, network, segment);
     }
 
@@ -495,7 +495,7 @@ impl Allocator {
     }
 
     /// Allocates an address.
-    pub fn request_address(&mut self, id: u64, request: &AddressRequest) {
+    pub(crate) fn request_address(&mut self, id: u64, request: &AddressRequest) {
         let cx = &mut self.cx;
         let pool = request.pool;
 
@@ -539,7 +539,7 @@ impl Allocator {
     }
 
     /// Releases an address.
-    pub fn release_address(&mut self, pool: Pool, address: IpAddr) {
+    pub(crate) fn release_address(&mut self, pool: Pool, address: IpAddr) {
         let key = self.subnets.address_key(&self.cx, pool, address);
         self.collector.address_released(key);
         self.bindings.address_released(pool, key);
@@ -659,7 +659,7 @@ impl Allocator {
     }
 
     /// Returns the addresses of a container.
-    pub fn lookup(&self, container: &str) -> Vec<IpNet> {
+    pub(crate) fn lookup(&self, container: &str) -> Vec<IpNet> {
         self.state().lookup(container)
     }
 
@@ -678,7 +678,7 @@ impl Allocator {
     ///
     /// The snapshot must have been started at least
     /// [`SNAPSHOT_INTERVAL`](super::gc::SNAPSHOT_INTERVAL) after the previous call.
-    pub fn reconcile(&mut self, in_use: &InUse) -> Reconciled {
+    pub(crate) fn reconcile(&mut self, in_use: &InUse) -> Reconciled {
         let reconciled = self.collector.reconcile(&mut self.cx, in_use);
         self.retry_pending();
         reconciled
@@ -700,7 +700,7 @@ impl Allocator {
     }
 
     /// Completes request `id` once the ring has been bootstrapped.
-    pub fn prime(&mut self, id: u64) {
+    pub(crate) fn prime(&mut self, id: u64) {
         self.submit(id, RequestKind::Ready);
     }
 
@@ -730,7 +730,7 @@ impl Allocator {
 
     /// Leaves the ring and transfers all ranges, including addresses that are in use.
     ///
-    /// Even if the request fails, the peer is leaving until [`Self::cancel_reset`] or a restart, so
+    /// Even if the request fails, the peer is leaving until `cancel_reset` or a restart, so
     /// that the others take over its ranges after a forced reset.
     pub fn reset(&mut self, id: u64) {
         info!(range = %self.state().range, "leaving the IPAM ring");

@@ -4,10 +4,11 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use weave_common::types::PeerId;
+
 use super::ledger::Ledger;
-use crate::common::types::PeerId;
-use crate::ipam::ring::{Epoch, Incarnation, PeerRingState, View, count_slots};
-use crate::ipam::state::{Entry, State, StoredPeerState};
+use crate::ring::{Epoch, Incarnation, PeerRingState, View, count_slots};
+use crate::state::{Entry, State, StoredPeerState};
 
 /// The other peers, as seen from this one.
 #[derive(Debug)]
@@ -342,7 +343,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::ipam::ring::tests::any_peer_state;
+    use crate::ring::tests::any_peer_state;
 
     proptest! {
         #[test]

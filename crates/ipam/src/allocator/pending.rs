@@ -10,8 +10,8 @@ use super::context::Context;
 use super::expiry::expire;
 use super::request::{RequestKind, grant};
 use super::search::Searches;
-use crate::ipam::IpamError;
-use crate::ipam::wire::RangeQuery;
+use crate::IpamError;
+use crate::wire::RangeQuery;
 
 /// How long a request waits for a transfer. Keeps Docker's call under two seconds, including the
 /// round trip.

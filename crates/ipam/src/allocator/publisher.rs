@@ -1,9 +1,9 @@
 //! Publishes this peer's Paxos record and ring state when they change.
 
 use super::context::Context;
-use crate::ipam::paxos::PaxosRecord;
-use crate::ipam::ring::PeerRingState;
-use crate::ipam::wire;
+use crate::paxos::PaxosRecord;
+use crate::ring::PeerRingState;
+use crate::wire;
 
 /// The records that this peer has last published.
 #[derive(Debug, Default)]

@@ -3,13 +3,14 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_common::types::PeerId;
+
 use super::bootstrap::Bootstrap;
 use super::context::Context;
 use super::pending::PendingRequests;
-use crate::common::types::PeerId;
-use crate::ipam::range::{Range, address};
-use crate::ipam::ring::{Held, PeerRingState, RingId};
-use crate::ipam::{IpamState, IpamStatus, PeerShare, ScopedSubnet, SubnetStatus};
+use crate::range::{Range, address};
+use crate::ring::{Held, PeerRingState, RingId};
+use crate::{IpamState, IpamStatus, PeerShare, ScopedSubnet, SubnetStatus};
 
 /// Returns the allocator's status.
 pub(super) fn status(cx: &Context, bootstrap: &Bootstrap, pending: &PendingRequests) -> IpamStatus {

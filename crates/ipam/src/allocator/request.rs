@@ -3,16 +3,16 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weave_common::types::PeerId;
 
 use super::context::Context;
 use super::departure;
 use super::search::Searches;
-use crate::common::types::PeerId;
-use crate::ipam::holder::Holder;
-use crate::ipam::range::{Range, RangeSet, address, number};
-use crate::ipam::state::{AddressKey, Entry};
-use crate::ipam::wire::{RangeQuery, Refusal};
-use crate::ipam::{AddressSpace, Granted, IpamError, Pool, Response, ScopedSubnet};
+use crate::holder::Holder;
+use crate::range::{Range, RangeSet, address, number};
+use crate::state::{AddressKey, Entry};
+use crate::wire::{RangeQuery, Refusal};
+use crate::{AddressSpace, Granted, IpamError, Pool, Response, ScopedSubnet};
 
 /// The resource or event that a request is waiting for.
 #[derive(Debug, Clone)]

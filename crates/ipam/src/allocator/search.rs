@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use tracing::debug;
+use weave_common::types::PeerId;
 
 use super::context::Context;
-use crate::common::types::PeerId;
-use crate::ipam::ring::{Epoch, RingId, Transfer};
-use crate::ipam::wire::{Message, RangeQuery, RangeRequest, Refusal};
+use crate::ring::{Epoch, RingId, Transfer};
+use crate::wire::{Message, RangeQuery, RangeRequest, Refusal};
 
 /// How long to wait for one peer's response before trying the next peer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(400);

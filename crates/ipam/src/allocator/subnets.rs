@@ -7,17 +7,15 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use rand::RngExt;
 use tracing::debug;
+use weave_common::subnet::overlap;
+use weave_common::types::HOST;
 
 use super::context::Context;
-use crate::common::subnet::overlap;
-use crate::common::types::HOST;
-use crate::ipam::holder::Holder;
-use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, SubnetOrigin, SubnetPool, subnet_v6};
-use crate::ipam::range::address;
-use crate::ipam::state::{AddressKey, Entry};
-use crate::ipam::{
-    AddressRequest, AddressSpace, CreatedPools, InUse, IpamError, Pool, PoolRequest,
-};
+use crate::holder::Holder;
+use crate::pools::{DEFAULT_NETWORK, NAME_OPTION, SubnetOrigin, SubnetPool, subnet_v6};
+use crate::range::address;
+use crate::state::{AddressKey, Entry};
+use crate::{AddressRequest, AddressSpace, CreatedPools, InUse, IpamError, Pool, PoolRequest};
 
 /// Window for detecting a pool that overlaps a network on the host.
 ///

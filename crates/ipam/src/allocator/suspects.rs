@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use ipnet::IpNet;
+use weave_common::suspects::{self, Grace};
 
-use crate::common::suspects::{self, Grace};
-use crate::ipam::Pool;
-use crate::ipam::gc::MISSES_TO_COLLECT;
-use crate::ipam::holder::Holder;
-use crate::ipam::state::{AddressKey, Entry, State};
+use crate::Pool;
+use crate::gc::MISSES_TO_COLLECT;
+use crate::holder::Holder;
+use crate::state::{AddressKey, Entry, State};
 
 /// The candidates for garbage collection. Not persisted: a restart only delays collection.
 #[derive(Debug)]

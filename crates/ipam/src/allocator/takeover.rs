@@ -25,15 +25,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use tracing::{debug, info, warn};
+use weave_common::types::PeerId;
 
 use super::context::Context;
 use super::transfer::serve_claims;
-use crate::common::types::PeerId;
-use crate::ipam::ScopedSubnet;
-use crate::ipam::range::{RangeSet, describe};
-use crate::ipam::ring::{Epoch, Incarnation, PeerRingState, TakeoverProposal};
-use crate::ipam::state::Entry;
-use crate::ipam::wire::{Consent, Message};
+use crate::ScopedSubnet;
+use crate::range::{RangeSet, describe};
+use crate::ring::{Epoch, Incarnation, PeerRingState, TakeoverProposal};
+use crate::state::Entry;
+use crate::wire::{Consent, Message};
 
 /// Time after which an attempt is aborted, so that the other peers can resume transfers.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);

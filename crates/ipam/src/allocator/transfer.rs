@@ -4,16 +4,16 @@
 //! advertises the transfer in its ring state until the recipient's ring state acknowledges it.
 
 use tracing::{debug, info};
+use weave_common::types::PeerId;
 
 use super::context::Context;
 use super::search::{Searches, no_free_addresses};
-use crate::common::types::PeerId;
-use crate::ipam::holder::Holder;
-use crate::ipam::range::{Range, describe};
-use crate::ipam::ring::{Incarnation, PeerRingState, Transfer};
-use crate::ipam::state::{AddressKey, Entry};
-use crate::ipam::wire::{Message, RangeRequest, Refusal};
-use crate::ipam::{AddressSpace, ScopedSubnet};
+use crate::holder::Holder;
+use crate::range::{Range, describe};
+use crate::ring::{Incarnation, PeerRingState, Transfer};
+use crate::state::{AddressKey, Entry};
+use crate::wire::{Message, RangeRequest, Refusal};
+use crate::{AddressSpace, ScopedSubnet};
 
 /// Minimum ring size assumed when sizing a transfer, which is limited to half of an equal share.
 /// With halving alone, the tenth requester would receive almost nothing.

@@ -1,7 +1,7 @@
 //! Tests of the reconciliation with Docker's state.
 
 use super::*;
-use crate::ipam::gc::MISSES_TO_COLLECT;
+use crate::gc::MISSES_TO_COLLECT;
 
 const SUBNETS: [&str; 2] = ["10.40.0.0/24", "fd00:40::/64"];
 

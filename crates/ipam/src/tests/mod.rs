@@ -5,16 +5,16 @@ use std::time::Instant;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use weave_config::TAKEOVER_AFTER;
 
 use super::allocator::{Action, Allocator};
 use super::range::Range;
 use super::ring::{Epoch, Incarnation, RingId, Transfer};
 use super::state::{Entry, RingInfo, State};
 use super::*;
-use crate::config::TAKEOVER_AFTER;
-use crate::ipam::clock::Reading;
-use crate::ipam::paxos::{Ballot, PaxosRecord};
-use crate::ipam::wire::{Message, Refusal};
+use crate::clock::Reading;
+use crate::paxos::{Ballot, PaxosRecord};
+use crate::wire::{Message, Refusal};
 
 mod collection;
 mod departure;

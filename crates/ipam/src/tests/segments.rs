@@ -2,7 +2,7 @@
 
 use super::statics::Pair;
 use super::*;
-use crate::ipam::gc::MISSES_TO_COLLECT;
+use crate::gc::MISSES_TO_COLLECT;
 
 const STATIC: &str = "10.90.0.250";
 

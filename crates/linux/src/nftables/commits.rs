@@ -13,10 +13,8 @@ use std::{fs, io};
 use parking_lot::Mutex;
 
 use super::constants::{NFNL_SUBSYS_NFTABLES, NFT_MSG_GETGEN, NFTA_GEN_ID};
-use crate::linux::netns::OF_THIS_THREAD;
-use crate::linux::nfnetlink::{
-    self, FLAG_ACK, FLAG_REQUEST, find_number, message, skip_netfilter_header,
-};
+use crate::netns::OF_THIS_THREAD;
+use crate::nfnetlink::{self, FLAG_ACK, FLAG_REQUEST, find_number, message, skip_netfilter_header};
 
 /// The counters that are in use, by the inode number of their namespace.
 static COUNTERS: Mutex<BTreeMap<u64, Weak<Mutex<u32>>>> = Mutex::new(BTreeMap::new());
@@ -31,7 +29,7 @@ pub(super) struct OwnCommits {
 /// A point in the history of a namespace's ruleset. Two checkpoints are equal if no other program
 /// has committed a transaction between them.
 #[derive(Debug, Clone)]
-pub struct Checkpoint {
+pub(crate) struct Checkpoint {
     own: OwnCommits,
     foreign: u32,
 }

@@ -12,7 +12,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::constants::*;
 use super::expr::Family;
-use crate::linux::nfnetlink::{attributes, find_attribute, find_number, find_text};
+use crate::nfnetlink::{attributes, find_attribute, find_number, find_text};
 
 /// The type of the marker among the TLVs of user data. libnftnl assigns types from 0 upwards, and
 /// `nft` ignores those that it does not know.

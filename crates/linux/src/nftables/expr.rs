@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::constants::*;
-use crate::linux::nfnetlink::Attributes;
+use crate::nfnetlink::Attributes;
 
 /// The address family of a table (`NFPROTO_*` in `linux/netfilter.h`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

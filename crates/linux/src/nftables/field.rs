@@ -23,11 +23,11 @@ impl Field {
     /// The source address of an IPv6 packet (RFC 8200, section 3).
     pub const IPV6_SOURCE: Self = Self::network(8, KeyType::Ipv6);
     /// The destination address of an IPv6 packet.
-    pub const IPV6_DESTINATION: Self = Self::network(24, KeyType::Ipv6);
+    pub(crate) const IPV6_DESTINATION: Self = Self::network(24, KeyType::Ipv6);
     /// The type of the header after the fixed IPv6 header, which may be an extension header.
     pub const IPV6_NEXT_HEADER: Self = Self::network(6, KeyType::Protocol);
     /// The offset and flags in an IPv6 fragment header, which most packets do not have.
-    pub const IPV6_FRAGMENT: Self = Self::new(Expr::FragmentHeader, KeyType::Integer(2));
+    pub(crate) const IPV6_FRAGMENT: Self = Self::new(Expr::FragmentHeader, KeyType::Integer(2));
     /// The sender's IPv4 address in an ARP packet (RFC 826).
     pub const ARP_SENDER_ADDRESS: Self = Self::network(14, KeyType::Ipv4);
     /// The target's IP address, which ends an ARP packet.
@@ -74,10 +74,10 @@ impl Field {
     pub const ORIGINAL_DESTINATION_PORT: Self =
         Self::new(Expr::OriginalDestinationPort, KeyType::Port);
     /// The destination that the packet's IPv4 connection had before any translation.
-    pub const ORIGINAL_IPV4_DESTINATION: Self =
+    pub(crate) const ORIGINAL_IPV4_DESTINATION: Self =
         Self::new(Expr::OriginalDestination(Family::Ipv4), KeyType::Ipv4);
     /// The destination that the packet's IPv6 connection had before any translation.
-    pub const ORIGINAL_IPV6_DESTINATION: Self =
+    pub(crate) const ORIGINAL_IPV6_DESTINATION: Self =
         Self::new(Expr::OriginalDestination(Family::Ipv6), KeyType::Ipv6);
     /// The packet's conntrack state, in host byte order: one bit each for invalid, established,
     /// related and new.

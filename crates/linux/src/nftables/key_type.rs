@@ -46,7 +46,7 @@ impl KeyType {
     }
 
     /// Returns the number of bytes that a value of this type occupies in a concatenation.
-    pub const fn padded_length(self) -> u32 {
+    pub(crate) const fn padded_length(self) -> u32 {
         self.encode().1.next_multiple_of(NFT_REG32_SIZE)
     }
 

@@ -25,7 +25,7 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use thiserror::Error;
 
-pub use self::commits::Checkpoint;
+pub(crate) use self::commits::Checkpoint;
 use self::commits::OwnCommits;
 use self::constants::*;
 use self::contents::{PLAIN_MARKER, rule_marker};
@@ -41,7 +41,7 @@ use super::nfnetlink::{
     self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, message, open,
     request_ack, set_sequence, skip_netfilter_header,
 };
-pub(crate) use super::nfnetlink::{address, octets};
+pub use super::nfnetlink::{address, octets};
 
 /// An error from an nftables request. A rejected batch has no effect.
 #[derive(Debug, Error)]
@@ -168,7 +168,7 @@ struct Message {
 }
 
 /// A connection for frequent transactions. Closing one after a deletion waits for an RCU grace
-/// period, which [`Batch::apply`] does every time.
+/// period.
 #[derive(Debug)]
 pub struct Connection {
     socket: OwnedFd,
@@ -242,7 +242,7 @@ impl Batch {
     }
 
     /// Returns the size of the batch in bytes.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-utils"))]
     pub fn size(&self) -> usize {
         self.messages
             .iter()
@@ -430,7 +430,7 @@ impl Batch {
     }
 
     /// Deletes all elements of a set or map.
-    pub fn flush_set(&mut self, set: &str) {
+    pub(crate) fn flush_set(&mut self, set: &str) {
         let body = self.table_attribute().text(NFTA_SET_ELEM_LIST_SET, set);
         self.push(NFT_MSG_DELSETELEM, 0, body, format!("the flush of {set}"));
     }
@@ -464,7 +464,8 @@ impl Batch {
     ///
     /// # Errors
     /// If the kernel rejects a change, the error identifies it and nothing is modified.
-    pub fn apply(&self) -> Result<(), NftError> {
+    #[cfg(test)]
+    pub(crate) fn apply(&self) -> Result<(), NftError> {
         if self.messages.is_empty() {
             return Ok(());
         }
@@ -549,7 +550,7 @@ impl Connection {
     ///
     /// # Errors
     /// Fails if the kernel cannot be queried.
-    pub fn checkpoint(&self) -> Result<Checkpoint, NftError> {
+    pub(crate) fn checkpoint(&self) -> Result<Checkpoint, NftError> {
         let checkpoint = self.own_commits.checkpoint(&self.socket);
         checkpoint.map_err(NftError::Socket)
     }
@@ -633,7 +634,8 @@ impl Connection {
     /// Commits a batch.
     ///
     /// # Errors
-    /// See [`Batch::apply`]. The connection may then hold further errors, and must be dropped.
+    /// If the kernel rejects a change, the error identifies it and nothing is modified.
+    /// The connection may then hold further errors, and must be dropped.
     pub fn apply(&self, batch: &Batch) -> Result<(), NftError> {
         self.apply_all(&[batch])
     }
@@ -753,11 +755,9 @@ fn batch_delimiter(kind: u16, sequence: u32) -> Vec<u8> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use std::process::Command;
-
+mod tests {
     use super::*;
-    use crate::linux::netns::tests::in_namespace;
+    use crate::testing::{in_namespace, nft, reload_ruleset};
 
     #[test]
     #[ignore = "needs root"]
@@ -828,24 +828,5 @@ pub(crate) mod tests {
             batch.delete_table();
             batch.apply().unwrap();
         });
-    }
-
-    /// Runs `nft`, which must succeed without a complaint, and returns its output.
-    pub(crate) fn nft(arguments: &[&str]) -> String {
-        let output = Command::new("nft").args(arguments).output().unwrap();
-        let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            output.status.success() && errors.is_empty(),
-            "nft {arguments:?}: {errors}"
-        );
-        String::from_utf8(output.stdout).unwrap()
-    }
-
-    /// Saves the ruleset and loads it in one transaction, as `systemctl reload nftables` does.
-    pub(crate) fn reload_ruleset() {
-        let saved = tempfile::NamedTempFile::new().unwrap();
-        let script = format!("flush ruleset\n{}", nft(&["list ruleset"]));
-        std::fs::write(saved.path(), script).unwrap();
-        nft(&["-f", saved.path().to_str().unwrap()]);
     }
 }

@@ -6,7 +6,7 @@ use super::expr::Family;
 use super::field::Field;
 use super::key_type::KeyType;
 use super::rule::Rule;
-use crate::linux::ip_version::IpVersion;
+use crate::ip_version::IpVersion;
 
 /// The IP protocol number of TCP.
 pub const TCP: u8 = libc::IPPROTO_TCP as u8;

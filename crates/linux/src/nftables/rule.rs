@@ -10,9 +10,9 @@ use super::constants::{NFT_REG_1, NFT_REG_SIZE, NFTA_LIST_ELEM};
 use super::expr::{Expr, Family, Verdict};
 use super::field::Field;
 use super::key_type::{KeyType, interface_name};
-use crate::linux::ip_version::IpVersion;
-use crate::linux::nfnetlink::{Attributes, octets};
-use crate::linux::user_namespace;
+use crate::ip_version::IpVersion;
+use crate::nfnetlink::{Attributes, octets};
+use crate::user_namespace;
 
 /// A sequence of matches and actions. The kernel evaluates them in order, and continues with the
 /// next rule at the first one that does not match or fails.

@@ -19,8 +19,8 @@ use super::commits::Checkpoint;
 use super::constants::*;
 use super::contents::{Contents, Objects};
 use super::{Batch, Connection, Family, NftError};
-use crate::linux::netns::NetNs;
-use crate::linux::nfnetlink::{Attributes, find_text};
+use crate::netns::NetNs;
+use crate::nfnetlink::{Attributes, find_text};
 
 /// How many listings must differ before a table counts as changed. A listing can skip objects if
 /// a transaction or the resizing of a set interrupts it.
@@ -471,11 +471,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::linux::netns::tests::in_namespace;
-    use crate::linux::nftables::tests::{nft, reload_ruleset};
-    use crate::linux::nftables::{
-        ChainKind, Data, Element, Field, Hook, KeyType, Rule, Verdict, keys,
-    };
+    use crate::nftables::{ChainKind, Data, Element, Field, Hook, KeyType, Rule, Verdict, keys};
+    use crate::testing::{in_namespace, nft, reload_ruleset};
 
     fn owner() -> Table {
         Table::new("t", &[Family::Ipv4, Family::Ipv6])

@@ -19,13 +19,13 @@ use std::time::{Duration, Instant};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tracing::debug;
+use weave_common::backoff::Backoff;
+use weave_common::types::PeerId;
 
 use super::view::ActiveView;
 use super::{AddressSource, Addresses, KnownPeer, Neighbourhood};
-use crate::common::backoff::Backoff;
-use crate::common::types::PeerId;
-use crate::mesh::session::ConnId;
-use crate::mesh::{ConnectionState, ConnectionStatus, DialOutcome, Refusal, TargetStatus};
+use crate::session::ConnId;
+use crate::{ConnectionState, ConnectionStatus, DialOutcome, Refusal, TargetStatus};
 
 /// Retry delay before the exponential backoff starts.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);

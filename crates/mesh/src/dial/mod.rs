@@ -8,8 +8,9 @@ pub(super) mod view;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::common::types::PeerId;
-use crate::mesh::session::ConnId;
+use weave_common::types::PeerId;
+
+use crate::session::ConnId;
 
 /// A peer and its addresses, as persisted on disk.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

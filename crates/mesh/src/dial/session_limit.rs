@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
+use weave_common::types::PeerId;
 
 use super::dialer::Dialer;
-use crate::common::types::PeerId;
-use crate::mesh::gossip::topology::Topology;
-use crate::mesh::session::ConnId;
-use crate::mesh::session::table::{Link, Sessions};
+use crate::gossip::topology::Topology;
+use crate::session::ConnId;
+use crate::session::table::{Link, Sessions};
 
 /// Maximum number of peers in a redirect.
 pub(crate) const MAX_REDIRECTS: usize = 4;

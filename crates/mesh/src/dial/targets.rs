@@ -8,11 +8,11 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::sleep;
+use weave_common::backoff::Backoff;
+use weave_config::{Host, PeerAddress};
+use weave_resolver::{ResolveError, Resolver};
 
-use crate::common::backoff::Backoff;
-use crate::config::{Host, PeerAddress};
-use crate::mesh::TargetStatus;
-use crate::resolver::{ResolveError, Resolver};
+use crate::TargetStatus;
 
 /// Interval at which resolved names are looked up again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -136,9 +136,9 @@ fn target(source: &str, peer: &PeerAddress, found: &Lookups, default_port: u16) 
 #[cfg(test)]
 mod tests {
     use tokio::sync::mpsc;
+    use weave_config::Paths;
 
     use super::*;
-    use crate::config::Paths;
 
     /// Spawns the resolver task and returns the stream of its results.
     fn resolve(

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
+use weave_common::types::PeerId;
 
 use super::{Addresses, Neighbourhood};
-use crate::common::types::PeerId;
 
 /// Maximum number of other peers for which the mesh is fully connected.
 const MAX_FULL_MESH: usize = 12;
@@ -318,8 +318,8 @@ mod tests {
     use rand::SeedableRng;
 
     use super::*;
-    use crate::mesh::dial::AddressSource;
-    use crate::mesh::session::ConnId;
+    use crate::dial::AddressSource;
+    use crate::session::ConnId;
 
     fn peer(number: u8) -> PeerId {
         PeerId::from_bytes([number; 16])

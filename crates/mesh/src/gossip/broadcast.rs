@@ -24,15 +24,15 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use tracing::{debug, trace};
+use weave_common::types::PeerId;
 
 use super::message::{Delta, Digest, Message, Position};
 use super::replica::{Applied, Replica};
 use super::summary;
-use crate::common::types::PeerId;
-use crate::mesh::action::Actions;
-use crate::mesh::router::Router;
-use crate::mesh::session::ConnId;
-use crate::mesh::session::table::{Link, Sessions};
+use crate::action::Actions;
+use crate::router::Router;
+use crate::session::ConnId;
+use crate::session::table::{Link, Sessions};
 
 /// Batching delay for lazy-push announcements. An announcement costs more than the update itself,
 /// so each should cover several.

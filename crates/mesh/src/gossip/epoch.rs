@@ -6,7 +6,7 @@
 use std::time::Instant;
 
 use super::message::Position;
-use crate::mesh::rate_limit::RateLimit;
+use crate::rate_limit::RateLimit;
 
 /// Maximum number of epoch bumps per minute. Losing the stored state requires one bump; more are
 /// needed if different parts of the mesh remember different epochs.

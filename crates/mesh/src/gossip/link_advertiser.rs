@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::common::types::PeerId;
-use crate::mesh::session::table::Sessions;
+use weave_common::types::PeerId;
+
+use crate::session::table::Sessions;
 
 /// Base batching delay for advertising new links.
 const LINK_DELAY: Duration = Duration::from_millis(50);

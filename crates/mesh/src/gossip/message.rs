@@ -10,11 +10,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use weave_common::types::PeerId;
 
-use crate::common::types::PeerId;
-use crate::mesh::password::Keyring;
-use crate::mesh::signature::Signature;
-use crate::mesh::{Key, Kind};
+use crate::password::Keyring;
+use crate::signature::Signature;
+use crate::{Key, Kind};
 
 /// Maximum size of an encoded message, in bytes. A message must be able to hold all records of one
 /// peer, because a single signature covers them.
@@ -27,7 +27,7 @@ pub const MAX_VALUE: usize = 2 << 20;
 pub const MAX_PAYLOAD: usize = 32 * 1024;
 
 /// Maximum length of a record identifier, in bytes.
-pub const MAX_KEY_ID: usize = 255;
+pub(crate) const MAX_KEY_ID: usize = 255;
 
 /// Maximum plausible jump in a peer's start counter. This exceeds the number of restarts of a
 /// daemon that crashes every ten seconds for three months.
@@ -253,7 +253,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::mesh::signature::Signer;
+    use crate::signature::Signer;
 
     fn peer() -> impl Strategy<Value = PeerId> {
         any::<[u8; 16]>().prop_map(PeerId::from_bytes)

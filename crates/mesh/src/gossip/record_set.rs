@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
+use weave_common::types::PeerId;
 
 use super::message::{Delta, Entry, Position};
 use super::versioned::Versioned;
-use crate::common::types::PeerId;
-use crate::mesh::signature::{Signature, Signer};
-use crate::mesh::{Key, Kind, Records};
+use crate::signature::{Signature, Signer};
+use crate::{Key, Kind, Records};
 
 /// How long stale records stay visible if the owner does not publish their kind again. Some kinds
 /// have to wait for its Docker Engine.

@@ -4,10 +4,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use weave_common::types::PeerId;
 
-use crate::common::types::PeerId;
-use crate::mesh::session::membership::Proof;
-use crate::mesh::{Key, Kind, codec};
+use crate::session::membership::Proof;
+use crate::{Key, Kind, codec};
 
 /// Format version of both record types.
 const FORMAT: u8 = 1;
@@ -69,12 +69,12 @@ impl LinkInfo {
     }
 
     /// Decodes a record value. Returns `None` if it is malformed or has an unknown format.
-    pub fn decode(value: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(value: &[u8]) -> Option<Self> {
         codec::decode(FORMAT, value).ok()
     }
 
     /// Extracts the neighbour from the ID of a link record.
-    pub fn neighbour(id: &[u8]) -> Option<PeerId> {
+    pub(crate) fn neighbour(id: &[u8]) -> Option<PeerId> {
         Some(PeerId::from_bytes(id.try_into().ok()?))
     }
 }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use thiserror::Error;
+use weave_common::types::PeerId;
 
 use super::message::{Delta, Digest, Entry, MAX_KEY_ID, MAX_VALUE, Position};
 pub(crate) use super::record_set::Visible;
@@ -20,9 +21,8 @@ use super::record_set::{
     OWNER_COST, QuotaError, RECORD_COST, RecordSet, signed_hash, size, with_entries,
 };
 use super::versioned::Versioned;
-use crate::common::types::PeerId;
-use crate::mesh::signature::Signer;
-use crate::mesh::{Key, Kind, Records};
+use crate::signature::Signer;
+use crate::{Key, Kind, Records};
 
 /// How long an owner keeps a tombstone. A peer that was offline for longer gets a full snapshot.
 const TOMBSTONE_RETENTION: Duration = Duration::from_secs(600);
@@ -627,12 +627,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::mesh::Kind;
-    use crate::mesh::gossip::message::{Entry, MAX_MESSAGE, Message};
-    use crate::mesh::gossip::record_set::{
+    use crate::Kind;
+    use crate::gossip::message::{Entry, MAX_MESSAGE, Message};
+    use crate::gossip::record_set::{
         ENTRY_OVERHEAD, MAX_OWNER_BYTES, MAX_RECORDS, STALE_GRACE_PERIOD,
     };
-    use crate::mesh::session::identity::Identity;
+    use crate::session::identity::Identity;
 
     const OWNER: PeerId = PeerId::from_bytes([1; 16]);
     const OTHER: PeerId = PeerId::from_bytes([2; 16]);

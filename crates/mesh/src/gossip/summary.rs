@@ -4,9 +4,10 @@
 //! over the positions of the owners in it. Neighbours exchange digests only for the ranges whose
 //! checksums differ.
 
+use weave_common::types::PeerId;
+
 use super::message::{Digest, Message, Position};
 use super::replica::Replica;
-use crate::common::types::PeerId;
 
 /// Number of ranges. The high bits of the first byte of a peer ID select the range.
 const RANGES: usize = 32;

@@ -10,7 +10,7 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::common::types::PeerId;
+use weave_common::types::PeerId;
 
 /// The route to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

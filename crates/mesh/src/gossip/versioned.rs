@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::message::Entry;
-use crate::mesh::{Kind, Records};
+use crate::{Kind, Records};
 
 /// Records of any kinds, with their versions. Clones share the records.
 #[derive(Debug, Clone, Default)]

@@ -7,9 +7,8 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use weave_common::types::Secret;
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
-
-use crate::common::types::Secret;
 
 /// A fixed salt, because peers share nothing but the password before they connect. It still defeats
 /// tables precomputed for other applications.
@@ -24,18 +23,18 @@ pub struct PasswordKey(pub [u8; 32]);
 
 /// A hash by which a key can be recognised later, but not used.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Fingerprint(String);
+pub(crate) struct Fingerprint(String);
 
 impl PasswordKey {
     /// Returns the key of a password.
     ///
-    /// Unless the password is a [token](Self::token), it is stretched with Argon2id. That takes
+    /// Unless the password is a token, it is stretched with Argon2id. That takes
     /// about 20 ms and temporarily allocates 19 MiB, so it must not run on an async worker thread.
     ///
     /// # Errors
     ///
     /// Fails if the password is longer than 4 GiB or memory cannot be allocated.
-    pub(crate) fn derive(password: &Secret) -> Result<Self, argon2::Error> {
+    pub fn derive(password: &Secret) -> Result<Self, argon2::Error> {
         if let Some(key) = Self::from_token(password.reveal()) {
             return Ok(key);
         }
@@ -52,7 +51,7 @@ impl PasswordKey {
     }
 
     /// Generates a key that no other host has.
-    pub(crate) fn random() -> Self {
+    pub fn random() -> Self {
         Self(rand::random())
     }
 

@@ -7,11 +7,11 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
+use weave_common::types::PeerId;
 
 use super::key::PasswordKey;
-use crate::common::types::PeerId;
-use crate::mesh::codec;
-use crate::mesh::signature::{Signature, Signer};
+use crate::codec;
+use crate::signature::{Signature, Signer};
 
 /// Format version of the encodings that are hashed or signed.
 const FORMAT: u8 = 1;
@@ -50,7 +50,7 @@ pub struct RotationId(pub [u8; 16]);
 
 /// A host that `weave remove` has shut out.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RemovedHost {
     /// The host's identity, which is never admitted again.
     pub id: PeerId,
@@ -103,7 +103,7 @@ enum InvalidKeyring {
 
 impl Keyring {
     /// Creates a keyring whose first rotation replaces `origin` with `key`.
-    pub(in crate::mesh) fn new(
+    pub(crate) fn new(
         origin: PasswordKey,
         key: PasswordKey,
         members: BTreeSet<PeerId>,
@@ -114,7 +114,7 @@ impl Keyring {
     }
 
     /// Returns the keyring after a further rotation, to `key`.
-    pub(in crate::mesh) fn rotate(
+    pub(crate) fn rotate(
         &self,
         key: PasswordKey,
         members: BTreeSet<PeerId>,
@@ -133,7 +133,7 @@ impl Keyring {
     /// # Errors
     ///
     /// Fails if the keyrings have diverged. Both sides reach that conclusion.
-    pub(in crate::mesh) fn merge(
+    pub(crate) fn merge(
         &self,
         theirs: &Self,
         fresh: PasswordKey,
@@ -166,7 +166,7 @@ impl Keyring {
     }
 
     /// Returns the generation of the latest rotation. The first has generation 1.
-    pub fn generation(&self) -> u64 {
+    pub(crate) fn generation(&self) -> u64 {
         self.latest.change.generation
     }
 
@@ -181,7 +181,7 @@ impl Keyring {
     }
 
     /// Returns the members that the latest rotation lists. Hosts that joined later are not listed.
-    pub fn members(&self) -> &BTreeSet<PeerId> {
+    pub(crate) fn members(&self) -> &BTreeSet<PeerId> {
         &self.members
     }
 
@@ -192,17 +192,17 @@ impl Keyring {
     }
 
     /// Returns whether any rotation has removed `peer`.
-    pub fn has_removed(&self, peer: PeerId) -> bool {
+    pub(crate) fn has_removed(&self, peer: PeerId) -> bool {
         self.removed.contains(&peer)
     }
 
     /// Returns whether `peer` may receive the current key.
-    pub(in crate::mesh) fn lists(&self, peer: PeerId) -> bool {
+    pub(crate) fn lists(&self, peer: PeerId) -> bool {
         self.members.contains(&peer) && !self.has_removed(peer)
     }
 
     /// Returns whether `key` is the current key or an earlier one.
-    pub(in crate::mesh) fn has_used(&self, key: &PasswordKey) -> bool {
+    pub(crate) fn has_used(&self, key: &PasswordKey) -> bool {
         self.origin == *key || self.rotations().any(|rotation| rotation.change.key == *key)
     }
 
@@ -226,7 +226,7 @@ impl Keyring {
 
     /// Returns the value with which `peer` shows that it has the latest rotation. The value is
     /// useless to any other peer.
-    pub(in crate::mesh) fn proof_for(&self, peer: PeerId) -> [u8; 32] {
+    pub(crate) fn proof_for(&self, peer: PeerId) -> [u8; 32] {
         hash(&("weave rotation proof 1", peer, &self.latest))
     }
 

@@ -16,11 +16,12 @@ pub(super) mod roster;
 use std::sync::Arc;
 
 use thiserror::Error;
+use weave_common::types::PeerId;
 
-pub use self::key::{Fingerprint, PasswordKey};
+pub(crate) use self::key::Fingerprint;
+pub use self::key::PasswordKey;
 pub use self::keyring::{Diverged, Keyring, RemovedHost, RotationId};
-use crate::common::types::PeerId;
-use crate::mesh::session::refusal::Refusal;
+use crate::session::refusal::Refusal;
 
 /// The passwords with which this host authenticates its sessions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -61,7 +62,7 @@ impl Passwords {
     }
 
     /// Returns whether the settings have a password that the keyring has replaced.
-    pub fn has_outdated_setting(&self) -> bool {
+    pub(crate) fn has_outdated_setting(&self) -> bool {
         self.configured.as_ref() != self.current()
     }
 

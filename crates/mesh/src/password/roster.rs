@@ -9,20 +9,20 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use weave_common::types::PeerId;
 
 use super::{Keyring, Passwords, RotationId};
-use crate::common::types::PeerId;
-use crate::mesh::gossip::message::Delta;
-use crate::mesh::session::Session;
-use crate::mesh::session::refusal::Refusal;
-use crate::mesh::{Key, Kind, codec};
+use crate::gossip::message::Delta;
+use crate::session::Session;
+use crate::session::refusal::Refusal;
+use crate::{Key, Kind, codec};
 
 /// Format version of [`Kind::ROTATION`] records.
 const FORMAT: u8 = 1;
 
 /// The passwords, and each peer's progress in adopting the latest rotation.
 #[derive(Debug, Default)]
-pub(in crate::mesh) struct Roster {
+pub(crate) struct Roster {
     passwords: Passwords,
     /// The peers that have shown that they know the current key.
     proven: BTreeSet<PeerId>,
@@ -38,25 +38,25 @@ pub(in crate::mesh) struct Roster {
 
 /// The value of a [`Kind::ROTATION`] record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::mesh) struct RotationInfo {
-    pub(in crate::mesh) proof: [u8; 32],
+pub(crate) struct RotationInfo {
+    pub(crate) proof: [u8; 32],
     /// Whether the rotation would survive a reboot of the owner.
-    pub(in crate::mesh) is_stored: bool,
+    pub(crate) is_stored: bool,
     /// Whether the owner's settings have a password that the keyring has replaced.
-    pub(in crate::mesh) has_outdated_setting: bool,
+    pub(crate) has_outdated_setting: bool,
 }
 
 impl Roster {
-    pub(in crate::mesh) fn passwords(&self) -> &Passwords {
+    pub(crate) fn passwords(&self) -> &Passwords {
         &self.passwords
     }
 
-    pub(in crate::mesh) fn keyring(&self) -> Option<&Arc<Keyring>> {
+    pub(crate) fn keyring(&self) -> Option<&Arc<Keyring>> {
         self.passwords.keyring.as_ref()
     }
 
     /// Replaces the passwords. A new rotation voids everything that the peers have shown.
-    pub(in crate::mesh) fn set_passwords(&mut self, passwords: Passwords) {
+    pub(crate) fn set_passwords(&mut self, passwords: Passwords) {
         if passwords.rotation() != self.passwords.rotation() {
             *self = Self::default();
         }
@@ -64,12 +64,12 @@ impl Roster {
     }
 
     /// Notes that this host has the latest rotation on disk.
-    pub(in crate::mesh) fn mark_stored(&mut self) {
+    pub(crate) fn mark_stored(&mut self) {
         self.is_stored = true;
     }
 
     /// Returns whether `peer` is authorised. Until the first rotation, every peer is.
-    pub(in crate::mesh) fn admits(&self, peer: PeerId) -> bool {
+    pub(crate) fn admits(&self, peer: PeerId) -> bool {
         let Some(keyring) = self.keyring() else {
             return true;
         };
@@ -77,13 +77,13 @@ impl Roster {
     }
 
     /// Returns whether a rotation has removed `peer`.
-    pub(in crate::mesh) fn has_removed(&self, peer: PeerId) -> bool {
+    pub(crate) fn has_removed(&self, peer: PeerId) -> bool {
         self.keyring()
             .is_some_and(|keyring| keyring.has_removed(peer))
     }
 
     /// Returns whether `delta` belongs to an authorised peer, or has the proof that authorises it.
-    pub(in crate::mesh) fn admits_delta(&self, delta: &Delta) -> bool {
+    pub(crate) fn admits_delta(&self, delta: &Delta) -> bool {
         if self.admits(delta.owner) {
             return true;
         }
@@ -95,7 +95,7 @@ impl Roster {
     }
 
     /// Authorises the peer of a session, whose handshake may predate the current passwords.
-    pub(in crate::mesh) fn authorise_session(&mut self, session: &Session) -> Result<(), Refusal> {
+    pub(crate) fn authorise_session(&mut self, session: &Session) -> Result<(), Refusal> {
         let peer = session.peer;
         let Some(keyring) = &self.passwords.keyring else {
             return match &session.password {
@@ -126,22 +126,22 @@ impl Roster {
     }
 
     /// Admits a neighbour that has sent a keyring with the current key.
-    pub(in crate::mesh) fn mark_proven(&mut self, peer: PeerId) {
+    pub(crate) fn mark_proven(&mut self, peer: PeerId) {
         self.proven.insert(peer);
     }
 
     /// Refuses further sessions with `peer` until one of the two hosts has another rotation.
-    pub(in crate::mesh) fn mark_diverged(&mut self, peer: PeerId, theirs: RotationId) {
+    pub(crate) fn mark_diverged(&mut self, peer: PeerId, theirs: RotationId) {
         self.diverged.insert(peer, theirs);
     }
 
     /// Returns the members whose keyring cannot be merged with ours.
-    pub(in crate::mesh) fn diverged(&self) -> impl Iterator<Item = PeerId> {
+    pub(crate) fn diverged(&self) -> impl Iterator<Item = PeerId> {
         self.diverged.keys().copied()
     }
 
     /// Applies a peer's [`Kind::ROTATION`] record, or its deletion.
-    pub(in crate::mesh) fn handle_record(&mut self, owner: PeerId, value: Option<&[u8]>) {
+    pub(crate) fn handle_record(&mut self, owner: PeerId, value: Option<&[u8]>) {
         self.up_to_date.remove(&owner);
         self.outdated_settings.remove(&owner);
         let Some(info) = self.verify(owner, value) else {
@@ -159,17 +159,17 @@ impl Roster {
     }
 
     /// Returns whether `peer` has the latest rotation on disk.
-    pub(in crate::mesh) fn is_up_to_date(&self, peer: PeerId) -> bool {
+    pub(crate) fn is_up_to_date(&self, peer: PeerId) -> bool {
         self.up_to_date.contains(&peer)
     }
 
     /// Returns the other peers whose settings have a password that the keyring has replaced.
-    pub(in crate::mesh) fn outdated_settings(&self) -> impl Iterator<Item = PeerId> {
+    pub(crate) fn outdated_settings(&self) -> impl Iterator<Item = PeerId> {
         self.outdated_settings.iter().copied()
     }
 
     /// Returns the value of this host's own record, if it has a keyring.
-    pub(in crate::mesh) fn record(&self, own: PeerId) -> Option<Bytes> {
+    pub(crate) fn record(&self, own: PeerId) -> Option<Bytes> {
         let info = RotationInfo {
             proof: self.keyring()?.proof_for(own),
             is_stored: self.is_stored,
@@ -179,7 +179,7 @@ impl Roster {
     }
 
     /// Drops the rotation status of a forgotten peer.
-    pub(in crate::mesh) fn forget(&mut self, peer: PeerId) {
+    pub(crate) fn forget(&mut self, peer: PeerId) {
         self.up_to_date.remove(&peer);
         self.outdated_settings.remove(&peer);
         self.diverged.remove(&peer);
@@ -197,15 +197,15 @@ impl Roster {
 }
 
 impl RotationInfo {
-    pub(in crate::mesh) fn key() -> Key {
+    pub(crate) fn key() -> Key {
         Key::new(Kind::ROTATION, Bytes::new())
     }
 
-    pub(in crate::mesh) fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         codec::encode(FORMAT, self)
     }
 
-    pub(in crate::mesh) fn decode(value: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(value: &[u8]) -> Option<Self> {
         codec::decode(FORMAT, value).ok()
     }
 }

@@ -10,9 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use weave_common::source_key::source_key;
+
 use super::ConnId;
 use super::refusal::Penalty;
-use crate::common::source_key::source_key;
 
 /// Maximum number of inbound handshakes in progress.
 const MAX_HALF_OPEN: usize = 128;

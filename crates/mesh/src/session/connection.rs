@@ -16,16 +16,15 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use weave_common::types::PeerId;
 
 use super::credentials::Credentials;
 use super::framing::{self, FrameError, Opener, Sealer};
 use super::handshake::{Established, Handshake, Role};
-use super::keepalive;
 use super::refusal::{Penalty, Refusal};
-use super::{ConnId, Session};
-use crate::common::types::PeerId;
-use crate::mesh::gossip::message::{DecodeError, Message};
-use crate::mesh::{MeshCounters, datagrams};
+use super::{ConnId, Session, keepalive};
+use crate::gossip::message::{DecodeError, Message};
+use crate::{MeshCounters, datagrams};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -491,16 +490,16 @@ mod tests {
     use std::pin::pin;
 
     use tokio::net::TcpListener;
+    use weave_common::types::PeerId;
 
     use super::*;
-    use crate::common::types::PeerId;
-    use crate::mesh::gossip::message::Delta;
-    use crate::mesh::session::handshake::tests::credentials;
+    use crate::gossip::message::Delta;
+    use crate::session::handshake::tests::credentials;
 
     fn updates() -> Message {
-        let key = crate::mesh::Key::new(crate::mesh::Kind::NAME, "a");
+        let key = crate::Key::new(crate::Kind::NAME, "a");
         let value = Some(vec![0; 32 * 1024].into());
-        let entry = crate::mesh::gossip::message::Entry {
+        let entry = crate::gossip::message::Entry {
             key,
             version: 1,
             value,
@@ -555,11 +554,11 @@ mod tests {
     #[test]
     fn a_queue_is_bounded_for_all_message_types() {
         let (queue, outbox) = queue(&Arc::default());
-        let routed = Message::Routed(crate::mesh::gossip::message::Routed {
+        let routed = Message::Routed(crate::gossip::message::Routed {
             from: PeerId::from_bytes([1; 16]),
             to: PeerId::from_bytes([2; 16]),
             ttl: 1,
-            kind: crate::mesh::Kind::TUNNEL,
+            kind: crate::Kind::TUNNEL,
             payload: vec![0; 32 * 1024].into(),
             sequence: 0,
             signature: None,

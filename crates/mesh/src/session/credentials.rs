@@ -3,12 +3,12 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use weave_common::types::PeerId;
 use zeroize::Zeroizing;
 
 use super::identity::Identity;
 use super::membership::Membership;
-use crate::common::types::PeerId;
-use crate::mesh::password::Passwords;
+use crate::password::Passwords;
 
 /// The part of the mesh identity that tunnel handshakes use.
 #[derive(Clone)]

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use snow::TransportState;
 use thiserror::Error;
 
-use crate::mesh::gossip::message::MAX_MESSAGE;
+use crate::gossip::message::MAX_MESSAGE;
 
 /// Maximum size of a Noise message, including its tag (Noise specification, section 3).
 const MAX_NOISE: usize = 65535;

@@ -47,7 +47,7 @@
 //! stolen the derived key from a running peer's memory.
 //!
 //! **In a swarm** without a password, each side presents its node certificate and a signature; see
-//! [`Membership`](crate::mesh::Membership). Anyone who can reach the port can read the certificate,
+//! [`Membership`](crate::Membership). Anyone who can reach the port can read the certificate,
 //! as they can on the swarm's own port.
 //!
 //! With neither a password nor a swarm, the channel is protected against eavesdropping, but anyone
@@ -64,13 +64,13 @@ use sha2::Sha256;
 use snow::{HandshakeState, TransportState};
 use spake2::{Ed25519Group, Identity as PakeIdentity, Password as PakePassword, Spake2};
 use subtle::ConstantTimeEq;
+use weave_common::types::PeerId;
 use zeroize::Zeroize;
 
 use super::credentials::{Credentials, Details};
 use super::membership::{Member, Proof};
 use super::refusal::{Penalty, Refusal, VersionRange};
-use crate::common::types::PeerId;
-use crate::mesh::password::{PasswordKey, RotationId};
+use crate::password::{PasswordKey, RotationId};
 
 /// The first bytes of every session. The original Weave Net sends the ASCII string `weave` instead.
 const MAGIC: [u8; 4] = [0xd7, b'w', b'n', b'r'];
@@ -687,9 +687,9 @@ pub(crate) mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::mesh::password::{Keyring, Passwords, RemovedHost};
-    use crate::mesh::session::identity::Identity;
-    use crate::mesh::session::membership::{self, Membership};
+    use crate::password::{Keyring, Passwords, RemovedHost};
+    use crate::session::identity::Identity;
+    use crate::session::membership::{self, Membership};
 
     const NICKNAME: &str = "nickname-of-a-peer";
 

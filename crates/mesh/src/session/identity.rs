@@ -10,14 +10,14 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use weave_common::store::{Document, Report, Store, StoreError};
+use weave_common::types::{ParseError, PeerId};
+use weave_common::warnings::{Warning, Warnings};
+use weave_linux::clock;
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
-use crate::common::store::{Document, Report, Store, StoreError};
-use crate::common::types::{ParseError, PeerId};
-use crate::common::warnings::{Warning, Warnings};
-use crate::linux::clock;
-use crate::mesh::signature::{Signer, x25519_key};
+use crate::signature::{Signer, x25519_key};
 
 /// Minimum time between two regenerations of the identity.
 pub(crate) const MIN_IDENTITY_LIFETIME: Duration = Duration::from_secs(3600);

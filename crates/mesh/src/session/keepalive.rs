@@ -15,9 +15,8 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::time::sleep_until;
-
-use crate::common::tick;
-use crate::linux::tcp;
+use weave_common::tick;
+use weave_linux::tcp;
 
 /// Idle time before the first keepalive probe, and the interval between probes. The kernel accepts
 /// only whole seconds (tcp(7), `TCP_KEEPIDLE` and `TCP_KEEPINTVL`).

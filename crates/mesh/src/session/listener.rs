@@ -7,9 +7,9 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
+use weave_linux::tcp::{self, Listener};
 
 use super::connection::canonical;
-use crate::linux::tcp::{self, Listener};
 
 const REBIND_DELAY: Duration = Duration::from_secs(2);
 

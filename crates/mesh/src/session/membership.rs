@@ -14,6 +14,7 @@ use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
 use rustls_pki_types::{CertificateDer, UnixTime};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use weave_common::types::PeerId;
 use webpki::ring::ECDSA_P256_SHA256;
 use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, KeyUsage};
 use x509_cert::Certificate;
@@ -23,7 +24,6 @@ use x509_cert::der::{Decode, Reader, SliceReader};
 use zeroize::Zeroizing;
 
 use super::refusal::Refusal;
-use crate::common::types::PeerId;
 
 /// The X.520 subject attributes in which swarm stores the swarm ID, the role and the node ID.
 const ORGANIZATION: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.10");
@@ -178,7 +178,7 @@ impl Membership {
     }
 
     /// Returns the membership proof that this host publishes.
-    pub fn proof(&self) -> Option<&Proof> {
+    pub(crate) fn proof(&self) -> Option<&Proof> {
         self.own.as_ref().map(|(_, proof)| proof)
     }
 
@@ -409,7 +409,7 @@ pub(crate) mod tests {
     /// root, a manager, a worker, and a worker of another swarm.
     pub(crate) fn node(name: &str) -> Swarm {
         let read = |file: &str| {
-            let path = format!("{}/tests/swarm/{file}", env!("CARGO_MANIFEST_DIR"));
+            let path = format!("{}/../../tests/swarm/{file}", env!("CARGO_MANIFEST_DIR"));
             Bytes::from(std::fs::read(path).unwrap())
         };
         let swarm = name.split('-').next().unwrap();

@@ -14,9 +14,10 @@ pub(super) mod table;
 
 use std::net::SocketAddr;
 
+use weave_common::types::PeerId;
+
 use self::membership::Member;
-use crate::common::types::PeerId;
-use crate::mesh::password::{PasswordKey, RotationId};
+use crate::password::{PasswordKey, RotationId};
 
 /// Identifies a connection from the time it is dialled or accepted until it closes. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use thiserror::Error;
+use weave_common::types::PeerId;
 
 use super::{ConnId, Session};
-use crate::common::types::PeerId;
-use crate::mesh::action::Actions;
-use crate::mesh::gossip::message::{Goodbye, Message};
+use crate::action::Actions;
+use crate::gossip::message::{Goodbye, Message};
 
 /// Interval between heartbeats. The initiator of a session pings and the responder replies.
 ///

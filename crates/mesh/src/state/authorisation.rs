@@ -1,17 +1,17 @@
-//! Applies a peer's [standing](crate::mesh::standing) to its sessions, its records and the subscribers.
+//! Applies a peer's [standing](crate::standing) to its sessions, its records and the subscribers.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
 use tracing::debug;
+use weave_common::types::PeerId;
 
 use super::{Action, CloseCause, MeshState};
-use crate::common::types::PeerId;
-use crate::mesh::gossip::message::Delta;
-use crate::mesh::lapsed::Lapse;
-use crate::mesh::members::Authorisation;
-use crate::mesh::standing::Standing;
-use crate::mesh::{Kind, MeshEvent, Records, Refusal};
+use crate::gossip::message::Delta;
+use crate::lapsed::Lapse;
+use crate::members::Authorisation;
+use crate::standing::Standing;
+use crate::{Kind, MeshEvent, Records, Refusal};
 
 impl MeshState {
     /// Handles a handshake that failed after `peer` had proved its identity.
@@ -68,7 +68,7 @@ impl MeshState {
     }
 
     /// Drops a peer's records from the replica and the cache, except for those of its IP ranges.
-    pub(in crate::mesh) fn drop_records(&mut self, peer: PeerId, now: Instant) {
+    pub(crate) fn drop_records(&mut self, peer: PeerId, now: Instant) {
         self.cache.mark_dirty(peer, now);
         let changes = self.replica.drop_records(peer, Kind::RING);
         self.process_changes(peer, changes, now);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::MeshState;
-use crate::mesh::{Key, Kind};
+use crate::{Key, Kind};
 
 /// How long a leaving peer must be unreachable to be forgotten. Routes may flap for a moment.
 const DEPARTURE_DELAY: Duration = Duration::from_secs(1);

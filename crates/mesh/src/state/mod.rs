@@ -19,6 +19,8 @@ use rand_chacha::ChaCha8Rng;
 use rustls_pki_types::UnixTime;
 use thiserror::Error;
 use tracing::{debug, trace};
+use weave_common::types::PeerId;
+use weave_common::warnings::Warning;
 
 pub use self::rotation::RotateError;
 pub use super::action::Action;
@@ -50,8 +52,6 @@ use super::session::table::{Link, Sessions};
 pub use super::session::{ConnId, Session};
 use super::status::StatusView;
 use super::{Change, Key, Kind, MeshEvent, MeshStatus, Records, Refusal, Removal, TargetStatus};
-use crate::common::types::PeerId;
-use crate::common::warnings::Warning;
 
 /// Minimum lifetime of a stable session. If a stable session fails, the peer is redialled without
 /// backoff.
@@ -70,7 +70,7 @@ const PERSIST_DELAY: Duration = Duration::from_secs(5);
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PublishError {
-    /// The key's identifier exceeds [`MAX_KEY_ID`].
+    /// The key's identifier exceeds `MAX_KEY_ID`.
     #[error("record name of {0} bytes exceeds the limit of {max} bytes", max = MAX_KEY_ID)]
     NameTooLong(usize),
     /// The value exceeds [`MAX_VALUE`].
@@ -272,7 +272,7 @@ impl MeshState {
     }
 
     /// Sets the addresses that this peer advertises, in order of preference.
-    pub fn handle_addresses(&mut self, addresses: Vec<SocketAddr>, now: Instant) {
+    pub(crate) fn handle_addresses(&mut self, addresses: Vec<SocketAddr>, now: Instant) {
         if self.config.addresses == addresses {
             return;
         }
@@ -282,7 +282,7 @@ impl MeshState {
     }
 
     /// Sets the address on which this peer receives frames, or `None` to use the session address.
-    pub fn handle_data_path(&mut self, address: Option<IpAddr>, now: Instant) {
+    pub(crate) fn handle_data_path(&mut self, address: Option<IpAddr>, now: Instant) {
         self.config.data_path = address;
         self.publish_info(now);
     }
@@ -316,7 +316,7 @@ impl MeshState {
 
     /// Sets the wall-clock time for certificate validation. Call this periodically, because the
     /// clock can be stepped.
-    pub fn handle_time(&mut self, time: UnixTime, now: Instant) {
+    pub(crate) fn handle_time(&mut self, time: UnixTime, now: Instant) {
         self.members.set_time(time, now);
     }
 
@@ -478,7 +478,7 @@ impl MeshState {
     }
 
     /// Closes all sessions gracefully before the daemon stops.
-    pub fn shutdown(&mut self, now: Instant) {
+    pub(crate) fn shutdown(&mut self, now: Instant) {
         if self.persist_at.take().is_some() {
             self.persist();
         }
@@ -492,14 +492,14 @@ impl MeshState {
 
     /// Returns the next queued action, without running deferred work.
     #[must_use]
-    pub fn poll_queued(&mut self) -> Option<Action> {
+    pub(crate) fn poll_queued(&mut self) -> Option<Action> {
         self.actions.pop()
     }
 
     /// Returns the next action, running deferred work once the queue is empty.
     ///
     /// Call this until it returns `None` after every input. Within a batch of inputs,
-    /// [`poll_queued`](Self::poll_queued) is sufficient until the last one.
+    /// `poll_queued` is sufficient until the last one.
     #[must_use]
     pub fn poll_action(&mut self, now: Instant) -> Option<Action> {
         if self.actions.is_empty() {
@@ -537,7 +537,7 @@ impl MeshState {
     }
 
     /// Returns whether a known peer advertises this address.
-    pub fn has_peer_at(&self, address: IpAddr) -> bool {
+    pub(crate) fn has_peer_at(&self, address: IpAddr) -> bool {
         let infos = self.peers.ids().filter_map(|peer| self.peers.info(peer));
         infos
             .flat_map(|info| &info.addresses)

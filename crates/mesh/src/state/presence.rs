@@ -3,17 +3,17 @@
 use std::time::Instant;
 
 use tracing::debug;
+use weave_common::types::PeerId;
 
 use super::MeshState;
-use crate::common::types::PeerId;
-use crate::mesh::gossip::records::LinkInfo;
-use crate::mesh::gossip::replica::Visible;
-use crate::mesh::standing::Standing;
-use crate::mesh::{Kind, MeshEvent};
+use crate::gossip::records::LinkInfo;
+use crate::gossip::replica::Visible;
+use crate::standing::Standing;
+use crate::{Kind, MeshEvent};
 
 impl MeshState {
     /// Returns the events that bring a new subscriber up to date.
-    pub(in crate::mesh) fn initial_events(&self) -> Vec<MeshEvent> {
+    pub(crate) fn initial_events(&self) -> Vec<MeshEvent> {
         let mut events = Vec::new();
         for (owner, _) in self.replica.positions() {
             events.extend(self.record_events(owner));

@@ -7,15 +7,15 @@ use std::time::Instant;
 use rand::RngExt;
 use thiserror::Error;
 use tracing::debug;
+use weave_common::types::PeerId;
 
 use super::{Action, ConnId, MeshState};
-use crate::common::types::PeerId;
-use crate::mesh::gossip::message::Message;
-use crate::mesh::lapsed::Lapse;
-use crate::mesh::password::roster::RotationInfo;
-use crate::mesh::password::{Diverged, Keyring, PasswordKey, Passwords, RemovedHost, RotationId};
-use crate::mesh::session::Session;
-use crate::mesh::{Candidate, Refusal, Removal};
+use crate::gossip::message::Message;
+use crate::lapsed::Lapse;
+use crate::password::roster::RotationInfo;
+use crate::password::{Diverged, Keyring, PasswordKey, Passwords, RemovedHost, RotationId};
+use crate::session::Session;
+use crate::{Candidate, Refusal, Removal};
 
 /// Maximum number of characters of a removed host's nickname: Linux's `HOST_NAME_MAX`.
 const MAX_NICKNAME_LEN: usize = 64;
@@ -77,7 +77,7 @@ impl MeshState {
     /// # Errors
     ///
     /// Fails if the mesh has no password.
-    pub fn current_key(&self) -> Result<&PasswordKey, RotateError> {
+    pub(crate) fn current_key(&self) -> Result<&PasswordKey, RotateError> {
         match self.members.roster.passwords().current() {
             Some(key) => Ok(key),
             None if self.members.is_restricted() => Err(RotateError::Swarm),
@@ -99,7 +99,7 @@ impl MeshState {
     }
 
     /// Returns the hosts that any rotation or this instance has removed.
-    pub fn removals(&self) -> Vec<Removal> {
+    pub(crate) fn removals(&self) -> Vec<Removal> {
         let keyring = self.members.roster.keyring();
         let mut removals = Vec::new();
         for host in keyring.iter().flat_map(|keyring| keyring.removed()) {
@@ -117,7 +117,7 @@ impl MeshState {
     }
 
     /// Removes a dead peer from a mesh that has no password. Nothing keeps it from returning.
-    pub fn remove_without_password(&mut self, peer: PeerId, now: Instant) {
+    pub(crate) fn remove_without_password(&mut self, peer: PeerId, now: Instant) {
         self.record_removal(peer);
         self.forget(peer, now);
     }

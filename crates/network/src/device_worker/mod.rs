@@ -11,11 +11,11 @@ use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tracing::{Instrument, Span, debug, info, info_span, warn};
+use weave_common::types::SegmentId;
+use weave_common::warnings::Warning;
+use weave_datapath::{Datapath, DatapathError, DesiredState, PortSpec, port_name};
 
 use self::work::{Job, JobOutcome, Subject, Work};
-use crate::common::types::SegmentId;
-use crate::common::warnings::Warning;
-use crate::datapath::{Datapath, DatapathError, DesiredState, PortSpec, port_name};
 
 /// A type-erased [`Datapath::apply`].
 type Apply = dyn Fn(DesiredState) -> BoxFuture<'static, Result<(), DatapathError>> + Send + Sync;
@@ -159,7 +159,7 @@ impl Shared {
     fn next(&self) -> Next {
         let mut state = self.state();
         if let Some(job) = state.work.next(Instant::now()) {
-            state.busy = Some(job.desired.subject());
+            state.busy = Some(job.subject());
             return Next::Run(job);
         }
 
@@ -224,10 +224,11 @@ fn span(desired: &DesiredState) -> Span {
 
 #[cfg(test)]
 mod tests {
+    use weave_common::types::Mac;
+    use weave_datapath::SegmentSpec;
+    use weave_datapath::testing::MemoryDatapath;
+
     use super::*;
-    use crate::common::types::Mac;
-    use crate::datapath::SegmentSpec;
-    use crate::datapath::tests::MemoryDatapath;
 
     #[tokio::test]
     async fn a_container_waits_for_changes_of_its_segment() {

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::common::backoff::Backoff;
-use crate::common::types::{Mac, SegmentId};
-use crate::datapath::{DatapathError, DesiredState, port_name};
+use weave_common::backoff::Backoff;
+use weave_common::types::{Mac, SegmentId};
+use weave_datapath::{DatapathError, DesiredState, port_name};
 
 /// Delay before the first retry, and the increment for each further failure.
 const RETRY_STEP: Duration = Duration::from_secs(1);
@@ -77,7 +77,7 @@ impl Work {
             due: now,
             failures: 0,
         };
-        self.jobs.insert(job.desired.subject(), job);
+        self.jobs.insert(job.subject(), job);
     }
 
     /// Removes the pending job for `subject`, if any.
@@ -112,7 +112,7 @@ impl Work {
         now: Instant,
     ) -> Option<JobOutcome> {
         // If a newer job for the subject has arrived, only its result matters.
-        let subject = job.desired.subject();
+        let subject = job.subject();
         if self.jobs.contains_key(&subject) {
             return None;
         }
@@ -173,7 +173,7 @@ impl Work {
     fn retry(&mut self, mut job: Job, now: Instant) {
         job.due = now + Backoff::linear(RETRY_STEP, MAX_RETRY_DELAY).delay(job.failures);
         job.failures += 1;
-        self.jobs.insert(job.desired.subject(), job);
+        self.jobs.insert(job.subject(), job);
     }
 
     /// Records a failure. Returns it for logging, unless the previous one had the same reason.
@@ -186,15 +186,17 @@ impl Work {
     }
 }
 
-impl DesiredState {
+impl Job {
     pub(super) fn subject(&self) -> Subject {
-        match self {
-            Self::Segment(spec) => Subject::Segment(spec.id.tag()),
-            Self::NoSegment(tag) => Subject::Segment(*tag),
-            Self::Forwarding(segment, _) => Subject::Forwarding(segment.clone()),
-            Self::Announced(segment, mac, _) => Subject::Announcement(segment.clone(), *mac),
-            Self::Port(port) => Subject::Port(port_name(&port.endpoint)),
-            Self::NoPort(port) => Subject::Port(port.clone()),
+        match &self.desired {
+            DesiredState::Segment(spec) => Subject::Segment(spec.id.tag()),
+            DesiredState::NoSegment(tag) => Subject::Segment(*tag),
+            DesiredState::Forwarding(segment, _) => Subject::Forwarding(segment.clone()),
+            DesiredState::Announced(segment, mac, _) => {
+                Subject::Announcement(segment.clone(), *mac)
+            }
+            DesiredState::Port(port) => Subject::Port(port_name(&port.endpoint)),
+            DesiredState::NoPort(port) => Subject::Port(port.clone()),
         }
     }
 }
@@ -203,9 +205,10 @@ impl DesiredState {
 mod tests {
     use std::sync::Arc;
 
+    use weave_common::forwarding::{Forwarding, Via};
+    use weave_datapath::SegmentSpec;
+
     use super::*;
-    use crate::common::forwarding::{Forwarding, Via};
-    use crate::datapath::SegmentSpec;
 
     fn segment() -> SegmentId {
         SegmentId::of_name("web")
@@ -273,7 +276,7 @@ mod tests {
         let (mut work, now) = (Work::default(), Instant::now());
         work.add(DesiredState::NoPort("vpe1".to_owned()), now);
         let removal = work.next(now).unwrap();
-        let port = removal.desired.subject();
+        let port = removal.subject();
         work.finish(removal, failure(), now);
         work.cancel(&port);
         assert_eq!(drain(&mut work, now + MAX_RETRY_DELAY), []);

@@ -2,13 +2,14 @@
 
 use std::collections::VecDeque;
 
-use crate::datapath::DesiredState;
-use crate::mesh::{Kind, Records};
-use crate::network::SharedPeers;
+use weave_datapath::DesiredState;
+use weave_mesh::{Kind, Records};
+
+use crate::SharedPeers;
 
 /// A side effect for the I/O layer to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::network) enum Action {
+pub(crate) enum Action {
     /// Replace this host's records of one kind in the mesh.
     Publish(Kind, Records),
     /// Reconcile the kernel devices with a desired state.

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weave_common::swarm::{is_same_slot, slot_number};
+use weave_common::types::SegmentId;
+use weave_common::warnings::Warning;
 
 use super::endpoint::Endpoint;
 use super::local::LocalHost;
 use super::peers::Peers;
 use super::remote::Address;
-use crate::common::swarm::{is_same_slot, slot_number};
-use crate::common::types::SegmentId;
-use crate::common::warnings::Warning;
-use crate::network::{EXPOSED, EndpointSpec, NetworkError, NetworkSpec, RELOAD_SWARM_ALLOCATOR};
+use crate::{EXPOSED, EndpointSpec, NetworkError, NetworkSpec, RELOAD_SWARM_ALLOCATOR};
 
 /// Refuses a new endpoint on a local-scope network if another endpoint has one of its addresses.
 pub(super) fn check_addresses(

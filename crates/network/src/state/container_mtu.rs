@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
+use weave_common::types::SegmentId;
+use weave_datapath::mtu;
+
 use super::local::LocalHost;
 use super::peers::{Peer, Peers};
-use crate::common::types::SegmentId;
-use crate::datapath::mtu;
-use crate::network::{NetworkSpec, SharedPeers};
+use crate::{NetworkSpec, SharedPeers};
 
 /// Stands for an IPv4 or unknown underlay address where only the size of the IP header matters.
 const ANY_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);

@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use weave_common::types::{EndpointId, HOST, Mac, SegmentId};
 
-use crate::common::types::HOST;
-use crate::common::types::{EndpointId, Mac, SegmentId};
-use crate::network::record::EndpointRecord;
-use crate::network::{EXPOSED, EndpointSpec};
+use crate::record::EndpointRecord;
+use crate::{EXPOSED, EndpointSpec};
 
 /// An endpoint on this host, as it is persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

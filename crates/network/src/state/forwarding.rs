@@ -9,6 +9,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tracing::debug;
+use weave_common::forwarding::{Forwarding, Via};
+use weave_common::types::{Mac, PeerId, SegmentId};
+use weave_mesh::Kind;
 
 use super::container_mtu;
 use super::learned::LearnedMacs;
@@ -17,9 +20,6 @@ use super::multicast::{self, Flooding};
 use super::neighbours::{self, OwnerTracker};
 use super::peers::{EndpointChange, Peers};
 use super::remote::Address;
-use crate::common::forwarding::{Forwarding, Via};
-use crate::common::types::{Mac, PeerId, SegmentId};
-use crate::mesh::Kind;
 
 /// The forwarding of each local segment, and the parts of it that are out of date.
 ///

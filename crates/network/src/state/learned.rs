@@ -8,15 +8,13 @@
 use std::collections::BTreeMap;
 
 use tracing::debug;
+use weave_common::types::{Mac, PeerId, SegmentId};
+use weave_datapath::Arrival;
+use weave_mesh::{Kind, Records};
 
 use super::local::LocalHost;
-
 use super::peers::Peers;
-use crate::common::types::{Mac, PeerId, SegmentId};
-use crate::datapath::Arrival;
-use crate::mesh::Kind;
-use crate::mesh::Records;
-use crate::network::record::{LearnedRecord, Record};
+use crate::record::{LearnedRecord, Record};
 
 /// Learned MAC addresses with their claim numbers.
 type Claims = BTreeMap<Mac, u64>;
@@ -130,13 +128,14 @@ fn best_remote_claim(peers: &Peers, segment: &SegmentId, mac: Mac) -> Option<Cla
 
 #[cfg(test)]
 mod tests {
+    use weave_common::forwarding::{MacTable, Via};
+    use weave_datapath::Learned;
+    use weave_mesh::{Kind, MeshEvent};
+
     use super::super::endpoint::mac_of_endpoint;
     use super::super::tests::{Host, exchange};
     use super::*;
-    use crate::common::forwarding::{MacTable, Via};
-    use crate::datapath::Learned;
-    use crate::mesh::{Kind, MeshEvent};
-    use crate::network::record::Record;
+    use crate::record::Record;
 
     const VM_MAC: Mac = Mac::new([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
 

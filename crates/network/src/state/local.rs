@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use ipnet::IpNet;
+use weave_common::types::{EndpointId, Mac, NetworkId, SegmentId};
+use weave_datapath::port_name;
 
 use super::endpoint::Endpoint;
 use super::routes::connected_routes;
 use super::vni::vni_of;
-use crate::common::types::{EndpointId, Mac, NetworkId, SegmentId};
-use crate::datapath::port_name;
-use crate::network::{
+use crate::{
     AccessOptions, Config, EndpointPort, EndpointPorts, EndpointSpec, EndpointsByNetwork, Joined,
     JoinedEndpoints, NetworkError, NetworkSpec, PrunedPorts, Sharing, VNI_OPTION,
 };
@@ -19,7 +19,7 @@ use crate::network::{
 ///
 /// Every endpoint belongs to a known network, and every segment has at least one network.
 #[derive(Debug)]
-pub(in crate::network) struct LocalHost {
+pub(crate) struct LocalHost {
     pub(super) config: Config,
     /// The underlay MTU in bytes.
     pub(super) underlay_mtu: u16,
@@ -31,12 +31,12 @@ pub(in crate::network) struct LocalHost {
 
 /// The queries that the I/O layer passes on to other modules.
 impl LocalHost {
-    pub(in crate::network) fn network(&self, id: &NetworkId) -> Option<&NetworkSpec> {
+    pub(crate) fn network(&self, id: &NetworkId) -> Option<&NetworkSpec> {
         self.networks.get(id)
     }
 
     /// Returns the endpoint details for Docker's `EndpointOperInfo` call.
-    pub(in crate::network) fn describe(&self, id: &EndpointId) -> BTreeMap<String, String> {
+    pub(crate) fn describe(&self, id: &EndpointId) -> BTreeMap<String, String> {
         let Some(endpoint) = self.endpoints.get(id) else {
             return BTreeMap::new();
         };
@@ -51,7 +51,7 @@ impl LocalHost {
     }
 
     /// Returns the endpoints that are joined to a container.
-    pub(in crate::network) fn joined(&self) -> JoinedEndpoints {
+    pub(crate) fn joined(&self) -> JoinedEndpoints {
         let mut all = JoinedEndpoints::new();
         for (id, endpoint) in &self.endpoints {
             let Some(sandbox) = endpoint.container_sandbox() else {
@@ -72,7 +72,7 @@ impl LocalHost {
     }
 
     /// Returns the endpoints that have a bridge port.
-    pub(in crate::network) fn ports(&self) -> EndpointPorts {
+    pub(crate) fn ports(&self) -> EndpointPorts {
         let mut ports = EndpointPorts::new();
         for (id, endpoint) in &self.endpoints {
             let Some(sandbox) = &endpoint.sandbox else {
@@ -99,7 +99,7 @@ impl LocalHost {
     }
 
     /// Returns the segments that use pruning, with the ports of their local containers.
-    pub(in crate::network) fn pruned_ports(&self) -> PrunedPorts {
+    pub(crate) fn pruned_ports(&self) -> PrunedPorts {
         let mut pruned: PrunedPorts = self
             .segments()
             .filter(|segment| self.is_pruned(segment))
@@ -115,12 +115,12 @@ impl LocalHost {
     }
 
     /// Returns a network's segment and its options for network policy.
-    pub(in crate::network) fn access(&self, id: &NetworkId) -> Option<(SegmentId, AccessOptions)> {
+    pub(crate) fn access(&self, id: &NetworkId) -> Option<(SegmentId, AccessOptions)> {
         let network = self.networks.get(id)?;
         Some((network.segment(), self.access_options(network).clone()))
     }
 
-    pub(in crate::network) fn endpoints_by_network(&self) -> EndpointsByNetwork {
+    pub(crate) fn endpoints_by_network(&self) -> EndpointsByNetwork {
         let mut by_network: EndpointsByNetwork = self
             .networks
             .keys()
@@ -135,7 +135,7 @@ impl LocalHost {
     }
 
     /// Returns the segment that `weave attach` and `weave expose` join for an address in `subnet`.
-    pub(in crate::network) fn segment_for_attachments(&self, subnet: IpNet) -> SegmentId {
+    pub(crate) fn segment_for_attachments(&self, subnet: IpNet) -> SegmentId {
         match self.network_selected_by(subnet) {
             Some(network) => network.segment(),
             None => SegmentId::of_subnets([subnet]),

@@ -40,6 +40,9 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use tracing::debug;
+use weave_common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId};
+use weave_datapath::{DesiredState, Inventory, Learned, PortSpec, SegmentSpec, port_name};
+use weave_mesh::{Kind, MeshEvent, Presence, Records};
 
 pub(super) use self::action::Action;
 use self::action::Actions;
@@ -60,9 +63,6 @@ use super::{
     Config, EndpointSpec, ListenersUnknown, NetworkError, NetworkSpec, SelectedTransport, Sharing,
     VNI_OPTION,
 };
-use crate::common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId};
-use crate::datapath::{DesiredState, Inventory, Learned, PortSpec, SegmentSpec, port_name};
-use crate::mesh::{Kind, MeshEvent, Presence, Records};
 
 /// State that survives a reboot: the networks, and the VNIs allocated as a swarm manager.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,16 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use thiserror::Error;
+use weave_common::forwarding::{Groups, Via};
+use weave_common::types::{PeerId, SegmentId};
+use weave_mesh::{Kind, Records};
 
 use super::local::LocalHost;
-
 use super::peers::{Peer, Peers};
-use crate::common::forwarding::{Groups, Via};
-use crate::common::types::{PeerId, SegmentId};
-use crate::mesh::Kind;
-use crate::mesh::Records;
-use crate::network::ListenersUnknown;
-use crate::network::record::{Listeners, Record};
+use crate::ListenersUnknown;
+use crate::record::{Listeners, Record};
 
 /// Maximum number of pairs of a group and a next hop per segment. Above it, multicast is flooded.
 /// Each pair takes about 250 bytes in the kernel, and a change of listeners visits them all.
@@ -167,10 +165,11 @@ fn listed_groups(listeners: &Listeners) -> NeededGroups<'_> {
 mod tests {
     use std::net::Ipv4Addr;
 
+    use weave_mesh::{Kind, MeshEvent, Presence};
+
     use super::super::tests::{Host, exchange};
     use super::*;
-    use crate::mesh::{Kind, MeshEvent, Presence};
-    use crate::network::{NetworkOptions, PrunedPorts};
+    use crate::{NetworkOptions, PrunedPorts};
 
     const GROUP: IpAddr = IpAddr::V4(Ipv4Addr::new(239, 1, 1, 1));
 

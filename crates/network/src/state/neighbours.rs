@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use weave_common::forwarding::Neighbours;
+use weave_common::types::{Mac, SegmentId};
+use weave_datapath::port_name;
+
 use super::local::LocalHost;
 use super::peers::Peers;
 use super::remote::Address;
-use crate::common::forwarding::Neighbours;
-use crate::common::types::{Mac, SegmentId};
-use crate::datapath::port_name;
 
 /// The number of hosts on a segment from which requests are pruned. The rules that do so slow down
 /// all traffic by a few percent, which is more than flooding costs a small network.
@@ -108,9 +109,10 @@ impl OwnerTracker {
 
 #[cfg(test)]
 mod tests {
+    use weave_mesh::{Kind, MeshEvent, Records};
+
     use super::super::tests::{Host, exchange};
     use super::*;
-    use crate::mesh::{Kind, MeshEvent, Records};
 
     fn host(number: u8) -> (Host, Mac) {
         let mut host = Host::new(number);

@@ -1,19 +1,18 @@
 //! The records of the other peers, and the path to each peer.
 
 use std::collections::{BTreeMap, BTreeSet};
-
 use std::net::IpAddr;
 use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
+use weave_common::forwarding::Via;
+use weave_common::types::{Mac, PeerId, SegmentId};
+use weave_mesh::{Kind, Presence, Records};
 
 use super::endpoint::describe_endpoint;
 use super::remote::{Address, RemoteIndex, addresses_of};
-use crate::common::forwarding::Via;
-use crate::common::types::{Mac, PeerId, SegmentId};
-use crate::mesh::{Kind, Presence, Records};
-use crate::network::record::{EndpointRecord, LearnedRecord, Listeners, Record, SegmentRecord};
-use crate::network::{EncryptionSettings, SelectedTransport, Transport};
+use crate::record::{EndpointRecord, LearnedRecord, Listeners, Record, SegmentRecord};
+use crate::{EncryptionSettings, SelectedTransport, Transport};
 
 /// The other peers, with an index of their addresses.
 ///
@@ -54,11 +53,11 @@ pub(super) struct Holder<'a> {
 }
 
 /// The last known path to each peer, used after a restart until the peer reconnects.
-pub(in crate::network) type SavedPaths = BTreeMap<PeerId, SavedPath>;
+pub(crate) type SavedPaths = BTreeMap<PeerId, SavedPath>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::network) struct SavedPath {
-    pub(in crate::network) address: Option<IpAddr>,
+pub(crate) struct SavedPath {
+    pub(crate) address: Option<IpAddr>,
     transport: Option<Transport>,
 }
 

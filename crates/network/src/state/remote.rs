@@ -5,9 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::common::types::{Mac, PeerId};
-use crate::mesh::Index;
-use crate::network::record::EndpointRecord;
+use weave_common::types::{Mac, PeerId};
+use weave_mesh::Index;
+
+use crate::record::EndpointRecord;
 
 /// Bounds for range queries over all peers.
 const MIN_PEER: PeerId = PeerId::from_bytes([0; 16]);

@@ -12,7 +12,7 @@ use std::net::Ipv4Addr;
 use ipnet::{IpNet, Ipv4Net};
 
 use super::endpoint::Endpoint;
-use crate::network::NetworkSpec;
+use crate::NetworkSpec;
 
 /// The IPv4 multicast range (RFC 5771).
 const MULTICAST: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4);

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use tracing::debug;
+use weave_common::types::SegmentId;
+use weave_datapath::{DesiredState, SegmentSpec};
+use weave_mesh::Records;
 
 use super::action::Actions;
 use super::container_mtu;
 use super::local::LocalHost;
 use super::peers::Peers;
 use super::vni::vni_of;
-use crate::common::types::SegmentId;
-use crate::datapath::{DesiredState, SegmentSpec};
-use crate::mesh::Records;
-use crate::network::record::{Record, SegmentRecord};
+use crate::record::{Record, SegmentRecord};
 
 /// The spec of each local segment, as last sent to the datapath.
 #[derive(Debug, Default)]

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use weave_common::forwarding::{Forwarding, MacTable, Via};
+use weave_common::types::HOST;
+
 use super::super::{EncryptionSettings, NetworkOptions, Pool, SharedPeers, Transport};
 use super::vni::vni_of;
 use super::*;
-use crate::common::forwarding::{Forwarding, MacTable, Via};
-use crate::common::types::HOST;
-use crate::network::record::EndpointRecord;
+use crate::record::EndpointRecord;
 
 fn endpoint_spec(network: &str, id: &str, ip: &str) -> EndpointSpec {
     EndpointSpec {

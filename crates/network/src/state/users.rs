@@ -2,9 +2,10 @@
 
 use std::net::IpAddr;
 
+use weave_common::types::{EndpointId, SegmentId};
+
 use super::remote::Address;
 use super::view::View;
-use crate::common::types::{EndpointId, SegmentId};
 
 /// An endpoint that has a given address, on any host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,11 +24,7 @@ pub struct AddressUser {
 
 impl View<'_> {
     /// Returns the endpoints on a segment that have `address`, even on unreachable hosts.
-    pub(in crate::network) fn users(
-        &self,
-        segment: &SegmentId,
-        address: IpAddr,
-    ) -> Vec<AddressUser> {
+    pub(crate) fn users(&self, segment: &SegmentId, address: IpAddr) -> Vec<AddressUser> {
         let mut users = Vec::new();
         for endpoint in self.local.endpoints_on(segment) {
             if endpoint.has_address(address) {
@@ -55,7 +52,7 @@ impl View<'_> {
     }
 
     /// Returns the IPv4 address of a local endpoint on a swarm network.
-    pub(in crate::network) fn swarm_address(&self, id: &EndpointId) -> Option<IpAddr> {
+    pub(crate) fn swarm_address(&self, id: &EndpointId) -> Option<IpAddr> {
         let endpoint = self.local.endpoint(id)?;
         if !self.local.network_of(endpoint).is_swarm() {
             return None;

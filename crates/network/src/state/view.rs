@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
+use weave_common::nicknames::Nicknames;
+use weave_common::types::{PeerId, SegmentId};
+use weave_mesh::Kind;
 
 use super::forwarding::Forwarder;
 use super::local::LocalHost;
@@ -11,21 +14,18 @@ use super::multicast::{self, DISABLED, Flooding, LocalListeners, MAX_NEXT_HOPS, 
 use super::neighbours::MIN_HOSTS;
 use super::peers::{Peer, Peers};
 use super::{conflicts, container_mtu, segments};
-use crate::common::nicknames::Nicknames;
-use crate::common::types::{PeerId, SegmentId};
-use crate::mesh::Kind;
-use crate::network::record::EndpointRecord;
-use crate::network::status::{
+use crate::record::EndpointRecord;
+use crate::status::{
     EndpointStatus, FloodedHost, GroupStatus, MulticastStatus, NetworkStatus, SegmentStatus,
     TransportStatus,
 };
-use crate::network::{NetworkSpec, PathFault, SelectedTransport, Transport};
+use crate::{NetworkSpec, PathFault, SelectedTransport, Transport};
 
 /// Approximate number of remote endpoints listed per batch, which takes about a millisecond.
 const BATCH_SIZE: usize = 1000;
 
 /// Read access to the parts of the state that status reports show.
-pub(in crate::network) struct View<'a> {
+pub(crate) struct View<'a> {
     pub(super) local: &'a LocalHost,
     pub(super) peers: &'a Peers,
     pub(super) listeners: &'a LocalListeners,
@@ -35,7 +35,7 @@ pub(in crate::network) struct View<'a> {
 impl View<'_> {
     /// Returns the network status. Remote endpoints are only counted, since this blocks Docker's
     /// calls.
-    pub(in crate::network) fn status(&self) -> NetworkStatus {
+    pub(crate) fn status(&self) -> NetworkStatus {
         let mut segments = Vec::new();
         let mut remote_endpoint_counts = BTreeMap::new();
         for segment in self.local.segments() {
@@ -67,10 +67,7 @@ impl View<'_> {
 
     /// Returns a batch of the remote endpoints on this host's segments, starting at peer `from`,
     /// and the peer at which the next batch starts.
-    pub(in crate::network) fn remote_endpoints(
-        &self,
-        from: PeerId,
-    ) -> (Vec<EndpointStatus>, Option<PeerId>) {
+    pub(crate) fn remote_endpoints(&self, from: PeerId) -> (Vec<EndpointStatus>, Option<PeerId>) {
         let mut batch = Vec::new();
         for (peer_id, peer) in self.peers.iter_from(from) {
             if batch.len() >= BATCH_SIZE {
@@ -91,7 +88,7 @@ impl View<'_> {
     }
 
     /// Returns how many of the IPv4 addresses that endpoints have on a segment satisfy `filter`.
-    pub(in crate::network) fn count_addresses(
+    pub(crate) fn count_addresses(
         &self,
         segment: &SegmentId,
         filter: impl Fn(Ipv4Addr) -> bool,
@@ -105,7 +102,7 @@ impl View<'_> {
     }
 
     /// Returns the groups and listeners of each segment.
-    pub(in crate::network) fn multicast_status(&self) -> Vec<MulticastStatus> {
+    pub(crate) fn multicast_status(&self) -> Vec<MulticastStatus> {
         let segments = self.local.segments();
         segments.map(|id| self.segment_multicast(id)).collect()
     }
@@ -309,10 +306,11 @@ fn remote_endpoint(
 
 #[cfg(test)]
 mod tests {
+    use weave_common::types::Mac;
+    use weave_mesh::Records;
+
     use super::super::tests::Host;
     use super::*;
-    use crate::common::types::Mac;
-    use crate::mesh::Records;
 
     #[test]
     fn remote_endpoints_are_counted_and_listed_in_batches() {

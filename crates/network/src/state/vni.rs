@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use weave_common::types::{NetworkId, SegmentId, Vni};
+use weave_datapath::probe_io::PROBE_VNI;
 
-use crate::common::types::{NetworkId, SegmentId, Vni};
-use crate::datapath::probe_io::PROBE_VNI;
-use crate::network::{NetworkError, NetworkSpec};
+use crate::{NetworkError, NetworkSpec};
 
 /// The lowest VNI that swarm managers allocate. Lower ones are reserved for local-scope networks.
 const FIRST_SWARM_VNI: u32 = 1 << 23;

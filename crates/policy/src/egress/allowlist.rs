@@ -6,14 +6,12 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnet::IpNet;
+use weave_common::types::{DnsName, ParseError, as_text};
 
 use super::EGRESS;
 use super::reach::Reach;
-use crate::common::types::{DnsName, ParseError, as_text};
-use crate::policy::party::{Decision, Verdict};
-use crate::policy::rule::{
-    PortRange, Traffic, parse_exact_subnet, parse_list, split_ports, write_list,
-};
+use crate::party::{Decision, Verdict};
+use crate::rule::{PortRange, Traffic, parse_exact_subnet, parse_list, split_ports, write_list};
 
 const INTERNET: &str = "internet";
 
@@ -284,7 +282,7 @@ as_text!(Allowlist, Destination);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::NonPublic;
+    use crate::NonPublic;
 
     fn list(text: &str) -> Allowlist {
         text.parse().unwrap()

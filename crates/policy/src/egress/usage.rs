@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::allowlist::{Allowlist, Destination, Entry};
-use crate::policy::rule::{MAX_ENTRIES, PortRange, Traffic};
-use crate::policy::workload::Identity;
+use crate::rule::{MAX_ENTRIES, PortRange, Traffic};
+use crate::workload::Identity;
 
 /// One observed activity of a service with outbound policy.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ pub enum Use {
 
 /// The label for one client.
 #[derive(Debug, Default)]
-pub(in crate::policy) struct Label {
+pub(crate) struct Label {
     pub allowlist: Allowlist,
     /// Comments for the user who reviews the label.
     pub notes: Vec<String>,
@@ -41,7 +41,7 @@ pub(in crate::policy) struct Label {
 }
 
 impl Label {
-    pub(in crate::policy) fn new(client: &Identity, uses: &[&Use]) -> Self {
+    pub(crate) fn new(client: &Identity, uses: &[&Use]) -> Self {
         let mut label = Self::default();
         let mut entries = BTreeSet::new();
         let mut connected = BTreeSet::new();

@@ -1,6 +1,6 @@
 //! A group of chains that are created and deleted together.
 
-use crate::linux::nftables::{Batch, Rule};
+use weave_linux::nftables::{Batch, Rule};
 
 /// Chains with their rules. They may refer to each other in any order.
 #[derive(Debug, Default)]

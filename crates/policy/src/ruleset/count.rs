@@ -1,13 +1,14 @@
 //! Counts flows and violations. No verdict depends on these sets, because they can fill up and the
 //! daemon deletes from them.
 
+use weave_datapath::GATEWAY_MAC;
+use weave_linux::ip_version::IpVersion::{self, V4};
+use weave_linux::nftables::packet::{ACK, SYN, TCP, UDP};
+use weave_linux::nftables::{Batch, Field, KeyType, Rule, Verdict};
+
 use super::chains::Chains;
 use super::packet::{Direction, FIRST_EPHEMERAL_PORT, IcmpTypes, View};
-use crate::datapath::GATEWAY_MAC;
-use crate::linux::ip_version::IpVersion::{self, V4};
-use crate::linux::nftables::packet::{ACK, SYN, TCP, UDP};
-use crate::linux::nftables::{Batch, Field, KeyType, Rule, Verdict};
-use crate::policy::counters::{CounterSet, FlowSet, Reason, TOTALS};
+use crate::counters::{CounterSet, FlowSet, Reason, TOTALS};
 
 /// The frames that a chain counts.
 #[derive(Debug, Clone, Copy)]

@@ -7,6 +7,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
+use weave_linux::ip_version::IpVersion::{self, V6};
+use weave_linux::ip_version::{NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION};
+use weave_linux::nftables::packet::TCP;
+use weave_linux::nftables::{Field, Rule, Verdict, octets};
 
 use super::chains::Chains;
 use super::count;
@@ -14,12 +18,8 @@ use super::headers::IPV6_FRAGMENT;
 use super::packet::{Direction, IcmpTypes, View, port_name, to_group, versions};
 use super::peers::Peers;
 use super::replies::Replies;
-use crate::linux::ip_version::IpVersion::{self, V6};
-use crate::linux::ip_version::{NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION};
-use crate::linux::nftables::packet::TCP;
-use crate::linux::nftables::{Field, Rule, Verdict, octets};
-use crate::policy::compiler::{Filter, PortRules};
-use crate::policy::counters::{FlowSet, Reason};
+use crate::compiler::{Filter, PortRules};
+use crate::counters::{FlowSet, Reason};
 
 /// The multicast addresses (RFC 5771 and RFC 4291).
 const MULTICAST: [IpNet; 2] = [

@@ -4,13 +4,14 @@
 //! first fragment. The whole header must therefore be in that one (RFC 1858 and RFC 7112). The
 //! length in the IP header decides this, because the rules can also read the frame's padding.
 
+use weave_linux::ip_version::IpVersion::{self, V4, V6};
+use weave_linux::nftables::packet::{TCP, UDP};
+use weave_linux::nftables::{Field, KeyType, Rule, Verdict};
+
 use super::chains::Chains;
 use super::count;
 use super::headers::{IPV6_FRAGMENT, IPV6_OPTIONS};
 use super::packet::{Direction, IPV4_WITHOUT_OPTIONS, IPV6_FRAGMENT_HEADER_LEN, port_name};
-use crate::linux::ip_version::IpVersion::{self, V4, V6};
-use crate::linux::nftables::packet::{TCP, UDP};
-use crate::linux::nftables::{Field, KeyType, Rule, Verdict};
 
 /// The bytes of the transport layer that a first fragment must contain. Fragments are multiples of
 /// 8 bytes long, so the 20 bytes of a TCP header take 24.

@@ -8,11 +8,12 @@
 //! is only known to be at least that of a plain packet. That suffices for copying. The next hook
 //! locates it again, in the copy.
 
+use weave_linux::ip_version::IpVersion::{self, V4, V6};
+use weave_linux::nftables::{Field, KeyType, Rule, Verdict};
+
 use super::chains::Chains;
 use super::count;
 use super::packet::{Direction, IPV4_WITHOUT_OPTIONS};
-use crate::linux::ip_version::IpVersion::{self, V4, V6};
-use crate::linux::nftables::{Field, KeyType, Rule, Verdict};
 
 /// The chains that copy the headers of any IP packet, and that check what follows an IPv6 header.
 const COPY: &str = "copy-headers";

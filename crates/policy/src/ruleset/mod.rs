@@ -42,14 +42,15 @@ mod peers;
 mod replies;
 mod source;
 
+use weave_linux::nftables::{
+    Batch, ChainKind, Data, Element, Field, Hook, KeyType, PRIORITY_BRIDGE_FILTER, Rule, Verdict,
+};
+
 use self::chains::Chains;
 use self::packet::{Direction, versions};
 pub(super) use self::peers::encode;
 pub(super) use self::replies::{DATAGRAM_TIMEOUT, MAX_REQUESTS, TCP_TIMEOUT};
 use super::compiler::PortRules;
-use crate::linux::nftables::{
-    Batch, ChainKind, Data, Element, Field, Hook, KeyType, PRIORITY_BRIDGE_FILTER, Rule, Verdict,
-};
 
 /// The verdict maps that dispatch by input and by output port.
 const INPUTS: &str = "inputs";

@@ -2,10 +2,11 @@
 
 use std::ops::RangeInclusive;
 
-use crate::linux::ip_version::IpVersion::{self, V4, V6};
-use crate::linux::nftables::{Field, KeyType, Rule};
-use crate::policy::compiler::PortRules;
-use crate::policy::rule::PortRange;
+use weave_linux::ip_version::IpVersion::{self, V4, V6};
+use weave_linux::nftables::{Field, KeyType, Rule};
+
+use crate::compiler::PortRules;
+use crate::rule::PortRange;
 
 /// The start of Linux's default `ip_local_port_range`.
 pub(super) const FIRST_EPHEMERAL_PORT: u16 = 32768;

@@ -3,15 +3,16 @@
 //! They are hash sets, because they change whenever a container starts or stops, and deleting from
 //! an interval set takes 32 ms.
 //!
-//! Most endpoints are [pinned](crate::policy::party::Party::is_pinned): their MAC and IP address
+//! Most endpoints are [pinned](crate::party::Party::is_pinned): their MAC and IP address
 //! identify them together, and [`super::source`] drops a frame that has only one of the two. An IP
 //! address stands alone only for routers, virtual IPs and endpoints whose records have not arrived.
 
+use weave_common::types::Mac;
+use weave_linux::ip_version::IpVersion;
+use weave_linux::nftables::{Batch, Element, Field, KeyType, Rule, octets};
+
 use super::packet::{View, in_range};
-use crate::common::types::Mac;
-use crate::linux::ip_version::IpVersion;
-use crate::linux::nftables::{Batch, Element, Field, KeyType, Rule, octets};
-use crate::policy::compiler::{Callees, Clients, Grant, SetElement};
+use crate::compiler::{Callees, Clients, Grant, SetElement};
 
 const CLOSED: &str = "closed";
 const CALLEES: &str = "callees";
@@ -35,7 +36,7 @@ pub(super) fn add_sets(batch: &mut Batch) {
 }
 
 /// Returns the set that an element belongs to, and its encoding.
-pub(in crate::policy) fn encode(element: SetElement) -> (String, Element) {
+pub(crate) fn encode(element: SetElement) -> (String, Element) {
     let with_mac =
         |number: u32, mac: Mac| [&number.to_ne_bytes()[..], &mac.octets(), &[0; 2]].concat();
 

@@ -11,19 +11,20 @@
 
 use std::time::Duration;
 
+use weave_linux::ip_version::IpVersion;
+use weave_linux::nftables::packet::{ACK, FIN, RST, SYN, TCP, UDP};
+use weave_linux::nftables::{Batch, Element, Field, KeyType, Rule};
+
 use super::chains::Chains;
 use super::count;
 use super::packet::{Direction, FIRST_EPHEMERAL_PORT, View, in_range, port_name, versions};
 use super::peers::Peers;
-use crate::linux::ip_version::IpVersion;
-use crate::linux::nftables::packet::{ACK, FIN, RST, SYN, TCP, UDP};
-use crate::linux::nftables::{Batch, Element, Field, KeyType, Rule};
-use crate::policy::compiler::{Filter, PortRules};
-use crate::policy::counters::Reason;
-use crate::policy::rule::Protocol;
+use crate::compiler::{Filter, PortRules};
+use crate::counters::Reason;
+use crate::rule::Protocol;
 
 /// How long an established TCP connection may be idle. This is conntrack's default.
-pub(in crate::policy) const TCP_TIMEOUT: Duration = Duration::from_secs(5 * 24 * 3600);
+pub(crate) const TCP_TIMEOUT: Duration = Duration::from_secs(5 * 24 * 3600);
 /// The idle timeout after the container has closed its side, and may still wait for a response.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The idle timeout before the handshake, and once the peer has closed or reset the connection.
@@ -31,13 +32,13 @@ const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(3600);
 const TRANSIENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long replies to a datagram pass after the last packet in either direction. RFC 4787 (REQ-5)
 /// recommends at least five minutes for a NAT.
-pub(in crate::policy) const DATAGRAM_TIMEOUT: Duration = Duration::from_secs(600);
+pub(crate) const DATAGRAM_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a packet from a peer can count as a late reply. It must exceed the other timeouts.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Maximum number of elements in each set of a port. It is a multiple of 65,536 so that the kernel
 /// preallocates nothing (see [`Batch::add_dynamic_set`]).
-pub(in crate::policy) const MAX_REQUESTS: u32 = 4 << 16;
+pub(crate) const MAX_REQUESTS: u32 = 4 << 16;
 
 /// The shared set of the protocols other than TCP whose header starts with two ports.
 const WITH_PORTS: &str = "with-ports";

@@ -12,20 +12,19 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
+use weave_firewall::spoofing::{self, NEIGHBOUR_TARGET};
+use weave_linux::ip_version::IpVersion::{self, V4, V6};
+use weave_linux::ip_version::{
+    LINK_LOCAL, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_ADVERTISEMENT,
+};
+use weave_linux::nftables::{Field, KeyType, Rule, Verdict, octets};
 
 use super::chains::Chains;
 use super::headers::{IPV6_FRAGMENT, IPV6_OPTIONS};
 use super::packet::{Direction, ICMP_HEADER_LEN, IPV4_WITHOUT_OPTIONS, IcmpTypes, View, versions};
 use super::{count, fragments, headers, peers};
-use crate::firewall::spoofing::{self, NEIGHBOUR_TARGET};
-use crate::linux::ip_version::IpVersion::{self, V4, V6};
-use crate::linux::ip_version::LINK_LOCAL;
-use crate::linux::ip_version::{
-    NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_ADVERTISEMENT,
-};
-use crate::linux::nftables::{Field, KeyType, Rule, Verdict, octets};
-use crate::policy::compiler::PortRules;
-use crate::policy::counters::{CounterSet, Reason};
+use crate::compiler::PortRules;
+use crate::counters::{CounterSet, Reason};
 
 /// The chains that count and drop a frame at its sender's port and at its receiver's.
 const SPOOFED: &str = "spoofed";

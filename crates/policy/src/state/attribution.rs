@@ -4,16 +4,17 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use weave_common::types::{Mac, SegmentId};
+use weave_datapath::{GATEWAY_MAC, port_name};
+
 use super::PolicyState;
-use crate::common::types::{Mac, SegmentId};
-use crate::datapath::{GATEWAY_MAC, port_name};
-use crate::policy::counters::{FlowSet, Subject};
-use crate::policy::flows::{Attribution, Sighting};
-use crate::policy::parties::Query;
-use crate::policy::party::{Party, Verdict};
-use crate::policy::rule::Traffic;
-use crate::policy::status::FlowKey;
-use crate::policy::workload::Identity;
+use crate::counters::{FlowSet, Subject};
+use crate::flows::{Attribution, Sighting};
+use crate::parties::Query;
+use crate::party::{Party, Verdict};
+use crate::rule::Traffic;
+use crate::status::FlowKey;
+use crate::workload::Identity;
 
 /// One side of a flow.
 struct Side {
@@ -27,7 +28,7 @@ struct Side {
 impl PolicyState {
     /// Returns the flow or violation that a counter contributes to, or `None` if its port is
     /// unknown.
-    pub(in crate::policy) fn attribute(&self, subject: &Subject) -> Option<Attribution> {
+    pub(crate) fn attribute(&self, subject: &Subject) -> Option<Attribution> {
         match *subject {
             Subject::Flow {
                 set,
@@ -45,7 +46,7 @@ impl PolicyState {
     }
 
     /// Returns the segments and services for which violations are counted.
-    pub(in crate::policy) fn violation_owners(&self) -> BTreeSet<(SegmentId, String)> {
+    pub(crate) fn violation_owners(&self) -> BTreeSet<(SegmentId, String)> {
         let parties = self.local.values().map(|local| &*local.party);
         parties
             .filter(|party| self.has_policy(&party.segment))

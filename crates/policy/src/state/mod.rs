@@ -16,6 +16,10 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use tracing::debug;
+use weave_common::types::{EndpointId, PeerId, SegmentId};
+use weave_datapath::port_name;
+use weave_mesh::{Kind, MeshEvent, Presence, Records};
+use weave_network::{EndpointPort, EndpointPorts};
 
 pub use self::report::NetworkView;
 use super::compiler::{Compiler, ElementChanges, PortRules, Selector, SelectorId, SetElement};
@@ -23,10 +27,6 @@ use super::party::{Party, address_ranges};
 use super::record::{Interest, Support, decode, encode};
 use super::table::PortTable;
 use super::workload::Workload;
-use crate::common::types::{EndpointId, PeerId, SegmentId};
-use crate::datapath::port_name;
-use crate::mesh::{Kind, MeshEvent, Presence, Records};
-use crate::network::{EndpointPort, EndpointPorts};
 
 /// How long this host keeps its interest in a segment after it has ceased to need it. Otherwise a
 /// restarting container would make all hosts withdraw their parties and reload their tables.

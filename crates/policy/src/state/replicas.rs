@@ -5,18 +5,19 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use weave_common::types::SegmentId;
+
 use super::PolicyState;
-use crate::common::types::SegmentId;
-use crate::policy::flows::Sighting;
-use crate::policy::losses::Servers;
-use crate::policy::parties::{Parties, Query};
-use crate::policy::party::Party;
-use crate::policy::rule::Name;
-use crate::policy::workload::Identity;
+use crate::flows::Sighting;
+use crate::losses::Servers;
+use crate::parties::{Parties, Query};
+use crate::party::Party;
+use crate::rule::Name;
+use crate::workload::Identity;
 
 /// The running containers of all hosts, decoded as they are needed.
 #[derive(Debug)]
-pub(in crate::policy) struct Replicas<'a> {
+pub(crate) struct Replicas<'a> {
     state: &'a PolicyState,
     segments: BTreeMap<SegmentId, Cow<'a, Parties>>,
     services: BTreeMap<(SegmentId, Name), Vec<Replica>>,
@@ -26,7 +27,7 @@ pub(in crate::policy) struct Replicas<'a> {
 type Replica = (Arc<Party>, bool);
 
 impl PolicyState {
-    pub(in crate::policy) fn replicas(&self) -> Replicas<'_> {
+    pub(crate) fn replicas(&self) -> Replicas<'_> {
         Replicas {
             state: self,
             segments: BTreeMap::new(),
@@ -34,7 +35,7 @@ impl PolicyState {
         }
     }
 
-    pub(in crate::policy) fn servers(&self) -> Servers {
+    pub(crate) fn servers(&self) -> Servers {
         let mut servers = Servers::new();
         for (port, local) in &self.local {
             let identity = match local.party.guard {
@@ -47,7 +48,7 @@ impl PolicyState {
     }
 
     /// Returns the local services of projects that have no policy.
-    pub(in crate::policy) fn open_services(&self) -> Vec<Identity> {
+    pub(crate) fn open_services(&self) -> Vec<Identity> {
         let mut services = Vec::new();
         for local in self.local.values() {
             if let Some(identity) = &local.party.identity
@@ -61,7 +62,7 @@ impl PolicyState {
     }
 
     /// Returns the local containers of a service, by the short ID of their endpoints.
-    pub(in crate::policy) fn locate(&self, service: &str) -> BTreeMap<String, Identity> {
+    pub(crate) fn locate(&self, service: &str) -> BTreeMap<String, Identity> {
         let mut containers = BTreeMap::new();
         for local in self.local.values() {
             if let Some(identity) = &local.party.identity
@@ -77,7 +78,7 @@ impl PolicyState {
 impl Replicas<'_> {
     /// Updates the verdict of a flow if the policy now decides differently. It keeps its last
     /// verdict while the server is not running.
-    pub(in crate::policy) fn review(&mut self, sighting: &mut Sighting) {
+    pub(crate) fn review(&mut self, sighting: &mut Sighting) {
         let key = &mut sighting.key;
         let Some(server) = self.find(&key.segment, &key.server, sighting.server_address) else {
             return;
@@ -138,13 +139,13 @@ impl Replicas<'_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::policy::counters::{FlowSet, Subject};
-    use crate::policy::flows::Attribution;
-    use crate::policy::party::Verdict;
-    use crate::policy::party::tests::port;
-    use crate::policy::state::tests::TestHost;
-    use crate::policy::workload::tests::workload;
-    use crate::policy::{ALLOW, AUDIT};
+    use crate::counters::{FlowSet, Subject};
+    use crate::flows::Attribution;
+    use crate::party::Verdict;
+    use crate::party::tests::port;
+    use crate::state::tests::TestHost;
+    use crate::workload::tests::workload;
+    use crate::{ALLOW, AUDIT};
 
     #[test]
     fn a_flow_has_the_verdict_of_the_recreated_server() {

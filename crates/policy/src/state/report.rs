@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_common::types::{PeerId, SegmentId};
+use weave_common::warnings::Warning;
+
 use super::{Local, PolicyState};
-use crate::common::types::{PeerId, SegmentId};
-use crate::common::warnings::Warning;
-use crate::policy::parties::{Query, decode_on};
-use crate::policy::party::Party;
-use crate::policy::record::Support;
-use crate::policy::rule::{Name, Rules, Source};
-use crate::policy::status::{PolicyStatus, Protected};
-use crate::policy::workload::{ALLOW, Labels};
+use crate::parties::{Query, decode_on};
+use crate::party::Party;
+use crate::record::Support;
+use crate::rule::{Name, Rules, Source};
+use crate::status::{PolicyStatus, Protected};
+use crate::workload::{ALLOW, Labels};
 
 /// The details of a segment that policy warnings need.
 #[derive(Debug, Clone)]
@@ -25,7 +26,7 @@ pub struct NetworkView {
 
 impl PolicyState {
     /// Returns the protected containers and the warnings.
-    pub(in crate::policy) fn status(&self, networks: &[NetworkView]) -> PolicyStatus {
+    pub(crate) fn status(&self, networks: &[NetworkView]) -> PolicyStatus {
         let mut status = PolicyStatus::default();
         if let Some(failure) = self.failure() {
             status.warnings.push(Warning::new(

@@ -1,21 +1,21 @@
 use std::path::PathBuf;
 
 use super::*;
-use crate::policy::counters::Subject;
-use crate::policy::party::Verdict;
-use crate::policy::party::tests::port;
-use crate::policy::workload::ALLOW;
-use crate::policy::workload::tests::workload;
+use crate::counters::Subject;
+use crate::party::Verdict;
+use crate::party::tests::port;
+use crate::workload::ALLOW;
+use crate::workload::tests::workload;
 
 /// A host whose endpoint `n` is `e{n}`, with the addresses of [`port`].
-pub(in crate::policy) struct TestHost {
+pub(crate) struct TestHost {
     pub state: PolicyState,
     ports: EndpointPorts,
     pub now: Instant,
 }
 
 impl TestHost {
-    pub(in crate::policy) fn new(number: u8) -> Self {
+    pub(crate) fn new(number: u8) -> Self {
         let me = PeerId::from_bytes([number; 16]);
         let now = Instant::now();
         let mut state = PolicyState::new(me, &EndpointPorts::new(), StoredWorkloads::new(), false);
@@ -27,26 +27,16 @@ impl TestHost {
         }
     }
 
-    pub(in crate::policy) fn admit(
-        &mut self,
-        number: u8,
-        option: Option<&str>,
-        workload: Workload,
-    ) {
+    pub(crate) fn admit(&mut self, number: u8, option: Option<&str>, workload: Workload) {
         self.admit_port(number, port(number, option), workload);
     }
 
-    pub(in crate::policy) fn admit_port(
-        &mut self,
-        number: u8,
-        port: EndpointPort,
-        workload: Workload,
-    ) {
+    pub(crate) fn admit_port(&mut self, number: u8, port: EndpointPort, workload: Workload) {
         self.state.handle_admit(&endpoint(number), &port, workload);
         self.ports.insert(endpoint(number), port);
     }
 
-    pub(in crate::policy) fn remove(&mut self, number: u8) {
+    pub(crate) fn remove(&mut self, number: u8) {
         self.ports.remove(&endpoint(number));
         self.state.handle_ports(&self.ports, self.now);
     }
@@ -85,12 +75,12 @@ impl TestHost {
     }
 }
 
-pub(in crate::policy) fn endpoint(number: u8) -> EndpointId {
+pub(crate) fn endpoint(number: u8) -> EndpointId {
     format!("e{number}").parse().unwrap()
 }
 
 /// Exchanges records until neither host has anything to publish.
-pub(in crate::policy) fn exchange(a: &mut TestHost, b: &mut TestHost) {
+pub(crate) fn exchange(a: &mut TestHost, b: &mut TestHost) {
     let deliver = |from: &mut TestHost, to: &mut TestHost| {
         let has_changes = from.state.refresh(from.now);
         to.receive(from, Presence::Reachable);

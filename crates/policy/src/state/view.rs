@@ -5,36 +5,37 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use weave_common::types::{EndpointId, PeerId, SegmentId};
+use weave_datapath::port_name;
+use weave_mesh::Presence;
+
 use super::{Local, PolicyState, Segment};
-use crate::common::types::{EndpointId, PeerId, SegmentId};
-use crate::datapath::port_name;
-use crate::mesh::Presence;
-use crate::policy::parties::{Parties, Query};
-use crate::policy::party::{Decision, Mode, Party, Verdict};
-use crate::policy::rule::{Source, Traffic};
+use crate::parties::{Parties, Query};
+use crate::party::{Decision, Mode, Party, Verdict};
+use crate::rule::{Source, Traffic};
 
 impl PolicyState {
     /// Returns whether the kernel needs the table.
-    pub(in crate::policy) fn has_ports(&self) -> bool {
+    pub(crate) fn has_ports(&self) -> bool {
         !self.ports.is_empty()
     }
 
-    pub(in crate::policy) fn blocked(&self) -> Vec<String> {
+    pub(crate) fn blocked(&self) -> Vec<String> {
         self.blocked.iter().cloned().collect()
     }
 
     /// Returns why the table could not be installed.
-    pub(in crate::policy) fn failure(&self) -> Option<&String> {
+    pub(crate) fn failure(&self) -> Option<&String> {
         self.support.failure.as_ref()
     }
 
-    pub(in crate::policy) fn has_party(&self, host: PeerId, endpoint: &str) -> bool {
+    pub(crate) fn has_party(&self, host: PeerId, endpoint: &str) -> bool {
         let host = self.hosts.get(&host);
         host.is_some_and(|host| host.parties.get(endpoint).is_some())
     }
 
     /// Returns whether a local endpoint relies on the table to drop connections.
-    pub(in crate::policy) fn is_protected(&self, endpoint: &EndpointId) -> bool {
+    pub(crate) fn is_protected(&self, endpoint: &EndpointId) -> bool {
         let guard = self
             .local
             .get(&port_name(endpoint))
@@ -43,19 +44,19 @@ impl PolicyState {
     }
 
     /// Returns the sandboxes of the containers that have a protected endpoint.
-    pub(in crate::policy) fn protected_sandboxes(&self) -> BTreeSet<PathBuf> {
+    pub(crate) fn protected_sandboxes(&self) -> BTreeSet<PathBuf> {
         let locals = self.local.values();
         let protected = locals.filter(|local| self.is_protected(&local.endpoint));
         protected.map(|local| local.port.sandbox.clone()).collect()
     }
 
     /// Returns whether any host has protected endpoints on a segment.
-    pub(in crate::policy) fn has_policy(&self, segment: &SegmentId) -> bool {
+    pub(crate) fn has_policy(&self, segment: &SegmentId) -> bool {
         self.segments.get(segment).is_some_and(Segment::has_policy)
     }
 
     /// Returns whether any host needs the names of new containers on a segment.
-    pub(in crate::policy) fn needs_identity(&self, segment: &SegmentId) -> bool {
+    pub(crate) fn needs_identity(&self, segment: &SegmentId) -> bool {
         self.monitored_until.is_some()
             || self
                 .segments
@@ -64,12 +65,12 @@ impl PolicyState {
     }
 
     /// Returns whether some local ports are not counting their flows.
-    pub(in crate::policy) fn has_uncounted_ports(&self) -> bool {
+    pub(crate) fn has_uncounted_ports(&self) -> bool {
         !self.local.keys().all(|port| self.counts_flows(port))
     }
 
     /// Returns the reachable hosts that respond to messages.
-    pub(in crate::policy) fn responsive_hosts(&self) -> BTreeSet<PeerId> {
+    pub(crate) fn responsive_hosts(&self) -> BTreeSet<PeerId> {
         let hosts = self.hosts.iter().filter(|(_, host)| {
             host.support_presence == Presence::Reachable && host.support.is_some()
         });
@@ -77,7 +78,7 @@ impl PolicyState {
     }
 
     /// Returns the other hosts that have protected endpoints.
-    pub(in crate::policy) fn enforcing_hosts(&self) -> BTreeSet<PeerId> {
+    pub(crate) fn enforcing_hosts(&self) -> BTreeSet<PeerId> {
         let interests = self
             .segments
             .values()
@@ -89,7 +90,7 @@ impl PolicyState {
     }
 
     /// Returns the other hosts whose rules name a local endpoint.
-    pub(in crate::policy) fn hosts_allowing(&self, endpoint: &EndpointId) -> BTreeSet<PeerId> {
+    pub(crate) fn hosts_allowing(&self, endpoint: &EndpointId) -> BTreeSet<PeerId> {
         let mut hosts = BTreeSet::new();
         let Some(Local { party: client, .. }) = self.local.get(&port_name(endpoint)) else {
             return hosts;
@@ -108,7 +109,7 @@ impl PolicyState {
     }
 
     /// Decides on a connection between two addresses of a segment.
-    pub(in crate::policy) fn decide(
+    pub(crate) fn decide(
         &self,
         segment: &SegmentId,
         from: IpAddr,

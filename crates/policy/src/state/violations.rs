@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use humantime::format_duration;
 use ipnet::IpNet;
+use weave_common::types::EndpointId;
+use weave_common::warnings::Warning;
 
 use super::{Local, PolicyState};
-use crate::common::types::EndpointId;
-use crate::common::warnings::Warning;
-use crate::policy::counters::{Reason, Subject};
-use crate::policy::flows::RecentViolation;
-use crate::policy::ruleset::{DATAGRAM_TIMEOUT, MAX_REQUESTS, TCP_TIMEOUT};
-use crate::policy::workload::ADDRESSES;
+use crate::counters::{Reason, Subject};
+use crate::flows::RecentViolation;
+use crate::ruleset::{DATAGRAM_TIMEOUT, MAX_REQUESTS, TCP_TIMEOUT};
+use crate::workload::ADDRESSES;
 
 /// Maximum number of addresses that a warning lists.
 const MAX_LISTED: usize = 4;
@@ -24,7 +24,7 @@ const LEAVING_WINDOW: Duration = Duration::from_secs(30);
 
 impl PolicyState {
     /// Replaces the addresses that each local endpoint's container has been given on any network.
-    pub(in crate::policy) fn handle_assigned_addresses(
+    pub(crate) fn handle_assigned_addresses(
         &mut self,
         addresses: BTreeMap<EndpointId, Vec<IpNet>>,
     ) {
@@ -36,11 +36,7 @@ impl PolicyState {
     ///
     /// Docker sets an interface down before it removes the address. In between, open sockets use
     /// the container's default route, and a host that exposes the network routes them back to it.
-    pub(in crate::policy) fn is_from_leaving_container(
-        &self,
-        subject: &Subject,
-        seen: Instant,
-    ) -> bool {
+    pub(crate) fn is_from_leaving_container(&self, subject: &Subject, seen: Instant) -> bool {
         let Subject::Spoofed { port, address } = subject else {
             return false;
         };
@@ -58,7 +54,7 @@ impl PolicyState {
     }
 
     /// Returns the warnings for the counters that have grown recently.
-    pub(in crate::policy) fn violation_warnings(&self, recent: &[RecentViolation]) -> Vec<Warning> {
+    pub(crate) fn violation_warnings(&self, recent: &[RecentViolation]) -> Vec<Warning> {
         let mut warnings = Vec::new();
         for violation in recent {
             let Subject::Total { port, reason } = &violation.subject else {

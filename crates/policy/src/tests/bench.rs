@@ -12,18 +12,18 @@ use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
 use socket2::SockRef;
+use weave_common::types::Mac;
+use weave_linux::netns::NetNs;
+use weave_linux::packet::PacketSocket;
+use weave_linux::testing::nft;
+use weave_network::EndpointPort;
 
 use super::packet::{Addresses, Packet, arp};
-use crate::common::types::Mac;
-use crate::linux::netns::NetNs;
-use crate::linux::nftables::tests::nft;
-use crate::linux::packet::PacketSocket;
-use crate::network::EndpointPort;
-use crate::policy::party::tests::port;
-use crate::policy::state::tests::{TestHost, exchange};
-use crate::policy::table::Table;
-use crate::policy::workload::tests::workload;
-use crate::policy::{ALLOW, Protocol, Traffic};
+use crate::party::tests::port;
+use crate::state::tests::{TestHost, exchange};
+use crate::table::Table;
+use crate::workload::tests::workload;
+use crate::{ALLOW, Protocol, Traffic};
 
 /// The containers. The first [`LOCAL`] are on the host under test. The others are behind a port
 /// that stands for VXLAN, and no rules check what they send. The last is an address of no endpoint.

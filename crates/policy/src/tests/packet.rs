@@ -2,10 +2,11 @@
 
 use std::net::IpAddr;
 
-use crate::common::types::Mac;
-use crate::datapath::frames::{checksum, ethernet};
-use crate::linux::nftables::octets;
-use crate::policy::{Protocol, Traffic};
+use weave_common::types::Mac;
+use weave_datapath::frames::{checksum, ethernet};
+use weave_linux::nftables::octets;
+
+use crate::{Protocol, Traffic};
 
 pub(super) const FIN: u8 = 0x01;
 pub(super) const SYN: u8 = 0x02;

@@ -19,12 +19,12 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::TestRunner;
 use socket2::{Domain, Socket, Type};
+use weave_common::types::Mac;
+use weave_datapath::frames::multicast_mac;
 
 use super::bench::{Bench, Entries, LOCAL, NAMES, STRANGER, any_entries, config, ip, model, text};
 use super::packet::{ACK, Addresses, Packet, SYN, Shape};
-use crate::common::types::Mac;
-use crate::datapath::frames::multicast_mac;
-use crate::policy::{ALLOW, Protocol, Traffic};
+use crate::{ALLOW, Protocol, Traffic};
 
 /// The protected container, and the others: two on its host and two elsewhere.
 const SERVER: u8 = 1;

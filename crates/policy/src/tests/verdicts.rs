@@ -9,17 +9,17 @@ use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::TestRunner;
+use weave_common::types::{Mac, SegmentId};
+use weave_datapath::GATEWAY_MAC;
+use weave_datapath::frames::multicast_mac;
 
 use super::bench::{Bench, LOCAL, NAMES, STRANGER, any_entries, config, ip, model, text};
 use super::packet::{ACK, Addresses, FIN, Packet, SYN, Shape, advertisement, arp};
-use crate::common::types::{Mac, SegmentId};
-use crate::datapath::GATEWAY_MAC;
-use crate::datapath::frames::multicast_mac;
-use crate::policy::counters::{CounterSet, Subject};
-use crate::policy::flows::FlowLog;
-use crate::policy::ruleset::MAX_REQUESTS;
-use crate::policy::table::CounterReader;
-use crate::policy::{ADDRESSES, ALLOW, AUDIT, Reason, Suggestion, Survey, Traffic, Verdict};
+use crate::counters::{CounterSet, Subject};
+use crate::flows::FlowLog;
+use crate::ruleset::MAX_REQUESTS;
+use crate::table::CounterReader;
+use crate::{ADDRESSES, ALLOW, AUDIT, Reason, Suggestion, Survey, Traffic, Verdict};
 
 const VERSIONS: [bool; 2] = [false, true];
 

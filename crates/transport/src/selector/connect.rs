@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use tracing::debug;
+use weave_common::types::PeerId;
+use weave_tunnel::PathState;
 
 use super::relay::RELAY_TIMEOUT;
 use super::{Action, PathSelector, Peer};
-use crate::common::types::PeerId;
-use crate::tunnel::PathState;
 
 /// How long UDP must be unresponsive before falling back to TCP, if there is no relay to try.
 const TCP_FALLBACK_DELAY: Duration = Duration::from_millis(1500);

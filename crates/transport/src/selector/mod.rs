@@ -20,18 +20,17 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use tracing::debug;
+use weave_common::types::PeerId;
+use weave_mesh::{Kind, MeshEvent, MeshStatus, Presence};
+use weave_network::record::Record;
+use weave_network::{SelectedTransport, SharedPeers, is_within};
+use weave_tunnel::{PathState, PeerPaths};
 
 use self::connect::TcpState;
 use self::relay::Relay;
 use super::Config;
 use super::choice::{Choice, Chooser, Evidence, PlaintextPermission};
 use super::vxlan_probe::{ProbeResult, Target};
-use crate::common::types::PeerId;
-use crate::mesh::{Kind, MeshEvent, MeshStatus, Presence};
-use crate::network::is_within;
-use crate::network::record::Record;
-use crate::network::{SelectedTransport, SharedPeers};
-use crate::tunnel::{PathState, PeerPaths};
 
 /// Debounce delay between a mesh event and the topology query that it triggers.
 const TOPOLOGY_DEBOUNCE: Duration = Duration::from_millis(100);

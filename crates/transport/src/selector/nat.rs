@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use tracing::debug;
+use weave_tunnel::PathState;
 
 use super::{Action, PathSelector, Peer};
-use crate::tunnel::PathState;
 
 /// How long to try a peer's own address.
 const OWN_ADDRESS_PERIOD: Duration = Duration::from_secs(3);

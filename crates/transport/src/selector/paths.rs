@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use tracing::debug;
+use weave_common::types::PeerId;
+use weave_tunnel::{PathState, PeerPaths};
 
 use super::relay::{Relay, direct_path_timeout};
 use super::{Action, PathSelector, Peer, bring_forward};
-use crate::common::types::PeerId;
-use crate::transport::choice::Chooser;
-use crate::tunnel::{PathState, PeerPaths};
+use crate::choice::Chooser;
 
 /// Interval at which the mesh topology is polled for relays while a peer has no direct path.
 const TOPOLOGY_POLL_INTERVAL: Duration = Duration::from_secs(2);

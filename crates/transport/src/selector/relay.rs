@@ -5,9 +5,10 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use weave_common::types::PeerId;
+use weave_tunnel::PathState;
+
 use super::{PathSelector, Peer};
-use crate::common::types::PeerId;
-use crate::tunnel::PathState;
 
 /// How long a neighbour may be unresponsive before a relay is used, and how long each relay is
 /// tried.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::{Action, PathSelector, bring_forward};
-use crate::transport::choice::Reason;
+use crate::choice::Reason;
 
 /// How long all transports must be down before a peer counts as silent. It takes a while to find a
 /// path to a new or restarted peer.

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use tracing::debug;
+use weave_common::types::PeerId;
 
 use super::{Action, PathSelector, bring_forward};
-use crate::common::types::PeerId;
-use crate::transport::vxlan_probe::{ProbeResult, Target};
+use crate::vxlan_probe::{ProbeResult, Target};
 
 /// Delay before retrying a failed setup of the VXLAN probes.
 const PROBE_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -27,7 +27,7 @@ const ETHERNET_HEADER_LEN: u16 = 14;
 
 impl PathSelector {
     /// Handles the result of [`Action::Probe`]. A failure is retried after [`PROBE_RETRY_DELAY`].
-    pub(in crate::transport) fn handle_probe_setup(&mut self, succeeded: bool, now: Instant) {
+    pub(crate) fn handle_probe_setup(&mut self, succeeded: bool, now: Instant) {
         self.probe_retry_at = if succeeded {
             None
         } else {
@@ -37,7 +37,7 @@ impl PathSelector {
     }
 
     /// Sets this host's trusted subnets. `senders` are the hosts that the VXLAN filter still allows.
-    pub(in crate::transport) fn handle_trusted_subnets(
+    pub(crate) fn handle_trusted_subnets(
         &mut self,
         trusted: Vec<IpNet>,
         senders: BTreeSet<IpAddr>,
@@ -54,7 +54,7 @@ impl PathSelector {
     }
 
     /// Returns the hosts that the VXLAN filter allows.
-    pub(in crate::transport) fn senders(&self) -> &BTreeSet<IpAddr> {
+    pub(crate) fn senders(&self) -> &BTreeSet<IpAddr> {
         &self.senders
     }
 

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use std::{iter, mem};
 
 use tracing::{debug, info, warn};
+use weave_common::types::{PeerId, SegmentId};
 
 use self::outlets::Outlets;
 use self::peer::{Candidate, Candidates, DIRECT, OVER_TCP, Peer, RELAYED};
@@ -30,7 +31,6 @@ use super::packet::wire::{Probe, RelayHeader};
 use super::path::probe::{MAX_PLPMTU, Prober};
 use super::path::table::Segment;
 use super::{Output, PathState, PeerPaths, TunnelPeerStatus};
-use crate::common::types::{PeerId, SegmentId};
 
 /// How long all paths must be down before the keys are renegotiated. A peer that has restarted has
 /// lost its keys and cannot reply to probes.

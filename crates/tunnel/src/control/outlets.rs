@@ -6,9 +6,9 @@ use std::sync::{Arc, Weak};
 
 use tracing::warn;
 
-use crate::tunnel::io::outlet::Outlet;
-use crate::tunnel::io::shared::Shared;
-use crate::tunnel::io::stream::StreamAddresses;
+use crate::io::outlet::Outlet;
+use crate::io::shared::Shared;
+use crate::io::stream::StreamAddresses;
 
 /// Gives all paths to the same address one outlet, which closes when no peer or queue needs it.
 #[derive(Default)]

@@ -4,15 +4,15 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use nix::libc;
+use weave_common::types::PeerId;
+use weave_linux::udp::UdpSocket;
 
-use crate::common::types::PeerId;
-use crate::linux::udp::UdpSocket;
-use crate::tunnel::crypto::key_rotation::PeerKeys;
-use crate::tunnel::crypto::seal::SendKey;
-use crate::tunnel::packet::wire::{BodyKind, Probe, RelayHeader};
-use crate::tunnel::path::probe::{BASE_PLPMTU, Prober};
-use crate::tunnel::path::table::{Path, PeerEntry};
-use crate::tunnel::{PathState, PeerPaths, TunnelPeerStatus};
+use crate::crypto::key_rotation::PeerKeys;
+use crate::crypto::seal::SendKey;
+use crate::packet::wire::{BodyKind, Probe, RelayHeader};
+use crate::path::probe::{BASE_PLPMTU, Prober};
+use crate::path::table::{Path, PeerEntry};
+use crate::{PathState, PeerPaths, TunnelPeerStatus};
 
 // The candidate paths of a peer, in order of preference.
 pub(super) const DIRECT: usize = 0;

@@ -5,7 +5,7 @@ use std::fmt;
 use ring::aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use zeroize::Zeroizing;
 
-use crate::tunnel::packet::wire::TAG;
+use crate::packet::wire::TAG;
 
 /// Raw key material, zeroed on drop.
 pub(crate) type RawKey = Zeroizing<[u8; 32]>;

@@ -9,10 +9,10 @@
 use serde::{Deserialize, Serialize};
 use snow::{Builder, HandshakeState};
 use thiserror::Error;
+use weave_common::types::PeerId;
 use zeroize::Zeroizing;
 
 use super::cipher::{Cipher, RawKey};
-use crate::common::types::PeerId;
 
 const PATTERN: &str = "Noise_XX_25519_ChaChaPoly_SHA256";
 const PROLOGUE: &[u8] = b"weave tunnel session 1";
@@ -289,7 +289,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    pub(in crate::tunnel) fn identity(seed: u8) -> Identity {
+    pub(crate) fn identity(seed: u8) -> Identity {
         let secret = x25519_dalek::StaticSecret::from([seed; 32]);
         let public = x25519_dalek::PublicKey::from(&secret);
         Identity {

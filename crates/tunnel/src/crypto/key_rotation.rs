@@ -28,12 +28,12 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use rand_chacha::ChaCha20Rng;
 use tracing::{debug, warn};
+use weave_common::backoff::Backoff;
+use weave_common::types::PeerId;
 
 use super::handshake::{Handshake, HandshakeError, Identity, Keys, Message, Role, Step};
 use super::lifetime::Lifetime;
 use super::seal::{MAX_PACKETS, ReceiveKey, SendKey};
-use crate::common::backoff::Backoff;
-use crate::common::types::PeerId;
 
 /// Number of packets that triggers an early rotation. Half the hard limit, which leaves time to
 /// complete the handshake.
@@ -755,7 +755,7 @@ mod tests {
 
     use super::super::handshake::tests::identity;
     use super::*;
-    use crate::tunnel::packet::wire::{BodyHeader, BodyKind};
+    use crate::packet::wire::{BodyHeader, BodyKind};
 
     /// A peer's state machine and the keys that its datapath would hold.
     struct Node {

@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use thiserror::Error;
+use weave_common::types::PeerId;
 
 use super::cipher::{Cipher, CipherKey, RawKey};
 use super::replay::{Accepted, ReplayWindow};
-use crate::common::types::PeerId;
-use crate::tunnel::packet::wire::{
+use crate::packet::wire::{
     BODY_HEADER, BodyHeader, BodyKind, HEADER, Header, OVERHEAD, Outer, Probe, RELAY_HEADER,
     RelayHeader, TAG,
 };

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::queue::Queue;
 use super::turn::{LaneId, QUANTUM, SPARSE_BACKLOG, Turn};
-use crate::tunnel::packet::classifier::QueueId;
+use crate::packet::classifier::QueueId;
 
 /// Number of queues for which a lane keeps its capacity when it is empty.
 const IDLE_CAPACITY: usize = 256;

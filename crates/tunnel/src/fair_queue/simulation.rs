@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::queue::MAX_DELAY;
 use super::{FairQueue, Outlet, Turn, Window};
-use crate::tunnel::packet::classifier::QueueId;
+use crate::packet::classifier::QueueId;
 
 const STEP: Duration = Duration::from_micros(100);
 const PING_INTERVAL: Duration = Duration::from_millis(7);

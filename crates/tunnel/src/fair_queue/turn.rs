@@ -1,6 +1,6 @@
 //! The batch of items that a worker takes from the queues.
 
-use crate::tunnel::packet::classifier::QueueId;
+use crate::packet::classifier::QueueId;
 
 /// Target cost of a turn: two full super-frames, with the tunnel's overhead. Trades the efficiency
 /// of batching against the time for which a sparse queue may wait behind a bulk queue.

@@ -3,7 +3,7 @@
 //! The kernel's queues are FIFOs, so a reader has to empty them faster than they fill, or every
 //! flow waits behind a flood. It must also stop at some point, or nothing is sent.
 
-use crate::tunnel::fair_queue::QUANTUM;
+use crate::fair_queue::QUANTUM;
 
 /// Maximum number of reads in a batch. A turn sends about 80 full-size frames, and reading one
 /// takes a fraction of the time in which a container can produce it.

@@ -6,8 +6,7 @@
 use std::mem;
 
 use parking_lot::Mutex;
-
-use crate::linux::memory;
+use weave_linux::memory;
 
 /// Capacity of a buffer in bytes: enough for a GRO message, or for a frame and its virtio-net
 /// header (tun's `gso_max_size` is 64 KiB).

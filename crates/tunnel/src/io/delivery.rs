@@ -3,10 +3,10 @@
 use std::io::IoSlice;
 
 use super::job::{Job, Packets};
-use crate::tunnel::packet::gro::{Coalescer, FrameSink};
-use crate::tunnel::packet::wire::{BodyHeader, HEADER, body_range};
-use crate::tunnel::path::table::Table;
-use crate::tunnel::stats::{DropReason, Drops};
+use crate::packet::gro::{Coalescer, FrameSink};
+use crate::packet::wire::{BodyHeader, HEADER, body_range};
+use crate::path::table::Table;
+use crate::stats::{DropReason, Drops};
 
 /// Delivers the received packets among `jobs`, in order.
 pub(super) fn deliver(table: &Table, drops: &Drops, jobs: &mut [Job]) {

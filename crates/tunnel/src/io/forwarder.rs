@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use weave_common::forwarding::{Forwarding, Via};
+use weave_common::types::{Mac, PeerId};
+use weave_linux::tap::{Gso, VNET_HEADER, VnetHeader};
+
 use super::job::{Frame, Job, Queued};
-use crate::common::forwarding::{Forwarding, Via};
-use crate::common::types::{Mac, PeerId};
-use crate::linux::tap::{Gso, VNET_HEADER, VnetHeader};
-use crate::tunnel::packet::classifier::QueueId;
-use crate::tunnel::packet::frame::complete_checksum;
-use crate::tunnel::packet::gso;
-use crate::tunnel::path::table::{PeerEntry, Table};
-use crate::tunnel::stats::{DropReason, Drops};
+use crate::packet::classifier::QueueId;
+use crate::packet::frame::complete_checksum;
+use crate::packet::gso;
+use crate::path::table::{PeerEntry, Table};
+use crate::stats::{DropReason, Drops};
 
 /// Forwards the frames of one segment.
 pub(super) struct Forwarder<'a> {

@@ -13,11 +13,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use weave_common::types::PeerId;
+use weave_linux::tap::{VNET_HEADER, VnetHeader};
+
 use super::outlet::Outlet;
-use crate::common::types::PeerId;
-use crate::linux::tap::{VNET_HEADER, VnetHeader};
-use crate::tunnel::packet::classifier::QueueId;
-use crate::tunnel::packet::wire::BodyHeader;
+use crate::packet::classifier::QueueId;
+use crate::packet::wire::BodyHeader;
 
 /// Cost of handling a frame regardless of its length, in bytes. It also covers a job's memory
 /// overhead.

@@ -27,7 +27,7 @@ mod poller;
 mod scheduler;
 pub(super) mod shared;
 mod socket_reader;
-pub(crate) mod stream;
+pub mod stream;
 mod tap_reader;
 #[cfg(test)]
 mod testing;

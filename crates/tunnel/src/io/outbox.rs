@@ -8,20 +8,20 @@ use std::mem;
 use std::sync::Arc;
 
 use nix::libc;
+use weave_common::types::PeerId;
+use weave_linux::tap::{Gso, VnetHeader};
+use weave_linux::udp::{SendFailure, Transmit};
 
 use super::shared::Shared;
-use crate::common::types::PeerId;
-use crate::linux::tap::{Gso, VnetHeader};
-use crate::linux::udp::{SendFailure, Transmit};
-use crate::tunnel::crypto::seal::SendKey;
-use crate::tunnel::events::Event;
-use crate::tunnel::packet::frame::ETHERNET;
-use crate::tunnel::packet::gso::{Chunks, MAX_PER_FRAME, Plan, checksum_offsets};
-use crate::tunnel::packet::wire::{BodyHeader, BodyKind, OVERHEAD, RECORD_HEADER, Record};
-use crate::tunnel::packet::{icmp, ip_fragment};
-use crate::tunnel::path::probe::MAX_PLPMTU;
-use crate::tunnel::path::table::{Path, PeerEntry, Slot, Table};
-use crate::tunnel::stats::{DropReason, PeerCounters};
+use crate::crypto::seal::SendKey;
+use crate::events::Event;
+use crate::packet::frame::ETHERNET;
+use crate::packet::gso::{Chunks, MAX_PER_FRAME, Plan, checksum_offsets};
+use crate::packet::wire::{BodyHeader, BodyKind, OVERHEAD, RECORD_HEADER, Record};
+use crate::packet::{icmp, ip_fragment};
+use crate::path::probe::MAX_PLPMTU;
+use crate::path::table::{Path, PeerEntry, Slot, Table};
+use crate::stats::{DropReason, PeerCounters};
 
 /// Size of the transmit buffer in bytes. Holds several super-frames.
 const ARENA_SIZE: usize = 512 * 1024;

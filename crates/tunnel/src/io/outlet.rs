@@ -14,11 +14,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use weave_linux::udp::{SendFailure, Transmit, UdpSocket};
 
 use super::poller::{Interest, Poller};
 use super::stream::StreamBacklog;
-use crate::linux::udp::{SendFailure, Transmit, UdpSocket};
-use crate::tunnel::fair_queue::{self, Window};
+use crate::fair_queue::{self, Window};
 
 /// The part of a stand-in's receive buffer that is used, in bytes. The kernel frees that buffer in
 /// large steps, which would make the window grow to whatever it is allowed.

@@ -5,9 +5,8 @@ use std::os::fd::{AsFd, AsRawFd, RawFd};
 
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use nix::sys::eventfd::{EfdFlags, EventFd};
-
-use crate::linux::tap::Tap;
-use crate::linux::udp::UdpSocket;
+use weave_linux::tap::Tap;
+use weave_linux::udp::UdpSocket;
 
 /// Maximum number of events returned by one wait.
 const MAX_EVENTS: usize = 64;

@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::job::{Job, Queued};
 use super::outlet::Outlet;
-use crate::tunnel::fair_queue::{FairQueue, Turn};
+use crate::fair_queue::{FairQueue, Turn};
 
 /// The queues and the workers that serve them.
 #[derive(Debug)]
@@ -129,7 +129,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::tunnel::io::testing::{SUPER_FRAME, job};
+    use crate::io::testing::{SUPER_FRAME, job};
 
     /// Only bounds how long a failing test takes.
     const PATIENCE: Duration = Duration::from_secs(120);

@@ -5,15 +5,15 @@ use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use weave_linux::tap::Tap;
+use weave_linux::udp::UdpSocket;
 
 use super::buffers::BufferPool;
 use super::poller::Poller;
 use super::scheduler::Scheduler;
-use crate::linux::tap::Tap;
-use crate::linux::udp::UdpSocket;
-use crate::tunnel::events::Events;
-use crate::tunnel::path::table::{Segment, Table};
-use crate::tunnel::stats::{DropReason, Drops};
+use crate::events::Events;
+use crate::path::table::{Segment, Table};
+use crate::stats::{DropReason, Drops};
 
 /// State shared by all tunnel threads.
 pub(crate) struct Shared {

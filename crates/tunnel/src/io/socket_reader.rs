@@ -12,22 +12,23 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::ops::Range;
 
+use weave_common::types::PeerId;
+use weave_linux::tap::Gso;
+use weave_linux::udp::{ReceiveBuffers, Transmit};
+
 use super::budget::Budget;
 use super::buffers::BUFFER_SIZE;
 use super::job::{Job, Packet, Packets, Queued};
 use super::shared::Shared;
-use crate::common::types::PeerId;
-use crate::linux::tap::Gso;
-use crate::linux::udp::{ReceiveBuffers, Transmit};
-use crate::tunnel::PathState;
-use crate::tunnel::events::Event;
-use crate::tunnel::packet::classifier::{Classifier, QueueId};
-use crate::tunnel::packet::fragment::Reassembler;
-use crate::tunnel::packet::wire::{
+use crate::PathState;
+use crate::events::Event;
+use crate::packet::classifier::{Classifier, QueueId};
+use crate::packet::fragment::Reassembler;
+use crate::packet::wire::{
     BodyHeader, BodyKind, Header, Outer, Probe, RELAY_HEADER, Record, RelayHeader, body_range,
 };
-use crate::tunnel::path::table::{PeerEntry, Table};
-use crate::tunnel::stats::DropReason;
+use crate::path::table::{PeerEntry, Table};
+use crate::stats::DropReason;
 
 /// The reading side of the UDP socket. One worker at a time uses it, which fixes the order of each
 /// queue's packets.
@@ -524,12 +525,12 @@ mod tests {
     use socket2::SockRef;
 
     use super::*;
-    use crate::tunnel::crypto::seal::SendKey;
-    use crate::tunnel::io::delivery::open_sealed;
-    use crate::tunnel::io::outbox::Outbox;
-    use crate::tunnel::io::testing::{self, ME, PEER, VNI, frame};
-    use crate::tunnel::packet::wire::HEADER;
-    use crate::tunnel::path::table::Path;
+    use crate::crypto::seal::SendKey;
+    use crate::io::delivery::open_sealed;
+    use crate::io::outbox::Outbox;
+    use crate::io::testing::{self, ME, PEER, VNI, frame};
+    use crate::packet::wire::HEADER;
+    use crate::path::table::Path;
 
     /// The address from which all datagrams arrive.
     const SOURCE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);

@@ -5,7 +5,7 @@
 //! TCP stream, each datagram is prefixed with its length as a big-endian `u16`.
 //!
 //! If the connection is slower than the containers, datagrams collect in the local socket. The
-//! tunnel watches that [`StreamBacklog`], and holds further frames back in its own queues.
+//! tunnel watches that `StreamBacklog`, and holds further frames back in its own queues.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,8 +21,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
-
-use crate::linux::udp;
+use weave_linux::udp;
 
 /// Maximum number of unsent bytes in the kernel's TCP queue (`TCP_NOTSENT_LOWAT`).
 const MAX_UNSENT: u32 = 32 * 1024;
@@ -85,7 +84,7 @@ impl AsFd for StreamBacklog {
 
 /// A TCP connection that carries the tunnel's datagrams.
 #[derive(Debug)]
-pub(crate) struct DatagramStream {
+pub struct DatagramStream {
     stream: TcpStream,
     socket: Arc<UdpSocket>,
     registration: Registration,
@@ -105,7 +104,7 @@ impl DatagramStream {
     ///
     /// # Errors
     /// Fails if a socket cannot be created or configured.
-    pub(crate) async fn new(
+    pub async fn new(
         stream: TcpStream,
         host: Option<IpAddr>,
         port: u16,
@@ -143,7 +142,7 @@ impl DatagramStream {
     }
 
     /// Returns the local address through which the tunnel reaches the remote peer.
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.registration.address
     }
 
@@ -155,7 +154,7 @@ impl DatagramStream {
     /// # Errors
     /// Fails on an I/O error, if `on_authenticated` returns `false`, or if the tunnel sends nothing
     /// within the first 10 seconds.
-    pub(crate) async fn run(mut self, on_authenticated: impl FnOnce() -> bool) -> io::Result<()> {
+    pub async fn run(mut self, on_authenticated: impl FnOnce() -> bool) -> io::Result<()> {
         let (read, write) = self.stream.split();
         let socket = &self.socket;
         tokio::select! {

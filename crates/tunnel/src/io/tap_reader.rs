@@ -2,15 +2,16 @@
 
 use std::io::{self, ErrorKind};
 
+use weave_linux::tap::{Tap, VNET_HEADER};
+
 use super::budget::Budget;
 use super::buffers::{BUFFER_SIZE, BufferPool};
 use super::forwarder::Forwarder;
 use super::job::Queued;
 use super::shared::Shared;
-use crate::linux::tap::{Tap, VNET_HEADER};
-use crate::tunnel::packet::classifier::Classifier;
-use crate::tunnel::path::table::{Segment, Table};
-use crate::tunnel::stats::DropReason;
+use crate::packet::classifier::Classifier;
+use crate::path::table::{Segment, Table};
+use crate::stats::DropReason;
 
 /// Number of jobs after which a batch ends. Flooding or splitting makes many jobs of one frame.
 const MAX_JOBS: usize = 2048;
@@ -102,17 +103,18 @@ mod tests {
     use std::sync::Arc;
     use std::time::Instant;
 
+    use weave_common::forwarding::{Forwarding, Via};
+    use weave_linux::netlink::Netlink;
+    use weave_linux::netns::NetNs;
+    use weave_linux::packet::PacketSocket;
+
     use super::*;
-    use crate::common::forwarding::{Forwarding, Via};
-    use crate::linux::netlink::Netlink;
-    use crate::linux::netns::NetNs;
-    use crate::linux::packet::PacketSocket;
-    use crate::tunnel::fair_queue::{FairQueue, Turn};
-    use crate::tunnel::io::budget::{MAX_READS, MIN_BYTES};
-    use crate::tunnel::io::job::Job;
-    use crate::tunnel::io::outlet::Outlet;
-    use crate::tunnel::io::testing::{self, PEER, SUPER_FRAME, VNI, frame};
-    use crate::tunnel::packet::classifier::QueueId;
+    use crate::fair_queue::{FairQueue, Turn};
+    use crate::io::budget::{MAX_READS, MIN_BYTES};
+    use crate::io::job::Job;
+    use crate::io::outlet::Outlet;
+    use crate::io::testing::{self, PEER, SUPER_FRAME, VNI, frame};
+    use crate::packet::classifier::QueueId;
 
     /// Reads one batch from a device that has `frames` queued. Returns the queue and the job of
     /// each frame.

@@ -3,20 +3,20 @@
 use std::net::Ipv4Addr;
 use std::sync::{Arc, mpsc};
 
+use weave_common::types::PeerId;
+use weave_linux::tap::VnetHeader;
+use weave_linux::udp::UdpSocket;
 use zeroize::Zeroizing;
 
 use super::job::{Frame, Job, Queued};
 use super::shared::Shared;
-use crate::common::types::PeerId;
-use crate::linux::tap::VnetHeader;
-use crate::linux::udp::UdpSocket;
-use crate::tunnel::crypto::cipher::Cipher;
-use crate::tunnel::crypto::seal::{ReceiveKey, SendKey};
-use crate::tunnel::events::{Event, Events};
-use crate::tunnel::packet::classifier::QueueId;
-use crate::tunnel::packet::frame::tests::packet;
-use crate::tunnel::packet::frame::{Layout, TCP, Version};
-use crate::tunnel::path::table::{PeerEntry, Table};
+use crate::crypto::cipher::Cipher;
+use crate::crypto::seal::{ReceiveKey, SendKey};
+use crate::events::{Event, Events};
+use crate::packet::classifier::QueueId;
+use crate::packet::frame::tests::packet;
+use crate::packet::frame::{Layout, TCP, Version};
+use crate::path::table::{PeerEntry, Table};
 
 pub(super) const ME: PeerId = PeerId::from_bytes([2; 16]);
 pub(super) const PEER: PeerId = PeerId::from_bytes([1; 16]);

@@ -5,6 +5,8 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use weave_common::types::PeerId;
+use weave_linux::time_slice;
 
 use super::delivery::deliver;
 use super::job::Job;
@@ -13,10 +15,8 @@ use super::scheduler::Next;
 use super::shared::Shared;
 use super::socket_reader::SocketReader;
 use super::tap_reader::TapReader;
-use crate::common::types::PeerId;
-use crate::linux::time_slice;
-use crate::tunnel::fair_queue::Turn;
-use crate::tunnel::stats::DropReason;
+use crate::fair_queue::Turn;
+use crate::stats::DropReason;
 
 /// The readers, which the workers take turns to use.
 pub(crate) struct Readers {
@@ -153,11 +153,12 @@ fn acquire<T>(reader: &Mutex<T>, idle: bool) -> Option<MutexGuard<'_, T>> {
 mod tests {
     use std::thread;
 
+    use weave_linux::tap::Gso;
+
     use super::*;
-    use crate::linux::tap::Gso;
-    use crate::tunnel::crypto::seal::SendKey;
-    use crate::tunnel::io::testing::{self, ME, SUPER_FRAME, VNI, frame, job};
-    use crate::tunnel::packet::wire::{BodyHeader, BodyKind};
+    use crate::crypto::seal::SendKey;
+    use crate::io::testing::{self, ME, SUPER_FRAME, VNI, frame, job};
+    use crate::packet::wire::{BodyHeader, BodyKind};
 
     /// Returns a worker with a backlog of super-frames in one queue, and a peer's key.
     fn busy_worker() -> (Worker, SendKey) {

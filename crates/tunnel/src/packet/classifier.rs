@@ -3,9 +3,10 @@
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 
+use weave_common::types::PeerId;
+
 use super::fields::{PORTS, ipv4, ipv6};
 use super::frame::{ETHERNET, Layout, TCP, UDP, Version, word};
-use crate::common::types::PeerId;
 
 /// Number of fragmented IP packets that can be in progress before their queues are mixed up.
 const FRAGMENTED_PACKETS: usize = 256;
@@ -91,8 +92,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::tunnel::packet::frame::put;
-    use crate::tunnel::packet::frame::tests::packet;
+    use crate::packet::frame::put;
+    use crate::packet::frame::tests::packet;
 
     #[test]
     fn queue_depends_on_segment_addresses_protocol_and_ports_only() {

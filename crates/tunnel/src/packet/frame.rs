@@ -5,10 +5,10 @@ use std::ops::Range;
 use super::fields::{ipv4, ipv6, tcp, udp};
 
 /// Length of an Ethernet header without VLAN tags, in bytes.
-pub(crate) const ETHERNET: usize = 14;
+pub const ETHERNET: usize = 14;
 
-// IP protocol numbers, as assigned by IANA.
-pub(crate) const TCP: u8 = 6;
+/// The IP protocol number of TCP. IANA assigns it and the following ones.
+pub const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
 pub(crate) const ICMP: u8 = 1;
 pub(crate) const ICMP6: u8 = 58;
@@ -32,21 +32,21 @@ pub(crate) enum Version {
 
 /// Header offsets of an Ethernet frame that carries an IP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Layout {
+pub struct Layout {
     pub(crate) version: Version,
     /// The offset of the IP header in the frame.
-    pub(crate) l3: usize,
+    pub l3: usize,
     /// The offset of the transport header in the frame.
-    pub(crate) l4: usize,
+    pub l4: usize,
     /// The protocol number of the transport header.
-    pub(crate) protocol: u8,
+    pub protocol: u8,
     /// Whether the packet is an IP fragment.
     pub(crate) fragment: bool,
 }
 
 impl Layout {
     /// Parses `frame`. Returns `None` if it does not carry IP or its headers are truncated.
-    pub(crate) fn parse(frame: &[u8]) -> Option<Self> {
+    pub fn parse(frame: &[u8]) -> Option<Self> {
         // The EtherType is the last field before the IP header, with or without VLAN tags.
         let mut l3 = ETHERNET;
         let mut ethertype = word(frame, l3 - 2)?;
@@ -139,7 +139,7 @@ impl Layout {
     }
 
     /// Returns the offset at which the IP packet ends. The frame may have padding after it.
-    pub(crate) fn end(&self, frame: &[u8]) -> Option<usize> {
+    pub fn end(&self, frame: &[u8]) -> Option<usize> {
         let len = match self.version {
             Version::V4 => usize::from(word(frame, self.l3 + ipv4::TOTAL_LENGTH)?),
             Version::V6 => ipv6::HEADER + usize::from(word(frame, self.l3 + ipv6::PAYLOAD_LENGTH)?),
@@ -160,7 +160,7 @@ impl Layout {
 
     /// Sets the IP length field for a packet of `len` bytes, including the IP header, and updates
     /// the IPv4 header checksum.
-    pub(crate) fn set_len(&self, headers: &mut [u8], len: usize) {
+    pub fn set_len(&self, headers: &mut [u8], len: usize) {
         match self.version {
             Version::V4 => {
                 put(headers, self.l3 + ipv4::TOTAL_LENGTH, len as u16);
@@ -187,7 +187,7 @@ impl Layout {
 
     /// Returns the unfolded sum of the pseudo-header, where `len` is the length of the transport
     /// header and payload (RFC 9293, section 3.1; RFC 8200, section 8.1).
-    pub(crate) fn pseudo_sum(&self, headers: &[u8], len: usize) -> u64 {
+    pub fn pseudo_sum(&self, headers: &[u8], len: usize) -> u64 {
         sum(&headers[self.addresses()]) + u64::from(self.protocol) + len as u64
     }
 
@@ -202,7 +202,7 @@ impl Layout {
 
 /// Completes a partial checksum, which so far covers only the pseudo-header. Returns `false` if the
 /// checksum field is out of bounds.
-pub(crate) fn complete_checksum(frame: &mut [u8], start: usize, offset: usize) -> bool {
+pub fn complete_checksum(frame: &mut [u8], start: usize, offset: usize) -> bool {
     // Padding after the IP packet is not part of the sum.
     let end = Layout::parse(frame)
         .and_then(|layout| layout.end(frame))
@@ -222,7 +222,7 @@ pub(crate) fn complete_checksum(frame: &mut [u8], start: usize, offset: usize) -
 }
 
 /// Returns `true` if the TCP or UDP checksum is valid.
-pub(crate) fn verify_checksum(frame: &[u8], layout: &Layout) -> bool {
+pub fn verify_checksum(frame: &[u8], layout: &Layout) -> bool {
     let Some(end) = layout.end(frame) else {
         return false;
     };
@@ -231,7 +231,7 @@ pub(crate) fn verify_checksum(frame: &[u8], layout: &Layout) -> bool {
 }
 
 /// Sums `bytes` as big-endian 16-bit words, padding an odd length with a zero byte (RFC 1071).
-pub(crate) fn sum(bytes: &[u8]) -> u64 {
+pub fn sum(bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<2>();
     let sum: u64 = words
         .iter()
@@ -241,7 +241,7 @@ pub(crate) fn sum(bytes: &[u8]) -> u64 {
 }
 
 /// Folds a sum into 16 bits with end-around carry.
-pub(crate) fn fold(mut sum: u64) -> u16 {
+pub fn fold(mut sum: u64) -> u16 {
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }
@@ -258,7 +258,7 @@ pub(crate) fn word(bytes: &[u8], at: usize) -> Option<u16> {
 }
 
 /// Writes a big-endian `u16` at offset `at`. Does nothing if it is out of bounds.
-pub(crate) fn put(bytes: &mut [u8], at: usize, word: u16) {
+pub fn put(bytes: &mut [u8], at: usize, word: u16) {
     if let Some(field) = bytes.get_mut(at..).and_then(|rest| rest.first_chunk_mut()) {
         *field = word.to_be_bytes();
     }
@@ -271,12 +271,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// Builds an Ethernet frame that carries a TCP or UDP packet with a valid checksum.
-    pub(in crate::tunnel) fn packet(
-        version: Version,
-        protocol: u8,
-        vlans: usize,
-        payload: &[u8],
-    ) -> Vec<u8> {
+    pub(crate) fn packet(version: Version, protocol: u8, vlans: usize, payload: &[u8]) -> Vec<u8> {
         let mut frame = vec![2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2];
         for tag in 0..vlans {
             frame.extend([0x81, 0, 0, tag as u8]);

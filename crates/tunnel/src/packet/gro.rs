@@ -6,11 +6,12 @@
 use std::io::IoSlice;
 use std::ops::Range;
 
+use weave_linux::tap::{Gso, VNET_HEADER, VnetHeader};
+
 use super::fields::{PORTS, ipv4, ipv6, tcp, udp};
 use super::frame::{ETHERNET, Layout, TCP, UDP, Version, fold, put};
 use super::gso::{MAX_HEADERS, MAX_PER_FRAME};
 use super::wire::{BodyHeader, BodyKind, Record};
-use crate::linux::tap::{Gso, VNET_HEADER, VnetHeader};
 
 /// Maximum size of a coalesced frame in bytes, so that its lengths fit into 16-bit fields.
 const MAX_FRAME: usize = 65_535;
@@ -401,7 +402,7 @@ mod tests {
     use super::super::frame::tests::packet;
     use super::super::frame::{complete_checksum, verify_checksum};
     use super::*;
-    use crate::tunnel::packet::gso::Plan;
+    use crate::packet::gso::Plan;
 
     #[derive(Default)]
     struct Frames {

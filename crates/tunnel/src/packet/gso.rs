@@ -7,10 +7,11 @@
 
 use std::ops::Range;
 
+use weave_linux::tap::{Gso, VNET_HEADER, VnetHeader};
+
 use super::fields::{ipv4, tcp, udp};
 use super::frame::{Layout, TCP, UDP, Version, fold, put, verify_checksum};
 use super::wire::{BodyHeader, BodyKind};
-use crate::linux::tap::{Gso, VNET_HEADER, VnetHeader};
 
 /// Maximum number of chunks per super-frame, which is the most that one send call accepts.
 pub(crate) const MAX_PER_FRAME: usize = 64;

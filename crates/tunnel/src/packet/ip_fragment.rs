@@ -3,9 +3,10 @@
 //! Used when the destination container has a smaller MTU than the sender. The fragments are
 //! ordinary IP packets, which the destination container reassembles.
 
+use weave_linux::tap::VnetHeader;
+
 use super::fields::ipv4::{self, DONT_FRAGMENT, MORE_FRAGMENTS, OFFSET_MASK};
 use super::frame::{Layout, Version, complete_checksum, put, word};
-use crate::linux::tap::VnetHeader;
 
 /// Fragments start at multiples of this many bytes.
 const OFFSET_UNIT: usize = 8;

@@ -3,9 +3,9 @@
 pub(super) mod classifier;
 mod fields;
 pub(crate) mod fragment;
-pub(crate) mod frame;
+pub mod frame;
 pub(crate) mod gro;
 pub(crate) mod gso;
 pub(crate) mod icmp;
 pub(super) mod ip_fragment;
-pub(crate) mod wire;
+pub mod wire;

@@ -18,8 +18,8 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
 
-use crate::common::types::PeerId;
-use crate::linux::tap::Gso;
+use weave_common::types::PeerId;
+use weave_linux::tap::Gso;
 
 /// Length of the cleartext packet header, in bytes.
 pub(crate) const HEADER: usize = 16;

@@ -1,5 +1,5 @@
 //! Paths to peers: the lookup table used for forwarding, and the prober that measures each path.
 
 mod loss;
-pub(crate) mod probe;
+pub mod probe;
 pub(super) mod table;

@@ -21,9 +21,9 @@ use std::time::{Duration, Instant};
 use super::loss::{Loss, LossMeter};
 
 /// Size in bytes that every path is assumed to support (RFC 8899, section 5.1.2).
-pub(crate) const BASE_PLPMTU: u16 = 1200;
+pub const BASE_PLPMTU: u16 = 1200;
 /// Largest size probed, in bytes: the UDP payload of a 9,000-byte jumbo frame over IPv4.
-pub(crate) const MAX_PLPMTU: u16 = 8972;
+pub const MAX_PLPMTU: u16 = 8972;
 /// Sizes tried before the binary search: standard Ethernet and jumbo frames, over IPv4 and IPv6.
 const COMMON_SIZES: [u16; 4] = [1472, 1452, 8972, 8952];
 /// The binary search stops once its interval is no larger than this many bytes.
@@ -51,16 +51,16 @@ const RECENT_ACK_WINDOW: Duration = Duration::from_secs(5);
 
 /// A probe to be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ProbeRequest {
+pub struct ProbeRequest {
     /// Sequence number, echoed in the reply.
-    pub(crate) seq: u64,
+    pub seq: u64,
     /// Size to pad the probe to, in bytes.
-    pub(crate) size: u16,
+    pub size: u16,
 }
 
 /// State machine that tracks the liveness and MTU of one path.
 #[derive(Debug)]
-pub(crate) struct Prober {
+pub struct Prober {
     next_seq: u64,
     in_flight: BTreeMap<u64, InFlight>,
     /// Probes that have timed out but whose replies are still accepted.
@@ -108,7 +108,7 @@ impl Prober {
     /// Creates a prober whose first probe is due immediately.
     ///
     /// Sequence numbers start at `first_seq`. Sizes above `max` are never probed.
-    pub(crate) fn new(first_seq: u64, max: u16, now: Instant) -> Self {
+    pub fn new(first_seq: u64, max: u16, now: Instant) -> Self {
         let max = max.max(BASE_PLPMTU);
         // The base size is assumed to work, so there is nothing to find out about it.
         let full_size = if max == BASE_PLPMTU { Some(true) } else { None };
@@ -134,23 +134,23 @@ impl Prober {
     }
 
     /// Returns `true` if the path is replying to probes.
-    pub(crate) fn is_alive(&self) -> bool {
+    pub fn is_alive(&self) -> bool {
         self.alive_since.is_some()
     }
 
     /// Returns the time since which the path has been continuously alive.
-    pub(crate) fn alive_since(&self) -> Option<Instant> {
+    pub fn alive_since(&self) -> Option<Instant> {
         self.alive_since
     }
 
     /// Returns the send time of the latest acknowledged probe. Unacknowledged probes sent before
     /// that time are considered lost.
-    pub(crate) fn last_acked(&self) -> Option<Instant> {
+    pub fn last_acked(&self) -> Option<Instant> {
         self.last_acked
     }
 
     /// Returns the most recent round-trip time sample.
-    pub(crate) fn rtt(&self) -> Option<Duration> {
+    pub fn rtt(&self) -> Option<Duration> {
         self.rtt
     }
 
@@ -160,12 +160,12 @@ impl Prober {
     }
 
     /// Returns the largest size confirmed to get through, in bytes.
-    pub(crate) fn mtu(&self) -> u16 {
+    pub fn mtu(&self) -> u16 {
         self.mtu
     }
 
     /// Returns whether the path supports the `max` size, or `None` if that is not yet known.
-    pub(crate) fn full_size(&self) -> Option<bool> {
+    pub fn full_size(&self) -> Option<bool> {
         self.full_size
     }
 
@@ -175,7 +175,7 @@ impl Prober {
     }
 
     /// Handles a probe reply. Replies to the probes of other probers are ignored.
-    pub(crate) fn handle_reply(&mut self, seq: u64, now: Instant) {
+    pub fn handle_reply(&mut self, seq: u64, now: Instant) {
         self.loss.handle_reply(seq);
 
         let in_time = self.in_flight.remove(&seq);
@@ -198,7 +198,7 @@ impl Prober {
     }
 
     /// Handles a probe that could not be sent because it exceeds the local device's MTU.
-    pub(crate) fn handle_too_large(&mut self, seq: u64, now: Instant) {
+    pub fn handle_too_large(&mut self, seq: u64, now: Instant) {
         let Some(&InFlight { size, .. }) = self.in_flight.get(&seq) else {
             return;
         };
@@ -230,7 +230,7 @@ impl Prober {
 
     /// Schedules a round of probes to confirm the path's liveness and MTU. Call
     /// [`poll_transmit`](Self::poll_transmit) afterwards.
-    pub(crate) fn verify(&mut self, now: Instant) {
+    pub fn verify(&mut self, now: Instant) {
         // While replies are missing, run one round at a time. Overlapping rounds would inflate the
         // loss count.
         let round_in_progress = self.silent_rounds > 0 && !self.in_flight.is_empty();
@@ -254,13 +254,13 @@ impl Prober {
 
     /// Reports that some other packet on this path got no reply. Counts that as the first silent
     /// round and starts verifying the path.
-    pub(crate) fn handle_silence(&mut self, now: Instant) {
+    pub fn handle_silence(&mut self, now: Instant) {
         self.silent_rounds = self.silent_rounds.max(1);
         self.verify(now);
     }
 
     /// Runs loss detection and schedules any follow-up probes.
-    pub(crate) fn handle_timeout(&mut self, now: Instant) {
+    pub fn handle_timeout(&mut self, now: Instant) {
         let round_timed_out = self.expire_probes(now);
         self.check_search(now);
 
@@ -285,7 +285,7 @@ impl Prober {
     /// Returns the next probe to send. After any other mutating call, call this until it returns
     /// `None`.
     #[must_use]
-    pub(crate) fn poll_transmit(&mut self, now: Instant) -> Option<ProbeRequest> {
+    pub fn poll_transmit(&mut self, now: Instant) -> Option<ProbeRequest> {
         if let Some(search) = &mut self.search
             && search.waiting.is_none()
         {
@@ -321,7 +321,7 @@ impl Prober {
     /// Returns the deadline for [`handle_timeout`](Self::handle_timeout), or `None` if no probe is
     /// in flight.
     #[must_use]
-    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+    pub fn poll_timeout(&self) -> Option<Instant> {
         let oldest = self.in_flight.values().map(|probe| probe.sent).min()?;
         Some(oldest + self.timeout())
     }

@@ -8,15 +8,16 @@ use std::net::SocketAddr;
 use std::os::fd::RawFd;
 use std::sync::Arc;
 
-use crate::common::forwarding::Forwarding;
-use crate::common::types::{PeerId, Vni};
-use crate::linux::tap::Tap;
-use crate::tunnel::PathState;
-use crate::tunnel::crypto::seal::{ReceiveKey, SendKey};
-use crate::tunnel::io::outlet::Outlet;
-use crate::tunnel::packet::frame::ETHERNET;
-use crate::tunnel::packet::wire::{OVERHEAD, RELAY_HEADER, RelayHeader};
-use crate::tunnel::stats::PeerCounters;
+use weave_common::forwarding::Forwarding;
+use weave_common::types::{PeerId, Vni};
+use weave_linux::tap::Tap;
+
+use crate::PathState;
+use crate::crypto::seal::{ReceiveKey, SendKey};
+use crate::io::outlet::Outlet;
+use crate::packet::frame::ETHERNET;
+use crate::packet::wire::{OVERHEAD, RELAY_HEADER, RelayHeader};
+use crate::stats::PeerCounters;
 
 /// Index of a peer in [`Table::peers`].
 pub(crate) type Slot = usize;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv4Net};
+use weave_docker::engine::Network;
 
-use crate::docker::engine::Network;
 use crate::health::AddressUsage;
 use crate::subsystems::Subsystems;
 

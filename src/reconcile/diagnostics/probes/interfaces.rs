@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use crate::common::suspects::{Grace, Suspects};
-use crate::common::types::EndpointId;
-use crate::datapath::{DatapathError, port_name};
-use crate::docker::engine::Engine;
-use crate::docker::mirror::Containers;
-use crate::linux::notifications::KernelNotifications;
+use weave_common::suspects::{Grace, Suspects};
+use weave_common::types::EndpointId;
+use weave_datapath::{DatapathError, port_name};
+use weave_docker::engine::Engine;
+use weave_docker::mirror::Containers;
+use weave_linux::notifications::KernelNotifications;
+
 use crate::subsystems::Subsystems;
 
 /// A container that is stopping or being disconnected loses its port before Docker reports that.
@@ -162,8 +163,9 @@ async fn confirm(engine: &Engine, interface: &Interface) -> bool {
 mod tests {
     use std::time::Duration;
 
+    use weave_docker::testing::FakeEngine;
+
     use super::*;
-    use crate::docker::engine::tests::FakeEngine;
 
     #[tokio::test]
     async fn only_lasting_failures_that_the_engine_confirms_are_reported() {

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::common::suspects::{Grace, Suspects};
-use crate::common::task::blocking;
-use crate::common::types::PeerId;
-use crate::network::PathFault;
+use weave_common::suspects::{Grace, Suspects};
+use weave_common::task::blocking;
+use weave_common::types::PeerId;
+use weave_network::PathFault;
+use weave_tunnel::TunnelError;
+
 use crate::subsystems::Subsystems;
-use crate::tunnel::TunnelError;
 
 /// A new or restarted peer may be silent, relayed or on TCP until its direct path has been found.
 const GRACE: Grace = Grace::Time(Duration::from_secs(15));

@@ -8,11 +8,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use crate::common::suspects::{Grace, Suspects};
-use crate::docker::engine::{Engine, EngineError};
-use crate::docker::mirror::Containers;
-use crate::linux::netns::NetNs;
-use crate::network::JoinedEndpoints;
+use weave_common::suspects::{Grace, Suspects};
+use weave_docker::engine::{Engine, EngineError};
+use weave_docker::mirror::Containers;
+use weave_linux::netns::NetNs;
+use weave_network::JoinedEndpoints;
+
 use crate::subsystems::Subsystems;
 
 /// A container that is merely stopping is gone by the next check.

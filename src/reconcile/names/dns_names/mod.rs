@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-
-use crate::attach::{Attached, AttachedEndpoints};
-use crate::common::lookup::short_id;
-use crate::common::types::{DnsName, SegmentId};
-use crate::dns::{Binding, Dns, LocalChanges, LocalContainer};
-use crate::docker::engine::EndpointSettings;
-use crate::docker::mirror::{
+use weave_common::lookup::short_id;
+use weave_common::types::{DnsName, SegmentId};
+use weave_dns::{Binding, Dns, LocalChanges, LocalContainer};
+use weave_docker::engine::EndpointSettings;
+use weave_docker::mirror::{
     Container, ContainerChanges, Containers, Detail, Gwbridge, Mirror, Query,
 };
-use crate::gateway::OutsideAddresses;
-use crate::network::{JoinedEndpoints, Networks};
+use weave_gateway::OutsideAddresses;
+use weave_network::{JoinedEndpoints, Networks};
+
+use crate::attach::{Attached, AttachedEndpoints};
 
 /// How long the first update waits for the containers' aliases. Until that update, other hosts keep
 /// the names from the daemon's previous run, and Docker is asked about local ones.

@@ -1,8 +1,9 @@
 use std::path::PathBuf;
 
+use weave_docker::mirror::{Containers, EndpointDetail};
+use weave_network::Joined;
+
 use super::*;
-use crate::docker::mirror::{Containers, EndpointDetail};
-use crate::network::Joined;
 
 const LIST: &str = r#"[
     {"Id":"c1c1c1","Names":["/shop"],"NetworkSettings":{"Networks":{

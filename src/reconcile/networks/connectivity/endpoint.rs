@@ -3,8 +3,8 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
+use weave_common::types::Mac;
 
-use crate::common::types::Mac;
 use crate::plugin::driver::MAC_OPTION;
 
 /// The fields of Docker's `EndpointSettings` that the user chooses. The others are runtime state.

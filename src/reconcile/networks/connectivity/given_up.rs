@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use weave_common::tick;
+use weave_common::warnings::Warning;
+use weave_docker::engine::{Container, EngineError, Network, found};
+
 use super::{Dependencies, arguments, is_own};
-use crate::common::tick;
-use crate::common::warnings::Warning;
-use crate::docker::engine::{Container, EngineError, Network, found};
 
 /// The minimum interval between two checks.
 const MIN_INTERVAL: Duration = Duration::from_secs(4);

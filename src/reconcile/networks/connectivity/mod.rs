@@ -6,9 +6,10 @@ pub(super) mod stopped;
 
 use std::collections::BTreeSet;
 
-use crate::common::warnings::Warnings;
-use crate::docker::engine::{Engine, Network};
-use crate::docker::mirror::Mirror;
+use weave_common::warnings::Warnings;
+use weave_docker::engine::{Engine, Network};
+use weave_docker::mirror::Mirror;
+
 use crate::plugin::default_network::LEGACY_DRIVERS;
 
 /// The handles that the tasks need.

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::sleep;
+use weave_common::store::{Discard, Document, Store};
+use weave_common::warnings::Warning;
+use weave_docker::engine::{Container, EngineError, Network, found};
+use weave_ipam::pools::DEFAULT_NETWORK;
 
 use super::{Dependencies, arguments, endpoint, is_own};
-use crate::common::store::{Discard, Document, Store};
-use crate::common::warnings::Warning;
-use crate::docker::engine::{Container, EngineError, Network, found};
-use crate::ipam::pools::DEFAULT_NETWORK;
 use crate::plugin::default_network::{self, LEGACY_DRIVER};
 
 /// The remembered [`Drivers`]. Those of existing networks are learned again from Docker.

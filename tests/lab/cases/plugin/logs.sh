@@ -5,7 +5,7 @@
 . "$LIB/addresses.sh"
 . "$LIB/launch.sh"
 
-mesh_up 2 LOG_LEVEL=warn,ipam=info,weave_net::plugin=debug
+mesh_up 2 LOG_LEVEL=warn,ipam=info,mesh=debug,weave_net::plugin=debug
 for number in 1 2; do wait_for 8 weave $number prime; done
 ipam_network 2 web --subnet 10.99.0.0/24
 # Each host owns one half of the subnet, so one of these addresses needs a transfer.
@@ -16,6 +16,7 @@ weave 1 logs | grep -qE 'received an IP range from a peer peer="host2 .* range=1
 weave 2 logs | grep -qE 'transferred an IP range to a peer peer="host1 .* range=10\.99\.0\.(7|207)$'
 ids=$(d 1 inspect -f '{{with .NetworkSettings.Networks.web}}{{.NetworkID}} {{.EndpointID}}{{end}}' low)
 log_contains 1 "DEBUG network{id=${ids:0:12}}:endpoint{id=${ids:65:12}}: plugin call succeeded"
+weave 1 logs | matches -E 'DEBUG.*(dialling|accepted connection)'
 assert_omits 'DEBUG.*finished setting up segment' weave 1 logs
 assert_eq "$(weave 1 logs -n 2 | wc -l)" 2 lines
 assert_exit 2 'one of these modules' launch 1 --log-level ipman=debug

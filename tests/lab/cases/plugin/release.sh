@@ -11,7 +11,7 @@ document=$REPO/docs/guides/install.md
 sources=$WORK/sources release=$WORK/sources/release arch=$(dpkg --print-architecture)
 rm -rf "$sources"
 mkdir -p "$sources"
-cp -r "$REPO"/{Makefile,Cargo.*,rust-toolchain.toml,config.json,LICENSE,*.md,rootfs-build,docs,examples,src,benches} "$sources/"
+cp -r "$REPO"/{Makefile,Cargo.*,rust-toolchain.toml,config.json,LICENSE,*.md,rootfs-build,docs,examples,src,crates,benches} "$sources/"
 ln -s "$REPO/tests" "$sources/tests"
 MAINTAINER='Lab <lab@example.com>' BINARY=$WEAVE make -s -C "$sources" release
 

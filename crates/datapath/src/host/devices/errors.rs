@@ -2,18 +2,18 @@
 
 use netlink_packet_route::link::InfoKind;
 use nix::errno::Errno;
+use weave_linux::netlink::NetlinkError;
+use weave_linux::port;
 
 use super::Devices;
-use crate::datapath::DatapathError;
-use crate::linux::netlink::NetlinkError;
-use crate::linux::port;
+use crate::DatapathError;
 
 /// The errors of independent steps, all of which are attempted.
 #[derive(Debug, Default)]
-pub(in crate::datapath::host) struct Errors(Vec<DatapathError>);
+pub(in crate::host) struct Errors(Vec<DatapathError>);
 
 impl Errors {
-    pub(in crate::datapath::host) fn record(&mut self, result: Result<(), DatapathError>) {
+    pub(in crate::host) fn record(&mut self, result: Result<(), DatapathError>) {
         if let Err(error) = result {
             self.push(error);
         }
@@ -27,7 +27,7 @@ impl Errors {
         self.0.is_empty()
     }
 
-    pub(in crate::datapath::host) fn into_result(mut self) -> Result<(), DatapathError> {
+    pub(in crate::host) fn into_result(mut self) -> Result<(), DatapathError> {
         match self.0.len() {
             0 => Ok(()),
             1 => Err(self.0.remove(0)),
@@ -45,7 +45,7 @@ pub(super) struct PortOwner {
 
 impl Devices {
     /// Returns an error for each required device type that the kernel does not support.
-    pub(in crate::datapath::host) fn missing_device_types(&mut self) -> Vec<DatapathError> {
+    pub(in crate::host) fn missing_device_types(&mut self) -> Vec<DatapathError> {
         let required = [
             (InfoKind::Bridge, "bridges"),
             (InfoKind::Veth, "veth pairs"),
@@ -64,7 +64,7 @@ impl Devices {
     }
 
     /// Builds the error for a VXLAN device that could not be created or brought up.
-    pub(in crate::datapath::host) fn vxlan_failed(
+    pub(in crate::host) fn vxlan_failed(
         &mut self,
         name: &str,
         error: &NetlinkError,

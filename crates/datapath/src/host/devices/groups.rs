@@ -7,14 +7,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use nix::errno::Errno;
+use weave_common::forwarding::{Groups, MLD_ROUTERS, Via};
+use weave_linux::ip_version::IpVersion;
+use weave_linux::mdb::MdbEntry;
+use weave_linux::netlink;
 
 use super::{Devices, Errors, tagged};
-use crate::common::forwarding::{Groups, MLD_ROUTERS, Via};
-use crate::datapath::DatapathError;
-use crate::datapath::host::forwarding::RemotePort;
-use crate::linux::ip_version::IpVersion;
-use crate::linux::mdb::MdbEntry;
-use crate::linux::netlink;
+use crate::DatapathError;
+use crate::host::forwarding::RemotePort;
 
 /// The state from which a segment's MDB entries are derived.
 #[derive(Debug, Default)]
@@ -65,7 +65,7 @@ impl Devices {
     }
 
     /// Removes the MDB entries of all segments permanently.
-    pub(in crate::datapath::host) fn stop_pruning(&mut self) -> Result<(), DatapathError> {
+    pub(in crate::host) fn stop_pruning(&mut self) -> Result<(), DatapathError> {
         self.is_stopping = true;
 
         let tags: Vec<_> = self.segments.keys().copied().collect();

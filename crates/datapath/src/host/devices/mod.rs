@@ -14,6 +14,15 @@ use std::sync::{Arc, OnceLock};
 
 use nix::errno::Errno;
 use tracing::debug;
+use weave_common::forwarding::Forwarding;
+use weave_common::types::{Mac, SegmentId};
+use weave_linux::fdb::{self, FdbChange, FdbEntry, FdbWriter, OnMove};
+use weave_linux::ip_version::IpVersion;
+use weave_linux::link::{Link, VethSpec};
+use weave_linux::netlink::{self, Netlink};
+use weave_linux::netns::NetNs;
+use weave_linux::tap::Tap;
+use weave_tunnel::Tunnel;
 
 pub(super) use self::errors::Errors;
 use self::errors::PortOwner;
@@ -21,19 +30,10 @@ use self::groups::SegmentMdb;
 use self::tap_drops::TapDrops;
 use super::forwarding::{self, PortIndexes, RemotePort};
 use super::{open_netlink, step, unsupported};
-use crate::common::forwarding::Forwarding;
-use crate::common::types::{Mac, SegmentId};
-use crate::datapath::{
+use crate::{
     Arrival, DatapathError, Inventory, Learned, PortSpec, SegmentSpec, bridge_name, host_name,
     port_name,
 };
-use crate::linux::fdb::{self, FdbChange, FdbEntry, FdbWriter, OnMove};
-use crate::linux::ip_version::IpVersion;
-use crate::linux::link::{Link, VethSpec};
-use crate::linux::netlink::{self, Netlink};
-use crate::linux::netns::NetNs;
-use crate::linux::tap::Tap;
-use crate::tunnel::Tunnel;
 
 /// Prefix of every name returned by [`port_name`].
 const PORT_PREFIX: &str = "vp";

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tracing::debug;
+use weave_common::forwarding::Forwarding;
+use weave_linux::ip_version::IpVersion;
+use weave_linux::link::{Link, VxlanSpec};
+use weave_linux::netlink::NetlinkError;
+use weave_linux::tap::Tap;
+use weave_tunnel::Tunnel;
 
 use super::{Devices, Errors, Segment, segment_alias, tagged};
-use crate::common::forwarding::Forwarding;
-use crate::datapath::host::forwarding::{self, RemotePort};
-use crate::datapath::host::{step, unsupported};
-use crate::datapath::{DatapathError, SegmentSpec, tap_name};
-use crate::linux::ip_version::IpVersion;
-use crate::linux::link::{Link, VxlanSpec};
-use crate::linux::netlink::NetlinkError;
-use crate::linux::tap::Tap;
-use crate::tunnel::Tunnel;
+use crate::host::forwarding::{self, RemotePort};
+use crate::host::{step, unsupported};
+use crate::{DatapathError, SegmentSpec, tap_name};
 
 impl Devices {
     /// Opens the segment's TAP device if it needs one, and passes the segment to the tunnel.
@@ -40,7 +40,7 @@ impl Devices {
     }
 
     /// Returns the number of frames that the TAP devices have dropped before the tunnel read them.
-    pub(in crate::datapath::host) fn count_tap_drops(&mut self) -> Result<u64, NetlinkError> {
+    pub(in crate::host) fn count_tap_drops(&mut self) -> Result<u64, NetlinkError> {
         let taps = self
             .segments
             .values()
@@ -130,7 +130,7 @@ impl Devices {
     }
 
     /// Creates a VXLAN device, replacing any existing device with the same name.
-    pub(in crate::datapath::host) fn create_vxlan(
+    pub(in crate::host) fn create_vxlan(
         &mut self,
         name: &str,
         spec: &VxlanSpec,
