@@ -17,13 +17,14 @@ PREVIOUS_RELEASE := ec9eb899
 TEST_PROFILE = $(or $(PROFILE),dev)
 # Tests that need root are marked as ignored, and so are those that only run by hand.
 SELECTED_TESTS := --skip manual_ $(if $(filter 0,$(shell id -u)),--include-ignored)
+FAIL_ON_PANIC := --config 'target."cfg(unix)".runner=["$(CURDIR)/tests/fail_on_panic.sh"]'
 # Runs the tests that these arguments of cargo select. nextest gives each a process. Without it, they
 # must take turns, because the child process of one test keeps the sockets and TAP devices of another
 # open until it calls exec.
 ifneq ($(shell command -v cargo-nextest),)
-RUN_TESTS = cargo nextest run --locked --cargo-profile $(TEST_PROFILE) $(1) -- $(SELECTED_TESTS)
+RUN_TESTS = cargo nextest run --locked --cargo-profile $(TEST_PROFILE) $(FAIL_ON_PANIC) $(1) -- $(SELECTED_TESTS)
 else
-RUN_TESTS = cargo test --locked --no-fail-fast --profile $(TEST_PROFILE) $(1) -- $(SELECTED_TESTS) --test-threads 1
+RUN_TESTS = cargo test --locked --no-fail-fast --profile $(TEST_PROFILE) $(FAIL_ON_PANIC) $(1) -- $(SELECTED_TESTS) --test-threads 1
 endif
 # The thousands of small unit tests compile four times faster unoptimised.
 PACKAGES := weave-net $(patsubst crates/%,weave-%,$(wildcard crates/*))
