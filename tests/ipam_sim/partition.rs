@@ -158,6 +158,11 @@ fn joining_after_a_takeover_needs_one_incarnation() {
         for leaves in world.live() {
             world.request(leaves, String::new(), Allocator::reset);
             world.pump(leaves);
+            // The command waits for the transfer, which the previous takeover can delay.
+            let deadline = world.time + Duration::from_secs(8);
+            while !world.peers[leaves].durable.leaves && world.time < deadline {
+                world.run(MILLISECOND * 10);
+            }
             let until_stopped = MILLISECOND * world.rng.random_range(100..3000);
             world.run(until_stopped);
             world.kill(leaves);

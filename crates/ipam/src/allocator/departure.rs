@@ -1,10 +1,13 @@
 //! Hands this peer's ranges to a successor, for `weave reset`.
 //!
-//! 1. The peer announces in its ring state that it is leaving.
-//! 2. It probes the successor. A transfer cannot be revoked, and the mesh takes seconds to notice
-//!    that a peer has become unreachable.
-//! 3. Once the successor has responded, the peer transfers its ranges and waits for the
-//!    acknowledgement.
+//! 1. The peer probes the successor. A transfer cannot be revoked, and the mesh takes seconds to
+//!    notice that a peer has become unreachable.
+//! 2. Once the successor has responded, the peer transfers its ranges, and announces in the same
+//!    ring state that it is leaving.
+//! 3. The peer waits for the acknowledgement.
+//!
+//! The announcement must not precede the transfer. Other peers take over the ranges of a leaving
+//! peer as soon as it is unreachable, while that peer would fail to leave and keep allocating.
 //!
 //! If all other peers are leaving too, the ring ends and nothing needs to be transferred.
 
@@ -26,13 +29,10 @@ pub(super) fn probe_successor(cx: &mut Context) {
 
 /// Transfers the remaining ranges if that is possible. Returns whether the departure is complete.
 pub(super) fn advance(cx: &mut Context) -> bool {
-    // An allocation or a new incarnation withdraws the announcement.
-    if !cx.state().leaves {
-        cx.ledger.reset();
-    }
-
     let ranges = owned_ranges(cx);
     if staying_peers(cx).next().is_none() {
+        cx.ledger.leave();
+
         // A peer without a ring state may be about to join.
         let mut reachable = cx.peers.reachable();
         return ranges.is_empty() || reachable.all(|peer| cx.peers.view().of(*peer).is_some());
@@ -40,6 +40,7 @@ pub(super) fn advance(cx: &mut Context) -> bool {
 
     // Even a peer without ranges must be heard, or later takeovers would wait for its consent.
     if ranges.is_empty() {
+        cx.ledger.leave();
         let is_heard = staying_peers(cx).any(|(peer, _)| cx.peers.has_responded(peer));
         return is_heard && cx.state().transfers.is_empty();
     }
@@ -48,6 +49,7 @@ pub(super) fn advance(cx: &mut Context) -> bool {
         && check_can_donate(cx, successor).is_ok()
     {
         cx.ledger.save_for_undo();
+        cx.ledger.leave();
         for (ring_subnet, range) in ranges {
             start_transfer(cx, successor, ring_subnet, range, false);
         }

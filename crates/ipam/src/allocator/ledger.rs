@@ -150,9 +150,11 @@ impl Ledger {
     }
 
     /// Records that this peer is leaving, and keeps the earlier state for [`Self::undo_reset`].
-    pub(super) fn reset(&mut self) {
-        self.save_for_undo();
-        self.persist(Entry::Leave);
+    pub(super) fn leave(&mut self) {
+        if !self.state.leaves {
+            self.save_for_undo();
+            self.persist(Entry::Leave);
+        }
     }
 
     /// Keeps the state for [`Self::undo_reset`], in case the next step of a reset is not written.

@@ -730,11 +730,10 @@ impl Allocator {
 
     /// Leaves the ring and transfers all ranges, including addresses that are in use.
     ///
-    /// Even if the request fails, the peer is leaving until `cancel_reset` or a restart, so
-    /// that the others take over its ranges after a forced reset.
+    /// If the request fails after the transfer, the peer is leaving until `cancel_reset` or a
+    /// restart, so that the others evict it after a forced reset.
     pub fn reset(&mut self, id: u64) {
         info!(range = %self.state().range, "leaving the IPAM ring");
-        self.cx.ledger.reset();
         self.cx.peers.clear_responses();
         departure::probe_successor(&mut self.cx);
         self.submit(id, RequestKind::Departure);

@@ -53,6 +53,23 @@ fn a_host_that_is_cut_off_fails_to_leave_and_keeps_its_ranges() {
 }
 
 #[test]
+fn a_host_that_is_cut_off_during_the_probe_is_not_taken_over() {
+    let (mut one, mut two, now) = pair();
+    let before = (owned(&one), owned(&two));
+    reset(&mut one, now);
+    one.deliver_to(&mut two, now);
+
+    two.allocator.handle_unreachable(id(1), now);
+    two.settle();
+    one.wait_until(now + TIMEOUT);
+    two.wait_until(now + TIMEOUT);
+    cancel(&mut one);
+
+    assert!(matches!(one.response(RESET), Some(Err(_))));
+    assert_eq!((owned(&one), owned(&two)), before);
+}
+
+#[test]
 fn a_lost_probe_is_repeated() {
     let (mut one, mut two, now) = pair();
     reset(&mut one, now);
