@@ -150,6 +150,17 @@ pub(super) fn grant(
     searches: &mut Searches,
     kind: &RequestKind,
 ) -> Option<Response> {
+    // A new address would withdraw the departure, which `weave reset` may already rely on.
+    let is_new_address = matches!(
+        kind,
+        RequestKind::Any { .. } | RequestKind::Exact(Claim { running: false, .. })
+    );
+    if is_new_address && cx.state().leaves {
+        let error = "cannot allocate an address: `weave reset` is removing this host from the \
+                     mesh; to keep the host, interrupt that command or restart the daemon";
+        return Some(Err(IpamError::Waiting(error.to_owned())));
+    }
+
     let is_done = match kind {
         RequestKind::Any { sources, holder } => return grant_any(cx, searches, sources, holder),
         RequestKind::Exact(claim) => return grant_exact(cx, searches, claim),

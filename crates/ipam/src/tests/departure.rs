@@ -110,6 +110,23 @@ fn all_hosts_can_leave_together() {
 }
 
 #[test]
+fn a_container_that_starts_after_the_transfer_brings_no_ranges_back() {
+    let (mut one, mut two, now) = pair();
+    reset(&mut one, now);
+    exchange(&mut one, &mut two, now);
+
+    one.allocate(2, now);
+    exchange(&mut one, &mut two, now);
+    assert!(matches!(one.response(2), Some(Err(_))));
+    assert_eq!(owned(&one), 0);
+
+    cancel(&mut one);
+    one.allocate(3, now);
+    exchange(&mut one, &mut two, now);
+    assert!(matches!(one.response(3), Some(Ok(_))));
+}
+
+#[test]
 fn a_cancelled_reset_transfers_nothing_later() {
     let (mut one, mut two, now) = pair();
     let before = owned(&one);
