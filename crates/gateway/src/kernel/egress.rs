@@ -33,6 +33,9 @@ pub(crate) const MAX_COUNTERS: u32 = 4096;
 const LISTS: &str = "lists";
 const COUNTERS: &str = "counters";
 
+/// The bridges' verdict map from a restricted container's port to the chain that confines it.
+pub(super) const PORTS: &str = "ports";
+
 /// The types of an echo request (RFC 792 and RFC 4443).
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REQUEST_V6: u8 = 128;
@@ -97,7 +100,7 @@ pub(super) fn bridge_table(layouts: &[Layout]) -> Option<Batch> {
 
     let mut batch = Batch::new(Family::Bridge, TABLE);
     batch.add_table();
-    batch.add_verdict_map("ports", KeyType::Interface);
+    batch.add_verdict_map(PORTS, KeyType::Interface);
 
     batch.add_chain("headers");
     batch.add_rules("headers", spoofing::copy_addresses(&NEIGHBOUR_TARGET));
@@ -117,7 +120,7 @@ pub(super) fn bridge_table(layouts: &[Layout]) -> Option<Batch> {
         confine(&mut batch, &container.port, &restriction.subnets);
     }
 
-    let from_restricted = Rule::new().dispatch(&[Field::INPUT_INTERFACE], "ports");
+    let from_restricted = Rule::new().dispatch(&[Field::INPUT_INTERFACE], PORTS);
     batch.add_base_chain(
         "forward",
         ChainKind::Filter,
@@ -269,7 +272,7 @@ fn confine(batch: &mut Batch, port: &str, subnets: &[IpNet]) {
     }
     batch.add_rule(&first, &Rule::new().count_and_drop());
 
-    batch.add_elements("ports", &[Element::interface(port).to(goto(first))]);
+    batch.add_elements(PORTS, &[Element::interface(port).to(goto(first))]);
 }
 
 fn with_ports(ports: AllowedPorts) -> Rule {

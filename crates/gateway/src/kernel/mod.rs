@@ -27,7 +27,7 @@ use weave_linux::ip_version::IpVersion;
 use weave_linux::netlink::Netlink;
 use weave_linux::netns::NetNs;
 use weave_linux::nftables::table::Table;
-use weave_linux::nftables::{self, Connection, NftError};
+use weave_linux::nftables::{self, Connection, Family, NftError};
 use weave_linux::{conntrack, interfaces, route};
 
 use self::host_rules::{DIVERTED, PROBES, REDIRECTED};
@@ -58,6 +58,8 @@ pub(super) struct Kernel {
     probes: Probes,
     guard: Table,
     egress: Table,
+    /// The bridge ports that the previous daemon has confined. Empty after the first update.
+    inherited_ports: Vec<String>,
     /// The existing gateways. The value is `None` until this daemon has opened the namespace.
     gateways: BTreeMap<Slot, Option<Namespace>>,
     /// The gateways that have a port on their segment's bridge.
@@ -133,6 +135,12 @@ impl Kernel {
     ) -> Result<Self, GatewayError> {
         let host = NetNs::current()?;
         let gateways = existing(&run_dir)?.into_iter();
+        let mut egress = Table::new(egress::TABLE, guard::FAMILIES).in_namespace(weave.clone());
+        let inherited_ports = if egress.exists()? {
+            confined_ports(weave)?
+        } else {
+            Vec::new()
+        };
         Ok(Self {
             gateways: gateways.map(|slot| (slot, None)).collect(),
             around: Surroundings {
@@ -148,7 +156,8 @@ impl Kernel {
             tracked: None,
             probes: Probes::default(),
             guard: Table::new(guard::TABLE, guard::FAMILIES).in_namespace(weave.clone()),
-            egress: Table::new(egress::TABLE, guard::FAMILIES).in_namespace(weave.clone()),
+            egress,
+            inherited_ports,
             on_segment: BTreeSet::new(),
         })
     }
@@ -163,6 +172,8 @@ impl Kernel {
         layouts: &[Layout],
         limit: u32,
     ) -> Result<Results, GatewayError> {
+        self.disconnect_forgotten(layouts)?;
+
         // The guard comes first, so that no gateway is ever open to its whole segment.
         let with_containers = layouts.iter().filter(|l| !l.containers.is_empty());
         self.on_segment.extend(with_containers.map(|l| l.slot));
@@ -293,6 +304,21 @@ impl Kernel {
         self.tracked = Some(open);
     }
 
+    /// Deletes the ports of restricted containers that are missing from the state file. Such a
+    /// container is about to lose its rules, and could then use a neighbour as a router.
+    fn disconnect_forgotten(&mut self, layouts: &[Layout]) -> Result<(), GatewayError> {
+        let in_weave = &mut self.around.in_weave;
+        for port in &self.inherited_ports {
+            let mut known = layouts.iter().flat_map(|layout| &layout.containers);
+            if !known.any(|container| container.port == *port) && in_weave.link(port)?.is_some() {
+                warn!(%port, "disconnecting a container whose outbound policy was lost; restart it");
+                in_weave.delete_link(port)?;
+            }
+        }
+        self.inherited_ports.clear();
+        Ok(())
+    }
+
     fn remove_gateway(&mut self, slot: Slot, layouts: &[Layout]) -> Result<(), GatewayError> {
         debug!(?slot, "removing a gateway");
         self.gateways.insert(slot, None);
@@ -319,6 +345,19 @@ impl Kernel {
         };
         namespace.apply(&mut self.around, bridges, layout, limit)
     }
+}
+
+/// Returns the bridge ports that the kernel's rules for outbound policy confine.
+fn confined_ports(weave: &NetNs) -> Result<Vec<String>, NftError> {
+    let connection = Connection::open_in(weave)?;
+    let elements = match connection.counters(Family::Bridge, egress::TABLE, egress::PORTS) {
+        Err(error) if error.is_missing() => Vec::new(),
+        elements => elements?,
+    };
+    let names = elements.iter().map(|(key, _)| String::from_utf8_lossy(key));
+    Ok(names
+        .map(|name| name.trim_end_matches('\0').to_owned())
+        .collect())
 }
 
 /// Returns the keys of a set with their packet counts, for both IP versions. A missing set counts

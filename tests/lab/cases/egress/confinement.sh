@@ -145,3 +145,13 @@ lab reboot 1
 wait_for 30 connects 1 always TCP4:api.example:7000
 assert_prohibited 1 always TCP:$EVIL:7000
 assert_nothing_got_out
+
+scenario 'a container whose policy is lost with the state file is disconnected'
+daemon=$(daemon_pid 1)
+expect_exit 1 'signal: 9'
+on 1 sh -ec "kill -STOP $daemon; echo damaged >/run/weave/gateways.json; kill -KILL $daemon"
+wait_for 10 omits weave-egress on 1 ip netns exec weave nft list tables
+assert_omits eth0 inside 1 always ip -o link show
+d 1 restart -t 0 always >/dev/null
+wait_for 10 connects 1 always TCP4:api.example:7000
+assert_nothing_got_out
