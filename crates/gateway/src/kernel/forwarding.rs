@@ -51,7 +51,7 @@ pub(crate) fn is_on() -> io::Result<bool> {
 /// Returns whether the daemon has turned forwarding on, and must therefore [`maintain`] it.
 pub(crate) fn was_off(store: &Store) -> io::Result<bool> {
     match WAS_OFF.load(store) {
-        // The file is only ever written with `true`.
+        // The file is only ever written with `true`, or left empty on a full disk.
         Err(StoreError::Malformed { .. }) => Ok(true),
         loaded => loaded.map_err(io::Error::other),
     }
@@ -64,7 +64,10 @@ pub(crate) fn enable(store: &Store) -> Result<(), GatewayError> {
     }
 
     debug!("turning IPv6 forwarding on");
-    WAS_OFF.save(store, &true).map_err(io::Error::other)?;
+    if let Err(error) = WAS_OFF.save(store, &true) {
+        // A full disk must not fail a `Join`. An empty file needs no block, and means the same.
+        fs::File::create(store.path(WAS_OFF.name())).map_err(|_| io::Error::other(error))?;
+    }
     keep_advertisements()?;
     tables::set(rules(&Bridges::list()?))?;
     sysctl::write(GLOBAL, "1")?;
@@ -252,6 +255,20 @@ mod tests {
             sysctl::write(GLOBAL, "0").unwrap();
             enable(&store).unwrap();
             test(&store, &dir.path().join("ipv6-forwarding.json"));
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn forwarding_is_turned_on_even_if_the_state_file_cannot_be_filled() {
+        with_forwarding(|store, file| {
+            maintain(store, false).unwrap();
+            assert!(!is_on().unwrap() && !file.exists());
+
+            // The store writes to this temporary file first.
+            fs::create_dir(file.with_extension("new")).unwrap();
+            enable(store).unwrap();
+            assert!(is_ours(store).unwrap());
         });
     }
 
