@@ -1,4 +1,4 @@
-"""Notices every panic, crash and restart of a daemon that the test has not caused."""
+"""Notices every panic, and every crash or restart of a daemon that the test has not caused."""
 
 import contextlib
 import os
@@ -36,8 +36,9 @@ class CrashMonitor:
 
         # Only dockerd logs a panic of the supervisor itself.
         logs = {str(host): host.dockerd_log() for host in self._lab.hosts}
-        if self._lab.visitor_log.exists():
-            logs["visitor"] = self._lab.visitor_log.read_text(errors="replace")
+        for name, path in ("visitor", self._lab.visitor_log), ("a command", self._lab.panic_log):
+            if path.exists():
+                logs[name] = path.read_text(errors="replace")
 
         with self._lock:
             for name, text in logs.items():
@@ -111,7 +112,7 @@ class _Daemon:
 
 def _search(name, log):
     for location in PANIC.findall(log):
-        yield Violation(NO_PANICS, f"{name} at {location}", "the daemon panicked", limit=0)
+        yield Violation(NO_PANICS, f"{name} at {location}", "a thread panicked", limit=0)
     for status in CRASH.findall(log):
         yield Violation(NO_CRASHES, f"{name} with {status}", "the daemon crashed", limit=0)
 

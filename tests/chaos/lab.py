@@ -107,6 +107,8 @@ class Lab:
         self.bundle = bundle
         self.logs = WORK_DIRECTORY / f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
         self.visitor_log = self.logs / "visitor.log"
+        # The output of each command that has panicked. Most callers tolerate a failed command.
+        self.panic_log = self.logs / "command-panics.log"
         # The path is predictable so that the next run can clean up after one that was killed.
         self.scratch = WORK_DIRECTORY / f"{name}.scratch"
         self.hosts = [Host(self, number) for number in range(1, HOST_COUNT + 1)]
@@ -236,7 +238,11 @@ class Host:
 
     def run(self, command):
         """Runs a shell command on the host, with the `weave` under test first in PATH."""
-        return self.script("exec", "sh", "-c", f"PATH={self.lab.scratch}:$PATH; {command}")
+        result = self.script("exec", "sh", "-c", f"PATH={self.lab.scratch}:$PATH; {command}")
+        if "panicked at" in result.output:
+            with open(self.lab.panic_log, "a") as file:
+                file.write(f"{self}: {command}\n{result.output}\n")
+        return result
 
     def script(self, command, *arguments):
         """Runs a command of lab.sh that takes the host's number as its first argument."""
