@@ -519,13 +519,15 @@ def removed_hosts(context):
 def no_warnings(context):
     """`weave status` warns only about what the test has done on purpose."""
     for state in context.snapshot.hosts:
-        # After a flush of the firewall, Docker cannot create bridge networks until it restarts.
+        # After a flush of the firewall, Docker cannot create bridge networks until it restarts
+        # (findings/flush_breaks_new_bridge_networks.sh).
         # Its error has two lines, and the remedy follows the second.
         expected = ["no password is set", "No chain/target/match by that name"]
         expected.append("(exit status 1)); restart Docker")
         # The hosts keep their first password in their settings.
         expected.append("configured with a replaced password")
-        # The workload removes networks of stopped containers, and faults make restarts fail.
+        # The workload removes networks of stopped containers, and faults make restarts fail
+        # (findings/failed_restart_is_not_retried.sh).
         expected.append("Docker has given up restarting")
         for network in USER_NETWORKS:
             expected += [f" {network}` and its former options", f"network connect {network} "]
