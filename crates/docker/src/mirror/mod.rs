@@ -463,16 +463,18 @@ mod tests {
                 while let Ok((mut stream, _)) = listener.accept().await {
                     let requested = requested.clone();
                     tokio::spawn(async move {
+                        // The mirror cancels its requests when it reconnects, so any step can fail.
                         let mut request = [0; 4096];
-                        let length = stream.read(&mut request).await.unwrap();
+                        let length = stream.read(&mut request).await.ok()?;
                         let request = String::from_utf8_lossy(&request[..length]).into_owned();
-                        let path = request.split(' ').nth(1).unwrap().to_owned();
-                        match path.as_str() {
-                            "/_ping" => respond(stream, "OK").await,
-                            "/info" => respond(stream, "{}").await,
-                            "/networks" => respond(stream, "[]").await,
-                            _ => requested.send((path, stream)).unwrap(),
-                        }
+                        let path = request.split(' ').nth(1)?.to_owned();
+                        let body = match path.as_str() {
+                            "/_ping" => "OK",
+                            "/info" => "{}",
+                            "/networks" => "[]",
+                            _ => return requested.send((path, stream)).ok(),
+                        };
+                        stream.write_all(response(body).as_bytes()).await.ok()
                     });
                 }
             });
@@ -499,8 +501,11 @@ mod tests {
 
     /// Writes the start of a response and leaves the connection open.
     async fn write(stream: &mut UnixStream, body: &str) {
-        let text = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{body}");
-        stream.write_all(text.as_bytes()).await.unwrap();
+        stream.write_all(response(body).as_bytes()).await.unwrap();
+    }
+
+    fn response(body: &str) -> String {
+        format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{body}")
     }
 
     async fn send_event(events: &mut UnixStream, action: &str, id: &str) {
