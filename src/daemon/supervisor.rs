@@ -13,7 +13,7 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
@@ -160,6 +160,10 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
         }
 
         if shutdown_requested {
+            if is_fault(status) {
+                let message = format!("{CRASH_MESSAGE} ({status}) while it was stopping");
+                log_line(&message, io::stderr(), &log);
+            }
             return Ok(());
         }
 
@@ -176,6 +180,14 @@ fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), Superviso
             thread::sleep(RESTART_INTERVAL.saturating_sub(started.elapsed()));
         }
     }
+}
+
+/// Returns whether a process was ended by a signal that it caused itself, unlike SIGTERM or SIGKILL.
+fn is_fault(status: ExitStatus) -> bool {
+    matches!(
+        status.signal(),
+        Some(libc::SIGABRT | libc::SIGBUS | libc::SIGFPE | libc::SIGILL | libc::SIGSEGV)
+    )
 }
 
 fn spawn_daemon(program: &Path, plugin_id: &str, stdin: OwnedFd) -> io::Result<Child> {

@@ -11,8 +11,6 @@ crashes_in_log() { # [EXPECTED]
     # The message of a panic is on the line after its location.
     has_panicked { print; has_panicked = 0 }
     /panicked at/ { print; has_panicked = 1 }
-    # These abort without a panic. During a shutdown, the supervisor would not report the exit.
-    /fatal runtime error: |memory allocation of [0-9]+ bytes failed/ { print }
 
     /the daemon exited unexpectedly/ {
       match($0, /(signal|exit status): [0-9]+/)

@@ -13,6 +13,12 @@ restart_by() { # N CMD...
   wait_for 20 weave "$1" status
 }
 
+# Asks the supervisor on host N to stop, and aborts the daemon before it can.
+abort_during_shutdown() { # N
+  on "$1" sh -ec 'kill -STOP $0; kill -TERM $(ps -o ppid= -p $0); kill -ABRT $0; kill -CONT $0' "$(daemon_pid "$1")"
+}
+
+ulimit -c 0
 launch_up 3
 
 scenario 'restarts that the case has asked for pass'
@@ -24,12 +30,12 @@ assert_no_crashes
 scenario 'all others fail'
 restart_by 1 on 1 kill -KILL "$(daemon_pid 1)"
 restart_by 1 on 1 kill -TERM "$(daemon_pid 1)"
+restart_by 1 abort_during_shutdown 1
 weave 1 reset --yes --force
 
 restart_by 2 on 2 pkill -KILL -f '^/weave plugin'
 on 2 sh -c "echo \"thread 'main' panicked at src/main.rs\" >/proc/$(daemon_pid 2)/fd/2"
 wait_for 5 log_contains 2 src/main.rs
-ulimit -c 0
 on 2 timeout --foreground --preserve-status -s ABRT 1 "$WEAVE" logs -f >/dev/null 2>&1 || true
 
 lab dockerd 3 kill9
@@ -37,7 +43,7 @@ restart_by 3 on 3 kill -USR1 "$(daemon_pid 3)"
 lab reboot 3
 
 lab down
-for crash in 'host1: unexpected exit (signal: 9)' 'host1: unexpected exit (exit status: 0)' \
+for crash in 'host1: unexpected exit (signal: 9)' 'host1: unexpected exit (exit status: 0)' 'while it was stopping' \
   'host2: unexpected exit (supervisor)' "thread 'main' panicked" 'logs -f' 'host3: unexpected exit (signal: 10)'; do
   assert_refused "$crash" assert_no_crashes
 done
