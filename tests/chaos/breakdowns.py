@@ -8,11 +8,11 @@ import re
 import time
 from datetime import datetime
 
-from .cluster import DUAL_STACK_NETWORK, FIXED_NETWORK
+from .cluster import OWN_IPAM_NETWORKS
 from .excuses import false_exits
 from .faults import was_start_obstructed
 from .invariants import AVAILABILITY, RECOVERY_LIMIT, STARTUP
-from .snapshot import task_addresses, virtual_ips
+from .snapshot import virtual_ips
 
 # The message of a Go program that has crashed, and the stack of the goroutine that caused it.
 GO_PANIC = re.compile(r"^((?:panic|fatal error): .*)\n(?:.*\n)*?goroutine .*\n((?:.+\n?)+)", re.M)
@@ -24,8 +24,6 @@ DEADLOCK_SECONDS = 20
 STUCK_TASK_SECONDS = 60
 # Requests that a manager forwards to the leader, so that they fail on other hosts too.
 SWARM_REQUEST = re.compile(r"GET /(networks|services|tasks)")
-# The plugin allocates the addresses of these swarm networks, so a duplicate is never Docker's.
-OWN_IPAM_NETWORKS = (DUAL_STACK_NETWORK, FIXED_NETWORK)
 
 
 def explain(lab, cluster, snapshot, violations):
@@ -166,7 +164,7 @@ def _duplicates(lab, snapshot):
         if interface.network in OWN_IPAM_NETWORKS or not any(named in line for line in warnings):
             continue
 
-        if _was_forgotten(lab, snapshot, interface) or _started_without_task(snapshot, interface):
+        if _was_forgotten(lab, snapshot, interface) or snapshot.started_without_task(interface):
             users = [c for c in snapshot.containers if address in c.addresses]
             names = [address, *(user.service or user.name for user in users)]
             names += [s["Spec"]["Name"] for s in snapshot.services if address in virtual_ips(s)]
@@ -178,13 +176,3 @@ def _was_forgotten(lab, snapshot, interface):
     network = interface.container.details["NetworkSettings"]["Networks"].get(interface.network, {})
     message = f"failed allocating network {network.get('NetworkID')} during init"
     return snapshot.swarm_addresses.count(interface.ipv4) > 1 and lab.has_logged(message)
-
-
-def _started_without_task(snapshot, interface):
-    """Whether Docker has reused an attachment that timed out (moby, daemon/cluster/networks.go)."""
-    container = interface.container
-    for task in snapshot.tasks:
-        owner = task["Spec"].get("NetworkAttachmentSpec", {}).get("ContainerID")
-        if owner == container.id and interface.ipv4 in task_addresses(task):
-            return False
-    return not container.service and "attaching to network failed" in container.host.dockerd_log()

@@ -45,6 +45,8 @@ USER_NETWORKS = (PLAIN_NETWORK, DUAL_STACK_NETWORK, ENCRYPTED_NETWORK)
 FIXED_SERVICE = "svc-fixed"
 FIXED_ADDRESSES = list(ip_network("10.105.0.4/31"))
 FIXED_NETWORK_RANGE = ip_network("10.105.0.16/28")
+# The swarm networks that use the plugin's allocator instead of Docker's.
+OWN_IPAM_NETWORKS = (DUAL_STACK_NETWORK, FIXED_NETWORK)
 
 
 def _container_names(letters):

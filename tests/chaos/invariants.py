@@ -21,6 +21,7 @@ from .cluster import (
     FIXED_ADDRESSES,
     FIXED_NETWORK,
     FIXED_SERVICE,
+    OWN_IPAM_NETWORKS,
     PRIVATE_PORT,
     PROTECTED,
     PROXY_SOCKET,
@@ -129,8 +130,7 @@ def unique_addresses(context):
                 holders[address].append(container.name)
     for address, names in holders.items():
         if len(names) > 1:
-            # A swarm may reuse a removed task's address before a partitioned node has stopped it.
-            limit = RECOVERY_LIMIT if context.cluster.allocated_by_swarm(address) else SAFETY_LIMIT
+            limit = RECOVERY_LIMIT if _swarm_may_duplicate(context, address) else SAFETY_LIMIT
             yield Finding(str(address), f"configured on {_listing(names)}", limit)
 
 
@@ -155,7 +155,7 @@ def used_addresses_allocated(context):
             # a snapshot do not add up to one long violation.
             subject = f"{pool.name} ({_listing(pool.used)})"
             detail = f"{len(pool.used)} in use, but only {pool.allocated} allocated"
-            yield Finding(subject, detail, RECOVERY_LIMIT if pool.by_swarm else SAFETY_LIMIT)
+            yield Finding(subject, detail, SAFETY_LIMIT)
 
 
 @invariant
@@ -357,14 +357,15 @@ def names_without_flags(context):
     """A name resolves to the container's addresses on one network that it shares with the client."""
     containers = [c for c in context.snapshot.containers if c.name in CONTAINERS and c.interfaces]
     left_to_docker = set(USER_NETWORKS if context.cluster.swarm else ())
+    is_old = context.snapshot.hosts[0].engine_version.startswith("20.10.")
 
     def probe(source):
         client = source.container
         networks = {interface.network for interface in client.interfaces}
 
-        # On a dual-stack swarm network, Engine 20.10 forwards AAAA queries (libnetwork, network.go,
-        # ResolveName). The lab has no server for them, so it never responds.
-        forwarded = networks & left_to_docker & {DUAL_STACK_NETWORK}
+        # On a dual-stack swarm network, Engine 20.10 forwards AAAA queries, and the lab has no
+        # server for them (findings/swarm_network_forwards_aaaa_queries.sh).
+        forwarded = networks & left_to_docker & {DUAL_STACK_NETWORK} if is_old else set()
         ipv4_only = [i.container.name for i in context.snapshot.interfaces if i.network in forwarded]
         answers = probes.resolve(probes.DOCKER_DNS, [c.name for c in containers], ipv4_only=ipv4_only)
 
@@ -556,7 +557,6 @@ class PoolUsage(NamedTuple):
     used: set
     # How many more addresses may be allocated without being configured on an interface.
     reserved: int
-    by_swarm: bool = False
 
 
 def _pool_usage(context):
@@ -577,17 +577,28 @@ def _pool_usage(context):
             if subnet == ipv4_subnet(ATTACH_NETWORK):
                 reserved = _retained_attachments(context, state)
             yield PoolUsage(f"{subnet} on {state.host}", allocated[subnet], used, reserved)
-    swarm_networks = (DUAL_STACK_NETWORK, FIXED_NETWORK) if context.cluster.swarm else ()
+    swarm_networks = OWN_IPAM_NETWORKS if context.cluster.swarm else ()
     for swarm_subnet in map(ipv4_subnet, swarm_networks):
         used = {address for address in context.snapshot.swarm_addresses if address in swarm_subnet}
-        # After an attachment has timed out, Docker starts the container without a task, and its
-        # own host allocates the address (moby, daemon/cluster/networks.go, AttachNetwork).
-        configured = {i.ipv4 for i in context.snapshot.interfaces if not i.container.service}
+        others = [i for i in context.snapshot.interfaces if i.ipv4 in swarm_subnet]
+        others = [i for i in others if i.ipv4 not in used]
         # A fixed address is allocated beside swarm's, unless its host has only borrowed it.
-        configured |= {i.ipv4 for i in context.snapshot.interfaces if i.ipv4 in FIXED_ADDRESSES}
-        without_task = sum(address in swarm_subnet for address in configured - used)
+        reserved = {i.ipv4 for i in others if i.ipv4 in FIXED_ADDRESSES}
+        reserved |= {i.ipv4 for i in others if context.snapshot.started_without_task(i)}
         name = f"{swarm_subnet} in the swarm"
-        yield PoolUsage(name, allocated_in_total[swarm_subnet], used, without_task, by_swarm=True)
+        yield PoolUsage(name, allocated_in_total[swarm_subnet], used, len(reserved))
+
+
+def _swarm_may_duplicate(context, address):
+    """Whether swarm can give this address to two containers through no fault of the plugin."""
+    # Two tasks have the same slot (findings/replaced_task_outlives_a_partition.sh).
+    if address in FIXED_ADDRESSES:
+        return True
+
+    # Docker's own allocator loses track (findings/swarm_forgets_addresses_without_the_driver.sh,
+    # findings/timed_out_attachment_is_reused.sh).
+    is_builtin = network_of(address) not in OWN_IPAM_NETWORKS
+    return is_builtin and context.cluster.allocated_by_swarm(address)
 
 
 def _retained_attachments(context, state):

@@ -105,6 +105,7 @@ class HostState:
     """Everything that was read from one host."""
 
     host: Host
+    engine_version: str
     # The daemon's /report, and the warnings of its /healthz.
     report: dict
     warnings: list[str]
@@ -113,8 +114,8 @@ class HostState:
     container_names: dict[str, str]
     # The names of Docker's networks.
     networks: set[str]
-    # Endpoints that Docker lists although no running container has them. Docker leaves them behind
-    # when it is killed or cannot reach the driver. The daemon may keep or reclaim their resources.
+    # Endpoints that Docker lists although no running container has them. The daemon may keep or
+    # reclaim their resources. See findings/endpoint_outlives_its_container.sh.
     stale_endpoints: list[DockerEndpoint]
     # The host's own addresses from `weave expose`.
     exposed: list[IPv4Address]
@@ -171,6 +172,18 @@ class Snapshot:
                 addresses += task_addresses(task)
         return addresses
 
+    def started_without_task(self, interface):
+        """Whether its host chose the address (findings/timed_out_attachment_is_reused.sh)."""
+        container = interface.container
+        if container.service:
+            return False
+
+        for task in self.tasks:
+            owner = task["Spec"].get("NetworkAttachmentSpec", {}).get("ContainerID")
+            if owner == container.id and interface.ipv4 in task_addresses(task):
+                return False
+        return "attaching to network failed" in container.host.dockerd_log()
+
 
 def take(lab, cluster):
     """Reads the state of all hosts. Raises Unavailable."""
@@ -216,6 +229,7 @@ def _reading(host):
 
 def _read_host(host):
     with _reading(host):
+        engine_version = host.docker("/version")["Version"]
         report = json.loads(host.status("/report"))
         warnings = host.status("/healthz").splitlines()[1:]
         containers = _read_containers(host)
@@ -234,6 +248,7 @@ def _read_host(host):
     host_addresses = [ip_address(a["local"]) for link in host_links for a in link["addr_info"]]
     return HostState(
         host=host,
+        engine_version=engine_version,
         report=report,
         warnings=warnings,
         containers=containers,
