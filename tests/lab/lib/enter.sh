@@ -20,7 +20,9 @@ on() { # N CMD...
 # Returns CODE, and records a crash if it means that `weave` died of SIGABRT, as after a panic, or of
 # SIGSEGV. The caller may expect a failure, or discard the output.
 record_abort() { # CODE HOST CMD...
-  if [[ ($1 == 134 || $1 == 139) && ${*:3} == *weave* ]]; then
+  # Tables, links and a namespace are also called weave, so the name alone does not identify the program.
+  local program='(^|rootfs/|bin/|sudo |=[^ ]+ )weave( |$)'
+  if [[ ($1 == 134 || $1 == 139) && ${*:3} =~ $program ]]; then
     echo "$2: exit code $1 from: ${*:3}" >>"${CRASHES:-/dev/null}"
   fi
   return "$1"
