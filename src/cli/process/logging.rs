@@ -3,12 +3,18 @@
 use std::io::{self, IsTerminal};
 
 use tracing::{Level, Metadata};
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{FilterExt, filter_fn};
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::{Filter, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, fmt, registry, reload};
 use weave_config::LogFilter;
+
+/// Maximum length of a message with its fields, in bytes. journald starts a new line after 48 KiB,
+/// and dockerd after 64 KiB.
+const MAX_MESSAGE_LEN: usize = 16 * 1024;
 
 type BoxedFilter = Box<dyn Filter<Registry> + Send + Sync>;
 
@@ -35,7 +41,10 @@ impl std::fmt::Debug for FilterHandle {
 /// only errors to stderr.
 pub(super) fn start(filter: &LogFilter, in_plugin: bool) -> FilterHandle {
     let is_terminal = io::stderr().is_terminal();
-    let layer = fmt::layer().with_target(false).with_ansi(is_terminal);
+    let layer = fmt::layer()
+        .fmt_fields(OneLine)
+        .with_target(false)
+        .with_ansi(is_terminal);
     let output = if in_plugin && !is_terminal {
         layer
             .with_writer(io::stderr.with_max_level(Level::ERROR).or_else(io::stdout))
@@ -59,6 +68,37 @@ fn with_spans(filter: &LogFilter) -> BoxedFilter {
     };
     let spans = filter_fn(is_context).with_max_level_hint(Level::INFO);
     Box::new(filter.targets().or(spans))
+}
+
+/// Keeps a message and its fields on one line, so that text from a label, an image or a peer cannot
+/// forge another.
+struct OneLine;
+
+impl<'w> FormatFields<'w> for OneLine {
+    fn format_fields<R: RecordFields>(
+        &self,
+        mut writer: Writer<'w>,
+        fields: R,
+    ) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+
+        let mut line = String::new();
+        for character in text.chars() {
+            if line.len() >= MAX_MESSAGE_LEN {
+                line += "...";
+                break;
+            }
+
+            // Unicode's line and paragraph separators are not control characters.
+            if character.is_control() || matches!(character, '\u{2028}' | '\u{2029}') {
+                line.extend(character.escape_default());
+            } else {
+                line.push(character);
+            }
+        }
+        writer.write_str(&line)
+    }
 }
 
 #[cfg(test)]
@@ -85,7 +125,8 @@ mod tests {
             start(&settings.log_level, true);
             let _span = spans::endpoint("n1", "e1").entered();
             tracing::info!("hidden");
-            tracing::warn!("shown");
+            tracing::warn!(field = %"a\rb", "shown\non one line");
+            tracing::warn!("{}hidden", " ".repeat(MAX_MESSAGE_LEN));
 
             // Like a task that is never awaited, this thread's failure would otherwise go unnoticed.
             let _ = std::thread::spawn(|| panic!("on purpose")).join();
@@ -105,7 +146,7 @@ mod tests {
         assert_eq!(output.status.signal(), Some(libc::SIGABRT));
 
         let stdout = String::from_utf8_lossy(&output.stdout);
-        let warning = "WARN network{id=n1}:endpoint{id=e1}: shown";
+        let warning = r"WARN network{id=n1}:endpoint{id=e1}: shown\non one line field=a\rb";
         assert!(
             stdout.contains(warning) && !stdout.contains("hidden"),
             "{stdout}"
