@@ -27,6 +27,7 @@ mod nfnetlink;
 pub mod nftables;
 pub mod notifications;
 pub mod notify;
+pub mod offload;
 pub mod open_files;
 pub mod packet;
 pub mod port;

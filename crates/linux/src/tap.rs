@@ -288,7 +288,7 @@ fn set_queue_len(name: &str) -> io::Result<()> {
     check(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFTXQLEN, &raw mut request) })
 }
 
-fn request_for(name: &str) -> libc::ifreq {
+pub(crate) fn request_for(name: &str) -> libc::ifreq {
     let mut request = empty_request();
     for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *to = libc::c_char::from_ne_bytes([from]);
@@ -326,7 +326,7 @@ fn probe_offloads(file: &File) -> io::Result<TapOffloads> {
     Ok(TapOffloads::default())
 }
 
-fn check(result: libc::c_int) -> io::Result<()> {
+pub(crate) fn check(result: libc::c_int) -> io::Result<()> {
     if result < 0 {
         return Err(io::Error::last_os_error());
     }

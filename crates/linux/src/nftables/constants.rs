@@ -42,6 +42,7 @@ from_libc! {
     NFT_CMP_NEQ,
     NFT_CT_DIRECTION,
     NFT_CT_PROTO_DST,
+    NFT_CT_PROTO_SRC,
     NFT_CT_MARK,
     NFT_CT_STATE,
     NFT_CT_STATUS,
@@ -140,6 +141,7 @@ pub(super) const NFTA_GEN_ID: u16 = 1;
 
 pub(super) const NFTA_HOOK_HOOKNUM: u16 = 1;
 pub(super) const NFTA_HOOK_PRIORITY: u16 = 2;
+pub(super) const NFTA_HOOK_DEV: u16 = 3;
 
 pub(super) const NFTA_IMMEDIATE_DREG: u16 = 1;
 pub(super) const NFTA_IMMEDIATE_DATA: u16 = 2;

@@ -16,10 +16,12 @@ pub enum Family {
     Inet = 1,
     /// Rules for bridged frames, including those delivered from a bridge port to the host.
     Bridge = 7,
+    /// Rules for the frames of single devices.
+    Netdev = 5,
 }
 
 impl Family {
-    /// All families.
+    /// All families whose hooks apply to a whole namespace.
     pub const ALL: [Self; 4] = [Self::Ipv4, Self::Ipv6, Self::Inet, Self::Bridge];
 }
 
@@ -75,6 +77,8 @@ pub(super) enum Expr {
     ConntrackDirection,
     /// Loads the status bits of the packet's conntrack entry, in host byte order.
     ConntrackStatus,
+    /// Loads the source port that the connection had before any translation.
+    OriginalSourcePort,
     /// Loads the destination port that the connection had before any translation.
     OriginalDestinationPort,
     /// Loads the destination address that the connection had before any translation.
@@ -201,6 +205,7 @@ impl Expr {
             Self::Mark => meta(NFT_META_MARK, into),
             Self::ConntrackDirection => conntrack(NFT_CT_DIRECTION, into),
             Self::ConntrackStatus => conntrack(NFT_CT_STATUS, into),
+            Self::OriginalSourcePort => original(NFT_CT_PROTO_SRC, into),
             Self::OriginalDestinationPort => original(NFT_CT_PROTO_DST, into),
             Self::OriginalDestination(Family::Ipv6) => original(NFT_CT_DST_IP6, into),
             Self::OriginalDestination(_) => original(NFT_CT_DST_IP, into),

@@ -70,6 +70,8 @@ impl Field {
         Self::new(Expr::ConntrackDirection, KeyType::Integer(1));
     /// The status bits of the packet's conntrack entry, in host byte order.
     pub(super) const CONNTRACK_STATUS: Self = Self::new(Expr::ConntrackStatus, KeyType::Integer(4));
+    /// The source port that the packet's connection had before any translation.
+    pub const ORIGINAL_SOURCE_PORT: Self = Self::new(Expr::OriginalSourcePort, KeyType::Port);
     /// The destination port that the packet's connection had before any translation.
     pub const ORIGINAL_DESTINATION_PORT: Self =
         Self::new(Expr::OriginalDestinationPort, KeyType::Port);

@@ -184,6 +184,9 @@ const LEASE_GC_INTERVAL_MILLIS: u32 = 600_000;
 /// The size of such a set, which includes expired elements. See [`Batch::add_dynamic_set`].
 const LEASE_SET_SIZE: u32 = 65_536;
 
+/// The ingress hook of a device (`enum nf_dev_hooks`).
+const NF_NETDEV_INGRESS: u32 = 0;
+
 const FLAG_CREATE: u16 = libc::NLM_F_CREATE as u16;
 const FLAG_APPEND: u16 = libc::NLM_F_APPEND as u16;
 
@@ -278,13 +281,25 @@ impl Batch {
 
     /// Creates a base chain with the `accept` policy.
     pub fn add_base_chain(&mut self, chain: &str, kind: ChainKind, hook: Hook, priority: i32) {
+        let hook = Attributes::new().number(NFTA_HOOK_HOOKNUM, hook as u32);
+        self.add_hooked_chain(chain, kind, hook, priority);
+    }
+
+    /// Creates a base chain of [`Family::Netdev`] for the frames that `device` receives, and names
+    /// it after the device. Older kernels need the device to exist, and delete the chain with it.
+    pub fn add_ingress_chain(&mut self, device: &str, priority: i32) {
+        let hook = Attributes::new()
+            .number(NFTA_HOOK_HOOKNUM, NF_NETDEV_INGRESS)
+            .text(NFTA_HOOK_DEV, device);
+        self.add_hooked_chain(device, ChainKind::Filter, hook, priority);
+    }
+
+    fn add_hooked_chain(&mut self, chain: &str, kind: ChainKind, hook: Attributes, priority: i32) {
         let kind = match kind {
             ChainKind::Filter => "filter",
             ChainKind::Nat => "nat",
         };
-        let hook_attributes = Attributes::new()
-            .number(NFTA_HOOK_HOOKNUM, hook as u32)
-            .number(NFTA_HOOK_PRIORITY, priority as u32);
+        let hook_attributes = hook.number(NFTA_HOOK_PRIORITY, priority as u32);
 
         let body = self
             .table_attribute()

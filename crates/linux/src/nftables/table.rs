@@ -84,6 +84,16 @@ impl Table {
         self.connected(|table, connection| Ok(!table.list_tables(connection)?.0.is_empty()))
     }
 
+    /// Returns the names of the chains that the kernel has in the table, in all of its families.
+    ///
+    /// # Errors
+    /// Fails if the kernel cannot be queried.
+    pub fn chains(&mut self) -> Result<Vec<String>, NftError> {
+        let found = self.connected(|table, connection| table.list_objects(connection))?;
+        let tables = found.0.into_values();
+        Ok(tables.flat_map(|table| table.chains.into_keys()).collect())
+    }
+
     /// Returns whether the table has rules or elements that another program wrote, as every copy
     /// from a saved ruleset does. This also works for the table of a previous daemon.
     ///
