@@ -13,9 +13,10 @@ use std::{fs, io};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
-use weave_common::labels::LabelMap;
+use weave_common::labels::ContainerLabels;
+use weave_docker::engine::HostConfig;
 use weave_gateway::GATEWAY_LABELS;
-use weave_policy::POLICY_LABELS;
+use weave_policy::{EGRESS, POLICY_LABELS};
 
 /// A container's configuration, in its directory.
 pub(super) const CONFIG: &str = "config.v2.json";
@@ -24,22 +25,19 @@ const HOST_CONFIG: &str = "hostconfig.json";
 /// The database of libnetwork, below the data root.
 const NETWORK_DATABASE: &str = "network/files/local-kv.db";
 
-/// The values of `--cap-add` with which a container can change network devices outside its own
-/// namespace.
-const ADMIN_CAPABILITIES: [&str; 3] = ["NET_ADMIN", "SYS_ADMIN", "ALL"];
-
 /// The kinds of Weave Net labels that occur in the configuration of one or more containers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Mentions {
     pub policy: bool,
     pub gateway: bool,
+    pub egress: bool,
 }
 
 /// A container as its configuration describes it.
 #[derive(Debug)]
 pub(crate) struct StoredContainer {
     pub name: String,
-    pub labels: LabelMap,
+    pub labels: ContainerLabels,
     /// The ID of its image.
     pub image: String,
     /// Whether its process is running, rather than waiting for its restart.
@@ -48,6 +46,8 @@ pub(crate) struct StoredContainer {
     pub networks: BTreeMap<String, String>,
     /// The values of `--dns`.
     pub name_servers: Vec<IpAddr>,
+    /// The values of `--add-host`, as `NAME:ADDRESS` or `NAME:host-gateway`.
+    pub extra_hosts: Vec<String>,
     /// Whether it has `--privileged`, `NET_ADMIN` or `SYS_ADMIN`.
     pub is_privileged: bool,
 }
@@ -95,7 +95,8 @@ impl StoredContainer {
             name_servers: servers
                 .filter_map(|server| server.as_str()?.parse().ok())
                 .collect(),
-            is_privileged: is_privileged(&host_config),
+            extra_hosts: Option::deserialize(&host_config["ExtraHosts"])?.unwrap_or_default(),
+            is_privileged: HostConfig::deserialize(&host_config)?.is_privileged(),
         })
     }
 }
@@ -127,6 +128,7 @@ impl ContainerFiles {
             let mentions = Mentions {
                 policy: POLICY_LABELS.iter().any(|label| config.contains(label)),
                 gateway: GATEWAY_LABELS.iter().any(|label| config.contains(label)),
+                egress: config.contains(EGRESS),
             };
             known.insert(id, mentions);
         }
@@ -134,17 +136,9 @@ impl ContainerFiles {
         Ok(known.values().copied().reduce(|all, one| Mentions {
             policy: all.policy || one.policy,
             gateway: all.gateway || one.gateway,
+            egress: all.egress || one.egress,
         }))
     }
-}
-
-/// Docker accepts capabilities in any case, and with or without their prefix.
-fn is_privileged(host_config: &Value) -> bool {
-    let added = host_config["CapAdd"].as_array().into_iter().flatten();
-    let mut added = added.filter_map(Value::as_str).map(str::to_uppercase);
-
-    host_config["Privileged"] == true
-        || added.any(|name| ADMIN_CAPABILITIES.contains(&name.trim_start_matches("CAP_")))
 }
 
 /// Finds the ID of the container that owns a sandbox, given the start of the sandbox's ID.
@@ -163,18 +157,7 @@ fn sandbox_owner(database: &[u8], sandbox: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
-
-    #[test]
-    fn capabilities_are_recognised_in_every_spelling() {
-        for name in ["NET_ADMIN", "CAP_NET_ADMIN", "cap_sys_admin", "all"] {
-            assert!(is_privileged(&json!({"CapAdd": ["CHOWN", name]})), "{name}");
-        }
-        assert!(is_privileged(&json!({"CapAdd": null, "Privileged": true})));
-        assert!(!is_privileged(&json!({"CapAdd": ["NET_RAW"]})));
-    }
 
     #[test]
     fn a_sandbox_is_found_among_the_entries_of_real_engines() {

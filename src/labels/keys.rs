@@ -19,6 +19,8 @@ pub(crate) const DNS_OPTION: &str = "works.weave.dns";
 pub(crate) const MULTICAST_OPTION: &str = "works.weave.multicast";
 /// The option that, if false, sends multicast and ARP requests to all hosts.
 pub(crate) const PRUNE_OPTION: &str = "works.weave.prune";
+/// The label with which the user accepts that a privileged container can evade its outbound policy.
+pub(crate) const TRUSTED: &str = "works.weave.trusted";
 
 const PREFIX: &str = "works.weave.";
 
@@ -32,7 +34,7 @@ const ROLE_LABEL: &str = "works.weave.role";
 const MAX_EDITS: usize = 2;
 
 /// Every key, with the places in which it has an effect.
-const KEYS: [(&str, &[Place]); 12] = [
+const KEYS: [(&str, &[Place]); 13] = [
     (ADDRESSES, &[Place::ContainerLabel]),
     (ALLOW, &[Place::ContainerLabel, Place::NetworkOption]),
     (AUDIT, &[Place::ContainerLabel, Place::NetworkOption]),
@@ -47,6 +49,7 @@ const KEYS: [(&str, &[Place]); 12] = [
     (NAME_OPTION, &[Place::NetworkOption, Place::IpamOption]),
     (PRUNE_OPTION, &[Place::NetworkOption]),
     (PUBLISH, &[Place::ContainerLabel]),
+    (TRUSTED, &[Place::ContainerLabel]),
     (VNI_OPTION, &[Place::NetworkOption]),
 ];
 
@@ -245,7 +248,7 @@ mod tests {
             hint(Place::ContainerLabel, "works.weave.deny").unwrap(),
             format!(
                 "the known ones are {ADDRESSES}, {ALLOW}, {AUDIT}, {EGRESS}, {FIXED_IP}, {GATEWAY}, \
-                 {PUBLISH}"
+                 {PUBLISH}, {TRUSTED}"
             )
         );
     }

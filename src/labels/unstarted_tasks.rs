@@ -11,7 +11,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use parking_lot::Mutex;
-use weave_common::labels::LabelMap;
+use weave_common::labels::ContainerLabels;
 use weave_docker::json::read_from_docker;
 
 use super::container_files::CONFIG;
@@ -25,7 +25,7 @@ const NEVER: &str = "0001-01-01T00:00:00Z";
 pub(crate) struct UnstartedTask {
     /// `SERVICE.SLOT.TASK`.
     pub name: String,
-    pub labels: LabelMap,
+    pub labels: ContainerLabels,
     /// The ID of its image.
     pub image: String,
     /// The address that swarm has allocated, by network ID.
@@ -85,7 +85,7 @@ struct Stored {
 }
 
 struct StoredConfig {
-    pub labels: LabelMap,
+    pub labels: ContainerLabels,
 }
 
 struct StoredState {
@@ -120,7 +120,7 @@ fn read_task(path: &Path) -> io::Result<Option<UnstartedTask>> {
 
     let stored: Stored = serde_json::from_str(&text)?;
     let labels = stored.config.labels;
-    if !stored.managed || stored.state.started_at != NEVER || !labels.contains_key(FIXED_IP) {
+    if !stored.managed || stored.state.started_at != NEVER || !labels.has(FIXED_IP) {
         return Ok(None);
     }
 

@@ -13,9 +13,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use weave_common::labels::{ContainerLabels, LabelMap};
+use weave_common::labels::ContainerLabels;
 use weave_common::store::Store;
 use weave_common::task::blocking;
 use weave_common::types::{EndpointId, NetworkId};
@@ -24,7 +25,7 @@ use weave_docker::data_root::DataRoot;
 use weave_docker::engine::{Engine, EngineError, dockerd};
 use weave_docker::mirror::Swarm;
 use weave_gateway::{LabelError, Request, has_gateway_label};
-use weave_policy::Workload;
+use weave_policy::{EGRESS, ExtraHost, Workload};
 
 use super::container_files::{ContainerFiles, Mentions, StoredContainer};
 use super::fixed_ip::FIXED_IP;
@@ -37,6 +38,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The lookup timeout while the Engine is not known to respond. A starting Engine answers no
 /// request until it has restarted its containers, and those restarts wait for this lookup.
 const RESTART_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The address in `--add-host` that stands for the host.
+const HOST_GATEWAY: &str = "host-gateway";
 
 /// A cloneable handle for looking up workloads.
 #[derive(Debug, Clone)]
@@ -61,6 +65,19 @@ pub(crate) struct Joining {
     pub workload: Workload,
     /// The gateway features that the container requests.
     pub request: Result<Request, LabelError>,
+    /// The labels from which `request` was made.
+    pub labels: ContainerLabels,
+}
+
+/// The reason why a container that may have outbound policy must not start.
+#[derive(Debug, Error)]
+#[error(
+    "cannot tell whether the container has the label works.weave.egress: {api}, and it is not in \
+     Docker's files: {files}; try again"
+)]
+pub(crate) struct Unidentified {
+    api: String,
+    files: io::Error,
 }
 
 impl Workloads {
@@ -90,20 +107,24 @@ impl Workloads {
     ///
     /// Unless `needs_identity` is set, a container without our labels may be left unnamed. If
     /// Docker does not respond, the policy is unknown, unless no container on this host has one.
+    ///
+    /// # Errors
+    /// Fails if the container cannot be found at all, and some container has outbound policy.
     pub(crate) async fn of_endpoint(
         &self,
         network: &NetworkId,
         endpoint: &EndpointId,
         sandbox: Option<&Path>,
         needs_identity: bool,
-    ) -> Joining {
+    ) -> Result<Joining, Unidentified> {
         let is_connected = *self.is_connected.borrow();
         if is_connected && !needs_identity && self.is_host_unlabelled().await {
-            return Joining {
+            return Ok(Joining {
                 id: None,
                 workload: Workload::default(),
                 request: Ok(Request::default()),
-            };
+                labels: ContainerLabels::default(),
+            });
         }
 
         let limit = if is_connected {
@@ -112,7 +133,7 @@ impl Workloads {
             RESTART_LOOKUP_TIMEOUT
         };
         let reason = match timeout(limit, self.look_up(network, endpoint)).await {
-            Ok(Ok(Some(joining))) => return joining,
+            Ok(Ok(Some(joining))) => return Ok(joining),
             Ok(Ok(None)) => "Docker does not list it".to_owned(),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("Docker did not respond within {limit:?}"),
@@ -127,31 +148,30 @@ impl Workloads {
     pub(crate) async fn of_container(
         &self,
         name: &str,
-        labels: &LabelMap,
+        labels: &ContainerLabels,
         image: &str,
     ) -> Result<Workload, EngineError> {
-        let image = self.image_labels(labels, image).await?;
-        let labels = ContainerLabels::new(labels, image.as_ref());
-        Ok(Workload::new(name, labels))
+        Ok(Workload::new(name, &self.resolve(labels, image).await?))
     }
 
-    /// Returns the labels of a container's image, as far as they matter to a container with these
-    /// `labels`. Returns `None` if the image was removed before it was first looked up.
+    /// Finds out which of a container's labels are its own, given the ID of its image. None is if
+    /// the image was removed before it was first looked up.
     ///
     /// # Errors
     /// Fails if the image has to be inspected and Docker does not respond.
-    pub(crate) async fn image_labels(
+    pub(crate) async fn resolve(
         &self,
-        labels: &LabelMap,
+        labels: &ContainerLabels,
         image: &str,
-    ) -> Result<Option<LabelMap>, EngineError> {
+    ) -> Result<ContainerLabels, EngineError> {
         if !has_gateway_label(labels)
             && !Workload::depends_on_image(labels)
-            && !labels.contains_key(FIXED_IP)
+            && !labels.has(FIXED_IP)
         {
-            return Ok(Some(LabelMap::new()));
+            // No label could grant anything, so the image makes no difference.
+            return Ok(labels.assume_own());
         }
-        self.images.labels(image).await
+        Ok(labels.with_image(self.images.labels(image).await?))
     }
 
     /// Reads a joining container from Docker's files, given its ID or else its `sandbox`. Without
@@ -181,6 +201,40 @@ impl Workloads {
             Ok(container)
         })
         .await
+    }
+
+    /// Returns the names that Docker adds to a container's `/etc/hosts`, if they lead out of it. The
+    /// file itself cannot be trusted, because the container can write it.
+    ///
+    /// # Errors
+    /// Fails if an entry needs the configuration of dockerd, and that cannot be read.
+    pub(crate) async fn extra_hosts(
+        &self,
+        container: &StoredContainer,
+    ) -> io::Result<Vec<ExtraHost>> {
+        let mut hosts = Vec::new();
+        for (name, address) in container
+            .extra_hosts
+            .iter()
+            .filter_map(|entry| entry.split_once(':'))
+        {
+            let addresses = if address == HOST_GATEWAY {
+                let paths = self.paths.clone();
+                blocking(move || dockerd::host_gateway(&paths)).await?
+            } else {
+                Vec::from_iter(address.parse().ok())
+            };
+
+            // Docker copies the name into the file, where spaces separate several names.
+            for name in name.split_whitespace() {
+                for &address in &addresses {
+                    hosts.extend(name.parse().ok().map(|name| (name, address)));
+                }
+            }
+        }
+
+        hosts.retain(|(_, address)| !address.is_loopback() && !address.is_unspecified());
+        Ok(hosts)
     }
 
     /// Returns the tasks with a fixed address that have never run, newest first.
@@ -244,13 +298,12 @@ impl Workloads {
             return Ok(None);
         };
 
-        let labels = &container.labels;
-        let image = self.image_labels(labels, &container.image_id).await?;
-        let labels = ContainerLabels::new(labels, image.as_ref());
+        let labels = self.resolve(&container.labels, &container.image_id).await?;
         Ok(Some(Joining {
             id: Some(container.id.clone()),
-            workload: Workload::new(name, labels),
-            request: Request::new(name, labels),
+            workload: Workload::new(name, &labels),
+            request: Request::new(name, &labels),
+            labels,
         }))
     }
 
@@ -258,7 +311,11 @@ impl Workloads {
     ///
     /// The port starts closed only if the files cannot rule out a policy, so that hosts without any
     /// are not affected while dockerd restarts their containers.
-    async fn without_api(&self, sandbox: Option<&Path>, reason: &str) -> Joining {
+    async fn without_api(
+        &self,
+        sandbox: Option<&Path>,
+        reason: &str,
+    ) -> Result<Joining, Unidentified> {
         let this = self.clone();
         let sandbox = sandbox.map(PathBuf::from);
         let read_files = move || {
@@ -271,47 +328,56 @@ impl Workloads {
             };
 
             let mentions = mentions.unwrap_or_default();
-            let mut container = None;
-            if mentions.gateway
-                && let Some(sandbox) = sandbox
-            {
-                match StoredContainer::of_sandbox(&root, &sandbox) {
-                    Ok(stored) => container = Some(stored),
-                    Err(error) => tracing::warn!(
-                        root = %root.display(),
-                        %error,
-                        "failed to find the container in Docker's files; if it needs a gateway, restart it"
-                    ),
-                }
-            }
-            io::Result::Ok((mentions.policy, container))
+            let sandbox = sandbox.filter(|_| mentions.gateway);
+            let container = sandbox.map(|sandbox| StoredContainer::of_sandbox(&root, &sandbox));
+            io::Result::Ok((mentions, container))
         };
-        let (may_have_policy, container) = blocking(read_files).await.unwrap_or((true, None));
+
+        // No container with outbound policy has ever started on a host whose files are unreadable.
+        let unreadable = Mentions {
+            policy: true,
+            ..Mentions::default()
+        };
+        let (mentions, container) = blocking(read_files).await.unwrap_or((unreadable, None));
 
         // A policy can be applied once Docker responds, but a default route cannot.
         let mut request = Ok(Request::default());
-        if let Some(container) = container
-            && has_gateway_label(&container.labels)
-            && let Ok(Ok(Some(image))) =
-                timeout(RESTART_LOOKUP_TIMEOUT, self.images.labels(&container.image)).await
-        {
-            let labels = ContainerLabels::new(&container.labels, Some(&image));
-            request = Request::new(&container.name, labels);
+        let mut labels = ContainerLabels::default();
+        match container {
+            Some(Ok(container)) if has_gateway_label(&container.labels) => {
+                let lookup = self.resolve(&container.labels, &container.image);
+                labels = match timeout(RESTART_LOOKUP_TIMEOUT, lookup).await {
+                    Ok(Ok(resolved)) => resolved,
+                    _ => container.labels.clone(),
+                };
+                request = Request::new(&container.name, &labels);
+            }
+            Some(Err(files)) if mentions.egress => {
+                let api = reason.to_owned();
+                return Err(Unidentified { api, files });
+            }
+            Some(Err(error)) => tracing::warn!(
+                %error,
+                "failed to find the container in Docker's files; if it needs a gateway, restart it"
+            ),
+            Some(Ok(_)) | None => {}
         }
 
         let mut workload = Workload::default();
-        if may_have_policy {
+        if mentions.policy {
             tracing::info!(
                 reason,
                 "failed to identify the container; it stays closed until Docker reports it"
             );
             workload = Workload::UNKNOWN;
         }
-        Joining {
+        workload.has_egress = labels.has(EGRESS);
+        Ok(Joining {
             id: None,
             workload,
             request,
-        }
+            labels,
+        })
     }
 }
 
@@ -342,7 +408,7 @@ mod tests {
 
     use super::*;
 
-    async fn join(workloads: &Workloads) -> Joining {
+    async fn join(workloads: &Workloads) -> Result<Joining, Unidentified> {
         workloads
             .of_endpoint(
                 &"n1".parse().unwrap(),
@@ -354,7 +420,7 @@ mod tests {
     }
 
     async fn look_up(workloads: &Workloads) -> Workload {
-        join(workloads).await.workload
+        join(workloads).await.unwrap().workload
     }
 
     fn write(dir: &Path, name: &str, contents: impl AsRef<[u8]>) {
@@ -420,12 +486,33 @@ mod tests {
             [&b"\0\xff"[..], database].concat(),
         );
 
-        let joining = join(&workloads).await;
+        let joining = join(&workloads).await.unwrap();
         assert_eq!(joining.workload, Workload::default());
         assert_eq!(
             joining.request.unwrap().ports,
             [("80".parse().unwrap(), 80)]
         );
+    }
+
+    #[tokio::test]
+    async fn without_the_api_outbound_policy_is_never_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        let workloads = Workloads::of_empty_host(Engine::new("/nonexistent"), dir.path());
+        let config =
+            r#"{"Name":"/app","Image":"i1","Config":{"Labels":{"works.weave.egress":"*"}}}"#;
+        write(dir.path(), "containers/app/config.v2.json", config);
+        write(dir.path(), "containers/app/hostconfig.json", "{}");
+        assert!(join(&workloads).await.is_err(), "the sandbox has no owner");
+
+        write(
+            dir.path(),
+            "network/files/local-kv.db",
+            r#"{"ID":"s1ff","Cid":"app"}"#,
+        );
+        let joining = join(&workloads).await.unwrap();
+        let restriction = joining.request.unwrap().egress.unwrap();
+        assert!(joining.workload.has_egress);
+        assert_eq!(restriction.allowlist.to_string(), "none");
     }
 
     #[tokio::test]
@@ -446,10 +533,9 @@ mod tests {
         );
         let dir = tempfile::tempdir().unwrap();
         let workload = look_up(&Workloads::of_empty_host(fake.engine(), dir.path())).await;
-        let labels = [(ALLOW.to_owned(), "api".to_owned())].into();
         assert_eq!(
             workload,
-            Workload::new("db", ContainerLabels::all_own(&labels))
+            Workload::new("db", &ContainerLabels::merged(&[(ALLOW, "api")], &[]))
         );
     }
 

@@ -190,11 +190,9 @@ impl Drivers {
 
         // The port stays down until Docker has received the response, so no packet can get ahead of
         // network policy.
-        let has_egress = joining
-            .request
-            .as_ref()
-            .is_ok_and(|wanted| wanted.egress.is_some());
-        let gateways = match self.admit(&request, joining, attachment.mtu).await {
+        let has_egress = joining.as_ref().is_ok_and(|one| one.workload.has_egress);
+        let admission = async { self.admit(&request, joining?, attachment.mtu).await };
+        let gateways = match admission.await {
             Ok(gateways) => gateways,
             Err(error) => {
                 self.networks.leave(endpoint).await;
@@ -236,6 +234,7 @@ impl Drivers {
         if let Some(restriction) = &mut wanted.egress {
             let candidate = Candidate {
                 id: joining.id,
+                labels: &joining.labels,
                 sandbox,
                 network: &network,
                 has_ports,

@@ -1,26 +1,35 @@
 //! Checks that outbound policy can be enforced for a starting container.
 
 use std::io;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::time::Duration;
 
 use thiserror::Error;
-use weave_common::types::NetworkId;
+use weave_common::labels::ContainerLabels;
+use weave_common::types::{NetworkId, parse_bool};
 use weave_docker::engine::{Engine, EngineError, parse_version};
 use weave_gateway::{MIN_EGRESS_ENGINE, Restriction};
 use weave_network::Networks;
+use weave_policy::EGRESS;
 
 use crate::labels::container_files::StoredContainer;
+use crate::labels::keys::TRUSTED;
 use crate::labels::workloads::Workloads;
 
 /// Timeout for each request to Docker. A plugin call has time for several.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The address of Docker's embedded DNS server, which has no effect in `--dns`.
+const EMBEDDED_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+
 /// The reason why a container with the label `works.weave.egress` must not start.
 #[derive(Debug, Error)]
-#[error("cannot enforce the label works.weave.egress on container {container}: {obstacle}")]
+#[error("cannot enforce the label works.weave.egress{origin} on container {container}: {obstacle}")]
 pub(crate) struct Unenforceable {
     container: String,
+    /// A remark for the user who has not set the label.
+    origin: &'static str,
     obstacle: Obstacle,
 }
 
@@ -37,12 +46,23 @@ enum Obstacle {
     )]
     PublishedPorts,
     #[error(
+        "it has NET_ADMIN, SYS_ADMIN or --privileged, with which it can get around any filter; \
+         remove them, or accept that with the label {TRUSTED}=true (`yes` if its image has `true`)"
+    )]
+    Privileged,
+    #[error(
         "Docker Engine {0} may forward its DNS queries; upgrade to Engine {min} or later",
         min = MIN_EGRESS_ENGINE.0
     )]
     OldEngine(String),
     #[error("it allows names, but weaveDNS is disabled; launch Weave Net without --no-dns")]
     NoDns,
+    #[error(
+        "the host looks up the listed names, and cannot use the DNS server {0} inside the container \
+         or on its network; publish that server's port 53 and set `--dns` or `dns` to the address \
+         of its host, or remove that setting"
+    )]
+    InnerNameServer(IpAddr),
     #[error("cannot read its configuration in Docker's data root: {0}; see `weave status`")]
     Files(#[from] io::Error),
     #[error(
@@ -62,6 +82,7 @@ enum Obstacle {
 pub(super) struct Candidate<'a> {
     /// The container's ID, if Docker's API has reported it.
     pub id: Option<String>,
+    pub labels: &'a ContainerLabels,
     pub sandbox: &'a Path,
     pub network: &'a NetworkId,
     /// Whether Docker publishes ports for it.
@@ -89,8 +110,15 @@ impl EgressCheck<'_> {
         restriction: &mut Restriction,
     ) -> Result<(), Unenforceable> {
         let container = restriction.identity.name.to_string();
+        let labels = candidate.labels;
+        let is_inherited = labels.is_image_known() && labels.own(EGRESS).is_none();
         let unenforceable = |obstacle| Unenforceable {
             container: container.clone(),
+            origin: if is_inherited {
+                " (from the image)"
+            } else {
+                ""
+            },
             obstacle,
         };
 
@@ -100,21 +128,49 @@ impl EgressCheck<'_> {
             .await;
         let stored = stored.map_err(|error| unenforceable(error.into()))?;
 
+        let extra_hosts = self.workloads.extra_hosts(&stored).await;
+        restriction.extra_hosts = extra_hosts.map_err(|error| unenforceable(error.into()))?;
+        restriction.name_servers = stored.name_servers.clone();
+        restriction
+            .name_servers
+            .retain(|server| *server != EMBEDDED_DNS);
+        if let Some(spec) = self.networks.spec(candidate.network) {
+            restriction.subnets = spec.subnets().collect();
+        }
+
+        let is_trusted = labels.own(TRUSTED).map(parse_bool) == Some(Ok(true));
+        restriction.is_privileged = stored.is_privileged && !is_trusted;
+
         // Docker remembers a network that it has failed to connect a running container to, and
         // reports the container as attached. The status lists a gap instead.
         if !stored.is_running {
-            if restriction.allowlist.has_names() && !self.has_dns {
-                return Err(unenforceable(Obstacle::NoDns));
+            if restriction.is_privileged {
+                return Err(unenforceable(Obstacle::Privileged));
             }
+            self.check_dns(restriction).map_err(unenforceable)?;
             self.check_confinement(&candidate, &stored)
                 .await
                 .map_err(unenforceable)?;
         }
 
-        restriction.name_servers = stored.name_servers;
-        restriction.is_privileged = stored.is_privileged;
-        if let Some(spec) = self.networks.spec(candidate.network) {
-            restriction.subnets = spec.subnets().collect();
+        Ok(())
+    }
+
+    /// Checks that the daemon can look up the listed names.
+    fn check_dns(&self, restriction: &Restriction) -> Result<(), Obstacle> {
+        if !restriction.allowlist.needs_dns(&restriction.extra_hosts) {
+            return Ok(());
+        }
+        if !self.has_dns {
+            return Err(Obstacle::NoDns);
+        }
+
+        // Such a server could be queried only from the container's namespace or link, where the
+        // container can forge the answers that open addresses.
+        for server in &restriction.name_servers {
+            if server.is_loopback() || restriction.subnets.iter().any(|own| own.contains(server)) {
+                return Err(Obstacle::InnerNameServer(*server));
+            }
         }
         Ok(())
     }

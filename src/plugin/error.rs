@@ -16,6 +16,7 @@ use weave_policy::AdmitError;
 use super::egress::Unenforceable;
 use crate::labels::fixed_ip::{FIXED_IP, InvalidFixedIp};
 use crate::labels::keys::UnknownKey;
+use crate::labels::workloads::Unidentified;
 
 /// An error from handling a plugin call.
 #[derive(Debug, Error)]
@@ -73,6 +74,9 @@ pub(crate) enum CallError {
     /// The container's outbound policy would not hold.
     #[error(transparent)]
     Egress(#[from] Unenforceable),
+    /// The container may have outbound policy.
+    #[error(transparent)]
+    Unidentified(#[from] Unidentified),
     /// The container's gateway does not work.
     #[error(transparent)]
     Gateway(#[from] NoGateway),

@@ -15,7 +15,6 @@ use std::time::Duration;
 use ipnet::IpNet;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
-use weave_common::labels::ContainerLabels;
 use weave_common::swarm::{is_same_slot, slot_number};
 use weave_common::types::{EndpointId, NetworkId, SegmentId};
 use weave_docker::engine::found;
@@ -188,15 +187,11 @@ impl Drivers {
         &self,
         task: &'a UnstartedTask,
     ) -> Result<Option<&'a str>, FixedIpError> {
-        let labels = &task.labels;
-        let image = self.workloads.image_labels(labels, &task.image).await?;
-        let image = image.ok_or(FixedIpError::ImageRemoved)?;
-
-        let with_image = ContainerLabels::new(labels, Some(&image));
-        if with_image.own(FIXED_IP).is_none() {
-            return Ok(None);
+        let labels = self.workloads.resolve(&task.labels, &task.image).await?;
+        if !labels.is_image_known() {
+            return Err(FixedIpError::ImageRemoved);
         }
-        Ok(labels.get(FIXED_IP).map(String::as_str))
+        Ok(labels.own(FIXED_IP).and(task.labels.any(FIXED_IP)))
     }
 
     /// Claims `address` in place of the one in `request`, once no other container has it.
@@ -253,7 +248,7 @@ fn addresses_of(task: &UnstartedTask, label: &str) -> Result<Vec<Ipv4Addr>, Inva
 
 /// Returns whether a task may yet start, and has `address` in its label.
 fn is_waiting_for(task: &UnstartedTask, address: IpAddr) -> bool {
-    let label = task.labels.get(FIXED_IP).map_or("", String::as_str);
+    let label = task.labels.any(FIXED_IP).unwrap_or_default();
     let addresses = addresses_of(task, label).unwrap_or_default();
     !task.has_failed && addresses.iter().any(|own| *own == address)
 }

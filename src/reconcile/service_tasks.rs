@@ -7,19 +7,18 @@ use weave_common::types::EndpointId;
 use weave_docker::mirror::Containers;
 use weave_services::Backend;
 
-/// The labels in which swarm records a task's service ID, node ID and name.
+/// The labels in which swarm records a task's service ID and node ID.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
 const NODE_LABEL: &str = "com.docker.swarm.node.id";
-const TASK_LABEL: &str = "com.docker.swarm.task.name";
 
 /// Returns the running tasks by endpoint ID, with one entry for each of a task's endpoints.
 pub(super) fn tasks(containers: &Containers) -> BTreeMap<EndpointId, Backend> {
     let mut tasks = BTreeMap::new();
-    for container in containers.running() {
-        let Some(service) = container.labels.get(SERVICE_LABEL) else {
+    for container in containers.running().filter(|one| one.is_task()) {
+        let Some(service) = container.labels.any(SERVICE_LABEL) else {
             continue;
         };
-        let label = |name: &str| container.labels.get(name).map_or("", String::as_str);
+        let node = container.labels.any(NODE_LABEL).unwrap_or_default();
         let state = if containers.is_stopping(container) {
             TaskState::Stopping
         } else {
@@ -36,12 +35,12 @@ pub(super) fn tasks(containers: &Containers) -> BTreeMap<EndpointId, Backend> {
             };
 
             let backend = Backend {
-                service: ServiceId(service.clone()),
+                service: ServiceId(service.to_owned()),
                 network,
                 address,
                 state,
-                node: label(NODE_LABEL).to_owned(),
-                slot: slot(label(TASK_LABEL)).to_owned(),
+                node: node.to_owned(),
+                slot: slot(&container.name).to_owned(),
             };
             tasks.insert(endpoint, backend);
         }
@@ -57,6 +56,8 @@ fn slot(task: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use weave_common::swarm::SWARM_TASK;
+
     use super::*;
 
     #[test]
@@ -64,7 +65,7 @@ mod tests {
         let container = |id: &str, label: &str, status: &str| {
             format!(
                 r#"{{"Id":"{id}","State":"running","Status":"{status}","Labels":{{"{label}":"s1",
-                "{NODE_LABEL}":"n1","{TASK_LABEL}":"web.site.3.{id}"}},
+                "{NODE_LABEL}":"n1","{SWARM_TASK}":"{id:0>25}"}},"Names":["/web.site.3.{id:0>25}"],
                 "NetworkSettings":{{"Networks":{{
                 "a":{{"NetworkID":"n1","EndpointID":"{id}1","IPAddress":"10.0.1.2"}},
                 "b":{{"NetworkID":"n2","EndpointID":"{id}2","IPAddress":""}}}}}}}}"#
@@ -77,6 +78,7 @@ mod tests {
             container("d", SERVICE_LABEL, "Up 2 seconds (unhealthy)"),
             container("e", SERVICE_LABEL, "Up 2 seconds"),
             container("f", "other", "Up 2 seconds"),
+            container("g", SERVICE_LABEL, "Up 2 seconds").replace("web.site.3.", "copy"),
         ];
         let mut containers = Containers::of_list(&format!("[{}]", containers.join(",")));
         containers.kill("e", 15);

@@ -11,6 +11,8 @@ use weave_policy::{EGRESS, EgressStatus};
 
 use crate::subsystems::Subsystems;
 
+const PRIVILEGED: &str = "it has NET_ADMIN or SYS_ADMIN";
+
 /// Returns the restricted containers, and a warning about the gaps that make their labels pointless.
 pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>) {
     let restricted: BTreeMap<_, _> = daemon
@@ -42,7 +44,7 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>
             remedies.insert("disconnect it from all but internal Weave Net networks");
         }
         if first.restriction.is_privileged {
-            gaps.push("it has NET_ADMIN or SYS_ADMIN".to_owned());
+            gaps.push(PRIVILEGED.to_owned());
             remedies.insert("recreate it without --privileged and those capabilities");
         }
         for gap in &gaps {
@@ -50,6 +52,11 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>
             problems.push(format!(
                 "the label {EGRESS} does not confine container {name}: {gap}"
             ));
+        }
+
+        // The user has accepted this gap.
+        if container.is_privileged() && !first.restriction.is_privileged {
+            gaps.push(PRIVILEGED.to_owned());
         }
 
         // The host is a neighbour like any other, and its owner has asked for that.

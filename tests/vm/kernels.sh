@@ -11,7 +11,7 @@ CACHE=${WEAVE_LAB_CACHE:-/var/cache/weave-lab}/kernels
 declare -A SUITES=([5.10]=bullseye [6.1]=bookworm [6.12]=trixie)
 # The tests whose outcome depends on the kernel's version. A unit test's name starts with its crate.
 FILTERS=(
-  policy::tests:: firewall:: linux::nftables:: linux::conntrack:: linux::route:: datapath::host::resolution::
+  policy::tests:: policy::confinement:: firewall:: linux::nftables:: linux::conntrack:: linux::route:: datapath::host::resolution::
   services::sandbox:: services::support:: services::reconciler:: pruning:: dns::intercept:: gateway::
 )
 # The modules that the guest can load: those for networking and 9P, and their dependencies.

@@ -1,48 +1,104 @@
 //! Tells a container's own labels from those that it has inherited from its image.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-/// The labels of a container or an image.
+use serde::Deserialize;
+
+use super::swarm::SWARM_TASK;
+
+/// The length of swarm's identifiers (swarmkit, `identity/randomid.go`).
+const SWARM_ID_LEN: usize = 25;
+
+/// Labels by their keys.
 pub type LabelMap = BTreeMap<String, String>;
 
 /// A container's labels, into which Docker has merged those of its image.
 ///
 /// The author of an image must not be able to choose an identity, grant access or open a port, so
-/// only [`own`](Self::own) labels may do that. Docker does not record where a label comes from. It
-/// therefore counts as inherited if the image has the same value.
-#[derive(Debug, Clone, Copy)]
-pub struct ContainerLabels<'a> {
-    all: &'a LabelMap,
-    image: &'a LabelMap,
+/// only [`own`](Self::own) labels may do that. Nor must an image cancel a restriction by repeating
+/// its label, so whatever restricts uses [`any`](Self::any) or [`has`](Self::has).
+///
+/// Docker does not record where a label comes from. It therefore counts as inherited if the image
+/// has the same value, and all do until [`with_image`](Self::with_image) has supplied the image's.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "LabelMap")]
+pub struct ContainerLabels {
+    all: Arc<LabelMap>,
+    image: Option<LabelMap>,
 }
 
-impl<'a> ContainerLabels<'a> {
-    /// Combines the labels of a container with those of its `image`. If those are unknown, because
-    /// the image has been removed, any label may be inherited.
-    pub fn new(all: &'a LabelMap, image: Option<&'a LabelMap>) -> Self {
+impl ContainerLabels {
+    /// Returns these labels, given those of the `image`, or `None` if that has been removed.
+    #[must_use]
+    pub fn with_image(&self, image: Option<LabelMap>) -> Self {
         Self {
-            all,
-            image: image.unwrap_or(all),
+            all: Arc::clone(&self.all),
+            image,
         }
     }
 
-    /// Treats all labels as the container's own.
-    pub fn all_own(all: &'a LabelMap) -> Self {
-        static NONE: LabelMap = LabelMap::new();
-        Self { all, image: &NONE }
+    /// Returns these labels as if none were inherited. The result must not decide on access.
+    #[must_use]
+    pub fn assume_own(&self) -> Self {
+        self.with_image(Some(LabelMap::new()))
+    }
+
+    /// Returns whether the labels of the image are known.
+    pub fn is_image_known(&self) -> bool {
+        self.image.is_some()
+    }
+
+    /// Returns the keys of all labels, wherever they come from.
+    pub fn keys(&self) -> impl Iterator<Item = &String> {
+        self.all.keys()
+    }
+
+    /// Returns whether a label is present, wherever it comes from.
+    pub fn has(&self, key: &str) -> bool {
+        self.all.contains_key(key)
     }
 
     /// Returns the value of a label, wherever it comes from.
-    pub fn any(self, key: &str) -> Option<&'a str> {
+    pub fn any(&self, key: &str) -> Option<&str> {
         self.all.get(key).map(String::as_str)
     }
 
     /// Returns the value of a label, unless it may be inherited.
-    pub fn own(self, key: &str) -> Option<&'a str> {
-        if self.image.get(key) == self.all.get(key) {
+    pub fn own(&self, key: &str) -> Option<&str> {
+        if self.image.as_ref()?.get(key) == self.all.get(key) {
             return None;
         }
         self.any(key)
+    }
+
+    /// Returns whether the container `name` is a swarm task. Swarm has then overridden the image's
+    /// labels for the task, the service and the node.
+    ///
+    /// Swarm ends the name with the task's random ID. A copy of a task has its labels, but not its
+    /// name, which no image can choose. This works even if the image has been removed.
+    pub fn is_task(&self, name: &str) -> bool {
+        name.rsplit_once('.')
+            .is_some_and(|(_, id)| id.len() >= SWARM_ID_LEN && self.any(SWARM_TASK) == Some(id))
+    }
+
+    /// Merges the labels of a container and of its image, as Docker does.
+    #[cfg(any(test, feature = "test-utils"))]
+    pub fn merged(own: &[(&str, &str)], image: &[(&str, &str)]) -> Self {
+        let map = |pairs: &[(&str, &str)]| -> LabelMap {
+            let pairs = pairs.iter();
+            pairs.map(|&(k, v)| (k.to_owned(), v.to_owned())).collect()
+        };
+        Self::from(map(&[image, own].concat())).with_image(Some(map(image)))
+    }
+}
+
+impl From<LabelMap> for ContainerLabels {
+    fn from(all: LabelMap) -> Self {
+        Self {
+            all: Arc::new(all),
+            image: None,
+        }
     }
 }
 
@@ -50,20 +106,27 @@ impl<'a> ContainerLabels<'a> {
 mod tests {
     use super::*;
 
-    fn map(pairs: &[(&str, &str)]) -> LabelMap {
-        let pairs = pairs.iter();
-        pairs.map(|(k, v)| (k.to_string(), v.to_string())).collect()
+    #[test]
+    fn a_label_is_own_only_if_the_image_is_known_to_differ() {
+        let own = [("same", "1"), ("changed", "2"), ("added", "3")];
+        let known = ContainerLabels::merged(&own, &[("same", "1"), ("changed", "1")]);
+        let unknown = known.with_image(None);
+
+        assert_eq!(
+            own.map(|(key, _)| known.own(key)),
+            [None, Some("2"), Some("3")]
+        );
+        assert_eq!(own.map(|(key, _)| unknown.own(key)), [None; 3]);
     }
 
     #[test]
-    fn a_label_is_own_only_if_the_image_is_known_to_differ() {
-        let all = map(&[("same", "1"), ("changed", "2"), ("added", "3")]);
-        let image = map(&[("same", "1"), ("changed", "1")]);
-        let own = |image| {
-            ["same", "changed", "added"].map(|key| ContainerLabels::new(&all, image).own(key))
-        };
+    fn only_the_name_makes_a_container_a_task() {
+        let is_task =
+            |name: &str, id| ContainerLabels::merged(&[(SWARM_TASK, id)], &[]).is_task(name);
+        let id = "qj3u7w0fm2k9x5c1v8b4n6z0a";
 
-        assert_eq!(own(Some(&image)), [None, Some("2"), Some("3")]);
-        assert_eq!(own(None), [None; 3]);
+        assert!(is_task(&format!("web.1.{id}"), id));
+        assert!(!is_task("copy", id));
+        assert!(!is_task("www.example.com", "com"));
     }
 }

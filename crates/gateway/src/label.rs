@@ -7,11 +7,11 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 use thiserror::Error;
-use weave_common::labels::{ContainerLabels, LabelMap};
+use weave_common::labels::ContainerLabels;
 use weave_common::port_range::{PortRange, parse_numbers, split_protocol};
 use weave_common::subnet::overlap;
 use weave_common::types::{ParseError, as_text, parse_bool};
-use weave_policy::{EGRESS, Identity, Protocol};
+use weave_policy::{Allowlist, EGRESS, Identity, Protocol};
 
 use super::restriction::Restriction;
 
@@ -25,7 +25,7 @@ pub const GATEWAY: &str = "works.weave.gateway";
 pub const GATEWAY_LABELS: [&str; 3] = [PUBLISH, GATEWAY, EGRESS];
 
 /// The label that is `True` on the containers of `docker compose run`.
-pub const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
+const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 
 /// Maximum number of entries in a label. Each takes addresses on the uplink, and has its own rules.
 const MAX_ENTRIES: usize = 100;
@@ -72,16 +72,23 @@ pub struct LabelError {
 }
 
 /// Returns whether `labels` has one of [`GATEWAY_LABELS`].
-pub fn has_gateway_label(labels: &LabelMap) -> bool {
-    GATEWAY_LABELS.iter().any(|key| labels.contains_key(*key))
+pub fn has_gateway_label(labels: &ContainerLabels) -> bool {
+    GATEWAY_LABELS.iter().any(|key| labels.has(key))
+}
+
+/// Returns whether `docker compose run` has created a container. Compose sets the label on all of
+/// its containers, whatever their image has.
+pub fn is_one_off(identity: &Identity, labels: &ContainerLabels) -> bool {
+    let is_compose = identity.service.is_some() && !labels.is_task(&identity.name);
+    is_compose && labels.any(COMPOSE_ONE_OFF) == Some("True")
 }
 
 impl Request {
-    /// Interprets the labels of the container `name`. Inherited ones are ignored.
+    /// Interprets the labels of the container `name`. Inherited ones grant nothing.
     ///
     /// # Errors
     /// Fails if a label is malformed, or if they contradict each other.
-    pub fn new(name: &str, labels: ContainerLabels<'_>) -> Result<Self, LabelError> {
+    pub fn new(name: &str, labels: &ContainerLabels) -> Result<Self, LabelError> {
         let invalid = |key, source| LabelError {
             key,
             container: name.to_owned(),
@@ -93,7 +100,12 @@ impl Request {
         let mut ports = ports.unwrap_or_default();
 
         let allowlist = labels.own(EGRESS).map(str::parse).transpose();
-        let allowlist = allowlist.map_err(|error| invalid(EGRESS, error))?;
+        let mut allowlist = allowlist.map_err(|error| invalid(EGRESS, error))?;
+
+        // The user may have repeated the image's value, so an inherited label still restricts.
+        if allowlist.is_none() && labels.has(EGRESS) {
+            allowlist = Some(Allowlist::default());
+        }
 
         let is_routed = labels.own(GATEWAY).map(parse_bool).transpose();
         let mut is_routed = is_routed.map_err(|error| invalid(GATEWAY, error))?;
@@ -105,11 +117,11 @@ impl Request {
 
         // A container of `docker compose run` has its service's labels, but runs another command.
         // Compose withholds the service's `ports` from it too.
-        if labels.own(COMPOSE_ONE_OFF) == Some("True") {
+        let identity = Identity::new(name, labels);
+        if is_one_off(&identity, labels) {
             ports.clear();
         }
 
-        let identity = Identity::new(name, labels);
         Ok(Self {
             container: name.to_owned(),
             service: identity.to_string(),
@@ -119,6 +131,7 @@ impl Request {
                 identity,
                 allowlist,
                 name_servers: Vec::new(),
+                extra_hosts: Vec::new(),
                 subnets: Vec::new(),
                 is_privileged: false,
             }),
@@ -270,12 +283,7 @@ mod tests {
     use super::*;
 
     fn request(own: &[(&str, &str)], image: &[(&str, &str)]) -> Result<Request, LabelError> {
-        let map = |pairs: &[(&str, &str)]| -> LabelMap {
-            let pairs = pairs.iter();
-            pairs.map(|(k, v)| (k.to_string(), v.to_string())).collect()
-        };
-        let (all, image) = (map(&[image, own].concat()), map(image));
-        Request::new("web", ContainerLabels::new(&all, Some(&image)))
+        Request::new("web", &ContainerLabels::merged(own, image))
     }
 
     #[test]
@@ -347,7 +355,13 @@ mod tests {
     #[test]
     fn a_one_off_container_of_compose_is_no_backend() {
         for (value, count) in [("True", 0), ("False", 1)] {
-            let request = request(&[(PUBLISH, "80"), (COMPOSE_ONE_OFF, value)], &[]).unwrap();
+            let own = [
+                (PUBLISH, "80"),
+                (COMPOSE_ONE_OFF, value),
+                ("com.docker.compose.project", "shop"),
+                ("com.docker.compose.service", "web"),
+            ];
+            let request = request(&own, &[(COMPOSE_ONE_OFF, "True")]).unwrap();
             assert_eq!(
                 (request.is_routed, request.ports.len()),
                 (Some(true), count)
@@ -356,11 +370,21 @@ mod tests {
     }
 
     #[test]
+    fn outbound_policy_of_doubtful_origin_allows_nothing() {
+        let none = request(&[(EGRESS, "none")], &[]);
+        for value in ["none", "*", "malformed"] {
+            let label = [(EGRESS, value)];
+            assert_eq!(request(&label, &label), none);
+
+            let without_image = ContainerLabels::merged(&label, &[]).with_image(None);
+            assert_eq!(Request::new("web", &without_image), none);
+        }
+    }
+
+    #[test]
     fn the_labels_of_an_image_ask_for_nothing() {
         let inherited = request(&[], &[(PUBLISH, "80"), (GATEWAY, "maybe")]).unwrap();
         assert_eq!((inherited.is_routed, inherited.ports), (None, Vec::new()));
-
-        assert_eq!(request(&[], &[(EGRESS, "*")]).unwrap().egress, None);
 
         let confirmed = request(&[(PUBLISH, "80,")], &[(PUBLISH, "80")]).unwrap();
         assert_eq!(confirmed.ports.len(), 1);

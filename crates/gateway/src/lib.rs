@@ -53,13 +53,13 @@ use weave_linux::nftables::NftError;
 use weave_network::NetworkError;
 
 pub use self::addresses::{loopback_client, uplink_address};
-pub use self::egress::{Egress, MIN_EGRESS_ENGINE, Restricted};
+pub use self::egress::{Egress, Explanation, MIN_EGRESS_ENGINE, Probe, Restricted};
 pub use self::kernel::forwarding::{restore_forwarding, resume_forwarding};
 pub use self::kernel::transit::{is_transit_endpoint, is_transit_network};
 pub use self::kernel::uplink::MAX_MTU;
 pub use self::kernel::{iptables, is_gateway_port, remove_all};
 pub use self::label::{
-    COMPOSE_ONE_OFF, GATEWAY, GATEWAY_LABELS, LabelError, PUBLISH, Request, has_gateway_label,
+    GATEWAY, GATEWAY_LABELS, LabelError, PUBLISH, Request, has_gateway_label, is_one_off,
 };
 pub use self::restriction::{RestrictedEndpoint, Restriction};
 pub use self::shell::{Dependencies, Gateways, NoGateway};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weave_common::types::{EndpointId, SegmentId};
-use weave_policy::{Allowlist, Identity};
+use weave_policy::{Allowlist, ExtraHost, Identity};
 
 use super::addresses::Slot;
 
@@ -19,10 +19,21 @@ pub struct Restriction {
     pub allowlist: Allowlist,
     /// The DNS servers configured for the container or dockerd. If empty, the host's servers apply.
     pub name_servers: Vec<IpAddr>,
+    /// The names that Docker adds to the container's `/etc/hosts`.
+    #[serde(default)]
+    pub extra_hosts: Vec<ExtraHost>,
     /// All subnets of the endpoint's network.
     pub subnets: Vec<IpNet>,
-    /// Whether the container has capabilities that no filter can confine.
+    /// Whether the container has capabilities that no filter can confine, and the user has not
+    /// accepted that.
     pub is_privileged: bool,
+}
+
+impl Restriction {
+    /// Returns the destinations in the label, with the addresses of those that are extra hosts.
+    pub(crate) fn destinations(&self) -> Allowlist {
+        self.allowlist.with_hosts(&self.extra_hosts)
+    }
 }
 
 /// An endpoint of a restricted container.

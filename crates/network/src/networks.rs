@@ -462,6 +462,11 @@ impl Networks {
         self.with_state(|state| state.local().access(network))
     }
 
+    /// Returns whether a network is internal, or `None` if it is unknown.
+    pub fn is_internal(&self, network: &NetworkId) -> Option<bool> {
+        self.with_state(|state| state.local().is_internal(network))
+    }
+
     /// Subscribes to the segments whose multicast listeners must be tracked.
     pub fn pruned_ports(&self) -> watch::Receiver<PrunedPorts> {
         self.inner.pruned_ports.subscribe()

@@ -26,6 +26,7 @@ use weave_linux::nftables::NftError;
 use weave_mesh::{Kind, MeshEvent, MeshEvents, Records};
 use weave_network::{AccessOptions, EndpointPorts, Networks};
 
+use super::confinement::{Confinement, ConfinementError};
 use super::counters::CounterSet;
 use super::egress::Usage;
 use super::flows::FlowLog;
@@ -81,6 +82,9 @@ pub enum AdmitError {
          (CONFIG_NF_TABLES_BRIDGE)"
     )]
     Kernel(String),
+    /// The container has outbound policy, but could get around it.
+    #[error(transparent)]
+    Confinement(#[from] ConfinementError),
     /// The daemon has not loaded the endpoints of other hosts yet.
     #[error("network policy is still being restored after a restart of the daemon; try again")]
     Restoring,
@@ -112,6 +116,8 @@ pub struct Dependencies<P, S> {
     pub send: S,
     /// Returns the destinations that the containers with outbound policy have used. It may block.
     pub usage: Box<dyn Fn() -> BTreeSet<Usage> + Send + Sync>,
+    /// Returns the ID of each running container's image, by the container's name.
+    pub images: Box<dyn Fn() -> BTreeMap<String, String> + Send + Sync>,
 }
 
 /// A cloneable handle to network policy on this host.
@@ -125,6 +131,8 @@ struct Inner {
     /// Held during a transaction, so that updates reach the kernel in order.
     table: Mutex<Option<Table>>,
     gwbridge: GwbridgeGuard,
+    /// `None` if there is no datapath.
+    confinement: Option<Arc<Confinement>>,
     flows: Mutex<FlowLog>,
     /// `None` until Docker has reported its containers and networks.
     gaps: Mutex<Option<Vec<Gap>>>,
@@ -140,6 +148,7 @@ struct Inner {
     store: Store,
     publish: Box<dyn Fn(Kind, Records) + Send + Sync>,
     usage: Box<dyn Fn() -> BTreeSet<Usage> + Send + Sync>,
+    images: Box<dyn Fn() -> BTreeMap<String, String> + Send + Sync>,
 }
 
 impl Enforcer {
@@ -158,6 +167,7 @@ impl Enforcer {
             publish,
             send,
             usage,
+            images,
         } = dependencies;
 
         let mut table = namespace.clone().map(Table::new);
@@ -173,12 +183,16 @@ impl Enforcer {
         }
         flows.handle_loss(&state.servers(), Cause::Restarted, Instant::now());
 
+        let confine = |namespace| run_blocking(|| Confinement::open(networks.clone(), namespace));
+        let confinement = namespace.clone().map(confine).map(Arc::new);
+
         let enforcer = Self(Arc::new(Inner {
             me,
             state: Mutex::new(state),
             table: Mutex::new(table),
             flows: Mutex::new(flows),
             gwbridge: GwbridgeGuard::default(),
+            confinement,
             gaps: Mutex::default(),
             is_ready: watch::Sender::new(!has_table),
             wake: Notify::new(),
@@ -189,6 +203,7 @@ impl Enforcer {
             store,
             publish: Box::new(publish),
             usage,
+            images,
         }));
         run_blocking(|| enforcer.0.guard_gwbridge());
 
@@ -234,6 +249,11 @@ impl Enforcer {
             return Err(AdmitError::Restoring);
         }
 
+        if let Some(confinement) = self.0.confinement.clone() {
+            let (endpoint, workload) = (endpoint.clone(), workload.clone());
+            blocking(move || confinement.admit(&endpoint, &workload)).await?;
+        }
+
         let (segment, had_policy) = self.0.change(|state, now| {
             let ports = self.0.ports.borrow();
             state.handle_ports(&ports, now);
@@ -241,7 +261,7 @@ impl Enforcer {
                 .get(endpoint)
                 .ok_or_else(|| AdmitError::Left(endpoint.clone()))?;
             state.handle_admit(endpoint, port, workload);
-            Ok((port.segment.clone(), state.has_policy(&port.segment)))
+            Ok::<_, AdmitError>((port.segment.clone(), state.has_policy(&port.segment)))
         })?;
         self.0.wake.notify_one();
         if !self.0.state.lock().has_ports() {
@@ -272,6 +292,10 @@ impl Enforcer {
 
     /// Updates the workloads of admitted endpoints, once Docker has reported their containers.
     pub fn identify(&self, workloads: &BTreeMap<EndpointId, Workload>) {
+        if let Some(confinement) = &self.0.confinement {
+            run_blocking(|| confinement.identify(workloads));
+        }
+
         self.0.change(|state, _| {
             for (endpoint, workload) in workloads {
                 state.handle_identified(endpoint, workload);
@@ -322,9 +346,11 @@ impl Enforcer {
     pub async fn status(&self, networks: Vec<NetworkView>) -> PolicyStatus {
         let inner = Arc::clone(&self.0);
         blocking(move || {
+            let confinement_warnings = inner.confinement_warnings();
             let mut flows = inner.current_flows();
             let state = inner.state.lock();
             let mut status = state.status(&networks);
+            status.warnings.extend(confinement_warnings);
             status.violations = flows.violations(state.violation_owners());
 
             let recent = flows.recent_violations(Instant::now());
@@ -344,7 +370,9 @@ impl Enforcer {
         let inner = Arc::clone(&self.0);
         blocking(move || {
             let recent = inner.current_flows().recent_violations(Instant::now());
-            inner.state.lock().violation_warnings(&recent)
+            let mut warnings = inner.state.lock().violation_warnings(&recent);
+            warnings.extend(inner.confinement_warnings());
+            warnings
         })
         .await
     }
@@ -400,11 +428,7 @@ impl Enforcer {
 
     async fn findings(&self) -> Findings {
         let inner = Arc::clone(&self.0);
-        blocking(move || Findings {
-            usage: (inner.usage)(),
-            ..inner.findings()
-        })
-        .await
+        blocking(move || inner.findings()).await
     }
 
     async fn run(self, mut mesh_events: MeshEvents) {
@@ -610,7 +634,18 @@ impl Inner {
         ports
     }
 
+    fn confinement_warnings(&self) -> Vec<Warning> {
+        self.confinement
+            .iter()
+            .flat_map(|one| one.warnings())
+            .collect()
+    }
+
     fn restore_table(&self) {
+        if let Some(confinement) = &self.confinement {
+            confinement.maintain();
+        }
+
         // Maintenance retries after a failure.
         if self.state.lock().failure().is_some() {
             return;
@@ -688,14 +723,23 @@ impl Inner {
 
     /// Returns this host's observations and blind spots.
     fn findings(&self) -> Findings {
+        let usage = (self.usage)().into_iter();
+        let images = (self.images)();
+
         let mut flows = self.flows.lock();
         let is_current = self.update_flows(&mut flows);
         let mut findings = flows.findings();
+        (findings.usage, findings.supplement.usage) =
+            usage.partition(|one| one.used.is_universal());
 
         let state = self.state.lock();
         for server in state.servers().values().flatten() {
             // A server without flows gets a label too.
             findings.observations.insert(Observation::new(server, None));
+            if let Some(image) = images.get(&*server.name) {
+                let image = (server.without_replica(), image.clone());
+                findings.supplement.images.insert(image);
+            }
             if !is_current {
                 findings
                     .blind_spots
@@ -790,6 +834,7 @@ impl Enforcer {
             publish: |_, _| {},
             send: |_, _| {},
             usage: Box::new(BTreeSet::new),
+            images: Box::new(BTreeMap::new),
         })
     }
 }

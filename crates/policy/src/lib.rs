@@ -3,10 +3,13 @@
 //! A container's label and its network's option list the sources that may connect ([`Rules`]). Once
 //! a segment has a protected endpoint, all hosts gossip the names and addresses of their endpoints
 //! on it. Each host compiles them into nftables sets, which the rules of its bridge ports refer to.
-//! A segment without policy has no records and no rules. [`Enforcer`] is the entry point.
+//! A segment without policy has no records, and no rules but the `confinement` of an internal
+//! network. [`Enforcer`] is the entry point.
 
 mod address_ranges;
+mod clusters;
 mod compiler;
+mod confinement;
 mod counters;
 mod egress;
 mod enforcer;
@@ -31,9 +34,10 @@ mod tests;
 mod workload;
 
 pub use self::address_ranges::AddressRanges;
+pub use self::confinement::ConfinementError;
 pub use self::counters::Reason;
 pub use self::egress::{
-    AllowedPorts, Allowlist, Destination, EGRESS, NonPublic, Reach, Usage, Use,
+    AllowedPorts, Allowlist, Destination, EGRESS, ExtraHost, Names, NonPublic, Reach, Usage, Use,
 };
 pub use self::enforcer::{AdmitError, Dependencies, Enforcer, MonitorError};
 pub use self::flows::FLOW_LIFETIME;

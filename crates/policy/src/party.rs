@@ -369,8 +369,7 @@ pub(super) mod tests {
 
     #[test]
     fn an_inherited_label_restricts_but_never_grants() {
-        let labels = [(ALLOW.to_owned(), "api".to_owned())].into();
-        let inherited = Workload::new("db", ContainerLabels::new(&labels, Some(&labels)));
+        let inherited = Workload::new("db", &ContainerLabels::merged(&[], &[(ALLOW, "api")]));
         let verdict = |option, client| {
             decide(&Party::new(&port(1, option), &inherited), client, "80").verdict
         };

@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use weave_common::labels::{ContainerLabels, LabelMap};
-use weave_common::swarm::SWARM_TASK;
+use weave_common::labels::ContainerLabels;
 use weave_common::types::{ParseError, parse_bool};
 
 use super::address_ranges::AddressRanges;
@@ -19,6 +18,8 @@ pub const ALLOW: &str = "works.weave.allow";
 pub const AUDIT: &str = "works.weave.audit";
 /// The container label that lists further addresses from which the container may send.
 pub const ADDRESSES: &str = "works.weave.addresses";
+/// The container label that lists the destinations outside its networks that it may connect to.
+pub const EGRESS: &str = "works.weave.egress";
 /// The labels that make up a container's policy.
 pub const POLICY_LABELS: [&str; 3] = [ALLOW, AUDIT, ADDRESSES];
 
@@ -39,6 +40,9 @@ pub struct Workload {
     pub identity: Option<Identity>,
     /// The container's policy labels.
     pub labels: Labels,
+    /// Whether the container has the label [`EGRESS`], even if that is inherited.
+    #[serde(default)]
+    pub has_egress: bool,
 }
 
 /// The names by which rules refer to a container.
@@ -47,7 +51,7 @@ pub struct Workload {
 pub struct Identity {
     /// The container's name. In a flow, a party that is not a known container has its IP address
     /// here, and the clients of a published port have `(outside)`. A destination of outbound policy
-    /// has its DNS name if it has one, followed by ` (lookup)` if the query for that was denied.
+    /// is written as in its label, and a denied query ends with ` (lookup)` or ` (reverse lookup)`.
     pub name: Arc<str>,
     /// The Compose project or swarm stack. Only set together with `service`.
     pub project: Option<Arc<str>>,
@@ -81,14 +85,15 @@ impl Workload {
     pub const UNKNOWN: Self = Self {
         identity: None,
         labels: Labels::Unknown,
+        has_egress: false,
     };
 
     /// Returns whether [`Workload::new`] needs the labels of the container's image.
-    pub fn depends_on_image(labels: &LabelMap) -> bool {
+    pub fn depends_on_image(labels: &ContainerLabels) -> bool {
         let mut keys = POLICY_LABELS
             .iter()
             .chain(&[COMPOSE_SERVICE, SWARM_SERVICE]);
-        keys.any(|key| labels.contains_key(*key))
+        keys.any(|key| labels.has(key))
     }
 
     /// Returns whether a label can make a difference to [`Workload::new`], in this version or a
@@ -98,16 +103,22 @@ impl Workload {
     }
 
     /// Interprets the labels of the container `name`.
-    pub fn new(name: &str, labels: ContainerLabels<'_>) -> Self {
+    pub fn new(name: &str, labels: &ContainerLabels) -> Self {
         Self {
             identity: Some(Identity::new(name, labels)),
             labels: Labels::new(name, labels),
+            has_egress: labels.has(EGRESS),
         }
+    }
+
+    /// Returns whether the container is known to have a label [`ADDRESSES`] of its own.
+    pub(super) fn is_router(&self) -> bool {
+        matches!(&self.labels, Labels::Valid { addresses, .. } if addresses.is_some())
     }
 
     /// Returns the policy labels that would grant something if they were not inherited.
     /// `has_option` is whether one of the container's networks has the option [`ALLOW`].
-    pub fn ignored_labels(labels: ContainerLabels<'_>, has_option: bool) -> Vec<&'static str> {
+    pub fn ignored_labels(labels: &ContainerLabels, has_option: bool) -> Vec<&'static str> {
         let mut ignored = Vec::new();
         for key in POLICY_LABELS {
             let (Some(value), None) = (labels.any(key), labels.own(key)) else {
@@ -127,7 +138,7 @@ impl Workload {
 }
 
 impl Labels {
-    fn new(name: &str, labels: ContainerLabels<'_>) -> Self {
+    fn new(name: &str, labels: &ContainerLabels) -> Self {
         let allow = match labels.any(ALLOW).map(str::parse::<Rules>).transpose() {
             Ok(allow) => allow,
             Err(error) => return Self::invalid(name, labels, ALLOW, &error),
@@ -154,7 +165,7 @@ impl Labels {
         }
     }
 
-    fn invalid(name: &str, labels: ContainerLabels<'_>, key: &str, error: &ParseError) -> Self {
+    fn invalid(name: &str, labels: &ContainerLabels, key: &str, error: &ParseError) -> Self {
         let origin = match labels.own(key) {
             Some(_) => "",
             None => " (from the image)",
@@ -178,7 +189,7 @@ impl Default for Labels {
 
 impl Identity {
     /// Returns the identity of the container `name`.
-    pub fn new(name: &str, labels: ContainerLabels<'_>) -> Self {
+    pub fn new(name: &str, labels: &ContainerLabels) -> Self {
         let mut identity = Self {
             name: name.into(),
             project: None,
@@ -186,7 +197,7 @@ impl Identity {
         };
 
         // Hand-written labels can hold any text, such as `*`, which would read as another rule.
-        if let Some((project, service)) = service_of(labels)
+        if let Some((project, service)) = service_of(name, labels)
             && project.is_none_or(Name::is_valid_part)
             && Name::is_valid_part(service)
         {
@@ -290,10 +301,10 @@ impl fmt::Display for Identity {
 
 /// Returns a container's project and service.
 ///
-/// An orchestrator overrides all of its labels, even if the image has the same values. One label
-/// that is not inherited therefore vouches for the orchestrator's other labels.
-fn service_of(labels: ContainerLabels<'_>) -> Option<(Option<&str>, &str)> {
-    if labels.own(SWARM_TASK).is_some()
+/// An orchestrator overrides all of its labels, even if the image has the same values. The name of
+/// a task, or one label of Compose that is not inherited, therefore vouches for the others.
+fn service_of<'a>(name: &str, labels: &'a ContainerLabels) -> Option<(Option<&'a str>, &'a str)> {
+    if labels.is_task(name)
         && let Some(full_name) = labels.any(SWARM_SERVICE)
     {
         // Swarm itself does not set the stack's label.
@@ -318,6 +329,8 @@ fn service_of(labels: ContainerLabels<'_>) -> Option<(Option<&str>, &str)> {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use weave_common::swarm::SWARM_TASK;
+
     use super::*;
 
     type Pairs<'a> = &'a [(&'a str, &'a str)];
@@ -327,20 +340,12 @@ pub(super) mod tests {
         let compose = name
             .split_once('/')
             .map(|(project, service)| [(COMPOSE_PROJECT, project), (COMPOSE_SERVICE, service)]);
-        let all = map(labels.iter().chain(compose.iter().flatten()));
-        Workload::new(&name.replace('/', "-"), ContainerLabels::all_own(&all))
+        let all = Vec::from_iter(labels.iter().chain(compose.iter().flatten()).copied());
+        Workload::new(&name.replace('/', "-"), &ContainerLabels::merged(&all, &[]))
     }
 
-    fn map<'a>(pairs: impl Iterator<Item = &'a (&'a str, &'a str)>) -> LabelMap {
-        pairs
-            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
-            .collect()
-    }
-
-    /// Merges the labels as Docker does.
     fn merged(own: Pairs<'_>, image: Pairs<'_>) -> Workload {
-        let (all, image) = (map(image.iter().chain(own)), map(image.iter()));
-        Workload::new("c", ContainerLabels::new(&all, Some(&image)))
+        Workload::new("c", &ContainerLabels::merged(own, image))
     }
 
     #[test]
@@ -348,7 +353,7 @@ pub(super) mod tests {
         let compose = [(COMPOSE_PROJECT, "shop"), (COMPOSE_SERVICE, "api")];
         let committed = [compose[0], compose[1], (COMPOSE_CONFIG_HASH, "1")];
         let task = [
-            (SWARM_TASK, "t1"),
+            (SWARM_TASK, "qj3u7w0fm2k9x5c1v8b4n6z0a"),
             (SWARM_SERVICE, "shop_api"),
             (STACK, "shop"),
         ];
@@ -366,7 +371,11 @@ pub(super) mod tests {
             (&task[..2], &[(STACK, "shop")], "shop_api"),
         ];
         for (own, image, expected) in cases {
-            let identity = merged(own, image).identity.unwrap();
+            let name = match own.first() {
+                Some(&(SWARM_TASK, id)) => format!("shop_api.1.{id}"),
+                _ => "c".to_owned(),
+            };
+            let identity = Identity::new(&name, &ContainerLabels::merged(own, image));
             assert_eq!(identity.to_string(), expected, "{own:?} on {image:?}");
         }
     }
@@ -386,8 +395,7 @@ pub(super) mod tests {
     #[test]
     fn inherited_labels_are_reported_if_they_would_grant_something() {
         let ignored = |image: Pairs<'_>, has_option| {
-            let labels = map(image.iter());
-            Workload::ignored_labels(ContainerLabels::new(&labels, Some(&labels)), has_option)
+            Workload::ignored_labels(&ContainerLabels::merged(&[], image), has_option)
         };
         let granting = [(ALLOW, "*"), (AUDIT, "true"), (ADDRESSES, "10.0.0.1")];
         assert_eq!(ignored(&granting, true), POLICY_LABELS);

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::{fs, io};
 
-use weave_common::labels::ContainerLabels;
 use weave_common::lookup::Ambiguous;
 use weave_docker::engine::{Container, ContainerDetail, Engine, found};
 use weave_network::EndpointStatus;
@@ -23,7 +22,17 @@ pub(super) async fn find(
     reference: &str,
     endpoints: &[EndpointStatus],
 ) -> Result<ContainerDetail, CommandError> {
-    let containers = engine.containers().await?;
+    let mut containers = engine.containers().await?;
+    for container in &mut containers {
+        // A copy of a service's container has inherited its labels. If the image has been removed,
+        // only the daemon can tell, and the labels are taken at face value.
+        let claimed = Identity::new(container.name(), &container.labels.assume_own());
+        if claimed.is_of_service(reference) {
+            let image = found(engine.image(&container.image_id).await)?.unwrap_or_default();
+            container.labels = container.labels.with_image(Some(image.config.labels));
+        }
+    }
+
     let is_remote = endpoints
         .iter()
         .any(|endpoint| !endpoint.local && endpoint.container.as_deref() == Some(reference));
@@ -92,7 +101,7 @@ fn by_name<'a>(
 
     let mut services = BTreeMap::new();
     for container in containers {
-        let identity = Identity::new("", ContainerLabels::all_own(&container.labels));
+        let identity = Identity::new(container.name(), &container.labels);
         if identity.is_of_service(name) {
             services.entry(identity.to_string()).or_insert(container);
         }
@@ -113,7 +122,7 @@ fn by_name<'a>(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use weave_common::labels::ContainerLabels;
     use weave_docker::testing::FakeEngine;
 
     use super::*;
@@ -138,11 +147,15 @@ mod tests {
     #[test]
     fn a_service_in_two_projects_is_ambiguous() {
         let container = |id: &str, project: &str| -> Container {
-            let labels = json!({
-                "com.docker.compose.project": project,
-                "com.docker.compose.service": "db",
-            });
-            serde_json::from_value(json!({"Id": id, "Labels": labels})).unwrap()
+            let labels = [
+                ("com.docker.compose.project", project),
+                ("com.docker.compose.service", "db"),
+            ];
+            Container {
+                id: id.to_owned(),
+                labels: ContainerLabels::merged(&labels, &[]),
+                ..Container::default()
+            }
         };
         let containers = [
             container("1", "shop"),

@@ -1,6 +1,6 @@
 //! Warns about running containers on which the label `works.weave.fixed-ip` has no effect.
 
-use weave_common::swarm::{SWARM_TASK, slot_number};
+use weave_common::swarm::slot_number;
 use weave_common::warnings::Warning;
 use weave_docker::mirror::Container;
 
@@ -10,7 +10,7 @@ use crate::labels::fixed_ip::{FIXED_IP, FixedIps};
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
     let mut problems = Vec::new();
     for container in snapshot.containers.running() {
-        let Some(label) = container.labels.get(FIXED_IP) else {
+        let Some(label) = container.labels.any(FIXED_IP) else {
             continue;
         };
 
@@ -18,7 +18,7 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
             "the label {FIXED_IP} has no effect on container {}",
             container.name
         );
-        if !container.labels.contains_key(SWARM_TASK) {
+        if !container.is_task() {
             problems.push(Warning::new(
                 format!("{subject}, which is not a swarm task"),
                 "use `--ip`, or `ipv4_address` in a Compose file",
@@ -50,23 +50,25 @@ fn has_addresses(task: &Container, label: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use weave_common::swarm::SWARM_TASK;
     use weave_docker::mirror::Containers;
 
     use super::*;
 
     #[test]
     fn only_containers_without_the_effect_are_reported() {
-        let container = |name: &str, key: &str, address: &str| {
+        let task = "0".repeat(25);
+        let container = |name: &str, address: &str| {
             json!({
                 "Id": name, "Names": [name],
-                "Labels": {FIXED_IP: "10.90.0.11-10.90.0.13", key: ""},
+                "Labels": {FIXED_IP: "10.90.0.11-10.90.0.13", SWARM_TASK: task},
                 "NetworkSettings": {"Networks": {"net": {"IPAddress": address}}},
             })
         };
         let list = json!([
-            container("db.2.a", SWARM_TASK, "10.90.0.12"),
-            container("db.3.b", SWARM_TASK, "10.90.0.130"),
-            container("single", "other", "10.90.0.131"),
+            container(&format!("db.2.{task}"), "10.90.0.12"),
+            container(&format!("db.3.{task}"), "10.90.0.130"),
+            container("single", "10.90.0.131"),
         ]);
 
         let warnings = check(&Snapshot {
@@ -74,7 +76,11 @@ mod tests {
             ..Snapshot::default()
         });
         assert_eq!(warnings.len(), 2, "{warnings:?}");
-        assert!(warnings[0].message.contains("db.3.b: its image"));
+        assert!(
+            warnings[0]
+                .message
+                .contains(&format!("db.3.{task}: its image"))
+        );
         assert!(warnings[1].remedy.contains("--ip"));
     }
 }

@@ -6,13 +6,14 @@ use weave_common::warnings::Warning;
 use weave_docker::engine::parse_version;
 use weave_docker::mirror::Container;
 use weave_gateway::{GATEWAY, MIN_EGRESS_ENGINE, PUBLISH, PortStatus, Request};
-use weave_policy::EGRESS;
+use weave_policy::{Allowlist, EGRESS};
 
 use super::snapshot::{Labelled, Snapshot};
 
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
     let ineffective = snapshot.labelled.iter().filter_map(ineffective_label);
     ineffective
+        .chain(snapshot.labelled.iter().filter_map(withheld_destinations))
         .chain(old_engine(snapshot))
         .chain(closed_ports(snapshot))
         .collect()
@@ -21,7 +22,10 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
 /// Containers are not refused while dockerd restarts them, which may follow a downgrade.
 fn old_engine(snapshot: &Snapshot) -> Option<Warning> {
     let version = &snapshot.engine.as_ref()?.version;
-    let labelled = snapshot.labelled.iter().find(|one| one.is_restricted)?;
+    let labelled = snapshot
+        .labelled
+        .iter()
+        .find(|one| one.allowlist.is_some())?;
     if parse_version(version)? >= MIN_EGRESS_ENGINE {
         return None;
     }
@@ -35,34 +39,51 @@ fn old_engine(snapshot: &Snapshot) -> Option<Warning> {
     Some(Warning::new(message, remedy))
 }
 
+/// Warns if `none` is enforced in place of a label whose origin is or was in doubt.
+fn withheld_destinations(labelled: &Labelled) -> Option<Warning> {
+    let labels = &labelled.labels;
+    let none = Allowlist::default();
+    if *labelled.allowlist.as_ref()? != none || labels.any(EGRESS)?.parse() == Ok(none) {
+        return None;
+    }
+
+    let (reason, remedy) = match labels.own(EGRESS) {
+        Some(_) => ("its image was unknown when it started", "restart it"),
+        None => why_inherited(labels),
+    };
+    let name = &labelled.container.name;
+    let message = format!("the label {EGRESS} opens nothing for container {name}: {reason}");
+    Some(Warning::new(message, remedy).see("a-label-has-no-effect"))
+}
+
+/// Returns why a label does not count as the container's own, and the remedy.
+fn why_inherited(labels: &ContainerLabels) -> (&'static str, &'static str) {
+    if !labels.is_image_known() {
+        return ("its image has been removed", "recreate the container");
+    }
+
+    let remedy = "give the container another value than the image; to confirm the image's, write \
+                  `yes` for `true`, or end a list with a comma";
+    ("the image has the same value", remedy)
+}
+
 fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
-    let Container { name, labels, .. } = &*labelled.container;
-    let key = if labels.contains_key(EGRESS) && !labelled.is_restricted {
+    let (name, labels) = (&labelled.container.name, &labelled.labels);
+    let key = if labels.has(EGRESS) && labelled.allowlist.is_none() {
         EGRESS
     } else {
-        [PUBLISH, GATEWAY]
-            .into_iter()
-            .find(|key| labels.contains_key(*key))?
+        [PUBLISH, GATEWAY].into_iter().find(|key| labels.has(key))?
     };
 
-    let image = &labelled.image;
-    let request = Request::new(name, ContainerLabels::new(labels, image.as_ref()));
-    let if_all_own = Request::new(name, ContainerLabels::all_own(labels));
+    let request = Request::new(name, labels);
+    let if_all_own = Request::new(name, &labels.assume_own());
 
     let (reason, remedy) = match (request, if_all_own) {
         (Err(error), _) => return Some(Warning::new(error.to_string(), "correct the label")),
         (Ok(own), Ok(all))
-            if own.ports != all.ports
-                || own.is_routed < all.is_routed
-                || own.egress.is_some() != all.egress.is_some() =>
+            if key != EGRESS && (own.ports != all.ports || own.is_routed < all.is_routed) =>
         {
-            if image.is_none() {
-                ("its image has been removed", "recreate the container")
-            } else {
-                let remedy = "give the container another value than the image; to confirm the \
-                              image's, write `yes` for `true`, or end a list with a comma";
-                ("the image has the same value", remedy)
-            }
+            why_inherited(labels)
         }
         (Ok(own), _) if own.is_routed == Some(true) => obstacle(labelled, key)?,
         (Ok(_), _) => return None,

@@ -10,7 +10,6 @@ use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
-use weave_common::labels::ContainerLabels;
 use weave_docker::engine::{EngineError, Network};
 use weave_docker::mirror::{Container, Containers, Restarted};
 use weave_gateway::has_gateway_label;
@@ -275,10 +274,11 @@ async fn labelled(
             has_external_network |= spec.is_some_and(|spec| !spec.options.internal);
         }
 
+        let endpoint = restricted.iter().find(|one| routed.contains_key(&one.id));
         labelled.push(Labelled {
             container: Arc::clone(container),
-            image: daemon.workloads.image_labels(labels, image).await?,
-            is_restricted: restricted.iter().any(|one| routed.contains_key(&one.id)),
+            labels: daemon.workloads.resolve(labels, image).await?,
+            allowlist: endpoint.map(|one| one.restriction.allowlist.clone()),
             routed,
             has_external_network,
             has_own_network,
@@ -332,10 +332,10 @@ async fn connected(
             continue;
         }
 
-        let image = daemon.workloads.image_labels(labels, image).await?;
+        let labels = daemon.workloads.resolve(labels, image).await?;
         connected.push(Connected {
             container: Arc::clone(container),
-            identity: Identity::new(name, ContainerLabels::new(labels, image.as_ref())),
+            identity: Identity::new(name, &labels),
             is_crashing: restarted.is_some_and(|restarted| restarted.is_crashing),
         });
     }

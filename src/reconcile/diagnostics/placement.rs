@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::swarm::TaskState;
-use weave_gateway::COMPOSE_ONE_OFF;
+use weave_gateway::is_one_off;
 
 use super::snapshot::{Connected, Snapshot};
 use crate::health::Placement;
@@ -26,11 +26,7 @@ pub(super) fn services(snapshot: &Snapshot) -> BTreeMap<String, Placement> {
     } in &snapshot.connected
     {
         // A container of `docker compose run` has its service's labels, but not its name.
-        if container
-            .labels
-            .get(COMPOSE_ONE_OFF)
-            .is_some_and(|value| value == "True")
-        {
+        if is_one_off(identity, &container.labels) {
             continue;
         }
 
@@ -58,7 +54,6 @@ pub(super) fn services(snapshot: &Snapshot) -> BTreeMap<String, Placement> {
 
 #[cfg(test)]
 mod tests {
-    use weave_common::labels::ContainerLabels;
     use weave_docker::mirror::Containers;
     use weave_policy::Identity;
 
@@ -75,8 +70,8 @@ mod tests {
 
         let connected = containers.running().map(|container| Connected {
             container: container.clone(),
-            identity: Identity::new(&container.name, ContainerLabels::all_own(&container.labels)),
-            is_crashing: container.labels.contains_key("crashing"),
+            identity: Identity::new(&container.name, &container.labels.assume_own()),
+            is_crashing: container.labels.has("crashing"),
         });
         services(&Snapshot {
             connected: connected.collect(),
@@ -86,7 +81,7 @@ mod tests {
 
     #[test]
     fn replicas_are_counted_but_one_off_containers_are_not() {
-        let one_off = format!(r#"{DB},"{COMPOSE_ONE_OFF}":"True""#);
+        let one_off = format!(r#"{DB},"com.docker.compose.oneoff":"True""#);
         let services = services_of(&[DB, DB, &one_off]);
 
         let expected = Placement {

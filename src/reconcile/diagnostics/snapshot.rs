@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
-use weave_common::labels::LabelMap;
+use weave_common::labels::ContainerLabels;
 use weave_common::types::{EndpointId, PeerId};
 use weave_docker::engine::{Network, SwarmInfo, Version};
 use weave_docker::mirror::{Container, Containers, ServiceKeys};
@@ -13,7 +13,7 @@ use weave_gateway::PortStatus;
 use weave_linux::link::Link;
 use weave_linux::route::IpRoute;
 use weave_network::PathFault;
-use weave_policy::Identity;
+use weave_policy::{Allowlist, Identity};
 
 use super::probes::sandboxes::MissingSandboxes;
 use crate::health::AddressUsage;
@@ -71,16 +71,16 @@ pub(super) struct Connected {
 #[derive(Debug)]
 pub(super) struct Labelled {
     pub container: Arc<Container>,
-    /// The labels of its image, or `None` if that has been removed.
-    pub image: Option<LabelMap>,
+    /// Its labels, with their origin if that is known.
+    pub labels: ContainerLabels,
     /// The container's endpoints that have a gateway, each with whether it has the default route.
     pub routed: BTreeMap<EndpointId, bool>,
     /// Whether it is on one of our networks that is not internal.
     pub has_external_network: bool,
     /// Whether it is on any of our networks.
     pub has_own_network: bool,
-    /// Whether a gateway enforces its outbound policy.
-    pub is_restricted: bool,
+    /// The outbound policy that its gateways enforce, if any.
+    pub allowlist: Option<Allowlist>,
 }
 
 impl Snapshot {

@@ -45,7 +45,7 @@ pub(super) async fn follow_bridges(docker: Mirror) {
 fn publishers(containers: &Containers) -> BTreeMap<EndpointId, Running> {
     let mut running = BTreeMap::new();
     for container in containers.running() {
-        if !container.labels.contains_key(PUBLISH) || containers.is_stopping(container) {
+        if !container.labels.has(PUBLISH) || containers.is_stopping(container) {
             continue;
         }
 

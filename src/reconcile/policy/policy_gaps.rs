@@ -10,7 +10,7 @@ use std::sync::Arc;
 use weave_common::warnings::Warning;
 use weave_docker::engine::Network;
 use weave_docker::mirror::Container;
-use weave_policy::{ALLOW, Gap, POLICY_LABELS};
+use weave_policy::{ALLOW, EGRESS, Gap, POLICY_LABELS};
 
 /// The containers and networks of this host that are searched for policy gaps.
 #[derive(Debug)]
@@ -43,7 +43,22 @@ impl Host<'_> {
                 self.check_interfaces(container, &mut gaps);
             }
         }
+
+        // Linux does not confine these capabilities, whatever networks the container is on.
+        if self.has_policy() {
+            for container in self.containers.iter().filter(|one| one.is_privileged()) {
+                let reason =
+                    "it has NET_ADMIN or SYS_ADMIN, and can get around any container's policy";
+                gaps.add(container, reason.to_owned());
+            }
+        }
         gaps
+    }
+
+    /// Returns whether any container has inbound or outbound policy.
+    pub(super) fn has_policy(&self) -> bool {
+        let mut containers = self.containers.iter();
+        containers.any(|one| self.has_rules(one) || one.labels.has(EGRESS))
     }
 
     /// Checks a container that has joined the network namespace of another.
@@ -53,13 +68,12 @@ impl Host<'_> {
 
         let owner = self.owner_of(sidecar);
         let owner_name = owner.map_or("a stopped container", |owner| &owner.name);
-        let differs = |key: &str| sidecar.labels.get(key) != owner.and_then(|o| o.labels.get(key));
+        let differs = |key: &str| sidecar.labels.any(key) != owner.and_then(|o| o.labels.any(key));
 
         // Only the owner's labels take effect, so a sidecar's own must agree with them.
         let reason = format!("it uses the network namespace of {owner_name}");
         let mut own_labels = POLICY_LABELS.into_iter();
-        if let Some(key) = own_labels.find(|key| sidecar.labels.contains_key(*key) && differs(key))
-        {
+        if let Some(key) = own_labels.find(|key| sidecar.labels.has(key) && differs(key)) {
             gaps.warn(ineffective(key, sidecar, &reason), REMEDY);
             gaps.add(sidecar, reason);
         } else if self.has_rules(sidecar) {
@@ -71,7 +85,7 @@ impl Host<'_> {
             && self.has_rules(owner)
         {
             let reason = format!("{} shares its network namespace", sidecar.name);
-            if owner.labels.contains_key(ALLOW) && !sidecar.labels.contains_key(ALLOW) {
+            if owner.labels.has(ALLOW) && !sidecar.labels.has(ALLOW) {
                 gaps.warn(incomplete(owner, &reason), REMEDY);
             }
             gaps.add(owner, reason);
@@ -109,7 +123,7 @@ impl Host<'_> {
             // A network's option promises nothing about other networks, but a label does.
             if !self.connected.contains_key(container.id.as_str()) {
                 gaps.warn(ineffective(ALLOW, container, &reason), REMEDY);
-            } else if container.labels.contains_key(ALLOW) {
+            } else if container.labels.has(ALLOW) {
                 gaps.warn(incomplete(container, &reason), REMEDY);
             }
             gaps.add(container, reason);
@@ -121,8 +135,7 @@ impl Host<'_> {
 
     /// Returns whether a label or a network's option restricts who may connect to a container.
     fn has_rules(&self, container: &Container) -> bool {
-        container.labels.contains_key(ALLOW)
-            || self.connected.get(container.id.as_str()) == Some(&true)
+        container.labels.has(ALLOW) || self.connected.get(container.id.as_str()) == Some(&true)
     }
 
     /// Returns the container that created a sidecar's network namespace, if it is running.

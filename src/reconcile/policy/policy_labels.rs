@@ -9,11 +9,10 @@ use std::time::Duration;
 use ipnet::IpNet;
 use tokio::time::sleep;
 use tracing::debug;
-use weave_common::labels::ContainerLabels;
 use weave_common::types::EndpointId;
 use weave_common::warnings::{Warning, Warnings};
 use weave_docker::engine::EngineError;
-use weave_docker::mirror::{Container, Containers, Mirror};
+use weave_docker::mirror::{Container, Containers, Mirror, Query};
 use weave_linux::interfaces::GWBRIDGE;
 use weave_network::Networks;
 use weave_policy::{Enforcer, Workload};
@@ -135,6 +134,13 @@ fn report_gaps(deps: &Dependencies, containers: &[Arc<Container>], connections: 
         connected: connected.collect(),
     };
 
+    // Docker's list of containers omits their capabilities.
+    if host.has_policy() {
+        let listed = containers.iter().filter(|one| one.detail.is_none());
+        let queries = listed.map(|one| Query::Container(one.id.clone()));
+        deps.docker.request(queries.collect());
+    }
+
     let gaps = host.find_gaps();
     deps.warnings.note("policy gaps", gaps.warning());
     deps.policy.set_gaps(gaps.all);
@@ -205,9 +211,9 @@ async fn identify(
         };
         let Container { name, labels, .. } = &**container;
 
-        let lookup = deps.workloads.image_labels(labels, &container.image);
-        let image = match lookup.await {
-            Ok(image) => image,
+        let lookup = deps.workloads.resolve(labels, &container.image);
+        let labels = match lookup.await {
+            Ok(labels) => labels,
             Err(error) => {
                 debug!(%error, container = name, "failed to inspect the image; retrying");
                 is_complete = false;
@@ -215,16 +221,15 @@ async fn identify(
             }
         };
 
-        let labels = ContainerLabels::new(labels, image.as_ref());
-        if image.is_some() {
-            for key in Workload::ignored_labels(labels, connection.has_option) {
+        if labels.is_image_known() {
+            for key in Workload::ignored_labels(&labels, connection.has_option) {
                 ignored.push(format!("{key} on container {name}"));
             }
         } else {
             without_image.push(name.as_str());
         }
 
-        let workload = Workload::new(name, labels);
+        let workload = Workload::new(name, &labels);
         for endpoint in &connection.endpoints {
             workloads.insert(endpoint.clone(), workload.clone());
         }
@@ -250,7 +255,7 @@ async fn remember_images(
     for container in containers {
         if !seen.contains(&container.id) {
             let Container { labels, image, .. } = &**container;
-            deps.workloads.image_labels(labels, image).await?;
+            deps.workloads.resolve(labels, image).await?;
             seen.insert(container.id.clone());
         }
     }
@@ -264,7 +269,7 @@ fn removed_images(containers: &[&str]) -> Option<Warning> {
 
     let message = format!(
         "the image of container {} was removed before Weave Net saw it, so network policy treats \
-         all labels as inherited: they name no service, grant nothing and cannot enable audit mode",
+         all labels as inherited: they name no project, grant nothing and cannot enable audit mode",
         containers.join(", ")
     );
     Some(Warning::new(message, "recreate the container"))

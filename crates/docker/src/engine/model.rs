@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
+use weave_common::labels::{ContainerLabels, LabelMap};
 use weave_linux::interfaces::generated_bridge_name;
 
 use crate::json::read_from_docker;
@@ -281,8 +282,8 @@ pub struct Container {
     pub state: String,
     /// The human-readable state, including health: `Up 2 minutes (healthy)`.
     pub status: String,
-    /// The labels, by key.
-    pub labels: BTreeMap<String, String>,
+    /// The labels, including those inherited from the image.
+    pub labels: ContainerLabels,
     /// The container's endpoints.
     pub network_settings: NetworkSettings,
     /// The container's volumes and bind mounts.
@@ -336,7 +337,13 @@ pub struct ContainerDetail {
 /// The response to `GET /images/ID/json`.
 pub struct Image {
     /// The defaults for containers that are created from the image.
-    pub config: ContainerConfig,
+    pub config: ImageConfig,
+}
+
+/// The configuration of an [`Image`].
+pub struct ImageConfig {
+    /// The labels, by key.
+    pub labels: LabelMap,
 }
 
 /// The runtime state of a container.
@@ -391,8 +398,8 @@ pub struct ContainerConfig {
     pub stop_signal: String,
     /// The value of `--stop-timeout` in seconds, which is negative for none.
     pub stop_timeout: Option<i64>,
-    /// The labels, by key.
-    pub labels: BTreeMap<String, String>,
+    /// The labels, including those inherited from the image.
+    pub labels: ContainerLabels,
 }
 
 /// The host-dependent configuration of a container.
@@ -405,6 +412,10 @@ pub struct HostConfig {
     pub dns: Vec<String>,
     /// The value of `--restart`.
     pub restart_policy: RestartPolicy,
+    /// Whether the container has `--privileged`.
+    pub privileged: bool,
+    /// The values of `--cap-add`.
+    pub cap_add: Vec<String>,
 }
 
 /// The value of `--restart`.
@@ -542,9 +553,39 @@ impl Container {
     }
 }
 
+impl HostConfig {
+    /// Returns whether the container has `NET_ADMIN` or `SYS_ADMIN`, with which it can change
+    /// network devices outside its own namespace.
+    pub fn is_privileged(&self) -> bool {
+        // Docker accepts capabilities in any case, and with or without their prefix.
+        let is_admin = |name: &String| {
+            let name = name.to_uppercase();
+            ["NET_ADMIN", "SYS_ADMIN", "ALL"].contains(&name.trim_start_matches("CAP_"))
+        };
+        self.privileged || self.cap_add.iter().any(is_admin)
+    }
+}
+
 impl EndpointSettings {
     /// Returns the endpoint's IP addresses.
     pub fn addresses(&self) -> Vec<IpAddr> {
         addresses([&self.ip_address, &self.global_ipv6_address])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn capabilities_are_recognised_in_every_spelling() {
+        let is_privileged = |json| from_value::<HostConfig>(json).unwrap().is_privileged();
+        for name in ["NET_ADMIN", "CAP_NET_ADMIN", "cap_sys_admin", "all"] {
+            assert!(is_privileged(json!({"CapAdd": ["CHOWN", name]})), "{name}");
+        }
+        assert!(is_privileged(json!({"CapAdd": null, "Privileged": true})));
+        assert!(!is_privileged(json!({"CapAdd": ["NET_RAW"]})));
     }
 }

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use weave_common::swarm::{SWARM_TASK, TaskState};
+use weave_common::labels::ContainerLabels;
+use weave_common::swarm::TaskState;
 use weave_common::types::EndpointId;
 
 use super::signal;
@@ -39,7 +40,7 @@ pub struct Container {
     /// The ID of the container's image.
     pub image: String,
     /// The labels, including those inherited from the image.
-    pub labels: BTreeMap<String, String>,
+    pub labels: ContainerLabels,
     /// The container's readiness, derived from its health check and whether it is paused.
     pub state: TaskState,
     /// The container's endpoints on all of its networks.
@@ -75,6 +76,8 @@ pub struct Detail {
     pub stop_signal: Option<i32>,
     /// The value of `--stop-timeout` in seconds, or zero.
     pub stop_timeout: u32,
+    /// Whether the container has `--privileged`, `NET_ADMIN` or `SYS_ADMIN`.
+    pub is_privileged: bool,
 }
 
 /// The settings of an endpoint that the Engine reports only when its container is inspected.
@@ -99,6 +102,16 @@ impl Container {
     /// Returns the ID or name of the container whose network namespace this one has joined.
     pub fn namespace_owner(&self) -> Option<&str> {
         self.network_mode.strip_prefix("container:")
+    }
+
+    /// Returns whether the container is a swarm task, and not just a copy of one.
+    pub fn is_task(&self) -> bool {
+        self.labels.is_task(&self.name)
+    }
+
+    /// Returns whether an inspection has found `--privileged`, `NET_ADMIN` or `SYS_ADMIN`.
+    pub fn is_privileged(&self) -> bool {
+        self.detail.as_ref().is_some_and(|d| d.is_privileged)
     }
 
     fn listed(container: engine::Container) -> Self {
@@ -184,6 +197,7 @@ impl Detail {
                 .unwrap_or(0)
                 .try_into()
                 .unwrap_or(u32::MAX),
+            is_privileged: container.host_config.is_privileged(),
         }
     }
 }
@@ -320,7 +334,7 @@ impl Containers {
         };
 
         let own = container.detail.as_ref().map_or(0, |d| d.stop_timeout);
-        let margin = if container.labels.contains_key(SWARM_TASK) {
+        let margin = if container.is_task() {
             TASK_STOP_MARGIN
         } else {
             STOP_MARGIN

@@ -4,23 +4,16 @@
 //! resolved addresses and its counters. Chains and sets are named after the bridge port, so a
 //! container that reuses the address inherits nothing. [`super::guard`] has already verified the
 //! packets' source addresses.
-//!
-//! On the segments' bridges, a table of the same name keeps the container from using a neighbour as
-//! a router, or from making a neighbour reply to an external address.
 
 use std::net::IpAddr;
 
-use ipnet::IpNet;
-use weave_firewall::spoofing::{self, NEIGHBOUR_TARGET};
-use weave_linux::ip_version::{IpVersion, LINK_LOCAL};
+use weave_linux::ip_version::IpVersion;
 use weave_linux::nftables::packet::{TCP, UDP};
 use weave_linux::nftables::{
-    self, Batch, ChainKind, Data, Element, Family, Field, Hook, KeyType, PRIORITY_BRIDGE_FILTER,
-    PRIORITY_FILTER, PRIORITY_RAW, Rule,
+    self, Batch, ChainKind, Data, Element, Family, Field, Hook, PRIORITY_FILTER, PRIORITY_RAW, Rule,
 };
 use weave_policy::{AllowedPorts, Allowlist, Destination, Protocol, Traffic, Verdict};
 
-use super::guard::PORT_PREFIX;
 use super::rules::{ESTABLISHED, NEW, SEGMENT, from, state, to};
 use crate::layout::{Container, Layout, Socket};
 
@@ -33,17 +26,9 @@ pub(crate) const MAX_COUNTERS: u32 = 4096;
 const LISTS: &str = "lists";
 const COUNTERS: &str = "counters";
 
-/// The bridges' verdict map from a restricted container's port to the chain that confines it.
-pub(super) const PORTS: &str = "ports";
-
 /// The types of an echo request (RFC 792 and RFC 4443).
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REQUEST_V6: u8 = 128;
-
-/// The version and the header length of an IPv4 packet (RFC 791, section 3.1), and their lowest
-/// value with more options than the router alert of IGMP.
-const IPV4_FIRST_BYTE: Field = Field::network(0, KeyType::Integer(1));
-const WITH_LONG_OPTIONS: u8 = 0x47;
 
 /// Returns the name of the set with the addresses at which answers have opened these `ports`.
 pub(crate) fn addresses_set(port: &str, ports: AllowedPorts) -> String {
@@ -59,6 +44,37 @@ pub(crate) fn addresses_set(port: &str, ports: AllowedPorts) -> String {
 /// Returns the name of the set with the counters of the flows that had this verdict.
 pub(crate) fn counters_set(port: &str, verdict: Verdict) -> String {
     format!("{port}-{verdict}")
+}
+
+/// Returns the name of the set with the probes of `weave trace`, which are not counted.
+pub(crate) fn probes_set(port: &str) -> String {
+    format!("{port}-probes")
+}
+
+/// Returns the name of the set with the probes that pass although their address is not open yet.
+pub(crate) fn passes_set(port: &str) -> String {
+    format!("{port}-passes")
+}
+
+/// Returns the key of a probe in [`probes_set`]. Conntrack has the identifier of a ping in place of
+/// the source port.
+pub(crate) fn probe_key(to: IpAddr, source_port: u16) -> Vec<u8> {
+    let [high, low] = source_port.to_be_bytes();
+    [Element::address(to).key, vec![high, low, 0, 0]].concat()
+}
+
+/// Returns the key of a probe in [`passes_set`].
+pub(crate) fn pass_key(to: IpAddr, source_port: u16, traffic: Traffic) -> Vec<u8> {
+    let icmp = IpVersion::of(to).icmp_protocol();
+    let (protocol, [high, low]) = match traffic {
+        Traffic::Port(protocol, port) => (protocol as u8, port.to_be_bytes()),
+        _ if to.is_ipv4() => (icmp, [ECHO_REQUEST, 0]),
+        _ => (icmp, [ECHO_REQUEST_V6, 0]),
+    };
+
+    let mut key = probe_key(to, source_port);
+    key.extend([protocol, 0, 0, 0, high, low, 0, 0]);
+    key
 }
 
 /// Returns the destination in the key of a counter.
@@ -87,47 +103,9 @@ pub(super) fn gateway_table(layout: &Layout) -> Option<Batch> {
         batch.add_table();
         add_common_chains(&mut batch, layout, version);
         for (container, restriction) in layout.restricted() {
-            add_container(&mut batch, container, &restriction.allowlist, version);
+            add_container(&mut batch, container, &restriction.destinations(), version);
         }
     }
-    Some(batch)
-}
-
-/// Returns the contents of the bridges' table, or `None` if there are no restricted containers.
-pub(super) fn bridge_table(layouts: &[Layout]) -> Option<Batch> {
-    let restricted = || layouts.iter().flat_map(Layout::restricted);
-    restricted().next()?;
-
-    let mut batch = Batch::new(Family::Bridge, TABLE);
-    batch.add_table();
-    batch.add_verdict_map(PORTS, KeyType::Interface);
-
-    batch.add_chain("headers");
-    batch.add_rules("headers", spoofing::copy_addresses(&NEIGHBOUR_TARGET));
-    batch.add_rules(
-        "headers",
-        Rule::tagged_twice().into_iter().map(Rule::count_and_drop),
-    );
-    batch.add_rule("headers", &Rule::arp().accept());
-
-    // A source route could lead a packet, or an error about it, off the link.
-    let has_options = IpVersion::V4
-        .packets()
-        .at_least(&IPV4_FIRST_BYTE, [WITH_LONG_OPTIONS]);
-    batch.add_rule("headers", &has_options.count_and_drop());
-
-    for (container, restriction) in restricted() {
-        confine(&mut batch, &container.port, &restriction.subnets);
-    }
-
-    let from_restricted = Rule::new().dispatch(&[Field::INPUT_INTERFACE], PORTS);
-    batch.add_base_chain(
-        "forward",
-        ChainKind::Filter,
-        Hook::Forward,
-        PRIORITY_BRIDGE_FILTER,
-    );
-    batch.add_rule("forward", &from_restricted);
     Some(batch)
 }
 
@@ -199,6 +177,13 @@ fn add_container(batch: &mut Batch, container: &Container, list: &Allowlist, ver
         batch.add_small_counter_set(set, Field::key_type(&flow), MAX_COUNTERS);
     }
 
+    let (probes, passes) = (probes_set(port), passes_set(port));
+    let probe = [version.original_destination(), Field::ORIGINAL_SOURCE_PORT];
+    let pass = [&probe[..], &flow[1..]].concat();
+    batch.add_counter_set(&probes, Field::key_type(&probe));
+    batch.add_counter_set(&passes, Field::key_type(&pass));
+    let count = |set: &str| Rule::new().not_in_set(&probe, &probes).count(&flow, set);
+
     // Drop related packets: a forged ICMP error that quotes a neighbour's connection would be
     // forwarded to that connection's remote end.
     let is_not_new = Rule::new().bits_equal(&Field::CONNTRACK_STATE, &NEW.to_ne_bytes(), &[0; 4]);
@@ -220,59 +205,23 @@ fn add_container(batch: &mut Batch, container: &Container, list: &Allowlist, ver
             }
             Destination::Internet => rules.push(with_ports(ports).jump("allow-public")),
             Destination::Any => rules.push(with_ports(ports).goto("allow")),
-            Destination::Name(_) | Destination::Below(_) | Destination::Subnet(_) => {}
+            Destination::Names(_) | Destination::Subnet(_) => {}
         }
     }
     rules.extend([
-        Rule::new().count(&flow, &denied),
+        Rule::new().in_set(&pass, &passes).accept(),
+        count(&denied),
         Rule::new().protocol(TCP).reset(),
         Rule::new().prohibit(version),
     ]);
 
-    let counting = vec![Rule::new().count(&flow, &allowed), Rule::new().accept()];
+    let counting = vec![count(&allowed), Rule::new().accept()];
     for (map, rules) in [(LISTS, rules), (COUNTERS, counting)] {
         let chain = format!("{port}-{map}");
         batch.add_chain(&chain);
         batch.add_rules(&chain, rules);
         batch.add_elements(map, &[Element::address(address).to(goto(chain))]);
     }
-}
-
-/// Accepts packets from `port` only if the source is on-link. The destination must be on-link too,
-/// unless the frame goes to the gateway.
-fn confine(batch: &mut Batch, port: &str, subnets: &[IpNet]) {
-    let mut sources = subnets.to_vec();
-    let mut destinations = subnets.to_vec();
-    sources.push(LINK_LOCAL);
-    destinations.push(LINK_LOCAL);
-    for version in IpVersion::BOTH {
-        sources.push(version.unspecified().into());
-        destinations.push(version.multicast());
-    }
-    destinations.push(IpAddr::from([u8::MAX; 4]).into());
-
-    let second = format!("{port}-destinations");
-    let to_gateway = Rule::new().name_starts_with(&Field::OUTPUT_INTERFACE, PORT_PREFIX);
-    batch.add_chain(&second);
-    batch.add_rule(&second, &to_gateway.accept());
-    for subnet in destinations {
-        let version = IpVersion::of(subnet.addr());
-        let is_on_link = version.packets().in_subnet(&version.destination(), subnet);
-        batch.add_rule(&second, &is_on_link.accept());
-    }
-    batch.add_rule(&second, &Rule::new().count_and_drop());
-
-    let first = format!("{port}-sources");
-    batch.add_chain(&first);
-    batch.add_rule(&first, &Rule::new().jump("headers"));
-    for subnet in sources {
-        let version = IpVersion::of(subnet.addr());
-        let is_on_link = version.packets().in_subnet(&version.source(), subnet);
-        batch.add_rule(&first, &is_on_link.goto(&second));
-    }
-    batch.add_rule(&first, &Rule::new().count_and_drop());
-
-    batch.add_elements(PORTS, &[Element::interface(port).to(goto(first))]);
 }
 
 fn with_ports(ports: AllowedPorts) -> Rule {

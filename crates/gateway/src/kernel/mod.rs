@@ -27,13 +27,13 @@ use weave_linux::ip_version::IpVersion;
 use weave_linux::netlink::Netlink;
 use weave_linux::netns::NetNs;
 use weave_linux::nftables::table::Table;
-use weave_linux::nftables::{self, Connection, Family, NftError};
+use weave_linux::nftables::{self, Connection, NftError};
 use weave_linux::{conntrack, interfaces, route};
 
 use self::host_rules::{DIVERTED, PROBES, REDIRECTED};
 use self::limit::OVER_LIMIT;
 pub(super) use self::namespace::name as namespace_name;
-use self::namespace::{NAME_PREFIX, Namespace, Surroundings};
+use self::namespace::{NAME_PREFIX, Namespace, Surroundings, segment_port};
 use self::probe::Probes;
 use self::translations::Translations;
 use self::uplink::Bridge;
@@ -57,9 +57,6 @@ pub(super) struct Kernel {
     tracked: Option<Translations>,
     probes: Probes,
     guard: Table,
-    egress: Table,
-    /// The bridge ports that the previous daemon has confined. Empty after the first update.
-    inherited_ports: Vec<String>,
     /// The existing gateways. The value is `None` until this daemon has opened the namespace.
     gateways: BTreeMap<Slot, Option<Namespace>>,
     /// The gateways that have a port on their segment's bridge.
@@ -134,20 +131,24 @@ impl Kernel {
         install_rules: InstallRules,
     ) -> Result<Self, GatewayError> {
         let host = NetNs::current()?;
-        let gateways = existing(&run_dir)?.into_iter();
-        let mut egress = Table::new(egress::TABLE, guard::FAMILIES).in_namespace(weave.clone());
-        let inherited_ports = if egress.exists()? {
-            confined_ports(weave)?
-        } else {
-            Vec::new()
-        };
+        let gateways = existing(&run_dir)?;
+
+        // A gateway that is missing from the state file must stay guarded until it is removed.
+        let mut in_weave = Netlink::open(weave)?;
+        let mut on_segment = BTreeSet::new();
+        for &slot in &gateways {
+            if in_weave.link(&segment_port(slot))?.is_some() {
+                on_segment.insert(slot);
+            }
+        }
+
         Ok(Self {
-            gateways: gateways.map(|slot| (slot, None)).collect(),
+            gateways: gateways.into_iter().map(|slot| (slot, None)).collect(),
             around: Surroundings {
                 run_dir,
                 mesh_ports,
                 in_host: Netlink::open(&host)?,
-                in_weave: Netlink::open(weave)?,
+                in_weave,
                 fdb: FdbWriter::open(weave)?,
             },
             host,
@@ -156,9 +157,7 @@ impl Kernel {
             tracked: None,
             probes: Probes::default(),
             guard: Table::new(guard::TABLE, guard::FAMILIES).in_namespace(weave.clone()),
-            egress,
-            inherited_ports,
-            on_segment: BTreeSet::new(),
+            on_segment,
         })
     }
 
@@ -172,14 +171,10 @@ impl Kernel {
         layouts: &[Layout],
         limit: u32,
     ) -> Result<Results, GatewayError> {
-        self.disconnect_forgotten(layouts)?;
-
         // The guard comes first, so that no gateway is ever open to its whole segment.
         let with_containers = layouts.iter().filter(|l| !l.containers.is_empty());
         self.on_segment.extend(with_containers.map(|l| l.slot));
         self.apply_guard(layouts)?;
-        self.egress
-            .ensure_or_remove(egress::bridge_table(layouts))?;
 
         let mut results = Results::default();
         if !layouts.is_empty() {
@@ -304,21 +299,6 @@ impl Kernel {
         self.tracked = Some(open);
     }
 
-    /// Deletes the ports of restricted containers that are missing from the state file. Such a
-    /// container is about to lose its rules, and could then use a neighbour as a router.
-    fn disconnect_forgotten(&mut self, layouts: &[Layout]) -> Result<(), GatewayError> {
-        let in_weave = &mut self.around.in_weave;
-        for port in &self.inherited_ports {
-            let mut known = layouts.iter().flat_map(|layout| &layout.containers);
-            if !known.any(|container| container.port == *port) && in_weave.link(port)?.is_some() {
-                warn!(%port, "disconnecting a container whose outbound policy was lost; restart it");
-                in_weave.delete_link(port)?;
-            }
-        }
-        self.inherited_ports.clear();
-        Ok(())
-    }
-
     fn remove_gateway(&mut self, slot: Slot, layouts: &[Layout]) -> Result<(), GatewayError> {
         debug!(?slot, "removing a gateway");
         self.gateways.insert(slot, None);
@@ -345,19 +325,6 @@ impl Kernel {
         };
         namespace.apply(&mut self.around, bridges, layout, limit)
     }
-}
-
-/// Returns the bridge ports that the kernel's rules for outbound policy confine.
-fn confined_ports(weave: &NetNs) -> Result<Vec<String>, NftError> {
-    let connection = Connection::open_in(weave)?;
-    let elements = match connection.counters(Family::Bridge, egress::TABLE, egress::PORTS) {
-        Err(error) if error.is_missing() => Vec::new(),
-        elements => elements?,
-    };
-    let names = elements.iter().map(|(key, _)| String::from_utf8_lossy(key));
-    Ok(names
-        .map(|name| name.trim_end_matches('\0').to_owned())
-        .collect())
 }
 
 /// Returns the keys of a set with their packet counts, for both IP versions. A missing set counts

@@ -384,6 +384,6 @@ fn host_port(slot: Slot, link: Link) -> String {
     }
 }
 
-fn segment_port(slot: Slot) -> String {
+pub(super) fn segment_port(slot: Slot) -> String {
     format!("{}{}", guard::PORT_PREFIX, slot.0)
 }

@@ -5,6 +5,7 @@
 //!     `------------------------- host 2 ------'
 //! ```
 
+use std::collections::BTreeSet;
 use std::cell::Cell;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -247,6 +248,7 @@ impl Host {
                 identity: Identity::stand_in("app"),
                 allowlist: label.parse().unwrap(),
                 name_servers: Vec::new(),
+                extra_hosts: Vec::new(),
                 subnets: layout.subnets.iter().copied().collect(),
                 is_privileged: false,
             },
@@ -492,7 +494,7 @@ fn outbound_traffic_has_the_outside_address() {
 fn a_restricted_container_reaches_only_what_is_listed_or_opened() {
     let lab = Lab::new();
     let host = &lab.hosts[1];
-    let (egress, endpoint) = host.restrict("a.example:7000, 0.0.0.0/0:7001, ::/0:7001");
+    let (egress, endpoint) = host.restrict("private a.example:7000, 0.0.0.0/0:7001, ::/0:7001");
     let container = egress.container(&endpoint.sandbox).unwrap();
 
     let bind = |port| {
@@ -515,6 +517,33 @@ fn a_restricted_container_reaches_only_what_is_listed_or_opened() {
         assert_eq!(connect(7001), Ok(()));
         assert_eq!(connect(7000), Err(ErrorKind::ConnectionRefused));
 
+        // The probe of a trace passes alone.
+        let name = || "a.example".parse().unwrap();
+        let probe = crate::Probe {
+            address,
+            traffic: "7000".parse().unwrap(),
+            source_port: 61000,
+        };
+        container.announce_lookup(name());
+        container.record_traced(&name(), &[address]);
+        runtime
+            .block_on(container.announce_probe(Some(name()), probe))
+            .unwrap();
+        let send_probe = || {
+            let [from, to] =
+                [(version.unspecified(), 61000), (address, 7000)].map(SocketAddr::from);
+            let socket = socket2::Socket::new(
+                socket2::Domain::for_address(to),
+                socket2::Type::STREAM,
+                None,
+            )?;
+            socket.set_reuse_address(true)?;
+            socket.bind(&from.into())?;
+            socket.connect_timeout(&to.into(), TIMEOUT)
+        };
+        lab.container.run(send_probe).unwrap().unwrap();
+        assert_eq!(connect(7000), Err(ErrorKind::ConnectionRefused));
+
         let open = container.open("a.example".parse().unwrap(), vec![address]);
         runtime.block_on(open).unwrap();
         assert_eq!(connect(7000), Ok(()));
@@ -533,13 +562,14 @@ fn a_restricted_container_reaches_only_what_is_listed_or_opened() {
         "7000/tcp allowed",
         "7001/tcp allowed",
     ];
-    assert_eq!(
-        Vec::from_iter(flows),
-        expected.map(|rest| format!("a.example {rest}"))
-    );
+    // Only the IPv4 address is private.
+    let expected = ["a.example", "private a.example"]
+        .into_iter()
+        .flat_map(|name| expected.map(|rest| format!("{name} {rest}")));
+    assert_eq!(BTreeSet::from_iter(flows), expected.collect());
 
-    // A restarted daemon keeps the addresses, until it has to evict them.
-    let (egress, _) = host.restrict("a.example:7000, 0.0.0.0/0:7001, ::/0:7001");
+    // A restarted daemon keeps the addresses, and new ones displace only each other.
+    let (egress, _) = host.restrict("private a.example:7000, 0.0.0.0/0:7001, ::/0:7001");
     let listing = || {
         run(
             &host.gateway(),
@@ -553,35 +583,13 @@ fn a_restricted_container_reaches_only_what_is_listed_or_opened() {
     runtime
         .block_on(container.open("a.example".parse().unwrap(), many.collect()))
         .unwrap();
-    assert!(!listing().contains("10.0.2.1"));
-}
+    assert!(listing().contains("198.18.0.9,"));
 
-#[test]
-#[ignore = "needs root"]
-fn a_restricted_container_sends_its_neighbours_only_packets_of_their_link() {
-    let lab = Lab::new();
-    let host = &lab.hosts[1];
-    let neighbour = add_neighbour(host);
-    run(
-        &neighbour,
-        "ip address add 10.40.0.2/24 dev eth0; ip address add 192.0.2.2 dev eth0",
-    );
-    run(
-        &lab.container,
-        "ip route add 192.0.2.2 via 10.40.0.2; ip address add 192.0.2.1 dev eth0",
-    );
-
-    let receiver = udp_socket(&neighbour, ANY, 7000);
-    let [own, forged] =
-        [[10, 40, 0, 1], [192, 0, 2, 1]].map(|from| udp_socket(&lab.container, from.into(), 0));
-    let [on_link, beyond] = [[10, 40, 0, 2], [192, 0, 2, 2]].map(|to| SocketAddr::from((to, 7000)));
-    deliver(&own, b"routed", beyond, &receiver);
-    deliver(&forged, b"forged", on_link, &receiver);
-
-    host.restrict("none");
-    deliver(&own, b"on link", on_link, &receiver);
-    assert!(is_dropped(&own, b"routed again", beyond, &receiver));
-    assert!(is_dropped(&forged, b"forged again", on_link, &receiver));
+    let more = (0..100).map(|number| [198, 19, 0, number].into());
+    runtime
+        .block_on(container.open("a.example".parse().unwrap(), more.collect()))
+        .unwrap();
+    assert!(listing().contains("10.0.2.1") && !listing().contains("198.18.0.9,"));
 }
 
 #[test]

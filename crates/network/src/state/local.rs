@@ -71,6 +71,17 @@ impl LocalHost {
         all
     }
 
+    /// Returns whether a network is internal, or is that of `weave attach` on the segment of one.
+    pub(crate) fn is_internal(&self, id: &NetworkId) -> Option<bool> {
+        let network = self.network(id)?;
+        if !network.options.for_attachments {
+            return Some(network.options.internal);
+        }
+
+        let segment = network.segment();
+        Some(self.networks_on(&segment).any(|one| one.options.internal))
+    }
+
     /// Returns the endpoints that have a bridge port.
     pub(crate) fn ports(&self) -> EndpointPorts {
         let mut ports = EndpointPorts::new();

@@ -7,9 +7,7 @@ mod allowlist;
 mod reach;
 pub(super) mod usage;
 
-pub use self::allowlist::{AllowedPorts, Allowlist, Destination};
+pub use self::allowlist::{AllowedPorts, Allowlist, Destination, ExtraHost, Names};
 pub use self::reach::{NonPublic, Reach};
 pub use self::usage::{Usage, Use};
-
-/// The container label that lists the allowed destinations.
-pub const EGRESS: &str = "works.weave.egress";
+pub use crate::workload::EGRESS;

@@ -12,10 +12,11 @@ network 1 web --internal --subnet 10.40.0.0/16 --ipv6 --subnet fd40::/64
 network 1 usual --subnet 10.50.0.0/16
 
 LIST='api.example:7000, *.pkg.example:7000'
-restricted 1 app web "$LIST" --cap-add NET_ADMIN
+restricted 1 app web "$LIST" --cap-add NET_ADMIN --label works.weave.trusted=true --label 'works.weave.addresses=*'
 restricted 1 own-server web "$LIST" --dns $CLIENT
 restricted 1 open web '*'
 run 1 bare web
+run 1 routing web --label works.weave.addresses=$EVIL
 run 1 router usual
 d 1 network connect web router
 router=$(address 1 router web)
@@ -56,14 +57,22 @@ as_other() { # CONTAINER ADDRESS CMD...
   inside 1 "$1" ip address del "$2/32" dev eth0
 }
 reflected() { as_other "$1" $EVIL inside 1 "$1" ping -c 2 -i 0.2 -W 1 -I $EVIL "$router"; }
-assert_got_out through_neighbour bare
-assert_got_out reflected bare
+assert_got_out through_neighbour routing
+assert_got_out reflected routing
 assert_got_out send open '' 4000
-through_neighbour app
-reflected app
+for container in app bare; do
+  through_neighbour $container
+  reflected $container
+done
+is_reported() { through_neighbour bare && has_warning 1 "bare sent to a neighbour with addresses outside its internal network"; }
+wait_for 10 is_reported
 as_other app "$(address 1 open web)" send app ",bind=$(address 1 open web)"
 send app '' 4000
 assert_nothing_got_out
+
+scenario 'no offload changes a packet after the rules have seen it'
+assert_contains "$(inside 1 app ethtool -k eth0)" 'tx-checksumming: off'
+assert_contains "$(inside 1 bare ethtool -k eth0)" 'tx-checksumming: on'
 
 scenario 'packets whose errors could be sent elsewhere'
 for to in "$router" 169.254.64.2; do
@@ -146,12 +155,17 @@ wait_for 30 connects 1 always TCP4:api.example:7000
 assert_prohibited 1 always TCP:$EVIL:7000
 assert_nothing_got_out
 
-scenario 'a container whose policy is lost with the state file is disconnected'
+scenario 'a container whose policy is lost with the state file stays confined'
+d 1 start router >/dev/null
+router=$(address 1 router web)
+assert_contains "$(inside 1 always ethtool -k eth0)" 'tx-checksumming: off'
 daemon=$(daemon_pid 1)
 expect_exit 1 'signal: 9'
 on 1 sh -ec "kill -STOP $daemon; echo damaged >/run/weave/gateways.json; kill -KILL $daemon"
-wait_for 10 omits weave-egress on 1 ip netns exec weave nft list tables
-assert_omits eth0 inside 1 always ip -o link show
+wait_for 15 has_no_gateway 1
+wait_for 5 inside 1 always ping -c 1 "$router"
+through_neighbour always
+send always
 d 1 restart -t 0 always >/dev/null
 wait_for 10 connects 1 always TCP4:api.example:7000
 assert_nothing_got_out

@@ -10,6 +10,7 @@ d 1 network create --internal inner >/dev/null
 
 start() { d 1 run --rm --label "$EGRESS=$1" "${@:2}" lab true; } # LABEL ARGS...
 lists_gap() { weave 1 status policy | matches -F -- "$1"; }
+lists_policy() { weave 1 status policy | matches -E "^$1 +$2 "; } # CONTAINER LABEL
 is_closed() { assert_refused 'Network is unreachable' d 1 exec "$1" socat -u /dev/null TCP:$UNDERLAY.1:1; }
 
 scenario 'containers that are refused'
@@ -17,6 +18,7 @@ assert_refused 'network usual is not an internal Weave Net network; create' star
 assert_refused 'into the label works.weave.publish' start none --network web -p 8080:80
 assert_refused 'use works.weave.allow' start db:5432 --network web
 assert_refused 'need a gateway' start none --network web --label works.weave.gateway=false
+assert_refused 'accept that with the label works.weave.trusted=true' start none --network web --cap-add SYS_ADMIN
 for other in usual bridge inner; do
   d 1 create --name two --network web --label $EGRESS=none lab >/dev/null
   d 1 network connect $other two
@@ -26,15 +28,17 @@ done
 
 scenario 'labels that open nothing'
 d 1 create --name made lab >/dev/null
-d 1 commit --change "LABEL $EGRESS=*" made labelled >/dev/null
+d 1 commit --change "LABEL $EGRESS=* works.weave.trusted=true" made labelled >/dev/null
+assert_refused 'network usual is not an internal' d 1 run --rm --network usual --label "$EGRESS=*" labelled true
+assert_refused 'it has NET_ADMIN' d 1 run --rm --network web --cap-add NET_ADMIN labelled true
 d 1 run -d --name inherited --network web labelled >/dev/null
 run 1 mistyped web --label 'works.weave.egres=*'
 restricted 1 elsewhere bridge none
 restricted 1 app web none --label works.weave.audit=true
-is_closed inherited
+wait_for 10 lists_policy inherited none
 is_closed mistyped
 assert_prohibited 1 app TCP:$UNDERLAY.1:6783
-wait_for 10 has_warning 1 "the label $EGRESS has no effect on container inherited: the image has the same value"
+wait_for 10 has_warning 1 "the label $EGRESS opens nothing for container inherited: the image has the same value"
 wait_for 10 has_warning 1 "did you mean $EGRESS?"
 wait_for 10 has_warning 1 'has no effect on container elsewhere: it is on no Weave Net network'
 d 1 rm -f inherited mistyped elsewhere >/dev/null
@@ -45,9 +49,10 @@ for other in bridge usual; do
   wait_for 10 has_warning 1 "does not confine container app: its network $other is not an internal"
   d 1 network disconnect $other app
 done
-restricted 1 admin web none --cap-add NET_ADMIN
-wait_for 10 has_warning 1 'does not confine container admin: it has NET_ADMIN'
-d 1 rm -f admin >/dev/null
+restricted 1 admin web none --cap-add NET_ADMIN --label works.weave.trusted=true
+run 1 sidecar container:app --cap-add NET_ADMIN
+wait_for 10 status_shows 1 'gaps at admin, sidecar'
+d 1 rm -f admin sidecar >/dev/null
 weave 1 attach app >/dev/null
 wait_for 10 has_warning 1 'does not confine container app: its interface with the address'
 weave 1 detach app >/dev/null
@@ -60,7 +65,7 @@ wait_for 10 has_no_warning 1 $EGRESS
 scenario 'nothing remains'
 d 1 rm -f app >/dev/null
 wait_for 15 has_no_gateway 1
-assert_omits weave-egress on 1 ip netns exec weave nft list tables
+wait_for 10 omits weave-egress on 1 ip netns exec weave nft list tables
 
 scenario 'without weaveDNS, only addresses can be listed'
 d 1 plugin disable -f "$PLUGIN" >/dev/null

@@ -37,7 +37,7 @@ run 1 app closed --label 'works.weave.egress=api.example:443, *.pkg.example, 10.
 endpoint=$(d 1 inspect -f '{{.NetworkSettings.Networks.closed.EndpointID}}' app)
 RENAME+="s/vp${endpoint:0:12}/vp-app/g;"
 assert_listing weave-egress on 1 ip netns exec weave-gw3
-LISTING=weave-egress-bridge assert_listing weave-egress on 1 ip netns exec weave
+LISTING=weave-egress-ports assert_listing weave-egress on 1 ip netns exec weave
 
 weave 1 expose >/dev/null
 weave 1 expose shop >/dev/null
