@@ -4,11 +4,13 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use hickory_proto::op::ResponseCode;
 use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 use tracing::trace;
 
 use super::message::{FLAGS, HEADER, RESPONSE, is_truncated, question_of, response_code};
@@ -71,7 +73,8 @@ pub async fn look_up(
     Ok((server, response))
 }
 
-/// Sends `query` to each server in order, making one pass for each entry of `timeouts`.
+/// Sends `query` to each server in order, making one pass for each entry of `timeouts`. An attempt
+/// that has timed out stays open beside the later ones, so a slow response is used when it arrives.
 ///
 /// Returns the first conclusive response (see [`is_conclusive`]) and the server that sent it. The
 /// response is unmodified, except that it carries the ID of `query`. If a pass yields only error
@@ -88,19 +91,36 @@ pub async fn send_query(
 ) -> Result<(SocketAddr, Vec<u8>), QueryError> {
     let question = question_of(query).unwrap_or_default();
     let mut last_error = QueryError::NoServers;
+    let mut attempts = FuturesUnordered::new();
 
-    for &time_limit in timeouts {
+    for (pass, &after) in timeouts.iter().enumerate() {
         let mut error_response = None;
         for &server in servers {
-            match exchange(server, query, question, transport, time_limit).await {
-                Ok(response) if is_conclusive(&response) => return Ok((server, response)),
-                // Try the other servers, but keep this response in case they all fail.
-                Ok(response) => error_response = Some((server, response)),
-                Err(error) => {
-                    trace!(%error, "DNS query failed");
-                    last_error = error;
+            let attempt = exchange(server, query, question, transport);
+            attempts.push(async move { (pass, server, attempt.await) });
+            last_error = QueryError::TimedOut { server, after };
+
+            let deadline = Instant::now() + after;
+            while let Ok(Some((of_pass, from, result))) =
+                timeout_at(deadline, attempts.next()).await
+            {
+                match result {
+                    Ok(response) if is_conclusive(&response) => return Ok((from, response)),
+                    // Try the other servers, but keep this response in case they all fail.
+                    Ok(response) => error_response = Some((from, response)),
+                    Err(error) => {
+                        last_error = QueryError::Io {
+                            server: from,
+                            error,
+                        }
+                    }
+                }
+                if (of_pass, from) == (pass, server) {
+                    break;
                 }
             }
+
+            trace!(%server, "DNS query failed");
             on_failure(server);
         }
 
@@ -119,21 +139,10 @@ async fn exchange(
     query: &[u8],
     question: &[u8],
     transport: Transport,
-    time_limit: Duration,
-) -> Result<Vec<u8>, QueryError> {
-    let response = async {
-        match transport {
-            Transport::Udp => over_udp(server, query, question).await,
-            Transport::Tcp => over_tcp(server, query, question).await,
-        }
-    };
-
-    match timeout(time_limit, response).await {
-        Ok(result) => result.map_err(|error| QueryError::Io { server, error }),
-        Err(_) => Err(QueryError::TimedOut {
-            server,
-            after: time_limit,
-        }),
+) -> io::Result<Vec<u8>> {
+    match transport {
+        Transport::Udp => over_udp(server, query, question).await,
+        Transport::Tcp => over_tcp(server, query, question).await,
     }
 }
 
