@@ -547,12 +547,22 @@ fn start_policy(
     egress: Egress,
 ) -> Enforcer {
     let sender = mesh.clone();
+    let containers = context.docker.containers.clone();
+    let images = move || {
+        let containers = containers.borrow();
+        containers
+            .running()
+            .map(|container| (container.name.clone(), container.image.clone()))
+            .collect()
+    };
+
     Enforcer::start(weave_policy::Dependencies {
         me: mesh.id(),
         networks: networks.clone(),
         namespace: datapath.namespace().ok().cloned(),
         store: context.runtime_store.clone(),
         usage: Box::new(move || egress.usage()),
+        images: Box::new(images),
         mesh_events: mesh.subscribe_to(&[Kind::POLICY, Kind::PARTY]),
         publish: mesh.publisher(),
         send: move |to, payload| {

@@ -10,7 +10,7 @@ use weave_mesh::Kind;
 use super::party::Party;
 use super::party::tests::port;
 use super::record::{Body, Interest, Message, Support, decode, encode};
-use super::survey::{BlindSpot, Cause, Findings, Observation};
+use super::survey::{BlindSpot, Cause, Findings, Observation, Supplement};
 use super::workload::tests::workload;
 use super::{ALLOW, AUDIT, Traffic, Usage, Use, Verdict};
 
@@ -41,7 +41,7 @@ fn records_and_messages() {
         client: db.clone(),
         used,
     });
-    let observed = Body::Observed(Findings {
+    let mut findings = Findings {
         observations: [Observation::new(
             &db,
             Some((&db, Traffic::Ping, Verdict::Audited)),
@@ -50,13 +50,25 @@ fn records_and_messages() {
         blind_spots: [BlindSpot::new(&db, Cause::Restarted)].into(),
         is_truncated: true,
         usage: usage.into(),
-    });
+        supplement: Supplement::default(),
+    };
+    let observed = Body::Observed(findings.clone());
+    for used in [
+        Use::Lookup("private a.example".parse().unwrap()),
+        Use::ReverseLookup,
+        Use::NameServer([192, 0, 2, 53].into()),
+    ] {
+        let client = db.clone();
+        findings.supplement.usage.insert(Usage { client, used });
+    }
+    findings.supplement.images = [(db.clone(), "sha256:1".to_owned())].into();
     let located = Body::Located([("e1".to_owned(), db)].into());
     for (name, body) in [
         ("policy/confirm", Body::Confirm("e1".to_owned())),
         ("policy/confirmed", Body::Confirmed),
         ("policy/observe", Body::Observe),
         ("policy/observed", observed),
+        ("policy/observed-supplement", Body::Observed(findings)),
         ("policy/locate", Body::Locate("db".to_owned())),
         ("policy/located", located),
     ] {

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
+use super::clusters::{self, Cluster};
 use super::egress::{EGRESS, Usage, Use, usage};
 use super::party::Verdict;
-use super::port_ranges::{EPHEMERAL, Guess};
-use super::rule::{Entry, MAX_ENTRIES, Name, PortRange, Protocol, Rules, Source, Traffic};
+use super::port_ranges::{self, is_control_flow};
+use super::rule::{Entry, MAX_ENTRIES, Name, PortRange, Rules, Source, Traffic};
 use super::survey::{Observation, Survey};
 use super::workload::{ALLOW, Identity};
 
@@ -55,6 +56,7 @@ impl Suggestion {
             survey.explain_blind_spots(|server| is_missed(server, project, &projects));
 
         let control_flows = control_flows(survey);
+        let clusters = clusters::find(survey);
         let mut documents = Vec::new();
         for (project, services) in &projects {
             let mut document = match project {
@@ -66,7 +68,11 @@ impl Suggestion {
                     document += &format!("  {}:\n    labels:\n", yaml_key(&service.name));
                 }
                 if let Some(flows) = &observed.flows {
-                    let label = Label::new(service, flows, &control_flows);
+                    let mut label = Label::new(service, flows, &control_flows);
+                    if let Some(cluster) = clusters.iter().find(|one| one.members.contains(service))
+                    {
+                        label.note_cluster(service, cluster);
+                    }
                     document += &to_yaml(service, ALLOW, &label.rules, &label.notes);
                     problems.extend(label.problems);
                 }
@@ -96,6 +102,7 @@ impl Label {
         }
 
         let mut label = Self::default();
+        let mut entries = Vec::new();
         for (client, traffic) in passed {
             let Some(source) = source(client, server) else {
                 let problem = format!("no rule can name {client}, a client of {server}; rename it");
@@ -105,7 +112,9 @@ impl Label {
             // With TFTP, the server answers from a new port, which looks like a flow of its own.
             let has_control_flow = control_flows.contains(&(client, server))
                 || control_flows.contains(&(server, client));
-            label.allow(client, &source, &traffic, has_control_flow);
+            for ports in ports_for(client, &traffic, has_control_flow, &mut label.notes) {
+                entries.push((source.clone(), ports));
+            }
 
             if client.is_outside() {
                 let note =
@@ -114,9 +123,15 @@ impl Label {
             }
         }
 
-        label.rules.0.sort();
-        label.rules.0.dedup();
-        label.shorten(server);
+        if !port_ranges::fit(&mut entries, &mut label.notes) {
+            label.problems.push(format!(
+                "the clients of {server} need more than the {MAX_ENTRIES} entries of a label; \
+                 allow them with PROJECT/* or a subnet"
+            ));
+        }
+        for (source, ports) in entries {
+            label.rules.0.push(Entry { source, ports });
+        }
         label.note_omissions(server, flows);
 
         // Never print a label that does not parse, because it would keep the container from
@@ -129,102 +144,47 @@ impl Label {
         label
     }
 
-    /// Adds the entries for one client.
-    fn allow(
-        &mut self,
-        client: &Identity,
-        source: &Source,
-        traffic: &[Traffic],
-        has_control_flow: bool,
-    ) {
-        let mut by_protocol = BTreeMap::<Protocol, BTreeSet<u16>>::new();
-        for traffic in traffic {
-            match *traffic {
-                Traffic::Ping | Traffic::Port(_, 0) => {}
-                Traffic::Port(protocol, port) => {
-                    by_protocol.entry(protocol).or_default().insert(port);
-                }
-                // Only an entry without ports allows other protocols, and it includes all ports.
-                Traffic::Other(_) => {
-                    self.add_entry(source, None);
-                    return;
-                }
-            }
-        }
+    /// Adds a note with the entries that `server` lacks if the members of its cluster change roles.
+    /// They are not granted, because the tiers of an application can have one image too.
+    fn note_cluster(&mut self, server: &Identity, cluster: &Cluster<'_>) {
+        let has_control_flow = cluster.traffic.iter().copied().any(is_control_flow);
 
-        for (protocol, ports) in by_protocol {
-            let guess = Guess::new(&ports, has_control_flow);
-            for range in guess.ranges {
-                let (first, last) = range.into_inner();
-                let ports = PortRange {
-                    protocol,
-                    first,
-                    last,
-                };
-                self.add_entry(source, Some(ports));
-            }
-
-            let protocol = match protocol {
-                Protocol::Tcp => "TCP",
-                Protocol::Udp => "UDP",
+        let mut missing = Rules::default();
+        for member in cluster.members.iter().filter(|member| **member != server) {
+            let Some(source) = source(member, server) else {
+                continue;
             };
-            for note in guess.notes {
-                self.notes.push(format!("Over {protocol}, {client} {note}"));
+            let mut traffic = Vec::from_iter(cluster.traffic.iter().copied());
+            traffic.retain(|traffic| !self.allows(&source, *traffic));
+
+            for ports in ports_for(member, &traffic, has_control_flow, &mut Vec::new()) {
+                let source = source.clone();
+                missing.0.push(Entry { source, ports });
             }
         }
-    }
 
-    fn add_entry(&mut self, source: &Source, ports: Option<PortRange>) {
-        let source = source.clone();
-        self.rules.0.push(Entry { source, ports });
-    }
-
-    /// Makes the sorted entries fit into a label, by joining the ranges that are closest together.
-    fn shorten(&mut self, server: &Identity) {
-        let entries = &mut self.rules.0;
-        let excess = entries.len().saturating_sub(MAX_ENTRIES);
-        if excess == 0 {
-            return;
-        }
-
-        let mut joints = Vec::new();
-        for (index, pair) in entries.windows(2).enumerate() {
-            if let Some(distance) = distance(&pair[0], &pair[1]) {
-                joints.push((distance, index));
-            }
-        }
-        joints.sort_unstable();
-        let joints: BTreeSet<_> = joints.iter().take(excess).map(|joint| joint.1).collect();
-
-        // Merge from the end, so that removals do not shift the remaining indexes.
-        for &index in joints.iter().rev() {
-            let next = entries.remove(index + 1);
-            if let (Some(range), Some(next)) = (&mut entries[index].ports, next.ports) {
-                range.last = range.last.max(next.last);
-            }
-        }
-        if !joints.is_empty() {
+        if !missing.0.is_empty() {
             self.notes.push(format!(
-                "Some ranges include unused ports, because a label has at most {MAX_ENTRIES} entries"
+                "If this is a member of a cluster, a restart or a failover also needs: {missing}"
             ));
         }
+    }
 
-        if entries.len() > MAX_ENTRIES {
-            entries.truncate(MAX_ENTRIES);
-            self.problems.push(format!(
-                "the clients of {server} need more than the {MAX_ENTRIES} entries of a label; \
-                 allow them with PROJECT/* or a subnet"
-            ));
-        }
+    fn allows(&self, source: &Source, traffic: Traffic) -> bool {
+        self.rules
+            .0
+            .iter()
+            .any(|entry| entry.source == *source && entry.covers(traffic))
     }
 
     /// Adds a note for each flow that the rules do not allow.
     fn note_omissions(&mut self, server: &Identity, flows: &[&ObservedFlow]) {
         for (client, traffic, verdict) in flows {
             let source = source(client, server);
-            let allows =
-                |entry: &Entry| Some(&entry.source) == source.as_ref() && entry.covers(*traffic);
-            if self.rules.0.iter().any(allows) {
+            if source
+                .as_ref()
+                .is_some_and(|source| self.allows(source, *traffic))
+            {
                 continue;
             }
 
@@ -239,6 +199,21 @@ impl Label {
             self.notes.push(note);
         }
     }
+}
+
+/// Returns the ports of the entries for one client, and adds any `notes` about them.
+fn ports_for(
+    client: &Identity,
+    traffic: &[Traffic],
+    has_control_flow: bool,
+    notes: &mut Vec<String>,
+) -> Vec<Option<PortRange>> {
+    // Only an entry without ports allows other protocols, and it includes all ports.
+    if traffic.iter().any(|one| matches!(one, Traffic::Other(_))) {
+        return vec![None];
+    }
+    let ranges = port_ranges::cover(traffic, has_control_flow, &client.to_string(), notes);
+    ranges.into_iter().map(Some).collect()
 }
 
 /// Groups the survey's observations by project and service, optionally only for `project`.
@@ -296,8 +271,8 @@ fn to_yaml(service: &Identity, key: &str, value: &impl Display, notes: &[String]
 fn control_flows(survey: &Survey) -> ControlFlows<'_> {
     let mut pairs = ControlFlows::new();
     for Observation { server, flow } in &survey.observations {
-        if let Some((client, Traffic::Port(_, port), verdict)) = flow
-            && port < EPHEMERAL.start()
+        if let Some((client, traffic, verdict)) = flow
+            && is_control_flow(*traffic)
             && *verdict != Verdict::Denied
         {
             pairs.insert((client, server));
@@ -333,15 +308,6 @@ fn source(client: &Identity, server: &Identity) -> Option<Source> {
     })
 }
 
-/// Returns how far apart the ports of two sorted entries are, if one entry could replace both.
-fn distance(lower: &Entry, higher: &Entry) -> Option<u16> {
-    let (lower_ports, higher_ports) = lower.ports.zip(higher.ports)?;
-    if lower.source != higher.source || lower_ports.protocol != higher_ports.protocol {
-        return None;
-    }
-    Some(higher_ports.first.saturating_sub(lower_ports.last))
-}
-
 /// Quotes a name unless YAML reads it as that string. Compose rejects keys such as `2048` or `no`.
 fn yaml_key(name: &str) -> String {
     const KEYWORDS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
@@ -364,6 +330,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::rule::Protocol;
     use crate::survey::{BlindSpot, Cause};
     use crate::workload::tests::workload;
 
@@ -422,8 +389,8 @@ services:
   api:
     labels:
       works.weave.egress: "_db._tcp.example, pay.example:443, 192.0.2.1, [fd00::9]:53/udp"
-      # 192.0.2.1 has no port, because of ping
       # _db._tcp.example has no port, because it was only looked up
+      # 192.0.2.1 has no port, because of ping
   db:
     labels:
       works.weave.egress: "none"
@@ -477,6 +444,28 @@ services:
             expected.split_once("---\n").unwrap().1
         );
         assert_eq!(suggest(Some("blog")).text, "");
+    }
+
+    #[test]
+    fn the_members_of_a_cluster_are_told_the_other_directions() {
+        let mut survey = survey(&[
+            ("shop/db2", "shop/db1", "4567", Verdict::Audited),
+            ("shop/db1", "shop/arbiter", "4444", Verdict::Audited),
+            ("shop/api", "shop/db1", "3306", Verdict::Audited),
+        ]);
+        for (service, image) in [("shop/db1", "a"), ("shop/arbiter", "a"), ("shop/api", "b")] {
+            survey
+                .images
+                .insert((identity(service).without_replica(), image.to_owned()));
+        }
+
+        let text = Suggestion::new(&survey, None).text;
+        for missing in [
+            "db1:4567, db2:4444, db2:4567",
+            "arbiter:4444, arbiter:4567, db2:4444",
+        ] {
+            assert!(text.contains(&format!("also needs: {missing}\n")), "{text}");
+        }
     }
 
     #[test]
