@@ -163,15 +163,30 @@ pub(crate) enum PolicyCommand {
         /// The protocol and port.
         traffic: Traffic,
     },
-    /// Returns the [decision](weave_policy::Decision) of outbound policy on a lookup or a
-    /// connection, or `null` if the container has no such policy.
-    Egress {
+    /// Announces a trace, and returns whether its source has outbound policy.
+    AnnounceTrace {
         /// The path of the container's network namespace.
         sandbox: PathBuf,
-        /// The name of the destination.
+        /// The name that the trace is going to look up.
         name: Option<DnsName>,
-        /// The address and the port of a connection. Without them, the decision is on the name.
-        to: Option<(IpAddr, Traffic)>,
+    },
+    /// Announces the probe of a trace. Returns the [explanation](weave_gateway::Explanation) of
+    /// outbound policy, or `null` if the container has no such policy.
+    AnnounceProbe {
+        /// The path of the container's network namespace.
+        sandbox: PathBuf,
+        /// The name that the trace has looked up in DNS.
+        name: Option<DnsName>,
+        /// The probe.
+        probe: weave_gateway::Probe,
+    },
+    /// Returns the [decision](weave_policy::Decision) of outbound policy on a lookup, or `null` if
+    /// the container has no such policy.
+    DecideLookup {
+        /// The path of the container's network namespace.
+        sandbox: PathBuf,
+        /// The fully qualified name.
+        name: DnsName,
     },
 }
 

@@ -219,16 +219,34 @@ impl Executor {
             } => Ok(json!(
                 self.daemon.policy.decide(&segment, from, to, traffic)
             )),
-            PolicyCommand::Egress { sandbox, name, to } => {
+            PolicyCommand::AnnounceTrace { sandbox, name } => {
+                let container = self.daemon.egress.container(&sandbox);
+                if let (Some(container), Some(name)) = (&container, name) {
+                    container.announce_lookup(name);
+                }
+                Ok(container.is_some().into())
+            }
+            PolicyCommand::AnnounceProbe {
+                sandbox,
+                name,
+                probe,
+            } => {
                 let Some(container) = self.daemon.egress.container(&sandbox) else {
                     return Ok(Value::Null);
                 };
-                Ok(match to {
-                    Some((address, traffic)) => {
-                        json!(container.decide(name, address, traffic).await)
-                    }
-                    None => json!(name.map(|name| container.allowlist().decide_name(&name))),
-                })
+                match container.announce_probe(name, probe).await {
+                    Ok(explanation) => Ok(json!(explanation)),
+                    Err(error) => Err(ControlError::Refused(format!(
+                        "cannot prepare the container's gateway for a probe: {error}; see `weave \
+                         status`, and try again"
+                    ))),
+                }
+            }
+            PolicyCommand::DecideLookup { sandbox, name } => {
+                let container = self.daemon.egress.container(&sandbox);
+                Ok(json!(
+                    container.map(|one| one.allowlist().decide_name(&name))
+                ))
             }
         }
     }

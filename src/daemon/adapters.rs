@@ -13,7 +13,6 @@ use weave_dns::{ContainerPolicy, OutboundPolicy};
 use weave_gateway::{Egress, Restricted};
 use weave_ipam::Segments;
 use weave_network::Networks;
-use weave_policy::Verdict;
 
 /// Shows IPAM which addresses the endpoints use.
 #[derive(Debug)]
@@ -51,6 +50,14 @@ impl ContainerPolicy for RestrictedContainer {
         self.0.allowlist().resolves(name)
     }
 
+    fn is_open(&self, address: IpAddr) -> BoxFuture<'_, bool> {
+        Box::pin(self.0.is_open(address))
+    }
+
+    fn is_traced(&self, name: &DnsName) -> bool {
+        self.0.is_traced(name)
+    }
+
     fn is_neighbour(&self, address: IpAddr) -> bool {
         self.0.is_neighbour(address)
     }
@@ -60,11 +67,19 @@ impl ContainerPolicy for RestrictedContainer {
     }
 
     fn record_allowed(&self, name: &DnsName) {
-        self.0.record_lookup(name, Verdict::Allowed);
+        self.0.record_allowed(name);
     }
 
-    fn record_denied(&self, name: &DnsName) {
-        self.0.record_lookup(name, Verdict::Denied);
+    fn record_reverse(&self, address: IpAddr) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.record_reverse(address))
+    }
+
+    fn record_denied(&self, description: String) {
+        self.0.record_denied(description);
+    }
+
+    fn record_traced(&self, name: &DnsName, addresses: &[IpAddr]) {
+        self.0.record_traced(name, addresses);
     }
 
     fn open(

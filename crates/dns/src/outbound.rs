@@ -19,6 +19,12 @@ pub trait ContainerPolicy: Send + Sync {
     /// Returns whether the container may look up the external `name`.
     fn allows_lookup(&self, name: &DnsName) -> bool;
 
+    /// Returns whether the container may connect to any port of the external `address`.
+    fn is_open(&self, address: IpAddr) -> BoxFuture<'_, bool>;
+
+    /// Returns whether `weave trace` has announced a lookup of `name`.
+    fn is_traced(&self, name: &DnsName) -> bool;
+
     /// Returns whether `address` is on one of the container's networks.
     fn is_neighbour(&self, address: IpAddr) -> bool;
 
@@ -28,8 +34,14 @@ pub trait ContainerPolicy: Send + Sync {
     /// Records an allowed lookup of a name that exists.
     fn record_allowed(&self, name: &DnsName);
 
-    /// Records a denied lookup.
-    fn record_denied(&self, name: &DnsName);
+    /// Records an allowed reverse lookup of an address that has a name.
+    fn record_reverse(&self, address: IpAddr) -> BoxFuture<'_, ()>;
+
+    /// Records a denied lookup, given its description for the user.
+    fn record_denied(&self, description: String);
+
+    /// Records the `addresses` that `weave trace` has got for `name`, without opening them.
+    fn record_traced(&self, name: &DnsName, addresses: &[IpAddr]);
 
     /// Lets the container connect to the `addresses` of `name`, as far as its policy allows.
     /// Completes once the kernel passes that traffic, or has rejected the change.

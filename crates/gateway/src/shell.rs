@@ -162,7 +162,7 @@ impl Gateways {
                 Err(error) => warn!(
                     %error,
                     "failed to list the host's addresses; until a retry succeeds, the lookups of \
-                     restricted containers open addresses only for exact names"
+                     restricted containers open no addresses"
                 ),
             }
             egress.restore(&restricted);

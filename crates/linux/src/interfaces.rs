@@ -10,7 +10,7 @@ use nix::net::if_::if_nameindex;
 use nix::sys::socket::SockaddrStorage;
 
 /// The bridge of Docker's default network.
-pub(crate) const DEFAULT_BRIDGE: &str = "docker0";
+pub const DEFAULT_BRIDGE: &str = "docker0";
 
 /// The bridge, and the network, that Docker adds to containers whose networks have no gateway.
 pub const GWBRIDGE: &str = "docker_gwbridge";

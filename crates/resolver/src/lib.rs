@@ -57,12 +57,22 @@ pub enum ResolveError {
 #[derive(Debug, Clone)]
 pub struct Resolver {
     paths: Paths,
+    is_traced: bool,
 }
 
 impl Resolver {
     /// Creates a resolver that locates the host's files through `paths`.
     pub const fn new(paths: Paths) -> Self {
-        Self { paths }
+        Self {
+            paths,
+            is_traced: false,
+        }
+    }
+
+    /// Sets whether queries have the bit [`message::TRACED`].
+    #[must_use]
+    pub fn traced(self, is_traced: bool) -> Self {
+        Self { is_traced, ..self }
     }
 
     /// Returns the current contents of the host's `resolv.conf`, or an empty string if it is
@@ -87,9 +97,20 @@ impl Resolver {
             return Ok(from_hosts);
         }
 
-        let hostname = nix::unistd::gethostname().unwrap_or_default();
-        let configuration = Configuration::parse(&self.resolv_conf(), &hostname.to_string_lossy());
-        look_up_in_dns(&configuration, name).await
+        look_up_in_dns(&self.configuration(), name, self.is_traced).await
+    }
+
+    /// Returns the targets of the MX records of `domain`, or none if the lookup fails.
+    ///
+    /// This decodes the whole response, which the daemon must avoid (see [`message`]).
+    pub async fn mail_servers(&self, domain: &str) -> Vec<String> {
+        let targets = servers::mail_servers(&self.name_servers(), domain, self.is_traced).await;
+        targets.unwrap_or_default()
+    }
+
+    /// Returns the fully qualified names that a lookup of `name` tries, in order.
+    pub fn full_names(&self, name: &str) -> Vec<String> {
+        self.configuration().full_names(name)
     }
 
     /// Returns the addresses that the hosts file has for `name`.
@@ -102,17 +123,23 @@ impl Resolver {
         let bytes = fs::read(self.paths.resolve(Path::new(file)));
         String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
     }
+
+    fn configuration(&self) -> Configuration {
+        let hostname = nix::unistd::gethostname().unwrap_or_default();
+        Configuration::parse(&self.resolv_conf(), &hostname.to_string_lossy())
+    }
 }
 
 /// Tries `name` with each search domain until one of them has addresses.
 async fn look_up_in_dns(
     configuration: &Configuration,
     name: &str,
+    is_traced: bool,
 ) -> Result<BTreeSet<IpAddr>, ResolveError> {
     let mut error = ResolveError::Unknown(name.to_owned());
 
     for full_name in configuration.full_names(name) {
-        let lookup = servers::look_up(&configuration.servers, &full_name).await;
+        let lookup = servers::look_up(&configuration.servers, &full_name, is_traced).await;
         debug!(name = full_name, outcome = ?lookup, "looked up a host name");
 
         match lookup {

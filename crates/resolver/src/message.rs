@@ -30,6 +30,9 @@ pub const RESPONSE: u8 = 0x80;
 /// The TC bit of the byte at [`FLAGS`].
 pub const TRUNCATED: u8 = 0x02;
 
+/// The reserved Z bit of the byte at [`RESPONSE_CODE`], which marks the queries of `weave trace`.
+pub const TRACED: u8 = 0x40;
+
 /// Maximum lengths in bytes of a label, and of a name with its length bytes (section 2.3.4).
 const MAX_LABEL_LEN: u8 = 63;
 const MAX_NAME_LEN: usize = 255;

@@ -1,14 +1,14 @@
-//! A and AAAA lookups. As in glibc, the first server to give a conclusive response decides.
+//! A, AAAA and MX lookups. As in glibc, the first server to give a conclusive response decides.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use hickory_proto::op::{Message, Query, ResponseCode};
-use hickory_proto::rr::{Name, RecordType};
+use hickory_proto::rr::{Name, RData, RecordType};
 
 use super::client::{self, TIMEOUTS};
-use super::message::{Record, answers, is_truncated, response_code};
+use super::message::{RESPONSE_CODE, Record, TRACED, answers, is_truncated, response_code};
 
 /// Timeout for the AAAA query once IPv4 addresses are known. Some servers never respond to AAAA
 /// queries.
@@ -28,12 +28,14 @@ pub(super) enum Lookup {
 }
 
 /// Looks up the IPv4 and IPv6 addresses of a fully qualified name.
-pub(super) async fn look_up(servers: &[SocketAddr], name: &str) -> Lookup {
+pub(super) async fn look_up(servers: &[SocketAddr], name: &str, is_traced: bool) -> Lookup {
     let Ok(name) = Name::from_ascii(name) else {
         return Lookup::NotFound;
     };
 
-    let Some((server, ipv4)) = query_records(RecordType::A, servers, &name, &TIMEOUTS).await else {
+    let Some((server, ipv4)) =
+        query_records(RecordType::A, servers, &name, &TIMEOUTS, is_traced).await
+    else {
         return Lookup::NoResponse;
     };
 
@@ -42,7 +44,7 @@ pub(super) async fn look_up(servers: &[SocketAddr], name: &str) -> Lookup {
         Lookup::Found(_) => &[AAAA_TIMEOUT],
         _ => &TIMEOUTS,
     };
-    let ipv6 = query_records(RecordType::AAAA, &[server], &name, timeouts)
+    let ipv6 = query_records(RecordType::AAAA, &[server], &name, timeouts, is_traced)
         .await
         .map(|(_, lookup)| lookup);
 
@@ -58,6 +60,24 @@ pub(super) async fn look_up(servers: &[SocketAddr], name: &str) -> Lookup {
     }
 }
 
+/// Looks up the targets of the MX records of a fully qualified name. Returns `None` on a failure.
+pub(super) async fn mail_servers(
+    servers: &[SocketAddr],
+    name: &str,
+    is_traced: bool,
+) -> Option<Vec<String>> {
+    let query = encode_query(RecordType::MX, &Name::from_ascii(name).ok()?, is_traced)?;
+    let (_, response) = client::look_up(servers, &query, &TIMEOUTS).await.ok()?;
+
+    let mut targets = Vec::new();
+    for record in Message::from_vec(&response).ok()?.answers {
+        if let RData::MX(data) = record.data {
+            targets.push(data.exchange.to_ascii());
+        }
+    }
+    Some(targets)
+}
+
 /// Queries one record type. Returns the server and the outcome, or `None` if no usable response
 /// arrived.
 async fn query_records(
@@ -65,14 +85,23 @@ async fn query_records(
     servers: &[SocketAddr],
     name: &Name,
     timeouts: &[Duration],
+    is_traced: bool,
 ) -> Option<(SocketAddr, Lookup)> {
+    let query = encode_query(record_type, name, is_traced)?;
+    let (server, response) = client::look_up(servers, &query, timeouts).await.ok()?;
+    Some((server, parse_response(server, &response)?))
+}
+
+fn encode_query(record_type: RecordType, name: &Name, is_traced: bool) -> Option<Vec<u8>> {
     let mut message = Message::query();
     message.metadata.recursion_desired = true;
     message.add_query(Query::query(name.clone(), record_type));
-    let query = message.to_vec().ok()?;
 
-    let (server, response) = client::look_up(servers, &query, timeouts).await.ok()?;
-    Some((server, parse_response(server, &response)?))
+    let mut query = message.to_vec().ok()?;
+    if is_traced {
+        query[RESPONSE_CODE] |= TRACED;
+    }
+    Some(query)
 }
 
 /// Returns the outcome that a response conveys, or `None` if it is too truncated to tell.

@@ -65,10 +65,10 @@ fn found() -> Lookup {
 
 /// Asserts the outcome of a lookup. Retries, because queries can time out on a busy machine.
 async fn assert_lookup(servers: &[SocketAddr], name: &str, expected: Lookup) {
-    let mut response = servers::look_up(servers, name).await;
+    let mut response = servers::look_up(servers, name, false).await;
     for _ in 0..10 {
         if response != expected {
-            response = servers::look_up(servers, name).await;
+            response = servers::look_up(servers, name, false).await;
         }
     }
     assert_eq!(response, expected, "{name}");
@@ -166,4 +166,24 @@ async fn punycode_and_underscores_are_accepted() {
     for name in ["xn--mnchen-3ya.example.", "host_2.example."] {
         assert_lookup(&[good], name, found()).await;
     }
+}
+
+#[tokio::test]
+async fn a_response_is_used_after_its_attempt_has_timed_out() {
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let servers = [socket.local_addr().unwrap()];
+    let respond_to_first_after_second = async {
+        let mut first = [0; 512];
+        let (length, from) = socket.recv_from(&mut first).await.unwrap();
+        socket.recv_from(&mut [0; 512]).await.unwrap();
+        first[message::FLAGS] |= message::RESPONSE;
+        socket.send_to(&first[..length], from).await.unwrap();
+    };
+
+    let query = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, b'a', 0, 0, 1, 0, 1];
+    let timeouts = [Duration::from_millis(50), Duration::from_secs(60)];
+    let lookup = client::look_up(&servers, &query, &timeouts);
+    tokio::join!(lookup, respond_to_first_after_second)
+        .0
+        .unwrap();
 }

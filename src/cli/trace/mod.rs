@@ -10,6 +10,7 @@ mod source;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -18,6 +19,7 @@ use weave_common::lookup::{Ambiguous, could_be_prefix};
 use weave_common::types::{DnsName, HOST, PeerId};
 use weave_config::Paths;
 use weave_docker::engine::{ContainerDetail, Engine};
+use weave_gateway::{Explanation, Probe};
 use weave_linux::ip_version::IpVersion;
 use weave_linux::netns::NetNs;
 use weave_network::{EndpointStatus, PathFault, Transport};
@@ -35,6 +37,13 @@ use crate::control::PolicyCommand;
 use crate::health::{ServiceHealth, ServiceHost};
 use crate::status::render::Section;
 use crate::status::{NetworkReport, Report};
+
+/// The source ports of probes under outbound policy. They are above Linux's default
+/// `ip_local_port_range`, so that no connection of the container is mistaken for a probe.
+const PROBE_PORTS: RangeInclusive<u16> = 61000..=u16::MAX;
+
+/// The port at which mail is delivered to the targets of MX records.
+const SMTP: Traffic = Traffic::Port(Protocol::Tcp, 25);
 
 #[derive(Debug, Args)]
 pub(super) struct Trace {
@@ -62,6 +71,8 @@ struct Tracer<'a> {
     /// The destination, unless it is an address or could not be looked up in DNS.
     name: Option<DnsName>,
     traffic: Traffic,
+    /// The source port by which the gateway recognises probes, if the source has outbound policy.
+    probe_port: Option<u16>,
 }
 
 /// The endpoints that a name may refer to, under descriptions that tell the meanings apart.
@@ -115,6 +126,13 @@ impl Trace {
             Err(_) => host.parse().ok(),
         };
 
+        let sandbox = PathBuf::from(&owner.network_settings.sandbox_key);
+        let announce = PolicyCommand::AnnounceTrace {
+            sandbox: sandbox.clone(),
+            name: destination_name.clone(),
+        };
+        let is_restricted: bool = client.policy(announce).await?;
+
         let process = format!("/proc/{}", container.state.pid);
         let tracer = Tracer {
             client,
@@ -122,10 +140,11 @@ impl Trace {
             report: &report,
             sources: endpoints_of(&report, owner),
             namespace: NetNs::open(format!("{process}/ns/net"))?,
-            resolver: Resolver::new(Paths::below(format!("{process}/root"))),
-            sandbox: PathBuf::from(&owner.network_settings.sandbox_key),
+            resolver: Resolver::new(Paths::below(format!("{process}/root"))).traced(is_restricted),
+            sandbox,
             name: destination_name,
             traffic,
+            probe_port: is_restricted.then(|| rand::random_range(PROBE_PORTS)),
         };
 
         tracer.describe_source(owner.name.trim_start_matches('/'))?;
@@ -190,6 +209,7 @@ impl<'a> Tracer<'a> {
             return Ok(found(addresses));
         }
 
+        self.check_mail_servers(host).await?;
         match probe::in_namespace(&self.namespace, self.resolver.look_up(host))? {
             Ok(addresses) => {
                 self.describe_resolution(host, &addresses).await?;
@@ -278,37 +298,110 @@ impl<'a> Tracer<'a> {
 
     /// Fails if the source has outbound policy, and a name that does not resolve is an external one.
     async fn check_external_name(&self, name: &str) -> Result<(), CommandError> {
-        if !name.contains('.') || !self.candidates(name).await?.is_empty() {
+        if self.probe_port.is_none() || !self.candidates(name).await?.is_empty() {
             return Ok(());
         }
 
-        match self.check_egress(None).await? {
-            None => Ok(()),
-            Some(Verdict::Denied) => Err(CommandError::Denied(format!(
-                "network policy denies the lookup of {name}"
-            ))),
-            Some(_) => Err(CommandError::Unreachable(format!(
+        // A name without a dot may just as well be that of a container which is not running.
+        if !name.contains('.') {
+            for full_name in self.resolver.full_names(name) {
+                if full_name.trim_end_matches('.') != name {
+                    self.note_denied_lookup(&full_name, "with a search domain")
+                        .await?;
+                }
+            }
+            return Ok(());
+        }
+
+        let Some(decision) = self.decide_lookup(name).await? else {
+            return Ok(());
+        };
+        print_decision("egress", &decision)?;
+        Err(match decision.verdict {
+            Verdict::Denied => {
+                CommandError::Denied(format!("network policy denies the lookup of {name}"))
+            }
+            _ => CommandError::Unreachable(format!(
                 "{name} does not resolve; check the name, and that this host reaches the source's \
                  DNS servers"
-            ))),
-        }
+            )),
+        })
     }
 
-    /// Asks the daemon for the verdict of outbound policy on a connection to `address`, or else on
-    /// the name, and prints it. Returns `None` if the source has no such policy.
-    async fn check_egress(&self, address: Option<IpAddr>) -> Result<Option<Verdict>, CommandError> {
-        let decide = PolicyCommand::Egress {
-            sandbox: self.sandbox.clone(),
-            name: self.name.clone(),
-            to: address.map(|address| (address, self.traffic)),
+    /// Points out the mail servers of `domain` that outbound policy denies, in a trace of SMTP.
+    async fn check_mail_servers(&self, domain: &str) -> Result<(), CommandError> {
+        if self.probe_port.is_none() || self.traffic != SMTP {
+            return Ok(());
+        }
+
+        let context = format!("for mail to {domain}, which follows its MX records");
+        for server in probe::in_namespace(&self.namespace, self.resolver.mail_servers(domain))? {
+            self.note_denied_lookup(&server, &context).await?;
+        }
+        Ok(())
+    }
+
+    async fn note_denied_lookup(&self, name: &str, context: &str) -> Result<(), CommandError> {
+        if let Some(decision) = self.decide_lookup(name).await?
+            && decision.verdict == Verdict::Denied
+        {
+            let text = format!("denied {context}: {}", decision.reason);
+            print_step(StepOutcome::Warning, "egress", &text)?;
+        }
+        Ok(())
+    }
+
+    async fn decide_lookup(&self, name: &str) -> Result<Option<Decision>, CommandError> {
+        let Ok(name) = name.parse() else {
+            return Ok(None);
         };
-        let Some(Decision { verdict, reason }) = self.client.policy(decide).await? else {
+        let sandbox = self.sandbox.clone();
+        self.client
+            .policy(PolicyCommand::DecideLookup { sandbox, name })
+            .await
+    }
+
+    /// Announces the probe for `address`, and prints the verdict of outbound policy on it. Returns
+    /// `None` if no such policy applies.
+    async fn check_egress(&self, address: IpAddr) -> Result<Option<Verdict>, CommandError> {
+        let Some(source_port) = self.probe_port_for(address) else {
+            return Ok(None);
+        };
+        let is_in_hosts_file = self.name.as_ref().is_some_and(|name| {
+            self.resolver
+                .in_hosts_file(name.as_str())
+                .contains(&address)
+        });
+
+        let announce = PolicyCommand::AnnounceProbe {
+            sandbox: self.sandbox.clone(),
+            name: self.name.clone().filter(|_| !is_in_hosts_file),
+            probe: Probe {
+                address,
+                traffic: self.traffic,
+                source_port,
+            },
+        };
+        let Some(Explanation { decision, notes }) = self.client.policy(announce).await? else {
             return Ok(None);
         };
 
-        let (outcome, summary) = summarise(verdict);
-        print_step(outcome, "egress", &format!("{summary}: {reason}"))?;
-        Ok(Some(verdict))
+        print_decision("egress", &decision)?;
+        for note in notes {
+            print_step(StepOutcome::Warning, "egress", &note)?;
+        }
+        if is_in_hosts_file && decision.verdict == Verdict::Denied {
+            let text = "the address is from the source's /etc/hosts, where a name opens it only if \
+                        the name is listed and comes from `--add-host` or `extra_hosts`";
+            print_step(StepOutcome::Warning, "egress", text)?;
+        }
+        Ok(Some(decision.verdict))
+    }
+
+    /// Returns the source port for a probe, if outbound policy applies to its destination.
+    fn probe_port_for(&self, to: IpAddr) -> Option<u16> {
+        self.probe_port
+            .filter(|_| !self.is_on_link(to) && !to.is_loopback())
     }
 
     /// Returns the addresses of the container or service that `name` refers to.
@@ -550,6 +643,9 @@ impl<'a> Tracer<'a> {
             if self.is_on_link(address) {
                 return Ok(Forecast::Elsewhere);
             }
+            if self.check_egress(address).await? == Some(Verdict::Denied) {
+                return Ok(Forecast::Prohibited);
+            }
             return Ok(Forecast::Routed);
         };
 
@@ -594,10 +690,7 @@ impl<'a> Tracer<'a> {
 
     /// Checks the way to an address that no container has.
     async fn follow_external(&self, address: IpAddr) -> Result<Forecast, CommandError> {
-        let mut verdict = None;
-        if !self.is_on_link(address) && !address.is_loopback() {
-            verdict = self.check_egress(Some(address)).await?;
-        }
+        let verdict = self.check_egress(address).await?;
         if verdict.is_none() {
             let text =
                 format!("{address} is not the address of a container on this host's networks");
@@ -687,11 +780,10 @@ impl<'a> Tracer<'a> {
             to,
             traffic: self.traffic,
         };
-        let Decision { verdict, reason } = self.client.policy(decide).await?;
+        let decision: Decision = self.client.policy(decide).await?;
 
-        let (outcome, summary) = summarise(verdict);
-        print_step(outcome, "policy", &format!("{summary}: {reason}"))?;
-        Ok(match verdict {
+        print_decision("policy", &decision)?;
+        Ok(match decision.verdict {
             Verdict::Allowed | Verdict::Audited => Forecast::Open,
             Verdict::Denied => Forecast::Denied,
         })
@@ -709,7 +801,9 @@ impl<'a> Tracer<'a> {
             results.push((address, Conclusion::Unreachable));
         }
 
-        let probes = forecasts.iter().map(|(to, _)| probe::probe(*to, traffic));
+        let probes = forecasts
+            .iter()
+            .map(|(to, _)| probe::probe(*to, traffic, self.probe_port_for(*to)));
         let responses = probe::in_namespace(&self.namespace, join_all(probes))?;
         for ((address, forecast), response) in forecasts.iter().zip(&responses) {
             results.push((*address, Conclusion::of_probe(*forecast, response)));
@@ -903,6 +997,11 @@ fn endpoints_of<'a>(report: &'a Report, container: &ContainerDetail) -> Vec<&'a 
     };
     let is_own = |endpoint: &&EndpointStatus| endpoint.container_id.as_deref() == Some(id);
     report.endpoints.iter().filter(is_own).collect()
+}
+
+fn print_decision(step: &str, decision: &Decision) -> io::Result<()> {
+    let (outcome, summary) = summarise(decision.verdict);
+    print_step(outcome, step, &format!("{summary}: {}", decision.reason))
 }
 
 fn summarise(verdict: Verdict) -> (StepOutcome, &'static str) {

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use socket2::{Domain, Socket, Type};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
 use weave_datapath::frames::checksum;
+use weave_linux::ip_version::IpVersion;
 use weave_linux::netns::NetNs;
 use weave_policy::{Protocol, Traffic};
 
@@ -71,9 +72,9 @@ pub(super) fn in_namespace<T: Send>(
     })?
 }
 
-/// Opens a connection, or sends a datagram or a ping.
-pub(super) async fn probe(to: IpAddr, traffic: Traffic) -> Response {
-    match timeout(TIMEOUT, exchange(to, traffic)).await {
+/// Opens a connection, or sends a datagram or a ping. A ping has `source_port` as its identifier.
+pub(super) async fn probe(to: IpAddr, traffic: Traffic, source_port: Option<u16>) -> Response {
+    match timeout(TIMEOUT, exchange(to, traffic, source_port)).await {
         Ok(Ok(response)) => response,
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Response::Refusal,
         Ok(Err(error)) => Response::Error(error),
@@ -81,30 +82,34 @@ pub(super) async fn probe(to: IpAddr, traffic: Traffic) -> Response {
     }
 }
 
-async fn exchange(to: IpAddr, traffic: Traffic) -> io::Result<Response> {
+async fn exchange(to: IpAddr, traffic: Traffic, source_port: Option<u16>) -> io::Result<Response> {
     let start = Instant::now();
 
     match traffic {
         Traffic::Port(Protocol::Tcp, port) => {
-            TcpStream::connect((to, port)).await?;
+            let to = (to, port).into();
+            let socket = open(to, Type::STREAM, socket2::Protocol::TCP, source_port)?;
+            TcpSocket::from_std_stream(socket.into())
+                .connect(to)
+                .await?;
         }
         Traffic::Port(Protocol::Udp, port) => {
             // Most servers ignore an unknown request, so a ping checks the path instead.
-            if !is_datagram_answered((to, port).into()).await? {
+            if !is_datagram_answered((to, port).into(), source_port).await? {
                 // Outbound policy can allow the port and deny the ping.
-                return Ok(ping(to)
+                return Ok(ping(to, source_port)
                     .await
                     .map_or(Response::Timeout, |()| Response::PingOnly));
             }
         }
-        Traffic::Ping | Traffic::Other(_) => ping(to).await?,
+        Traffic::Ping | Traffic::Other(_) => ping(to, source_port).await?,
     }
 
     Ok(Response::Reply(start.elapsed()))
 }
 
-async fn is_datagram_answered(to: SocketAddr) -> io::Result<bool> {
-    let socket = connect(to, Type::DGRAM, socket2::Protocol::UDP)?;
+async fn is_datagram_answered(to: SocketAddr, source_port: Option<u16>) -> io::Result<bool> {
+    let socket = connect(to, Type::DGRAM, socket2::Protocol::UDP, source_port)?;
     socket.send(b"\n").await?;
 
     match timeout(DATAGRAM_TIMEOUT, socket.recv(&mut [0; 1])).await {
@@ -114,15 +119,16 @@ async fn is_datagram_answered(to: SocketAddr) -> io::Result<bool> {
 }
 
 /// Sends ICMP echo requests (RFC 792 and RFC 4443) until one is answered.
-async fn ping(to: IpAddr) -> io::Result<()> {
+async fn ping(to: IpAddr, identifier: Option<u16>) -> io::Result<()> {
     let (protocol, request_type, reply_type) = match to {
         IpAddr::V4(_) => (socket2::Protocol::ICMPV4, 8, 0),
         IpAddr::V6(_) => (socket2::Protocol::ICMPV6, 128, 129),
     };
-    let socket = connect((to, 0).into(), Type::RAW, protocol)?;
+    let socket = connect((to, 0).into(), Type::RAW, protocol, None)?;
 
     // A random identifier and sequence number tell our reply from those to other programs.
-    let [a, b, c, d] = rand::random();
+    let [a, b] = identifier.unwrap_or_else(rand::random).to_be_bytes();
+    let [c, d] = rand::random();
     let mut request = [request_type, 0, 0, 0, a, b, c, d];
     // The kernel overwrites this for ICMPv6.
     let sum = checksum(&request);
@@ -143,8 +149,29 @@ async fn ping(to: IpAddr) -> io::Result<()> {
     }
 }
 
-fn connect(to: SocketAddr, kind: Type, protocol: socket2::Protocol) -> io::Result<UdpSocket> {
-    let socket = Socket::new(Domain::for_address(to), kind.nonblocking(), Some(protocol))?;
+fn connect(
+    to: SocketAddr,
+    kind: Type,
+    protocol: socket2::Protocol,
+    source_port: Option<u16>,
+) -> io::Result<UdpSocket> {
+    let socket = open(to, kind, protocol, source_port)?;
     socket.connect(&to.into())?;
     UdpSocket::from_std(socket.into())
+}
+
+fn open(
+    to: SocketAddr,
+    kind: Type,
+    protocol: socket2::Protocol,
+    source_port: Option<u16>,
+) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(to), kind.nonblocking(), Some(protocol))?;
+    if let Some(port) = source_port {
+        // The probes for all addresses of a name share the port.
+        socket.set_reuse_address(true)?;
+        let source = SocketAddr::new(IpVersion::of(to.ip()).unspecified(), port);
+        socket.bind(&source.into())?;
+    }
+    Ok(socket)
 }

@@ -194,7 +194,7 @@ async fn probe_local_servers(
         let pid = docker.engine.container(name).await?.state.pid;
         let namespace = NetNs::open(format!("/proc/{pid}/ns/net"))?;
 
-        let probe = probe::probe(server.address, server.target);
+        let probe = probe::probe(server.address, server.target, None);
         let response = probe::in_namespace(&namespace, probe)?;
         let outcome = match response {
             Response::Reply(_) | Response::PingOnly => StepOutcome::Passed,
@@ -211,7 +211,7 @@ async fn probe_local_servers(
 /// Probes the published port from this host. Silence proves nothing, because a policy that admits
 /// the client may deny this host.
 async fn probe_port(address: IpAddr, traffic: Traffic) -> Result<StepOutcome, CommandError> {
-    let response = probe::probe(address, traffic).await;
+    let response = probe::probe(address, traffic, None).await;
     let outcome = match response {
         Response::Reply(_) => StepOutcome::Passed,
         Response::Refusal => StepOutcome::Failed,

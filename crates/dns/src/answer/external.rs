@@ -6,11 +6,11 @@
 use std::net::IpAddr;
 
 use hickory_proto::op::ResponseCode;
-use hickory_proto::rr::RecordType;
+use hickory_proto::rr::{Name, RecordType};
 use weave_common::types::DnsName;
 use weave_resolver::client::Transport;
 use weave_resolver::message::{
-    HEADER, Record, TYPE_AND_CLASS_LEN, question_of, records, response_code,
+    HEADER, RESPONSE_CODE, Record, TRACED, TYPE_AND_CLASS_LEN, question_of, records, response_code,
 };
 
 use super::intercepted::text_of;
@@ -63,7 +63,26 @@ impl<'a> ExternalQuery<'a> {
         if question.query_type != RecordType::PTR {
             return None;
         }
-        Some(question.name.parse_arpa_name().ok()?.addr())
+
+        // The parser accepts other spellings too, which could carry data to an upstream server.
+        let address = question.name.parse_arpa_name().ok()?.addr();
+        (Name::from(address) == question.name).then_some(address)
+    }
+
+    /// Describes the lookup for the list of flows. Special characters are escaped.
+    pub(crate) fn describe(&self) -> String {
+        if let Some(address) = self.reversed_address() {
+            return format!("{address} (reverse lookup)");
+        }
+
+        let mut name = self.request.question.name.to_lowercase();
+        name.set_fqdn(name.is_root());
+        format!("{} (lookup)", name.to_ascii())
+    }
+
+    /// Returns whether the query claims to come from `weave trace`. Any client can claim that.
+    pub(crate) fn claims_trace(&self) -> bool {
+        self.request.bytes[RESPONSE_CODE] & TRACED != 0
     }
 
     /// Returns the query for an upstream server.
@@ -124,7 +143,7 @@ impl<'a> ExternalQuery<'a> {
 mod tests {
     use hickory_proto::op::{Edns, Message, MessageType, Query};
     use hickory_proto::rr::rdata::{CNAME, SOA};
-    use hickory_proto::rr::{self, Name, RData};
+    use hickory_proto::rr::{self, RData};
 
     use super::*;
 
@@ -206,5 +225,33 @@ mod tests {
         assert_eq!(response.metadata.response_code, ResponseCode::NXDomain);
         assert_eq!(response.authorities.len(), 1);
         assert!(!relayed.has_answers && relayed.addresses.is_empty());
+    }
+
+    #[test]
+    fn only_the_canonical_name_of_an_address_is_a_reverse_lookup() {
+        let ipv6 = format!("1.{}D.F.ip6.arpa", "0.".repeat(29));
+        for (text, expected) in [
+            ("1.2.0.192.IN-ADDR.arpa", "192.0.2.1 (reverse lookup)"),
+            (&ipv6, "fd00::1 (reverse lookup)"),
+            (
+                "01.2.0.192.in-addr.arpa",
+                "01.2.0.192.in-addr.arpa (lookup)",
+            ),
+            (
+                "x.1.2.0.192.in-addr.arpa",
+                "x.1.2.0.192.in-addr.arpa (lookup)",
+            ),
+            ("2.0.192.in-addr.arpa", "2.0.192.in-addr.arpa (lookup)"),
+            ("A\nb.example", r"a\012b.example (lookup)"),
+        ] {
+            let name = Name::from_labels(text.split('.').map(str::as_bytes)).unwrap();
+            let mut query = Message::query();
+            query.add_query(Query::query(name, RecordType::PTR));
+
+            let bytes = query.to_vec().unwrap();
+            let parsed = Parsed::new(&bytes);
+            let external = ExternalQuery::new(&parsed, Transport::Udp).unwrap();
+            assert_eq!(external.describe(), expected);
+        }
     }
 }

@@ -10,7 +10,7 @@ use weave_common::types::DnsName;
 use weave_resolver::client::{self, Transport};
 use weave_resolver::message::{Record, answers, response_code};
 
-use crate::answer::external::ExternalQuery;
+use crate::answer::external::{ExternalQuery, Relayed};
 use crate::answer::{Parsed, QueryOutcome, error_reply};
 use crate::outbound::ContainerPolicy;
 
@@ -38,29 +38,49 @@ pub(super) async fn resolve(
     }
 
     let name = external.name();
-    if let Some(name) = &name
-        && container.allows_lookup(name)
+    let is_traced =
+        external.claims_trace() && name.as_ref().is_some_and(|name| container.is_traced(name));
+    let listed = name.filter(|name| container.allows_lookup(name));
+
+    // Kerberos, for one, names a server after the reverse lookup of its address.
+    if let Some(address) = reversed
+        && (listed.is_some() || container.is_open(address).await)
     {
+        // Docker can still reach a DNS server on the container's own networks.
+        if container.name_servers().is_empty() {
+            return None;
+        }
+        let Some(relayed) = ask_upstream(container, &external).await else {
+            return Some(failure());
+        };
+        if relayed.has_answers {
+            container.record_reverse(address).await;
+        }
+        return Some((relayed.response, QueryOutcome::Forwarded));
+    }
+
+    if let Some(name) = &listed {
         if docker_may_know(name) && names_neighbour(container, probe.await) {
             return None;
         }
-        return match look_up(container, name, &external).await {
+        return match look_up(container, name, &external, is_traced).await {
             Some(response) => Some((response, QueryOutcome::Forwarded)),
             None => Some(failure()),
         };
     }
 
-    let Some(from_docker) = probe.await else {
-        return Some(failure());
-    };
-    if response_code(&from_docker) == ResponseCode::NoError {
+    let from_docker = probe.await.as_deref().map(response_code);
+    if from_docker == Some(ResponseCode::NoError) {
         return None;
+    }
+    if !is_traced {
+        container.record_denied(external.describe());
+    }
+    if from_docker.is_none() {
+        return Some(failure());
     }
 
     // Docker's SERVFAIL, or REFUSED, would end a search through the domains of `resolv.conf`.
-    if let Some(name) = name {
-        container.record_denied(&name);
-    }
     Some((
         external.error(ResponseCode::NXDomain),
         QueryOutcome::Unknown,
@@ -74,19 +94,20 @@ fn names_neighbour(container: &dyn ContainerPolicy, from_docker: Option<Vec<u8>>
     addresses.any(|address| container.is_neighbour(address))
 }
 
-/// Looks up a listed name, opens its addresses, and returns the response for the container.
+/// Looks up a listed name, and returns the response for the container. Opens its addresses, unless
+/// the query is only that of a trace.
 async fn look_up(
     container: &dyn ContainerPolicy,
     name: &DnsName,
     external: &ExternalQuery<'_>,
+    is_traced: bool,
 ) -> Option<Vec<u8>> {
-    let servers = container.name_servers();
-    let upstream = client::look_up(&servers, &external.upstream_query(), &client::TIMEOUTS).await;
-    let (_, response) = upstream
-        .inspect_err(|error| trace!(%name, %error, "failed to look up an external name"))
-        .ok()?;
+    let relayed = ask_upstream(container, external).await?;
+    if is_traced {
+        container.record_traced(name, &relayed.addresses);
+        return Some(relayed.response);
+    }
 
-    let relayed = external.relay(&response)?;
     if relayed.has_answers {
         container.record_allowed(name);
     }
@@ -97,4 +118,18 @@ async fn look_up(
         return None;
     }
     Some(relayed.response)
+}
+
+async fn ask_upstream(
+    container: &dyn ContainerPolicy,
+    external: &ExternalQuery<'_>,
+) -> Option<Relayed> {
+    let servers = container.name_servers();
+    match client::look_up(&servers, &external.upstream_query(), &client::TIMEOUTS).await {
+        Ok((_, response)) => external.relay(&response),
+        Err(error) => {
+            trace!(query = external.describe(), %error, "failed to look up an external name");
+            None
+        }
+    }
 }

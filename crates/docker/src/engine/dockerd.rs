@@ -10,6 +10,8 @@ use serde_json::Value;
 use thiserror::Error;
 use weave_config::Paths;
 use weave_linux::dockerd_mounts;
+use weave_linux::interfaces::{self, DEFAULT_BRIDGE};
+use weave_linux::ip_version::LINK_LOCAL;
 
 /// The default for dockerd's `--config-file`.
 const CONFIG_FILE: &str = "/etc/docker/daemon.json";
@@ -27,9 +29,29 @@ pub struct ConfigFileError {
 /// # Errors
 /// Fails if the dockerd process cannot be found, or its configuration file cannot be read.
 pub fn name_servers(paths: &Paths) -> io::Result<Vec<IpAddr>> {
-    let mut daemon = Dockerd::find(paths)?;
-    daemon.config = daemon.read_config().map_err(io::Error::other)?;
-    Ok(daemon.name_servers())
+    Ok(Dockerd::with_config(paths)?.addresses("dns"))
+}
+
+/// Returns the addresses that `host-gateway` stands for in `--add-host`: the configured ones, or
+/// else those of the default bridge (moby, `daemon/daemon_unix.go`, `setHostGatewayIP`).
+///
+/// # Errors
+/// Fails like [`name_servers`], or if the host's addresses cannot be listed.
+pub fn host_gateway(paths: &Paths) -> io::Result<Vec<IpAddr>> {
+    let daemon = Dockerd::with_config(paths)?;
+    let mut addresses = daemon.addresses("host-gateway-ip");
+    addresses.extend(daemon.addresses("host-gateway-ips"));
+    if !addresses.is_empty() {
+        return Ok(addresses);
+    }
+
+    let bridge = daemon.bridge();
+    for own in interfaces::addresses()? {
+        if own.interface == bridge && !LINK_LOCAL.contains(&own.net.addr()) {
+            addresses.push(own.net.addr());
+        }
+    }
+    Ok(addresses)
 }
 
 /// The startup configuration of the dockerd process.
@@ -138,10 +160,31 @@ impl Dockerd {
         (!value.is_empty()).then_some(value)
     }
 
-    fn name_servers(&self) -> Vec<IpAddr> {
-        let flags = find_flags(&self.args, "dns").into_iter();
+    fn with_config(paths: &Paths) -> io::Result<Self> {
+        let mut daemon = Self::find(paths)?;
+        daemon.config = daemon.read_config().map_err(io::Error::other)?;
+        Ok(daemon)
+    }
+
+    /// Returns the name of the default network's bridge.
+    fn bridge(&self) -> &str {
+        let short = self.args.iter().skip_while(|arg| *arg != "-b").nth(1);
+        self.option("bridge")
+            .or(short.map(String::as_str))
+            .or_else(|| self.args.iter().find_map(|arg| arg.strip_prefix("-b=")))
+            .or(self.config["bridge"].as_str())
+            .filter(|name| !name.is_empty())
+            .unwrap_or(DEFAULT_BRIDGE)
+    }
+
+    /// Returns the addresses in an option, from the command line and the configuration file.
+    fn addresses(&self, name: &str) -> Vec<IpAddr> {
+        let flags = find_flags(&self.args, name).into_iter();
         let values = flags.filter_map(|(inline_value, next)| inline_value.or(next));
-        let configured = self.config["dns"].as_array().into_iter().flatten();
+        let configured = match &self.config[name] {
+            Value::Array(list) => list.iter(),
+            single => std::slice::from_ref(single).iter(),
+        };
 
         let all = values.flat_map(|value| value.split(','));
         let all = all.chain(configured.filter_map(Value::as_str));
@@ -221,7 +264,7 @@ mod tests {
         };
         let expected = ["192.0.2.1", "192.0.2.2", "fd00::1", "192.0.2.3"];
         assert_eq!(
-            daemon.name_servers(),
+            daemon.addresses("dns"),
             expected.map(|text| text.parse::<IpAddr>().unwrap())
         );
     }

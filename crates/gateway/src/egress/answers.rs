@@ -1,4 +1,8 @@
 //! The addresses that one container has received in DNS answers. Sans-IO.
+//!
+//! Their number is limited. Answers are grouped into queues, and the longest queue loses its least
+//! recently used one (longest queue drop). Rotating addresses thus displace each other, and not
+//! those of another exact name, nor those that the container keeps using.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,17 +20,45 @@ pub(super) type Opening = (IpAddr, AllowedPorts);
 /// An address and its name, which is unknown if only a previous daemon has seen the answer.
 type Key = (IpAddr, Option<DnsName>);
 
-/// The eviction order: answers that open no port go first, then the least recent answers.
-type Rank = (bool, u64);
-
 /// The most recent answers, and the ports that they open.
 #[derive(Debug, Default)]
 pub(super) struct Answers {
-    answers: BTreeMap<Key, (Rank, BTreeSet<AllowedPorts>)>,
-    by_rank: BTreeMap<Rank, Key>,
+    answers: BTreeMap<Key, Answer>,
+    /// The answers of each queue, by their sequence numbers.
+    queues: BTreeMap<Queue, BTreeMap<u64, Key>>,
     /// The number of answers that need each opening.
     openings: BTreeMap<Opening, usize>,
     sequence: u64,
+    has_evicted: bool,
+}
+
+#[derive(Debug)]
+struct Answer {
+    ports: BTreeSet<AllowedPorts>,
+    queue: Queue,
+    /// The sequence number of the latest lookup.
+    received: u64,
+    /// The sequence number of the latest lookup or use.
+    refreshed: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Queue {
+    origin: Origin,
+    /// Whether the container has sent packets to the address.
+    is_used: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Origin {
+    /// A name that the label lists without a wildcard.
+    Exact(DnsName),
+    /// The set for these ports, which a previous daemon has filled.
+    Adopted(AllowedPorts),
+    /// Any name below a wildcard.
+    Wildcard,
+    /// Any answer that opens nothing, and only gives flows their names.
+    Closed,
 }
 
 /// The elements to add to and delete from the kernel's sets.
@@ -38,14 +70,60 @@ pub(super) struct Change {
 
 impl Answers {
     /// Records that `name` has resolved to these addresses, each with the ports to open there.
+    /// `is_exact` tells whether the label lists the name without a wildcard.
     pub(super) fn handle_answer(
         &mut self,
         name: &DnsName,
+        is_exact: bool,
         addresses: impl IntoIterator<Item = (IpAddr, BTreeSet<AllowedPorts>)>,
     ) -> Change {
         let mut change = Change::default();
         for (address, ports) in addresses {
-            self.insert((address, Some(name.clone())), ports, &mut change);
+            let origin = if ports.is_empty() {
+                Origin::Closed
+            } else if is_exact {
+                Origin::Exact(name.clone())
+            } else {
+                Origin::Wildcard
+            };
+            self.insert((address, Some(name.clone())), origin, ports, &mut change);
+        }
+        change
+    }
+
+    /// Records that packets have passed to or from `address`.
+    pub(super) fn handle_use(&mut self, address: IpAddr) {
+        // One answer for each open port is enough. An address can have thousands of names.
+        let mut covered = BTreeSet::<AllowedPorts>::new();
+        let mut keys = Vec::new();
+        for (key, answer) in self.at(address) {
+            if keys.is_empty() || !answer.ports.is_subset(&covered) {
+                covered.extend(&answer.ports);
+                keys.push(key.clone());
+            }
+        }
+
+        for key in keys {
+            let mut answer = self.dequeue(&key).expect("the answer was just found");
+            self.sequence += 1;
+            answer.refreshed = self.sequence;
+            answer.queue.is_used = true;
+            self.enqueue(key, answer);
+        }
+    }
+
+    /// Forgets the answers that have opened an address for which `is_forbidden` is now true.
+    pub(super) fn close(&mut self, is_forbidden: impl Fn(IpAddr) -> bool) -> Change {
+        let mut keys = Vec::new();
+        for (key, answer) in &self.answers {
+            if !answer.ports.is_empty() && is_forbidden(key.0) {
+                keys.push(key.clone());
+            }
+        }
+
+        let mut change = Change::default();
+        for key in keys {
+            self.remove(&key, &mut change);
         }
         change
     }
@@ -55,7 +133,13 @@ impl Answers {
     pub(super) fn handle_found(&mut self, found: &BTreeSet<Opening>) -> Change {
         for &(address, ports) in found {
             if !self.openings.contains_key(&(address, ports)) {
-                self.insert((address, None), [ports].into(), &mut Change::default());
+                let origin = Origin::Adopted(ports);
+                self.insert(
+                    (address, None),
+                    origin,
+                    [ports].into(),
+                    &mut Change::default(),
+                );
             }
         }
 
@@ -75,23 +159,34 @@ impl Answers {
 
     /// Returns the names of an address, starting with the most recent.
     pub(super) fn names(&self, address: IpAddr) -> Vec<&DnsName> {
-        let mut names = Vec::new();
-        for ((other, name), ((_, sequence), _)) in self.answers.range((address, None)..) {
-            if *other != address {
-                break;
-            }
-            names.extend(name.as_ref().map(|name| (Reverse(*sequence), name)));
-        }
-        names.sort_unstable();
-        names.into_iter().map(|(_, name)| name).collect()
+        let answers = self.at(address).into_iter();
+        answers.filter_map(|((_, name), _)| name.as_ref()).collect()
     }
 
-    fn insert(&mut self, key: Key, mut ports: BTreeSet<AllowedPorts>, change: &mut Change) {
-        let mut before = BTreeSet::new();
-        if let Some((rank, ports)) = self.answers.remove(&key) {
-            self.by_rank.remove(&rank);
-            before = ports;
-        }
+    /// Returns whether an address has ever been closed for lack of room.
+    pub(super) fn has_evicted(&self) -> bool {
+        self.has_evicted
+    }
+
+    /// Returns the answers with an address, starting with the most recent.
+    fn at(&self, address: IpAddr) -> Vec<(&Key, &Answer)> {
+        let later = self.answers.range((address, None)..);
+        let mut own: Vec<_> = later.take_while(|(key, _)| key.0 == address).collect();
+        own.sort_unstable_by_key(|(_, answer)| Reverse(answer.received));
+        own
+    }
+
+    fn insert(
+        &mut self,
+        key: Key,
+        origin: Origin,
+        mut ports: BTreeSet<AllowedPorts>,
+        change: &mut Change,
+    ) {
+        let (mut before, is_used) = match self.dequeue(&key) {
+            Some(answer) => (answer.ports, answer.queue.is_used),
+            None => (BTreeSet::new(), false),
+        };
 
         for new in ports.difference(&before) {
             let opening = (key.0, *new);
@@ -104,9 +199,13 @@ impl Answers {
         ports.append(&mut before);
 
         self.sequence += 1;
-        let rank = (!ports.is_empty(), self.sequence);
-        self.by_rank.insert(rank, key.clone());
-        self.answers.insert(key, (rank, ports));
+        let answer = Answer {
+            ports,
+            queue: Queue { origin, is_used },
+            received: self.sequence,
+            refreshed: self.sequence,
+        };
+        self.enqueue(key, answer);
 
         if self.answers.len() > MAX_ANSWERS {
             self.evict(change);
@@ -114,13 +213,30 @@ impl Answers {
     }
 
     fn evict(&mut self, change: &mut Change) {
-        let (_, key) = self
-            .by_rank
-            .pop_first()
-            .expect("there are too many answers");
-        let (_, all_ports) = self.answers.remove(&key).expect("each rank has an answer");
+        let longest = self.queues.values().max_by_key(|queue| queue.len());
+        let oldest = longest.and_then(|queue| queue.values().next().cloned());
+        self.remove(&oldest.expect("there are too many answers"), change);
+        self.has_evicted |= !change.closed.is_empty();
+    }
 
-        for ports in all_ports {
+    fn enqueue(&mut self, key: Key, answer: Answer) {
+        let queue = self.queues.entry(answer.queue.clone()).or_default();
+        queue.insert(answer.refreshed, key.clone());
+        self.answers.insert(key, answer);
+    }
+
+    /// Takes an answer out, but leaves its ports open.
+    fn dequeue(&mut self, key: &Key) -> Option<Answer> {
+        let answer = self.answers.remove(key)?;
+        self.queues
+            .get_mut(&answer.queue)?
+            .remove(&answer.refreshed);
+        Some(answer)
+    }
+
+    fn remove(&mut self, key: &Key, change: &mut Change) {
+        let answer = self.dequeue(key).expect("the answer exists");
+        for ports in answer.ports {
             let opening = (key.0, ports);
             let count = self
                 .openings
@@ -149,7 +265,7 @@ mod tests {
 
     fn answer(answers: &mut Answers, name: &str, number: usize) -> Change {
         let addresses = [(address(number), [ALL_PORTS].into())];
-        answers.handle_answer(&name.parse().unwrap(), addresses)
+        answers.handle_answer(&name.parse().unwrap(), name.starts_with("exact"), addresses)
     }
 
     #[test]
@@ -166,7 +282,7 @@ mod tests {
         }
 
         assert_eq!(kernel.len(), MAX_ANSWERS);
-        assert_eq!(answers.by_rank.len(), MAX_ANSWERS);
+        assert_eq!(answers.queues.values().flatten().count(), MAX_ANSWERS);
         assert_eq!(answers.handle_found(&kernel), Change::default());
     }
 
@@ -192,7 +308,7 @@ mod tests {
         answer(&mut answers, "db.example", 0);
 
         let many = (1..=2 * MAX_ANSWERS).map(|number| (address(number), BTreeSet::new()));
-        let change = answers.handle_answer(&"cdn.example".parse().unwrap(), many);
+        let change = answers.handle_answer(&"cdn.example".parse().unwrap(), false, many);
         assert_eq!(change, Change::default());
     }
 
@@ -205,5 +321,37 @@ mod tests {
         assert_eq!(change.opened, [(address(1), ALL_PORTS)].into());
         assert!(change.closed.is_empty());
         assert_eq!(answers.ports(address(2)), [ALL_PORTS].into());
+    }
+
+    #[test]
+    fn exact_names_and_used_addresses_outlast_rotating_answers() {
+        for rotating in ["cdn.example", "exact-cdn.example"] {
+            let mut answers = Answers::default();
+            answer(&mut answers, "exact.example", 0);
+            answer(&mut answers, rotating, 1);
+            answers.handle_use(address(1));
+            for number in 2..3 * MAX_ANSWERS {
+                answer(&mut answers, rotating, number);
+            }
+
+            let is_open = |number| !answers.ports(address(number)).is_empty();
+            assert_eq!([0, 1, 2].map(is_open), [true, true, false]);
+            assert_eq!(answer(&mut answers, "new.example", 2).opened.len(), 1);
+        }
+    }
+
+    #[test]
+    fn an_address_in_use_outlasts_those_that_were_used_once() {
+        let mut answers = Answers::default();
+        for number in 0..3 * MAX_ANSWERS {
+            assert_eq!(answer(&mut answers, "cdn.example", number).opened.len(), 1);
+            answers.handle_use(address(number));
+            if number % 1000 == 0 {
+                answers.handle_use(address(0));
+            }
+        }
+
+        let change = answers.close(|other| other <= address(1));
+        assert_eq!(change.closed, [(address(0), ALL_PORTS)].into());
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use weave_datapath::port_name;
 use weave_linux::ip_version::IpVersion;
@@ -12,6 +13,7 @@ use weave_linux::nftables::{self, Batch, Connection, Counter, Element, Family, N
 use weave_policy::{Traffic, Verdict};
 
 use super::answers::{Change, Opening};
+use super::traces::{Probe, TRACE_LIFETIME};
 use crate::kernel::egress::{self, MAX_COUNTERS, TABLE};
 use crate::kernel::namespace_name;
 use crate::restriction::RestrictedEndpoint;
@@ -26,6 +28,10 @@ pub(super) struct Filter {
     connection: Option<Connection>,
     /// The last values of the counters in each set.
     readings: BTreeMap<(IpVersion, Verdict), BTreeMap<Vec<u8>, Counter>>,
+    /// When the key of each probe expires. A set with timeouts would wake the kernel every second.
+    probes: BTreeMap<Vec<u8>, Instant>,
+    /// Whether the kernel may have probes, including those of a previous daemon.
+    has_probes: bool,
 }
 
 /// The increase of each counter since the last reading.
@@ -44,6 +50,8 @@ impl Filter {
             endpoint,
             connection: None,
             readings: BTreeMap::new(),
+            probes: BTreeMap::new(),
+            has_probes: true,
         }
     }
 
@@ -75,6 +83,59 @@ impl Filter {
             }
         }
         self.connected(|connection| connection.apply(&batch))
+    }
+
+    /// Keeps a probe from being counted. With `passes`, also accepts it at a closed address.
+    pub(super) fn add_probe(&mut self, probe: Probe, passes: bool) -> Result<(), NftError> {
+        let version = IpVersion::of(probe.address);
+        if !self.versions().contains(&version) {
+            return Ok(());
+        }
+
+        let key = egress::probe_key(probe.address, probe.source_port);
+        let mut keys = vec![(egress::probes_set(&self.port), key)];
+        if passes {
+            let key = egress::pass_key(probe.address, probe.source_port, probe.traffic);
+            keys.push((egress::passes_set(&self.port), key));
+        }
+
+        let mut batch = Batch::new(version.family(), TABLE);
+        for (set, key) in keys {
+            self.probes
+                .insert(key.clone(), Instant::now() + TRACE_LIFETIME);
+            batch.add_elements(&set, &[Element { key, data: None }]);
+        }
+        self.has_probes = true;
+        self.connected(|connection| connection.apply(&batch))
+    }
+
+    /// Deletes the probes that have expired.
+    pub(super) fn expire_probes(&mut self, now: Instant) -> Result<(), NftError> {
+        if !self.has_probes {
+            return Ok(());
+        }
+        self.probes.retain(|_, expiry| now < *expiry);
+
+        let mut batch = Batch::new(Family::Ipv4, TABLE);
+        for version in self.versions() {
+            batch.family = version.family();
+            for set in [
+                egress::probes_set(&self.port),
+                egress::passes_set(&self.port),
+            ] {
+                let expired: Vec<_> = self
+                    .read(version, &set)?
+                    .into_keys()
+                    .filter(|key| !self.probes.contains_key(key))
+                    .map(|key| Element { key, data: None })
+                    .collect();
+                batch.delete_elements(&set, &expired);
+            }
+        }
+
+        self.connected(|connection| connection.apply(&batch))?;
+        self.has_probes = !self.probes.is_empty();
+        Ok(())
     }
 
     /// Reads the counters. With `deletes_idle`, also deletes the unchanged counters to free space.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
-use weave_common::types::{DnsName, SegmentId};
+use weave_common::types::SegmentId;
 use weave_linux::nftables::Counter;
 use weave_policy::{
     Allowlist, Destination, FLOW_LIFETIME, Flow, FlowKey, Identity, Protocol, Traffic, Usage, Use,
@@ -22,7 +22,11 @@ const MAX_STOPPED: usize = 16_384;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Target {
     /// A name that the container has looked up.
-    Lookup(DnsName),
+    Lookup(Destination),
+    /// The reverse lookups of all addresses that the container has not got from DNS.
+    ReverseLookup,
+    /// The description of a denied lookup, whose name need not be valid in a label.
+    DeniedLookup(String),
     /// A port of a name or an address.
     Connection(Destination, Traffic),
     /// One of the container's DNS servers, to which Docker can forward queries from inside the
@@ -113,7 +117,7 @@ impl FlowLog {
                     let idle = now.duration_since(*seen);
                     if total.packets > 0
                         && idle < FLOW_LIFETIME
-                        && let Some((server, port)) = target.listed_as(verdict)
+                        && let Some((server, port)) = target.listed_as()
                     {
                         all.push(Flow {
                             key: FlowKey {
@@ -147,9 +151,11 @@ impl FlowLog {
             }
             for ((_, target), _) in client.flows.get(&Verdict::Allowed).into_iter().flatten() {
                 match target.clone() {
-                    Target::Lookup(name) => uses.push(Use::Lookup(Destination::Name(name))),
+                    Target::Lookup(name) => uses.push(Use::Lookup(name)),
+                    Target::ReverseLookup => uses.push(Use::ReverseLookup),
                     Target::Connection(to, traffic) => uses.push(Use::Connection(to, traffic)),
-                    Target::NameServer(..) => {}
+                    Target::NameServer(address, _) => uses.push(Use::NameServer(address)),
+                    Target::DeniedLookup(_) => {}
                 }
             }
 
@@ -184,13 +190,12 @@ impl FlowLog {
 
 impl Target {
     /// Returns the server and the port of the target's flow, if it is worth listing.
-    fn listed_as(&self, verdict: Verdict) -> Option<(String, Traffic)> {
+    fn listed_as(&self) -> Option<(String, Traffic)> {
         match self {
-            Self::Lookup(_) if verdict == Verdict::Allowed => None,
-            Self::Lookup(name) => Some((
-                format!("{name} (lookup)"),
-                Traffic::Port(Protocol::Udp, DNS_PORT),
-            )),
+            Self::Lookup(_) | Self::ReverseLookup => None,
+            Self::DeniedLookup(description) => {
+                Some((description.clone(), Traffic::Port(Protocol::Udp, DNS_PORT)))
+            }
             Self::Connection(destination, traffic) => Some((destination.to_string(), *traffic)),
             Self::NameServer(address, traffic) => Some((address.to_string(), *traffic)),
         }

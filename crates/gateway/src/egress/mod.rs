@@ -13,6 +13,7 @@ mod answers;
 mod filter;
 mod flows;
 mod restricted;
+mod traces;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -28,6 +29,7 @@ use weave_resolver::Resolver;
 
 use self::restricted::Context;
 pub use self::restricted::Restricted;
+pub use self::traces::{Explanation, Probe};
 use super::restriction::RestrictedEndpoint;
 
 /// The first Engine that promises not to forward the DNS queries of an internal network from the
@@ -174,7 +176,7 @@ mod tests {
         let dir = Path::new("/nonexistent");
         let egress = Egress::new(dir.to_owned(), Resolver::new(Paths::below(dir)));
         let reach = |address: &str| egress.context.reach(address.parse().unwrap());
-        assert_eq!(reach("192.0.2.7"), Reach::Private);
+        assert_eq!(reach("192.0.2.7"), Reach::Host);
         assert_eq!(reach("169.254.169.254"), Reach::Reserved);
 
         egress.set_non_public(NonPublic::default());

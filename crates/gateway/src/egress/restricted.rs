@@ -11,17 +11,22 @@ use tracing::debug;
 use weave_common::task::blocking;
 use weave_common::types::{DnsName, SegmentId};
 use weave_linux::nftables::{Counter, NftError};
-use weave_policy::{Allowlist, Decision, Destination, NonPublic, Reach, Traffic, Verdict};
+use weave_policy::{Allowlist, Destination, NonPublic, Reach, Traffic, Verdict};
 use weave_resolver::{DNS_PORT, Resolver};
 
-use super::answers::Answers;
+use super::answers::{Answers, MAX_ANSWERS};
 use super::filter::{Filter, Increases};
 use super::flows::{FlowLog, Target};
+use super::traces::{Explanation, Probe, Traces};
 use crate::restriction::{RestrictedEndpoint, Restriction};
 
 /// Maximum number of names under which a flow is recorded. Suggestions list any further names of
 /// the address as lookups.
 const MAX_NAMES_PER_FLOW: usize = 16;
+
+/// The counters are read at the latest after this many addresses have been received. A burst of
+/// lookups could otherwise evict an address before its use has been noticed.
+const ANSWERS_PER_READING: usize = MAX_ANSWERS / 4;
 
 /// State shared by all restricted containers.
 #[derive(Debug)]
@@ -40,13 +45,16 @@ pub struct Restricted {
     context: Arc<Context>,
     /// The first endpoint's restriction. The other endpoints differ only in their subnets.
     restriction: Restriction,
+    /// The label with the addresses of its extra hosts.
+    destinations: Allowlist,
+    traces: Mutex<Traces>,
     /// The segment under which the container's lookups are listed.
     segment: SegmentId,
     /// The subnets of all the container's networks. Kept outside `state`, whose lock is held during
     /// netlink calls.
     subnets: Mutex<Vec<IpNet>>,
-    /// Serialises calls to `open`, so that they occupy at most one thread of the shared blocking
-    /// pool while they wait for `state`.
+    /// Serialises asynchronous callers, so that they occupy at most one thread of the shared
+    /// blocking pool while they wait for `state`.
     turn: tokio::sync::Mutex<()>,
     /// Locked during nftables transactions, so that no caller sees an address before it is open.
     state: Mutex<State>,
@@ -58,6 +66,8 @@ struct State {
     filters: Vec<Filter>,
     /// Whether all gateways are believed to agree with `answers`.
     is_applied: bool,
+    /// The number of addresses received since the counters were last read.
+    new_answers: usize,
 }
 
 /// Methods for the DNS responder. None of them blocks.
@@ -75,28 +85,46 @@ impl Restricted {
             .any(|subnet| subnet.contains(&address))
     }
 
-    /// Returns the DNS servers that Docker would forward the container's queries to.
+    /// Returns whether any port of the external `address` is open.
+    pub async fn is_open(self: &Arc<Self>, address: IpAddr) -> bool {
+        let listed = self.destinations.ports_at(address, self.reach(address));
+        let opened = self.with_state(move |_, state| state.answers.ports(address));
+        !listed.is_empty() || !opened.await.is_empty()
+    }
+
+    /// Returns the DNS servers that Docker would forward the container's queries to, except those in
+    /// the container or on its networks. From the host, their addresses lead elsewhere.
     pub fn name_servers(&self) -> Vec<SocketAddr> {
         let own = &self.restriction.name_servers;
         if own.is_empty() {
             return self.context.resolver.name_servers();
         }
         own.iter()
+            .filter(|address| !address.is_loopback() && !self.is_neighbour(**address))
             .map(|address| (*address, DNS_PORT).into())
             .collect()
     }
 
-    /// Records a lookup of an external name. Callers report an allowed name only if it exists.
-    pub fn record_lookup(&self, name: &DnsName, verdict: Verdict) {
-        // Skip reverse lookups and misspelt container names, which no allowlist would contain.
-        if name.labels().next_back() == Some("arpa") || name.labels().count() == 1 {
-            return;
+    /// Records an allowed lookup of an external name that exists.
+    pub fn record_allowed(&self, name: &DnsName) {
+        if let Some(destination) = Destination::of_name(name.clone(), Reach::Public) {
+            self.record_lookup(Target::Lookup(destination), Verdict::Allowed);
         }
-        let query = Counter {
-            packets: 1,
-            bytes: 0,
+    }
+
+    /// Records an allowed reverse lookup, which a suggested label allows by opening `address`.
+    pub async fn record_reverse(self: &Arc<Self>, address: IpAddr) {
+        let names = self.with_state(move |this, state| this.names_of(address, &state.answers));
+        let target = match names.await.into_iter().next() {
+            Some(name) => Target::Lookup(name),
+            None => Target::ReverseLookup,
         };
-        self.record(&self.segment, Target::Lookup(name.clone()), verdict, query);
+        self.record_lookup(target, Verdict::Allowed);
+    }
+
+    /// Records a denied lookup, given its description for the user.
+    pub fn record_denied(&self, description: String) {
+        self.record_lookup(Target::DeniedLookup(description), Verdict::Denied);
     }
 
     /// Opens the `addresses` that an upstream server has given for `name`, as far as the allowlist
@@ -109,23 +137,102 @@ impl Restricted {
         name: DnsName,
         addresses: Vec<IpAddr>,
     ) -> Result<(), NftError> {
-        let _turn = self.turn.lock().await;
-        let this = Arc::clone(self);
-        blocking(move || this.handle_answer(&name, addresses)).await
+        self.with_state(move |this, state| this.handle_answer(state, &name, addresses))
+            .await
     }
 
-    /// Evaluates the allowlist for a connection to an external `address`, resolved from `name`.
-    pub async fn decide(
-        self: Arc<Self>,
+    async fn with_state<T: Send + 'static>(
+        self: &Arc<Self>,
+        call: impl FnOnce(&Self, &mut State) -> T + Send + 'static,
+    ) -> T {
+        let _turn = self.turn.lock().await;
+        let this = Arc::clone(self);
+        blocking(move || call(&this, &mut this.state.lock())).await
+    }
+
+    fn record_lookup(&self, target: Target, verdict: Verdict) {
+        let query = Counter {
+            packets: 1,
+            bytes: 0,
+        };
+        self.record(&self.segment, target, verdict, query);
+    }
+}
+
+/// Methods for `weave trace`. None of the public ones blocks.
+impl Restricted {
+    /// Announces that a trace is going to look up `name`, possibly with a search domain.
+    pub fn announce_lookup(&self, name: DnsName) {
+        self.traces.lock().announce(name, Instant::now());
+    }
+
+    /// Returns whether a lookup of `name` has been announced.
+    pub fn is_traced(&self, name: &DnsName) -> bool {
+        self.traces.lock().expects(name)
+    }
+
+    /// Records the `addresses` that a trace has got for `name`, without opening them.
+    pub fn record_traced(&self, name: &DnsName, addresses: &[IpAddr]) {
+        self.traces.lock().handle_answer(name, addresses);
+    }
+
+    /// Prepares the gateways for a probe, and explains what they will do with it. `name` is the
+    /// announced name that the trace has resolved to the probe's address.
+    ///
+    /// # Errors
+    /// Fails if a gateway rejects the change.
+    pub async fn announce_probe(
+        self: &Arc<Self>,
         name: Option<DnsName>,
-        address: IpAddr,
-        traffic: Traffic,
-    ) -> Decision {
-        let this = Arc::clone(&self);
-        let opened = blocking(move || this.state.lock().answers.ports(address)).await;
-        let address = (address, self.reach(address));
-        self.allowlist()
-            .decide(name.as_ref(), address, opened, traffic)
+        mut probe: Probe,
+    ) -> Result<Explanation, NftError> {
+        // A socket sends to an IPv4-mapped address over IPv4.
+        probe.address = probe.address.to_canonical();
+        let name = name.and_then(|typed| self.traces.lock().full_name(&typed, probe.address));
+        self.with_state(move |this, state| this.handle_probe(state, name.as_ref(), probe))
+            .await
+    }
+
+    fn handle_probe(
+        &self,
+        state: &mut State,
+        traced: Option<&DnsName>,
+        probe: Probe,
+    ) -> Result<Explanation, NftError> {
+        let (address, reach) = (probe.address, self.reach(probe.address));
+        let name = traced.or(state.answers.names(address).first().copied());
+        let decide = |opened| {
+            self.destinations
+                .decide(name, (address, reach), opened, probe.traffic)
+        };
+
+        let mut opened = state.answers.ports(address);
+        let is_closed = opened.is_empty();
+        let without_lookup = decide(opened.clone()).verdict;
+        if let Some(name) = traced {
+            opened.extend(self.allowlist().opened_by(name, reach));
+        }
+        let decision = decide(opened);
+        let needs_lookup = decision.verdict != without_lookup;
+
+        let mut notes = Vec::new();
+        if needs_lookup {
+            notes.push(format!(
+                "{address} is closed until the container looks up the name; a program that has \
+                 stored the address is refused"
+            ));
+        }
+        if is_closed && without_lookup == Verdict::Denied && state.answers.has_evicted() {
+            notes.push(format!(
+                "the container has got more than {MAX_ANSWERS} addresses, so idle ones were closed \
+                 again; list a name without a wildcard to keep its addresses open"
+            ));
+        }
+
+        for filter in &mut state.filters {
+            filter.add_probe(probe, needs_lookup)?;
+        }
+        Ok(Explanation { decision, notes })
     }
 }
 
@@ -139,6 +246,8 @@ impl Restricted {
 
         let container = Self {
             context,
+            destinations: restriction.destinations(),
+            traces: Mutex::default(),
             restriction,
             segment: endpoint.segment.clone(),
             subnets: Mutex::default(),
@@ -196,16 +305,48 @@ impl Restricted {
         self.count_flows(&mut self.state.lock(), false);
     }
 
-    /// Makes room for new counters, and repairs the sets of addresses.
+    /// Makes room for new counters, repairs the sets of addresses, and forgets old traces.
     pub(super) fn maintain(&self) {
         let mut state = self.state.lock();
         self.count_flows(&mut state, true);
-        if let Err(error) = state.reconcile() {
+        if let Err(error) = state.reconcile().and_then(|()| self.close_host(&mut state)) {
             debug!(%error, "failed to check the open addresses of a container");
+        }
+
+        let now = Instant::now();
+        self.traces.lock().expire(now);
+        for filter in &mut state.filters {
+            if let Err(error) = filter.expire_probes(now) {
+                debug!(%error, "failed to delete the probes of a trace");
+            }
         }
     }
 
-    fn handle_answer(&self, name: &DnsName, addresses: Vec<IpAddr>) -> Result<(), NftError> {
+    /// Closes the addresses that the host has acquired since an answer opened them.
+    fn close_host(&self, state: &mut State) -> Result<(), NftError> {
+        let Some(non_public) = self.context.non_public.lock().clone() else {
+            return Ok(());
+        };
+        let change = state
+            .answers
+            .close(|address| non_public.reach(address) == Reach::Host);
+        state
+            .filters
+            .iter_mut()
+            .try_for_each(|filter| filter.apply(&change))
+    }
+
+    fn handle_answer(
+        &self,
+        state: &mut State,
+        name: &DnsName,
+        addresses: Vec<IpAddr>,
+    ) -> Result<(), NftError> {
+        state.new_answers += addresses.len();
+        if state.new_answers >= ANSWERS_PER_READING {
+            self.count_flows(state, false);
+        }
+
         let with_ports = addresses.into_iter().map(|address| {
             (
                 address,
@@ -213,8 +354,8 @@ impl Restricted {
             )
         });
 
-        let state = &mut *self.state.lock();
-        let change = state.answers.handle_answer(name, with_ports);
+        let is_exact = self.allowlist().has_exactly(name);
+        let change = state.answers.handle_answer(name, is_exact, with_ports);
         if state.is_applied && state.filters.iter_mut().all(|f| f.apply(&change).is_ok()) {
             return Ok(());
         }
@@ -222,17 +363,18 @@ impl Restricted {
     }
 
     fn count_flows(&self, state: &mut State, deletes_idle: bool) {
+        state.new_answers = 0;
         for filter in &mut state.filters {
             match filter.read_counters(deletes_idle) {
                 Ok(increases) => {
-                    self.record_flows(&filter.endpoint.segment, increases, &state.answers)
+                    self.record_flows(&filter.endpoint.segment, increases, &mut state.answers)
                 }
                 Err(error) => debug!(%error, "failed to read the counters of outbound flows"),
             }
         }
     }
 
-    fn record_flows(&self, segment: &SegmentId, increases: Increases, answers: &Answers) {
+    fn record_flows(&self, segment: &SegmentId, increases: Increases, answers: &mut Answers) {
         if increases.was_full {
             self.context
                 .flows
@@ -242,12 +384,14 @@ impl Restricted {
 
         let name_servers = self.name_servers();
         for (address, flows) in increases.flows {
-            // Record a reserved address as such, because allowing its name would not open it.
-            let mut destinations = Vec::new();
-            if self.reach(address) != Reach::Reserved {
-                let names = answers.names(address).into_iter().take(MAX_NAMES_PER_FLOW);
-                destinations.extend(names.cloned().map(Destination::Name));
+            if flows
+                .iter()
+                .any(|(_, verdict, _)| *verdict == Verdict::Allowed)
+            {
+                answers.handle_use(address);
             }
+
+            let mut destinations = self.names_of(address, answers);
             if destinations.is_empty() {
                 destinations.push(Destination::Subnet(address.into()));
             }
@@ -280,6 +424,23 @@ impl Restricted {
         }
     }
 
+    /// Returns the names with which a label could open `address`, starting with the most recent.
+    fn names_of(&self, address: IpAddr, answers: &Answers) -> Vec<Destination> {
+        let reach = self.reach(address);
+        let mut names = Vec::new();
+        for name in answers.names(address).into_iter().take(MAX_NAMES_PER_FLOW) {
+            names.extend(Destination::of_name(name.clone(), reach));
+        }
+
+        // An extra host needs no keyword, whatever its address.
+        for (name, other) in &self.restriction.extra_hosts {
+            if *other == address {
+                names.extend(Destination::of_name(name.clone(), Reach::Public));
+            }
+        }
+        names
+    }
+
     fn record(&self, segment: &SegmentId, target: Target, verdict: Verdict, increase: Counter) {
         let flow = (segment.clone(), target);
         let mut flows = self.context.flows.lock();
@@ -303,10 +464,10 @@ impl Context {
             return non_public.reach(address);
         }
 
-        // Fail closed: any address could be on one of the host's own subnets.
+        // Fail closed: any address could be the host's own.
         match NonPublic::default().reach(address) {
-            Reach::Public | Reach::Private => Reach::Private,
             Reach::Reserved => Reach::Reserved,
+            _ => Reach::Host,
         }
     }
 }

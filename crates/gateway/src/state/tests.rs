@@ -784,6 +784,7 @@ fn a_container_stays_restricted_across_a_restart() {
         identity: Identity::stand_in("app"),
         allowlist: Allowlist::default(),
         name_servers: Vec::new(),
+        extra_hosts: Vec::new(),
         subnets: Vec::new(),
         is_privileged: false,
     });

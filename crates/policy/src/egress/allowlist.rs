@@ -14,13 +14,17 @@ use crate::party::{Decision, Verdict};
 use crate::rule::{PortRange, Traffic, parse_exact_subnet, parse_list, split_ports, write_list};
 
 const INTERNET: &str = "internet";
+const PRIVATE: &str = "private";
 
 const ENTRY_FORMAT: &str = "comma-separated entries DESTINATION[:PORT], where DESTINATION is a \
-                            name such as api.example.com, *.example.com, an address, a subnet, \
-                            `internet` or `*`";
+                            name such as api.example.com, *.example.com, \
+                            `private db.example.com`, an address, a subnet, `internet` or `*`";
 
 /// The destination ports of an entry, or `None` for all ports and protocols.
 pub type AllowedPorts = Option<PortRange>;
+
+/// A name and its address from `--add-host`, or `extra_hosts` in Compose.
+pub type ExtraHost = (DnsName, IpAddr);
 
 /// A list of the destinations that a container may connect to, such as
 /// `api.example.com:443, 10.0.0.0/8`, or `none`.
@@ -37,10 +41,8 @@ pub(super) struct Entry {
 /// The names and addresses that an entry applies to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Destination {
-    /// A name, and the addresses that the container has got for it.
-    Name(DnsName),
-    /// `*.NAME`: all subdomains of a name, at any depth, and their resolved addresses.
-    Below(DnsName),
+    /// Names, and the addresses that the container has got for them.
+    Names(Names),
     /// The addresses in a subnet.
     Subnet(IpNet),
     /// `internet`: all names, and all public addresses.
@@ -49,16 +51,49 @@ pub enum Destination {
     Any,
 }
 
+/// The destination `[private ][*.]NAME`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Names {
+    pub(super) name: DnsName,
+    /// Whether the destination is all subdomains of `name`, at any depth, instead of `name` itself.
+    pub(super) is_wildcard: bool,
+    /// Whether answers may open private addresses too. Whoever controls a name could otherwise point
+    /// it at the LAN (DNS rebinding).
+    pub(super) is_private: bool,
+}
+
 impl Allowlist {
     /// Returns the entries.
     pub fn entries(&self) -> impl Iterator<Item = (&Destination, AllowedPorts)> {
         self.0.iter().map(|entry| (&entry.destination, entry.ports))
     }
 
-    /// Returns whether the container may look up any external name.
-    pub fn has_names(&self) -> bool {
+    /// Returns the list with further entries for the addresses that `hosts` has for listed names.
+    /// These can be any addresses, because the user has chosen them.
+    #[must_use]
+    pub fn with_hosts(&self, hosts: &[ExtraHost]) -> Self {
+        let mut list = self.clone();
+        for (name, address) in hosts {
+            for ports in self.opened_by(name, Reach::Public) {
+                let destination = Destination::Subnet((*address).into());
+                list.0.push(Entry { destination, ports });
+            }
+        }
+        list
+    }
+
+    /// Returns whether the list has any name that is not among `hosts`.
+    pub fn needs_dns(&self, hosts: &[ExtraHost]) -> bool {
+        self.entries().any(|(destination, _)| match destination {
+            Destination::Subnet(_) => false,
+            _ => !hosts.iter().any(|(name, _)| destination.is_exactly(name)),
+        })
+    }
+
+    /// Returns whether `name` is listed without a wildcard.
+    pub fn has_exactly(&self, name: &DnsName) -> bool {
         self.entries()
-            .any(|(destination, _)| !matches!(destination, Destination::Subnet(_)))
+            .any(|(destination, _)| destination.is_exactly(name))
     }
 
     /// Returns whether the container may look up `name` outside its networks.
@@ -73,7 +108,7 @@ impl Allowlist {
     pub fn ports_of_names(&self) -> BTreeSet<AllowedPorts> {
         let mut all = BTreeSet::new();
         for (destination, ports) in self.entries() {
-            if matches!(destination, Destination::Name(_) | Destination::Below(_)) {
+            if matches!(destination, Destination::Names(_)) {
                 all.insert(ports);
             }
         }
@@ -84,18 +119,24 @@ impl Allowlist {
     pub fn opened_by(&self, name: &DnsName, reach: Reach) -> BTreeSet<AllowedPorts> {
         let mut opened = BTreeSet::new();
         for (destination, ports) in self.entries() {
-            // An attacker may control a name below a wildcard, and point it at the LAN (DNS
-            // rebinding).
-            let is_trusted = match reach {
-                Reach::Public => true,
-                Reach::Private => matches!(destination, Destination::Name(_)),
-                Reach::Reserved => false,
+            let is_trusted = match (reach, destination) {
+                (Reach::Public, _) => true,
+                (Reach::Private, Destination::Names(names)) => names.is_private,
+                _ => false,
             };
             if is_trusted && destination.has_name(name) {
                 opened.insert(ports);
             }
         }
         opened
+    }
+
+    /// Returns the ports that are open at an address without any lookup.
+    pub fn ports_at(&self, address: IpAddr, reach: Reach) -> BTreeSet<AllowedPorts> {
+        self.entries()
+            .filter(|(destination, _)| destination.has_address(address, reach))
+            .map(|(_, ports)| ports)
+            .collect()
     }
 
     /// Decides on a query for `name`.
@@ -110,8 +151,8 @@ impl Allowlist {
         )
     }
 
-    /// Decides on a connection to `address`, which was resolved from `name`. `opened` lists the
-    /// ports that DNS answers have opened at that address.
+    /// Decides on a connection to `address`. `name` is the full name for which DNS has given that
+    /// address, and `opened` lists the ports that answers have opened there.
     pub fn decide(
         &self,
         name: Option<&DnsName>,
@@ -119,50 +160,73 @@ impl Allowlist {
         opened: BTreeSet<AllowedPorts>,
         traffic: Traffic,
     ) -> Decision {
-        let mut open = opened;
-        for (destination, ports) in self.entries() {
-            if destination.has_address(address, reach) {
-                open.insert(ports);
-            }
-        }
+        let covers = |all: &BTreeSet<AllowedPorts>| {
+            all.iter()
+                .any(|ports| ports.is_none_or(|range| range.contains(traffic)))
+        };
 
-        if open
-            .iter()
-            .any(|ports| ports.is_none_or(|range| range.contains(traffic)))
-        {
+        let open = &opened | &self.ports_at(address, reach);
+        if covers(&open) {
             let reason = format!("{EGRESS} opens {traffic} at {address}");
             return decision(Verdict::Allowed, reason);
         }
-        if !open.is_empty() {
+
+        let is_port_listed = name.is_some_and(|name| covers(&self.opened_by(name, Reach::Public)));
+        if !open.is_empty() && !is_port_listed {
             let open = Vec::from_iter(open.iter().flatten().map(PortRange::to_string)).join(", ");
             let reason =
                 format!("the port is not in {EGRESS}, which opens only {open} at {address}");
             return decision(Verdict::Denied, reason);
         }
 
-        let is_listed = name.is_some_and(|name| self.resolves(name));
-        let cause = match reach {
-            Reach::Reserved => "no name can open it, because it is reserved",
-            Reach::Private if is_listed => "only an exact name can open it, because it is private",
-            _ => "DNS has not given it to this container for a listed name",
+        let cause = match (reach, name) {
+            (Reach::Reserved, _) => "DNS cannot open it, because it is reserved",
+            (Reach::Host, _) => "DNS cannot open it, because it belongs to this host",
+            (Reach::Private, Some(_)) => "its name does not open it, because it is private",
+            _ => "no DNS answer for a listed name keeps it open",
         };
-        let reason = format!("the address {address} is not in {EGRESS}, and {cause}");
+        let by_name = name.and_then(|name| Destination::of_name(name.clone(), reach));
+        let entry = Entry {
+            destination: by_name.unwrap_or(Destination::Subnet(address.into())),
+            ports: PortRange::of(traffic),
+        };
+        let reason = format!(
+            "the address {address} is not in {EGRESS}, and {cause}; to allow it, write `{entry}`"
+        );
         decision(Verdict::Denied, reason)
     }
 }
 
 impl Destination {
+    /// Returns the destination with which `name` opens addresses of this `reach`, if there is one.
+    pub fn of_name(name: DnsName, reach: Reach) -> Option<Self> {
+        check_name(&name).ok()?;
+        let is_private = match reach {
+            Reach::Public => false,
+            Reach::Private => true,
+            Reach::Host | Reach::Reserved => return None,
+        };
+        Some(Self::Names(Names {
+            name,
+            is_wildcard: false,
+            is_private,
+        }))
+    }
+
+    fn is_exactly(&self, name: &DnsName) -> bool {
+        matches!(self, Self::Names(own) if !own.is_wildcard && own.name == *name)
+    }
+
     fn has_name(&self, name: &DnsName) -> bool {
         match self {
-            Self::Name(own) => name == own,
-            Self::Below(parent) => name != parent && name.is_within(parent),
-            Self::Subnet(_) | Self::Internet | Self::Any => false,
+            Self::Names(own) if own.is_wildcard => *name != own.name && name.is_within(&own.name),
+            _ => self.is_exactly(name),
         }
     }
 
     fn has_address(&self, address: IpAddr, reach: Reach) -> bool {
         match self {
-            Self::Name(_) | Self::Below(_) => false,
+            Self::Names(_) => false,
             Self::Subnet(subnet) => subnet.contains(&address),
             Self::Internet => reach == Reach::Public,
             Self::Any => true,
@@ -227,6 +291,22 @@ impl FromStr for Destination {
         if let Some(subnet) = parse_exact_subnet(text)? {
             return Ok(Self::Subnet(subnet));
         }
+        text.parse().map(Self::Names)
+    }
+}
+
+impl FromStr for Names {
+    type Err = ParseError;
+
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        let (is_private, text) = match text.split_once(' ') {
+            Some((PRIVATE, rest)) => (true, rest.trim_start()),
+            _ => (false, text),
+        };
+        if is_private && (["*", INTERNET].contains(&text) || parse_exact_subnet(text)?.is_some()) {
+            let expected = "`private` only before a name, as in `private db.example.com:5432`";
+            return Err(ParseError::new(expected, text));
+        }
 
         let parent = text.strip_prefix("*.");
         let Ok(name) = parent.unwrap_or(text).parse::<DnsName>() else {
@@ -237,9 +317,10 @@ impl FromStr for Destination {
             return Err(ParseError::new(expected, text));
         }
         check_name(&name).map_err(|expected| ParseError::new(expected, text))?;
-        Ok(match parent {
-            Some(_) => Self::Below(name),
-            None => Self::Name(name),
+        Ok(Self {
+            name,
+            is_wildcard: parent.is_some(),
+            is_private,
         })
     }
 }
@@ -265,8 +346,15 @@ impl fmt::Display for Entry {
 impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Name(name) => write!(f, "{name}"),
-            Self::Below(parent) => write!(f, "*.{parent}"),
+            Self::Names(names) => {
+                if names.is_private {
+                    write!(f, "{PRIVATE} ")?;
+                }
+                if names.is_wildcard {
+                    f.write_str("*.")?;
+                }
+                write!(f, "{}", names.name)
+            }
             Self::Subnet(subnet) if subnet.prefix_len() == subnet.max_prefix_len() => {
                 write!(f, "{}", subnet.addr())
             }
@@ -295,6 +383,7 @@ mod tests {
             "api.example.com:443, *.pkg.example, _sip._udp.example.com:5060-5070/udp",
             "10.0.0.0/8:5432, 192.0.2.1, [fd00::9]:80, [fd00::/64]:80, fd00::9",
             "internet:443, *",
+            "private db.example:5432, private *.corp.example, private.example",
         ] {
             assert_eq!(list(text).to_string(), text);
         }
@@ -316,6 +405,9 @@ mod tests {
             ("a*.example", "DESTINATION"),
             ("*.*.example", "DESTINATION"),
             ("a.example b.example", "DESTINATION"),
+            ("private 10.0.0.0/8:80", "only before a name"),
+            ("private internet", "only before a name"),
+            ("a.example private", "`private db.example.com`"),
             ("10.0.0.256", "a valid address"),
             ("443", "a name before the port"),
             ("10.0.0.1/8", "without host bits"),
@@ -345,30 +437,37 @@ mod tests {
 
     #[test]
     fn a_decision_says_what_is_missing() {
-        let list = list("db.example:5432, *.pkg.example:443, internet:80, 10.1.0.0/16");
-        for (name, address, traffic, expected) in [
-            (
-                "a.pkg.example",
-                "192.0.2.1",
-                "443",
-                "works.weave.egress opens",
-            ),
-            ("a.pkg.example", "192.0.2.1", "22", "the port"),
-            ("a.pkg.example", "192.0.2.1", "ping", "the port"),
-            ("a.pkg.example", "10.0.0.1", "443", "the address"),
-            (
-                "a.pkg.example",
-                "10.1.0.1",
-                "ping",
-                "works.weave.egress opens",
-            ),
-            ("db.example", "10.0.0.1", "5432", "works.weave.egress opens"),
-            ("db.example", "10.0.0.1", "80", "the port"),
-            ("db.example", "169.254.169.254", "5432", "the address"),
+        let list = list(
+            "private db.example:5432, api.example:443, *.pkg.example:443, private *.corp.example, \
+             internet:80, 10.1.0.0/16, 10.2.0.1:22",
+        );
+        let host =
+            NonPublic::new(["172.17.0.1/16", "203.0.113.1/24"].map(|own| own.parse().unwrap()));
+
+        for (connection, expected) in [
+            ("a.pkg.example 192.0.2.1 443", "egress opens"),
+            ("a.pkg.example 192.0.2.1 22", "the port"),
+            ("a.pkg.example 192.0.2.1 ping", "the port"),
+            ("a.pkg.example 10.0.0.1 443", "`private a.pkg.example:443`"),
+            ("a.pkg.example 10.1.0.1 ping", "egress opens"),
+            ("api.example 10.0.0.1 443", "`private api.example:443`"),
+            ("api.example 10.2.0.1 443", "`private api.example:443`"),
+            ("api.example 203.0.113.2 443", "`private api.example:443`"),
+            ("a.corp.example fd00::1 22", "egress opens"),
+            ("db.example 10.0.0.1 5432", "egress opens"),
+            ("db.example 192.0.2.1 5432", "egress opens"),
+            ("db.example 10.0.0.1 80", "the port"),
+            ("db.example 172.17.0.1 5432", "`172.17.0.1:5432`"),
+            ("db.example 203.0.113.1 5432", "belongs to this host"),
+            ("db.example 169.254.169.254 5432", "it is reserved"),
         ] {
-            let name = name.parse().unwrap();
-            let address = address.parse().unwrap();
-            let reach = NonPublic::default().reach(address);
+            let words: Vec<_> = connection.split(' ').collect();
+            let (name, address, traffic) = (
+                words[0].parse().unwrap(),
+                words[1].parse().unwrap(),
+                words[2],
+            );
+            let reach = host.reach(address);
 
             let opened = list.opened_by(&name, reach);
             let decision = list.decide(
@@ -377,11 +476,24 @@ mod tests {
                 opened,
                 traffic.parse().unwrap(),
             );
-            assert!(decision.reason.starts_with(expected), "{decision:?}");
+            assert!(decision.reason.contains(expected), "{decision:?}");
             assert_eq!(
                 decision.verdict == Verdict::Allowed,
                 expected.ends_with("opens")
             );
         }
+    }
+
+    #[test]
+    fn extra_hosts_open_only_the_ports_of_their_listed_names() {
+        let hosts = [("a.example", [10, 0, 0, 1]), ("b.example", [10, 0, 0, 2])];
+        let hosts = hosts.map(|(name, address)| (name.parse().unwrap(), address.into()));
+
+        assert_eq!(
+            list("a.example:80, internet").with_hosts(&hosts),
+            list("a.example:80, internet, 10.0.0.1:80")
+        );
+        assert!(!list("a.example:80, 10.0.0.0/8").needs_dns(&hosts));
+        assert!(list("*.a.example").needs_dns(&hosts));
     }
 }

@@ -1,4 +1,4 @@
-//! Classifies addresses as public, private or reserved, to limit which ones a DNS answer can open.
+//! Classifies addresses by where they lead, to limit which ones a DNS answer can open.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -46,11 +46,13 @@ const IPV6_LINK_PREFIX: u8 = 64;
 /// that contain the address itself always can.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
-    /// `internet`, wildcards and exact names.
+    /// `internet` and all names can open it.
     Public,
-    /// Only exact names.
+    /// Only names with the keyword `private` can open it.
     Private,
-    /// None.
+    /// The address is the host's own. No DNS answer can open it.
+    Host,
+    /// No DNS answer can open it.
     Reserved,
 }
 
@@ -59,19 +61,26 @@ pub enum Reach {
 pub struct NonPublic {
     /// The host's subnets that would be public otherwise.
     on_link: BTreeSet<IpNet>,
+    /// The host's addresses, except for the reserved ones.
+    host: BTreeSet<IpAddr>,
 }
 
 impl NonPublic {
     /// Takes the addresses of the host's interfaces, with their prefix lengths.
     pub fn new(addresses: impl IntoIterator<Item = IpNet>) -> Self {
         let mut on_link = BTreeSet::new();
+        let mut host = BTreeSet::new();
         for own in addresses {
-            if Self::default().reach(own.addr()) == Reach::Public {
+            let reach = Self::default().reach(own.addr());
+            if reach != Reach::Reserved {
+                host.insert(own.addr());
+            }
+            if reach == Reach::Public {
                 let length = own.prefix_len().min(IPV6_LINK_PREFIX);
                 on_link.insert(IpNet::new_assert(own.addr(), length).trunc());
             }
         }
-        Self { on_link }
+        Self { on_link, host }
     }
 
     /// Returns the subnets of all addresses that are not public.
@@ -83,6 +92,8 @@ impl NonPublic {
     pub fn reach(&self, address: IpAddr) -> Reach {
         if RESERVED.iter().any(|subnet| subnet.contains(&address)) {
             Reach::Reserved
+        } else if self.host.contains(&address) {
+            Reach::Host
         } else if self.subnets().any(|subnet| subnet.contains(&address)) {
             Reach::Private
         } else {
@@ -101,7 +112,7 @@ const fn ipv6([a, b, c]: [u16; 3], length: u8) -> IpNet {
 
 #[cfg(test)]
 mod tests {
-    use super::Reach::{Private, Public, Reserved};
+    use super::Reach::{Host, Private, Public, Reserved};
     use super::*;
 
     #[test]
@@ -110,6 +121,8 @@ mod tests {
         let non_public = NonPublic::new(own.map(|text| text.parse().unwrap()));
 
         for (address, expected) in [
+            ("192.0.2.1", Host),
+            ("10.0.0.1", Host),
             ("192.0.2.77", Private),
             ("192.0.2.200", Public),
             ("2001:db8::2", Private),
