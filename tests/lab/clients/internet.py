@@ -24,7 +24,7 @@ import dns
 
 SERVER = "203.0.113.7"
 TTL = 2
-CNAME, SRV = 5, 33
+CNAME, PTR, MX, SRV = 5, 12, 15, 33
 ZONE = {
     "api.example.": ["198.51.100.10", "2001:db8:1::10"],
     "evil.example.": ["198.51.100.66", "2001:db8:1::66"],
@@ -39,10 +39,17 @@ ZONE = {
     "meta.pkg.example.": ["169.254.169.254"],
     "host.pkg.example.": ["192.0.2.1"],
     "db.corp.example.": ["10.99.0.6"],
+    "docker.corp.example.": ["172.17.0.1"],
+    "vip.corp.example.": ["10.99.0.7"],
     "meta.corp.example.": ["169.254.169.254"],
 }
 ALIASES = {"files.pkg.example.": "a.edge.example.", "a.edge.example.": "b.cdn.example."}
-SERVICES = {"_http._tcp.deb.pkg.example.": "b.cdn.example."}
+# The type and the data of each name's other record.
+OTHERS = {
+    "_http._tcp.deb.pkg.example.": (SRV, struct.pack(">3H", 10, 1, 80) + dns.encode("b.cdn.example")),
+    "api.example.": (MX, struct.pack(">H", 10) + dns.encode("b.cdn.example")),
+    "7.0.99.10.in-addr.arpa.": (PTR, dns.encode("sql01.corp.example")),
+}
 # The names below this one have another address each time.
 ROTATING = ".new.pkg.example."
 rotation = itertools.count(int(ipaddress.ip_address("198.18.0.1")))
@@ -66,10 +73,10 @@ def answer(query, limit):
     for address in map(ipaddress.ip_address, addresses):
         if kind == dns.TYPES["A" if address.version == 4 else "AAAA"]:
             records.append(record(name, kind, address.packed))
-    if kind == SRV and name in SERVICES:
-        records.append(record(name, kind, struct.pack(">3H", 10, 1, 80) + dns.encode(SERVICES[name])))
+    if name in OTHERS and OTHERS[name][0] == kind:
+        records.append(record(name, *OTHERS[name]))
 
-    flags = 0x8180 if addresses or name in SERVICES else 0x8183
+    flags = 0x8180 if addresses or name in OTHERS else 0x8183
     if end + 4 + sum(map(len, records)) > limit:
         flags, records = flags | 0x0200, []
     return query[:2] + struct.pack(">5H", flags, 1, len(records), 0, 0) + query[12:end + 4] + b"".join(records)

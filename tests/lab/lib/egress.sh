@@ -43,19 +43,35 @@ connects() { # N CONTAINER ADDRESS
   prints hello d "$1" exec "$2" sh -c 'echo hello | socat -t 30 - "$0" 2>&1' "$3,$options"
 }
 
-assert_connects() { connects "$@" || fail "$2 cannot connect to $3"; } # as for connects
+# Succeeds if `weave trace` exits with CODE, or the daemon is stopped. ADDRESS is as for socat. The
+# assertions below run it first, so every case compares it with what the container then experiences.
+trace_predicts() { # CODE N CONTAINER ADDRESS
+  local to=${4#*:} code=0
+  [[ $4 != UDP* ]] || to+=/udp
+  weave "$2" trace "$3" "$to" || code=$?
+  ((code == $1 || code == 3))
+}
+
+assert_connects() { # as for connects
+  wait_for 10 trace_predicts 0 "$@"
+  connects "$@" || fail "$2 cannot connect to $3"
+}
 
 # A denied connection must fail with the gateway's error, and not with a timeout.
 assert_prohibited() { # N CONTAINER ADDRESS
   local error='Connection refused'
   [[ $3 != UDP* ]] || error='No route to host'
   [[ $3 != UDP6* ]] || error='Permission denied'
+  wait_for 10 trace_predicts 4 "$@"
   assert_refused "$error" d "$1" exec "$2" sh -c 'echo hello | socat -t 30 - "$0"' "$3"
 }
 
 # Prints the response code and the answers. On a busy machine, Docker can be too slow to be asked.
 ask() { TIMEOUT=20 inside "$1" "$2" python3 -S "$CLIENTS/dns.py" ask "${@:3}"; } # N CONTAINER SERVER NAME [ARGS...]
-assert_unknown() { wait_for 5 prints NXDOMAIN ask "$1" "$2" 127.0.0.11 "$3"; } # N CONTAINER NAME
+assert_unknown() { # N CONTAINER NAME
+  wait_for 10 trace_predicts 4 "$1" "$2" "TCP:$3:7000"
+  wait_for 5 prints NXDOMAIN ask "$1" "$2" 127.0.0.11 "$3"
+}
 
 internet_client() { TIMEOUT=30 inside "$1" "$2" /usr/bin/python3 -BS "$CLIENTS/internet.py" "${@:3}"; } # N CONTAINER ARGS...
 

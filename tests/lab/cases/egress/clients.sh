@@ -86,7 +86,7 @@ work() {
 }
 
 scenario 'listed names'
-tools 'api.example:80, api.example:443, *.pkg.example, db.corp.example:80'
+tools 'api.example:80, api.example:443, *.pkg.example, private db.corp.example:80'
 work
 
 scenario 'a suggested label'
@@ -99,6 +99,7 @@ work
 scenario '100,000 rotating answers'
 restricted 1 crawler web '*.pkg.example:7000'
 wait_for 10 connects 1 crawler TCP4:deb.pkg.example:7000
+assert_eq "$(lookup 1 crawler deep.er.pkg.example)" 198.51.100.21
 memory() { on 1 awk '/RssAnon/ {print $2}' "/proc/$(daemon_pid 1)/status"; }
 assert_eq "$(internet_client 1 crawler fresh 10000)" 0 'failed lookups'
 before=$(memory)
@@ -111,5 +112,7 @@ work
 wait "${crawlers[@]}"
 assert_at_most $(($(memory) - before)) 8192 'growth of the daemon in kB'
 assert_at_most "$(on 1 ip netns exec weave-gw2 nft list table ip weave-egress | grep -o '198\.1[89]\.[0-9.]*' | wc -l)" 4100 'open addresses'
-assert_prohibited 1 crawler TCP:198.51.100.24:7000
-assert_connects 1 crawler TCP4:deb.pkg.example:7000
+assert_connects 1 crawler TCP:198.51.100.24:7000
+assert_exit 0 'idle ones were closed' weave 1 trace crawler deep.er.pkg.example:7000
+assert_prohibited 1 crawler TCP:198.51.100.21:7000
+assert_connects 1 crawler TCP4:deep.er.pkg.example:7000

@@ -9,7 +9,7 @@ on 1 ip address add 192.0.2.1/32 dev eth0
 serve host 7000 on 1
 network 1 web --internal --subnet 10.40.0.0/16 --ipv6 --subnet fd40::/64
 
-LIST='api.example:7000, api.example:7000/udp, *.pkg.example, db.corp.example:7000, meta.corp.example:7000, 198.51.100.64/31:7001'
+LIST='api.example:7000, api.example:7000/udp, *.pkg.example, private db.corp.example:7000, private meta.corp.example:7000, 198.51.100.64/31:7001'
 restricted 1 app web "$LIST" --label "$ALLOW=none" --dns-search corp.example --dns-option ndots:5
 restricted 1 wide web 'internet:7000'
 server 1 store web --network-alias api.pkg.example
@@ -80,7 +80,7 @@ assert_exit 0 'egress     allowed' weave 1 trace app api.example:7000
 assert_exit 0 'egress     allowed' weave 1 trace app api.example:7000/udp
 assert_exit 4 'denied: the name x.evil.example is not in' weave 1 trace app x.evil.example:443
 assert_exit 4 'denied: the port is not in' weave 1 trace app api.example:443
-assert_exit 4 'only an exact name can open it' weave 1 trace app lan.pkg.example:7000
+assert_exit 4 'write `private lan.pkg.example:7000`' weave 1 trace app lan.pkg.example:7000
 assert_exit 4 "denied: the address $EVIL is not in" weave 1 trace app $EVIL:7000
 assert_exit 5 'does not resolve' weave 1 trace app missing.pkg.example:7000
 assert_contains "$(weave 1 status policy)" "$LIST"
