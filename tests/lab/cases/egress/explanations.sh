@@ -21,7 +21,9 @@ wait_for 10 explains 'write `private db.corp.example:7000`' app db:7000
 wait_for 10 explains 'it belongs to this host; to allow it, write `172.17.0.1:7000`' app docker:7000
 wait_for 10 explains 'the name nas.corp.example is not in' app nas:7000
 wait_for 10 explains 'MX records: the name b.cdn.example is not in' app api.example:25
-assert_omits '^app ' weave 1 status flows
+# Engine 26 tries to forward unlisted names from inside the container, which the gateway denies.
+own_flows() { weave 1 status flows | sed "\| $UNDERLAY.254 *53/udp *denied |d"; }
+assert_omits '^app ' own_flows
 assert_contains "$(weave 1 policy suggest)" "$EGRESS=none"
 assert_prohibited 1 app TCP:$API:7000
 
