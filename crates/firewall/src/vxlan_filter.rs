@@ -23,7 +23,8 @@ use weave_datapath::probe_io::PROBE_VNI;
 use weave_linux::ip_version::IpVersion;
 use weave_linux::nftables::packet::UDP;
 use weave_linux::nftables::{
-    Batch, ChainKind, Element, Field, Hook, KeyType, NftError, PRIORITY_FILTER, Rule, address, keys,
+    Batch, ChainKind, Element, Field, Hook, KeyType, NftError, PRIORITY_FILTER,
+    PRIORITY_SOURCE_NAT, Rule, address, keys,
 };
 
 use super::ingress;
@@ -34,6 +35,8 @@ const INPUT_CHAIN: &str = "input";
 const USED_SET: &str = "used";
 const OUTPUT_CHAIN: &str = "output";
 const FORWARD_CHAIN: &str = "forward";
+const FORWARDING_SET: &str = "forwarding";
+const POSTROUTING_CHAIN: &str = "postrouting";
 const TO_PEERS_CHAIN: &str = "to-peers";
 const CONTAINERS_CHAIN: &str = "from-containers";
 const DEVICES_CHAIN: &str = "from-devices";
@@ -52,6 +55,10 @@ const INNER_DESTINATION: Field = Field::transport(16, KeyType::Integer(1));
 /// How long a host stays in the set of recent destinations. Must exceed the interval between calls
 /// to [`used`].
 const USED_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// How long an interface stays in [`FORWARDING_SET`]. A packet may wait between two hooks, in the
+/// queue of a user-space firewall.
+const FORWARDING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Restores the previous daemon instance's allowlist, keeping only addresses that pass
 /// `is_allowed`. Returns the resulting list.
@@ -139,6 +146,7 @@ fn filter(rules: &mut Rules, version: IpVersion, port: u16, addresses: &BTreeSet
     filter_sockets(batch, &destination);
     filter_output(batch, &to_port);
     filter_forward(batch, port, &source, &destination);
+    filter_translated(batch, &to_port, &source, &destination);
 }
 
 /// Accepts only unicast datagrams from peers.
@@ -215,7 +223,44 @@ fn filter_forward(batch: &mut Batch, port: u16, source: &Field, destination: &Fi
         Hook::Forward,
         PRIORITY_FILTER,
     );
-    batch.add_rule(FORWARD_CHAIN, &to_peer.goto(TO_PEERS_CHAIN));
+    batch.add_rule(FORWARD_CHAIN, &to_peer.jump(TO_PEERS_CHAIN));
+}
+
+/// Lets forwarded VXLAN leave only under a peer's address, so never under that of this host.
+///
+/// A host can route between peers, but it can also masquerade guests or a VPN's clients. The final
+/// source is only known after NAT. There, the packets of our own devices have an input interface
+/// too, so the forward chain records the interfaces from which packets are really forwarded.
+fn filter_translated(batch: &mut Batch, to_port: &Rule, source: &Field, destination: &Field) {
+    let interface = [Field::INPUT_INTERFACE];
+    let record = to_port
+        .clone()
+        .update(&interface, FORWARDING_SET, FORWARDING_TIMEOUT);
+    batch.add_dynamic_set(FORWARDING_SET, KeyType::Interface, FORWARDING_TIMEOUT, None);
+    batch.add_rules(
+        FORWARD_CHAIN,
+        [record.accept(), to_port.clone().count_and_drop()],
+    );
+
+    let forwarded = to_port
+        .clone()
+        .in_set(&interface, FORWARDING_SET)
+        .not_in_set(slice::from_ref(source), PEERS_SET);
+    let vxlan = forwarded.clone().equals(&FIRST_WORD, VXLAN_FLAGS);
+    let to_peer = forwarded.in_set(slice::from_ref(destination), PEERS_SET);
+
+    // The kernel runs all NAT chains at the standard priority, whatever their own.
+    let priority = PRIORITY_SOURCE_NAT + 1;
+    batch.add_base_chain(
+        POSTROUTING_CHAIN,
+        ChainKind::Filter,
+        Hook::Postrouting,
+        priority,
+    );
+    batch.add_rules(
+        POSTROUTING_CHAIN,
+        [vxlan, to_peer].map(Rule::count_and_drop),
+    );
 }
 
 /// Keeps sockets from sending VXLAN, or anything else to a peer.
@@ -450,6 +495,58 @@ mod tests {
                 };
                 assert_eq!(receives(&receiver, expected, send), expected, "{to:?}");
             }
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn vxlan_is_routed_between_peers_but_never_masqueraded() {
+        let _running = serialise_tests();
+        in_namespace(|| {
+            let others = underlay();
+            let clients = NetNs::anonymous().unwrap();
+            sh("ip link add vpn0 up type veth peer name inside
+                ip addr add 100.64.0.1/24 dev vpn0
+                echo 1 >/proc/sys/net/ipv4/ip_forward");
+            let mut netlink = Netlink::open(&NetNs::current().unwrap()).unwrap();
+            netlink.move_link("inside", &clients, "eth0").unwrap();
+            let script = "ip addr add 100.64.0.2/24 dev eth0
+                ip addr add 100.64.0.3/24 dev eth0
+                ip link set eth0 up
+                ip route add default via 100.64.0.1";
+            clients.run(|| sh(script)).unwrap();
+            others
+                .run(|| sh("ip route add default via 192.0.2.1"))
+                .unwrap();
+
+            let [peer, client] = [2, 3].map(|host| IpAddr::from([100, 64, 0, host]));
+            let [target, unknown] = [2, 3].map(|host| addresses(host)[0]);
+            allow(6784, &BTreeSet::from([peer, target])).unwrap();
+            let listen = |at: IpAddr| others.run(|| UdpSocket::bind((at, 6784)).unwrap()).unwrap();
+            let expect = |from: IpAddr, to: IpAddr, payload: [u8; 4], expected: bool| {
+                let sender = clients.run(|| UdpSocket::bind((from, 0)).unwrap()).unwrap();
+                let send = || {
+                    sender.send_to(&payload, (to, 6784)).unwrap();
+                };
+                assert_eq!(
+                    receives(&listen(to), expected, send),
+                    expected,
+                    "{from} to {to}"
+                );
+            };
+            expect(peer, target, VXLAN_FLAGS, true);
+
+            nft(&["add table ip vpn
+                add chain ip vpn out { type nat hook postrouting priority 200; }
+                add rule ip vpn out masquerade"]);
+            expect(client, unknown, VXLAN_FLAGS, false);
+            expect(client, target, VXLAN_FLAGS, false);
+            expect(client, target, *b"else", false);
+            expect(peer, target, VXLAN_FLAGS, false);
+            expect(client, unknown, *b"else", true);
+
+            let send = device(1, target);
+            assert!(receives(&listen(target), true, || send(2)));
         });
     }
 
