@@ -26,8 +26,6 @@ pub const BASE_PLPMTU: u16 = 1200;
 pub const MAX_PLPMTU: u16 = 8972;
 /// Sizes tried before the binary search: standard Ethernet and jumbo frames, over IPv4 and IPv6.
 const COMMON_SIZES: [u16; 4] = [1472, 1452, 8972, 8952];
-/// The binary search stops once its interval is no larger than this many bytes.
-const SEARCH_PRECISION: u16 = 8;
 /// Lower bound for the probe timeout, which is otherwise twice the RTT.
 const MIN_TIMEOUT: Duration = Duration::from_millis(400);
 /// Upper bound for the probe timeout.
@@ -472,7 +470,9 @@ impl Prober {
         });
     }
 
-    /// Returns a size between the two bounds, or `None` if they are close enough.
+    /// Returns a size between the two bounds, or `None` if there is none.
+    ///
+    /// The search must be exact, because containers derive their MTU from that of the link.
     fn next_size(&self) -> Option<u16> {
         for size in COMMON_SIZES.into_iter().chain([self.max]) {
             if self.mtu < size && size < self.too_large {
@@ -481,7 +481,7 @@ impl Prober {
         }
 
         let gap = self.too_large.saturating_sub(self.mtu);
-        if gap <= SEARCH_PRECISION {
+        if gap <= 1 {
             return None;
         }
         Some(self.mtu + gap / 2)
@@ -568,9 +568,7 @@ mod tests {
             let mut path = SimulatedPath::new(limit, device);
             path.run(Duration::from_secs(40));
             prop_assert!(path.prober.is_alive() && path.prober.is_settled());
-            let actual = limit.min(device);
-            prop_assert!(path.prober.mtu() <= actual && path.prober.mtu() + SEARCH_PRECISION >= actual,
-                "found {} of {actual}", path.prober.mtu());
+            prop_assert_eq!(path.prober.mtu(), limit.min(device));
         }
 
         #[test]
@@ -720,11 +718,7 @@ mod tests {
         path.prober.handle_reply(before.seq, path.now);
         path.run(Duration::from_secs(1));
         assert!(path.prober.is_alive());
-        assert!(
-            (1264..=1272).contains(&path.prober.mtu()),
-            "{}",
-            path.prober.mtu()
-        );
+        assert_eq!(path.prober.mtu(), 1272);
     }
 
     #[test]
