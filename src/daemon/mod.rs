@@ -521,7 +521,7 @@ async fn start_networks(
         mtu: settings.mtu,
         multicast: settings.multicast,
     };
-    let underlay_mtu = path_mtu::underlay_mtu(datapath, Vec::new()).await;
+    let underlay_mtu = path_mtu::default_mtu(datapath).await;
 
     Networks::start(
         config,

@@ -23,17 +23,6 @@ pub(crate) const MIN_IPV4: u16 = 68;
 /// Minimum IPv6 MTU (RFC 8200, section 5).
 pub const MIN_IPV6: u16 = 1280;
 
-/// Returns the smallest of `own` and `others`, ignoring values below half of `own`.
-///
-/// The exception lets hosts with jumbo frames keep using them with each other. Packets that are too
-/// large for one of the ignored paths are fragmented.
-pub fn common(own: u16, others: impl IntoIterator<Item = u16>) -> u16 {
-    others
-        .into_iter()
-        .filter(|other| *other >= own / 2)
-        .fold(own, u16::min)
-}
-
 /// Returns the container MTU for VXLAN to the host `to`, given the underlay MTU in bytes.
 pub fn through_vxlan(underlay: u32, to: IpAddr) -> u16 {
     inner_mtu(underlay, VXLAN_OVERHEAD, to)
@@ -64,13 +53,6 @@ mod tests {
         assert_eq!(through_vxlan(9000, Ipv6Addr::LOCALHOST.into()), 8930);
         assert_eq!(through_vxlan(0, v4), MIN_IPV4);
         assert_eq!(through_vxlan(u32::MAX, v4), u16::MAX);
-    }
-
-    #[test]
-    fn common_mtu_is_the_minimum_except_for_jumbo_frames() {
-        assert_eq!(common(1500, [1400, 9001]), 1400);
-        assert_eq!(common(9001, [1500, 8900]), 8900);
-        assert_eq!(common(1500, []), 1500);
     }
 
     #[test]

@@ -425,9 +425,9 @@ impl Networks {
         warn_unsaved(self.save_attachments().await);
     }
 
-    /// Sets the underlay MTU in bytes.
-    pub fn set_underlay_mtu(&self, mtu: u16) {
-        self.with_state(|state| state.handle_underlay_mtu(mtu));
+    /// Sets the path MTU to each peer, in bytes. `widest` applies to the peers that are not listed.
+    pub fn set_path_mtus(&self, widest: u16, paths: BTreeMap<PeerId, u16>) {
+        self.with_state(|state| state.handle_path_mtus(widest, paths));
     }
 
     /// Sets the subnets on which this host allows plaintext even though a password is set.

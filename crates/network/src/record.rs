@@ -33,7 +33,7 @@ impl<T: Serialize + DeserializeOwned> Record for T {}
 /// Advertises that a peer has a network on a segment. Keyed by segment ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SegmentRecord {
-    /// The peer's underlay MTU in bytes.
+    /// The MTU of the peer's widest path to any host, in bytes.
     pub underlay_mtu: u16,
     /// The smallest MTU among the peer's containers on the segment, in bytes.
     pub mtu: u16,

@@ -9,7 +9,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 use weave_common::types::PeerId;
-use weave_datapath::{DatapathError, HostDatapath, mtu};
+use weave_datapath::{DatapathError, HostDatapath};
 use weave_mesh::{Mesh, MeshEvent};
 use weave_network::Networks;
 
@@ -63,7 +63,7 @@ impl PathMtus {
     }
 }
 
-/// Keeps the networks' underlay MTU up to date until shutdown.
+/// Keeps the networks' path MTUs up to date until shutdown.
 pub async fn watch(
     cache: Arc<Mutex<PathMtus>>,
     mesh: Mesh,
@@ -84,51 +84,53 @@ pub async fn watch(
                 }
             }
             () = sleep_until(poll_at) => {
-                let addresses = peers.values().copied().collect();
-                poll(&cache, &addresses, &datapath, &networks).await;
+                poll(&cache, &peers, &datapath, &networks).await;
                 poll_at = Instant::now() + POLL_INTERVAL;
             }
         }
     }
 }
 
-/// Refreshes the path MTUs to `addresses`, and passes the resulting underlay MTU to the networks.
+/// Refreshes the path MTUs to `peers`, and passes them to the networks.
 async fn poll(
     cache: &Mutex<PathMtus>,
-    addresses: &BTreeSet<IpAddr>,
+    peers: &BTreeMap<PeerId, IpAddr>,
     datapath: &HostDatapath,
     networks: &Networks,
 ) {
+    let addresses: BTreeSet<_> = peers.values().copied().collect();
     let mut cache = cache.lock().await;
     cache.known.retain(|to, _| addresses.contains(to));
     let Some(known) = cache
-        .update(addresses, |to| datapath.underlay_mtus(to))
+        .update(&addresses, |to| datapath.underlay_mtus(to))
         .await
     else {
         return;
     };
 
-    let mtus = known.values().flatten().copied().collect();
-    if let Some(mtu) = underlay_mtu(datapath, mtus).await {
-        networks.set_underlay_mtu(mtu);
+    let mut paths = BTreeMap::new();
+    for (peer, address) in peers {
+        if let Some(Some(mtu)) = known.get(address) {
+            paths.insert(*peer, saturate(*mtu));
+        }
+    }
+
+    let widest = match paths.values().max() {
+        Some(widest) => Some(*widest),
+        None => default_mtu(datapath).await,
+    };
+    if let Some(widest) = widest {
+        networks.set_path_mtus(widest, paths);
     }
 }
 
-/// Combines path MTUs into one underlay MTU in bytes, using [`mtu::common`].
-///
-/// If `mtus` is empty, uses the MTU of the default route, and returns `None` if that is unknown.
-pub async fn underlay_mtu(datapath: &HostDatapath, mut mtus: Vec<u32>) -> Option<u16> {
-    if mtus.is_empty() {
-        let default = datapath.default_mtu().await.ok()??;
-        mtus.push(default);
-    }
+/// Returns the MTU of the default route in bytes, or `None` if that is unknown.
+pub async fn default_mtu(datapath: &HostDatapath) -> Option<u16> {
+    datapath.default_mtu().await.ok()?.map(saturate)
+}
 
-    let mtus: Vec<_> = mtus
-        .into_iter()
-        .map(|mtu| u16::try_from(mtu).unwrap_or(u16::MAX))
-        .collect();
-    let largest = mtus.iter().copied().max()?;
-    Some(mtu::common(largest, mtus))
+fn saturate(mtu: u32) -> u16 {
+    u16::try_from(mtu).unwrap_or(u16::MAX)
 }
 
 /// Applies `event` to the peers' addresses. Returns whether they changed.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use weave_common::types::SegmentId;
+use weave_common::types::{PeerId, SegmentId};
 use weave_datapath::mtu;
 
 use super::local::LocalHost;
@@ -13,29 +13,22 @@ use crate::{NetworkSpec, SharedPeers};
 /// Stands for an IPv4 or unknown underlay address where only the size of the IP header matters.
 const ANY_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
+/// The MTU of a path in bytes, and its destination.
+type Path = (u16, IpAddr);
+
 /// Returns the MTU for a container that joins `network`, which is on `segment`, now.
 ///
-/// This is the largest packet that fits through the underlay shared with the segment's other
-/// hosts. The network's option or `WEAVE_MTU` can lower it but not raise it, because many users
-/// set them to the underlay MTU, as Docker's overlay driver expects.
+/// This is the largest packet that fits through the widest path to another host of the segment, so
+/// that a host on a narrow link does not affect the others. The network's option or `WEAVE_MTU` can
+/// lower it but not raise it, because many users set them to the underlay MTU, as Docker's overlay
+/// driver expects.
 pub(super) fn of_network(
     local: &LocalHost,
     peers: &Peers,
     network: &NetworkSpec,
     segment: &SegmentId,
 ) -> u16 {
-    // Ignore implausibly small values, with which one faulty peer would cripple the segment.
-    let remote_underlays = peers
-        .iter()
-        .filter(|(_, peer)| peer.reachable)
-        .filter_map(|(_, peer)| peer.segments.get(segment))
-        .map(|record| record.underlay_mtu)
-        .filter(|underlay_mtu| *underlay_mtu >= mtu::MIN_IPV6);
-    let underlay = mtu::common(local.underlay_mtu, remote_underlays);
-
-    // If any peer is reached over IPv6, its larger header applies to the whole segment.
-    let mut addresses = peers.iter().filter_map(|(_, peer)| peer.address);
-    let destination = addresses.find(IpAddr::is_ipv6).unwrap_or(ANY_IPV4);
+    let (underlay, destination) = widest_path(local, peers, segment);
     let mut largest = if local.config.encryption.encrypt || network.options.encrypted {
         mtu::through_tunnel(underlay.into(), destination)
     } else {
@@ -63,14 +56,15 @@ pub(super) fn of_segment(local: &LocalHost, peers: &Peers, segment: &SegmentId) 
         .max()
 }
 
-/// Returns the largest packet that local containers may send on a segment. Containers that joined
-/// before the segment's MTU shrank keep their larger MTU.
+/// Returns the largest packet that local containers may send on a segment. If there are none, this
+/// is the MTU that the first would get.
 pub(super) fn largest_packet(local: &LocalHost, peers: &Peers, segment: &SegmentId) -> u16 {
-    let current = of_segment(local, peers, segment).unwrap_or(0);
     local
         .endpoints_on(segment)
         .filter_map(|endpoint| endpoint.mtu)
-        .fold(current, u16::max)
+        .max()
+        .or_else(|| of_segment(local, peers, segment))
+        .unwrap_or(0)
 }
 
 /// Returns the [`largest_packet`] of each segment.
@@ -91,12 +85,13 @@ pub(super) fn largest_packets<'a>(
 /// the tunnel.
 pub(super) fn exceeds_vxlan(
     local: &LocalHost,
+    id: PeerId,
     peer: &Peer,
     segment: &SegmentId,
     size: u16,
 ) -> bool {
     let theirs = peer.segments.get(segment);
-    theirs.is_some_and(|theirs| size > theirs.mtu.min(vxlan_mtu(local, peer)))
+    theirs.is_some_and(|theirs| size > theirs.mtu.min(vxlan_mtu(local, id, peer)))
 }
 
 /// Returns the peers that share a segment with this host, and the packet size VXLAN needs to each.
@@ -113,13 +108,53 @@ pub(super) fn shared_peers(local: &LocalHost, peers: &Peers) -> SharedPeers {
 
         // A segment with larger packets uses the tunnel, so VXLAN need not be probed for them.
         if let Some(size) = largest_exchanged {
-            shared.insert(id, size.min(vxlan_mtu(local, peer)));
+            shared.insert(id, size.min(vxlan_mtu(local, id, peer)));
         }
     }
     shared
 }
 
 /// Returns the largest container packet that VXLAN can carry to a peer.
-fn vxlan_mtu(local: &LocalHost, peer: &Peer) -> u16 {
-    mtu::through_vxlan(local.underlay_mtu.into(), peer.address.unwrap_or(ANY_IPV4))
+fn vxlan_mtu(local: &LocalHost, id: PeerId, peer: &Peer) -> u16 {
+    vxlan_payload(&path_to(local, id, peer))
+}
+
+/// Returns the widest path to another host of a segment, or to any peer if there is no such host.
+///
+/// Unreachable hosts count, or the containers that start during an outage would get another MTU.
+fn widest_path(local: &LocalHost, peers: &Peers, segment: &SegmentId) -> Path {
+    let members = || {
+        peers.iter().filter_map(|(id, peer)| {
+            let theirs = peer.segments.get(segment)?.underlay_mtu;
+            Some((path_to(local, id, peer), theirs))
+        })
+    };
+    let Some(own) = members().map(|(path, _)| path).max_by_key(vxlan_payload) else {
+        let known = peers.iter().filter(|(_, peer)| peer.address.is_some());
+        let paths = known.map(|(id, peer)| path_to(local, id, peer));
+        return paths
+            .max_by_key(vxlan_payload)
+            .unwrap_or((local.underlay_mtu, ANY_IPV4));
+    };
+
+    // The link at the other end may be narrower. A host with jumbo frames keeps them for the hosts
+    // that join later, and implausibly small values must not cripple the segment.
+    let minimum = mtu::MIN_IPV6.max(own.0 / 2);
+    members()
+        .filter(|(_, theirs)| *theirs >= minimum)
+        .map(|((ours, address), theirs)| (ours.min(theirs), address))
+        .max_by_key(vxlan_payload)
+        .unwrap_or(own)
+}
+
+fn path_to(local: &LocalHost, id: PeerId, peer: &Peer) -> Path {
+    let known = local.path_mtus.get(&id).copied();
+    (
+        known.unwrap_or(local.underlay_mtu),
+        peer.address.unwrap_or(ANY_IPV4),
+    )
+}
+
+fn vxlan_payload(&(underlay, destination): &Path) -> u16 {
+    mtu::through_vxlan(underlay.into(), destination)
 }

@@ -320,7 +320,7 @@ impl Inputs<'_> {
             } else {
                 peer.via(id, &local.config.encryption)
             };
-            let via = if container_mtu::exceeds_vxlan(local, peer, segment, largest_packet) {
+            let via = if container_mtu::exceeds_vxlan(local, id, peer, segment, largest_packet) {
                 Via::Tunnel(id)
             } else if let Some(via) = selected {
                 via

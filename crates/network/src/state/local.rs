@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use ipnet::IpNet;
-use weave_common::types::{EndpointId, Mac, NetworkId, SegmentId};
+use weave_common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId};
 use weave_datapath::port_name;
 
 use super::endpoint::Endpoint;
@@ -21,8 +21,10 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct LocalHost {
     pub(super) config: Config,
-    /// The underlay MTU in bytes.
+    /// The largest of the path MTUs, or else the MTU of the default route, in bytes.
     pub(super) underlay_mtu: u16,
+    /// The path MTU to each peer for which it is known, in bytes.
+    pub(super) path_mtus: BTreeMap<PeerId, u16>,
     networks: BTreeMap<NetworkId, NetworkSpec>,
     /// The networks on each segment that this host has joined.
     segments: BTreeMap<SegmentId, BTreeSet<NetworkId>>,
@@ -148,6 +150,7 @@ impl LocalHost {
         Self {
             config,
             underlay_mtu,
+            path_mtus: BTreeMap::new(),
             networks: BTreeMap::new(),
             segments: BTreeMap::new(),
             endpoints: BTreeMap::new(),

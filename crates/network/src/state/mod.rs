@@ -435,17 +435,18 @@ impl NetworkState {
         true
     }
 
-    /// Sets the underlay MTU in bytes.
-    pub(super) fn handle_underlay_mtu(&mut self, mtu: u16) {
-        if self.local.underlay_mtu == mtu {
+    /// Sets the path MTU to each peer, in bytes. `widest` applies to the peers that are not listed.
+    pub(super) fn handle_path_mtus(&mut self, widest: u16, paths: BTreeMap<PeerId, u16>) {
+        if self.local.underlay_mtu == widest && self.local.path_mtus == paths {
             return;
         }
         debug!(
-            old = self.local.underlay_mtu,
-            new = mtu,
-            "the underlay MTU changed"
+            widest,
+            narrowest = paths.values().min(),
+            "the path MTUs changed"
         );
-        self.local.underlay_mtu = mtu;
+        self.local.underlay_mtu = widest;
+        self.local.path_mtus = paths;
 
         // Some segments keep their container MTU, which may now exceed what VXLAN can carry.
         self.shared_peers_dirty = true;
@@ -600,6 +601,7 @@ impl NetworkState {
         let mtu = container_mtu::of_network(&self.local, &self.peers, network, &segment);
         let devices = segments::device_spec(&self.local, &self.peers, &segment)
             .expect("this host has joined the segment of each of its networks");
+        let largest_packet = container_mtu::largest_packet(&self.local, &self.peers, &segment);
 
         let endpoint = self
             .local
@@ -614,6 +616,11 @@ impl NetworkState {
             connected_routes: endpoint.routes.iter().copied().collect(),
             prefix,
         };
+
+        if mtu != largest_packet {
+            self.shared_peers_dirty = true;
+            self.forwarder.invalidate_next_hops(&segment);
+        }
 
         // Other hosts must not send larger packets than the smallest local MTU.
         self.refresh_segment(&segment);
@@ -680,10 +687,14 @@ impl NetworkState {
         };
         self.withdraw_endpoint(&endpoint);
 
-        // This may have been the last endpoint with an outdated MTU.
+        // This may have been the last endpoint with its MTU.
         let segment = self.local.segment_of(&endpoint);
         let current_mtu = container_mtu::of_segment(&self.local, &self.peers, &segment);
-        if endpoint.mtu.is_some() && endpoint.mtu != current_mtu {
+        let largest_packet = container_mtu::largest_packet(&self.local, &self.peers, &segment);
+        if endpoint
+            .mtu
+            .is_some_and(|mtu| Some(mtu) != current_mtu || mtu != largest_packet)
+        {
             self.shared_peers_dirty = true;
             self.refresh_segment(&segment);
         }
@@ -759,7 +770,15 @@ impl NetworkState {
             MeshEvent::Reachable { peer, address } => {
                 let known = self.peers.get_or_insert(peer);
                 known.reachable = true;
+                let was_ipv6 = known.address.is_some_and(|address| address.is_ipv6());
                 known.address = address.or(known.address);
+
+                // The size of the IP header affects the container MTU.
+                let is_ipv6 = known.address.is_some_and(|address| address.is_ipv6());
+                if is_ipv6 != was_ipv6 && !known.segments.is_empty() {
+                    self.shared_peers_dirty = true;
+                    self.refresh_all_segments();
+                }
                 self.handle_path_change(peer);
             }
             MeshEvent::Unreachable { peer } => {
@@ -826,10 +845,6 @@ impl NetworkState {
     fn handle_presence_change(&mut self, owner: PeerId, kind: Kind, segment: &SegmentId) {
         match kind {
             Kind::ENDPOINT => self.forwarder.invalidate_next_hops(segment),
-            // Only the MTUs of reachable peers count, and a daemon that is restarting keeps its own.
-            Kind::SEGMENT if self.peers.get_or_insert(owner).is_current(kind) => {
-                self.refresh_segment(segment)
-            }
             Kind::LEARNED => {
                 let learned = self.peers.get_or_insert(owner).learned(segment);
                 self.forwarder.invalidate_macs(segment, learned.into_keys());

@@ -488,13 +488,13 @@ fn selected(transport: Transport) -> SelectedTransport {
 }
 
 #[test]
-fn the_mtu_is_the_smallest_of_similar_hosts_less_the_overhead() {
+fn the_mtu_is_that_of_the_narrower_end_less_the_overhead() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     one.network("n1", "10.5.0.0/16");
     one.endpoint("n1", "e1", "10.5.0.2/16").unwrap();
     one.join("n1", "e1", "/ns/a");
     assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 1450);
-    two.state.handle_underlay_mtu(1400);
+    two.state.handle_path_mtus(1400, BTreeMap::new());
     two.network("n2", "10.5.0.0/16");
     exchange(&mut one, &mut two);
     assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 1350);
@@ -508,9 +508,66 @@ fn the_mtu_is_the_smallest_of_similar_hosts_less_the_overhead() {
 }
 
 #[test]
+fn a_host_on_a_narrow_link_does_not_affect_the_others() {
+    let [mut one, mut two, mut three] = [1, 2, 3].map(Host::new);
+    for host in [&mut one, &mut two, &mut three] {
+        host.network("n1", "10.5.0.0/16");
+        let address = format!("10.5.0.{}/16", host.number);
+        host.endpoint("n1", "e1", &address).unwrap();
+    }
+    one.network("n2", "10.6.0.0/16");
+    three.network("n2", "10.6.0.0/16");
+    one.network("n3", "10.7.0.0/16");
+
+    let paths = BTreeMap::from([(two.id, 1500), (three.id, 1280)]);
+    one.state.handle_path_mtus(1500, paths);
+    exchange(&mut one, &mut two);
+    exchange(&mut one, &mut three);
+
+    assert_eq!(one.join("n1", "e1", "/ns/a").port.mtu, 1450);
+    assert_eq!(
+        one.flood("10.5.0.0/16"),
+        BTreeSet::from([two.via(), Via::Tunnel(three.id)])
+    );
+    assert_eq!(one.shared_peers()[&two.id], 1450);
+    assert_eq!(one.shared_peers()[&three.id], 1230);
+    assert_eq!(one.segment_spec("10.6.0.0/16").mtu, 1230);
+    assert_eq!(one.segment_spec("10.7.0.0/16").mtu, 1450);
+
+    one.state
+        .handle_mesh_event(MeshEvent::Unreachable { peer: two.id });
+    assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 1450);
+}
+
+#[test]
+fn only_a_container_with_a_larger_mtu_ends_vxlan_when_the_path_widens() {
+    let (mut one, mut two) = (Host::new(1), Host::new(2));
+    for host in [&mut one, &mut two] {
+        host.state.handle_path_mtus(1280, BTreeMap::new());
+        host.network("n1", "10.5.0.0/16");
+        let address = format!("10.5.0.{}/16", host.number);
+        host.endpoint("n1", "e1", &address).unwrap();
+        host.join("n1", "e1", "/ns/a");
+        host.state.handle_path_mtus(1500, BTreeMap::new());
+    }
+    one.endpoint("n1", "e2", "10.5.0.9/16").unwrap();
+    exchange(&mut one, &mut two);
+    assert_eq!(one.flood("10.5.0.0/16"), BTreeSet::from([two.via()]));
+
+    one.join("n1", "e2", "/ns/b");
+    assert_eq!(
+        one.flood("10.5.0.0/16"),
+        BTreeSet::from([Via::Tunnel(two.id)])
+    );
+
+    one.state.handle_delete_endpoint(&"e2".parse().unwrap());
+    assert_eq!(one.flood("10.5.0.0/16"), BTreeSet::from([two.via()]));
+}
+
+#[test]
 fn values_that_no_host_can_have_are_ignored() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
-    two.state.handle_underlay_mtu(0);
+    two.state.handle_path_mtus(0, BTreeMap::new());
     for host in [&mut one, &mut two] {
         host.swarm_network(77);
     }
@@ -534,7 +591,7 @@ fn values_that_no_host_can_have_are_ignored() {
 #[test]
 fn jumbo_hosts_keep_their_mtu_and_respect_smaller_peers() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
-    one.state.handle_underlay_mtu(9000);
+    one.state.handle_path_mtus(9000, BTreeMap::new());
     one.network("n1", "10.5.0.0/16");
     two.network("n2", "10.5.0.0/16");
     two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
@@ -587,7 +644,7 @@ fn tunnel_fallback_for_a_large_mtu_is_per_segment() {
         }
         // This container keeps its MTU when the underlay MTU shrinks.
         host.join("n1", "e1", "/ns/a");
-        host.state.handle_underlay_mtu(1400);
+        host.state.handle_path_mtus(1400, BTreeMap::new());
     }
     exchange(&mut one, &mut two);
     let tunnel = BTreeSet::from([Via::Tunnel(two.id)]);
@@ -634,7 +691,7 @@ fn existing_containers_keep_their_mtu_when_the_underlay_shrinks() {
         host.network(network, "10.5.0.0/16");
         host.endpoint(network, endpoint, address).unwrap();
         host.join(network, endpoint, "/ns/a");
-        host.state.handle_underlay_mtu(1280);
+        host.state.handle_path_mtus(1280, BTreeMap::new());
     }
     exchange(&mut one, &mut two);
     assert_eq!(two.segment_spec("10.5.0.0/16").mtu, 1230);
@@ -653,7 +710,7 @@ fn existing_containers_keep_their_mtu_when_the_underlay_shrinks() {
 #[test]
 fn a_network_with_ipv6_has_the_mtu_that_ipv6_needs() {
     let mut host = Host::new(1);
-    host.state.handle_underlay_mtu(1280);
+    host.state.handle_path_mtus(1280, BTreeMap::new());
     host.network("n1", "10.5.0.0/16");
     host.network("n2", "fd00:5::/64");
     assert_eq!(host.segment_spec("10.5.0.0/16").mtu, 1230);
@@ -666,6 +723,7 @@ fn a_network_with_ipv6_has_the_mtu_that_ipv6_needs() {
     let peer = host.state.peers.get(other.id).unwrap();
     assert!(container_mtu::exceeds_vxlan(
         &host.state.local,
+        other.id,
         peer,
         &name,
         1280

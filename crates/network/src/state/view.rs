@@ -186,7 +186,7 @@ impl View<'_> {
         // Segments with large packets bypass VXLAN, which would puzzle a user who is not told.
         let mut bypassing = Vec::new();
         for (segment, size) in largest_packets {
-            if container_mtu::exceeds_vxlan(self.local, peer, segment, *size) {
+            if container_mtu::exceeds_vxlan(self.local, id, peer, segment, *size) {
                 bypassing.extend(self.subnets(segment).iter().map(ToString::to_string));
             }
         }
