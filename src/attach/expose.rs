@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv4Net};
 use weave_firewall::tables::{self, EXPOSED as TABLE, Rules};
+use weave_linux::interfaces::EXPOSED_INTERFACE;
 use weave_linux::nftables::{
     Batch, ChainKind, Family, Field, Hook, NAT_PRIORITY_STEP, NftError, PRIORITY_FILTER,
     PRIORITY_SOURCE_NAT, Rule, Verdict,
@@ -15,15 +16,16 @@ const FORWARD: &str = "forward";
 
 const MULTICAST: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4);
 
-/// Masquerades traffic between `subnets` and other networks, in both directions. Multicast and
-/// traffic within a subnet are exempt. Nothing is forwarded from or to the `isolated` interfaces.
+/// Masquerades traffic between the subnets of the host's exposed `addresses` and other networks, in
+/// both directions. Multicast and traffic within a subnet are exempt. Nothing is forwarded from or
+/// to the `isolated` interfaces.
 pub(super) fn set_rules(
-    subnets: &BTreeSet<IpNet>,
+    addresses: &BTreeSet<IpNet>,
     isolated: &BTreeSet<String>,
 ) -> Result<(), NftError> {
-    let ipv4: Vec<Ipv4Net> = subnets
+    let ipv4: Vec<Ipv4Net> = addresses
         .iter()
-        .filter_map(|subnet| match subnet {
+        .filter_map(|address| match address {
             IpNet::V4(net) => Some(*net),
             IpNet::V6(_) => None,
         })
@@ -58,7 +60,7 @@ fn isolate(batch: &mut Batch, interfaces: &BTreeSet<String>) {
     }
 }
 
-fn fill(batch: &mut Batch, subnets: &[Ipv4Net]) {
+fn fill(batch: &mut Batch, addresses: &[Ipv4Net]) {
     let source = &Field::IPV4_SOURCE;
     let destination = &Field::IPV4_DESTINATION;
     batch.add_base_chain(
@@ -71,14 +73,25 @@ fn fill(batch: &mut Batch, subnets: &[Ipv4Net]) {
     let multicast = Rule::new().in_subnet(destination, MULTICAST.into());
     batch.add_rule(CHAIN, &multicast.then(Verdict::Return));
 
-    for subnet in subnets {
-        let subnet = IpNet::V4(*subnet);
-        for (inside, outside) in [(source, destination), (destination, source)] {
+    // The rules name the interfaces, because other software may use a part of a subnet. The pods of
+    // k3s, for example, are in the default range.
+    for address in addresses {
+        let subnet = IpNet::V4(address.trunc());
+        for (interface, inside, outside) in [
+            (&Field::INPUT_INTERFACE, source, destination),
+            (&Field::OUTPUT_INTERFACE, destination, source),
+        ] {
             let crosses = Rule::new()
+                .name_starts_with(interface, EXPOSED_INTERFACE)
                 .in_subnet(inside, subnet)
                 .not_in_subnet(outside, subnet);
             batch.add_rule(CHAIN, &crosses.masquerade());
         }
+
+        let from_host = Rule::new()
+            .equals(source, address.addr().octets())
+            .not_in_subnet(destination, subnet);
+        batch.add_rule(CHAIN, &from_host.masquerade());
     }
 }
 
@@ -101,11 +114,12 @@ mod tests {
         };
         let in_namespace = || {
             assert_eq!(rules(&[]), "");
-            let shown = rules(&["10.32.0.0/12", "10.2.1.0/24"]);
+            let shown = rules(&["10.32.0.1/12", "10.2.1.0/24"]);
             for rule in [
                 "ip daddr 224.0.0.0/4 return",
-                "ip saddr 10.32.0.0/12 ip daddr != 10.32.0.0/12 masquerade",
-                "ip daddr 10.2.1.0/24 ip saddr != 10.2.1.0/24 masquerade",
+                r#"iifname "vethweave*" ip saddr 10.32.0.0/12 ip daddr != 10.32.0.0/12 masquerade"#,
+                "ip saddr 10.32.0.1 ip daddr != 10.32.0.0/12 masquerade",
+                r#"oifname "vethweave*" ip daddr 10.2.1.0/24 ip saddr != 10.2.1.0/24 masquerade"#,
             ] {
                 assert!(shown.contains(rule), "{rule}: {shown}");
             }

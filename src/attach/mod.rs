@@ -355,9 +355,9 @@ impl Shared {
 
     /// Updates the masquerading and isolation rules to match the host's exposed addresses.
     async fn sync_nat(&self, all: &[Attachment]) -> Result<(), AttachError> {
-        let subnets = masqueraded(all);
+        let addresses = masqueraded(all);
         let isolated = isolated(all);
-        let translated = blocking(move || expose::set_rules(&subnets, &isolated)).await;
+        let translated = blocking(move || expose::set_rules(&addresses, &isolated)).await;
         translated.map_err(refused)
     }
 }
@@ -403,10 +403,10 @@ fn shares_network(name: &str, mode: &str) -> Option<String> {
     ))
 }
 
-/// Returns the exposed subnets for which this host does source NAT.
+/// Returns the exposed addresses for whose subnets this host does source NAT.
 fn masqueraded(all: &[Attachment]) -> BTreeSet<IpNet> {
     let on_host = all.iter().filter(|a| a.is_host() && a.masquerade);
-    on_host.map(|a| a.address.trunc()).collect()
+    on_host.map(|a| a.address).collect()
 }
 
 /// Returns the interfaces that only the host itself may use: those of networks exposed by name.

@@ -24,6 +24,8 @@ pub struct IpRoute {
     pub destination: IpNet,
     /// The index of the output interface.
     pub interface: u32,
+    /// The ID of the routing table.
+    pub table: u32,
 }
 
 /// The result of a route lookup.
@@ -35,7 +37,7 @@ struct Egress {
 }
 
 impl Netlink {
-    /// Returns the IPv4 routes in the main table, excluding default routes.
+    /// Returns the IPv4 routes in all tables, excluding default routes.
     pub fn ipv4_routes(&mut self) -> Result<Vec<IpRoute>> {
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::Inet;
@@ -175,15 +177,17 @@ fn parse_route(message: &Message) -> Option<IpRoute> {
         return None;
     };
     let header = &message.header;
-    if header.table != RouteHeader::RT_TABLE_MAIN || header.kind != RouteType::Unicast {
+    if header.kind != RouteType::Unicast {
         return None;
     }
 
     let mut interface = None;
     let mut to = None;
+    let mut table = header.table.into();
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Oif(index) => interface = Some(*index),
+            RouteAttribute::Table(id) => table = *id,
             RouteAttribute::Destination(RouteAddress::Inet(address)) => to = Some(*address),
             _ => {}
         }
@@ -194,6 +198,7 @@ fn parse_route(message: &Message) -> Option<IpRoute> {
     Some(IpRoute {
         destination,
         interface: interface?,
+        table,
     })
 }
 

@@ -56,6 +56,7 @@ const CHECKS: &[(&str, Grace, Check)] = &[
     ("host", AT_ONCE, compatibility::listen_address),
     ("network keys", AT_ONCE, unknown_keys::of_networks),
     ("routes", AT_ONCE, route_overlap::check),
+    ("routes of exposed subnets", AT_ONCE, route_overlap::diverted_subnets),
     ("runc", AT_ONCE, compatibility::time_namespaces),
     ("sandboxes", AT_ONCE, cut_off::sandboxes),
     ("service keys", AT_ONCE, unknown_keys::of_services),

@@ -159,6 +159,12 @@ impl Observer {
                 snapshot.routes = routes;
                 snapshot.exposed = daemon.attachments.host_interfaces();
             }
+
+            snapshot.diverted_subnets.clear();
+            if !snapshot.exposed.is_empty() {
+                let diverted = probe("the exposed subnets", daemon.datapath.diverted_subnets());
+                snapshot.diverted_subnets = diverted.await.unwrap_or_default();
+            }
         }
     }
 

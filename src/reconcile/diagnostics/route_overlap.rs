@@ -1,16 +1,21 @@
-//! Warns about host routes that overlap the allocation range.
+//! Warns about host routes that overlap the allocation range or an exposed subnet.
 
 use std::collections::BTreeSet;
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use weave_common::warnings::Warning;
 use weave_linux::link::Link;
 use weave_linux::route::IpRoute;
+use weave_linux::routing::MAIN_TABLE;
 
 use super::snapshot::Snapshot;
 
 /// Name of the bridge that Weave Net 2.x created on the host.
 const OLD_BRIDGE: &str = "weave";
+
+/// The prefix length of the largest private network (RFC 1918). A VPN's routes with a shorter one
+/// stand for a default route.
+const MIN_NETWORK_PREFIX: u8 = 8;
 
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
     Vec::from_iter(overlap_warning(
@@ -18,6 +23,22 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
         &snapshot.routes,
         &snapshot.exposed,
     ))
+}
+
+pub(super) fn diverted_subnets(snapshot: &Snapshot) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    for (subnet, device) in &snapshot.diverted_subnets {
+        warnings.push(Warning::new(
+            format!(
+                "this host routes the exposed subnet {subnet} to {device} instead of its containers"
+            ),
+            format!(
+                "remove that route or, if it is a VPN's, run `ip rule add priority 100 to {subnet} \
+                 lookup main protocol kernel`"
+            ),
+        ));
+    }
+    warnings
 }
 
 /// Returns a warning that lists `routes`, except those through the interfaces of `weave expose`.
@@ -31,6 +52,17 @@ fn overlap_warning(
     for (route, device) in routes {
         match device {
             Some(device) if exposed.contains(&device.name) => {}
+            Some(device) if route.table != MAIN_TABLE => {
+                // A VPN's route for exactly the range leads to our own containers, through a peer.
+                let IpRoute {
+                    destination, table, ..
+                } = *route;
+                if destination != IpNet::V4(range) && destination.prefix_len() >= MIN_NETWORK_PREFIX
+                {
+                    descriptions.push(format!("{destination} dev {} table {table}", device.name));
+                    is_only_old_bridge = false;
+                }
+            }
             Some(device) => {
                 descriptions.push(format!("{} dev {}", route.destination, device.name));
                 is_only_old_bridge &= device.name == OLD_BRIDGE && device.kind == "bridge";
@@ -65,6 +97,7 @@ mod tests {
             let route = IpRoute {
                 destination: destination.parse().unwrap(),
                 interface: 1,
+                table: if kind == "tun" { 52 } else { MAIN_TABLE },
             };
             let link = Link {
                 name: name.to_owned(),
@@ -89,6 +122,12 @@ mod tests {
         );
         assert!(
             warning_text.contains("choose another range"),
+            "{warning_text}"
+        );
+        let vpn = ["0.0.0.0/1", "10.32.0.0/12", "10.40.0.0/16"].map(|to| route(to, "vpn0", "tun"));
+        let warning_text = warning(&vpn, &[]).unwrap();
+        assert!(
+            warning_text.contains("this host: 10.40.0.0/16 dev vpn0 table 52;"),
             "{warning_text}"
         );
         let leftover = route("10.32.0.0/12", "weave", "bridge");

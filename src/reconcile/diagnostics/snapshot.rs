@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use weave_common::labels::LabelMap;
 use weave_common::types::{EndpointId, PeerId};
 use weave_docker::engine::{Network, SwarmInfo, Version};
@@ -42,6 +42,8 @@ pub(super) struct Snapshot {
     pub routes: Vec<(IpRoute, Option<Link>)>,
     /// The host's interfaces that `weave expose` has created.
     pub exposed: BTreeSet<String>,
+    /// The exposed subnets that the host routes to another device, with its name.
+    pub diverted_subnets: Vec<(IpNet, String)>,
     /// The names of the running containers whose interface is missing or down.
     pub without_interface: BTreeSet<String>,
     pub without_sandbox: Option<MissingSandboxes>,

@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use ipnet::{IpNet, Ipv4Net};
+use weave_linux::interfaces::is_exposed;
 use weave_linux::link::Link;
 use weave_linux::route::IpRoute;
 
@@ -53,6 +54,36 @@ impl HostDatapath {
             Some(driver) => Some(format!("{name} (driver {})", driver.display())),
             None => Some(name),
         }
+    }
+
+    /// Returns the exposed IPv4 subnets that the host routes to another device, with its name.
+    pub async fn diverted_subnets(&self) -> Result<Vec<(IpNet, String)>, DatapathError> {
+        self.query("look up the routes to exposed subnets", |devices| {
+            let mut exposed = devices.in_host.links(None)?;
+            exposed.retain(|link| is_exposed(&link.name));
+
+            let mut diverted = Vec::new();
+            for route in devices.in_host.ipv4_routes()? {
+                let subnet = route.destination;
+                let is_own = exposed.iter().any(|link| link.index == route.interface);
+                if !is_own || subnet.addr().is_multicast() {
+                    continue;
+                }
+
+                // Only a lookup follows the routing rules. One address may be the host's own.
+                for address in subnet.hosts().take(2) {
+                    if let Some(Link { name, .. }) = devices.in_host.interface_to(address)?
+                        && name != "lo"
+                        && !is_exposed(&name)
+                    {
+                        diverted.push((subnet, name));
+                        break;
+                    }
+                }
+            }
+            Ok(diverted)
+        })
+        .await
     }
 
     /// Returns the host routes that overlap `subnet`, each with its egress device.

@@ -41,6 +41,6 @@ LISTING=weave-egress-bridge assert_listing weave-egress on 1 ip netns exec weave
 
 weave 1 expose >/dev/null
 weave 1 expose shop >/dev/null
-assert_listing weave-expose on 1
+RENAME='s/saddr [0-9.]+ /saddr EXPOSED /' assert_listing weave-expose on 1
 weave 1 hide >/dev/null
 weave 1 hide shop >/dev/null
