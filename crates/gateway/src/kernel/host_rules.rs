@@ -286,7 +286,7 @@ fn notice_diversions(batch: &mut Batch, version: IpVersion) {
     }
 }
 
-/// Applies the connection limit, and SNATs the clients that a reply could not otherwise reach.
+/// Applies the connection limit, and SNATs only the clients that a reply could not otherwise reach.
 fn finish_requests(batch: &mut Batch, version: IpVersion, limit: u32) {
     let destination = version.destination();
     let range = gateway_range(version);
@@ -328,6 +328,14 @@ fn finish_requests(batch: &mut Batch, version: IpVersion, limit: u32) {
     let local = u32::from(libc::RTN_LOCAL).to_ne_bytes();
     let from_container = hairpin.differs(&Field::SOURCE_TYPE, local);
     rules.push(from_container.snat_to(Slot::CLIENTS.address_on(Link::Hairpin, version)));
+
+    // VPNs and managers of guests masquerade all that they forward, which would hide their clients
+    // from network policy. Replies pass this host anyway. `weave expose` has its own option for it.
+    let from_outside = Rule::new()
+        .named(&Field::OUTPUT_INTERFACE, UPLINK_BRIDGE)
+        .name_lacks_prefix(&Field::INPUT_INTERFACE, EXPOSED_INTERFACE)
+        .has_status(ConntrackStatus::DestinationNat);
+    rules.push(from_outside.keep_source(version));
     batch.add_base_chain("postrouting", ChainKind::Nat, Hook::Postrouting, priority);
     batch.add_rules("postrouting", rules);
 }

@@ -305,6 +305,13 @@ impl Rule {
             .with(Expr::SourceNat(family_of(address.is_ipv6())))
     }
 
+    /// Translates the connection's source to itself, so that no later NAT chain can change it, and
+    /// accepts the packet. The table must be that of `version`.
+    pub fn keep_source(self, version: IpVersion) -> Self {
+        self.load(&version.source())
+            .with(Expr::SourceNat(version.family()))
+    }
+
     /// Like [`snat_to`](Self::snat_to), with the address that `map` has for the one in `field`, if
     /// there is one.
     pub fn snat_from(self, field: &Field, map: &str) -> Self {

@@ -9,22 +9,31 @@ lab_up 1
 lab dockerd 1 restart --userland-proxy=false
 launch 1 >/dev/null 2>&1
 backend 1 admin weave --label "$PUBLISH=8080:80" --label works.weave.allow=169.254.64.1:80
+backend 1 guests weave --label "$PUBLISH=8081:80" --label works.weave.allow=10.88.0.0/24:80
 backend 1 web weave --label "$PUBLISH=80"
 assert_response 'admin 169.254.64.1' on 1 'tcp 127.0.0.1 8080'
 
 scenario 'network managers ignore the names of our interfaces, and `weave ps` lists only containers'
 weave 1 expose >/dev/null
 assert_empty on 1 sh -c "ip -o link show type veth | sed '/: eth0@/d; /: veth/d'"
-weave 1 hide >/dev/null
 assert_omits '^gw-' weave 1 ps
 
-scenario 'masqueraded guests are no loopback clients'
+scenario 'masqueraded guests and VPN clients keep their address, and are no loopback clients'
 on 1 sh -ec 'ip netns add guest; ip link add podman0 up type veth peer name eth0 netns guest
   ip address add 10.88.0.1/24 dev podman0
   ip -n guest address add 10.88.0.2/24 dev eth0; ip -n guest link set eth0 up; ip -n guest route add default via 10.88.0.1
   iptables -t nat -A POSTROUTING -s 10.88.0.0/16 ! -d 10.88.0.0/16 -j MASQUERADE'
-assert_response 'web 169.254.64.254' on 1 ip netns exec guest 'tcp 10.88.0.1 80'
+assert_response 'web 10.88.0.2' on 1 ip netns exec guest 'tcp 10.88.0.1 80'
 assert_no_response on 1 ip netns exec guest 'tcp 10.88.0.1 8080'
+assert_response 'guests 10.88.0.2' on 1 ip netns exec guest 'tcp 10.88.0.1 8081'
+
+scenario '`weave expose` does not masquerade another link in its subnet'
+on 1 sh -ec 'ip address add 10.42.0.1/24 dev podman0; ip -n guest address add 10.42.0.2/24 dev eth0
+  iptables -A FORWARD -i podman0 -j ACCEPT; iptables -A FORWARD -o podman0 -j ACCEPT
+  iptables -t nat -A PREROUTING -p tcp --dport 8082 -j DNAT --to 10.42.0.2:80'
+serve pod 80 on 1 ip netns exec guest
+assert_response "pod $UNDERLAY.254" router "tcp $UNDERLAY.1 8082"
+on 1 ip address del 10.42.0.1/24 dev podman0
 
 scenario 'neither is a local user who chooses a loopback source, or who addresses a frontend'
 on 1 ip route replace local $UNDERLAY.1 dev eth0 src 127.0.0.1 table local
@@ -38,7 +47,7 @@ on 1 sh -ec 'ip address add 169.254.100.1/30 dev podman0; ip -n guest address ad
 wait_for 10 has_warning 1 'the address 169.254.100.1/30 of podman0 is in 169.254.64.0/18'
 on 1 ip netns exec guest ping -c 1 -w 20 169.254.100.1 >/dev/null
 on 1 sh -ec 'ip link delete podman0; ip netns delete guest'
-wait_for 10 has_no_warning 1 podman0
+wait_for 10 has_no_warning 1 'of podman0'
 
 scenario "a container's packet from a frontend's address does not reach conntrack"
 run 1 client bridge
@@ -64,5 +73,7 @@ wait_for 15 has_warning 1 'does not forward packets for 169.254.64.0/18'
 on 1 sh -ec "$(documented guides/publish.md 'Other software on the host' 'ip rule')"
 assert_response 'web *' router "tcp $UNDERLAY.1 80"
 wait_for 10 has_no_warning 1 'does not forward'
+wait_for 30 has_warning 1 'routes the exposed subnet 10.32.0.0/12 to vpn0'
+weave 1 hide >/dev/null
 
 launch_down
