@@ -132,26 +132,58 @@ format!("this host drops IPv6 packets from {interface}, because it forwards only
     combine(problems, remedy)
 }
 
-/// Returns the warning about the host's `addresses` on other links that are in the gateways' range.
+/// Returns the warning about the host's `addresses` on other links that overlap the gateways' range.
 pub(super) fn overlap_warning(
     layouts: &[Layout],
     addresses: &[InterfaceAddress],
 ) -> Option<Warning> {
-    let mut problems = Vec::new();
-    for InterfaceAddress { interface, net } in addresses {
-        let version = IpVersion::of(net.addr());
-        let range = gateway_range(version);
+    let (mut problems, mut remedies) = (Vec::new(), BTreeSet::new());
+    for address in addresses {
+        let version = IpVersion::of(address.net.addr());
         let is_used = layouts
             .iter()
             .any(|layout| layout.versions().contains(&version));
-        if is_used && range.contains(&net.addr()) && !interface.starts_with(UPLINK_BRIDGE) {
-            problems.push(format!("the address {net} of {interface} is in {range}, which this host routes to its gateways"));
+        if is_used && let Some((problem, remedy)) = overlap(address) {
+            problems.push(format!("{problem}, which this host routes to its gateways"));
+            remedies.insert(remedy);
         }
     }
-    combine(
-        problems,
-        "give that link other addresses, or some of its neighbours and some published ports may be unreachable",
-    )
+    combine(problems, &Vec::from_iter(remedies).join("; "))
+}
+
+/// Describes how an address or its subnet overlaps the gateways' range, and returns the remedy.
+fn overlap(address: &InterfaceAddress) -> Option<(String, &'static str)> {
+    let InterfaceAddress { interface, net } = address;
+    if interface.starts_with(UPLINK_BRIDGE) {
+        return None;
+    }
+    let range = gateway_range(IpVersion::of(net.addr()));
+    let is_veth = interface.starts_with("veth");
+
+    if range.contains(&net.addr()) {
+        let remedy = if is_veth {
+            "keep the DHCP client away from veth devices, as with `denyinterfaces veth*` in \
+             /etc/dhcpcd.conf"
+        } else {
+            "give that link other addresses, or some of its neighbours and some published ports \
+             may be unreachable"
+        };
+        return Some((
+            format!("the address {net} of {interface} is in {range}"),
+            remedy,
+        ));
+    }
+
+    // Devices choose their link-local addresses at random (RFC 3927), but containers choose none.
+    if net.contains(&range) && !is_veth && !address.is_of_docker() {
+        let remedy = "to reach a device in that range, run `ip route add ADDRESS dev INTERFACE`; \
+                      if the link has none, narrow or remove its subnet";
+        return Some((
+            format!("the subnet {} of {interface} contains {range}", net.trunc()),
+            remedy,
+        ));
+    }
+    None
 }
 
 /// Returns one warning about all `problems`, if there are any.
@@ -163,6 +195,24 @@ pub(super) fn combine(problems: impl IntoIterator<Item = String>, remedy: &str) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_overlap_with_the_gateways_has_its_remedy() {
+        let remedy = |interface: &str, net: &str| {
+            let address = InterfaceAddress {
+                interface: interface.to_owned(),
+                net: net.parse().unwrap(),
+            };
+            overlap(&address).map_or("", |(_, remedy)| remedy)
+        };
+
+        assert!(remedy("eth0", "169.254.200.1/16").contains("ip route add"));
+        assert!(remedy("eth0", "169.254.100.1/30").contains("other addresses"));
+        assert!(remedy("veth0123abc", "169.254.100.1/16").contains("denyinterfaces"));
+        assert_eq!(remedy("veth0123abc", "169.254.200.1/16"), "");
+        assert_eq!(remedy("eth0", "169.254.200.1/24"), "");
+        assert_eq!(remedy(UPLINK_BRIDGE, "169.254.64.254/19"), "");
+    }
 
     #[test]
     fn a_port_is_reported_while_its_limit_drops_packets() {

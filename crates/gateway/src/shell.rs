@@ -507,10 +507,11 @@ impl<P: Fn(Kind, Records)> Worker<P> {
             ));
         }
         let state = self.shared.state.lock();
-        port_problems.extend(state.problems());
+        port_problems.extend(state.conflicts());
         let warnings = &self.dependencies.warnings;
         warnings.note(GATEWAYS_TOPIC, combine(problems, remedy));
         warnings.note("published ports", port_warning(port_problems));
+        warnings.note("unserved ports", unserved_warning(state.unserved_ports()));
         warnings.note("gateway range", overlap_warning(&layouts, &self.addresses));
         state.monitor.report(warnings, limit);
         failures
@@ -744,6 +745,11 @@ fn own_addresses(addresses: &[InterfaceAddress]) -> Vec<OwnAddress> {
 
 fn non_public(addresses: &[InterfaceAddress]) -> NonPublic {
     NonPublic::new(addresses.iter().map(|own| own.net))
+}
+
+fn unserved_warning(problems: Vec<String>) -> Option<Warning> {
+    let remedy = "check those hosts and the network to them, or start the service on another host";
+    combine(problems, remedy).map(|warning| warning.see("a-host-is-unreachable"))
 }
 
 fn port_warning(problems: Vec<String>) -> Option<Warning> {

@@ -598,8 +598,8 @@ impl State {
         records.flat_map(|r| &r.addresses).copied().collect()
     }
 
-    /// Describes each port that a service has lost to another, or that leads only to failed hosts.
-    pub(super) fn problems(&self) -> Vec<String> {
+    /// Describes each port that a service has lost to another.
+    pub(super) fn conflicts(&self) -> Vec<String> {
         let mut problems = Vec::new();
         for publication in self.publications() {
             let subject = format!(
@@ -612,9 +612,21 @@ impl State {
                     "{subject} is not published on this host, because container {winner} of \
                      another service or network has it"
                 ));
-            } else if publication.is_accepted && publication.has_failed() {
+            }
+        }
+        problems
+    }
+
+    /// Describes each port that leads only to failed hosts.
+    pub(super) fn unserved_ports(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        for publication in self.publications() {
+            if publication.winner.is_none() && publication.is_accepted && publication.has_failed() {
                 problems.push(format!(
-                    "{subject} has no ready container, because its hosts are unreachable"
+                    "port {} of container {} has no ready container, because its hosts are \
+                     unreachable",
+                    publication.port,
+                    publication.container()
                 ));
             }
         }

@@ -313,7 +313,7 @@ fn a_host_opens_only_the_remote_ports_that_it_lists_and_never_on_loopback() {
     let mut b = Host::accepting(2, &[]);
     b.hear(&mut a);
     assert_eq!(b.layout(), None);
-    assert!(b.state.problems().is_empty());
+    assert!(b.state.conflicts().is_empty() && b.state.unserved_ports().is_empty());
     assert!(b.state.open_addresses().contains(&[192, 0, 2, 1].into()));
 
     let mut c = Host::accepting(3, &["80-82"]);
@@ -365,7 +365,7 @@ fn replicas_share_a_port_and_a_local_one_is_preferred() {
     assert_eq!(a.choices(), [address(1)]);
     assert_eq!(b.choices(), [address(2)]);
     assert_eq!(c.choices(), [address(1), address(2)]);
-    assert!(c.state.problems().is_empty());
+    assert!(c.state.conflicts().is_empty() && c.state.unserved_ports().is_empty());
 
     let transit = c.layout().unwrap().transit.unwrap();
     assert_eq!(transit.backends[&address(2)], (Station::of(peer(2)), 1376));
@@ -387,7 +387,7 @@ fn a_host_prefers_its_own_service_and_the_others_choose_alike() {
     assert_eq!(b.choices(), [address(2)]);
     assert_eq!(c.choices(), [address(2)]);
 
-    let problems = c.state.problems();
+    let problems = c.state.conflicts();
     assert_eq!(problems.len(), 1);
     assert!(problems[0].starts_with("port 80/tcp of container web.1 is not published"));
 }
@@ -509,7 +509,7 @@ fn the_same_name_on_another_network_is_another_service() {
     b.receive(1, &elsewhere, Presence::Missing);
 
     b.start("web", 2, &["80"]);
-    assert!(b.state.problems()[0].starts_with("port 80/tcp of container web.1 is not"));
+    assert!(b.state.conflicts()[0].starts_with("port 80/tcp of container web.1 is not"));
 }
 
 #[test]

@@ -37,6 +37,7 @@ scenario 'a host that fails'
 lab cut 3
 wait_for 60 responds "a-rival $CLIENT" outside "tcp $UNDERLAY.1 80 wait=2"
 wait_for 10 has_warning 1 'port 81/tcp of container app has no ready container'
+assert_omits 'unreachable.*free the port' warning_lines 1
 assert_exit 5 'no reachable host' weave 1 trace $CLIENT app:81
 assert_exit 5 'not open on host3' weave 1 trace $CLIENT $UNDERLAY.3:80
 lab heal 3
