@@ -43,7 +43,7 @@ groups:
         for: 1m
         annotations:
           summary: "{{ $labels.instance }} has no working transport to {{ $labels.peer }}"
-          remedy: "Open UDP ports 6783 and 6784 between the hosts. Run weave status connections to see which paths were probed."
+          remedy: "Run weave status for the cause. The hosts need the same WEAVE_PORT, and UDP ports 6783 and 6784 open between them."
       - alert: WeavePathFallback
         expr: weave_peer_path_fault{fault=~"tcp|relayed"}
         for: 2m

@@ -5,6 +5,7 @@ mod cache;
 mod collector;
 mod egress;
 pub(crate) mod http;
+pub(crate) mod mesh_ports;
 mod metrics;
 pub(crate) mod outages;
 pub(crate) mod render;

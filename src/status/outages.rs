@@ -11,6 +11,7 @@ use weave_common::warnings::Warning;
 use weave_network::PathFault;
 use weave_tunnel::path::probe::BASE_PLPMTU;
 
+use super::mesh_ports;
 use super::render::{abridged, duration};
 use super::report::Report;
 use crate::health::{FaultyPath, HealthStatus};
@@ -26,6 +27,7 @@ pub(crate) fn find(report: &Report) -> Vec<Warning> {
     let warnings = [
         lost_hosts(health, names),
         shut_out_hosts(report, names),
+        different_ports(report, names),
         paths(PathFault::Down),
         crashing_services(health, names),
         closed_ports(report, names),
@@ -63,6 +65,25 @@ fn shut_out_hosts(report: &Report, names: &Nicknames) -> Option<Warning> {
         "launch the hosts that have the wrong password with the one that `weave password` prints \
          on the others, or run `weave remove HOST` if a host is gone for good",
     ).see("a-host-is-shut-out"))
+}
+
+fn different_ports(report: &Report, names: &Nicknames) -> Option<Warning> {
+    let mut hosts = BTreeMap::<_, Vec<_>>::new();
+    for (peer, port) in mesh_ports::all(report) {
+        hosts.entry(port).or_default().push(peer);
+    }
+    if hosts.len() < 2 {
+        return None;
+    }
+
+    let ports = list(hosts.into_iter().map(|(port, peers)| {
+        let hosts = list(peers.into_iter().map(|peer| names.unique(peer)));
+        format!("{port} (on {hosts})")
+    }));
+    let message =
+        format!("hosts use different ports, which stops their containers' traffic: {ports}");
+    let remedy = "give all hosts the same WEAVE_PORT, with `weave launch --port PORT`";
+    Some(Warning::new(message, remedy).see("hosts-use-different-ports"))
 }
 
 fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
@@ -173,6 +194,7 @@ fn full_networks(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
 fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<Warning> {
     let health = &report.health;
     let port = report.setting("WEAVE_PORT").unwrap_or("WEAVE_PORT");
+    let ports = mesh_ports::all(report);
 
     // Both ends of a path usually report its fault.
     let mut losses = BTreeMap::new();
@@ -186,6 +208,15 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
         .iter()
         .filter(|path| path.fault == fault)
     {
+        // Different ports have their own warning, and no firewall is to blame.
+        if ports
+            .get(from)
+            .zip(ports.get(to))
+            .is_some_and(|(one, other)| one != other)
+        {
+            continue;
+        }
+
         let mut ends = [names.unique(*from), names.unique(*to)];
         ends.sort();
         let loss = losses.entry(ends).or_default();
@@ -272,6 +303,29 @@ mod tests {
                 .remedy
                 .starts_with("allow UDP port 6783 ")
         );
+    }
+
+    #[test]
+    fn different_ports_are_named_instead_of_a_firewall() {
+        let mut report = examples::report();
+        let mesh = report.mesh.as_mut().unwrap();
+        mesh.peers[1].addresses[0].set_port(7000);
+        let (from, to) = (mesh.id, mesh.peers[1].id);
+        report.health.faulty_paths.push(FaultyPath {
+            from,
+            to,
+            fault: PathFault::Down,
+            loss_percent: None,
+        });
+
+        let [message] = &messages(&report)[..] else {
+            panic!("expected one warning");
+        };
+        assert!(
+            message.ends_with("6783 (on node1), 7000 (on node2)"),
+            "{message}"
+        );
+        assert_eq!(mesh_ports::mismatch(&report, to), Some((6783, 7000)));
     }
 
     #[test]

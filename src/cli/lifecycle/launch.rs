@@ -41,9 +41,9 @@ use crate::control::{
     Targets,
 };
 use crate::daemon::failed_start;
-use crate::status::Report;
 use crate::status::render::Section;
 use crate::status::report::no_password;
+use crate::status::{Report, mesh_ports};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Launch {
@@ -246,6 +246,8 @@ struct Before {
     /// The password in use, which differs from the setting once the mesh has replaced it.
     password: Option<Secret>,
     has_joined: bool,
+    /// The mesh ports of this host and its reachable peers.
+    ports: BTreeSet<u16>,
 }
 
 impl Before {
@@ -260,8 +262,22 @@ impl Before {
         Self {
             password: password_in_use(client).await,
             has_joined: peer_report::has_joined(&report),
+            ports: mesh_ports::all(&report).into_values().collect(),
             version: Some(report.version),
         }
+    }
+
+    /// Refuses to move a connected host to a port that none of its peers has.
+    fn check_port(&self, port: u16) -> Result<(), CommandError> {
+        if !self.has_joined || self.ports.contains(&port) {
+            return Ok(());
+        }
+
+        Err(CommandError::Failed(format!(
+            "cannot change the port to {port}: no connected host uses it, so this host's \
+             containers would be cut off\n\
+             to change it on all hosts, run `weave stop` before `weave launch` on each"
+        )))
     }
 }
 
@@ -356,6 +372,7 @@ impl<'a> Launcher<'a> {
         let current_settings = current.map(|current| current.load(paths).0);
         let has_status_addr = requested.contains("WEAVE_STATUS_ADDR");
         preflight::check_ports(&settings, has_status_addr, current_settings.as_ref())?;
+        self.before.check_port(settings.port.control())?;
 
         // The plugin's settings only name the password's file, because anyone who can inspect the
         // plugin sees them.

@@ -34,7 +34,7 @@ use super::terminal;
 use crate::control::PolicyCommand;
 use crate::health::{ServiceHealth, ServiceHost};
 use crate::status::render::Section;
-use crate::status::{NetworkReport, Report};
+use crate::status::{NetworkReport, Report, mesh_ports};
 
 #[derive(Debug, Args)]
 pub(super) struct Trace {
@@ -635,6 +635,12 @@ impl<'a> Tracer<'a> {
             let text = format!("no transport to {host} has been selected yet");
             return (StepOutcome::Warning, text);
         };
+
+        if let Some((own, theirs)) = mesh_ports::mismatch(self.report, path.peer) {
+            let text =
+                format!("{host} uses port {theirs}, and this host {own}; see `weave status`");
+            return (StepOutcome::Failed, text);
+        }
 
         if self.is_path_down(to) {
             let reason = &path.selected.reason;

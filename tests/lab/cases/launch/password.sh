@@ -25,6 +25,14 @@ on 2 sh -c 'printf "first\n\n" >/var/lib/weave/password'
 launch 2 --password=first --wait=4m >/dev/null
 is_connected
 
+# A member changes its port only after a stop. Both hosts then name the ports.
+assert_exit 1 'cannot change the port to 7100' launch 2 --port 7100
+weave 2 stop >/dev/null
+launch 2 --port 7100 $UNDERLAY.1:7000 >/dev/null
+for number in 1 2; do wait_for 15 has_warning $number '7100 (on host2)'; done
+launch 2 --port 7000 $UNDERLAY.1 >/dev/null
+is_connected
+
 # The plugin is removed, and then removed and created again.
 before=$(plugin_settings 2)
 remove_plugin 2
