@@ -25,6 +25,8 @@ use weave_mesh::{
 };
 use x25519_dalek::{PublicKey, StaticSecret};
 
+#[path = "mesh_sim/addresses.rs"]
+mod addresses;
 mod effort;
 #[path = "mesh_sim/presence.rs"]
 mod presence;
@@ -167,6 +169,7 @@ struct Sim {
     count_entries: bool,
     /// Whether to fill [`Node::delivered`].
     logs_records: bool,
+    vpn: Option<addresses::Vpn>,
 }
 
 #[derive(Clone)]
@@ -207,6 +210,7 @@ impl Sim {
             loss: 0.0,
             count_entries: false,
             logs_records: false,
+            vpn: None,
         };
         for _ in 0..count {
             sim.add(setup, None);
@@ -429,7 +433,10 @@ impl Sim {
     }
 
     fn dial(&mut self, index: usize, conn: ConnId, to: SocketAddr) {
-        let target = (0..self.nodes.len()).find(|other| address(*other) == to);
+        let target = match &self.vpn {
+            Some(vpn) => vpn.target(index, to),
+            None => (0..self.nodes.len()).find(|other| address(*other) == to),
+        };
         let generation = self.nodes[index].generation;
         let others = target.filter(|target| *target != index && !self.is_cut(index, *target));
         let Some(target) = others else {
@@ -464,6 +471,11 @@ impl Sim {
         };
 
         let pipe = self.pipes.len();
+        if let Some(vpn) = &mut self.vpn
+            && to != address(target)
+        {
+            vpn.pipes.insert(pipe);
+        }
         self.pipes.push(Pipe {
             ends,
             confirmed,
@@ -518,6 +530,9 @@ impl Sim {
 
     fn drain(&mut self, index: usize) {
         let now = self.now;
+        if let Some(vpn) = &self.vpn {
+            vpn.choose(index, &mut self.nodes[index].state, now);
+        }
         while let Some(action) = self.nodes[index].state.poll_action(now) {
             self.execute(index, action);
         }
@@ -607,7 +622,10 @@ impl Sim {
                     node.delivered.push((owner, kind, records, presence));
                 }
             }
-            MeshEvent::Reachable { peer, .. } => {
+            MeshEvent::Reachable { peer, address } => {
+                if let Some(vpn) = &mut self.vpn {
+                    vpn.reported.insert((index, peer), address);
+                }
                 node.reachable.insert(peer);
             }
             MeshEvent::Unreachable { peer } => {
@@ -686,6 +704,10 @@ impl Sim {
                 if !self.pipes[pipe].open[side] || self.nodes[index].generation != generation {
                     return;
                 }
+                let address = match &self.vpn {
+                    Some(vpn) if vpn.pipes.contains(&pipe) => addresses::vpn_address,
+                    _ => address,
+                };
                 let peer = &self.nodes[other];
                 let confirmed = self.pipes[pipe].confirmed[side].clone();
                 let session = Session {

@@ -314,6 +314,7 @@ impl Lab {
         self.tunnel(at).set_peer(
             other.peer,
             PeerPaths {
+                preferred: None,
                 address,
                 relay: None,
             },
@@ -326,6 +327,7 @@ impl Lab {
         self.tunnel(at).set_peer(
             other,
             PeerPaths {
+                preferred: None,
                 address: None,
                 relay,
             },
@@ -619,7 +621,7 @@ fn discovers_underlay_mtus_from_1280_to_9000() {
     for (underlay, expected) in [(1280, 1198), (1400, 1318), (9000, 8918)] {
         // The container MTU exceeds what the smaller underlays can carry.
         let lab = Lab::full(2, underlay, 1450);
-        let mtu = lab.mtu(0, 1, |mtu| (expected - 8..=expected).contains(&mtu));
+        let mtu = lab.mtu(0, 1, |mtu| mtu == expected);
         lab.assert_stream(0, 1, "");
         let sent = || lab.status(0).peers[0].sent;
         let before = sent();
@@ -920,7 +922,14 @@ fn fails_over_to_a_relay_and_back() {
             let address = Some(lab.hosts[usize::from(other)].address);
             let relay = Some(lab.hosts[usize::from(3 - at - other)].peer);
             let other = lab.hosts[usize::from(other)].peer;
-            lab.tunnel(at).set_peer(other, PeerPaths { address, relay });
+            lab.tunnel(at).set_peer(
+                other,
+                PeerPaths {
+                    address,
+                    preferred: None,
+                    relay,
+                },
+            );
         }
     }
     lab.wait_for_paths();

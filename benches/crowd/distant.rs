@@ -79,6 +79,7 @@ fn all_records(host: &Host, identity: &Identity, links: &[(PeerId, IpAddr, u64)]
         instance: identity.instance(),
         data_path: Some(host.address),
         proof: None,
+        chosen: Vec::new(),
     };
     let mut records = vec![(PeerInfo::key(), info.encode())];
     for (peer, address, instance) in links {

@@ -199,7 +199,6 @@ async fn build(
         context.docker.swarm.clone(),
         context.engine.clone(),
         mesh.clone(),
-        settings.host.is_none(),
     ));
 
     // Restrict VXLAN senders before any VXLAN device exists.
@@ -207,7 +206,7 @@ async fn build(
         durable: context.store.clone(),
         runtime: context.runtime_store.clone(),
     };
-    let transport = prepare_transport(context, &stores).await;
+    let transport = prepare_transport(context, &stores, &mesh).await;
     tasks.spawn(namespace_pin::keep_namespace_pinned(
         Arc::clone(&datapath),
         warnings.clone(),
@@ -300,8 +299,18 @@ async fn build(
 }
 
 /// Restores the filter for VXLAN senders, and returns the configuration of the transports.
-async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> weave_transport::Config {
+async fn prepare_transport(
+    context: &DaemonContext,
+    stores: &Stores,
+    mesh: &Mesh,
+) -> weave_transport::Config {
     let settings = &context.settings;
+
+    // After a reboot, the filter allows the former peers before their VPN has started.
+    let confinement = vxlan_senders::confinement(&mesh.choices().borrow());
+    if !confinement.confined.is_empty() {
+        vxlan_senders::confine(settings.port.vxlan(), confinement).await;
+    }
 
     let mut encryption = EncryptionSettings::new(settings);
     let former_senders = vxlan_senders::restore_filter(
@@ -482,17 +491,10 @@ fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
         Targets::default()
     });
 
-    // An explicit address takes precedence over the swarm's data path address.
-    let data_path = match settings.host {
-        Some(_) => None,
-        None => certificates.data_path(),
-    };
-
     let config = MeshConfig {
         nickname: settings.nickname.clone(),
         bind: settings.host,
-        advertise: settings.host.into_iter().collect(),
-        data_path,
+        data_path: certificates.data_path(),
         port: settings.port.control(),
         password: settings.password.clone(),
         swarm: certificates.swarm(),

@@ -236,9 +236,14 @@ impl Report {
 fn mesh_problems(mesh: &MeshStatus, health: &HealthStatus) -> Vec<Warning> {
     let mut problems = Vec::new();
     if let Err(reason) = &mesh.listening {
+        let remedy = if reason.ends_with(weave_linux::tcp::MISSING_ADDRESS) {
+            weave_tunnel::MISSING_ADDRESS_REMEDY
+        } else {
+            "free the port or set WEAVE_PORT; the daemon keeps retrying"
+        };
         problems.push(Warning::new(
             format!("peers cannot connect to this host: {reason}"),
-            "free the port or set WEAVE_PORT; the daemon keeps retrying",
+            remedy,
         ));
     }
 
@@ -284,7 +289,9 @@ fn isolation_warning(mesh: &MeshStatus) -> Option<Warning> {
         Some(DialOutcome::PasswordReplaced(_) | DialOutcome::PasswordRejected(_)) => 0,
         _ if c.state == ConnectionState::Refused => 1,
         Some(DialOutcome::Rejected(_)) => 2,
-        _ => 3,
+        Some(_) => 3,
+        // Only targets have an outcome. A discovered address may never have worked.
+        None => 4,
     })?;
     let message = format!(
         "no peer is reachable, so local containers cannot reach containers on other hosts; {}: {}",

@@ -18,6 +18,8 @@ use super::ingress::Ingress;
 pub(super) const PORTS: &str = "weave-ports";
 /// Table that restricts VXLAN traffic to peers.
 pub(super) const VXLAN: &str = "weave-vxlan";
+/// Table that keeps VXLAN traffic on the chosen networks.
+pub(super) const UNDERLAY: &str = "weave-underlay";
 /// Table that shields protected containers on `docker_gwbridge`.
 pub(super) const GWBRIDGE_TABLE: &str = "weave-gwbridge";
 /// Table that checks the sources of containers' packets.
@@ -205,6 +207,7 @@ pub fn remove() -> Result<(), NftError> {
     for name in [
         PORTS,
         VXLAN,
+        UNDERLAY,
         GWBRIDGE_TABLE,
         SOURCES,
         EXPOSED,

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use nix::ifaddrs::{self, getifaddrs};
-use nix::net::if_::if_nameindex;
+use nix::net::if_::{InterfaceFlags, if_nameindex};
 use nix::sys::socket::SockaddrStorage;
 
 /// The bridge of Docker's default network.
@@ -98,6 +98,19 @@ pub fn names_by_index() -> io::Result<BTreeMap<u32, String>> {
 /// Fails like [`names`].
 pub fn addresses() -> io::Result<Vec<InterfaceAddress>> {
     Ok(getifaddrs()?.filter_map(parse).collect())
+}
+
+/// Like [`addresses`], but also returns whether each interface is point-to-point, as those of
+/// WireGuard and TUN devices are.
+///
+/// # Errors
+/// Fails like [`names`].
+pub fn addresses_with_link_type() -> io::Result<Vec<(InterfaceAddress, bool)>> {
+    let with_type = |entry: ifaddrs::InterfaceAddress| {
+        let is_point_to_point = entry.flags.contains(InterfaceFlags::IFF_POINTOPOINT);
+        Some((parse(entry)?, is_point_to_point))
+    };
+    Ok(getifaddrs()?.filter_map(with_type).collect())
 }
 
 /// Returns `None` for an entry without an IP address, such as that of the link layer.

@@ -1,8 +1,8 @@
-//! TCP listeners, connection statistics (`TCP_INFO`) and buffer sizes.
+//! TCP listeners and connections, their statistics (`TCP_INFO`) and buffer sizes.
 
 #![allow(unsafe_code)]
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
 use std::{io, mem};
@@ -10,7 +10,7 @@ use std::{io, mem};
 use nix::errno::Errno;
 use nix::libc;
 use socket2::{Domain, Socket, Type};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::fd_store::{self, Stored};
 
@@ -19,6 +19,9 @@ const BACKLOG: i32 = 1024;
 
 /// The buffer size in bytes of [`shrink_buffers`], which the kernel doubles for its overhead.
 const SMALL_BUFFER: usize = 8 << 10;
+
+/// How [`bind_failure`] describes an address that is not local.
+pub const MISSING_ADDRESS: &str = "no interface has the configured address";
 
 /// A listener that outlives the daemon.
 pub type Listener = Stored<TcpListener>;
@@ -45,6 +48,32 @@ pub fn listen(kind: &str, address: SocketAddr) -> io::Result<Listener> {
     socket.set_nonblocking(true)?;
     let socket = TcpListener::from_std(socket.into())?;
     Ok(Stored { socket, entry })
+}
+
+/// Connects to `to`, from `source` if that is set.
+///
+/// # Errors
+/// Fails if `source` is not local, or the connection cannot be established.
+pub async fn connect(source: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> {
+    let socket = match to {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    if let Some(source) = source
+        && let Err(error) = socket.bind(SocketAddr::new(source, 0))
+    {
+        let message = format!("cannot connect from {source}: {}", bind_failure(&error));
+        return Err(io::Error::new(error.kind(), message));
+    }
+    socket.connect(to).await
+}
+
+/// Describes why a socket could not be bound.
+pub fn bind_failure(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::AddrNotAvailable => MISSING_ADDRESS.to_owned(),
+        _ => error.to_string(),
+    }
 }
 
 /// Limits the kernel memory that a client can occupy with each connection to a listener, accepted

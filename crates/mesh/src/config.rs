@@ -25,12 +25,9 @@ pub struct MeshConfig {
     pub nickname: String,
     /// The version of the daemon.
     pub version: String,
-    /// The address to listen on, or `None` for all addresses.
+    /// The only address to listen on and to connect from, or `None` for all addresses.
     pub bind: Option<IpAddr>,
-    /// The addresses to advertise. If empty, the bind address is used; failing that, the local
-    /// addresses of the sessions and of the default routes.
-    pub advertise: Vec<IpAddr>,
-    /// The address on which to receive frames, or `None` to use the session address.
+    /// The address that the swarm uses for this host's containers. `bind` takes precedence.
     pub data_path: Option<IpAddr>,
     /// The TCP port to listen on, and the default port of targets. 0 selects an ephemeral port.
     pub port: u16,
@@ -51,13 +48,25 @@ pub struct MeshConfig {
     pub cache: Option<PathBuf>,
 }
 
+impl MeshConfig {
+    /// Returns the address to which this host is restricted, unless other hosts cannot use it.
+    pub(crate) fn only_address(&self) -> Option<IpAddr> {
+        self.bind
+            .filter(|ip| !ip.is_unspecified() && !ip.is_loopback())
+    }
+
+    /// Returns the address that the operator gave this host, if any.
+    pub(crate) fn explicit_address(&self) -> Option<IpAddr> {
+        self.only_address().or(self.data_path)
+    }
+}
+
 impl Default for MeshConfig {
     fn default() -> Self {
         Self {
             nickname: String::new(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             bind: None,
-            advertise: Vec::new(),
             data_path: None,
             port: DEFAULT_PORT,
             password: None,
@@ -87,7 +96,7 @@ pub struct MeshStateConfig {
     pub version: String,
     /// The addresses to advertise, in order of preference.
     pub addresses: Vec<SocketAddr>,
-    /// The address on which to receive frames, if it differs from the session address.
+    /// The address that the operator gave this host, if any.
     pub data_path: Option<IpAddr>,
     /// Whether to dial peers that are discovered through gossip.
     pub discovery: bool,

@@ -25,13 +25,13 @@ const MAX_AUTHENTICATED: usize = 256;
 const MAX_UNAUTHENTICATED: usize = 256;
 const MAX_UNAUTHENTICATED_PER_SOURCE: usize = 16;
 
-/// Opens a datagram connection to a peer.
+/// Opens a datagram connection to a peer, from `source` if that is set.
 ///
 /// # Errors
 ///
 /// Fails if the peer is unreachable.
-pub async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
-    let mut stream = TcpStream::connect(to).await?;
+pub async fn connect(source: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> {
+    let mut stream = weave_linux::tcp::connect(source, to).await?;
     stream.write_all(&MAGIC).await?;
     Ok(stream)
 }

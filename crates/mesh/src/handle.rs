@@ -14,11 +14,13 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until, timeout};
 use weave_common::store::Store;
-use weave_common::task::run_blocking;
+use weave_common::task::{blocking, run_blocking};
+use weave_common::tick;
 use weave_common::types::{PeerId, Secret};
 use weave_config::PeerAddress;
 use weave_linux::tcp::Listener;
 
+use super::addresses::{Choices, Host};
 use super::config::MeshConfig;
 use super::events::Subscriber;
 use super::password::{PasswordKey, SetPasswordError};
@@ -37,8 +39,8 @@ use crate::session::{ConnId, listener};
 /// Maximum number of accepted datagram streams waiting for the subscriber.
 const DATAGRAM_BACKLOG: usize = 16;
 
-/// Interval for polling the wall clock and the host's addresses.
-const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval for polling the wall clock and the host's addresses and routes.
+const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for closing all sessions gracefully.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -254,7 +256,17 @@ impl Mesh {
         }
     }
 
-    /// Sets the address on which this host receives frames, or `None` to use the session address.
+    /// Subscribes to the chosen addresses. They change before the events that follow from them.
+    pub fn choices(&self) -> watch::Receiver<Choices> {
+        self.lock().choices.subscribe()
+    }
+
+    /// Returns the address to which a connection to a peer at `to` must be bound, if any.
+    pub fn source_for(&self, to: IpAddr) -> Option<IpAddr> {
+        self.lock().source_for(to)
+    }
+
+    /// Sets the address that the swarm uses for this host's containers.
     pub fn set_data_path(&self, address: Option<IpAddr>) {
         // This is polled, so do not wake the driver task for nothing.
         if self.lock().config().data_path != address {
@@ -376,7 +388,17 @@ impl Mesh {
             listener::run(bound, config.bind, config.port, on_bound, on_accepted),
             targets::run(config.resolver, targets, config.port, on_resolved),
             self.drive(cache.as_deref()),
+            self.watch_host(),
         );
+    }
+
+    /// Polls the host's addresses until the task is cancelled.
+    async fn watch_host(&self) {
+        loop {
+            tick::sleep(HOST_CHECK_INTERVAL).await;
+            let host = blocking(Host::read).await;
+            self.change(|shell| shell.check_host(host));
+        }
     }
 
     /// Loads the records cached by the previous instance. Verifying them can take seconds in a
@@ -398,7 +420,6 @@ impl Mesh {
 
     /// Drives timers and deferred work until the mesh stops, and writes cache updates to `cache`.
     async fn drive(&self, cache: Option<&Path>) {
-        let mut host_check = tokio::time::interval(HOST_CHECK_INTERVAL);
         loop {
             // The files are written after the lock is released.
             let (deadline, cache_writes) = self.lock().advance(self);
@@ -411,7 +432,6 @@ impl Mesh {
                 // messages first, so that one round of deferred work covers all of them.
                 () = self.0.changed.notified() => tokio::task::yield_now().await,
                 () = sleep_until(deadline.into()) => {}
-                _ = host_check.tick() => self.change(Shell::check_host),
             }
         }
     }

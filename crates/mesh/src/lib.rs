@@ -13,6 +13,7 @@
 //! machine in [`state`], which `shell.rs` connects to sockets and timers.
 
 mod action;
+pub mod addresses;
 mod cache;
 pub mod codec;
 mod config;
@@ -202,8 +203,7 @@ pub enum MeshEvent {
     Reachable {
         /// The peer.
         peer: PeerId,
-        /// The peer's underlay address: the remote address of its session if there is one,
-        /// otherwise an address that it advertises.
+        /// The peer's underlay address, according to the rule in [`addresses`].
         address: Option<IpAddr>,
     },
     /// A peer became unreachable. Its records are kept until it is forgotten, because its

@@ -1,17 +1,14 @@
 //! The directory of other peers: their metadata, and whether each is reachable, missing or failed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weave_common::types::PeerId;
 
 use super::action::Actions;
-use super::dial::dialer::Dialer;
-use super::dial::view::is_same_network;
 use super::gossip::records::PeerInfo;
 use super::session::membership::Proof;
-use super::session::table::Sessions;
 use super::{Kind, MeshEvent, Presence};
 
 /// How long a host may be unreachable before it counts as failed. A restart of its daemon takes
@@ -151,6 +148,10 @@ impl Peers {
         self.dirty.insert(peer);
     }
 
+    pub(super) fn dirty(&self) -> &BTreeSet<PeerId> {
+        &self.dirty
+    }
+
     /// Returns the peers that were marked as dirty since the last call.
     pub(super) fn take_dirty(&mut self) -> BTreeSet<PeerId> {
         std::mem::take(&mut self.dirty)
@@ -238,51 +239,5 @@ impl Peers {
             .extract_if(.., |_, at| now.duration_since(*at) >= FORGOTTEN_RETENTION)
             .map(|(peer, _)| peer)
             .collect()
-    }
-
-    /// Returns the underlay address of a peer. In order of preference, this is:
-    ///
-    /// 1. its advertised data path address;
-    /// 2. the remote address of the active session;
-    /// 3. the previously reported address, if the peer still advertises it;
-    /// 4. an advertised address in one of this host's subnets, given its addresses `own`;
-    /// 5. the previously reported address, if the dialer still knows it (typically a NAT address);
-    /// 6. the first advertised address.
-    pub(super) fn address_of(
-        &self,
-        peer: PeerId,
-        own: &[SocketAddr],
-        sessions: &Sessions,
-        dialer: &Dialer,
-    ) -> Option<IpAddr> {
-        let info = self.infos.get(&peer);
-        if let Some(data_path) = info.and_then(|info| info.data_path) {
-            return Some(data_path);
-        }
-        if let Some(link) = sessions.link_to(peer) {
-            return Some(link.session().remote.ip());
-        }
-
-        // Without a session the address is a guess, so avoid changing it needlessly.
-        let advertised = &info?.addresses;
-        let previous = self.reachable.get(&peer).copied().flatten();
-        let is_previous = |address: &SocketAddr| Some(address.ip()) == previous;
-        if advertised.iter().any(is_previous) {
-            return previous;
-        }
-
-        for address in advertised {
-            if own
-                .iter()
-                .any(|own| is_same_network(own.ip(), address.ip()))
-            {
-                return Some(address.ip());
-            }
-        }
-
-        if dialer.addresses(peer).iter().any(is_previous) {
-            return previous;
-        }
-        advertised.first().map(SocketAddr::ip)
     }
 }

@@ -2,6 +2,7 @@
 //! subscribers and persistent state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,6 +20,8 @@ use weave_common::types::PeerId;
 use weave_common::warnings::{Warning, Warnings};
 
 use super::action::Action;
+use super::addresses::host::source_towards;
+use super::addresses::{Choices, Host};
 use super::config::{MeshConfig, MeshStateConfig};
 use super::dial::KnownPeer;
 use super::events::Subscriber;
@@ -49,8 +52,8 @@ const FORGET_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 struct Connection {
     queue: SendQueue,
     task: AbortHandle,
-    /// The local address, once the session is established.
-    local_ip: Option<IpAddr>,
+    /// Whether the handshake has completed.
+    is_established: bool,
     /// Whether this is an established session with another peer.
     is_session: bool,
     /// Carries the remote address and, after the handshake, the peer's name. Events name it as
@@ -71,6 +74,8 @@ pub(super) struct Shell {
     accepted: BTreeSet<Credential>,
     /// The unresolved targets, watched by the resolver task.
     pub(super) configured: watch::Sender<TargetsBySource>,
+    /// The chosen addresses, which are updated before the events that follow from them.
+    pub(super) choices: watch::Sender<Choices>,
     pub(super) warnings: Warnings,
     /// The listener, resolver and timer tasks.
     pub(super) background: JoinSet<()>,
@@ -121,6 +126,7 @@ impl Shell {
             stored_rotation: watch::Sender::new(passwords.rotation()),
             accepted,
             configured: watch::Sender::new(config.targets.iter().cloned().collect()),
+            choices: watch::Sender::default(),
             warnings,
             background: JoinSet::new(),
             writer: None,
@@ -139,6 +145,10 @@ impl Shell {
         // This must precede the first handshake, or the host would admit peers that it must not.
         shell.state.handle_passwords(passwords, Instant::now());
         shell.renew_membership();
+
+        let stored = shell.persistent.borrow().choices.clone();
+        shell.state.restore_choices(stored);
+        shell.check_host(Host::read());
 
         if let Some(cache) = &shell.config.cache {
             cache::remove_other_caches(cache, shell.credentials.identity.id());
@@ -167,6 +177,7 @@ impl Shell {
 
     /// Executes all actions, including those produced by deferred work.
     pub(super) fn execute_all(&mut self, handler: &impl Handler) {
+        self.choose_addresses();
         while let Some(action) = self.state.poll_action(Instant::now()) {
             self.execute(action, handler);
         }
@@ -205,9 +216,10 @@ impl Shell {
     }
 
     fn dial(&mut self, conn: ConnId, address: SocketAddr, handler: &impl Handler) {
+        let source = self.source_for(address.ip());
         self.spawn_connection(conn, address, |credentials, outbox| {
             tracing::debug!("dialling");
-            connection::dial(conn, address, credentials, outbox, handler.clone())
+            connection::dial(conn, source, address, credentials, outbox, handler.clone())
         });
     }
 
@@ -222,6 +234,7 @@ impl Shell {
         self.persistent.send_if_modified(|persistent| {
             let before = persistent.clone();
             persistent.peers = peers;
+            persistent.choices.clone_from(self.state.choices());
             persistent.epoch = epoch;
             if let Some(trust) = &mut persistent.trust {
                 trust.lapsed = lapsed;
@@ -375,7 +388,7 @@ impl Shell {
         let connection = Connection {
             queue,
             task: self.tasks.spawn(run.instrument(span.clone())),
-            local_ip: None,
+            is_established: false,
             is_session: false,
             span,
         };
@@ -404,7 +417,7 @@ impl Shell {
             return;
         };
         self.admission.succeed(conn);
-        connection.local_ip = Some(session.local.ip());
+        connection.is_established = true;
 
         // A host with this peer's own key does not count as a session.
         if session.peer != self.credentials.identity.id() {
@@ -414,10 +427,13 @@ impl Shell {
             connection.is_session = true;
             self.counters.lock().sessions += 1;
         }
-        self.state.handle_session(conn, session, now);
 
-        // The session may use a local address that this peer does not advertise yet.
-        self.check_addresses();
+        // A VPN that has just started must be chosen before this peer announces itself.
+        if !self.state.has_address(session.local.ip()) {
+            self.check_host(Host::read());
+        }
+        self.state.handle_session(conn, session, now);
+        self.choose_addresses();
     }
 
     /// Handles a failed connection and charges its penalty to its source address.
@@ -479,7 +495,7 @@ impl Shell {
         self.admission.end(conn, Penalty::None, Instant::now());
 
         // A pending handshake has nothing to flush.
-        if connection.local_ip.is_none() {
+        if !connection.is_established {
             connection.task.abort();
             return;
         }
@@ -603,25 +619,45 @@ impl Shell {
         });
     }
 
-    /// Sets the address on which this host receives frames.
+    /// Sets the address that the swarm uses for this host's containers.
     pub(super) fn set_data_path(&mut self, address: Option<IpAddr>) {
         self.config.data_path = address;
-        self.state.handle_data_path(address, Instant::now());
-        self.check_addresses();
+        self.state.handle_data_path(self.config.explicit_address());
+        self.check_host(Host::read());
     }
 
-    /// Polls the wall clock and the host's addresses, for which there are no change notifications.
-    pub(super) fn check_host(&mut self) {
+    /// Returns the address to which a connection to `to` must be bound, if any.
+    pub(super) fn source_for(&self, to: IpAddr) -> Option<IpAddr> {
+        match self.config.only_address() {
+            Some(only) if only.is_ipv4() == to.is_ipv4() => Some(only),
+            _ => self.state.choices().source_for(to),
+        }
+    }
+
+    /// Reads the wall clock, and applies a new snapshot of the host's addresses.
+    pub(super) fn check_host(&mut self, host: io::Result<Host>) {
         self.state.handle_time(UnixTime::now(), Instant::now());
-        self.check_addresses();
+        match host {
+            Ok(host) => self.state.handle_host(host),
+            Err(error) => tracing::warn!(%error, "failed to list this host's addresses; retrying"),
+        }
+        self.choose_addresses();
+
+        self.persistent
+            .send_if_modified(|stored| update(&mut stored.choices, self.state.choices()));
     }
 
-    fn check_addresses(&mut self) {
-        let port = self.credentials.details.port;
-        let connections = self.connections.values();
-        let session_ips = connections.filter_map(|connection| connection.local_ip);
-        let addresses = own_addresses(&self.config, port, session_ips.collect());
-        self.state.handle_addresses(addresses, Instant::now());
+    fn choose_addresses(&mut self) {
+        let now = Instant::now();
+        if !self.state.choose_addresses(&source_towards, now) {
+            return;
+        }
+
+        self.choices
+            .send_if_modified(|choices| update(choices, self.state.choices()));
+        if self.config.bind.is_none_or(|ip| ip.is_unspecified()) {
+            self.state.advertise_all(self.credentials.details.port, now);
+        }
     }
 
     /// Closes all sessions. Returns the connection tasks, which are still flushing, and the task
@@ -662,8 +698,8 @@ fn state_config(
         instance: identity.instance(),
         nickname: config.nickname.clone(),
         version: config.version.clone(),
-        addresses: own_addresses(config, port, BTreeSet::new()),
-        data_path: config.data_path,
+        addresses: Vec::from_iter(config.bind.map(|ip| SocketAddr::new(ip, port))),
+        data_path: config.explicit_address(),
         discovery: config.discovery,
         conn_limit: config.conn_limit,
         forget_after: FORGET_AFTER,
@@ -699,34 +735,13 @@ fn derive_key(config: &MeshConfig, warnings: &Warnings) -> Option<PasswordKey> {
     }
 }
 
-/// Returns the addresses to advertise.
-///
-/// These are the configured addresses if there are any, otherwise the bind address, otherwise the
-/// local addresses of the default routes and the sessions. The data path address is appended.
-/// Loopback addresses are included only if they are configured explicitly.
-fn own_addresses(config: &MeshConfig, port: u16, session_ips: BTreeSet<IpAddr>) -> Vec<SocketAddr> {
-    let ips = if !config.advertise.is_empty() {
-        config.advertise.clone()
-    } else if let Some(bind) = config.bind
-        && !bind.is_unspecified()
-    {
-        vec![bind]
-    } else {
-        let mut detected = listener::default_sources();
-        detected.extend(session_ips);
-        detected.retain(|ip| !ip.is_loopback() && !ip.is_unspecified());
-        detected
-    };
-
-    // Remove duplicates without sorting, because the order is one of preference.
-    let mut addresses = Vec::new();
-    for ip in ips.into_iter().chain(config.data_path) {
-        let address = SocketAddr::new(ip, port);
-        if !addresses.contains(&address) {
-            addresses.push(address);
-        }
+/// Makes `copy` equal to `current`, and returns whether it differed.
+fn update(copy: &mut Choices, current: &Choices) -> bool {
+    let differs = copy != current;
+    if differs {
+        copy.clone_from(current);
     }
-    addresses
+    differs
 }
 
 #[cfg(test)]
@@ -907,26 +922,5 @@ mod tests {
 
         shell.set_swarm(Swarm::None);
         assert!(!shell.credentials.membership.is_in_swarm());
-    }
-
-    #[test]
-    fn configured_addresses_take_precedence_over_detected_ones() {
-        let local_ip =
-            || BTreeSet::from([IpAddr::from([10, 1, 2, 3]), IpAddr::from([127, 0, 0, 1])]);
-        let explicit = MeshConfig {
-            advertise: vec![[192, 0, 2, 9].into()],
-            ..config(None)
-        };
-        assert_eq!(
-            own_addresses(&explicit, 1, local_ip()),
-            [([192, 0, 2, 9], 1).into()]
-        );
-        assert_eq!(
-            own_addresses(&config(None), 1, local_ip()),
-            [([127, 0, 0, 1], 1).into()]
-        );
-        let found = own_addresses(&MeshConfig::default(), 1, local_ip());
-        assert!(found.contains(&([10, 1, 2, 3], 1).into()));
-        assert!(found.iter().all(|address| !address.ip().is_loopback()));
     }
 }

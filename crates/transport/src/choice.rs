@@ -47,6 +47,8 @@ pub(super) enum PlaintextPermission {
     LocalTrustOnly,
     /// A password is set, and only the peer trusts the subnet.
     RemoteTrustOnly,
+    /// The network that the operator chose has no route to the peer.
+    OffNetwork,
 }
 
 impl PlaintextPermission {
@@ -79,6 +81,8 @@ pub(super) struct Evidence {
     pub plaintext: PlaintextPermission,
     /// The peer's underlay address, if it has a directly reachable one.
     pub address: Option<IpAddr>,
+    /// Whether that address is on a private network or a VPN that the operator chose.
+    pub is_separate: bool,
     /// Whether this host can send and probe VXLAN.
     pub has_vxlan: bool,
     /// Result of the VXLAN probes.
@@ -94,6 +98,11 @@ impl Evidence {
             (PathState::Direct(to), Some(own)) => to.ip() != own,
             _ => false,
         }
+    }
+
+    /// Returns whether the tunnel reaches the peer outside the chosen network.
+    fn takes_detour(&self) -> bool {
+        self.is_separate && self.is_behind_nat()
     }
 
     /// Returns whether the peer has been reachable for at least `duration`.
@@ -130,6 +139,8 @@ pub(super) enum Reason {
     NoAddress,
     /// The peer is behind a NAT, which only the tunnel can traverse.
     ThroughNat,
+    /// The chosen network does not reach the peer, but the tunnel does at this address.
+    Detour(IpAddr),
     /// The peer is reachable only through this relay.
     Relayed(PeerId),
     /// The peer is reachable only over TCP.
@@ -170,6 +181,12 @@ impl Reason {
             }
             Self::Encrypted(PlaintextPermission::RemoteTrustOnly) => {
                 "a password is set and only the other host trusts the subnet".to_owned()
+            }
+            Self::Encrypted(PlaintextPermission::OffNetwork) => {
+                "the chosen network does not reach the peer".to_owned()
+            }
+            Self::Detour(to) => {
+                format!("the chosen network does not reach the peer; the tunnel uses {to}")
             }
             Self::Encrypted(_) => "a password is set".to_owned(),
             Self::NoVxlan => "this host cannot use VXLAN".to_owned(),
@@ -277,6 +294,7 @@ impl Chooser {
     /// Chooses for a peer that requires encryption. Only the reason is in question.
     fn choose_encrypted(&self, evidence: &Evidence, now: Instant) -> Option<Choice> {
         let reason = match evidence.tunnel {
+            PathState::Direct(to) if evidence.takes_detour() => Reason::Detour(to.ip()),
             PathState::Direct(_) => Reason::Encrypted(evidence.plaintext),
             PathState::Relayed(via) => Reason::Relayed(via),
             PathState::OverTcp => Reason::OverTcp,
@@ -311,6 +329,7 @@ impl Chooser {
 
         // VXLAN has a fault, so use the tunnel if it works, and report the most telling reason.
         let reason = match evidence.tunnel {
+            PathState::Direct(to) if evidence.takes_detour() => Reason::Detour(to.ip()),
             PathState::Direct(_)
                 if objection == Reason::VxlanBlocked && evidence.is_behind_nat() =>
             {
@@ -434,6 +453,7 @@ mod tests {
             reached_since: Some(Instant::now() - FIRST_PROBE_TIMEOUT * 2),
             plaintext: PlaintextPermission::NoPassword,
             address: Some(address()),
+            is_separate: false,
             has_vxlan: true,
             vxlan: ProbeResult {
                 alive_since: since,

@@ -20,6 +20,7 @@ use weave_common::warnings::{Warning, Warnings};
 use weave_config::LoadedSettings;
 use weave_datapath::{DatapathError, HostDatapath};
 use weave_firewall::vxlan_filter;
+use weave_mesh::addresses::Choices;
 use weave_mesh::datagrams::{self, ConnectionLimiter};
 use weave_mesh::{Kind, Mesh, MeshEvent, MeshEvents};
 use weave_network::record::Record;
@@ -57,11 +58,15 @@ pub async fn run(
     // Segments may have been restored already, so treat the current value as news.
     let mut shared = networks.shared();
     shared.mark_changed();
-    let events = mesh.subscribe_to(&[Kind::TRUST, Kind::MAPPING, Kind::TUNNEL]);
+    let events = mesh.subscribe_to(&[Kind::PEER, Kind::TRUST, Kind::MAPPING, Kind::TUNNEL]);
     let accepted = mesh.datagram_streams();
     let (updates_tx, updates) = mpsc::unbounded_channel();
 
+    let mut choices = mesh.choices();
+    choices.mark_changed();
+
     let shell = Shell {
+        choices,
         selector: PathSelector::new(mesh.id(), config),
         mesh,
         networks,
@@ -86,6 +91,7 @@ enum Update {
 
 struct Shell {
     selector: PathSelector,
+    choices: watch::Receiver<Choices>,
     mesh: Mesh,
     networks: Networks,
     datapath: Arc<HostDatapath>,
@@ -145,10 +151,16 @@ impl Shell {
                     let encryption = EncryptionSettings::new(&settings.borrow_and_update().settings);
                     self.update_trust(encryption).await;
                 }
+                Ok(()) = self.choices.changed() => self.choices.mark_changed(),
                 Some(stream) = accepted.recv() => self.accept(stream),
                 Some(_) = self.accepted.join_next() => {}
                 _ = tunnel_retry.tick() => self.ensure_tunnel().await,
-                _ = probe_round.tick() => self.send_probes().await,
+                _ = probe_round.tick() => {
+                    self.send_probes().await;
+                    for (topic, warning) in self.selector.warnings(Instant::now()) {
+                        self.warnings.note(topic, warning);
+                    }
+                }
                 () = wait_for(deadline) => self.selector.handle_timeout(Instant::now()),
             }
         }
@@ -216,6 +228,12 @@ impl Shell {
 
     /// Executes all pending actions of the selector.
     async fn run_actions(&mut self) {
+        // A peer's address must be confined before the filter allows VXLAN to it.
+        if self.choices.has_changed().unwrap_or(false) {
+            let choices = self.choices.borrow_and_update().clone();
+            self.selector.handle_choices(choices);
+        }
+
         while let Some(action) = self.selector.poll_action(Instant::now()) {
             match action {
                 Action::QueryTopology => self.selector.handle_mesh_status(self.mesh.status()),
@@ -227,6 +245,9 @@ impl Shell {
                     self.datapath.with_tunnel(|tunnel| tunnel.remove_peer(peer));
                 }
                 Action::AllowSenders(senders) => self.allow_senders(senders).await,
+                Action::Confine(confinement) => {
+                    vxlan_senders::confine(self.selector.config.vxlan_port, confinement).await;
+                }
                 Action::Probe(peers) => self.set_probe_targets(peers).await,
                 Action::Connect(peer, to) => self.connect(peer, to),
                 Action::Disconnect(peer) => {
@@ -393,8 +414,9 @@ impl Shell {
         let Config { address, port, .. } = self.selector.config;
         let datapath = Arc::clone(&self.datapath);
         let streams = self.streams.clone();
+        let source = self.mesh.source_for(to.ip());
         let carry = async move {
-            let stream = timeout(CONNECT_TIMEOUT, datagrams::connect(to)).await??;
+            let stream = timeout(CONNECT_TIMEOUT, datagrams::connect(source, to)).await??;
             let datagrams = DatagramStream::new(stream, address, port, streams).await?;
             datapath.with_tunnel(|tunnel| tunnel.set_stream(peer, datagrams.address()));
 

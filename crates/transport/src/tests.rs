@@ -8,6 +8,7 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use proptest::prelude::*;
 use weave_common::types::PeerId;
+use weave_mesh::addresses::{Choices, Egress, Network, NetworkKind, Path};
 use weave_mesh::{Kind, MeshEvent, MeshStatus, PeerStatus, Presence};
 use weave_network::record::Record;
 use weave_network::{EncryptionSettings, SelectedTransport, SharedPeers, Transport};
@@ -32,6 +33,7 @@ struct Host {
     paths: BTreeMap<PeerId, PeerPaths>,
     probed: BTreeMap<PeerId, Target>,
     allowed: BTreeSet<IpAddr>,
+    confined: BTreeSet<IpAddr>,
     chosen: Vec<SelectedTransport>,
     connections: Vec<Action>,
     mapping: Option<SocketAddr>,
@@ -58,6 +60,7 @@ impl Host {
             paths: BTreeMap::new(),
             probed: BTreeMap::new(),
             allowed: BTreeSet::from([FORMER]),
+            confined: BTreeSet::new(),
             chosen: Vec::new(),
             connections: Vec::new(),
             mapping: None,
@@ -137,6 +140,7 @@ impl Host {
                     self.paths.remove(&peer);
                 }
                 Action::AllowSenders(senders) => self.allowed = senders,
+                Action::Confine(confinement) => self.confined = confinement.confined,
                 Action::Probe(peers) => self.probed = peers,
                 Action::Connect(..) | Action::Disconnect(_) => self.connections.push(action),
                 Action::PublishMapping(mapping) => self.mapping = mapping,
@@ -196,6 +200,77 @@ impl Host {
 
 fn direct(to: SocketAddr) -> PathState {
     PathState::Direct(to)
+}
+
+fn warns(host: &Host, text: &str) -> bool {
+    let warnings = host.selector.warnings(host.now);
+    let mut warnings = warnings.iter().flat_map(|(_, warning)| warning);
+    warnings.any(|warning| warning.message.contains(text))
+}
+
+#[test]
+fn traffic_is_encrypted_while_the_chosen_network_is_down() {
+    let choose = |host: &mut Host, detour: Option<IpAddr>| {
+        let vpn = Network {
+            interface: "wg0".to_owned(),
+            address: "10.0.0.1/32".parse().unwrap(),
+            kind: NetworkKind::Vpn,
+        };
+        let path = Path {
+            remote: ADDRESS,
+            is_chosen: true,
+            route_source: detour.is_none().then_some(vpn.ip()),
+            egress: Egress::Through(vpn),
+            detour,
+        };
+        let mut choices = Choices::default();
+        choices.paths.insert(PEER, path);
+        host.selector.handle_choices(choices);
+        host.wait(SECOND * 10);
+    };
+    let (chosen, public) = (
+        (ADDRESS, 7000).into(),
+        SocketAddr::from(([203, 0, 113, 2], 7000)),
+    );
+
+    let mut host = Host::new(ME, false);
+    host.find(true, true);
+    assert!(warns(&host, "plaintext to the public address"));
+    choose(&mut host, None);
+    assert!(host.confined.contains(&ADDRESS) && !warns(&host, ""));
+
+    choose(&mut host, Some(public.ip()));
+    assert_eq!(host.last().0, Transport::Tunnel);
+    assert!(warns(&host, "traffic has stopped"));
+    let paths = host.paths[&PEER];
+    assert_eq!(
+        (paths.address, paths.preferred),
+        (Some(public), Some(chosen))
+    );
+    host.path(PEER, direct(public));
+    assert!(warns(&host, "traffic is encrypted"));
+
+    choose(&mut host, None);
+    host.path(PEER, direct(chosen));
+    host.find(true, true);
+    host.wait(SECOND * 5);
+    assert_eq!(host.last().0, Transport::Vxlan);
+    assert!(!warns(&host, ""));
+}
+
+#[test]
+fn a_path_that_keeps_failing_gets_a_warning() {
+    let mut host = Host::new(ME, true);
+    for _ in 0..3 {
+        assert!(!warns(&host, "flapping"));
+        for path in [PathState::OverTcp, PathState::Down] {
+            host.path(PEER, path);
+            host.wait(SECOND * 5);
+        }
+    }
+    assert!(warns(&host, "flapping"));
+    host.wait(SECOND * 60);
+    assert!(!warns(&host, "flapping"));
 }
 
 fn direct_to_own_address() -> PathState {

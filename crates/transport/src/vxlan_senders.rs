@@ -1,11 +1,13 @@
-//! Restricts which hosts may send VXLAN packets when the daemon starts or its settings change.
+//! Restricts VXLAN traffic when the daemon starts or its settings change.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weave_common::task::blocking;
 use weave_common::warnings::{Warning, Warnings};
+use weave_firewall::vxlan_egress::{self, Confinement};
 use weave_firewall::vxlan_filter;
+use weave_mesh::addresses::Choices;
 use weave_network::EncryptionSettings;
 
 /// Limits the existing VXLAN sender filter to what `encryption` allows, and returns the allowed
@@ -52,4 +54,36 @@ pub async fn restore_filter(
 
     encryption.trusted.clear();
     BTreeSet::new()
+}
+
+/// Returns the rules for VXLAN packets that follow from the chosen addresses.
+pub fn confinement(choices: &Choices) -> Confinement {
+    let mut confinement = Confinement {
+        source: choices.source,
+        ..Confinement::default()
+    };
+
+    for path in choices.paths.values() {
+        if path.is_confined() {
+            confinement.confined.insert(path.remote);
+        }
+        if let Some(network) = path.network() {
+            confinement
+                .exits
+                .insert((path.remote, network.interface.clone()));
+        }
+        if let (Some(wanted), Some(selected)) = (choices.source, path.route_source)
+            && wanted != selected
+        {
+            confinement.translated.insert(path.remote);
+        }
+    }
+    confinement
+}
+
+/// Installs those rules. If that fails, the firewall's reconciler warns and retries.
+pub async fn confine(port: u16, confinement: Confinement) {
+    if let Err(error) = blocking(move || vxlan_egress::confine(port, &confinement)).await {
+        tracing::error!(%error, "failed to confine VXLAN to the chosen network; retrying every second");
+    }
 }

@@ -86,12 +86,15 @@ pub struct TunnelConfig {
 /// The start of the error about the tunnel's port, which makes `weave launch` fail.
 pub const LISTEN_ERROR: &str = "cannot listen on UDP port";
 
+/// The remedy if a socket cannot be bound because no interface has the configured address.
+pub const MISSING_ADDRESS_REMEDY: &str = "start the VPN or the interface that has the address, or change WEAVE_HOST; the daemon keeps retrying";
+
 /// Error returned by tunnel operations.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum TunnelError {
     /// The UDP socket could not be bound.
-    #[error("{LISTEN_ERROR} {port}: {source}; is another program using it?")]
+    #[error("{LISTEN_ERROR} {port}: {}", weave_linux::tcp::bind_failure(.source))]
     Listen {
         /// The UDP port.
         port: u16,
@@ -110,8 +113,13 @@ impl TunnelError {
     /// Returns advice for the operator on how to fix the error.
     pub fn remedy(&self) -> &'static str {
         match self {
+            Self::Listen { source, .. }
+                if source.kind() == std::io::ErrorKind::AddrNotAvailable =>
+            {
+                MISSING_ADDRESS_REMEDY
+            }
             Self::Listen { .. } => {
-                "stop the other program, or set WEAVE_PORT to a different port on all hosts"
+                "stop the program that uses the port, or set WEAVE_PORT to a different port on all hosts"
             }
             Self::Thread(_) => {
                 "raise this host's thread and open file limits; the daemon retries automatically"
@@ -126,6 +134,8 @@ impl TunnelError {
 pub struct PeerPaths {
     /// The peer's underlay address. The source address of the peer's packets overrides it.
     pub address: Option<SocketAddr>,
+    /// An address that overrides all others for as long as it replies to probes.
+    pub preferred: Option<SocketAddr>,
     /// Next hop to use while the direct path is down. The relay must itself be registered with
     /// [`Tunnel::set_peer`] and have an address.
     pub relay: Option<PeerId>,

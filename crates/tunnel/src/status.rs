@@ -47,7 +47,7 @@ pub struct TunnelPeerStatus {
     /// Whether path MTU discovery has finished.
     #[serde(skip)]
     pub settled: bool,
-    /// The share of the last 100 probes that got no reply, in percent, if the path is up.
+    /// The share of recent probes that got no reply, or of time without any path, in percent.
     pub loss_percent: Option<u8>,
     /// Whether that loss is large and persistent enough to harm applications.
     #[serde(skip)]

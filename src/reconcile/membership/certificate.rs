@@ -5,7 +5,7 @@
 //! about to expire, and on `docker swarm ca --rotate`. It deletes them when the node leaves.
 
 use std::fmt::Display;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -151,29 +151,28 @@ impl Certificates {
         !matches!(self.path(STATE_FILE).try_exists(), Ok(false))
     }
 
-    /// Returns the `--data-path-addr` given to `docker swarm init` or `docker swarm join`, if any.
+    /// Returns the `--data-path-addr` given to `docker swarm init` or `docker swarm join`, or else
+    /// the `--advertise-addr`, like Docker's overlay driver.
     ///
     /// It is read from disk because the API does not expose it, and plugins receive it only when
     /// the node joins.
     pub(crate) fn data_path(&self) -> Option<IpAddr> {
         let state: Value = serde_json::from_str(&self.read(STATE_FILE).ok()?).ok()?;
-        let address: IpAddr = state.get("DataPathAddr")?.as_str()?.parse().ok()?;
-        if address.is_unspecified() {
-            return None;
-        }
-        Some(address)
+        let address = |field: &str| {
+            let text = state.get(field)?.as_str()?;
+            let with_port = || text.parse().ok().as_ref().map(SocketAddr::ip);
+            let address: IpAddr = text.parse().ok().or_else(with_port)?;
+            (!address.is_unspecified() && !address.is_loopback()).then_some(address)
+        };
+        address("DataPathAddr").or_else(|| address("AdvertiseAddr"))
     }
 
     /// Keeps the mesh's swarm credentials up to date until shutdown.
-    ///
-    /// The data path address is passed on only if `listens_everywhere` is true, that is, if the
-    /// daemon is not restricted to one address.
     pub(crate) async fn watch(
         mut self,
         docker: watch::Receiver<Option<mirror::Swarm>>,
         engine: Engine,
         mesh: Mesh,
-        listens_everywhere: bool,
     ) {
         loop {
             let reported = docker.borrow().as_ref().map(|swarm| DataRoot {
@@ -190,13 +189,7 @@ impl Certificates {
 
             self.refresh(Some(&engine)).await;
             mesh.set_swarm(self.swarm.clone());
-
-            let data_path = if listens_everywhere {
-                self.data_path()
-            } else {
-                None
-            };
-            mesh.set_data_path(data_path);
+            mesh.set_data_path(self.data_path());
 
             tick::sleep(POLL_INTERVAL).await;
         }
@@ -490,8 +483,9 @@ mod tests {
             ),
             (
                 r#"{"AdvertiseAddr":"192.0.2.1:2377","DataPathAddr":""}"#,
-                None,
+                Some([192, 0, 2, 1].into()),
             ),
+            (r#"{"AdvertiseAddr":"","DataPathAddr":""}"#, None),
             ("{", None),
         ] {
             fs::write(&state, reported).unwrap();

@@ -117,12 +117,13 @@ fn hosts(report: &Report, limit: usize, text: &mut Text) {
         .collect();
     peers.sort_by_key(|peer| (peer.reachable, !faulty.contains(&peer.id), &peer.nickname));
 
-    text.start_table("HOST  PATH  RTT  LOSS");
+    text.start_table("HOST  PATH  ADDRESS  RTT  LOSS");
     for peer in peers.iter().take(limit) {
         let mut connections = mesh.connections.iter().filter(|c| c.peer == Some(peer.id));
         text.add_row([
             cell(names.unique(peer.id)),
             path(report, peer),
+            optional(address(report, peer)),
             optional(connections.find_map(|c| c.rtt).map(duration)),
             loss(report, peer.id, faulty.contains(&peer.id)),
         ]);
@@ -148,6 +149,25 @@ fn path(report: &Report, peer: &PeerStatus) -> Cell {
         (_, Transport::Tunnel) => state_cell("direct, encrypted", State::Good),
         (_, Transport::Vxlan) => state_cell("direct, VXLAN", State::Good),
     }
+}
+
+/// Returns where this host sends container traffic for `peer`: an address, or a relay.
+fn address(report: &Report, peer: &PeerStatus) -> Option<String> {
+    let transport = transport(report, peer.id).filter(|_| peer.reachable)?;
+    let mut tunnels = report.tunnel.iter().flat_map(|tunnel| &tunnel.peers);
+    let tunnel = tunnels.find(|status| status.peer == peer.id);
+    let (Transport::Tunnel, Some(tunnel)) = (transport.selected.transport, tunnel) else {
+        return Some(transport.address?.to_string());
+    };
+    if let Some(relay) = &tunnel.via {
+        return Some(format!("via {relay}"));
+    }
+
+    // Over TCP, the tunnel uses the address of the session.
+    let mut connections = report.mesh.iter().flat_map(|mesh| &mesh.connections);
+    let session = connections.find(|c| c.peer == Some(peer.id) && c.rtt.is_some());
+    let to = tunnel.address.or(session.map(|session| session.address));
+    Some(to.map(|to| to.ip()).or(transport.address)?.to_string())
 }
 
 fn loss(report: &Report, peer: PeerId, is_faulty: bool) -> Cell {

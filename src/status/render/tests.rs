@@ -69,8 +69,8 @@ SERVICE  READY  HOSTS         PUBLISHED PORTS
 shop     2/2    node1, node2  443/tcp
 shop/db  1/1    node1         -
 
-HOST   PATH           RTT     LOSS
-node2  direct, VXLAN  412 µs  0 %
+HOST   PATH           ADDRESS    RTT     LOSS
+node2  direct, VXLAN  192.0.2.2  412 µs  0 %
 
  Version:  3.0.0, up 1d 2h
     Peer:  node1 (0101010101)
@@ -97,9 +97,9 @@ shop/api    0/1    node3 (unreachable)         -
 shop/cache  0/1    node1 (crashing)            -
 shop/db     2/2    node1, node2                -
 
-HOST   PATH           RTT     LOSS
-node3  unreachable    -       -
-node2  direct, VXLAN  412 µs  0 %
+HOST   PATH           ADDRESS    RTT     LOSS
+node3  unreachable    -          -       -
+node2  direct, VXLAN  192.0.2.2  412 µs  0 %
 
 FROM   TO     FAULT
 node1  node2  lossy

@@ -13,7 +13,7 @@
 //! exponential backoff with jitter.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use rand::{RngExt, SeedableRng};
@@ -24,6 +24,7 @@ use weave_common::types::PeerId;
 
 use super::view::ActiveView;
 use super::{AddressSource, Addresses, KnownPeer, Neighbourhood};
+use crate::gossip::records::MAX_ADDRESSES;
 use crate::session::ConnId;
 use crate::{ConnectionState, ConnectionStatus, DialOutcome, Refusal, TargetStatus};
 
@@ -69,9 +70,6 @@ const MAX_SPREAD_MS: u64 = 50;
 
 /// Maximum number of concurrent connection attempts.
 const MAX_DIALS: usize = 64;
-
-/// Maximum number of addresses stored per peer.
-const MAX_ADDRESSES: usize = 8;
 
 /// Number of failures after which an [`AddressSource::Seen`] address is discarded.
 const MAX_SEEN_FAILURES: u32 = 12;
@@ -707,6 +705,19 @@ impl Dialer {
             candidate.due = now;
         }
         self.schedule_scan(now);
+    }
+
+    /// Makes the next attempt to reach `peer` at `ip` due now, if the network failed the last one.
+    pub(crate) fn skip_backoff(&mut self, peer: PeerId, ip: IpAddr, now: Instant) {
+        for address in self.addresses(peer) {
+            if address.ip() == ip
+                && let Some(candidate) = self.candidates.get_mut(&address)
+                && matches!(candidate.refusal, Some(Refusal::Unreachable(_)))
+            {
+                candidate.due = candidate.due.min(now);
+                self.schedule_scan(now);
+            }
+        }
     }
 
     /// Records that a session with `peer` was established.

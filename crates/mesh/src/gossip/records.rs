@@ -12,6 +12,9 @@ use crate::{Key, Kind, codec};
 /// Format version of both record types.
 const FORMAT: u8 = 1;
 
+/// Maximum number of a peer's addresses that are considered. Each costs a route lookup.
+pub(crate) const MAX_ADDRESSES: usize = 8;
+
 /// A peer's metadata, published as its only [`Kind::PEER`] record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerInfo {
@@ -23,10 +26,14 @@ pub struct PeerInfo {
     pub addresses: Vec<SocketAddr>,
     /// The instance number, which changes with every start of the daemon.
     pub instance: u64,
-    /// The address on which the peer receives frames, if it differs from the session address.
+    /// The address that the operator gave the peer, if any.
     pub data_path: Option<IpAddr>,
     /// The proof of the host's swarm membership.
     pub proof: Option<Proof>,
+    /// The peer's addresses on its chosen networks, if any of those is a private network or a VPN.
+    /// This is an optional trailing field.
+    #[serde(skip)]
+    pub chosen: Vec<IpAddr>,
 }
 
 impl PeerInfo {
@@ -37,12 +44,19 @@ impl PeerInfo {
 
     /// Encodes the record value.
     pub fn encode(&self) -> Bytes {
-        codec::encode(FORMAT, self)
+        if self.chosen.is_empty() {
+            return codec::encode(FORMAT, self);
+        }
+        codec::encode(FORMAT, &(self, &self.chosen))
     }
 
     /// Decodes a record value. Returns `None` if it is malformed or has an unknown format.
     pub fn decode(value: &[u8]) -> Option<Self> {
-        codec::decode(FORMAT, value).ok()
+        let Ok((info, mut chosen)) = codec::decode::<(Self, Vec<IpAddr>)>(FORMAT, value) else {
+            return codec::decode(FORMAT, value).ok();
+        };
+        chosen.truncate(MAX_ADDRESSES);
+        Some(Self { chosen, ..info })
     }
 }
 

@@ -1,7 +1,7 @@
 //! The task that drives one TCP connection: dialling, the handshake, and the read and write loops.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -17,6 +17,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use weave_common::types::PeerId;
+use weave_linux::tcp;
 
 use super::credentials::Credentials;
 use super::framing::{self, FrameError, Opener, Sealer};
@@ -200,12 +201,13 @@ impl SendQueueReceiver {
 /// Dials a peer and runs the connection until either side closes it.
 pub(crate) async fn dial(
     conn: ConnId,
+    source: Option<IpAddr>,
     address: SocketAddr,
     local: Arc<Credentials>,
     outbox: SendQueueReceiver,
     handler: impl Handler,
 ) {
-    let cause = match timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
+    let cause = match timeout(DIAL_TIMEOUT, tcp::connect(source, address)).await {
         Ok(Ok(stream)) => {
             run(
                 conn,

@@ -1,7 +1,7 @@
 //! The TCP listener for inbound connections from other peers.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use thiserror::Error;
@@ -21,7 +21,7 @@ pub(crate) type Status = Result<SocketAddr, String>;
 
 /// An error binding the listener.
 #[derive(Debug, Error)]
-#[error("cannot listen on TCP {address}: {cause}")]
+#[error("cannot listen on TCP {address}: {}", tcp::bind_failure(.cause))]
 pub(crate) struct BindError {
     address: SocketAddr,
     cause: io::Error,
@@ -89,29 +89,4 @@ pub(crate) fn status(bound: &Result<Listener, BindError>) -> Status {
             .map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
     }
-}
-
-/// Returns the source addresses of this host's IPv4 and IPv6 default routes.
-pub(crate) fn default_sources() -> Vec<IpAddr> {
-    // These are documentation addresses (RFC 5737, RFC 3849), which only a default route covers.
-    let ipv4 = Ipv4Addr::new(192, 0, 2, 1);
-    let ipv6 = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
-
-    [source_towards(ipv4.into()), source_towards(ipv6.into())]
-        .into_iter()
-        .flatten()
-        .collect()
-}
-
-/// Returns the source address of packets to `destination`, if there is a route to it.
-fn source_towards(destination: IpAddr) -> Option<IpAddr> {
-    let unspecified: IpAddr = match destination {
-        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-
-    // Connecting a UDP socket performs a route lookup without sending anything.
-    let socket = UdpSocket::bind((unspecified, 0)).ok()?;
-    socket.connect((destination, 9)).ok()?;
-    Some(socket.local_addr().ok()?.ip())
 }

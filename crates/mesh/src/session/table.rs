@@ -200,7 +200,8 @@ impl Sessions {
 
         let mut closed = Vec::new();
         for conn in conns {
-            if conn != active && self.links[&conn].is_outbound {
+            let link = &self.links[&conn];
+            if conn != active && link.is_outbound && !link.is_replacement {
                 actions.send(conn, Message::Goodbye(Goodbye::DuplicateSession));
                 actions.close(conn, "duplicate session");
                 self.links.remove(&conn);
@@ -214,6 +215,19 @@ impl Sessions {
             active,
             closed,
         })
+    }
+
+    /// Returns the sessions that `conn` is to replace, once.
+    pub(crate) fn take_replaced(&mut self, conn: ConnId) -> Vec<ConnId> {
+        let Some(link) = self.links.get_mut(&conn).filter(|link| link.is_replacement) else {
+            return Vec::new();
+        };
+        link.is_replacement = false;
+
+        let Session { peer, instance, .. } = link.session;
+        let mut others = self.conns_of(peer);
+        others.retain(|other| *other != conn && self.links[other].session.instance == instance);
+        others
     }
 
     /// Records that a message was received. Returns false if the session has been closed.
@@ -304,6 +318,8 @@ pub(crate) struct Link {
     session: Session,
     address: SocketAddr,
     is_outbound: bool,
+    /// Whether the session is to replace the others with its peer, once that has replied on it.
+    pub(crate) is_replacement: bool,
     since: Instant,
     last_received: Instant,
     rtt: Option<Duration>,
@@ -321,6 +337,7 @@ impl Link {
         Self {
             address: dialled.unwrap_or(session.listen_address()),
             is_outbound: dialled.is_some(),
+            is_replacement: false,
             session,
             since: now,
             last_received: now,

@@ -6,6 +6,7 @@
 
 mod authorisation;
 mod departure;
+mod paths;
 mod presence;
 mod rotation;
 
@@ -25,6 +26,7 @@ use weave_common::warnings::Warning;
 pub use self::rotation::RotateError;
 pub use super::action::Action;
 use super::action::Actions;
+use super::addresses::AddressChooser;
 use super::cache::Cache;
 pub use super::config::MeshStateConfig;
 pub use super::dial::KnownPeer;
@@ -62,6 +64,9 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Number of housekeeping rounds between anti-entropy exchanges with a random neighbour.
 const ANTI_ENTROPY_ROUNDS: u64 = 6;
+
+/// Number of housekeeping rounds between attempts to return to a chosen address.
+const RETURN_ROUNDS: u64 = 2;
 
 /// Debounce delay for writing peer addresses to disk.
 const PERSIST_DELAY: Duration = Duration::from_secs(5);
@@ -116,6 +121,12 @@ pub struct MeshState {
     peers: Peers,
     problems: Problems,
 
+    chooser: AddressChooser,
+    /// Whether this host's networks must be chosen again.
+    is_choice_outdated: bool,
+    /// Whether the paths to all peers must be chosen again, and not only to the dirty ones.
+    are_paths_outdated: bool,
+
     persist_at: Option<Instant>,
     housekeeping_at: Instant,
     housekeeping_rounds: u64,
@@ -154,6 +165,9 @@ impl MeshState {
             router: Router::new(config.id, relay_auth, now),
             peers,
             problems: Problems::default(),
+            chooser: AddressChooser::new(now),
+            is_choice_outdated: true,
+            are_paths_outdated: false,
             persist_at: None,
             housekeeping_at: now + HOUSEKEEPING_INTERVAL,
             housekeeping_rounds: 0,
@@ -269,6 +283,7 @@ impl MeshState {
     /// Replaces the targets of all sources (`settings`, `swarm`, `file`, `command`, ...).
     pub fn handle_targets(&mut self, targets: Vec<TargetStatus>, now: Instant) {
         self.dialer.set_targets(targets, now);
+        self.is_choice_outdated = true;
     }
 
     /// Sets the addresses that this peer advertises, in order of preference.
@@ -278,12 +293,6 @@ impl MeshState {
         }
         self.dialer.set_own_addresses(&addresses, now);
         self.config.addresses = addresses;
-        self.publish_info(now);
-    }
-
-    /// Sets the address on which this peer receives frames, or `None` to use the session address.
-    pub(crate) fn handle_data_path(&mut self, address: Option<IpAddr>, now: Instant) {
-        self.config.data_path = address;
         self.publish_info(now);
     }
 
@@ -599,7 +608,11 @@ impl MeshState {
     }
 
     /// Adds an admitted session, and starts to synchronise with its peer.
-    fn add_link(&mut self, conn: ConnId, link: Link, now: Instant) {
+    fn add_link(&mut self, conn: ConnId, mut link: Link, now: Instant) {
+        link.is_replacement = self.ends_detour(&link);
+        // The session may be the first sign of a route to a target.
+        self.is_choice_outdated = true;
+
         let peer = link.peer();
         let was_reachable = self.router.topology().reaches(peer);
         self.offer_keyring(conn, link.session());
@@ -724,6 +737,7 @@ impl MeshState {
     }
 
     fn handle_pong(&mut self, conn: ConnId, nonce: u64, now: Instant) {
+        self.complete_replacement(conn, now);
         let Some(duplicate) = self.sessions.handle_pong(conn, nonce, now) else {
             return;
         };
@@ -861,6 +875,7 @@ impl MeshState {
             instance: self.config.instance,
             data_path: self.config.data_path,
             proof: self.members.proof().cloned(),
+            chosen: self.chooser.published(self.config.data_path),
         };
         self.publish_own(PeerInfo::key(), Some(info.encode()), now);
     }
@@ -1096,6 +1111,7 @@ impl MeshState {
         self.members.roster.forget(peer);
         self.lapsed.forget(peer, now);
         self.router.forget(peer);
+        self.is_choice_outdated |= self.chooser.choices.paths.remove(&peer).is_some();
         if !self.sessions.is_neighbour(peer) {
             self.dialer.forget(peer);
         }
@@ -1112,6 +1128,9 @@ impl MeshState {
 
         self.expire(now);
         self.router.optimise(now);
+        if self.housekeeping_rounds.is_multiple_of(RETURN_ROUNDS) {
+            self.retry_chosen_addresses(now);
+        }
 
         let has_neighbours = !self.sessions.active().is_empty();
         if self.housekeeping_rounds.is_multiple_of(ANTI_ENTROPY_ROUNDS) && has_neighbours {

@@ -148,9 +148,7 @@ impl MeshState {
         }
 
         let was_reachable = self.peers.is_reachable(peer);
-        let address =
-            self.peers
-                .address_of(peer, &self.config.addresses, &self.sessions, &self.dialer);
+        let address = self.address_of(peer);
         let has_changed = self.peers.set_reachable(peer, address, &mut self.actions);
         if !was_reachable {
             self.deliver_records(peer);

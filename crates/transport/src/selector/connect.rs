@@ -73,7 +73,7 @@ impl PathSelector {
 
         let mut wanted = BTreeMap::new();
         for (id, peer) in &self.peers {
-            if let Some(address) = peer.address
+            if let Some(address) = peer.working_address()
                 && self.needs_tcp(*id, peer, time_for_relays, now)
             {
                 wanted.insert(*id, address);

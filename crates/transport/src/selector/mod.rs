@@ -7,12 +7,15 @@
 //! Most events only mark the state as changed. Tunnel paths, TCP connections, the VXLAN filter,
 //! probe targets and transports are then recomputed for all peers in a single pass.
 
+mod chosen;
 mod connect;
+mod failures;
 mod nat;
 mod paths;
 mod relay;
 mod silence;
 mod vxlan;
+mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -21,12 +24,16 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use tracing::debug;
 use weave_common::types::PeerId;
+use weave_firewall::vxlan_egress::Confinement;
+use weave_mesh::addresses::{Choices, Path};
+use weave_mesh::gossip::records::PeerInfo;
 use weave_mesh::{Kind, MeshEvent, MeshStatus, Presence};
 use weave_network::record::Record;
 use weave_network::{SelectedTransport, SharedPeers, is_within};
 use weave_tunnel::{PathState, PeerPaths};
 
 use self::connect::TcpState;
+use self::failures::Failures;
 use self::relay::Relay;
 use super::Config;
 use super::choice::{Choice, Chooser, Evidence, PlaintextPermission};
@@ -54,6 +61,8 @@ pub(super) enum Action {
     RemovePeer(PeerId),
     /// Replace the set of addresses that the VXLAN filter allows.
     AllowSenders(BTreeSet<IpAddr>),
+    /// Replace the rules that keep VXLAN on the chosen networks.
+    Confine(Confinement),
     /// Replace the set of VXLAN probe targets.
     Probe(BTreeMap<PeerId, Target>),
     /// Open a TCP connection to carry tunnel datagrams to a peer.
@@ -75,6 +84,8 @@ pub(super) struct Peer {
     pub(super) address: Option<IpAddr>,
     /// All addresses that the peer advertises. Its packets may come from any of them.
     addresses: BTreeSet<IpAddr>,
+    /// The path that follows from the operator's choice of addresses, if any applies.
+    chosen: Option<Path>,
     /// The NAT mapping that the peer advertises.
     mapping: Option<SocketAddr>,
     /// When the peer became reachable in the mesh, or `None` if it is unreachable.
@@ -93,7 +104,7 @@ pub(super) struct Peer {
     trusted: Vec<IpNet>,
     /// Whether its running daemon has yet to confirm `trusted`.
     is_trust_outdated: bool,
-    /// When the trusted subnets of either host last changed. VXLAN probes may have started then.
+    /// When the permission to send plaintext last changed. VXLAN probes may have started then.
     trust_changed_at: Option<Instant>,
     /// The path that the tunnel has selected.
     path: PathState,
@@ -113,6 +124,7 @@ pub(super) struct Peer {
     reported: Option<Choice>,
     /// Since when no transport has worked, although the peer shares a segment with this host.
     down_since: Option<Instant>,
+    failures: Failures,
 }
 
 /// Selects the transport and the tunnel path for each peer.
@@ -123,6 +135,9 @@ pub(super) struct PathSelector {
     shared: SharedPeers,
     /// The addresses at which other hosts reach this host.
     own_addresses: Vec<IpAddr>,
+    choices: Choices,
+    /// The most recently requested confinement of VXLAN.
+    confinement: Option<Confinement>,
     mapping: Option<SocketAddr>,
     /// The most recently requested VXLAN probe targets.
     probed: Option<BTreeMap<PeerId, Target>>,
@@ -164,6 +179,8 @@ impl PathSelector {
             peers: BTreeMap::new(),
             shared: SharedPeers::new(),
             own_addresses: Vec::new(),
+            choices: Choices::default(),
+            confinement: None,
             mapping: None,
             probed: None,
             probe_retry_at: None,
@@ -193,6 +210,20 @@ impl PathSelector {
             MeshEvent::Reachable { peer, address } => self.handle_reachable(peer, address, now),
             MeshEvent::Unreachable { peer } => self.handle_unreachable(peer, now),
             MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => self.remove_peer(peer),
+            MeshEvent::Records {
+                owner,
+                kind: Kind::PEER,
+                records,
+                ..
+            } => {
+                let info = records
+                    .iter()
+                    .find_map(|(_, value)| PeerInfo::decode(value));
+                if let (Some(peer), Some(info)) = (self.peers.get_mut(&owner), info) {
+                    peer.failures.handle_instance(info.instance);
+                }
+                return;
+            }
             MeshEvent::Records {
                 owner,
                 kind,
@@ -263,6 +294,11 @@ impl PathSelector {
         if uses_udp(peer.path) && !uses_udp(path) {
             peer.silent_since = now;
         }
+
+        let is_direct = |path| matches!(path, PathState::Direct(_));
+        if path == PathState::Down || (is_direct(peer.path) && !is_direct(path)) {
+            peer.failures.record(now);
+        }
         peer.changed_at = now;
         peer.path = path;
 
@@ -288,6 +324,9 @@ impl PathSelector {
 
     pub(super) fn handle_vxlan_result(&mut self, peer: PeerId, result: ProbeResult, now: Instant) {
         if let Some(known) = self.peers.get_mut(&peer) {
+            if known.vxlan.alive_since.is_some() && result.alive_since.is_none() {
+                known.failures.record(now);
+            }
             known.changed_at = now;
             known.vxlan = result;
             self.changed = true;
@@ -414,6 +453,8 @@ impl PathSelector {
     fn update(&mut self, now: Instant) {
         // Each step brings the deadline forward to when it next needs to run.
         self.decide_at = None;
+        self.update_chosen_paths(now);
+        self.update_confinement();
         self.update_paths(now);
         self.update_connections(now);
         self.update_senders(now);
@@ -473,6 +514,7 @@ impl PathSelector {
             reached_since: reached_since.map(|since| since.max(probed_since)),
             plaintext: self.plaintext(peer),
             address: peer.address,
+            is_separate: peer.chosen.as_ref().is_some_and(Path::is_separate),
             has_vxlan: self.probe_retry_at.is_none(),
             vxlan: peer.vxlan,
             tunnel: peer.path,
@@ -481,14 +523,23 @@ impl PathSelector {
 
     /// Returns whether the settings of both hosts permit unencrypted traffic between them.
     fn plaintext(&self, peer: &Peer) -> PlaintextPermission {
+        if peer.is_off_network() {
+            return PlaintextPermission::OffNetwork;
+        }
+
         let encryption = &self.config.encryption;
         let we_trust = peer
             .address
             .is_some_and(|to| is_within(&encryption.trusted, to));
-        let they_trust = self
-            .own_addresses
-            .iter()
-            .any(|address| is_within(&peer.trusted, *address));
+
+        // Unless an address was chosen, the peer may know this host by any. A peer with the same
+        // settings is taken to agree that the network between the two is not trusted.
+        let is_trusted = |address: &IpAddr| is_within(&peer.trusted, *address);
+        let they_trust = match peer.chosen.as_ref().and_then(Path::network) {
+            Some(network) => is_trusted(&self.choices.source.unwrap_or(network.ip())),
+            None if !we_trust && peer.trusted == encryption.trusted => false,
+            None => self.own_addresses.iter().any(is_trusted),
+        };
 
         PlaintextPermission::of(encryption.encrypt, we_trust, they_trust)
     }
@@ -538,6 +589,8 @@ impl Peer {
             chooser: Chooser::default(),
             reported: None,
             down_since: None,
+            chosen: None,
+            failures: Failures::default(),
         }
     }
 

@@ -49,7 +49,15 @@ impl PathSelector {
 impl Peer {
     /// Returns the address that the tunnel should currently use for the peer.
     pub(super) fn tunnel_address(&self, port: u16, now: Instant) -> Option<SocketAddr> {
-        let own = self.address.map(|address| SocketAddr::new(address, port));
+        let own = self
+            .working_address()
+            .map(|address| SocketAddr::new(address, port));
+
+        if let PathState::Direct(current) = self.path
+            && self.chosen_address().map(|ip| SocketAddr::new(ip, port)) == Some(current)
+        {
+            return Some(current);
+        }
 
         // Keep an address that works, for as long as the peer advertises it.
         if matches!(self.path, PathState::Direct(_))

@@ -1,6 +1,7 @@
 //! Decides which peers the tunnel needs, and which address and relay it should try for each.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use tracing::debug;
@@ -107,6 +108,7 @@ impl Peer {
     fn refresh_paths(&mut self, id: PeerId, port: u16, now: Instant) -> Option<Action> {
         let paths = PeerPaths {
             address: self.tunnel_address(port, now),
+            preferred: self.chosen_address().map(|ip| SocketAddr::new(ip, port)),
             relay: self.relay.map(|relay| relay.via),
         };
         if self.paths == Some(paths) {

@@ -21,7 +21,7 @@ use tracing::{debug, info, warn};
 use weave_common::types::{PeerId, SegmentId};
 
 use self::outlets::Outlets;
-use self::peer::{Candidate, Candidates, DIRECT, OVER_TCP, Peer, RELAYED};
+use self::peer::{Candidate, Candidates, DIRECT, OVER_TCP, PREFERRED, Peer, RELAYED};
 use super::crypto::key_rotation::{KeyEvent, PeerKeys};
 use super::crypto::seal::ReceiveKey;
 use super::events::Event;
@@ -152,9 +152,12 @@ impl Control {
 
         // Apply the address only if the mesh reports a different one than before. An address
         // learned from the peer's packets is more recent than a repeated report.
-        if paths.address.is_some() && paths.address != previous.address {
+        if paths.address.is_some() && paths.address != previous.address && !peer.is_at_preferred() {
             peer.entry.address = paths.address;
             peer.probers[DIRECT] = None;
+        }
+        if paths.preferred != previous.preferred {
+            peer.probers[PREFERRED] = None;
         }
         if paths.relay != previous.relay {
             peer.probers[RELAYED] = None;
@@ -230,7 +233,7 @@ impl Control {
             self.forget_closed_stream(id);
             let candidates = self.candidates(id);
             self.send_probes(id, &candidates, now);
-            self.update_path(id, &candidates);
+            self.update_path(id, &candidates, now);
             self.handle_silence(id, now);
             self.update_timer(id);
         }
@@ -290,6 +293,16 @@ impl Control {
             return;
         }
 
+        // Only probes move a path to or from the preferred address. Packets that are still in
+        // flight would otherwise undo each move.
+        if peer.is_at_preferred() {
+            self.dirty |= peer.entry.alias.replace(address) != Some(address);
+            return;
+        }
+        if peer.unused_preferred() == Some(address) {
+            return;
+        }
+
         info!(peer = %id.short(), %address, "peer address changed");
         peer.entry.address = Some(address);
 
@@ -319,6 +332,15 @@ impl Control {
             debug!(peer = %id.short(), address = %seen, "peer reports our tunnel address");
             peer.observed_address = Some(seen);
             (self.output)(Output::ObservedAddress(id, seen));
+        }
+
+        if let Some(address) = peer.unused_preferred()
+            && peer.is_alive(PREFERRED)
+        {
+            info!(peer = %id.short(), %address, "the tunnel has returned to the chosen address");
+            peer.entry.address = Some(address);
+            peer.probers[DIRECT] = peer.probers[PREFERRED].take();
+            self.handle_address_change(id);
         }
     }
 
@@ -413,11 +435,13 @@ impl Control {
             return candidates;
         };
 
-        candidates[DIRECT] = peer.entry.address.map(|to| Candidate {
+        let direct = |to| Candidate {
             to,
             relay: None,
             state: PathState::Direct(to),
-        });
+        };
+        candidates[DIRECT] = peer.entry.address.map(direct);
+        candidates[PREFERRED] = peer.unused_preferred().map(direct);
 
         if let Some(via) = peer.relay()
             && let Some(relay) = self.peers.get(&via)
@@ -459,10 +483,16 @@ impl Control {
     }
 
     /// Switches a peer to its best working path, and tells the daemon if that is a different one.
-    fn update_path(&mut self, id: PeerId, candidates: &Candidates) {
+    fn update_path(&mut self, id: PeerId, candidates: &Candidates, now: Instant) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
+
+        // The preferred address has failed, so the workers must report other sources again.
+        if !peer.is_at_preferred() && peer.entry.alias.take().is_some() {
+            self.dirty = true;
+        }
+
         let (state, path) = peer.select_path(candidates);
         if state == peer.entry.state && path == peer.entry.path {
             return;
@@ -482,6 +512,7 @@ impl Control {
 
         if state != peer.entry.state {
             peer.entry.state = state;
+            peer.downtime.record(state != PathState::Down, now);
             (self.output)(Output::Path(id, state));
         }
     }

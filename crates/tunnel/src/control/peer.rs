@@ -10,6 +10,7 @@ use weave_linux::udp::UdpSocket;
 use crate::crypto::key_rotation::PeerKeys;
 use crate::crypto::seal::SendKey;
 use crate::packet::wire::{BodyKind, Probe, RelayHeader};
+use crate::path::downtime::Downtime;
 use crate::path::probe::{BASE_PLPMTU, Prober};
 use crate::path::table::{Path, PeerEntry};
 use crate::{PathState, PeerPaths, TunnelPeerStatus};
@@ -18,9 +19,11 @@ use crate::{PathState, PeerPaths, TunnelPeerStatus};
 pub(super) const DIRECT: usize = 0;
 pub(super) const RELAYED: usize = 1;
 pub(super) const OVER_TCP: usize = 2;
-const PATH_COUNT: usize = 3;
+/// The preferred address, while the direct path has another. It becomes that path once it replies.
+pub(super) const PREFERRED: usize = 3;
+const PATH_COUNT: usize = 4;
 
-/// The paths that might reach a peer, indexed by [`DIRECT`], [`RELAYED`] and [`OVER_TCP`].
+/// The paths that might reach a peer, indexed by the constants above.
 pub(super) type Candidates = [Option<Candidate>; PATH_COUNT];
 
 #[derive(Clone, Copy)]
@@ -45,6 +48,7 @@ pub(super) struct Peer {
     pub(super) renew_at: Option<Instant>,
     /// The result of [`poll_timeout`](Self::poll_timeout) when the paths were last evaluated.
     pub(super) timer: Option<Instant>,
+    pub(super) downtime: Downtime,
 }
 
 impl Peer {
@@ -56,12 +60,29 @@ impl Peer {
             observed_address: None,
             renew_at: None,
             timer: None,
+            downtime: Downtime::default(),
         }
     }
 
     /// Returns the relay that the daemon has chosen for this peer.
     pub(super) fn relay(&self) -> Option<PeerId> {
         self.paths?.relay
+    }
+
+    /// Returns the preferred address, unless the direct path already has it.
+    pub(super) fn unused_preferred(&self) -> Option<SocketAddr> {
+        let preferred = self.paths?.preferred;
+        preferred.filter(|_| preferred != self.entry.address)
+    }
+
+    /// Returns whether the direct path has the preferred address, and works.
+    pub(super) fn is_at_preferred(&self) -> bool {
+        let preferred = self.paths.and_then(|paths| paths.preferred);
+        preferred.is_some() && preferred == self.entry.address && self.is_alive(DIRECT)
+    }
+
+    pub(super) fn is_alive(&self, path: usize) -> bool {
+        self.probers[path].as_ref().is_some_and(Prober::is_alive)
     }
 
     /// Schedules a round of probes on every path.
@@ -150,7 +171,9 @@ impl Peer {
             via,
             mtu: confirmed.map(|path| path.inner_mtu()),
             settled: confirmed.is_some_and(|path| path.settled),
-            loss_percent: loss.map(|loss| loss.percent),
+            loss_percent: loss
+                .map(|loss| loss.percent)
+                .max(self.downtime.percent(now)),
             has_heavy_loss: loss.is_some_and(|loss| loss.is_heavy),
             cipher: entry.send.as_ref().map(|key| key.cipher().to_string()),
             key_age_seconds: key_age.map(|age| age.as_secs()),

@@ -225,7 +225,7 @@ impl Message<'_> {
         // Follow the peer to a new address, but not on the strength of a possible replay. A later
         // chunk may be one, because its original can still be queued and not yet in the window.
         let is_fresh = opened.is_latest && header.index == 0;
-        let is_known = [peer.address, peer.stream].contains(&Some(self.from));
+        let is_known = [peer.address, peer.alias, peer.stream].contains(&Some(self.from));
         if is_fresh && !is_known && arrival == Arrival::Direct {
             self.shared.events.push(Event::Roamed(peer.id, self.from));
         }

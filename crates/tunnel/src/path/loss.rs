@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 /// The estimate covers this many probes, but none that are older than [`MAX_AGE`].
 const WINDOW: usize = 100;
-const MAX_AGE: Duration = Duration::from_secs(120);
+pub(super) const MAX_AGE: Duration = Duration::from_secs(120);
 
-/// A longer run of lost probes is an interruption, such as a restart of the peer, and is ignored.
+/// A longer run of lost probes is an interruption, such as a restart of the peer. A single one is
+/// ignored.
 const MAX_RUN: usize = 4;
 
 /// Loss is heavy if it is at least this many percent, which cuts TCP's throughput to a fraction,
@@ -67,6 +68,7 @@ impl LossMeter {
     pub(super) fn loss(&self, now: Instant) -> Option<Loss> {
         let (mut answered, mut lost, mut runs) = (0, 0, 0);
         let (mut run, mut answered_in_a_row) = (0, 0);
+        let (mut interruptions, mut lost_in_interruptions) = (0, 0);
         for sample in self.0.iter().filter(|sample| sample.is_recent(now)) {
             if !sample.is_answered {
                 run += 1;
@@ -78,10 +80,17 @@ impl LossMeter {
                 lost += run;
                 runs += 1;
                 answered_in_a_row = 0;
+            } else if answered > 0 && run > MAX_RUN {
+                interruptions += 1;
+                lost_in_interruptions += run;
             }
             run = 0;
             answered += 1;
             answered_in_a_row += 1;
+        }
+
+        if interruptions > 1 {
+            lost += lost_in_interruptions;
         }
 
         // Cannot truncate: the result is at most 100.
@@ -126,8 +135,9 @@ mod tests {
     }
 
     #[test]
-    fn interruptions_and_outstanding_replies_are_not_loss() {
-        assert_eq!(measure(&".....xxxxxxxx".repeat(7)), Some((0, false)));
+    fn one_interruption_and_outstanding_replies_are_not_loss() {
+        assert_eq!(measure(&".....xxxxxxxx".repeat(2)), Some((0, false)));
+        assert_eq!(measure(&".....xxxxxxxx".repeat(7)), Some((57, false)));
         assert_eq!(measure(".....xxx"), Some((0, false)));
         assert_eq!(measure("xx..."), Some((0, false)));
         assert_eq!(measure("xxx"), None);

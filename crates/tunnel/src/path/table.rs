@@ -76,6 +76,7 @@ impl Table {
             slots.insert(peer.id, slot);
             sources.extend(peer.address);
             sources.extend(peer.stream);
+            sources.extend(peer.alias);
         }
 
         let mut receive = HashMap::with_capacity(keys.len());
@@ -110,6 +111,8 @@ pub(crate) struct PeerEntry {
     pub(crate) id: PeerId,
     pub(crate) send: Option<Arc<SendKey>>,
     pub(crate) address: Option<SocketAddr>,
+    /// Another address from which the peer sends, although `address` is preferred and works.
+    pub(crate) alias: Option<SocketAddr>,
     /// Local address that stands in for the peer if it is reachable over TCP.
     pub(crate) stream: Option<SocketAddr>,
     pub(crate) path: Option<Path>,
@@ -126,6 +129,7 @@ impl PeerEntry {
             id,
             send: None,
             address: None,
+            alias: None,
             stream: None,
             path: None,
             outlet: None,
