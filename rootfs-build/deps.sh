@@ -18,7 +18,8 @@ for_lab=(jq iperf3 socat tcpdump busybox-static iputils-ping curl procps util-li
 for_tests=(
   ethtool kmod nftables openssl python3 python3-jsonschema docker-compose python3-venv shellcheck dnsmasq-base
   ansible-core python3-configobj python3-jsonpatch python3-requests # the last three for cloud-init
-  redis-tools wireguard-tools dnsperf # for the benches
+  wireguard-go wireguard-tools
+  redis-tools dnsperf # for the benches
 )
 # Tools that Debian does not package are installed here.
 tools=/opt/weave-net-tools
