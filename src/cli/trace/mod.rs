@@ -36,7 +36,7 @@ use super::terminal;
 use crate::control::PolicyCommand;
 use crate::health::{ServiceHealth, ServiceHost};
 use crate::status::render::Section;
-use crate::status::{NetworkReport, Report};
+use crate::status::{NetworkReport, Report, mesh_ports};
 
 /// The source ports of probes under outbound policy. They are above Linux's default
 /// `ip_local_port_range`, so that no connection of the container is mistaken for a probe.
@@ -728,6 +728,12 @@ impl<'a> Tracer<'a> {
             let text = format!("no transport to {host} has been selected yet");
             return (StepOutcome::Warning, text);
         };
+
+        if let Some((own, theirs)) = mesh_ports::mismatch(self.report, path.peer) {
+            let text =
+                format!("{host} uses port {theirs}, and this host {own}; see `weave status`");
+            return (StepOutcome::Failed, text);
+        }
 
         if self.is_path_down(to) {
             let reason = &path.selected.reason;
