@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use super::swarm::SWARM_TASK;
 
-/// The length of swarm's identifiers (swarmkit, `identity/randomid.go`).
+/// The length of swarm's identifiers, which are in base 36 (swarmkit, `identity/randomid.go`).
 const SWARM_ID_LEN: usize = 25;
 
 /// Labels by their keys.
@@ -76,10 +76,15 @@ impl ContainerLabels {
     /// labels for the task, the service and the node.
     ///
     /// Swarm ends the name with the task's random ID. A copy of a task has its labels, but not its
-    /// name, which no image can choose. This works even if the image has been removed.
+    /// name. An image can foresee an ordinary name, so the label must not be known to be inherited.
     pub fn is_task(&self, name: &str) -> bool {
+        let label = if self.is_image_known() {
+            self.own(SWARM_TASK)
+        } else {
+            self.any(SWARM_TASK)
+        };
         name.rsplit_once('.')
-            .is_some_and(|(_, id)| id.len() >= SWARM_ID_LEN && self.any(SWARM_TASK) == Some(id))
+            .is_some_and(|(_, id)| is_swarm_id(id) && label == Some(id))
     }
 
     /// Merges the labels of a container and of its image, as Docker does.
@@ -100,6 +105,10 @@ impl From<LabelMap> for ContainerLabels {
             image: None,
         }
     }
+}
+
+fn is_swarm_id(text: &str) -> bool {
+    text.len() == SWARM_ID_LEN && text.bytes().all(|c| matches!(c, b'0'..=b'9' | b'a'..=b'z'))
 }
 
 #[cfg(test)]
@@ -128,5 +137,17 @@ mod tests {
         assert!(is_task(&format!("web.1.{id}"), id));
         assert!(!is_task("copy", id));
         assert!(!is_task("www.example.com", "com"));
+    }
+
+    #[test]
+    fn an_image_that_foresees_the_name_makes_no_task() {
+        let inherited = |id| ContainerLabels::merged(&[], &[(SWARM_TASK, id)]);
+        let id = "qj3u7w0fm2k9x5c1v8b4n6z0a";
+        assert!(!inherited(id).is_task(&format!("web.1.{id}")));
+
+        for end in ["metrics-exporter-staging1", "metricsexporterforproduction"] {
+            let without_image = inherited(end).with_image(None);
+            assert!(!without_image.is_task(&format!("vendor.{end}")), "{end}");
+        }
     }
 }
