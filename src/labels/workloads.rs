@@ -324,21 +324,22 @@ impl Workloads {
             let mentions = match this.files.scan(&root) {
                 // There is no Docker on this host, and another program is calling the driver.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && reported.is_none() => None,
-                mentions => mentions?,
+                // One unreadable entry must not hide this container's labels. If all are unreadable,
+                // no container with outbound policy has ever started here.
+                Err(_) => Some(Mentions {
+                    policy: true,
+                    gateway: true,
+                    egress: false,
+                }),
+                Ok(mentions) => mentions,
             };
 
             let mentions = mentions.unwrap_or_default();
             let sandbox = sandbox.filter(|_| mentions.gateway);
             let container = sandbox.map(|sandbox| StoredContainer::of_sandbox(&root, &sandbox));
-            io::Result::Ok((mentions, container))
+            (mentions, container)
         };
-
-        // No container with outbound policy has ever started on a host whose files are unreadable.
-        let unreadable = Mentions {
-            policy: true,
-            ..Mentions::default()
-        };
-        let (mentions, container) = blocking(read_files).await.unwrap_or((unreadable, None));
+        let (mentions, container) = blocking(read_files).await;
 
         // A policy can be applied once Docker responds, but a default route cannot.
         let mut request = Ok(Request::default());
@@ -513,6 +514,10 @@ mod tests {
         let restriction = joining.request.unwrap().egress.unwrap();
         assert!(joining.workload.has_egress);
         assert_eq!(restriction.allowlist.to_string(), "none");
+
+        write(dir.path(), "containers/damaged/config.v2.json", b"\xff");
+        let joining = join(&workloads).await.unwrap();
+        assert!(joining.workload.has_egress && joining.request.unwrap().egress.is_some());
     }
 
     #[tokio::test]
