@@ -40,7 +40,8 @@ only_open_is_served sealed 172.17.0.1
 
 scenario "a Weave network that is internal and exposed"
 network 1 private --internal --subnet 10.44.0.0/24 --ipv6 --subnet fd44::/64
-run 1 inner private
+# Without the label, its queries would not even reach the host.
+run 1 inner private --label works.weave.addresses=172.17.0.1
 read -r exposed _ < <(weave 1 expose private)
 wait_for 10 reaches 1 inner "$exposed"
 in_container 1 inner ip route add 172.17.0.1 via "$exposed"
