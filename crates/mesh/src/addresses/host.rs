@@ -8,6 +8,12 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weave_linux::interfaces::{self, OWN_VETH, UPLINK_BRIDGE};
 
+/// Documentation addresses (RFC 5737, RFC 3849), which only a default route covers.
+pub(super) const ANYWHERE: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
+
 /// A snapshot of this host's addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Host {
@@ -43,12 +49,7 @@ pub enum NetworkKind {
 impl Host {
     /// Queries the kernel. Blocks the thread while other programs change interfaces.
     pub(crate) fn read() -> io::Result<Self> {
-        // These are documentation addresses (RFC 5737, RFC 3849), which only a default route covers.
-        let anywhere = [
-            Ipv4Addr::new(192, 0, 2, 1).into(),
-            Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
-        ];
-        let default_sources: Vec<_> = anywhere.into_iter().filter_map(source_towards).collect();
+        let default_sources: Vec<_> = ANYWHERE.into_iter().filter_map(source_towards).collect();
 
         let mut networks = Vec::new();
         let mut default_interfaces = BTreeSet::new();

@@ -125,8 +125,12 @@ impl Underlay<'_> {
     /// because it also covers the addresses of a VPN that is down.
     fn confirms(&self, network: &Network, remote: IpAddr) -> bool {
         let is_witness = |&(from, to): &_| from == network.ip() && is_same_network(to, remote);
-        network.is_separate()
+        // The network may have got the default route since its kind was determined.
+        let is_default = |to: &IpAddr| (self.lookup)(*to) == Some(network.ip());
+
+        network.kind == NetworkKind::Vpn
             || network.address.contains(&remote)
+            || (network.is_separate() && !host::ANYWHERE.iter().any(is_default))
             || self.sessions.iter().any(is_witness)
     }
 }
@@ -339,13 +343,17 @@ impl AddressChooser {
         discovered: Option<IpAddr>,
         underlay: &Underlay<'_>,
     ) -> Option<Path> {
-        let subnet = previous.network()?.address;
+        let network = previous.network()?;
+        let subnet = network.address;
         let has_moved = discovered.is_some_and(|ip| ip != previous.remote && subnet.contains(&ip));
         let awaits_targets = self.named.is_empty() && !self.choices.targets.is_empty();
         if has_moved || !(awaits_targets || self.named.contains(&previous.remote)) {
             return None;
         }
-        Some(self.path(previous.remote, previous.egress.clone(), underlay))
+
+        // The address may have moved to another interface, such as a new bridge.
+        let network = network.followed_by(self.host.network_with(network.ip()));
+        Some(self.path(previous.remote, Egress::Through(network), underlay))
     }
 
     /// Returns the path to a peer that inherits the same network, and so advertises `remote` first.
