@@ -152,9 +152,8 @@ impl Control {
 
         // Apply the address only if the mesh reports a different one than before. An address
         // learned from the peer's packets is more recent than a repeated report.
-        if paths.address.is_some() && paths.address != previous.address && !peer.is_at_preferred() {
-            peer.entry.address = paths.address;
-            peer.probers[DIRECT] = None;
+        if paths.address.is_some() && paths.address != previous.address {
+            peer.offer_address(paths.address);
         }
         if paths.preferred != previous.preferred {
             peer.probers[PREFERRED] = None;

@@ -69,6 +69,24 @@ impl Peer {
         self.paths?.relay
     }
 
+    /// Applies an address that the mesh reports, without needlessly interrupting a working path.
+    pub(super) fn offer_address(&mut self, address: Option<SocketAddr>) {
+        if self.is_alive(DIRECT) {
+            if self.is_at_preferred() || address == self.entry.address {
+                return;
+            }
+
+            // A new prober starts at once, and its first reply moves the path.
+            if address == self.unused_preferred() {
+                self.probers[PREFERRED] = None;
+                return;
+            }
+        }
+
+        self.entry.address = address;
+        self.probers[DIRECT] = None;
+    }
+
     /// Returns the preferred address, unless the direct path already has it.
     pub(super) fn unused_preferred(&self) -> Option<SocketAddr> {
         let preferred = self.paths?.preferred;
@@ -216,5 +234,32 @@ impl Candidate {
                 prober.handle_too_large(request.seq, now);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_working_detour_survives_the_moves_of_the_session() {
+        let [detour, preferred, other] =
+            [1, 2, 3].map(|host| Some(SocketAddr::from(([192, 0, 2, host], 6783))));
+        let now = Instant::now();
+        let mut prober = Prober::new(0, BASE_PLPMTU, now);
+        let probe = prober.poll_transmit(now).unwrap();
+        prober.handle_reply(probe.seq, now);
+
+        let mut peer = Peer::new(PeerId::from_bytes([2; 16]));
+        peer.paths.get_or_insert_default().preferred = preferred;
+        peer.entry.address = detour;
+        peer.probers[DIRECT] = Some(prober);
+
+        for address in [detour, preferred] {
+            peer.offer_address(address);
+            assert_eq!((peer.entry.address, peer.is_alive(DIRECT)), (detour, true));
+        }
+        peer.offer_address(other);
+        assert_eq!((peer.entry.address, peer.is_alive(DIRECT)), (other, false));
     }
 }
