@@ -335,7 +335,10 @@ impl Workloads {
             };
 
             let mentions = mentions.unwrap_or_default();
-            let sandbox = sandbox.filter(|_| mentions.gateway);
+            if !mentions.gateway {
+                return (mentions, None);
+            }
+
             let container = sandbox.map(|sandbox| StoredContainer::of_sandbox(&root, &sandbox));
             (mentions, container)
         };

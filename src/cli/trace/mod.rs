@@ -373,9 +373,15 @@ impl<'a> Tracer<'a> {
                 .contains(&address)
         });
 
+        let name_in_dns = if is_in_hosts_file {
+            None
+        } else {
+            self.name.clone()
+        };
+
         let announce = PolicyCommand::AnnounceProbe {
             sandbox: self.sandbox.clone(),
-            name: self.name.clone().filter(|_| !is_in_hosts_file),
+            name: name_in_dns,
             probe: Probe {
                 address,
                 traffic: self.traffic,
@@ -400,8 +406,10 @@ impl<'a> Tracer<'a> {
 
     /// Returns the source port for a probe, if outbound policy applies to its destination.
     fn probe_port_for(&self, to: IpAddr) -> Option<u16> {
+        if self.is_on_link(to) || to.is_loopback() {
+            return None;
+        }
         self.probe_port
-            .filter(|_| !self.is_on_link(to) && !to.is_loopback())
     }
 
     /// Returns the addresses of the container or service that `name` refers to.

@@ -68,7 +68,8 @@ fn why_inherited(labels: &ContainerLabels) -> (&'static str, &'static str) {
 }
 
 fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
-    let (name, labels) = (&labelled.container.name, &labelled.labels);
+    let name = &labelled.container.name;
+    let labels = &labelled.labels;
     let key = if labels.has(EGRESS) && labelled.allowlist.is_none() {
         EGRESS
     } else {

@@ -153,7 +153,11 @@ fn path(report: &Report, peer: &PeerStatus) -> Cell {
 
 /// Returns where this host sends container traffic for `peer`: an address, or a relay.
 fn address(report: &Report, peer: &PeerStatus) -> Option<String> {
-    let transport = transport(report, peer.id).filter(|_| peer.reachable)?;
+    if !peer.reachable {
+        return None;
+    }
+
+    let transport = transport(report, peer.id)?;
     let mut tunnels = report.tunnel.iter().flat_map(|tunnel| &tunnel.peers);
     let tunnel = tunnels.find(|status| status.peer == peer.id);
     let (Transport::Tunnel, Some(tunnel)) = (transport.selected.transport, tunnel) else {
