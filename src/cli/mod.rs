@@ -114,9 +114,10 @@ const WITH_SETTINGS: [&str; 5] = [
 const WITH_HIDDEN_SETTINGS: [&str; 2] = ["launch-plugin", "launch-proxy"];
 
 /// The arguments that `weave launch -h` lists, by their IDs. `--help` lists all.
-const COMMON_LAUNCH_ARGUMENTS: [&str; 6] = [
+const COMMON_LAUNCH_ARGUMENTS: [&str; 7] = [
     "PEER",
     "wait",
+    "dry_run",
     "--password",
     "--password-file",
     "--trusted-subnets",

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::error::CommandError;
 use super::terminal;
 
-/// The changes that a successful command has made.
+/// The changes that a successful command has made, or that a dry run has found.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct CommandOutcome {
     changed: bool,
@@ -19,6 +19,15 @@ pub(super) struct CommandOutcome {
     /// The addresses that a command such as `weave expose` has affected, in CIDR notation.
     #[serde(skip_serializing_if = "Option::is_none")]
     addresses: Option<Vec<String>>,
+    /// Whether `weave launch` restarts a running plugin.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) restart: Option<bool>,
+    /// Whether `weave launch` was given another password than the host had.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) password_differs: Option<bool>,
+    /// Whether the changes were only planned.
+    #[serde(skip)]
+    pub(super) is_dry_run: bool,
 }
 
 impl CommandOutcome {
@@ -65,12 +74,18 @@ pub(super) async fn report(
     }
 
     let outcome = command.await?;
+    let (nothing, prefix) = if outcome.is_dry_run {
+        ("nothing would change\n", "would have")
+    } else {
+        ("nothing changed\n", "changed:")
+    };
+
     let mut text = String::new();
     if !outcome.changed {
-        text += "nothing changed\n";
+        text += nothing;
     }
     for change in &outcome.changes {
-        text += &format!("changed: {change}\n");
+        text += &format!("{prefix} {change}\n");
     }
 
     // Scripts capture the addresses from stdout, so the changes go to stderr.

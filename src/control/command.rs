@@ -120,6 +120,8 @@ pub(crate) enum Command {
 pub(crate) enum PasswordCommand {
     /// Returns a password with which a new host can join.
     Show,
+    /// Returns whether this password is the current one, or one that the mesh has replaced.
+    Knows(Secret),
     /// Returns the [known peers](weave_mesh::Candidate) as one JSON document.
     Candidates,
     /// Returns the [removed hosts](weave_mesh::Removal) as one JSON document.

@@ -258,6 +258,10 @@ impl Executor {
                 let password = self.daemon.mesh.password().map_err(rotate_error)?;
                 Ok(vec![password.reveal().to_owned()])
             }
+            PasswordCommand::Knows(password) => {
+                let is_known = run_blocking(|| self.daemon.mesh.knows_password(&password));
+                Ok(vec![is_known.to_string()])
+            }
             PasswordCommand::Candidates => Ok(vec![json!(self.candidates()).to_string()]),
             PasswordCommand::Removals => Ok(vec![json!(self.daemon.mesh.removals()).to_string()]),
             PasswordCommand::Rotate {

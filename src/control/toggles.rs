@@ -21,6 +21,28 @@ pub(super) struct StoredToggles {
     proxy: Option<bool>,
 }
 
+impl StoredToggles {
+    /// Sets a switch as [`Toggles::switch`] describes, and returns its new state.
+    fn set(&mut self, component: Component, on: Option<bool>) -> bool {
+        let last = match component {
+            Component::Plugin => &mut self.plugin,
+            Component::Proxy => &mut self.proxy,
+        };
+        let on = on.or(*last).unwrap_or(true);
+        *last = Some(on);
+        on
+    }
+}
+
+/// Returns the state that [`Toggles::switch`] would store, or `None` if it is stored already.
+pub(crate) fn preview(store: &Store, component: Component, on: Option<bool>) -> Option<bool> {
+    // The daemon also starts from the defaults if the document is unreadable, and reports that.
+    let before = DOCUMENT.load(store).unwrap_or_default();
+    let mut after = before;
+    let on = after.set(component, on);
+    (after != before).then_some(on)
+}
+
 /// The current state of each component.
 #[derive(Debug)]
 pub(crate) struct Toggles {
@@ -112,17 +134,16 @@ impl Toggles {
 
         // The change is made to a copy, so that it has no effect unless it can be saved.
         let mut stored = *current;
-        let (switch, last) = match component {
-            Component::Plugin => (&self.plugin, &mut stored.plugin),
-            Component::Proxy => (&self.proxy, &mut stored.proxy),
-        };
-        let on = on.or(*last).unwrap_or(true);
-        *last = Some(on);
+        let on = stored.set(component, on);
         DOCUMENT
             .save(&self.store, &stored)
             .map_err(|error| ControlError::Store(error.to_string()))?;
         *current = stored;
 
+        let switch = match component {
+            Component::Plugin => &self.plugin,
+            Component::Proxy => &self.proxy,
+        };
         // The proxy closes its connections whenever it is notified.
         switch.send_if_modified(|was_on| std::mem::replace(was_on, on) != on);
         if component == Component::Plugin {

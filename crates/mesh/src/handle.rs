@@ -202,6 +202,12 @@ impl Mesh {
         self.change(|shell| shell.set_password(key))
     }
 
+    /// Returns whether [`set_password`](Self::set_password) would succeed, because `password` is the
+    /// current one or has been replaced by it. Blocks the thread for tens of milliseconds.
+    pub fn knows_password(&self, password: &Secret) -> bool {
+        PasswordKey::derive(password).is_ok_and(|key| self.lock().knows_password(key))
+    }
+
     /// Returns a password with which a new host can join.
     ///
     /// # Errors

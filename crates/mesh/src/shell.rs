@@ -244,15 +244,22 @@ impl Shell {
         });
     }
 
+    /// Returns whether the current password would stay the same with `key` in the settings.
+    pub(super) fn knows_password(&self, key: PasswordKey) -> bool {
+        let mut trust = self.persistent.borrow().trust.clone();
+        let after = select_passwords(Some(key), trust.as_mut());
+        let before = &self.credentials.passwords;
+        after.rotation() == before.rotation() && after.current() == before.current()
+    }
+
     /// Replaces the key from the settings, provided that the current password stays the same.
     pub(super) fn set_password(&mut self, key: PasswordKey) -> Result<(), SetPasswordError> {
-        let mut trust = self.persistent.borrow().trust.clone();
-        let passwords = select_passwords(Some(key), trust.as_mut());
-        let before = &self.credentials.passwords;
-        if passwords.rotation() != before.rotation() || passwords.current() != before.current() {
+        if !self.knows_password(key.clone()) {
             return Err(SetPasswordError::OtherMesh);
         }
 
+        let mut trust = self.persistent.borrow().trust.clone();
+        let passwords = select_passwords(Some(key), trust.as_mut());
         self.persistent
             .send_modify(|persistent| persistent.trust = trust);
         self.state

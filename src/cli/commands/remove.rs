@@ -256,7 +256,7 @@ impl Change {
             return Err(CommandError::Usage(text.to_owned()));
         }
 
-        if key(&password)? == key(&current_password(client).await?)? {
+        if password_key(&password)? == password_key(&current_password(client).await?)? {
             return Ok(NewPassword::Current);
         }
         advice::warn_if_short(&password);
@@ -330,7 +330,7 @@ impl Hosts {
         if matching.len() > 1 {
             return Err(CommandError::Ambiguous(Ambiguous {
                 reference: name.to_owned(),
-                choices: matching.iter().map(|host| host.id.to_string()).collect(),
+                choices: matching.into_iter().map(describe_choice).collect(),
             }));
         }
         Ok(matching.pop())
@@ -374,6 +374,19 @@ impl Hosts {
     }
 }
 
+/// Returns the ID of a host, and what tells it from others of the same name.
+fn describe_choice(host: &PeerStatus) -> String {
+    let state = if host.reachable {
+        "running"
+    } else {
+        "unreachable"
+    };
+    match host.addresses.first() {
+        Some(address) => format!("{} ({state} at {})", host.id, address.ip()),
+        None => format!("{} ({state})", host.id),
+    }
+}
+
 async fn query<T: DeserializeOwned>(
     client: &Client,
     command: PasswordCommand,
@@ -393,7 +406,8 @@ async fn mesh_status(client: &Client) -> Result<MeshStatus, CommandError> {
     report.mesh.ok_or_else(starting)
 }
 
-fn key(password: &Secret) -> Result<PasswordKey, CommandError> {
+/// Returns the key of a password, by which two passwords can be compared.
+pub(in crate::cli) fn password_key(password: &Secret) -> Result<PasswordKey, CommandError> {
     PasswordKey::derive(password).map_err(|error| {
         CommandError::Failed(format!("cannot derive a key from the password: {error}"))
     })
@@ -529,6 +543,22 @@ mod tests {
         assert!(!hosts.was_removed("laptop", &NewPassword::Random));
         assert!(hosts.was_removed("laptop", &NewPassword::Current));
         assert!(hosts.was_removed(&id(2).short(), &NewPassword::Random));
+    }
+
+    #[test]
+    fn an_ambiguous_name_says_which_host_is_dead() {
+        let dead = Candidate::without_records(id(1), "web".to_owned());
+        let mut running = Candidate::without_records(id(2), "web".to_owned());
+        running.peer.reachable = true;
+        running.peer.addresses.push(([192, 0, 2, 1], 6783).into());
+        let hosts = Hosts {
+            candidates: vec![dead, running],
+            removals: Vec::new(),
+        };
+
+        let error = hosts.find("web").unwrap_err().to_string();
+        let choices = format!("{} (unreachable), {} (running at 192.0.2.1)", id(1), id(2));
+        assert!(error.ends_with(&choices), "{error}");
     }
 
     #[test]

@@ -5,17 +5,18 @@
 //! Otherwise it restores what it has changed. A host that cannot [join](super::joining) keeps
 //! running and trying, unless the launch itself has disconnected it.
 //!
-//! It disturbs the daemon as little as the change allows, as [`Method`] describes.
+//! It disturbs the daemon as little as the change allows, as [`Method`] describes. A dry run stops
+//! once it has the [`Plan`].
 
 use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
-use weave_common::store::{self, Store};
+use weave_common::store::Store;
 use weave_common::types::Secret;
 use weave_config::{
     DockerSocket, LAUNCH_DEFAULTS, PasswordState, Paths, PeerAddress, ProxyAddress, RawSettings,
@@ -27,6 +28,7 @@ use super::components::Components;
 use super::docker_host::DockerHost;
 use super::install::{self, NAME, VERSION};
 use super::joining::{Expectation, NotJoined};
+use super::password::{PasswordFile, PasswordMatch, password_in_use, shut_out};
 use super::peer_report::{self, PeerLine};
 use super::rollback::Snapshot;
 use super::saved_settings::{self, LOST, LOST_REMEDY, SavedSettings};
@@ -36,14 +38,13 @@ use crate::cli::commands::docker_env;
 use crate::cli::error::CommandError;
 use crate::cli::outcome::CommandOutcome;
 use crate::cli::{advice, terminal};
-use crate::control::{
-    Command, Component, OVERRIDE_DOCUMENTS, PasswordCommand, TARGETS_DOCUMENT, TOGGLES_DOCUMENT,
-    Targets,
-};
+use crate::control::{Command, Component, OVERRIDE_DOCUMENTS, Targets, toggles};
 use crate::daemon::failed_start;
 use crate::status::render::Section;
 use crate::status::report::no_password;
 use crate::status::{Report, mesh_ports};
+
+const RESTARTED: &str = "restarted the plugin";
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Launch {
@@ -70,6 +71,9 @@ pub(in crate::cli) struct Launch {
     #[arg(long, value_name = "SETTINGS", value_delimiter = ',')]
     #[arg(value_parser = RawSettings::parse_unset)]
     unset: Vec<&'static str>,
+    /// Only show what would change, and whether the plugin would restart
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     settings: SettingArgs,
 }
@@ -107,9 +111,18 @@ impl Launch {
         let docker = DockerHost::connect(given.docker_socket.clone(), paths, client).await?;
         let paths = &paths.clone().with_docker_socket(Some(&docker.socket));
 
+        let store = if self.dry_run {
+            Store::at(paths.state())
+        } else {
+            Store::open(paths.state())?
+        };
+
         // Lock before reading the plugin and the saved settings, which another launch may change.
-        let store = Store::open(paths.state())?;
-        let _lock = install::lock_launch(&store)?;
+        let _lock = if store.dir().exists() {
+            Some(install::lock_launch(&store)?)
+        } else {
+            None
+        };
         let plugin = install::find(&docker.engine, paths).await?;
         let launcher = Launcher {
             engine: &docker.engine,
@@ -129,6 +142,9 @@ impl Launch {
         let (planned, _) = plan.wanted.load(paths);
         let switches = self.switches(enable_by_default, &requested, &given, &planned);
 
+        if self.dry_run {
+            return Ok(launcher.preview(&plan, switches)?);
+        }
         launcher.launch(&plan, switches).await
     }
 
@@ -217,12 +233,17 @@ struct Switches {
 struct Plan {
     /// This executable.
     program: Vec<u8>,
+    /// Whether the plugin has another executable.
+    is_upgrade: bool,
     /// The settings to give to the plugin.
     wanted: RawSettings,
     password: Option<PasswordFile>,
+    password_match: PasswordMatch,
     /// Whether to forget the changes made by `weave connect` and `weave forget`.
     reset_targets: bool,
     method: Method,
+    /// The names of the changed settings that the running plugin cannot reload.
+    restart_causes: Vec<String>,
 }
 
 /// How a launch takes effect. If a method turns out not to work, the next one is used.
@@ -283,8 +304,6 @@ impl Before {
 
 /// The state of a daemon that serves with the planned settings.
 struct Verified {
-    /// Whether it uses another password than before the launch.
-    has_new_password: bool,
     /// The failure to join the mesh, which does not undo the launch.
     joined: Result<(), NotJoined>,
     next_steps: String,
@@ -359,13 +378,22 @@ impl<'a> Launcher<'a> {
         reset_targets: bool,
     ) -> Result<Plan, CommandError> {
         let paths = self.paths;
-        let plugin = self.plugin.as_ref();
         let settings = preflight::check_settings(requested, previous, paths)?;
         preflight::check_shared_files(paths)?;
 
         let program = fs::read("/proc/self/exe")?;
-        let running = plugin.filter(|plugin| plugin.enabled);
-        let is_same_program = self.check_replaceable(running, &program).await?;
+        let installed = match &self.plugin {
+            Some(plugin) => bundle::program(plugin, self.engine, paths).await?,
+            None => None,
+        };
+        let is_same_program = installed.as_ref() == Some(&program);
+
+        let running = self.running();
+        if running.is_none() {
+            install::check_no_other_daemon(self.client).await?;
+        } else if !is_same_program {
+            install::check_not_downgrade(self.client).await?;
+        }
 
         // The running daemon releases its ports when it restarts, so they do not count as taken.
         let current = running.map(|plugin| RawSettings::new(self.saved.effective(plugin), &[]));
@@ -383,35 +411,64 @@ impl<'a> Launcher<'a> {
             wanted = wanted.with_password_file(&password.name);
         }
 
+        let password_match = self.match_password(&settings, previous).await?;
+        let mut restart_causes = BTreeSet::new();
+        if let Some(plugin) = running {
+            restart_causes = self.settings_needing_restart(plugin, &wanted);
+        }
+        let method = if restart_causes.is_empty() {
+            self.choose_method(is_same_program, password_match)
+        } else {
+            Method::RestartPlugin
+        };
+
         Ok(Plan {
-            method: self.choose_method(&wanted, is_same_program),
+            is_upgrade: installed.is_some() && !is_same_program,
             program,
             wanted,
             password,
+            password_match,
             reset_targets,
+            method,
+            restart_causes: Vec::from_iter(restart_causes),
         })
     }
 
-    /// Returns the least disruptive way to apply `wanted`, and says which settings need a restart.
-    fn choose_method(&self, wanted: &RawSettings, is_same_program: bool) -> Method {
-        let Some(plugin) = self.plugin.as_ref().filter(|plugin| plugin.enabled) else {
+    /// Compares the password in `settings` with the daemon's, or else with the `previous` one.
+    async fn match_password(
+        &self,
+        settings: &Settings,
+        previous: &RawSettings,
+    ) -> Result<PasswordMatch, CommandError> {
+        let is_running = self.before.version.is_some();
+        let current = if is_running {
+            self.before.password.clone()
+        } else {
+            previous.load(self.paths).0.password
+        };
+
+        match (&settings.password, &current) {
+            (Some(wanted), Some(current)) => {
+                PasswordMatch::find(wanted, current, self.client).await
+            }
+            (Some(_), None) if is_running => Ok(PasswordMatch::Different),
+            _ => Ok(PasswordMatch::Same),
+        }
+    }
+
+    /// Returns the least disruptive method for a launch that keeps the plugin's variables.
+    fn choose_method(&self, is_same_program: bool, password: PasswordMatch) -> Method {
+        let Some(plugin) = self.running() else {
             return Method::RestartPlugin;
         };
         if !is_same_program && !bundle::has_manifest(plugin) {
             return Method::RestartPlugin;
         }
 
-        let names = self.settings_needing_restart(plugin, wanted);
-        if !names.is_empty() {
-            let names = Vec::from_iter(names).join(", ");
-            eprintln!("weave: restarting the plugin to change {names}");
-            return Method::RestartPlugin;
-        }
-
         // After an interrupted launch, the daemon may not be the executable that is installed.
         if !self.saved.is_applied_to(Some(plugin)) || failed_start::cause(self.paths).is_some() {
             Method::RestartPlugin
-        } else if is_same_program {
+        } else if is_same_program && password != PasswordMatch::Different {
             Method::Reload
         } else {
             Method::RestartDaemon
@@ -430,23 +487,86 @@ impl<'a> Launcher<'a> {
         names
     }
 
-    /// Checks that `program` may take the place of the daemon that is running, if there is one.
-    /// Returns whether the `running` plugin already has this executable.
-    async fn check_replaceable(
-        &self,
-        running: Option<&Plugin>,
-        program: &[u8],
-    ) -> Result<bool, CommandError> {
-        let Some(plugin) = running else {
-            install::check_no_other_daemon(self.client).await?;
-            return Ok(false);
-        };
+    /// Returns the plugin if it is enabled.
+    fn running(&self) -> Option<&Plugin> {
+        self.plugin.as_ref().filter(|plugin| plugin.enabled)
+    }
 
-        let is_same = bundle::has_program(plugin, program, self.engine, self.paths).await?;
-        if !is_same {
-            install::check_not_downgrade(self.client).await?;
+    /// Returns what the plan changes. Both a dry run and a real launch report this.
+    fn describe(&self, plan: &Plan, switches: Switches) -> CommandOutcome {
+        let mut outcome = CommandOutcome::unchanged();
+        outcome.restart = Some(self.running().is_some() && plan.method != Method::Reload);
+        outcome.password_differs = Some(plan.password_match != PasswordMatch::Same);
+
+        let Some(plugin) = &self.plugin else {
+            outcome.add("installed and started the plugin");
+            return outcome;
+        };
+        if plan.is_upgrade {
+            outcome.add(describe_upgrade(self.before.version.as_deref()));
         }
-        Ok(is_same)
+        if !plugin.enabled {
+            outcome.add("started the plugin");
+        } else if plan.method != Method::Reload {
+            outcome.add(RESTARTED);
+        }
+
+        let (before, _) = RawSettings::new(self.saved.effective(plugin), &[]).load(self.paths);
+        let (after, _) = plan.wanted.load(self.paths);
+        changes::add_settings(&mut outcome, &before, &after);
+
+        let is_stored = plan.password.as_ref().is_none_or(PasswordFile::is_written);
+        if !is_stored || plan.password_match == PasswordMatch::Different {
+            outcome.add("set this host's password");
+        }
+        if plan.reset_targets && Targets::load(&self.store).ok() != Some(Targets::default()) {
+            outcome.add("discarded the peers that were added or forgotten since the last launch");
+        }
+
+        for (component, on, name) in [
+            (
+                Component::Plugin,
+                switches.drivers,
+                "the drivers `weave` and `weavemesh`",
+            ),
+            (Component::Proxy, switches.proxy, "the API proxy"),
+        ] {
+            match toggles::preview(&self.store, component, on) {
+                Some(true) => outcome.add(format!("enabled {name}")),
+                Some(false) => outcome.add(format!("disabled {name}")),
+                None => {}
+            }
+        }
+        outcome
+    }
+
+    /// Returns what the plan would change, and says how that would disturb the host.
+    fn preview(&self, plan: &Plan, switches: Switches) -> io::Result<CommandOutcome> {
+        // Only the other hosts can tell whether they admit a password, so this is not an error.
+        match plan.password_match {
+            PasswordMatch::Different if self.before.has_joined => {
+                eprintln!("weave: warning: {}", NotJoined::ShutOut);
+            }
+            PasswordMatch::Replaced => eprintln!(
+                "weave: warning: the mesh has replaced this password; `weave password` prints the \
+                 current one"
+            ),
+            _ => {}
+        }
+
+        if plan.method == Method::Reload {
+            terminal::print("the plugin would not restart\n")?;
+        } else if self.running().is_some() {
+            let mut text = "the plugin would restart".to_owned();
+            if !plan.restart_causes.is_empty() {
+                text += &format!(" to change {}", plan.restart_causes.join(", "));
+            }
+            terminal::print(&format!("{text}, which pauses encrypted traffic\n"))?;
+        }
+
+        let mut outcome = self.describe(plan, switches);
+        outcome.is_dry_run = true;
+        Ok(outcome)
     }
 
     /// Carries out the plan, and returns what it has changed.
@@ -455,10 +575,18 @@ impl<'a> Launcher<'a> {
         plan: &Plan,
         switches: Switches,
     ) -> Result<CommandOutcome, CommandError> {
+        let mut outcome = self.describe(plan, switches);
         let snapshot = self.snapshot().await?;
+        if !plan.restart_causes.is_empty() {
+            let names = plan.restart_causes.join(", ");
+            eprintln!("weave: restarting the plugin to change {names}");
+        }
 
         let reloaded = self.try_reload(plan, switches, &snapshot).await?;
-        let is_restarted = reloaded.is_none();
+        if reloaded.is_none() && plan.method == Method::Reload {
+            outcome.restart = Some(true);
+            outcome.add(RESTARTED);
+        }
         let verified = match reloaded {
             Some(verified) => verified,
             None => self.restart_and_verify(plan, switches, &snapshot).await?,
@@ -466,35 +594,8 @@ impl<'a> Launcher<'a> {
         if let Err(error) = verified.joined {
             return Err(CommandError::Failed(error.to_string()));
         }
+
         terminal::print(&verified.next_steps)?;
-
-        let Some(plugin) = &self.plugin else {
-            return Ok(CommandOutcome::changed("installed and started the plugin"));
-        };
-        let mut outcome = CommandOutcome::unchanged();
-        if snapshot.had_other_program(&plan.program) {
-            outcome.add(describe_upgrade(self.before.version.as_deref()));
-        } else if is_restarted && plugin.enabled {
-            outcome.add("restarted the plugin");
-        }
-        if !plugin.enabled {
-            outcome.add("started the plugin");
-        }
-
-        let (before, _) = RawSettings::new(self.saved.effective(plugin), &[]).load(self.paths);
-        let (after, _) = plan.wanted.load(self.paths);
-        changes::add_settings(&mut outcome, &before, &after);
-
-        let stored_password = self.paths.resolve(Path::new(STORED_PASSWORD));
-        if verified.has_new_password || snapshot.has_changed(&stored_password) {
-            outcome.add("set this host's password");
-        }
-        if snapshot.has_changed(&self.store.path(TARGETS_DOCUMENT)) {
-            outcome.add("discarded the peers that were added or forgotten since the last launch");
-        }
-        if plugin.enabled && snapshot.has_changed(&self.store.path(TOGGLES_DOCUMENT)) {
-            outcome.add("enabled or disabled the drivers or the API proxy");
-        }
         Ok(outcome)
     }
 
@@ -690,86 +791,10 @@ impl<'a> Launcher<'a> {
             return Err(CommandError::Failed(NotJoined::Replaced.to_string()));
         }
         Ok(Verified {
-            has_new_password,
             joined,
             next_steps: next_steps(&peers, drivers),
         })
     }
-}
-
-/// The file from which the daemon reads the password.
-struct PasswordFile {
-    /// Value for `WEAVE_PASSWORD_FILE`.
-    name: String,
-    path: PathBuf,
-    /// Contents that launch must store; `None` if the password was read from this file.
-    contents: Option<Secret>,
-}
-
-impl PasswordFile {
-    /// Returns `None` if no password is set.
-    fn new(settings: &Settings, paths: &Paths) -> Option<Self> {
-        let password = settings.password.as_ref()?;
-
-        let (name, contents) = match &settings.password_file {
-            Some(file) => (file.as_path(), None),
-            None => {
-                let line = format!("{}\n", password.reveal());
-                (Path::new(STORED_PASSWORD), Some(Secret::new(line)))
-            }
-        };
-
-        Some(Self {
-            name: name.display().to_string(),
-            path: paths.resolve(name),
-            contents,
-        })
-    }
-
-    /// Returns whether [`Self::write`] would change nothing.
-    fn is_written(&self) -> bool {
-        let Some(contents) = &self.contents else {
-            return true;
-        };
-        fs::read(&self.path).is_ok_and(|stored| stored == contents.reveal().as_bytes())
-    }
-
-    /// Stores the password so that only root can read it.
-    fn write(&self) -> io::Result<()> {
-        let Some(contents) = self.contents.as_ref().filter(|_| !self.is_written()) else {
-            return Ok(());
-        };
-
-        match store::replace(&self.path, contents.reveal().as_bytes()) {
-            Ok(_) => Ok(()),
-            Err(error) => Err(io::Error::other(format!(
-                "cannot write {}: {error}",
-                self.name
-            ))),
-        }
-    }
-}
-
-/// Returns the password with which the daemon authenticates, if it has one.
-async fn password_in_use(client: &Client) -> Option<Secret> {
-    let show = Command::Password(PasswordCommand::Show);
-    let response = client.command(&show).await.ok()?;
-    Some(Secret::new(response.concat()))
-}
-
-/// Returns the error for a `password` that has disconnected a member.
-fn shut_out(password: Option<&PasswordFile>) -> CommandError {
-    let mut text = NotJoined::ShutOut.to_string();
-
-    // Launch can restore only the password that it stores itself.
-    if let Some(file) = password.filter(|file| file.contents.is_none()) {
-        text += &format!(
-            "\nif you have edited {}, this host stays shut out until you put the previous password \
-             back and run `weave launch`",
-            file.name
-        );
-    }
-    CommandError::Failed(text)
 }
 
 /// Describes the replacement of the executable, whose `previous` version is known if it was running.
@@ -926,33 +951,12 @@ fn verifies_clients(settings: &Settings, paths: &Paths) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
     use crate::status::report::examples;
 
     fn load(line: &str, paths: &Paths) -> Settings {
         let arguments: Vec<String> = line.split(' ').map(str::to_owned).collect();
         Settings::load([], &arguments, paths).0
-    }
-
-    #[test]
-    fn the_password_is_stored_in_a_file_that_only_root_can_read() {
-        let dir = tempfile::tempdir().unwrap();
-        let paths = Paths::below(dir.path());
-        fs::create_dir_all(paths.state()).unwrap();
-        let file = |line| PasswordFile::new(&load(line, &paths), &paths);
-        assert!(file("h1").is_none());
-
-        let first = file("--password=hunter2").unwrap();
-        assert!(!first.is_written());
-        first.write().unwrap();
-        assert!(first.is_written());
-        let mode = fs::metadata(&first.path).unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, 0o600);
-        let stored = load(&format!("--password-file={}", first.name), &paths);
-        assert_eq!(stored.password.unwrap().reveal(), "hunter2");
-        assert!(!file("--password=hunter3").unwrap().is_written());
     }
 
     #[test]

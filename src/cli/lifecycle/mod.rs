@@ -9,6 +9,7 @@ mod golden;
 pub(super) mod install;
 mod joining;
 pub(super) mod launch;
+mod password;
 mod peer_report;
 mod preflight;
 pub(super) mod reset;

@@ -68,17 +68,6 @@ impl<'a> Snapshot<'a> {
         })
     }
 
-    /// Returns whether the plugin had another executable than `program`.
-    pub(super) fn had_other_program(&self, program: &[u8]) -> bool {
-        self.program.as_ref().is_some_and(|own| own != program)
-    }
-
-    /// Returns whether the recorded file at `path` has been changed since.
-    pub(super) fn has_changed(&self, path: &Path) -> bool {
-        let mut files = self.files.iter();
-        files.any(|(own, content)| own == path && fs::read(path).ok() != *content)
-    }
-
     /// Restores the snapshot, and returns `error` with a note on the outcome.
     pub(super) async fn roll_back(&self, error: CommandError, client: &Client) -> CommandError {
         terminal::progress("undoing the launch");

@@ -67,6 +67,18 @@ assert_changes_once() { # CMD...
   assert_eq "$("$@" --json | jq .changed)" false "whether repeating '$*' changed something"
 }
 
+# Launches host N after a dry run. Asserts that the dry run changes nothing, and predicts the outcome.
+launch_as_previewed() { # N RESTARTS ARGS...
+  local before daemon preview restarted=false
+  before=$(weave "$1" status settings) daemon=$(daemon_pid "$1")
+  preview=$(launch "$1" --dry-run --json "${@:3}")
+  assert_eq "$(weave "$1" status settings) $(daemon_pid "$1")" "$before $daemon" 'the daemon after a dry run'
+
+  assert_eq "$(launch "$1" --json "${@:3}")" "$preview" 'the outcome of the launch'
+  [[ $(daemon_pid "$1") == "$daemon" ]] || restarted=true
+  assert_eq "$(jq .restart <<<"$preview") $restarted" "$2 $2" 'the predicted and the actual restart'
+}
+
 log_contains() { weave "$1" logs | grep -qF -- "$2"; } # N WORDS
 
 has_weave_network() { [[ $(d "$1" network inspect -f '{{.Driver}}' weave) == weavemesh ]]; }
