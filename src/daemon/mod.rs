@@ -455,7 +455,8 @@ fn serve_status(
     tasks.spawn(socket::serve(path, Arc::new(executor), warnings.clone()));
 
     if let Some(address) = context.settings.status_addr {
-        tasks.spawn(http::serve(address, status, warnings.clone()));
+        let names = context.settings.status_names.clone();
+        tasks.spawn(http::serve(address, names, status, warnings.clone()));
     }
 }
 

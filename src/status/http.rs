@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::fmt::Display;
+use std::future::ready;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use warp::Filter;
 use warp::http::StatusCode;
 use warp::reject::{InvalidQuery, MethodNotAllowed, Reject, Rejection};
 use weave_common::task::run_blocking;
+use weave_common::types::DnsName;
 use weave_common::warnings::{Warning, Warnings};
 use weave_linux::tcp;
 
@@ -31,7 +33,14 @@ const PAGE: &str = include_str!("page.html");
 
 /// Serves the status page, `/status`, `/report`, `/metrics` and `/healthz` until the future is
 /// dropped. If binding fails, sets a warning and retries.
-pub(crate) async fn serve(address: SocketAddr, source: Arc<impl ReportSource>, warnings: Warnings) {
+///
+/// Requests may use one of `names`, besides an IP address, `localhost` and the hostname.
+pub(crate) async fn serve(
+    address: SocketAddr,
+    names: Vec<DnsName>,
+    source: Arc<impl ReportSource>,
+    warnings: Warnings,
+) {
     let listener = loop {
         match tcp::listen("status", address) {
             Ok(listener) => break listener,
@@ -46,15 +55,15 @@ pub(crate) async fn serve(address: SocketAddr, source: Arc<impl ReportSource>, w
     warnings.clear(TOPIC);
 
     tracing::info!("status server listening on http://{address}/status");
-    serve::serve(listener.socket, routes(source)).await
+    serve::serve(listener.socket, routes(source, names)).await
 }
 
-fn routes(source: Arc<impl ReportSource>) -> Routes {
-    let host_check = warp::header::optional("host").and_then(|host: Option<String>| async move {
-        if is_this_host(host.as_deref()) {
-            Ok(())
+fn routes(source: Arc<impl ReportSource>, names: Vec<DnsName>) -> Routes {
+    let host_check = warp::header::optional("host").and_then(move |host: Option<String>| {
+        if is_this_host(host.as_deref(), &names) {
+            ready(Ok(()))
         } else {
-            Err(warp::reject::custom(InvalidHost))
+            ready(Err(warp::reject::custom(InvalidHost)))
         }
     });
     let reading = warp::get().or(warp::head()).unify();
@@ -76,7 +85,8 @@ impl Reject for InvalidHost {}
 
 async fn rejection_response(rejection: Rejection) -> Result<HttpResponse, Infallible> {
     let (status, text) = if rejection.find::<InvalidHost>().is_some() {
-        let text = "invalid Host header: use an IP address, `localhost` or this host's name\n";
+        let text = "invalid Host header: use an IP address, or allow the name with \
+                    `weave launch --status-names NAME`\n";
         (StatusCode::FORBIDDEN, text)
     } else if rejection.find::<MethodNotAllowed>().is_some() {
         let text = "the status server is read-only; use the `weave` command as root\n";
@@ -95,7 +105,7 @@ async fn rejection_response(rejection: Rejection) -> Result<HttpResponse, Infall
 ///
 /// This prevents DNS rebinding, in which a web page points its own domain at this host's address so
 /// that the browser lets it read the responses.
-fn is_this_host(host: Option<&str>) -> bool {
+fn is_this_host(host: Option<&str>, names: &[DnsName]) -> bool {
     // Browsers always send the header.
     let Some(host) = host else { return true };
 
@@ -105,6 +115,13 @@ fn is_this_host(host: Option<&str>) -> bool {
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'));
     if in_brackets.unwrap_or(name).parse::<IpAddr>().is_ok() {
+        return true;
+    }
+
+    if name
+        .parse::<DnsName>()
+        .is_ok_and(|name| names.contains(&name))
+    {
         return true;
     }
 
@@ -299,7 +316,12 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         drop(listener);
-        tokio::spawn(serve(address, Arc::new(source), Warnings::default()));
+        tokio::spawn(serve(
+            address,
+            Vec::new(),
+            Arc::new(source),
+            Warnings::default(),
+        ));
         address
     }
 
@@ -348,7 +370,7 @@ mod tests {
     #[tokio::test]
     async fn large_sections_are_built_only_on_request() {
         let fake = Arc::new(Fake::default());
-        let routes = routes(fake.clone());
+        let routes = routes(fake.clone(), Vec::new());
         for (path, sections) in [
             ("/status", Section::short()),
             ("/metrics", Section::short()),
@@ -391,8 +413,11 @@ mod tests {
         let own = nix::unistd::gethostname().unwrap();
         let own = own.to_string_lossy();
         for host in ["127.0.0.1:6782", "[::1]:6782", "LOCALHOST", &own] {
-            assert!(is_this_host(Some(host)), "{host}");
+            assert!(is_this_host(Some(host), &[]), "{host}");
         }
+        let names = ["h1.example.com".parse().unwrap()];
+        assert!(is_this_host(Some("H1.example.com.:6782"), &names));
+        assert!(!is_this_host(Some("h1.example.com.evil.example"), &names));
         let page = get(address, "/").await.to_lowercase();
         assert!(page.contains("frame-ancestors 'none'") && page.contains("x-frame-options: deny"));
     }
@@ -438,7 +463,7 @@ mod tests {
             hangs: true,
             ..Fake::default()
         };
-        let routes = routes(Arc::new(fake));
+        let routes = routes(Arc::new(fake), Vec::new());
         let send = async |path: &str| {
             let request = Request::get(path).body(String::new());
             http_server::respond(&routes, request.unwrap()).await
@@ -455,7 +480,12 @@ mod tests {
         let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = taken.local_addr().unwrap();
         let warnings = Warnings::default();
-        tokio::spawn(serve(address, Arc::new(Fake::default()), warnings.clone()));
+        tokio::spawn(serve(
+            address,
+            Vec::new(),
+            Arc::new(Fake::default()),
+            warnings.clone(),
+        ));
         while warnings.all().is_empty() {
             tokio::task::yield_now().await;
         }

@@ -39,6 +39,8 @@ const INSPECT_SCRIPT: &str = r#"new Promise(done => {
     const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
     done({
       overlaps: boxes.filter((a, i) => boxes.slice(0, i).some(b => overlap(a, b))).length,
+      covered: [...graph.querySelectorAll('line')].filter(({ x1, y1, x2, y2 }) => Math.hypot(
+        x1.baseVal.value + x2.baseVal.value - view.width, y1.baseVal.value + y2.baseVal.value - view.height) < 1).length,
       circles: count('#graph circle'), names: count('#graph text:not(.rtt)'), times: count('#graph text.rtt'),
       vxlan: count('#graph line[style*="--vxlan"]'), tunnel: count('#graph line[style*="--tunnel"]'),
       bad: count('#graph line[style*="--bad"]'), images: count('img'),
@@ -391,7 +393,12 @@ fn manual_page_renders_small_and_large_meshes_in_both_themes() {
     drop(free);
     let fake = Arc::new(Fake::default());
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.spawn(http::serve(address, fake.clone(), Warnings::default()));
+    runtime.spawn(http::serve(
+        address,
+        Vec::new(),
+        fake.clone(),
+        Warnings::default(),
+    ));
     let mut backgrounds = BTreeSet::new();
     for scheme in ["light", "dark"] {
         for peers in [8, 100] {
@@ -451,6 +458,12 @@ fn manual_page_renders_small_and_large_meshes_in_both_themes() {
     let seen = browser.inspect(9);
     assert_eq!(seen["images"], 0);
     assert!(seen["text"].as_str().unwrap().matches(HOSTILE).count() >= 4);
+
+    // No path between two other hosts runs through this one, in the centre.
+    for peers in [5, 7] {
+        *fake.report.lock().unwrap() = Some(report(peers));
+        assert_eq!(browser.inspect(peers)["covered"], 0, "{peers} peers");
+    }
 
     // Labels stay apart even if all services talk to each other on several ports.
     let mut expected_report = report(10);

@@ -192,6 +192,10 @@ settings! {
             Some((Ipv4Addr::LOCALHOST, 6782).into()), "off";
         values::status_address,
 
+    /// Further DNS names under which clients reach the status server
+    "--status-names" => List("NAMES") status_names: Vec<DnsName> = Vec::new(), "none";
+        parsed,
+
     /// Connect only to the specified peers
     "WEAVE_NO_DISCOVERY", "--no-discovery" => Switch no_discovery: bool = false;
         switch,

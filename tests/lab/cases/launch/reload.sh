@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # `weave launch` changes everyday settings in the running daemon. They persist, and a later
-# `docker plugin set` overrides them.
+# `docker plugin set` overrides them. A dry run predicts each change.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
 
@@ -9,12 +9,14 @@ both_use() { uses_transport 1 2 "$1" && uses_transport 2 1 "$1"; } # TRANSPORT
 ttl() { value 1 '{{.dns.ttl_seconds}}'; }
 
 lab_up 2
+assert_exit 0 'would have installed' launch 1 --dry-run --password=first
+on 1 test ! -e /var/lib/weave
 launch 1 --password=first $UNDERLAY.8 $UNDERLAY.9 >/dev/null
 launch 2 --password=first $UNDERLAY.9 >/dev/null
 before=$(daemons)
 
 scenario 'peers, which also decide on the quorum'
-launch 1 $UNDERLAY.2 >/dev/null
+launch_as_previewed 1 false $UNDERLAY.2
 mesh_ready 2
 assert_eq "$(value 1 '{{range .mesh.targets}}{{.target}}{{end}}')" $UNDERLAY.2 targets
 launch 2 $UNDERLAY.1 >/dev/null
@@ -25,7 +27,7 @@ wait_for 10 reaches 1 c1 "$two"
 
 scenario 'the log level and the TTL'
 assert_omits DEBUG weave 1 logs
-launch 1 --log-level info,transport=debug --dns-ttl 7 >/dev/null
+launch_as_previewed 1 false --log-level info,transport=debug --dns-ttl 7
 assert_eq "$(ttl)" 7 TTL
 
 scenario 'trusted subnets'
@@ -52,6 +54,7 @@ assert_eq "$(daemons)" "$before" "the daemons' processes"
 assert_eq "$(weave 1 logs | grep -c 'Docker API proxy listening')" 1 'starts of the proxy'
 
 scenario 'a password that would shut the host out is undone'
+assert_exit 0 'would shut this host out' launch 1 --dry-run --password=second
 assert_exit 1 'weave password --change' launch 1 --password=second
 assert_eq "$(on 1 head -n 1 /var/lib/weave/password)" first 'stored password'
 mesh_ready 2
@@ -74,9 +77,21 @@ assert_eq "$(setting 1 WEAVE_TRUSTED_SUBNETS) $(ttl) $(setting 1 WEAVE_PUBLISH_P
 assert_eq "$(daemon_pid 1)" "$daemon" 'pid of the daemon'
 
 scenario 'launch names the settings that need a restart'
+assert_exit 0 'would restart to change WEAVE_MTU' launch 1 --dry-run --mtu 1300
 assert_exit 0 'restarting the plugin to change --no-multicast-route, WEAVE_DNS_TTL, WEAVE_MTU' \
   launch 1 --mtu 1300 --dns-ttl 4 --no-multicast-route --log-level warning
 assert_eq "$(ttl)" 4 TTL
+
+scenario 'the status server accepts the names that it is given'
+launch_as_previewed 1 true --status-names one.example,two.example --proxy=false
+scrape() { on 1 curl -sS --noproxy '*' -H "Host: $1:6782" http://127.0.0.1:6782/metrics; } # NAME
+assert_contains "$(scrape two.example)" weave_build_info
+assert_contains "$(scrape three.example)" --status-names
+
+scenario 'neither a replaced password nor its successor restarts the daemon'
+mesh_ready 2
+weave 2 password --change --stdin --yes <<<third >/dev/null
+for password in first third; do launch_as_previewed 2 false --password=$password; done
 
 scenario 'without its record, the daemon has the settings of the last restart but no trust, and says so'
 launch 1 --dns-ttl 5 >/dev/null
