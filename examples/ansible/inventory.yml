@@ -1,5 +1,6 @@
 weave:
-  # The other hosts must be able to reach the first one.
+  # The other hosts must be able to reach the first one. They use `weave_address` if a host has
+  # one, as on a private network, or else `ansible_host`, or else its name.
   hosts:
     host1:
       ansible_host: 192.0.2.1

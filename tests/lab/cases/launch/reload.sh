@@ -9,6 +9,7 @@ both_use() { uses_transport 1 2 "$1" && uses_transport 2 1 "$1"; } # TRANSPORT
 ttl() { value 1 '{{.dns.ttl_seconds}}'; }
 
 lab_up 2
+on 1 rmdir /var/lib/weave
 assert_exit 0 'would have installed' launch 1 --dry-run --password=first
 on 1 test ! -e /var/lib/weave
 launch 1 --password=first $UNDERLAY.8 $UNDERLAY.9 >/dev/null
