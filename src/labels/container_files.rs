@@ -42,6 +42,8 @@ pub(crate) struct StoredContainer {
     pub image: String,
     /// Whether its process is running, rather than waiting for its restart.
     pub is_running: bool,
+    /// Whether `docker stop` or `docker kill` has ended its last run. The API does not report that.
+    pub is_stopped_by_user: bool,
     /// The IDs of its networks by name. An ID is empty until it has been connected.
     pub networks: BTreeMap<String, String>,
     /// The values of `--dns`.
@@ -91,6 +93,7 @@ impl StoredContainer {
             labels: Option::deserialize(&config["Config"]["Labels"])?.unwrap_or_default(),
             image: String::deserialize(&config["Image"])?,
             is_running: state["Running"] == true && state["Restarting"] != true,
+            is_stopped_by_user: config["HasBeenManuallyStopped"] == true,
             networks,
             name_servers: servers
                 .filter_map(|server| server.as_str()?.parse().ok())

@@ -113,6 +113,11 @@ pub(crate) fn check<'a>(
     }
 }
 
+/// Returns whether `key` is `known`, or probably a misspelling of it.
+pub(crate) fn resembles(key: &str, known: &str) -> bool {
+    closest(&key.trim().to_ascii_lowercase()).is_some_and(|(meant, _)| meant == known)
+}
+
 /// Returns how to correct a key, or `None` if it is correct or belongs to another program.
 fn hint(place: Place, key: &str) -> Option<String> {
     let normalised = key.trim().to_ascii_lowercase();

@@ -242,16 +242,18 @@ impl Workloads {
     /// # Errors
     /// Fails if Docker's files cannot be read.
     pub(crate) async fn unstarted_tasks(&self) -> io::Result<Vec<UnstartedTask>> {
-        let reported = self.reported.borrow().as_ref().map(|s| s.data_root.clone());
         let this = self.clone();
-        let scan = move || {
-            let root = match reported {
-                Some(data_root) => DataRoot { data_root },
-                None => this.data_root_without_api().unwrap_or_default(),
-            };
-            this.unstarted.scan(&root.resolve(&this.paths))
-        };
-        blocking(scan).await
+        blocking(move || this.unstarted.scan(&this.data_root().resolve(&this.paths))).await
+    }
+
+    /// Returns whether a user has ended the last run of the container with this ID.
+    ///
+    /// # Errors
+    /// Fails if Docker's files cannot be read.
+    pub(crate) async fn is_stopped_by_user(&self, id: &str) -> io::Result<bool> {
+        let (this, id) = (self.clone(), id.to_owned());
+        let read = move || StoredContainer::read(&this.data_root().resolve(&this.paths), &id);
+        Ok(blocking(read).await?.is_stopped_by_user)
     }
 
     /// Stores the labels of images for as long as containers use them. Never returns.
@@ -273,6 +275,14 @@ impl Workloads {
                 .scan(&DataRoot { data_root }.resolve(&this.paths))
         };
         matches!(blocking(scan).await, Ok(Some(all)) if all == Mentions::default())
+    }
+
+    fn data_root(&self) -> DataRoot {
+        let reported = self.reported.borrow().as_ref().map(|s| s.data_root.clone());
+        match reported {
+            Some(data_root) => DataRoot { data_root },
+            None => self.data_root_without_api().unwrap_or_default(),
+        }
     }
 
     fn data_root_without_api(&self) -> Option<DataRoot> {

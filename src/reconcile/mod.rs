@@ -7,11 +7,13 @@
 mod addresses;
 mod diagnostics;
 pub(crate) mod gateways;
+mod host_faults;
 pub(crate) mod membership;
 mod names;
 pub(crate) mod networks;
 mod plugin_name;
 mod policy;
+mod service_health;
 mod service_tasks;
 mod sync;
 
@@ -55,5 +57,12 @@ pub(crate) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) {
     tasks.spawn(daemon.attachments.clone().collect_garbage());
     tasks.spawn(daemon.attachments.clone().reconcile(containers));
 
+    tasks.spawn(service_health::run(Arc::clone(daemon)));
+    tasks.spawn(host_faults::watch(
+        daemon.engine.clone(),
+        daemon.docker.clone(),
+        daemon.store.clone(),
+        daemon.warnings.clone(),
+    ));
     tasks.spawn(diagnostics::run(Arc::clone(daemon)));
 }

@@ -1,6 +1,22 @@
 //! Deserialisation of Docker's JSON.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
+
 use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+/// The hash of a large value that is only compared with others.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "Value")]
+pub struct Digest(u64);
+
+impl From<Value> for Digest {
+    fn from(value: Value) -> Self {
+        let mut hasher = DefaultHasher::new();
+        value.hash(&mut hasher);
+        Self(hasher.finish())
+    }
+}
 
 /// Defines structs that deserialise a subset of the fields of Docker's JSON objects.
 ///

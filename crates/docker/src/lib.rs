@@ -9,6 +9,7 @@ extern crate self as weave_docker;
 
 pub mod address_pools;
 
+pub mod crash_loop;
 pub mod data_root;
 pub mod engine;
 

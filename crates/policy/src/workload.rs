@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use weave_common::labels::ContainerLabels;
+use weave_common::labels::{ContainerLabels, LabelMap};
 use weave_common::types::{ParseError, parse_bool};
 
 use super::address_ranges::AddressRanges;
@@ -258,6 +258,16 @@ impl Identity {
         names.into_iter()
     }
 
+    /// Returns the identity of the swarm service `name`, whose containers get these labels.
+    pub fn of_swarm_service(name: &str, labels: &LabelMap) -> Self {
+        let (project, service) = split_stack(name, labels.get(STACK).map(String::as_str));
+        Self {
+            name: name.into(),
+            project: project.map(Arc::from),
+            service: Some(service.into()),
+        }
+    }
+
     /// Returns the identity that all replicas of the container's service have in common.
     pub fn without_replica(&self) -> Self {
         Self {
@@ -308,12 +318,7 @@ fn service_of<'a>(name: &str, labels: &'a ContainerLabels) -> Option<(Option<&'a
         && let Some(full_name) = labels.any(SWARM_SERVICE)
     {
         // Swarm itself does not set the stack's label.
-        if let Some(stack) = labels.own(STACK)
-            && let Some(service) = full_name.strip_prefix(&format!("{stack}_"))
-        {
-            return Some((Some(stack), service));
-        }
-        return Some((None, full_name));
+        return Some(split_stack(full_name, labels.own(STACK)));
     }
 
     let is_compose = labels.own(COMPOSE_CONFIG_HASH).is_some()
@@ -325,6 +330,14 @@ fn service_of<'a>(name: &str, labels: &'a ContainerLabels) -> Option<(Option<&'a
         Some(labels.any(COMPOSE_PROJECT)?),
         labels.any(COMPOSE_SERVICE)?,
     ))
+}
+
+/// Splits the name of a swarm service into its stack and the rest.
+fn split_stack<'a>(name: &'a str, stack: Option<&'a str>) -> (Option<&'a str>, &'a str) {
+    match stack.and_then(|stack| name.strip_prefix(&format!("{stack}_"))) {
+        Some(service) => (stack, service),
+        None => (None, name),
+    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ mod destination;
 mod firewall;
 mod probe;
 mod published;
+mod services;
 mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,12 +30,13 @@ use weave_resolver::Resolver;
 use self::conclusion::{Conclusion, Forecast};
 use self::destination::Destination;
 use self::probe::Response;
+use self::services::Services;
 use super::client::Client;
 use super::error::CommandError;
 use super::lifecycle::docker_host::DockerHost;
 use super::terminal;
 use crate::control::PolicyCommand;
-use crate::health::{ServiceHealth, ServiceHost};
+use crate::health::ServiceHost;
 use crate::status::render::Section;
 use crate::status::{NetworkReport, Report, mesh_ports};
 
@@ -213,6 +215,7 @@ impl<'a> Tracer<'a> {
         match probe::in_namespace(&self.namespace, self.resolver.look_up(host))? {
             Ok(addresses) => {
                 self.describe_resolution(host, &addresses).await?;
+                self.note_shared_name(host, &addresses)?;
                 Ok(found(addresses.into_iter().map(|to| (to, None)).collect()))
             }
             Err(error) => {
@@ -264,6 +267,32 @@ impl<'a> Tracer<'a> {
             list(hidden)
         );
         Ok(print_step(StepOutcome::Warning, "name", &text)?)
+    }
+
+    /// Points out that a name has resolved to the services of several projects.
+    fn note_shared_name(&self, name: &str, addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
+        // Only one of the source's networks supplies the addresses.
+        for segment in &self.report.segments {
+            let mut subnets = segment.networks.iter().flat_map(|network| &network.subnets);
+            if self
+                .sources
+                .iter()
+                .any(|source| source.segment == segment.id)
+                && subnets.any(|subnet| addresses.iter().any(|to| subnet.contains(to)))
+                && let Some(shared) = self.services().shared_name(name, segment.id.tag())
+            {
+                let text = format!("the name leads to the services of several projects: {shared}");
+                print_step(StepOutcome::Warning, "name", &text)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn services(&self) -> Services<'a> {
+        Services {
+            report: self.report,
+            segments: Some(self.sources.iter().map(|one| one.segment.tag()).collect()),
+        }
     }
 
     /// Fails if a name does not resolve only because the hosts that have it are unreachable.
@@ -423,6 +452,8 @@ impl<'a> Tracer<'a> {
                 endpoints.retain(is_near);
                 !endpoints.is_empty()
             });
+        } else if let Some(error) = self.services().outage(name) {
+            return Err(error);
         }
         if candidates.len() > 1 {
             return Err(CommandError::from(Ambiguous {
@@ -443,13 +474,13 @@ impl<'a> Tracer<'a> {
 
     /// Returns the error for a name that none of the hosts that respond has.
     fn not_found(&self, name: &str) -> CommandError {
-        if let Some(error) = crash_of(self.report, name) {
+        if let Some(error) = self.services().unresolvable(name) {
             return error;
         }
 
         let missing =
             format!("no container or service named {name} is running on this host's networks");
-        let namesakes = self.namesakes(name);
+        let namesakes = self.services().namesakes(name);
 
         let endpoints = self.report.endpoints.iter();
         let cut_off = endpoints.filter(|endpoint| self.is_cut_off(endpoint));
@@ -477,16 +508,6 @@ impl<'a> Tracer<'a> {
                 message = format!("{message}; {separate}");
             }
             return CommandError::Unreachable(message);
-        }
-
-        // The container names and aliases of a service are known only while it runs.
-        let crashing = describe_crashes(self.report, |_| true);
-        if !crashing.is_empty() {
-            return CommandError::Failed(format!(
-                "cannot tell where {name} runs: no running container has that name, but {}; see \
-                 `weave status`",
-                list(crashing)
-            ));
         }
 
         CommandError::Usage(format!(
@@ -517,24 +538,6 @@ impl<'a> Tracer<'a> {
                 list(&other.subnets)
             ))
         })
-    }
-
-    /// Says where the services with this name run, on whichever network and in whichever project.
-    fn namesakes(&self, name: &str) -> Vec<String> {
-        let nicknames = self.report.nicknames();
-
-        let mut namesakes = Vec::new();
-        for service in &self.report.health.services {
-            if is_named(&service.name, name) {
-                let hosts = service.hosts.iter().map(|host| nicknames.unique(host.peer));
-                let mut text = format!("{} runs on {}", service.name, list(hosts));
-                if service.ready() == 0 {
-                    text += " (restarting or not ready)";
-                }
-                namesakes.push(text);
-            }
-        }
-        namesakes
     }
 
     /// Interprets a name as a container name, as a service, or as an ID, in that order.
@@ -601,7 +604,10 @@ impl<'a> Tracer<'a> {
         let tasks: Vec<IpAddr> = ready.map(|task| task.address.into()).collect();
         let subject = format!("{address} is the virtual IP of {}", service.service);
         if tasks.is_empty() {
-            let text = format!("{subject}, which has no ready tasks");
+            let mut text = format!("{subject}, which has no ready tasks");
+            if let Some(outage) = self.services().outage(&service.service) {
+                text = format!("{text}; {outage}");
+            }
             print_step(StepOutcome::Failed, "service", &text)?;
             return Ok(vec![(address, Forecast::Broken)]);
         }
@@ -952,39 +958,6 @@ impl<'a> Tracer<'a> {
             format!("{network} ({})", list(&endpoint.addresses))
         }))
     }
-}
-
-/// Returns the error for a destination that is missing because it keeps crashing, if it does.
-fn crash_of(report: &Report, name: &str) -> Option<CommandError> {
-    let crashing = describe_crashes(report, |service| is_named(&service.name, name));
-    if crashing.is_empty() {
-        return None;
-    }
-
-    Some(CommandError::Unreachable(format!(
-        "{}; find the cause with `docker ps` and `docker logs CONTAINER` there",
-        list(crashing)
-    )))
-}
-
-/// Says which of the selected services keep crashing, and where.
-fn describe_crashes(report: &Report, is_selected: impl Fn(&ServiceHealth) -> bool) -> Vec<String> {
-    let nicknames = report.nicknames();
-
-    let mut crashing = Vec::new();
-    for service in &report.health.services {
-        let peers = service.crashing_hosts();
-        if is_selected(service) && !peers.is_empty() {
-            let hosts = list(peers.into_iter().map(|peer| nicknames.unique(peer)));
-            crashing.push(format!("{} keeps crashing on {hosts}", service.name));
-        }
-    }
-    crashing
-}
-
-/// Returns whether `name` refers to `service`, with or without its project.
-fn is_named(service: &str, name: &str) -> bool {
-    service == name || service.rsplit('/').next() == Some(name)
 }
 
 /// Explains that the source has the network of `owner`, and fails if it has lost that network.

@@ -13,7 +13,8 @@ use weave_policy::{Decision, Traffic, Verdict};
 
 use super::destination::Destination;
 use super::probe::{self, Response};
-use super::{StepOutcome, crash_of, is_named, list, print_step};
+use super::services::{Services, is_named};
+use super::{StepOutcome, list, print_step};
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::lifecycle::docker_host::DockerHost;
@@ -43,8 +44,12 @@ pub(super) async fn trace(
     }
 
     let report = client.sections(&[Section::Ports, Section::Health]).await?;
+    let services = Services {
+        report: &report,
+        segments: None,
+    };
     let Some((status, offset)) = find_port(&report, to) else {
-        if let Some(error) = crash_of(&report, host) {
+        if let Some(error) = services.outage(host) {
             return Err(error);
         }
         return Err(CommandError::Failed(format!(
@@ -55,7 +60,7 @@ pub(super) async fn trace(
     };
     let unreachable =
         || CommandError::Unreachable(format!("{from} cannot reach {host} ({traffic})"));
-    let unserved = || crash_of(&report, &status.service).unwrap_or_else(unreachable);
+    let unserved = || services.outage(&status.service).unwrap_or_else(unreachable);
 
     let nicknames = report.nicknames();
     let subject = format!("{} publishes {}", status.service, status.port);

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use weave_docker::engine::Engine;
 use weave_docker::mirror::Mirror;
 
-use self::connectivity::{given_up, stopped};
+use self::connectivity::stopped;
 use super::plugin_name::PluginName;
 use crate::subsystems::Subsystems;
 
@@ -30,11 +30,7 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
     let store = daemon.store.clone();
     let may_create = daemon.wants_network.clone();
     tasks.spawn(async move {
-        let deps = deps.await;
-        tokio::join!(
-            stopped::run(deps.clone(), store, may_create, repaired),
-            given_up::watch(deps),
-        );
+        stopped::run(deps.await, store, may_create, repaired).await;
     });
     if daemon.settings.default_network {
         tasks.spawn(default_network::reconcile(
@@ -57,6 +53,7 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
     ));
     tasks.spawn(split_networks::watch(
         split_networks::Dependencies {
+            health: daemon.health.clone(),
             docker: daemon.docker.clone(),
             engine: daemon.engine.clone(),
             ipam: daemon.ipam.clone(),

@@ -9,6 +9,7 @@ pub mod daemon_tls;
 pub mod dockerd;
 mod events;
 mod model;
+mod timestamp;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,6 +26,7 @@ pub use model::*;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use thiserror::Error;
+pub use timestamp::Timestamp;
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -173,7 +175,7 @@ impl Engine {
     ///
     /// The client must not connect in that state: with systemd socket activation, a connection
     /// would start the Engine again.
-    async fn is_stopped(&self) -> bool {
+    pub async fn is_stopped(&self) -> bool {
         let shutdown = self.shutdown.lock().await;
         let Some((started, stopping_since)) = *shutdown else {
             return false;
@@ -219,6 +221,12 @@ impl Engine {
         Ok(info)
     }
 
+    /// Returns whether the Engine accepts a ping, but does not respond in time.
+    pub async fn hangs(&self) -> bool {
+        let result = self.run_with_timeout("/_ping", self.ping()).await;
+        matches!(result, Err(EngineError::Timeout { .. }))
+    }
+
     /// Returns the versions of the Engine and its components. The Engine executes each component to
     /// obtain its version.
     pub async fn version(&self) -> Result<Version, EngineError> {
@@ -238,7 +246,14 @@ impl Engine {
 
     /// Lists the swarm's services. Fails unless the Engine is a manager.
     pub async fn services(&self) -> Result<Vec<Service>, EngineError> {
-        self.get("/services").await
+        self.get("/services?status=true").await
+    }
+
+    /// Lists the current and former tasks of the service with this ID. Fails unless the Engine is a
+    /// manager with a quorum.
+    pub async fn service_tasks(&self, id: &str) -> Result<Vec<Task>, EngineError> {
+        let filter = filters("service", &[id]);
+        self.get(&format!("/tasks?filters={filter}")).await
     }
 
     /// Lists the swarm's tasks. Fails unless the Engine is a manager with a quorum.

@@ -8,7 +8,8 @@ use ipnet::IpNet;
 use weave_common::labels::{ContainerLabels, LabelMap};
 use weave_linux::interfaces::generated_bridge_name;
 
-use crate::json::read_from_docker;
+use super::timestamp::Timestamp;
+use crate::json::{Digest, read_from_docker};
 
 read_from_docker! {
 /// The response to `GET /info`.
@@ -100,6 +101,28 @@ pub struct Service {
     pub spec: ServiceSpec,
     /// The service's virtual IPs.
     pub endpoint: ServiceEndpoint,
+    /// When the service or the state of its update last changed.
+    pub updated_at: Timestamp,
+    /// The progress of its latest update.
+    pub update_status: UpdateStatus,
+    /// The numbers that `docker service ls` shows.
+    pub service_status: TaskCounts,
+}
+
+/// The progress of the update of a [`Service`].
+pub struct UpdateStatus {
+    /// `updating`, `paused`, `completed`, `rollback_paused`, ...
+    pub state: String,
+    /// When the update began.
+    pub started_at: Timestamp,
+}
+
+/// The numbers of tasks of a [`Service`].
+pub struct TaskCounts {
+    /// The tasks whose node last reported them as running.
+    pub running_tasks: u64,
+    /// The tasks that should run.
+    pub desired_tasks: u64,
 }
 
 /// The user-defined configuration of a [`Service`].
@@ -108,6 +131,58 @@ pub struct ServiceSpec {
     pub name: String,
     /// The labels of the service itself, which its containers do not get.
     pub labels: BTreeMap<String, String>,
+    /// How many tasks it should have.
+    pub mode: ServiceMode,
+    /// The configuration of its tasks.
+    pub task_template: TaskTemplate,
+    /// Its networks, if an old client has set them here instead of in the template.
+    pub networks: Vec<ServiceAttachment>,
+}
+
+/// The value of `--mode`. A job has neither field.
+pub struct ServiceMode {
+    /// Present if the service has a fixed number of tasks.
+    pub replicated: Option<Replicated>,
+    /// Present if the service has one task on each node.
+    pub global: Option<serde_json::Value>,
+}
+
+/// The settings of a replicated [`Service`].
+pub struct Replicated {
+    /// The value of `--replicas`.
+    pub replicas: u64,
+}
+
+/// The configuration of the tasks of a [`Service`].
+pub struct TaskTemplate {
+    /// The configuration of their containers.
+    pub container_spec: ContainerSpec,
+    /// When swarm replaces a task that has ended.
+    pub restart_policy: TaskRestartPolicy,
+    /// The values of `--network`.
+    pub networks: Vec<ServiceAttachment>,
+}
+
+/// The configuration of the containers of a [`Service`].
+pub struct ContainerSpec {
+    /// The values of `--container-label`.
+    pub labels: LabelMap,
+}
+
+/// The restart policy of a [`Service`].
+pub struct TaskRestartPolicy {
+    /// `none` or `on-failure`; `any` or empty for always.
+    pub condition: String,
+    /// The value of `--restart-delay` in nanoseconds.
+    pub delay: u64,
+}
+
+/// A network of a [`Service`].
+pub struct ServiceAttachment {
+    /// The network's full ID.
+    pub target: String,
+    /// The service's aliases on the network.
+    pub aliases: Vec<String>,
 }
 
 /// The virtual IPs of a [`Service`].
@@ -128,6 +203,19 @@ pub struct VirtualIp {
 
 /// A task in the response to `GET /tasks`.
 pub struct Task {
+    /// The number of the replica; 0 in a global service.
+    pub slot: u64,
+    /// The ID of the task's node; empty until it has one.
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    /// When the task was created, by the leader's clock.
+    pub created_at: Timestamp,
+    /// When its observed or desired state last changed, by the leader's clock.
+    pub updated_at: Timestamp,
+    /// A digest of its configuration.
+    pub spec: Digest,
+    /// `ready`, `running`, `shutdown` or `remove`.
+    pub desired_state: String,
     /// The task's observed state.
     pub status: TaskStatus,
     /// The task's addresses on each of its networks.
@@ -138,6 +226,8 @@ pub struct Task {
 pub struct TaskStatus {
     /// `new`, `pending`, `running`, `shutdown`, ...
     pub state: String,
+    /// Why the task has failed or cannot be scheduled; otherwise empty.
+    pub err: String,
 }
 
 /// The addresses of a [`Task`] on one network.
@@ -164,6 +254,14 @@ pub struct Node {
     pub status: NodeStatus,
     /// The node's manager status; `None` for workers.
     pub manager_status: Option<ManagerStatus>,
+    /// The user-defined configuration.
+    pub spec: NodeSpec,
+}
+
+/// The user-defined configuration of a [`Node`].
+pub struct NodeSpec {
+    /// `active`, `pause` or `drain`.
+    pub availability: String,
 }
 
 /// A node's state, as the managers see it.
@@ -360,6 +458,13 @@ pub struct ContainerState {
     pub error: String,
     /// The exit code of the last run; 0 once the next one has begun.
     pub exit_code: i32,
+    /// Whether the kernel has killed a process of the last run for lack of memory.
+    #[serde(rename = "OOMKilled")]
+    pub oom_killed: bool,
+    /// When the latest run began.
+    pub started_at: Timestamp,
+    /// When the container last exited.
+    pub finished_at: Timestamp,
     /// The result of the container's health check.
     pub health: Health,
 }

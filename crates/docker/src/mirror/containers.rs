@@ -17,7 +17,7 @@ use weave_common::swarm::TaskState;
 use weave_common::types::EndpointId;
 
 use super::signal;
-use crate::engine::{self, ContainerDetail, EndpointSettings, Event};
+use crate::engine::{self, ContainerDetail, EndpointSettings, Event, Timestamp};
 
 /// Default for `--health-retries` (moby, `daemon/health.go`, `defaultProbeRetries`).
 const DEFAULT_HEALTH_RETRIES: u32 = 3;
@@ -47,8 +47,8 @@ pub struct Container {
     pub attachments: Vec<EndpointSettings>,
     /// The value of `--network`.
     pub network_mode: String,
-    /// Whether any of the container's ports is published on the host.
-    pub publishes_ports: bool,
+    /// The host's ports that Docker publishes for the container.
+    pub host_ports: BTreeSet<u16>,
     /// Fields that lists omit; `None` until the container has been inspected.
     pub detail: Option<Detail>,
 }
@@ -66,6 +66,8 @@ pub struct Detail {
     pub runtime: String,
     /// The host PID of the container's first process.
     pub pid: u32,
+    /// When that process started.
+    pub started_at: Timestamp,
     /// The path of the container's network namespace, which is new after every start.
     pub sandbox: PathBuf,
     /// The settings of each endpoint, by its ID.
@@ -114,19 +116,29 @@ impl Container {
         self.detail.as_ref().is_some_and(|d| d.is_privileged)
     }
 
-    fn listed(container: engine::Container) -> Self {
+    /// Returns when the latest run began, which is unknown until the container has been inspected.
+    pub fn started_at(&self) -> Timestamp {
+        self.detail
+            .as_ref()
+            .map(|d| d.started_at)
+            .unwrap_or_default()
+    }
+
+    /// Converts an entry of a list.
+    pub fn listed(container: engine::Container) -> Self {
         // Lists report health only in the human-readable status (moby,
         // `daemon/container/state.go`).
         let health = ["starting", "unhealthy"]
             .into_iter()
             .find(|health| container.status.ends_with(&format!("{health})")));
+        let host_ports = container.ports.iter().map(|port| port.public_port);
 
         Self {
             name: container.name().to_owned(),
             state: state(&container.state, health.unwrap_or_default()),
             attachments: attachments(container.network_settings),
             network_mode: container.host_config.network_mode,
-            publishes_ports: container.ports.iter().any(|port| port.public_port != 0),
+            host_ports: host_ports.filter(|port| *port != 0).collect(),
             labels: container.labels,
             image: container.image_id,
             id: container.id,
@@ -134,9 +146,17 @@ impl Container {
         }
     }
 
-    pub(super) fn inspected(container: ContainerDetail) -> Self {
-        let mut bindings = container.network_settings.ports.values().flatten();
-        let publishes_ports = bindings.any(|bindings| !bindings.is_empty());
+    /// Converts the result of an inspection.
+    pub fn inspected(container: ContainerDetail) -> Self {
+        let bindings = container
+            .network_settings
+            .ports
+            .values()
+            .flatten()
+            .flatten();
+        let host_ports = bindings
+            .filter_map(|one| one.host_port.parse().ok())
+            .collect();
 
         Self {
             name: container.name.trim_start_matches('/').to_owned(),
@@ -144,7 +164,7 @@ impl Container {
             detail: Some(Detail::of(&container)),
             attachments: attachments(container.network_settings),
             network_mode: container.host_config.network_mode,
-            publishes_ports,
+            host_ports,
             labels: container.config.labels,
             image: container.image,
             id: container.id,
@@ -188,6 +208,7 @@ impl Detail {
             nameservers: nameservers.filter_map(|text| text.parse().ok()).collect(),
             runtime: container.host_config.runtime.clone(),
             pid: container.state.pid,
+            started_at: container.state.started_at,
             sandbox: PathBuf::from(&container.network_settings.sandbox_key),
             endpoints,
             endpoint_options,
@@ -294,6 +315,11 @@ impl Containers {
     /// Returns the running containers.
     pub fn running(&self) -> impl Iterator<Item = &Arc<Container>> {
         self.running.values()
+    }
+
+    /// Returns the container with this full ID, if it is running.
+    pub fn get(&self, id: &str) -> Option<&Arc<Container>> {
+        self.running.get(id)
     }
 
     /// Returns whether a container is known to have stopped or restarted since it ran in `sandbox`.

@@ -18,19 +18,24 @@ use std::net::IpAddr;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
+use weave_common::store::{Discard, Document, Saved, Store};
 use weave_common::swarm::{Service, ServiceId};
 use weave_common::types::NetworkId;
 use weave_linux::interfaces::GWBRIDGE;
 
 pub use self::containers::{Container, ContainerChanges, Containers, Detail, EndpointDetail};
-pub use self::restarts::{Restarted, Restarts};
-pub use self::services::{KnownServices, ServiceKeys};
+use self::restarts::Crashes;
+pub use self::restarts::{Exit, Restarted, Restarts};
+pub use self::services::KnownServices;
 pub use self::swarm::Swarm;
 use self::work_queue::{PollOutcome, WorkQueue};
-use crate::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, found};
+use crate::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, Timestamp, found};
 
 /// The object types whose events are subscribed to.
 const EVENT_TYPES: [&str; 4] = ["container", "network", "node", "service"];
+
+/// The crashes so far, which Docker could not tell the next daemon.
+static CRASHES: Document<Crashes, Discard> = Document::new("crashes");
 
 /// A query that refreshes part of the cache.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,8 +75,8 @@ pub struct Mirror {
     pub swarm: watch::Receiver<Option<Swarm>>,
     /// The swarm's services.
     pub services: watch::Receiver<KnownServices>,
-    /// The keys of the labels on services, not on their containers. Only managers know them.
-    pub service_keys: watch::Receiver<ServiceKeys>,
+    /// All services as Docker lists them. Empty unless this is a manager; `None` until known.
+    pub service_list: watch::Receiver<Option<Vec<engine::Service>>>,
     /// Whether the Engine is sending events. It does not while it restarts its containers.
     pub is_connected: watch::Receiver<bool>,
     /// The containers' addresses on `docker_gwbridge`. Only refreshed on [request](Self::request).
@@ -81,8 +86,10 @@ pub struct Mirror {
 }
 
 impl Mirror {
-    /// Starts mirroring an Engine, which does not have to be running yet.
-    pub fn start(engine: Engine, tasks: &mut JoinSet<()>) -> Self {
+    /// Starts mirroring an Engine, which does not have to be running yet. `store` should be in
+    /// memory, because events wait for its writes.
+    pub fn start(engine: Engine, store: &Store, tasks: &mut JoinSet<()>) -> Self {
+        let crashes = Saved::load(&CRASHES, store);
         let synchroniser = Synchroniser {
             engine,
             queries: WorkQueue::default(),
@@ -90,12 +97,13 @@ impl Mirror {
             signalled: BTreeMap::new(),
             low_priority: watch::Sender::default(),
             containers: watch::Sender::default(),
-            restarts: watch::Sender::default(),
+            restarts: watch::Sender::new(Restarts::resume(crashes.content().clone())),
+            crashes,
             networks: watch::Sender::default(),
             network_removals: watch::Sender::default(),
             swarm: watch::Sender::default(),
             services: watch::Sender::default(),
-            service_keys: watch::Sender::default(),
+            service_list: watch::Sender::default(),
             is_connected: watch::Sender::default(),
             gwbridge: watch::Sender::default(),
         };
@@ -107,7 +115,7 @@ impl Mirror {
             network_removals: synchroniser.network_removals.subscribe(),
             swarm: synchroniser.swarm.subscribe(),
             services: synchroniser.services.subscribe(),
-            service_keys: synchroniser.service_keys.subscribe(),
+            service_list: synchroniser.service_list.subscribe(),
             is_connected: synchroniser.is_connected.subscribe(),
             gwbridge: synchroniser.gwbridge.subscribe(),
             changes: synchroniser.containers.clone(),
@@ -154,7 +162,7 @@ enum QueryResult {
     Containers(Vec<engine::Container>),
     Networks(Vec<Network>),
     Swarm(Swarm),
-    Services((BTreeMap<ServiceId, Service>, ServiceKeys)),
+    Services((BTreeMap<ServiceId, Service>, Vec<engine::Service>)),
     /// `None` if the container does not exist.
     Container(Option<Box<ContainerDetail>>),
     Gwbridge(Network),
@@ -186,11 +194,12 @@ struct Synchroniser {
     low_priority: watch::Sender<BTreeSet<Query>>,
     containers: watch::Sender<Containers>,
     restarts: watch::Sender<Restarts>,
+    crashes: Saved<Crashes>,
     networks: watch::Sender<Option<Vec<Network>>>,
     network_removals: watch::Sender<()>,
     swarm: watch::Sender<Option<Swarm>>,
     services: watch::Sender<KnownServices>,
-    service_keys: watch::Sender<ServiceKeys>,
+    service_list: watch::Sender<Option<Vec<engine::Service>>>,
     is_connected: watch::Sender<bool>,
     gwbridge: watch::Sender<Gwbridge>,
 }
@@ -295,9 +304,13 @@ impl Synchroniser {
     }
 
     fn handle_container_event(&mut self, id: &str, event: &Event, now: Instant) {
-        let mut needs_inspection = self.update(|containers| containers.handle_event(id, event));
-        self.restarts
-            .send_modify(|restarts| needs_inspection |= restarts.handle_event(id, event, now));
+        if event.action == "die" {
+            self.restarts.send_modify(|restarts| {
+                restarts.handle_exit(id, event, &self.containers.borrow(), Timestamp::now());
+            });
+        }
+        let needs_inspection = self.update(|containers| containers.handle_event(id, event))
+            || self.restarts.borrow().follows(id);
 
         if event.action == "kill" {
             let timeout = self.containers.borrow().survival_timeout(id);
@@ -355,8 +368,9 @@ impl Synchroniser {
             QueryResult::Container(container) => {
                 if let Query::Container(id) = query {
                     self.restarts.send_modify(|restarts| {
-                        restarts.handle_inspected(id, container.as_deref(), now);
+                        restarts.handle_inspected(id, container.as_deref());
                     });
+                    self.save_crashes(id);
                     let container = container.map(|container| *container);
                     self.update(|containers| containers.handle_inspected(id, container));
                 }
@@ -376,8 +390,8 @@ impl Synchroniser {
                 PollOutcome::Settled
             }
             QueryResult::Swarm(swarm) => self.apply_swarm(swarm, now),
-            QueryResult::Services((services, keys)) => {
-                replace(&self.service_keys, keys);
+            QueryResult::Services((services, list)) => {
+                replace(&self.service_list, Some(list));
                 if replace(&self.services, Some(services)) {
                     PollOutcome::Changed
                 } else {
@@ -392,7 +406,7 @@ impl Synchroniser {
         if swarm.is_known_non_manager() {
             self.queries.cancel(&Query::Services);
             replace(&self.services, None);
-            replace(&self.service_keys, ServiceKeys::new());
+            replace(&self.service_list, Some(Vec::new()));
         } else if swarm.info.control_available && !self.queries.contains(&Query::Services) {
             self.queries.request(Query::Services, now);
         }
@@ -406,6 +420,14 @@ impl Synchroniser {
             PollOutcome::Changed
         } else {
             PollOutcome::Unchanged
+        }
+    }
+
+    /// Saves the crashes if those of this container have changed.
+    fn save_crashes(&mut self, id: &str) {
+        let restarts = self.restarts.borrow();
+        if restarts.crashes().get(id) != self.crashes.content().get(id) {
+            self.crashes.update(restarts.crashes().clone());
         }
     }
 
@@ -525,7 +547,7 @@ mod tests {
     async fn subscribed_mirror() -> (ScriptedEngine, Mirror, UnixStream, JoinSet<()>) {
         let mut engine = ScriptedEngine::start();
         let mut tasks = JoinSet::new();
-        let mirror = Mirror::start(engine.engine(), &mut tasks);
+        let mirror = Mirror::start(engine.engine(), &Store::at(engine.dir.path()), &mut tasks);
         let mut events = engine.requested("/events").await;
         write(&mut events, "").await;
         (engine, mirror, events, tasks)
@@ -568,7 +590,7 @@ mod tests {
     async fn a_start_during_subscription_is_not_missed() {
         let mut engine = ScriptedEngine::start();
         let mut tasks = JoinSet::new();
-        let mut mirror = Mirror::start(engine.engine(), &mut tasks);
+        let mut mirror = Mirror::start(engine.engine(), &Store::at(engine.dir.path()), &mut tasks);
         let (requested, mut events) = engine.queries.recv().await.unwrap();
         write(&mut events, "").await;
         respond(engine.requested("/containers/json").await, "[]").await;

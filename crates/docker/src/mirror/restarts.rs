@@ -1,23 +1,18 @@
 //! The containers that their restart policy has restarted, as a sans-IO state machine.
 //!
 //! A container that keeps crashing is rarely running, because Docker waits for up to a minute
-//! before each restart. Docker's own count of restarts does not tell how recent they are, so the
+//! before each restart. Docker's own count of restarts includes old and successful runs, so the
 //! crashes are counted from events.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use serde::{Deserialize, Serialize};
 
-use super::Container;
-use crate::engine::{self, ContainerDetail, Event};
-
-/// After how many crashes in a row a container counts as crashing.
-const CRASH_LOOP: u32 = 3;
-
-/// How long a container must run for its earlier crashes to be forgotten.
-const STABLE_RUN: Duration = Duration::from_secs(30);
+use super::{Container, Containers};
+use crate::crash_loop::{FAILURES, FailedRuns};
+use crate::engine::{self, ContainerDetail, Event, Timestamp};
 
 /// A container that is waiting for a restart, or is running after one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,135 +21,159 @@ pub struct Restarted {
     pub container: Arc<Container>,
     /// Whether it has exited, and is waiting for its restart.
     pub is_waiting: bool,
-    /// Whether it keeps exiting with an error soon after it starts.
-    pub is_crashing: bool,
+    /// Its last exit, if it is in a [crash loop](crate::crash_loop).
+    pub crash: Option<Exit>,
+}
+
+/// How a container's process has ended.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exit {
+    /// The exit code.
+    pub code: i32,
+    /// Whether the kernel has killed a process of the container for lack of memory.
+    pub is_out_of_memory: bool,
 }
 
 /// The restarted containers. One that is stopped, removed or restarted by hand is forgotten.
 #[derive(Debug, Default)]
 pub struct Restarts {
-    by_id: BTreeMap<String, History>,
+    by_id: BTreeMap<String, Restarted>,
+    crashes: Crashes,
 }
 
-#[derive(Debug)]
-struct History {
-    container: Arc<Container>,
-    /// The number of crashes in a row, up to the start of the current run.
-    crashes: u32,
-    /// `None` while the container is waiting for its restart.
-    running_since: Option<Instant>,
-}
+/// The failed runs and the last exit of each container, by ID.
+pub(super) type Crashes = BTreeMap<String, (FailedRuns, Exit)>;
 
 impl Restarts {
     /// Returns the containers by ID.
-    pub fn all(&self, now: Instant) -> BTreeMap<String, Restarted> {
-        let mut all = BTreeMap::new();
-        for (id, history) in &self.by_id {
-            let restarted = Restarted {
-                container: Arc::clone(&history.container),
-                is_waiting: history.running_since.is_none(),
-                is_crashing: history.recent_crashes(now) >= CRASH_LOOP,
+    pub fn all(&self, now: Timestamp) -> BTreeMap<String, Restarted> {
+        let mut all = self.by_id.clone();
+        for (id, restarted) in &mut all {
+            let run = if restarted.is_waiting {
+                Duration::ZERO
+            } else {
+                now.since(restarted.container.started_at())
             };
-            all.insert(id.clone(), restarted);
+            if let Some((runs, exit)) = self.crashes.get(id)
+                && runs.is_loop(run)
+            {
+                restarted.crash = Some(*exit);
+            }
         }
         all
     }
 
-    /// Handles a container event. Returns whether the container needs to be inspected.
-    pub(super) fn handle_event(&mut self, id: &str, event: &Event, now: Instant) -> bool {
-        let Some(history) = self.by_id.get_mut(id) else {
-            return false;
-        };
+    /// Continues with the crashes that the previous daemon has counted.
+    pub(super) fn resume(crashes: Crashes) -> Self {
+        let by_id = BTreeMap::new();
+        Self { by_id, crashes }
+    }
 
-        if event.action == "die" {
-            let exit_code = event.actor.attributes.get("exitCode");
-            if exit_code.is_some_and(|code| code == "0") {
-                history.crashes = 0;
-            } else {
-                history.crashes = history.recent_crashes(now).saturating_add(1);
-            }
-            history.running_since = None;
+    pub(super) fn crashes(&self) -> &Crashes {
+        &self.crashes
+    }
+
+    /// Returns whether anything is recorded about a container.
+    pub(super) fn follows(&self, id: &str) -> bool {
+        self.by_id.contains_key(id) || self.crashes.contains_key(id)
+    }
+
+    /// Handles a `die` event, before it is applied to `containers`.
+    pub(super) fn handle_exit(
+        &mut self,
+        id: &str,
+        event: &Event,
+        containers: &Containers,
+        now: Timestamp,
+    ) {
+        if let Some(restarted) = self.by_id.get_mut(id) {
+            restarted.is_waiting = true;
         }
-        true
+
+        let container = containers.get(id);
+        let code = event.actor.attributes.get("exitCode");
+        let code = code.and_then(|code| code.parse().ok()).unwrap_or(0);
+        if code == 0 || container.is_some_and(|one| one.is_task() || containers.is_stopping(one)) {
+            self.crashes.remove(id);
+            return;
+        }
+
+        let started_at = container.map(|one| one.started_at()).unwrap_or_default();
+        let (runs, exit) = self.crashes.entry(id.to_owned()).or_default();
+        runs.record(now.since(started_at));
+        exit.is_out_of_memory &= exit.code == code;
+        exit.code = code;
     }
 
     /// Handles the result of an inspection; `None` if the container does not exist.
-    pub(super) fn handle_inspected(
-        &mut self,
-        id: &str,
-        detail: Option<&ContainerDetail>,
-        now: Instant,
-    ) {
+    pub(super) fn handle_inspected(&mut self, id: &str, detail: Option<&ContainerDetail>) {
         let Some(detail) = detail.filter(|c| c.state.running && c.restart_count > 0) else {
             self.by_id.remove(id);
+            self.crashes.remove(id);
             return;
         };
 
-        let container = Arc::new(Container::inspected(detail.clone()));
-        let history = self.by_id.entry(id.to_owned()).or_insert_with(|| {
-            // The daemon may have started in the middle of a crash loop.
-            let has_crashed = detail.state.restarting && detail.state.exit_code != 0;
-            History {
-                container: Arc::clone(&container),
-                crashes: if has_crashed { detail.restart_count } else { 0 },
-                running_since: None,
-            }
-        });
+        let state = &detail.state;
+        if state.restarting && state.exit_code != 0 {
+            let is_new = !self.follows(id);
+            let (runs, exit) = self.crashes.entry(id.to_owned()).or_default();
+            exit.code = state.exit_code;
+            exit.is_out_of_memory = state.oom_killed;
 
-        history.container = container;
-        history.crashes = history.recent_crashes(now);
-        if detail.state.restarting {
-            history.running_since = None;
-        } else {
-            history.running_since.get_or_insert(now);
+            // The loop may have begun while no daemon was running.
+            if is_new {
+                for _ in (0..detail.restart_count).take(FAILURES) {
+                    runs.record(state.finished_at.since(state.started_at));
+                }
+            }
         }
+
+        let restarted = Restarted {
+            container: Arc::new(Container::inspected(detail.clone())),
+            is_waiting: state.restarting,
+            crash: None,
+        };
+        self.by_id.insert(id.to_owned(), restarted);
     }
 
     /// Returns the IDs of the containers that need to be inspected after a list of the running
     /// ones. No event says that Docker has failed to restart a container.
     pub(super) fn to_inspect(&self, list: &[engine::Container]) -> Vec<String> {
-        let mut unsettled = BTreeMap::from_iter(&self.by_id);
-        let mut ids = Vec::new();
+        let mut ids: BTreeSet<_> = self.by_id.keys().chain(self.crashes.keys()).collect();
         for listed in list {
-            let history = unsettled.remove(&listed.id);
-            let was_waiting = history.is_some_and(|history| history.running_since.is_none());
-            if was_waiting || listed.state == "restarting" {
-                ids.push(listed.id.clone());
+            if listed.state == "restarting" {
+                ids.insert(&listed.id);
+            } else if self
+                .by_id
+                .get(&listed.id)
+                .is_some_and(|one| !one.is_waiting)
+            {
+                ids.remove(&listed.id);
             }
         }
-
-        ids.extend(unsettled.into_keys().cloned());
-        ids
-    }
-}
-
-impl History {
-    fn recent_crashes(&self, now: Instant) -> u32 {
-        match self.running_since {
-            Some(since) if now >= since + STABLE_RUN => 0,
-            _ => self.crashes,
-        }
+        ids.into_iter().cloned().collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::UNIX_EPOCH;
+
     use serde_json::json;
 
     use super::*;
 
     /// Plays the events of the container `db`.
+    #[derive(Default)]
     struct Script {
         restarts: Restarts,
-        now: Instant,
+        containers: Containers,
+        seconds: u64,
     }
 
     impl Script {
-        fn new() -> Self {
-            Self {
-                restarts: Restarts::default(),
-                now: Instant::now(),
-            }
+        fn now(&self) -> Timestamp {
+            Timestamp(Some(UNIX_EPOCH + Duration::from_secs(self.seconds)))
         }
 
         fn inspect(&mut self, status: &str, restart_count: u32) {
@@ -164,63 +183,66 @@ mod tests {
                 "ExitCode": u8::from(status != "running"),
             });
             let detail = json!({"State": state, "RestartCount": restart_count});
-            let detail = serde_json::from_value(detail).unwrap();
-            self.restarts
-                .handle_inspected("db", Some(&detail), self.now);
+            let mut detail: ContainerDetail = serde_json::from_value(detail).unwrap();
+            detail.state.started_at = self.now();
+            self.restarts.handle_inspected("db", Some(&detail));
+            self.containers.handle_inspected("db", Some(detail));
         }
 
-        /// Lets the container run after a restart, and then exit.
-        fn run(&mut self, time: Duration, exit_code: &str) {
+        /// Lets the container exit after some time, and restarts it.
+        fn run(&mut self, seconds: u64, exit_code: &str) {
+            self.seconds += seconds;
+            let event = json!({"Actor": {"Attributes": {"exitCode": exit_code}}});
+            let (event, now) = (serde_json::from_value(event).unwrap(), self.now());
+            self.restarts
+                .handle_exit("db", &event, &self.containers, now);
             self.inspect("running", 1);
-            self.now += time;
-
-            let event = json!({"Action": "die", "Actor": {"Attributes": {"exitCode": exit_code}}});
-            let event = serde_json::from_value(event).unwrap();
-            assert!(self.restarts.handle_event("db", &event, self.now));
         }
 
         /// Returns `None` if the container is not listed.
         fn is_crashing(&self) -> Option<bool> {
-            let all = self.restarts.all(self.now);
-            all.get("db").map(|restarted| restarted.is_crashing)
+            let all = self.restarts.all(self.now());
+            all.get("db").map(|restarted| restarted.crash.is_some())
         }
     }
 
     #[test]
-    fn only_failures_soon_after_the_start_are_a_crash_loop() {
-        for (time, exit_code, expected) in [
-            (Duration::ZERO, "1", true),
-            (STABLE_RUN / 2, "137", true),
-            (STABLE_RUN, "1", false),
-            (Duration::ZERO, "0", false),
-        ] {
-            let mut script = Script::new();
-            for _ in 0..CRASH_LOOP {
+    fn three_failures_are_a_crash_loop_until_a_longer_run() {
+        for (seconds, exit_code, expected) in [(0, "1", true), (900, "137", true), (0, "0", false)]
+        {
+            let mut script = Script::default();
+            script.inspect("running", 0);
+            for _ in 0..FAILURES {
                 assert_ne!(script.is_crashing(), Some(true));
-                script.run(time, exit_code);
+                script.run(seconds, exit_code);
             }
-            assert_eq!(script.is_crashing(), Some(expected), "{time:?} {exit_code}");
+
+            script.seconds += seconds;
+            assert_eq!(
+                script.is_crashing(),
+                Some(expected),
+                "{seconds} {exit_code}"
+            );
+            script.seconds += seconds + 30;
+            assert_eq!(script.is_crashing(), Some(false));
         }
     }
 
     #[test]
-    fn a_crash_loop_ends_with_a_stable_run() {
-        let mut script = Script::new();
+    fn a_crash_loop_outlasts_the_daemon() {
+        let mut script = Script::default();
         script.inspect("restarting", 50);
-        script.now += 2 * STABLE_RUN;
+
+        script.restarts = Restarts::resume(script.restarts.crashes().clone());
+        assert_eq!(script.restarts.to_inspect(&[]), ["db"]);
         script.inspect("running", 50);
         assert_eq!(script.is_crashing(), Some(true));
-
-        script.now += STABLE_RUN;
-        assert_eq!(script.is_crashing(), Some(false));
-        script.run(Duration::ZERO, "1");
-        assert_eq!(script.is_crashing(), Some(false));
     }
 
     #[test]
     fn a_stop_or_a_manual_restart_ends_a_crash_loop_at_once() {
         for (status, restart_count) in [("exited", 50), ("running", 0)] {
-            let mut script = Script::new();
+            let mut script = Script::default();
             script.inspect("restarting", 50);
             script.inspect(status, restart_count);
             assert_eq!(script.is_crashing(), None, "{status}");
@@ -229,7 +251,7 @@ mod tests {
 
     #[test]
     fn a_list_reveals_what_no_event_has_told() {
-        let mut script = Script::new();
+        let mut script = Script::default();
         script.inspect("running", 1);
 
         let list = json!([{"Id": "a", "State": "restarting"}, {"Id": "db", "State": "running"}]);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use weave_common::swarm::{Service, ServiceId};
 
-use crate::engine::{Engine, EngineError, parse_address};
+use crate::engine::{self, Engine, EngineError, parse_address};
 
 /// The driver for which Docker implements virtual IPs itself.
 const OVERLAY: &str = "overlay";
@@ -13,29 +13,18 @@ const OVERLAY: &str = "overlay";
 /// The services by ID; `None` unless the Engine is a manager.
 pub type KnownServices = Option<BTreeMap<ServiceId, Service>>;
 
-/// The keys of the services' own labels, by service name.
-pub type ServiceKeys = BTreeMap<String, Vec<String>>;
-
 /// Fetches the services that have an IPv4 virtual IP on a network other than an overlay, and the
-/// label keys of all services.
+/// list of all services.
 pub(super) async fn find(
     engine: &Engine,
-) -> Result<(BTreeMap<ServiceId, Service>, ServiceKeys), EngineError> {
+) -> Result<(BTreeMap<ServiceId, Service>, Vec<engine::Service>), EngineError> {
     let services = engine.services().await?;
-
-    let mut labelled = ServiceKeys::new();
-    for service in &services {
-        labelled.insert(
-            service.spec.name.clone(),
-            service.spec.labels.keys().cloned().collect(),
-        );
-    }
 
     let overlays = engine.networks(OVERLAY).await?.into_iter();
     let overlays: BTreeSet<String> = overlays.map(|network| network.id).collect();
 
     let mut known = BTreeMap::new();
-    for service in services {
+    for service in &services {
         let mut vips = Vec::new();
         for vip in &service.endpoint.virtual_ips {
             if !overlays.contains(&vip.network_id)
@@ -47,11 +36,11 @@ pub(super) async fn find(
         }
 
         if !vips.is_empty() {
-            let name = service.spec.name;
-            known.insert(ServiceId(service.id), Service { name, vips });
+            let name = service.spec.name.clone();
+            known.insert(ServiceId(service.id.clone()), Service { name, vips });
         }
     }
-    Ok((known, labelled))
+    Ok((known, services))
 }
 
 #[cfg(test)]

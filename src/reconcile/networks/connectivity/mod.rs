@@ -1,7 +1,6 @@
-//! Looks after the stopped containers on our networks. None of these tasks starts a container.
+//! Looks after the stopped containers on our networks, without ever starting one.
 
 mod endpoint;
-pub(super) mod given_up;
 pub(super) mod stopped;
 
 use std::collections::BTreeSet;

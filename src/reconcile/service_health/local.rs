@@ -1,0 +1,381 @@
+//! Follows the containers on this host's networks, and determines the fault of each.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tracing::debug;
+use weave_common::labels::ContainerLabels;
+use weave_common::store::{Discard, Document, Saved};
+use weave_common::suspects::{Grace, Suspects};
+use weave_common::swarm::TaskState;
+use weave_docker::engine::{EngineError, Timestamp};
+use weave_docker::mirror::{Container, Containers, Mirror, Query, Restarted};
+use weave_gateway::is_one_off;
+use weave_policy::Identity;
+
+use super::listeners::Listeners;
+use super::placement::{self, Replica};
+use super::stopped::{self, Stopped};
+use crate::attach::AttachedEndpoints;
+use crate::health::{Fault, FaultKind, ServiceNetwork};
+use crate::reconcile::networks::connectivity::is_own;
+use crate::subsystems::Subsystems;
+
+/// The reported faults by container ID. The next daemon reports them without a grace period, and
+/// even if the container's network is gone.
+static DOCUMENT: Document<BTreeMap<String, FaultKind>, Discard> = Document::new("service-faults");
+
+/// The grace period for the faults that ordinary operations cause briefly, such as the pause during
+/// `docker commit`.
+const GRACE: Grace = Grace::Time(Duration::from_secs(30));
+
+/// For how long after a change the containers are examined in every round. A start that follows the
+/// change may fail without an event.
+const ACTIVE_TIME: Duration = Duration::from_secs(10);
+
+/// The interval between two listings of the stopped containers during that time.
+const ACTIVE_INTERVAL: Duration = Duration::from_secs(4);
+
+/// The same at other times.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How many sidecars in a row may share the network of the next. Renaming can create a cycle.
+const MAX_SIDECAR_DEPTH: usize = 8;
+
+/// The containers that make up this host's services.
+pub(super) struct LocalServices<'a> {
+    daemon: &'a Subsystems,
+    plugin: Option<&'a str>,
+    docker: Mirror,
+    attached: watch::Receiver<AttachedEndpoints>,
+    changed_at: Instant,
+    /// When the stopped containers were last listed. `None` makes that due.
+    listed_at: Option<Instant>,
+
+    running: Containers,
+    restarted: BTreeMap<String, Restarted>,
+    stopped: Stopped,
+    /// The IDs of the containers on our networks. A stopped one stays, because Docker knows nothing
+    /// of `weave attach`, and removes a swarm network with its last endpoint.
+    connected: BTreeSet<String>,
+
+    listeners: Listeners,
+    suspects: Suspects<(String, FaultKind)>,
+    reported: Saved<BTreeMap<String, FaultKind>>,
+    replicas: Option<Vec<Replica>>,
+}
+
+impl<'a> LocalServices<'a> {
+    pub(super) fn new(daemon: &'a Subsystems, plugin: Option<&'a str>) -> Self {
+        let reported = Saved::load(&DOCUMENT, &daemon.store);
+        Self {
+            daemon,
+            plugin,
+            docker: daemon.docker.clone(),
+            attached: daemon.attachments.endpoints(),
+            changed_at: Instant::now(),
+            listed_at: None,
+            running: Containers::default(),
+            restarted: BTreeMap::new(),
+            stopped: Stopped::default(),
+            connected: reported.content().keys().cloned().collect(),
+            listeners: Listeners::default(),
+            suspects: Suspects::new(GRACE),
+            reported,
+            replicas: None,
+        }
+    }
+
+    /// Returns the containers that run or should, or `None` before the first update.
+    pub(super) fn replicas(&self) -> Option<&[Replica]> {
+        self.replicas.as_deref()
+    }
+
+    /// Examines the containers if their state may have changed. Returns whether it did.
+    pub(super) async fn update(&mut self) -> Result<bool, EngineError> {
+        if !self.docker.containers.borrow().is_known() || self.docker.networks.borrow().is_none() {
+            return Ok(false);
+        }
+
+        let now = Instant::now();
+        let is_active = self.poll_activity(now);
+        let interval = if is_active {
+            ACTIVE_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        };
+        let is_list_due = self.listed_at.is_none_or(|at| now >= at + interval);
+        if !is_active && !is_list_due && self.suspects.count() == 0 {
+            return Ok(false);
+        }
+
+        self.running = self.docker.containers.borrow().clone();
+        let is_connected = *self.docker.is_connected.borrow();
+        let mut replicas = if !is_connected || self.daemon.engine.is_stopped().await {
+            self.without_engine()
+        } else {
+            self.listeners.expire(now);
+            self.examine(is_list_due).await?
+        };
+
+        self.keep_lasting_faults(&mut replicas, now);
+        self.replicas = Some(replicas);
+        Ok(true)
+    }
+
+    /// Reads the restarts, and returns whether anything has changed recently.
+    fn poll_activity(&mut self, now: Instant) -> bool {
+        let restarted = self.docker.restarts.borrow().all(Timestamp::now());
+
+        // If Docker has given up, the report must not lapse until the next listing.
+        if self.restarted.keys().any(|id| !restarted.contains_key(id)) {
+            self.listed_at = None;
+        }
+
+        let has_changed = self.docker.containers.borrow_and_update().has_changed()
+            | self.docker.networks.borrow_and_update().has_changed()
+            | self.attached.borrow_and_update().has_changed();
+        if has_changed || restarted != self.restarted {
+            self.changed_at = now;
+        }
+        self.restarted = restarted;
+        now < self.changed_at + ACTIVE_TIME
+    }
+
+    /// Returns the previous replicas. Those that the Engine stops as it shuts down should still run.
+    fn without_engine(&self) -> Vec<Replica> {
+        let mut replicas = self.replicas.clone().unwrap_or_default();
+        for replica in &mut replicas {
+            let container = &replica.container;
+            if replica.fault.is_none() && self.running.get(&container.id).is_none() {
+                replica.is_ready = false;
+                if !container.is_task() {
+                    replica.fault = Some(Fault::new(FaultKind::DockerStopped, &container.name, ""));
+                }
+            }
+        }
+        replicas
+    }
+
+    async fn examine(&mut self, is_list_due: bool) -> Result<Vec<Replica>, EngineError> {
+        let settled = self.connected.clone();
+        if is_list_due {
+            let mut suspects = self.stopped.list(self.daemon).await?;
+            self.connected = self.find_connected();
+            suspects.retain(|container| self.connected.contains(&container.id));
+            self.stopped.inspect(self.daemon, suspects).await?;
+            self.listed_at = Some(Instant::now());
+        } else {
+            // Only a listing shows whether a container that has exited still exists.
+            self.connected.extend(self.find_connected());
+        }
+
+        let mut replicas = Vec::new();
+        for id in self.connected.clone() {
+            // Neither a short-lived container nor the successor of one on another host is published.
+            if settled.contains(&id) || self.replicas.is_none() {
+                replicas.extend(self.replica(&id).await?);
+            } else {
+                self.changed_at = Instant::now();
+            }
+        }
+        Ok(replicas)
+    }
+
+    /// Returns the IDs of the containers, in any state, that use one of our networks.
+    fn find_connected(&self) -> BTreeSet<String> {
+        let mut networks = BTreeSet::new();
+        for network in self.docker.networks.borrow().iter().flatten() {
+            if is_own(network, self.plugin) {
+                networks.extend([network.id.clone(), network.name.clone()]);
+            }
+        }
+        let mut attached = BTreeSet::new();
+        for endpoint in self.attached.borrow().values() {
+            attached.insert(endpoint.owner().to_owned());
+        }
+
+        let mut connected = BTreeSet::new();
+        for container in self.all() {
+            let owner = self.network_owner(container).unwrap_or(container);
+            let mut attachments = owner.attachments.iter();
+            let mut is_connected = attached.contains(&owner.id)
+                || attachments.any(|one| networks.contains(&one.network_id));
+
+            // A container that has never started refers to its network by name.
+            if self.running.get(&owner.id).is_none() || owner.namespace_owner().is_some() {
+                is_connected |= self.connected.contains(&container.id)
+                    || networks.contains(&owner.network_mode);
+            }
+            if is_connected {
+                connected.insert(container.id.clone());
+            }
+        }
+        connected
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Arc<Container>> {
+        let restarted = self.restarted.values().map(|one| &one.container);
+        self.running
+            .running()
+            .chain(restarted)
+            .chain(self.stopped.all.values())
+    }
+
+    /// Returns the container whose network `container` uses, or `None` if that has been removed.
+    fn network_owner<'c>(&'c self, container: &'c Arc<Container>) -> Option<&'c Arc<Container>> {
+        let mut owner = container;
+        for _ in 0..MAX_SIDECAR_DEPTH {
+            let Some(reference) = owner.namespace_owner() else {
+                break;
+            };
+
+            // Older Engines keep the reference as the user wrote it.
+            owner = self
+                .running
+                .get(reference)
+                .or_else(|| self.all().find(|other| other.name == reference))
+                .or_else(|| self.all().find(|other| other.id.starts_with(reference)))?;
+        }
+        Some(owner)
+    }
+
+    /// Describes a container, unless it is a job or has been stopped on purpose.
+    async fn replica(&mut self, id: &str) -> Result<Option<Replica>, EngineError> {
+        let (running, restarted) = (self.running.get(id).cloned(), self.restarted.get(id));
+        let (container, mut fault) = match (&running, self.stopped.failed.get(id), restarted) {
+            (Some(container), ..) if self.running.is_stopping(container) => return Ok(None),
+            (Some(container), ..) => (Arc::clone(container), None),
+            (None, Some((container, fault)), _) => (Arc::clone(container), Some(fault.clone())),
+            (None, None, Some(restarted)) => (Arc::clone(&restarted.container), None),
+            (None, None, None) => return Ok(None),
+        };
+        if let Some(exit) = restarted.and_then(|restarted| restarted.crash) {
+            let cause = stopped::describe(exit);
+            fault.get_or_insert(Fault::new(FaultKind::Crashing, &container.name, &cause));
+        }
+
+        let labels = self
+            .daemon
+            .workloads
+            .resolve(&container.labels, &container.image)
+            .await?;
+        let identity = Identity::new(&container.name, &labels);
+        if is_one_off(&identity, &labels) {
+            return Ok(None);
+        }
+
+        let mut is_ready = false;
+        if running.is_some() && fault.is_none() {
+            fault = self.fault_while_running(&container, &labels).await;
+            is_ready = container.state == TaskState::Ready && !self.has_lost_network(&container);
+        }
+        Ok(Some(Replica {
+            networks: self.networks(&container, &identity),
+            container,
+            identity,
+            is_ready,
+            fault,
+        }))
+    }
+
+    async fn fault_while_running(
+        &mut self,
+        container: &Arc<Container>,
+        labels: &ContainerLabels,
+    ) -> Option<Fault> {
+        let fault = |kind, cause: &str| Some(Fault::new(kind, &container.name, cause));
+
+        if container.detail.is_none() {
+            self.docker
+                .request([Query::Container(container.id.clone())].into());
+        }
+        if self.has_lost_network(container) {
+            return fault(FaultKind::LostNetwork, "");
+        }
+
+        match container.state {
+            TaskState::Paused => fault(FaultKind::Paused, ""),
+            TaskState::Unhealthy => fault(FaultKind::Unhealthy, ""),
+            TaskState::Starting | TaskState::Stopping => None,
+            TaskState::Ready => {
+                let port = self.listeners.closed_port(container, labels).await?;
+                fault(FaultKind::NotListening, &format!("port {port}"))
+            }
+        }
+    }
+
+    /// Returns whether the owner of a sidecar's network has been restarted or removed. Docker leaves
+    /// the sidecar in the old namespace.
+    fn has_lost_network(&self, container: &Arc<Container>) -> bool {
+        let Some(owner) = self.network_owner(container) else {
+            return true;
+        };
+        container.detail.is_some() && owner.started_at() > container.started_at()
+    }
+
+    fn networks(&self, container: &Arc<Container>, identity: &Identity) -> Vec<ServiceNetwork> {
+        let owner = self.network_owner(container).unwrap_or(container);
+
+        let mut networks = Vec::new();
+        for attachment in &owner.attachments {
+            let id = attachment.network_id.parse().ok();
+            let Some(spec) = id.and_then(|id| self.daemon.networks.spec(&id)) else {
+                continue;
+            };
+
+            let listed = self.docker.networks.borrow();
+            let network = listed
+                .iter()
+                .flatten()
+                .find(|n| n.id == attachment.network_id);
+            networks.push(ServiceNetwork {
+                segment: spec.segment().tag(),
+                name: network.map(|n| n.name.clone()).unwrap_or_default(),
+                aliases: placement::aliases(container, identity, &attachment.endpoint_id),
+            });
+        }
+        networks
+    }
+
+    /// Removes the faults that are within their grace period, and stores the others.
+    fn keep_lasting_faults(&mut self, replicas: &mut [Replica], now: Instant) {
+        let mut suspects = Vec::new();
+        let mut reported = BTreeMap::new();
+        for Replica {
+            container, fault, ..
+        } in replicas
+        {
+            let Some(kind) = fault.as_ref().map(|fault| fault.kind) else {
+                continue;
+            };
+
+            let is_new = self.reported.content().get(&container.id) != Some(&kind);
+            if may_pass(kind) {
+                let suspect = (container.id.clone(), kind);
+                let is_due = self.suspects.is_due(&suspect);
+                suspects.push(suspect);
+                if is_new && !is_due {
+                    *fault = None;
+                    continue;
+                }
+            }
+
+            if is_new {
+                debug!(?fault, "reporting the fault of a container");
+            }
+            reported.insert(container.id.clone(), kind);
+        }
+
+        self.suspects.record_check(suspects, now);
+        self.reported.update(reported);
+    }
+}
+
+/// Returns whether a fault gets the [`GRACE`] period.
+fn may_pass(kind: FaultKind) -> bool {
+    use FaultKind::{CannotStart, Crashing, Exited, GivenUp};
+    !matches!(kind, CannotStart | Crashing | Exited | GivenUp)
+}
