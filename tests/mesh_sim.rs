@@ -1273,6 +1273,57 @@ fn a_forgotten_peer_is_removed_everywhere_and_can_rejoin() {
     sim.run_until("coming back", ms(5000), Sim::converged);
 }
 
+/// Restarts nodes at the same moment, and without their caches.
+fn reboot(sim: &mut Sim, indices: &[usize]) {
+    for &index in indices {
+        sim.kill(index);
+        sim.nodes[index].cached.clear();
+    }
+    for &index in indices {
+        sim.restart(index, &Setup::default(), false);
+    }
+}
+
+fn assert_missing(sim: &mut Sim, expected: &[PeerId]) {
+    sim.run(ms(40_000));
+    for node in sim.alive() {
+        assert_eq!(node.state.status(sim.now).missing, expected);
+    }
+}
+
+#[test]
+fn a_dead_member_is_missing_across_reboots_until_it_is_removed() {
+    let mut sim = full_mesh(1, 4);
+    let dead = sim.nodes[3].id;
+    assert_missing(&mut sim, &[]);
+    sim.kill(3);
+    for _ in 0..2 {
+        reboot(&mut sim, &[0, 1, 2]);
+        assert_missing(&mut sim, &[dead]);
+    }
+
+    sim.nodes[0].state.forget(dead, sim.now);
+    sim.drain(0);
+    assert_missing(&mut sim, &[]);
+    reboot(&mut sim, &[0, 1, 2]);
+    assert_missing(&mut sim, &[]);
+}
+
+#[test]
+fn a_member_that_has_left_is_not_missing_on_a_host_that_was_down() {
+    let mut sim = full_mesh(1, 4);
+    assert_missing(&mut sim, &[]);
+    sim.kill(0);
+    sim.nodes[3].state.set_leaving(true, sim.now);
+    sim.drain(3);
+    sim.run(ms(1000));
+    sim.kill(3);
+    sim.run(ms(10_000));
+
+    reboot(&mut sim, &[0]);
+    assert_missing(&mut sim, &[]);
+}
+
 #[test]
 fn an_unreachable_peer_is_eventually_forgotten() {
     let setup = Setup {

@@ -290,5 +290,5 @@ fn warning(attachment: &Attachment, error: &AttachError) -> Warning {
         )
     };
     let remedy = format!("the daemon keeps retrying; to remove the address, run `{undo}`");
-    Warning::new(what, remedy)
+    Warning::new(what, remedy).outage()
 }

@@ -29,6 +29,7 @@ use self::lifecycle::{launch, reset, toggle, uninstall};
 use self::outcome::CommandOutcome;
 use self::process::start;
 use crate::control::{self, Component};
+use crate::guides;
 
 /// Exit code for success.
 const OK: u8 = 0;
@@ -305,6 +306,10 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         return ExitCode::from(USAGE);
     }
 
+    if let Some(text) = requested_guide(&args) {
+        return ExitCode::from(execute(async { Ok(terminal::print(&text)?) }));
+    }
+
     let cli = match parse(args) {
         Ok(cli) => cli,
         Err(error) => {
@@ -320,6 +325,17 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Err(_) => Paths::of_host(),
     };
     ExitCode::from(run(cli, paths))
+}
+
+/// Returns the text for `weave help TOPIC`, unless a command has that name.
+fn requested_guide(args: &[OsString]) -> Option<String> {
+    let [_, verb, topic] = args else {
+        return None;
+    };
+    if verb != "help" || command().find_subcommand(topic).is_some() {
+        return None;
+    }
+    guides::text(topic.to_str()?)
 }
 
 fn parse(args: Vec<OsString>) -> Result<Cli, clap::Error> {
@@ -435,7 +451,7 @@ fn command_groups(command: &clap::Command, groups: &[(&str, &[&str])]) -> String
             let about = match subcommand.and_then(clap::Command::get_about) {
                 Some(about) => about.to_string(),
                 // clap adds `help` only when it builds the command.
-                None => "Print help for a command".to_owned(),
+                None => "Print help for a command, or a guide such as `troubleshooting`".to_owned(),
             };
             text += &format!("  {name:width$}  {about}\n");
         }

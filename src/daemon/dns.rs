@@ -50,7 +50,8 @@ pub(super) fn start_interceptor(
             let warning = Warning::new(
                 format!("containers cannot resolve names on other hosts: no thread: {error}"),
                 "raise the daemon's limits on threads and open files, and restart it",
-            );
+            )
+            .outage();
             context.warnings.set("dns thread", warning);
             None
         }

@@ -45,7 +45,9 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh) -> Ipam {
         Err(error) => {
             let remedy = "repair or remove the directory, then restart the daemon; until then \
                           `--ipam-driver` with this plugin does not work";
-            let warning = Warning::new(error.to_string(), remedy).see("ipamjournal-is-corrupt");
+            let warning = Warning::new(error.to_string(), remedy)
+                .outage()
+                .see("ipamjournal-is-corrupt");
             context.warnings.set("ipam", warning);
             Ipam::unavailable(error.to_string())
         }

@@ -175,6 +175,10 @@ async fn shut_down(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
         }
     }
 
+    let (own, ports) = (daemon.mesh.id(), daemon.gateways.status());
+    let has_open_ports = ports.iter().any(|port| port.open_on.contains(&own));
+    daemon.health.set_stopping(has_open_ports);
+
     daemon.mesh.stop().await;
     tasks.shutdown().await;
 }
@@ -390,6 +394,16 @@ fn start_gateways(
         context.store.clone(),
     );
 
+    let containers = context.docker.containers.clone();
+    let find_container: weave_gateway::FindContainer = Box::new(move |ports| {
+        for container in containers.borrow().running() {
+            if container.host_ports.iter().any(|port| ports.contains(port)) {
+                return Some(container.name.clone());
+            }
+        }
+        None
+    });
+
     tasks.spawn(egress.run());
     tasks.spawn(gateways.clone().run(weave_gateway::Dependencies {
         namespace: datapath.namespace().ok().cloned(),
@@ -399,6 +413,7 @@ fn start_gateways(
             vxlan: settings.port.vxlan(),
         },
         mesh_events: mesh.subscribe_to(&[Kind::GATEWAY]),
+        find_container,
         publish: mesh.publisher(),
         warnings: context.warnings.clone(),
     }));
@@ -431,6 +446,7 @@ fn serve_status(
         daemon: Arc::clone(daemon),
         caches: Default::default(),
     });
+    tasks.spawn(Arc::clone(&status).share_warnings());
 
     let is_supervised = context.plugin.is_some();
     let executor = Executor {
@@ -474,7 +490,8 @@ async fn open_datapath(context: &DaemonContext) -> HostDatapath {
                 format!("{}{error}", weave_datapath::WARNING_PREFIX),
                 "use a kernel with network namespaces and packet sockets, and if Docker runs in a \
                  container, make that container privileged",
-            );
+            )
+            .outage();
             context.warnings.set("datapath", warning);
             HostDatapath::unavailable(error)
         }

@@ -4,20 +4,28 @@
 //! [records](record). [`Health::status`] combines them with those of the other hosts. Nothing but
 //! the status depends on those records.
 
+mod placement;
 mod record;
+mod service;
 mod status;
 mod table;
+pub(crate) mod warnings;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use weave_common::types::PeerId;
 use weave_mesh::{Kind, Mesh};
 
-pub(crate) use self::record::Placement;
-pub(crate) use self::status::{AddressUsage, FaultyPath, HealthStatus, ServiceHealth, ServiceHost};
+pub(crate) use self::placement::Placement;
+pub(crate) use self::service::{Fault, FaultKind, ServiceNetwork, SwarmFault, SwarmFaultKind};
 #[cfg(test)]
-pub(crate) use self::status::{FullNetwork, LostHost};
+pub(crate) use self::status::FullNetwork;
+pub(crate) use self::status::{
+    AddressUsage, FaultyPath, HealthStatus, LostHost, ServiceHealth, ServiceHost,
+};
 pub(crate) use self::table::Observations;
 use self::table::Table;
 
@@ -37,9 +45,9 @@ impl Health {
     /// Follows the other hosts until shutdown.
     pub(crate) async fn run(self) {
         // Every host has a `PEER` record, even one that has not been reachable since our start.
-        let mut events = self
-            .mesh
-            .subscribe_to(&[Kind::PEER, Kind::PLACEMENT, Kind::CONDITION]);
+        let mut events =
+            self.mesh
+                .subscribe_to(&[Kind::PEER, Kind::PLACEMENT, Kind::CONDITION, Kind::WARNINGS]);
         while let Some(event) = events.recv().await {
             self.table.lock().handle_mesh_event(event, Instant::now());
         }
@@ -53,6 +61,27 @@ impl Health {
     /// Sets whether this host is leaving, so that the status of other hosts reports no outage.
     pub(crate) fn set_leaving(&self, is_leaving: bool) {
         self.update(|table| table.set_leaving(is_leaving));
+    }
+
+    /// Replaces this host's services, which are given by name.
+    pub(crate) fn set_services(&self, services: &BTreeMap<String, Placement>) {
+        self.update(|table| table.set_services(services));
+    }
+
+    /// Returns the names of the services that have changed on any host since the previous call.
+    pub(crate) fn take_changed_services(&self) -> BTreeSet<String> {
+        self.table.lock().take_changed_services()
+    }
+
+    /// Tells the other hosts that the daemon is stopping on request, and whether this host has been
+    /// accepting connections to published ports.
+    pub(crate) fn set_stopping(&self, has_open_ports: bool) {
+        self.update(|table| table.set_stopping(has_open_ports));
+    }
+
+    /// Returns the names of the services that a host runs for a Compose project.
+    pub(crate) fn services_of(&self, peer: PeerId, project: &str) -> BTreeSet<String> {
+        self.table.lock().services_of(peer, project)
     }
 
     /// Returns the services and faults of all hosts.

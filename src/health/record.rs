@@ -9,17 +9,6 @@ use weave_network::PathFault;
 
 const FORMAT_VERSION: u8 = 1;
 
-/// The containers of one service on one host. The record's key is the name of the service.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Placement {
-    /// The number of containers that are running or waiting for a restart.
-    pub containers: u32,
-    /// How many of them are running, and not starting, unhealthy, paused or crashing.
-    pub ready: u32,
-    /// How many of the containers keep crashing.
-    pub crashing: u32,
-}
-
 /// The faults that one host observes. The record is absent while there is nothing to say.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Condition {
@@ -29,6 +18,17 @@ pub(super) struct Condition {
     pub paths: Vec<(PeerId, PathFault, Option<u8>)>,
     /// The names of the networks without a free address, with the number of their addresses.
     pub full_networks: Vec<(String, u64)>,
+}
+
+/// The last record of a daemon that stops on request. It has the kind of a [`Condition`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Stop {
+    /// Whether the host has been accepting connections to published ports.
+    pub has_open_ports: bool,
+}
+
+impl Stop {
+    pub(super) const KEY: &str = "stop";
 }
 
 pub(super) fn encode(record: &impl Serialize) -> Bytes {
@@ -54,13 +54,6 @@ mod tests {
             [Kind::PLACEMENT.0, Kind::CONDITION.0],
         );
 
-        let placement = Placement {
-            containers: 3,
-            ready: 2,
-            crashing: 1,
-        };
-        assert_format("record/placement", &placement, encode, decode);
-
         let peer = |byte| PeerId::from_bytes([byte; 16]);
         let condition = Condition {
             is_leaving: true,
@@ -73,5 +66,10 @@ mod tests {
             full_networks: vec![("web".to_owned(), 253)],
         };
         assert_format("record/condition", &condition, encode, decode);
+
+        let stop = Stop {
+            has_open_ports: true,
+        };
+        assert_format("record/stop", &stop, encode, decode);
     }
 }

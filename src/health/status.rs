@@ -1,8 +1,13 @@
 //! Status types for the services and faults of all hosts.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use weave_common::types::PeerId;
+use weave_common::warnings::Warning;
 use weave_network::PathFault;
+
+use super::service::{Fault, FaultKind, ServiceNetwork, SwarmFault, SwarmFaultKind};
 
 /// The services and faults of all hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,16 +25,27 @@ pub(crate) struct HealthStatus {
     pub full_networks: Vec<FullNetwork>,
     /// The use of the IPv4 addresses of this host's networks.
     pub addresses: Vec<AddressUsage>,
+    /// The warnings of the other hosts. Reports merge them into their own.
+    #[serde(skip)]
+    pub warnings: Vec<(PeerId, Warning)>,
 }
 
 /// A Compose service, a swarm service, or a container that belongs to neither.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ServiceHealth {
     /// `PROJECT/SERVICE`, or the name of the swarm service or container.
     pub name: String,
     /// The hosts that run it.
     pub hosts: Vec<ServiceHost>,
+    /// Its fault according to a swarm manager, if it has one.
+    pub swarm: Option<SwarmFault>,
+    /// Its networks.
+    #[serde(default)]
+    pub networks: Vec<ServiceNetwork>,
+    /// The hostnames of its containers that have dots.
+    #[serde(default)]
+    pub hostnames: BTreeSet<String>,
 }
 
 /// The containers of a service on one host.
@@ -40,12 +56,14 @@ pub(crate) struct ServiceHost {
     pub peer: PeerId,
     /// Whether the host is reachable. If not, the numbers are the last that it reported.
     pub reachable: bool,
-    /// The number of containers that are running or waiting for a restart.
+    /// The number of containers that run, or should.
     pub containers: u32,
     /// How many of them are running, and not starting, unhealthy, paused or crashing.
     pub ready: u32,
     /// How many of them keep crashing.
     pub crashing: u32,
+    /// The first of their faults, if any has one.
+    pub fault: Option<Fault>,
 }
 
 /// A host that is unreachable.
@@ -56,6 +74,12 @@ pub(crate) struct LostHost {
     pub peer: PeerId,
     /// How long it has been unreachable, at most since this daemon started.
     pub unreachable_seconds: u64,
+    /// Whether its daemon was stopped on request, with `weave stop` or along with Docker.
+    #[serde(default)]
+    pub stopped: bool,
+    /// Whether it was stopped without services or open published ports, which is no outage.
+    #[serde(default)]
+    pub drained: bool,
 }
 
 /// A fault of the path between two hosts.
@@ -100,21 +124,47 @@ impl ServiceHealth {
     /// Returns the number of ready containers on reachable hosts.
     pub(crate) fn ready(&self) -> u64 {
         let reachable = self.hosts.iter().filter(|host| host.reachable);
-        reachable.map(|host| u64::from(host.ready)).sum()
+        let ready: u64 = reachable.map(|host| u64::from(host.ready)).sum();
+
+        // Only a manager knows that a running task keeps failing.
+        self.swarm
+            .as_ref()
+            .map_or(ready, |swarm| swarm.running.min(ready))
     }
 
-    /// Returns the number of containers on all hosts.
+    /// Returns the number of containers that should run on all hosts.
     pub(crate) fn containers(&self) -> u64 {
+        if let Some(swarm) = &self.swarm {
+            return swarm.desired;
+        }
         self.hosts
             .iter()
             .map(|host| u64::from(host.containers))
             .sum()
     }
 
-    /// Returns the reachable hosts on which a container keeps crashing.
-    pub(crate) fn crashing_hosts(&self) -> Vec<PeerId> {
-        let crashing = self.hosts.iter().filter(|h| h.reachable && h.crashing > 0);
-        crashing.map(|host| host.peer).collect()
+    /// Returns the first of its containers' faults.
+    pub(crate) fn fault(&self) -> Option<&Fault> {
+        self.hosts
+            .iter()
+            .filter_map(|host| host.fault.as_ref())
+            .min()
+    }
+
+    /// Returns whether it has a fault that other replicas do not make up for.
+    pub(crate) fn has_outage(&self) -> bool {
+        use FaultKind::{Crashing, GivenUp, NotListening};
+
+        if self
+            .swarm
+            .as_ref()
+            .is_some_and(|swarm| swarm.kind != SwarmFaultKind::UpdatePaused)
+        {
+            return true;
+        }
+        let mut faults = self.hosts.iter().filter_map(|host| host.fault.as_ref());
+        let is_down = self.ready() == 0;
+        faults.any(|fault| is_down || matches!(fault.kind, Crashing | GivenUp | NotListening))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The observations of all hosts, as a sans-IO state machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use tracing::info;
@@ -8,19 +8,22 @@ use weave_common::types::PeerId;
 use weave_mesh::{Kind, MeshEvent, Presence, Records};
 use weave_network::PathFault;
 
-use super::record::{self, Condition, Placement};
+use super::placement::Placement;
+use super::record::{self, Condition, Stop};
 use super::status::{
     AddressUsage, FaultyPath, FullNetwork, HealthStatus, LostHost, ServiceHealth, ServiceHost,
 };
+use super::warnings;
 
 /// The most faults of each kind that a host reports. One that has more is itself the cause.
 const MAX_FAULTS: usize = 32;
 
-/// This host's services, path faults and address usage.
+/// The most names of changed services that are kept until a swarm manager takes them.
+const MAX_CHANGED: usize = 1024;
+
+/// This host's path faults and address usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Observations {
-    /// The local services by name, or `None` until Docker has listed its containers.
-    pub services: Option<BTreeMap<String, Placement>>,
     /// The faulty paths to other peers, each with its loss in percent if that is the fault.
     pub paths: Vec<(PeerId, PathFault, Option<u8>)>,
     pub addresses: Vec<AddressUsage>,
@@ -34,6 +37,8 @@ pub(super) struct Table {
     addresses: Vec<AddressUsage>,
     /// Whether Docker has listed the local services since the daemon started.
     knows_services: bool,
+    /// The services whose records have changed; `None` unless a swarm manager follows them.
+    changed_services: Option<BTreeSet<String>>,
 }
 
 #[derive(Debug, Default)]
@@ -44,6 +49,8 @@ struct Host {
     /// The [`Placement`]s by name.
     services: (Records, Presence),
     condition: (Condition, Presence),
+    stop: Option<Stop>,
+    warnings: (Records, Presence),
 }
 
 impl Table {
@@ -53,12 +60,15 @@ impl Table {
             absent_since: None,
             services: (Records::default(), Presence::Reachable),
             condition: (Condition::default(), Presence::Reachable),
+            stop: None,
+            warnings: Default::default(),
         };
         Self {
             own_id,
             hosts: BTreeMap::from([(own_id, own)]),
             addresses: Vec::new(),
             knows_services: false,
+            changed_services: None,
         }
     }
 
@@ -70,6 +80,9 @@ impl Table {
                 records,
                 presence,
             } => {
+                if kind == Kind::PLACEMENT {
+                    self.note_changed_services(owner, &records);
+                }
                 self.hosts
                     .entry(owner)
                     .or_default()
@@ -84,7 +97,6 @@ impl Table {
 
     pub(super) fn set_observations(&mut self, observations: Observations) {
         let Observations {
-            services,
             mut paths,
             addresses,
         } = observations;
@@ -101,18 +113,43 @@ impl Table {
         log_changes(&self.own().condition.0, &condition);
         self.own().condition.0 = condition;
         self.addresses = addresses;
+    }
 
-        if let Some(services) = services {
-            let encoded = services
-                .iter()
-                .map(|(name, placement)| (name, record::encode(placement)));
-            self.own().services.0 = encoded.collect();
-            self.knows_services = true;
+    pub(super) fn set_services(&mut self, services: &BTreeMap<String, Placement>) {
+        let mut encoded = Vec::new();
+        for (name, placement) in services {
+            encoded.push((name, record::encode(&placement.clone().sanitised())));
         }
+
+        let records = Records::from_iter(encoded);
+        self.note_changed_services(self.own_id, &records);
+        self.own().services.0 = records;
+        self.knows_services = true;
+    }
+
+    pub(super) fn take_changed_services(&mut self) -> BTreeSet<String> {
+        self.changed_services
+            .replace(BTreeSet::new())
+            .unwrap_or_default()
     }
 
     pub(super) fn set_leaving(&mut self, is_leaving: bool) {
         self.own().condition.0.is_leaving = is_leaving;
+    }
+
+    pub(super) fn set_stopping(&mut self, has_open_ports: bool) {
+        self.own().stop = Some(Stop { has_open_ports });
+    }
+
+    pub(super) fn services_of(&self, peer: PeerId, project: &str) -> BTreeSet<String> {
+        let prefix = format!("{project}/");
+        let mut names = BTreeSet::new();
+        if let Some(host) = self.hosts.get(&peer) {
+            for (name, _) in host.services.0.iter() {
+                names.extend(name.strip_prefix(prefix.as_bytes()).map(printable));
+            }
+        }
+        names
     }
 
     /// Returns this host's records of each kind that it knows by now.
@@ -120,8 +157,12 @@ impl Table {
         let own = &self.hosts[&self.own_id];
         let (condition, _) = &own.condition;
         let record = (*condition != Condition::default()).then(|| ("", record::encode(condition)));
+        let stop = own.stop.map(|stop| (Stop::KEY, record::encode(&stop)));
 
-        let mut records = vec![(Kind::CONDITION, Records::from_iter(record))];
+        let mut records = vec![(
+            Kind::CONDITION,
+            Records::from_iter(record.into_iter().chain(stop)),
+        )];
         if self.knows_services {
             records.push((Kind::PLACEMENT, own.services.0.clone()));
         }
@@ -148,6 +189,14 @@ impl Table {
 
         for (&peer, host) in &self.hosts {
             let (condition, presence) = &host.condition;
+
+            // A restart of the host's daemon does not end its problems.
+            if host.warnings.1 != Presence::Failed && !condition.is_leaving {
+                for warning in warnings::decode(&host.warnings.0) {
+                    status.warnings.push((peer, warning));
+                }
+            }
+
             let Some(since) = host.absent_since else {
                 if *presence == Presence::Reachable {
                     self.add_faults(peer, condition, &mut status);
@@ -160,10 +209,23 @@ impl Table {
                 status.lost_hosts.push(LostHost {
                     peer,
                     unreachable_seconds,
+                    stopped: host.stop.is_some(),
+                    drained: host.services.0.is_empty()
+                        && host.stop.is_some_and(|stop| !stop.has_open_ports),
                 });
             }
         }
         status
+    }
+
+    fn note_changed_services(&mut self, owner: PeerId, records: &Records) {
+        if let (Some(changed), Some(host)) = (&mut self.changed_services, self.hosts.get(&owner)) {
+            for change in records.changes_since(&host.services.0) {
+                if changed.len() < MAX_CHANGED {
+                    changed.insert(printable(change.id));
+                }
+            }
+        }
     }
 
     fn own(&mut self) -> &mut Host {
@@ -206,12 +268,11 @@ impl Table {
         {
             let (services, presence) = &host.services;
             for (name, value) in services.iter() {
-                if let Some(placement) = record::decode(value) {
-                    let reachable = *presence == Presence::Reachable;
+                if let Some(placement) = Placement::decode(value) {
                     by_name
                         .entry(name)
                         .or_default()
-                        .push((peer, reachable, placement));
+                        .push((peer, *presence, placement));
                 }
             }
         }
@@ -219,6 +280,7 @@ impl Table {
         let services = by_name.into_iter();
         services
             .map(|(name, placements)| service(name, placements))
+            .filter(|service| !service.hosts.is_empty() || service.swarm.is_some())
             .collect()
     }
 }
@@ -235,7 +297,9 @@ impl Host {
                 self.absent_since.get_or_insert(now);
             }
             Kind::PLACEMENT => self.services = (records, presence),
+            Kind::WARNINGS => self.warnings = (records, presence),
             Kind::CONDITION => {
+                self.stop = records.get(Stop::KEY).and_then(record::decode);
                 let condition = records.get("").and_then(record::decode);
                 self.condition = (condition.unwrap_or_default(), presence);
             }
@@ -257,28 +321,37 @@ fn log_changes(old: &Condition, new: &Condition) {
     }
 }
 
-/// Combines the placements of a service, each given with its host and whether that is reachable.
-fn service(name: &[u8], placements: Vec<(PeerId, bool, Placement)>) -> ServiceHealth {
-    let mut hosts = Vec::new();
-    for (peer, reachable, placement) in placements {
-        let Placement {
-            containers,
-            ready,
-            crashing,
-        } = placement;
-        hosts.push(ServiceHost {
-            peer,
-            reachable,
-            containers,
-            ready,
-            crashing,
-        });
-    }
-
-    ServiceHealth {
+/// Combines the placements of a service, each given with its host and its presence.
+fn service(name: &[u8], placements: Vec<(PeerId, Presence, Placement)>) -> ServiceHealth {
+    let mut service = ServiceHealth {
         name: printable(name),
-        hosts,
+        ..ServiceHealth::default()
+    };
+
+    for (peer, presence, placement) in placements {
+        // A fault outlasts a restart of the daemon that has reported it.
+        let is_current = presence != Presence::Failed;
+        if is_current && service.swarm.is_none() {
+            service.swarm = placement.swarm;
+        }
+
+        service.hostnames.extend(placement.hostnames);
+        for network in placement.networks {
+            network.merge_into(&mut service.networks);
+        }
+
+        if placement.containers > 0 {
+            service.hosts.push(ServiceHost {
+                peer,
+                reachable: presence == Presence::Reachable,
+                containers: placement.containers,
+                ready: placement.ready,
+                crashing: placement.crashing,
+                fault: placement.fault.filter(|_| is_current),
+            });
+        }
     }
+    service
 }
 
 /// Escapes a name from another host, which could otherwise add lines to the warnings.
@@ -326,16 +399,13 @@ mod tests {
         }
     }
 
-    fn database() -> Observations {
+    fn database() -> BTreeMap<String, Placement> {
         let placement = Placement {
             containers: 1,
             ready: 1,
-            crashing: 0,
+            ..Placement::default()
         };
-        Observations {
-            services: Some([("db".to_owned(), placement)].into()),
-            ..Observations::default()
-        }
+        [("db".to_owned(), placement)].into()
     }
 
     fn path_to(peer: PeerId, fault: PathFault) -> Observations {
@@ -348,7 +418,7 @@ mod tests {
     #[test]
     fn a_host_is_lost_with_its_services_once_it_has_failed() {
         let mut pair = Pair::new();
-        pair.other.set_observations(database());
+        pair.other.set_services(&database());
 
         for (presence, ready, lost) in [
             (Presence::Reachable, 1, 0),
@@ -379,10 +449,25 @@ mod tests {
     }
 
     #[test]
+    fn a_stopped_host_is_drained_only_without_ports_and_services() {
+        let mut pair = Pair::new();
+        let is_drained = |pair: &mut Pair| pair.status(Presence::Failed).lost_hosts[0].drained;
+        assert!(!is_drained(&mut pair));
+
+        for has_open_ports in [true, false] {
+            pair.other.set_stopping(has_open_ports);
+            assert_eq!(is_drained(&mut pair), !has_open_ports);
+        }
+
+        pair.other.set_observations(database());
+        assert!(!is_drained(&mut pair));
+    }
+
+    #[test]
     fn a_host_that_has_left_is_not_missed() {
         let mut pair = Pair::new();
         pair.other.set_leaving(true);
-        pair.other.set_observations(database());
+        pair.other.set_services(&database());
 
         let expected = HealthStatus {
             departed_hosts: vec![OTHER],

@@ -63,6 +63,7 @@ fn timeout_warning(subsystem: &str, fallback: &str) -> Warning {
         format!("{subsystem} did not respond within {seconds} s: {fallback}"),
         "check the load on this host, then the daemon's log",
     )
+    .local()
 }
 
 #[cfg(test)]

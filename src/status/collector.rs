@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use weave_common::nicknames::Nicknames;
 use weave_common::task::{blocking, run_blocking};
+use weave_common::tick;
 use weave_common::types::{EndpointId, NetworkId, SegmentId};
 use weave_common::warnings::Warning;
 use weave_config::Scope;
@@ -13,7 +15,7 @@ use weave_dns::DnsStatus;
 use weave_ipam::IpamStatus;
 use weave_linux::link::LinkTraffic;
 use weave_linux::{memory, tap};
-use weave_mesh::MeshStatus;
+use weave_mesh::{Kind, MeshStatus};
 use weave_network::{
     EndpointStatus, MulticastStatus, NetworkDirectory, NetworkStatus, TransportStatus,
 };
@@ -27,10 +29,19 @@ use super::report::{
     MissingFeature, Namesake, NetworkReport, Report, ScopeReport, SegmentReport, no_password,
 };
 use super::source::ReportSource;
-use super::{egress, outages, transports, vip_conflicts};
+use super::{all_warnings, egress, own_warnings, transports, vip_conflicts};
 use crate::attach::AttachmentReport;
-use crate::health::HealthStatus;
+use crate::health::warnings::WarningPublisher;
+use crate::health::{HealthStatus, LostHost};
 use crate::subsystems::Subsystems;
+
+/// The time between two collections of this host's warnings. From 200 hosts on, it grows with the
+/// mesh, so that neither their share of the CPU nor the rate of the resulting gossip does.
+const MIN_SHARING_INTERVAL: Duration = Duration::from_secs(4);
+const SHARING_INTERVAL_PER_HOST: Duration = Duration::from_millis(20);
+
+/// The time between two probes for kernel features. A missing one makes the kernel run modprobe.
+const FEATURES_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The names of this host's Docker networks.
 type NetworkNames = BTreeMap<NetworkId, String>;
@@ -73,13 +84,20 @@ impl Default for StatusCaches {
     }
 }
 
-/// The sections that a report is built for.
+/// What a report is built for.
 #[derive(Debug, Clone, Copy)]
-struct Wanted<'a>(&'a [Section]);
+enum Wanted<'a> {
+    Sections(&'a [Section]),
+    /// Only this host's warnings. They are collected periodically, and so without any counters.
+    OwnWarnings,
+}
 
 impl Wanted<'_> {
     fn has(self, section: Section) -> bool {
-        self.0.contains(&section)
+        match self {
+            Self::Sections(sections) => sections.contains(&section),
+            Self::OwnWarnings => matches!(section, Section::Ipam | Section::Policy),
+        }
     }
 
     fn has_any(self, sections: &[Section]) -> bool {
@@ -111,8 +129,38 @@ impl ReportSource for Collector {
     /// Docker's requests contend with these queries, so cluster-wide lists are built only for the
     /// sections that display them.
     async fn report(&self, sections: &[Section]) -> Report {
-        let wanted = Wanted(sections);
+        self.collect(Wanted::Sections(sections)).await
+    }
+}
 
+impl Collector {
+    /// Keeps the other hosts informed of this host's warnings, until shutdown.
+    pub(crate) async fn share_warnings(self: Arc<Self>) {
+        let mut publisher = WarningPublisher::default();
+        let mut interval = MIN_SHARING_INTERVAL;
+        let mut features = Vec::new();
+        let mut features_due = Instant::now();
+
+        loop {
+            tick::sleep(interval).await;
+            if Instant::now() >= features_due {
+                features = missing_features(&self.daemon.datapath).await;
+                features_due = Instant::now() + FEATURES_INTERVAL;
+            }
+
+            let report = self.collect(Wanted::OwnWarnings).await;
+            let hosts = u32::try_from(report.current_peers().count()).unwrap_or(u32::MAX);
+            interval = MIN_SHARING_INTERVAL.max(SHARING_INTERVAL_PER_HOST * hosts);
+
+            let mut warnings = report.own_warnings;
+            warnings.extend(features.iter().map(own_warnings::of_missing_feature));
+            if let Some(records) = publisher.update(&warnings, Instant::now()) {
+                self.daemon.mesh.set_records(Kind::WARNINGS, &records);
+            }
+        }
+    }
+
+    async fn collect(&self, wanted: Wanted<'_>) -> Report {
         // These subsystems answer from memory.
         let mesh = self.mesh_status(wanted);
         let mut network = self.network_status(wanted);
@@ -129,7 +177,10 @@ impl ReportSource for Collector {
                 self.daemon.attachments.report()
             ),
         );
-        let services = services.unwrap_or_default();
+        let services = match wanted {
+            Wanted::Sections(_) => services.unwrap_or_default(),
+            Wanted::OwnWarnings => self.daemon.services.status_without_connections(),
+        };
         let transports = std::mem::take(&mut network.transports);
         let (datapath, datapath_warning) =
             self.datapath_status(wanted, transports, &nicknames).await;
@@ -138,7 +189,7 @@ impl ReportSource for Collector {
         warnings.extend(services_warning);
         warnings.extend(attachments_warning);
         warnings.extend(datapath_warning);
-        warnings.extend(self.all_warnings(&network, &services));
+        warnings.extend(self.subsystem_warnings(&network, &services));
 
         // The subsystems know only IDs. Everything below adds the names that users know.
         let network_names = self.daemon.docker.network_names();
@@ -170,7 +221,8 @@ impl ReportSource for Collector {
             scope: self.scope_report(),
             settings: self.daemon.loaded.borrow().settings.effective(),
             rejected: self.daemon.loaded.borrow().rejected.clone(),
-            warnings,
+            warnings: Vec::new(),
+            own_warnings: warnings,
             dns: self.dns_status(wanted, mesh.as_ref()),
             mesh,
             ipam,
@@ -189,21 +241,42 @@ impl ReportSource for Collector {
             ports: Vec::new(),
             health: HealthStatus::default(),
         };
+        report
+            .own_warnings
+            .extend(own_warnings::of_sections(&report));
+        report.own_warnings.extend(self.dns_warning(&report));
+
         if wanted.has_any(&[Section::Ports, Section::Health]) {
             report.ports = self.daemon.gateways.status();
         }
         if wanted.has_any(&[Section::Health, Section::Peers]) {
-            report.health = self.daemon.health.status();
-            report.warnings = [outages::warnings(&report), report.warnings].concat();
+            report.health = self.health_status(&report);
+            report.warnings = all_warnings::list(&report);
         }
         if wanted.has(Section::Flows) {
             report.flows = self.flows(&report).await;
         }
         report
     }
-}
 
-impl Collector {
+    fn health_status(&self, report: &Report) -> HealthStatus {
+        let mut health = self.daemon.health.status();
+        for &peer in report.mesh.iter().flat_map(|mesh| &mesh.missing) {
+            health.lost_hosts.push(LostHost {
+                peer,
+                unreachable_seconds: report.uptime_seconds,
+                stopped: false,
+                drained: false,
+            });
+        }
+        health
+    }
+
+    fn dns_warning(&self, report: &Report) -> Option<Warning> {
+        let error = self.daemon.dns.as_ref()?.listening().err()?;
+        own_warnings::of_dns(&error, report.dns.as_ref()?.server_required)
+    }
+
     fn mesh_status(&self, wanted: Wanted<'_>) -> Option<MeshStatus> {
         if !wanted.needs_mesh() {
             return None;
@@ -277,7 +350,8 @@ impl Collector {
 
     /// Returns the status of network policy. If it is stale, its warnings say so.
     async fn policy_status(&self, wanted: Wanted<'_>, views: Vec<NetworkView>) -> PolicyStatus {
-        let query = self.daemon.policy.status(views);
+        let read_counters = matches!(wanted, Wanted::Sections(_));
+        let query = self.daemon.policy.status(views, read_counters);
         let cache = &self.caches.policy;
         let (status, warning) = cache.get_or_stale(wanted.has(Section::Policy), query).await;
 
@@ -359,7 +433,11 @@ impl Collector {
         let message = format!("{}{error}", weave_datapath::WARNING_PREFIX);
         let remedy = "encrypted traffic needs this device; if Docker runs in a container or a \
                       restricted service, give it access";
-        Some(Warning::new(message, remedy).see("the-daemon-cant-open-devnettun"))
+        Some(
+            Warning::new(message, remedy)
+                .outage()
+                .see("the-daemon-cant-open-devnettun"),
+        )
     }
 
     /// Returns the ID of the container behind each local endpoint.
@@ -416,14 +494,18 @@ impl Collector {
         })
     }
 
-    fn all_warnings(&self, network: &NetworkStatus, services: &ServicesStatus) -> Vec<Warning> {
+    fn subsystem_warnings(
+        &self,
+        network: &NetworkStatus,
+        services: &ServicesStatus,
+    ) -> Vec<Warning> {
         let mut warnings = self.daemon.warnings.all();
 
         // A swarm authenticates its nodes, so it needs no password.
         let is_standalone = *self.daemon.scope.subscribe().borrow() == Some(Scope::Local);
         let settings = self.daemon.loaded.borrow().settings.clone();
         if settings.password.is_none() && is_standalone {
-            warnings.push(no_password(settings.port.control()));
+            warnings.push(no_password(settings.port.control()).local());
         }
 
         warnings.extend(self.daemon.scope.warning());
@@ -437,7 +519,11 @@ impl Collector {
             let remedy = "enable it in the kernel and restart the daemon; until then, create \
                           services with `--endpoint-mode dnsrr`";
             let warning = Warning::new(message, remedy);
-            warnings.push(warning.see("a-service-resolves-but-times-out-or-a-proxy-returns-504"));
+            warnings.push(
+                warning
+                    .outage_if(!services.services.is_empty())
+                    .see("a-service-resolves-but-times-out-or-a-proxy-returns-504"),
+            );
         }
         if let Some(reason) = &services.no_flows {
             warnings.push(Warning::new(

@@ -22,6 +22,7 @@ use weave_linux::tcp;
 use super::render::{self, Section, Style};
 use super::serve::{self, HttpResponse, Routes};
 use super::{Report, ReportSource, metrics};
+use crate::guides;
 
 const TOPIC: &str = "status address";
 
@@ -182,7 +183,15 @@ pub(crate) fn read_only_routes(source: Arc<impl ReportSource>, report_timeout: D
         }
     });
     let page = warp::path::end().map(|| HttpResponse::html(PAGE));
-    page.or(views).unify().boxed()
+    let help = warp::path("help").and(warp::path::tail()).map(guide);
+    page.or(help).unify().or(views).unify().boxed()
+}
+
+fn guide(topic: warp::path::Tail) -> HttpResponse {
+    match guides::text(topic.as_str()) {
+        Some(guide) => text(guide),
+        None => HttpResponse::text(StatusCode::NOT_FOUND, "unknown topic\n"),
+    }
 }
 
 /// The query of `/status`.
@@ -284,7 +293,7 @@ pub(crate) fn timed_out(waited: Duration) -> HttpResponse {
 }
 
 fn health(report: &Report) -> String {
-    let problems = report.problems();
+    let problems = &report.warnings;
     if problems.is_empty() {
         return "ok\n".to_owned();
     }

@@ -1,18 +1,22 @@
 //! The status report and its renderings: the text of `weave status`, Prometheus metrics, and the
 //! read-only HTTP server with its web page.
 
+mod all_warnings;
 mod cache;
 mod collector;
 mod egress;
 pub(crate) mod http;
 pub(crate) mod mesh_ports;
 mod metrics;
-pub(crate) mod outages;
+mod missing_hosts;
+mod outages;
+mod own_warnings;
 pub(crate) mod render;
 pub(crate) mod report;
 #[cfg(test)]
 mod schema;
 pub(crate) mod serve;
+pub(crate) mod service_faults;
 mod source;
 #[cfg(test)]
 mod tests;

@@ -4,33 +4,25 @@
 //! derived only when the status is requested, so that an idle daemon does not scan the whole mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-use weave_common::nicknames::Nicknames;
+use weave_common::nicknames::{Nicknames, short_list};
+use weave_common::types::PeerId;
 use weave_common::warnings::Warning;
 use weave_network::PathFault;
 use weave_tunnel::path::probe::BASE_PLPMTU;
 
-use super::mesh_ports;
-use super::render::{abridged, duration};
 use super::report::Report;
+use super::{mesh_ports, service_faults};
 use crate::health::{FaultyPath, HealthStatus};
 
-/// The most hosts, services or paths that one warning names.
-const MAX_NAMES: usize = 5;
-
 /// Returns the outages, most severe first.
-pub(crate) fn find(report: &Report) -> Vec<Warning> {
+fn find(report: &Report) -> Vec<Warning> {
     let (health, names) = (&report.health, &report.nicknames());
     let paths = |fault| faulty_paths(report, names, fault);
 
     let warnings = [
-        lost_hosts(health, names),
-        shut_out_hosts(report, names),
         different_ports(report, names),
         paths(PathFault::Down),
-        crashing_services(health, names),
-        closed_ports(report, names),
         full_networks(health, names),
         paths(PathFault::Lossy),
     ];
@@ -41,30 +33,12 @@ pub(crate) fn find(report: &Report) -> Vec<Warning> {
 pub(super) fn warnings(report: &Report) -> Vec<Warning> {
     let names = report.nicknames();
 
-    let mut warnings = find(report);
+    let mut warnings = Vec::from_iter(find(report).into_iter().map(Warning::outage));
+    warnings.extend(service_faults::warnings(&report.health, &names));
     for fault in [PathFault::Tcp, PathFault::Relayed] {
-        warnings.extend(faulty_paths(report, &names, fault));
+        warnings.extend(faulty_paths(report, &names, fault).map(Warning::symptom));
     }
     warnings
-}
-
-/// Warns about hosts that are shut out. They do not count as lost, because their records are
-/// withheld.
-fn shut_out_hosts(report: &Report, names: &Nicknames) -> Option<Warning> {
-    // Without a password, these are nodes that have left their swarm on purpose.
-    let mesh = report.mesh.as_ref().filter(|mesh| mesh.password)?;
-    if mesh.shut_out.is_empty() {
-        return None;
-    }
-
-    let hosts = list(mesh.shut_out.iter().map(|peer| names.unique(*peer)));
-    Some(Warning::new(
-        format!(
-            "these hosts are shut out, because their password differs from this one's: {hosts}"
-        ),
-        "launch the hosts that have the wrong password with the one that `weave password` prints \
-         on the others, or run `weave remove HOST` if a host is gone for good",
-    ).see("a-host-is-shut-out"))
 }
 
 fn different_ports(report: &Report, names: &Nicknames) -> Option<Warning> {
@@ -76,95 +50,14 @@ fn different_ports(report: &Report, names: &Nicknames) -> Option<Warning> {
         return None;
     }
 
-    let ports = list(hosts.into_iter().map(|(port, peers)| {
-        let hosts = list(peers.into_iter().map(|peer| names.unique(peer)));
+    let ports = short_list(hosts.into_iter().map(|(port, peers)| {
+        let hosts = short_list(peers.into_iter().map(|peer| names.unique(peer)));
         format!("{port} (on {hosts})")
     }));
     let message =
         format!("hosts use different ports, which stops their containers' traffic: {ports}");
     let remedy = "give all hosts the same WEAVE_PORT, with `weave launch --port PORT`";
     Some(Warning::new(message, remedy).see("hosts-use-different-ports"))
-}
-
-fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
-    let seconds = health
-        .lost_hosts
-        .iter()
-        .map(|h| h.unreachable_seconds)
-        .min()?;
-    let time = duration(Duration::from_secs(seconds));
-    let hosts = list(health.lost_hosts.iter().map(|h| names.unique(h.peer)));
-    let mut message = match health.lost_hosts.len() {
-        1 => format!("host {hosts} has been unreachable for {time}"),
-        _ => format!("hosts {hosts} have been unreachable for at least {time}"),
-    };
-
-    let affected = health.services.iter().filter(|s| health.is_affected(s));
-    let (lost, reduced): (Vec<_>, Vec<_>) = affected.partition(|s| s.ready() == 0);
-    for (services, effect) in [
-        (lost, "services that are down:"),
-        (reduced, "services that still run elsewhere:"),
-    ] {
-        if !services.is_empty() {
-            let services = list(services.iter().map(|service| service.name.clone()));
-            message += &format!("; {effect} {services}");
-        }
-    }
-
-    let remedy = "check that the host is up, and run `weave status` there; if it is gone for good, \
-                  start its services on another host and run `weave remove HOST`";
-    Some(Warning::new(message, remedy).see("a-host-is-unreachable"))
-}
-
-fn crashing_services(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
-    let mut crashing = Vec::new();
-    for service in &health.services {
-        let peers = service.crashing_hosts();
-        if !peers.is_empty() {
-            let hosts = list(peers.into_iter().map(|peer| names.unique(peer)));
-            crashing.push(format!("{} (on {hosts})", service.name));
-        }
-    }
-    if crashing.is_empty() {
-        return None;
-    }
-
-    Some(Warning::new(
-        format!("a service keeps crashing: {}", list(crashing)),
-        "on its host, find the container with `docker ps` and the cause with `docker logs \
-         CONTAINER`; if it is not needed, run `docker stop CONTAINER`",
-    ))
-}
-
-/// Warns about the published ports of other hosts that no host accepts. A container's own host has
-/// a warning with the cause.
-fn closed_ports(report: &Report, names: &Nicknames) -> Option<Warning> {
-    let own = report.mesh.as_ref()?.id;
-
-    let mut closed = Vec::new();
-    for status in &report.ports {
-        let serving = status.backends.iter().filter(|b| b.ready && b.reachable);
-        let peers: BTreeSet<_> = serving.map(|backend| backend.peer).collect();
-        let is_closed = status.open_on.is_empty() && status.taken_by.is_none();
-        if is_closed && !peers.is_empty() && !peers.contains(&own) {
-            let hosts = list(peers.into_iter().map(|peer| names.unique(peer)));
-            closed.push(format!(
-                "{} of {} (on {hosts})",
-                status.port, status.service
-            ));
-        }
-    }
-    if closed.is_empty() {
-        return None;
-    }
-
-    Some(
-        Warning::new(
-            format!("no host accepts a published port: {}", list(closed)),
-            "run `weave status` on the host of the container for the cause",
-        )
-        .see("a-port-is-open-on-no-host"),
-    )
 }
 
 fn full_networks(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
@@ -180,8 +73,8 @@ fn full_networks(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
         return None;
     }
 
-    let networks = list(hosts.into_iter().map(|((network, size), hosts)| {
-        format!("{network} (all {size} in use; on {})", list(hosts))
+    let networks = short_list(hosts.into_iter().map(|((network, size), hosts)| {
+        format!("{network} (all {size} in use; on {})", short_list(hosts))
     }));
     Some(Warning::new(
         format!("containers cannot start, because a network has no free address: {networks}"),
@@ -195,6 +88,7 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
     let health = &report.health;
     let port = report.setting("WEAVE_PORT").unwrap_or("WEAVE_PORT");
     let ports = mesh_ports::all(report);
+    let explained = hosts_with_cause(report, fault);
 
     // Both ends of a path usually report its fault.
     let mut losses = BTreeMap::new();
@@ -208,6 +102,10 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
         .iter()
         .filter(|path| path.fault == fault)
     {
+        if explained.contains(from) || explained.contains(to) {
+            continue;
+        }
+
         // Different ports have their own warning, and no firewall is to blame.
         if ports
             .get(from)
@@ -226,7 +124,7 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
         return None;
     }
 
-    let paths = list(losses.into_iter().map(|([one, other], loss)| match loss {
+    let paths = short_list(losses.into_iter().map(|([one, other], loss)| match loss {
         Some(percent) => format!("{one} and {other} (about {percent} %)"),
         None => format!("{one} and {other}"),
     }));
@@ -258,16 +156,30 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
     })
 }
 
-fn list(names: impl IntoIterator<Item = String>) -> String {
-    let mut names = Vec::from_iter(names);
-    names.sort();
-    abridged(&names, MAX_NAMES)
+/// Returns the hosts for which another warning names the likely cause of their paths' `fault`.
+fn hosts_with_cause(report: &Report, fault: PathFault) -> BTreeSet<PeerId> {
+    let mut hosts = BTreeSet::new();
+    if fault == PathFault::Down {
+        for (peer, warning) in report.warnings_by_host() {
+            if warning.is_outage && !warning.is_symptom {
+                hosts.insert(peer);
+            }
+        }
+    }
+
+    // A host without UDP uses TCP to one other host, which relays for the rest.
+    if fault == PathFault::Relayed {
+        for path in &report.health.faulty_paths {
+            if path.fault == PathFault::Tcp {
+                hosts.extend([path.from, path.to]);
+            }
+        }
+    }
+    hosts
 }
 
 #[cfg(test)]
 mod tests {
-    use weave_common::types::PeerId;
-
     use super::*;
     use crate::status::report::examples;
 
@@ -289,8 +201,6 @@ mod tests {
         assert_eq!(
             messages(&report),
             [
-                "host node3 has been unreachable for 1m 15s; services that are down: shop/api; \
-                 services that still run elsewhere: shop",
                 "a service keeps crashing: shop/cache (on node1)",
                 "containers cannot start, because a network has no free address: web (all 5 in \
                  use; on node2)",
@@ -299,7 +209,7 @@ mod tests {
             ]
         );
         assert!(
-            warnings(&report)[4]
+            warnings(&report)[3]
                 .remedy
                 .starts_with("allow UDP port 6783 ")
         );

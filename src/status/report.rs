@@ -6,14 +6,14 @@
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weave_common::nicknames::Nicknames;
-use weave_common::types::{NetworkId, SegmentId, Vni};
+use weave_common::types::{NetworkId, PeerId, SegmentId, Vni};
 use weave_common::warnings::Warning;
 use weave_config::{EffectiveSetting, Rejected, Scope};
-use weave_dns::{DnsStatus, no_bridge_reason};
+use weave_dns::DnsStatus;
 use weave_gateway::PortStatus;
-use weave_ipam::{IpamState, IpamStatus};
+use weave_ipam::IpamStatus;
 use weave_linux::link::LinkTraffic;
-use weave_mesh::{ConnectionState, ConnectionStatus, DialOutcome, MeshStatus, PeerStatus};
+use weave_mesh::{MeshStatus, PeerStatus};
 use weave_network::{EndpointStatus, MulticastStatus, TransportStatus};
 use weave_policy::{Flow, PolicyStatus};
 use weave_services::ServiceStatus;
@@ -40,11 +40,12 @@ pub(crate) struct Report {
     pub(crate) settings: Vec<EffectiveSetting>,
     /// Settings that were ignored because they are invalid.
     pub(crate) rejected: Vec<Rejected>,
-    /// Problems that need an operator's attention, other than those in the other sections. Outages
-    /// come first.
-    ///
-    /// [`Report::problems`] has the complete list.
+    /// The problems of all hosts, as `weave status` lists them. Outages come first, and causes precede
+    /// their effects. Included with the section `health`.
     pub(crate) warnings: Vec<Warning>,
+    /// The problems that this host has found by itself, including mere effects of an outage.
+    #[serde(default)]
+    pub(crate) own_warnings: Vec<Warning>,
     /// The services and faults of all hosts.
     pub(crate) health: HealthStatus,
     /// Peers and connections; `None` until the mesh has started.
@@ -200,257 +201,22 @@ impl Report {
         Nicknames::new(owners.chain(peers))
     }
 
+    /// Returns the warnings that each host has found by itself, starting with this one's.
+    pub(super) fn warnings_by_host(&self) -> Vec<(PeerId, &Warning)> {
+        let mut warnings = Vec::new();
+        if let Some(mesh) = &self.mesh {
+            warnings.extend(self.own_warnings.iter().map(|own| (mesh.id, own)));
+        }
+        for (peer, warning) in &self.health.warnings {
+            warnings.push((*peer, warning));
+        }
+        warnings
+    }
+
     /// Returns the known peers, except those that have left with `weave reset`.
     pub(crate) fn current_peers(&self) -> impl Iterator<Item = &PeerStatus> {
         let peers = self.mesh.iter().flat_map(|mesh| &mesh.peers);
         peers.filter(|peer| !self.health.departed_hosts.contains(&peer.id))
-    }
-
-    /// Collects the problems from all sections of the report, most urgent first.
-    pub(crate) fn problems(&self) -> Vec<Warning> {
-        let mut problems = self.warnings.clone();
-        problems.extend(
-            self.mesh
-                .iter()
-                .flat_map(|mesh| mesh_problems(mesh, &self.health)),
-        );
-        problems.extend(self.ipam.iter().flat_map(ipam_problems));
-        problems.extend(self.dns.iter().filter_map(dns_problem));
-        problems.extend(self.proxy.iter().flat_map(proxy_problems));
-        problems.extend(self.plugin_sockets.iter().filter_map(socket_problem));
-
-        for rejected in &self.rejected {
-            problems.push(Warning::new(
-                rejected.to_string(),
-                "correct or remove the setting",
-            ));
-        }
-        for feature in &self.missing_features {
-            let message = format!("this host lacks {}: {}", feature.name, feature.detail);
-            problems.push(Warning::new(message, "use a kernel that has this feature"));
-        }
-        problems
-    }
-}
-
-fn mesh_problems(mesh: &MeshStatus, health: &HealthStatus) -> Vec<Warning> {
-    let mut problems = Vec::new();
-    if let Err(reason) = &mesh.listening {
-        let remedy = if reason.ends_with(weave_linux::tcp::MISSING_ADDRESS) {
-            weave_tunnel::MISSING_ADDRESS_REMEDY
-        } else {
-            "free the port or set WEAVE_PORT; the daemon keeps retrying"
-        };
-        problems.push(Warning::new(
-            format!("peers cannot connect to this host: {reason}"),
-            remedy,
-        ));
-    }
-
-    // A host is not cut off if all others have left on purpose.
-    let departed = health.departed_hosts.len();
-    if departed == 0 || departed + 1 < mesh.peers.len() {
-        problems.extend(isolation_warning(mesh));
-    }
-
-    // The isolation warning does not cover a host that a former member has admitted.
-    let mut outcomes = mesh.dial_outcomes.iter();
-    if let Some((address, _)) =
-        outcomes.find(|(_, outcome)| matches!(outcome, DialOutcome::PasswordReplaced(_)))
-    {
-        problems.push(Warning::new(
-            format!(
-                "the mesh at {address} has replaced this host's password, so any host that admits \
-                 this one may have been removed"
-            ),
-            "run `weave reset --force`, and launch with the password that `weave password` prints \
-             on a member",
-        ));
-    }
-
-    problems.extend_from_slice(&mesh.warnings);
-    problems
-}
-
-/// Returns a warning if no connection is established and at least one attempt has failed.
-///
-/// A host whose first attempts are still in progress gets no warning.
-fn isolation_warning(mesh: &MeshStatus) -> Option<Warning> {
-    let connections = &mesh.connections;
-    let is_up = |c: &ConnectionStatus| c.state == ConnectionState::Established;
-    if connections.iter().any(is_up) {
-        return None;
-    }
-
-    // A connection keeps its failure reason while it is being retried. A peer that has rejected
-    // this host says more about the cause than one that is merely down.
-    let failures = connections.iter().filter(|c| !c.reason.is_empty());
-    let failed = failures.min_by_key(|c| match mesh.dial_outcomes.get(&c.address) {
-        Some(DialOutcome::PasswordReplaced(_) | DialOutcome::PasswordRejected(_)) => 0,
-        _ if c.state == ConnectionState::Refused => 1,
-        Some(DialOutcome::Rejected(_)) => 2,
-        Some(_) => 3,
-        // Only targets have an outcome. A discovered address may never have worked.
-        None => 4,
-    })?;
-    let message = format!(
-        "no peer is reachable, so local containers cannot reach containers on other hosts; {}: {}",
-        failed.address, failed.reason
-    );
-
-    let outcome = mesh.dial_outcomes.get(&failed.address);
-    if let Some(DialOutcome::PasswordRejected(_)) = outcome {
-        let remedy = "launch all hosts with the same WEAVE_PASSWORD";
-        return Some(Warning::new(message, remedy).see("a-peer-is-refused"));
-    }
-
-    let remedy = "run `weave status connections` for each peer's error, or `weave connect \
-                  --replace` if all peers have left; the daemon keeps retrying";
-    Some(Warning::new(message, remedy).see("a-host-is-unreachable"))
-}
-
-fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {
-    let remedy = match ipam.state {
-        IpamState::AwaitingConsensus => Some(
-            "start the missing peers, or set --ipalloc-init=consensus=N to the actual number of \
-             peers (as a plugin setting: EXTRA_ARGS=--ipalloc-init=consensus=N)",
-        ),
-        IpamState::Fenced => {
-            Some("run `weave status connections` to see why the peers are unreachable")
-        }
-        IpamState::DiskFull => Some("free up space in /var/lib/weave; the daemon keeps retrying"),
-        IpamState::Idle | IpamState::Ready => None,
-    };
-
-    let mut problems = Vec::new();
-    if let Some(remedy) = remedy {
-        let message = format!("no new addresses: {}", ipam.reason);
-        problems.push(Warning::new(message, remedy).see("no-new-addresses"));
-    }
-
-    // Each conflict message includes its remedy.
-    for conflict in &ipam.conflicts {
-        problems.push(Warning::new(conflict, ""));
-    }
-    problems
-}
-
-fn dns_problem(dns: &DnsStatus) -> Option<Warning> {
-    let reason = dns.listening.as_ref().err()?;
-
-    // `nmcli networking off` removes the addresses, and only dockerd's start restores them.
-    let remedy = if *reason == no_bridge_reason() {
-        "restart dockerd to restore the addresses of its bridges; if it runs with --bridge=none, \
-         set WEAVE_DNS_LISTEN_ADDRESS instead"
-    } else if dns.server_required {
-        "free the address or set WEAVE_DNS_LISTEN_ADDRESS; the daemon keeps retrying"
-    } else {
-        return None;
-    };
-    let message = format!("weaveDNS is not listening: {reason}");
-    Some(Warning::new(message, remedy).see("weavedns-is-not-listening"))
-}
-
-fn proxy_problems(proxy: &ProxyStatus) -> Vec<Warning> {
-    let mut problems = Vec::new();
-    for listener in &proxy.listeners {
-        let address = &listener.address;
-
-        if let Some(error) = &listener.error {
-            problems.push(Warning::new(
-                format!("the proxy is not listening on {address}: {error}"),
-                "free the address, fix the TLS files or change the proxy's options; the daemon \
-                 keeps retrying",
-            ));
-        }
-        if let Some(error) = &listener.stale {
-            problems.push(Warning::new(
-                format!("the proxy on {address} is still using its previous certificates: {error}"),
-                "fix the TLS files; they are reloaded when they change",
-            ));
-        }
-    }
-    problems
-}
-
-fn socket_problem(socket: &SocketStatus) -> Option<Warning> {
-    let error = socket.error.as_ref()?;
-    Some(Warning::new(
-        format!("Docker cannot reach {}: {error}", socket.path),
-        "stop the process that is using this socket",
-    ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_bridge_without_an_address_needs_a_restart_of_dockerd() {
-        let mut report = examples::report();
-        report.dns.as_mut().unwrap().listening = Err(no_bridge_reason());
-
-        let problems = report.problems();
-        assert!(
-            problems
-                .iter()
-                .any(|p| p.remedy.contains("restart dockerd"))
-        );
-    }
-
-    #[test]
-    fn the_last_host_is_not_isolated_once_the_others_have_left() {
-        let mut report = examples::report();
-        let mesh = report.mesh.as_mut().unwrap();
-        mesh.connections.remove(0);
-        let other = mesh.peers[1].id;
-
-        let while_missing = report.problems().len();
-        report.health.departed_hosts.push(other);
-        assert_eq!(report.problems().len(), while_missing - 1);
-    }
-
-    #[test]
-    fn isolation_is_explained_by_a_rejection_rather_than_by_the_first_failure() {
-        let mut mesh = examples::report().mesh.unwrap();
-        let failure = |host, reason: &str| ConnectionStatus {
-            address: ([192, 0, 2, host], 6783).into(),
-            state: ConnectionState::Connecting,
-            reason: reason.to_owned(),
-            ..mesh.connections[0].clone()
-        };
-        mesh.connections = vec![failure(1, "timed out"), failure(2, "wrong password")];
-        let outcome = DialOutcome::PasswordRejected("wrong password".to_owned());
-        mesh.dial_outcomes = [(mesh.connections[1].address, outcome)].into();
-
-        let warning = isolation_warning(&mesh).unwrap();
-        assert!(warning.message.ends_with("wrong password"), "{warning}");
-        assert!(warning.remedy.contains("WEAVE_PASSWORD"), "{warning}");
-    }
-
-    #[test]
-    fn isolated_host_gets_a_warning() {
-        use ConnectionState::{Connecting, Established, Refused, Retrying};
-        let warns = |states: &[(ConnectionState, &str)]| {
-            let mut report = examples::report();
-            let mesh = report.mesh.as_mut().unwrap();
-            let template = mesh.connections[0].clone();
-            let connection = |(state, reason): &(ConnectionState, &str)| ConnectionStatus {
-                state: *state,
-                reason: (*reason).to_owned(),
-                ..template.clone()
-            };
-            mesh.connections = states.iter().map(connection).collect();
-            let problems = report.problems();
-            problems
-                .iter()
-                .any(|p| p.message.contains("no peer is reachable"))
-        };
-        assert!(warns(&[(Connecting, ""), (Retrying, "timed out")]));
-        assert!(warns(&[(Refused, "wrong password")]));
-        assert!(warns(&[(Connecting, "timed out")]));
-        assert!(!warns(&[]) && !warns(&[(Connecting, "")]));
-        assert!(!warns(&[(Retrying, "timed out"), (Established, "")]));
     }
 }
 
@@ -462,12 +228,12 @@ pub(crate) mod examples {
     use std::time::Duration;
 
     use weave_common::swarm::TaskState;
-    use weave_common::types::{Mac, PeerId};
+    use weave_common::types::Mac;
     use weave_config::{Paths, ProxyAddress, Settings};
     use weave_dns::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry};
-    use weave_ipam::{PeerShare, SubnetStatus};
+    use weave_ipam::{IpamState, PeerShare, SubnetStatus};
     use weave_linux::link::Traffic;
-    use weave_mesh::{MeshCounters, TargetStatus};
+    use weave_mesh::{ConnectionState, ConnectionStatus, MeshCounters, TargetStatus};
     use weave_network::{FloodedHost, GroupStatus, PathFault, SelectedTransport, Transport};
     use weave_policy::{
         EgressStatus, FlowKey, Gap, Guard, Identity, Mode, Protected, Reason, Verdict, Violations,
@@ -477,9 +243,11 @@ pub(crate) mod examples {
 
     use super::*;
     use crate::health::{
-        AddressUsage, FaultyPath, FullNetwork, LostHost, ServiceHealth, ServiceHost,
+        AddressUsage, Fault, FaultKind, FaultyPath, FullNetwork, LostHost, ServiceHealth,
+        ServiceHost,
     };
     use crate::proxy::ListenerStatus;
+    use crate::status::{all_warnings, own_warnings};
 
     /// Returns a report whose settings have the password `hunter2`, an invalid MTU and one peer.
     pub(crate) fn report() -> Report {
@@ -491,7 +259,7 @@ pub(crate) mod examples {
         let environment = environment.map(|(name, value)| (name.into(), value.into()));
         let (settings, rejected) = Settings::load(environment, &[], &Paths::of_host());
         let segment = SegmentId::of_name("web");
-        Report {
+        let mut report = Report {
             version: env!("CARGO_PKG_VERSION").into(),
             uptime_seconds: 93_784,
             heap_bytes: 2_400_000,
@@ -502,7 +270,8 @@ pub(crate) mod examples {
                 effective: Scope::Local,
                 reason: "this engine is not part of a swarm".into(),
             }),
-            warnings: vec![Warning::new(
+            warnings: Vec::new(),
+            own_warnings: vec![Warning::new(
                 "docker.sock does not answer",
                 "wait, or restart Docker",
             )],
@@ -619,7 +388,12 @@ pub(crate) mod examples {
                 path: "/run/docker/plugins/weave.sock".into(),
                 error: None,
             }],
-        }
+        };
+        report
+            .own_warnings
+            .extend(own_warnings::of_sections(&report));
+        report.warnings = all_warnings::list(&report);
+        report
     }
 
     /// Returns [`report`] with a third host that is lost, and with most other outages.
@@ -653,6 +427,8 @@ pub(crate) mod examples {
             lost_hosts: vec![LostHost {
                 peer: three,
                 unreachable_seconds: 75,
+                stopped: false,
+                drained: false,
             }],
             faulty_paths: vec![
                 path(one, two, PathFault::Lossy, Some(10)),
@@ -677,10 +453,12 @@ pub(crate) mod examples {
             containers: 1,
             ready: 1,
             crashing: 0,
+            fault: None,
         };
         ServiceHealth {
             name: name.into(),
             hosts: hosts.iter().map(host).collect(),
+            ..ServiceHealth::default()
         }
     }
 
@@ -689,6 +467,7 @@ pub(crate) mod examples {
         let mut service = service(name, &[host]);
         service.hosts[0].ready = 0;
         service.hosts[0].crashing = 1;
+        service.hosts[0].fault = Some(Fault::new(FaultKind::Crashing, "cache", ""));
         service
     }
 
@@ -875,6 +654,8 @@ pub(crate) mod examples {
         MeshStatus {
             rotation: None,
             shut_out: Vec::new(),
+            missing: Vec::new(),
+            removal: None,
             dial_outcomes: BTreeMap::new(),
             id: one,
             nickname: "node1".into(),

@@ -23,7 +23,7 @@ use weave_network::{EndpointStatus, SelectedTransport, Transport, TransportStatu
 use weave_policy::{Flow, FlowKey, Identity, Verdict};
 
 use super::report::{NetworkReport, SegmentReport, examples};
-use super::{Report, http, outages};
+use super::{Report, all_warnings, http};
 use crate::control::socket::tests::Fake;
 
 /// A name that injects a script unless the page escapes it.
@@ -326,7 +326,7 @@ fn report(peers: usize) -> Report {
     }));
     let crashing = examples::crashing_service("shop/cache", 2);
     report.health.services.push(crashing);
-    report.warnings.extend(outages::find(&report));
+    report.warnings = all_warnings::list(&report);
     report.flows = flows(&segment);
     report
 }
@@ -403,7 +403,7 @@ fn manual_page_renders_small_and_large_meshes_in_both_themes() {
     for scheme in ["light", "dark"] {
         for peers in [8, 100] {
             let expected_report = report(peers);
-            let problems = expected_report.problems().len();
+            let problems = expected_report.warnings.len();
             *fake.report.lock().unwrap() = Some(expected_report);
             browser.open(address, scheme);
             let seen = browser.inspect(peers);

@@ -42,7 +42,9 @@ fn warning(address: IpAddr, container: &str, service: &str) -> Warning {
         "restart the container (for a task, use `docker service update --force`), and then \
          {RELOAD_SWARM_ALLOCATOR}"
     );
-    Warning::new(message, remedy).see("swarm-allocates-an-address-twice")
+    Warning::new(message, remedy)
+        .outage()
+        .see("swarm-allocates-an-address-twice")
 }
 
 #[cfg(test)]

@@ -529,10 +529,15 @@ def no_warnings(context):
         expected.append("configured with a replaced password")
         # The workload removes networks of stopped containers, and faults make restarts fail
         # (findings/failed_restart_is_not_retried.sh).
-        expected.append("Docker has given up restarting")
+        expected += ["Docker has given up restarting", "a service cannot start"]
+        # Faults kill the tasks of one slot again and again, which is reported for a while afterwards.
+        expected += ["a service keeps crashing", "the update of a service has failed"]
         for network in USER_NETWORKS:
             expected += [f" {network}` and its former options", f"network connect {network} "]
-        if any(c.name in PUBLISHED_PORTS and not c.docker_addresses for c in state.containers):
+        # The intruder looks like a renamed client while the allowed one is gone.
+        expected += ["which matches no container", "only on ports that it does not use"]
+        containers = [c for host in context.snapshot.hosts for c in host.containers]
+        if any(c.name in PUBLISHED_PORTS and not c.docker_addresses for c in containers):
             expected.append("it is on no Weave Net network")
         warnings = [line for line in state.warnings if not any(text in line for text in expected)]
         if warnings:

@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::types::PeerId;
 
+/// The most names in a [`short_list`], so that a message still fits a line or two.
+const MAX_NAMES: usize = 5;
+
 /// The nicknames of a set of peers. They default to the hostname, and need not be unique.
 #[derive(Debug, Default)]
 pub struct Nicknames {
@@ -21,9 +24,12 @@ impl Nicknames {
             if nickname.is_empty() {
                 continue;
             }
-            names.by_peer.insert(peer, nickname.to_owned());
-            if *owners.entry(nickname).or_insert(peer) != peer {
-                names.shared.insert(nickname.to_owned());
+
+            // A host chooses its own nickname, and must not be able to add lines to a report.
+            let printable = nickname.replace(char::is_control, "\u{fffd}");
+            names.by_peer.insert(peer, printable.clone());
+            if *owners.entry(printable.clone()).or_insert(peer) != peer {
+                names.shared.insert(printable);
             }
         }
         names
@@ -46,9 +52,29 @@ impl Nicknames {
         nickname
     }
 
+    /// Returns a [`short_list`] of the peers' [unique](Self::unique) names.
+    pub fn list(&self, peers: impl IntoIterator<Item = PeerId>) -> String {
+        short_list(peers.into_iter().map(|peer| self.unique(peer)))
+    }
+
     /// Returns whether several peers have this nickname.
     pub fn is_shared(&self, nickname: &str) -> bool {
         self.shared.contains(nickname)
+    }
+}
+
+/// Sorts the names, joins the first five with commas, and counts the others.
+pub fn short_list(names: impl IntoIterator<Item = impl Into<String>>) -> String {
+    let mut names: Vec<String> = names.into_iter().map(Into::into).collect();
+    names.sort();
+    abridged(&names, MAX_NAMES)
+}
+
+/// Joins the first `limit` names with commas, and counts the others.
+pub fn abridged(names: &[String], limit: usize) -> String {
+    match names.split_at_checked(limit) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
     }
 }
 

@@ -3,6 +3,8 @@
 //! Every problem reaches `weave status` as a [`Warning`], built by the code that knows its remedy.
 //! A task that runs into a problem puts it into [`Warnings`], which also logs it. A problem that
 //! follows from a subsystem's current state is computed along with that subsystem's status.
+//!
+//! All hosts show a warning, unless it is [local](Warning::local). It must never contain a secret.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,9 +12,6 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-/// The troubleshooting guide, relative to a checkout and to /usr/share/doc/weave-net.
-const TROUBLESHOOTING: &str = "docs/guides/troubleshooting.md";
 
 /// A problem that needs the operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,8 +21,17 @@ pub struct Warning {
     pub message: String,
     /// How to resolve the problem. Empty only if the message already says so.
     pub remedy: String,
-    /// The section of the troubleshooting guide about the problem, if there is one.
+    /// The topic of `weave help` about the problem, if there is one.
     pub link: Option<String>,
+    /// Whether users are affected, so that `weave status --check` fails.
+    #[serde(rename = "outage", default)]
+    pub is_outage: bool,
+    /// See [`symptom`](Self::symptom).
+    #[serde(skip)]
+    pub is_symptom: bool,
+    /// See [`local`](Self::local).
+    #[serde(skip)]
+    pub is_local: bool,
 }
 
 impl Warning {
@@ -33,14 +41,45 @@ impl Warning {
             message: message.into(),
             remedy: remedy.into(),
             link: None,
+            is_outage: false,
+            is_symptom: false,
+            is_local: false,
         }
+    }
+
+    /// Marks a problem that makes connections fail, or keeps containers from starting.
+    #[must_use]
+    pub fn outage(self) -> Self {
+        self.outage_if(true)
+    }
+
+    /// Marks the problem as an [outage](Self::outage) if `affects_users` is true.
+    #[must_use]
+    pub fn outage_if(mut self, affects_users: bool) -> Self {
+        self.is_outage = affects_users;
+        self
+    }
+
+    /// Marks a problem that usually follows from another. The status omits it while it lists an
+    /// outage that is not a symptom.
+    #[must_use]
+    pub fn symptom(mut self) -> Self {
+        self.is_symptom = true;
+        self
+    }
+
+    /// Keeps the warning from the other hosts, which find the problem by themselves.
+    #[must_use]
+    pub fn local(mut self) -> Self {
+        self.is_local = true;
+        self
     }
 
     /// Links the warning to a heading of the troubleshooting guide. `anchor` must be a literal, so
     /// that tests/documents.rs can check it.
     #[must_use]
     pub fn see(mut self, anchor: &'static str) -> Self {
-        self.link = Some(format!("{TROUBLESHOOTING}#{anchor}"));
+        self.link = Some(anchor.to_owned());
         self
     }
 }
@@ -52,7 +91,7 @@ impl fmt::Display for Warning {
             write!(f, "; {}", self.remedy)?;
         }
         if let Some(link) = &self.link {
-            write!(f, "; see {link}")?;
+            write!(f, "; see `weave help {link}`")?;
         }
         Ok(())
     }

@@ -44,7 +44,7 @@ pub(super) fn bridge_address() -> io::Result<Option<IpAddr>> {
 }
 
 /// Returns the reason that weaveDNS reports while no Docker bridge has an address.
-pub fn no_bridge_reason() -> String {
+pub(super) fn no_bridge_reason() -> String {
     format!(
         "neither {} has an IPv4 address",
         DOCKER_BRIDGES.join(" nor ")

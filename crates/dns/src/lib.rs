@@ -54,7 +54,7 @@ pub use self::acl::Bridges;
 use self::answer::Zone;
 use self::counters::Counters;
 use self::demand::{Demand, Holder};
-pub use self::host::no_bridge_reason;
+use self::host::no_bridge_reason;
 pub use self::intercept::Interceptor;
 use self::local::{AddedName, Local};
 pub use self::local::{LocalChanges, LocalContainer};

@@ -108,7 +108,7 @@ pub(super) fn remedy(results: &Result<Results, GatewayError>) -> &'static str {
         _ => false,
     });
     if lacks_feature {
-        "check that the kernel has the features that docs/reference/limits.md lists; the daemon \
+        "check that the kernel has the features that `weave help limits` lists; the daemon \
          keeps retrying"
     } else {
         "if this persists, check that no other program changes the devices and nftables tables \

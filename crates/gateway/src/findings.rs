@@ -86,7 +86,7 @@ impl Monitor {
         let remedy = "ban the clients in DOCKER-USER, or raise the sysctl \
                       net.netfilter.nf_conntrack_max, of which a port gets a ninth";
         let warning = combine(full, remedy).map(|w| w.see("a-port-has-reached-its-limit"));
-        warnings.note("port limits", warning);
+        warnings.note("port limits", warning.map(Warning::outage));
 
         let diverted = findings.diverted.iter().map(|(port, address)| {
             format!(
@@ -96,7 +96,10 @@ impl Monitor {
         });
         let remedy = "remove the port from the swarm service or container that publishes it with \
                       Docker, or find the rule with `iptables -t nat -S` and `nft list ruleset`";
-        warnings.note("diverted ports", combine(diverted, remedy));
+        warnings.note(
+            "diverted ports",
+            combine(diverted, remedy).map(Warning::outage),
+        );
 
         let redirected = findings.redirected.iter().map(|(port, address)| {
             format!(
@@ -119,7 +122,7 @@ impl Monitor {
                       in DOCKER-USER and the other forwarding rules, and exempt it from a VPN's \
                       routes; to shield a metadata service, block only its address";
         let warning = combine(blocked, remedy).map(|w| w.see("the-host-does-not-forward-packets"));
-        warnings.note("gateway firewall", warning);
+        warnings.note("gateway firewall", warning.map(Warning::outage));
     }
 }
 

@@ -34,6 +34,7 @@ mod egress;
 mod findings;
 #[cfg(test)]
 mod golden;
+mod holders;
 mod kernel;
 mod label;
 mod layout;
@@ -54,6 +55,7 @@ use weave_network::NetworkError;
 
 pub use self::addresses::{loopback_client, uplink_address};
 pub use self::egress::{Egress, Explanation, MIN_EGRESS_ENGINE, Probe, Restricted};
+pub use self::holders::FindContainer;
 pub use self::kernel::forwarding::{restore_forwarding, resume_forwarding};
 pub use self::kernel::transit::{is_transit_endpoint, is_transit_network};
 pub use self::kernel::uplink::MAX_MTU;

@@ -18,6 +18,7 @@ use tokio::time::{MissedTickBehavior, timeout};
 use tracing::{debug, warn};
 use weave_common::port_range::PortRange;
 use weave_common::store::{Discard, Document, Saved, Store};
+use weave_common::suspects::{Grace, Suspects};
 use weave_common::task::blocking;
 use weave_common::tick;
 use weave_common::types::{EndpointId, NetworkId};
@@ -38,11 +39,12 @@ use super::addresses::Station;
 use super::applied::{Failures, LastApplied, remedy};
 use super::egress::Egress;
 use super::findings::{Findings, combine, forwarding_warning, overlap_warning};
+use super::holders::{FindContainer, Holders};
 use super::kernel::{self, Kernel, Results, forwarding, host_rules, limit, transit};
-use super::label::Request;
+use super::label::{PublishedPort, Request};
 use super::layout::Layout;
 use super::restriction::RestrictedEndpoint;
-use super::sockets::{HostBinder, Reservations};
+use super::sockets::{HostBinder, Reservations, Unbound};
 use super::state::ranks::{Claimant, Ranks};
 use super::state::scope::{Config, OwnAddress};
 use super::state::{
@@ -70,6 +72,10 @@ const UPLINK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a starting container waits for its ports to be opened on this host.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a service may wait for another's port before that is an outage. In a blue-green
+/// deployment, both run until the old one is taken down.
+const HANDOVER_GRACE: Grace = Grace::Time(Duration::from_secs(30));
+
 const GATEWAYS_TOPIC: &str = "gateways";
 
 /// The reason why a container that needs a gateway must not start.
@@ -92,6 +98,8 @@ pub struct Dependencies<P> {
     pub mesh_events: MeshEvents,
     /// Replaces this host's records.
     pub publish: P,
+    /// Names the holder of a port that is taken.
+    pub find_container: FindContainer,
     /// Receives the problems that the status reports.
     pub warnings: Warnings,
 }
@@ -124,6 +132,9 @@ struct Worker<P> {
     /// Whether the kernel may have gateways, including those that the state has dropped.
     kernel_has_gateways: bool,
     reservations: Reservations<HostBinder>,
+    holders: Holders,
+    /// The ports that a service has lost to another on all hosts.
+    displaced: Suspects<PublishedPort>,
     saved: Saved<Stored>,
     saved_claimants: Saved<BTreeSet<Claimant>>,
     /// The layouts of the last update that reached all gateways.
@@ -195,6 +206,8 @@ impl Gateways {
             dependencies,
             kernel: None,
             reservations: Reservations::inherit(),
+            holders: Holders::default(),
+            displaced: Suspects::new(HANDOVER_GRACE),
             last_applied: LastApplied::default(),
             protected: None,
             next_inspection: Instant::now(),
@@ -463,7 +476,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         // 2. Bind the ports before planning, because only ports that no process uses may be opened.
         self.shared.state.lock().handle_time(Instant::now());
         let wanted = self.shared.state.lock().wanted_ports();
-        let (reserved, mut port_problems) = self.reservations.reserve(&wanted);
+        let (reserved, unbound) = self.reservations.reserve(&wanted);
 
         // 3. Plan, and list the restricted endpoints under the same lock, so that the two agree.
         let (layouts, restricted) = {
@@ -506,15 +519,38 @@ impl<P: Fn(Kind, Records)> Worker<P> {
                 "the gateway of segment {segment} does not work: {reason}"
             ));
         }
+        self.report_ports(unbound).await;
         let state = self.shared.state.lock();
-        port_problems.extend(state.conflicts());
         let warnings = &self.dependencies.warnings;
-        warnings.note(GATEWAYS_TOPIC, combine(problems, remedy));
-        warnings.note("published ports", port_warning(port_problems));
+        warnings.note(
+            GATEWAYS_TOPIC,
+            combine(problems, remedy).map(Warning::outage),
+        );
         warnings.note("unserved ports", unserved_warning(state.unserved_ports()));
         warnings.note("gateway range", overlap_warning(&layouts, &self.addresses));
         state.monitor.report(warnings, limit);
         failures
+    }
+
+    /// Warns about the ports that a process, Docker or another service has.
+    async fn report_ports(&mut self, unbound: Vec<Unbound>) {
+        let find_container = &self.dependencies.find_container;
+        let taken = self.holders.describe(unbound, find_container).await;
+        let warnings = &self.dependencies.warnings;
+        warnings.note("taken ports", port_warning(taken, true));
+
+        let state = self.shared.state.lock();
+        let conflicts = state.conflicts();
+        let mut displaced = Vec::new();
+        if !conflicts.is_empty() {
+            displaced = state.status();
+            displaced.retain(|port| port.taken_by.is_some() && port.open_on.is_empty());
+        }
+        let ports = displaced.iter().map(|status| status.port);
+        self.displaced.record_check(ports, Instant::now());
+
+        let is_outage = self.displaced.due().next().is_some();
+        warnings.note("port conflicts", port_warning(conflicts, is_outage));
     }
 
     async fn update_egress(
@@ -749,13 +785,13 @@ fn non_public(addresses: &[InterfaceAddress]) -> NonPublic {
 
 fn unserved_warning(problems: Vec<String>) -> Option<Warning> {
     let remedy = "check those hosts and the network to them, or start the service on another host";
-    combine(problems, remedy).map(|warning| warning.see("a-host-is-unreachable"))
+    combine(problems, remedy).map(|warning| warning.local().symptom().see("a-host-is-unreachable"))
 }
 
-fn port_warning(problems: Vec<String>) -> Option<Warning> {
+fn port_warning(problems: Vec<String>, is_outage: bool) -> Option<Warning> {
     let remedy = "free the port, or change the label works.weave.publish; the daemon keeps \
                   retrying, and `weave status ports` shows where each port is open";
-    combine(problems, remedy).map(|warning| warning.see("cannot-publish-port"))
+    combine(problems, remedy).map(|warning| warning.outage_if(is_outage).see("cannot-publish-port"))
 }
 
 #[cfg(any(test, feature = "test-utils"))]

@@ -65,11 +65,21 @@ pub(super) trait Binder {
 #[derive(Debug)]
 pub(super) struct HostBinder;
 
+/// An error at the first address that could not be bound.
 #[derive(Debug, Error)]
 #[error("{address}: {source}")]
-struct BindError {
+pub(super) struct BindError {
     address: IpAddr,
-    source: io::Error,
+    pub source: io::Error,
+}
+
+/// A port that could not be reserved.
+#[derive(Debug)]
+pub(super) struct Unbound {
+    pub port: PublishedPort,
+    /// The name of a container that publishes the port.
+    pub container: String,
+    pub error: BindError,
 }
 
 impl Reservations<HostBinder> {
@@ -95,11 +105,11 @@ impl Reservations<HostBinder> {
 
 impl<B: Binder> Reservations<B> {
     /// Binds the `wanted` ports, and closes all other sockets. Returns the reserved addresses, and
-    /// a description of each port that could not be bound.
+    /// each port that could not be bound.
     pub(super) fn reserve(
         &mut self,
         wanted: &BTreeMap<PublishedPort, Wanted>,
-    ) -> (Reserved, Vec<String>) {
+    ) -> (Reserved, Vec<Unbound>) {
         self.bound.retain(|port, _| wanted.contains_key(port));
 
         let (mut reserved, mut problems) = (Reserved::new(), Vec::new());
@@ -110,10 +120,11 @@ impl<B: Binder> Reservations<B> {
                 .and_then(|()| self.reserve_port(*port, one, before));
             match result {
                 Ok(addresses) => drop(reserved.insert(*port, addresses)),
-                Err(error) => problems.push(format!(
-                    "cannot publish port {port} of container {} at {error}",
-                    one.container
-                )),
+                Err(error) => problems.push(Unbound {
+                    port: *port,
+                    container: one.container.clone(),
+                    error,
+                }),
             }
         }
         // A bind may have conflicted with an unwanted inherited socket. Close these sockets and

@@ -20,8 +20,8 @@ const BACKLOG: i32 = 1024;
 /// The buffer size in bytes of [`shrink_buffers`], which the kernel doubles for its overhead.
 const SMALL_BUFFER: usize = 8 << 10;
 
-/// How [`bind_failure`] describes an address that is not local.
-pub const MISSING_ADDRESS: &str = "no interface has the configured address";
+/// The remedy if a socket cannot be bound because no interface has the configured address.
+pub const MISSING_ADDRESS_REMEDY: &str = "start the VPN or the interface that has the address, or change WEAVE_HOST; the daemon keeps retrying";
 
 /// A listener that outlives the daemon.
 pub type Listener = Stored<TcpListener>;
@@ -71,7 +71,7 @@ pub async fn connect(source: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpSt
 /// Describes why a socket could not be bound.
 pub fn bind_failure(error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::AddrNotAvailable => MISSING_ADDRESS.to_owned(),
+        io::ErrorKind::AddrNotAvailable => "no interface has the configured address".to_owned(),
         _ => error.to_string(),
     }
 }

@@ -12,6 +12,7 @@
 //! Start reading at [`Mesh`], the handle that other crates use. The protocol is the sans-IO state
 //! machine in [`state`], which `shell.rs` connects to sockets and timers.
 
+mod absent;
 mod action;
 pub mod addresses;
 mod cache;
@@ -127,6 +128,8 @@ impl Kind {
     pub const CONDITION: Self = Self(22);
     /// Announces that the peer is leaving permanently, and can be forgotten once it is unreachable.
     pub(crate) const LEAVING: Self = Self(23);
+    /// The peer's own warnings, for status output.
+    pub const WARNINGS: Self = Self(24);
 
     /// Returns whether the records describe the mesh itself. Those never outlive their epoch.
     fn is_internal(self) -> bool {
@@ -331,7 +334,7 @@ pub struct PeerStatus {
 /// A peer that a rotation of the password can keep or remove.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
-    /// The peer. Only its ID and addresses are known if it has been offline since this host booted.
+    /// The peer. It has no version or links if it has been offline since this host booted.
     pub peer: PeerStatus,
     /// Whether the peer may receive a new password.
     pub is_member: bool,
@@ -429,6 +432,13 @@ pub struct MeshStatus {
     pub rotation: Option<RotationStatus>,
     /// The unreachable peers whose traffic is stopped, because they are no longer members.
     pub shut_out: Vec<PeerId>,
+    /// The members that have failed without a sign of life since this host booted. They have no
+    /// records, so subscribers do not know them. Reports have them among the lost hosts.
+    #[serde(skip)]
+    pub missing: Vec<PeerId>,
+    /// The warning that the other hosts have removed this one, which explains all other problems.
+    #[serde(skip)]
+    pub removal: Option<Warning>,
     /// The configured targets.
     pub targets: Vec<TargetStatus>,
     /// Outcome of the latest attempt at each target address. Addresses without one yet are absent.

@@ -65,6 +65,7 @@ impl Problems {
                         "if that host should be a peer, run `weave status` on it and compare its \
                      settings with this host's",
                     )
+                    .symptom()
                     .see("a-peer-is-refused"),
                 );
             }

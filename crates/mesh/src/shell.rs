@@ -329,10 +329,14 @@ impl Shell {
 
     pub(super) fn status(&self) -> MeshStatus {
         let mut status = self.state.status(Instant::now());
-        status.listening = self.listening.clone();
+        status.listening = self.listening.clone().map_err(|error| error.message);
         status.password = self.config.password.is_some();
         status.counters = *self.counters.lock();
 
+        if let Err(error) = &self.listening {
+            let message = format!("peers cannot connect to this host: {}", error.message);
+            status.warnings.push(Warning::new(message, &error.remedy));
+        }
         status.warnings.extend(self.warnings.all());
         status
     }
@@ -340,6 +344,7 @@ impl Shell {
     /// Records the listening address or the bind error.
     pub(super) fn set_listening(&mut self, listening: listener::Status) {
         if listening != self.listening {
+            let listening = listening.as_ref().map_err(|error| &error.message);
             tracing::info!(?listening, "mesh listener state changed");
         }
         self.listening = listening;
@@ -924,7 +929,7 @@ mod tests {
             swarm: Swarm::Unproven("locked".to_owned()),
             ..config(None)
         };
-        let mut shell = Shell::load(in_swarm, None, Err("not listening".to_owned()));
+        let mut shell = Shell::load(in_swarm, None, Err(Warning::new("not listening", "")));
         assert!(shell.credentials.membership.is_in_swarm());
 
         shell.set_swarm(Swarm::None);

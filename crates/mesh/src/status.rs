@@ -2,9 +2,11 @@
 
 use std::time::Instant;
 
+use weave_common::nicknames::Nicknames;
 use weave_common::types::PeerId;
 use weave_common::warnings::Warning;
 
+use super::absent::Absent;
 use super::config::MeshStateConfig;
 use super::dial::Neighbourhood;
 use super::dial::dialer::Dialer;
@@ -18,8 +20,8 @@ use super::session::ConnId;
 use super::session::table::{Link, Sessions};
 use super::standing::Standing;
 use super::{
-    ConnectionState, ConnectionStatus, Kind, MeshCounters, MeshStatus, PeerStatus, RotationStatus,
-    TargetStatus,
+    ConnectionState, ConnectionStatus, Kind, MeshCounters, MeshStatus, PeerStatus, Refusal,
+    RotationStatus, TargetStatus,
 };
 
 /// A read-only view of the parts of the state machine that the status covers.
@@ -30,6 +32,7 @@ pub(super) struct StatusView<'a> {
     pub(super) replica: &'a Replica,
     pub(super) topology: &'a Topology,
     pub(super) peers: &'a Peers,
+    pub(super) absent: &'a Absent,
     pub(super) members: &'a Members,
     pub(super) lapsed: &'a Lapsed,
     pub(super) problems: &'a Problems,
@@ -38,8 +41,19 @@ pub(super) struct StatusView<'a> {
 impl StatusView<'_> {
     pub(super) fn status(&self, now: Instant) -> MeshStatus {
         let tombstones = self.replica.tombstones();
-        let peers = self.peers();
         let rotation = self.rotation();
+
+        let mut peers = self.peers();
+        let mut shut_out = self.shut_out(&peers);
+        let mut missing = Vec::new();
+        for peer in self.absent.failed(self.peers, now) {
+            peers.push(self.peer(peer));
+            if self.lapsed.contains(peer) {
+                shut_out.push(peer);
+            } else {
+                missing.push(peer);
+            }
+        }
 
         let mut warnings = self.warnings(now);
         if let Some(rotation) = &rotation {
@@ -56,7 +70,9 @@ impl StatusView<'_> {
             dial_outcomes: self.dialer.outcomes(|peer| self.topology.reaches(peer)),
             connections: self.connections(now),
             rotation,
-            shut_out: self.shut_out(&peers),
+            removal: self.removal_warning(&shut_out),
+            shut_out,
+            missing,
             peers,
             tombstones: tombstones.values().sum(),
             name_tombstones: tombstones.get(&Kind::NAME.0).copied().unwrap_or(0),
@@ -143,7 +159,7 @@ impl StatusView<'_> {
                  may still admit former members: {hosts}"
             ),
             "they learn of it when they reconnect; if one is gone for good, remove it with `weave remove`",
-        ))
+        ).local())
     }
 
     fn outdated_warning(&self, rotation: &RotationStatus) -> Option<Warning> {
@@ -155,7 +171,7 @@ impl StatusView<'_> {
             ),
             "replace it wherever hosts are provisioned, and launch each of them with the new one, \
              as in `WEAVE_PASSWORD=$(weave password) weave launch`",
-        ))
+        ).local())
     }
 
     fn diverged_warning(&self) -> Option<Warning> {
@@ -167,21 +183,32 @@ impl StatusView<'_> {
             ),
             "launch the hosts of one side with the WEAVE_PASSWORD that `weave password` prints on \
              the other, and repeat the removals that `weave status` no longer lists",
-        ))
+        ).outage())
     }
 
-    /// Returns a list of the peers' names, or `None` if there are no peers.
+    /// Returns a short list of the peers' names, or `None` if there are no peers.
     fn names(&self, peers: impl Iterator<Item = PeerId>) -> Option<String> {
-        let mut names = Vec::new();
-        for peer in peers {
-            names.push(peer.called(&self.nickname(peer).unwrap_or_default()));
-        }
+        let mut peers = peers.peekable();
+        peers.peek()?;
 
-        if names.is_empty() {
+        let mut all = vec![(self.config.id, self.config.nickname.clone())];
+        for peer in self.peers.ids().chain(self.absent.ids()) {
+            all.push((peer, self.nickname(peer).unwrap_or_default()));
+        }
+        let names = Nicknames::new(all.iter().map(|(peer, name)| (*peer, name.as_str())));
+        Some(names.list(peers))
+    }
+
+    fn removal_warning(&self, shut_out: &[PeerId]) -> Option<Warning> {
+        // A host that is in touch with its mesh has merely dialled another one.
+        if shut_out.is_empty() && !self.sessions.active().is_empty() {
             return None;
         }
-        names.sort();
-        Some(names.join(", "))
+
+        // Each of these includes its remedy.
+        let mut refusals = [Refusal::RemovedFromMeshHere, Refusal::RemovedHere].into_iter();
+        let refusal = refusals.find(|refusal| self.dialer.has_refusal(refusal))?;
+        Some(Warning::new(refusal.to_string(), "").outage().local())
     }
 
     fn warnings(&self, now: Instant) -> Vec<Warning> {
@@ -257,10 +284,13 @@ impl StatusView<'_> {
         }
     }
 
-    fn nickname(&self, peer: PeerId) -> Option<String> {
+    pub(super) fn nickname(&self, peer: PeerId) -> Option<String> {
         if peer == self.config.id {
             return Some(self.config.nickname.clone());
         }
-        Some(self.peers.info(peer)?.nickname.clone())
+        match self.peers.info(peer) {
+            Some(info) => Some(info.nickname.clone()),
+            None => self.absent.nickname(peer).map(str::to_owned),
+        }
     }
 }

@@ -71,6 +71,17 @@ impl NetworkDirectory {
         values.filter_map(NetworkRecord::decode).find(predicate)
     }
 
+    /// Returns all networks on other hosts that are called `name`.
+    pub fn named(&self, name: &str) -> Vec<(PeerId, NetworkRecord)> {
+        let mut found = Vec::new();
+        for (peer, records) in self.hosts.lock().iter() {
+            if let Some(record) = records.get(name).and_then(NetworkRecord::decode) {
+                found.push((*peer, record));
+            }
+        }
+        found
+    }
+
     /// Returns the networks on other hosts whose subnets overlap `subnet`, with their names.
     pub fn overlapping(&self, subnet: &IpNet) -> Vec<(String, NetworkRecord)> {
         let mut found = Vec::new();

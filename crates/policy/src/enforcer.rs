@@ -343,11 +343,17 @@ impl Enforcer {
     }
 
     /// Returns the protected containers, the violations and the warnings.
-    pub async fn status(&self, networks: Vec<NetworkView>) -> PolicyStatus {
+    ///
+    /// Unless `read_counters` is true, the violations are those of the last periodic reading.
+    pub async fn status(&self, networks: Vec<NetworkView>, read_counters: bool) -> PolicyStatus {
         let inner = Arc::clone(&self.0);
         blocking(move || {
             let confinement_warnings = inner.confinement_warnings();
-            let mut flows = inner.current_flows();
+            let mut flows = inner.flows.lock();
+            if read_counters {
+                inner.update_flows(&mut flows);
+            }
+
             let state = inner.state.lock();
             let mut status = state.status(&networks);
             status.warnings.extend(confinement_warnings);
@@ -355,6 +361,8 @@ impl Enforcer {
 
             let recent = flows.recent_violations(Instant::now());
             status.warnings.extend(state.violation_warnings(&recent));
+            let lockouts = state.lockout_warnings(&status.protected, &mut flows, Instant::now());
+            status.warnings.extend(lockouts);
 
             match inner.gaps.lock().clone() {
                 Some(gaps) => status.add_gaps(gaps),

@@ -29,6 +29,9 @@ const MAX_FLOWS: usize = 4096;
 /// that they cover weekly jobs.
 pub const FLOW_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
+/// How long a flow counts as active after its last packet: Linux's longest retransmission timeout.
+pub(super) const ACTIVITY_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// How long an idle counter stays in the kernel. It knows which side of the flow is the client.
 const COUNTER_LIFETIME: Duration = Duration::from_secs(3600);
 
@@ -102,11 +105,16 @@ struct FlowId {
     outside_verdict: Option<Verdict>,
 }
 
+/// The history of a flow.
 #[derive(Debug)]
-struct Record {
-    sighting: Sighting,
+pub(super) struct Record {
+    pub sighting: Sighting,
     total: Counter,
-    seen: Instant,
+    pub seen: Instant,
+    /// Since when the flow has had no pause of [`ACTIVITY_TIMEOUT`].
+    pub active_since: Instant,
+    /// Whether the flow was denied even while all sources for its port matched a container.
+    pub is_unwanted: bool,
 }
 
 /// The last value of a counter.
@@ -256,6 +264,10 @@ impl FlowLog {
 
     pub(super) fn has_flows(&self) -> bool {
         !self.flows.is_empty()
+    }
+
+    pub(super) fn records_mut(&mut self) -> impl Iterator<Item = &mut Record> {
+        self.flows.values_mut()
     }
 
     /// Returns all flows, so that their verdicts can be brought up to date.
@@ -441,6 +453,8 @@ impl FlowLog {
             sighting: sighting.clone(),
             total: Counter::default(),
             seen: now,
+            active_since: now,
+            is_unwanted: false,
         });
 
         // If the verdict has changed between two passes, the flow has grown in two sets. The later
@@ -450,6 +464,9 @@ impl FlowLog {
         }
         record.total.packets += increase.packets;
         record.total.bytes += increase.bytes;
+        if now >= record.seen + ACTIVITY_TIMEOUT {
+            record.active_since = now;
+        }
         record.seen = now;
     }
 

@@ -172,7 +172,7 @@ impl Party {
     }
 
     /// Returns whether `source` refers to `client` by name.
-    fn refers_to(&self, source: &Source, client: &Self) -> bool {
+    pub(super) fn refers_to(&self, source: &Source, client: &Self) -> bool {
         self.resolve(source)
             .any(|name| client.names().any(|own| own == name))
     }

@@ -177,6 +177,12 @@ impl Services {
             .status(&connections, &self.inner.outcomes.borrow())
     }
 
+    /// Like [`status`](Self::status), but counts no connections, and so does not query the kernel.
+    pub fn status_without_connections(&self) -> ServicesStatus {
+        self.state()
+            .status(&Connections::default(), &self.inner.outcomes.borrow())
+    }
+
     /// Freezes all rules. Call this before stopping the mesh, so that the resulting disconnects are
     /// not mistaken for failed hosts.
     pub fn stop(&self) {
@@ -377,10 +383,13 @@ impl State {
         for (path, outcome) in outcomes {
             if let Err(problem) = outcome {
                 let path = path.display();
-                problems.push(Warning::new(
-                    format!("failed to update service VIPs in namespace {path}: {problem}"),
-                    "the daemon keeps retrying; if this persists, restart the container",
-                ));
+                problems.push(
+                    Warning::new(
+                        format!("failed to update service VIPs in namespace {path}: {problem}"),
+                        "the daemon keeps retrying; if this persists, restart the container",
+                    )
+                    .outage(),
+                );
             }
         }
         problems

@@ -347,7 +347,8 @@ impl Shell {
             }
             Err(error) => {
                 let warning = Warning::new(error.to_string(), error.remedy());
-                self.warnings.set("tunnel", warning);
+                let is_needed = self.selector.config.encryption.encrypt;
+                self.warnings.set("tunnel", warning.outage_if(is_needed));
             }
         }
     }

@@ -86,9 +86,6 @@ pub struct TunnelConfig {
 /// The start of the error about the tunnel's port, which makes `weave launch` fail.
 pub const LISTEN_ERROR: &str = "cannot listen on UDP port";
 
-/// The remedy if a socket cannot be bound because no interface has the configured address.
-pub const MISSING_ADDRESS_REMEDY: &str = "start the VPN or the interface that has the address, or change WEAVE_HOST; the daemon keeps retrying";
-
 /// Error returned by tunnel operations.
 #[derive(Debug, Error)]
 #[non_exhaustive]
@@ -116,7 +113,7 @@ impl TunnelError {
             Self::Listen { source, .. }
                 if source.kind() == std::io::ErrorKind::AddrNotAvailable =>
             {
-                MISSING_ADDRESS_REMEDY
+                weave_linux::tcp::MISSING_ADDRESS_REMEDY
             }
             Self::Listen { .. } => {
                 "stop the program that uses the port, or set WEAVE_PORT to a different port on all hosts"

@@ -12,7 +12,6 @@ use super::template;
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::{containers, terminal};
-use crate::status::outages;
 use crate::status::render::{Section, Style};
 
 /// Refresh interval of `--watch`.
@@ -141,7 +140,8 @@ impl Version {
 
 /// Fails if there is an outage anywhere in the mesh.
 async fn check(client: &Client) -> Result<(), CommandError> {
-    let outages = outages::find(&client.overview().await?);
+    let report = client.overview().await?;
+    let outages = Vec::from_iter(report.warnings.iter().filter(|warning| warning.is_outage));
     if outages.is_empty() {
         return Ok(());
     }

@@ -134,7 +134,7 @@ impl Components<'_> {
     async fn network_failure(&self, report: &Report) -> Option<Failure> {
         let (engine, subnet) = self.network?;
         let reported = report
-            .warnings
+            .own_warnings
             .iter()
             .find_map(|warning| warning.message.strip_prefix(WARNING_PREFIX));
 
@@ -158,7 +158,7 @@ impl Components<'_> {
 }
 
 fn datapath_failure(report: &Report) -> Option<Failure> {
-    report.warnings.iter().find_map(|warning| {
+    report.own_warnings.iter().find_map(|warning| {
         let cause = warning
             .message
             .strip_prefix(weave_datapath::WARNING_PREFIX)?;
@@ -168,7 +168,7 @@ fn datapath_failure(report: &Report) -> Option<Failure> {
 }
 
 fn tunnel_failure(report: &Report) -> Option<Failure> {
-    let mut warnings = report.warnings.iter();
+    let mut warnings = report.own_warnings.iter();
     let warning =
         warnings.find(|warning| warning.message.starts_with(weave_tunnel::LISTEN_ERROR))?;
     let Warning {

@@ -847,14 +847,18 @@ async fn switch(client: &Client, part: Component, on: Option<bool>) -> Result<bo
         == ["true"])
 }
 
-/// Prints the daemon's current warnings, except those that only repeat a line about a peer.
+/// Prints the outages and this host's warnings, except those that only repeat a line about a peer.
 async fn print_warnings(
     report: &Report,
     lines: &[PeerLine],
     settings: &Settings,
     engine: &Engine,
 ) -> Result<(), CommandError> {
-    let mut warnings = report.problems();
+    let mut warnings = report.warnings.clone();
+    warnings.retain(|warning| {
+        let mut own = report.own_warnings.iter();
+        warning.is_outage || own.any(|own| warning.message.ends_with(&own.message))
+    });
 
     // The daemon adds this warning only once it has determined that its scope is local.
     let open_mesh = no_password(settings.port.control());

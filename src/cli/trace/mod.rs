@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use clap::Args;
 use futures_util::future::join_all;
 use weave_common::lookup::{Ambiguous, could_be_prefix};
+use weave_common::nicknames::short_list;
 use weave_common::types::{DnsName, HOST, PeerId};
 use weave_config::Paths;
 use weave_docker::engine::{ContainerDetail, Engine};
@@ -317,7 +318,7 @@ impl<'a> Tracer<'a> {
             return Ok(());
         }
 
-        let hosts = list(hosts);
+        let hosts = short_list(hosts);
         let text = format!("{name} does not resolve, because it is on {hosts} (unreachable)");
         print_step(StepOutcome::Failed, "name", &text)?;
         Err(CommandError::Unreachable(format!(
@@ -494,7 +495,7 @@ impl<'a> Tracer<'a> {
             return CommandError::Failed(format!(
                 "cannot tell where {name} runs: no reachable host has it, but these are \
                  unreachable: {}; see `weave status` and `weave status endpoints`",
-                list(hosts)
+                short_list(hosts)
             ));
         }
 

@@ -14,7 +14,7 @@ use weave_policy::{Decision, Traffic, Verdict};
 use super::destination::Destination;
 use super::probe::{self, Response};
 use super::services::{Services, is_named};
-use super::{StepOutcome, list, print_step};
+use super::{StepOutcome, print_step};
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::lifecycle::docker_host::DockerHost;
@@ -72,7 +72,7 @@ pub(super) async fn trace(
         )?;
         return Err(unserved());
     }
-    let hosts = list(status.open_on.iter().map(|peer| nicknames.unique(*peer)));
+    let hosts = nicknames.list(status.open_on.iter().copied());
     print_step(
         StepOutcome::Passed,
         "port",

@@ -19,7 +19,7 @@ pub(super) fn interfaces(snapshot: &Snapshot) -> Vec<Warning> {
             "restart them with `docker restart {names}`; but after a failed `docker network \
              connect`, stop the container, disconnect it from that network, and start it"
         ),
-    ).see("containers-are-cut-off")]
+    ).outage().see("containers-are-cut-off")]
 }
 
 pub(super) fn sandboxes(snapshot: &Snapshot) -> Vec<Warning> {
@@ -42,5 +42,5 @@ pub(super) fn sandboxes(snapshot: &Snapshot) -> Vec<Warning> {
             "run `docker restart {names}`; if the warning returns, run dockerd in the host's mount \
              namespace, or grant the weave daemon CAP_SYS_PTRACE"
         ),
-    ).see("cannot-open-the-network-namespace")]
+    ).outage().see("cannot-open-the-network-namespace")]
 }

@@ -15,7 +15,6 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
     ineffective
         .chain(snapshot.labelled.iter().filter_map(withheld_destinations))
         .chain(old_engine(snapshot))
-        .chain(closed_ports(snapshot))
         .collect()
 }
 
@@ -53,7 +52,11 @@ fn withheld_destinations(labelled: &Labelled) -> Option<Warning> {
     };
     let name = &labelled.container.name;
     let message = format!("the label {EGRESS} opens nothing for container {name}: {reason}");
-    Some(Warning::new(message, remedy).see("a-label-has-no-effect"))
+    Some(
+        Warning::new(message, remedy)
+            .outage()
+            .see("a-label-has-no-effect"),
+    )
 }
 
 /// Returns why a label does not count as the container's own, and the remedy.
@@ -89,8 +92,13 @@ fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
         (Ok(own), _) if own.is_routed == Some(true) => obstacle(labelled, key)?,
         (Ok(_), _) => return None,
     };
+    let is_unpublished = key == PUBLISH && labels.own(PUBLISH).is_some();
     let message = format!("the label {key} has no effect on container {name}: {reason}");
-    Some(Warning::new(message, remedy).see("a-label-has-no-effect"))
+    Some(
+        Warning::new(message, remedy)
+            .outage_if(is_unpublished)
+            .see("a-label-has-no-effect"),
+    )
 }
 
 /// Returns why a container that asks for a gateway does not use one, and the remedy.
@@ -119,7 +127,7 @@ fn obstacle(labelled: &Labelled, key: &str) -> Option<(&'static str, &'static st
             "it is on no Weave Net network with external connectivity",
             remedy,
         )
-    } else if container.publishes_ports {
+    } else if !container.host_ports.is_empty() {
         let remedy = "move the ports of `-p` or `ports` into the label works.weave.publish";
         ("it also has ports that Docker publishes", remedy)
     } else {
@@ -132,7 +140,7 @@ fn obstacle(labelled: &Labelled, key: &str) -> Option<(&'static str, &'static st
 
 /// Finds the ports of local containers that no host accepts, although no other service has them,
 /// and those without a ready container.
-fn closed_ports(snapshot: &Snapshot) -> Vec<Warning> {
+pub(super) fn closed_ports(snapshot: &Snapshot) -> Vec<Warning> {
     let mut problems = Vec::new();
     for status in &snapshot.ports {
         let own = status
@@ -147,7 +155,12 @@ fn closed_ports(snapshot: &Snapshot) -> Vec<Warning> {
                     "port {} of container {} {reason}",
                     status.port, container.name
                 );
-                problems.push(Warning::new(message, remedy));
+                let warning = Warning::new(message, remedy).symptom();
+                if is_open_nowhere(status) {
+                    problems.push(warning.outage().see("a-port-is-open-on-no-host"));
+                } else {
+                    problems.push(warning.local());
+                }
                 break;
             }
         }
@@ -155,11 +168,14 @@ fn closed_ports(snapshot: &Snapshot) -> Vec<Warning> {
     problems
 }
 
+fn is_open_nowhere(status: &PortStatus) -> bool {
+    status.open_on.is_empty() && status.taken_by.is_none()
+}
+
 fn why_closed(status: &PortStatus, container: &Container) -> Option<(&'static str, &'static str)> {
-    if status.open_on.is_empty() && status.taken_by.is_none() {
-        let remedy = "unless another warning names the cause, check that a host has a matching \
-                      address, that the port is free there, and that WEAVE_PUBLISH_ADDRESSES \
-                      includes the address";
+    if is_open_nowhere(status) {
+        let remedy = "check that a host has a matching address, and that WEAVE_PUBLISH_ADDRESSES \
+                      includes it";
         return Some(("is open on no host", remedy));
     }
     if status.backends.iter().any(|b| b.ready && b.reachable) {

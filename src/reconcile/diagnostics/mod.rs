@@ -14,7 +14,6 @@ mod cut_off;
 mod fixed_ip;
 mod gateway_labels;
 mod observer;
-mod placement;
 mod probes;
 mod route_overlap;
 mod snapshot;
@@ -49,6 +48,7 @@ type Check = fn(&Snapshot) -> Vec<Warning>;
 const CHECKS: &[(&str, Grace, Check)] = &[
     ("api version", AT_ONCE, compatibility::api_version),
     ("attachable networks", AT_ONCE, attachable::check),
+    ("closed ports", SECOND_ROUND, gateway_labels::closed_ports),
     ("container interfaces", AT_ONCE, cut_off::interfaces),
     ("container keys", AT_ONCE, unknown_keys::of_containers),
     ("fixed addresses", SECOND_ROUND, fixed_ip::check),
@@ -85,9 +85,7 @@ pub(super) async fn run(daemon: Arc<Subsystems>) {
 }
 
 fn observations(snapshot: &Snapshot) -> Observations {
-    let is_known = snapshot.containers.is_known();
     Observations {
-        services: is_known.then(|| placement::services(snapshot)),
         paths: snapshot.faulty_paths.clone(),
         addresses: snapshot.addresses.clone(),
     }
@@ -112,6 +110,9 @@ fn lasting(
         message: Vec::from_iter(messages).join("; "),
         remedy: Vec::from_iter(remedies).join("; "),
         link: problems.iter().find_map(|p| p.link.clone()),
+        is_outage: problems.iter().any(|p| p.is_outage),
+        is_symptom: problems.iter().all(|p| p.is_symptom),
+        is_local: problems.iter().all(|p| p.is_local),
     })
 }
 

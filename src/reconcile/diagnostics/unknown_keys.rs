@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::warnings::Warning;
+use weave_gateway::PUBLISH;
 use weave_network::VNI_OPTION;
 
 use super::snapshot::Snapshot;
@@ -99,7 +100,7 @@ impl Findings {
             let owner = place.owner();
             let names = Vec::from_iter(names).join(", ");
             let message = format!("the {place} {key} has no effect on {owner} {names}");
-            warnings.push(Warning::new(message, hint));
+            warnings.push(Warning::new(message, hint).outage_if(keys::resembles(&key, PUBLISH)));
         }
         warnings
     }

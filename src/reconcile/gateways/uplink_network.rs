@@ -263,7 +263,7 @@ fn warning(wanted: UplinkNetwork, error: &UplinkError) -> Option<Warning> {
         "remove any network that has its name or its subnet 169.254.64.0/18; the daemon keeps \
          retrying"
     };
-    Some(Warning::new(message, remedy))
+    Some(Warning::new(message, remedy).outage())
 }
 
 fn ipv6_warning(error: &EngineError) -> Warning {

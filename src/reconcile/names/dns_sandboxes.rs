@@ -182,6 +182,7 @@ impl State {
                       also mount an /etc/resolv.conf with that server";
         Some(
             Warning::new(message, remedy)
+                .outage()
                 .see("these-containers-cannot-resolve-names-on-other-hosts"),
         )
     }

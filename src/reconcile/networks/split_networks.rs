@@ -2,9 +2,11 @@
 //! reach those on another host's network of the same name.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
-use weave_common::types::NetworkId;
+use weave_common::tick;
+use weave_common::types::{NetworkId, PeerId};
 use weave_common::warnings::{Warning, Warnings};
 use weave_docker::engine::{Engine, Network};
 use weave_docker::mirror::Mirror;
@@ -12,20 +14,33 @@ use weave_ipam::Ipam;
 use weave_mesh::{Kind, Mesh, MeshEvent};
 use weave_network::{NetworkRecord, Networks};
 
+use crate::health::Health;
 use crate::plugin::default_network::is_automatic;
 use crate::plugin::sharing::SharingResolver;
 
 /// The topic of the warning.
 const TOPIC: &str = "networks of the same name";
 
+/// Interval for looking at the services on networks that are separate from their namesakes.
+const SERVICES_INTERVAL: Duration = Duration::from_secs(4);
+
 /// This host's local networks with their records, by name.
 type LocalNetworks = BTreeMap<String, (Network, NetworkRecord)>;
+
+/// Another host's network that has the name of a local one, but is not connected to it.
+#[derive(Debug)]
+struct Namesake {
+    name: String,
+    peer: PeerId,
+    record: NetworkRecord,
+}
 
 /// The dependencies of [`watch`].
 #[derive(Debug)]
 pub(super) struct Dependencies {
     pub docker: Mirror,
     pub engine: Engine,
+    pub health: Health,
     pub ipam: Ipam,
     pub mesh: Mesh,
     pub networks: Networks,
@@ -42,6 +57,7 @@ pub(super) async fn watch(deps: Dependencies, loaded: oneshot::Sender<()>) {
     let mut joined = deps.networks.joined();
     let mut updates = deps.mesh.subscribe_to(&[Kind::NETWORK]);
     let mut local = LocalNetworks::new();
+    let mut separate = Vec::new();
 
     while let Some(event) = updates.recv().await
         && event != MeshEvent::Current
@@ -56,6 +72,10 @@ pub(super) async fn watch(deps: Dependencies, loaded: oneshot::Sender<()>) {
             Ok(()) = docker.changed() => true,
             // A network's first endpoint can change its segment.
             Ok(()) = joined.changed() => true,
+            () = tick::sleep(SERVICES_INTERVAL), if !separate.is_empty() => {
+                deps.warnings.note(TOPIC, warning(&deps, &local, &separate));
+                continue;
+            }
             event = updates.recv() => {
                 let Some(event) = event else {
                     return;
@@ -77,7 +97,8 @@ pub(super) async fn watch(deps: Dependencies, loaded: oneshot::Sender<()>) {
                 .map(|(name, (_, record))| (name, record.encode()));
             deps.mesh.set_records(Kind::NETWORK, &records.collect());
         }
-        deps.warnings.note(TOPIC, warning(&deps, &local));
+        separate = separate_namesakes(&deps, &local);
+        deps.warnings.note(TOPIC, warning(&deps, &local, &separate));
     }
 }
 
@@ -121,42 +142,103 @@ async fn local_networks(deps: &Dependencies, listed: Vec<Network>) -> LocalNetwo
     local
 }
 
-/// Returns a warning about the first network that is cut off from another of the same name.
-fn warning(deps: &Dependencies, local: &LocalNetworks) -> Option<Warning> {
-    let directory = deps.networks.directory();
-    let mut cut_off = local.values().filter_map(|(network, own)| {
-        let other = directory.find(&network.name, |other| is_cut_off(own, other))?;
-        Some((network, own, other))
-    });
+fn separate_namesakes(deps: &Dependencies, local: &LocalNetworks) -> Vec<Namesake> {
+    let mut separate = Vec::new();
+    for (name, (_, own)) in local {
+        for (peer, record) in deps.networks.directory().named(name) {
+            if record.segment != own.segment || is_cut_off(own, &record) {
+                let name = name.clone();
+                separate.push(Namesake { name, peer, record });
+            }
+        }
+    }
+    separate
+}
 
-    let (network, own, other) = cut_off.next()?;
-    let more = match cut_off.count() {
+/// Returns a warning about a network that splits a project, or else the first that is cut off.
+fn warning(deps: &Dependencies, local: &LocalNetworks, separate: &[Namesake]) -> Option<Warning> {
+    let mut cut_off = BTreeMap::new();
+    for namesake in separate {
+        let (network, own) = local.get(&namesake.name)?;
+        let other = &namesake.record;
+        if splits_project(deps, namesake) {
+            return Some(describe(deps, network, own, other, "").outage());
+        }
+        if is_cut_off(own, other) {
+            cut_off
+                .entry(&network.name)
+                .or_insert((network, own, other));
+        }
+    }
+
+    let (_, (network, own, other)) = cut_off.pop_first()?;
+    let more = match cut_off.len() {
         0 => String::new(),
         more => format!(" (and {more} more such networks)"),
     };
+    Some(describe(deps, network, own, other, &more))
+}
 
+/// Returns whether this is the default network of a Compose project of which each host runs services
+/// that the other lacks. Independent copies of a project have the same services.
+fn splits_project(deps: &Dependencies, namesake: &Namesake) -> bool {
+    let Some(project) = namesake.name.strip_suffix("_default") else {
+        return false;
+    };
+
+    let ours = deps.health.services_of(deps.mesh.id(), project);
+    let theirs = deps.health.services_of(namesake.peer, project);
+    !ours.is_subset(&theirs) && !theirs.is_subset(&ours)
+}
+
+fn describe(
+    deps: &Dependencies,
+    network: &Network,
+    own: &NetworkRecord,
+    other: &NetworkRecord,
+    more: &str,
+) -> Warning {
     if own.segment.is_host_only() || other.segment.is_host_only() {
         let message = format!(
             "network {} is separate from the network of the same name on host {}, because the \
              subnet of at least one is assigned automatically{more}",
             network.name, other.host
         );
-        return Some(
-            Warning::new(message, deps.sharing().remedy(network))
-                .see("is-separate-from-the-network-of-the-same-name"),
-        );
+        return Warning::new(message, deps.sharing().remedy(network))
+            .see("is-separate-from-the-network-of-the-same-name");
     }
 
+    // Both hosts use the same words, so that the status merges their warnings.
+    let mut both = [own, other];
+    both.sort_by_key(|record| &record.host);
+    let [one, other] = both;
+    let (difference, remedy) = if one.subnets == other.subnets {
+        (
+            format!(
+                "is on segment {} on {} and on {}",
+                one.segment, one.host, other.segment
+            ),
+            "recreate it with the same works.weave.network on both hosts",
+        )
+    } else {
+        (
+            format!(
+                "has subnets {:?} on {} and {:?}",
+                one.subnets, one.host, other.subnets
+            ),
+            "remove the network on both hosts and recreate it with the same --subnet",
+        )
+    };
+
     let message = format!(
-        "network {} has subnets {:?} here and {:?} on host {}, so its containers cannot reach \
-         each other{more}",
-        network.name, own.subnets, other.subnets, other.host
+        "network {} {difference} on {}, so its containers cannot reach each other{more}",
+        network.name, other.host
     );
-    let remedy = "remove the network on both hosts and recreate it with the same --subnet";
-    Some(
-        Warning::new(message, remedy)
-            .see("containers-on-the-same-network-cant-communicate-across-hosts"),
+    Warning::new(
+        message,
+        format!("{remedy}, or rename it if the two are unrelated"),
     )
+    .see("containers-on-the-same-network-cant-communicate-across-hosts")
 }
 
 /// Returns whether two networks of the same name cannot communicate, although the user did not

@@ -97,7 +97,7 @@ impl Host<'_> {
         const REMEDY: &str = "network policy applies only to Weave Net networks; connect the \
                               container to those, and to no others";
 
-        let mut is_published = container.publishes_ports;
+        let mut is_published = !container.host_ports.is_empty();
         let mut reasons = Vec::new();
         for attachment in &container.attachments {
             let id = attachment.network_id.as_str();

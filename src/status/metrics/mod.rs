@@ -17,6 +17,7 @@ use weave_tunnel::{TunnelPeerStatus, TunnelStatus};
 
 use self::snapshot::{Labels, Snapshot, labels, peer_labels};
 use super::Report;
+use crate::health::warnings::shareable;
 
 /// Renders all metrics for `report`.
 pub(super) fn page(report: &Report) -> Result<String, fmt::Error> {
@@ -60,8 +61,29 @@ fn daemon(metrics: &mut Snapshot, report: &Report) {
     metrics.gauge(
         "weave_problems",
         "Number of warnings shown by `weave status`",
-        report.problems().len(),
+        report.warnings.len(),
     );
+    metrics.gauge(
+        "weave_outages",
+        "Number of warnings that make `weave status --check` fail",
+        report.warnings.iter().filter(|w| w.is_outage).count(),
+    );
+
+    let mut own = BTreeMap::new();
+    for warning in shareable(&report.own_warnings) {
+        let labels = labels(&[
+            ("message", &warning.message),
+            ("remedy", &warning.remedy),
+            ("outage", &warning.is_outage),
+        ]);
+        own.insert(labels, 1);
+    }
+    metrics.gauges(
+        "weave_warning",
+        "The warnings that this host reports to the others",
+        own,
+    );
+
     metrics.gauge(
         "weave_rejected_settings",
         "Number of settings that were ignored because they are invalid",

@@ -1,12 +1,15 @@
 //! The mesh's lines in the overview, `weave status peers` and `weave status targets`.
 
-use weave_common::nicknames::Nicknames;
+use weave_common::nicknames::{Nicknames, abridged};
 use weave_common::types::PeerId;
 use weave_mesh::{DialOutcome, MeshStatus, PeerStatus, RotationStatus};
 use weave_network::TransportStatus;
 
 use super::text::{State, Text, cell, list, optional, state_cell};
 use crate::status::Report;
+
+/// The most removed hosts that the overview names. Their successors often have the same names.
+const MAX_REMOVED: usize = 3;
 
 pub(super) fn overview(report: &Report, mesh: &MeshStatus, text: &mut Text) {
     text.add_field("Peer", mesh.id.called(&mesh.nickname), State::Plain);
@@ -46,7 +49,7 @@ fn rotation_fields(mesh: &MeshStatus, rotation: &RotationStatus, text: &mut Text
     if !rotation.removed.is_empty() {
         let removed = rotation.removed.iter();
         let names: Vec<_> = removed.map(|host| host.id.called(&host.nickname)).collect();
-        text.add_field("Removed", names.join(", "), State::Plain);
+        text.add_field("Removed", abridged(&names, MAX_REMOVED), State::Plain);
     }
 }
 

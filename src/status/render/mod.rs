@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
+pub(crate) use weave_common::nicknames::abridged;
 
 use self::text::{State, Text, state_cell};
 use super::report::Report;
@@ -103,7 +104,7 @@ impl fmt::Display for Section {
 /// Renders the overview: warnings first, then services and hosts, and last this host.
 pub(crate) fn overview(report: &Report, style: Style) -> String {
     let mut text = Text::new(style);
-    problems(report, &mut text);
+    warnings(report, &mut text);
     health::overview(report, &mut text);
 
     let uptime = duration(Duration::from_secs(report.uptime_seconds));
@@ -199,27 +200,27 @@ pub(crate) fn bytes(bytes: u64) -> String {
     format!("{value:.1} PB")
 }
 
-/// Joins the first `limit` names with commas, and counts the others.
-pub(crate) fn abridged(names: &[String], limit: usize) -> String {
-    match names.split_at_checked(limit) {
-        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
-    }
-}
-
-fn problems(report: &Report, text: &mut Text) {
-    let problems = report.problems();
-    if !problems.is_empty() {
-        text.add_row([state_cell("Warnings", State::Bad)]);
+fn warnings(report: &Report, text: &mut Text) {
+    if report.warnings.is_empty() {
+        let verdict = "Healthy: no host reports a problem";
+        text.add_row([state_cell(verdict, State::Good)]);
     }
 
-    for problem in problems {
-        text.add_row([state_cell(format!("  ! {}", problem.message), State::Plain)]);
-        if !problem.remedy.is_empty() {
-            text.add_row([state_cell(format!("    {}", problem.remedy), State::Faint)]);
+    let (outages, others): (Vec<_>, Vec<_>) = report.warnings.iter().partition(|w| w.is_outage);
+    for (heading, warnings) in [("Outages", outages), ("Warnings", others)] {
+        if !warnings.is_empty() {
+            text.add_row([state_cell(heading, State::Bad)]);
         }
-        if let Some(link) = problem.link {
-            text.add_row([state_cell(format!("    see {link}"), State::Faint)]);
+
+        for warning in warnings {
+            text.add_row([state_cell(format!("  ! {}", warning.message), State::Plain)]);
+            if !warning.remedy.is_empty() {
+                text.add_row([state_cell(format!("    {}", warning.remedy), State::Faint)]);
+            }
+            if let Some(topic) = &warning.link {
+                let link = format!("    see `weave help {topic}`");
+                text.add_row([state_cell(link, State::Faint)]);
+            }
         }
     }
     text.end_table();

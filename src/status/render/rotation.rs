@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weave_common::nicknames::Nicknames;
+use weave_common::nicknames::{Nicknames, short_list};
 use weave_mesh::{MeshStatus, PeerStatus};
 
 use super::Style;
@@ -49,7 +49,7 @@ pub(crate) fn spread(mesh: &MeshStatus, style: Style) -> String {
     } else {
         text.add_line(format!(
             "These members do not have the current password yet, and admit former members until then: {}",
-            pending.join(", ")
+            short_list(pending)
         ));
     }
     text.finish()

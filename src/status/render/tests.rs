@@ -83,6 +83,13 @@ Networks:  web
 }
 
 #[test]
+fn overview_says_first_that_all_is_well() {
+    let mut report = examples::report();
+    report.warnings.clear();
+    assert!(overview(&report, Style::Plain).starts_with("Healthy: no host reports a problem\n\n"));
+}
+
+#[test]
 fn health_lists_faults_first() {
     assert_eq!(
         section(

@@ -124,16 +124,21 @@ assert_report_matches_schema() { # N
     fail "the report of host$1 does not match docs/report.schema.json"
 }
 
-# Whether a warning of host N contains the text. Both fail while the daemon does not respond.
-warning_lines() { value "$1" '{{range .warnings}}{{.message}}; {{.remedy}}{{"\n"}}{{end}}'; }
+# Prints a list of warnings from host N's report, one in each line.
+warnings_in() { value "$1" "{{range .$2}}"'{{.message}}; {{.remedy}}{{"\n"}}{{end}}'; } # N FIELD
+
+# Prints what host N has found by itself, without the warnings that other hosts report.
+warning_lines() { { warnings_in "$1" own_warnings && warnings_in "$1" warnings; } | awk '!/^on / && !seen[$0]++'; }
+
+# Whether one of those contains the text. Both fail while the daemon does not respond.
 has_warning() { warning_lines "$1" | matches -F -- "$2"; } # N TEXT
 has_no_warning() { local all; all=$(warning_lines "$1") && [[ $all != *"$2"* ]]; } # N TEXT
 
-# Asserts that host N has no warning but that about the password.
-assert_no_warnings() { assert_empty unexpected_warnings "$1"; } # N
-unexpected_warnings() { warning_lines "$1" | sed '/no password/d; /^$/d'; }
+# Asserts that host N lists no warning but that about the password. Those of other hosts end late.
+assert_no_warnings() { wait_for 5 prints '' unexpected_warnings "$1"; } # N
+unexpected_warnings() { warnings_in "$1" warnings | sed '/no password/d; /^$/d'; }
 
-# Like the above for all of `weave status`, which also has the warnings of the mesh and of IPAM.
+# Like the above for all of `weave status`, which also has the warnings of other hosts.
 status_shows() { weave "$1" status | matches -F -- "$2"; } # N TEXT
 names_outdated() { # N HOSTS: those whose settings have a replaced password
   weave "$1" status | sed 's/ ([0-9a-f]*)//g' | matches -E "could join former members: $2(;|\$)"

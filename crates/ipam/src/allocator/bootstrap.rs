@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use tracing::{debug, info};
+use weave_common::nicknames::short_list;
 use weave_common::types::PeerId;
 
 use super::context::Context;
@@ -136,7 +137,7 @@ impl Bootstrap {
             "waiting for {} of {expected} expected peers: {} known ({})",
             self.paxos.quorum(),
             names.len(),
-            names.join(", ")
+            short_list(&names)
         );
         for (peer, range) in self.paxos.voters_with_other_range() {
             text += &format!(

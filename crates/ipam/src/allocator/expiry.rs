@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use weave_common::nicknames::short_list;
 use weave_common::types::PeerId;
 
 use super::bootstrap::Bootstrap;
@@ -81,7 +82,7 @@ fn exhaustion_reason(cx: &Context, searches: &Searches, needs: &[RangeQuery]) ->
     let mut seen = BTreeSet::new();
     reasons.retain(|reason| seen.insert(reason.clone()));
     if !reasons.is_empty() {
-        return reasons.join(", ");
+        return short_list(reasons);
     }
 
     // There was no peer to ask.
@@ -122,7 +123,7 @@ fn owners_missing(cx: &Context) -> String {
     if unreachable.is_empty() {
         reason.to_owned()
     } else {
-        format!("{reason}: {} cannot be reached", unreachable.join(", "))
+        format!("{reason}: {} cannot be reached", short_list(unreachable))
     }
 }
 
@@ -152,6 +153,6 @@ fn takeover_delay_reason(cx: &Context, peer: PeerId) -> String {
     format!(
         "cannot take over the IP ranges of {name} while other peers that may have received some \
          of them are unreachable: {}; reconnect those peers, or remove them too",
-        blockers.join(", ")
+        short_list(blockers)
     )
 }

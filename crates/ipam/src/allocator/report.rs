@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_common::nicknames::short_list;
 use weave_common::types::PeerId;
 
 use super::bootstrap::Bootstrap;
@@ -139,7 +140,7 @@ fn other_range(cx: &Context) -> Option<String> {
 fn other_ring(cx: &Context, members: &[&PeerRingState]) -> Option<String> {
     let range = members.first()?.range;
     let own_range = cx.state().range;
-    let theirs = hosts(members.iter().map(|member| &*member.nickname));
+    let theirs = short_list(members.iter().map(|member| &*member.nickname));
     if range != own_range {
         return Some(format!(
             "this host allocates from {own_range}, but {range} is the range of {theirs}: give all \
@@ -156,7 +157,7 @@ fn other_ring(cx: &Context, members: &[&PeerRingState]) -> Option<String> {
     // hosts.
     let strays = match members.len().cmp(&own_members.len()) {
         Ordering::Less => theirs.clone(),
-        Ordering::Greater => hosts(own_members),
+        Ordering::Greater => short_list(own_members),
         Ordering::Equal => "all hosts of one of them".to_owned(),
     };
     Some(format!(
@@ -164,13 +165,6 @@ fn other_ring(cx: &Context, members: &[&PeerRingState]) -> Option<String> {
          separately; run `weave reset` on {strays}, and name a host of the remaining ring in the \
          next `weave launch`"
     ))
-}
-
-/// Formats a sorted list of host names.
-fn hosts<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
-    let mut names = Vec::from_iter(names);
-    names.sort_unstable();
-    names.join(", ")
 }
 
 /// Describes the first range that both this host and the given peer own.

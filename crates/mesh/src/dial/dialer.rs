@@ -23,7 +23,7 @@ use weave_common::backoff::Backoff;
 use weave_common::types::PeerId;
 
 use super::view::ActiveView;
-use super::{AddressSource, Addresses, KnownPeer, Neighbourhood};
+use super::{AddressSource, Addresses, Neighbourhood};
 use crate::gossip::records::MAX_ADDRESSES;
 use crate::session::ConnId;
 use crate::{ConnectionState, ConnectionStatus, DialOutcome, Refusal, TargetStatus};
@@ -765,20 +765,10 @@ impl Dialer {
         known.into_iter().map(|(address, _)| *address).collect()
     }
 
-    /// Returns all peers that have at least one known address.
-    pub(crate) fn known(&self) -> Vec<KnownPeer> {
-        let mut peers = Vec::new();
-        for &id in self.view.known.keys() {
-            let addresses = self.addresses(id);
-            if !addresses.is_empty() {
-                peers.push(KnownPeer {
-                    id,
-                    addresses,
-                    has_failed: false,
-                });
-            }
-        }
-        peers
+    /// Returns whether the latest attempt at any address has ended with `refusal`.
+    pub(crate) fn has_refusal(&self, refusal: &Refusal) -> bool {
+        let mut candidates = self.candidates.values();
+        candidates.any(|candidate| candidate.refusal.as_ref() == Some(refusal))
     }
 
     /// Returns the time of the next scan.

@@ -22,6 +22,9 @@ pub struct KnownPeer {
     /// Whether the peer has failed. A restart of this daemon must not give it another chance.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_failed: bool,
+    /// The nickname of a peer that the next instance should expect to return.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nickname: Option<String>,
 }
 
 /// How an address of a peer was learned, from most to least reliable.

@@ -436,6 +436,11 @@ impl Replica {
         }
     }
 
+    /// Adds an owner without records, so that it can be [forgotten](Self::forget).
+    pub(crate) fn add_owner(&mut self, id: PeerId) {
+        self.owners.entry(id).or_default();
+    }
+
     /// Marks another peer as forgotten and drops its records. Returns `None` if there is no such
     /// peer.
     pub(crate) fn forget(&mut self, id: PeerId) -> Option<Changes> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
+use weave_common::warnings::Warning;
 use weave_linux::tcp::{self, Listener};
 
 use super::connection::canonical;
@@ -16,8 +17,8 @@ const REBIND_DELAY: Duration = Duration::from_secs(2);
 /// Delay after a failed `accept`. The cause, such as running out of file descriptors, may persist.
 const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 
-/// The listening address or the text of the error, as the mesh's status reports them.
-pub(crate) type Status = Result<SocketAddr, String>;
+/// The listening address or the error with its remedy.
+pub(crate) type Status = Result<SocketAddr, Warning>;
 
 /// An error binding the listener.
 #[derive(Debug, Error)]
@@ -86,7 +87,13 @@ pub(crate) fn status(bound: &Result<Listener, BindError>) -> Status {
         Ok(listener) => listener
             .socket
             .local_addr()
-            .map_err(|error| error.to_string()),
-        Err(error) => Err(error.to_string()),
+            .map_err(|error| Warning::new(error.to_string(), "restart the daemon")),
+        Err(error) => {
+            let remedy = match error.cause.kind() {
+                io::ErrorKind::AddrNotAvailable => tcp::MISSING_ADDRESS_REMEDY,
+                _ => "free the port or set WEAVE_PORT; the daemon keeps retrying",
+            };
+            Err(Warning::new(error.to_string(), remedy))
+        }
     }
 }

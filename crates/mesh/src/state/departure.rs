@@ -3,8 +3,11 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use rand::seq::IteratorRandom;
+use weave_common::types::PeerId;
 
 use super::MeshState;
+use crate::gossip::message::Message;
 use crate::{Key, Kind};
 
 /// How long a leaving peer must be unreachable to be forgotten. Routes may flap for a moment.
@@ -16,10 +19,26 @@ impl MeshState {
         self.publish_own(leaving_key(), is_leaving.then(Bytes::new), now);
     }
 
+    /// Returns whether `peer` has announced its departure.
+    pub(super) fn is_leaving(&self, peer: PeerId) -> bool {
+        self.replica.get(peer, &leaving_key()).is_some()
+    }
+
+    /// Asks a random neighbour about the absent members, which may have left while this host was
+    /// down. Anti-entropy does not offer the marker of a forgotten peer to a host without its records.
+    pub(super) fn request_absent(&mut self) {
+        let digest = self.replica.digest_of(self.absent.ids(), true);
+        if !digest.positions.is_empty()
+            && let Some(conn) = self.sessions.active().values().choose(&mut self.rng)
+        {
+            self.actions.send(*conn, Message::Digest(digest));
+        }
+    }
+
     /// Forgets the unreachable peers that have announced their departure.
     pub(super) fn forget_departed(&mut self, now: Instant) {
         for peer in self.peers.expired(DEPARTURE_DELAY, now) {
-            if self.replica.get(peer, &leaving_key()).is_some() {
+            if self.is_leaving(peer) {
                 self.forget(peer, now);
             }
         }

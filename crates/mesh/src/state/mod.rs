@@ -24,6 +24,7 @@ use weave_common::types::PeerId;
 use weave_common::warnings::Warning;
 
 pub use self::rotation::RotateError;
+use super::absent::Absent;
 pub use super::action::Action;
 use super::action::Actions;
 use super::addresses::AddressChooser;
@@ -70,6 +71,9 @@ const RETURN_ROUNDS: u64 = 2;
 
 /// Debounce delay for writing peer addresses to disk.
 const PERSIST_DELAY: Duration = Duration::from_secs(5);
+
+/// Maximum number of characters of a stored nickname: Linux's `HOST_NAME_MAX`.
+const MAX_NICKNAME_LEN: usize = 64;
 
 /// An error publishing a record.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
@@ -119,6 +123,7 @@ pub struct MeshState {
     link_advertiser: LinkAdvertiser,
     router: Router,
     peers: Peers,
+    absent: Absent,
     problems: Problems,
 
     chooser: AddressChooser,
@@ -164,6 +169,7 @@ impl MeshState {
             link_advertiser: LinkAdvertiser::default(),
             router: Router::new(config.id, relay_auth, now),
             peers,
+            absent: Absent::new(&config.known, now),
             problems: Problems::default(),
             chooser: AddressChooser::new(now),
             is_choice_outdated: true,
@@ -474,6 +480,10 @@ impl MeshState {
             return;
         }
 
+        if self.absent.remove(peer) {
+            self.replica.add_owner(peer);
+        }
+
         let before = self.replica.position(peer);
         let Some(changes) = self.replica.forget(peer) else {
             // The peer is unknown or already forgotten, so housekeeping need not try again.
@@ -572,6 +582,7 @@ impl MeshState {
             replica: &self.replica,
             topology: self.router.topology(),
             peers: &self.peers,
+            absent: &self.absent,
             members: &self.members,
             lapsed: &self.lapsed,
             problems: &self.problems,
@@ -974,6 +985,11 @@ impl MeshState {
             return;
         }
 
+        // The replica ignores the marker of an owner without records.
+        if theirs.is_forgotten() && self.absent.contains(owner) {
+            self.forget(owner, now);
+        }
+
         // Whether the delta was news decides whether the sender stays in the owner's tree.
         let applied = self.apply_delta(delta, sender, now);
         let (broadcast, mut cx) = self.gossip(now);
@@ -1005,6 +1021,7 @@ impl MeshState {
             return applied;
         };
         self.broadcast.mark_changed(owner, *before);
+        self.absent.remove(owner);
 
         // Callers need only the kind of outcome, so the changes can move into the events.
         let changes = std::mem::take(changes);
@@ -1049,6 +1066,8 @@ impl MeshState {
                 self.members.roster.handle_record(owner, value);
                 self.peers.mark_dirty(owner);
             }
+            // A reboot within the usual delay would leave this host waiting for the peer.
+            (Kind::LEAVING, _) => self.persist_at = Some(now),
             (Kind::LAPSED, _) => self.lapsed.handle_record(owner, value),
             _ => {}
         }
@@ -1116,7 +1135,7 @@ impl MeshState {
             self.dialer.forget(peer);
         }
         self.peers.forget(peer, &mut self.actions, now);
-        self.schedule_persist(now);
+        self.persist_at = Some(now);
     }
 
     fn run_housekeeping(&mut self, now: Instant) {
@@ -1127,6 +1146,7 @@ impl MeshState {
         self.bump_epoch(deferred, now);
 
         self.expire(now);
+        self.request_absent();
         self.router.optimise(now);
         if self.housekeeping_rounds.is_multiple_of(RETURN_ROUNDS) {
             self.retry_chosen_addresses(now);
@@ -1191,15 +1211,35 @@ impl MeshState {
         });
     }
 
-    /// Returns the peers through which the next instance can find the mesh.
+    /// Returns the peers through which the next instance can find the mesh, or that it should miss.
     fn persisted_peers(&self) -> Vec<KnownPeer> {
         // Keep the peers of the previous instance too, whose records may not have arrived yet.
-        let mut peers = self.dialer.known();
-        peers.retain(|known| self.replica.contains(known.id) || self.was_known(known.id));
-        for known in &mut peers {
-            known.has_failed = self.peers.has_failed(known.id);
+        let mut ids: BTreeSet<_> = self.replica.positions().map(|(id, _)| id).collect();
+        ids.extend(self.config.known.iter().map(|known| known.id));
+
+        let mut peers = Vec::new();
+        for id in ids {
+            let known = KnownPeer {
+                id,
+                addresses: self.dialer.addresses(id),
+                has_failed: self.peers.has_failed(id),
+                nickname: self.stored_nickname(id),
+            };
+            let is_gone = self.is_leaving(id) || self.replica.position(id).is_forgotten();
+            if !is_gone && (known.nickname.is_some() || !known.addresses.is_empty()) {
+                peers.push(known);
+            }
         }
         peers
+    }
+
+    /// Returns a peer's nickname, shortened so that the peer cannot fill the disk with it.
+    fn stored_nickname(&self, peer: PeerId) -> Option<String> {
+        let nickname = match self.peers.info(peer) {
+            Some(info) => info.nickname.as_str(),
+            None => self.absent.nickname(peer)?,
+        };
+        Some(nickname.chars().take(MAX_NICKNAME_LEN).collect())
     }
 
     /// Returns whether the previous instance knew `peer`.

@@ -17,9 +17,6 @@ use crate::password::{Diverged, Keyring, PasswordKey, Passwords, RemovedHost, Ro
 use crate::session::Session;
 use crate::{Candidate, Refusal, Removal};
 
-/// Maximum number of characters of a removed host's nickname: Linux's `HOST_NAME_MAX`.
-const MAX_NICKNAME_LEN: usize = 64;
-
 /// An error rotating the password. Nothing was changed.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -176,13 +173,13 @@ impl MeshState {
 
     /// Remembers that this instance is removing `peer`, so that the command can be repeated.
     fn record_removal(&mut self, peer: PeerId) {
-        let nickname = self.peers.info(peer).map_or("", |info| &info.nickname);
+        let nickname = self.status_view().nickname(peer).unwrap_or_default();
         let others = self.peers.ids().filter(|other| *other != peer);
         let mut others = others.filter_map(|other| self.peers.info(other));
 
         let removal = Removal {
             id: peer,
-            nickname: nickname.to_owned(),
+            nickname: nickname.clone(),
             is_name_unused: others.all(|other| other.nickname != nickname),
         };
         self.own_removals.insert(peer, removal);
@@ -296,12 +293,14 @@ impl MeshState {
         self.disconnect_peer(peer, &refusal, now);
         self.lapsed.forget(peer, now);
         self.dialer.forget(peer);
+        self.absent.remove(peer);
     }
 
     fn stop_dialling_removed(&mut self) {
         let keyring = self.members.roster.keyring();
         for host in keyring.iter().flat_map(|keyring| keyring.removed()) {
             self.dialer.forget(host.id);
+            self.absent.remove(host.id);
         }
     }
 
@@ -315,6 +314,10 @@ impl MeshState {
     /// A lapsed peer may, because the evidence against it can be a mistake. To get the key, it must
     /// still prove that it knows an earlier one of the keyring.
     fn may_keep(&self, peer: PeerId) -> bool {
+        if self.is_leaving(peer) && !self.router.topology().reaches(peer) {
+            return false;
+        }
+
         // A peer that is known only from before a reboot has no record with which to prove itself.
         peer == self.config.id || self.members.admits(peer) || !self.replica.contains(peer)
     }
@@ -323,12 +326,9 @@ impl MeshState {
     fn describe_removed(&self, remove: &BTreeSet<PeerId>) -> Vec<RemovedHost> {
         let mut removed = Vec::new();
         for &id in remove {
-            // The peer chooses its nickname, and must not be able to fill the keyring with it.
-            let nickname = self.peers.info(id).map_or("", |info| &info.nickname);
-            let nickname = nickname.chars().take(MAX_NICKNAME_LEN).collect();
             removed.push(RemovedHost {
                 id,
-                nickname,
+                nickname: self.stored_nickname(id).unwrap_or_default(),
                 addresses: self.dialer.candidates_of(id),
             });
         }

@@ -169,6 +169,7 @@ fn duplicate_mac(endpoint: &Endpoint, other: &str, host: &str) -> Warning {
         message,
         "give each container its own, or let the plugin assign them",
     )
+    .outage()
     .see("a-mac-address-is-also-used-by-another-container")
 }
 
@@ -184,6 +185,7 @@ fn duplicate_ip(conflict: String, segment: &SegmentId, is_replaced: bool) -> War
             "swarm stops the older one when its node reaches a manager; if it does not, as during \
              a paused update, use `docker stop`",
         )
+        .outage()
     } else if segment.is_swarm() {
         Warning::new(
             format!("{conflict}: swarm has allocated it twice"),
@@ -193,6 +195,7 @@ fn duplicate_ip(conflict: String, segment: &SegmentId, is_replaced: bool) -> War
                  that instead"
             ),
         )
+        .outage()
         .see("swarm-allocates-an-address-twice")
     } else {
         Warning::new(
@@ -201,6 +204,7 @@ fn duplicate_ip(conflict: String, segment: &SegmentId, is_replaced: bool) -> War
              works.weave.network; otherwise, restart one of them, and give each host its own part \
              of the subnet (`--ip-range`)",
         )
+        .outage()
         .see("an-address-is-in-use-on-two-hosts")
     }
 }

@@ -5,6 +5,7 @@
 //! [`PolicyState::refresh`].
 
 mod attribution;
+mod lockouts;
 mod replicas;
 mod report;
 mod view;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_common::nicknames::short_list;
 use weave_common::types::{PeerId, SegmentId};
 use weave_common::warnings::Warning;
 
@@ -32,7 +33,7 @@ impl PolicyState {
             status.warnings.push(Warning::new(
                 format!("network policy is NOT enforced on this host: {failure}"),
                 "use a kernel with CONFIG_NF_TABLES_BRIDGE; until then, protected containers do not start",
-            ));
+            ).outage());
         }
 
         for segment in self.segments.keys().filter(|id| self.has_policy(id)) {
@@ -98,9 +99,13 @@ impl PolicyState {
             let message = format!(
                 "the policy of network {} is NOT enforced on {}: {cause}",
                 network.name,
-                hosts.join(", ")
+                short_list(hosts)
             );
-            warnings.push(Warning::new(message, "run `weave status` there"));
+            warnings.push(
+                Warning::new(message, "run `weave status` there")
+                    .local()
+                    .symptom(),
+            );
         }
         warnings
     }
@@ -193,5 +198,6 @@ fn label_warning(local: &Local) -> Option<Warning> {
         "network policy denies connections to {}: {cause}",
         local.name()
     );
-    Some(Warning::new(message, remedy))
+    let is_invalid = matches!(local.workload.labels, Labels::Invalid(_));
+    Some(Warning::new(message, remedy).outage_if(is_invalid))
 }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use weave_common::nicknames::{Nicknames, short_list};
 use weave_common::warnings::Warning;
 use weave_mesh::addresses::{self, NetworkKind, Path};
 use weave_network::Transport;
@@ -9,9 +10,6 @@ use weave_tunnel::PathState;
 
 use super::{PathSelector, Peer};
 use crate::choice::Reason;
-
-/// Maximum number of peers that a warning names.
-const MAX_NAMES: usize = 5;
 
 /// How long a new peer may take to announce its address on the chosen network.
 const GRACE: Duration = Duration::from_secs(5);
@@ -26,7 +24,7 @@ impl PathSelector {
         let stopped = self.list(has_stopped).map(|hosts| {
             let message =
                 format!("the chosen network does not reach {hosts}, so traffic has stopped");
-            Warning::new(message, OFF_NETWORK_REMEDY)
+            Warning::new(message, OFF_NETWORK_REMEDY).outage()
         });
 
         let takes_detour = |peer: &Peer| peer.has_left(now) && peer.path != PathState::Down;
@@ -43,7 +41,7 @@ impl PathSelector {
             Warning::new(
                 format!("the path to {hosts} is flapping: it keeps failing and recovering"),
                 "look for an unstable link or VPN, or an overloaded host; `weave logs` has the times",
-            )
+            ).symptom()
         });
 
         let public = self.list(Peer::gets_public_plaintext).map(|hosts| {
@@ -68,23 +66,26 @@ impl PathSelector {
 
     /// Lists the matching peers that share a segment with this host, if there are any.
     fn list(&self, matches: impl Fn(&Peer) -> bool) -> Option<String> {
-        let mut names = Vec::new();
+        let mut found = Vec::new();
         for (id, peer) in &self.peers {
             let chosen = peer.chosen.as_ref().map(|path| path.remote);
             if let Some(address) = chosen.or(peer.address)
                 && peer.shared_since.is_some()
                 && matches(peer)
             {
-                names.push(format!("{} at {address}", self.name(*id)));
+                found.push((*id, address));
             }
         }
-
-        names.sort();
-        if names.len() > MAX_NAMES {
-            let omitted = names.split_off(MAX_NAMES).len();
-            names.push(format!("and {omitted} more"));
+        if found.is_empty() {
+            return None;
         }
-        (!names.is_empty()).then(|| names.join(", "))
+
+        let peers = self.peers.iter();
+        let names = Nicknames::new(peers.map(|(id, peer)| (*id, peer.nickname.as_str())));
+        let found = found.into_iter();
+        Some(short_list(found.map(|(id, address)| {
+            format!("{} at {address}", names.unique(id))
+        })))
     }
 }
 

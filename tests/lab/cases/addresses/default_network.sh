@@ -16,7 +16,7 @@ done >"$WORK/addresses"
 assert_unique "$WORK/addresses" 4
 reaches 1 c1 "$(address 2 c2 weave)"
 assert_contains "$(weave 2 status)" "IPALLOC_RANGE 10.32.0.0/12 overlaps routes of this host: 10.45.3.0/24 dev eth0"
-assert_omits overlaps weave 1 status
+assert_omits overlaps warning_lines 1
 # Creating the network is idempotent.
 kill_daemon 1
 wait_for 15 daemon_responds 1

@@ -50,6 +50,7 @@ done
 reaches 1 c1 "$(address 2 c2 weave)"
 assert_eq "$(daemon_pid 1)/$(daemon_pid 2)" "$daemons" "the daemons' processes"
 wait_for 15 status_shows 3 'this host was removed from the mesh'
+wait_for 15 prints 1 value 3 '{{len .warnings}}'
 assert_exit 1 'this host was removed' launch 3 --wait=1s
 assert_exit 2 'already been removed' weave 2 remove host3
 assert_exit 0 'already been removed' weave 2 remove "$(value 3 '{{.mesh.id}}')"

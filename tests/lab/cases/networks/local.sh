@@ -43,7 +43,7 @@ assert_refused 'bridge docker_gwbridge' network 1 clash --ipam-driver "$PLUGIN" 
 # A shared name option does not make the engines choose the same subnet.
 network 1 other
 for number in 1 2; do network $number plain -o works.weave.network=plain; done
-warns() { report "$1" | jq -r '.warnings[].message' | grep -F "network plain has subnet" | grep "host$2"; }
+warns() { report "$1" | jq -r '.own_warnings[].message' | grep -F "network plain has subnet" | grep "host$2"; }
 wait_for 10 warns 1 2
 wait_for 10 warns 2 1
 d 2 network rm plain >/dev/null

@@ -45,7 +45,7 @@ for number in 1 2; do
     "http://docker/v1.41/containers/create?name=twin$number" >/dev/null
   d $number start "twin$number" >/dev/null
 done
-warns() { report "$1" | jq -r '.warnings[].message' | grep -F '02:00:00:00:00:07' | grep "host$2"; }
+warns() { report "$1" | jq -r '.own_warnings[].message' | grep -F '02:00:00:00:00:07' | grep "host$2"; }
 wait_for 5 warns 1 2
 wait_for 5 warns 2 1
 

@@ -36,8 +36,8 @@ scenario 'conflicts with a process, with Docker and with another service'
 serve process 80 on 2
 backend 2 classic bridge -p 81:80
 backend 1 web web --label "$PUBLISH=80, 81:80, 82:80, 83:80/udp"
-wait_for 10 has_warning 2 'cannot publish port 80/tcp of container web'
-wait_for 10 has_warning 2 'cannot publish port 81/tcp of container web'
+wait_for 10 has_warning 2 'cannot publish port 80/tcp of container web: the process '
+wait_for 10 has_warning 2 'cannot publish port 81/tcp of container web: Docker publishes it for container classic'
 assert_response "web $CLIENT" outside "tcp $UNDERLAY.1 80"
 assert_response "process $CLIENT" outside "tcp $UNDERLAY.2 80"
 assert_response "classic $CLIENT" outside "tcp $UNDERLAY.2 81"

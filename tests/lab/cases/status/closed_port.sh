@@ -1,17 +1,29 @@
 #!/usr/bin/env bash
-# Every host reports a published port that no host accepts.
+# Another host names the cause of a closed port in a single warning, whose link needs only the
+# binary. Identical warnings of several hosts are merged.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
+. "$LIB/outages.sh"
 
-launch_up 2
-run 1 web weave --label "$PUBLISH=80"
+is_healthy() { weave "$1" status --check | sed -n 1p | matches '^Healthy'; } # N
+
+launch_up 2 --password correct-horse-battery
+backend 1 web weave --label "$PUBLISH=80"
 wait_for 30 lists_port 2 '80/tcp web 1/1 host1'
-wait_for 15 has_no_warning 2 'no host accepts'
+wait_for 15 is_healthy 2
 
 on 1 sysctl -qw net.ipv4.ip_forward=0
-wait_for 30 has_warning 2 'no host accepts a published port: 80/tcp of web (on host1)'
-wait_for 15 has_warning 1 'does not forward packets'
+wait_for 30 warns_first 2 'on host1: this host does not forward packets'
+assert_exit 1 'outage: on host1' weave 2 status --check
+for number in 1 2; do wait_for 10 prints 1 value $number '{{len .warnings}}'; done
+has_metric 1 '^weave_warning\{message="this host does not forward.*outage="true"\} 1' || fail 'no metric for the warning'
+
+topic=$(value 2 '{{range .warnings}}{{.link}}{{end}}')
+assert_contains "$(weave 2 help "$topic")" "Allow the gateways' range"
+assert_contains "$(on 2 curl -sf "http://127.0.0.1:6782/help/$topic")" "Allow the gateways' range"
 
 on 1 sysctl -qw net.ipv4.ip_forward=1
-wait_for 30 has_no_warning 2 'no host accepts'
+for number in 1 2; do run $number db weave --label works.weave.alow=web; done
+wait_for 30 warns_first 2 'on host1, host2: the label works.weave.alow has no effect'
+wait_for 10 weave 2 status --check
 launch_down

@@ -28,7 +28,7 @@ wait_for 20 makes_network 1 swarm web --attachable
 for number in 1 2; do run $number "c$number" web; done
 wait_for 10 reaches 1 c1 "$(address 2 c2 web)"
 assert_nothing_lost 1 "$ping" 'while the engines joined the swarm'
-assert_eq "$(report 1 | jq -c '[.warnings[].message | select(contains("swarm"))]')" '[]' warnings
+assert_eq "$(report 1 | jq -c '[.own_warnings[].message | select(contains("swarm"))]')" '[]' warnings
 
 # A node that leaves creates local networks again. It is then outside the swarm's mesh, so its
 # containers lose those of the swarm.

@@ -1,0 +1,114 @@
+//! Finds the clients that a policy denies by mistake.
+//!
+//! A denial alone shows only that the policy works, and a source that matches nothing may be a
+//! nightly job. It takes a denied client together with an entry that seems to be meant for it.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use weave_common::warnings::Warning;
+
+use super::PolicyState;
+use crate::flows::{ACTIVITY_TIMEOUT, FlowLog, Record, Sighting};
+use crate::party::{Party, Verdict};
+use crate::rule::{Source, Traffic};
+use crate::status::Protected;
+use crate::workload::ALLOW;
+
+/// How long a listed client must keep trying an unlisted port. This exceeds the interval between
+/// two readings of the counters, so that a single probe does not count.
+const PERSISTENCE: Duration = Duration::from_secs(15);
+
+impl PolicyState {
+    /// Warns about the clients that the `protected` containers have recently denied by mistake.
+    pub(crate) fn lockout_warnings(
+        &self,
+        protected: &[Protected],
+        flows: &mut FlowLog,
+        now: Instant,
+    ) -> Vec<Warning> {
+        let mut served = BTreeSet::new();
+        let mut denied = Vec::new();
+        for record in flows.records_mut() {
+            let key = &record.sighting.key;
+            if key.verdict != Verdict::Denied {
+                served.insert((key.client.group(), key.server.group()));
+                record.is_unwanted = false;
+            } else if matches!(key.port, Traffic::Port(..)) && now < record.seen + ACTIVITY_TIMEOUT
+            {
+                denied.push(record);
+            }
+        }
+
+        let mut messages = BTreeSet::new();
+        for record in denied {
+            let key = &record.sighting.key;
+            let Some((server, missing)) = self.server_of(&record.sighting, protected) else {
+                continue;
+            };
+            let source = unmatched_source(&record.sighting, server, missing);
+            record.is_unwanted |= source.is_none();
+
+            let is_served = served.contains(&(key.client.group(), key.server.group()));
+            let cause = if let Some(source) = source.filter(|_| !record.is_unwanted) {
+                format!("allows {source}, which matches no container")
+            } else if !is_served && keeps_trying_unlisted_port(record, server) {
+                "allows it only on ports that it does not use".to_owned()
+            } else {
+                continue;
+            };
+            messages.insert(format!(
+                "network policy denies {} access to {} ({}): {ALLOW} {cause}",
+                key.client, key.server, key.port
+            ));
+        }
+
+        let remedy = format!(
+            "correct {ALLOW} and recreate the container; if the denial is intended, stop the client"
+        );
+        let warning = |message| Warning::new(message, &remedy).outage();
+        messages.into_iter().map(warning).collect()
+    }
+
+    /// Returns the local server of a flow from a container, with its sources that match nothing.
+    fn server_of<'a>(
+        &'a self,
+        sighting: &Sighting,
+        protected: &'a [Protected],
+    ) -> Option<(&'a Party, &'a [String])> {
+        sighting.client.as_ref()?.identity.as_ref()?;
+        let local = self.local.get(sighting.server_port.as_ref()?)?;
+
+        let name = local.name();
+        let mut all = protected.iter();
+        let own = all.find(|one| one.container == name && one.segment == local.port.segment)?;
+        Some((&local.party, &own.missing_sources))
+    }
+}
+
+/// Returns a source for the flow's port that matches nothing, and may be meant for its client.
+fn unmatched_source(sighting: &Sighting, server: &Party, missing: &[String]) -> Option<String> {
+    let key = &sighting.key;
+    let mut unmatched = None;
+    for entry in server.entries().filter(|entry| entry.covers(key.port)) {
+        if let Source::Named(name) = &entry.source
+            && missing.contains(&name.to_string())
+        {
+            unmatched = Some(name.to_string());
+        } else if key.client.project != key.server.project {
+            // The port has its clients, and this one belongs to another application.
+            return None;
+        }
+    }
+    unmatched
+}
+
+fn keeps_trying_unlisted_port(record: &Record, server: &Party) -> bool {
+    let Some(client) = &record.sighting.client else {
+        return false;
+    };
+
+    let mut entries = server.entries();
+    record.seen >= record.active_since + PERSISTENCE
+        && entries.any(|entry| server.refers_to(&entry.source, client))
+}

@@ -1,0 +1,72 @@
+//! Warns about a full disk and a hung Engine, before the next container fails to start.
+//!
+//! These are not among the diagnostics, whose rounds must not wait for a hung Engine.
+
+use std::path::Path;
+use std::time::Duration;
+
+use nix::sys::statvfs::{FsFlags, statvfs};
+use weave_common::store::Store;
+use weave_common::task::blocking;
+use weave_common::tick;
+use weave_common::warnings::{Warning, Warnings};
+use weave_docker::engine::Engine;
+use weave_docker::mirror::Mirror;
+
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// A ping takes no locks in the Engine, so even a busy one responds well within this time.
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Filesystems refuse writes shortly before their last block is used. This is 1 MiB on most.
+const MIN_FREE_BLOCKS: nix::libc::fsblkcnt_t = 256;
+
+/// Keeps the warnings up to date, until shutdown.
+pub(super) async fn watch(engine: Engine, docker: Mirror, store: Store, warnings: Warnings) {
+    let engine = engine.with_timeout(PING_TIMEOUT);
+    loop {
+        tick::sleep(INTERVAL).await;
+
+        let directory = store.dir().to_owned();
+        warnings.note("disk", blocking(move || disk_warning(&directory)).await);
+
+        // With socket activation, a ping would start an Engine that was stopped.
+        let is_connected = *docker.is_connected.borrow();
+        let hangs = is_connected && engine.hangs().await;
+        warnings.note("docker", hangs.then(engine_warning));
+    }
+}
+
+fn disk_warning(directory: &Path) -> Option<Warning> {
+    let disk = statvfs(directory).ok()?;
+
+    // Some filesystems report zero for what they do not limit.
+    let (state, remedy) = if disk.flags().contains(FsFlags::ST_RDONLY) {
+        (
+            "is read-only",
+            "look for disk errors with `dmesg`, and remount it",
+        )
+    } else if disk.blocks() > 0 && disk.blocks_available() < MIN_FREE_BLOCKS {
+        (
+            "is full",
+            "free up space; `docker system df` shows Docker's share",
+        )
+    } else if disk.files() > 0 && disk.files_available() == 0 {
+        (
+            "has no free inodes",
+            "delete files; `du --inodes` finds them",
+        )
+    } else {
+        return None;
+    };
+
+    let message = format!("the disk of /var/lib/weave {state}, so containers may fail to start");
+    Some(Warning::new(message, remedy))
+}
+
+fn engine_warning() -> Warning {
+    Warning::new(
+        "Docker does not respond, so changes to its containers go unnoticed",
+        "check the host's load and `journalctl -u docker`; if this persists, restart dockerd",
+    )
+}

@@ -1,0 +1,131 @@
+//! Combines the problems of all hosts into the one list that the status shows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_common::nicknames::Nicknames;
+use weave_common::types::PeerId;
+use weave_common::warnings::Warning;
+
+use super::report::Report;
+use super::{missing_hosts, outages};
+use crate::health::warnings::sanitise;
+
+/// The most warnings of other hosts that are listed, which fill about two screens.
+const MAX_REMOTE: usize = 32;
+
+/// Returns the outages and then the other warnings, each with causes before their effects.
+pub(super) fn list(report: &Report) -> Vec<Warning> {
+    let Some(mesh) = &report.mesh else {
+        return report.own_warnings.clone();
+    };
+    if let Some(removal) = &mesh.removal {
+        return vec![removal.clone()];
+    }
+
+    let names = report.nicknames();
+    let mut warnings = missing_hosts::warnings(report, mesh, &names);
+    warnings.extend(merge(report, mesh.id, &names));
+    warnings.extend(outages::warnings(report));
+
+    if warnings.iter().any(|w| w.is_outage && !w.is_symptom) {
+        warnings.retain(|warning| !warning.is_symptom);
+    }
+
+    // The local ones are mostly standing advice, which must not bury what has just happened.
+    warnings.sort_by_key(|warning| (!warning.is_outage, warning.is_local));
+    warnings
+}
+
+/// Merges the identical warnings of several hosts, and names the hosts unless it is only this one.
+fn merge(report: &Report, own: PeerId, names: &Nicknames) -> Vec<Warning> {
+    let mut merged = Vec::new();
+    let mut positions = BTreeMap::new();
+    for (peer, warning) in report.warnings_by_host() {
+        let Warning {
+            message,
+            remedy,
+            is_outage,
+            ..
+        } = sanitise(warning);
+        let position = *positions
+            .entry((message, remedy, is_outage))
+            .or_insert(merged.len());
+        if position == merged.len() {
+            merged.push((warning, BTreeSet::new()));
+        }
+        merged[position].1.insert(peer);
+    }
+    merged.sort_by_key(|(warning, _)| (!warning.is_outage, warning.is_symptom));
+
+    let mut warnings = Vec::new();
+    let mut remote = 0;
+    let mut omitted = BTreeSet::new();
+    for (warning, hosts) in merged {
+        let is_remote = !hosts.contains(&own);
+        remote += usize::from(is_remote);
+        if is_remote && remote > MAX_REMOTE {
+            omitted.extend(hosts);
+            continue;
+        }
+
+        let mut warning = warning.clone();
+        if is_remote || hosts.len() > 1 {
+            warning.message = format!("on {}: {}", names.list(hosts), warning.message);
+        }
+        warnings.push(warning);
+    }
+
+    if !omitted.is_empty() {
+        let message = format!("there are more warnings on {}", names.list(omitted));
+        warnings.push(Warning::new(message, "run `weave status` there").local());
+    }
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::report::examples;
+
+    /// Returns the messages on the first host, if the hosts from the second on have a warning each.
+    fn messages(own: &[Warning], others: impl IntoIterator<Item = Warning>) -> Vec<String> {
+        let mut report = examples::report();
+        let second = u128::from_be_bytes([2; 16]);
+        let peers = (second..).map(|id| PeerId::from_bytes(id.to_be_bytes()));
+        report.own_warnings = own.to_vec();
+        report.health.warnings = peers.zip(others).collect();
+        list(&report).into_iter().map(|w| w.message).collect()
+    }
+
+    #[test]
+    fn identical_warnings_are_merged() {
+        let own = [Warning::new("typo", ""), Warning::new("full", "")];
+        assert_eq!(
+            messages(&own, [own[0].clone()]),
+            ["on node1, node2: typo", "full"]
+        );
+        assert!(messages(&own, vec![own[0].clone(); 999])[0].ends_with(" and 995 more: typo"));
+    }
+
+    #[test]
+    fn an_outage_comes_first_and_replaces_its_symptoms() {
+        let own = [
+            Warning::new("typo", ""),
+            Warning::new("closed", "").outage().symptom(),
+        ];
+        assert_eq!(messages(&own, []), ["closed", "typo"]);
+        assert_eq!(
+            messages(&own, [Warning::new("taken", "").outage()]),
+            ["on node2: taken", "typo"]
+        );
+    }
+
+    #[test]
+    fn a_thousand_warnings_hide_neither_an_outage_nor_those_of_this_host() {
+        let others = (0..1000).map(|n| Warning::new(n.to_string(), "").outage_if(n == 999));
+        let messages = messages(&[Warning::new("own", "")], others);
+
+        assert_eq!(messages.len(), MAX_REMOTE + 2);
+        assert!(messages[0].ends_with(": 999") && messages[1] == "own");
+    }
+}

@@ -1,0 +1,141 @@
+//! Derives this host's warnings from the status of its subsystems.
+
+use weave_common::warnings::Warning;
+use weave_dns::ListenError;
+use weave_ipam::{IpamState, IpamStatus};
+use weave_mesh::MeshStatus;
+
+use super::report::{MissingFeature, Report};
+use crate::plugin::sockets::SocketStatus;
+use crate::proxy::ProxyStatus;
+
+/// Returns the warnings that follow from the sections of a report.
+pub(super) fn of_sections(report: &Report) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    if let Some(mesh) = &report.mesh {
+        warnings.extend_from_slice(&mesh.warnings);
+        warnings.extend(missing_members(mesh));
+    }
+    warnings.extend(report.ipam.iter().flat_map(ipam_problems));
+    warnings.extend(report.proxy.iter().flat_map(proxy_problems));
+    warnings.extend(report.plugin_sockets.iter().filter_map(socket_problem));
+
+    for rejected in &report.rejected {
+        let remedy = "correct or remove the setting";
+        warnings.push(Warning::new(rejected.to_string(), remedy));
+    }
+    warnings.extend(report.missing_features.iter().map(of_missing_feature));
+    warnings
+}
+
+pub(super) fn of_missing_feature(feature: &MissingFeature) -> Warning {
+    let message = format!("this host lacks {}: {}", feature.name, feature.detail);
+    Warning::new(message, "use a kernel that has this feature")
+}
+
+/// Warns that weaveDNS is not listening, unless that is harmless.
+pub(super) fn of_dns(error: &ListenError, is_required: bool) -> Option<Warning> {
+    let remedy = match error {
+        // `nmcli networking off` removes the addresses, and only dockerd's start restores them.
+        ListenError::NoBridge => {
+            "restart dockerd to restore the addresses of its bridges; if it runs with \
+             --bridge=none, set WEAVE_DNS_LISTEN_ADDRESS instead"
+        }
+        _ if is_required => {
+            "free the address or set WEAVE_DNS_LISTEN_ADDRESS; the daemon keeps retrying"
+        }
+        _ => return None,
+    };
+
+    let warning = Warning::new(format!("weaveDNS is not listening: {error}"), remedy);
+    Some(
+        warning
+            .outage_if(is_required)
+            .see("weavedns-is-not-listening"),
+    )
+}
+
+/// Tells the hosts that have joined after a power cut about the members that they have never seen.
+/// On all other hosts, the outage of the lost hosts replaces this symptom.
+fn missing_members(mesh: &MeshStatus) -> Option<Warning> {
+    if mesh.missing.is_empty() {
+        return None;
+    }
+
+    let hosts = mesh.nicknames().list(mesh.missing.iter().copied());
+    let message = format!("these hosts have been unreachable since this one booted: {hosts}");
+    let remedy = "start them, or run `weave remove HOST` on a host that misses them";
+    Some(Warning::new(message, remedy).outage().symptom())
+}
+
+fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {
+    let remedy = match ipam.state {
+        IpamState::AwaitingConsensus => Some(
+            "start the missing peers, or set --ipalloc-init=consensus=N to the actual number of \
+             peers (as a plugin setting: EXTRA_ARGS=--ipalloc-init=consensus=N)",
+        ),
+        IpamState::Fenced => {
+            Some("run `weave status connections` to see why the peers are unreachable")
+        }
+        IpamState::DiskFull => Some("free up space in /var/lib/weave; the daemon keeps retrying"),
+        IpamState::Idle | IpamState::Ready => None,
+    };
+
+    let mut problems = Vec::new();
+    if let Some(remedy) = remedy {
+        let message = format!("no new addresses: {}", ipam.reason);
+        problems.push(
+            Warning::new(message, remedy)
+                .outage()
+                .see("no-new-addresses"),
+        );
+    }
+
+    // Each conflict message includes its remedy.
+    for conflict in &ipam.conflicts {
+        problems.push(Warning::new(conflict, ""));
+    }
+    problems
+}
+
+fn proxy_problems(proxy: &ProxyStatus) -> Vec<Warning> {
+    let mut problems = Vec::new();
+    for listener in &proxy.listeners {
+        let address = &listener.address;
+
+        if let Some(error) = &listener.error {
+            problems.push(Warning::new(
+                format!("the proxy is not listening on {address}: {error}"),
+                "free the address, fix the TLS files or change the proxy's options; the daemon \
+                 keeps retrying",
+            ));
+        }
+        if let Some(error) = &listener.stale {
+            problems.push(Warning::new(
+                format!("the proxy on {address} is still using its previous certificates: {error}"),
+                "fix the TLS files; they are reloaded when they change",
+            ));
+        }
+    }
+    problems
+}
+
+fn socket_problem(socket: &SocketStatus) -> Option<Warning> {
+    let error = socket.error.as_ref()?;
+    Some(Warning::new(
+        format!("Docker cannot reach {}: {error}", socket.path),
+        "stop the process that is using this socket",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bridge_without_an_address_needs_a_restart_of_dockerd() {
+        let warning = of_dns(&ListenError::NoBridge, false).unwrap();
+        assert!(warning.remedy.contains("restart dockerd"));
+        assert_eq!(of_dns(&ListenError::Unused, false), None);
+    }
+}
