@@ -25,7 +25,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "weave status shows {{ $value }} warnings"
+          summary: "weave status has shown warnings for ten minutes"
           remedy: "Run weave status to see the warnings and their remedies."
       - alert: WeaveHostOutage
         expr: weave_warning{outage="true"}
