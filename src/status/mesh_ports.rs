@@ -15,11 +15,7 @@ pub(crate) fn all(report: &Report) -> BTreeMap<PeerId, u16> {
     };
 
     for peer in mesh.peers.iter().filter(|peer| peer.reachable) {
-        ports.extend(
-            peer.addresses
-                .first()
-                .map(|address| (peer.id, address.port())),
-        );
+        ports.extend(peer.port.map(|port| (peer.id, port)));
     }
     if let Some(Ok(own)) = report.setting("WEAVE_PORT").map(str::parse) {
         ports.insert(mesh.id, own);

@@ -56,7 +56,8 @@ fn different_ports(report: &Report, names: &Nicknames) -> Option<Warning> {
     }));
     let message =
         format!("hosts use different ports, which stops their containers' traffic: {ports}");
-    let remedy = "give all hosts the same WEAVE_PORT, with `weave launch --port PORT`";
+    let remedy =
+        "give all hosts the same WEAVE_PORT, with `weave stop` and `weave launch --port PORT`";
     Some(Warning::new(message, remedy).see("hosts-use-different-ports"))
 }
 
@@ -219,7 +220,7 @@ mod tests {
     fn different_ports_are_named_instead_of_a_firewall() {
         let mut report = examples::report();
         let mesh = report.mesh.as_mut().unwrap();
-        mesh.peers[1].addresses[0].set_port(7000);
+        mesh.peers[1].port = Some(7000);
         let (from, to) = (mesh.id, mesh.peers[1].id);
         report.health.faulty_paths.push(FaultyPath {
             from,

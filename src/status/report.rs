@@ -647,6 +647,7 @@ pub(crate) mod examples {
             reachable: true,
             via: Some(id),
             addresses: vec!["192.0.2.2:6783".parse().unwrap()],
+            port: None,
             links: vec![link],
             records: 3,
             changes: 12,

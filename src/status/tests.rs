@@ -229,6 +229,7 @@ fn report(peers: usize) -> Report {
                 reachable: reachable(n),
                 via: reachable(n).then(|| id(n)),
                 addresses: vec![address(n)],
+                port: None,
                 links: linked.map(id).collect(),
                 records: 3,
                 changes: 12,

@@ -321,6 +321,8 @@ pub struct PeerStatus {
     pub via: Option<PeerId>,
     /// The peer's underlay addresses, in order of preference.
     pub addresses: Vec<SocketAddr>,
+    /// The port that the peer advertises. Its addresses can have others, from the past or a NAT.
+    pub port: Option<u16>,
     /// The neighbours that the peer advertises.
     pub links: Vec<PeerId>,
     /// The number of the peer's records in the local replica.
@@ -350,6 +352,7 @@ impl Candidate {
             reachable: false,
             via: None,
             addresses: Vec::new(),
+            port: None,
             links: Vec::new(),
             records: 0,
             changes: 0,

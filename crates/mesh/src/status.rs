@@ -1,5 +1,6 @@
 //! Builds the [`MeshStatus`] snapshot from the state machine.
 
+use std::net::SocketAddr;
 use std::time::Instant;
 
 use weave_common::nicknames::Nicknames;
@@ -263,10 +264,12 @@ impl StatusView<'_> {
     }
 
     pub(super) fn peer(&self, id: PeerId) -> PeerStatus {
+        let mut advertised = self.config.addresses.first();
         let (addresses, version) = if id == self.config.id {
             (self.config.addresses.clone(), self.config.version.clone())
         } else {
             let info = self.peers.info(id);
+            advertised = info.and_then(|info| info.addresses.first());
             let version = info.map(|info| info.version.clone()).unwrap_or_default();
             (self.dialer.addresses(id), version)
         };
@@ -278,6 +281,7 @@ impl StatusView<'_> {
             reachable: self.topology.reaches(id),
             via: self.topology.route(id).map(|route| route.next),
             addresses,
+            port: advertised.map(SocketAddr::port),
             links: self.topology.links(id),
             records: self.replica.count(id),
             changes: self.replica.position(id).version,

@@ -165,6 +165,7 @@ impl Host {
             reachable: true,
             via: Some(id),
             addresses: vec![(address, 7000).into()],
+            port: None,
             links: self.links.clone(),
             records: 0,
             changes: 0,

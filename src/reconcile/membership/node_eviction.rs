@@ -166,6 +166,7 @@ mod tests {
                 reachable: is_reachable(second),
                 via: None,
                 addresses: vec![SocketAddr::new(ADDRESS, 6783)],
+                port: None,
                 links: Default::default(),
                 records: 0,
                 changes: 0,

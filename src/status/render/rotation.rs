@@ -104,6 +104,7 @@ mod tests {
             reachable: true,
             via: Some(id),
             addresses: vec![([192, 0, 2, address], 6783).into()],
+            port: None,
             links: Vec::new(),
             records: 0,
             changes: 0,
