@@ -88,7 +88,8 @@ lab cut 2
 wait_for 60 says 'does not resolve, because it is on host2' weave 1 trace vpn db:80
 assert_exit 5 'only on unreachable hosts: host2' weave 1 trace vpn db:80
 assert_exit 5 'host2 or its daemon is unreachable' weave 1 trace vpn "$db:80"
-assert_exit 1 'these are unreachable: host2' weave 1 trace vpn shop/db:80
+assert_exit 5 'only on unreachable hosts: host2' weave 1 trace vpn shop/db:80
+assert_exit 1 'these are unreachable: host2' weave 1 trace vpn shop/unknown:80
 lab heal 2
 
 scenario "a host with another password, whose containers are no longer known"

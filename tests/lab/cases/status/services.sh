@@ -14,7 +14,7 @@ mesh_up 4
 ipam_network 4 shop --subnet 10.90.0.0/24
 replica 1 web
 replica 3 web
-replica 2 db
+replica 2 db --hostname db.cluster.local
 replica 3 api
 replica 4 worker
 wait_for 20 has_row 1 'shop/web 2/2 host1, host3 -'
@@ -31,13 +31,15 @@ for name in cache queue; do
     --label com.docker.compose.service=$name -v "$WORK:/work" lab sh -c '[ -e /work/repaired ] && exec sleep 3600' >/dev/null
 done
 for number in 1 2; do
-  wait_for 20 warns_first $number 'a service keeps crashing: shop/cache (on host2), shop/queue (on host2)'
+  wait_for 20 warns_first $number 'a service keeps crashing: shop/cache (on host2): exit code 1'
+  wait_for 20 has_warning $number 'a service keeps crashing: shop/queue'
   has_row $number 'shop/cache 0/1 host2 \(crashing\) -' || fail 'the crashing service is not listed'
 done
 assert_refused 'outage: a service keeps crashing' weave 1 status --check --json
 has_metric 2 '^weave_service_crashing_containers\{service="shop/cache"\} 1' || fail 'no metric for the crash loop'
-blames_crash() { [[ $(weave 1 trace web cache:80 2>&1) == *'shop/cache keeps crashing on host2'* ]]; }
+blames_crash() { [[ $(weave 1 trace web cache:80 2>&1) == *'keeps crashing: shop/cache (on host2)'* ]]; }
 wait_for 20 blames_crash
+assert_refused 'add the network alias db.cluster.local' weave 1 trace web db.cluster.local
 d 2 stop cache >/dev/null
 wait_for 20 warns_first 1 'a service keeps crashing: shop/queue (on host2)'
 touch "$WORK/repaired"
