@@ -21,6 +21,9 @@ const PROGRESS_DEADLINE: Duration = Duration::from_secs(600);
 /// How long a task must run to fill a vacant slot. One that exits at once also runs briefly.
 const MIN_RUN: Duration = Duration::from_secs(3);
 
+/// The lifetime, including the restart delay, below which a task counts as never having served.
+const FUTILE_TASK: Duration = Duration::from_secs(10);
+
 /// The slots of one service.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
@@ -73,7 +76,9 @@ impl Slots {
                 running += 1;
             } else if slot.has_finished(service) {
                 finished += 1;
-            } else if !slot.is_deploying(now) && is_overdue(id, slot.vacant_since()) {
+            } else if slot.is_given_up()
+                || (!slot.is_deploying(now) && is_overdue(id, slot.vacant_since(now)))
+            {
                 vacant.push(slot);
             }
         }
@@ -138,13 +143,29 @@ impl<'a> Slot<'a> {
     }
 
     /// Returns since when the slot has had no running task, as far as its history shows.
-    fn vacant_since(&self) -> Timestamp {
-        let newest_first = self.earlier.iter().rev();
-        let rejected = newest_first.take_while(|task| task.status.state == "rejected");
-        match rejected.last() {
-            Some(first) if self.current.status.state != "failed" => first.created_at,
-            _ => self.current.updated_at,
+    fn vacant_since(&self, now: Timestamp) -> Timestamp {
+        // Its node has just become unavailable, and swarm is about to replace it.
+        if self.current.status.state == "running" {
+            return now;
         }
+
+        let is_futile = |task: &Task| {
+            task.status.state == "rejected" || task.updated_at.since(task.created_at) < FUTILE_TASK
+        };
+        if self.current.is_terminal() && !is_futile(self.current) {
+            return self.current.updated_at;
+        }
+
+        let futile = self.earlier.iter().rev().take_while(|task| is_futile(task));
+        futile
+            .last()
+            .map_or(self.current.updated_at, |first| first.updated_at)
+    }
+
+    /// Returns whether the last task has failed for good. Swarm would have created its successor in
+    /// the transaction that shut it down (swarmkit, `manager/orchestrator/restart`).
+    fn is_given_up(&self) -> bool {
+        has_failed(self.current) && self.current.desired_state == "shutdown"
     }
 
     fn keeps_failing(&self, now: Timestamp) -> bool {
@@ -222,7 +243,7 @@ fn slots<'a>(
         };
 
         // A global service keeps its history on the nodes that no longer meet its constraints.
-        let has_given_up = has_failed(slot.current) && slot.current.updated_at >= changed_at;
+        let has_given_up = slot.is_given_up() && slot.current.updated_at >= changed_at;
         if !is_global || slot.current.desired_state != "shutdown" || has_given_up {
             slots.insert(id, slot);
         }
@@ -295,7 +316,7 @@ mod tests {
             ("failed failed failed running", "any", 499, Some(Crashing)),
             ("failed failed failed running", "any", 500, None),
             ("running failed failed failed ready", "any", 999, None),
-            ("failed failed", "on-failure", 999, Some(MissingTasks)),
+            ("failed failed", "on-failure", 200, Some(MissingTasks)),
             ("failed complete", "on-failure", 999, None),
         ] {
             let tasks = history(states);
@@ -327,6 +348,10 @@ mod tests {
         let (tasks, down) = (history("running pending"), ["n".to_owned()].into());
         let fault = Slots::default().judge(&replicated(1, "any"), &tasks, &down, at(999));
         assert_eq!(fault.unwrap().running, 0);
+
+        // The grace period has not begun with the task's start.
+        let fault = Slots::default().judge(&replicated(1, "any"), &tasks[..1], &down, at(999));
+        assert_eq!(fault, None);
     }
 
     #[test]

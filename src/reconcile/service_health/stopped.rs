@@ -120,7 +120,8 @@ fn judge(container: &ContainerDetail, is_deliberate: bool) -> Option<(FaultKind,
 
     let has_given_up = has_policy(container) && !is_deliberate && state.status == "exited";
     if !state.error.is_empty() {
-        let kind = if has_given_up {
+        // In Engine 28, even a `docker start` that fails forgets the user's stop and the restarts.
+        let kind = if has_given_up && container.restart_count > 0 {
             FaultKind::GivenUp
         } else {
             FaultKind::CannotStart
@@ -154,7 +155,7 @@ mod tests {
             ("on-failure", 4, "", false, Some(GivenUp)),
             ("on-failure", 4, "", true, None),
             ("always", 1, "no plugin", false, Some(GivenUp)),
-            ("always", 0, "no network", true, Some(CannotStart)),
+            ("always", 0, "no network", false, Some(CannotStart)),
             ("no", 0, "", false, Some(Exited)),
             ("no", 4, "", false, None),
         ] {
