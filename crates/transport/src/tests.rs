@@ -679,7 +679,7 @@ fn another_peer_relays_before_tcp_is_tried() {
     assert!(host.connections.is_empty());
     let relayed = PathState::Relayed(OTHER);
     host.path(PEER, relayed);
-    let reason = "traffic is relayed via host3";
+    let reason = "traffic is relayed via host3 (0303030303)";
     assert_eq!(host.last(), (Transport::Tunnel, reason));
     host.wait(SECOND * 60);
     assert!(host.connections.is_empty());

@@ -555,14 +555,10 @@ impl PathSelector {
         }
     }
 
-    /// Returns a peer's nickname, with its ID if that is ambiguous.
+    /// Returns a peer's display name.
     pub(super) fn name(&self, id: PeerId) -> String {
         let nickname = self.peers.get(&id).map_or("", |peer| &peer.nickname);
-        let mut namesakes = self.peers.values().filter(|peer| peer.nickname == nickname);
-        if nickname.is_empty() || namesakes.nth(1).is_some() {
-            return id.called(nickname);
-        }
-        nickname.to_owned()
+        id.called(nickname)
     }
 }
 

@@ -90,9 +90,11 @@ watch=45 outage 'a cable loses packets' 'packets are being lost between .*host2'
 
 # ---- hosts and disks --------------------------------------------------------------------------------
 
-signal_dockerd() { on 2 sh -c 'kill -$0 $(cat /run/docker.pid)' "$1"; } # SIGNAL
+freeze_dockerd() { on 2 sh -c 'kill -STOP $(cat /run/docker.pid)'; }
+# nsenter stops along with its child, and passes this signal on.
+thaw_dockerd() { kill -CONT "$(pgrep -f "^nsenter .* dockerd .*/weave-lab/$LAB/host2")"; }
 probe='fetches 1 shop-web-1 api && is_published 1 2 3' watch=20 warning 'Docker hangs' '^on host2: Docker does not respond' \
-  'signal_dockerd STOP' 'signal_dockerd CONT'
+  freeze_dockerd thaw_dockerd
 
 # Moves the state of host 2 to a small filesystem, and fills that.
 fill_disk() {
