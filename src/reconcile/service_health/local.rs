@@ -99,7 +99,15 @@ impl<'a> LocalServices<'a> {
             return Ok(false);
         }
 
+        // A new daemon must not withdraw the report of a crash loop.
         let now = Instant::now();
+        if self.replicas.is_none()
+            && now < self.changed_at + ACTIVE_TIME
+            && self.docker.restarts.borrow().is_incomplete()
+        {
+            return Ok(false);
+        }
+
         let is_active = self.poll_activity(now);
         let interval = if is_active {
             ACTIVE_INTERVAL

@@ -50,7 +50,7 @@ async fn publish(
     let mut is_outdated = false;
 
     loop {
-        // This also gives the mirror time to inspect the containers that have crashed before.
+        // This also gives the mirror time to inspect the containers, before the first round.
         tick::sleep(INTERVAL).await;
         match local.update().await {
             Ok(has_run) => is_outdated |= has_run,

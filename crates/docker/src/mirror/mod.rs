@@ -308,6 +308,7 @@ impl Synchroniser {
             self.restarts.send_modify(|restarts| {
                 restarts.handle_exit(id, event, &self.containers.borrow(), Timestamp::now());
             });
+            self.save_crashes(id);
         }
         let needs_inspection = self.update(|containers| containers.handle_event(id, event))
             || self.restarts.borrow().follows(id);

@@ -63,6 +63,12 @@ impl Restarts {
         all
     }
 
+    /// Returns whether a container that has crashed is missing from [`all`](Self::all), because it
+    /// has not been inspected yet.
+    pub fn is_incomplete(&self) -> bool {
+        self.crashes.keys().any(|id| !self.by_id.contains_key(id))
+    }
+
     /// Continues with the crashes that the previous daemon has counted.
     pub(super) fn resume(crashes: Crashes) -> Self {
         let by_id = BTreeMap::new();
