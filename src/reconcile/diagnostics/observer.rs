@@ -1,27 +1,24 @@
 //! Keeps the [`Snapshot`] up to date. All I/O of the diagnostics starts here.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 use weave_docker::engine::{EngineError, Network};
-use weave_docker::mirror::{Container, Containers, Restarted};
+use weave_docker::mirror::{Container, Containers};
 use weave_gateway::has_gateway_label;
 use weave_network::JoinedEndpoints;
-use weave_policy::Identity;
 
 use super::probes::addresses;
 use super::probes::interfaces::InterfaceProbe;
 use super::probes::paths::PathProbe;
 use super::probes::sandboxes::SandboxProbe;
-use super::snapshot::{Connected, Labelled, Snapshot};
-use crate::attach::AttachedEndpoints;
+use super::snapshot::{Labelled, Snapshot};
 use crate::reconcile::plugin_name::PluginName;
 use crate::subsystems::Subsystems;
 
@@ -37,21 +34,15 @@ const MESH_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between listings of the host's routes, and between failed queries for the version.
 const SLOW_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The number of rounds after a change in which the containers are examined. A container counts as
-/// connected from its second round.
-const ROUNDS_PER_CHANGE: u8 = 2;
-
 /// The snapshot, and the state of the probes that fill it.
 #[derive(Debug)]
 pub(super) struct Observer {
     daemon: Arc<Subsystems>,
     snapshot: Snapshot,
     inputs: Inputs,
-    /// The rounds in which the containers must still be examined. That is most of an idle daemon's
-    /// work otherwise.
-    rounds_left: u8,
-    /// The containers that Docker restarts, by ID.
-    restarted: BTreeMap<String, Restarted>,
+    /// Whether the containers must be examined again. That is most of an idle daemon's work
+    /// otherwise.
+    has_changed: bool,
     interfaces: InterfaceProbe,
     sandboxes: SandboxProbe,
     paths: PathProbe,
@@ -66,7 +57,6 @@ struct Inputs {
     containers: watch::Receiver<Containers>,
     networks: watch::Receiver<Option<Vec<Network>>>,
     joined: watch::Receiver<JoinedEndpoints>,
-    attached: watch::Receiver<AttachedEndpoints>,
 }
 
 impl Inputs {
@@ -75,7 +65,6 @@ impl Inputs {
         self.containers.borrow_and_update().has_changed()
             | self.networks.borrow_and_update().has_changed()
             | self.joined.borrow_and_update().has_changed()
-            | self.attached.borrow_and_update().has_changed()
     }
 }
 
@@ -91,15 +80,13 @@ impl Observer {
             containers: daemon.docker.containers.clone(),
             networks: daemon.docker.networks.clone(),
             joined: daemon.networks.joined(),
-            attached: daemon.attachments.endpoints(),
         };
 
         Self {
             daemon,
             snapshot,
             inputs,
-            rounds_left: ROUNDS_PER_CHANGE,
-            restarted: BTreeMap::new(),
+            has_changed: true,
             interfaces: InterfaceProbe::new(),
             sandboxes: SandboxProbe::new(),
             paths: PathProbe::new(),
@@ -111,21 +98,16 @@ impl Observer {
 
     /// Returns the current state. A fact whose probe fails keeps its previous value.
     pub(super) async fn observe(&mut self) -> &Snapshot {
-        // A crash loop ends with the passing of time, of which no subscription tells.
-        let restarted = self.daemon.docker.restarts.borrow().all(Instant::now());
-        if self.inputs.take_change() || restarted != self.restarted {
-            self.rounds_left = ROUNDS_PER_CHANGE;
-        }
-        self.restarted = restarted;
+        self.has_changed |= self.inputs.take_change();
 
         self.read_settings();
-        let previous = self.read_mirror();
+        self.read_mirror();
         self.probe_host().await;
         self.probe_mesh().await;
         if *self.daemon.docker.is_connected.borrow() {
             self.probe_engine().await;
         }
-        self.probe_containers(&previous).await;
+        self.probe_containers().await;
         &self.snapshot
     }
 
@@ -135,17 +117,20 @@ impl Observer {
         self.snapshot.listens_at = settings.host.filter(|_| settings.peers.is_empty());
     }
 
-    /// Returns the containers of the previous round.
-    fn read_mirror(&mut self) -> Containers {
+    fn read_mirror(&mut self) {
         let (docker, snapshot) = (&self.daemon.docker, &mut self.snapshot);
 
-        let current = docker.containers.borrow().clone();
-        let previous = std::mem::replace(&mut snapshot.containers, current);
-
+        snapshot.containers = docker.containers.borrow().clone();
         snapshot.networks = docker.networks.borrow().clone().unwrap_or_default();
         snapshot.swarm = docker.swarm.borrow().clone().unwrap_or_default().info;
-        snapshot.service_keys = docker.service_keys.borrow().clone();
-        previous
+
+        snapshot.service_keys.clear();
+        for service in docker.service_list.borrow().iter().flatten() {
+            let keys = service.spec.labels.keys().cloned().collect();
+            snapshot
+                .service_keys
+                .insert(service.spec.name.clone(), keys);
+        }
     }
 
     async fn probe_host(&mut self) {
@@ -192,7 +177,7 @@ impl Observer {
 
             // The name decides which networks are ours.
             if snapshot.plugin.is_some() {
-                self.rounds_left = ROUNDS_PER_CHANGE;
+                self.has_changed = true;
             }
         }
 
@@ -205,31 +190,24 @@ impl Observer {
         }
     }
 
-    async fn probe_containers(&mut self, previous: &Containers) {
+    async fn probe_containers(&mut self) {
         let (daemon, snapshot) = (&*self.daemon, &mut self.snapshot);
         let containers = &snapshot.containers;
         let networks = snapshot.own_networks().map(|n| n.id.as_str()).collect();
 
-        let has_changed = self.rounds_left > 0;
         let interfaces = self
             .interfaces
-            .probe(daemon, containers, &networks, has_changed);
-        let connected = connected(daemon, snapshot, previous, &self.restarted);
-        let connected = has_changed.then(|| probe("the services", connected));
+            .probe(daemon, containers, &networks, self.has_changed);
         let sandboxes = self.sandboxes.probe(daemon, containers);
-        let (interfaces, sandboxes, labelled, connected) = tokio::join!(
+        let (interfaces, sandboxes, labelled) = tokio::join!(
             probe("the interfaces of containers", interfaces),
             probe("the sandboxes of containers", sandboxes),
             probe("the labels of images", labelled(daemon, containers)),
-            OptionFuture::from(connected),
         );
 
         if let Some(names) = interfaces {
             snapshot.without_interface = names;
-        }
-        if let Some(connected) = connected.flatten() {
-            snapshot.connected = connected;
-            self.rounds_left -= 1;
+            self.has_changed = false;
         }
         snapshot.without_sandbox = sandboxes.flatten();
 
@@ -291,81 +269,4 @@ async fn labelled(
         });
     }
     Ok(labelled)
-}
-
-/// Returns the containers on our networks. One that was not among the `previous` is left out, so
-/// that neither a short-lived container nor the successor of one on another host is published.
-/// Those that are `restarted` stay, even while they are not running.
-async fn connected(
-    daemon: &Subsystems,
-    snapshot: &Snapshot,
-    previous: &Containers,
-    restarted: &BTreeMap<String, Restarted>,
-) -> Result<Vec<Connected>, EngineError> {
-    let containers = &snapshot.containers;
-    let mut all = BTreeMap::new();
-    all.extend(restarted.iter().map(|(id, one)| (id, &one.container)));
-    all.extend(containers.running().map(|one| (&one.id, one)));
-
-    let mut attached = BTreeSet::new();
-    for endpoint in daemon.attachments.endpoints().borrow().values() {
-        attached.insert(endpoint.owner().to_owned());
-    }
-    let joined = daemon.networks.joined().borrow().clone();
-    let settled: BTreeSet<_> = previous.running().map(|container| &container.id).collect();
-
-    let mut connected = Vec::new();
-    for container in all.into_values() {
-        let Container {
-            id,
-            name,
-            labels,
-            image,
-            ..
-        } = &**container;
-        let mut is_connected = attached.contains(id)
-            || container
-                .endpoints()
-                .any(|(id, _)| joined.contains_key(&id));
-
-        let restarted = restarted.get(id);
-        if !is_connected && restarted.is_some_and(|one| one.is_waiting || one.is_crashing) {
-            is_connected = is_connected_between_runs(daemon, snapshot, container);
-        }
-
-        let is_new = previous.is_known() && !settled.contains(id) && restarted.is_none();
-        if !is_connected || is_new || containers.is_stopping(container) {
-            continue;
-        }
-
-        let labels = daemon.workloads.resolve(labels, image).await?;
-        connected.push(Connected {
-            container: Arc::clone(container),
-            identity: Identity::new(name, &labels),
-            is_crashing: restarted.is_some_and(|restarted| restarted.is_crashing),
-        });
-    }
-    Ok(connected)
-}
-
-/// Returns whether a container belongs to one of our networks, although it has no endpoints while
-/// it waits for a restart.
-fn is_connected_between_runs(
-    daemon: &Subsystems,
-    snapshot: &Snapshot,
-    container: &Container,
-) -> bool {
-    for attachment in &container.attachments {
-        if let Ok(network) = attachment.network_id.parse()
-            && daemon.networks.spec(&network).is_some()
-        {
-            return true;
-        }
-    }
-
-    // Docker knows nothing of `weave attach`, and removes a swarm network with its last endpoint.
-    snapshot
-        .connected
-        .iter()
-        .any(|known| known.container.id == container.id)
 }

@@ -8,12 +8,12 @@ use ipnet::{IpNet, Ipv4Net};
 use weave_common::labels::ContainerLabels;
 use weave_common::types::{EndpointId, PeerId};
 use weave_docker::engine::{Network, SwarmInfo, Version};
-use weave_docker::mirror::{Container, Containers, ServiceKeys};
+use weave_docker::mirror::{Container, Containers};
 use weave_gateway::PortStatus;
 use weave_linux::link::Link;
 use weave_linux::route::IpRoute;
 use weave_network::PathFault;
-use weave_policy::{Allowlist, Identity};
+use weave_policy::Allowlist;
 
 use super::probes::sandboxes::MissingSandboxes;
 use crate::health::AddressUsage;
@@ -36,7 +36,8 @@ pub(super) struct Snapshot {
     pub swarm: SwarmInfo,
     pub containers: Containers,
     pub networks: Vec<Network>,
-    pub service_keys: ServiceKeys,
+    /// The keys of the labels on swarm services, by service name. Only managers know them.
+    pub service_keys: BTreeMap<String, Vec<String>>,
 
     /// The host's routes within `range`, with their devices.
     pub routes: Vec<(IpRoute, Option<Link>)>,
@@ -53,20 +54,9 @@ pub(super) struct Snapshot {
     /// The published ports. Empty unless a container is `labelled`.
     pub ports: Vec<PortStatus>,
 
-    /// The containers on our networks that have been running since the previous round, or that
-    /// Docker restarts.
-    pub connected: Vec<Connected>,
     /// The faulty paths to other peers, each with its loss in percent if that is the fault.
     pub faulty_paths: Vec<(PeerId, PathFault, Option<u8>)>,
     pub addresses: Vec<AddressUsage>,
-}
-
-/// A container on one of our networks.
-#[derive(Debug)]
-pub(super) struct Connected {
-    pub container: Arc<Container>,
-    pub identity: Identity,
-    pub is_crashing: bool,
 }
 
 /// A container with the label `works.weave.publish`, `works.weave.egress` or `works.weave.gateway`.

@@ -38,7 +38,7 @@ fn containers(metrics: &mut Snapshot, report: &Report) {
     }
     metrics.gauges(
         "weave_service_containers",
-        "Running and restarting containers of each service on this host",
+        "Containers of each service that run on this host, or should",
         samples,
     );
     metrics.gauges(
@@ -56,6 +56,12 @@ fn outages(metrics: &mut Snapshot, report: &Report) {
         "weave_peer_lost",
         "Peers that have been unreachable for longer than a restart takes",
         hosts.map(|host| (peer_labels(&names.get(host.peer), host.peer), 1)),
+    );
+    let failing = health.services.iter().filter(|one| one.has_outage());
+    metrics.gauges(
+        "weave_service_outage",
+        "Services that keep failing, lack tasks, or have no container that works",
+        failing.map(|service| (labels(&[("service", &service.name)]), 1)),
     );
     metrics.gauges(
         "weave_service_lost",

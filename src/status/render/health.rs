@@ -67,14 +67,12 @@ fn services(report: &Report, limit: usize, text: &mut Text) {
     for service in services.iter().take(limit) {
         let mut hosts = Vec::new();
         for host in &service.hosts {
-            let note = if !host.reachable {
-                " (unreachable)"
-            } else if host.crashing > 0 {
-                " (crashing)"
-            } else {
-                ""
+            let note = match &host.fault {
+                _ if !host.reachable => " (unreachable)".to_owned(),
+                Some(fault) => format!(" ({})", fault.kind.label()),
+                None => String::new(),
             };
-            hosts.push((note.is_empty(), names.unique(host.peer) + note));
+            hosts.push((note.is_empty(), names.unique(host.peer) + &note));
         }
         hosts.sort();
         let hosts: Vec<_> = hosts.into_iter().map(|(_, name)| name).collect();
@@ -90,7 +88,7 @@ fn services(report: &Report, limit: usize, text: &mut Text) {
                 format!("{}/{}", service.ready(), service.containers()),
                 state,
             ),
-            cell(abridged(&hosts, MAX_HOSTS)),
+            optional((!hosts.is_empty()).then(|| abridged(&hosts, MAX_HOSTS))),
             optional(ports.get(service.name.as_str()).map(list)),
         ]);
     }
@@ -98,7 +96,7 @@ fn services(report: &Report, limit: usize, text: &mut Text) {
 }
 
 fn is_healthy(service: &ServiceHealth) -> bool {
-    service.ready() == service.containers()
+    service.ready() == service.containers() && service.fault().is_none()
 }
 
 fn hosts(report: &Report, limit: usize, text: &mut Text) {
