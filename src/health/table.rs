@@ -459,7 +459,7 @@ mod tests {
             assert_eq!(is_drained(&mut pair), !has_open_ports);
         }
 
-        pair.other.set_observations(database());
+        pair.other.set_services(&database());
         assert!(!is_drained(&mut pair));
     }
 

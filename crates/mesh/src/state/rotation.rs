@@ -239,6 +239,14 @@ impl MeshState {
             ?source,
             "applying a keyring"
         );
+
+        // Shutting out a peer that has just left would drop the record that says so.
+        for peer in self.known_peers() {
+            if self.is_leaving(peer) {
+                self.forget(peer, now);
+            }
+        }
+
         let known = self.known_peers();
         let keyring = Arc::new(keyring);
         let roster = &mut self.members.roster;
