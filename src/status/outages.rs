@@ -202,10 +202,10 @@ mod tests {
         assert_eq!(
             messages(&report),
             [
-                "a service keeps crashing: shop/cache (on node1)",
                 "containers cannot start, because a network has no free address: web (all 5 in \
                  use; on node2)",
                 "packets are being lost between node1 and node2 (about 15 %)",
+                "a service keeps crashing: shop/cache (on node1)",
                 "UDP is blocked, so traffic takes a slower path over TCP between node1 and node2",
             ]
         );
