@@ -9,10 +9,11 @@ trace_says() { weave 2 trace client "$1" >"$WORK/trace" 2>&1 || true; matches -F
 
 swarm_up 2
 network 1 web --subnet 10.90.0.0/24 --attachable
-d 1 service create -d --no-resolve-image --name api --network web --restart-delay 1s --restart-max-attempts 3 lab false >/dev/null
 run 1 blog-db-1 web --network-alias db $(member_of blog/db)
 run 2 client web --network-alias db $(member_of wiki/db)
 d 1 run -d --name sidecar --network container:blog-db-1 --restart on-failure:1 lab false >/dev/null
+# The containers keep the network on both hosts, so that no task races with its removal.
+d 1 service create -d --no-resolve-image --name api --network web --restart-delay 1s lab false >/dev/null
 
 wait_for 30 has_warning 2 'keeps crashing: api (0 of 1 tasks): task: non-zero exit (1)'
 wait_for 30 has_warning 2 'given up restarting a service: sidecar (on host1): exit code 1'
