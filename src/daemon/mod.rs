@@ -39,6 +39,7 @@ use weave_policy::Enforcer;
 use weave_resolver::Resolver;
 use weave_sandbox::Mounts;
 use weave_services::Services;
+use weave_transport::vxlan_rules::VxlanRules;
 use weave_transport::{path_mtu, vxlan_senders};
 
 use self::context::DaemonContext;
@@ -308,14 +309,15 @@ async fn prepare_transport(
 
     // After a reboot, the filter allows the former peers before their VPN has started.
     let confinement = vxlan_senders::confinement(&mesh.choices().borrow());
+    let mut rules = VxlanRules::new(settings.port.vxlan());
     if !confinement.confined.is_empty() {
-        vxlan_senders::confine(settings.port.vxlan(), confinement).await;
+        rules.confine(confinement, &[].into()).await;
     }
 
     let mut encryption = EncryptionSettings::new(settings);
     let former_senders = vxlan_senders::restore_filter(
         &mut encryption,
-        settings.port.vxlan(),
+        &rules,
         stores.last_addresses(),
         &context.warnings,
     )

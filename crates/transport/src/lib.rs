@@ -29,6 +29,7 @@ mod shell;
 #[cfg(test)]
 mod tests;
 pub mod vxlan_probe;
+pub mod vxlan_rules;
 pub mod vxlan_senders;
 
 use std::collections::BTreeSet;

@@ -4,7 +4,7 @@
 //! selector, and executes its actions.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -32,6 +32,7 @@ use super::choice::{Choice, Reason};
 use super::probe_schedule::{self, ActivePeers};
 use super::selector::{Action, PathSelector};
 use super::vxlan_probe::{ProbeResult, Target, VxlanProbes};
+use super::vxlan_rules::VxlanRules;
 use super::{Config, vxlan_senders};
 
 /// Interval between attempts to start the tunnel while it is not running.
@@ -67,6 +68,7 @@ pub async fn run(
 
     let shell = Shell {
         choices,
+        vxlan_rules: VxlanRules::new(config.vxlan_port),
         selector: PathSelector::new(mesh.id(), config),
         mesh,
         networks,
@@ -91,6 +93,7 @@ enum Update {
 
 struct Shell {
     selector: PathSelector,
+    vxlan_rules: VxlanRules,
     choices: watch::Receiver<Choices>,
     mesh: Mesh,
     networks: Networks,
@@ -156,6 +159,7 @@ impl Shell {
                 Some(_) = self.accepted.join_next() => {}
                 _ = tunnel_retry.tick() => self.ensure_tunnel().await,
                 _ = probe_round.tick() => {
+                    self.vxlan_rules.retry(self.selector.senders()).await;
                     self.send_probes().await;
                     for (topic, warning) in self.selector.warnings(Instant::now()) {
                         self.warnings.note(topic, warning);
@@ -174,10 +178,10 @@ impl Shell {
         debug!(trusted = ?encryption.trusted, "the trusted subnets have changed");
 
         // The filter must be in place before the networks create VXLAN devices.
-        let port = self.selector.config.vxlan_port;
+        let rules = &self.vxlan_rules;
         let known = self.selector.senders().clone();
         let senders =
-            vxlan_senders::restore_filter(&mut encryption, port, known, &self.warnings).await;
+            vxlan_senders::restore_filter(&mut encryption, rules, known, &self.warnings).await;
 
         publish_trust(&self.mesh, &encryption.trusted);
         self.networks
@@ -244,9 +248,11 @@ impl Shell {
                 Action::RemovePeer(peer) => {
                     self.datapath.with_tunnel(|tunnel| tunnel.remove_peer(peer));
                 }
-                Action::AllowSenders(senders) => self.allow_senders(senders).await,
+                Action::AllowSenders(senders) => self.vxlan_rules.allow(&senders).await,
                 Action::Confine(confinement) => {
-                    vxlan_senders::confine(self.selector.config.vxlan_port, confinement).await;
+                    self.vxlan_rules
+                        .confine(confinement, self.selector.senders())
+                        .await;
                 }
                 Action::Probe(peers) => self.set_probe_targets(peers).await,
                 Action::Connect(peer, to) => self.connect(peer, to),
@@ -398,15 +404,6 @@ impl Shell {
             what: "the VXLAN probe thread",
             reason: error.to_string(),
         })
-    }
-
-    /// Replaces the set of addresses that the VXLAN filter allows.
-    async fn allow_senders(&mut self, wanted: BTreeSet<IpAddr>) {
-        let port = self.selector.config.vxlan_port;
-        let result = spawn_blocking(move || vxlan_filter::allow(port, &wanted)).await;
-        if let Ok(Err(problem)) = result {
-            error!(%problem, "failed to update the VXLAN filter; retrying every second");
-        }
     }
 
     /// Opens a TCP connection to carry tunnel datagrams to a peer.

@@ -5,10 +5,12 @@ use std::net::IpAddr;
 
 use weave_common::task::blocking;
 use weave_common::warnings::{Warning, Warnings};
-use weave_firewall::vxlan_egress::{self, Confinement};
+use weave_firewall::vxlan_egress::Confinement;
 use weave_firewall::vxlan_filter;
 use weave_mesh::addresses::Choices;
 use weave_network::EncryptionSettings;
+
+use super::vxlan_rules::VxlanRules;
 
 /// Limits the existing VXLAN sender filter to what `encryption` allows, and returns the allowed
 /// senders. After a restart, that filter applies until the current peers are known.
@@ -16,12 +18,13 @@ use weave_network::EncryptionSettings;
 /// If the filter cannot be installed, removes all trusted subnets from `encryption`.
 pub async fn restore_filter(
     encryption: &mut EncryptionSettings,
-    port: u16,
+    rules: &VxlanRules,
     known: BTreeSet<IpAddr>,
     warnings: &Warnings,
 ) -> BTreeSet<IpAddr> {
     let allowed = encryption.clone();
-    let is_allowed = move |sender| allowed.allows_vxlan_to(sender);
+    let (port, blocked) = (rules.port(), rules.blocked());
+    let is_allowed = move |sender| allowed.allows_vxlan_to(sender) && !blocked.contains(&sender);
     let filter = move || vxlan_filter::resume(port, known, is_allowed);
     let error = match blocking(filter).await {
         Ok(senders) => {
@@ -79,11 +82,4 @@ pub fn confinement(choices: &Choices) -> Confinement {
         }
     }
     confinement
-}
-
-/// Installs those rules. If that fails, the firewall's reconciler warns and retries.
-pub async fn confine(port: u16, confinement: Confinement) {
-    if let Err(error) = blocking(move || vxlan_egress::confine(port, &confinement)).await {
-        tracing::error!(%error, "failed to confine VXLAN to the chosen network; retrying every second");
-    }
 }

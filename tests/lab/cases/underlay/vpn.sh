@@ -52,6 +52,18 @@ wait_for 30 has_warning 2 'so traffic is encrypted'
 vpn_up 2
 assert_on_the_vpn
 
+scenario 'the kernel rejects the rules that keep VXLAN on the VPN'
+allows_vxlan() { on 1 nft list set ip weave-vxlan peers | matches -F $VPN.2; }
+on 1 sh -c '{ echo "delete table ip weave-underlay; add table ip weave-underlay { flags owner; }"
+  until [ -e /run/release ]; do sleep 0.2; done; } | nft -i' >/dev/null &
+wait_for 10 has_warning 1 'failed to restore firewall rules'
+kill_and_replace_daemon 1
+wait_for 30 has_sessions_within 1 $VPN
+wait_for 30 reaches 1 c1 "$there"
+if allows_vxlan; then fail 'VXLAN is allowed without its rules'; fi
+on 1 touch /run/release
+assert_on_the_vpn
+
 scenario 'only one host has --host'
 launch 2 --host $VPN.2 $VPN.1 $VPN.2 >/dev/null
 assert_on_the_vpn
