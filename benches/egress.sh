@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Compares a container whose outbound policy has 256 entries with one that has a gateway without a
 # filter, as medians of alternating rounds. The entry that matches is the last of its kind.
-# usage: egress.sh BINARY    a static `weave` binary
+# usage: egress.sh BINARY [OTHER]    static `weave` binaries, of which each gets a host
 #   ROUNDS=15
 set -euo pipefail
-(($# == 1)) || { sed -n '2,5s/^# //p' "$0" >&2; exit 2; }
-binary=$(realpath "$1")
+(($# == 1 || $# == 2)) || { sed -n '2,5s/^# //p' "$0" >&2; exit 2; }
+mapfile -t binaries < <(realpath "$@")
 cd "$(dirname "$0")/.."
 export LAB=${LAB:-egress}
 . tests/lab/lib/hosts.sh
@@ -34,33 +34,46 @@ clean_up() {
 }
 
 trap clean_up EXIT
-select_binary "$binary"
-lab_up 1
-lab plugin 1 install
+lab_up $#
+for number in $(seq $#); do
+  select_binary "${binaries[number - 1]}"
+  lab plugin "$number" install
+done
 internet_up
 trap clean_up EXIT # outside_up has replaced it.
 outside iperf3 -s >/dev/null 2>&1 &
 outside python3 -S -c "$SERVER" 2>/dev/null &
 
-network 1 usual --subnet 10.50.0.0/16 --opt works.weave.gateway=true
-network 1 closed --subnet 10.40.0.0/16 --internal
-run 1 plain usual
-restricted 1 names closed "$(seq -f 'n%g.example:443' -s , 253), *.pkg.example:7000, api.example:5201, api.example:7002"
-restricted 1 ports closed "$(seq -f 'api.example:%g' -s , 255), api.example:7002"
-restricted 1 subnets closed "$(seq -f '10.%g.0.0/16:7002' -s , 255), $API:7002"
-for name in plain names ports; do wait_for 10 d 1 exec $name getent hosts api.example >/dev/null; done
-for name in names ports; do d 1 exec $name getent ahostsv4 api.example >/dev/null; done
+for number in $(seq $#); do
+  network "$number" usual --subnet 10.50.0.0/16 --opt works.weave.gateway=true
+  network "$number" closed --subnet 10.40.0.0/16 --internal
+  run "$number" plain usual
+  restricted "$number" names closed "$(seq -f 'n%g.example:443' -s , 253), *.pkg.example:7000, api.example:5201, api.example:7002"
+  restricted "$number" ports closed "$(seq -f 'api.example:%g' -s , 255), api.example:7002"
+  restricted "$number" subnets closed "$(seq -f '10.%g.0.0/16:7002' -s , 255), $API:7002"
+  for name in plain names ports; do wait_for 10 d "$number" exec $name getent hosts api.example >/dev/null; done
+  for name in names ports; do d "$number" exec $name getent ahostsv4 api.example >/dev/null; done
+done
 
 for ((round = 0; round < ${ROUNDS:-15}; round++)); do
   for name in $(shuf -e plain names ports subnets); do
-    inside 1 "$name" python3 -S -c "$CONNECTIONS" $API >>"$WORK/cpu-$name"
+    for number in $(shuf -i 1-$#); do
+      inside "$number" "$name" python3 -S -c "$CONNECTIONS" $API >>"$WORK/cpu-$name$number"
+    done
   done
   for name in $(shuf -e plain names); do
-    inside 1 "$name" iperf3 -c $API -t 1 -J | jq '.end.sum_received.bits_per_second / 1e7 | round / 100' >>"$WORK/tcp-$name"
-    inside 1 "$name" python3 -S "$CLIENTS/dns.py" time 127.0.0.11 first.new.pkg.example udp >>"$WORK/dns-$name"
+    for number in $(shuf -i 1-$#); do
+      inside "$number" "$name" iperf3 -c $API -t 1 -J | jq '.end.sum_received.bits_per_second / 1e7 | round / 100' >>"$WORK/tcp-$name$number"
+      inside "$number" "$name" python3 -S "$CLIENTS/dns.py" time 127.0.0.11 first.new.pkg.example udp >>"$WORK/dns-$name$number"
+    done
   done
 done
 
-for name in names ports subnets; do compare "a short connection: 256 $name / no filter" 'µs of CPU' "cpu-$name" cpu-plain; done
-compare 'throughput: 256 names / no filter' Gb/s tcp-names tcp-plain
-compare 'lookup of a new address: the label / Docker' µs dns-names dns-plain
+for name in names ports subnets; do compare "a short connection: 256 $name / no filter" 'µs of CPU' "cpu-${name}1" cpu-plain1; done
+compare 'throughput: 256 names / no filter' Gb/s tcp-names1 tcp-plain1
+compare 'lookup of a new address: the label / Docker' µs dns-names1 dns-plain1
+(($# == 2)) || exit 0
+
+for name in plain names ports subnets; do compare "a short connection: $name / other build" 'µs of CPU' "cpu-${name}1" "cpu-${name}2"; done
+compare 'throughput: 256 names / other build' Gb/s tcp-names1 tcp-names2
+compare 'lookup of a new address: the label / other build' µs dns-names1 dns-names2

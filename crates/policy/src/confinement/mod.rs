@@ -48,6 +48,7 @@ pub enum ConfinementError {
 #[derive(Debug)]
 pub(super) struct Confinement {
     networks: Networks,
+    namespace: NetNs,
     table: Mutex<PortTable>,
 }
 
@@ -59,8 +60,12 @@ impl Confinement {
             subnets.insert(port_name(endpoint), joined.subnets.clone());
         }
 
-        let table = Mutex::new(PortTable::open(namespace, subnets));
-        Self { networks, table }
+        let table = Mutex::new(PortTable::open(namespace.clone(), subnets));
+        Self {
+            networks,
+            namespace,
+            table,
+        }
     }
 
     /// Confines a new port if it must be, while its interface is still in the host's namespace.
@@ -92,7 +97,15 @@ impl Confinement {
         drop(table);
 
         // An offload changes a packet after all rules have accepted it.
-        Ok(offload::disable_transmit_checksums(&host_name(endpoint))?)
+        offload::disable_transmit_checksums(&host_name(endpoint))?;
+
+        // The container now sends single segments. The port merges them before any rule sees them,
+        // which recovers much of the throughput.
+        let merge = || offload::enable_receive_offload(&port_name(endpoint));
+        if let Err(error) = self.namespace.run(merge).flatten() {
+            debug!(%error, %endpoint, "failed to enable receive offload");
+        }
+        Ok(())
     }
 
     /// Applies the labels that Docker has reported for running containers.

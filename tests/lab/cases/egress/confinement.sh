@@ -73,6 +73,9 @@ assert_nothing_got_out
 scenario 'no offload changes a packet after the rules have seen it'
 assert_contains "$(inside 1 app ethtool -k eth0)" 'tx-checksumming: off'
 assert_contains "$(inside 1 bare ethtool -k eth0)" 'tx-checksumming: on'
+port=$(inside 1 app ip -j link show eth0 | jq '.[0].link_index')
+port=$(on 1 ip -n weave -j link | jq -r ".[] | select(.ifindex == $port).ifname")
+assert_contains "$(on 1 ip netns exec weave ethtool -k "$port")" 'generic-receive-offload: on'
 
 scenario 'packets whose errors could be sent elsewhere'
 for to in "$router" 169.254.64.2; do
