@@ -13,6 +13,7 @@ use std::{fs, io};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
+use tracing::debug;
 use weave_common::labels::ContainerLabels;
 use weave_docker::engine::HostConfig;
 use weave_gateway::GATEWAY_LABELS;
@@ -31,6 +32,15 @@ pub(super) struct Mentions {
     pub policy: bool,
     pub gateway: bool,
     pub egress: bool,
+}
+
+impl Mentions {
+    /// What must be assumed of a configuration that cannot be read.
+    const ALL: Self = Self {
+        policy: true,
+        gateway: true,
+        egress: true,
+    };
 }
 
 /// A container as its configuration describes it.
@@ -107,7 +117,7 @@ pub(super) struct ContainerFiles(Mutex<BTreeMap<OsString, Mentions>>);
 
 impl ContainerFiles {
     /// Returns the kinds of labels that the containers in the data root use, or `None` if there are
-    /// no containers.
+    /// no containers. An unreadable container may use all kinds.
     pub(super) fn scan(&self, root: &Path) -> io::Result<Option<Mentions>> {
         let directory = root.join("containers");
         let ids = fs::read_dir(&directory)?
@@ -116,6 +126,7 @@ impl ContainerFiles {
 
         let mut known = self.0.lock();
         known.retain(|id, _| ids.contains(id));
+        let mut has_unreadable = false;
         for id in ids {
             if known.contains_key(&id) {
                 continue;
@@ -123,7 +134,12 @@ impl ContainerFiles {
             let config = match fs::read_to_string(directory.join(&id).join(CONFIG)) {
                 // The container is being created or removed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                config => config?,
+                Err(error) => {
+                    debug!(%error, ?id, "failed to read the configuration of a container");
+                    has_unreadable = true;
+                    continue;
+                }
+                Ok(config) => config,
             };
             let mentions = Mentions {
                 policy: POLICY_LABELS.iter().any(|label| config.contains(label)),
@@ -133,6 +149,9 @@ impl ContainerFiles {
             known.insert(id, mentions);
         }
 
+        if has_unreadable {
+            return Ok(Some(Mentions::ALL));
+        }
         Ok(known.values().copied().reduce(|all, one| Mentions {
             policy: all.policy || one.policy,
             gateway: all.gateway || one.gateway,

@@ -324,8 +324,8 @@ impl Workloads {
             let mentions = match this.files.scan(&root) {
                 // There is no Docker on this host, and another program is calling the driver.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && reported.is_none() => None,
-                // One unreadable entry must not hide this container's labels. If all are unreadable,
-                // no container with outbound policy has ever started here.
+                // A container with outbound policy starts only if its files can be read, so none
+                // has ever started from this data root.
                 Err(_) => Some(Mentions {
                     policy: true,
                     gateway: true,
@@ -521,6 +521,9 @@ mod tests {
         write(dir.path(), "containers/damaged/config.v2.json", b"\xff");
         let joining = join(&workloads).await.unwrap();
         assert!(joining.workload.has_egress && joining.request.unwrap().egress.is_some());
+
+        write(dir.path(), "network/files/local-kv.db", "");
+        assert!(join(&workloads).await.is_err(), "both lookups have failed");
     }
 
     #[tokio::test]
