@@ -163,6 +163,16 @@ pub(crate) enum PolicyCommand {
         /// The protocol and port.
         traffic: Traffic,
     },
+    /// Keeps the probe of a trace out of the flows between containers, and returns whether that has
+    /// succeeded.
+    ExemptProbe {
+        /// The segment of both containers.
+        segment: SegmentId,
+        /// The host of the destination, unless it is this one.
+        host: Option<weave_common::types::PeerId>,
+        /// The probe.
+        probe: weave_policy::NeighbourProbe,
+    },
     /// Announces a trace, and returns whether its source has outbound policy.
     AnnounceTrace {
         /// The path of the container's network namespace.

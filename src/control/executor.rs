@@ -219,6 +219,14 @@ impl Executor {
             } => Ok(json!(
                 self.daemon.policy.decide(&segment, from, to, traffic)
             )),
+            PolicyCommand::ExemptProbe {
+                segment,
+                host,
+                probe,
+            } => {
+                let is_exempt = self.daemon.policy.exempt_probe(&segment, host, probe).await;
+                Ok(is_exempt.into())
+            }
             PolicyCommand::AnnounceTrace { sandbox, name } => {
                 let container = self.daemon.egress.container(&sandbox);
                 if let (Some(container), Some(name)) = (&container, name) {

@@ -31,6 +31,7 @@ use super::counters::CounterSet;
 use super::egress::Usage;
 use super::flows::FlowLog;
 use super::party::Decision;
+use super::probe::NeighbourProbe;
 use super::record::{Body, MAX_FINDINGS_LEN, Message, decode};
 use super::requests::Requests;
 use super::rule::Traffic;
@@ -49,7 +50,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a host checks whether a record that it must confirm has arrived.
 const CONFIRM_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// How long other hosts may take to report their findings or containers.
+/// How long other hosts may take to respond to the request of a command.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a starting container waits for the records that the previous daemon cached.
@@ -388,6 +389,36 @@ impl Enforcer {
         self.0.state.lock().decide(segment, from, to, traffic)
     }
 
+    /// Keeps a probe on `segment` from being counted, here and on the `host` of its destination.
+    /// Returns `false` if one of them may count it anyway.
+    pub async fn exempt_probe(
+        &self,
+        segment: &SegmentId,
+        host: Option<PeerId>,
+        probe: NeighbourProbe,
+    ) -> bool {
+        let mut hosts = BTreeSet::new();
+        {
+            let state = self.0.state.lock();
+            // A host that counts flows needs the names of their parties.
+            if !state.needs_identity(segment) {
+                return true;
+            }
+            if let Some(host) = host
+                && state.responsive_hosts().contains(&host)
+            {
+                hosts.insert(host);
+            }
+        }
+
+        let request = Body::ExemptProbe(probe);
+        let (responses, is_added) = tokio::join!(
+            self.0.requests.send(&hosts, request, SURVEY_TIMEOUT),
+            self.add_probe(probe)
+        );
+        is_added && host.is_none_or(|host| responses.contains_key(&host))
+    }
+
     /// Collects the findings of all hosts. `nickname` names a host.
     pub async fn survey(&self, nickname: impl Fn(PeerId) -> String) -> Survey {
         let responsive = self.0.state.lock().responsive_hosts();
@@ -517,6 +548,9 @@ impl Enforcer {
                     .requests
                     .respond(from, message.id, Body::Located(containers));
             }
+            Body::ExemptProbe(probe) => {
+                tokio::spawn(self.clone().confirm_probe(from, message.id, probe));
+            }
             Body::Confirmed | Body::Observed(_) | Body::Located(_) => {
                 self.0.requests.handle_response(from, message);
             }
@@ -536,6 +570,21 @@ impl Enforcer {
             self.install().await;
             self.0.requests.respond(host, id, Body::Confirmed);
         }
+    }
+
+    async fn confirm_probe(self, host: PeerId, id: u64, probe: NeighbourProbe) {
+        if self.add_probe(probe).await {
+            self.0.requests.respond(host, id, Body::Confirmed);
+        }
+    }
+
+    async fn add_probe(&self, probe: NeighbourProbe) -> bool {
+        let inner = Arc::clone(&self.0);
+        blocking(move || match inner.table.lock().as_mut() {
+            Some(table) => table.add_probe(probe),
+            None => true,
+        })
+        .await
     }
 
     async fn report(self, host: PeerId, id: u64) {

@@ -12,7 +12,7 @@ use super::party::tests::port;
 use super::record::{Body, Interest, Message, Support, decode, encode};
 use super::survey::{BlindSpot, Cause, Findings, Observation, Supplement};
 use super::workload::tests::workload;
-use super::{ALLOW, AUDIT, Traffic, Usage, Use, Verdict};
+use super::{ALLOW, AUDIT, NeighbourProbe, Traffic, Usage, Use, Verdict};
 
 fn assert_record<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, record: &T) {
     assert_format(name, record, encode, |bytes| decode(bytes));
@@ -63,6 +63,11 @@ fn records_and_messages() {
     }
     findings.supplement.images = [(db.clone(), "sha256:1".to_owned())].into();
     let located = Body::Located([("e1".to_owned(), db)].into());
+    let probe = NeighbourProbe {
+        source: port(1, None).mac,
+        source_port: 61000,
+        traffic: Traffic::Ping,
+    };
     for (name, body) in [
         ("policy/confirm", Body::Confirm("e1".to_owned())),
         ("policy/confirmed", Body::Confirmed),
@@ -71,6 +76,7 @@ fn records_and_messages() {
         ("policy/observed-supplement", Body::Observed(findings)),
         ("policy/locate", Body::Locate("db".to_owned())),
         ("policy/located", located),
+        ("policy/exempt-probe", Body::ExemptProbe(probe)),
     ] {
         assert_record(name, &Message { id: 300, body });
     }

@@ -11,6 +11,7 @@ use weave_linux::nftables::{Batch, Connection, Counter, Element, Family, NftErro
 
 use super::compiler::{PortRules, SetElement};
 use super::counters::CounterSet;
+use super::probe::NeighbourProbe;
 use super::ruleset;
 
 const TABLE: &str = "weave-policy";
@@ -83,6 +84,11 @@ impl Table {
         change_ports(&mut batch, &PortTable::default(), &self.installed);
         change_elements(&mut batch, elements.iter().map(|element| (*element, true)));
         self.owner.replace(&batch)
+    }
+
+    /// Keeps a probe from being counted. Returns `false` if the kernel has rejected that.
+    pub(super) fn add_probe(&mut self, probe: NeighbourProbe) -> bool {
+        !self.has_ports() || self.owner.update(|batch| ruleset::add_probe(batch, probe))
     }
 
     /// Makes the next [`apply`](Self::apply) rebuild the table, as a restart of the daemon does.

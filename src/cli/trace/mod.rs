@@ -10,7 +10,6 @@ mod source;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -23,7 +22,7 @@ use weave_gateway::{Explanation, Probe};
 use weave_linux::ip_version::IpVersion;
 use weave_linux::netns::NetNs;
 use weave_network::{EndpointStatus, PathFault, Transport};
-use weave_policy::{Decision, Identity, Protocol, Traffic, Verdict};
+use weave_policy::{Decision, Identity, NeighbourProbe, Protocol, Traffic, Verdict};
 use weave_resolver::Resolver;
 
 use self::conclusion::{Conclusion, Forecast};
@@ -37,10 +36,6 @@ use crate::control::PolicyCommand;
 use crate::health::{ServiceHealth, ServiceHost};
 use crate::status::render::Section;
 use crate::status::{NetworkReport, Report, mesh_ports};
-
-/// The source ports of probes under outbound policy. They are above Linux's default
-/// `ip_local_port_range`, so that no connection of the container is mistaken for a probe.
-const PROBE_PORTS: RangeInclusive<u16> = 61000..=u16::MAX;
 
 /// The port at which mail is delivered to the targets of MX records.
 const SMTP: Traffic = Traffic::Port(Protocol::Tcp, 25);
@@ -71,8 +66,10 @@ struct Tracer<'a> {
     /// The destination, unless it is an address or could not be looked up in DNS.
     name: Option<DnsName>,
     traffic: Traffic,
-    /// The source port by which the gateway recognises probes, if the source has outbound policy.
-    probe_port: Option<u16>,
+    /// Whether the source has outbound policy.
+    is_restricted: bool,
+    /// The source port by which the rules recognise probes.
+    probe_port: u16,
 }
 
 /// The endpoints that a name may refer to, under descriptions that tell the meanings apart.
@@ -134,17 +131,20 @@ impl Trace {
         let is_restricted: bool = client.policy(announce).await?;
 
         let process = format!("/proc/{}", container.state.pid);
+        let namespace = NetNs::open(format!("{process}/ns/net"))?;
+        let probe_port = namespace.run(probe::free_port)??;
         let tracer = Tracer {
             client,
             engine: &docker.engine,
             report: &report,
             sources: endpoints_of(&report, owner),
-            namespace: NetNs::open(format!("{process}/ns/net"))?,
+            namespace,
             resolver: Resolver::new(Paths::below(format!("{process}/root"))).traced(is_restricted),
             sandbox,
             name: destination_name,
             traffic,
-            probe_port: is_restricted.then(|| rand::random_range(PROBE_PORTS)),
+            is_restricted,
+            probe_port,
         };
 
         tracer.describe_source(owner.name.trim_start_matches('/'))?;
@@ -298,7 +298,7 @@ impl<'a> Tracer<'a> {
 
     /// Fails if the source has outbound policy, and a name that does not resolve is an external one.
     async fn check_external_name(&self, name: &str) -> Result<(), CommandError> {
-        if self.probe_port.is_none() || !self.candidates(name).await?.is_empty() {
+        if !self.is_restricted || !self.candidates(name).await?.is_empty() {
             return Ok(());
         }
 
@@ -330,7 +330,7 @@ impl<'a> Tracer<'a> {
 
     /// Points out the mail servers of `domain` that outbound policy denies, in a trace of SMTP.
     async fn check_mail_servers(&self, domain: &str) -> Result<(), CommandError> {
-        if self.probe_port.is_none() || self.traffic != SMTP {
+        if !self.is_restricted || self.traffic != SMTP {
             return Ok(());
         }
 
@@ -364,9 +364,9 @@ impl<'a> Tracer<'a> {
     /// Announces the probe for `address`, and prints the verdict of outbound policy on it. Returns
     /// `None` if no such policy applies.
     async fn check_egress(&self, address: IpAddr) -> Result<Option<Verdict>, CommandError> {
-        let Some(source_port) = self.probe_port_for(address) else {
+        if !self.is_restricted || self.is_on_link(address) || address.is_loopback() {
             return Ok(None);
-        };
+        }
         let is_in_hosts_file = self.name.as_ref().is_some_and(|name| {
             self.resolver
                 .in_hosts_file(name.as_str())
@@ -385,7 +385,7 @@ impl<'a> Tracer<'a> {
             probe: Probe {
                 address,
                 traffic: self.traffic,
-                source_port,
+                source_port: self.probe_port,
             },
         };
         let Some(Explanation { decision, notes }) = self.client.policy(announce).await? else {
@@ -404,12 +404,28 @@ impl<'a> Tracer<'a> {
         Ok(Some(decision.verdict))
     }
 
-    /// Returns the source port for a probe, if outbound policy applies to its destination.
-    fn probe_port_for(&self, to: IpAddr) -> Option<u16> {
-        if self.is_on_link(to) || to.is_loopback() {
-            return None;
+    /// Keeps the probe between two containers out of their flows, and so out of suggested labels.
+    async fn exempt_probe(
+        &self,
+        from: &EndpointStatus,
+        to: &EndpointStatus,
+    ) -> Result<(), CommandError> {
+        let exempt = PolicyCommand::ExemptProbe {
+            segment: from.segment.clone(),
+            host: to.peer,
+            probe: NeighbourProbe {
+                source: from.mac,
+                source_port: self.probe_port,
+                traffic: self.traffic,
+            },
+        };
+
+        let is_exempt: bool = self.client.policy(exempt).await?;
+        if !is_exempt {
+            let text = format!("{} may count the probe as a flow", to.host);
+            print_step(StepOutcome::Warning, "policy", &text)?;
         }
-        self.probe_port
+        Ok(())
     }
 
     /// Returns the addresses of the container or service that `name` refers to.
@@ -688,6 +704,7 @@ impl<'a> Tracer<'a> {
             print_step(StepOutcome::Warning, "container", &text)?;
         }
 
+        self.exempt_probe(from, to).await?;
         match self.check_policy(from, address).await? {
             Forecast::Open if self.is_path_down(to) => Ok(Forecast::PathDown),
             Forecast::Open if transport == StepOutcome::Failed => Ok(Forecast::Broken),
@@ -817,7 +834,7 @@ impl<'a> Tracer<'a> {
 
         let probes = forecasts
             .iter()
-            .map(|(to, _)| probe::probe(*to, traffic, self.probe_port_for(*to)));
+            .map(|(to, _)| probe::probe(*to, traffic, Some(self.probe_port)));
         let responses = probe::in_namespace(&self.namespace, join_all(probes))?;
         for ((address, forecast), response) in forecasts.iter().zip(&responses) {
             results.push((*address, Conclusion::of_probe(*forecast, response)));

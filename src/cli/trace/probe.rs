@@ -4,13 +4,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
+use rand::seq::SliceRandom;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
 use weave_datapath::frames::checksum;
 use weave_linux::ip_version::IpVersion;
 use weave_linux::netns::NetNs;
-use weave_policy::{Protocol, Traffic};
+use weave_policy::{PROBE_PORTS, Protocol, Traffic};
 
 use crate::status::render::duration;
 
@@ -72,6 +73,15 @@ pub(super) fn in_namespace<T: Send>(
     })?
 }
 
+/// Returns a random one of [`PROBE_PORTS`] that is unused in the calling thread's namespace.
+pub(super) fn free_port() -> io::Result<u16> {
+    let mut ports = Vec::from_iter(PROBE_PORTS);
+    ports.shuffle(&mut rand::rng());
+
+    let free = ports.into_iter().find(|port| !is_in_use(*port));
+    free.ok_or_else(|| io::Error::other("the source has no free port for a probe; try again"))
+}
+
 /// Opens a connection, or sends a datagram or a ping. A ping has `source_port` as its identifier.
 pub(super) async fn probe(to: IpAddr, traffic: Traffic, source_port: Option<u16>) -> Response {
     match timeout(TIMEOUT, exchange(to, traffic, source_port)).await {
@@ -80,6 +90,21 @@ pub(super) async fn probe(to: IpAddr, traffic: Traffic, source_port: Option<u16>
         Ok(Err(error)) => Response::Error(error),
         Err(_) => Response::Timeout,
     }
+}
+
+fn is_in_use(port: u16) -> bool {
+    for version in IpVersion::BOTH {
+        let address = SocketAddr::new(version.unspecified(), port);
+        for kind in [Type::STREAM, Type::DGRAM] {
+            if let Ok(socket) = Socket::new(Domain::for_address(address), kind, None)
+                && let Err(error) = socket.bind(&address.into())
+                && error.kind() == io::ErrorKind::AddrInUse
+            {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 async fn exchange(to: IpAddr, traffic: Traffic, source_port: Option<u16>) -> io::Result<Response> {

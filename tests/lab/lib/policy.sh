@@ -24,12 +24,32 @@ echoes() { # N CONTAINER tcp|udp ADDRESS PORT [SIZE [SOURCE]]
   inside "$1" "$2" python3 -S "$CLIENTS/echo.py" "${@:3}"
 }
 
-assert_allowed() { wait_for 15 echoes "$@"; } # as for echoes
+# In a case that sets COMPARE_TRACE, checks that `weave trace` exits with CODE for the same connection.
+# A trace cannot choose its source address.
+assert_trace_agrees() { # CODE, and then as for echoes
+  [[ -v COMPARE_TRACE && -z ${8:-} ]] || return 0
+  local to=$5
+  [[ $to != *:* ]] || to=[$to]
+  wait_for 15 trace_exits_with "$1" "$2" "$3" "$to:$6/$4"
+}
+trace_exits_with() { # CODE N FROM TO
+  local code=0
+  weave "$2" trace "$3" "$4" || code=$?
+  ((code == $1))
+}
+
+assert_allowed() { # as for echoes
+  wait_for 15 echoes "$@"
+  assert_trace_agrees 0 "$@"
+}
 
 assert_allowed_again() { TIMEOUT=5 recovers 15 echoes "$@"; } # as for echoes
 
 # A refusal or a missing route would mean that the test is wrong, so these insist on a timeout.
-assert_denied() { assert_times_out echoes "$@"; } # as for echoes
+assert_denied() { # as for echoes
+  assert_times_out echoes "$@"
+  assert_trace_agrees 4 "$@"
+}
 assert_times_out() { # CMD... that runs clients/echo.py
   local code=0
   "$@" || code=$?
@@ -72,6 +92,7 @@ assert_shop_is_protected() { # N
   wait_for 30 shop_works "$1"
   assert_exit 4 'denied: nothing in the label `api:5432` matches 5432/tcp from shop/web' weave "$1" trace web shop/db:5432
   assert_exit 4 'no response' weave "$1" trace web api:8081
+  assert_refused 'timed out' d "$1" exec "$(d "$1" ps -q -f name=shop.web)" /usr/bin/socat - TCP:db:5432,connect-timeout=1
   assert_contains "$(weave "$1" flows --denied | tr -s ' ')" 'shop/web shop/db 5432/tcp denied'
   wait_for 30 has_no_audited_flows "$1"
 }

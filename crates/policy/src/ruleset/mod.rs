@@ -39,6 +39,7 @@ mod fragments;
 mod headers;
 mod packet;
 mod peers;
+mod probes;
 mod replies;
 mod source;
 
@@ -49,6 +50,7 @@ use weave_linux::nftables::{
 use self::chains::Chains;
 use self::packet::{Direction, versions};
 pub(super) use self::peers::encode;
+pub(super) use self::probes::add_probe;
 pub(super) use self::replies::{DATAGRAM_TIMEOUT, MAX_REQUESTS, TCP_TIMEOUT};
 use super::compiler::PortRules;
 
@@ -60,6 +62,7 @@ const OUTPUTS: &str = "outputs";
 pub(super) fn add_shared(batch: &mut Batch) {
     peers::add_sets(batch);
     count::add_sets(batch);
+    probes::add_set(batch);
     replies::add_shared_sets(batch);
 
     let mut chains = Chains::default();

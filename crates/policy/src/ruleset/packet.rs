@@ -20,6 +20,9 @@ pub(super) const IPV6_FRAGMENT_HEADER_LEN: u16 = 8;
 /// Length of the header that precedes the quoted packet in an ICMP error (RFC 792 and RFC 4443).
 pub(super) const ICMP_HEADER_LEN: u32 = 8;
 
+/// The identifier of an ICMP echo message (RFC 792 and RFC 4443).
+pub(super) const ECHO_ID: Field = Field::transport(4, KeyType::Port);
+
 /// The types of the ICMP messages that the rules tell apart.
 #[derive(Debug)]
 pub(super) struct IcmpTypes {
@@ -102,8 +105,6 @@ impl IcmpTypes {
 impl View {
     /// Returns the fields of a packet that the container sends or receives.
     pub(super) fn of(ip: IpVersion, direction: Direction) -> Self {
-        let echo_id = Field::transport(4, KeyType::Port);
-
         match direction {
             Direction::Sent => Self {
                 peer_mac: Field::DESTINATION_MAC,
@@ -112,7 +113,7 @@ impl View {
                 own_address: ip.source(),
                 own_port: Field::SOURCE_PORT,
                 protocol: Field::PROTOCOL,
-                echo_id,
+                echo_id: ECHO_ID,
                 own_ping: ip.icmp_type(IcmpTypes::of(ip).echo_request),
             },
             Direction::Received => Self {
@@ -122,7 +123,7 @@ impl View {
                 own_address: ip.destination(),
                 own_port: Field::DESTINATION_PORT,
                 protocol: Field::PROTOCOL,
-                echo_id,
+                echo_id: ECHO_ID,
                 own_ping: ip.icmp_type(IcmpTypes::of(ip).echo_reply),
             },
         }

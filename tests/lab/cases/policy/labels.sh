@@ -3,6 +3,7 @@
 # the tunnel. Hosts without policy have no rules.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/policy.sh"
+export COMPARE_TRACE=1
 
 mesh_up 2
 for number in 1 2; do network $number web --subnet 10.40.0.0/16 --ipv6 --subnet fd00:40::/64; done
@@ -118,12 +119,25 @@ assert_exit 5 'nothing listens' weave 2 trace api 10.40.0.5:82
 assert_exit 2 'no container or service named nowhere' weave 2 trace api nowhere:80
 assert_exit 2 'running on this host' weave 2 trace db api
 
+scenario 'a trace is no flow on either host, so it changes no suggestion'
+server 1 audited web $(at 11) --label "$ALLOW=tracer:80" --label works.weave.audit=true
+run 2 tracer web $(at 12) --label "$ALLOW=none"
+wait_for 15 trace_exits_with 0 2 tracer audited:80
+for to in audited audited:81 audited:81/udp; do wait_for 15 trace_exits_with 0 2 tracer $to; done
+assert_exit 4 'policy denies' weave 2 trace tracer db:80
+for number in 1 2; do omits tracer weave $number status flows; done
+assert_allowed 2 tracer tcp 10.40.0.11 81
+wait_for 5 has_flow 1 'tracer audited 81/tcp audited'
+d 1 rm -f audited >/dev/null
+d 2 rm -f tracer >/dev/null
+
 for number in 1 2; do
   lab plugin $number disable -f
   lab plugin $number set WEAVE_PASSWORD=secret
   lab plugin $number enable
 done
 wait_for 20 uses_transport 1 2 tunnel
+unset COMPARE_TRACE # Each denied trace takes four seconds.
 check
 assert_exit 1 'flows to shop/db were lost on host1, because the daemon has restarted' weave 2 policy suggest shop
 

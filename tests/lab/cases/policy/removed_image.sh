@@ -3,6 +3,7 @@
 # saw the image, the container has no project, and status says so.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/policy.sh"
+export COMPARE_TRACE=1
 
 mesh_up 1
 network 1 web --subnet 10.40.0.0/16 -o "$ALLOW=./*"

@@ -3,6 +3,7 @@
 # Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/policy.sh"
+export COMPARE_TRACE=1
 . "$LIB/readme.sh"
 document=$REPO/examples/README.md
 
