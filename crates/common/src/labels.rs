@@ -10,6 +10,9 @@ use super::swarm::SWARM_TASK;
 /// The length of swarm's identifiers, which are in base 36 (swarmkit, `identity/randomid.go`).
 const SWARM_ID_LEN: usize = 25;
 
+/// The label in which swarm repeats the name of a task's container.
+const SWARM_TASK_NAME: &str = "com.docker.swarm.task.name";
+
 /// Labels by their keys.
 pub type LabelMap = BTreeMap<String, String>;
 
@@ -78,6 +81,10 @@ impl ContainerLabels {
     /// Swarm ends the name with the task's random ID. A copy of a task has its labels, but not its
     /// name. An image can foresee an ordinary name, so the label must not be known to be inherited.
     pub fn is_task(&self, name: &str) -> bool {
+        if self.any(SWARM_TASK_NAME).is_some_and(|task| task != name) {
+            return false;
+        }
+
         let label = if self.is_image_known() {
             self.own(SWARM_TASK)
         } else {
@@ -137,6 +144,17 @@ mod tests {
         assert!(is_task(&format!("web.1.{id}"), id));
         assert!(!is_task("copy", id));
         assert!(!is_task("www.example.com", "com"));
+    }
+
+    #[test]
+    fn a_copy_that_is_named_after_its_task_is_no_task() {
+        let id = "qj3u7w0fm2k9x5c1v8b4n6z0a";
+        let name = format!("web.1.{id}");
+        let labels = ContainerLabels::merged(&[(SWARM_TASK, id), (SWARM_TASK_NAME, &name)], &[]);
+        let without_image = labels.with_image(None);
+
+        assert!(without_image.is_task(&name));
+        assert!(!without_image.is_task(&format!("copy-of-{name}")));
     }
 
     #[test]
