@@ -157,8 +157,8 @@ impl Gateways {
         // containers need not wait for the first update.
         let restricted = state.restricted();
         if !restricted.is_empty() {
-            match interfaces::addresses() {
-                Ok(addresses) => egress.set_non_public(non_public(&addresses)),
+            match interfaces::addresses().and_then(|addresses| non_public(&addresses)) {
+                Ok(non_public) => egress.set_non_public(non_public),
                 Err(error) => warn!(
                     %error,
                     "failed to list the host's addresses; until a retry succeeds, the lookups of \
@@ -529,8 +529,8 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         }
     }
 
-    /// Passes the host's addresses to the state and to outbound policy. Fails only if there is no
-    /// earlier listing to fall back on.
+    /// Passes the host's addresses to the state and to outbound policy. Fails if there is no
+    /// earlier listing to fall back on, or if outbound policy lacks the local routes.
     async fn read_addresses(&mut self) -> io::Result<()> {
         if self.shared.state.lock().is_idle() {
             self.addresses.clear();
@@ -543,12 +543,15 @@ impl<P: Fn(Kind, Records)> Worker<P> {
             Err(error) => debug!(%error, "failed to list the addresses; keeping the last ones"),
         }
         let own = own_addresses(&self.addresses);
-        let non_public = non_public(&self.addresses);
-        self.shared.egress.set_non_public(non_public.clone());
+        self.shared.state.lock().handle_addresses(own);
+        if self.shared.state.lock().restricted().is_empty() {
+            return Ok(());
+        }
 
-        let mut state = self.shared.state.lock();
-        state.handle_addresses(own);
-        state.handle_non_public(non_public);
+        let addresses = self.addresses.clone();
+        let non_public = blocking(move || non_public(&addresses)).await?;
+        self.shared.egress.set_non_public(non_public.clone());
+        self.shared.state.lock().handle_non_public(non_public);
         Ok(())
     }
 
@@ -743,8 +746,9 @@ fn own_addresses(addresses: &[InterfaceAddress]) -> Vec<OwnAddress> {
     own.collect()
 }
 
-fn non_public(addresses: &[InterfaceAddress]) -> NonPublic {
-    NonPublic::new(addresses.iter().map(|own| own.net))
+fn non_public(addresses: &[InterfaceAddress]) -> io::Result<NonPublic> {
+    let of_interfaces = NonPublic::new(addresses.iter().map(|own| own.net));
+    Ok(of_interfaces.with_local(route::local_destinations()?))
 }
 
 fn unserved_warning(problems: Vec<String>) -> Option<Warning> {

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, UdpSocket};
+use std::os::fd::{AsRawFd, OwnedFd};
 
 use ipnet::IpNet;
-use netlink_packet_core::{NLM_F_ACK, NetlinkMessage};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NetlinkMessage};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType,
@@ -16,6 +17,9 @@ use nix::sys::socket::SockProtocol;
 use super::link::Link;
 use super::netlink::{Message, Netlink, NetlinkError, Result};
 use super::nfnetlink;
+
+/// Size of `struct rtmsg` (linux/rtnetlink.h), which precedes the attributes of a route.
+const ROUTE_HEADER_LEN: usize = 12;
 
 /// A unicast route other than a default route.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,6 +134,53 @@ pub fn is_local(address: IpAddr) -> bool {
 
     // Binding is not enough, because the sysctl `ip_nonlocal_bind` allows any address.
     matches!(route_type(address), Ok(Some(RouteType::Local)))
+}
+
+/// Returns the destinations that the calling thread's network namespace delivers to its own sockets:
+/// those of the `local`, `broadcast` and `anycast` routes in the local table.
+///
+/// # Errors
+/// Fails if the kernel cannot be queried, for example for lack of file descriptors.
+pub fn local_destinations() -> io::Result<Vec<IpNet>> {
+    let mut message = RouteMessage::default();
+    message.header.table = libc::RT_TABLE_LOCAL;
+    let request = NetlinkMessage::from(Message::GetRoute(message));
+    let bytes = nfnetlink::encode_request(request, NLM_F_DUMP);
+
+    let socket = nfnetlink::connect(SockProtocol::NetlinkRoute)?;
+    enable_dump_filters(&socket)?;
+    let mut destinations = Vec::new();
+    nfnetlink::query(&socket, &bytes, |_, body| {
+        destinations.extend(parse_local_destination(body));
+    })?;
+    Ok(destinations)
+}
+
+/// Makes the kernel dump only the table in a request, instead of all.
+#[allow(unsafe_code)]
+fn enable_dump_filters(socket: &OwnedFd) -> io::Result<()> {
+    let is_on: libc::c_int = 1;
+    // SAFETY: The option is one `int`, which outlives the call.
+    Errno::result(unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_NETLINK,
+            libc::NETLINK_GET_STRICT_CHK,
+            (&raw const is_on).cast(),
+            size_of_val(&is_on) as libc::socklen_t,
+        )
+    })?;
+    Ok(())
+}
+
+fn parse_local_destination(body: &[u8]) -> Option<IpNet> {
+    let header = RouteHeader::parse(body).ok()?;
+    if ![RouteType::Local, RouteType::Broadcast, RouteType::Anycast].contains(&header.kind) {
+        return None;
+    }
+
+    let to = nfnetlink::find_attribute(body.get(ROUTE_HEADER_LEN..)?, libc::RTA_DST)?;
+    IpNet::new(nfnetlink::address(to)?, header.destination_prefix_length).ok()
 }
 
 /// Looks up the type of the route to an address, without the thread that a [`Netlink`] needs.

@@ -40,6 +40,9 @@ ZONE = {
     "host.pkg.example.": ["192.0.2.1"],
     "db.corp.example.": ["10.99.0.6"],
     "docker.corp.example.": ["172.17.0.1"],
+    "local.corp.example.": ["192.0.2.77"],
+    "broadcast.corp.example.": ["192.168.77.255"],
+    "anycast.corp.example.": ["fd77::"],
     "vip.corp.example.": ["10.99.0.7"],
     "meta.corp.example.": ["169.254.169.254"],
 }

@@ -62,7 +62,7 @@ pub struct NonPublic {
     /// The host's subnets that would be public otherwise.
     on_link: BTreeSet<IpNet>,
     /// The host's addresses, except for the reserved ones.
-    host: BTreeSet<IpAddr>,
+    host: BTreeSet<IpNet>,
 }
 
 impl NonPublic {
@@ -73,7 +73,7 @@ impl NonPublic {
         for own in addresses {
             let reach = Self::default().reach(own.addr());
             if reach != Reach::Reserved {
-                host.insert(own.addr());
+                host.insert(IpNet::from(own.addr()));
             }
             if reach == Reach::Public {
                 let length = own.prefix_len().min(IPV6_LINK_PREFIX);
@@ -81,6 +81,21 @@ impl NonPublic {
             }
         }
         Self { on_link, host }
+    }
+
+    /// Adds the other `destinations` at which the host receives packets, such as its broadcast
+    /// addresses, or the address of a cloud's load balancer in a `local` route.
+    #[must_use]
+    pub fn with_local(mut self, destinations: impl IntoIterator<Item = IpNet>) -> Self {
+        for local in destinations {
+            if !RESERVED.iter().any(|subnet| subnet.contains(&local)) {
+                self.host.insert(local);
+            }
+            if !self.subnets().any(|subnet| subnet.contains(&local)) {
+                self.on_link.insert(local);
+            }
+        }
+        self
     }
 
     /// Returns the subnets of all addresses that are not public.
@@ -92,7 +107,7 @@ impl NonPublic {
     pub fn reach(&self, address: IpAddr) -> Reach {
         if RESERVED.iter().any(|subnet| subnet.contains(&address)) {
             Reach::Reserved
-        } else if self.host.contains(&address) {
+        } else if self.host.iter().any(|own| own.contains(&address)) {
             Reach::Host
         } else if self.subnets().any(|subnet| subnet.contains(&address)) {
             Reach::Private

@@ -6,6 +6,7 @@
 mesh_up 1
 internet_up
 on 1 ip address add 192.0.2.1/32 dev eth0
+on 1 ip route add local 192.0.2.64/26 dev lo
 serve host 7000 on 1
 network 1 web --internal --subnet 10.40.0.0/16 --ipv6 --subnet fd40::/64
 
@@ -43,6 +44,12 @@ scenario 'answers with addresses that are not public'
 for name in lan.pkg mapped.pkg meta.pkg host.pkg meta.corp; do assert_prohibited 1 app "TCP:$name.example:7000"; done
 assert_connects 1 wide TCP4:notpkg.example:7000
 for to in lan.pkg.example $METADATA 192.0.2.1 $UNDERLAY.1; do assert_prohibited 1 wide "TCP:$to:7000"; done
+
+scenario 'addresses at which the host receives, although no interface has them'
+restricted 1 lan web 'private *.corp.example'
+assert_connects 1 lan TCP4:db.corp.example:7000
+for to in TCP4:local UDP4:broadcast UDP6:anycast; do assert_prohibited 1 lan $to.corp.example:7000; done
+assert_prohibited 1 wide TCP:192.0.2.77:7000
 
 scenario "one container's answers open nothing for another, or for its successor"
 restricted 1 first web 'api.example:7000' --ip 10.40.9.9
