@@ -166,10 +166,10 @@ pub(crate) enum PolicyCommand {
     /// Keeps the probe of a trace out of the flows between containers, and returns whether that has
     /// succeeded.
     ExemptProbe {
-        /// The segment of both containers.
+        /// The segment of the source.
         segment: SegmentId,
-        /// The host of the destination, unless it is this one.
-        host: Option<weave_common::types::PeerId>,
+        /// The other hosts at which the probe may arrive.
+        hosts: std::collections::BTreeSet<weave_common::types::PeerId>,
         /// The probe.
         probe: weave_policy::NeighbourProbe,
     },

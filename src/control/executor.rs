@@ -221,10 +221,14 @@ impl Executor {
             )),
             PolicyCommand::ExemptProbe {
                 segment,
-                host,
+                hosts,
                 probe,
             } => {
-                let is_exempt = self.daemon.policy.exempt_probe(&segment, host, probe).await;
+                let is_exempt = self
+                    .daemon
+                    .policy
+                    .exempt_probe(&segment, &hosts, probe)
+                    .await;
                 Ok(is_exempt.into())
             }
             PolicyCommand::AnnounceTrace { sandbox, name } => {

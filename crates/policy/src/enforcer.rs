@@ -389,34 +389,29 @@ impl Enforcer {
         self.0.state.lock().decide(segment, from, to, traffic)
     }
 
-    /// Keeps a probe on `segment` from being counted, here and on the `host` of its destination.
+    /// Keeps a probe on `segment` from being counted, here and on the other `hosts`.
     /// Returns `false` if one of them may count it anyway.
     pub async fn exempt_probe(
         &self,
         segment: &SegmentId,
-        host: Option<PeerId>,
+        hosts: &BTreeSet<PeerId>,
         probe: NeighbourProbe,
     ) -> bool {
-        let mut hosts = BTreeSet::new();
-        {
+        let responsive = {
             let state = self.0.state.lock();
             // A host that counts flows needs the names of their parties.
             if !state.needs_identity(segment) {
                 return true;
             }
-            if let Some(host) = host
-                && state.responsive_hosts().contains(&host)
-            {
-                hosts.insert(host);
-            }
-        }
+            hosts & &state.responsive_hosts()
+        };
 
         let request = Body::ExemptProbe(probe);
         let (responses, is_added) = tokio::join!(
-            self.0.requests.send(&hosts, request, SURVEY_TIMEOUT),
+            self.0.requests.send(&responsive, request, SURVEY_TIMEOUT),
             self.add_probe(probe)
         );
-        is_added && host.is_none_or(|host| responses.contains_key(&host))
+        is_added && responses.len() == hosts.len()
     }
 
     /// Collects the findings of all hosts. `nickname` names a host.

@@ -6,6 +6,7 @@
 //! Start reading at [`Resolver`]. weaveDNS also uses [`client`] and [`message`] to forward queries.
 
 pub mod client;
+mod container;
 mod files;
 pub mod message;
 mod servers;
@@ -13,7 +14,7 @@ mod servers;
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 use tracing::debug;
@@ -56,15 +57,30 @@ pub enum ResolveError {
 /// Resolves host names using the host's configuration.
 #[derive(Debug, Clone)]
 pub struct Resolver {
-    paths: Paths,
+    root: Root,
     is_traced: bool,
+}
+
+/// Where a resolver finds its files.
+#[derive(Debug, Clone)]
+enum Root {
+    Host(Paths),
+    Container(PathBuf),
 }
 
 impl Resolver {
     /// Creates a resolver that locates the host's files through `paths`.
     pub const fn new(paths: Paths) -> Self {
         Self {
-            paths,
+            root: Root::Host(paths),
+            is_traced: false,
+        }
+    }
+
+    /// Creates a resolver that uses the untrusted files of a container, given its root directory.
+    pub fn of_container(root: impl Into<PathBuf>) -> Self {
+        Self {
+            root: Root::Container(root.into()),
             is_traced: false,
         }
     }
@@ -118,9 +134,12 @@ impl Resolver {
         files::addresses_in(&self.read(HOSTS), name)
     }
 
-    /// Reads a file on the host. Returns an empty string if it cannot be read.
+    /// Reads a file of the host or the container. Returns an empty string if it cannot be read.
     pub fn read(&self, file: &str) -> String {
-        let bytes = fs::read(self.paths.resolve(Path::new(file)));
+        let bytes = match &self.root {
+            Root::Host(paths) => fs::read(paths.resolve(Path::new(file))),
+            Root::Container(root) => container::read(root, file),
+        };
         String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
     }
 

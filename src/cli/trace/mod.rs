@@ -70,6 +70,9 @@ struct Tracer<'a> {
     is_restricted: bool,
     /// The source port by which the rules recognise probes.
     probe_port: u16,
+    /// The same for a virtual IP. With one port, its probe would collide with that of a task, and
+    /// NAT would choose another.
+    vip_probe_port: u16,
 }
 
 /// The endpoints that a name may refer to, under descriptions that tell the meanings apart.
@@ -132,25 +135,28 @@ impl Trace {
 
         let process = format!("/proc/{}", container.state.pid);
         let namespace = NetNs::open(format!("{process}/ns/net"))?;
-        let probe_port = namespace.run(probe::free_port)??;
+        let (probe_port, vip_probe_port) = namespace.run(probe::free_ports)??;
         let tracer = Tracer {
             client,
             engine: &docker.engine,
             report: &report,
             sources: endpoints_of(&report, owner),
             namespace,
-            resolver: Resolver::new(Paths::below(format!("{process}/root"))).traced(is_restricted),
+            resolver: Resolver::of_container(format!("{process}/root")).traced(is_restricted),
             sandbox,
             name: destination_name,
             traffic,
             is_restricted,
             probe_port,
+            vip_probe_port,
         };
 
         tracer.describe_source(owner.name.trim_start_matches('/'))?;
         let resolution = tracer.resolve(&host).await?;
         let mut forecasts = Vec::new();
         for (address, holder) in resolution.addresses {
+            // A socket sends to an IPv4-mapped address over IPv4.
+            let address = address.to_canonical();
             forecasts.extend(tracer.follow_address(address, holder).await?);
         }
 
@@ -404,28 +410,53 @@ impl<'a> Tracer<'a> {
         Ok(Some(decision.verdict))
     }
 
-    /// Keeps the probe between two containers out of their flows, and so out of suggested labels.
+    /// Keeps the probes out of the flows of this and other `hosts`, and so out of suggested labels.
     async fn exempt_probe(
         &self,
         from: &EndpointStatus,
-        to: &EndpointStatus,
+        hosts: BTreeSet<PeerId>,
     ) -> Result<(), CommandError> {
-        let exempt = PolicyCommand::ExemptProbe {
-            segment: from.segment.clone(),
-            host: to.peer,
-            probe: NeighbourProbe {
-                source: from.mac,
-                source_port: self.probe_port,
-                traffic: self.traffic,
-            },
-        };
+        for source_port in [self.probe_port, self.vip_probe_port] {
+            let exempt = PolicyCommand::ExemptProbe {
+                segment: from.segment.clone(),
+                hosts: hosts.clone(),
+                probe: NeighbourProbe {
+                    source: from.mac,
+                    source_port,
+                    traffic: self.traffic,
+                },
+            };
 
-        let is_exempt: bool = self.client.policy(exempt).await?;
-        if !is_exempt {
-            let text = format!("{} may count the probe as a flow", to.host);
-            print_step(StepOutcome::Warning, "policy", &text)?;
+            let is_exempt: bool = self.client.policy(exempt).await?;
+            if !is_exempt {
+                let text = "a host may count the probe as a flow";
+                return Ok(print_step(StepOutcome::Warning, "policy", text)?);
+            }
         }
         Ok(())
+    }
+
+    /// Does the same for an address that any neighbour may hold or route, unless the probe is known
+    /// to go `via_gateway`.
+    async fn exempt_routed_probe(&self, via_gateway: bool) -> Result<(), CommandError> {
+        for from in &self.sources {
+            let mut hosts = BTreeSet::new();
+            for other in &self.report.endpoints {
+                if !via_gateway && other.segment == from.segment && !self.is_cut_off(other) {
+                    hosts.extend(other.peer);
+                }
+            }
+            self.exempt_probe(from, hosts).await?;
+        }
+        Ok(())
+    }
+
+    fn probe_port_for(&self, to: IpAddr) -> u16 {
+        let mut services = self.report.services.iter();
+        if self.is_on_link(to) && services.any(|service| service.vip == to) {
+            return self.vip_probe_port;
+        }
+        self.probe_port
     }
 
     /// Returns the addresses of the container or service that `name` refers to.
@@ -667,6 +698,7 @@ impl<'a> Tracer<'a> {
             if self.is_on_link(address) {
                 return Ok(Forecast::Elsewhere);
             }
+            self.exempt_routed_probe(self.is_restricted).await?;
             if self.check_egress(address).await? == Some(Verdict::Denied) {
                 return Ok(Forecast::Prohibited);
             }
@@ -704,7 +736,8 @@ impl<'a> Tracer<'a> {
             print_step(StepOutcome::Warning, "container", &text)?;
         }
 
-        self.exempt_probe(from, to).await?;
+        self.exempt_probe(from, BTreeSet::from_iter(to.peer))
+            .await?;
         match self.check_policy(from, address).await? {
             Forecast::Open if self.is_path_down(to) => Ok(Forecast::PathDown),
             Forecast::Open if transport == StepOutcome::Failed => Ok(Forecast::Broken),
@@ -716,6 +749,7 @@ impl<'a> Tracer<'a> {
     /// Checks the way to an address that no container has.
     async fn follow_external(&self, address: IpAddr) -> Result<Forecast, CommandError> {
         let verdict = self.check_egress(address).await?;
+        self.exempt_routed_probe(verdict.is_some()).await?;
         if verdict.is_none() {
             let text =
                 format!("{address} is not the address of a container on this host's networks");
@@ -834,7 +868,7 @@ impl<'a> Tracer<'a> {
 
         let probes = forecasts
             .iter()
-            .map(|(to, _)| probe::probe(*to, traffic, Some(self.probe_port)));
+            .map(|(to, _)| probe::probe(*to, traffic, Some(self.probe_port_for(*to))));
         let responses = probe::in_namespace(&self.namespace, join_all(probes))?;
         for ((address, forecast), response) in forecasts.iter().zip(&responses) {
             results.push((*address, Conclusion::of_probe(*forecast, response)));

@@ -73,13 +73,14 @@ pub(super) fn in_namespace<T: Send>(
     })?
 }
 
-/// Returns a random one of [`PROBE_PORTS`] that is unused in the calling thread's namespace.
-pub(super) fn free_port() -> io::Result<u16> {
+/// Returns two random [`PROBE_PORTS`] that are unused in the calling thread's namespace.
+pub(super) fn free_ports() -> io::Result<(u16, u16)> {
     let mut ports = Vec::from_iter(PROBE_PORTS);
     ports.shuffle(&mut rand::rng());
 
-    let free = ports.into_iter().find(|port| !is_in_use(*port));
-    free.ok_or_else(|| io::Error::other("the source has no free port for a probe; try again"))
+    let mut free = ports.into_iter().filter(|port| !is_in_use(*port));
+    let pair = free.next().zip(free.next());
+    pair.ok_or_else(|| io::Error::other("the source has no free port for a probe; try again"))
 }
 
 /// Opens a connection, or sends a datagram or a ping. A ping has `source_port` as its identifier.

@@ -120,10 +120,13 @@ assert_exit 2 'no container or service named nowhere' weave 2 trace api nowhere:
 assert_exit 2 'running on this host' weave 2 trace db api
 
 scenario 'a trace is no flow on either host, so it changes no suggestion'
-server 1 audited web $(at 11) --label "$ALLOW=tracer:80" --label works.weave.audit=true
+server 1 audited web $(at 11) --label "$ALLOW=tracer:80" --label works.weave.audit=true --label works.weave.addresses=10.40.9.9
+inside 1 audited ip address add 10.40.9.9/32 dev eth0
 run 2 tracer web $(at 12) --label "$ALLOW=none"
 wait_for 15 trace_exits_with 0 2 tracer audited:80
-for to in audited audited:81 audited:81/udp; do wait_for 15 trace_exits_with 0 2 tracer $to; done
+for to in audited audited:81 audited:81/udp 10.40.9.9:81 '[::ffff:10.40.0.11]:81'; do
+  wait_for 15 trace_exits_with 0 2 tracer "$to"
+done
 assert_exit 4 'policy denies' weave 2 trace tracer db:80
 for number in 1 2; do omits tracer weave $number status flows; done
 assert_allowed 2 tracer tcp 10.40.0.11 81
