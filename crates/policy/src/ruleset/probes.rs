@@ -11,6 +11,9 @@ use crate::rule::Traffic;
 /// identifier and zero.
 const PROBES: &str = "probes";
 
+/// Bounds what other hosts can add. See [`Batch::add_dynamic_set`] for the choice of number.
+const MAX_ELEMENTS: u32 = 65_536;
+
 const REQUEST: [Field; 3] = [
     Field::SOURCE_MAC,
     Field::SOURCE_PORT,
@@ -42,7 +45,12 @@ pub(crate) fn add_probe(batch: &mut Batch, probe: NeighbourProbe) {
 }
 
 pub(super) fn add_set(batch: &mut Batch) {
-    batch.add_dynamic_set(PROBES, Field::key_type(&REQUEST), TRACE_LIFETIME, None);
+    batch.add_dynamic_set(
+        PROBES,
+        Field::key_type(&REQUEST),
+        TRACE_LIFETIME,
+        Some(MAX_ELEMENTS),
+    );
 }
 
 /// Matches the TCP segments and UDP datagrams of probes, in both directions.
