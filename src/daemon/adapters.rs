@@ -9,12 +9,12 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use ipnet::IpNet;
 use weave_common::types::{DnsName, SegmentId};
-use weave_dns::{ContainerPolicy, OutboundPolicy};
+use weave_dns::{ContainerPolicy, Endpoints, OutboundPolicy};
 use weave_gateway::{Egress, Restricted};
 use weave_ipam::Segments;
 use weave_network::Networks;
 
-/// Shows IPAM which addresses the endpoints use.
+/// Shows IPAM and DNS which addresses the endpoints use.
 #[derive(Debug)]
 pub(super) struct NetworkSegments(pub Networks);
 
@@ -29,6 +29,13 @@ impl Segments for NetworkSegments {
 
     fn segment_for_attachments(&self, subnet: IpNet) -> SegmentId {
         self.0.segment_for_attachments(subnet)
+    }
+}
+
+impl Endpoints for NetworkSegments {
+    fn containers_at(&self, segment: &SegmentId, address: IpAddr) -> Vec<Option<String>> {
+        let users = self.0.users(segment, address);
+        users.into_iter().map(|user| user.container).collect()
     }
 }
 

@@ -5,14 +5,20 @@ use weave_common::warnings::Warning;
 use weave_dns::{Dns, DnsConfig, Interceptor};
 use weave_gateway::Egress;
 use weave_mesh::{Kind, Mesh, Records};
+use weave_network::Networks;
 use weave_resolver::Resolver;
 use weave_sandbox::Mounts;
 
-use super::adapters::GatewayPolicy;
+use super::adapters::{GatewayPolicy, NetworkSegments};
 use super::context::DaemonContext;
 
 /// Starts weaveDNS, unless the settings disable it.
-pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()>) -> Option<Dns> {
+pub(super) fn start(
+    context: &DaemonContext,
+    mesh: &Mesh,
+    networks: &Networks,
+    tasks: &mut JoinSet<()>,
+) -> Option<Dns> {
     let settings = &context.settings;
     if !settings.resolves_names() {
         mesh.set_records(Kind::NAME, &Records::default());
@@ -28,7 +34,8 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()
         listen: settings.dns_listen_address,
         resolver: Resolver::new(context.paths.clone()),
     };
-    let dns = Dns::start(&config, context.store.clone(), mesh.publisher());
+    let dns = Dns::start(&config, context.store.clone(), mesh.publisher())
+        .with_endpoints(NetworkSegments(networks.clone()));
 
     tasks.spawn(dns.clone().follow(mesh.subscribe_to(&[Kind::NAME])));
     if config.has_server {

@@ -298,9 +298,9 @@ impl Drivers {
         let joined = self.networks.joined().borrow().get(endpoint).cloned();
         if let Some(interceptor) = &self.interceptor
             && let Some(joined) = joined
-            && (joined.resolves_names || is_restricted)
+            && (joined.resolves_all_names() || is_restricted)
         {
-            let endpoint = joined.resolves_names.then_some(endpoint);
+            let endpoint = joined.resolves_all_names().then_some(endpoint);
             interceptor
                 .wait_until_ready(&joined.sandbox, endpoint)
                 .await;

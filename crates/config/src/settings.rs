@@ -225,7 +225,7 @@ settings! {
     "WEAVE_DEFAULT_NETWORK", "--default-network" => Switch default_network: bool = false;
         switch,
 
-    /// Also serve container names on port 53 (true), do so only while a container needs it (auto), or do not resolve them across hosts (false)
+    /// Also serve container names on port 53 (true), do so only for the containers of `weave dns-args` (auto), or do not resolve them across hosts (false)
     "WEAVE_DNS", "--dns" => Switch dns: Option<DnsMode> = None, "only inside containers";
         some(values::dns_mode),
 
@@ -457,7 +457,7 @@ impl Settings {
         self.dns.is_some() && self.resolves_names()
     }
 
-    /// Returns whether that server runs only while a container needs it.
+    /// Returns whether that server runs only for the containers of `weave dns-args`.
     pub fn serves_names_on_demand(&self) -> bool {
         self.dns == Some(DnsMode::Auto) && self.dns_listen_address.is_none()
     }

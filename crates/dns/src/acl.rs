@@ -48,6 +48,19 @@ pub(super) enum Client<'a> {
     Sandbox(&'a Sandbox),
 }
 
+impl Client<'_> {
+    /// Returns whether the client can resolve the names on `segment`.
+    pub(super) fn is_on(self, segment: &str) -> bool {
+        match self {
+            Self::Host => true,
+            Self::Container(containers) => containers
+                .iter()
+                .any(|container| container.segments.contains(segment)),
+            Self::Sandbox(sandbox) => sandbox.is_on(segment),
+        }
+    }
+}
+
 /// The classification of a query's source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin<'a> {
@@ -119,9 +132,9 @@ impl Acl {
         }
     }
 
-    /// Returns whether a container on one of our networks has `server` among its DNS servers.
-    pub(super) fn has_clients(&self, server: IpAddr) -> bool {
-        self.containers.values().flatten().any(|container| {
+    /// Returns the containers on our networks that have `server` among their DNS servers.
+    pub(super) fn clients(&self, server: IpAddr) -> impl Iterator<Item = &Arc<LocalContainer>> {
+        self.containers.values().flatten().filter(move |container| {
             !container.segments.is_empty() && container.nameservers.contains(&server)
         })
     }

@@ -1,7 +1,8 @@
 //! The sans-IO decision on whether the server holds its default address, port 53 of Docker's bridge.
 //!
-//! While it does, no container can publish that port with `-p`, so it must not take the address
-//! when such a container restarts. Its clients look like ours, because they name the same address.
+//! While it does, no container can publish that port there. The clients of such a container name the
+//! same address as ours, so that alone is no demand. The server runs only after `weave dns-args`,
+//! and for the containers that have its flags.
 
 use std::time::{Duration, Instant};
 
@@ -18,9 +19,12 @@ const LINGER: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Holder {
+    /// The server has never been requested.
     #[default]
     Nobody,
     Server,
+    /// The server has been requested, and returns when one of its clients starts.
+    Released,
     /// Another program. Only `weave dns-args` makes the server try again.
     Other,
 }
@@ -50,8 +54,8 @@ impl Demand {
     /// Handles `weave dns-args`.
     pub(super) fn handle_request(&mut self, now: Instant) {
         self.requested_until = Some(now + REQUEST_TIMEOUT);
-        if self.holder == Holder::Other {
-            self.holder = Holder::Nobody;
+        if self.holder != Holder::Server {
+            self.holder = Holder::Released;
         }
     }
 
@@ -66,10 +70,10 @@ impl Demand {
         }
     }
 
-    /// Returns whether the server is to run, given whether a running container names its address.
+    /// Returns whether the server is to run, given whether one of its clients is running.
     /// That is `None` until Docker has reported the containers.
     pub(super) fn update(&mut self, has_clients: Option<bool>, now: Instant) -> bool {
-        if self.holder == Holder::Other {
+        if matches!(self.holder, Holder::Nobody | Holder::Other) {
             return false;
         }
         if self.holder == Holder::Server && has_clients.is_none() {
@@ -88,7 +92,7 @@ impl Demand {
         self.used_until.take_if(|until| *until <= now);
         let is_needed = self.requested_until.is_some() || self.used_until.is_some();
         if !is_needed {
-            self.holder = Holder::Nobody;
+            self.holder = Holder::Released;
         }
         is_needed
     }
@@ -102,7 +106,7 @@ mod tests {
     fn the_server_runs_from_a_request_until_its_last_client_has_gone() {
         let (mut demand, now) = (Demand::new(Holder::Nobody), Instant::now());
         assert!(!demand.update(None, now));
-        assert!(!demand.update(Some(false), now));
+        assert!(!demand.update(Some(true), now));
 
         demand.handle_request(now);
         assert!(demand.update(Some(false), now));
@@ -113,11 +117,12 @@ mod tests {
         assert!(demand.update(Some(false), now + LINGER / 2));
         assert!(!demand.update(Some(false), now + LINGER));
         assert!(!Demand::new(demand.holder()).update(None, now));
+        assert!(Demand::new(demand.holder()).update(Some(true), now));
     }
 
     #[test]
     fn the_clients_of_another_server_do_not_count() {
-        let (mut demand, now) = (Demand::new(Holder::Nobody), Instant::now());
+        let (mut demand, now) = (Demand::new(Holder::Released), Instant::now());
         assert!(demand.update(Some(true), now));
         demand.handle_conflict();
         assert!(!demand.update(Some(true), now));

@@ -39,7 +39,9 @@ pub fn message(bytes: &[u8]) {
                     let failure = error_reply(bytes, hickory_proto::op::ResponseCode::ServFail);
                     assert!(Message::from_vec(&failure).is_ok());
                 }
-                Decision::Wait | Decision::Ignore => assert!(scratch.out.is_empty()),
+                Decision::Wait | Decision::Hold(_) | Decision::Ignore => {
+                    assert!(scratch.out.is_empty())
+                }
             }
         }
     }
@@ -73,7 +75,9 @@ fn intercept(zone: &Zone, query: &Parsed<'_>) {
         match zone.intercept(intercepted, &sandbox, &mut scratch) {
             Interception::Reply(..) => assert!(Message::from_vec(&scratch.out).is_ok()),
             Interception::Probe => assert!(intercepted::probe(query.bytes).is_some()),
-            Interception::Pass(_) | Interception::Ignore => assert!(scratch.out.is_empty()),
+            Interception::Pass(_) | Interception::Hold(_) | Interception::Ignore => {
+                assert!(scratch.out.is_empty())
+            }
         }
     }
 }

@@ -18,6 +18,7 @@ mod fallback;
 pub mod fuzz;
 #[cfg(test)]
 mod golden;
+mod hold;
 mod host;
 mod intercept;
 mod local;
@@ -51,9 +52,12 @@ use weave_resolver::{DNS_PORT, Resolver};
 use weave_sandbox::Outcomes;
 
 pub use self::acl::Bridges;
+pub use self::answer::Subnets;
 use self::answer::Zone;
 use self::counters::Counters;
 use self::demand::{Demand, Holder};
+pub use self::hold::Endpoints;
+use self::hold::Holds;
 pub use self::host::no_bridge_reason;
 pub use self::intercept::Interceptor;
 use self::local::{AddedName, Local};
@@ -134,7 +138,7 @@ pub struct DnsConfig {
     pub ttl: u32,
     /// Whether to run the server, besides intercepting queries.
     pub has_server: bool,
-    /// Whether the server runs only while a container needs it.
+    /// Whether the server runs only for the containers of `weave dns-args`.
     pub is_on_demand: bool,
     /// The server's address. Defaults to port 53 on Docker's bridge.
     pub listen: Option<SocketAddr>,
@@ -210,7 +214,7 @@ pub enum ListenError {
     #[error("WEAVE_DNS is not set to auto or true")]
     Disabled,
     /// The server runs on demand, and there is none.
-    #[error("no container needs it; `weave dns-args` starts it")]
+    #[error("not requested; `weave dns-args` or `weave launch --dns` starts it")]
     Unused,
     /// The server runs on demand, and has left its address to another program.
     #[error("{0}: Address already in use at the last attempt; `weave dns-args` tries again")]
@@ -280,6 +284,9 @@ struct Shared {
     /// Docker's bridges. Held while the interfaces are read, so that no older state is applied.
     bridges: Mutex<Bridges>,
     counters: Counters,
+    holds: Holds,
+    /// See [`Dns::claimed_address`].
+    claimed: watch::Sender<Option<IpAddr>>,
     listening: watch::Sender<Result<SocketAddr, ListenError>>,
     /// Whether the settings name the server's address.
     has_explicit_address: bool,
@@ -327,6 +334,8 @@ impl Dns {
             forwarded: Quota::new(MAX_FORWARDED, MAX_QUERIES_PER_CLIENT),
             bridges: Mutex::default(),
             counters: Counters::default(),
+            holds: Holds::default(),
+            claimed: watch::Sender::default(),
             listening: watch::Sender::new(Err(not_listening)),
             demand,
             demand_changed: Notify::new(),
@@ -341,6 +350,14 @@ impl Dns {
 
         dns.change(|zone| zone.local.handle_added(added));
         dns
+    }
+
+    /// Lets reverse lookups wait for the containers that are starting. Only the first call has an
+    /// effect.
+    #[must_use]
+    pub fn with_endpoints(self, endpoints: impl Endpoints + 'static) -> Self {
+        let _ = self.shared.holds.endpoints.set(Arc::new(endpoints));
+        self
     }
 
     /// Applies mesh events until the mesh shuts down.
@@ -378,6 +395,11 @@ impl Dns {
             self.set_listening(Err(error));
             let _ = timeout(delay, self.shared.demand_changed.notified()).await;
         }
+    }
+
+    /// Subscribes to the address at which the server has port 53, or keeps trying to bind it.
+    pub fn claimed_address(&self) -> watch::Receiver<Option<IpAddr>> {
+        self.shared.claimed.subscribe()
     }
 
     /// Starts the server for a container that is about to be created, unless it is running.
@@ -445,16 +467,25 @@ impl Dns {
         ListenError::Stopped(bound)
     }
 
-    /// Returns why the server is not to run at `address`, if so.
+    /// Updates the claim to `address`. Returns why the server is not to run there, if so.
     fn check_demand(&self, address: SocketAddr) -> Result<(), ListenError> {
         let has_clients = self.shared.read(|zone| {
             let is_known = zone.table.is_complete();
-            is_known.then(|| zone.acl.has_clients(address.ip()))
+            let mut clients = zone.acl.clients(address.ip());
+            is_known.then(|| clients.any(|client| client.has_dns_args))
         });
         let update =
             |demand: &mut Demand| (demand.update(has_clients, Instant::now()), demand.holder());
 
-        match self.change_demand(update) {
+        let demand = self.change_demand(update);
+
+        let insists = matches!(demand, None | Some((_, Holder::Server)));
+        let claimed = (insists && address.port() == DNS_PORT).then_some(address.ip());
+        if *self.shared.claimed.borrow() != claimed {
+            self.shared.claimed.send_replace(claimed);
+        }
+
+        match demand {
             None | Some((true, _)) => Ok(()),
             Some((false, Holder::Other)) => Err(ListenError::Yielded(address)),
             Some((false, _)) => Err(ListenError::Unused),
@@ -479,7 +510,7 @@ impl Dns {
         let has_clients = changes
             .values()
             .flatten()
-            .any(|container| !container.nameservers.is_empty());
+            .any(|container| container.has_dns_args);
 
         self.change(|zone| {
             for (id, container) in changes {
@@ -497,6 +528,11 @@ impl Dns {
     pub fn set_bridges(&self, bridges: Bridges) {
         *self.shared.bridges.lock() = bridges;
         self.refresh_interfaces();
+    }
+
+    /// Replaces the subnets in which a reverse lookup waits for a missing name.
+    pub fn set_subnets(&self, subnets: Subnets) {
+        self.shared.write(|zone| zone.subnets = subnets);
     }
 
     /// Returns `name` with the domain appended, unless it is already in the domain.
@@ -586,7 +622,7 @@ impl Dns {
         let has_clients = match &listening {
             Ok(address)
             | Err(ListenError::Bind { address, .. } | ListenError::Stopped(address)) => {
-                shared.read(|zone| zone.acl.has_clients(address.ip()))
+                shared.read(|zone| zone.acl.clients(address.ip()).next().is_some())
             }
             Err(_) => false,
         };

@@ -16,9 +16,13 @@ pub struct Sandbox {
     pub container: Option<String>,
     /// Whether Docker has reported the container's links and the names of its networks.
     pub is_inspected: bool,
-    /// The networks, in the order in which Docker would search them. Only a container with outbound
-    /// policy can have none.
+    /// Whether the container has outbound policy.
+    pub is_restricted: bool,
+    /// The local-scope networks, in the order in which Docker would search them.
     pub networks: Vec<SandboxNetwork>,
+    /// The swarm networks, on which weaveDNS resolves only addresses and their `CONTAINER.NETWORK`.
+    /// Docker learns those late, for a task only once it is healthy, and never in IPv6.
+    pub swarm_networks: Vec<SandboxNetwork>,
     /// The names that Docker may resolve on the container's other networks.
     pub other_names: OtherNames,
 }
@@ -47,7 +51,17 @@ pub enum OtherNames {
 }
 
 impl Sandbox {
-    /// Returns whether one of the networks belongs to `segment`.
+    /// Returns whether only reverse lookups need to be diverted, and the queries that confirm them.
+    pub(super) fn is_on_standby(&self) -> bool {
+        self.networks.is_empty() && !self.is_restricted
+    }
+
+    /// Returns the networks of both scopes.
+    pub(super) fn all_networks(&self) -> impl Iterator<Item = &SandboxNetwork> {
+        self.networks.iter().chain(&self.swarm_networks)
+    }
+
+    /// Returns whether one of the local-scope networks belongs to `segment`.
     pub(super) fn is_on(&self, segment: &str) -> bool {
         let mut networks = self.networks.iter();
         networks.any(|network| network.segment.as_str() == segment)
@@ -73,6 +87,15 @@ impl Sandbox {
     pub(super) fn has_endpoint(&self, endpoint: &EndpointId) -> bool {
         let mut networks = self.networks.iter();
         networks.any(|network| network.endpoint == *endpoint)
+    }
+}
+
+impl SandboxNetwork {
+    /// Returns whether `name` is the network's name, either exactly, as Docker requires, or in the
+    /// lower case that a reverse lookup returns.
+    pub(super) fn is_called(&self, name: &str) -> bool {
+        let own = self.name.as_deref();
+        own.is_some_and(|own| own == name || own.to_ascii_lowercase() == name)
     }
 }
 

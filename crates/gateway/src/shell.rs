@@ -304,6 +304,12 @@ impl Gateways {
         let _ = timeout(PUBLISH_TIMEOUT, self.0.update()).await;
     }
 
+    /// Sets the address at which port 53 is left to the weaveDNS server.
+    pub fn set_dns_server(&self, address: Option<IpAddr>) {
+        self.0.state.lock().handle_dns_server(address);
+        self.0.wake.notify_one();
+    }
+
     /// Subscribes to the addresses from which the host sees the routed containers.
     pub fn outside_addresses(&self) -> watch::Receiver<OutsideAddresses> {
         self.0.outside_addresses.subscribe()
@@ -766,7 +772,7 @@ impl Gateways {
             me: weave_common::types::PeerId::from_bytes([1; 16]),
             allowed: Vec::new(),
             accepted: Vec::new(),
-            has_dns: false,
+            dns_server: None,
             has_ipv6: false,
         };
         let store = Store::at("/nonexistent");

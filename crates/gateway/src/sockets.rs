@@ -32,6 +32,8 @@ pub(super) struct Wanted {
     pub everywhere: BTreeSet<IpVersion>,
     /// The specific addresses at which to open the port.
     pub addresses: BTreeSet<IpAddr>,
+    /// The addresses that are skipped while a process has the port there, like those of loopback.
+    pub optional: BTreeSet<IpAddr>,
     /// Further addresses at which no process or local container may use the port.
     pub must_be_free: BTreeSet<IpAddr>,
 }
@@ -162,14 +164,19 @@ impl<B: Binder> Reservations<B> {
     }
 
     /// Binds a port at all wanted addresses or at none, so that a name of the host never leads to
-    /// two different servers. Only loopback addresses are exempt, because stub resolvers often
-    /// listen there.
+    /// two different servers. Only loopback and [optional](Wanted::optional) addresses are exempt,
+    /// because stub resolvers often listen there.
     fn reserve_port(
         &mut self,
         port: PublishedPort,
         wanted: &Wanted,
         mut before: BTreeMap<IpAddr, Vec<B::Reservation>>,
     ) -> Result<BTreeSet<IpAddr>, BindError> {
+        // A wildcard that is no longer wanted would block the specific addresses.
+        before.retain(|address, _| {
+            !address.is_unspecified() || wanted.everywhere.contains(&IpVersion::of(*address))
+        });
+
         let mut bind = |socket| match self.inherited.remove(&socket) {
             Some(inherited) => Ok(inherited),
             None => self.binder.bind(socket),
@@ -194,7 +201,7 @@ impl<B: Binder> Reservations<B> {
         }
 
         let mut addresses: BTreeSet<_> = bound.keys().copied().collect();
-        let mut loopback_error = None;
+        let mut exempt_error = None;
         for &address in &wanted.addresses {
             if bound.contains_key(&IpVersion::of(address).unspecified()) {
                 addresses.extend(Some(address).filter(IpAddr::is_loopback));
@@ -206,12 +213,14 @@ impl<B: Binder> Reservations<B> {
                     bound.insert(address, sockets);
                     addresses.insert(address);
                 }
-                Err(error) if address.is_loopback() => loopback_error = Some(error),
+                Err(error) if address.is_loopback() || wanted.optional.contains(&address) => {
+                    exempt_error = Some(error)
+                }
                 Err(error) => return Err(error),
             }
         }
 
-        if let Some(error) = loopback_error.filter(|_| addresses.is_empty()) {
+        if let Some(error) = exempt_error.filter(|_| addresses.is_empty()) {
             return Err(error);
         }
         self.bound.insert(port, bound);
@@ -300,7 +309,7 @@ mod tests {
             is_local: true,
             everywhere: IpVersion::BOTH.into(),
             addresses: addresses(&["127.0.0.1", "192.0.2.1", "2001:db8::1"]),
-            must_be_free: BTreeSet::new(),
+            ..Wanted::default()
         }
     }
 
@@ -368,6 +377,16 @@ mod tests {
         ] {
             assert_eq!(reserve(everywhere(), taken), Some(addresses(expected)));
         }
+    }
+
+    #[test]
+    fn a_process_at_an_optional_address_leaves_the_others_free() {
+        let mut wanted = everywhere();
+        wanted.optional = addresses(&["192.0.2.1"]);
+        assert_eq!(
+            reserve(wanted, "192.0.2.1"),
+            Some(addresses(&["127.0.0.1", "::"]))
+        );
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use weave_common::types::EndpointId;
 use weave_common::warnings::{Warning, Warnings};
-use weave_dns::{Dns, Interceptor, OtherNames, Sandbox, SandboxNetwork, Sandboxes};
+use weave_dns::{Dns, Interceptor, OtherNames, Sandbox, SandboxNetwork, Sandboxes, Subnets};
 use weave_docker::engine::Network;
 use weave_docker::mirror::{Container, Containers, EndpointDetail, Mirror, Query};
 use weave_docker::runtime;
@@ -37,7 +37,7 @@ pub(super) async fn watch(
     let mut joined = networks.joined();
     let mut attached = attachments.endpoints();
     let mut containers = docker.containers.clone();
-    let mut networks = docker.networks.clone();
+    let mut listed = docker.networks.clone();
     let mut outcomes = interceptor.outcomes();
 
     loop {
@@ -46,15 +46,16 @@ pub(super) async fn watch(
             joined: joined.borrow_and_update().clone(),
             attached: attached.borrow_and_update().clone(),
             containers: containers.borrow_and_update().clone(),
-            networks: networks.borrow_and_update().clone().unwrap_or_default(),
+            networks: listed.borrow_and_update().clone().unwrap_or_default(),
         };
         let known_outcomes = outcomes.borrow_and_update().clone();
 
         // Outbound policy needs the queries even where Docker resolves the containers' names.
         let mut sandboxes = state.sandboxes();
         for path in restricted.borrow_and_update().keys() {
-            sandboxes.entry(path.clone()).or_default();
+            sandboxes.entry(path.clone()).or_default().is_restricted = true;
         }
+        dns.set_subnets(subnets(&networks));
         interceptor.set_sandboxes(sandboxes);
         docker.request(state.queries());
         let warning = state.warning(&known_outcomes, &dns);
@@ -64,7 +65,7 @@ pub(super) async fn watch(
             changed = joined.changed() => changed,
             changed = attached.changed() => changed,
             changed = containers.changed() => changed,
-            changed = networks.changed() => changed,
+            changed = listed.changed() => changed,
             changed = outcomes.changed() => changed,
             changed = restricted.changed() => changed,
         };
@@ -72,6 +73,20 @@ pub(super) async fn watch(
             return;
         }
     }
+}
+
+/// Returns the subnets of our networks, including those that only the host has joined.
+fn subnets(networks: &Networks) -> Subnets {
+    let mut subnets = Subnets::new();
+    for id in networks.endpoints_by_network().keys() {
+        if let Some(spec) = networks.spec(id) {
+            subnets
+                .entry(spec.segment())
+                .or_default()
+                .extend(spec.subnets());
+        }
+    }
+    subnets
 }
 
 /// The latest state of the local containers and their networks.
@@ -114,13 +129,18 @@ impl State {
                 container: container.map(|container| container.id.clone()),
                 is_inspected: container.is_some_and(|container| container.detail.is_some())
                     && !self.networks.is_empty(),
-                networks: Vec::new(),
                 other_names: self.other_names(container, names.as_ref()),
+                ..Sandbox::default()
             };
             for (id, joined) in &endpoints.joined {
                 let network = self.network(joined.network.as_str());
                 let detail = container.and_then(|c| endpoint_detail(c, id.as_str()));
-                sandbox.networks.push(SandboxNetwork {
+                let of_scope = if joined.resolves_all_names() {
+                    &mut sandbox.networks
+                } else {
+                    &mut sandbox.swarm_networks
+                };
+                of_scope.push(SandboxNetwork {
                     endpoint: (*id).clone(),
                     segment: joined.segment.clone(),
                     name: network.map(|network| network.name.clone()),
@@ -136,7 +156,7 @@ impl State {
 
     /// Returns the queries for the aliases that the container list omits.
     fn queries(&self) -> BTreeSet<Query> {
-        if !self.joined.values().any(|joined| joined.resolves_names) {
+        if !self.joined.values().any(Joined::resolves_all_names) {
             return BTreeSet::new();
         }
         let listed = self.containers.running().filter(|c| c.detail.is_none());
@@ -156,6 +176,9 @@ impl State {
             let Some(detail) = &container.detail else {
                 continue;
             };
+            if !endpoints.joined.iter().any(|(_, j)| j.resolves_all_names()) {
+                continue;
+            }
             // A container that queries the server does not depend on the interception.
             if server.is_some_and(|server| detail.nameservers.contains(&server)) {
                 continue;
@@ -290,7 +313,7 @@ impl State {
     fn other_networks<'a>(&self, container: &'a Container) -> Vec<(&'a str, &'a str)> {
         let mut others = Vec::new();
         for (id, attachment) in container.endpoints() {
-            let is_ours = self.joined.get(&id).is_some_and(|j| j.resolves_names);
+            let is_ours = self.joined.get(&id).is_some_and(Joined::resolves_all_names);
             let network = self.network(&attachment.network_id);
             if !is_ours && network.is_none_or(|network| network.name != DEFAULT_BRIDGE) {
                 others.push((

@@ -6,6 +6,8 @@ mod dns_names;
 mod dns_sandboxes;
 
 use tokio::task::JoinSet;
+use weave_dns::Dns;
+use weave_gateway::Gateways;
 
 use crate::subsystems::Subsystems;
 
@@ -41,10 +43,21 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
         ));
     }
     if has_server {
+        tasks.spawn(reserve_port(dns.clone(), daemon.gateways.clone()));
         tasks.spawn(dns_bridges::watch(
             daemon.docker.clone(),
             daemon.attachments.endpoints(),
             dns.clone(),
         ));
+    }
+}
+
+/// Keeps published ports off the address that the weaveDNS server claims.
+async fn reserve_port(dns: Dns, gateways: Gateways) {
+    let mut claimed = dns.claimed_address();
+    claimed.mark_changed();
+    while claimed.changed().await.is_ok() {
+        let address = *claimed.borrow_and_update();
+        gateways.set_dns_server(address);
     }
 }

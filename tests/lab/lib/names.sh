@@ -51,3 +51,10 @@ assert_unanswered() { # CMD...
 resolves() { # N CONTAINER NAME
   lookup "$@" | paste -sd' '
 }
+
+# Prints the response to a reverse lookup from the container.
+reverse_in() { # N CONTAINER SERVER ADDRESS [tcp]
+  local name
+  name=$(python3 -Sc 'import ipaddress, sys; print(ipaddress.ip_address(sys.argv[1]).reverse_pointer)' "$4")
+  in_container "$1" "$2" env TIMEOUT=20 python3 -S "$CLIENTS/dns.py" ask "$3" "$name" PTR "${@:5}"
+}

@@ -41,6 +41,8 @@ pub(crate) enum Interception {
     /// Docker may resolve the name differently. Send [`probe`] to Docker, and
     /// handle the query again with the [`addresses_from_docker`].
     Probe,
+    /// [Hold](crate::hold) the reverse lookup of this address, and pass it if it has no name.
+    Hold(IpAddr),
     /// Drop the message, which is not a query.
     Ignore,
 }
@@ -85,6 +87,12 @@ pub(crate) fn addresses_from_docker(response: &[u8]) -> Vec<IpAddr> {
     own.filter_map(Record::address).collect()
 }
 
+/// Returns whether Docker has answered a query itself.
+pub(crate) fn is_answered_by_docker(response: &[u8]) -> bool {
+    let answers = answers(response).unwrap_or_default();
+    answers.iter().any(|answer| answer.ttl == DOCKER_TTL)
+}
+
 impl Zone {
     /// Handles a query from inside `sandbox`. Any response is appended to `scratch.out`.
     pub(crate) fn intercept(
@@ -105,18 +113,22 @@ impl Zone {
             return Interception::Pass(kind);
         };
 
+        let client = Client::Sandbox(sandbox);
         let lookup = self.classify(question, &mut scratch.key);
         if let Some(Lookup::Address(address)) = lookup {
             let Some(name) = self.reverse_name(address, sandbox) else {
-                return Interception::Pass(kind);
+                if self.segments_with(address, client).is_empty() {
+                    return Interception::Pass(kind);
+                }
+                return Interception::Hold(address);
             };
             self.write_like_docker(request, edns, transport, Some(&name), scratch);
             return Interception::Reply(kind, QueryOutcome::Found);
         }
 
         // A name in the weaveDNS domain gets the same response as from the host's weaveDNS server.
-        let client = Client::Sandbox(sandbox);
         if lookup == Some(Lookup::Name)
+            && !sandbox.networks.is_empty()
             && self
                 .table
                 .find(&scratch.key, client, &mut scratch.addresses)
@@ -169,6 +181,10 @@ impl Zone {
         let mut is_contested = sandbox.other_names.may_contain(&name);
         let mut addresses = self.search_qualified(&name, sandbox);
         if addresses.is_empty() {
+            addresses = self.search_swarm(&name, sandbox);
+            is_contested |= !addresses.is_empty();
+        }
+        if addresses.is_empty() && !sandbox.networks.is_empty() {
             addresses = self.search_unqualified(&name, sandbox);
             is_contested |= splits(&name).any(|(name, _)| sandbox.other_names.may_contain(name));
         }
@@ -205,7 +221,7 @@ impl Zone {
     fn search_qualified(&self, name: &str, sandbox: &Sandbox) -> Vec<IpAddr> {
         for (name, network_name) in splits(name) {
             let networks = sandbox.networks.iter();
-            let named = networks.filter(|network| network.name.as_deref() == Some(network_name));
+            let named = networks.filter(|network| network.is_called(network_name));
 
             let addresses = self.search(name, named);
             if !addresses.is_empty() {
@@ -213,6 +229,23 @@ impl Zone {
             }
         }
         Vec::new()
+    }
+
+    /// Returns the addresses of `name` if it is `CONTAINER.NETWORK` for a swarm network.
+    fn search_swarm(&self, name: &str, sandbox: &Sandbox) -> Vec<IpAddr> {
+        let mut addresses = Vec::new();
+        for (name, network_name) in splits(name) {
+            let mut networks = sandbox.swarm_networks.iter();
+            if let Some(network) = networks.find(|network| network.is_called(network_name))
+                && let Some(qualified) = self.qualify(name)
+            {
+                let key = tree_key(qualified.as_str());
+                let mut entries = self.table.named(&key, Some(&network.segment));
+                entries.retain(|entry| is_of_container(entry, name));
+                addresses.extend(entries.iter().map(|entry| entry.address));
+            }
+        }
+        addresses
     }
 
     /// Returns the addresses of `name` as a whole.
@@ -258,10 +291,7 @@ impl Zone {
         let mut entries = self.table.named(&tree_key(qualified.as_str()), segment);
 
         // Container names are unique only on each host, so a local container hides its namesakes.
-        let is_named = |entry: &Entry<'_>| {
-            let container = entry.container;
-            container.is_some_and(|container| container.eq_ignore_ascii_case(name))
-        };
+        let is_named = |entry: &Entry<'_>| is_of_container(entry, name);
         if entries
             .iter()
             .any(|e| self.table.is_local(e) && is_named(e))
@@ -286,8 +316,8 @@ impl Zone {
     ///
     /// Servers confirm a client's name by resolving it. If a namesake or a link hides the
     /// container, its short ID therefore replaces its name.
-    fn reverse_name(&self, address: IpAddr, sandbox: &Sandbox) -> Option<DnsName> {
-        for network in &sandbox.networks {
+    pub(crate) fn reverse_name(&self, address: IpAddr, sandbox: &Sandbox) -> Option<DnsName> {
+        for network in sandbox.all_networks() {
             let Some(entry) = self.table.with_address(address, &network.segment) else {
                 continue;
             };
@@ -296,7 +326,13 @@ impl Zone {
                 continue;
             };
 
+            // Docker reports no networks while it starts, and a server would cache the wrong name.
+            if network.name.is_none() && !sandbox.is_inspected {
+                return None;
+            }
+
             if network.name.is_some()
+                && !network.segment.is_swarm()
                 && !self
                     .search(container, iter::once(network))
                     .contains(&address)
@@ -312,6 +348,10 @@ impl Zone {
             }
         }
 
+        // A name in the domain could not be confirmed.
+        if sandbox.networks.is_empty() {
+            return None;
+        }
         let names = self.table.names_of(address, Client::Sandbox(sandbox))?;
         names.into_iter().next()
     }
@@ -350,6 +390,12 @@ impl Zone {
         }
         reply.finish(ResponseCode::NoError, MAX_UDP_SIZE);
     }
+}
+
+/// Returns whether `entry` belongs to a container that is called `name`.
+fn is_of_container(entry: &Entry<'_>, name: &str) -> bool {
+    let container = entry.container;
+    container.is_some_and(|container| container.eq_ignore_ascii_case(name))
 }
 
 /// Returns the ways to read `name` as `NAME.NETWORK`, with the shortest `NAME` first. Both parts
@@ -465,6 +511,7 @@ mod tests {
             is_inspected: true,
             networks: networks.iter().map(network).collect(),
             other_names: OtherNames::Within(Vec::new()),
+            ..Sandbox::default()
         }
     }
 
@@ -494,6 +541,7 @@ mod tests {
             }
             Interception::Pass(_) => "pass".to_owned(),
             Interception::Probe => "probe".to_owned(),
+            Interception::Hold(_) => "hold".to_owned(),
             Interception::Ignore => "ignore".to_owned(),
         }
     }
@@ -554,6 +602,61 @@ mod tests {
             let question = format!("{last}.0.1.10.in-addr.arpa PTR");
             assert_eq!(ask(&zone, &sandbox, &question, None), format!("{name}."));
             assert_eq!(ask(&zone, &sandbox, name, None), format!("10.1.0.{last}"));
+        }
+    }
+
+    #[test]
+    fn a_reverse_name_resolves_on_a_network_with_capitals() {
+        let (zone, mut sandbox) = (complete_zone(), sandbox(&["web"]));
+        sandbox.networks[0].name = Some("Web".to_owned());
+        assert_eq!(
+            ask(&zone, &sandbox, "3.0.1.10.in-addr.arpa PTR", None),
+            "db.web."
+        );
+        assert_eq!(ask(&zone, &sandbox, "db.web", None), "10.1.0.3");
+    }
+
+    #[test]
+    fn a_missing_reverse_name_is_awaited_only_in_the_subnets_of_the_container() {
+        let (mut zone, mut sandbox) = (complete_zone(), sandbox(&["web"]));
+        for (segment, subnet) in [("web", "10.1.0.0/16"), ("secret", "10.3.0.0/16")] {
+            zone.subnets.insert(
+                SegmentId::of_name(segment),
+                [subnet.parse().unwrap()].into(),
+            );
+        }
+        let reverse = |sandbox: &Sandbox, labels| {
+            ask(&zone, sandbox, &format!("{labels}.in-addr.arpa PTR"), None)
+        };
+        assert_eq!(reverse(&sandbox, "77.0.1.10"), "hold");
+        assert_eq!(reverse(&sandbox, "77.0.3.10"), "pass");
+
+        sandbox.networks[0].name = None;
+        sandbox.is_inspected = false;
+        assert_eq!(reverse(&sandbox, "3.0.1.10"), "hold");
+    }
+
+    #[test]
+    fn only_reverse_names_resolve_on_a_swarm_network() {
+        let (zone, mut sandbox) = (complete_zone(), sandbox(&["web"]));
+        sandbox.swarm_networks = std::mem::take(&mut sandbox.networks);
+        assert_eq!(ask(&zone, &sandbox, "db.web", None), "probe");
+
+        for (question, expected) in [
+            ("3.0.1.10.in-addr.arpa PTR", "db.web."),
+            ("db.web AAAA", "fd00::3"),
+            ("shop-1.web", "10.1.0.1 10.1.0.2"),
+            ("shop.web", "pass"),
+            ("db", "pass"),
+            ("printer", "pass"),
+            ("printer.weave.local", "pass"),
+            ("1.2.0.192.in-addr.arpa PTR", "pass"),
+        ] {
+            assert_eq!(
+                ask(&zone, &sandbox, question, Some(&[])),
+                expected,
+                "{question}"
+            );
         }
     }
 

@@ -8,15 +8,17 @@ pub(super) mod intercepted;
 mod reply;
 mod request;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
+use ipnet::IpNet;
 use rand::SeedableRng;
 use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
-use weave_common::types::DnsName;
+use weave_common::types::{DnsName, SegmentId};
 use weave_resolver::client::Transport;
 
 pub(super) use self::reply::error_reply;
@@ -36,6 +38,9 @@ const MAX_UDP_SIZE: u16 = 4096;
 /// Maximum TCP response size in bytes.
 const MAX_TCP_SIZE: u16 = u16::MAX;
 
+/// The subnets of the segments that this host is on.
+pub type Subnets = BTreeMap<SegmentId, BTreeSet<IpNet>>;
+
 /// How to handle a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Decision {
@@ -45,6 +50,8 @@ pub(super) enum Decision {
     Forward(QueryKind),
     /// Hold the query until the client is identified.
     Wait,
+    /// [Hold](crate::hold) the reverse lookup of this address, and forward it if it has no name.
+    Hold(IpAddr),
     /// Drop the query.
     Ignore,
 }
@@ -73,7 +80,7 @@ pub(super) enum QueryOutcome {
     Ignored,
     /// Passed to Docker, or answered by an upstream server.
     Forwarded,
-    /// No upstream server responded.
+    /// No upstream server responded, or a starting container has no name yet.
     Failed,
 }
 
@@ -122,6 +129,7 @@ pub(super) struct Zone {
     pub(super) table: Table,
     pub(super) acl: Acl,
     pub(super) local: Local,
+    pub(super) subnets: Subnets,
 }
 
 impl Zone {
@@ -133,6 +141,7 @@ impl Zone {
             table,
             acl: Acl::default(),
             local: Local::default(),
+            subnets: Subnets::new(),
         }
     }
 
@@ -186,6 +195,12 @@ impl Zone {
             Lookup::Address(address) => self.look_up_address(address, client),
             Lookup::Name | Lookup::Short => self.look_up_name(lookup, question, client, scratch),
         };
+        if let Lookup::Address(address) = lookup
+            && !matches!(result, Some(LookupResult::Names(_)))
+            && !self.segments_with(address, client).is_empty()
+        {
+            return Decision::Hold(address);
+        }
         let Some(result) = result else {
             return Decision::Forward(kind);
         };
@@ -197,6 +212,21 @@ impl Zone {
         };
         let outcome = self.write_reply(request, edns, transport, result, scratch);
         Decision::Reply(kind, outcome)
+    }
+
+    /// Returns the client's segments that have `address` in one of their subnets.
+    pub(super) fn segments_with(&self, address: IpAddr, client: Client<'_>) -> Vec<SegmentId> {
+        let mut segments = Vec::new();
+        for (segment, subnets) in &self.subnets {
+            let is_member = match client {
+                Client::Sandbox(sandbox) => sandbox.all_networks().any(|n| n.segment == *segment),
+                _ => client.is_on(segment.as_str()),
+            };
+            if is_member && subnets.iter().any(|subnet| subnet.contains(&address)) {
+                segments.push(segment.clone());
+            }
+        }
+        segments
     }
 
     /// Returns the lookup that a question needs, or `None` if it must be forwarded. Leaves the

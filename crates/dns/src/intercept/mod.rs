@@ -34,7 +34,7 @@ use self::isolation::{Isolation, Switch};
 use self::redirect::{RENEWAL_INTERVAL, Redirect, RedirectError};
 use self::responder::Responder;
 use super::answer::Zone;
-use super::sandbox::Sandboxes;
+use super::sandbox::{Sandbox, Sandboxes};
 use super::{Dns, Shared};
 use crate::outbound::OutboundPolicy;
 
@@ -150,7 +150,7 @@ impl Interceptor {
 
         let (mut sandboxes, mut outcomes) = (self.sandboxes.subscribe(), self.outcomes());
         let has_endpoint = |all: &Sandboxes| {
-            let sandbox = all.get(path);
+            let sandbox = all.get(path).filter(|sandbox| !sandbox.is_on_standby());
             sandbox.is_some_and(|sandbox| endpoint.is_none_or(|id| sandbox.has_endpoint(id)))
         };
         let ready = async {
@@ -175,13 +175,15 @@ impl Installation for Interception {
 
     async fn maintain(&mut self, sandbox: &MountedSandbox) -> Result<(), RedirectError> {
         let namespace = sandbox.open().await.map_err(RedirectError::Namespace)?;
-        let redirect = blocking(move || Redirect::install(namespace)).await?;
+        let standby = is_on_standby(&self.context.sandboxes.borrow(), sandbox.path());
+        let redirect = blocking(move || Redirect::install(namespace, standby)).await?;
         debug!("intercepting DNS queries");
         sandbox.report_working();
 
         let serve = Arc::clone(&self.context).serve(
             sandbox.path().to_owned(),
             redirect,
+            standby,
             self.isolation.switch(),
         );
         self.isolation
@@ -203,11 +205,13 @@ impl Installation for Interception {
 }
 
 impl Context {
-    /// Serves the queries of the sandbox at `path`. Returns `Ok` if its table is gone.
+    /// Serves the queries of the sandbox at `path`. `standby` is the mode in which its rules were
+    /// installed. Returns `Ok` if its table is gone.
     async fn serve(
         self: Arc<Self>,
         path: PathBuf,
         redirect: Redirect,
+        standby: bool,
         switch: Switch,
     ) -> Result<(), RedirectError> {
         let responder = Responder {
@@ -231,27 +235,40 @@ impl Context {
             // The container's firewall blocks our packets, but may accept Docker's. Releasing the
             // lease returns the queries to Docker.
             () = serve => Err(RedirectError::Firewall),
-            () = self.renew_lease(&redirect) => Ok(()),
+            () = self.renew_lease(&path, &redirect, standby) => Ok(()),
         }
     }
 
-    /// Renews the lease, until the table is gone.
-    async fn renew_lease(&self, redirect: &Redirect) {
+    /// Renews the lease, until the table is gone. The standby ends as soon as the sandbox needs more.
+    async fn renew_lease(&self, path: &Path, redirect: &Redirect, mut standby: bool) {
+        let mut sandboxes = self.sandboxes.clone();
         loop {
+            let needs_more = async {
+                sandboxes
+                    .wait_for(|all| !is_on_standby(all, path))
+                    .await
+                    .is_ok()
+            };
             tokio::select! {
                 () = tick::sleep(RENEWAL_INTERVAL) => {}
                 () = self.renewal.notified() => {}
+                true = needs_more, if standby => {}
             }
+            standby = is_on_standby(&self.sandboxes.borrow(), path);
 
             // Queries need the zone, so the lease must expire if its lock is stuck. The container's
             // rules can make the renewal slow, so that must not hold the lock.
             self.shared.read(|_| ());
-            if !redirect.renew() {
+            if !redirect.renew(standby) {
                 debug!("the lease was not renewed; restoring the rules for DNS");
                 return;
             }
         }
     }
+}
+
+fn is_on_standby(sandboxes: &Sandboxes, path: &Path) -> bool {
+    sandboxes.get(path).is_none_or(Sandbox::is_on_standby)
 }
 
 #[cfg(test)]

@@ -16,6 +16,10 @@
 //!   names on other hosts and forward them upstream, so queries are dropped, and their clients
 //!   repeat them.
 //!
+//! A container that is only on swarm networks needs the daemon for little, and must not wait for it
+//! otherwise. Its rules are on *standby*: they divert only reverse lookups over UDP, and the
+//! datagrams that follow, with which a server confirms the name.
+//!
 //! The rules must let the daemon's own queries through to Docker. A container's firewall may well
 //! change their mark or their TTL, so they are recognised otherwise: they come from Docker's own
 //! address, or are datagrams without a checksum.
@@ -50,6 +54,16 @@ pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// so a longer lease would make them fail.
 const LEASE: Duration = Duration::from_secs(5);
 
+/// How long a renewal keeps the rules on standby, which must outlast the lease.
+const STANDBY_PERIOD: Duration = LEASE.saturating_mul(2);
+
+/// How long a reverse lookup suspends the standby: twice the time that resolvers wait for it.
+const CONFIRMATION_PERIOD: Duration = Duration::from_secs(10);
+
+/// The offsets of `arpa` in the UDP packet of a reverse lookup. The name begins at 20, and its labels
+/// take 8 to 16 bytes before `in-addr`, or 64 before `ip6`.
+const ARPA_OFFSETS: [u32; 10] = [37, 38, 39, 40, 41, 42, 43, 44, 45, 89];
+
 /// The address of Docker's embedded DNS server (moby, `libnetwork`, `resolverIPSandbox`).
 const DOCKER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), DNS_PORT);
 
@@ -69,6 +83,8 @@ const PRIORITY_DIVERT: i32 = PRIORITY_MANGLE - 5;
 
 const TABLE: &str = "weave-dns";
 const LEASE_SET: &str = "lease";
+const STANDBY_SET: &str = "standby";
+const CONFIRMING_SET: &str = "confirming";
 
 /// Why the queries in a sandbox cannot be diverted.
 #[derive(Debug, Error)]
@@ -113,14 +129,14 @@ struct ListenerPorts {
 impl Redirect {
     /// Opens the sockets in `namespace` and installs the rules. This blocks, and must be called
     /// within the runtime that is to use the sockets.
-    pub(super) fn install(namespace: NetNs) -> Result<Self, RedirectError> {
+    pub(super) fn install(namespace: NetNs, is_on_standby: bool) -> Result<Self, RedirectError> {
         let runtime = tokio::runtime::Handle::current();
         let install = || {
             let _guard = runtime.enter();
             let mut redirect = Self::open(namespace.clone()).map_err(RedirectError::Sockets)?;
             redirect.is_inherited = table().exists().unwrap_or(false);
 
-            match table().replace(&contents(redirect.ports)) {
+            match table().replace(&contents(redirect.ports, is_on_standby)) {
                 Ok(()) => Ok(redirect),
                 Err(error) if error.is_unsupported() => Err(RedirectError::Unsupported(error)),
                 Err(error) => Err(RedirectError::Rules(error)),
@@ -139,8 +155,8 @@ impl Redirect {
 
     /// Renews the lease. Returns `false` if the packet has not met our rule, as when the container
     /// has removed or replaced the table.
-    pub(super) fn renew(&self) -> bool {
-        self.signal(RENEWAL_PROTOCOL)
+    pub(super) fn renew(&self, is_on_standby: bool) -> bool {
+        self.signal(RENEWAL_PROTOCOL, is_on_standby)
     }
 
     /// Returns whether the table existed before, as it does after a restart of the daemon.
@@ -189,7 +205,7 @@ impl Redirect {
         read_message(&mut stream, MAX_MESSAGE_LEN).await
     }
 
-    /// Sends a query without EDNS to Docker over UDP, and returns its response. There is no
+    /// Sends a query to Docker over UDP, and returns up to 512 bytes of its response. There is no
     /// timeout.
     pub(super) async fn query_over_udp(&self, query: &[u8]) -> io::Result<Vec<u8>> {
         let socket = UdpSocket::from_std(self.client_socket(Type::DGRAM).await?.into())?;
@@ -203,9 +219,12 @@ impl Redirect {
     }
 
     /// Sends a packet about the lease, and returns whether it has met our rule.
-    fn signal(&self, protocol: u8) -> bool {
+    fn signal(&self, protocol: u8, is_on_standby: bool) -> bool {
+        let mut payload = self.ports.to_bytes();
+        payload.push(is_on_standby.into());
+
         // The rule drops the packet, which the kernel reports as `EPERM`.
-        let (address, payload) = (*DOCKER.ip(), self.ports.to_bytes());
+        let address = *DOCKER.ip();
         let sent = self.raw.send(address, address, protocol, &payload);
         sent.is_err_and(|error| error.raw_os_error() == Some(libc::EPERM))
     }
@@ -251,7 +270,7 @@ impl Redirect {
 
 impl Drop for Redirect {
     fn drop(&mut self) {
-        self.signal(RELEASE_PROTOCOL);
+        self.signal(RELEASE_PROTOCOL, false);
     }
 }
 
@@ -267,24 +286,38 @@ fn table() -> Table {
     Table::new(TABLE, &[Family::Ipv4])
 }
 
-fn contents(ports: ListenerPorts) -> Batch {
+fn contents(ports: ListenerPorts, is_on_standby: bool) -> Batch {
     let key = [Field::IPV4_DESTINATION];
     let to_docker = Rule::new().equals(&Field::IPV4_DESTINATION, DOCKER.ip().octets());
 
     let mut batch = table().batch();
     batch.add_table();
     batch.add_lease_set(LEASE_SET, KeyType::Ipv4, LEASE);
+    batch.add_lease_set(STANDBY_SET, KeyType::Ipv4, STANDBY_PERIOD);
+    batch.add_lease_set(CONFIRMING_SET, KeyType::Ipv4, CONFIRMATION_PERIOD);
+
     // No query may get to Docker between the replacement of a table and the first renewal.
-    batch.add_elements(LEASE_SET, &[Element::address((*DOCKER.ip()).into())]);
+    let docker = [Element::address((*DOCKER.ip()).into())];
+    batch.add_elements(LEASE_SET, &docker);
+    if is_on_standby {
+        batch.add_elements(STANDBY_SET, &docker);
+    }
 
     let payload = Field::network(IP_HEADER_LEN as u32, KeyType::Integer(4));
     let signal = |protocol| {
         let rule = to_docker.clone().protocol(protocol);
         rule.equals(&payload, ports.to_bytes())
     };
+    let flag = Field::network(IP_HEADER_LEN as u32 + 4, KeyType::Integer(1));
+    let standby = |is_on: bool| signal(RENEWAL_PROTOCOL).equals(&flag, [u8::from(is_on)]);
     let renewal = signal(RENEWAL_PROTOCOL).update(&key, LEASE_SET, LEASE);
     let release = signal(RELEASE_PROTOCOL).delete(&key, LEASE_SET);
     batch.add_base_chain("renew", ChainKind::Filter, Hook::Output, PRIORITY_RENEW);
+    batch.add_rule(
+        "renew",
+        &standby(true).update(&key, STANDBY_SET, STANDBY_PERIOD),
+    );
+    batch.add_rule("renew", &standby(false).delete(&key, STANDBY_SET));
     batch.add_rule("renew", &renewal.then(Verdict::Drop));
     batch.add_rule("renew", &release.then(Verdict::Drop));
 
@@ -303,6 +336,12 @@ fn contents(ports: ListenerPorts) -> Batch {
 
     let (kind, hook) = (ChainKind::Filter, Hook::Prerouting);
     batch.add_base_chain("divert", kind, hook, PRIORITY_DIVERT);
+    add_standby_chain(&mut batch);
+    batch.add_rule(
+        "divert",
+        &udp.clone().in_set(&key, STANDBY_SET).jump("standby"),
+    );
+    batch.add_rule("divert", &tcp.clone().in_set(&key, STANDBY_SET).accept());
     for (rule, port) in [(&udp, ports.udp), (&tcp, ports.tcp)] {
         let socket = SocketAddrV4::new(*DOCKER.ip(), port);
         batch.add_rule("divert", &rule.clone().tproxy(socket).accept());
@@ -315,4 +354,22 @@ fn contents(ports: ListenerPorts) -> Batch {
         batch.add_rule("divert", &rule.then(Verdict::Drop));
     }
     batch
+}
+
+/// Adds the chain `standby`, which returns only for a reverse lookup and the datagrams that follow.
+fn add_standby_chain(batch: &mut Batch) {
+    let key = [Field::IPV4_DESTINATION];
+
+    batch.add_chain("standby");
+    for offset in ARPA_OFFSETS {
+        let reverse = Rule::new().equals(&Field::transport(offset, KeyType::Integer(4)), *b"arpa");
+        batch.add_rule(
+            "standby",
+            &reverse.update(&key, CONFIRMING_SET, CONFIRMATION_PERIOD),
+        );
+    }
+    batch.add_rule(
+        "standby",
+        &Rule::new().not_in_set(&key, CONFIRMING_SET).accept(),
+    );
 }

@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use hickory_proto::op::ResponseCode;
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, watch};
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, trace};
-use weave_common::types::DnsName;
+use weave_common::types::{DnsName, SegmentId};
 use weave_linux::transparent::Addresses;
 use weave_resolver::client::{Transport, read_message, write_message};
 use weave_resolver::message::HEADER;
@@ -25,14 +26,16 @@ use super::egress;
 use super::isolation::Switch;
 use super::redirect::Redirect;
 use crate::Shared;
+use crate::acl::Client;
 use crate::answer::intercepted::{self, Intercepted, Interception};
-use crate::answer::{MAX_QUERY_SIZE, Parsed, QueryOutcome, Scratch, Zone};
+use crate::answer::{MAX_QUERY_SIZE, Parsed, QueryKind, QueryOutcome, Scratch, Zone, error_reply};
 use crate::counters::IGNORED;
+use crate::hold::Held;
 use crate::outbound::OutboundPolicy;
 use crate::sandbox::{Sandbox, Sandboxes};
 
-/// Maximum number of UDP queries that wait for a probe or an upstream server. Further ones are
-/// dropped.
+/// Maximum number of UDP queries that wait for a name, a probe or an upstream server. Further ones
+/// are dropped.
 const MAX_PENDING: usize = 256;
 
 /// Maximum number of TCP connections. Further ones wait in the listen backlog.
@@ -75,18 +78,19 @@ impl Responder<'_> {
         }
     }
 
-    /// Waits until `condition` holds for the sandbox, or weaveDNS has no names for it.
+    /// Waits until `condition` holds for the sandbox, or it has no local-scope network.
     pub(super) async fn wait_until(self, condition: fn(&Zone, &Sandbox) -> bool) {
+        self.wait_for(|zone, sandbox| sandbox.networks.is_empty() || condition(zone, sandbox))
+            .await;
+    }
+
+    /// Waits until `condition` holds for the sandbox, or it is gone.
+    async fn wait_for(self, condition: impl Fn(&Zone, &Sandbox) -> bool) {
         let mut sandboxes = self.sandboxes.clone();
         let mut zone_changes = self.shared.changes.subscribe();
         loop {
-            let holds = match sandboxes.borrow_and_update().get(self.path) {
-                Some(sandbox) if !sandbox.networks.is_empty() => {
-                    self.shared.read(|zone| condition(zone, sandbox))
-                }
-                _ => true,
-            };
-            if holds {
+            sandboxes.mark_unchanged();
+            if self.read(&condition).unwrap_or(true) {
                 return;
             }
 
@@ -98,6 +102,13 @@ impl Responder<'_> {
                 return;
             }
         }
+    }
+
+    /// Queries the zone and the sandbox. Returns `None` if the container has left its last network.
+    fn read<T>(self, query: impl FnOnce(&Zone, &Sandbox) -> T) -> Option<T> {
+        let sandboxes = self.sandboxes.borrow();
+        let sandbox = sandboxes.get(self.path)?;
+        Some(self.shared.read(|zone| query(zone, sandbox)))
     }
 
     async fn serve_datagrams(self) {
@@ -157,7 +168,7 @@ impl Responder<'_> {
         let sent = match decision {
             Interception::Reply(..) => self.redirect.respond(addresses, &scratch.out),
             Interception::Pass(_) => self.redirect.pass(addresses, query),
-            Interception::Probe | Interception::Ignore => Ok(()),
+            Interception::Probe | Interception::Hold(_) | Interception::Ignore => Ok(()),
         };
         let Err(error) = sent else {
             return true;
@@ -215,7 +226,7 @@ impl Responder<'_> {
                     let response = self.redirect.query_over_tcp(&query);
                     scratch.out = timeout(DOCKER_TIMEOUT, response).await??;
                 }
-                Interception::Probe | Interception::Ignore => return Ok(()),
+                Interception::Probe | Interception::Hold(_) | Interception::Ignore => return Ok(()),
             }
             timeout(IDLE_TIMEOUT, write_message(&mut stream, &scratch.out)).await??;
         }
@@ -230,7 +241,7 @@ impl Responder<'_> {
     ) -> Option<Interception> {
         let started = Instant::now();
         match self.ask_zone(query, transport, None, scratch) {
-            Interception::Probe => None,
+            Interception::Probe | Interception::Hold(_) => None,
             Interception::Pass(_) if self.egress.container(self.path).is_some() => None,
             decision => {
                 self.count(decision, started);
@@ -260,6 +271,21 @@ impl Responder<'_> {
             decision = self.ask_zone(query, transport, Some(&from_docker), scratch);
         }
 
+        if let Interception::Hold(address) = decision {
+            let held = self.hold(query, address).await;
+            started = Instant::now();
+            decision = match self.ask_zone(query, transport, None, scratch) {
+                Interception::Hold(_) if held == Held::Nameless => {
+                    Interception::Pass(QueryKind::Ptr)
+                }
+                Interception::Hold(_) => {
+                    scratch.out = error_reply(query, ResponseCode::ServFail);
+                    Interception::Reply(QueryKind::Ptr, QueryOutcome::Failed)
+                }
+                decision => decision,
+            };
+        }
+
         if let Interception::Pass(kind) = decision
             && let Some((response, outcome)) = self.resolve_external(query, transport).await
         {
@@ -269,6 +295,33 @@ impl Responder<'_> {
         }
         self.count(decision, started);
         decision
+    }
+
+    /// Waits until `address` has a name. It counts as nameless if Docker has one for it, as for a
+    /// virtual IP.
+    async fn hold(self, query: &[u8], address: IpAddr) -> Held {
+        let segments = self
+            .read(|zone, sandbox| zone.segments_with(address, Client::Sandbox(sandbox)))
+            .unwrap_or_default();
+        let named = self.wait_for(|zone, sandbox| zone.reverse_name(address, sandbox).is_some());
+
+        let is_known_to_docker = async {
+            // Until a local container is registered, its name may lead to a namesake elsewhere.
+            if !segments.iter().any(SegmentId::is_swarm) {
+                sleep(REPORT_TIMEOUT).await;
+            }
+            let response = self.redirect.query_over_udp(query).await;
+            response.is_ok_and(|response| intercepted::is_answered_by_docker(&response))
+        };
+
+        let held = tokio::select! {
+            held = self.shared.holds.wait(address, &segments, named) => held,
+            true = is_known_to_docker => return Held::Nameless,
+        };
+        if held == Held::Nameless && self.read(Zone::is_restored_for) == Some(false) {
+            return Held::Late;
+        }
+        held
     }
 
     /// Looks up a query in the weaveDNS zone. Leaves any response in `scratch.out`.
@@ -286,13 +339,8 @@ impl Responder<'_> {
         };
 
         scratch.out.clear();
-        match self.sandboxes.borrow().get(self.path) {
-            Some(sandbox) if !sandbox.networks.is_empty() => self
-                .shared
-                .read(|zone| zone.intercept(intercepted, sandbox, scratch)),
-            // The container has just left its last network, or has only outbound policy.
-            _ => intercepted.without_zone(),
-        }
+        self.read(|zone, sandbox| zone.intercept(intercepted, sandbox, scratch))
+            .unwrap_or_else(|| intercepted.without_zone())
     }
 
     /// Returns the response of outbound policy, or `None` if the query is left to Docker.
@@ -322,7 +370,7 @@ impl Responder<'_> {
         let sample = match decision {
             Interception::Reply(kind, outcome) => (kind, outcome, Some(started.elapsed())),
             Interception::Pass(kind) => (kind, QueryOutcome::Forwarded, None),
-            Interception::Probe | Interception::Ignore => IGNORED,
+            Interception::Probe | Interception::Hold(_) | Interception::Ignore => IGNORED,
         };
         self.shared.counters.add(&[sample]);
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
 use std::thread;
 
@@ -104,6 +104,7 @@ impl Fixture {
             is_inspected: true,
             networks: vec![network],
             other_names,
+            ..Sandbox::default()
         };
         let sandboxes = [(self.path.clone(), sandbox)].into();
         self.interceptor.set_sandboxes(sandboxes);
@@ -232,6 +233,35 @@ fn known_names_are_answered_and_the_others_reach_docker() {
 
 #[test]
 #[ignore = "needs root"]
+fn on_standby_only_a_reverse_lookup_starts_the_diversion() {
+    Fixture::run_idle(|fixture| {
+        let sandboxes = [(fixture.path.clone(), Sandbox::default())];
+        fixture.interceptor.set_sandboxes(sandboxes.into());
+        eventually(|| fixture.dns.status().intercepted == 1);
+
+        let diverted = || BTreeMap::from(fixture.dns.status().counters.total())["forwarded"];
+        eventually(|| over_udp(&client(), "db") == DOCKERS);
+        eventually(|| over_tcp("db") == DOCKERS);
+        assert_eq!(diverted(), 0);
+
+        for address in ["1.1.1.1", "100.100.100.100", "fd00::1"] {
+            nft(&["flush set ip weave-dns confirming"]);
+            let reverse = Name::from(address.parse::<IpAddr>().unwrap()).to_ascii();
+            eventually(|| {
+                let before = diverted();
+                over_udp(&client(), &reverse);
+                over_udp(&client(), "db");
+                diverted() >= before + 2
+            });
+        }
+
+        fixture.intercept(OtherNames::Within(Vec::new()));
+        eventually(|| over_tcp("db") == OURS);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn the_sockets_are_bound_to_loopback_and_have_a_short_backlog() {
     Fixture::run(|_| {
         let sockets = Command::new("ss").arg("-Hlntu").output().unwrap().stdout;
@@ -253,11 +283,11 @@ fn only_a_packet_that_meets_the_rule_renews_the_lease() {
     let run = |script| namespace.run(|| sh(script)).unwrap();
 
     run("ip link set lo up");
-    let redirect = Redirect::install(namespace.clone()).unwrap();
-    assert!(redirect.renew());
+    let redirect = Redirect::install(namespace.clone(), false).unwrap();
+    assert!(redirect.renew(false));
 
     run("ip link set lo down; ip address flush dev lo");
-    assert!(!redirect.renew());
+    assert!(!redirect.renew(false));
 }
 
 #[test]
@@ -304,7 +334,7 @@ fn the_lease_ends_with_the_redirect() {
     let namespace = NetNs::anonymous().unwrap();
     namespace.run(|| sh("ip link set lo up")).unwrap();
 
-    drop(Redirect::install(namespace.clone()).unwrap());
+    drop(Redirect::install(namespace.clone(), false).unwrap());
     let lease = namespace.run(|| nft(&["list set ip weave-dns lease"]));
     assert!(!lease.unwrap().contains("127.0.0.11"));
 }

@@ -26,6 +26,8 @@ pub struct LocalContainer {
     pub source_addresses: BTreeSet<IpAddr>,
     /// The DNS servers that the container was given with `--dns`.
     pub nameservers: Vec<IpAddr>,
+    /// Whether it has [`SEARCH_FIRST`](crate::SEARCH_FIRST), which `weave dns-args` always prints.
+    pub has_dns_args: bool,
     /// The segments that the container is attached to.
     pub segments: BTreeSet<SegmentId>,
 }

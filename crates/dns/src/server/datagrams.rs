@@ -19,7 +19,7 @@ use super::floods::Flooders;
 use super::resolve;
 use crate::Shared;
 use crate::acl::Source;
-use crate::answer::{Decision, MAX_QUERY_SIZE, Parsed, Scratch, error_reply};
+use crate::answer::{Decision, MAX_QUERY_SIZE, Parsed, QueryKind, Scratch, error_reply};
 use crate::counters::{IGNORED, Sample};
 
 /// Receive buffer size per query in bytes. Longer datagrams are not valid queries and are
@@ -273,7 +273,7 @@ impl Datagrams {
                         });
                     }
                     Decision::Ignore => self.samples.push(IGNORED),
-                    decision @ (Decision::Forward(_) | Decision::Wait) => {
+                    decision @ (Decision::Forward(_) | Decision::Hold(_) | Decision::Wait) => {
                         self.deferred.push((index, decision));
                     }
                 }
@@ -338,9 +338,10 @@ fn source(received: &Received) -> Source {
 
 /// Disposes of a query that there is no capacity for.
 fn shed(shared: &Shared, socket: &UdpSocket, query: &[u8], from: SocketAddr, decision: Decision) {
-    let Decision::Forward(kind) = decision else {
-        shared.counters.add(&[IGNORED]);
-        return;
+    let kind = match decision {
+        Decision::Forward(kind) => kind,
+        Decision::Hold(_) => QueryKind::Ptr,
+        _ => return shared.counters.add(&[IGNORED]),
     };
 
     let reason = "too many queries are waiting for upstream DNS servers";

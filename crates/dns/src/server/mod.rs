@@ -4,7 +4,7 @@ mod datagrams;
 mod floods;
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZero;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,6 +25,7 @@ use super::answer::{
     Decision, MAX_QUERY_SIZE, Parsed, QueryKind, QueryOutcome, Scratch, error_reply,
 };
 use super::counters::IGNORED;
+use super::hold::Held;
 
 /// How long a query from an unknown client is held.
 ///
@@ -158,7 +159,7 @@ async fn resolve(
     transport: Transport,
 ) -> Option<Vec<u8>> {
     let mut scratch = Scratch::new(rand::random());
-    let started = Instant::now();
+    let mut started = Instant::now();
     let parsed = Parsed::new(query);
     let mut changes = shared.changes.subscribe();
     let deadline = tokio::time::Instant::now() + UNKNOWN_CLIENT_TIMEOUT;
@@ -176,6 +177,18 @@ async fn resolve(
             Decision::Forward(kind) => {
                 return Some(forward(shared, query, from, transport, kind).await);
             }
+            Decision::Hold(address) => match hold(shared, address, from).await {
+                Held::Named => started = Instant::now(),
+                Held::Nameless => {
+                    return Some(forward(shared, query, from, transport, QueryKind::Ptr).await);
+                }
+                Held::Late => {
+                    shared
+                        .counters
+                        .add(&[(QueryKind::Ptr, QueryOutcome::Failed, None)]);
+                    return Some(error_reply(query, ResponseCode::ServFail));
+                }
+            },
             Decision::Wait => {
                 // Any change may be the one that identifies the client, so try again after each.
                 let changed = tokio::time::timeout_at(deadline, changes.changed()).await;
@@ -190,6 +203,24 @@ async fn resolve(
 
     shared.counters.add(&[IGNORED]);
     None
+}
+
+/// Waits until `address` has a name for the client at `from`.
+async fn hold(shared: &Shared, address: IpAddr, from: Source) -> Held {
+    let segments = shared.read(|zone| match zone.acl.origin(from) {
+        Origin::Known(client) => zone.segments_with(address, client),
+        _ => Vec::new(),
+    });
+    let names = || {
+        shared.read(|zone| match zone.acl.origin(from) {
+            Origin::Known(client) => zone.table.names_of(address, client).unwrap_or_default(),
+            _ => Vec::new(),
+        })
+    };
+
+    let mut changes = shared.changes.subscribe();
+    let named = async { while names().is_empty() && changes.changed().await.is_ok() {} };
+    shared.holds.wait(address, &segments, named).await
 }
 
 /// Returns the response of an upstream server, or SERVFAIL if there is none.

@@ -214,13 +214,7 @@ fn has_failed(entry: &Entry<'_>) -> bool {
 }
 
 fn is_visible(entry: &Entry<'_>, client: Client<'_>) -> bool {
-    match (entry.segment, client) {
-        (None, _) | (_, Client::Host) => true,
-        (Some(segment), Client::Container(containers)) => containers
-            .iter()
-            .any(|container| container.segments.contains(segment)),
-        (Some(segment), Client::Sandbox(sandbox)) => sandbox.is_on(segment),
-    }
+    entry.segment.is_none_or(|segment| client.is_on(segment))
 }
 
 /// Returns a name with its labels reversed, such as `local.weave.foo`.

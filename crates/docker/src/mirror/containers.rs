@@ -62,6 +62,8 @@ pub struct Detail {
     pub domain: String,
     /// The values of `--dns`.
     pub nameservers: Vec<IpAddr>,
+    /// The values of `--dns-option`.
+    pub dns_options: Vec<String>,
     /// The name of the OCI runtime, such as `runc`.
     pub runtime: String,
     /// The host PID of the container's first process.
@@ -186,6 +188,7 @@ impl Detail {
             hostname: config.hostname.clone(),
             domain: config.domainname.clone(),
             nameservers: nameservers.filter_map(|text| text.parse().ok()).collect(),
+            dns_options: container.host_config.dns_options.clone(),
             runtime: container.host_config.runtime.clone(),
             pid: container.state.pid,
             sandbox: PathBuf::from(&container.network_settings.sandbox_key),

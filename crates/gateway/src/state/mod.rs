@@ -294,6 +294,11 @@ impl State {
         self.non_public = non_public;
     }
 
+    /// Replaces [`Config::dns_server`].
+    pub(super) fn handle_dns_server(&mut self, address: Option<IpAddr>) {
+        self.config.dns_server = address;
+    }
+
     /// Replaces [`Config::allowed`] and [`Config::accepted`].
     pub(super) fn handle_consent(&mut self, addresses: Vec<IpNet>, ports: Vec<PortRange>) {
         self.config.allowed = addresses;

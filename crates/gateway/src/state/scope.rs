@@ -26,8 +26,8 @@ pub struct Config {
     pub allowed: Vec<IpNet>,
     /// The ports that this host opens for other hosts' containers (`WEAVE_PUBLISH_PORTS`).
     pub accepted: Vec<PortRange>,
-    /// Whether weaveDNS needs port 53 on Docker's bridges.
-    pub has_dns: bool,
+    /// The address at which port 53 is left to the weaveDNS server.
+    pub dns_server: Option<IpAddr>,
     /// Whether the kernel supports IPv6.
     pub has_ipv6: bool,
 }
@@ -62,8 +62,15 @@ impl Config {
             }
         }
         for &version in IpVersion::all(self.has_ipv6) {
-            if !self.conflicts_with_dns(port) && self.is_selected(port, version.everything()) {
+            if self.left_to_dns(port).is_none() && self.is_selected(port, version.everything()) {
                 wanted.everywhere.insert(version);
+            }
+        }
+
+        // The sockets of weaveDNS outlast its claim, and a restart of the daemon.
+        for own in own {
+            if port.numbers().contains(&DNS_PORT) && DOCKER_BRIDGES.contains(&&*own.interface) {
+                wanted.optional.insert(own.address);
             }
         }
 
@@ -90,13 +97,12 @@ impl Config {
 
     /// Returns the addresses that both the port's entry and the settings select.
     fn selected_addresses(&self, port: PublishedPort, own: &[OwnAddress]) -> Vec<IpAddr> {
-        let needs_dns = self.conflicts_with_dns(port);
         let mut candidates = vec![HOSTNAME_ADDRESS];
         for OwnAddress {
             address, interface, ..
         } in own
         {
-            let is_for_dns = needs_dns && DOCKER_BRIDGES.contains(&interface.as_str());
+            let is_for_dns = self.left_to_dns(port) == Some(*address);
             if !is_for_dns && !interface.starts_with(UPLINK_BRIDGE) {
                 candidates.push(*address);
             }
@@ -116,8 +122,10 @@ impl Config {
             && self.allowed.iter().any(|allowed| allowed.contains(&net))
     }
 
-    fn conflicts_with_dns(&self, port: PublishedPort) -> bool {
-        self.has_dns && port.numbers().contains(&DNS_PORT)
+    /// Returns the address at which `port` would conflict with weaveDNS.
+    fn left_to_dns(&self, port: PublishedPort) -> Option<IpAddr> {
+        self.dns_server
+            .filter(|_| port.numbers().contains(&DNS_PORT))
     }
 }
 

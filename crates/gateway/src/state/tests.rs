@@ -213,7 +213,7 @@ fn config(number: u8) -> Config {
         me: peer(number),
         allowed: vec!["192.0.2.0/24".parse().unwrap()],
         accepted: vec!["1-99".parse().unwrap(), "1-99/udp".parse().unwrap()],
-        has_dns: true,
+        dns_server: None,
         has_ipv6: true,
     }
 }

@@ -66,7 +66,7 @@ impl LocalHost {
                 segment: network.segment(),
                 subnets: network.subnets().collect(),
                 sandbox: sandbox.to_owned(),
-                resolves_names: !network.is_swarm() && !network.options.without_dns,
+                resolves_names: !network.options.without_dns,
             };
             all.insert(id.clone(), joined);
         }

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use weave_common::lookup::short_id;
 use weave_common::types::{DnsName, SegmentId};
-use weave_dns::{Binding, Dns, LocalChanges, LocalContainer};
+use weave_dns::{Binding, Dns, LocalChanges, LocalContainer, SEARCH_FIRST};
 use weave_docker::engine::EndpointSettings;
 use weave_docker::mirror::{
     Container, ContainerChanges, Containers, Detail, Gwbridge, Mirror, Query,
@@ -92,8 +92,7 @@ pub(super) async fn watch(
 #[derive(Debug)]
 pub(super) struct Names {
     domain: DnsName,
-    /// Whether the server runs. Only its clients have source addresses, and only they can resolve
-    /// the names on swarm networks.
+    /// Whether the server runs. Only its clients have source addresses.
     has_server: bool,
     containers: BTreeMap<String, Arc<Container>>,
     /// The segments of the joined endpoints, by endpoint ID. Docker also lists the endpoint of a
@@ -147,9 +146,7 @@ impl Names {
     fn handle_joined(&mut self, joined: &JoinedEndpoints) {
         let mut segments = BTreeMap::new();
         for (id, endpoint) in joined {
-            if self.has_server || !endpoint.segment.is_swarm() {
-                segments.insert(id.to_string(), endpoint.segment.clone());
-            }
+            segments.insert(id.to_string(), endpoint.segment.clone());
         }
 
         let changed = changed_keys(&self.segments, &segments);
@@ -249,6 +246,7 @@ impl Names {
 
         if let Some(detail) = &container.detail {
             local.nameservers.clone_from(&detail.nameservers);
+            local.has_dns_args = detail.dns_options.iter().any(|one| one == SEARCH_FIRST);
         }
 
         // A query can come from any of the container's addresses, also those on other drivers'

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Swarm networks are left to Docker. Once the weaveDNS server is enabled, it works alongside Docker's embedded
-# DNS, and both resolve tasks and attached containers on all hosts.
+# Swarm networks are left to Docker, except for reverse names. Once the weaveDNS server is enabled, it works
+# alongside Docker's embedded DNS, and both resolve tasks and attached containers on all hosts.
 . "$(dirname "$0")/../../lib/names.sh"
 
 swarm_up 2
@@ -10,7 +10,18 @@ network 1 web --attachable
 run 1 c1 web
 run 2 c2 web
 wait_for 5 prints "$(address 1 c1 web)" resolves 2 c2 c1
-assert_eq "$(value 2 '{{.dns.intercepted_containers}} {{.dns.known_entries}}')" '0 0' 'containers and names'
+assert_eq "$(report 2 | jq '[.dns.counters.by_type[][]] | add // 0')" 0 'queries that have reached the daemon'
+
+# Docker has no name for a task until it is healthy.
+d 1 service create -d --no-resolve-image --name early --network web --constraint node.hostname==host1 \
+  --health-cmd false --health-interval 1h lab >/dev/null
+confirms_task() {
+  local name address
+  name=$(d 1 ps -f name=early --format '{{.Names}}') && address=$(address 1 "$name" web) &&
+    prints "NOERROR $name.web." reverse_in 2 c2 127.0.0.11 "$address" && prints "$address" resolves 2 c2 "$name.web"
+}
+wait_for 30 confirms_task
+d 1 service rm early >/dev/null
 
 for number in 1 2; do
   lab plugin $number disable -f
