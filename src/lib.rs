@@ -12,6 +12,7 @@ mod attach;
 pub mod cli;
 mod control;
 mod daemon;
+mod fixed_owners;
 mod health;
 mod labels;
 mod plugin;

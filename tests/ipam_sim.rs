@@ -30,6 +30,10 @@ mod effort;
 mod ipam_ring;
 #[path = "ipam_sim/partition.rs"]
 mod partition;
+#[path = "ipam_sim/ranges.rs"]
+mod ranges;
+#[path = "ipam_sim/tasks.rs"]
+mod tasks;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const TAKEOVER_AFTER: Duration = Duration::from_secs(60);
@@ -40,6 +44,13 @@ type Records = BTreeMap<(usize, Bytes), (u64, Option<Bytes>)>;
 enum Delivery {
     Record(usize, Bytes, u64, Option<Bytes>),
     Message(usize, Bytes),
+}
+
+/// The networks on which the containers of a schedule start.
+#[derive(Clone, Copy, PartialEq)]
+enum Workload {
+    Subnets,
+    Ranges,
 }
 
 struct Peer {
@@ -99,6 +110,7 @@ struct World {
     queue: BTreeMap<(Duration, u64), (usize, Delivery)>,
     sequence: u64,
     holders: Holders,
+    workload: Workload,
     faults_enabled: bool,
     takeover_after: Option<Duration>,
     /// Whether operators may remove live hosts.
@@ -143,6 +155,7 @@ impl World {
             queue: BTreeMap::new(),
             sequence: 0,
             holders: Holders::new(),
+            workload: Workload::Subnets,
             faults_enabled: true,
             takeover_after: Some(TAKEOVER_AFTER),
             removes_live_hosts: false,
@@ -236,7 +249,10 @@ impl World {
         }
         self.reconnect();
         for (container, address) in self.peers[at].containers.clone() {
-            self.claim(at, container, address, true);
+            // Docker does not repeat its requests.
+            if ranges::pool_of(address).is_none() {
+                self.claim(at, container, address, true);
+            }
         }
         self.pump(at);
     }
@@ -491,6 +507,10 @@ impl World {
     }
 
     fn allocate(&mut self, at: usize) {
+        if self.workload == Workload::Ranges {
+            return ranges::start_any(self, at);
+        }
+
         self.sequence += 1;
         let container = format!("c{}", self.sequence);
         let subnet = subnets()[self.rng.random_range(0..4)];
@@ -515,7 +535,11 @@ impl World {
             holders.retain(|(peer, _, other)| (*peer, other) != (at, &container));
         }
         let now = self.now(at);
-        self.allocator(at).at(now).release(&container, None);
+        let allocator = self.allocator(at).at(now);
+        match ranges::pool_of(address) {
+            Some(pool) => allocator.release_address(pool, address),
+            None => allocator.release(&container, None),
+        }
     }
 
     fn random_step(&mut self) {
@@ -598,7 +622,8 @@ impl World {
     /// Asserts that no address is owned by two hosts.
     fn assert_one_owner(&self) {
         let live = self.live();
-        for ring_subnet in subnets().into_iter().flatten().chain([range()]) {
+        let others = ranges::pools().map(|pool| pool.subnet).chain([range()]);
+        for ring_subnet in subnets().into_iter().flatten().chain(others) {
             for (nth, one) in live.iter().enumerate() {
                 let owned = self.peers[*one]
                     .durable
@@ -821,8 +846,9 @@ impl World {
     }
 }
 
-fn schedule(seed: u64, is_traced: bool) -> World {
+fn schedule(seed: u64, is_traced: bool, workload: Workload) -> World {
     let mut world = World::new(seed);
+    world.workload = workload;
     world.is_traced = is_traced;
     world.removes_live_hosts = seed.is_multiple_of(4);
     let calm = world.rng.random_range(0..3) > 0;
@@ -844,7 +870,11 @@ fn schedule(seed: u64, is_traced: bool) -> World {
 #[test]
 fn no_schedule_allocates_an_address_twice() {
     if let Ok(seed) = std::env::var("IPAM_SIM_SEED") {
-        schedule(seed.parse().expect("IPAM_SIM_SEED must be a number"), true);
+        schedule(
+            seed.parse().expect("IPAM_SIM_SEED must be a number"),
+            true,
+            Workload::Subnets,
+        );
         return;
     }
     let schedules = scaled(10_000);
@@ -856,7 +886,7 @@ fn no_schedule_allocates_an_address_twice() {
             if seed >= schedules {
                 return sums;
             }
-            let result = std::panic::catch_unwind(|| schedule(seed, false));
+            let result = std::panic::catch_unwind(|| schedule(seed, false, Workload::Subnets));
             let Ok(world) = result else {
                 panic!("replay with IPAM_SIM_SEED={seed}");
             };

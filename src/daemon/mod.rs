@@ -44,6 +44,7 @@ use weave_transport::{path_mtu, vxlan_senders};
 use self::context::DaemonContext;
 use crate::attach::{self, Attachments};
 use crate::control::{Departure, Executor, Process, Reloader, Targets, socket};
+use crate::fixed_owners::FixedOwners;
 use crate::health::Health;
 use crate::labels::workloads::Workloads;
 use crate::plugin::calls::Drivers;
@@ -226,10 +227,11 @@ async fn build(
     );
     let mounts = Mounts::start(context.paths.run(), networks.joined());
     let services = start_services(&mesh, &networks, mounts.clone());
+    let fixed_owners = start_fixed_owners(context, &mesh, tasks);
     let ipam = ipam::start(context, &mesh)
         .with_segments(adapters::NetworkSegments(networks.clone()))
         .with_mesh(mesh.clone());
-    let dns = dns::start(context, &mesh, tasks);
+    let dns = dns::start(context, &mesh, &networks, tasks);
     let interceptor = dns
         .as_ref()
         .and_then(|dns| dns::start_interceptor(context, dns, mounts.clone(), egress.clone()));
@@ -243,6 +245,8 @@ async fn build(
         gateways: gateways.clone(),
         workloads: workloads.clone(),
         interceptor: interceptor.clone(),
+        fixed_owners,
+        swarm_tasks: Arc::new(services.clone()),
     }));
     tasks.spawn(context.notify_when_ready());
 
@@ -366,6 +370,21 @@ fn start_services(mesh: &Mesh, networks: &Networks, mounts: Mounts) -> Services 
     )
 }
 
+fn start_fixed_owners(
+    context: &DaemonContext,
+    mesh: &Mesh,
+    tasks: &mut JoinSet<()>,
+) -> FixedOwners {
+    let owners = FixedOwners::default();
+    tasks.spawn(owners.clone().run(
+        context.docker.clone(),
+        mesh.clone(),
+        context.store.clone(),
+        context.warnings.clone(),
+    ));
+    owners
+}
+
 fn start_gateways(
     context: &DaemonContext,
     mesh: &Mesh,
@@ -379,7 +398,7 @@ fn start_gateways(
         me: mesh.id(),
         allowed: settings.publish_addresses.clone(),
         accepted: settings.publish_ports.clone(),
-        has_dns: settings.serves_names(),
+        dns_server: None,
         has_ipv6: std::path::Path::new("/proc/sys/net/ipv6").exists(),
     };
     let gateways = Gateways::new(

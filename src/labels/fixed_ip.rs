@@ -87,6 +87,14 @@ impl FixedIps {
     pub(crate) fn of_slot(&self, slot: Option<u32>) -> Result<Vec<Ipv4Addr>, InvalidFixedIp> {
         self.0.iter().map(|item| item.of_slot(slot)).collect()
     }
+
+    /// Returns the first and the last address of each item.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = (Ipv4Addr, Ipv4Addr)> {
+        self.0.iter().map(|item| match *item {
+            Item::Single(address) => (address, address),
+            Item::Range(first, last) => (first, last),
+        })
+    }
 }
 
 impl FromStr for FixedIps {

@@ -36,6 +36,13 @@ pub(crate) struct UnstartedTask {
     created: String,
 }
 
+impl UnstartedTask {
+    /// Returns the name of the task's service, which cannot contain a dot.
+    pub(crate) fn service(&self) -> &str {
+        self.name.split('.').next().unwrap_or_default()
+    }
+}
+
 /// A cache of the containers that need not be read again, by ID.
 #[derive(Debug, Default)]
 pub(super) struct UnstartedTasks(Mutex<BTreeSet<OsString>>);

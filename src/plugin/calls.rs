@@ -1,5 +1,6 @@
 //! Dispatches plugin protocol calls, enforces their timeouts and formats their errors.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,15 +21,19 @@ use weave_network::Networks;
 use weave_policy::Enforcer;
 
 use super::error::CallError;
+use super::handover::{STOP_TIMEOUT, SwarmTasks};
 use super::scope::ScopeSelector;
 use super::{network_spec, wire};
+use crate::fixed_owners::FixedOwners;
 use crate::labels::workloads::Workloads;
 
-/// Timeout for every call.
+/// Timeout for a call.
 ///
 /// After a restart, Docker waits indefinitely for the plugin while holding locks. Otherwise its
 /// default timeout is 30 s, and the plugin must respond well before that.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for `RequestAddress`, in which a task may wait for its fixed address.
+const ADDRESS_TIMEOUT: Duration = STOP_TIMEOUT.saturating_add(Duration::from_secs(3));
 /// How much of [`CALL_TIMEOUT`] a call may spend waiting for the daemon to finish starting.
 const READY_TIMEOUT: Duration = Duration::from_secs(8);
 /// How far into [`CALL_TIMEOUT`] `Join` may wait for steps that are not essential to a container's
@@ -57,6 +62,10 @@ pub(crate) struct Drivers {
     pub(crate) workloads: Workloads,
     /// Resolves names in the containers, unless weaveDNS is disabled.
     pub(crate) interceptor: Option<Interceptor>,
+    /// The services to which the fixed addresses belong.
+    pub(crate) fixed_owners: FixedOwners,
+    /// The tasks that may still have such an address.
+    pub(crate) swarm_tasks: Arc<dyn SwarmTasks>,
 }
 
 /// The request handler for one plugin socket. Clones share the same state.
@@ -112,11 +121,15 @@ impl Calls {
         let call = path.trim_start_matches('/');
         let begin = Instant::now();
         let span = span(&body);
+        let time_limit = match call.split_once('.') {
+            Some((IPAM_INTERFACE, "RequestAddress")) => ADDRESS_TIMEOUT,
+            _ => CALL_TIMEOUT,
+        };
 
         let handler = self.clone();
         let owned_call = call.to_owned();
         let dispatch = async move { handler.dispatch(&owned_call, &body).await };
-        let result = run_detached(dispatch.instrument(span.clone())).await;
+        let result = run_detached(time_limit, dispatch.instrument(span.clone())).await;
 
         let _entered = span.enter();
         match result {
@@ -257,11 +270,12 @@ fn span(body: &[u8]) -> Span {
 
 /// Runs `call` with a timeout in its own task, so that a client disconnect does not cancel it.
 async fn run_detached(
+    time_limit: Duration,
     call: impl Future<Output = Result<Value, CallError>> + Send + 'static,
 ) -> Result<Value, CallError> {
-    match tokio::spawn(tokio::time::timeout(CALL_TIMEOUT, call)).await {
+    match tokio::spawn(tokio::time::timeout(time_limit, call)).await {
         Ok(Ok(result)) => result,
-        Ok(Err(_)) => Err(CallError::Timeout(CALL_TIMEOUT)),
+        Ok(Err(_)) => Err(CallError::Timeout(time_limit)),
         Err(_) => Err(CallError::Stopped),
     }
 }
@@ -351,6 +365,8 @@ mod tests {
             ipam,
             engine,
             interceptor: None,
+            fixed_owners: FixedOwners::default(),
+            swarm_tasks: Arc::new(doubles::NoTasks),
         };
         let drivers = watch::channel(Some(drivers)).1;
         Calls::with_scope(Scope::Local, drivers)

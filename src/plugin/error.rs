@@ -14,6 +14,7 @@ use weave_network::{AddressUser, NetworkError};
 use weave_policy::AdmitError;
 
 use super::egress::Unenforceable;
+use super::handover::Rival;
 use crate::labels::fixed_ip::{FIXED_IP, InvalidFixedIp};
 use crate::labels::keys::UnknownKey;
 use crate::labels::workloads::Unidentified;
@@ -124,6 +125,13 @@ pub(crate) enum CallError {
         /// How to join or separate the networks.
         remedy: String,
     },
+    /// A segment spans hosts, but each of them would choose a subnet of its own for it.
+    #[error(
+        "each host would choose another subnet for network {0}, because the IPAM driver was not \
+         given its name; add `--ipam-opt works.weave.network={0}`, or specify the IPv4 subnet and \
+         any IPv6 one; in Compose, use `ipam.options`, or `ipam.config` in versions 2.0 to 5.1"
+    )]
+    UnnamedPool(String),
     /// The subnet could not be compared with those of Docker's bridges.
     #[error(
         "failed to list this host's addresses, which the subnet must not overlap: {0}; try again"
@@ -155,13 +163,22 @@ pub(crate) enum FixedIpError {
     #[error("the task's image has been removed, and may have set the label; update the service")]
     ImageRemoved,
     #[error(
-        "address {address} is already used by {} on host {}; {remedy}",
-        .user.description, .user.host
+        "address {address} is already used by {} on host {}; {}",
+        .user.description, .user.host, .rival.remedy()
     )]
     InUse {
         address: Ipv4Addr,
         user: Box<AddressUser>,
-        remedy: &'static str,
+        rival: Rival,
+    },
+    #[error(
+        "address {address} belongs to service {owner}; choose another address, or remove it from \
+         that service's label"
+    )]
+    Foreign {
+        address: Ipv4Addr,
+        owner: String,
+        is_confirmed: bool,
     },
     #[error("{0}; an address that no container has is reclaimed within about a minute")]
     Allocated(#[source] IpamError),

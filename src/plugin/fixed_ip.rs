@@ -10,28 +10,26 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::pin::pin;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 use tracing::debug;
-use weave_common::swarm::{is_same_slot, slot_number};
+use weave_common::swarm::slot_number;
 use weave_common::types::{EndpointId, NetworkId, SegmentId};
 use weave_docker::engine::found;
 use weave_ipam::{AddressRequest, AddressSpace, IpamError};
-use weave_network::AddressUser;
 
 use super::calls::Drivers;
 use super::error::FixedIpError;
+use super::handover::{NEWS_TIMEOUT, Rival, STOP_TIMEOUT};
+use crate::fixed_owners::Ownership;
 use crate::labels::fixed_ip::{self, FIXED_IP, FixedIps, InvalidFixedIp};
 use crate::labels::unstarted_tasks::UnstartedTask;
 
-/// How long a task waits for its predecessor's address, whose release may not have been gossiped
-/// yet. Docker starts no other container on the network in the meantime.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Interval between attempts during [`RELEASE_TIMEOUT`].
-const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between a waiting task's attempts to claim its address.
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Timeout for listing the containers, which blocks while dockerd is starting.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,14 +60,15 @@ impl Drivers {
             };
 
             let claimed = match self.fixed_ip_on(task, &network).await {
-                Ok(Some(address)) => self.claim(task, &network, request, address).await.map(Some),
+                Ok(Some(address)) => self.claim(task, &network, request, address).await,
                 Ok(None) => Ok(None),
                 Err(error) => Err(error),
             };
 
-            // Swarm may have shut the task down, and given its allocation to another container. Only
+            // Swarm may have shut the task down, and given its allocation to another container.
             // `Join` can tell, and it finds these errors again.
-            if let Err(error @ (FixedIpError::Invalid(_) | FixedIpError::InUse { .. })) = &claimed
+            if let Err(error) = &claimed
+                && may_concern_another_container(error)
                 && self.networks.spec(&network).is_some()
             {
                 debug!(task = task.name, %error, "granting the address that swarm has allocated");
@@ -89,6 +88,7 @@ impl Drivers {
         let Some(actual) = self.networks.swarm_address(endpoint) else {
             return Ok(());
         };
+        let actual = actual.addr();
         let mut tasks = match self.workloads.unstarted_tasks().await {
             Ok(tasks) => tasks,
             Err(error) => return self.verify_without_files(error).await,
@@ -136,9 +136,7 @@ impl Drivers {
 
         // This also matters if the task has the address: while its owner is unreachable, two hosts
         // can borrow it at the same time.
-        if let Some(user) = self.rival(task, network, wanted, Some(endpoint)) {
-            return Err(in_use(task, wanted, user));
-        }
+        self.check_available(task, network, wanted, Some(endpoint))?;
         if wanted != actual {
             return Err(FixedIpError::NotApplied { wanted, actual });
         }
@@ -194,51 +192,100 @@ impl Drivers {
         Ok(labels.own(FIXED_IP).and(task.labels.any(FIXED_IP)))
     }
 
-    /// Claims `address` in place of the one in `request`, once no other container has it.
+    /// Claims `address` in place of the one in `request`, once no other container has it. Returns
+    /// `None` if the request turns out not to be for `task`.
     async fn claim(
         &self,
         task: &UnstartedTask,
         network: &NetworkId,
         request: &AddressRequest,
         address: Ipv4Addr,
-    ) -> Result<IpNet, FixedIpError> {
+    ) -> Result<Option<IpNet>, FixedIpError> {
         let request = AddressRequest {
             address: Some(address.into()),
             ..request.clone()
         };
-        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        let started = Instant::now();
+        let mut time_limit = Duration::ZERO;
+        let mut is_idle = pin!(self.confirm_not_starting(task));
 
         loop {
             // The allocator alone would not do: it grants a borrowed address more than once.
-            let error = match self.rival(task, network, address, None) {
-                Some(user) if is_stranger(task, &user) => return Err(in_use(task, address, user)),
-                Some(user) => in_use(task, address, user),
-                None => match self.ipam.request_address(request.clone()).await {
-                    Ok(granted) => return Ok(granted),
+            let error = match self.check_available(task, network, address, None) {
+                Err(error) => error,
+                Ok(()) => match self.ipam.request_address(request.clone()).await {
+                    Ok(granted) => return Ok(Some(granted)),
                     Err(error @ IpamError::InUse { .. }) => FixedIpError::Allocated(error),
                     Err(error) => return Err(FixedIpError::Ipam(error)),
                 },
             };
 
-            if Instant::now() >= deadline {
+            // The limit never shrinks: a task stops being reported before its endpoint does.
+            if wait_limit(&error) > time_limit {
+                time_limit = wait_limit(&error);
+                debug!(task = task.name, ?time_limit, %error, "waiting for a fixed address");
+            }
+            if started.elapsed() >= time_limit {
                 return Err(error);
             }
-            sleep(RELEASE_POLL_INTERVAL).await;
+            if timeout(RELEASE_POLL_INTERVAL, &mut is_idle).await.is_ok() {
+                debug!(task = task.name, "the request is for another container");
+                return Ok(None);
+            }
         }
     }
 
-    /// Returns an endpoint other than `own` that keeps a task from using `address`.
-    fn rival(
+    /// Completes only if Docker is not starting `task`. It cannot inspect a container meanwhile.
+    async fn confirm_not_starting(&self, task: &UnstartedTask) {
+        // The request outlives the wait, because dockerd logs an error if it is cancelled.
+        let (engine, name) = (self.engine.for_background(), task.name.clone());
+        let inspection = tokio::spawn(async move { found(engine.container(&name).await) });
+
+        if !matches!(inspection.await, Ok(Ok(_))) {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Fails if another service, or an endpoint other than `own`, keeps a task from using `address`.
+    fn check_available(
         &self,
         task: &UnstartedTask,
         network: &NetworkId,
         address: Ipv4Addr,
         own: Option<&EndpointId>,
-    ) -> Option<AddressUser> {
+    ) -> Result<(), FixedIpError> {
+        let starts_first = match self.fixed_owners.ownership(task.service(), address) {
+            Ownership::Own { starts_first } => starts_first,
+            Ownership::Unclaimed => false,
+            Ownership::Foreign {
+                owner,
+                is_confirmed,
+            } => {
+                return Err(FixedIpError::Foreign {
+                    address,
+                    owner,
+                    is_confirmed,
+                });
+            }
+        };
+
         let segment = SegmentId::of_swarm_network(network);
-        let mut users = self.networks.users(&segment, address.into());
-        users.retain(|user| own.is_none() || user.endpoint.as_ref() != own);
-        users.into_iter().find(|user| keeps_address(task, user))
+        for user in self.networks.users(&segment, address.into()) {
+            if own.is_some() && user.endpoint.as_ref() == own {
+                continue;
+            }
+
+            let state = self.swarm_tasks.find(user.peer, network, address);
+            if let Some(rival) = Rival::of(&task.name, starts_first, &user, state) {
+                let user = Box::new(user);
+                return Err(FixedIpError::InUse {
+                    address,
+                    user,
+                    rival,
+                });
+            }
+        }
+        Ok(())
     }
 }
 
@@ -253,35 +300,23 @@ fn is_waiting_for(task: &UnstartedTask, address: IpAddr) -> bool {
     !task.has_failed && addresses.iter().any(|own| *own == address)
 }
 
-/// Returns whether `user` is known not to be the task's predecessor.
-fn is_stranger(task: &UnstartedTask, user: &AddressUser) -> bool {
-    let name = user.container.as_deref();
-    name.is_some_and(|name| !is_same_slot(name, &task.name))
-}
-
-/// Returns whether `user` keeps its address although `task` asks for it.
-///
-/// A task takes over from its predecessor on an unreachable host, which swarm stops when the host
-/// returns. Nothing would stop any other container, whose host may only be restarting its daemon.
-fn keeps_address(task: &UnstartedTask, user: &AddressUser) -> bool {
-    user.is_reachable || is_stranger(task, user)
-}
-
-fn in_use(task: &UnstartedTask, address: Ipv4Addr, user: AddressUser) -> FixedIpError {
-    let remedy = if !user.is_reachable {
-        "that host is unreachable; if it is permanently gone, run `weave remove` for it"
-    } else if user.container.is_none() || is_stranger(task, &user) {
-        "stop that container or choose another address; several replicas need a range, and a \
-         global service must be restricted to one node"
-    } else {
-        "a task cannot start before its predecessor has stopped, so use `--update-order stop-first`"
-    };
-
-    FixedIpError::InUse {
-        address,
-        user: Box::new(user),
-        remedy,
+/// Returns how long a task waits for the cause of `error` to go away.
+fn wait_limit(error: &FixedIpError) -> Duration {
+    match error {
+        FixedIpError::InUse { rival, .. } => rival.timeout(),
+        FixedIpError::Allocated(_) => STOP_TIMEOUT,
+        FixedIpError::Foreign { is_confirmed, .. } if !is_confirmed => NEWS_TIMEOUT,
+        _ => Duration::ZERO,
     }
+}
+
+/// Returns whether `error` is a refusal without a wait, which would have shown that the task starts.
+fn may_concern_another_container(error: &FixedIpError) -> bool {
+    let is_refusal = matches!(
+        error,
+        FixedIpError::Invalid(_) | FixedIpError::InUse { .. } | FixedIpError::Foreign { .. }
+    );
+    is_refusal && wait_limit(error).is_zero()
 }
 
 #[cfg(test)]
@@ -448,31 +483,5 @@ mod tests {
         let granted = node.request("10.90.0.203").await;
         let verdict = node.verify("e2", &granted).await;
         assert!(matches!(verdict, Err(FixedIpError::Reserved { .. })));
-    }
-
-    #[tokio::test]
-    async fn only_a_predecessor_on_an_unreachable_host_loses_its_address() {
-        let node = Node::start().await;
-        node.create_task(1, "plain", "");
-        let mut tasks = node.drivers.workloads.unstarted_tasks().await.unwrap();
-
-        for (task, name, is_reachable, is_kept) in [
-            ("dns.1.new", "dns.1.old", true, true),
-            ("dns.1.new", "dns.1.old", false, false),
-            ("dns.1.new", "dns.2.old", false, true),
-            ("dns.1.new", "other.1.old", false, true),
-            ("dns.1.new", "standalone", false, true),
-            ("global.node1.new", "global.node2.old", false, true),
-        ] {
-            tasks[0].name = task.to_owned();
-            let user = AddressUser {
-                endpoint: None,
-                container: Some(name.to_owned()),
-                description: String::new(),
-                host: String::new(),
-                is_reachable,
-            };
-            assert_eq!(keeps_address(&tasks[0], &user), is_kept, "{user:?}");
-        }
     }
 }

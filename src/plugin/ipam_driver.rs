@@ -4,13 +4,14 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 use weave_common::subnet::overlap;
 use weave_docker::address_pools::UNSPECIFIED_SUBNET_SINCE;
 use weave_docker::engine::parse_version;
 use weave_ipam::{AddressRequest, AddressSpace, Pool, PoolRequest};
 use weave_linux::interfaces::{self, InterfaceAddress};
 
-use super::calls::Drivers;
+use super::calls::{CALL_TIMEOUT, Drivers};
 use super::error::{CallError, invalid};
 use super::network_spec::string_options;
 use super::wire;
@@ -146,7 +147,9 @@ impl Drivers {
         };
         let granted = match self.claim_fixed_ip(&request).await? {
             Some(fixed) => fixed,
-            None => self.ipam.request_address(request).await?,
+            None => timeout(CALL_TIMEOUT, self.ipam.request_address(request))
+                .await
+                .map_err(|_| CallError::Timeout(CALL_TIMEOUT))??,
         };
         Ok(json!({ "Address": granted.to_string() }))
     }

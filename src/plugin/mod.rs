@@ -10,6 +10,7 @@ pub(crate) mod driver;
 mod egress;
 mod error;
 mod fixed_ip;
+mod handover;
 mod ipam_driver;
 pub(crate) mod network_spec;
 pub(crate) mod plugin_socket;

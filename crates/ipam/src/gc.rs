@@ -8,6 +8,7 @@
 //! * What the allocator has recorded and Docker does not list is freed after [`MISSES_TO_COLLECT`]
 //!   consecutive snapshots. One is not enough: Docker lists an address only some time after it was
 //!   allocated, and a deposed swarm leader serves stale state until it notices.
+//!   The addresses of swarm tasks from before the daemon started are freed at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

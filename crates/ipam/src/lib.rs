@@ -18,6 +18,8 @@
 //!   step, the donor gives up the range and records the recipient. In another, the recipient
 //!   accepts it. Transfers are accepted in the order of the donor's sequence numbers, so none is
 //!   applied twice. The donor advertises a transfer until the recipient acknowledges it.
+//! - **Shares.** An `--ip-range` is divided among the slots too, by transfers. A peer may use its
+//!   share ahead of the transfer, because the owner never does (`allocator/division.rs`).
 //! - **Incarnations.** A peer starts a new incarnation when it loses its state or its ranges are
 //!   taken over. Transfers, slots and votes are bound to an incarnation, so a new one cannot
 //!   inherit them by mistake. The ranges of an ended incarnation are taken over
@@ -37,6 +39,8 @@
 //!   same addresses until they reconnect. They are then in different epochs ([`ring::Epoch`]) and
 //!   the greater one wins. Peers from the other epoch start new incarnations, and the status lists
 //!   the addresses that are in use on both sides.
+//! - If both sides of a partition start to use a new subnet, but disagree on its `--ip-range`, an
+//!   owner may allocate from the share of another peer. The status lists any duplicates.
 //! - Rings or ring states can diverge if a partitioned network has more voters than expected, or
 //!   if a peer loses its state while no peer that knew it is reachable. This is detected as soon as
 //!   the peers connect. Both sides keep running, nothing is overwritten, and the status explains
@@ -63,6 +67,7 @@ use self::state::Entry;
 
 pub mod allocator;
 pub mod clock;
+mod divisions;
 #[cfg(any(test, feature = "test-utils"))]
 pub mod fuzz;
 pub mod gc;
@@ -349,6 +354,13 @@ impl Ipam {
     pub async fn release_address(&self, pool: Pool, address: IpAddr) -> Result<(), IpamError> {
         self.apply_release(|allocator| allocator.release_address(pool, address))
             .await
+    }
+
+    /// Releases the address of a swarm task that has ended without Docker releasing it. The prefix
+    /// length is that of the subnet.
+    pub fn release_dead_task(&self, address: IpNet) {
+        // Without an allocator there is nothing to release.
+        let _ = self.with(|allocator| allocator.release_dead_task(address));
     }
 
     /// Allocates an address for a container in `subnet`, or in the default subnet.

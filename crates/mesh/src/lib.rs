@@ -127,6 +127,8 @@ impl Kind {
     pub const CONDITION: Self = Self(22);
     /// Announces that the peer is leaving permanently, and can be forgotten once it is unreachable.
     pub(crate) const LEAVING: Self = Self(23);
+    /// The claims of swarm services to fixed addresses. Published by managers.
+    pub const FIXED: Self = Self(30);
 
     /// Returns whether the records describe the mesh itself. Those never outlive their epoch.
     fn is_internal(self) -> bool {

@@ -408,7 +408,7 @@ impl Networks {
     }
 
     /// Returns the IPv4 address of a local endpoint, if it is on a swarm network.
-    pub fn swarm_address(&self, endpoint: &EndpointId) -> Option<IpAddr> {
+    pub fn swarm_address(&self, endpoint: &EndpointId) -> Option<IpNet> {
         self.with_state(|state| state.view().swarm_address(endpoint))
     }
 

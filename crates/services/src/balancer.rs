@@ -254,6 +254,22 @@ impl LoadBalancer {
         statuses
     }
 
+    /// Returns the state of the task on `host` that has `address`.
+    pub(super) fn task_with_address(
+        &self,
+        host: PeerId,
+        network: &NetworkId,
+        address: Ipv4Addr,
+    ) -> Option<(TaskState, Certainty)> {
+        let records = self.peers.get(&host)?.tasks.iter();
+        let mut backends = records.filter_map(|(_, value)| Backend::decode(value).ok());
+        let backend = backends.find(|one| one.address == address && one.network == *network)?;
+
+        let mut tasks = self.tasks(&backend.service).into_iter();
+        let task = tasks.find(|task| task.peer == host && task.backend == backend)?;
+        Some((backend.state, task.certainty))
+    }
+
     /// Returns the services to recompute, and marks them as clean.
     fn take_dirty(&mut self, has_complete_list: bool) -> BTreeSet<ServiceId> {
         let dirty = std::mem::take(&mut self.dirty);

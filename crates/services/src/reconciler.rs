@@ -13,7 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep_until;
 use tracing::{debug, warn};
-use weave_common::swarm::{Service, ServiceId};
+use weave_common::swarm::{Service, ServiceId, TaskState};
 use weave_common::types::{EndpointId, NetworkId, PeerId};
 use weave_common::warnings::Warning;
 use weave_linux::conntrack;
@@ -26,7 +26,7 @@ use super::balancer::{LoadBalancer, VipTable};
 use super::counter::{Connections, Counter};
 use super::installation::{Shared, VipRules, WantedVips};
 use super::record::Backend;
-use super::status::ServicesStatus;
+use super::status::{Certainty, ServicesStatus};
 use super::support::{self, Support};
 
 /// How long rules from a previous run are kept after startup, to give peers time to reconnect. The
@@ -162,6 +162,18 @@ impl Services {
             state.down = nodes;
             self.publish_services(state);
         });
+    }
+
+    /// Returns the state of the task on `host` that has `address`, and how certain it is to run.
+    pub fn task_with_address(
+        &self,
+        host: PeerId,
+        network: &NetworkId,
+        address: Ipv4Addr,
+    ) -> Option<(TaskState, Certainty)> {
+        self.state()
+            .balancer
+            .task_with_address(host, network, address)
     }
 
     /// Returns the status of all services. Connection counts may come from a cache.

@@ -1,16 +1,23 @@
 //! Test doubles: networks with in-memory devices, and a single-peer IPAM.
 
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
 use tokio::sync::mpsc;
-use weave_common::types::PeerId;
+use weave_common::swarm::TaskState;
+use weave_common::types::{NetworkId, PeerId};
 use weave_docker::engine::Engine;
 use weave_gateway::Gateways;
 use weave_ipam::{Init, Ipam};
 use weave_mesh::MeshEvent;
 use weave_network::Networks;
 use weave_policy::Enforcer;
+use weave_services::Certainty;
 
+use crate::fixed_owners::FixedOwners;
 use crate::labels::workloads::Workloads;
 use crate::plugin::calls::Drivers;
+use crate::plugin::handover::SwarmTasks;
 
 /// Returns drivers that use both doubles and `engine`, and the guards that keep them alive.
 pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksGuard, IpamGuard)) {
@@ -24,8 +31,20 @@ pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksGuard, Ip
         ipam,
         engine,
         interceptor: None,
+        fixed_owners: FixedOwners::default(),
+        swarm_tasks: Arc::new(NoTasks),
     };
     (drivers, (networks_guard, ipam_guard))
+}
+
+/// A swarm without running tasks.
+#[derive(Debug)]
+pub(in crate::plugin) struct NoTasks;
+
+impl SwarmTasks for NoTasks {
+    fn find(&self, _: PeerId, _: &NetworkId, _: Ipv4Addr) -> Option<(TaskState, Certainty)> {
+        None
+    }
 }
 
 /// Owns the state directory of a [`Networks`] with in-memory devices.

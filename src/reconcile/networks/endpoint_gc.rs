@@ -18,6 +18,7 @@ use weave_common::types::{EndpointId, NetworkId};
 use weave_docker::engine::Engine;
 use weave_docker::mirror::Containers;
 use weave_gateway::is_transit_network;
+use weave_ipam::Ipam;
 use weave_network::{EndpointsByNetwork, JoinedEndpoints, Networks};
 use weave_sandbox::Mounts;
 
@@ -38,6 +39,7 @@ const GRACE: Grace = Grace::Time(Duration::from_secs(60));
 /// Removes the endpoints and networks that the Engine no longer knows, until shutdown.
 pub(super) async fn run(
     engine: Engine,
+    ipam: Ipam,
     networks: Networks,
     containers: watch::Receiver<Containers>,
     mounts: Mounts,
@@ -72,12 +74,24 @@ pub(super) async fn run(
         let empty = BTreeSet::from_iter(empty_networks.take_due());
 
         let (gone_endpoints, gone_networks) = forgotten(&engine, endpoints, empty).await;
-        remove(&networks, gone_endpoints, gone_networks).await;
+        remove(&ipam, &networks, gone_endpoints, gone_networks).await;
     }
 }
 
 /// Removes the endpoints and networks that the Engine has confirmed to be gone.
-async fn remove(networks: &Networks, endpoints: BTreeSet<EndpointId>, gone: BTreeSet<NetworkId>) {
+async fn remove(
+    ipam: &Ipam,
+    networks: &Networks,
+    endpoints: BTreeSet<EndpointId>,
+    gone: BTreeSet<NetworkId>,
+) {
+    // This comes first, because a new task can claim the address as soon as the endpoint is gone.
+    for endpoint in &endpoints {
+        if let Some(address) = networks.swarm_address(endpoint) {
+            ipam.release_dead_task(address);
+        }
+    }
+
     if !endpoints.is_empty() {
         tracing::info!(?endpoints, "removing endpoints unknown to Docker");
         networks.remove_stale_endpoints(endpoints).await;

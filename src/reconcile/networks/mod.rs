@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use weave_docker::engine::Engine;
 use weave_docker::mirror::Mirror;
 
-use self::connectivity::{given_up, stopped};
+use self::connectivity::{given_up, overlaps, stopped};
 use super::plugin_name::PluginName;
 use crate::subsystems::Subsystems;
 
@@ -28,11 +28,13 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
     let (repaired, networks) = watch::channel(None);
     let deps = connectivity_dependencies(daemon);
     let store = daemon.store.clone();
+    let joins = daemon.workloads.joins();
     let may_create = daemon.wants_network.clone();
     tasks.spawn(async move {
         let deps = deps.await;
         tokio::join!(
             stopped::run(deps.clone(), store, may_create, repaired),
+            overlaps::watch(deps.clone(), joins),
             given_up::watch(deps),
         );
     });
@@ -71,6 +73,7 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
     // Docker does not repeat the calls that the daemon has missed, which leaves garbage behind.
     tasks.spawn(endpoint_gc::run(
         daemon.engine.clone(),
+        daemon.ipam.clone(),
         daemon.networks.clone(),
         daemon.docker.containers.clone(),
         daemon.mounts.clone(),

@@ -100,6 +100,22 @@ pub struct Service {
     pub spec: ServiceSpec,
     /// The service's virtual IPs.
     pub endpoint: ServiceEndpoint,
+    /// When the service last changed.
+    pub version: ObjectVersion,
+    /// The progress of its latest update.
+    pub update_status: UpdateStatus,
+}
+
+/// The version of an object in the swarm's store.
+pub struct ObjectVersion {
+    /// The Raft index of its last change.
+    pub index: u64,
+}
+
+/// The progress of an update of a [`Service`].
+pub struct UpdateStatus {
+    /// For example `updating`, `paused` or `rollback_started`. Empty if there has been no update.
+    pub state: String,
 }
 
 /// The user-defined configuration of a [`Service`].
@@ -108,6 +124,30 @@ pub struct ServiceSpec {
     pub name: String,
     /// The labels of the service itself, which its containers do not get.
     pub labels: BTreeMap<String, String>,
+    /// The configuration of its tasks.
+    pub task_template: TaskSpec,
+    /// How an update replaces the tasks.
+    pub update_config: UpdateConfig,
+    /// How a rollback replaces them.
+    pub rollback_config: UpdateConfig,
+}
+
+/// The configuration of the tasks of a [`Service`].
+pub struct TaskSpec {
+    /// The configuration of their containers.
+    pub container_spec: ContainerSpec,
+}
+
+/// The configuration of the containers of a [`Service`].
+pub struct ContainerSpec {
+    /// Their labels, without those of the image.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// How swarm replaces the tasks of a [`Service`].
+pub struct UpdateConfig {
+    /// `stop-first` or `start-first`.
+    pub order: String,
 }
 
 /// The virtual IPs of a [`Service`].
@@ -410,6 +450,8 @@ pub struct HostConfig {
     pub runtime: String,
     /// The values of `--dns`.
     pub dns: Vec<String>,
+    /// The values of `--dns-option`.
+    pub dns_options: Vec<String>,
     /// The value of `--restart`.
     pub restart_policy: RestartPolicy,
     /// Whether the container has `--privileged`.

@@ -18,13 +18,12 @@ use std::net::IpAddr;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
-use weave_common::swarm::{Service, ServiceId};
 use weave_common::types::NetworkId;
 use weave_linux::interfaces::GWBRIDGE;
 
 pub use self::containers::{Container, ContainerChanges, Containers, Detail, EndpointDetail};
 pub use self::restarts::{Restarted, Restarts};
-pub use self::services::{KnownServices, ServiceKeys};
+pub use self::services::{KnownServices, ServiceKeys, ServiceTemplate};
 pub use self::swarm::Swarm;
 use self::work_queue::{PollOutcome, WorkQueue};
 use crate::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, found};
@@ -72,6 +71,8 @@ pub struct Mirror {
     pub services: watch::Receiver<KnownServices>,
     /// The keys of the labels on services, not on their containers. Only managers know them.
     pub service_keys: watch::Receiver<ServiceKeys>,
+    /// How each service creates its tasks; `None` unless the Engine is a manager.
+    pub service_templates: watch::Receiver<Option<Vec<ServiceTemplate>>>,
     /// Whether the Engine is sending events. It does not while it restarts its containers.
     pub is_connected: watch::Receiver<bool>,
     /// The containers' addresses on `docker_gwbridge`. Only refreshed on [request](Self::request).
@@ -96,6 +97,7 @@ impl Mirror {
             swarm: watch::Sender::default(),
             services: watch::Sender::default(),
             service_keys: watch::Sender::default(),
+            service_templates: watch::Sender::default(),
             is_connected: watch::Sender::default(),
             gwbridge: watch::Sender::default(),
         };
@@ -108,6 +110,7 @@ impl Mirror {
             swarm: synchroniser.swarm.subscribe(),
             services: synchroniser.services.subscribe(),
             service_keys: synchroniser.service_keys.subscribe(),
+            service_templates: synchroniser.service_templates.subscribe(),
             is_connected: synchroniser.is_connected.subscribe(),
             gwbridge: synchroniser.gwbridge.subscribe(),
             changes: synchroniser.containers.clone(),
@@ -154,7 +157,7 @@ enum QueryResult {
     Containers(Vec<engine::Container>),
     Networks(Vec<Network>),
     Swarm(Swarm),
-    Services((BTreeMap<ServiceId, Service>, ServiceKeys)),
+    Services(services::Listing),
     /// `None` if the container does not exist.
     Container(Option<Box<ContainerDetail>>),
     Gwbridge(Network),
@@ -191,6 +194,7 @@ struct Synchroniser {
     swarm: watch::Sender<Option<Swarm>>,
     services: watch::Sender<KnownServices>,
     service_keys: watch::Sender<ServiceKeys>,
+    service_templates: watch::Sender<Option<Vec<ServiceTemplate>>>,
     is_connected: watch::Sender<bool>,
     gwbridge: watch::Sender<Gwbridge>,
 }
@@ -376,8 +380,9 @@ impl Synchroniser {
                 PollOutcome::Settled
             }
             QueryResult::Swarm(swarm) => self.apply_swarm(swarm, now),
-            QueryResult::Services((services, keys)) => {
+            QueryResult::Services((services, keys, templates)) => {
                 replace(&self.service_keys, keys);
+                replace(&self.service_templates, Some(templates));
                 if replace(&self.services, Some(services)) {
                     PollOutcome::Changed
                 } else {
@@ -393,6 +398,7 @@ impl Synchroniser {
             self.queries.cancel(&Query::Services);
             replace(&self.services, None);
             replace(&self.service_keys, ServiceKeys::new());
+            replace(&self.service_templates, None);
         } else if swarm.info.control_available && !self.queries.contains(&Query::Services) {
             self.queries.request(Query::Services, now);
         }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use weave_common::swarm::{Service, ServiceId};
 
-use crate::engine::{Engine, EngineError, parse_address};
+use crate::engine::{self, Engine, EngineError, parse_address};
 
 /// The driver for which Docker implements virtual IPs itself.
 const OVERLAY: &str = "overlay";
@@ -16,12 +16,32 @@ pub type KnownServices = Option<BTreeMap<ServiceId, Service>>;
 /// The keys of the services' own labels, by service name.
 pub type ServiceKeys = BTreeMap<String, Vec<String>>;
 
-/// Fetches the services that have an IPv4 virtual IP on a network other than an overlay, and the
-/// label keys of all services.
-pub(super) async fn find(
-    engine: &Engine,
-) -> Result<(BTreeMap<ServiceId, Service>, ServiceKeys), EngineError> {
+/// How a service creates its tasks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceTemplate {
+    /// The service's ID.
+    pub id: String,
+    /// The service's name.
+    pub name: String,
+    /// The Raft index of its last change, which orders the changes of all services.
+    pub version: u64,
+    /// The labels that it gives its containers.
+    pub container_labels: BTreeMap<String, String>,
+    /// Whether its latest update or rollback stops an old task only once the new one runs.
+    pub starts_first: bool,
+}
+
+/// The services with a virtual IP, and the label keys and templates of all services.
+pub(super) type Listing = (
+    BTreeMap<ServiceId, Service>,
+    ServiceKeys,
+    Vec<ServiceTemplate>,
+);
+
+/// Fetches the services. Only IPv4 virtual IPs on networks other than overlays count.
+pub(super) async fn find(engine: &Engine) -> Result<Listing, EngineError> {
     let services = engine.services().await?;
+    let templates = services.iter().map(template).collect();
 
     let mut labelled = ServiceKeys::new();
     for service in &services {
@@ -51,7 +71,25 @@ pub(super) async fn find(
             known.insert(ServiceId(service.id), Service { name, vips });
         }
     }
-    Ok((known, labelled))
+    Ok((known, labelled, templates))
+}
+
+fn template(service: &engine::Service) -> ServiceTemplate {
+    let spec = &service.spec;
+    let state = &service.update_status.state;
+    let config = if state.starts_with("rollback") {
+        &spec.rollback_config
+    } else {
+        &spec.update_config
+    };
+
+    ServiceTemplate {
+        id: service.id.clone(),
+        name: spec.name.clone(),
+        version: service.version.index,
+        container_labels: spec.task_template.container_spec.labels.clone(),
+        starts_first: !state.is_empty() && config.order == "start-first",
+    }
 }
 
 #[cfg(test)]
@@ -72,7 +110,7 @@ mod tests {
             Some("1.41"),
             [("/services", SERVICES), ("/networks", OVERLAYS)],
         );
-        let (found, _) = find(&fake.engine()).await.unwrap();
+        let (found, ..) = find(&fake.engine()).await.unwrap();
         assert_eq!(found.len(), 1);
         let web = &found[&ServiceId("s1".to_owned())];
         assert_eq!(web.name, "web");

@@ -177,6 +177,15 @@ pub(super) fn release_abandoned(cx: &mut Context, key: AddressKey) {
     }
 }
 
+/// Frees what this host has recorded for a swarm task. The leader's allocation is not affected.
+pub(super) fn release_task(cx: &mut Context, key: AddressKey) {
+    if cx.state().borrowed.contains(&key) {
+        cx.ledger.persist(Entry::Borrow(key, false));
+    }
+    cx.ledger
+        .release_holder(key, &Holder::Docker(AddressSpace::Local));
+}
+
 fn adopt(cx: &mut Context, key: AddressKey, holder: &Holder) {
     if cx.ledger.hold(key, holder).is_some() {
         let (ring_subnet, number) = key;
@@ -193,7 +202,8 @@ fn collect_garbage(cx: &mut Context, in_use: &InUse) -> usize {
 
     let mut freed = 0;
     for resource in missing {
-        if !cx.ledger.suspects().is_due(&resource) && !is_copied(cx, &resource) {
+        let is_due = cx.ledger.suspects().is_due(&resource);
+        if !is_due && !is_copied(cx, &resource) && !is_of_earlier_task(cx, &resource) {
             continue;
         }
 
@@ -236,6 +246,20 @@ fn is_copied(cx: &Context, resource: &Resource) -> bool {
         }
         _ => false,
     }
+}
+
+/// Returns whether this is the address of a swarm task from before the daemon started.
+///
+/// It needs no grace period: swarm never restarts a task, and the replacement may be waiting for the
+/// address. Should the task still be starting, the network driver refuses a second endpoint.
+fn is_of_earlier_task(cx: &Context, resource: &Resource) -> bool {
+    let Some((ring_subnet, number)) = resource.key() else {
+        return false;
+    };
+
+    cx.ledger.suspects().was_granted_earlier(resource)
+        && ring_subnet.segment.is_none()
+        && cx.is_swarm_address(address(&ring_subnet, number))
 }
 
 /// Returns everything that the allocator has recorded and the snapshot shows to be unused.

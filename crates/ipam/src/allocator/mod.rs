@@ -27,6 +27,7 @@ mod bootstrap;
 mod collector;
 mod context;
 mod departure;
+mod division;
 mod expiry;
 mod fence;
 mod ledger;
@@ -64,7 +65,7 @@ use self::takeover::Takeovers;
 use super::clock::Reading;
 use super::holder::Holder;
 use super::range::Range;
-use super::ring::{Incarnation, PeerRingState};
+use super::ring::{Incarnation, PeerRingState, PoolRange};
 use super::state::{Entry, State};
 use super::wire::{self, Envelope, Message};
 use super::{
@@ -248,6 +249,7 @@ impl Allocator {
         match message {
             Message::RangeRequest(request) => transfer::handle_range_request(cx, sender, &request),
             Message::Refusal { id, reason } => self.searches.handle_refusal(from, id, reason),
+            Message::Promise { id, range } => self.searches.handle_promise(cx, sender, id, range),
             Message::EvictionCheck => takeover::handle_eviction_check(cx, sender),
             Message::NotEvicted(incarnation) => {
                 // A confirmation for an earlier incarnation says nothing about this one.
@@ -399,6 +401,7 @@ impl Allocator {
 
         // Requests come last, so that they can use the ranges that this round has gained.
         self.takeovers.advance(cx, self.is_tick_due);
+        transfer::transfer_shares(cx);
         self.pending
             .advance(cx, &mut self.searches, &self.bootstrap);
     }
@@ -418,7 +421,11 @@ impl Allocator {
             return;
         }
 
-        // Evictions come first, because they decide which transfers are still valid.
+        for range in peer_state.divided.iter().flatten() {
+            division::divide(cx, *range);
+        }
+
+        // Evictions precede transfers, because they decide which ones are still valid.
         let is_current = self.takeovers.handle_peer_state(cx, peer, &peer_state);
         if is_current {
             transfer::process_transfers(cx, &mut self.searches, peer, &peer_state);
@@ -474,8 +481,13 @@ impl Allocator {
     }
 
     /// Makes a pool of a new network allocate for the network's segment.
-    pub(crate) fn bind_pool(&mut self, pool: Pool, network: &NetworkId, segment: &SegmentId) {
+    pub fn bind_pool(&mut self, pool: Pool, network: &NetworkId, segment: &SegmentId) {
         self.bindings.bind(&mut self.cx, pool, network, segment);
+
+        // A peer without a slot has no share, so it asks for addresses while their owners are up.
+        for range in self.divide_ranges(pool) {
+            self.pending.prefetch(&mut self.cx, range);
+        }
     }
 
     /// Records that Docker is about to receive an address from `pool`.
@@ -495,7 +507,7 @@ impl Allocator {
     }
 
     /// Allocates an address.
-    pub(crate) fn request_address(&mut self, id: u64, request: &AddressRequest) {
+    pub fn request_address(&mut self, id: u64, request: &AddressRequest) {
         let cx = &mut self.cx;
         let pool = request.pool;
 
@@ -522,6 +534,10 @@ impl Allocator {
             return;
         }
 
+        // Swarm pools are never bound, and the network may predate this peer's state.
+        self.divide_ranges(pool);
+
+        let cx = &mut self.cx;
         let kind = match RequestKind::for_endpoint(cx, pool, request.address) {
             Ok(kind) => kind,
             Err(error) => return self.reply(id, Err(error)),
@@ -539,7 +555,7 @@ impl Allocator {
     }
 
     /// Releases an address.
-    pub(crate) fn release_address(&mut self, pool: Pool, address: IpAddr) {
+    pub fn release_address(&mut self, pool: Pool, address: IpAddr) {
         let key = self.subnets.address_key(&self.cx, pool, address);
         self.collector.address_released(key);
         self.bindings.address_released(pool, key);
@@ -559,6 +575,19 @@ impl Allocator {
             ledger.persist(Entry::Borrow(key, false));
         }
         ledger.release_holder(key, &Holder::Docker(pool.space));
+        self.retry_pending();
+    }
+
+    /// Releases the address of a swarm task that has ended without Docker releasing it.
+    pub fn release_dead_task(&mut self, address: IpNet) {
+        // Another IPAM driver may have allocated it, from the same subnet as a local network's.
+        if !self.cx.is_swarm_address(address.addr()) {
+            return;
+        }
+
+        let key = self.state().address_key(address.trunc(), address.addr());
+        self.collector.address_released(key);
+        collector::release_task(&mut self.cx, key);
         self.retry_pending();
     }
 
@@ -678,7 +707,7 @@ impl Allocator {
     ///
     /// The snapshot must have been started at least
     /// [`SNAPSHOT_INTERVAL`](super::gc::SNAPSHOT_INTERVAL) after the previous call.
-    pub(crate) fn reconcile(&mut self, in_use: &InUse) -> Reconciled {
+    pub fn reconcile(&mut self, in_use: &InUse) -> Reconciled {
         let reconciled = self.collector.reconcile(&mut self.cx, in_use);
         self.retry_pending();
         reconciled
@@ -766,6 +795,23 @@ impl Allocator {
             )));
         }
         Ok(())
+    }
+
+    /// Divides each `--ip-range` of the network that has `pool`, and returns them.
+    fn divide_ranges(&mut self, pool: Pool) -> Vec<PoolRange> {
+        let state = self.state();
+        let mut ranges = Vec::new();
+        for other in state.networks.pools_with(&pool) {
+            if other.range.is_some() {
+                let ring_subnet = state.ring_subnet(state.scoped(&pool, other.subnet));
+                ranges.push((ring_subnet, other.hosts()));
+            }
+        }
+
+        for range in &ranges {
+            division::divide(&mut self.cx, *range);
+        }
+        ranges
     }
 
     fn submit(&mut self, id: u64, kind: RequestKind) {

@@ -6,16 +6,18 @@ use std::time::Instant;
 use ipnet::IpNet;
 use weave_common::suspects::{self, Grace};
 
-use crate::Pool;
 use crate::gc::MISSES_TO_COLLECT;
 use crate::holder::Holder;
 use crate::state::{AddressKey, Entry, State};
+use crate::{AddressSpace, Pool};
 
 /// The candidates for garbage collection. Not persisted: a restart only delays collection.
 #[derive(Debug)]
 pub(super) struct Suspects {
     /// Addresses that have been allocated since before the daemon started.
     inherited: BTreeSet<AddressKey>,
+    /// The addresses of endpoints that an earlier daemon has granted, and this one has not.
+    granted_earlier: BTreeSet<Resource>,
     /// Addresses that Docker may have released without naming their segment.
     maybe_released: BTreeSet<AddressKey>,
     /// The resources that the latest snapshot does not list.
@@ -25,8 +27,18 @@ pub(super) struct Suspects {
 impl Suspects {
     /// Starts without suspects, from the state that the daemon has loaded.
     pub(super) fn new(state: &State) -> Self {
+        let mut granted_earlier = BTreeSet::new();
+        let endpoint = Holder::Docker(AddressSpace::Local);
+        for (key, holders) in state.in_use() {
+            if holders.contains(&endpoint) {
+                granted_earlier.insert(Resource::Address(key, endpoint.clone()));
+            }
+        }
+        granted_earlier.extend(state.borrowed.iter().copied().map(Resource::Borrowed));
+
         Self {
             inherited: state.in_use().map(|(key, _)| key).collect(),
+            granted_earlier,
             maybe_released: BTreeSet::new(),
             missing: suspects::Suspects::new(Grace::Checks(MISSES_TO_COLLECT)),
         }
@@ -37,6 +49,8 @@ impl Suspects {
         match entry {
             Entry::Hold(key, holder) | Entry::Allocate(key, _, holder) => {
                 self.address_requested(*key, holder);
+                self.granted_earlier
+                    .remove(&Resource::Address(*key, holder.clone()));
             }
             Entry::Release(key, _) => {
                 self.inherited.remove(key);
@@ -51,6 +65,9 @@ impl Suspects {
         self.missing.remove(&Resource::Address(key, holder.clone()));
         self.missing.remove(&Resource::Borrowed(key));
         self.maybe_released.remove(&key);
+
+        // A borrowed address is granted again without a journal entry.
+        self.granted_earlier.remove(&Resource::Borrowed(key));
     }
 
     /// Records that a release may have been meant for this address.
@@ -89,6 +106,11 @@ impl Suspects {
 
     pub(super) fn count(&self) -> usize {
         self.missing.count()
+    }
+
+    /// Returns whether this is an endpoint's address that was last granted before the daemon started.
+    pub(super) fn was_granted_earlier(&self, resource: &Resource) -> bool {
+        self.granted_earlier.contains(resource)
     }
 
     /// Returns whether an address has been allocated since before the daemon started.

@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use weave_common::types::{EndpointId, SegmentId};
+use ipnet::IpNet;
+use weave_common::types::{EndpointId, PeerId, SegmentId};
 
 use super::remote::Address;
 use super::view::View;
@@ -16,6 +17,8 @@ pub struct AddressUser {
     pub container: Option<String>,
     /// The container or endpoint, as it appears in messages.
     pub description: String,
+    /// The ID of its host.
+    pub peer: PeerId,
     /// The nickname of its host.
     pub host: String,
     /// Whether the mesh reaches that host.
@@ -32,6 +35,7 @@ impl View<'_> {
                     endpoint: Some(endpoint.id().clone()),
                     container: endpoint.container.clone(),
                     description: endpoint.description(),
+                    peer: self.local.config.id,
                     host: self.local.config.nickname.clone(),
                     is_reachable: true,
                 });
@@ -44,6 +48,7 @@ impl View<'_> {
                 endpoint: None,
                 container: holder.record.container.map(str::to_owned),
                 description: holder.description(),
+                peer: holder.owner,
                 host: holder.host().to_owned(),
                 is_reachable: peer.is_some_and(|peer| peer.reachable),
             });
@@ -52,11 +57,11 @@ impl View<'_> {
     }
 
     /// Returns the IPv4 address of a local endpoint on a swarm network.
-    pub(crate) fn swarm_address(&self, id: &EndpointId) -> Option<IpAddr> {
+    pub(crate) fn swarm_address(&self, id: &EndpointId) -> Option<IpNet> {
         let endpoint = self.local.endpoint(id)?;
         if !self.local.network_of(endpoint).is_swarm() {
             return None;
         }
-        Some(endpoint.spec.ipv4?.addr())
+        endpoint.spec.ipv4
     }
 }

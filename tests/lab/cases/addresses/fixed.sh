@@ -23,7 +23,12 @@ wait_for 20 prints 10.90.0.11 responder
 scenario 'a slot beyond the range fails'
 d 1 service scale -d web=2 >/dev/null
 wait_for 30 has_error web 'no address for slot 2; extend the range'
-d 1 service rm web >/dev/null
+
+scenario 'a second service cannot have the address'
+fixed_service copy 10.90.0.11 --constraint node.hostname==host2
+wait_for 30 has_error copy 'belongs to service web'
+wait_for 10 has_warning 1 'service copy cannot have the fixed address 10.90.0.11, which belongs to service web'
+d 1 service rm web copy >/dev/null
 
 scenario 'the DNS server of the examples moves to another host'
 image_with alpine:latest dnsmasq=dnsmasq apk=true

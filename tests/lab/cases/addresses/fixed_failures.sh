@@ -41,13 +41,26 @@ for number in 2 3; do
   assert_eq "$(task_container 2 server)" "$task" 'the serving task'
   recovers 5 leads_to 1 $ADDRESS 2 server
 done
+
+scenario "the paused update does not take the address while the old task's daemon is unreachable"
+failures() { d 1 service ps --format '{{.ID}} {{.CurrentState}}' server | awk '$2 == "Failed" {print $1}' | sort; }
+has_failed_since() { failures | matches -vxF "$1"; } # FAILURES
+on 2 nft 'add table inet mute; add chain inet mute in { type filter hook input priority -10; }
+  add rule inet mute in th dport 6783 drop; add rule inet mute in th sport 6783 drop'
+wait_for 40 has_connections 2 0
+wait_for 40 has_connections 3 1
+wait_for 40 has_connections 1 1
+for _ in 1 2; do wait_for 20 has_failed_since "$(failures)"; done
+assert_empty task_container 3 server
+on 2 nft delete table inet mute
+mesh_ready 3
 move server 3 --update-order stop-first
 wait_for 30 leads_to 1 $ADDRESS 3 server
 
 scenario 'after a power failure, only the replacement can take the address'
 lab poweroff 3
 fixed_service other $ADDRESS --constraint node.hostname==host1
-wait_for 60 has_error other 'on host host3; that host is unreachable'
+wait_for 60 has_error other 'belongs to service server'
 d 1 service rm other >/dev/null
 move server 2
 wait_for 60 leads_to 1 $ADDRESS 2 server

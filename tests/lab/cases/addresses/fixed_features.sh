@@ -51,3 +51,12 @@ move alone 2
 wait_for 30 has_changed "$old" task_container 2 alone
 assert_eq "$(address 2 "$(task_container 2 alone)" lonely)" 10.92.0.7
 assert_omits "$FIXED" d 1 service ps --no-trunc alone
+d 1 service rm alone >/dev/null
+
+scenario 'a redeployment of all tasks on a network, while the old ones are still stopping'
+for _ in 1 2; do
+  linger=600 vip_service trio lonely 3 --container-label "$FIXED=10.92.0.11-10.92.0.13" --restart-condition none
+  wait_for 40 has_running_tasks trio 3
+  d 1 service rm trio >/dev/null
+done
+for number in 1 2; do wait_for 30 is_gone_from $number trio; done

@@ -41,15 +41,25 @@ wait_for 30 leads_to 2 10.90.0.53 1 first
 
 scenario 'a second service with the same address fails, and names the first'
 fixed_service second 10.90.0.53 --constraint node.hostname==host2
-wait_for 30 has_error second 'already used by container first.1.* on host host1; stop that container'
-d 1 service rm first second >/dev/null
+wait_for 30 has_error second 'belongs to service first; choose another address'
+wait_for 10 has_warning 1 'service second cannot have the fixed address 10.90.0.53, which belongs to service first'
 
-scenario 'the same if both start at once on two hosts'
+scenario "the first keeps it without a task and through a restart of the manager's daemon"
+d 1 service scale -d first=0 >/dev/null
+wait_for 30 is_gone_from 1 first
+kill_and_replace_daemon 1
+wait_for 20 has_warning 1 'which belongs to service first'
+stays 10 is_gone_from 2 second
+d 1 service rm first >/dev/null
+wait_for 30 leads_to 1 10.90.0.53 2 second
+wait_for 10 has_no_warning 1 'belongs to service'
+d 1 service rm second >/dev/null
+
+scenario 'the older service wins if both start at once on two hosts'
 for number in 1 2; do replicas=0 fixed_service rival$number 10.90.0.54 --constraint node.hostname==host$number; done
 d 1 service scale -d rival1=1 rival2=1 >/dev/null
-has_lost_to() { has_error "rival$1" "used by container rival$2" && is_gone_from "$1" "rival$1" && runs_on "$2" "rival$2"; } # N M
-only_one_runs() { has_lost_to 1 2 || has_lost_to 2 1; }
-recovers 30 only_one_runs
+wait_for 30 has_error rival2 'belongs to service rival1'
+recovers 30 leads_to 2 10.90.0.54 1 rival1
 d 1 service rm rival1 rival2 >/dev/null
 
 scenario 'a global service has its address on only one node'
