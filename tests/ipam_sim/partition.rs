@@ -32,7 +32,7 @@ fn cut(world: &mut World) {
     world.reconnect();
 }
 
-fn heal(world: &mut World) {
+pub(super) fn heal(world: &mut World) {
     world.peers.iter_mut().for_each(|peer| peer.group = 0);
     world.reconnect();
 }

@@ -108,9 +108,14 @@ fn ring_state_record() {
         subnets: [("web".to_owned(), subnet())].into(),
         used: [(ring_subnet(), 10)].into_iter().collect(),
         statics: [(ring_subnet(), 80), (on_segment, 90)].into(),
+        divided: None,
     };
     assert_bytes("record/ring-state-key", wire::RING_STATE_KEY);
     assert_value("record/ring-state", &record);
+
+    let divided = Some([(on_segment, Range::new(100, 110))].into());
+    let record = PeerRingState { divided, ..record };
+    assert_value("record/ring-state-divided", &record);
 }
 
 #[test]
@@ -137,6 +142,13 @@ fn messages() {
         ),
         ("eviction-check", Message::EvictionCheck),
         ("not-evicted", Message::NotEvicted(incarnation(2))),
+        (
+            "promise",
+            Message::Promise {
+                id: 1,
+                range: Range::new(2, 3),
+            },
+        ),
         ("agreed", Message::Agreed(consent)),
         ("consent-request", Message::ConsentRequest(proposal())),
     ] {

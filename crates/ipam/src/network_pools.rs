@@ -69,7 +69,7 @@ impl NetworkPools {
     }
 
     /// Iterates over `pool`, followed by the other pools of its network.
-    fn pools_with(&self, pool: &Pool) -> impl Iterator<Item = Pool> {
+    pub(super) fn pools_with(&self, pool: &Pool) -> impl Iterator<Item = Pool> {
         let pool = pool.without_serial();
         let networks = self
             .networks

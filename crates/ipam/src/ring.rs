@@ -8,13 +8,16 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use sha2::{Digest, Sha256};
 use weave_common::types::PeerId;
 
 use super::range::{Range, RangeSet};
 use super::scoped_subnet::ScopedSubnet;
 use super::table::Table;
+
+/// The allocatable addresses of an `--ip-range`, with their ring subnet.
+pub(crate) type PoolRange = (ScopedSubnet, Range);
 
 /// Identifies a ring. Derived from the range and the initial peers, so that independently
 /// bootstrapped rings have different IDs.
@@ -163,6 +166,12 @@ pub(crate) struct PeerRingState {
     pub used: Table<ScopedSubnet, u64>,
     /// The static addresses that the peer remembers, in ascending order.
     pub statics: Box<[(ScopedSubnet, u128)]>,
+    /// The ranges that the peer has divided. `None` if its version divides none.
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "or_default"
+    )]
+    pub divided: Option<Box<[PoolRange]>>,
 }
 
 impl PeerRingState {
@@ -220,17 +229,35 @@ impl PeerRingState {
             .iter()
             .all(|held| Range::of_net(&held.ring_subnet).contains(held.address));
         let are_slots_valid = self.slots.len() <= usize::from(self.slots_total);
+        let mut divided = self.divided.iter().flatten();
+        let are_divisions_valid = divided.all(|(ring_subnet, range)| range.is_within(ring_subnet));
 
-        are_ranges_valid && are_transfers_valid && are_claims_valid && are_slots_valid
+        are_ranges_valid
+            && are_transfers_valid
+            && are_claims_valid
+            && are_slots_valid
+            && are_divisions_valid
     }
 }
 
 /// Returns the addresses that `slots` cover in a ring subnet.
 pub(super) fn slots_of(ring_subnet: &IpNet, slots: &BTreeSet<u16>, total: u16) -> RangeSet {
-    slots
-        .iter()
-        .filter_map(|&slot| Range::of_net(ring_subnet).slot(slot, total))
-        .collect()
+    share_of(Range::of_net(ring_subnet), slots, total)
+}
+
+/// Returns the part of `range` that belongs to `slots`, out of `total`.
+pub(crate) fn share_of(range: Range, slots: &BTreeSet<u16>, total: u16) -> RangeSet {
+    let slots = slots.iter();
+    slots.filter_map(|&slot| range.slot(slot, total)).collect()
+}
+
+/// Deserialises a last field that earlier versions do not write.
+pub(crate) fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de> + Default,
+{
+    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 /// Counts the distinct slots below `total` in `sets`.
@@ -416,6 +443,7 @@ pub(super) mod tests {
                     subnets: [("web".to_owned(), subnet)].into(),
                     used: Table::from_iter([(ring_subnet, 7)]),
                     statics: [(ring_subnet, base + 9)].into(),
+                    divided: Some([(ring_subnet, range(16, 15))].into()),
                 }
             })
     }

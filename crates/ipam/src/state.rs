@@ -12,13 +12,15 @@ use serde::{Deserialize, Serialize};
 use weave_common::types::{NetworkId, PeerId, SegmentId};
 
 use super::clock::Reading;
+use super::divisions::Divisions;
 use super::holder::Holder;
 use super::network_pools::NetworkPools;
 use super::paxos::Ballot;
 use super::pools::Pool;
 use super::range::{Range, RangeSet, address, number};
 use super::ring::{
-    Epoch, Held, Incarnation, PeerRingState, RingId, TakeoverProposal, Transfer, slots_of,
+    Epoch, Held, Incarnation, PeerRingState, PoolRange, RingId, TakeoverProposal, Transfer,
+    or_default, share_of, slots_of,
 };
 use super::scoped_subnet::ScopedSubnet;
 use super::statics::StaticAddresses;
@@ -139,6 +141,12 @@ pub struct State {
     pub statics: StaticAddresses,
     /// The pools of named segments, by serial number.
     pub bindings: BTreeMap<u32, Binding>,
+    /// The ranges that are divided among the slots.
+    #[serde(
+        skip_serializing_if = "Divisions::is_empty",
+        deserialize_with = "or_default"
+    )]
+    pub divisions: Divisions,
 }
 
 /// A journal entry: one atomic change to the durable state.
@@ -212,6 +220,12 @@ pub enum Entry {
     Unbind(u32),
     /// This peer is no longer leaving.
     Stay,
+    /// The range was divided among the slots.
+    Divide(PoolRange),
+    /// This peer will pass these addresses of its share on when it receives them.
+    Promise(ScopedSubnet, Range, Incarnation),
+    /// Another peer has promised these addresses to this one.
+    Expect(ScopedSubnet, Range),
 }
 
 impl State {
@@ -247,6 +261,7 @@ impl State {
             networks: NetworkPools::default(),
             statics: StaticAddresses::default(),
             bindings: BTreeMap::new(),
+            divisions: Divisions::default(),
         }
     }
 
@@ -291,7 +306,10 @@ impl State {
                 self.release(*key, holder);
                 self.rewind(*key, holder);
             }
-            Entry::Skip(key, holder) => self.release(*key, holder),
+            Entry::Skip(key, holder) => {
+                self.release(*key, holder);
+                self.divisions.settle(&key.0, Range::single(key.1));
+            }
             Entry::Static(key) => self.statics.insert(*key),
             Entry::Borrow(key, present) => {
                 put(&mut self.borrowed, *key, *present);
@@ -306,6 +324,9 @@ impl State {
             Entry::Unbind(serial) => self.unbind(*serial),
 
             // Transfers.
+            Entry::Divide(range) => self.divide(*range),
+            Entry::Promise(subnet, range, to) => self.divisions.promise(subnet, *range, *to),
+            Entry::Expect(subnet, range) => self.divisions.add_expected(subnet, *range),
             Entry::Donate(transfer) => self.donate(transfer),
             Entry::Accept(donor, transfers) => self.accept(*donor, transfers),
             Entry::Acknowledged(recipient, number) => self.acknowledge(*recipient, *number),
@@ -319,7 +340,9 @@ impl State {
                 slots,
                 owned_ranges,
             } => {
+                let before = self.owned_in_divided_ranges();
                 self.take_over(slots, owned_ranges);
+                self.divide_gains(before);
                 self.announce_eviction(*incarnation, announced);
             }
             Entry::Removed(incarnation) => self.forget(*incarnation),
@@ -475,14 +498,21 @@ impl State {
         self.owned(&key.0).contains(key.1)
     }
 
-    /// Iterates over the runs of addresses in `range` that are owned and unused.
+    /// Returns whether this peer owns an address, but must keep it free for another's share.
+    pub(super) fn owes(&self, key: &AddressKey) -> bool {
+        self.divisions.owed(&key.0).contains(key.1)
+    }
+
+    /// Iterates over the runs of addresses in `range` that are owned, unused and not owed.
     pub(super) fn free(
         &self,
         ring_subnet: &ScopedSubnet,
         range: Range,
     ) -> impl Iterator<Item = Range> {
         let used = self.used.get(ring_subnet);
-        let owned: Vec<Range> = self.owned(ring_subnet).within(range).collect();
+        let mut owned: RangeSet = self.owned(ring_subnet).within(range).collect();
+        owned.subtract(&self.divisions.owed(ring_subnet));
+        let owned: Vec<Range> = owned.iter().collect();
 
         owned.into_iter().flat_map(move |owned| {
             let used_here = used
@@ -520,14 +550,17 @@ impl State {
         avoided: &RangeSet,
     ) -> Option<Range> {
         let mut preferred: RangeSet = self.free(ring_subnet, range).collect();
-        for range in avoided.iter() {
-            preferred.remove(range);
-        }
+        preferred.subtract(avoided);
 
         let longest = preferred.iter().max_by_key(|run| run.len());
         let run = longest.or_else(|| self.free(ring_subnet, range).next())?;
-        let len = run.len().div_ceil(2).min(max_len).max(1);
-        Some(Range::new(run.last - (len - 1), run.last))
+        Some(run.upper_half(max_len))
+    }
+
+    /// Returns the addresses of a ring subnet that are in use on this host.
+    pub(super) fn used_addresses(&self, ring_subnet: &ScopedSubnet) -> RangeSet {
+        let used = self.used.get(ring_subnet).into_iter().flatten();
+        used.map(|(address, _)| Range::single(*address)).collect()
     }
 
     /// Returns the local holders of an address, whether or not this peer owns it.
@@ -566,9 +599,7 @@ impl State {
     /// Returns the addresses of a ring subnet that this peer does not own.
     fn unowned(&self, ring_subnet: &ScopedSubnet) -> RangeSet {
         let mut unowned = RangeSet::from_iter([Range::of_net(ring_subnet)]);
-        for range in self.owned(ring_subnet).iter() {
-            unowned.remove(range);
-        }
+        unowned.subtract(&self.owned(ring_subnet));
         unowned
     }
 
@@ -664,6 +695,7 @@ impl State {
             subnets: self.subnets.iter().cloned().collect(),
             used: used_counts.collect(),
             statics: self.statics.iter().copied().collect(),
+            divided: Some(self.divisions.iter().map(|(range, _)| *range).collect()),
         })
     }
 
@@ -683,6 +715,8 @@ impl State {
     }
 
     fn join_ring(&mut self, ring_info: &RingInfo) {
+        let before = self.owned_in_divided_ranges();
+
         // Only add new slots: parts of the existing ones may have been transferred already.
         let new_slots = match &self.ring_info {
             Some(previous) => &ring_info.slots - &previous.slots,
@@ -693,6 +727,68 @@ impl State {
         }
 
         self.ring_info = Some(ring_info.clone());
+
+        for (range, _) in &before {
+            let share = share_of(range.1, &new_slots, ring_info.total);
+            self.divisions.entry(*range).expected.extend(share.iter());
+        }
+        self.divide_gains(before);
+    }
+
+    /// Returns this peer's share of a divided range.
+    fn share(&self, range: Range) -> RangeSet {
+        match &self.ring_info {
+            Some(ring_info) => share_of(range, &ring_info.slots, ring_info.total),
+            None => RangeSet::default(),
+        }
+    }
+
+    fn divide(&mut self, (ring_subnet, range): PoolRange) {
+        let share = self.share(range);
+
+        // A static address stays on the host that has used it.
+        let mut owed: RangeSet = self.free(&ring_subnet, range).collect();
+        owed.subtract(&share);
+        for (subnet, address) in self.statics.iter() {
+            if *subnet == ring_subnet {
+                owed.remove(Range::single(*address));
+            }
+        }
+
+        // The addresses of an earlier range are spoken for.
+        let mut expected = share;
+        expected.subtract(&self.owned(&ring_subnet));
+        for (earlier, _) in self.divisions.within(&ring_subnet) {
+            expected.remove(earlier);
+        }
+
+        let division = self.divisions.entry((ring_subnet, range));
+        division.owed = owed;
+        division.expected = expected;
+    }
+
+    fn owned_in_divided_ranges(&self) -> Vec<(PoolRange, RangeSet)> {
+        let mut all = Vec::new();
+        for (&(ring_subnet, range), _) in self.divisions.iter() {
+            let owned = self.owned(&ring_subnet).within(range).collect();
+            all.push(((ring_subnet, range), owned));
+        }
+        all
+    }
+
+    /// Divides the addresses that have come with new slots, since no peer may have done so yet.
+    fn divide_gains(&mut self, owned_before: Vec<(PoolRange, RangeSet)>) {
+        for ((ring_subnet, range), before) in owned_before {
+            let mut gained: RangeSet = self.free(&ring_subnet, range).collect();
+            gained.subtract(&before);
+            let owned = self.owned(&ring_subnet).into_owned();
+            let share = self.share(range);
+
+            let division = self.divisions.entry((ring_subnet, range));
+            division.owed.extend(gained.iter());
+            division.owed.subtract(&share);
+            division.expected.subtract(&owned);
+        }
     }
 
     fn hold(&mut self, key: AddressKey, holder: &Holder) {
@@ -704,6 +800,7 @@ impl State {
         let (ring_subnet, address) = key;
         if self.owns(&key) {
             self.open(&ring_subnet);
+            self.divisions.settle(&ring_subnet, Range::single(address));
         }
 
         let holders = self.used_in(&ring_subnet).entry(address).or_default();
@@ -775,6 +872,7 @@ impl State {
 
     fn donate(&mut self, transfer: &Transfer) {
         self.open(&transfer.ring_subnet).remove(transfer.range);
+        self.divisions.settle(&transfer.ring_subnet, transfer.range);
 
         // The recipient becomes responsible for the swarm service that uses the address.
         if transfer.in_use {
@@ -789,6 +887,8 @@ impl State {
     fn accept(&mut self, donor: PeerId, transfers: &[Transfer]) {
         for transfer in transfers {
             self.open(&transfer.ring_subnet).insert(transfer.range);
+            self.divisions
+                .receive(&transfer.ring_subnet, transfer.range);
 
             let last_accepted = self.taken.entry(donor).or_default();
             *last_accepted = transfer.number.max(*last_accepted);
@@ -851,6 +951,10 @@ impl State {
         self.agreed
             .take_if(|agreed| agreed.incarnation == incarnation);
 
+        if let Some(RingInfo { slots, total, .. }) = &self.ring_info {
+            self.divisions.void_promises(incarnation, slots, *total);
+        }
+
         // The taker has counted these ranges among those of the evicted incarnation.
         self.transfers.retain(|transfer| transfer.to != incarnation);
     }
@@ -862,6 +966,7 @@ impl State {
 
         // The new incarnation owns nothing. It keeps the addresses in use, and so claims them.
         self.owned_ranges.clear();
+        self.divisions.settle_all();
         self.transfers.clear();
         self.agreed = None;
         self.cursors.clear();

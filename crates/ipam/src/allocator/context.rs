@@ -12,8 +12,9 @@ use super::ledger::Ledger;
 use super::peers::Peers;
 use crate::clock::Reading;
 use crate::range::{Range, RangeSet};
-use crate::ring::PeerRingState;
+use crate::ring::{PeerRingState, Transfer};
 use crate::state::State;
+use crate::wire::RangeQuery;
 use crate::{Config, Init, ScopedSubnet};
 
 /// This peer's replica of the ring, with the settings and the current time.
@@ -89,6 +90,39 @@ impl Context {
             ring_subnets.extend(peer_state.owned_ranges.keys());
         }
         ring_subnets
+    }
+
+    /// Returns the peers that own some of the wanted addresses, or will once they are reachable.
+    pub(super) fn owners(&self, (ring_subnet, range, _): &RangeQuery) -> BTreeSet<PeerId> {
+        let mut owners = BTreeSet::new();
+        if let Some(ring_id) = self.state().ring_id() {
+            let known = self.peers.view().owners(ring_id, ring_subnet, *range);
+            owners.extend(known.into_iter().map(|(peer, _)| peer));
+        }
+
+        for transfer in self.waiting_transfers(ring_subnet) {
+            if transfer.range.intersection(*range).is_some() {
+                owners.insert(transfer.to.peer);
+            }
+        }
+        owners
+    }
+
+    /// Returns the transfers in a ring subnet that wait for an unreachable recipient.
+    pub(super) fn waiting_transfers(&self, ring_subnet: &ScopedSubnet) -> Vec<&Transfer> {
+        let theirs = self
+            .ring_peers()
+            .flat_map(|(_, peer_state)| &peer_state.transfers);
+
+        let mut waiting = Vec::new();
+        for transfer in self.state().transfers.iter().chain(theirs) {
+            let peer = transfer.to.peer;
+            let is_unreachable = peer != self.config.me && !self.peers.is_reachable(peer);
+            if transfer.ring_subnet == *ring_subnet && is_unreachable {
+                waiting.push(transfer);
+            }
+        }
+        waiting
     }
 
     /// Returns the addresses of a ring subnet that any peer remembers as static ones.

@@ -16,7 +16,7 @@ use weave_common::types::PeerId;
 use super::context::Context;
 use super::transfer::{check_can_donate, start_transfer};
 use crate::range::Range;
-use crate::ring::{Incarnation, PeerRingState};
+use crate::ring::{Incarnation, PeerRingState, Transfer};
 use crate::wire::Message;
 use crate::{IpamError, Response, ScopedSubnet};
 
@@ -42,7 +42,7 @@ pub(super) fn advance(cx: &mut Context) -> bool {
     if ranges.is_empty() {
         cx.ledger.leave();
         let is_heard = staying_peers(cx).any(|(peer, _)| cx.peers.has_responded(peer));
-        return is_heard && cx.state().transfers.is_empty();
+        return is_heard && awaited_transfer(cx).is_none();
     }
 
     if let Some(successor) = choose_successor(cx, |peer| cx.peers.has_responded(peer))
@@ -69,7 +69,7 @@ pub(super) fn expire(cx: &Context) -> Response {
         cx.fence.reason(cx.now())
     } else if cx.state().is_frozen() {
         "another peer's ranges are being taken over".to_owned()
-    } else if let Some(transfer) = cx.state().transfers.first() {
+    } else if let Some(transfer) = awaited_transfer(cx) {
         let recipient = cx.peers.name(transfer.to.peer);
         format!("{recipient} has not acknowledged the ranges that were transferred to it")
     } else if let Some(successor) = choose_successor(cx, |peer| cx.peers.is_reachable(peer)) {
@@ -79,6 +79,16 @@ pub(super) fn expire(cx: &Context) -> Response {
         "the reachable hosts have not all seen the last takeover".to_owned()
     };
     Err(IpamError::Waiting(reason))
+}
+
+/// Returns a transfer that must be acknowledged before this peer leaves. The share of an
+/// unreachable peer need not be: the takeover of this peer accounts for it.
+fn awaited_transfer(cx: &Context) -> Option<&Transfer> {
+    cx.state().transfers.iter().find(|transfer| {
+        let mut divided = cx.state().divisions.within(&transfer.ring_subnet);
+        let is_share = divided.any(|(range, _)| range.covers(transfer.range));
+        !is_share || cx.peers.is_reachable(transfer.to.peer)
+    })
 }
 
 /// Iterates over the other peers of the ring that are neither leaving nor removed.
@@ -105,14 +115,16 @@ fn choose_successor(cx: &Context, is_eligible: impl Fn(PeerId) -> bool) -> Optio
 }
 
 /// Returns this peer's ranges in the main range and in all opened ring subnets. Its slots in
-/// unopened subnets are taken over after it has left.
+/// unopened subnets, and the addresses that it owes, are taken over after it has left.
 fn owned_ranges(cx: &Context) -> Vec<(ScopedSubnet, Range)> {
     let mut ring_subnets = cx.ring_subnets();
     ring_subnets.insert(cx.state().range.into());
 
     let mut ranges = Vec::new();
     for ring_subnet in ring_subnets {
-        for range in cx.state().owned(&ring_subnet).iter() {
+        let mut owned = cx.state().owned(&ring_subnet).into_owned();
+        owned.subtract(&cx.state().divisions.owed(&ring_subnet));
+        for range in owned.iter() {
             ranges.push((ring_subnet, range));
         }
     }

@@ -6,11 +6,11 @@ use weave_common::types::PeerId;
 
 use super::bootstrap::Bootstrap;
 use super::context::Context;
-use super::departure;
 use super::request::{Claim, RequestKind, Source, allocated, borrow};
 use super::search::Searches;
 use super::takeover::required_consents;
-use crate::range::Range;
+use super::{departure, division};
+use crate::range::{Range, RangeSet, describe};
 use crate::wire::RangeQuery;
 use crate::{AddressSpace, IpamError, Response, ScopedSubnet};
 
@@ -48,7 +48,7 @@ pub(super) fn expire(
     }
     Err(IpamError::Exhausted {
         pool: wanted,
-        reason: exhaustion_reason(cx, searches, &kind.needs()),
+        reason: exhaustion_reason(cx, searches, kind),
     })
 }
 
@@ -67,19 +67,25 @@ fn grant_without_owner(cx: &mut Context, claim: &Claim) -> Option<Response> {
     None
 }
 
-/// Explains why no other peer has provided an address for any of `needs`.
-fn exhaustion_reason(cx: &Context, searches: &Searches, needs: &[RangeQuery]) -> String {
-    let mut reasons = searches.responses(cx, needs);
-    for peer in unreachable_owners(cx, needs) {
-        let name = cx.peers.name(peer);
+/// Explains why no other peer has provided an address for a request.
+fn exhaustion_reason(cx: &Context, searches: &Searches, kind: &RequestKind) -> String {
+    let needs = kind.needs();
+    let absent = unreachable_owners(cx, &needs);
+
+    let mut reasons = searches.responses(cx, &needs);
+    for peer in &absent {
+        let name = cx.peers.name(*peer);
         reasons.push(format!(
-            "{name} cannot be reached (if it is gone for good, run `weave remove {peer}`)"
+            "{name} cannot be reached and may be using that part of the subnet"
         ));
     }
 
     // A peer may give the same reason for several subnets.
     let mut seen = BTreeSet::new();
     reasons.retain(|reason| seen.insert(reason.clone()));
+    if !absent.is_empty() {
+        return format!("{}; {}", reasons.join(", "), remedy(cx, kind, &absent));
+    }
     if !reasons.is_empty() {
         return reasons.join(", ");
     }
@@ -95,17 +101,62 @@ fn exhaustion_reason(cx: &Context, searches: &Searches, needs: &[RangeQuery]) ->
     }
 }
 
-fn unreachable_owners(cx: &Context, needs: &[RangeQuery]) -> Vec<PeerId> {
-    let Some(ring_id) = cx.state().ring_id() else {
-        return Vec::new();
-    };
+fn unreachable_owners(cx: &Context, needs: &[RangeQuery]) -> BTreeSet<PeerId> {
+    let mut owners: BTreeSet<_> = needs.iter().flat_map(|need| cx.owners(need)).collect();
+    owners.retain(|peer| *peer != cx.config().me && !cx.peers.is_reachable(*peer));
+    owners
+}
 
-    needs
-        .iter()
-        .flat_map(|(ring_subnet, range, _)| cx.peers.view().owners(ring_id, ring_subnet, *range))
-        .map(|(peer, _)| peer)
-        .filter(|peer| *peer != cx.config().me && !cx.peers.is_reachable(*peer))
-        .collect()
+/// Explains what to do about addresses that belong to the unreachable hosts `absent`.
+fn remedy(cx: &Context, kind: &RequestKind, absent: &BTreeSet<PeerId>) -> String {
+    let mut usable = Vec::new();
+    for (ring_subnet, subnet) in kind.subnets() {
+        let addresses = usable_addresses(cx, &ring_subnet, Range::of_hosts(&subnet));
+        usable.extend(addresses.iter().map(|range| (subnet, range)));
+    }
+
+    let alternative = if usable.is_empty() {
+        "this host can use no other address of the subnet now".to_owned()
+    } else {
+        format!(
+            "this host can use these static addresses now: {}",
+            describe(usable)
+        )
+    };
+    let ids: Vec<_> = absent.iter().map(PeerId::to_string).collect();
+    format!(
+        "{alternative}; otherwise wait for the missing host or, only if it is gone for good, run \
+         `weave remove {}`",
+        ids.join(" ")
+    )
+}
+
+/// Returns the free addresses among `hosts` that this peer can grant alone. If there are none,
+/// returns those of reachable peers, which do not publish which ones are free.
+fn usable_addresses(cx: &Context, ring_subnet: &ScopedSubnet, hosts: Range) -> RangeSet {
+    let mut taken = cx.statics_in(ring_subnet);
+    taken.extend(cx.state().used_addresses(ring_subnet).iter());
+
+    let mut usable: RangeSet = cx.state().free(ring_subnet, hosts).collect();
+    usable.extend(division::anticipated(cx, ring_subnet).within(hosts));
+    usable.subtract(&taken);
+    if !usable.is_empty() {
+        return usable;
+    }
+
+    for (peer, peer_state) in cx.ring_peers() {
+        let owned = peer_state.owned(ring_subnet);
+        let used = peer_state
+            .used
+            .get(ring_subnet)
+            .copied()
+            .unwrap_or_default();
+        if cx.peers.is_reachable(peer) && u128::from(used) < owned.len() {
+            usable.extend(owned.within(hosts));
+        }
+    }
+    usable.subtract(&taken);
+    usable
 }
 
 /// Explains why the owner of the requested addresses is unknown. Lists all unreachable peers,

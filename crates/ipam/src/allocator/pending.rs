@@ -7,11 +7,13 @@ use tracing::debug;
 
 use super::bootstrap::Bootstrap;
 use super::context::Context;
+use super::division::anticipated;
 use super::expiry::expire;
 use super::request::{RequestKind, grant};
 use super::search::Searches;
-use crate::IpamError;
+use crate::ring::PoolRange;
 use crate::wire::RangeQuery;
+use crate::{AddressSpace, IpamError};
 
 /// How long a request waits for a transfer. Keeps Docker's call under two seconds, including the
 /// round trip.
@@ -42,6 +44,8 @@ const MAX_PENDING: usize = 4096;
 #[derive(Debug, Default)]
 pub(super) struct PendingRequests {
     requests: BTreeMap<u64, PendingRequest>,
+    /// The ranges in which this peer wants addresses ahead of any request, and when it gives up.
+    prefetches: BTreeMap<PoolRange, Instant>,
 }
 
 #[derive(Debug)]
@@ -101,6 +105,15 @@ impl PendingRequests {
         cx.ledger.mark_dirty();
     }
 
+    /// Requests a part of a range in the background, unless this peer has a slot.
+    pub(super) fn prefetch(&mut self, cx: &mut Context, range: PoolRange) {
+        let ring_info = cx.state().ring_info.as_ref();
+        if ring_info.is_none_or(|ring_info| ring_info.slots.is_empty()) {
+            self.prefetches.insert(range, cx.now() + SLOW_PEER_TIMEOUT);
+            cx.ledger.mark_dirty();
+        }
+    }
+
     /// Completes the pending requests that can be satisfied, requests transfers for the rest, and
     /// expires those past their deadline.
     pub(super) fn advance(
@@ -125,6 +138,15 @@ impl PendingRequests {
             }
             true
         });
+
+        self.prefetches.retain(|(ring_subnet, range), deadline| {
+            let has_free = cx.state().free(ring_subnet, *range).next().is_some()
+                || anticipated(cx, ring_subnet).within(*range).next().is_some();
+            !has_free && cx.now() < *deadline && !cx.state().leaves
+        });
+        for &(ring_subnet, range) in self.prefetches.keys() {
+            needs.insert((ring_subnet, range, AddressSpace::Local));
+        }
         searches.advance(cx, needs);
 
         self.expire_overdue(cx, searches, bootstrap, is_fenced);

@@ -7,6 +7,7 @@ use weave_common::types::PeerId;
 
 use super::bootstrap::Bootstrap;
 use super::context::Context;
+use super::division;
 use super::pending::PendingRequests;
 use crate::range::{Range, address};
 use crate::ring::{Held, PeerRingState, RingId};
@@ -116,7 +117,9 @@ fn conflicts(cx: &Context) -> Vec<String> {
     }
 
     for claim in cx.state().held().filter(|claim| !claim.global) {
-        conflicts.extend(unserved_claim(cx, &claim));
+        if !division::anticipated(cx, &claim.ring_subnet).contains(claim.address) {
+            conflicts.extend(unserved_claim(cx, &claim));
+        }
     }
     conflicts
 }
@@ -245,8 +248,13 @@ fn subnet_status(cx: &Context, subnet: &ScopedSubnet) -> SubnetStatus {
 
     // Outdated ring states may overlap, so the shares cannot simply be added up.
     let mut accounted_for = own.into_owned();
+    let waiting = cx.waiting_transfers(subnet);
     for (peer, peer_state) in cx.ring_peers() {
-        let owned = peer_state.owned(subnet);
+        let mut owned = peer_state.owned(subnet);
+        for transfer in waiting.iter().filter(|transfer| transfer.to.peer == peer) {
+            owned.insert(transfer.range);
+        }
+
         accounted_for.extend(owned.iter());
         peers.push(PeerShare {
             peer,

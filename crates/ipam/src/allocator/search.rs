@@ -7,7 +7,10 @@ use tracing::debug;
 use weave_common::types::PeerId;
 
 use super::context::Context;
-use crate::ring::{Epoch, RingId, Transfer};
+use super::division::{is_behind, share_holders};
+use crate::range::Range;
+use crate::ring::{Epoch, Incarnation, RingId, Transfer};
+use crate::state::Entry;
 use crate::wire::{Message, RangeQuery, RangeRequest, Refusal};
 
 /// How long to wait for one peer's response before trying the next peer.
@@ -89,6 +92,26 @@ impl Searches {
         search.outstanding.take_if(|(peer, _)| *peer == from);
     }
 
+    /// Handles a promise, which ends its search so that a duplicate is ignored.
+    pub(super) fn handle_promise(
+        &mut self,
+        cx: &mut Context,
+        from: Incarnation,
+        id: u64,
+        range: Range,
+    ) {
+        let Some((&need, search)) = self.searches.iter().find(|(_, search)| search.id == id) else {
+            return;
+        };
+
+        let (ring_subnet, wanted, _) = need;
+        let is_requested = search.responses.contains_key(&from.peer) && wanted.covers(range);
+        if is_requested && range.is_valid() && !cx.state().has_agreed_to_evict(from) {
+            cx.ledger.persist(Entry::Expect(ring_subnet, range));
+            self.searches.remove(&need);
+        }
+    }
+
     /// Handles an accepted transfer, which is the donor's positive response.
     pub(super) fn handle_transfer(&mut self, donor: PeerId, transfer: &Transfer) {
         // A transfer carries no request ID, so it counts as the response in every search.
@@ -123,20 +146,18 @@ impl Searches {
 
     /// Returns whether every other owner of the wanted addresses has reported that none is free.
     pub(super) fn is_exhausted(&self, cx: &Context, need: &RangeQuery) -> bool {
-        let Some(ring_id) = cx.state().ring_id() else {
+        if cx.state().ring_info.is_none() {
             return false;
-        };
+        }
         let has_none = |peer: PeerId| {
             let search = self.searches.get(need);
             let response = search.and_then(|search| search.responses.get(&peer));
             response == Some(&Some(no_free_addresses()))
         };
 
-        let (ring_subnet, range, _) = need;
-        let owners = cx.peers.view().owners(ring_id, ring_subnet, *range);
-        owners
+        cx.owners(need)
             .into_iter()
-            .all(|(peer, _)| peer == cx.config().me || has_none(peer))
+            .all(|peer| peer == cx.config().me || has_none(peer))
     }
 
     /// Ends a search if the owner has refused it for a reason that a retry will not change, and
@@ -235,14 +256,30 @@ impl RangeSearch {
         cx.ledger.send(donor, &Message::RangeRequest(request));
     }
 
-    /// Returns the reachable, untried peer that owns most of the wanted addresses.
-    fn next_donor(&self, cx: &Context, ring_id: RingId, need: RangeQuery) -> Option<PeerId> {
+    /// Returns the reachable, untried peer that owns most of the wanted addresses. Those that
+    /// cannot be asked yet count as slow to respond.
+    fn next_donor(&mut self, cx: &Context, ring_id: RingId, need: RangeQuery) -> Option<PeerId> {
         let (ring_subnet, range, _) = need;
         let owners = cx.peers.view().owners(ring_id, &ring_subnet, range);
 
-        owners.into_iter().map(|(peer, _)| peer).find(|peer| {
-            *peer != cx.config().me && cx.peers.is_reachable(*peer) && !self.tried.contains(peer)
-        })
+        let mut candidates: Vec<_> = owners.into_iter().map(|(peer, _)| peer).collect();
+        if !candidates.iter().all(|peer| cx.peers.is_reachable(*peer)) {
+            candidates.extend(share_holders(cx, &ring_subnet, range));
+        }
+
+        for peer in candidates {
+            if peer == cx.config().me || !cx.peers.is_reachable(peer) || self.tried.contains(&peer)
+            {
+                continue;
+            }
+
+            let peer_state = cx.peers.view().of(peer)?;
+            if !is_behind(cx, peer_state, &ring_subnet) {
+                return Some(peer);
+            }
+            self.responses.entry(peer).or_default();
+        }
+        None
     }
 
     fn deadline(&self) -> Option<Instant> {

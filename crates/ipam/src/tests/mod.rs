@@ -18,6 +18,7 @@ use crate::wire::{Message, Refusal};
 
 mod collection;
 mod departure;
+mod ranges;
 mod segments;
 mod statics;
 
