@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use thiserror::Error;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tokio::time::timeout;
 use weave_common::labels::ContainerLabels;
 use weave_common::store::Store;
@@ -39,6 +39,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// request until it has restarted its containers, and those restarts wait for this lookup.
 const RESTART_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 
+/// The number of `Join` calls that a subscriber may lag behind. Docker makes tens per second at most.
+const JOIN_BACKLOG: usize = 256;
+
 /// The address in `--add-host` that stands for the host.
 const HOST_GATEWAY: &str = "host-gateway";
 
@@ -53,6 +56,7 @@ pub(crate) struct Workloads {
     /// The Engine's last reported state, which includes its data root.
     reported: watch::Receiver<Option<Swarm>>,
     files: Arc<ContainerFiles>,
+    joins: broadcast::Sender<PathBuf>,
     unstarted: Arc<UnstartedTasks>,
 }
 
@@ -98,8 +102,14 @@ impl Workloads {
             store,
             reported,
             files: Arc::default(),
+            joins: broadcast::Sender::new(JOIN_BACKLOG),
             unstarted: Arc::default(),
         }
+    }
+
+    /// Subscribes to the sandboxes of the containers that try to join a network.
+    pub(crate) fn joins(&self) -> broadcast::Receiver<PathBuf> {
+        self.joins.subscribe()
     }
 
     /// Looks up the container of an endpoint, during Docker's `Join` call. `sandbox` is the path of
@@ -117,6 +127,11 @@ impl Workloads {
         sandbox: Option<&Path>,
         needs_identity: bool,
     ) -> Result<Joining, Unidentified> {
+        if let Some(sandbox) = sandbox {
+            // There is no subscriber while the daemon starts.
+            let _ = self.joins.send(sandbox.to_owned());
+        }
+
         let is_connected = *self.is_connected.borrow();
         if is_connected && !needs_identity && self.is_host_unlabelled().await {
             return Ok(Joining {

@@ -1,7 +1,8 @@
-//! Looks after the stopped containers on our networks. None of these tasks starts a container.
+//! Looks after the containers that cannot start on our networks. None of these tasks starts one.
 
 mod endpoint;
 pub(super) mod given_up;
+pub(super) mod overlaps;
 pub(super) mod stopped;
 
 use std::collections::BTreeSet;

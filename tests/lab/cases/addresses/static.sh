@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # A static address stays free while its container is down, and each named segment has addresses of
-# its own, as the projects of the Compose guide's file do.
+# its own, even if their subnets are the same.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 
@@ -46,6 +46,15 @@ for name in shop blog; do run 1 $name $name; done
 assert_eq "$(addresses 1 blog)" "$(addresses 1 shop)" "addresses of the projects' first containers"
 for name in shop blog; do reaches 1 $name 10.90.0.1; done
 assert_contains "$(weave 1 status ipam)" '10.90.0.0/16 (name:blog)'
+
+scenario 'a container that tries to join both'
+# Some Engines refuse, and others leave the second network without a route.
+d 1 network connect blog shop || true
+wait_for 10 has_warning 1 'container shop cannot use both blog'
+d 1 stop -t 0 shop >/dev/null
+d 1 network disconnect blog shop
+d 1 start shop >/dev/null
+wait_for 10 has_no_warning 1 'overlapping subnets'
 
 scenario "the host's address comes from the project's addresses"
 read -r exposed _ < <(weave 1 expose shop)
