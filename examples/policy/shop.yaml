@@ -22,8 +22,3 @@ services:
   db:
     <<: *tier
     command: sh -c 'echo "Hello from db" >/tmp/index.html; httpd -f -p 5432 -h /tmp'
-
-networks:
-  default:
-    name: ${NETWORK:-weave}
-    external: true

@@ -7,7 +7,9 @@ services:
     restart: unless-stopped
 
 networks:
-  # `weave launch` creates this network, which spans all hosts.
   default:
-    name: weave
-    external: true
+    driver: weaveworks/net-plugin:latest
+    ipam:
+      driver: weaveworks/net-plugin:latest
+      options:
+        works.weave.network: ${COMPOSE_PROJECT_NAME:?}_default

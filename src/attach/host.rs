@@ -87,6 +87,10 @@ impl Shared {
             return Err(refused(format!("cannot expose {name}: it has no subnet")));
         }
 
+        let selectable = self.deps.ipam.subnet_pool();
+        let has_selected_subnet =
+            selectable.is_ok_and(|pool| network.subnets().any(|subnet| pool.offers(&subnet)));
+
         let request = Attachment {
             // The network is for the host alone, and nothing is forwarded to it. NAT stays on
             // only where an earlier command has asked for it by address.
@@ -94,6 +98,7 @@ impl Shared {
             docker_network: Some(DockerNetwork {
                 name: network.name,
                 spec,
+                has_selected_subnet,
             }),
             ..request.clone()
         };

@@ -71,7 +71,16 @@ pub(super) fn bring_up(namespace: &NetNs, attachment: &Attachment) -> Result<boo
         routes.push(address.trunc());
     }
 
-    Netlink::open(namespace)?.bring_up(interface, address, &routes)
+    let mut netlink = Netlink::open(namespace)?;
+    let was_missing = netlink.bring_up(interface, address, &routes)?;
+
+    // Docker rejects a selected subnet that overlaps a link-scope route, so `docker compose up`
+    // could not recreate an exposed network (libnetwork `netutils.InferReservedNetworks`).
+    let network = attachment.docker_network.as_ref();
+    if address.addr().is_ipv4() && network.is_some_and(|network| network.has_selected_subnet) {
+        netlink.widen_route_scope(interface, address.trunc())?;
+    }
+    Ok(was_missing)
 }
 
 /// Returns the first name that is not taken: `wanted`, `wanted-2`, `wanted-3`, ...

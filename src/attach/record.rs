@@ -63,6 +63,9 @@ pub(super) struct Attachment {
 pub(super) struct DockerNetwork {
     pub(super) name: String,
     pub(super) spec: NetworkSpec,
+    /// Whether its IPv4 subnet is one of those that our IPAM driver selects.
+    #[serde(default)]
+    pub(super) has_selected_subnet: bool,
 }
 
 /// The weaveDNS settings of an address.

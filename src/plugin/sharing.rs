@@ -25,6 +25,9 @@ use super::{network_spec, wire};
 /// The address space of local networks in Docker's built-in IPAM driver.
 const BUILTIN_ADDRESS_SPACE: &str = "LocalDefault";
 
+/// A label that Compose sets on its networks.
+const COMPOSE_NETWORK: &str = "com.docker.compose.network";
+
 /// Timeout for a query to Docker. Two of them fit into the 10 s that a plugin call may take.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -39,12 +42,20 @@ pub(crate) struct SharingResolver<'a> {
 impl SharingResolver<'_> {
     /// Returns the sharing of a network that Docker is creating. `origins` are those of the
     /// subnets that came from our IPAM driver.
+    ///
+    /// # Errors
+    /// Fails if the segment's name is invalid, or if its subnets would differ between the hosts.
     pub(super) async fn of_new_network(
         self,
         spec: &NetworkSpec,
         request: &wire::NetworkRequest,
         origins: &[SubnetOrigin],
-    ) -> Result<Sharing, NetworkError> {
+    ) -> Result<Sharing, CallError> {
+        if let Some(name) = &spec.options.segment
+            && origins.contains(&SubnetOrigin::Chosen)
+        {
+            return Err(CallError::UnnamedPool(name.clone()));
+        }
         if has_explicit_segment(spec) {
             return Ok(Sharing::default());
         }
@@ -192,12 +203,20 @@ impl SharingResolver<'_> {
             config.push(format!("{{subnet: '{subnet}'}}"));
         }
 
+        let is_of_compose = network.labels.contains_key(COMPOSE_NETWORK);
+        let lacks_options = network.ipam.driver == *driver && network.ipam.options.is_empty();
+        let hint = if is_of_compose && lacks_options {
+            "; Compose 2.0 to 5.1 needs these lines, because it ignores `ipam.options`"
+        } else {
+            ""
+        };
+
         format!(
             "if the networks are unrelated, give them different names; to make them one network, \
              remove it on every host and create it again with the flags \
              `-o {NAME_OPTION}={name} --ipam-driver {driver} {}`, or run `docker compose down` \
-             and add the lines `driver_opts: {{{NAME_OPTION}: '{name}'}}` and \
-             `ipam: {{driver: '{driver}', config: [{}]}}` below its `driver:`",
+             and use the lines `driver_opts: {{{NAME_OPTION}: '{name}'}}` and \
+             `ipam: {{driver: '{driver}', config: [{}]}}` below its `driver:`{hint}",
             flags.join(" "),
             config.join(", "),
         )

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 
 use ipnet::IpNet;
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
@@ -73,6 +73,29 @@ impl Netlink {
             was_missing |= self.add_missing(route)?;
         }
         Ok(was_missing)
+    }
+
+    /// Replaces the link-scope route to an IPv4 subnet on a device with one of global scope.
+    /// Packets take the same path, but no other route can have its next hop in the subnet.
+    ///
+    /// # Errors
+    /// Returns `ENODEV` if the device does not exist.
+    pub fn widen_route_scope(&mut self, name: &str, subnet: IpNet) -> Result<()> {
+        let mut narrow = route_message(self.existing_link(name)?.index, subnet);
+        let mut wide = narrow.clone();
+        wide.header.scope = RouteScope::Universe;
+        if let Err(error) = self.request((Message::NewRoute(wide), NLM_F_CREATE | NLM_F_APPEND))
+            && !error.is(Errno::EEXIST)
+        {
+            return Err(error);
+        }
+
+        // This matches the kernel's route as well as ours.
+        narrow.header.protocol = RouteProtocol::Unspec;
+        match self.request((Message::DelRoute(narrow), 0)) {
+            Err(error) if error.is(Errno::ESRCH) => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     /// Removes an address from the device with this index, if it has it.

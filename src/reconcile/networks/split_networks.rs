@@ -147,12 +147,24 @@ fn warning(deps: &Dependencies, local: &LocalNetworks) -> Option<Warning> {
         );
     }
 
+    if own.segment != other.segment {
+        let message = format!(
+            "network {} is separate from the network of the same name on host {}, because only \
+             one of them has the option works.weave.network{more}",
+            network.name, other.host
+        );
+        let remedy = "recreate the other with that option; Compose 2.0 to 5.1 ignores it in \
+                      `ipam.options`, so copy it to `driver_opts`";
+        return Some(Warning::new(message, remedy));
+    }
+
     let message = format!(
         "network {} has subnets {:?} here and {:?} on host {}, so its containers cannot reach \
          each other{more}",
         network.name, own.subnets, other.subnets, other.host
     );
-    let remedy = "remove the network on both hosts and recreate it with the same --subnet";
+    let remedy = "remove the network on both hosts and recreate it with the same --subnet, for \
+                  IPv6 too if that is enabled";
     Some(
         Warning::new(message, remedy)
             .see("containers-on-the-same-network-cant-communicate-across-hosts"),
@@ -164,6 +176,9 @@ fn warning(deps: &Dependencies, local: &LocalNetworks) -> Option<Warning> {
 fn is_cut_off(own: &NetworkRecord, other: &NetworkRecord) -> bool {
     if own.segment.is_host_only() || other.segment.is_host_only() {
         return true;
+    }
+    if own.segment.is_named() != other.segment.is_named() {
+        return own.subnets == other.subnets;
     }
     own.segment == other.segment && own.subnets != other.subnets
 }

@@ -23,15 +23,19 @@ for name in named unnamed; do
   wait_for 5 on 1 ping -c 1 -W 5 "$(address 1 $name $name)"
 done
 
+# Without the name, each host would choose another IPv6 subnet.
+assert_refused 'ipam-opt works.weave.network=six' \
+  network 1 six --ipam-driver "$PLUGIN" -o works.weave.network=six --subnet 10.90.0.0/16 --ipv6
+
 # If a route covers all subnets, the errors say so.
 on 1 ip route add 10.48.0.0/12 dev eth0
 assert_refused 'overlaps a route' network 1 routed --ipam-driver "$PLUGIN" --ipam-opt works.weave.network=routed
 on 1 ip route del 10.48.0.0/12 dev eth0
 
-# The host's own route outlasts a network, as after `docker compose down`. Both remedies work.
+# The host's own route outlasts a network. Both remedies work.
 recreate() { network 1 early --ipam-driver "$PLUGIN" --ipam-opt works.weave.network=early "$@"; }
 early=$(subnet 1 early)
-exposed=$(weave 1 expose early)/${early#*/}
+exposed=$(weave 1 expose "net:$early")/${early#*/}
 d 1 rm -f early proxy >/dev/null
 d 1 network rm early >/dev/null
 assert_refused "weave hide $exposed" recreate

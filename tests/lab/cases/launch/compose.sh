@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# The Compose guide's project: no everyday command starts a second database.
+# The Compose guide's project: no everyday command starts a second database, and a copy of it
+# gets subnets of its own.
 . "$(dirname "$0")/../../lib/names.sh"
 . "$LIB/readme.sh"
 
@@ -33,6 +34,24 @@ for command in 'run --rm -T api true' 'up -d api' 'up -d db' stop 'start api' st
   assert_eq "$(containers 2)" shop-api-1 "the containers after $command"
 done
 wait_for 5 prints "$db" resolves 2 shop-api-1 db
+
+scenario 'a second project, with IPv6, and a proxy on both'
+for number in 1 2; do
+  echo 'networks: {default: {enable_ipv6: true}}' >"$WORK/shop$number/six.yaml"
+  typed $number 'docker compose -p blog -f compose.yaml -f six.yaml up -d'
+done
+wait_for 5 reaches 2 blog-api-1 "$(d 1 inspect -f '{{.NetworkSettings.Networks.blog_default.GlobalIPv6Address}}' blog-db-1)"
+run 2 proxy shop_default
+d 2 network connect blog_default proxy
+for name in shop blog; do wait_for 5 reaches 2 proxy "$(address 1 $name-db-1 ${name}_default)"; done
+d 2 rm -f proxy >/dev/null
+for number in 1 2; do typed $number 'docker compose -p blog down -v'; done
+
+scenario 'an exposed project is recreated'
+weave 2 expose shop_default
+for command in down 'up -d'; do typed 2 "docker compose $command"; done
+wait_for 5 on 2 ping -c 1 -W 5 "$db"
+weave 2 hide shop_default
 
 typed 2 'docker compose down -v'
 assert_eq "$(containers 1)" shop-db-1 'the containers of the other host'

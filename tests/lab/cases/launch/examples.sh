@@ -5,9 +5,9 @@
 . "$LIB/readme.sh"
 document=$REPO/examples/README.md
 
-# Debian 12 has Compose only as a separate command.
+# Debian 12 has Compose 1, which is a separate command and does not set the variable.
 typed() { # N COMMAND
-  on "$1" env IMAGE=alpine bash -c "cd '$REPO/examples'; PATH='$BUNDLE/rootfs':\$PATH; ${2/#docker compose/docker-compose}"
+  on "$1" env IMAGE=alpine COMPOSE_PROJECT_NAME=compose bash -c "cd '$REPO/examples'; PATH='$BUNDLE/rootfs':\$PATH; ${2/#docker compose/docker-compose}"
 }
 client_heard() { [[ $(d 1 service logs --raw hello_client) == *"Hello from $1"* ]]; } # HOSTNAME
 

@@ -20,7 +20,7 @@ wait_for 60 has_suggestion 1
 
 # A node deletes the network with its last task. Swarm then retries a start that was under way, and
 # Engine 28 can leave that container running without a sandbox.
-d 1 service create -d --no-resolve-image --name anchor --network shop --mode global lab >/dev/null
+d 1 service create -d --no-resolve-image --name anchor --network shop_default --mode global lab >/dev/null
 for number in 1 2; do wait_for 60 runs_task $number anchor; done
 readme_follow 'Enforce in a swarm'
 wait_for 60 is_enforced

@@ -30,8 +30,8 @@ router nft 'add table ip home
   add chain ip home out { type nat hook postrouting priority 100; }; add rule ip home out iif host3 oif br0 masquerade
   add chain ip home in { type filter hook forward priority 0; }; add rule ip home in iif br0 oif host3 ct state new drop'
 
-# Debian 12 has Compose only as a separate command.
-typed() { on "$1" bash -c "cd '$WORK/examples'; PATH='$BUNDLE/rootfs':\$PATH; ${2/docker compose/docker-compose}"; }
+# Debian 12 has Compose 1, which is a separate command and does not set the variable.
+typed() { on "$1" bash -c "cd '$WORK/examples'; PATH='$BUNDLE/rootfs':\$PATH; ${2/docker compose/COMPOSE_PROJECT_NAME=site docker-compose}"; }
 
 readme_follow 'Publish nginx on every host'
 for address in $UNDERLAY.1 $UNDERLAY.2 $HOME_ADDRESS; do wait_for 30 is_logged $address 3; done
@@ -41,4 +41,5 @@ readme_follow 'Add a replica'
 wait_for 10 lists_port 2 '80/tcp site/nginx 2/2 host1 host2 host3'
 wait_for 10 is_logged $UNDERLAY.2 2
 wait_for 10 is_logged $HOME_ADDRESS 3
+for number in 2 3; do clean_host $number; done
 launch_down
