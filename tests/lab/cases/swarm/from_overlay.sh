@@ -104,6 +104,7 @@ write_stack
 follow 'Update the stack file'
 assert_moved_to shop_default
 
-scenario 'the overlay belongs to the stack again'
+scenario 'the overlay belongs to the stack again, and Weave Net can be removed'
 assert_contains "$(d 1 stack rm shop 2>&1)" 'Removing network shop_default'
 for number in 1 2; do wait_for 30 prints '' d $number ps -q; done
+for number in 2 1; do typed $number 'weave reset --yes'; done
