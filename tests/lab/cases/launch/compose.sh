@@ -45,7 +45,10 @@ run 2 proxy shop_default
 d 2 network connect blog_default proxy
 for name in shop blog; do wait_for 5 reaches 2 proxy "$(address 1 $name-db-1 ${name}_default)"; done
 d 2 rm -f proxy >/dev/null
-for number in 1 2; do typed $number 'docker compose -p blog down -v'; done
+# Engine 26 reports the IPv6 gateway with a prefix length, which `docker compose down` cannot parse.
+d 1 rm -f blog-db-1 >/dev/null
+d 2 rm -f blog-api-1 >/dev/null
+for number in 1 2; do d $number network rm blog_default >/dev/null; done
 
 scenario 'an exposed project is recreated'
 weave 2 expose shop_default
