@@ -165,6 +165,16 @@ pub(crate) enum PolicyCommand {
         /// The protocol and port.
         traffic: Traffic,
     },
+    /// Keeps the probe of a trace out of the flows between containers, and returns whether that has
+    /// succeeded.
+    ExemptProbe {
+        /// The segment of the source.
+        segment: SegmentId,
+        /// The other hosts at which the probe may arrive.
+        hosts: std::collections::BTreeSet<weave_common::types::PeerId>,
+        /// The probe.
+        probe: weave_policy::NeighbourProbe,
+    },
     /// Announces a trace, and returns whether its source has outbound policy.
     AnnounceTrace {
         /// The path of the container's network namespace.

@@ -168,8 +168,8 @@ impl Gateways {
         // containers need not wait for the first update.
         let restricted = state.restricted();
         if !restricted.is_empty() {
-            match interfaces::addresses() {
-                Ok(addresses) => egress.set_non_public(non_public(&addresses)),
+            match interfaces::addresses().and_then(|addresses| non_public(&addresses)) {
+                Ok(non_public) => egress.set_non_public(non_public),
                 Err(error) => warn!(
                     %error,
                     "failed to list the host's addresses; until a retry succeeds, the lookups of \
@@ -315,6 +315,12 @@ impl Gateways {
     pub async fn set_consent(&self, addresses: Vec<IpNet>, ports: Vec<PortRange>) {
         self.0.state.lock().handle_consent(addresses, ports);
         let _ = timeout(PUBLISH_TIMEOUT, self.0.update()).await;
+    }
+
+    /// Sets the address at which port 53 is left to the weaveDNS server.
+    pub fn set_dns_server(&self, address: Option<IpAddr>) {
+        self.0.state.lock().handle_dns_server(address);
+        self.0.wake.notify_one();
     }
 
     /// Subscribes to the addresses from which the host sees the routed containers.
@@ -565,8 +571,8 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         }
     }
 
-    /// Passes the host's addresses to the state and to outbound policy. Fails only if there is no
-    /// earlier listing to fall back on.
+    /// Passes the host's addresses to the state and to outbound policy. Fails if there is no
+    /// earlier listing to fall back on, or if outbound policy lacks the local routes.
     async fn read_addresses(&mut self) -> io::Result<()> {
         if self.shared.state.lock().is_idle() {
             self.addresses.clear();
@@ -579,12 +585,15 @@ impl<P: Fn(Kind, Records)> Worker<P> {
             Err(error) => debug!(%error, "failed to list the addresses; keeping the last ones"),
         }
         let own = own_addresses(&self.addresses);
-        let non_public = non_public(&self.addresses);
-        self.shared.egress.set_non_public(non_public.clone());
+        self.shared.state.lock().handle_addresses(own);
+        if self.shared.state.lock().restricted().is_empty() {
+            return Ok(());
+        }
 
-        let mut state = self.shared.state.lock();
-        state.handle_addresses(own);
-        state.handle_non_public(non_public);
+        let addresses = self.addresses.clone();
+        let non_public = blocking(move || non_public(&addresses)).await?;
+        self.shared.egress.set_non_public(non_public.clone());
+        self.shared.state.lock().handle_non_public(non_public);
         Ok(())
     }
 
@@ -779,8 +788,9 @@ fn own_addresses(addresses: &[InterfaceAddress]) -> Vec<OwnAddress> {
     own.collect()
 }
 
-fn non_public(addresses: &[InterfaceAddress]) -> NonPublic {
-    NonPublic::new(addresses.iter().map(|own| own.net))
+fn non_public(addresses: &[InterfaceAddress]) -> io::Result<NonPublic> {
+    let of_interfaces = NonPublic::new(addresses.iter().map(|own| own.net));
+    Ok(of_interfaces.with_local(route::local_destinations()?))
 }
 
 fn unserved_warning(problems: Vec<String>) -> Option<Warning> {
@@ -802,7 +812,7 @@ impl Gateways {
             me: weave_common::types::PeerId::from_bytes([1; 16]),
             allowed: Vec::new(),
             accepted: Vec::new(),
-            has_dns: false,
+            dns_server: None,
             has_ipv6: false,
         };
         let store = Store::at("/nonexistent");

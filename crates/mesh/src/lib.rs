@@ -130,6 +130,8 @@ impl Kind {
     pub(crate) const LEAVING: Self = Self(23);
     /// The peer's own warnings, for status output.
     pub const WARNINGS: Self = Self(24);
+    /// The claims of swarm services to fixed addresses. Published by managers.
+    pub const FIXED: Self = Self(30);
 
     /// Returns whether the records describe the mesh itself. Those never outlive their epoch.
     fn is_internal(self) -> bool {

@@ -11,7 +11,6 @@ mod source;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -25,7 +24,7 @@ use weave_gateway::{Explanation, Probe};
 use weave_linux::ip_version::IpVersion;
 use weave_linux::netns::NetNs;
 use weave_network::{EndpointStatus, PathFault, Transport};
-use weave_policy::{Decision, Identity, Protocol, Traffic, Verdict};
+use weave_policy::{Decision, Identity, NeighbourProbe, Protocol, Traffic, Verdict};
 use weave_resolver::Resolver;
 
 use self::conclusion::{Conclusion, Forecast};
@@ -40,10 +39,6 @@ use crate::control::PolicyCommand;
 use crate::health::ServiceHost;
 use crate::status::render::Section;
 use crate::status::{NetworkReport, Report, mesh_ports};
-
-/// The source ports of probes under outbound policy. They are above Linux's default
-/// `ip_local_port_range`, so that no connection of the container is mistaken for a probe.
-const PROBE_PORTS: RangeInclusive<u16> = 61000..=u16::MAX;
 
 /// The port at which mail is delivered to the targets of MX records.
 const SMTP: Traffic = Traffic::Port(Protocol::Tcp, 25);
@@ -74,8 +69,13 @@ struct Tracer<'a> {
     /// The destination, unless it is an address or could not be looked up in DNS.
     name: Option<DnsName>,
     traffic: Traffic,
-    /// The source port by which the gateway recognises probes, if the source has outbound policy.
-    probe_port: Option<u16>,
+    /// Whether the source has outbound policy.
+    is_restricted: bool,
+    /// The source port by which the rules recognise probes.
+    probe_port: u16,
+    /// The same for a virtual IP. With one port, its probe would collide with that of a task, and
+    /// NAT would choose another.
+    vip_probe_port: u16,
 }
 
 /// The endpoints that a name may refer to, under descriptions that tell the meanings apart.
@@ -137,23 +137,29 @@ impl Trace {
         let is_restricted: bool = client.policy(announce).await?;
 
         let process = format!("/proc/{}", container.state.pid);
+        let namespace = NetNs::open(format!("{process}/ns/net"))?;
+        let (probe_port, vip_probe_port) = namespace.run(probe::free_ports)??;
         let tracer = Tracer {
             client,
             engine: &docker.engine,
             report: &report,
             sources: endpoints_of(&report, owner),
-            namespace: NetNs::open(format!("{process}/ns/net"))?,
-            resolver: Resolver::new(Paths::below(format!("{process}/root"))).traced(is_restricted),
+            namespace,
+            resolver: Resolver::of_container(format!("{process}/root")).traced(is_restricted),
             sandbox,
             name: destination_name,
             traffic,
-            probe_port: is_restricted.then(|| rand::random_range(PROBE_PORTS)),
+            is_restricted,
+            probe_port,
+            vip_probe_port,
         };
 
         tracer.describe_source(owner.name.trim_start_matches('/'))?;
         let resolution = tracer.resolve(&host).await?;
         let mut forecasts = Vec::new();
         for (address, holder) in resolution.addresses {
+            // A socket sends to an IPv4-mapped address over IPv4.
+            let address = address.to_canonical();
             forecasts.extend(tracer.follow_address(address, holder).await?);
         }
 
@@ -328,7 +334,7 @@ impl<'a> Tracer<'a> {
 
     /// Fails if the source has outbound policy, and a name that does not resolve is an external one.
     async fn check_external_name(&self, name: &str) -> Result<(), CommandError> {
-        if self.probe_port.is_none() || !self.candidates(name).await?.is_empty() {
+        if !self.is_restricted || !self.candidates(name).await?.is_empty() {
             return Ok(());
         }
 
@@ -360,7 +366,7 @@ impl<'a> Tracer<'a> {
 
     /// Points out the mail servers of `domain` that outbound policy denies, in a trace of SMTP.
     async fn check_mail_servers(&self, domain: &str) -> Result<(), CommandError> {
-        if self.probe_port.is_none() || self.traffic != SMTP {
+        if !self.is_restricted || self.traffic != SMTP {
             return Ok(());
         }
 
@@ -394,9 +400,9 @@ impl<'a> Tracer<'a> {
     /// Announces the probe for `address`, and prints the verdict of outbound policy on it. Returns
     /// `None` if no such policy applies.
     async fn check_egress(&self, address: IpAddr) -> Result<Option<Verdict>, CommandError> {
-        let Some(source_port) = self.probe_port_for(address) else {
+        if !self.is_restricted || self.is_on_link(address) || address.is_loopback() {
             return Ok(None);
-        };
+        }
         let is_in_hosts_file = self.name.as_ref().is_some_and(|name| {
             self.resolver
                 .in_hosts_file(name.as_str())
@@ -415,7 +421,7 @@ impl<'a> Tracer<'a> {
             probe: Probe {
                 address,
                 traffic: self.traffic,
-                source_port,
+                source_port: self.probe_port,
             },
         };
         let Some(Explanation { decision, notes }) = self.client.policy(announce).await? else {
@@ -434,10 +440,51 @@ impl<'a> Tracer<'a> {
         Ok(Some(decision.verdict))
     }
 
-    /// Returns the source port for a probe, if outbound policy applies to its destination.
-    fn probe_port_for(&self, to: IpAddr) -> Option<u16> {
-        if self.is_on_link(to) || to.is_loopback() {
-            return None;
+    /// Keeps the probes out of the flows of this and other `hosts`, and so out of suggested labels.
+    async fn exempt_probe(
+        &self,
+        from: &EndpointStatus,
+        hosts: BTreeSet<PeerId>,
+    ) -> Result<(), CommandError> {
+        for source_port in [self.probe_port, self.vip_probe_port] {
+            let exempt = PolicyCommand::ExemptProbe {
+                segment: from.segment.clone(),
+                hosts: hosts.clone(),
+                probe: NeighbourProbe {
+                    source: from.mac,
+                    source_port,
+                    traffic: self.traffic,
+                },
+            };
+
+            let is_exempt: bool = self.client.policy(exempt).await?;
+            if !is_exempt {
+                let text = "a host may count the probe as a flow";
+                return Ok(print_step(StepOutcome::Warning, "policy", text)?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Does the same for an address that any neighbour may hold or route, unless the probe is known
+    /// to go `via_gateway`.
+    async fn exempt_routed_probe(&self, via_gateway: bool) -> Result<(), CommandError> {
+        for from in &self.sources {
+            let mut hosts = BTreeSet::new();
+            for other in &self.report.endpoints {
+                if !via_gateway && other.segment == from.segment && !self.is_cut_off(other) {
+                    hosts.extend(other.peer);
+                }
+            }
+            self.exempt_probe(from, hosts).await?;
+        }
+        Ok(())
+    }
+
+    fn probe_port_for(&self, to: IpAddr) -> u16 {
+        let mut services = self.report.services.iter();
+        if self.is_on_link(to) && services.any(|service| service.vip == to) {
+            return self.vip_probe_port;
         }
         self.probe_port
     }
@@ -658,6 +705,7 @@ impl<'a> Tracer<'a> {
             if self.is_on_link(address) {
                 return Ok(Forecast::Elsewhere);
             }
+            self.exempt_routed_probe(self.is_restricted).await?;
             if self.check_egress(address).await? == Some(Verdict::Denied) {
                 return Ok(Forecast::Prohibited);
             }
@@ -695,6 +743,8 @@ impl<'a> Tracer<'a> {
             print_step(StepOutcome::Warning, "container", &text)?;
         }
 
+        self.exempt_probe(from, BTreeSet::from_iter(to.peer))
+            .await?;
         match self.check_policy(from, address).await? {
             Forecast::Open if self.is_path_down(to) => Ok(Forecast::PathDown),
             Forecast::Open if transport == StepOutcome::Failed => Ok(Forecast::Broken),
@@ -706,6 +756,7 @@ impl<'a> Tracer<'a> {
     /// Checks the way to an address that no container has.
     async fn follow_external(&self, address: IpAddr) -> Result<Forecast, CommandError> {
         let verdict = self.check_egress(address).await?;
+        self.exempt_routed_probe(verdict.is_some()).await?;
         if verdict.is_none() {
             let text =
                 format!("{address} is not the address of a container on this host's networks");
@@ -824,7 +875,7 @@ impl<'a> Tracer<'a> {
 
         let probes = forecasts
             .iter()
-            .map(|(to, _)| probe::probe(*to, traffic, self.probe_port_for(*to)));
+            .map(|(to, _)| probe::probe(*to, traffic, Some(self.probe_port_for(*to))));
         let responses = probe::in_namespace(&self.namespace, join_all(probes))?;
         for ((address, forecast), response) in forecasts.iter().zip(&responses) {
             results.push((*address, Conclusion::of_probe(*forecast, response)));

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use weave_docker::engine::Engine;
 use weave_docker::mirror::Mirror;
 
-use self::connectivity::stopped;
+use self::connectivity::{overlaps, stopped};
 use super::plugin_name::PluginName;
 use crate::subsystems::Subsystems;
 
@@ -28,9 +28,14 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
     let (repaired, networks) = watch::channel(None);
     let deps = connectivity_dependencies(daemon);
     let store = daemon.store.clone();
+    let joins = daemon.workloads.joins();
     let may_create = daemon.wants_network.clone();
     tasks.spawn(async move {
-        stopped::run(deps.await, store, may_create, repaired).await;
+        let deps = deps.await;
+        tokio::join!(
+            stopped::run(deps.clone(), store, may_create, repaired),
+            overlaps::watch(deps, joins),
+        );
     });
     if daemon.settings.default_network {
         tasks.spawn(default_network::reconcile(
@@ -68,6 +73,7 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
     // Docker does not repeat the calls that the daemon has missed, which leaves garbage behind.
     tasks.spawn(endpoint_gc::run(
         daemon.engine.clone(),
+        daemon.ipam.clone(),
         daemon.networks.clone(),
         daemon.docker.containers.clone(),
         daemon.mounts.clone(),

@@ -208,6 +208,17 @@ fn describe(
             .see("is-separate-from-the-network-of-the-same-name");
     }
 
+    if own.segment.is_named() != other.segment.is_named() {
+        let message = format!(
+            "network {} is separate from the network of the same name on host {}, because only \
+             one of them has the option works.weave.network{more}",
+            network.name, other.host
+        );
+        let remedy = "recreate the other with that option; Compose 2.0 to 5.1 ignores it in \
+                      `ipam.options`, so copy it to `driver_opts`";
+        return Warning::new(message, remedy);
+    }
+
     // Both hosts use the same words, so that the status merges their warnings.
     let mut both = [own, other];
     both.sort_by_key(|record| &record.host);
@@ -226,7 +237,8 @@ fn describe(
                 "has subnets {:?} on {} and {:?}",
                 one.subnets, one.host, other.subnets
             ),
-            "remove the network on both hosts and recreate it with the same --subnet",
+            "remove the network on both hosts and recreate it with the same --subnet, for IPv6 too \
+             if that is enabled",
         )
     };
 
@@ -246,6 +258,9 @@ fn describe(
 fn is_cut_off(own: &NetworkRecord, other: &NetworkRecord) -> bool {
     if own.segment.is_host_only() || other.segment.is_host_only() {
         return true;
+    }
+    if own.segment.is_named() != other.segment.is_named() {
+        return own.subnets == other.subnets;
     }
     own.segment == other.segment && own.subnets != other.subnets
 }

@@ -101,6 +101,8 @@ pub struct Service {
     pub spec: ServiceSpec,
     /// The service's virtual IPs.
     pub endpoint: ServiceEndpoint,
+    /// Orders the changes of all services.
+    pub version: ObjectVersion,
     /// When the service or the state of its update last changed.
     pub updated_at: Timestamp,
     /// The progress of its latest update.
@@ -111,7 +113,7 @@ pub struct Service {
 
 /// The progress of the update of a [`Service`].
 pub struct UpdateStatus {
-    /// `updating`, `paused`, `completed`, `rollback_paused`, ...
+    /// `updating`, `paused`, `completed`, `rollback_paused`, ... Empty without an update.
     pub state: String,
     /// When the update began.
     pub started_at: Timestamp,
@@ -125,12 +127,22 @@ pub struct TaskCounts {
     pub desired_tasks: u64,
 }
 
+/// The version of an object in the swarm's store.
+pub struct ObjectVersion {
+    /// The Raft index of its last change.
+    pub index: u64,
+}
+
 /// The user-defined configuration of a [`Service`].
 pub struct ServiceSpec {
     /// The name that the user has given it.
     pub name: String,
     /// The labels of the service itself, which its containers do not get.
     pub labels: BTreeMap<String, String>,
+    /// How an update replaces the tasks.
+    pub update_config: UpdateConfig,
+    /// How a rollback replaces them.
+    pub rollback_config: UpdateConfig,
     /// How many tasks it should have.
     pub mode: ServiceMode,
     /// The configuration of its tasks.
@@ -183,6 +195,12 @@ pub struct ServiceAttachment {
     pub target: String,
     /// The service's aliases on the network.
     pub aliases: Vec<String>,
+}
+
+/// How swarm replaces the tasks of a [`Service`].
+pub struct UpdateConfig {
+    /// `stop-first` or `start-first`.
+    pub order: String,
 }
 
 /// The virtual IPs of a [`Service`].
@@ -515,6 +533,8 @@ pub struct HostConfig {
     pub runtime: String,
     /// The values of `--dns`.
     pub dns: Vec<String>,
+    /// The values of `--dns-option`.
+    pub dns_options: Vec<String>,
     /// The value of `--restart`.
     pub restart_policy: RestartPolicy,
     /// Whether the container has `--privileged`.

@@ -62,6 +62,8 @@ pub struct Detail {
     pub domain: String,
     /// The values of `--dns`.
     pub nameservers: Vec<IpAddr>,
+    /// The values of `--dns-option`.
+    pub dns_options: Vec<String>,
     /// The name of the OCI runtime, such as `runc`.
     pub runtime: String,
     /// The host PID of the container's first process.
@@ -206,6 +208,7 @@ impl Detail {
             hostname: config.hostname.clone(),
             domain: config.domainname.clone(),
             nameservers: nameservers.filter_map(|text| text.parse().ok()).collect(),
+            dns_options: container.host_config.dns_options.clone(),
             runtime: container.host_config.runtime.clone(),
             pid: container.state.pid,
             started_at: container.state.started_at,

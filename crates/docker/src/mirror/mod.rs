@@ -26,7 +26,7 @@ use weave_linux::interfaces::GWBRIDGE;
 pub use self::containers::{Container, ContainerChanges, Containers, Detail, EndpointDetail};
 use self::restarts::Crashes;
 pub use self::restarts::{Exit, Restarted, Restarts};
-pub use self::services::KnownServices;
+pub use self::services::{KnownServices, ServiceTemplate};
 pub use self::swarm::Swarm;
 use self::work_queue::{PollOutcome, WorkQueue};
 use crate::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, Timestamp, found};
@@ -77,6 +77,8 @@ pub struct Mirror {
     pub services: watch::Receiver<KnownServices>,
     /// All services as Docker lists them. Empty unless this is a manager; `None` until known.
     pub service_list: watch::Receiver<Option<Vec<engine::Service>>>,
+    /// How each service creates its tasks; `None` unless the Engine is a manager.
+    pub service_templates: watch::Receiver<Option<Vec<ServiceTemplate>>>,
     /// Whether the Engine is sending events. It does not while it restarts its containers.
     pub is_connected: watch::Receiver<bool>,
     /// The containers' addresses on `docker_gwbridge`. Only refreshed on [request](Self::request).
@@ -104,6 +106,7 @@ impl Mirror {
             swarm: watch::Sender::default(),
             services: watch::Sender::default(),
             service_list: watch::Sender::default(),
+            service_templates: watch::Sender::default(),
             is_connected: watch::Sender::default(),
             gwbridge: watch::Sender::default(),
         };
@@ -116,6 +119,7 @@ impl Mirror {
             swarm: synchroniser.swarm.subscribe(),
             services: synchroniser.services.subscribe(),
             service_list: synchroniser.service_list.subscribe(),
+            service_templates: synchroniser.service_templates.subscribe(),
             is_connected: synchroniser.is_connected.subscribe(),
             gwbridge: synchroniser.gwbridge.subscribe(),
             changes: synchroniser.containers.clone(),
@@ -200,6 +204,7 @@ struct Synchroniser {
     swarm: watch::Sender<Option<Swarm>>,
     services: watch::Sender<KnownServices>,
     service_list: watch::Sender<Option<Vec<engine::Service>>>,
+    service_templates: watch::Sender<Option<Vec<ServiceTemplate>>>,
     is_connected: watch::Sender<bool>,
     gwbridge: watch::Sender<Gwbridge>,
 }
@@ -392,6 +397,8 @@ impl Synchroniser {
             }
             QueryResult::Swarm(swarm) => self.apply_swarm(swarm, now),
             QueryResult::Services((services, list)) => {
+                let templates = list.iter().map(services::template).collect();
+                replace(&self.service_templates, Some(templates));
                 replace(&self.service_list, Some(list));
                 if replace(&self.services, Some(services)) {
                     PollOutcome::Changed
@@ -408,6 +415,7 @@ impl Synchroniser {
             self.queries.cancel(&Query::Services);
             replace(&self.services, None);
             replace(&self.service_list, Some(Vec::new()));
+            replace(&self.service_templates, None);
         } else if swarm.info.control_available && !self.queries.contains(&Query::Services) {
             self.queries.request(Query::Services, now);
         }

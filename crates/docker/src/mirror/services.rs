@@ -13,6 +13,21 @@ const OVERLAY: &str = "overlay";
 /// The services by ID; `None` unless the Engine is a manager.
 pub type KnownServices = Option<BTreeMap<ServiceId, Service>>;
 
+/// How a service creates its tasks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceTemplate {
+    /// The service's ID.
+    pub id: String,
+    /// The service's name.
+    pub name: String,
+    /// The Raft index of its last change, which orders the changes of all services.
+    pub version: u64,
+    /// The labels that it gives its containers.
+    pub container_labels: BTreeMap<String, String>,
+    /// Whether its latest update or rollback stops an old task only once the new one runs.
+    pub starts_first: bool,
+}
+
 /// Fetches the services that have an IPv4 virtual IP on a network other than an overlay, and the
 /// list of all services.
 pub(super) async fn find(
@@ -43,6 +58,24 @@ pub(super) async fn find(
     Ok((known, services))
 }
 
+pub(super) fn template(service: &engine::Service) -> ServiceTemplate {
+    let spec = &service.spec;
+    let state = &service.update_status.state;
+    let config = if state.starts_with("rollback") {
+        &spec.rollback_config
+    } else {
+        &spec.update_config
+    };
+
+    ServiceTemplate {
+        id: service.id.clone(),
+        name: spec.name.clone(),
+        version: service.version.index,
+        container_labels: spec.task_template.container_spec.labels.clone(),
+        starts_first: !state.is_empty() && config.order == "start-first",
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -61,7 +94,7 @@ mod tests {
             Some("1.41"),
             [("/services", SERVICES), ("/networks", OVERLAYS)],
         );
-        let (found, _) = find(&fake.engine()).await.unwrap();
+        let (found, ..) = find(&fake.engine()).await.unwrap();
         assert_eq!(found.len(), 1);
         let web = &found[&ServiceId("s1".to_owned())];
         assert_eq!(web.name, "web");

@@ -1,6 +1,7 @@
-//! Looks after the stopped containers on our networks, without ever starting one.
+//! Looks after the containers that cannot start on our networks. None of these tasks starts one.
 
 mod endpoint;
+pub(super) mod overlaps;
 pub(super) mod stopped;
 
 use std::collections::BTreeSet;
