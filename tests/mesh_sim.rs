@@ -284,6 +284,7 @@ impl Sim {
             discovery: setup.discovery,
             conn_limit: setup.conn_limit,
             forget_after: setup.forget_after,
+            max_dead_members: 1,
             known: node.map_or_else(Vec::new, |node| node.stored.clone()),
             lapsed: node.map_or_else(BTreeMap::new, |node| node.lapsed.clone()),
             renewed: None,
@@ -1325,7 +1326,7 @@ fn a_member_that_has_left_is_not_missing_on_a_host_that_was_down() {
 }
 
 #[test]
-fn an_unreachable_peer_is_eventually_forgotten() {
+fn dead_members_are_forgotten_only_beyond_the_limit() {
     let setup = Setup {
         forget_after: Duration::from_secs(60),
         ..Setup::default()
@@ -1334,7 +1335,9 @@ fn an_unreachable_peer_is_eventually_forgotten() {
     seed_one_each(&mut sim);
     sim.run(ms(5000));
     sim.kill(2);
-    let id = sim.nodes[2].id;
+    sim.run(Duration::from_secs(70));
+    sim.kill(3);
+    let id = sim.nodes[2].id.max(sim.nodes[3].id);
     sim.run(Duration::from_secs(50));
     assert!(sim.alive().all(|node| node.forgotten.is_empty()));
     sim.run(Duration::from_secs(20));
@@ -1493,6 +1496,7 @@ fn a_new_identity_is_kept_for_an_hour() {
             discovery: true,
             conn_limit: 9,
             forget_after: Duration::from_secs(9),
+            max_dead_members: 1,
             known: Vec::new(),
             lapsed: BTreeMap::new(),
             renewed: Some(sim.now),

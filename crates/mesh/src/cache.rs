@@ -257,6 +257,7 @@ mod tests {
             discovery: true,
             conn_limit: 10,
             forget_after: Duration::MAX,
+            max_dead_members: 0,
             known: Vec::new(),
             lapsed: BTreeMap::new(),
             renewed: None,

@@ -104,6 +104,8 @@ pub struct MeshStateConfig {
     pub conn_limit: usize,
     /// How long a peer may be unreachable before it is removed permanently.
     pub forget_after: Duration,
+    /// How many members are kept beyond `forget_after`, so that the status still misses them.
+    pub max_dead_members: usize,
     /// The peers persisted by the previous instance.
     pub known: Vec<KnownPeer>,
     /// The lapsed peers persisted by the previous instance.

@@ -12,7 +12,7 @@
 //!        |      authenticates again                  |
 //!        v                                           |
 //!     Removed <--------------------------------------+
-//!               `weave remove`, `weave reset`, or a week without contact
+//!               `weave remove`, `weave reset`, or a week of being shut out
 //! ```
 //!
 //! | Standing | Sessions | Records and traffic | Listed and dialled |
@@ -23,8 +23,8 @@
 //! | Removed | No | No; its IP ranges are reclaimed | No |
 //!
 //! `weave remove` also replaces the password, so that the host cannot return. After `weave reset`
-//! the host has deleted its identity and its password. One that was only away for a week still has
-//! both, and becomes a member again.
+//! the host has deleted its identity and its password. One that was merely forgotten still has
+//! both, and can become a member again.
 //!
 //! The standing is never stored. [`Standing::of`] derives it from the evidence, and
 //! `MeshState::apply_standing` applies it whenever that turns against a peer.

@@ -8,6 +8,7 @@ use weave_common::types::PeerId;
 
 use super::MeshState;
 use crate::gossip::message::Message;
+use crate::standing::Standing;
 use crate::{Key, Kind};
 
 /// How long a leaving peer must be unreachable to be forgotten. Routes may flap for a moment.
@@ -32,6 +33,19 @@ impl MeshState {
             && let Some(conn) = self.sessions.active().values().choose(&mut self.rng)
         {
             self.actions.send(*conn, Message::Digest(digest));
+        }
+    }
+
+    /// Forgets the peers that have been unreachable for long, unless they are still members.
+    pub(super) fn forget_expired(&mut self, now: Instant) {
+        // All hosts keep the same members, because the list is ordered by ID.
+        let mut kept = 0;
+        for peer in self.peers.expired(self.config.forget_after, now) {
+            if kept < self.config.max_dead_members && self.standing(peer) == Standing::Member {
+                kept += 1;
+            } else {
+                self.forget(peer, now);
+            }
         }
     }
 

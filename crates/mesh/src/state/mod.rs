@@ -1190,9 +1190,7 @@ impl MeshState {
         }
 
         self.forget_departed(now);
-        for peer in self.peers.expired(self.config.forget_after, now) {
-            self.forget(peer, now);
-        }
+        self.forget_expired(now);
         for peer in self.peers.take_old_tombstones(now) {
             self.replica.drop_forgotten(peer);
         }
