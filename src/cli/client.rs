@@ -55,11 +55,14 @@ impl Client {
 
     /// Returns the report, omitting the lists that `sections` do not need.
     pub(super) async fn sections(&self, sections: &[Section]) -> Result<Report, CommandError> {
-        let names: Vec<_> = sections.iter().map(Section::to_string).collect();
-        let report = self
-            .get(&format!("/report?only={}", names.join(",")))
-            .await?;
+        let report = self.raw_sections(sections).await?;
         Ok(serde_json::from_str(&report).map_err(io::Error::from)?)
+    }
+
+    /// Like [`sections`](Self::sections), but returns the JSON as the daemon has sent it.
+    pub(super) async fn raw_sections(&self, sections: &[Section]) -> Result<String, CommandError> {
+        let names: Vec<_> = sections.iter().map(Section::to_string).collect();
+        self.get(&format!("/report?only={}", names.join(","))).await
     }
 
     /// Returns the daemon's version. The report is parsed as untyped JSON, because its schema may

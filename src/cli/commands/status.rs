@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
+use weave_common::warnings::Warning;
 use weave_config::Paths;
 use weave_docker::engine::Engine;
 
@@ -140,8 +141,23 @@ impl Version {
 
 /// Fails if there is an outage anywhere in the mesh.
 async fn check(client: &Client) -> Result<(), CommandError> {
-    let report = client.overview().await?;
-    let outages = Vec::from_iter(report.warnings.iter().filter(|warning| warning.is_outage));
+    let report = client.raw_sections(&Section::short()).await?;
+    judge(serde_json::from_str(&report).map_err(io::Error::from)?)
+}
+
+fn judge(mut report: Value) -> Result<(), CommandError> {
+    // A daemon without this field marks none of its warnings as an outage.
+    if report.get("own_warnings").is_none() {
+        return Err(CommandError::Failed(
+            "cannot check for outages, because the daemon is older than this command; run `weave \
+             launch` to upgrade it"
+                .to_owned(),
+        ));
+    }
+
+    let warnings: Vec<Warning> =
+        serde_json::from_value(report["warnings"].take()).map_err(io::Error::from)?;
+    let outages = Vec::from_iter(warnings.iter().filter(|warning| warning.is_outage));
     if outages.is_empty() {
         return Ok(());
     }
@@ -198,5 +214,15 @@ mod tests {
                 other => panic!("{section}: {other}"),
             }
         }
+    }
+
+    #[test]
+    fn the_check_does_not_vouch_for_an_older_daemon() {
+        let mut report = serde_json::to_value(examples::report()).unwrap();
+        report["warnings"] = json!([]);
+        assert!(judge(report.clone()).is_ok());
+
+        report.as_object_mut().unwrap().remove("own_warnings");
+        assert!(judge(report).is_err());
     }
 }
