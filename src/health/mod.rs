@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use weave_common::types::PeerId;
 use weave_mesh::{Kind, Mesh};
 
-pub(crate) use self::placement::Placement;
+pub(crate) use self::placement::{MAX_SERVICES, Placement};
 pub(crate) use self::service::{Fault, FaultKind, ServiceNetwork, SwarmFault, SwarmFaultKind};
 #[cfg(test)]
 pub(crate) use self::status::FullNetwork;

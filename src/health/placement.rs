@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 use super::record;
 use super::service::{Fault, FaultKind, ServiceNetwork, SwarmFault};
 
+/// The most services that a host publishes. Every other host stores a record for each.
+pub(crate) const MAX_SERVICES: usize = 256;
+
 /// The most elements of each list in a record.
 const MAX_ELEMENTS: usize = 8;
 
@@ -87,8 +90,24 @@ fn name(text: &str) -> String {
 }
 
 fn error(text: &str) -> String {
-    let start: String = text.chars().take(MAX_ERROR_CHARS).collect();
-    start.replace(char::is_control, " ")
+    let words = text.split(|c: char| c == ' ' || c.is_control());
+    let words = Vec::from_iter(words.take(MAX_ERROR_CHARS + 1).map(redact));
+    words.join(" ").chars().take(MAX_ERROR_CHARS).collect()
+}
+
+/// Hides values and the credentials in URLs. Docker's errors quote commands and mount options.
+fn redact(word: &str) -> String {
+    let mut word = word.to_owned();
+    if let Some((scheme, rest)) = word.split_once("://")
+        && let Some((_, host)) = rest.rsplit_once('@')
+    {
+        word = format!("{scheme}://***@{host}");
+    }
+
+    match word.split_once('=') {
+        Some((key, value)) if !value.is_empty() => format!("{key}=***"),
+        _ => word,
+    }
 }
 
 #[cfg(test)]
@@ -141,5 +160,15 @@ mod tests {
             .unwrap();
         assert_eq!(fault.container, "ab");
         assert_eq!(fault.cause, " ".repeat(MAX_ERROR_CHARS));
+    }
+
+    #[test]
+    fn credentials_in_an_error_stay_on_the_host() {
+        let shared = error("code = 2: run --password=a --db pg://b:c=@db/shop: not found");
+        assert_eq!(
+            shared,
+            "code = 2: run --password=*** --db pg://***@db/shop: not found"
+        );
+        assert_eq!(error(&shared), shared);
     }
 }

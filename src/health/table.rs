@@ -8,8 +8,9 @@ use weave_common::types::PeerId;
 use weave_mesh::{Kind, MeshEvent, Presence, Records};
 use weave_network::PathFault;
 
-use super::placement::Placement;
+use super::placement::{MAX_SERVICES, Placement};
 use super::record::{self, Condition, Stop};
+use super::service::{SwarmFault, SwarmFaultKind};
 use super::status::{
     AddressUsage, FaultyPath, FullNetwork, HealthStatus, LostHost, ServiceHealth, ServiceHost,
 };
@@ -210,8 +211,7 @@ impl Table {
                     peer,
                     unreachable_seconds,
                     stopped: host.stop.is_some(),
-                    drained: host.services.0.is_empty()
-                        && host.stop.is_some_and(|stop| !stop.has_open_ports),
+                    drained: host.is_drained(),
                 });
             }
         }
@@ -267,7 +267,7 @@ impl Table {
             .filter(|(_, host)| !host.condition.0.is_leaving)
         {
             let (services, presence) = &host.services;
-            for (name, value) in services.iter() {
+            for (name, value) in services.iter().take(MAX_SERVICES) {
                 if let Some(placement) = Placement::decode(value) {
                     by_name
                         .entry(name)
@@ -286,6 +286,16 @@ impl Table {
 }
 
 impl Host {
+    fn is_drained(&self) -> bool {
+        // A manager also has records for the services of other nodes.
+        for (_, value) in self.services.0.iter().take(MAX_SERVICES) {
+            if Placement::decode(value).is_none_or(|placement| placement.containers > 0) {
+                return false;
+            }
+        }
+        self.stop.is_some_and(|stop| !stop.has_open_ports)
+    }
+
     fn set(&mut self, kind: Kind, records: Records, presence: Presence, now: Instant) {
         match kind {
             Kind::PEER if presence == Presence::Reachable => {
@@ -331,7 +341,10 @@ fn service(name: &[u8], placements: Vec<(PeerId, Presence, Placement)>) -> Servi
     for (peer, presence, placement) in placements {
         // A fault outlasts a restart of the daemon that has reported it.
         let is_current = presence != Presence::Failed;
-        if is_current && service.swarm.is_none() {
+
+        // A manager that is behind the others must not hide an outage.
+        let is_mild = |fault: &SwarmFault| fault.kind == SwarmFaultKind::UpdatePaused;
+        if is_current && placement.swarm.is_some() && service.swarm.as_ref().is_none_or(is_mild) {
             service.swarm = placement.swarm;
         }
 
@@ -459,6 +472,10 @@ mod tests {
             assert_eq!(is_drained(&mut pair), !has_open_ports);
         }
 
+        let managed = [("db".to_owned(), Placement::default())].into();
+        pair.other.set_services(&managed);
+        assert!(is_drained(&mut pair));
+
         pair.other.set_services(&database());
         assert!(!is_drained(&mut pair));
     }
@@ -486,5 +503,40 @@ mod tests {
 
         pair.other.set_observations(Observations::default());
         assert_eq!(pair.status(Presence::Reachable), HealthStatus::default());
+    }
+
+    #[test]
+    fn the_gravest_verdict_of_the_managers_counts() {
+        let verdict = |kind| {
+            let swarm = Some(SwarmFault {
+                kind,
+                service: "db".to_owned(),
+                running: 0,
+                desired: 1,
+                error: String::new(),
+            });
+            (
+                OTHER,
+                Presence::Reachable,
+                Placement {
+                    swarm,
+                    ..Placement::default()
+                },
+            )
+        };
+
+        let (mild, grave) = (SwarmFaultKind::UpdatePaused, SwarmFaultKind::Crashing);
+        assert!(service(b"db", [mild, grave, mild].map(verdict).to_vec()).has_outage());
+    }
+
+    #[test]
+    fn the_services_of_another_host_are_bounded() {
+        let mut pair = Pair::new();
+        let services = (0..999).map(|number| (number.to_string(), database()["db"].clone()));
+        pair.other.set_services(&services.collect());
+        assert_eq!(
+            pair.status(Presence::Reachable).services.len(),
+            MAX_SERVICES
+        );
     }
 }
