@@ -1,7 +1,7 @@
 //! Publishes this host's local networks by name, and warns if the containers on one of them cannot
 //! reach those on another host's network of the same name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -179,8 +179,7 @@ fn warning(deps: &Dependencies, local: &LocalNetworks, separate: &[Namesake]) ->
     Some(describe(deps, network, own, other, &more))
 }
 
-/// Returns whether this is the default network of a Compose project of which each host runs services
-/// that the other lacks. Independent copies of a project have the same services.
+/// Returns whether this is the default network of a Compose project that is spread over both hosts.
 fn splits_project(deps: &Dependencies, namesake: &Namesake) -> bool {
     let Some(project) = namesake.name.strip_suffix("_default") else {
         return false;
@@ -188,7 +187,14 @@ fn splits_project(deps: &Dependencies, namesake: &Namesake) -> bool {
 
     let ours = deps.health.services_of(deps.mesh.id(), project);
     let theirs = deps.health.services_of(namesake.peer, project);
-    !ours.is_subset(&theirs) && !theirs.is_subset(&ours)
+    are_complementary(&ours, &theirs)
+}
+
+/// Returns whether two sets of services look like parts of one deployment. Independent copies, such
+/// as staging and production, have at least half of their services in common.
+fn are_complementary(ours: &BTreeSet<String>, theirs: &BTreeSet<String>) -> bool {
+    let common = ours.intersection(theirs).count();
+    common < ours.len().min(theirs.len()) && common * 2 < ours.union(theirs).count()
 }
 
 fn describe(
@@ -263,4 +269,20 @@ fn is_cut_off(own: &NetworkRecord, other: &NetworkRecord) -> bool {
         return own.subnets == other.subnets;
     }
     own.segment == other.segment && own.subnets != other.subnets
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copies_of_a_project_may_differ_in_some_services() {
+        let set = |names: &str| BTreeSet::from_iter(names.split(' ').map(str::to_owned));
+        assert!(are_complementary(&set("web logs"), &set("db logs")));
+        assert!(!are_complementary(
+            &set("web db mail"),
+            &set("web db backup")
+        ));
+        assert!(!are_complementary(&set("web"), &set("web db backup")));
+    }
 }

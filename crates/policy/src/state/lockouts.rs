@@ -11,7 +11,7 @@ use weave_common::warnings::Warning;
 use super::PolicyState;
 use crate::flows::{ACTIVITY_TIMEOUT, FlowLog, Record, Sighting};
 use crate::party::{Party, Verdict};
-use crate::rule::{Source, Traffic};
+use crate::rule::{Name, Source, Traffic};
 use crate::status::Protected;
 use crate::workload::ALLOW;
 
@@ -89,18 +89,33 @@ impl PolicyState {
 /// Returns a source for the flow's port that matches nothing, and may be meant for its client.
 fn unmatched_source(sighting: &Sighting, server: &Party, missing: &[String]) -> Option<String> {
     let key = &sighting.key;
+    let client = sighting.client.as_ref()?;
+    let is_same_project = key.client.project.is_some() && key.client.project == key.server.project;
+
     let mut unmatched = None;
     for entry in server.entries().filter(|entry| entry.covers(key.port)) {
         if let Source::Named(name) = &entry.source
             && missing.contains(&name.to_string())
         {
-            unmatched = Some(name.to_string());
+            if is_same_project || client.names().any(|own| resembles(name, &own)) {
+                unmatched = Some(name.to_string());
+            }
         } else if key.client.project != key.server.project {
             // The port has its clients, and this one belongs to another application.
             return None;
         }
     }
     unmatched
+}
+
+/// Returns whether `source` is a client's name with a typing error, or without its project.
+///
+/// Any other stranger is rightly denied, even while the allowed client is not running.
+fn resembles(source: &Name, client: &Name) -> bool {
+    if let (Name::Plain(source), Name::Service(_, service)) = (source, client) {
+        return source == service;
+    }
+    strsim::osa_distance(&source.to_string(), &client.to_string()) <= 1
 }
 
 fn keeps_trying_unlisted_port(record: &Record, server: &Party) -> bool {
@@ -111,4 +126,20 @@ fn keeps_trying_unlisted_port(record: &Record, server: &Party) -> bool {
     let mut entries = server.entries();
     record.seen >= record.active_since + PERSISTENCE
         && entries.any(|entry| server.refers_to(&entry.source, client))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stranger_must_resemble_the_source() {
+        let plain = |name: &str| Name::Plain(name.into());
+        assert!(resembles(&plain("aip"), &plain("api")));
+        assert!(resembles(
+            &plain("api"),
+            &Name::Service("blog".into(), "api".into())
+        ));
+        assert!(!resembles(&plain("api"), &plain("scanner")));
+    }
 }
