@@ -173,7 +173,9 @@ impl<'a> LocalServices<'a> {
             let mut suspects = self.stopped.list(self.daemon).await?;
             self.connected = self.find_connected();
             suspects.retain(|container| self.connected.contains(&container.id));
-            self.stopped.inspect(self.daemon, suspects).await?;
+            self.stopped
+                .inspect(self.daemon, suspects, self.reported.content())
+                .await?;
             self.listed_at = Some(Instant::now());
         } else {
             // Only a listing shows whether a container that has exited still exists.

@@ -50,11 +50,12 @@ impl Stopped {
         Ok(suspects)
     }
 
-    /// Determines which of the `suspects` have failed.
+    /// Determines which of the `suspects` have failed. `reported` has the published faults by ID.
     pub(super) async fn inspect(
         &mut self,
         daemon: &Subsystems,
         suspects: Vec<Arc<Container>>,
+        reported: &BTreeMap<String, FaultKind>,
     ) -> Result<(), EngineError> {
         let mut failed = BTreeMap::new();
         for suspect in suspects {
@@ -84,9 +85,23 @@ impl Stopped {
                 debug!(%error, id, "failed to read who stopped a container; using its exit code");
                 matches!(detail.state.exit_code, 137 | 143) && !detail.state.oom_killed
             });
-            if let Some((kind, cause)) = judge(&detail, is_deliberate) {
+
+            // Only the daemon that saw the signal knows that it was a reload, so its verdict stands.
+            let container = Container::inspected(detail.clone());
+            let is_same_run = self
+                .failed
+                .get(&id)
+                .is_none_or(|(old, _)| old.started_at() == container.started_at());
+            let is_reported = matches!(
+                reported.get(&id),
+                Some(FaultKind::Exited | FaultKind::GivenUp)
+            );
+            let is_crash = (is_reported && is_same_run)
+                || daemon.docker.containers.borrow().was_reloaded(&container);
+
+            if let Some((kind, cause)) = judge(&detail, is_deliberate && !is_crash) {
                 let fault = Fault::new(kind, &suspect.name, &cause);
-                failed.insert(id, (Arc::new(Container::inspected(detail)), fault));
+                failed.insert(id, (Arc::new(container), fault));
             }
         }
 

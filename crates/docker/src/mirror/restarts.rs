@@ -14,6 +14,10 @@ use super::{Container, Containers};
 use crate::crash_loop::{FAILURES, FailedRuns};
 use crate::engine::{self, ContainerDetail, Event, Timestamp};
 
+/// The length below which a run between two restarts has failed even with exit code 0, as when a
+/// server forks into the background. It leaves time for a busy Engine to report the exit.
+const FUTILE_RUN: Duration = Duration::from_secs(3);
+
 /// A container that is waiting for a restart, or is running after one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restarted {
@@ -99,14 +103,16 @@ impl Restarts {
         let container = containers.get(id);
         let code = event.actor.attributes.get("exitCode");
         let code = code.and_then(|code| code.parse().ok()).unwrap_or(0);
-        if code == 0 || container.is_some_and(|one| one.is_task() || containers.is_stopping(one)) {
+        let run = now.since(container.map(|one| one.started_at()).unwrap_or_default());
+        let has_failed = code != 0 || (run < FUTILE_RUN && self.by_id.contains_key(id));
+        if !has_failed || container.is_some_and(|one| one.is_task() || containers.is_stopping(one))
+        {
             self.crashes.remove(id);
             return;
         }
 
-        let started_at = container.map(|one| one.started_at()).unwrap_or_default();
         let (runs, exit) = self.crashes.entry(id.to_owned()).or_default();
-        runs.record(now.since(started_at));
+        runs.record(run);
         exit.is_out_of_memory &= exit.code == code;
         exit.code = code;
     }
@@ -214,7 +220,7 @@ mod tests {
 
     #[test]
     fn three_failures_are_a_crash_loop_until_a_longer_run() {
-        for (seconds, exit_code, expected) in [(0, "1", true), (900, "137", true), (0, "0", false)]
+        for (seconds, exit_code, expected) in [(0, "1", true), (900, "137", true), (9, "0", false)]
         {
             let mut script = Script::default();
             script.inspect("running", 0);
@@ -264,5 +270,15 @@ mod tests {
         let list: Vec<_> = serde_json::from_value(list).unwrap();
         assert_eq!(script.restarts.to_inspect(&list), ["a"]);
         assert_eq!(script.restarts.to_inspect(&[]), ["db"]);
+    }
+
+    #[test]
+    fn exiting_at_once_is_a_crash_loop_even_with_code_zero() {
+        let mut script = Script::default();
+        script.inspect("running", 1);
+        for _ in 0..FAILURES {
+            script.run(0, "0");
+        }
+        assert_eq!(script.is_crashing(), Some(true));
     }
 }

@@ -97,4 +97,28 @@ ordinary 'one-off jobs, which succeed or fail' \
 ordinary 'restarts by hand, and a snapshot' \
   'for _ in 1 2 3 4; do compose 2 restart api; done; d 2 commit shop-api-1'
 
+outage 'a crash after a reload by signal' 'shop/api \(on host2\): exit code 3' \
+  'up 2 api "restart: \"no\""; d 2 kill -s HUP shop-api-1; ends_with 2 shop-api-1 "sleep 3; exit 3"' \
+  'up 2 api'
+
+outage 'a mount that is gone at a restart' 'cannot start: shop/api \(on host2\).*/run/conf' \
+  'on 2 mkdir /run/conf; up 2 api "volumes: [{type: bind, source: /run/conf, target: /conf, bind: {create_host_path: false}}]"
+   on 2 rmdir /run/conf; assert_refused /run/conf d 2 restart shop-api-1' \
+  'up 2 api'
+
+outage 'a server that daemonises' 'keeps crashing: shop/api \(on host2\): exit code 0' \
+  'up 2 api "$(command_of "$SERVER")"' \
+  'up 2 api'
+
+ordinary 'stopping a worker that exits with an error' \
+  'up 2 worker "image: lab, $(command_of "quit() { exit 1; }; trap quit TERM; sleep 3600 & wait")"
+   wait_for 20 has_row 3 "shop/worker 1/1 host2 -"; d 2 stop shop-worker-1' \
+  'd 2 rm -f shop-worker-1'
+
+# The stranger knocks first while the only allowed client is down.
+watch=25 ordinary 'a scan during the maintenance of a client' \
+  'compose 2 stop api; pause 10
+   d 2 run -d --name scanner --network shop_default lab sh -c "while :; do timeout 2 socat -u /dev/null TCP4:db:8080; done"' \
+  'd 2 rm -f scanner; up 2 api'
+
 day_two_down
