@@ -23,7 +23,28 @@ pub(super) fn start_any(world: &mut World, at: usize) {
     let network = world.rng.random_range(0..NETWORKS);
     let address = IpAddr::from([10, 20, network, world.rng.random_range(1..31)]);
     let address = world.chance(333).then_some(address);
-    request(world, at, pool(network), address);
+
+    // The hosts disagree about the range of every other network.
+    let pool = match network % 2 {
+        0 => pool(network),
+        _ => pool_on_host(network, at),
+    };
+    request(world, at, pool, address);
+}
+
+/// Returns a network's pool with the usual range, one twice as large, or none.
+fn pool_on_host(network: u8, at: usize) -> Pool {
+    let usual = pool(network);
+    let ranges = [usual.range, usual.range.unwrap().supernet(), None];
+    Pool::new(usual.space, usual.subnet, ranges[at % 3]).unwrap()
+}
+
+fn create_network(world: &mut World, at: usize, pool: Pool) {
+    let (segment, now) = (SegmentId::of_subnets([pool.subnet]), world.now(at));
+    let allocator = world.allocator(at).at(now);
+    allocator.bind_pool(pool, &"web".parse().unwrap(), &segment);
+    world.pump(at);
+    world.run(Duration::from_secs(2));
 }
 
 fn pool(network: u8) -> Pool {
@@ -84,10 +105,37 @@ fn no_schedule_allocates_an_address_of_a_range_twice() {
 }
 
 #[test]
-fn isolated_hosts_allocate_from_a_new_range() {
+fn ranges_that_are_created_in_a_partition_give_no_address_twice() {
+    for seed in 0..scaled(50) {
+        let mut world = settled(seed);
+        isolate_all(&mut world);
+
+        // The world panics at a duplicate.
+        for network in 0..4 {
+            for at in world.live() {
+                while starts(&mut world, at, pool_on_host(network, at), None) {}
+            }
+        }
+
+        partition::heal(&mut world);
+        world.run(Duration::from_secs(10));
+        world.assert_one_owner();
+    }
+}
+
+#[test]
+fn isolated_hosts_allocate_from_a_range_that_any_host_has_announced() {
     for seed in 0..scaled(200) {
         let mut world = settled(seed);
         let pool = pool(world.rng.random_range(0..NETWORKS));
+
+        // Shares that cannot be delivered at first follow when the hosts meet.
+        if seed % 2 == 0 {
+            isolate_all(&mut world);
+        }
+        create_network(&mut world, 0, pool);
+        partition::heal(&mut world);
+        world.run(Duration::from_secs(5));
         isolate_all(&mut world);
 
         for at in initial_peers(&world) {
@@ -124,12 +172,8 @@ fn host_without_a_slot_gets_addresses_with_the_network() {
         let late = world.add();
         world.run(Duration::from_secs(5));
 
-        let (pool, now) = (pool(1), world.now(late));
-        let segment = SegmentId::of_subnets([pool.subnet]);
-        let allocator = world.allocator(late).at(now);
-        allocator.bind_pool(pool, &"web".parse().unwrap(), &segment);
-        world.pump(late);
-        world.run(Duration::from_secs(2));
+        let pool = pool(1);
+        create_network(&mut world, late, pool);
 
         isolate_all(&mut world);
         let has_started = starts(&mut world, late, pool, None);
@@ -138,22 +182,17 @@ fn host_without_a_slot_gets_addresses_with_the_network() {
 }
 
 #[test]
-fn host_without_a_slot_allocates_from_a_new_range_while_any_other_is_off() {
-    for seed in 0..scaled(200) {
+fn no_address_is_set_aside_for_an_unreachable_host() {
+    for seed in 0..scaled(100) {
         let mut world = settled(seed);
-        let late = world.add();
-        world.run(Duration::from_secs(5));
-        let off = world.rng.random_range(0..late);
-        world.crash(off);
+        isolate_all(&mut world);
 
-        let has_started = starts(&mut world, late, pool(1), None);
-        assert!(has_started, "seed {seed}: {:?}", world.refusals);
-
-        // The others exhaust the range without seeing the new host's further claims.
-        world.peers[late].group = 1;
-        world.start(off);
-        for at in world.live() {
-            while starts(&mut world, at, pool(1), None) {}
+        for at in initial_peers(&world) {
+            let subnet = pool(1).subnet.into();
+            let before = world.peers[at].durable.owned(&subnet).len();
+            create_network(&mut world, at, pool(1));
+            let after = world.peers[at].durable.owned(&subnet).len();
+            assert_eq!(after, before, "seed {seed}");
         }
     }
 }

@@ -142,13 +142,6 @@ fn messages() {
         ),
         ("eviction-check", Message::EvictionCheck),
         ("not-evicted", Message::NotEvicted(incarnation(2))),
-        (
-            "promise",
-            Message::Promise {
-                id: 1,
-                range: Range::new(2, 3),
-            },
-        ),
         ("agreed", Message::Agreed(consent)),
         ("consent-request", Message::ConsentRequest(proposal())),
     ] {

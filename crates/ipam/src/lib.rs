@@ -18,8 +18,8 @@
 //!   step, the donor gives up the range and records the recipient. In another, the recipient
 //!   accepts it. Transfers are accepted in the order of the donor's sequence numbers, so none is
 //!   applied twice. The donor advertises a transfer until the recipient acknowledges it.
-//! - **Shares.** An `--ip-range` is divided among the slots too, by transfers. A peer may use its
-//!   share ahead of the transfer, because the owner never does (`allocator/division.rs`).
+//! - **Shares.** An `--ip-range` is divided among the slots too, by transfers.
+//!   See `allocator/division.rs`.
 //! - **Incarnations.** A peer starts a new incarnation when it loses its state or its ranges are
 //!   taken over. Transfers, slots and votes are bound to an incarnation, so a new one cannot
 //!   inherit them by mistake. The ranges of an ended incarnation are taken over
@@ -39,8 +39,6 @@
 //!   same addresses until they reconnect. They are then in different epochs ([`ring::Epoch`]) and
 //!   the greater one wins. Peers from the other epoch start new incarnations, and the status lists
 //!   the addresses that are in use on both sides.
-//! - If both sides of a partition start to use a new subnet, but disagree on its `--ip-range`, an
-//!   owner may allocate from the share of another peer. The status lists any duplicates.
 //! - Rings or ring states can diverge if a partitioned network has more voters than expected, or
 //!   if a peer loses its state while no peer that knew it is reachable. This is detected as soon as
 //!   the peers connect. Both sides keep running, nothing is overwritten, and the status explains

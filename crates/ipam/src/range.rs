@@ -61,12 +61,6 @@ impl Range {
         Some(Self::new(first, first + (len - 1)))
     }
 
-    /// Returns the upper half of the range, limited to `max_len` addresses but at least one.
-    pub(super) fn upper_half(self, max_len: u128) -> Self {
-        let len = self.len().div_ceil(2).min(max_len).max(1);
-        Self::new(self.last - (len - 1), self.last)
-    }
-
     /// Returns the number of addresses, which is at least 1. Saturates for `::/0`.
     #[allow(clippy::len_without_is_empty)]
     pub const fn len(self) -> u128 {

@@ -20,7 +20,7 @@ use super::pools::Pool;
 use super::range::{Range, RangeSet, address, number};
 use super::ring::{
     Epoch, Held, Incarnation, PeerRingState, PoolRange, RingId, TakeoverProposal, Transfer,
-    or_default, share_of, slots_of,
+    or_default, slots_of,
 };
 use super::scoped_subnet::ScopedSubnet;
 use super::statics::StaticAddresses;
@@ -222,10 +222,6 @@ pub enum Entry {
     Stay,
     /// The range was divided among the slots.
     Divide(PoolRange),
-    /// This peer will pass these addresses of its share on when it receives them.
-    Promise(ScopedSubnet, Range, Incarnation),
-    /// Another peer has promised these addresses to this one.
-    Expect(ScopedSubnet, Range),
 }
 
 impl State {
@@ -306,10 +302,7 @@ impl State {
                 self.release(*key, holder);
                 self.rewind(*key, holder);
             }
-            Entry::Skip(key, holder) => {
-                self.release(*key, holder);
-                self.divisions.settle(&key.0, Range::single(key.1));
-            }
+            Entry::Skip(key, holder) => self.release(*key, holder),
             Entry::Static(key) => self.statics.insert(*key),
             Entry::Borrow(key, present) => {
                 put(&mut self.borrowed, *key, *present);
@@ -325,8 +318,6 @@ impl State {
 
             // Transfers.
             Entry::Divide(range) => self.divide(*range),
-            Entry::Promise(subnet, range, to) => self.divisions.promise(subnet, *range, *to),
-            Entry::Expect(subnet, range) => self.divisions.add_expected(subnet, *range),
             Entry::Donate(transfer) => self.donate(transfer),
             Entry::Accept(donor, transfers) => self.accept(*donor, transfers),
             Entry::Acknowledged(recipient, number) => self.acknowledge(*recipient, *number),
@@ -340,9 +331,7 @@ impl State {
                 slots,
                 owned_ranges,
             } => {
-                let before = self.owned_in_divided_ranges();
                 self.take_over(slots, owned_ranges);
-                self.divide_gains(before);
                 self.announce_eviction(*incarnation, announced);
             }
             Entry::Removed(incarnation) => self.forget(*incarnation),
@@ -498,21 +487,14 @@ impl State {
         self.owned(&key.0).contains(key.1)
     }
 
-    /// Returns whether this peer owns an address, but must keep it free for another's share.
-    pub(super) fn owes(&self, key: &AddressKey) -> bool {
-        self.divisions.owed(&key.0).contains(key.1)
-    }
-
-    /// Iterates over the runs of addresses in `range` that are owned, unused and not owed.
+    /// Iterates over the runs of addresses in `range` that are owned and unused.
     pub(super) fn free(
         &self,
         ring_subnet: &ScopedSubnet,
         range: Range,
     ) -> impl Iterator<Item = Range> {
         let used = self.used.get(ring_subnet);
-        let mut owned: RangeSet = self.owned(ring_subnet).within(range).collect();
-        owned.subtract(&self.divisions.owed(ring_subnet));
-        let owned: Vec<Range> = owned.iter().collect();
+        let owned: Vec<Range> = self.owned(ring_subnet).within(range).collect();
 
         owned.into_iter().flat_map(move |owned| {
             let used_here = used
@@ -554,7 +536,8 @@ impl State {
 
         let longest = preferred.iter().max_by_key(|run| run.len());
         let run = longest.or_else(|| self.free(ring_subnet, range).next())?;
-        Some(run.upper_half(max_len))
+        let len = run.len().div_ceil(2).min(max_len).max(1);
+        Some(Range::new(run.last - (len - 1), run.last))
     }
 
     /// Returns the addresses of a ring subnet that are in use on this host.
@@ -715,8 +698,6 @@ impl State {
     }
 
     fn join_ring(&mut self, ring_info: &RingInfo) {
-        let before = self.owned_in_divided_ranges();
-
         // Only add new slots: parts of the existing ones may have been transferred already.
         let new_slots = match &self.ring_info {
             Some(previous) => &ring_info.slots - &previous.slots,
@@ -727,68 +708,19 @@ impl State {
         }
 
         self.ring_info = Some(ring_info.clone());
-
-        for (range, _) in &before {
-            let share = share_of(range.1, &new_slots, ring_info.total);
-            self.divisions.entry(*range).expected.extend(share.iter());
-        }
-        self.divide_gains(before);
-    }
-
-    /// Returns this peer's share of a divided range.
-    fn share(&self, range: Range) -> RangeSet {
-        match &self.ring_info {
-            Some(ring_info) => share_of(range, &ring_info.slots, ring_info.total),
-            None => RangeSet::default(),
-        }
     }
 
     fn divide(&mut self, (ring_subnet, range): PoolRange) {
-        let share = self.share(range);
+        let mut unsettled = RangeSet::from_iter([range]);
+        unsettled.subtract(&self.used_addresses(&ring_subnet));
 
         // A static address stays on the host that has used it.
-        let mut owed: RangeSet = self.free(&ring_subnet, range).collect();
-        owed.subtract(&share);
         for (subnet, address) in self.statics.iter() {
             if *subnet == ring_subnet {
-                owed.remove(Range::single(*address));
+                unsettled.remove(Range::single(*address));
             }
         }
-
-        // The addresses of an earlier range are spoken for.
-        let mut expected = share;
-        expected.subtract(&self.owned(&ring_subnet));
-        for (earlier, _) in self.divisions.within(&ring_subnet) {
-            expected.remove(earlier);
-        }
-
-        let division = self.divisions.entry((ring_subnet, range));
-        division.owed = owed;
-        division.expected = expected;
-    }
-
-    fn owned_in_divided_ranges(&self) -> Vec<(PoolRange, RangeSet)> {
-        let mut all = Vec::new();
-        for (&(ring_subnet, range), _) in self.divisions.iter() {
-            let owned = self.owned(&ring_subnet).within(range).collect();
-            all.push(((ring_subnet, range), owned));
-        }
-        all
-    }
-
-    /// Divides the addresses that have come with new slots, since no peer may have done so yet.
-    fn divide_gains(&mut self, owned_before: Vec<(PoolRange, RangeSet)>) {
-        for ((ring_subnet, range), before) in owned_before {
-            let mut gained: RangeSet = self.free(&ring_subnet, range).collect();
-            gained.subtract(&before);
-            let owned = self.owned(&ring_subnet).into_owned();
-            let share = self.share(range);
-
-            let division = self.divisions.entry((ring_subnet, range));
-            division.owed.extend(gained.iter());
-            division.owed.subtract(&share);
-            division.expected.subtract(&owned);
-        }
+        self.divisions.insert((ring_subnet, range), unsettled);
     }
 
     fn hold(&mut self, key: AddressKey, holder: &Holder) {
@@ -887,8 +819,7 @@ impl State {
     fn accept(&mut self, donor: PeerId, transfers: &[Transfer]) {
         for transfer in transfers {
             self.open(&transfer.ring_subnet).insert(transfer.range);
-            self.divisions
-                .receive(&transfer.ring_subnet, transfer.range);
+            self.divisions.settle(&transfer.ring_subnet, transfer.range);
 
             let last_accepted = self.taken.entry(donor).or_default();
             *last_accepted = transfer.number.max(*last_accepted);
@@ -951,10 +882,6 @@ impl State {
         self.agreed
             .take_if(|agreed| agreed.incarnation == incarnation);
 
-        if let Some(RingInfo { slots, total, .. }) = &self.ring_info {
-            self.divisions.void_promises(incarnation, slots, *total);
-        }
-
         // The taker has counted these ranges among those of the evicted incarnation.
         self.transfers.retain(|transfer| transfer.to != incarnation);
     }
@@ -966,7 +893,6 @@ impl State {
 
         // The new incarnation owns nothing. It keeps the addresses in use, and so claims them.
         self.owned_ranges.clear();
-        self.divisions.settle_all();
         self.transfers.clear();
         self.agreed = None;
         self.cursors.clear();

@@ -41,12 +41,6 @@ pub(crate) enum Message {
     /// Asks for consent to a takeover that starts a new epoch. The sender does not complete it
     /// without that consent.
     ConsentRequest(TakeoverProposal),
-    /// Answers a transfer request with addresses that the sender has yet to receive itself.
-    Promise {
-        /// The ID of the request.
-        id: u64,
-        range: Range,
-    },
 }
 
 /// A request to transfer a single address, or any part of a larger range.

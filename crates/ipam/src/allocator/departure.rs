@@ -86,7 +86,7 @@ pub(super) fn expire(cx: &Context) -> Response {
 fn awaited_transfer(cx: &Context) -> Option<&Transfer> {
     cx.state().transfers.iter().find(|transfer| {
         let mut divided = cx.state().divisions.within(&transfer.ring_subnet);
-        let is_share = divided.any(|(range, _)| range.covers(transfer.range));
+        let is_share = divided.any(|range| range.covers(transfer.range));
         !is_share || cx.peers.is_reachable(transfer.to.peer)
     })
 }
@@ -115,16 +115,14 @@ fn choose_successor(cx: &Context, is_eligible: impl Fn(PeerId) -> bool) -> Optio
 }
 
 /// Returns this peer's ranges in the main range and in all opened ring subnets. Its slots in
-/// unopened subnets, and the addresses that it owes, are taken over after it has left.
+/// unopened subnets are taken over after it has left.
 fn owned_ranges(cx: &Context) -> Vec<(ScopedSubnet, Range)> {
     let mut ring_subnets = cx.ring_subnets();
     ring_subnets.insert(cx.state().range.into());
 
     let mut ranges = Vec::new();
     for ring_subnet in ring_subnets {
-        let mut owned = cx.state().owned(&ring_subnet).into_owned();
-        owned.subtract(&cx.state().divisions.owed(&ring_subnet));
-        for range in owned.iter() {
+        for range in cx.state().owned(&ring_subnet).iter() {
             ranges.push((ring_subnet, range));
         }
     }

@@ -6,10 +6,10 @@ use weave_common::types::PeerId;
 
 use super::bootstrap::Bootstrap;
 use super::context::Context;
+use super::departure;
 use super::request::{Claim, RequestKind, Source, allocated, borrow};
 use super::search::Searches;
 use super::takeover::required_consents;
-use super::{departure, division};
 use crate::range::{Range, RangeSet, describe};
 use crate::wire::RangeQuery;
 use crate::{AddressSpace, IpamError, Response, ScopedSubnet};
@@ -138,7 +138,6 @@ fn usable_addresses(cx: &Context, ring_subnet: &ScopedSubnet, hosts: Range) -> R
     taken.extend(cx.state().used_addresses(ring_subnet).iter());
 
     let mut usable: RangeSet = cx.state().free(ring_subnet, hosts).collect();
-    usable.extend(division::anticipated(cx, ring_subnet).within(hosts));
     usable.subtract(&taken);
     if !usable.is_empty() {
         return usable;

@@ -249,7 +249,6 @@ impl Allocator {
         match message {
             Message::RangeRequest(request) => transfer::handle_range_request(cx, sender, &request),
             Message::Refusal { id, reason } => self.searches.handle_refusal(from, id, reason),
-            Message::Promise { id, range } => self.searches.handle_promise(cx, sender, id, range),
             Message::EvictionCheck => takeover::handle_eviction_check(cx, sender),
             Message::NotEvicted(incarnation) => {
                 // A confirmation for an earlier incarnation says nothing about this one.
@@ -401,7 +400,7 @@ impl Allocator {
 
         // Requests come last, so that they can use the ranges that this round has gained.
         self.takeovers.advance(cx, self.is_tick_due);
-        transfer::transfer_shares(cx);
+        division::transfer_shares(cx);
         self.pending
             .advance(cx, &mut self.searches, &self.bootstrap);
     }
@@ -809,7 +808,10 @@ impl Allocator {
         }
 
         for range in &ranges {
-            division::divide(&mut self.cx, *range);
+            // The shares leave first, or this peer's next address could be all of another's.
+            if division::divide(&mut self.cx, *range) {
+                division::transfer_shares(&mut self.cx);
+            }
         }
         ranges
     }

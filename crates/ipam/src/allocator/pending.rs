@@ -7,7 +7,6 @@ use tracing::debug;
 
 use super::bootstrap::Bootstrap;
 use super::context::Context;
-use super::division::anticipated;
 use super::expiry::expire;
 use super::request::{RequestKind, grant};
 use super::search::Searches;
@@ -140,8 +139,7 @@ impl PendingRequests {
         });
 
         self.prefetches.retain(|(ring_subnet, range), deadline| {
-            let has_free = cx.state().free(ring_subnet, *range).next().is_some()
-                || anticipated(cx, ring_subnet).within(*range).next().is_some();
+            let has_free = cx.state().free(ring_subnet, *range).next().is_some();
             !has_free && cx.now() < *deadline && !cx.state().leaves
         });
         for &(ring_subnet, range) in self.prefetches.keys() {

@@ -7,7 +7,6 @@ use weave_common::types::PeerId;
 
 use super::bootstrap::Bootstrap;
 use super::context::Context;
-use super::division;
 use super::pending::PendingRequests;
 use crate::range::{Range, address};
 use crate::ring::{Held, PeerRingState, RingId};
@@ -117,9 +116,7 @@ fn conflicts(cx: &Context) -> Vec<String> {
     }
 
     for claim in cx.state().held().filter(|claim| !claim.global) {
-        if !division::anticipated(cx, &claim.ring_subnet).contains(claim.address) {
-            conflicts.extend(unserved_claim(cx, &claim));
-        }
+        conflicts.extend(unserved_claim(cx, &claim));
     }
     conflicts
 }

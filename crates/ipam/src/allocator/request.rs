@@ -6,8 +6,8 @@ use ipnet::IpNet;
 use weave_common::types::PeerId;
 
 use super::context::Context;
+use super::departure;
 use super::search::Searches;
-use super::{departure, division};
 use crate::holder::Holder;
 use crate::range::{Range, RangeSet, address, number};
 use crate::state::{AddressKey, Entry};
@@ -274,9 +274,6 @@ fn choose_address(
         if let Some(number) = next_free(cx, source, space, &statics) {
             return Some((*source, number));
         }
-        if let Some(number) = next_anticipated(cx, source, space, &statics) {
-            return Some((*source, number));
-        }
     }
 
     let static_address = sources.iter().find_map(|source| {
@@ -318,26 +315,6 @@ fn next_free(
     Some(candidate)
 }
 
-/// Like [`next_free`], among the addresses whose transfer this peer anticipates.
-///
-/// It takes the highest, which an owner that was given no `--ip-range` would reach last.
-fn next_anticipated(
-    cx: &Context,
-    source: &Source,
-    space: AddressSpace,
-    avoided: &RangeSet,
-) -> Option<u128> {
-    let anticipated = division::anticipated(cx, &source.ring_subnet);
-    let mut candidates: RangeSet = anticipated.within(source.hosts).collect();
-    candidates.subtract(avoided);
-
-    let mut numbers = candidates.iter().flat_map(|run| run.first..=run.last);
-    numbers.rfind(|number| {
-        let key = (source.ring_subnet, *number);
-        cx.state().holders(&key).is_empty() && !is_reserved(cx, key, space)
-    })
-}
-
 /// Returns whether a free address is reserved by a network on another host, or used by a swarm
 /// task. The latter happens if the swarm manager has lost its state.
 fn is_reserved(cx: &Context, key: AddressKey, space: AddressSpace) -> bool {
@@ -375,7 +352,7 @@ fn grant_exact(cx: &mut Context, searches: &mut Searches, claim: &Claim) -> Opti
     }
 
     let is_unused = holders.is_empty();
-    if is_unused && !may_use(cx, key) {
+    if is_unused && !cx.state().owns(key) {
         return grant_unowned(cx, searches, claim);
     }
 
@@ -388,14 +365,6 @@ fn grant_exact(cx: &mut Context, searches: &mut Searches, claim: &Claim) -> Opti
     let release = cx.ledger.hold(*key, holder);
     let undo = if claim.running { None } else { release };
     Some(allocated(address, claim.prefix, undo))
-}
-
-/// Returns whether this peer may grant an address without asking another.
-fn may_use(cx: &Context, key: &AddressKey) -> bool {
-    if cx.state().owns(key) {
-        return !cx.state().owes(key);
-    }
-    division::anticipated(cx, &key.0).contains(key.1)
 }
 
 /// Responds to a claim for another peer's address, unless it must wait for that peer.

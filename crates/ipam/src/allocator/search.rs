@@ -7,10 +7,8 @@ use tracing::debug;
 use weave_common::types::PeerId;
 
 use super::context::Context;
-use super::division::{is_behind, share_holders};
-use crate::range::Range;
-use crate::ring::{Epoch, Incarnation, RingId, Transfer};
-use crate::state::Entry;
+use super::division::is_behind;
+use crate::ring::{Epoch, RingId, Transfer};
 use crate::wire::{Message, RangeQuery, RangeRequest, Refusal};
 
 /// How long to wait for one peer's response before trying the next peer.
@@ -90,26 +88,6 @@ impl Searches {
         *response = Some(reason);
         search.tried.insert(from);
         search.outstanding.take_if(|(peer, _)| *peer == from);
-    }
-
-    /// Handles a promise, which ends its search so that a duplicate is ignored.
-    pub(super) fn handle_promise(
-        &mut self,
-        cx: &mut Context,
-        from: Incarnation,
-        id: u64,
-        range: Range,
-    ) {
-        let Some((&need, search)) = self.searches.iter().find(|(_, search)| search.id == id) else {
-            return;
-        };
-
-        let (ring_subnet, wanted, _) = need;
-        let is_requested = search.responses.contains_key(&from.peer) && wanted.covers(range);
-        if is_requested && range.is_valid() && !cx.state().has_agreed_to_evict(from) {
-            cx.ledger.persist(Entry::Expect(ring_subnet, range));
-            self.searches.remove(&need);
-        }
     }
 
     /// Handles an accepted transfer, which is the donor's positive response.
@@ -262,12 +240,7 @@ impl RangeSearch {
         let (ring_subnet, range, _) = need;
         let owners = cx.peers.view().owners(ring_id, &ring_subnet, range);
 
-        let mut candidates: Vec<_> = owners.into_iter().map(|(peer, _)| peer).collect();
-        if !candidates.iter().all(|peer| cx.peers.is_reachable(*peer)) {
-            candidates.extend(share_holders(cx, &ring_subnet, range));
-        }
-
-        for peer in candidates {
+        for (peer, _) in owners {
             if peer == cx.config().me || !cx.peers.is_reachable(peer) || self.tried.contains(&peer)
             {
                 continue;

@@ -7,11 +7,10 @@ use tracing::{debug, info};
 use weave_common::types::PeerId;
 
 use super::context::Context;
-use super::division;
 use super::search::{Searches, no_free_addresses};
 use crate::holder::Holder;
 use crate::range::{Range, describe};
-use crate::ring::{Incarnation, PeerRingState, Transfer, share_of};
+use crate::ring::{Incarnation, PeerRingState, Transfer};
 use crate::state::{AddressKey, Entry};
 use crate::wire::{Message, RangeRequest, Refusal};
 use crate::{AddressSpace, ScopedSubnet};
@@ -78,44 +77,6 @@ pub(super) fn serve_claims(cx: &mut Context, claimant: Incarnation, peer_state: 
     }
 }
 
-/// Transfers the addresses that this peer owes or has promised, as far as it can.
-pub(super) fn transfer_shares(cx: &mut Context) {
-    let mut shares = Vec::new();
-    for (&(ring_subnet, range), division) in cx.state().divisions.iter() {
-        for (&to, promised) in &division.promised {
-            if check_can_donate(cx, to).is_ok() {
-                let mut free = cx.state().owned(&ring_subnet).into_owned();
-                free.subtract(&cx.state().used_addresses(&ring_subnet));
-                let parts = promised.iter().flat_map(|part| free.within(part));
-                shares.extend(parts.map(|part| (to, ring_subnet, part)));
-            }
-        }
-        if division.owed.is_empty() {
-            continue;
-        }
-
-        for (peer, peer_state) in cx.ring_peers() {
-            let to = peer_state.incarnation(peer);
-            let is_current = peer_state.epoch == cx.state().epoch() && !peer_state.leaves;
-            if !is_current || check_can_donate(cx, to).is_err() {
-                continue;
-            }
-
-            for share in share_of(range, &peer_state.slots, peer_state.slots_total).iter() {
-                let parts = division.owed.within(share);
-                shares.extend(parts.map(|part| (to, ring_subnet, part)));
-            }
-        }
-    }
-
-    for (to, ring_subnet, share) in shares {
-        // If ranges overlap, an earlier transfer may have taken some of the addresses.
-        for part in cx.state().divisions.owed(&ring_subnet).within(share) {
-            start_transfer(cx, to, ring_subnet, part, false);
-        }
-    }
-}
-
 /// Stops advertising the transfers up to `number`, which the recipient has accepted.
 fn handle_acknowledgement(cx: &mut Context, recipient: Incarnation, number: u64) {
     // A taker may rely on the transfers that were listed when this peer consented.
@@ -140,19 +101,13 @@ fn donate(cx: &mut Context, requester: Incarnation, request: &RangeRequest) -> R
     check_can_donate(cx, requester)?;
 
     let (ring_subnet, wanted, space) = request.need;
-
-    // Give at most half of an equal share, so that enough remains for later requesters.
-    let peer_count = (cx.ring_peers().count() as u128 + 1).max(MIN_ASSUMED_PEERS);
-    let max_len = wanted.len() / (2 * peer_count);
-
-    let has_free = cx.state().free(&ring_subnet, wanted).next().is_some();
-    if !has_free && division::promise(cx, requester, request, max_len) {
-        return Ok(());
-    }
     if wanted.len() == 1 {
         return donate_address(cx, requester, (ring_subnet, wanted.first), space);
     }
 
+    // Give at most half of an equal share, so that enough remains for later requesters.
+    let peer_count = (cx.ring_peers().count() as u128 + 1).max(MIN_ASSUMED_PEERS);
+    let max_len = wanted.len() / (2 * peer_count);
     let statics = cx.statics_in(&ring_subnet);
     let Some(range) = cx.state().spare(&ring_subnet, wanted, max_len, &statics) else {
         return Err(no_free_addresses());
@@ -216,7 +171,7 @@ fn donate_address(
     key: AddressKey,
     space: AddressSpace,
 ) -> Result<(), Refusal> {
-    if !cx.state().owns(&key) || cx.state().owes(&key) {
+    if !cx.state().owns(&key) {
         return Err(no_free_addresses());
     }
 

@@ -1,4 +1,4 @@
-//! Tests of when a peer may use its share of an `--ip-range` ahead of the transfer.
+//! Tests of the division of an `--ip-range`.
 
 use super::statics::Pair;
 use super::*;
@@ -26,33 +26,17 @@ fn request_alone(pair: &mut Pair) -> Result<String, IpamError> {
 }
 
 #[test]
-fn share_of_an_unused_subnet_is_anticipated_and_stored() {
-    let mut pair = Pair::new();
-    assert_eq!(request_alone(&mut pair).unwrap(), "10.90.0.199");
-
-    let snapshot = Entry::Snapshot(Box::new(pair.allocator(0).state().clone()));
-    assert_eq!(wire::decode_exact(&wire::encode(&snapshot)), Some(snapshot));
-}
-
-#[test]
-fn share_is_not_anticipated_if_the_owner_uses_the_subnet_without_the_range() {
-    let mut pair = Pair::new();
-    let whole = "weave-local-10.90.0.0/24".parse().unwrap();
-    pair.request(1, whole, None).unwrap();
-
-    let error = request_alone(&mut pair).unwrap_err().to_string();
+fn share_is_refused_until_it_has_been_transferred() {
+    let error = request_alone(&mut Pair::new()).unwrap_err().to_string();
     assert!(error.contains("now: 10.90.0.1-10.90.0.127;"), "{error}");
 }
 
 #[test]
-fn share_is_not_anticipated_if_a_peer_runs_an_older_version() {
+fn share_arrives_unasked_and_is_stored() {
     let mut pair = Pair::new();
-    let mut older = pair.allocator(1).state().to_peer_state("host2").unwrap();
-    older.revision += 1;
-    older.divided = None;
+    pair.request(1, pool(), None).unwrap();
+    assert_eq!(request_alone(&mut pair).unwrap(), "10.90.0.192");
 
-    let (record, now) = (wire::encode(&older), pair.now);
-    pair.allocator(0)
-        .handle_record(id(2), wire::RING_STATE_KEY, Some(&record), now);
-    request_alone(&mut pair).unwrap_err();
+    let snapshot = Entry::Snapshot(Box::new(pair.allocator(0).state().clone()));
+    assert_eq!(wire::decode_exact(&wire::encode(&snapshot)), Some(snapshot));
 }
