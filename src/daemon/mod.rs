@@ -247,6 +247,7 @@ async fn build(
         interceptor: interceptor.clone(),
         fixed_owners,
         swarm_tasks: Arc::new(services.clone()),
+        failed_waits: Arc::default(),
     }));
     tasks.spawn(context.notify_when_ready());
 

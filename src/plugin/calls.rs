@@ -21,7 +21,7 @@ use weave_network::Networks;
 use weave_policy::Enforcer;
 
 use super::error::CallError;
-use super::handover::{STOP_TIMEOUT, SwarmTasks};
+use super::handover::{FailedWaits, STOP_TIMEOUT, SwarmTasks};
 use super::scope::ScopeSelector;
 use super::{network_spec, wire};
 use crate::fixed_owners::FixedOwners;
@@ -66,6 +66,8 @@ pub(crate) struct Drivers {
     pub(crate) fixed_owners: FixedOwners,
     /// The tasks that may still have such an address.
     pub(crate) swarm_tasks: Arc<dyn SwarmTasks>,
+    /// What tasks have waited for in vain.
+    pub(crate) failed_waits: Arc<FailedWaits>,
 }
 
 /// The request handler for one plugin socket. Clones share the same state.
@@ -367,6 +369,7 @@ mod tests {
             interceptor: None,
             fixed_owners: FixedOwners::default(),
             swarm_tasks: Arc::new(doubles::NoTasks),
+            failed_waits: Arc::default(),
         };
         let drivers = watch::channel(Some(drivers)).1;
         Calls::with_scope(Scope::Local, drivers)

@@ -220,12 +220,16 @@ impl Drivers {
                 },
             };
 
+            let (cause, now) = (error.to_string(), Instant::now());
+            let limit = self.failed_waits.limit(&cause, wait_limit(&error), now);
+
             // The limit never shrinks: a task stops being reported before its endpoint does.
-            if wait_limit(&error) > time_limit {
-                time_limit = wait_limit(&error);
+            if limit > time_limit {
+                time_limit = limit;
                 debug!(task = task.name, ?time_limit, %error, "waiting for a fixed address");
             }
             if started.elapsed() >= time_limit {
+                self.failed_waits.record(cause, now);
                 return Err(error);
             }
             if timeout(RELEASE_POLL_INTERVAL, &mut is_idle).await.is_ok() {

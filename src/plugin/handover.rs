@@ -4,10 +4,13 @@
 //! container to the network on this host while a task waits (libnetwork, `Network.CreateEndpoint`),
 //! so it waits long only for a container that is on its way out.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use weave_common::swarm::{TaskState, is_same_slot};
 use weave_common::types::{NetworkId, PeerId};
 use weave_network::AddressUser;
@@ -19,6 +22,16 @@ pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long a task waits for news of a change. Swarm signals a task 2 s after it has begun to shut
 /// it down (moby, `defaultGossipConvergeDelay`), and that has to be gossiped.
 pub(super) const NEWS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How many tasks in a row wait in full for the same thing. Three times [`STOP_TIMEOUT`] outlast the
+/// 70 s in which a leaked address is reclaimed.
+const MAX_FULL_WAITS: u32 = 3;
+
+/// How long further tasks wait. That is enough to tell whether Docker is starting them.
+const BRIEF_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a failed wait is remembered. Rarer ones hardly hold Docker up.
+const FAILURE_LIFETIME: Duration = Duration::from_secs(300);
 
 /// The running tasks of all hosts.
 pub(crate) trait SwarmTasks: Debug + Send + Sync {
@@ -122,9 +135,50 @@ impl Rival {
     }
 }
 
+/// The number of waits that have failed, and the time of the last, by cause.
+///
+/// Swarm retries without end. A container that never stops, as on a host whose Engine has died, would
+/// otherwise keep the network blocked on this host.
+#[derive(Debug, Default)]
+pub(crate) struct FailedWaits(Mutex<BTreeMap<String, (u32, Instant)>>);
+
+impl FailedWaits {
+    /// Returns `usual`, or less if tasks keep waiting in vain for `cause` to go away.
+    pub(super) fn limit(&self, cause: &str, usual: Duration, now: Instant) -> Duration {
+        let mut failures = self.0.lock();
+        failures.retain(|_, (_, last)| now < *last + FAILURE_LIFETIME);
+
+        match failures.get(cause) {
+            Some((count, _)) if *count >= MAX_FULL_WAITS => usual.min(BRIEF_TIMEOUT),
+            _ => usual,
+        }
+    }
+
+    pub(super) fn record(&self, cause: String, now: Instant) {
+        let mut failures = self.0.lock();
+        let (count, last) = failures.entry(cause).or_insert((0, now));
+        *count = count.saturating_add(1);
+        *last = now;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tasks_stop_waiting_for_a_container_that_never_stops() {
+        let (waits, now) = (FailedWaits::default(), Instant::now());
+        for _ in 0..MAX_FULL_WAITS {
+            assert_eq!(waits.limit("stuck", STOP_TIMEOUT, now), STOP_TIMEOUT);
+            waits.record("stuck".to_owned(), now);
+        }
+        assert_eq!(waits.limit("stuck", STOP_TIMEOUT, now), BRIEF_TIMEOUT);
+        assert_eq!(waits.limit("other", STOP_TIMEOUT, now), STOP_TIMEOUT);
+
+        let later = now + FAILURE_LIFETIME;
+        assert_eq!(waits.limit("stuck", STOP_TIMEOUT, later), STOP_TIMEOUT);
+    }
 
     #[test]
     fn a_task_waits_for_a_container_that_stops_and_replaces_one_that_swarm_has_given_up() {

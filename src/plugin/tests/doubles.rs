@@ -33,6 +33,7 @@ pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksGuard, Ip
         interceptor: None,
         fixed_owners: FixedOwners::default(),
         swarm_tasks: Arc::new(NoTasks),
+        failed_waits: Arc::default(),
     };
     (drivers, (networks_guard, ipam_guard))
 }

@@ -8,7 +8,7 @@ ADDRESS=10.90.0.53
 # Creates the service `dns`, whose task ignores the stop signal.
 deploy() { # SECONDS-TO-STOP
   linger=600 vip_service dns fixed 1 --container-label "$FIXED=$ADDRESS" --stop-grace-period "$1s" \
-    --restart-delay 1s --restart-max-attempts 5
+    --restart-delay 1s --restart-max-attempts "${attempts:-5}"
 }
 schedule_on() { # N
   d 1 node update --availability active "host$1" >/dev/null
@@ -57,3 +57,16 @@ schedule_on 1
 lab dockerd 2 kill9
 lab dockerd 2 start
 assert_starts_at_first_attempt 1
+
+scenario 'a predecessor that never stops does not keep the network blocked'
+has_failed() { lab log 1 | grep "fatal task error.*used by container $stuck" | sed -n "$1p" | matches .; } # TIMES
+attempts=0 redeploy 2 1
+assert_starts_at_first_attempt 2
+stuck=$(d 2 ps --filter name=dns --format '{{.Names}}')
+schedule_on 1
+lab dockerd 2 kill9
+wait_for 120 has_failed 3
+# Full waits would take 200 seconds.
+wait_for 20 has_failed 11
+lab dockerd 2 start
+wait_for 60 is_serving_on 1
