@@ -27,6 +27,10 @@ use crate::subsystems::Subsystems;
 /// even if the container's network is gone.
 static DOCUMENT: Document<BTreeMap<String, FaultKind>, Discard> = Document::new("service-faults");
 
+/// The IDs of the Compose services' containers that run or should. After a reboot, nothing else tells
+/// a server that has shut down cleanly from a job that has finished.
+static EXPECTED: Document<BTreeSet<String>, Discard> = Document::new("expected-containers");
+
 /// The grace period for the faults that ordinary operations cause briefly, such as the pause during
 /// `docker commit`.
 const GRACE: Grace = Grace::Time(Duration::from_secs(30));
@@ -64,12 +68,14 @@ pub(super) struct LocalServices<'a> {
     listeners: Listeners,
     suspects: Suspects<(String, FaultKind)>,
     reported: Saved<BTreeMap<String, FaultKind>>,
+    expected: Saved<BTreeSet<String>>,
     replicas: Option<Vec<Replica>>,
 }
 
 impl<'a> LocalServices<'a> {
     pub(super) fn new(daemon: &'a Subsystems, plugin: Option<&'a str>) -> Self {
         let reported = Saved::load(&DOCUMENT, &daemon.store);
+        let expected = Saved::load(&EXPECTED, &daemon.store);
         Self {
             daemon,
             plugin,
@@ -80,10 +86,16 @@ impl<'a> LocalServices<'a> {
             running: Containers::default(),
             restarted: BTreeMap::new(),
             stopped: Stopped::default(),
-            connected: reported.content().keys().cloned().collect(),
+            connected: reported
+                .content()
+                .keys()
+                .chain(expected.content())
+                .cloned()
+                .collect(),
             listeners: Listeners::default(),
             suspects: Suspects::new(GRACE),
             reported,
+            expected,
             replicas: None,
         }
     }
@@ -122,10 +134,13 @@ impl<'a> LocalServices<'a> {
         self.running = self.docker.containers.borrow().clone();
         let is_connected = *self.docker.is_connected.borrow();
         let mut replicas = if !is_connected || self.daemon.engine.is_stopped().await {
+            self.listed_at = None;
             self.without_engine()
         } else {
             self.listeners.expire(now);
-            self.examine(is_list_due).await?
+            let replicas = self.examine(is_list_due).await?;
+            self.expected.update(expected_ids(&replicas));
+            replicas
         };
 
         self.keep_lasting_faults(&mut replicas, now);
@@ -170,7 +185,8 @@ impl<'a> LocalServices<'a> {
     async fn examine(&mut self, is_list_due: bool) -> Result<Vec<Replica>, EngineError> {
         let settled = self.connected.clone();
         if is_list_due {
-            let mut suspects = self.stopped.list(self.daemon).await?;
+            let expected = self.expected.content();
+            let mut suspects = self.stopped.list(self.daemon, expected).await?;
             self.connected = self.find_connected();
             suspects.retain(|container| self.connected.contains(&container.id));
             self.stopped
@@ -382,6 +398,17 @@ impl<'a> LocalServices<'a> {
         self.suspects.record_check(suspects, now);
         self.reported.update(reported);
     }
+}
+
+/// Returns the contents of [`EXPECTED`].
+fn expected_ids(replicas: &[Replica]) -> BTreeSet<String> {
+    let mut ids = BTreeSet::new();
+    for replica in replicas {
+        if replica.identity.service.is_some() && !replica.container.is_task() {
+            ids.insert(replica.container.id.clone());
+        }
+    }
+    ids
 }
 
 /// Returns whether a fault gets the [`GRACE`] period.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tracing::debug;
-use weave_docker::engine::{ContainerDetail, EngineError, found};
+use weave_docker::engine::{ContainerDetail, EngineError, Timestamp, found};
 use weave_docker::mirror::{Container, Exit};
 use weave_gateway::is_one_off;
 use weave_policy::Identity;
@@ -27,10 +27,12 @@ pub(super) struct Stopped {
 }
 
 impl Stopped {
-    /// Lists the containers. Returns those that may have failed.
+    /// Lists the containers. Returns those that may have failed, given the IDs of those that are
+    /// `expected` to run.
     pub(super) async fn list(
         &mut self,
         daemon: &Subsystems,
+        expected: &BTreeSet<String>,
     ) -> Result<Vec<Arc<Container>>, EngineError> {
         let list = daemon.engine.stopped_containers().await?;
 
@@ -38,7 +40,9 @@ impl Stopped {
         let mut suspects = Vec::new();
         for listed in list {
             // A failed start replaces an exit code of 0 (moby, `daemon/start.go`).
-            let is_fine = listed.state == "restarting" || listed.status.starts_with("Exited (0)");
+            let has_succeeded = listed.status.starts_with("Exited (0)");
+            let is_fine =
+                listed.state == "restarting" || (has_succeeded && !expected.contains(&listed.id));
             let container = Arc::new(Container::listed(listed));
             if !is_fine && !container.is_task() && !self.jobs.contains(&container.id) {
                 suspects.push(Arc::clone(&container));
@@ -57,6 +61,7 @@ impl Stopped {
         suspects: Vec<Arc<Container>>,
         reported: &BTreeMap<String, FaultKind>,
     ) -> Result<(), EngineError> {
+        let engine_start = Timestamp(daemon.engine.started());
         let mut failed = BTreeMap::new();
         for suspect in suspects {
             let id = suspect.id.clone();
@@ -99,7 +104,7 @@ impl Stopped {
             let is_crash = (is_reported && is_same_run)
                 || daemon.docker.containers.borrow().was_reloaded(&container);
 
-            if let Some((kind, cause)) = judge(&detail, is_deliberate && !is_crash) {
+            if let Some((kind, cause)) = judge(&detail, is_deliberate && !is_crash, engine_start) {
                 let fault = Fault::new(kind, &suspect.name, &cause);
                 failed.insert(id, (Arc::new(container), fault));
             }
@@ -126,7 +131,11 @@ fn has_policy(container: &ContainerDetail) -> bool {
 }
 
 /// Returns the fault of a service's container and its cause, given whether a user ended its last run.
-fn judge(container: &ContainerDetail, is_deliberate: bool) -> Option<(FaultKind, String)> {
+fn judge(
+    container: &ContainerDetail,
+    is_deliberate: bool,
+    engine_start: Timestamp,
+) -> Option<(FaultKind, String)> {
     let state = &container.state;
     let is_policy_removed = container.restart_count > 0 && !has_policy(container);
     if state.running || is_policy_removed {
@@ -143,8 +152,16 @@ fn judge(container: &ContainerDetail, is_deliberate: bool) -> Option<(FaultKind,
         };
         return Some((kind, state.error.clone()));
     }
-    if is_deliberate || state.exit_code == 0 {
+    if is_deliberate {
         return None;
+    }
+    if state.exit_code == 0 {
+        // A job has finished, unless the previous Engine stopped the container as it shut down.
+        if state.status != "exited" || state.finished_at >= engine_start {
+            return None;
+        }
+        let cause = "it stopped with Docker, and lacks `restart: unless-stopped`";
+        return Some((FaultKind::Exited, cause.to_owned()));
     }
 
     let kind = if has_given_up {
@@ -181,7 +198,7 @@ mod tests {
             container.state.exit_code = 137;
             container.state.error = error.to_owned();
 
-            let kind = judge(&container, is_deliberate).map(|(kind, _)| kind);
+            let kind = judge(&container, is_deliberate, Timestamp::now()).map(|(kind, _)| kind);
             assert_eq!(kind, expected, "{policy} {restarts} {error}");
         }
     }

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tracing::debug;
 use weave_common::tick;
 use weave_common::types::SegmentId;
+use weave_common::warnings::Warning;
 use weave_docker::engine::{Network, Service, Timestamp};
 use weave_docker::mirror::Mirror;
 use weave_policy::Identity;
@@ -31,6 +32,10 @@ const INTERVAL_PER_TASK: Duration = Duration::from_millis(20);
 
 /// The number of listings after a change. A host may publish a task's end before swarm knows of it.
 const LISTINGS_PER_CHANGE: u8 = 2;
+
+/// How long a manager may lack a leader without a warning. Swarm starts an election after 10 to 20
+/// seconds (`ElectionTick` in the Engine API).
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What only managers know about the services, by their names in the status.
 pub(super) type SwarmServices = BTreeMap<String, Placement>;
@@ -61,6 +66,7 @@ pub(super) async fn watch(
     let mut docker = daemon.docker.clone();
     docker.service_list.mark_changed();
     let mut followed = BTreeMap::new();
+    let mut had_quorum_at = Instant::now();
 
     loop {
         let has_changed = docker.service_list.borrow_and_update().has_changed()
@@ -73,6 +79,14 @@ pub(super) async fn watch(
         if !followed.is_empty() {
             check(daemon, &mut followed).await;
         }
+
+        if !lacks_quorum(&docker) {
+            had_quorum_at = Instant::now();
+        }
+        let is_lost = had_quorum_at.elapsed() > ELECTION_TIMEOUT;
+        daemon
+            .warnings
+            .note("swarm quorum", is_lost.then(quorum_warning));
 
         let services = is_known.then(|| placements(&followed));
         if *output.borrow() != services {
@@ -217,6 +231,21 @@ fn unavailable_nodes(docker: &Mirror) -> Option<BTreeSet<String>> {
         }
     }
     Some(unavailable)
+}
+
+fn lacks_quorum(docker: &Mirror) -> bool {
+    match &*docker.swarm.borrow() {
+        Some(swarm) => swarm.info.control_available && swarm.nodes.is_none(),
+        None => false,
+    }
+}
+
+fn quorum_warning() -> Warning {
+    Warning::new(
+        "this manager finds no swarm leader, so failed tasks may be neither replaced nor reported",
+        "start more than half of the managers, and allow TCP port 2377 between them",
+    )
+    .symptom()
 }
 
 fn placements(followed: &BTreeMap<String, Followed>) -> SwarmServices {

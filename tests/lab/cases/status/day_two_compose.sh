@@ -70,6 +70,13 @@ outage 'a reboot without a restart policy' 'has failed.*shop/api \(on host2\).*d
   'up 2 api "restart: \"no\""; lab reboot 2' \
   'd 2 start shop-api-1; wait_for 20 is_all_well; up 2 api'
 
+# The job has finished earlier, with the same exit code.
+outage 'a clean exit at a restart of Docker' 'shop/api \(on host2\): it stopped with Docker' \
+  'up 2 job "image: lab, command: sleep 8"
+   up 2 api "restart: \"no\", $(command_of "$SERVER; quit() { exit 0; }; trap quit TERM; sleep 3600 & wait")"
+   d 2 wait shop-job-1; pause 6; lab dockerd 2 stop; lab dockerd 2 start' \
+  'd 2 start shop-api-1; wait_for 20 is_all_well; d 2 rm shop-job-1; up 2 api'
+
 # The service is quick to stop, and the other container keeps the daemon running for a while.
 outage 'an orderly shutdown' 'host2.*services that are down: shop/api' \
   'd 2 run -d --rm --stop-timeout 8 --network none lab sleep 3600; lab dockerd 2 stop

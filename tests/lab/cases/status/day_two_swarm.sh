@@ -71,4 +71,10 @@ probe='fetches 1 client big' outage 'a reservation exceeds every node' 'lacks ta
   'deploy big "$SERVER; exec idle" --reserve-memory 4000G' \
   'update big --reserve-memory 8M; wait_for 30 is_all_well; d 1 service rm big'
 
+warning 'the managers lose their quorum' 'finds no swarm leader' \
+  'd 1 node promote host2; wait_for 30 d 2 node ls
+   on 2 nft "add table ip raft; add chain ip raft out { type filter hook output priority 0; }
+     add rule ip raft out tcp sport 2377 drop; add rule ip raft out tcp dport 2377 drop"' \
+  'on 2 nft delete table ip raft; wait_for 60 d 1 node demote host2'
+
 day_two_down
