@@ -17,10 +17,8 @@ use tracing::debug;
 
 use super::context::Context;
 use super::transfer::{check_can_donate, start_transfer};
-use crate::ScopedSubnet;
-use crate::divisions::CAPACITY;
 use crate::range::{RangeSet, describe};
-use crate::ring::{PeerRingState, PoolRange, share_of};
+use crate::ring::{PoolRange, share_of};
 use crate::state::Entry;
 
 /// Divides a range, unless that has happened already. Returns whether it is new.
@@ -33,17 +31,6 @@ pub(super) fn divide(cx: &mut Context, range: PoolRange) -> bool {
     debug!(range = %describe([(ring_subnet.net, addresses)]), "dividing an IP range");
     cx.ledger.persist(Entry::Divide(range));
     true
-}
-
-/// Returns whether a peer has yet to divide a range of a ring subnet. If asked for addresses, it
-/// might give away the share of another.
-pub(super) fn is_behind(cx: &Context, peer_state: &PeerRingState, subnet: &ScopedSubnet) -> bool {
-    let Some(divided) = &peer_state.divided else {
-        return false;
-    };
-
-    let mut ranges = cx.state().divisions.within(subnet);
-    divided.len() < CAPACITY && ranges.any(|range| !divided.contains(&(*subnet, range)))
 }
 
 /// Transfers this peer's addresses in the shares of reachable peers.

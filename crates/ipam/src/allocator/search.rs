@@ -7,8 +7,9 @@ use tracing::debug;
 use weave_common::types::PeerId;
 
 use super::context::Context;
-use super::division::is_behind;
-use crate::ring::{Epoch, RingId, Transfer};
+use crate::ScopedSubnet;
+use crate::divisions::CAPACITY;
+use crate::ring::{Epoch, PeerRingState, RingId, Transfer};
 use crate::wire::{Message, RangeQuery, RangeRequest, Refusal};
 
 /// How long to wait for one peer's response before trying the next peer.
@@ -266,4 +267,15 @@ impl RangeSearch {
 /// Returns the refusal of a peer that has nothing to transfer.
 pub(super) fn no_free_addresses() -> Refusal {
     Refusal::Unavailable("has no free addresses".to_owned())
+}
+
+/// Returns whether a peer has yet to divide a range of a ring subnet. If asked for addresses, it
+/// might give away the share of another.
+fn is_behind(cx: &Context, peer_state: &PeerRingState, subnet: &ScopedSubnet) -> bool {
+    let Some(divided) = &peer_state.divided else {
+        return false;
+    };
+
+    let mut ranges = cx.state().divisions.within(subnet);
+    divided.len() < CAPACITY && ranges.any(|range| !divided.contains(&(*subnet, range)))
 }
