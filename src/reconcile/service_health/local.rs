@@ -186,11 +186,11 @@ impl<'a> LocalServices<'a> {
         let settled = self.connected.clone();
         if is_list_due {
             let expected = self.expected.content();
-            let mut suspects = self.stopped.list(self.daemon, expected).await?;
+            let mut suspects = self.stopped.list(self.daemon).await?;
             self.connected = self.find_connected();
             suspects.retain(|container| self.connected.contains(&container.id));
             self.stopped
-                .inspect(self.daemon, suspects, self.reported.content())
+                .inspect(self.daemon, suspects, self.reported.content(), expected)
                 .await?;
             self.listed_at = Some(Instant::now());
         } else {

@@ -27,24 +27,20 @@ pub(super) struct Stopped {
 }
 
 impl Stopped {
-    /// Lists the containers. Returns those that may have failed, given the IDs of those that are
-    /// `expected` to run.
+    /// Lists the containers. Returns those that may have failed.
     pub(super) async fn list(
         &mut self,
         daemon: &Subsystems,
-        expected: &BTreeSet<String>,
     ) -> Result<Vec<Arc<Container>>, EngineError> {
         let list = daemon.engine.stopped_containers().await?;
 
         self.all.clear();
         let mut suspects = Vec::new();
         for listed in list {
-            // A failed start replaces an exit code of 0 (moby, `daemon/start.go`).
-            let has_succeeded = listed.status.starts_with("Exited (0)");
-            let is_fine =
-                listed.state == "restarting" || (has_succeeded && !expected.contains(&listed.id));
+            // The exit code proves nothing: after a failed restart, it is that of the last run.
+            let is_restarting = listed.state == "restarting";
             let container = Arc::new(Container::listed(listed));
-            if !is_fine && !container.is_task() && !self.jobs.contains(&container.id) {
+            if !is_restarting && !container.is_task() && !self.jobs.contains(&container.id) {
                 suspects.push(Arc::clone(&container));
             }
             self.all.insert(container.id.clone(), container);
@@ -54,12 +50,14 @@ impl Stopped {
         Ok(suspects)
     }
 
-    /// Determines which of the `suspects` have failed. `reported` has the published faults by ID.
+    /// Determines which of the `suspects` have failed. `reported` has the published faults by ID,
+    /// and `expected` the IDs of the containers that were last known to run or to have a fault.
     pub(super) async fn inspect(
         &mut self,
         daemon: &Subsystems,
         suspects: Vec<Arc<Container>>,
         reported: &BTreeMap<String, FaultKind>,
+        expected: &BTreeSet<String>,
     ) -> Result<(), EngineError> {
         let engine_start = Timestamp(daemon.engine.started());
         let mut failed = BTreeMap::new();
@@ -104,7 +102,11 @@ impl Stopped {
             let is_crash = (is_reported && is_same_run)
                 || daemon.docker.containers.borrow().was_reloaded(&container);
 
-            if let Some((kind, cause)) = judge(&detail, is_deliberate && !is_crash, engine_start) {
+            let ended_with_engine =
+                expected.contains(&id) && detail.state.finished_at < engine_start;
+            if let Some((kind, cause)) =
+                judge(&detail, is_deliberate && !is_crash, ended_with_engine)
+            {
                 let fault = Fault::new(kind, &suspect.name, &cause);
                 failed.insert(id, (Arc::new(container), fault));
             }
@@ -134,7 +136,7 @@ fn has_policy(container: &ContainerDetail) -> bool {
 fn judge(
     container: &ContainerDetail,
     is_deliberate: bool,
-    engine_start: Timestamp,
+    ended_with_engine: bool,
 ) -> Option<(FaultKind, String)> {
     let state = &container.state;
     let is_policy_removed = container.restart_count > 0 && !has_policy(container);
@@ -157,7 +159,7 @@ fn judge(
     }
     if state.exit_code == 0 {
         // A job has finished, unless the previous Engine stopped the container as it shut down.
-        if state.status != "exited" || state.finished_at >= engine_start {
+        if state.status != "exited" || !ended_with_engine {
             return None;
         }
         let cause = "it stopped with Docker, and lacks `restart: unless-stopped`";
@@ -198,7 +200,7 @@ mod tests {
             container.state.exit_code = 137;
             container.state.error = error.to_owned();
 
-            let kind = judge(&container, is_deliberate, Timestamp::now()).map(|(kind, _)| kind);
+            let kind = judge(&container, is_deliberate, false).map(|(kind, _)| kind);
             assert_eq!(kind, expected, "{policy} {restarts} {error}");
         }
     }
