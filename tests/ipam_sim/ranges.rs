@@ -104,6 +104,12 @@ fn no_schedule_allocates_an_address_of_a_range_twice() {
     }
 }
 
+/// In this schedule, a taker is left out of the next epoch before the evicted host has returned.
+#[test]
+fn evicted_host_rejoins_after_its_taker_was_left_out() {
+    schedule(320, false, Workload::Ranges);
+}
+
 #[test]
 fn ranges_that_are_created_in_a_partition_give_no_address_twice() {
     for seed in 0..scaled(50) {

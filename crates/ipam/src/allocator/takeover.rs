@@ -309,7 +309,7 @@ impl Takeovers {
         }
 
         if attempt.is_complete(cx, &required) {
-            self.take_over(cx, target);
+            self.take_over(cx, target, &required);
         } else {
             self.request_consents(cx, &required, retransmit);
         }
@@ -337,8 +337,8 @@ impl Takeovers {
         }
     }
 
-    /// Completes a takeover to which all required peers have consented.
-    fn take_over(&mut self, cx: &mut Context, target: Incarnation) {
+    /// Completes a takeover to which all `required` peers have consented.
+    fn take_over(&mut self, cx: &mut Context, target: Incarnation, required: &BTreeSet<PeerId>) {
         let Some(dead) = cx.peers.view().get(&target).cloned() else {
             return;
         };
@@ -368,9 +368,19 @@ impl Takeovers {
         for key in &dead.statics {
             cx.ledger.persist(Entry::Static(*key));
         }
+
+        // A peer that is left out stops advertising its evictions when it enters the new epoch. An
+        // evicted peer would then never learn why the others ignore it.
+        let mut announced = dead.removed;
+        for (peer, peer_state) in cx.ring_peers() {
+            if !required.contains(&peer) {
+                announced.extend(peer_state.removed.intersection(&cx.state().removed));
+            }
+        }
+
         cx.ledger.persist(Entry::TakeOver {
             incarnation: target,
-            announced: dead.removed,
+            announced,
             slots: dead.slots,
             owned_ranges,
         });
