@@ -29,7 +29,7 @@ const FUTILE_TASK: Duration = Duration::from_secs(10);
 pub(super) struct Slots {
     /// Since when each slot has lacked a task. Swarm's history may be too short to show that.
     vacant_since: BTreeMap<SlotId, Timestamp>,
-    /// Whether the verdict can change with the passing of time alone.
+    /// Whether the verdict can change without any announcement.
     pub is_unsettled: bool,
 }
 
@@ -86,7 +86,10 @@ impl Slots {
         // Swarm may have deleted all tasks of a slot, or kept those of one that is no longer needed.
         let lacks_slots = (slots.len() as u64) < desired && is_overdue(&SlotId::default(), now);
         let sound = (slots.len() - crashing.len() - vacant.len()) as u64;
-        self.is_unsettled = running + finished < desired;
+
+        // Hosts do not publish a short-lived container, so nothing would announce its end.
+        let is_young = |slot: &Slot| now.since(slot.current.updated_at) < GRACE;
+        self.is_unsettled = running + finished < desired || slots.values().any(is_young);
 
         let (kind, error) = if sound < desired && !crashing.is_empty() {
             let error = last_error(crashing.iter().flat_map(|slot| slot.tasks()));
@@ -326,6 +329,15 @@ mod tests {
                 "{states} {now}"
             );
             assert_eq!(judge(&replicated(0, condition), &tasks, now), None);
+        }
+    }
+
+    #[test]
+    fn a_task_that_has_just_started_is_checked_again() {
+        let (mut slots, service) = (Slots::default(), replicated(1, "any"));
+        for (now, is_unsettled) in [(1, true), (30, false)] {
+            slots.judge(&service, &history("running"), &BTreeSet::new(), at(now));
+            assert_eq!(slots.is_unsettled, is_unsettled);
         }
     }
 

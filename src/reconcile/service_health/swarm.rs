@@ -2,7 +2,7 @@
 //!
 //! Swarm sends no events about tasks, and the list of all tasks is large. Those of one service are
 //! therefore listed when it changes, when a host publishes a change in its containers, and for as
-//! long as it lacks some.
+//! long as some are missing or new.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -29,6 +29,9 @@ const MIN_INTERVAL: Duration = Duration::from_secs(3);
 
 /// What each listed task adds to that interval, which bounds the cost of a large service.
 const INTERVAL_PER_TASK: Duration = Duration::from_millis(20);
+
+/// The interval between two listings for a service without changes, in case one was missed.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(120);
 
 /// The number of listings after a change. A host may publish a task's end before swarm knows of it.
 const LISTINGS_PER_CHANGE: u8 = 2;
@@ -175,7 +178,10 @@ async fn check(daemon: &Subsystems, followed: &mut BTreeMap<String, Followed>) {
         if changed.contains(&entry.name) || !entry.nodes.is_disjoint(&unavailable) {
             entry.listings_left = LISTINGS_PER_CHANGE;
         }
-        let is_wanted = entry.listings_left > 0 || entry.slots.is_unsettled;
+        let is_stale = entry
+            .not_before
+            .is_some_and(|at| at.elapsed() > RESYNC_INTERVAL);
+        let is_wanted = entry.listings_left > 0 || entry.slots.is_unsettled || is_stale;
         if is_wanted && entry.not_before <= Some(Instant::now()) {
             due.push(entry);
         }
