@@ -25,7 +25,7 @@ for_tests=(
 tools=/opt/weave-net-tools
 from_conda_forge=(actionlint=1.7.12 cargo-deny=0.19.0 cargo-nextest=0.9.132)
 # These stay out of PATH, where Debian's Compose 1.29 serves the oldest engine.
-for_cases=(docker-compose=5.5.1 etcd=3.4.16)
+for_cases=(docker-compose=5.5.1 etcd=3.4.16 traefik=3.7.1)
 case ${1:-} in
   '') ;;
   long) packages+=(chromium g++ default-jdk-headless git golang-go musl-tools nodejs python3-pip) ;;
@@ -112,7 +112,7 @@ if [[ ${1:-} == tests ]]; then
     rustup component add clippy rustfmt
   fi
   # Install only the binaries: the packages would start servers at every boot.
-  for program in docker-registry nginx; do
+  for program in docker-registry nginx prometheus; do
     ! command -v $program >/dev/null || continue
     unpacked=$(mktemp -d)
     trap 'rm -rf "$unpacked"' EXIT

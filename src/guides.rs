@@ -10,6 +10,7 @@ const DEFAULT_PAGE: &str = "troubleshooting";
 const PAGES: &[(&str, &str)] = &[
     ("addresses", include_str!("../docs/guides/addresses.md")),
     ("attach", include_str!("../docs/guides/attach.md")),
+    ("catalog", include_str!("../docs/guides/catalog.md")),
     ("compose", include_str!("../docs/guides/compose.md")),
     ("egress", include_str!("../docs/guides/egress.md")),
     ("encryption", include_str!("../docs/guides/encryption.md")),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::{Mutex, watch};
+use weave_catalog::Catalog;
 use weave_common::store::Store;
 use weave_common::warnings::Warnings;
 use weave_config::{LegacySocket, LoadedSettings, Paths, Settings};
@@ -59,6 +60,7 @@ pub(crate) struct Subsystems {
     pub(crate) mounts: Mounts,
     pub(crate) services: Services,
     pub(crate) health: Health,
+    pub(crate) catalog: Catalog,
     pub(crate) ipam: Ipam,
     /// weaveDNS, if enabled.
     pub(crate) dns: Option<Dns>,

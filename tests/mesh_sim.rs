@@ -27,6 +27,8 @@ use x25519_dalek::{PublicKey, StaticSecret};
 
 #[path = "mesh_sim/addresses.rs"]
 mod addresses;
+#[path = "mesh_sim/catalog.rs"]
+mod catalog;
 mod effort;
 #[path = "mesh_sim/presence.rs"]
 mod presence;
@@ -79,6 +81,8 @@ struct Node {
     truth: BTreeMap<Key, Bytes>,
     /// The records that were delivered since a test last took them.
     delivered: Vec<(PeerId, Kind, Records, Presence)>,
+    /// A subscriber that receives the node's events, if a test has set one.
+    catalog: Option<weave_catalog::Table>,
     pipes: BTreeMap<ConnId, (usize, usize)>,
     received: usize,
     /// The number of messages received from each other node.
@@ -240,6 +244,7 @@ impl Sim {
             view: BTreeMap::new(),
             truth: BTreeMap::new(),
             delivered: Vec::new(),
+            catalog: None,
             pipes: BTreeMap::new(),
             received: 0,
             received_from: BTreeMap::new(),
@@ -604,6 +609,10 @@ impl Sim {
 
     fn record_event(&mut self, index: usize, event: MeshEvent) {
         let node = &mut self.nodes[index];
+        if let Some(catalog) = &mut node.catalog {
+            catalog.handle_mesh_event(event.clone(), self.now);
+        }
+
         match event {
             MeshEvent::Records {
                 owner,

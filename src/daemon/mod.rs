@@ -24,6 +24,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
+use weave_catalog::Catalog;
 use weave_common::store::Store;
 use weave_common::task::blocking;
 use weave_common::warnings::Warning;
@@ -125,6 +126,7 @@ pub(crate) async fn run(
 
     info!("the daemon is shutting down");
     fd_store::freeze();
+    daemon.catalog.drain().await;
     drop(close_sockets);
     daemon.services.stop();
     if let Some(interceptor) = &daemon.interceptor {
@@ -233,6 +235,7 @@ async fn build(
     let mounts = Mounts::start(context.paths.run(), networks.joined());
     let services = start_services(&mesh, &networks, mounts.clone());
     let fixed_owners = start_fixed_owners(context, &mesh, tasks);
+    let catalog = start_catalog(context, &mesh, &networks, tasks);
     let ipam = ipam::start(context, &mesh)
         .with_segments(adapters::NetworkSegments(networks.clone()))
         .with_mesh(mesh.clone());
@@ -295,6 +298,7 @@ async fn build(
         egress,
         workloads,
         health,
+        catalog,
         ipam,
         mounts,
         services,
@@ -390,6 +394,25 @@ fn start_fixed_owners(
         context.warnings.clone(),
     ));
     owners
+}
+
+fn start_catalog(
+    context: &DaemonContext,
+    mesh: &Mesh,
+    networks: &Networks,
+    tasks: &mut JoinSet<()>,
+) -> Catalog {
+    let dependencies = weave_catalog::Dependencies {
+        mesh: mesh.clone(),
+        ports: networks.ports(),
+        stores: Stores {
+            durable: context.store.clone(),
+            runtime: context.runtime_store.clone(),
+        },
+        directory: context.paths.run().join("weave/catalog"),
+        warnings: context.warnings.clone(),
+    };
+    Catalog::start(dependencies, tasks)
 }
 
 fn start_gateways(

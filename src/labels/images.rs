@@ -1,4 +1,4 @@
-//! Remembers the labels of the containers' images, for network policy.
+//! Remembers the labels of the containers' images, for network policy and the catalog.
 //!
 //! Only the image tells a container's own labels from inherited ones, and Docker can remove it
 //! while the container exists: with the containerd image store, rebuilding a tag is enough
@@ -18,15 +18,23 @@ use weave_docker::engine::{Engine, EngineError, found};
 use weave_policy::Workload;
 
 /// The labels by image ID. Docker reports them again for the images that still exist.
-const DOCUMENT: Document<BTreeMap<String, LabelMap>, Discard> = Document::new("image-labels");
+type ImageLabels = Document<BTreeMap<String, LabelMap>, Discard>;
+
+/// The labels that policy may read.
+const POLICY_LABELS: ImageLabels = Document::new("image-labels");
+
+/// All labels, because a network that is created later can ask for any of them.
+const CATALOG_LABELS: ImageLabels = Document::new("catalog-image-labels");
 
 /// Interval for forgetting unused images, and for retrying a failed save.
 const GC_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The labels of the images that containers on this host were created from.
 #[derive(Debug)]
-pub(super) struct Images {
+pub(crate) struct Images {
     engine: Engine,
+    /// Selects the keys of the labels to remember.
+    is_wanted: fn(&str) -> bool,
     saved: Mutex<Saved<BTreeMap<String, LabelMap>>>,
     state: Mutex<State>,
     added: Notify,
@@ -40,23 +48,38 @@ struct State {
 }
 
 impl Images {
+    /// Loads the labels that policy may read.
     pub(super) fn load(engine: Engine, store: Store) -> Self {
-        let saved = Saved::load(&DOCUMENT, &store);
+        let saved = Saved::load(&POLICY_LABELS, &store);
+        Self::new(engine, saved, Workload::may_read)
+    }
+
+    /// Loads all labels of the images of the containers in a catalog.
+    pub(crate) fn load_for_catalog(engine: Engine, store: Store) -> Self {
+        Self::new(engine, Saved::load(&CATALOG_LABELS, &store), |_| true)
+    }
+
+    fn new(
+        engine: Engine,
+        saved: Saved<BTreeMap<String, LabelMap>>,
+        is_wanted: fn(&str) -> bool,
+    ) -> Self {
         let state = State {
             labels: saved.content().clone(),
             idle: BTreeSet::new(),
         };
         Self {
             engine,
+            is_wanted,
             saved: Mutex::new(saved),
             state: Mutex::new(state),
             added: Notify::new(),
         }
     }
 
-    /// Returns those labels of an image that policy may read, or `None` if the image was removed
+    /// Returns the wanted labels of an image, or `None` if the image was removed
     /// before it was first looked up.
-    pub(super) async fn labels(&self, id: &str) -> Result<Option<LabelMap>, EngineError> {
+    pub(crate) async fn labels(&self, id: &str) -> Result<Option<LabelMap>, EngineError> {
         {
             let mut state = self.state.lock();
             state.idle.remove(id);
@@ -69,7 +92,7 @@ impl Images {
             return Ok(None);
         };
         let mut labels = image.config.labels;
-        labels.retain(|key, _| Workload::may_read(key));
+        labels.retain(|key, _| (self.is_wanted)(key));
 
         let mut state = self.state.lock();
         state.labels.insert(id.to_owned(), labels.clone());
@@ -79,7 +102,7 @@ impl Images {
 
     /// Keeps the stored document up to date. This is a task of its own, so that a slow disk does
     /// not delay the start of a container.
-    pub(super) async fn maintain(&self) {
+    pub(crate) async fn maintain(&self) {
         let mut gc = interval_at(Instant::now() + GC_INTERVAL, GC_INTERVAL);
         gc.set_missed_tick_behavior(MissedTickBehavior::Delay);
 

@@ -6,6 +6,7 @@
 use std::fmt;
 
 use thiserror::Error;
+use weave_catalog::CATALOG;
 use weave_gateway::{GATEWAY, PUBLISH};
 use weave_ipam::pools::NAME_OPTION;
 use weave_network::VNI_OPTION;
@@ -34,10 +35,11 @@ const ROLE_LABEL: &str = "works.weave.role";
 const MAX_EDITS: usize = 2;
 
 /// Every key, with the places in which it has an effect.
-const KEYS: [(&str, &[Place]); 13] = [
+const KEYS: [(&str, &[Place]); 14] = [
     (ADDRESSES, &[Place::ContainerLabel]),
     (ALLOW, &[Place::ContainerLabel, Place::NetworkOption]),
     (AUDIT, &[Place::ContainerLabel, Place::NetworkOption]),
+    (CATALOG, &[Place::NetworkOption]),
     (DNS_OPTION, &[Place::NetworkOption]),
     (EGRESS, &[Place::ContainerLabel]),
     (FIXED_IP, &[Place::ContainerLabel]),

@@ -2,7 +2,7 @@
 
 pub(crate) mod container_files;
 pub(crate) mod fixed_ip;
-mod images;
+pub(crate) mod images;
 pub(crate) mod keys;
 pub(crate) mod unstarted_tasks;
 pub(crate) mod workloads;

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::Value;
+use weave_catalog::{CATALOG, Prefixes};
 use weave_common::types::{self, NetworkId, ParseError};
 use weave_docker::engine;
 use weave_gateway::GATEWAY;
@@ -101,6 +102,10 @@ pub(crate) fn parse_options(
     let dns = option(options, DNS_OPTION, |text| parse_bool(DNS_OPTION, text))?;
     let gateway = option(options, GATEWAY, |text| parse_bool(GATEWAY, text))?;
     let interface_prefix = option(options, PREFIX_OPTION, parse_prefix)?;
+    // The catalog reads its option from Docker's definition.
+    option(options, CATALOG, |text| {
+        text.parse::<Prefixes>().map_err(in_option(CATALOG))
+    })?;
 
     Ok(NetworkOptions {
         vni,
@@ -294,6 +299,7 @@ mod tests {
             (MTU_OPTION, "65536"),
             (MULTICAST_OPTION, "maybe"),
             (PRUNE_OPTION, "maybe"),
+            (CATALOG, "traefik.*"),
             (VNI_OPTION, "0"),
             (NAME_OPTION, ""),
             (NAME_OPTION, "a/b"),

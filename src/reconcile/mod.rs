@@ -5,6 +5,7 @@
 //! it uses. The diagnostics, which observe all subsystems, are the exception.
 
 mod addresses;
+mod catalog;
 mod diagnostics;
 pub(crate) mod gateways;
 mod host_faults;
@@ -57,6 +58,7 @@ pub(crate) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) {
     tasks.spawn(daemon.attachments.clone().collect_garbage());
     tasks.spawn(daemon.attachments.clone().reconcile(containers));
 
+    tasks.spawn(catalog::publish(Arc::clone(daemon)));
     tasks.spawn(service_health::run(Arc::clone(daemon)));
     tasks.spawn(host_faults::watch(
         daemon.engine.clone(),

@@ -117,9 +117,11 @@ impl Wanted<'_> {
 
     /// Most sections need the mesh only for the nicknames of peers.
     fn needs_mesh(self) -> bool {
-        use Section::{Dns, Endpoints, Ipam, Policy, Ports, Services, Targets};
+        use Section::{Catalog, Dns, Endpoints, Ipam, Policy, Ports, Services, Targets};
         self.needs_datapath()
-            || self.has_any(&[Targets, Services, Dns, Policy, Endpoints, Ipam, Ports])
+            || self.has_any(&[
+                Targets, Services, Dns, Policy, Endpoints, Ipam, Ports, Catalog,
+            ])
     }
 }
 
@@ -213,6 +215,7 @@ impl Collector {
         self.disambiguate_hosts(&mut endpoints, &nicknames);
 
         warnings.extend(self.tap_warning());
+        warnings.extend(self.daemon.catalog.warnings(&nicknames));
 
         let mut report = Report {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -239,6 +242,7 @@ impl Collector {
             policy,
             flows: Vec::new(),
             ports: Vec::new(),
+            catalogs: self.daemon.catalog.status(wanted.has(Section::Catalog)),
             health: HealthStatus::default(),
         };
         report

@@ -5,6 +5,7 @@
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weave_catalog::CatalogStatus;
 use weave_common::nicknames::Nicknames;
 use weave_common::types::{NetworkId, PeerId, SegmentId, Vni};
 use weave_common::warnings::Warning;
@@ -76,6 +77,9 @@ pub(crate) struct Report {
     pub(crate) services: Vec<ServiceStatus>,
     /// The ports that are published on every host.
     pub(crate) ports: Vec<PortStatus>,
+    /// The catalogs that this host serves.
+    #[serde(default)]
+    pub(crate) catalogs: Vec<CatalogStatus>,
     /// Kernel features that this host lacks.
     pub(crate) missing_features: Vec<MissingFeature>,
     /// The plugin sockets that Docker connects to.
@@ -362,6 +366,19 @@ pub(crate) mod examples {
                     task(3, "node1", TaskState::Ready),
                     task(4, "node2", TaskState::Stopping),
                 ],
+            }],
+            catalogs: vec![CatalogStatus {
+                network: "web".into(),
+                socket: "/run/weave/catalog/web/docker.sock".into(),
+                container_count: Some(1),
+                containers: vec![weave_catalog::ListedStatus {
+                    container: "shop".into(),
+                    peer: PeerId::from_bytes([2; 16]),
+                    address: [10, 40, 0, 3].into(),
+                    ports: vec!["80/tcp".into()],
+                    health: Some(weave_catalog::Health::Healthy),
+                    paused: false,
+                }],
             }],
             ports: vec![PortStatus {
                 port: "443".parse().unwrap(),

@@ -6,7 +6,7 @@ use weave_mesh::gossip::records::PeerInfo;
 use super::*;
 
 /// Every kind of record that a subsystem publishes, and one that a later version might add.
-const KINDS: [Kind; 17] = [
+const KINDS: [Kind; 18] = [
     Kind::SEGMENT,
     Kind::ENDPOINT,
     Kind::RING,
@@ -23,6 +23,7 @@ const KINDS: [Kind; 17] = [
     Kind::GATEWAY,
     Kind::PLACEMENT,
     Kind::CONDITION,
+    Kind::CATALOG,
     Kind(200),
 ];
 

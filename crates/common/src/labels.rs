@@ -7,6 +7,11 @@ use serde::Deserialize;
 
 use super::swarm::SWARM_TASK;
 
+/// The label in which Compose records a container's project.
+pub const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+/// The label in which Compose records a container's service.
+pub const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+
 /// The length of swarm's identifiers, which are in base 36 (swarmkit, `identity/randomid.go`).
 const SWARM_ID_LEN: usize = 25;
 

@@ -19,6 +19,7 @@ const PROGRAM: &str = "weave_net";
 /// compares the list with the source tree.
 const MODULES: &[&str] = &[
     "attach",
+    "catalog",
     "cli",
     "common",
     "config",

@@ -130,6 +130,8 @@ impl Kind {
     pub(crate) const LEAVING: Self = Self(23);
     /// The peer's own warnings, for status output.
     pub const WARNINGS: Self = Self(24);
+    /// The peer's networks that have a catalog, and the containers that it lists in them.
+    pub const CATALOG: Self = Self(25);
     /// The claims of swarm services to fixed addresses. Published by managers.
     pub const FIXED: Self = Self(30);
 

@@ -34,7 +34,8 @@ impl NetworkRecord {
         codec::encode(FORMAT_VERSION, self)
     }
 
-    fn decode(value: &[u8]) -> Option<Self> {
+    /// Returns `None` if the value is malformed or comes from a newer daemon.
+    pub fn decode(value: &[u8]) -> Option<Self> {
         codec::decode(FORMAT_VERSION, value).ok()
     }
 }

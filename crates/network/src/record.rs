@@ -70,10 +70,14 @@ pub enum Listeners {
 ///
 /// It borrows its strings, because remote records are decoded again whenever they are needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct EndpointRecord<'a> {
+pub struct EndpointRecord<'a> {
+    /// The ID of the endpoint's segment.
     pub segment: &'a str,
+    /// The endpoint's MAC address.
     pub mac: Mac,
+    /// The endpoint's IPv4 address, if it has one.
     pub ipv4: Option<Ipv4Addr>,
+    /// The endpoint's IPv6 address, if it has one.
     pub ipv6: Option<Ipv6Addr>,
     /// The container's name, once Docker has reported it.
     pub container: Option<&'a str>,
@@ -105,12 +109,25 @@ impl Listeners {
 }
 
 impl<'a> EndpointRecord<'a> {
-    pub(super) fn encode(&self) -> Bytes {
+    /// Returns a record with no more than an endpoint's place on its segment.
+    pub fn anonymous(segment: &'a str, mac: Mac, ipv4: Option<Ipv4Addr>) -> Self {
+        Self {
+            segment,
+            mac,
+            ipv4,
+            ipv6: None,
+            container: None,
+            claim: 0,
+        }
+    }
+
+    /// Returns the value to publish in the mesh.
+    pub fn encode(&self) -> Bytes {
         codec::encode(FORMAT_VERSION, self)
     }
 
     /// Returns `None` if the value is malformed or comes from a newer daemon.
-    pub(super) fn decode(value: &'a [u8]) -> Option<Self> {
+    pub fn decode(value: &'a [u8]) -> Option<Self> {
         codec::decode(FORMAT_VERSION, value).ok()
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use weave_common::labels::{ContainerLabels, LabelMap};
+use weave_common::labels::{COMPOSE_PROJECT, COMPOSE_SERVICE, ContainerLabels, LabelMap};
 use weave_common::types::{ParseError, parse_bool};
 
 use super::address_ranges::AddressRanges;
@@ -23,8 +23,6 @@ pub const EGRESS: &str = "works.weave.egress";
 /// The labels that make up a container's policy.
 pub const POLICY_LABELS: [&str; 3] = [ALLOW, AUDIT, ADDRESSES];
 
-const COMPOSE_PROJECT: &str = "com.docker.compose.project";
-const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// Compose sets this label on containers, but not on the images that it builds.
 const COMPOSE_CONFIG_HASH: &str = "com.docker.compose.config-hash";
 const STACK: &str = "com.docker.stack.namespace";

@@ -1,5 +1,6 @@
 //! Renders the report as the text of `weave status`.
 
+mod catalog;
 mod connections;
 mod dns;
 mod health;
@@ -63,6 +64,8 @@ pub(crate) enum Section {
     Services,
     /// Ports that are published on every host, and their containers.
     Ports,
+    /// The containers that the read-only Docker sockets list.
+    Catalog,
     /// IP address ownership and usage per peer.
     Ipam,
     /// weaveDNS listener, statistics and entries.
@@ -83,7 +86,7 @@ impl Section {
     pub(crate) const fn is_large(self) -> bool {
         matches!(
             self,
-            Self::Endpoints | Self::Multicast | Self::Flows | Self::Dns
+            Self::Endpoints | Self::Multicast | Self::Flows | Self::Catalog | Self::Dns
         )
     }
 
@@ -120,7 +123,7 @@ pub(crate) fn overview(report: &Report, style: Style) -> String {
     text.finish()
 }
 
-/// Adds the overview's lines about this host's networks and their policy.
+/// Adds the overview's lines about this host's networks, their policy and their catalogs.
 fn network_fields(report: &Report, text: &mut Text) {
     let networks = report.segments.iter().flat_map(|segment| &segment.networks);
     let mut names: Vec<_> = networks
@@ -133,6 +136,11 @@ fn network_fields(report: &Report, text: &mut Text) {
 
     if let Some(summary) = policy::summary(&report.policy) {
         text.add_field("Policy", summary, State::Plain);
+    }
+
+    let catalogs = catalog::summaries(&report.catalogs);
+    if !catalogs.is_empty() {
+        text.add_field("Catalog", abridged(&catalogs, MAX_NETWORKS), State::Plain);
     }
 }
 
@@ -150,6 +158,7 @@ pub(crate) fn section(report: &Report, section: Section, style: Style) -> String
         Section::Flows => policy::flows,
         Section::Services => networks::services,
         Section::Ports => ports::ports,
+        Section::Catalog => catalog::catalog,
         Section::Ipam => ipam::ipam,
         Section::Dns => dns::dns,
         Section::Proxy => proxy::proxy,

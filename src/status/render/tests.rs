@@ -23,6 +23,20 @@ web      multicast  node3      its daemon is not reachable
 }
 
 #[test]
+fn catalog_lists_sockets_and_containers() {
+    assert_eq!(
+        shown(Section::Catalog),
+        "\
+NETWORK  CONTAINERS  SOCKET
+web      1           /run/weave/catalog/web/docker.sock
+
+NETWORK  CONTAINER  HOST   ADDRESS    PORTS   HEALTH
+web      shop       node2  10.40.0.3  80/tcp  healthy
+"
+    );
+}
+
+#[test]
 fn policy_lists_rules_and_violations() {
     assert_eq!(
         shown(Section::Policy),

@@ -1,10 +1,11 @@
 """Keeps a server busy until the file STOP exists, and reports what went wrong.
 
 steady.py STOP http HOST     resolves HOST and connects again for each request
+steady.py STOP http HOST IP  the same, but connects to the address IP
 steady.py STOP session HOST  sends all requests over one connection
 steady.py STOP echo ADDRESS  sends ICMP echo requests, and prints the longest gap between replies in ms
 
-The first two print `ok` or the error for each request.
+The HTTP modes print `ok` or the error for each request.
 """
 
 import http.client
@@ -19,13 +20,13 @@ REQUEST_INTERVAL = 0.05
 ECHO_INTERVAL = 0.005
 
 
-def request_until(stop, host, reconnects):
+def request_until(stop, host, address, reconnects):
     connection = http.client.HTTPConnection(host, timeout=TIMEOUT)
     while not os.path.exists(stop):
         try:
             if reconnects or not connection.sock:
                 connection.close()
-                connection.sock = socket.create_connection((socket.gethostbyname(host), 80), TIMEOUT)
+                connection.sock = socket.create_connection((socket.gethostbyname(address or host), 80), TIMEOUT)
             connection.request("GET", "/")
             response = connection.getresponse()
             print("ok" if response.read() == b"hello" else f"status {response.status}", flush=True)
@@ -52,11 +53,11 @@ def echo_until(stop, address):
     print(round(1000 * max(longest, time.monotonic() - last)))
 
 
-def main(stop, mode, target):
+def main(stop, mode, target, address=None):
     if mode == "echo":
         echo_until(stop, target)
     else:
-        request_until(stop, target, reconnects=mode == "http")
+        request_until(stop, target, address, reconnects=mode == "http")
 
 
 main(*sys.argv[1:])

@@ -9,6 +9,9 @@ REPO=$(cd "$LIB/../../.." && pwd)
 export LAB=${LAB:-test} PLUGIN=${PLUGIN:-weaveworks/net-plugin:latest}
 BUNDLE=${BUNDLE:-$REPO/plugin}
 UNDERLAY=192.168.77
+# The programs that `make test-deps` installs outside PATH.
+# shellcheck disable=SC2034 # The cases read it.
+TOOLS=/opt/weave-net-tools
 # Scratch directory. run.sh also stores its logs here.
 WORK=/tmp/weave-lab-tests/$LAB
 mkdir -p "$WORK"

@@ -2,7 +2,6 @@
 # shellcheck shell=bash
 . "$(dirname "${BASH_SOURCE[0]}")/hosts.sh"
 
-TOOLS=/opt/weave-net-tools
 # The address that serve_external_names gives every name.
 EXTERNAL=203.0.113.7
 

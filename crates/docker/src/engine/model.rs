@@ -517,6 +517,8 @@ pub struct ContainerConfig {
     pub hostname: String,
     /// The value of `--domainname`.
     pub domainname: String,
+    /// The values of `--expose` and `EXPOSE`, such as `80/tcp`, as keys.
+    pub exposed_ports: BTreeMap<String, serde_json::Value>,
     /// The stop signal, from `--stop-signal` or the image: a number, or a name with optional `SIG`.
     pub stop_signal: String,
     /// The value of `--stop-timeout` in seconds, which is negative for none.

@@ -85,6 +85,12 @@ pub struct Detail {
     pub stop_timeout: u32,
     /// Whether the container has `--privileged`, `NET_ADMIN` or `SYS_ADMIN`.
     pub is_privileged: bool,
+    /// The exposed ports, such as `80/tcp`.
+    pub exposed_ports: Vec<String>,
+    /// Whether the container has a health check.
+    pub has_health_check: bool,
+    /// Whether the container is paused, whatever its health.
+    pub is_paused: bool,
 }
 
 /// The settings of an endpoint that the Engine reports only when its container is inspected.
@@ -225,6 +231,9 @@ impl Detail {
                 .try_into()
                 .unwrap_or(u32::MAX),
             is_privileged: container.host_config.is_privileged(),
+            exposed_ports: config.exposed_ports.keys().cloned().collect(),
+            has_health_check: !container.state.health.status.is_empty(),
+            is_paused: container.state.status == "paused",
         }
     }
 }

@@ -1,0 +1,175 @@
+//! The part of Docker's API that a catalog's socket serves.
+//!
+//! Responses are built from a [`Listing`] alone. Nothing here can reach the Engine or change state.
+
+mod events;
+mod request;
+#[cfg(test)]
+mod tests;
+mod views;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{self, Stream, StreamExt};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
+use warp::Filter;
+use warp::filters::BoxedFilter;
+use warp::filters::path::FullPath;
+use warp::http::Method;
+use warp::http::header::{CONTENT_TYPE, HeaderValue};
+use warp::reply::{self, Reply, Response};
+
+use self::events::Subscription;
+use self::request::{ApiError, Read, Request};
+use crate::listing::Listing;
+use crate::table::LOAD_TIMEOUT;
+
+/// How long a request waits for a complete listing, because Prometheus has no timeout of its own.
+/// It outlasts the wait for other hosts: Traefik drops each container that it fails to inspect.
+const WAIT_TIMEOUT: Duration = LOAD_TIMEOUT.saturating_add(Duration::from_secs(10));
+
+/// How long after its last request a client counts as having inspected all that it has listed.
+const QUIET_PERIOD: Duration = Duration::from_millis(500);
+
+/// The state behind one socket.
+#[derive(Debug, Clone)]
+pub(crate) struct Api {
+    /// The current listing, or `None` while it is incomplete.
+    listings: watch::Receiver<Option<Arc<Listing>>>,
+    activity: Arc<Mutex<Activity>>,
+}
+
+#[derive(Debug, Default)]
+struct Activity {
+    is_draining: bool,
+    last_read: Option<Instant>,
+}
+
+impl Api {
+    pub(crate) fn new(listings: watch::Receiver<Option<Arc<Listing>>>) -> Self {
+        Self {
+            listings,
+            activity: Arc::default(),
+        }
+    }
+
+    /// Returns a filter that responds to every request.
+    pub(crate) fn routes(&self) -> BoxedFilter<(Response,)> {
+        let api = self.clone();
+        let query = warp::query::raw().or(warp::any().map(String::new)).unify();
+        let request = warp::method().and(warp::path::full()).and(query);
+
+        let respond = move |method: Method, path: FullPath, query: String| {
+            let request = Request::parse(&method, path.as_str(), &query);
+            api.clone().respond(request)
+        };
+        request.then(respond).boxed()
+    }
+
+    /// Refuses further lists, and waits until clients have stopped inspecting.
+    ///
+    /// If the socket closed between Traefik's list and its inspections, it would drop their routes
+    /// until the socket is back.
+    pub(crate) async fn drain(&self) {
+        loop {
+            let last_read = {
+                let mut activity = self.activity.lock();
+                activity.is_draining = true;
+                activity.last_read.take()
+            };
+            let Some(last_read) = last_read else {
+                return;
+            };
+            sleep_until(last_read + QUIET_PERIOD).await;
+        }
+    }
+
+    async fn respond(self, request: Result<Request, ApiError>) -> Response {
+        let response = match request {
+            Ok(Request::Ping) => Ok("OK".into_response()),
+            Ok(Request::Version) => Ok(json_response(&views::version())),
+            Ok(Request::Events(filters)) => Ok(events(Subscription::new(self.listings, filters))),
+            Ok(Request::Read(read)) => self.read(read).await,
+            Err(error) => Err(error),
+        };
+
+        let mut response = response.unwrap_or_else(|error| failure(&error));
+        let version = HeaderValue::from_static(views::API_VERSION);
+        response.headers_mut().insert("api-version", version);
+        response
+    }
+
+    async fn read(mut self, read: Read) -> Result<Response, ApiError> {
+        let listing = match timeout(WAIT_TIMEOUT, self.listings.wait_for(Option::is_some)).await {
+            Ok(Ok(listing)) => listing.clone(),
+            _ => None,
+        };
+        let listing = listing.ok_or(ApiError::Loading)?;
+
+        {
+            let mut activity = self.activity.lock();
+            if activity.is_draining && matches!(read, Read::Containers { .. }) {
+                return Err(ApiError::Loading);
+            }
+            activity.last_read = Some(Instant::now());
+        }
+
+        let network = &listing.network;
+        let value = match read {
+            Read::Containers { filters, limit } => {
+                let (selected, network) =
+                    (views::select(&listing, &filters, limit), network.clone());
+                let summaries = selected.into_iter();
+                return Ok(array(
+                    summaries.map(move |one| views::summary(&one, &network)),
+                ));
+            }
+            Read::Container(id) => views::inspect(&listing, &id)?,
+            Read::Networks => json!([views::network(network)]),
+            Read::Network(id) if network.is_called(&id) => views::network(network),
+            Read::Network(id) => return Err(ApiError::NotFound("network", id)),
+        };
+        Ok(json_response(&value))
+    }
+}
+
+fn json_response(value: &Value) -> Response {
+    reply::json(value).into_response()
+}
+
+fn failure(error: &ApiError) -> Response {
+    let status = error.status();
+    tracing::debug!(%status, "refused a request to a catalog");
+    let body = reply::json(&json!({"message": error.to_string()}));
+    reply::with_status(body, status).into_response()
+}
+
+/// Streams a JSON array, so that a client that does not read it holds no copy of the catalog.
+fn array(elements: impl Iterator<Item = Value> + Send + Sync + 'static) -> Response {
+    let elements = elements.enumerate().map(|(index, element)| match index {
+        0 => element.to_string(),
+        _ => format!(",{element}"),
+    });
+    let [start, end] = ["[", "]\n"].map(|text| std::iter::once(text.to_owned()));
+    chunked(stream::iter(start.chain(elements).chain(end)))
+}
+
+/// Streams one event in each chunk. The Python SDK fails on keep-alives, and no client needs them.
+fn events(subscription: Subscription) -> Response {
+    chunked(stream::unfold(subscription, |mut subscription| async {
+        let event = subscription.next().await?;
+        Some((format!("{event}\n"), subscription))
+    }))
+}
+
+fn chunked(chunks: impl Stream<Item = String> + Send + Sync + 'static) -> Response {
+    let mut response = reply::stream(chunks.map(Ok::<_, Infallible>)).into_response();
+    let json = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, json);
+    response
+}

@@ -1,0 +1,302 @@
+//! The I/O layer around the [`Table`]: the mesh, the state files, the sockets and the clock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, sleep_until, timeout};
+use weave_common::nicknames::Nicknames;
+use weave_common::store::{Discard, Document, Saved};
+use weave_common::warnings::{Warning, Warnings};
+use weave_mesh::{Kind, Mesh, Presence, Records};
+use weave_network::record::EndpointRecord;
+use weave_network::{EndpointPorts, Stores};
+
+use crate::listing::Listing;
+use crate::publication::{Network, Publication};
+use crate::socket::Socket;
+use crate::status::{self, CatalogStatus};
+use crate::table::{KnownHosts, Table};
+
+/// What a daemon needs after a reboot, before Docker responds. In the durable store.
+static MEMORY: Document<Memory, Discard> = Document::new("catalog");
+
+/// The latest publication, in the runtime store. The next daemon repeats it until Docker responds,
+/// which can take longer than other hosts keep the records of a previous daemon.
+static PUBLICATION: Document<Publication, Discard> = Document::new("catalog-publication");
+
+/// Minimum interval between two updates of the listings, each of which decodes all entries.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Delay before opening a socket again.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Time allowed for [`Catalog::drain`], of the six seconds for the daemon's shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a [`Catalog`] needs from the daemon.
+#[derive(Debug)]
+pub struct Dependencies {
+    /// The mesh.
+    pub mesh: Mesh,
+    /// This host's endpoints.
+    pub ports: watch::Receiver<EndpointPorts>,
+    /// The stores for the state files.
+    pub stores: Stores,
+    /// The directory that has a subdirectory for each network.
+    pub directory: PathBuf,
+    /// Receives the failures to open a socket.
+    pub warnings: Warnings,
+}
+
+/// A cloneable handle to this host's catalogs. It is idle while no network has the option.
+#[derive(Debug, Clone)]
+pub struct Catalog {
+    /// `None` after a reboot, until Docker has responded.
+    publication: watch::Sender<Option<Arc<Publication>>>,
+    /// The sockets by the name of their network.
+    sockets: Arc<Mutex<BTreeMap<String, Socket>>>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Memory {
+    networks: BTreeSet<String>,
+    hosts: KnownHosts,
+}
+
+/// The task behind a [`Catalog`].
+struct Worker {
+    catalog: Catalog,
+    deps: Dependencies,
+    memory: Saved<Memory>,
+    saved: Saved<Publication>,
+}
+
+impl Catalog {
+    /// Opens the previous daemon's sockets, whose directories must exist before Docker restarts
+    /// the containers that mount them, and spawns the task that serves them.
+    pub fn start(deps: Dependencies, tasks: &mut JoinSet<()>) -> Self {
+        let saved = Saved::load(&PUBLICATION, &deps.stores.runtime);
+        let previous = Some(saved.content()).filter(|previous| !previous.networks.is_empty());
+        let catalog = Self {
+            publication: watch::Sender::new(previous.cloned().map(Arc::new)),
+            sockets: Arc::default(),
+        };
+
+        let worker = Worker {
+            catalog: catalog.clone(),
+            memory: Saved::load(&MEMORY, &deps.stores.durable),
+            saved,
+            deps,
+        };
+        worker.set_sockets(&worker.memory.content().networks);
+        tasks.spawn(worker.run());
+        catalog
+    }
+
+    /// Returns this host's latest publication, which may be the previous daemon's.
+    pub fn publication(&self) -> Option<Arc<Publication>> {
+        self.publication.borrow().clone()
+    }
+
+    /// Replaces this host's networks and containers.
+    pub fn publish(&self, publication: Publication) {
+        self.publication.send_if_modified(|current| {
+            let is_new = current.as_deref() != Some(&publication);
+            *current = Some(Arc::new(publication));
+            is_new
+        });
+    }
+
+    /// Lets the clients finish their current reload. Call this before the daemon shuts down.
+    pub async fn drain(&self) {
+        let apis = Vec::from_iter(self.sockets.lock().values().map(|s| s.api.clone()));
+        let drained = join_all(apis.iter().map(|api| api.drain()));
+        if timeout(DRAIN_TIMEOUT, drained).await.is_err() {
+            tracing::debug!("a client of a catalog is still inspecting containers");
+        }
+    }
+
+    /// Returns the status of each catalog, optionally with its containers.
+    pub fn status(&self, with_containers: bool) -> Vec<CatalogStatus> {
+        let mut all = Vec::new();
+        for (network, socket) in self.sockets.lock().iter() {
+            let listing = socket.listing.borrow().clone();
+            let detailed = listing.as_deref().filter(|_| with_containers);
+            all.push(CatalogStatus {
+                network: network.clone(),
+                socket: socket.path.display().to_string(),
+                container_count: listing.as_ref().map(|listing| listing.containers.len()),
+                containers: detailed.map(status::containers).unwrap_or_default(),
+            });
+        }
+        all
+    }
+
+    /// Returns the problems that the current listings show.
+    pub fn warnings(&self, nicknames: &Nicknames) -> Vec<Warning> {
+        let listings = self.listings().into_iter();
+        let warnings = listings.flat_map(|listing| status::warnings(&listing, nicknames));
+        warnings.collect()
+    }
+
+    fn listings(&self) -> Vec<Arc<Listing>> {
+        let sockets = self.sockets.lock();
+        let listings = sockets.values().map(|s| s.listing.borrow().clone());
+        listings.flatten().collect()
+    }
+}
+
+impl Worker {
+    async fn run(mut self) {
+        // A swarm's network returns only with its first task, so the known hosts outlive an idle
+        // period. Their deadlines count from now.
+        let (known, started) = (self.memory.content().hosts.clone(), Instant::now());
+        let mut publications = self.catalog.publication.subscribe();
+
+        loop {
+            let publication = publications.borrow_and_update().clone();
+            if let Some(publication) = publication {
+                if !publication.networks.is_empty() {
+                    self.serve(Table::new(&known, started)).await;
+                }
+                self.stop_serving();
+            }
+            if publications.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Keeps the records and the listings up to date, until no network has the option.
+    async fn serve(&mut self, mut table: Table) {
+        let me = self.deps.mesh.id();
+        let mut events = self.deps.mesh.subscribe_to(Table::KINDS);
+        let mut publications = self.catalog.publication.subscribe();
+        let mut published = Arc::default();
+
+        loop {
+            let publication = publications.borrow_and_update().clone();
+            let Some(publication) = publication.filter(|one| !one.networks.is_empty()) else {
+                self.deps
+                    .mesh
+                    .set_records(Kind::CATALOG, &Records::default());
+                return;
+            };
+            if publication != published {
+                let records = publication.records();
+                self.deps.mesh.set_records(Kind::CATALOG, &records);
+                table.set_records(me, Kind::CATALOG, records, Presence::Reachable);
+                self.saved.update(Publication::clone(&publication));
+                published = publication;
+            }
+
+            let endpoints = endpoint_records(&self.deps.ports.borrow_and_update());
+            table.set_records(me, Kind::ENDPOINT, endpoints, Presence::Reachable);
+            while let Ok(event) = events.try_recv() {
+                table.handle_mesh_event(event, Instant::now());
+            }
+            table.handle_timeout(Instant::now());
+
+            let are_open = self.update(&table, &published.networks);
+            let retry = (!are_open).then(|| Instant::now() + RETRY_DELAY);
+            let deadline = table.poll_timeout().into_iter().chain(retry).min();
+
+            sleep(UPDATE_INTERVAL).await;
+            tokio::select! {
+                Some(event) = events.recv() => table.handle_mesh_event(event, Instant::now()),
+                Ok(()) = publications.changed() => {}
+                Ok(()) = self.deps.ports.changed() => {}
+                () = sleep_until(deadline.unwrap_or_else(Instant::now).into()),
+                    if deadline.is_some() => {}
+            }
+        }
+    }
+
+    /// Passes the current listings to the sockets. Returns whether every network has its socket.
+    fn update(&mut self, table: &Table, networks: &[Network]) -> bool {
+        let mut memory = self.memory.content().clone();
+        memory.networks = networks.iter().map(|one| one.name.clone()).collect();
+        let are_open = self.set_sockets(&memory.networks);
+
+        for network in networks {
+            // Old Engines allow several networks of one name, and serving either could misroute.
+            let is_unique = networks.iter().filter(|n| n.name == network.name).count() == 1;
+            let listing = table.listing(network).filter(|_| is_unique);
+            if let Some(socket) = self.catalog.sockets.lock().get(&network.name) {
+                socket.set_listing(listing);
+            }
+        }
+        let has_namesakes = memory.networks.len() < networks.len();
+        self.note_namesakes(has_namesakes);
+
+        let listings = self.catalog.listings();
+        if !listings.is_empty() {
+            let listings = listings.iter().map(Arc::as_ref);
+            memory.hosts = table.known_hosts(self.deps.mesh.id(), listings);
+        }
+        self.memory.update(memory);
+        are_open
+    }
+
+    fn stop_serving(&mut self) {
+        self.set_sockets(&BTreeSet::new());
+        self.note_namesakes(false);
+        self.saved.update(Publication::default());
+        self.memory.update(Memory::default());
+    }
+
+    /// Opens and closes sockets, so that these networks have one. Returns whether all have.
+    fn set_sockets(&self, networks: &BTreeSet<String>) -> bool {
+        let mut sockets = self.catalog.sockets.lock();
+        for (_, socket) in sockets.extract_if(.., |name, _| !networks.contains(name)) {
+            socket.remove();
+        }
+
+        let mut warning = None;
+        for name in networks {
+            if sockets.contains_key(name) {
+                continue;
+            }
+            match Socket::open(&self.deps.directory, name) {
+                Ok(socket) => drop(sockets.insert(name.clone(), socket)),
+                Err(error) => {
+                    let message = format!("cannot serve the catalog of network {name:?}: {error}");
+                    let directory = self.deps.directory.display();
+                    let remedy = format!("rename the network, or make room in {directory}");
+                    warning = Some(Warning::new(message, remedy));
+                }
+            }
+        }
+
+        let are_open = warning.is_none();
+        self.deps.warnings.note("catalog sockets", warning);
+        are_open
+    }
+
+    fn note_namesakes(&self, has_namesakes: bool) {
+        let message = "cannot serve a catalog, because two networks have its name";
+        let warning = has_namesakes.then(|| Warning::new(message, "remove one of the networks"));
+        self.deps.warnings.note("catalog names", warning);
+    }
+}
+
+/// Returns this host's endpoints in the form in which those of other hosts arrive.
+fn endpoint_records(ports: &EndpointPorts) -> Records {
+    let records = ports.iter().map(|(id, port)| {
+        let ipv4 = port.addresses.iter().find_map(|address| match address {
+            IpAddr::V4(address) => Some(*address),
+            IpAddr::V6(_) => None,
+        });
+        let record = EndpointRecord::anonymous(port.segment.as_str(), port.mac, ipv4);
+        (id.short(), record.encode())
+    });
+    records.collect()
+}

@@ -1,0 +1,64 @@
+#!/usr/bin/env bash
+# Follows the catalog's guide with the real Traefik, and changes its containers under a steady client.
+# Long: it starts Traefik and Compose.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/catalog.sh"
+
+launch_up 3
+follow_guide
+wait_for_preferred_transports
+shop=$(app 2 shop)
+assert_contains "$(weave 1 status)" 'web (2)'
+weave 1 status catalog | matches -E "^web +shop.app.1 +host2 +$(address 2 "$shop" web) "
+assert_report_matches_schema 1
+
+scenario 'replicas of the same name on two hosts share the requests'
+steady_start shop
+typed 3 'SITE=shop docker compose -p shop up -d'
+replica=$(app 3 shop)
+wait_for 10 is_served_by shop "$shop" "$replica"
+has_no_warning 1 'the same name in the catalog' || fail 'replicas count as a collision'
+
+scenario 'a rolling replacement loses no request'
+replace() { # N OLD NEW
+  local stopping
+  site "$1" "$3" shop
+  wait_for 10 serves "$3"
+  d "$1" exec "$2" touch /linger
+  d "$1" stop -t 600 "$2" >/dev/null &
+  stopping=$!
+  wait_for 10 omits "$2" servers shop
+  recovers 10 is_served_by shop "${@:3}"
+  d "$1" exec -d "$2" rm /linger
+  wait $stopping
+}
+serves() { servers shop | matches -w "$1"; } # HOSTNAME
+replace 2 "$shop" new2 "$replica"
+replace 3 "$replica" new3 new2
+assert_steady
+
+scenario 'a crash of either daemon loses no request'
+for number in 1 2; do
+  kill_and_replace_daemon $number
+  assert_follows 2
+  assert_steady
+done
+steady_stop
+
+scenario 'Traefik takes the exposed port, and follows health and pauses'
+d 2 run -d --name wiki --hostname wiki --network web --expose 80 --expose 8080 --label traefik.enable=true \
+  --label 'traefik.http.routers.wiki.rule=Host(`wiki.example.com`)' \
+  --health-cmd 'test -e /well' --health-interval 1s --health-retries 1 nginx:alpine >/dev/null
+wait_for 10 prints wiki listed 1 -f health=unhealthy
+has_no_route wiki
+d 2 exec wiki touch /well
+wait_for 10 is_served_by wiki wiki
+d 2 pause wiki >/dev/null
+wait_for 10 has_no_route wiki
+d 2 unpause wiki >/dev/null
+wait_for 10 is_served_by wiki wiki
+d 2 exec wiki rm /well
+wait_for 10 has_no_route wiki
+
+for number in 1 2 3; do clean_host $number; done
+launch_down
