@@ -242,7 +242,7 @@ impl Collector {
             policy,
             flows: Vec::new(),
             ports: Vec::new(),
-            catalogs: self.daemon.catalog.status(wanted.has(Section::Catalog)),
+            catalog: self.daemon.catalog.status(wanted.has(Section::Catalog)),
             health: HealthStatus::default(),
         };
         report

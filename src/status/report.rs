@@ -79,7 +79,7 @@ pub(crate) struct Report {
     pub(crate) ports: Vec<PortStatus>,
     /// The catalogs that this host serves.
     #[serde(default)]
-    pub(crate) catalogs: Vec<CatalogStatus>,
+    pub(crate) catalog: Vec<CatalogStatus>,
     /// Kernel features that this host lacks.
     pub(crate) missing_features: Vec<MissingFeature>,
     /// The plugin sockets that Docker connects to.
@@ -367,7 +367,7 @@ pub(crate) mod examples {
                     task(4, "node2", TaskState::Stopping),
                 ],
             }],
-            catalogs: vec![CatalogStatus {
+            catalog: vec![CatalogStatus {
                 network: "web".into(),
                 socket: "/run/weave/catalog/web/docker.sock".into(),
                 container_count: Some(1),

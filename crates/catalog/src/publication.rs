@@ -134,8 +134,13 @@ impl Publication {
         self.entries.get(&key(network, endpoint))
     }
 
-    /// Returns the records to gossip.
+    /// Returns the records to gossip. There is at least one, because the mesh reports no empty set
+    /// to a new daemon, which would keep waiting for this host.
     pub fn records(&self) -> Records {
+        if self.networks.is_empty() {
+            return Records::from_iter([("", "")]);
+        }
+
         let headers = self.networks.iter().map(|network| {
             let header = Header {
                 segment: network.segment.clone(),

@@ -3,6 +3,8 @@
 //! A host has a [`Header`] for each of its networks with the option, keyed by the network's short
 //! ID. Each container has an [`Entry`], keyed by that ID, a slash and its short endpoint ID. The
 //! address is not part of it: receivers take that from the owner's record of the endpoint.
+//!
+//! A host that has had such networks, and has none left, publishes a single empty record.
 
 use std::collections::BTreeSet;
 use std::fmt;

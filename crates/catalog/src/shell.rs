@@ -15,7 +15,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 use weave_common::nicknames::Nicknames;
 use weave_common::store::{Discard, Document, Saved};
 use weave_common::warnings::{Warning, Warnings};
-use weave_mesh::{Kind, Mesh, Presence, Records};
+use weave_mesh::{Kind, Mesh, MeshEvent, Presence, Records};
 use weave_network::record::EndpointRecord;
 use weave_network::{EndpointPorts, Stores};
 
@@ -38,7 +38,8 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before opening a socket again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Time allowed for [`Catalog::drain`], of the six seconds for the daemon's shutdown.
+/// Time allowed for [`Catalog::drain`]. The rest of a shutdown may take six seconds, and Docker kills
+/// a plugin after ten.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a [`Catalog`] needs from the daemon.
@@ -160,13 +161,14 @@ impl Worker {
         // period. Their deadlines count from now.
         let (known, started) = (self.memory.content().hosts.clone(), Instant::now());
         let mut publications = self.catalog.publication.subscribe();
+        let mut was_serving = !self.memory.content().networks.is_empty();
 
         loop {
             let publication = publications.borrow_and_update().clone();
-            if let Some(publication) = publication {
-                if !publication.networks.is_empty() {
-                    self.serve(Table::new(&known, started)).await;
-                }
+            if let Some(publication) = publication
+                && (std::mem::take(&mut was_serving) || !publication.networks.is_empty())
+            {
+                self.serve(Table::new(&known, started)).await;
                 self.stop_serving();
             }
             if publications.changed().await.is_err() {
@@ -185,9 +187,6 @@ impl Worker {
         loop {
             let publication = publications.borrow_and_update().clone();
             let Some(publication) = publication.filter(|one| !one.networks.is_empty()) else {
-                self.deps
-                    .mesh
-                    .set_records(Kind::CATALOG, &Records::default());
                 return;
             };
             if publication != published {
@@ -201,7 +200,7 @@ impl Worker {
             let endpoints = endpoint_records(&self.deps.ports.borrow_and_update());
             table.set_records(me, Kind::ENDPOINT, endpoints, Presence::Reachable);
             while let Ok(event) = events.try_recv() {
-                table.handle_mesh_event(event, Instant::now());
+                self.handle_mesh_event(&mut table, event);
             }
             table.handle_timeout(Instant::now());
 
@@ -211,12 +210,22 @@ impl Worker {
 
             sleep(UPDATE_INTERVAL).await;
             tokio::select! {
-                Some(event) = events.recv() => table.handle_mesh_event(event, Instant::now()),
+                Some(event) = events.recv() => self.handle_mesh_event(&mut table, event),
                 Ok(()) = publications.changed() => {}
                 Ok(()) = self.deps.ports.changed() => {}
                 () = sleep_until(deadline.unwrap_or_else(Instant::now).into()),
                     if deadline.is_some() => {}
             }
+        }
+    }
+
+    fn handle_mesh_event(&self, table: &mut Table, event: MeshEvent) {
+        match event {
+            // The event is the same as for a host that may be back in a moment.
+            MeshEvent::Excluded { peer } if self.deps.mesh.removed().contains(&peer) => {
+                table.forget(peer);
+            }
+            event => table.handle_mesh_event(event, Instant::now()),
         }
     }
 
@@ -247,6 +256,8 @@ impl Worker {
     }
 
     fn stop_serving(&mut self) {
+        let records = Publication::default().records();
+        self.deps.mesh.set_records(Kind::CATALOG, &records);
         self.set_sockets(&BTreeSet::new());
         self.note_namesakes(false);
         self.saved.update(Publication::default());

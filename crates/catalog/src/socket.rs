@@ -38,7 +38,7 @@ const LIMITS: Limits = Limits {
     max_header_size: 16 << 10,
 };
 
-/// A listening socket. Dropping it ends its event streams, but leaves its file for the next daemon.
+/// A listening socket. Dropping it ends its connections, but leaves its file for the next daemon.
 #[derive(Debug)]
 pub(crate) struct Socket {
     pub path: PathBuf,

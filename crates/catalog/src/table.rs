@@ -93,13 +93,16 @@ impl Table {
                 let deadline = self.started + LOAD_TIMEOUT;
                 self.awaited.entry(peer).and_modify(|at| *at = deadline);
             }
-            MeshEvent::Forgotten { peer } => {
-                self.hosts.remove(&peer);
-                self.awaited.remove(&peer);
-            }
+            MeshEvent::Forgotten { peer } => self.forget(peer),
             MeshEvent::Current => self.is_current = true,
             _ => {}
         }
+    }
+
+    /// Drops a host that will not return.
+    pub fn forget(&mut self, host: PeerId) {
+        self.hosts.remove(&host);
+        self.awaited.remove(&host);
     }
 
     /// Replaces a host's records of one kind. This host's own are [`Presence::Reachable`].
@@ -204,7 +207,7 @@ impl Table {
     /// Treats a host as missing, because the mesh is about to withdraw all of its records.
     ///
     /// That happens to every host when a password in the settings changes, and most are back within
-    /// seconds. One that was removed is reported as forgotten too.
+    /// seconds.
     fn handle_withdrawn(&mut self, host: PeerId, now: Instant) {
         for received in self.hosts.entry(host).or_default().values_mut() {
             received.presence = received.presence.max(Presence::Missing);
@@ -239,6 +242,7 @@ mod tests {
     use Presence::{Failed, Missing, Reachable, Unconfirmed};
 
     use super::*;
+    use crate::Publication;
     use crate::testing::{Host, entry, names, network, peer};
 
     /// A table in virtual time.
@@ -327,6 +331,14 @@ mod tests {
         assert_eq!(fixture.names(), None);
         fixture.deliver(3, Reachable);
         assert_eq!(fixture.names().unwrap(), "c2 c3");
+    }
+
+    #[test]
+    fn a_host_that_has_given_up_its_catalog_is_not_waited_for() {
+        let mut fixture = Fixture::start(&[(2, false)]);
+        let records = Publication::default().records();
+        fixture.records(2, Kind::CATALOG, &records, Reachable);
+        assert_eq!(fixture.names().unwrap(), "");
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::status::Report;
 
 pub(super) fn catalog(report: &Report, text: &mut Text) {
     text.start_table("NETWORK  CONTAINERS  SOCKET");
-    for status in &report.catalogs {
+    for status in &report.catalog {
         text.add_row([
             cell(&status.network),
             cell(count(status)),
@@ -17,7 +17,7 @@ pub(super) fn catalog(report: &Report, text: &mut Text) {
 
     let nicknames = report.nicknames();
     text.start_table("NETWORK  CONTAINER  HOST  ADDRESS  PORTS  HEALTH");
-    for status in &report.catalogs {
+    for status in &report.catalog {
         for listed in &status.containers {
             let health = if listed.paused {
                 state_cell("paused", State::Faint)

@@ -138,7 +138,7 @@ fn network_fields(report: &Report, text: &mut Text) {
         text.add_field("Policy", summary, State::Plain);
     }
 
-    let catalogs = catalog::summaries(&report.catalogs);
+    let catalogs = catalog::summaries(&report.catalog);
     if !catalogs.is_empty() {
         text.add_field("Catalog", abridged(&catalogs, MAX_NETWORKS), State::Plain);
     }

@@ -92,6 +92,7 @@ Password:  set: container traffic is encrypted
    Peers:  2 (2 reachable), including this host
 Networks:  web
   Policy:  enforced on 0 endpoints, partly on 1; gaps at shop (see `weave status policy`); no container matches backup; outbound for 1 container
+ Catalog:  web (1)
 "
     );
 }

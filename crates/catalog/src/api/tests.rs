@@ -331,6 +331,38 @@ async fn events_are_chunked_and_end_only_with_the_socket() {
     assert_eq!(rest, "0\r\n\r\n");
 }
 
+#[tokio::test]
+async fn idle_connections_close_with_their_socket_and_get_no_stale_list() {
+    let root = tempfile::tempdir().unwrap();
+    let socket = Socket::open(root.path(), "web").unwrap();
+    socket.set_listing(Some(listing_of(&[web()])));
+    let mut client = UnixStream::connect(&socket.path).await.unwrap();
+    client
+        .write_all(b"GET /_ping HTTP/1.1\r\n\r\n")
+        .await
+        .unwrap();
+    client.read_u8().await.unwrap();
+
+    socket.remove();
+    let closed = timeout(Duration::from_secs(60), client.read_to_end(&mut Vec::new())).await;
+    closed.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn subscribers_that_have_left_occupy_no_connection() {
+    let root = tempfile::tempdir().unwrap();
+    let socket = Socket::open(root.path(), "web").unwrap();
+    for _ in 0..300 {
+        let mut client = UnixStream::connect(&socket.path).await.unwrap();
+        client
+            .write_all(b"GET /events HTTP/1.1\r\n\r\n")
+            .await
+            .unwrap();
+        let response = timeout(Duration::from_secs(60), client.read_u8()).await;
+        response.unwrap().unwrap();
+    }
+}
+
 /// Generates targets from the words of Docker's API, and from arbitrary text.
 fn targets() -> impl Strategy<Value = String> {
     let segment = "containers|networks|json|web|db|v1\\.44|\\.\\.||%2e%2e|_ping|version|info|images|\

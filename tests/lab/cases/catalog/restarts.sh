@@ -47,7 +47,8 @@ on 2 sh -c 'kill -STOP "$(cat /run/docker.pid)"'
 kill_and_replace_daemon 2
 pause 25
 assert_steady
-on 2 sh -c 'kill -CONT "$(cat /run/docker.pid)"'
+# nsenter has stopped along with dockerd, and passes the signal on.
+kill -CONT "$(<"$RUN/host2/dockerd.outer")"
 
 scenario "another site's host reboots"
 blog=$(app 3 blog)
@@ -82,6 +83,14 @@ wait $list
 assert_eq "$(<"$WORK/first")" 2 'containers in the first list'
 assert_both_sites
 
+scenario 'a host that has removed the network meanwhile is not waited for'
+lab poweroff 1
+clean_host 2
+lab poweron 1
+returned=$SECONDS
+assert_eq "$(first_list)" 1 'containers in the first list'
+assert_at_most $((SECONDS - returned)) 45 'seconds until the first list'
+
 scenario "a failed host's containers leave, and return with it"
 lab cut 3
 wait_for 40 prints '' listed 1 -f name=blog
@@ -90,8 +99,10 @@ lab heal 3
 wait_for 30 is_served_by blog "$blog"
 
 scenario "a removed host's containers leave at once"
+removed=$SECONDS
 weave 1 remove host3 --yes
-wait_for 1 prints '' listed 1 -f name=blog
+wait_for 5 prints '' listed 1 -f name=blog
+assert_at_most $((SECONDS - removed)) 20 'seconds until the containers left'
 
 rm "$WORK/next"
 for number in 1 2 3; do clean_host $number; done

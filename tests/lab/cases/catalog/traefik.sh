@@ -37,12 +37,14 @@ replace 2 "$shop" new2 "$replica"
 replace 3 "$replica" new3 new2
 assert_steady
 
-scenario 'a crash of either daemon loses no request'
+scenario 'a crash of either daemon loses no request, and the socket stays open'
+socket=$(on 1 stat -c '%i %z' $SOCKET)
 for number in 1 2; do
   kill_and_replace_daemon $number
   assert_follows 2
   assert_steady
 done
+assert_eq "$(on 1 stat -c '%i %z' $SOCKET)" "$socket" "the socket's file"
 steady_stop
 
 scenario 'Traefik takes the exposed port, and follows health and pauses'
