@@ -14,7 +14,7 @@ TRAEFIK_MOUNT=type=bind,src=$TOOLS/conda/bin/traefik,dst=/traefik,readonly
 site_image() { # N
   d "$1" run --name base --network none lab sh -c 'mkdir /www; printf hello >/www/index.html; echo "$0" >/serve' '
     trap "while [ -e /linger ]; do sleep 0.2; done; exit" TERM
-    hostname >/www/name; httpd -h /www; sleep infinity & wait'
+    hostname >/www/name; httpd -h /www; touch /ready; sleep infinity & wait'
   d "$1" commit --change 'CMD ["sh","/serve"]' base nginx:alpine >/dev/null
   d "$1" rm base >/dev/null
 }
@@ -63,7 +63,7 @@ site() { # N NAME SITE [ARGS...]
 # Prints the sorted hostnames that answer for a site at host 1. Traefik takes its servers in turn.
 servers() { # SITE
   local urls=()
-  for _ in 1 2 3 4 5 6; do urls+=("http://$UNDERLAY.1/name"); done
+  for _ in {1..12}; do urls+=("http://$UNDERLAY.1/name"); done
   router curl -s --noproxy '*' --max-time 10 -H "Host: $1.example.com" "${urls[@]}" | sort -u | paste -sd ' '
 }
 is_served_by() { prints "$(printf '%s\n' "${@:2}" | sort | paste -sd ' ')" servers "$1"; } # SITE HOSTNAME...

@@ -9,6 +9,7 @@ mod tests;
 mod views;
 
 use std::convert::Infallible;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,12 +18,12 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
-use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::filters::path::FullPath;
 use warp::http::Method;
 use warp::http::header::{CONTENT_TYPE, HeaderValue};
 use warp::reply::{self, Reply, Response};
+use warp::{Buf, Filter};
 
 use self::events::Subscription;
 use self::request::{ApiError, Read, Request};
@@ -32,6 +33,9 @@ use crate::table::LOAD_TIMEOUT;
 /// How long a request waits for a complete listing, because Prometheus has no timeout of its own.
 /// It outlasts the wait for other hosts: Traefik drops each container that it fails to inspect.
 const WAIT_TIMEOUT: Duration = LOAD_TIMEOUT.saturating_add(Duration::from_secs(10));
+
+/// Timeout for the body of a request.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long after its last request a client counts as having inspected all that it has listed.
 const QUIET_PERIOD: Duration = Duration::from_millis(500);
@@ -63,12 +67,13 @@ impl Api {
         let api = self.clone();
         let query = warp::query::raw().or(warp::any().map(String::new)).unify();
         let request = warp::method().and(warp::path::full()).and(query);
+        let body = warp::body::stream().then(discard).untuple_one();
 
         let respond = move |method: Method, path: FullPath, query: String| {
             let request = Request::parse(&method, path.as_str(), &query);
             api.clone().respond(request)
         };
-        request.then(respond).boxed()
+        request.and(body).then(respond).boxed()
     }
 
     /// Refuses further lists, and waits until clients have stopped inspecting.
@@ -136,6 +141,13 @@ impl Api {
         };
         Ok(json_response(&value))
     }
+}
+
+/// Reads a request's body, which nothing uses. A client that is still writing when it is refused
+/// would report a broken pipe instead of the reason.
+async fn discard(body: impl Stream<Item = Result<impl Buf, warp::Error>>) {
+    let chunks = body.take_while(|chunk| ready(chunk.is_ok()));
+    let _ = timeout(BODY_TIMEOUT, chunks.count()).await;
 }
 
 fn json_response(value: &Value) -> Response {

@@ -363,6 +363,23 @@ async fn subscribers_that_have_left_occupy_no_connection() {
     }
 }
 
+#[tokio::test]
+async fn a_client_can_finish_its_request_before_it_is_refused() {
+    let root = tempfile::tempdir().unwrap();
+    let socket = Socket::open(root.path(), "web").unwrap();
+    let mut client = UnixStream::connect(&socket.path).await.unwrap();
+
+    // The body exceeds the socket's buffer, so writing it succeeds only if it is read.
+    let body = "x".repeat(1 << 20);
+    let head = "POST /containers/create HTTP/1.1\r\nConnection: close";
+    let request = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    client.write_all(request.as_bytes()).await.unwrap();
+
+    let mut response = String::new();
+    client.read_to_string(&mut response).await.unwrap();
+    assert!(response.contains("read-only"), "{response}");
+}
+
 /// Generates targets from the words of Docker's API, and from arbitrary text.
 fn targets() -> impl Strategy<Value = String> {
     let segment = "containers|networks|json|web|db|v1\\.44|\\.\\.||%2e%2e|_ping|version|info|images|\

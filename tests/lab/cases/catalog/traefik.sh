@@ -13,22 +13,24 @@ weave 1 status catalog | matches -E "^web +shop.app.1 +host2 +$(address 2 "$shop
 assert_report_matches_schema 1
 
 scenario 'replicas of the same name on two hosts share the requests'
-steady_start shop
 typed 3 'SITE=shop docker compose -p shop up -d'
 replica=$(app 3 shop)
 wait_for 10 is_served_by shop "$shop" "$replica"
 has_no_warning 1 'the same name in the catalog' || fail 'replicas count as a collision'
 
 scenario 'a rolling replacement loses no request'
-replace() { # N OLD NEW
+steady_start shop
+replace() { # N OLD NEW OTHER
   local stopping
-  site "$1" "$3" shop
-  wait_for 10 serves "$3"
+  site "$1" "$3" shop --health-cmd 'test -e /ready' --health-interval 2s --health-retries 100
+  wait_for 20 serves "$3"
   d "$1" exec "$2" touch /linger
   d "$1" stop -t 600 "$2" >/dev/null &
   stopping=$!
-  wait_for 10 omits "$2" servers shop
-  recovers 10 is_served_by shop "${@:3}"
+  # The steady client takes turns too, so one sample can miss a server.
+  wait_for 10 is_served_by shop "${@:3}"
+  pause $STABLE_SECONDS
+  wait_for 10 is_served_by shop "${@:3}"
   d "$1" exec -d "$2" rm /linger
   wait $stopping
 }
