@@ -264,6 +264,6 @@ fn warning(withheld: &[(String, Withheld)]) -> Option<Warning> {
 
     let reasons = withheld.iter().map(|(name, why)| format!("{name} ({why})"));
     let message = format!("the catalog withholds {}", short_list(reasons));
-    let remedy = "recreate each with labels of its own that fit, from an image without such labels";
+    let remedy = "remove that cause, and recreate each container";
     Some(Warning::new(message, remedy).see("a-container-is-missing-from-the-catalog"))
 }

@@ -281,7 +281,8 @@ impl Worker {
                 Err(error) => {
                     let message = format!("cannot serve the catalog of network {name:?}: {error}");
                     let directory = self.deps.directory.display();
-                    let remedy = format!("rename the network, or make room in {directory}");
+                    let remedy =
+                        format!("rename the network, or empty its directory in {directory}");
                     warning = Some(Warning::new(message, remedy));
                 }
             }

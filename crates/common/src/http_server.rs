@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
+use hyper::{Request, Uri};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
@@ -101,6 +103,7 @@ pub async fn serve<R: Reply + 'static>(
         let slot = slots.clone().acquire_owned().await.ok();
 
         let service = TowerToHyperService::new(warp::service(routes.clone()));
+        let service = service_fn(move |request| service.call(with_path(request)));
         let connection = http.serve_connection(TokioIo::new(stream), service);
         let connection = graceful.watch(connection);
 
@@ -112,6 +115,15 @@ pub async fn serve<R: Reply + 'static>(
         });
         clients.extend(from.map(|from| (from, task.abort_handle())));
     }
+}
+
+/// Gives a path to a request whose target is only an authority (RFC 9112, section 3.2.3). Some of
+/// warp's filters panic without one.
+fn with_path<B>(mut request: Request<B>) -> Request<B> {
+    if request.uri().path_and_query().is_none() {
+        *request.uri_mut() = Uri::from_static("/");
+    }
+    request
 }
 
 /// Closes the oldest connection of the address that has the most.
@@ -140,13 +152,12 @@ fn evict(clients: &mut Vec<(IpAddr, AbortHandle)>) {
 #[allow(clippy::unwrap_used, reason = "a panic fails the test")]
 pub async fn respond<R: Reply + 'static>(
     routes: &BoxedFilter<(R,)>,
-    request: warp::http::Request<String>,
+    request: Request<String>,
 ) -> (warp::http::StatusCode, bytes::Bytes) {
     use http_body_util::BodyExt;
-    use hyper::service::Service;
 
     let service = TowerToHyperService::new(warp::service(routes.clone()));
-    let Ok(response) = service.call(request).await;
+    let Ok(response) = service.call(with_path(request)).await;
     let status = response.status();
     let body = response.into_body().collect().await.unwrap();
     (status, body.to_bytes())

@@ -380,7 +380,20 @@ async fn a_client_can_finish_its_request_before_it_is_refused() {
     assert!(response.contains("read-only"), "{response}");
 }
 
-/// Generates targets from the words of Docker's API, and from arbitrary text.
+#[tokio::test]
+async fn a_request_without_a_path_is_refused() {
+    let root = tempfile::tempdir().unwrap();
+    let socket = Socket::open(root.path(), "web").unwrap();
+    let mut client = UnixStream::connect(&socket.path).await.unwrap();
+    let request = b"CONNECT docker:1 HTTP/1.1\r\nConnection: close\r\n\r\n";
+    client.write_all(request).await.unwrap();
+
+    let mut response = String::new();
+    client.read_to_string(&mut response).await.unwrap();
+    assert!(response.contains("read-only"), "{response}");
+}
+
+/// Generates targets from the words of Docker's API, and from arbitrary text, in all of HTTP's forms.
 fn targets() -> impl Strategy<Value = String> {
     let segment = "containers|networks|json|web|db|v1\\.44|\\.\\.||%2e%2e|_ping|version|info|images|\
                    exec|logs|archive|start|secrets|[!-~]{1,6}";
@@ -393,7 +406,10 @@ fn targets() -> impl Strategy<Value = String> {
         "((all|size|limit|since|filters)=[!-~]{0,4}&?){0,3}",
         filter.prop_map(|json| filters(&json)),
     ];
-    (path, query).prop_map(|(path, query)| format!("{path}?{query}"))
+    prop_oneof![
+        9 => (path, query).prop_map(|(path, query)| format!("{path}?{query}")),
+        1 => "\\*|(http://)?[a-z]{1,3}(:[0-9]{1,2})?(/networks|\\?a)?",
+    ]
 }
 
 /// Collects every string in a value, except for the keys of objects.
@@ -411,7 +427,7 @@ proptest! {
 
     #[test]
     fn no_request_writes_or_reveals_more_than_the_plain_ones(
-        method in "GET|GET|GET|HEAD|POST|PUT|DELETE|PATCH|OPTIONS|[A-Z]{1,6}",
+        method in "GET|GET|GET|HEAD|POST|PUT|DELETE|PATCH|OPTIONS|CONNECT|[A-Z]{1,6}",
         target in targets(),
         body in ".{0,20}",
     ) {

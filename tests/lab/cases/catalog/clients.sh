@@ -59,7 +59,7 @@ d 2 create --name base --label traefik.http.routers.bank.middlewares=auth lab >/
 d 2 commit base labelled >/dev/null
 d 2 run -d --name inherits --network web --label traefik.enable=true labelled >/dev/null
 d 2 run -d --name overrides --network web --label traefik.http.routers.bank.middlewares=mine labelled >/dev/null
-run 2 large web --label traefik.enable=true --label "traefik.large=$(printf %17000s | tr ' ' x)"
+run 2 large web --label traefik.enable=true --label "traefik.large=$(printf %17000s '' | tr ' ' x)"
 wait_for 10 has_warning 2 'inherits (its label "traefik.http.routers.bank.middlewares" comes from its image)'
 wait_for 10 has_warning 2 'large (its labels and ports take more than 16 KiB)'
 wait_for 10 prints 'near overrides' listed 1

@@ -40,13 +40,13 @@ replace 3 "$replica" new3 new2
 assert_steady
 
 scenario 'a crash of either daemon loses no request, and the socket stays open'
-socket=$(on 1 stat -c '%i %z' $SOCKET)
+file=$(on 1 stat -c '%i %z' $SOCKET)
 for number in 1 2; do
   kill_and_replace_daemon $number
   assert_follows 2
   assert_steady
 done
-assert_eq "$(on 1 stat -c '%i %z' $SOCKET)" "$socket" "the socket's file"
+assert_eq "$(on 1 stat -c '%i %z' $SOCKET)" "$file" "the socket's file"
 steady_stop
 
 scenario 'Traefik takes the exposed port, and follows health and pauses'
