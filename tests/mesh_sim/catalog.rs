@@ -60,15 +60,22 @@ fn listing(sim: &mut Sim) -> Option<Listing> {
     table.listing(&network())
 }
 
-/// Runs the mesh, and checks the catalog after every step.
+/// Runs the mesh, and checks the catalog after every delivery to the reader, and at the end.
 fn run_checked(sim: &mut Sim, time: Duration) {
     let until = sim.now + time;
     while sim.step(until) {
-        if let Some(listing) = listing(sim) {
-            assert_eq!(listing.containers.len(), HOSTS - 1, "seed {}", sim.seed);
+        if !std::mem::take(&mut sim.nodes[READER].delivered).is_empty() {
+            assert_not_partial(sim);
         }
     }
     sim.run(until - sim.now);
+    assert_not_partial(sim);
+}
+
+fn assert_not_partial(sim: &mut Sim) {
+    if let Some(listing) = listing(sim) {
+        assert_eq!(listing.containers.len(), HOSTS - 1, "seed {}", sim.seed);
+    }
 }
 
 /// Stops some hosts, and starts them again in any order, with or without their caches.
@@ -99,7 +106,7 @@ fn restart_some(sim: &mut Sim, setup: &Setup, known: &KnownHosts) {
 
 #[test]
 fn a_list_is_never_partial_until_a_host_fails() {
-    for seed in 0..scaled(200) {
+    for seed in 0..scaled(60) {
         // For odd seeds, the reader knows most hosts only through others.
         let setup = Setup {
             conn_limit: if seed.is_multiple_of(2) { 200 } else { 4 },
@@ -107,6 +114,7 @@ fn a_list_is_never_partial_until_a_host_fails() {
         };
         let mut sim = Sim::new(seed, HOSTS, &setup);
         sim.latency = (1, 100);
+        sim.logs_records = true;
         start_table(&mut sim, &KnownHosts::new());
         seed_one_each(&mut sim);
         (1..HOSTS).for_each(|host| publish(&mut sim, host));

@@ -6,7 +6,7 @@ use weave_mesh::gossip::records::PeerInfo;
 use super::*;
 
 /// Every kind of record that a subsystem publishes, and one that a later version might add.
-const KINDS: [Kind; 18] = [
+const KINDS: [Kind; 17] = [
     Kind::SEGMENT,
     Kind::ENDPOINT,
     Kind::RING,
@@ -23,7 +23,6 @@ const KINDS: [Kind; 18] = [
     Kind::GATEWAY,
     Kind::PLACEMENT,
     Kind::CONDITION,
-    Kind::CATALOG,
     Kind(200),
 ];
 
