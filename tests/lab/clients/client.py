@@ -137,9 +137,15 @@ def sctp_server(address, port, _):
 
 
 def until_stopped():
-    stop = threading.Event()
-    signal.signal(signal.SIGINT, lambda *_: stop.set())
-    signal.signal(signal.SIGTERM, lambda *_: stop.set())
+    """A signal handler could deadlock in `stop.set()`, by interrupting the thread that holds its lock."""
+    stop, signals = threading.Event(), {signal.SIGINT, signal.SIGTERM}
+
+    def wait():
+        signal.sigwait(signals)
+        stop.set()
+
+    signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+    threading.Thread(target=wait, daemon=True).start()
     return stop
 
 
