@@ -27,6 +27,8 @@ pub struct Listing {
     pub containers: BTreeMap<String, Arc<Listed>>,
     /// The containers that have left most recently, latest first.
     pub(crate) departed: Vec<Arc<Listed>>,
+    /// How often `containers` has changed.
+    pub(crate) generation: u64,
     /// The option on each host that has the network.
     pub(crate) options: BTreeMap<PeerId, Option<Prefixes>>,
     /// The hosts of which some container was refused.
@@ -50,6 +52,7 @@ impl Listing {
             network,
             containers: BTreeMap::new(),
             departed: Vec::new(),
+            generation: 0,
             options: BTreeMap::new(),
             refused: BTreeSet::new(),
         }
@@ -96,8 +99,10 @@ impl Listing {
         endpoint.ipv4.filter(|_| is_on_segment)
     }
 
-    /// Remembers the containers that have left since `previous`.
+    /// Remembers the containers that have left since `previous`, and counts the change.
     pub(crate) fn succeed(&mut self, previous: &Self) {
+        self.generation = previous.generation + u64::from(self.containers != previous.containers);
+
         let known = previous.containers.values().chain(&previous.departed);
         let departed = known.filter(|listed| !self.containers.contains_key(&listed.entry.id));
         self.departed = departed.take(MAX_DEPARTED).cloned().collect();

@@ -8,6 +8,7 @@ use thiserror::Error;
 use weave_common::labels::{ContainerLabels, LabelMap};
 use weave_common::types::{EndpointId, NetworkId, SegmentId};
 use weave_mesh::Records;
+use weave_network::EndpointPorts;
 use weave_network::record::Record;
 
 use crate::prefixes::Prefixes;
@@ -103,6 +104,12 @@ impl Publication {
             networks,
             ..Self::default()
         }
+    }
+
+    /// Returns whether it lists containers, but none of them still has its port.
+    pub(crate) fn has_lost_all(&self, ports: &EndpointPorts) -> bool {
+        let is_listed = |id: &EndpointId| self.entries.keys().any(|key| key.ends_with(id.short()));
+        !self.entries.is_empty() && !ports.keys().any(is_listed)
     }
 
     /// Lists the container that has `endpoint` on `network`.

@@ -60,7 +60,7 @@ pub struct Dependencies {
 /// A cloneable handle to this host's catalogs. It is idle while no network has the option.
 #[derive(Debug, Clone)]
 pub struct Catalog {
-    /// `None` after a reboot, until Docker has responded.
+    /// `None` after a reboot or a restart of Docker, until Docker has responded.
     publication: watch::Sender<Option<Arc<Publication>>>,
     /// The sockets by the name of their network.
     sockets: Arc<Mutex<BTreeMap<String, Socket>>>,
@@ -85,7 +85,11 @@ impl Catalog {
     /// the containers that mount them, and spawns the task that serves them.
     pub fn start(deps: Dependencies, tasks: &mut JoinSet<()>) -> Self {
         let saved = Saved::load(&PUBLICATION, &deps.stores.runtime);
-        let previous = Some(saved.content()).filter(|previous| !previous.networks.is_empty());
+
+        // If Docker has stopped the containers, it may be about to start them again.
+        let previous = Some(saved.content()).filter(|previous| {
+            !previous.networks.is_empty() && !previous.has_lost_all(&deps.ports.borrow())
+        });
         let catalog = Self {
             publication: watch::Sender::new(previous.cloned().map(Arc::new)),
             sockets: Arc::default(),

@@ -29,8 +29,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Limits on the resources that clients can consume.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Maximum number of concurrent connections. A further one replaces another over TCP, and waits
-    /// on a Unix socket, to which only root has access.
+    /// Maximum number of concurrent connections. A further one replaces another. On a Unix socket,
+    /// to which only root has access, it waits instead, if the others have a finite lifetime.
     pub connections: usize,
     /// Maximum lifetime of a connection, so that idle clients cannot occupy all slots.
     pub connection_lifetime: Duration,
@@ -113,7 +113,9 @@ pub async fn serve<R: Reply + 'static>(
             }
             drop(slot);
         });
-        clients.extend(from.map(|from| (from, task.abort_handle())));
+        if from.is_some() || max_lifetime == Duration::MAX {
+            clients.push((from, task.abort_handle()));
+        }
     }
 }
 
@@ -130,8 +132,8 @@ fn with_path<B>(mut request: Request<B>) -> Request<B> {
 ///
 /// A fixed limit per address would not do, because all local users have the same one. Their
 /// requests take milliseconds, so the oldest connection is one that somebody holds open.
-fn evict(clients: &mut Vec<(IpAddr, AbortHandle)>) {
-    let mut counts = BTreeMap::<IpAddr, usize>::new();
+fn evict(clients: &mut Vec<(Option<IpAddr>, AbortHandle)>) {
+    let mut counts = BTreeMap::<_, usize>::new();
     for (address, _) in clients.iter() {
         *counts.entry(*address).or_default() += 1;
     }
@@ -142,7 +144,10 @@ fn evict(clients: &mut Vec<(IpAddr, AbortHandle)>) {
         .position(|(from, _)| counts.get(from) == most)
     {
         let (address, task) = clients.remove(oldest);
-        tracing::debug!(%address, "closing an HTTP connection to make room for another");
+        tracing::debug!(
+            ?address,
+            "closing an HTTP connection to make room for another"
+        );
         task.abort();
     }
 }

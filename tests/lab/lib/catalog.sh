@@ -42,6 +42,8 @@ follow_guide() {
   site_image 2
   site_image 3
   sed -n '/^```yaml/,/^```$/{/^```/!p}' "$document" >"$WORK/compose.yaml"
+  # A container that outlives its stop timeout is listed again, and a busy machine is slow.
+  sed -i '/restart: always/a\    stop_grace_period: 10m' "$WORK/compose.yaml"
 
   readme_follow 'Start Traefik'
   while IFS=$'\t' read -r prompt command; do

@@ -50,6 +50,10 @@ impl Subscription {
             let current = self.listings.borrow_and_update().clone();
             let known = std::mem::replace(&mut self.known, current.clone());
             let event = match (known, current) {
+                // The client may have listed a change that has been undone since.
+                (Some(known), Some(current)) if current.generation > known.generation + 1 => self
+                    .change(&known, &current)
+                    .or_else(|| self.greeting(&current)),
                 (Some(known), Some(current)) => self.change(&known, &current),
                 (None, Some(current)) => self.greeting(&current),
                 (_, None) => None,

@@ -306,6 +306,18 @@ async fn changes_are_coalesced_after_filtering() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_change_that_is_undone_between_two_events_has_one() {
+    let fixture = Fixture::with(&[db()]);
+    let mut events = fixture.subscribe("");
+    next_action(&mut events).await;
+
+    fixture.set(&[]);
+    fixture.set(&[db()]);
+    assert_eq!(next_action(&mut events).await.unwrap(), "start");
+    assert_eq!(next_action(&mut events).await, None);
+}
+
 #[tokio::test]
 async fn events_are_chunked_and_end_only_with_the_socket() {
     let root = tempfile::tempdir().unwrap();
@@ -349,10 +361,11 @@ async fn idle_connections_close_with_their_socket_and_get_no_stale_list() {
 }
 
 #[tokio::test]
-async fn subscribers_that_have_left_occupy_no_connection() {
+async fn idle_subscribers_do_not_block_the_socket() {
     let root = tempfile::tempdir().unwrap();
     let socket = Socket::open(root.path(), "web").unwrap();
-    for _ in 0..300 {
+    let mut idle = Vec::new();
+    for _ in 0..200 {
         let mut client = UnixStream::connect(&socket.path).await.unwrap();
         client
             .write_all(b"GET /events HTTP/1.1\r\n\r\n")
@@ -360,6 +373,7 @@ async fn subscribers_that_have_left_occupy_no_connection() {
             .unwrap();
         let response = timeout(Duration::from_secs(60), client.read_u8()).await;
         response.unwrap().unwrap();
+        idle.push(client);
     }
 }
 

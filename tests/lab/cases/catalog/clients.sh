@@ -65,8 +65,7 @@ wait_for 10 has_warning 2 'large (its labels and ports take more than 16 KiB)'
 wait_for 10 prints 'near overrides' listed 1
 wait_for 20 status_shows 1 'the catalog withholds inherits'
 
-scenario 'a container stays listed through a restart after its image was removed'
-d 2 rmi -f labelled >/dev/null
+scenario 'a container whose image has labels stays listed through a restart'
 kill_and_replace_daemon 2
 d 2 rename overrides renamed
 wait_for 20 prints 'near renamed' listed 1

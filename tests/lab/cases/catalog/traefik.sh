@@ -57,7 +57,8 @@ wait_for 10 prints wiki listed 1 -f health=unhealthy
 has_no_route wiki
 d 2 exec wiki touch /well
 wait_for 10 is_served_by wiki wiki
-d 2 pause wiki >/dev/null
+# The runtime can fail to freeze a health check that is starting.
+wait_for 10 d 2 pause wiki
 wait_for 10 has_no_route wiki
 d 2 unpause wiki >/dev/null
 wait_for 10 is_served_by wiki wiki
