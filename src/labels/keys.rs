@@ -149,6 +149,10 @@ fn hint(place: Place, key: &str) -> Option<String> {
 
 /// Returns the entry of [`KEYS`] that `key` is, or is probably a misspelling of.
 fn closest(key: &str) -> Option<(&'static str, &'static [Place])> {
+    if let Some(exact) = KEYS.into_iter().find(|(known, _)| *known == key) {
+        return Some(exact);
+    }
+
     let distance = |known: &str| {
         for prefix in MISTAKEN_PREFIXES {
             if key.strip_prefix(prefix) == known.strip_prefix(PREFIX) {

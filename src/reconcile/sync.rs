@@ -1,6 +1,6 @@
 //! Forwards Docker's containers, services and swarm nodes to the subsystems that depend on them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weave_config::PeerAddress;
 use weave_docker::mirror::{Containers, Mirror, Query};
@@ -20,6 +20,7 @@ pub(super) async fn sync_containers(
 ) {
     let mut running = docker.containers;
     let mut attached = attachments.endpoints();
+    let mut named = Containers::default();
 
     loop {
         let changed = tokio::select! {
@@ -30,14 +31,19 @@ pub(super) async fn sync_containers(
             return;
         }
 
-        let (mut names, tasks) = {
-            let containers = running.borrow_and_update();
-            if !containers.is_known() {
-                continue;
+        let containers = running.borrow_and_update().clone();
+        if !containers.is_known() {
+            continue;
+        }
+        services.set_tasks(tasks(&containers));
+
+        let mut names = BTreeMap::new();
+        for container in containers.changes_since(&named).into_values().flatten() {
+            for (endpoint, _) in container.endpoints() {
+                names.insert(endpoint, container.name.clone());
             }
-            (containers.names(), tasks(&containers))
-        };
-        services.set_tasks(tasks);
+        }
+        named = containers;
 
         // Docker does not list the endpoints of `weave attach` and `weave expose`.
         for (endpoint, attachment) in attached.borrow_and_update().iter() {

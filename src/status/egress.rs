@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::task::run_blocking;
-use weave_common::types::{EndpointId, HOST, SegmentId};
+use weave_common::types::{HOST, NetworkId, SegmentId};
 use weave_common::warnings::Warning;
 use weave_docker::mirror::Container;
-use weave_gateway::RestrictedEndpoint;
 use weave_policy::{EGRESS, EgressStatus};
 
 use crate::subsystems::Subsystems;
@@ -26,6 +25,18 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>
     }
 
     let exposed = exposed_segments(daemon);
+    let names = daemon.docker.network_names();
+    let mut unfiltered = Vec::new();
+    for (id, port) in daemon.networks.ports().borrow().iter() {
+        if !restricted.contains_key(id) {
+            unfiltered.extend(
+                port.addresses
+                    .first()
+                    .map(|address| (port.sandbox.clone(), *address)),
+            );
+        }
+    }
+
     let containers = daemon.docker.containers.borrow().clone();
     let mut all = Vec::new();
     let mut problems = Vec::new();
@@ -39,7 +50,16 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>
             continue;
         };
 
-        let mut gaps = ways_out(daemon, container, first, &restricted);
+        // This includes the interfaces of `weave attach`.
+        let mut gaps = open_networks(daemon, container, &names);
+        for (_, address) in unfiltered
+            .iter()
+            .filter(|(sandbox, _)| *sandbox == first.sandbox)
+        {
+            gaps.push(format!(
+                "its interface with the address {address} is not filtered"
+            ));
+        }
         if !gaps.is_empty() {
             remedies.insert("disconnect it from all but internal Weave Net networks");
         }
@@ -75,14 +95,12 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>
     (all, warning)
 }
 
-/// Describes the interfaces that a container has got while it was running, and that lead out.
-fn ways_out(
+/// Describes the networks that a container has joined while it was running, and that lead out.
+fn open_networks(
     daemon: &Subsystems,
     container: &Container,
-    endpoint: &RestrictedEndpoint,
-    restricted: &BTreeMap<EndpointId, RestrictedEndpoint>,
+    names: &BTreeMap<NetworkId, String>,
 ) -> Vec<String> {
-    let names = daemon.docker.network_names();
     let mut gaps = Vec::new();
     for attachment in &container.attachments {
         let Ok(id) = attachment.network_id.parse() else {
@@ -96,18 +114,6 @@ fn ways_out(
             let name = names.get(&id).unwrap_or(&attachment.network_id);
             gaps.push(format!(
                 "its network {name} is not an internal Weave Net network"
-            ));
-        }
-    }
-
-    // This includes the interfaces of `weave attach`.
-    for (id, port) in daemon.networks.ports().borrow().iter() {
-        if port.sandbox == endpoint.sandbox
-            && !restricted.contains_key(id)
-            && let Some(address) = port.addresses.first()
-        {
-            gaps.push(format!(
-                "its interface with the address {address} is not filtered"
             ));
         }
     }

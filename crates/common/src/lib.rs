@@ -4,6 +4,8 @@
 //! [`warnings`] for reporting a problem to the operator.
 
 pub mod backoff;
+pub mod cached_json;
+pub mod changes;
 pub mod forwarding;
 #[cfg(any(test, feature = "test-utils"))]
 pub mod golden;

@@ -310,7 +310,7 @@ macro_rules! docker_id {
     ($(#[$doc:meta])* $name:ident, $expected:literal) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $name(String);
+        pub struct $name(Arc<str>);
 
         impl $name {
             /// Returns the full ID.
@@ -334,11 +334,17 @@ macro_rules! docker_id {
             type Err = ParseError;
 
             fn from_str(text: &str) -> Result<Self, Self::Err> {
-                let valid = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
-                if text.is_empty() || text.len() > MAX_DOCKER_ID || !text.chars().all(valid) {
+                let valid = |c: u8| c.is_ascii_alphanumeric() || matches!(c, b'_' | b'.' | b'-');
+                if text.is_empty() || text.len() > MAX_DOCKER_ID || !text.bytes().all(valid) {
                     return Err(ParseError::new($expected, text));
                 }
-                Ok(Self(text.to_owned()))
+                Ok(Self(text.into()))
+            }
+        }
+
+        impl Borrow<str> for $name {
+            fn borrow(&self) -> &str {
+                &self.0
             }
         }
 

@@ -502,6 +502,10 @@ impl Dns {
 
     /// Applies changes to the local containers. The first call must list all running containers.
     pub fn update_containers(&self, changes: LocalChanges) {
+        if changes.is_empty() && self.shared.read(|zone| zone.table.is_complete()) {
+            return;
+        }
+
         let mut containers = changes.values().flatten();
         if containers.any(|container| !container.source_addresses.is_empty()) {
             // These containers' queries may come from a new bridge.

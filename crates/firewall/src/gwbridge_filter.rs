@@ -46,7 +46,7 @@ const TARGET_OWNERS_SET: &str = "target-owners";
 const TARGET: Field = Field::network(48, KeyType::Ipv6);
 
 /// The bridge's ports and addresses. Addresses are paired with the name of their port.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Layout {
     pub bridge: String,
     /// The names of all ports, including those of unknown containers.

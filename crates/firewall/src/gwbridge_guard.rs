@@ -4,7 +4,7 @@
 //! Both identify a container by the path of its sandbox. Without protected containers, there are no
 //! rules.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -15,8 +15,7 @@ use thiserror::Error;
 use tokio::sync::watch;
 use weave_common::types::Mac;
 use weave_linux::fdb::{FdbChange, FdbEntry, FdbWriter, OnMove};
-use weave_linux::interfaces::GWBRIDGE;
-use weave_linux::link::Link;
+use weave_linux::interfaces::{self, GWBRIDGE};
 use weave_linux::netlink::{Netlink, NetlinkError};
 use weave_linux::netns::NetNs;
 use weave_linux::nftables::NftError;
@@ -40,7 +39,7 @@ pub enum GwbridgeError {
 }
 
 /// A container's interface on the bridge.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GwbridgeEndpoint {
     /// The path of the container's network namespace.
     pub sandbox: PathBuf,
@@ -71,14 +70,15 @@ struct State {
     endpoints: Vec<GwbridgeEndpoint>,
     /// Whether this instance of the daemon has replaced the table of the previous one.
     has_started: bool,
+    /// The ports for which the kernel has the current rules, unless anything else has changed.
+    installed: Option<Ports>,
+    /// The input of those rules.
+    layout: Option<Layout>,
+    pinned: BTreeSet<FdbEntry>,
 }
 
-/// The ports that a bridge had at one time.
-#[derive(Debug)]
-pub struct BridgePorts {
-    netlink: Netlink,
-    links: Vec<Link>,
-}
+/// The names of a bridge's ports, by their interface index.
+pub type Ports = BTreeMap<u32, String>;
 
 impl GwbridgeGuard {
     /// Sets the sandboxes of the protected containers, which need not exist yet.
@@ -92,8 +92,9 @@ impl GwbridgeGuard {
         }
 
         state.has_started = true;
+        state.installed = None;
         self.0.protected.send_replace(sandboxes);
-        self.install(&state)
+        self.install(&mut state)
     }
 
     /// Returns the sandboxes of the protected containers.
@@ -111,9 +112,12 @@ impl GwbridgeGuard {
         endpoints: Vec<GwbridgeEndpoint>,
     ) -> Result<(), GwbridgeError> {
         let mut state = self.0.state.lock();
-        state.bridge = bridge;
-        state.endpoints = endpoints;
-        self.install(&state)
+        if state.bridge != bridge || state.endpoints != endpoints {
+            state.bridge = bridge;
+            state.endpoints = endpoints;
+            state.installed = None;
+        }
+        self.install(&mut state)
     }
 
     /// Updates the rules for the ports that the bridge has now.
@@ -121,22 +125,53 @@ impl GwbridgeGuard {
     /// # Errors
     /// Fails if the kernel cannot be queried or rejects the rules.
     pub fn refresh(&self) -> Result<(), GwbridgeError> {
-        self.install(&self.0.state.lock())
+        self.install(&mut self.0.state.lock())
+    }
+
+    /// Like [`refresh`](Self::refresh), but also restores the FDB entries that others have deleted.
+    ///
+    /// # Errors
+    /// See [`refresh`](Self::refresh).
+    pub fn repair(&self) -> Result<(), GwbridgeError> {
+        let mut state = self.0.state.lock();
+        if !state.pinned.is_empty() {
+            state.pinned.clear();
+            state.installed = None;
+        }
+        self.install(&mut state)
     }
 
     /// Writes the rules, and pins the MAC addresses of protected containers to their ports.
-    fn install(&self, state: &State) -> Result<(), GwbridgeError> {
-        let protected = self.0.protected.borrow().clone();
+    fn install(&self, state: &mut State) -> Result<(), GwbridgeError> {
+        let protected = self.0.protected.borrow();
         if protected.is_empty() {
+            drop(protected);
+            state.layout = None;
+            state.pinned.clear();
             tables::set(Rules::new(GWBRIDGE_TABLE))?;
             return Ok(());
         }
 
-        let links = BridgePorts::list(&state.bridge)?.links;
-        let (layout, pinned) = state.plan(&links, &protected);
+        let ports = ports(&state.bridge)?;
+        if state.installed.as_ref() == Some(&ports) {
+            return Ok(());
+        }
+        let (layout, pinned) = state.plan(&ports, &protected);
+        drop(protected);
 
-        tables::set(layout.rules())?;
-        FdbWriter::open(&NetNs::current()?)?.change(&pinned)?;
+        state.installed = None;
+        if state.layout.take().as_ref() != Some(&layout) {
+            tables::set(layout.rules())?;
+        }
+        state.layout = Some(layout);
+
+        let missing = pinned.difference(&state.pinned).copied();
+        let changes: Vec<_> = missing.map(FdbChange::Set).collect();
+        if !changes.is_empty() {
+            FdbWriter::open(&NetNs::current()?)?.change(&changes)?;
+        }
+        state.pinned = pinned;
+        state.installed = Some(ports);
         Ok(())
     }
 }
@@ -144,30 +179,32 @@ impl GwbridgeGuard {
 impl State {
     /// Matches the endpoints with the bridge's ports. Returns the input for the rules, and the FDB
     /// entries of the protected containers.
-    fn plan(&self, links: &[Link], protected: &BTreeSet<PathBuf>) -> (Layout, Vec<FdbChange>) {
+    fn plan(&self, ports: &Ports, protected: &BTreeSet<PathBuf>) -> (Layout, BTreeSet<FdbEntry>) {
         let mut layout = Layout {
             bridge: self.bridge.clone(),
-            ports: links.iter().map(|link| link.name.clone()).collect(),
+            ports: ports.values().cloned().collect(),
             ..Layout::default()
         };
-        let mut pinned = Vec::new();
+        let mut pinned = BTreeSet::new();
 
+        // Ordering paths is slow.
+        let protected: BTreeSet<_> = protected.iter().map(|path| path.as_os_str()).collect();
         for endpoint in &self.endpoints {
             // Once the port is gone, Docker can give the addresses to another container.
-            let Some(link) = links.iter().find(|link| link.index == endpoint.port) else {
+            let Some(name) = ports.get(&endpoint.port) else {
                 continue;
             };
             let addresses = endpoint.all_addresses().into_iter();
-            let addresses = addresses.map(|address| (link.name.clone(), address));
+            let addresses = addresses.map(|address| (name.clone(), address));
 
-            if protected.contains(&endpoint.sandbox) {
+            if protected.contains(endpoint.sandbox.as_os_str()) {
                 layout.protected.extend(addresses);
                 // A rule would not do. The bridge learns from LLDP frames without consulting any.
-                pinned.push(FdbChange::Set(FdbEntry::Bridge {
+                pinned.insert(FdbEntry::Bridge {
                     mac: endpoint.mac,
                     port: endpoint.port,
                     on_move: OnMove::Sticky,
-                }));
+                });
             } else {
                 layout.unprotected.extend(addresses);
             }
@@ -175,7 +212,7 @@ impl State {
             if endpoint.is_ingress
                 && let Some(IpAddr::V4(address)) = endpoint.addresses.first()
             {
-                layout.ingress = Some((link.name.clone(), *address));
+                layout.ingress = Some((name.clone(), *address));
             }
         }
 
@@ -189,6 +226,9 @@ impl Default for State {
             bridge: GWBRIDGE.to_owned(),
             endpoints: Vec::new(),
             has_started: false,
+            installed: None,
+            layout: None,
+            pinned: BTreeSet::new(),
         }
     }
 }
@@ -204,34 +244,57 @@ impl GwbridgeEndpoint {
     }
 }
 
-impl BridgePorts {
-    /// Lists the ports of a bridge in the calling thread's namespace. A missing bridge has none.
+/// Returns the ports of a bridge in the calling thread's namespace. A missing bridge has none.
+///
+/// # Errors
+/// Fails if the kernel cannot be queried.
+pub fn ports(bridge: &str) -> Result<Ports, GwbridgeError> {
+    let ports = interfaces::with_links(|links| {
+        let (&bridge, _) = links.iter().find(|(_, link)| link.name == bridge)?;
+        let ports = links.iter().filter(|(_, link)| link.master == Some(bridge));
+        Some(
+            ports
+                .map(|(index, port)| (*index, port.name.clone()))
+                .collect(),
+        )
+    });
+    Ok(ports.map_err(NetlinkError::from)?.unwrap_or_default())
+}
+
+/// Finds the ports that lead into sandboxes. This relies on nothing that a container can change.
+#[derive(Debug)]
+pub struct PortFinder {
+    netlink: Netlink,
+    /// The interface indexes of the ports, by the ID of the namespace with their other end.
+    ports: BTreeMap<i32, u32>,
+}
+
+impl PortFinder {
+    /// Looks up the `candidates`, which are interface indexes in the calling thread's namespace.
     ///
     /// # Errors
     /// Fails if the kernel cannot be queried.
-    pub fn list(bridge: &str) -> Result<Self, GwbridgeError> {
+    pub fn new(candidates: impl IntoIterator<Item = u32>) -> Result<Self, GwbridgeError> {
         let mut netlink = Netlink::open(&NetNs::current()?)?;
-        let links = match netlink.link(bridge)? {
-            Some(bridge) => netlink.links(Some(bridge.index))?,
-            None => Vec::new(),
-        };
-        Ok(Self { netlink, links })
+        let mut ports = BTreeMap::new();
+        for index in candidates {
+            if let Some(id) = netlink
+                .link_by_index(index)?
+                .and_then(|link| link.peer_namespace)
+            {
+                ports.entry(id).or_insert(index);
+            }
+        }
+        Ok(Self { netlink, ports })
     }
 
-    /// Returns the index of the port that leads into `sandbox`. This relies on nothing that the
-    /// container can change.
+    /// Returns the index of the candidate that leads into `sandbox`.
     ///
     /// # Errors
     /// Fails if the kernel cannot be queried.
     pub fn leading_to(&mut self, sandbox: &NetNs) -> Result<Option<u32>, GwbridgeError> {
-        let Some(id) = self.netlink.namespace_id(sandbox)? else {
-            return Ok(None);
-        };
-        let port = self
-            .links
-            .iter()
-            .find(|link| link.peer_namespace == Some(id));
-        Ok(port.map(|port| port.index))
+        let id = self.netlink.namespace_id(sandbox)?;
+        Ok(id.and_then(|id| self.ports.get(&id).copied()))
     }
 }
 
@@ -304,7 +367,7 @@ mod tests {
         }
 
         fn endpoint(&self) -> GwbridgeEndpoint {
-            let mut ports = BridgePorts::list(GWBRIDGE).unwrap();
+            let mut ports = PortFinder::new(ports(GWBRIDGE).unwrap().into_keys()).unwrap();
             GwbridgeEndpoint {
                 sandbox: self.number.to_string().into(),
                 port: ports.leading_to(&self.namespace).unwrap().unwrap(),

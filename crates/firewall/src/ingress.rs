@@ -23,7 +23,7 @@ const OTHERS_SET: &str = "other-bridges";
 /// The host's interfaces, and which of them are Docker's bridges.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ingress {
-    /// The names of all interfaces.
+    /// The names of all interfaces, except for the bridge ports of Docker's containers.
     pub interfaces: BTreeSet<String>,
     /// The bridges of Docker's networks, including those with custom names.
     pub docker_bridges: BTreeSet<String>,

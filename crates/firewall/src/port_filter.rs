@@ -8,12 +8,17 @@
 //! Containers are identified by their ingress bridge port rather than by the bridge, because the
 //! host's NIC or a virtual machine may share the bridge. The rules live in dedicated nftables
 //! tables in the host namespace, where a drop is final regardless of any other table's verdict.
+//!
+//! A hook on the frames that bridges forward costs all of their traffic several per cent. There is
+//! one only if some bridge is *shared*, which means that it has a port that is not a container's, or
+//! passes frames to another device, such as a VLAN.
 
 use std::collections::BTreeSet;
-use std::slice;
+use std::{io, slice};
 
-use weave_linux::interfaces::{OWN_VETH, is_docker_bridge};
+use weave_linux::interfaces::{self, OWN_VETH, UPLINK_BRIDGE, is_docker_bridge};
 use weave_linux::ip_version::IpVersion;
+use weave_linux::link_cache::{CachedLink, Links};
 use weave_linux::nftables::packet::{TCP, UDP};
 use weave_linux::nftables::{
     ChainKind, Element, Family, Field, Hook, KeyType, NftError, PRIORITY_FILTER, PRIORITY_RAW, Rule,
@@ -45,22 +50,50 @@ pub struct MeshPorts {
     pub vxlan: u16,
 }
 
+/// The facts about a host's interfaces on which the rules depend.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Interfaces {
+    /// The names of all interfaces, except for the bridge ports of Docker's containers.
+    pub names: BTreeSet<String>,
+    has_shared_bridge: bool,
+}
+
+impl Interfaces {
+    /// Reads those of the calling thread's network namespace.
+    pub(crate) fn list() -> io::Result<Self> {
+        interfaces::with_links(Self::of)
+    }
+
+    fn of(links: &Links) -> Self {
+        let mut interfaces = Self::default();
+        for link in links.values().filter(|link| !is_container_port(&link.name)) {
+            interfaces.names.insert(link.name.clone());
+
+            let is_bridge =
+                |link: &CachedLink| link.kind == "bridge" && !link.name.starts_with(UPLINK_BRIDGE);
+            let mut related = link.master.iter().chain(&link.lower);
+            interfaces.has_shared_bridge |= (is_bridge(link) && link.master.is_some())
+                || related.any(|index| links.get(index).is_some_and(is_bridge));
+        }
+        interfaces
+    }
+}
+
 /// Blocks container access to `ports`.
 ///
-/// The rules are installed in the calling thread's network namespace.
-/// `interfaces` lists the interface names in that namespace. Set `by_port` if the kernel can filter
-/// on bridge ports. Otherwise, bridges with Docker's default names are blocked entirely, and other
-/// bridges are not filtered.
+/// The rules are installed in the calling thread's network namespace, which has these `interfaces`.
+/// Set `by_port` if the kernel can filter on bridge ports. Otherwise, bridges with Docker's default
+/// names are blocked entirely, and other bridges are not filtered.
 ///
 /// # Errors
 /// Fails if the kernel rejects the rules. The previous rules then remain in effect.
 pub(crate) fn close(
     ports: MeshPorts,
-    interfaces: &BTreeSet<String>,
+    interfaces: &Interfaces,
     by_port: bool,
 ) -> Result<(), NftError> {
     let mut rules = Rules::new(PORTS);
-    ports.close_interfaces(&mut rules, interfaces, by_port);
+    ports.close_interfaces(&mut rules, &interfaces.names, by_port);
     if by_port {
         ports.close_bridge_ports(&mut rules, interfaces);
     }
@@ -68,23 +101,32 @@ pub(crate) fn close(
 }
 
 impl MeshPorts {
-    /// Builds the `inet` table, which filters interfaces that receive only container traffic.
+    /// Builds the `inet` table, which guards the loopback addresses, and filters the interfaces that
+    /// receive only container traffic.
     fn close_interfaces(self, rules: &mut Rules, interfaces: &BTreeSet<String>, by_port: bool) {
+        // Run before NAT. When the host connects from 127.0.0.1 to a published port, the replies
+        // are translated back to that address and must not be dropped.
+        rules.begin(Family::Inet);
+        add_filter_chain(rules, "prerouting", Hook::Prerouting, PRIORITY_RAW);
+        let from_bridge = to_loopback().named(&Field::INPUT_KIND, "bridge");
+        rules
+            .batch
+            .add_rule("prerouting", &from_bridge.count_and_drop());
+
+        // Even with an empty set, the other hooks would slow down all of the host's traffic, short
+        // requests by about 1%.
         let carries_containers = |name: &str| is_own(name) || (!by_port && is_docker_bridge(name));
         let containers = select(interfaces, carries_containers);
-
-        // Even with an empty set, the hooks would slow down all of the host's traffic, short
-        // requests by about 1%. As the only table it must stay, because installing it shows whether
-        // the kernel has nftables.
-        if by_port && containers.is_empty() {
+        if containers.is_empty() {
             return;
         }
-        begin(rules, Family::Inet);
+        add_filter_chain(rules, "input", Hook::Input, PRIORITY_FILTER);
+        add_filter_chain(rules, "forward", Hook::Forward, PRIORITY_FILTER);
         rules.add_set(CONTAINERS_SET, KeyType::Interface, containers);
         let batch = &mut rules.batch;
 
         let from_containers = Rule::new().in_set(&[Field::INPUT_INTERFACE], CONTAINERS_SET);
-        let loopback = from_containers.clone().and(&to_loopback());
+        let loopback = to_loopback().and(&from_containers);
         batch.add_rule("prerouting", &loopback.count_and_drop());
 
         for to_port in self.matches() {
@@ -99,30 +141,30 @@ impl MeshPorts {
 
     /// Builds the `bridge` table, which filters container bridge ports. In this family, the `input`
     /// hook sees both packets for the host and packets that the host will route.
-    ///
-    /// Every frame on the host's bridges passes these rules, so the common cases come first.
-    fn close_bridge_ports(self, rules: &mut Rules, interfaces: &BTreeSet<String>) {
-        let is_other = |name: &str| {
-            name.starts_with(VETH_PREFIX) && !name.starts_with(OWN_VETH) && !is_container_port(name)
-        };
-        let others = select(interfaces, is_other);
+    fn close_bridge_ports(self, rules: &mut Rules, interfaces: &Interfaces) {
+        let is_other = |name: &str| name.starts_with(VETH_PREFIX) && !name.starts_with(OWN_VETH);
+        let others = select(&interfaces.names, is_other);
         let from_container = container_port(&Field::INPUT_INTERFACE, &others);
         let to_container = container_port(&Field::OUTPUT_INTERFACE, &others);
-        begin(rules, Family::Bridge);
+        rules.begin(Family::Bridge);
         rules.add_set(OTHERS_SET, KeyType::Interface, others);
-        let batch = &mut rules.batch;
 
         // A frame can refer to memory that its sender still writes to, so copy what the rules read.
-        // The kernel locates the ports anew in each hook, so the IP header is copied a hook earlier.
-        // Most frames need no copy, and finding that out takes less time than checking the sender.
+        // The kernel locates the ports anew in each base chain, so an earlier one copies the IP
+        // header. Most frames need no copy, and finding that out is faster than checking the sender.
+        let (earlier, hook) = if interfaces.has_shared_bridge {
+            ("prerouting", Hook::Prerouting)
+        } else {
+            ("headers", Hook::Input)
+        };
+        add_filter_chain(rules, earlier, hook, PRIORITY_RAW);
         for version in IpVersion::BOTH {
             let copy = version.packets().store_back(&version.destination());
-            batch.add_rule("prerouting", &copy);
+            rules.batch.add_rule(earlier, &copy);
         }
-        let loopback = to_loopback().and(&from_container);
-        batch.add_rule("prerouting", &loopback.count_and_drop());
 
         // A disguised frame may be for any port.
+        let batch = &mut rules.batch;
         let copy_ports = Rule::new().store_back(&Field::DESTINATION_PORT);
         let disguises = [libc::ETH_P_8021Q, libc::ETH_P_8021AD].map(disguised);
         batch.add_chain(OUTWARDS_CHAIN);
@@ -131,10 +173,20 @@ impl MeshPorts {
             batch.add_rule(OUTWARDS_CHAIN, &suspect.count_and_drop());
         }
 
-        // Containers may still use these port numbers with each other.
-        batch.add_rule("forward", &to_container.accept());
-        for chain in ["input", "forward"] {
-            batch.add_rule(chain, &from_container.clone().goto(OUTWARDS_CHAIN));
+        let outwards = from_container.clone().goto(OUTWARDS_CHAIN);
+        add_filter_chain(rules, "input", Hook::Input, PRIORITY_FILTER);
+        rules.batch.add_rule("input", &outwards);
+
+        if interfaces.has_shared_bridge {
+            // The other machines on the bridge have loopback addresses too.
+            let loopback = to_loopback().and(&from_container);
+            rules.batch.add_rule(earlier, &loopback.count_and_drop());
+
+            // Containers may still use these port numbers with each other.
+            add_filter_chain(rules, "forward", Hook::Forward, PRIORITY_FILTER);
+            rules
+                .batch
+                .add_rules("forward", [to_container.accept(), outwards]);
         }
     }
 
@@ -151,20 +203,10 @@ fn select(interfaces: &BTreeSet<String>, include: impl Fn(&str) -> bool) -> BTre
     selected.map(|name| Element::interface(name)).collect()
 }
 
-/// Starts a table with its base chains.
-fn begin(rules: &mut Rules, family: Family) {
-    rules.begin(family);
-
-    for (chain, hook, priority) in [
-        // Run before NAT. When the host connects from 127.0.0.1 to a published port, the replies
-        // are translated back to that address and must not be dropped.
-        ("prerouting", Hook::Prerouting, PRIORITY_RAW),
-        ("input", Hook::Input, PRIORITY_FILTER),
-        ("forward", Hook::Forward, PRIORITY_FILTER),
-    ] {
-        let batch = &mut rules.batch;
-        batch.add_base_chain(chain, ChainKind::Filter, hook, priority);
-    }
+fn add_filter_chain(rules: &mut Rules, chain: &str, hook: Hook, priority: i32) {
+    rules
+        .batch
+        .add_base_chain(chain, ChainKind::Filter, hook, priority);
 }
 
 /// Matches packets to 127.0.0.0/8. The kernel normally drops these, but Docker's
@@ -220,8 +262,8 @@ mod tests {
     use weave_linux::netlink::Netlink;
     use weave_linux::netns::NetNs;
     use weave_linux::packet::PacketSocket;
+    use weave_linux::sysctl;
     use weave_linux::testing::{eventually, in_namespace, reload_ruleset, sh};
-    use weave_linux::{interfaces, sysctl};
 
     use super::*;
     use crate::tables::testing::{restored, serialise_tests};
@@ -366,7 +408,7 @@ mod tests {
                 }");
             let long = Duration::from_secs(20);
             assert!(container.connects("127.0.0.1", 6785, long));
-            close(MESH, &interfaces::names().unwrap(), true).unwrap();
+            close(MESH, &Interfaces::list().unwrap(), true).unwrap();
             assert!(!container.connects("127.0.0.1", 6785, Duration::from_millis(150)));
             assert!(host.connects("127.0.0.1", 8080, long));
         });
@@ -392,7 +434,7 @@ mod tests {
             };
             container.expect(&host, true);
 
-            let close_now = || close(MESH, &interfaces::names().unwrap(), true).unwrap();
+            let close_now = || close(MESH, &Interfaces::list().unwrap(), true).unwrap();
             close_now();
             for _ in 0..2 {
                 assert_allowed_traffic();
@@ -411,7 +453,7 @@ mod tests {
             assert_eq!(run("nft", &["list", "ruleset"]), "");
 
             // Without bridge port filtering, Docker's bridges are blocked entirely.
-            close(MESH, &interfaces::names().unwrap(), false).unwrap();
+            close(MESH, &Interfaces::list().unwrap(), false).unwrap();
             container.expect(&host, false);
             tables::remove().unwrap();
         });
@@ -426,11 +468,11 @@ mod tests {
             let peer = Machine::plug("eth0", "10.9.0.2");
             let container = Machine::plug("veth0123abc", "10.9.0.4");
             let second = Machine::plug("vethfedcba9", "10.9.0.5");
-            let close_now = || close(MESH, &interfaces::names().unwrap(), true).unwrap();
+            let close_now = || close(MESH, &Interfaces::list().unwrap(), true).unwrap();
             let assert_plain_host = || {
                 close_now();
-                assert_eq!(run("nft", &["list tables"]), "table bridge weave-ports\n");
-                assert!(!run("nft", &["list ruleset"]).contains("@others"));
+                let ruleset = run("nft", &["list ruleset"]);
+                assert!(!ruleset.contains("@others") && !ruleset.contains("@containers"));
                 container.expect(&second, true);
                 container.expect(&peer, false);
                 container.expect(&host, false);
@@ -453,6 +495,36 @@ mod tests {
             ip("link del veth100i0");
             assert_plain_host();
             assert!(restored().is_empty());
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn forwarded_frames_pass_a_hook_only_while_a_bridge_is_shared() {
+        let _running = serialise_tests();
+        in_namespace(|| {
+            let host = host();
+            let container = Machine::plug("veth0123abc", "10.9.0.4");
+            let second = Machine::plug("vethfedcba9", "10.9.0.5");
+            let has_hooks = || {
+                close(MESH, &Interfaces::list().unwrap(), true).unwrap();
+                container.expect(&second, true);
+                container.expect(&host, false);
+
+                let table = run("nft", &["list table bridge weave-ports"]);
+                table.contains("hook prerouting") || table.contains("hook forward")
+            };
+            assert!(!has_hooks());
+
+            let peer = Machine::plug("eth0", "10.9.0.2");
+            assert!(has_hooks());
+            container.expect(&peer, false);
+
+            ip("link set eth0 nomaster");
+            assert!(!has_hooks());
+
+            ip("link add upper link docker0 type macvlan");
+            assert!(has_hooks());
         });
     }
 
@@ -483,7 +555,7 @@ mod tests {
                 })
             };
 
-            close(MESH, &interfaces::names().unwrap(), true).unwrap();
+            close(MESH, &Interfaces::list().unwrap(), true).unwrap();
             container.expect(&host, false);
             for tags in 0..4 {
                 assert!(!arrives(tags, 1), "{tags} tags");

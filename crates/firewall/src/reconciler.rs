@@ -1,7 +1,6 @@
 //! Maintains the daemon's nftables rules: blocks containers from the mesh's ports, and restores
 //! tables that another program has changed.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -9,11 +8,10 @@ use tracing::debug;
 use weave_common::task::blocking;
 use weave_common::warnings::{Warning, Warnings};
 use weave_config::Settings;
-use weave_linux::interfaces;
 use weave_linux::nftables::NftError;
 use weave_linux::notifications::{self, KernelNotifications};
 
-use super::port_filter::{self, MeshPorts};
+use super::port_filter::{self, Interfaces, MeshPorts};
 use super::tables;
 
 /// Debounce delay for interface and firewall notifications, which arrive in bursts.
@@ -35,6 +33,8 @@ pub struct Firewall {
     ports: MeshPorts,
     /// Whether the kernel is believed to support filtering by bridge port.
     by_port: bool,
+    /// The interfaces for which the ports have been closed by bridge port.
+    closed: Option<Interfaces>,
     warnings: Warnings,
 }
 
@@ -48,6 +48,7 @@ impl Firewall {
         let mut firewall = Self {
             ports,
             by_port: true,
+            closed: None,
             warnings,
         };
 
@@ -98,9 +99,11 @@ impl Firewall {
     ///
     /// Returns false if the interfaces could not be listed. The rules then stay as they are.
     async fn close_ports(&mut self) -> bool {
-        let names = match blocking(interfaces::names).await {
-            Ok(names) => names,
+        let interfaces = match blocking(Interfaces::list).await {
+            Ok(interfaces) if self.closed.as_ref() == Some(&interfaces) => return true,
+            Ok(interfaces) => interfaces,
             Err(error) => {
+                self.closed = None;
                 let message =
                     format!("failed to list the host's interfaces for its firewall rules: {error}");
                 let remedy = "raise the daemon's limit on open files; the daemon keeps retrying";
@@ -109,15 +112,18 @@ impl Firewall {
             }
         };
 
-        let mut closed = self.try_to_close_ports(names.clone(), self.by_port).await;
+        let mut closed = self
+            .try_to_close_ports(interfaces.clone(), self.by_port)
+            .await;
         if self.by_port && closed.as_ref().is_err_and(NftError::is_unsupported) {
             debug!("the kernel cannot filter by bridge port; filtering by bridge instead");
-            closed = self.try_to_close_ports(names, false).await;
+            closed = self.try_to_close_ports(interfaces.clone(), false).await;
 
             // If nftables is missing altogether, bridge support may still appear later.
             self.by_port = closed.is_err();
         }
 
+        self.closed = (closed.is_ok() && self.by_port).then_some(interfaces);
         match closed {
             Ok(()) if self.by_port => self.warnings.clear(TOPIC),
             Ok(()) => self.warnings.set(TOPIC, custom_bridges_warning()),
@@ -128,13 +134,13 @@ impl Firewall {
 
     async fn try_to_close_ports(
         &self,
-        names: BTreeSet<String>,
+        interfaces: Interfaces,
         by_port: bool,
     ) -> Result<(), NftError> {
         let ports = self.ports;
         let close = move || {
-            tables::update_ingress(|ingress| ingress.interfaces.clone_from(&names));
-            port_filter::close(ports, &names, by_port)
+            tables::update_ingress(|ingress| ingress.interfaces.clone_from(&interfaces.names));
+            port_filter::close(ports, &interfaces, by_port)
         };
         blocking(close).await
     }

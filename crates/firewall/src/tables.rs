@@ -2,7 +2,7 @@
 //!
 //! Other programs can change the tables, and the kernel may reject them temporarily. This module
 //! therefore keeps the desired contents of each table, and `restore` reinstalls any that differ.
-//! Sets are updated element by element, which preserves the table's counters.
+//! A change sends only the difference, which preserves the table's counters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -106,18 +106,11 @@ impl Rules {
     /// Returns a batch that creates the table with all of its elements.
     pub fn contents(&self) -> Batch {
         let mut batch = self.batch.clone();
-        self.diff_sets(&mut batch, &Sets::new());
-        batch
-    }
-
-    /// Appends the element changes that turn the sets in `before` into the desired ones.
-    fn diff_sets(&self, batch: &mut Batch, before: &Sets) {
-        let empty = BTreeSet::new();
-        for (key @ (family, set), wanted) in &self.sets {
-            let before = before.get(key).unwrap_or(&empty);
+        for ((family, set), elements) in &self.sets {
             batch.family = *family;
-            batch.change_elements(set, before, wanted);
+            batch.change_elements(set, &BTreeSet::new(), elements);
         }
+        batch
     }
 }
 
@@ -129,7 +122,7 @@ impl Rules {
 pub fn set(rules: Rules) -> Result<(), NftError> {
     let mut tables = tables();
     let table = tables.entry(rules.table).or_insert_with(|| HostTable {
-        owner: owner(rules.table),
+        owner: owner(rules.table).watched(),
         rules: Rules::new(rules.table),
     });
     table.set(rules)
@@ -160,19 +153,9 @@ pub fn update_ingress(change: impl FnOnce(&mut Ingress)) {
 impl HostTable {
     fn set(&mut self, mut rules: Rules) -> Result<(), NftError> {
         rules.fill_ingress_sets();
-        let before = std::mem::replace(&mut self.rules, rules);
+        self.rules = rules;
 
-        // If only the elements of sets differ, there is no need to replace the table.
-        if before.batch == self.rules.batch {
-            let changes = |batch: &mut Batch| self.rules.diff_sets(batch, &before.sets);
-            let is_absent = before.batch == Batch::new(Family::Ipv4, before.table);
-            if self.owner.update(changes) || (is_absent && self.owner.verify()) {
-                return Ok(());
-            }
-        }
-
-        debug!(table = self.rules.table, "replacing a firewall table");
-        let result = self.owner.replace(&self.rules.contents());
+        let result = self.owner.ensure(self.rules.contents());
         if result.is_err() {
             REJECTED.notify_one();
         }
@@ -188,7 +171,7 @@ pub(crate) fn restore() -> Result<(), NftError> {
     let mut result = Ok(());
     for table in tables().values_mut() {
         if !table.owner.verify() {
-            result = result.and(table.owner.replace(&table.rules.contents()));
+            result = result.and(table.owner.ensure(table.rules.contents()));
         }
     }
     result

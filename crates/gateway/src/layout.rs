@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use weave_common::types::{Mac, SegmentId};
@@ -101,7 +102,7 @@ pub(super) struct Container {
     pub mtu: u16,
     /// The slot of the container's outside address.
     pub outside: Slot,
-    pub egress: Option<Restriction>,
+    pub egress: Option<Arc<Restriction>>,
 }
 
 /// A gateway's view of the transit segment. All MTUs are in bytes.
@@ -205,7 +206,7 @@ impl Layout {
     }
 
     /// Returns the containers with outbound policy.
-    pub(super) fn restricted(&self) -> impl Iterator<Item = (&Container, &Restriction)> {
+    pub(super) fn restricted(&self) -> impl Iterator<Item = (&Container, &Arc<Restriction>)> {
         let containers = self.containers.iter();
         containers.filter_map(|container| Some((container, container.egress.as_ref()?)))
     }

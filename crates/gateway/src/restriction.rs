@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -46,7 +47,7 @@ pub struct RestrictedEndpoint {
     /// The path of the container's network namespace.
     pub sandbox: PathBuf,
     /// The outbound policy to enforce.
-    pub restriction: Restriction,
+    pub restriction: Arc<Restriction>,
     pub(super) gateway: Slot,
     pub(super) addresses: Vec<IpAddr>,
 }

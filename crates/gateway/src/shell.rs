@@ -40,7 +40,7 @@ use super::applied::{Failures, LastApplied, remedy};
 use super::egress::Egress;
 use super::findings::{Findings, combine, forwarding_warning, overlap_warning};
 use super::holders::{FindContainer, Holders};
-use super::kernel::{self, Kernel, Results, forwarding, host_rules, limit, transit};
+use super::kernel::{self, Extent, Kernel, Results, forwarding, host_rules, limit, transit};
 use super::label::{PublishedPort, Request};
 use super::layout::Layout;
 use super::restriction::RestrictedEndpoint;
@@ -144,6 +144,8 @@ struct Worker<P> {
     /// The configuration of the source filter, or `None` before the first update.
     protected: Option<Protected>,
     next_inspection: Instant,
+    /// Which gateways the next update of the kernel looks at.
+    extent: Extent,
 }
 
 impl Gateways {
@@ -211,6 +213,7 @@ impl Gateways {
             last_applied: LastApplied::default(),
             protected: None,
             next_inspection: Instant::now(),
+            extent: Extent::All,
         };
         worker.run().await;
     }
@@ -460,6 +463,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
                 () = shared.wake.notified() => true,
                 _ = repairs.tick(), if needs_repairs => {
                     shared.find_default_routes(&self.dependencies.run_dir).await;
+                    self.extent = Extent::All;
                     true
                 }
                 Ok(()) = ports.changed() => false,
@@ -487,7 +491,8 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         // 3. Plan, and list the restricted endpoints under the same lock, so that the two agree.
         let (layouts, restricted) = {
             let mut state = self.shared.state.lock();
-            (state.plan(&reserved, Instant::now()), state.restricted())
+            let layouts: Arc<[_]> = state.plan(&reserved, Instant::now()).into();
+            (layouts, Arc::from(state.restricted()))
         };
 
         // 4. Save before changing the kernel, so that the next daemon knows every slot in use.
@@ -561,12 +566,12 @@ impl<P: Fn(Kind, Records)> Worker<P> {
 
     async fn update_egress(
         &mut self,
-        restricted: &[RestrictedEndpoint],
+        restricted: &Arc<[RestrictedEndpoint]>,
         update: fn(&Egress, &[RestrictedEndpoint]),
     ) {
         let egress = self.shared.egress.clone();
         if !restricted.is_empty() || !egress.is_empty() {
-            let restricted = restricted.to_vec();
+            let restricted = Arc::clone(restricted);
             blocking(move || update(&egress, &restricted)).await;
         }
     }
@@ -586,7 +591,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         }
         let own = own_addresses(&self.addresses);
         self.shared.state.lock().handle_addresses(own);
-        if self.shared.state.lock().restricted().is_empty() {
+        if !self.shared.state.lock().has_restricted() {
             return Ok(());
         }
 
@@ -614,7 +619,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
     }
 
     /// Reads the rules' counters and sends probes, at most once per [`INSPECTION_INTERVAL`].
-    async fn inspect(&mut self, layouts: &[Layout]) {
+    async fn inspect(&mut self, layouts: &Arc<[Layout]>) {
         let now = Instant::now();
         if self.kernel.is_some() && now < self.next_inspection {
             return;
@@ -624,7 +629,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
             Some(mut kernel) => {
                 // Probes fail without the uplink network, whose absence has its own warning.
                 let may_probe = self.shared.uplink.borrow().is_ready();
-                let layouts = layouts.to_vec();
+                let layouts = Arc::clone(layouts);
                 let (findings, kernel) =
                     blocking(move || (kernel.inspect(&layouts, may_probe), kernel)).await;
                 self.kernel = Some(kernel);
@@ -700,7 +705,11 @@ impl<P: Fn(Kind, Records)> Worker<P> {
     }
 
     /// Applies the layouts to the kernel, in the order that the [uplink](super::uplink) requires.
-    async fn apply(&mut self, layouts: &[Layout], limit: u32) -> Result<Results, GatewayError> {
+    async fn apply(
+        &mut self,
+        layouts: &Arc<[Layout]>,
+        limit: u32,
+    ) -> Result<Results, GatewayError> {
         let shared = Arc::clone(&self.shared);
         let needed = shared.state.lock().uplink_network();
         let has_gateways = !layouts.is_empty();
@@ -710,7 +719,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         let mut results = Results::default();
         self.kernel_has_gateways |= has_gateways;
         if self.kernel_has_gateways {
-            results = self.apply_to_kernel(layouts.to_vec(), limit).await?;
+            results = self.apply_to_kernel(Arc::clone(layouts), limit).await?;
         }
         if results.host_rules.is_some() {
             return Ok(results);
@@ -757,7 +766,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
 
     async fn apply_to_kernel(
         &mut self,
-        layouts: Vec<Layout>,
+        layouts: Arc<[Layout]>,
         limit: u32,
     ) -> Result<Results, GatewayError> {
         let mut kernel = match self.kernel.take() {
@@ -772,7 +781,9 @@ impl<P: Fn(Kind, Records)> Worker<P> {
             }
         };
 
-        let (results, kernel) = blocking(move || (kernel.apply(&layouts, limit), kernel)).await;
+        let extent = mem::replace(&mut self.extent, Extent::Changed);
+        let apply = move || (kernel.apply(&layouts, limit, extent), kernel);
+        let (results, kernel) = blocking(apply).await;
         self.kernel = Some(kernel);
         results
     }

@@ -152,8 +152,8 @@ impl<B: Binder> Reservations<B> {
             let covering = [address, IpVersion::of(address).unspecified()];
             let mut shared = BTreeSet::new();
             for (other, bound) in &self.bound {
-                if !wanted[other].is_local
-                    && other.shares_number(&port)
+                if other.shares_number(&port)
+                    && !wanted[other].is_local
                     && covering.iter().any(|own| bound.contains_key(own))
                 {
                     shared.extend(other.numbers());

@@ -1,13 +1,26 @@
-//! Lists the interfaces and addresses in this process's network namespace.
+//! Lists the interfaces and addresses in the calling thread's network namespace.
+//!
+//! Many features need them after every change, and a host has an interface for most containers. The
+//! lists are therefore cached. Each call first applies the kernel's notifications, so its result is
+//! current.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt;
+use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use ipnet::IpNet;
+use netlink_packet_route::address::AddressAttribute;
 use nix::ifaddrs::{self, getifaddrs};
-use nix::net::if_::{InterfaceFlags, if_nameindex};
+use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
+use parking_lot::Mutex;
+
+use super::link_cache::{LinkCache, Links};
+use super::netlink::Message;
+use super::netns::{NetNs, OF_THIS_THREAD};
+use super::notifications::{Backlog, GROUP_IPV4_ADDRESSES, GROUP_IPV6_ADDRESSES, Notification};
 
 /// The bridge of Docker's default network.
 pub const DEFAULT_BRIDGE: &str = "docker0";
@@ -36,6 +49,12 @@ pub const DOCKER_BRIDGES: [&str; 2] = [DEFAULT_BRIDGE, GWBRIDGE];
 /// the network ID.
 pub const USER_BRIDGE: &str = "br-";
 const USER_BRIDGE_DIGITS: usize = 12;
+
+/// How long the addresses are cached. Renaming an interface does not announce its IPv6 addresses.
+const MAX_ADDRESS_AGE: Duration = Duration::from_secs(30);
+
+/// The lists of the namespace that was queried last, which is always the host's in the daemon.
+static CACHE: Mutex<Option<Cache>> = Mutex::new(None);
 
 /// An address assigned to an interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,19 +104,29 @@ pub fn names() -> io::Result<BTreeSet<String>> {
 /// # Errors
 /// Fails like [`names`].
 pub fn names_by_index() -> io::Result<BTreeMap<u32, String>> {
-    let interfaces = if_nameindex()?;
-    let all = interfaces.iter();
-    Ok(all
-        .map(|i| (i.index(), i.name().to_string_lossy().into_owned()))
-        .collect())
+    with_links(|links| {
+        let all = links.iter();
+        all.map(|(index, link)| (*index, link.name.clone()))
+            .collect()
+    })
 }
 
-/// Returns the addresses of all interfaces.
+/// Calls `read` with all interfaces. It must not call other functions of this module that list any.
+///
+/// # Errors
+/// Fails like [`names`].
+pub fn with_links<T>(read: impl FnOnce(&Links) -> T) -> io::Result<T> {
+    with_cache(|cache| Ok(read(cache.links.links()?)))
+}
+
+/// Returns the addresses of all interfaces, except for IPv6 link-local ones. Those come and go with
+/// the containers, and are of no use without their interface.
 ///
 /// # Errors
 /// Fails like [`names`].
 pub fn addresses() -> io::Result<Vec<InterfaceAddress>> {
-    Ok(getifaddrs()?.filter_map(parse).collect())
+    let all = addresses_with_link_type()?.into_iter();
+    Ok(all.map(|(address, _)| address).collect())
 }
 
 /// Like [`addresses`], but also returns whether each interface is point-to-point, as those of
@@ -106,11 +135,77 @@ pub fn addresses() -> io::Result<Vec<InterfaceAddress>> {
 /// # Errors
 /// Fails like [`names`].
 pub fn addresses_with_link_type() -> io::Result<Vec<(InterfaceAddress, bool)>> {
-    let with_type = |entry: ifaddrs::InterfaceAddress| {
+    with_cache(|cache| {
+        let changes = cache.address_changes.take();
+        let is_unchanged = changes.is_some_and(|all| all.iter().all(is_about_link_local));
+
+        cache
+            .addresses
+            .take_if(|(_, at)| !is_unchanged || at.elapsed() >= MAX_ADDRESS_AGE);
+        if let Some((addresses, _)) = &cache.addresses {
+            return Ok(addresses.clone());
+        }
+
+        // A listing can skip a device if another one is deleted meanwhile.
+        let (first, second) = (list_addresses()?, list_addresses()?);
+        if first == second {
+            cache.addresses = Some((first, Instant::now()));
+        }
+        Ok(second)
+    })
+}
+
+#[derive(Debug)]
+struct Cache {
+    /// The inode number of the namespace.
+    namespace: u64,
+    links: LinkCache,
+    address_changes: Backlog,
+    addresses: Option<(Vec<(InterfaceAddress, bool)>, Instant)>,
+}
+
+fn with_cache<T>(call: impl FnOnce(&mut Cache) -> io::Result<T>) -> io::Result<T> {
+    let inode = fs::metadata(OF_THIS_THREAD)?.ino();
+    let mut slot = CACHE.lock();
+    if let Some(cache) = slot.as_mut().filter(|cache| cache.namespace == inode) {
+        return call(cache);
+    }
+
+    let namespace = NetNs::current()?;
+    call(slot.insert(Cache {
+        namespace: inode,
+        address_changes: Backlog::open(&namespace, GROUP_IPV4_ADDRESSES | GROUP_IPV6_ADDRESSES)?,
+        links: LinkCache::open(namespace)?,
+        addresses: None,
+    }))
+}
+
+fn list_addresses() -> io::Result<Vec<(InterfaceAddress, bool)>> {
+    let mut addresses = Vec::new();
+    for entry in getifaddrs()? {
         let is_point_to_point = entry.flags.contains(InterfaceFlags::IFF_POINTOPOINT);
-        Some((parse(entry)?, is_point_to_point))
+        if let Some(own) = parse(entry).filter(|own| !is_ipv6_link_local(own.net.addr())) {
+            addresses.push((own, is_point_to_point));
+        }
+    }
+    Ok(addresses)
+}
+
+fn is_about_link_local(notification: &Notification) -> bool {
+    let Some(Message::NewAddress(message) | Message::DelAddress(message)) = notification.parse()
+    else {
+        return false;
     };
-    Ok(getifaddrs()?.filter_map(with_type).collect())
+
+    // An address with a peer has both attributes.
+    message.attributes.iter().all(|attribute| match attribute {
+        AddressAttribute::Address(ip) | AddressAttribute::Local(ip) => is_ipv6_link_local(*ip),
+        _ => true,
+    })
+}
+
+fn is_ipv6_link_local(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
 }
 
 /// Returns `None` for an entry without an IP address, such as that of the link layer.
@@ -137,6 +232,26 @@ fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{in_namespace, sh};
+
+    #[test]
+    #[ignore = "needs root"]
+    fn addresses_are_current_after_every_change() {
+        in_namespace(|| {
+            for (script, expected) in [
+                ("ip link add xa type bridge", ""),
+                ("ip address add 10.0.0.1/24 dev xa", "xa 10.0.0.1/24,"),
+                ("ip link set xa name xb", "xb 10.0.0.1/24,"),
+                ("ip address add fe80::1/64 dev xb nodad", "xb 10.0.0.1/24,"),
+                ("ip link del xb", ""),
+            ] {
+                sh(script);
+                let all = addresses().unwrap().into_iter();
+                let listed = all.map(|own| format!("{} {},", own.interface, own.net));
+                assert_eq!(String::from_iter(listed), expected, "{script}");
+            }
+        });
+    }
 
     #[test]
     fn only_generated_names_are_docker_bridges() {

@@ -18,6 +18,7 @@ pub mod igmp;
 pub mod interfaces;
 pub mod ip_version;
 pub mod link;
+pub mod link_cache;
 pub mod listeners;
 pub mod mdb;
 pub mod memory;

@@ -164,7 +164,7 @@ impl Netlink {
     }
 
     /// Looks up a device by index.
-    pub(crate) fn link_by_index(&mut self, index: u32) -> Result<Option<Link>> {
+    pub fn link_by_index(&mut self, index: u32) -> Result<Option<Link>> {
         let mut message = LinkMessage::default();
         message.header.index = index;
         found_link(self.request((Message::GetLink(message), 0)))

@@ -175,6 +175,10 @@ impl Netlink {
     }
 
     fn call(&self, requests: Vec<Request>) -> Responses {
+        if requests.is_empty() {
+            return Ok(Vec::new());
+        }
+
         let (responses, result) = mpsc::channel();
         let call = Call {
             requests,

@@ -165,6 +165,15 @@ impl NetNs {
         })?
     }
 
+    /// Like [`run`](Self::run), but needs neither a thread nor privileges if the caller is already in
+    /// the namespace.
+    pub(super) fn run_in_place<T: Send>(&self, f: impl FnOnce() -> T + Send) -> io::Result<T> {
+        if nix::sys::stat::fstat(self)?.st_ino == nix::sys::stat::stat(OF_THIS_THREAD)?.st_ino {
+            return Ok(f());
+        }
+        self.run(f)
+    }
+
     fn from_file(file: File) -> Self {
         Self {
             fd: Arc::new(file.into()),

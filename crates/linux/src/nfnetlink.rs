@@ -183,16 +183,18 @@ fn error_number(body: &[u8]) -> i32 {
 
 /// A builder for netlink attributes. Each has a 16-bit length, a 16-bit type and a payload padded
 /// to 4 bytes.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Attributes(pub(super) Vec<u8>);
 
 impl Attributes {
     pub(super) fn new() -> Self {
-        Self::default()
+        // Most lists are this short, and growing them takes longer than filling them.
+        Self(Vec::with_capacity(64))
     }
 
     pub(super) fn bytes(mut self, kind: u16, content: &[u8]) -> Self {
         let length = u16::try_from(4 + content.len()).unwrap_or(u16::MAX);
+        self.0.reserve(4 + content.len().next_multiple_of(4));
         self.0.extend(length.to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
         self.0.extend(content);

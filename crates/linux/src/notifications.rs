@@ -8,7 +8,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
 use futures_util::future::select_all;
-use netlink_packet_core::NetlinkBuffer;
+use netlink_packet_core::{NetlinkBuffer, NetlinkMessage, NetlinkPayload};
 use nix::errno::Errno;
 use nix::libc;
 use nix::sys::socket::{
@@ -19,20 +19,25 @@ use socket2::{SockFilter, SockRef};
 use tokio::io::unix::AsyncFd;
 use tokio::time::{sleep, timeout};
 
+use super::netlink::Message;
 use super::netns::NetNs;
 
-/// Multicast group masks for links, neighbours (including FDB entries) and IPv4 routes. Group `n`
-/// of `enum rtnetlink_groups` is bit `n - 1` (linux/rtnetlink.h).
-const GROUP_LINKS: u32 = 1 << 0;
-const GROUP_NEIGHBOURS: u32 = 1 << 2;
-const GROUP_ROUTES: u32 = 1 << 6;
+/// Multicast group masks for links, neighbours (including FDB entries), routes and routing rules.
+/// Group `n` of `enum rtnetlink_groups` is bit `n - 1` (linux/rtnetlink.h).
+pub(super) const GROUP_LINKS: u32 = 1 << 0;
+pub(super) const GROUP_NEIGHBOURS: u32 = 1 << 2;
+pub(super) const GROUP_IPV4_ADDRESSES: u32 = 1 << 4;
+pub(super) const GROUP_IPV4_ROUTES: u32 = 1 << 6;
+pub(super) const GROUP_IPV6_ADDRESSES: u32 = 1 << 8;
+pub(super) const GROUP_IPV6_ROUTES: u32 = 1 << 10;
+pub(super) const GROUP_RULES: u32 = (1 << 7) | (1 << 18);
 
 /// Multicast group mask for `NFNLGRP_NFTABLES` (linux/netfilter/nfnetlink.h).
 const GROUP_NFTABLES: u32 = 1 << 6;
 
 /// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_NEWGEN` (linux/netfilter/nf_tables.h), which ends every
 /// transaction.
-const NEW_GENERATION: u16 = (10 << 8) | 15;
+pub(super) const NEW_GENERATION: u16 = (10 << 8) | 15;
 
 /// States and flags of FDB entries that a bridge did not learn itself: port addresses, static
 /// entries, VXLAN entries and entries that we installed (linux/neighbour.h).
@@ -66,6 +71,9 @@ const LEARNED_FILTER: [SockFilter; 8] = [
 /// Receive buffer size for FDB notifications, in bytes. Holds several thousand of them.
 const FDB_RECEIVE_BUFFER: usize = 4 * 1024 * 1024;
 
+/// Receive buffer size of a [`Backlog`], in bytes. Holds the notifications of some 30 containers.
+const BACKLOG_BUFFER: usize = 1024 * 1024;
+
 /// Timeout of [`wait`] when all subscriptions work.
 const MAX_WAIT: Duration = Duration::from_secs(30);
 /// Polling interval of [`wait`] when a subscription has failed.
@@ -97,7 +105,7 @@ impl KernelNotifications {
 
     /// Subscribes to interface and route changes in the calling thread's namespace.
     pub fn of_interfaces() -> io::Result<Self> {
-        let socket = open(SockProtocol::NetlinkRoute, GROUP_LINKS | GROUP_ROUTES)?;
+        let socket = open(SockProtocol::NetlinkRoute, GROUP_LINKS | GROUP_IPV4_ROUTES)?;
         Self::new(socket, |_| true)
     }
 
@@ -113,12 +121,6 @@ impl KernelNotifications {
         Self::new(socket, |kind| kind == NEW_GENERATION)
     }
 
-    /// Subscribes to interface changes in `namespace`, and keeps that alive.
-    pub fn of_links_in(namespace: &NetNs) -> io::Result<Self> {
-        let socket = namespace.run(|| open(SockProtocol::NetlinkRoute, GROUP_LINKS))??;
-        Self::new(socket, |_| true)
-    }
-
     fn new(socket: OwnedFd, is_wanted: fn(u16) -> bool) -> io::Result<Self> {
         // SAFETY: an `OwnedFd` keeps the same descriptor open until it is dropped.
         let socket = unsafe { AsyncFd::register(socket) }?;
@@ -128,15 +130,6 @@ impl KernelNotifications {
     /// Waits for a notification, and discards any others that are queued.
     pub async fn changed(&self) -> io::Result<()> {
         self.messages().await.map(drop)
-    }
-
-    /// Discards the queued notifications, and returns whether there were any or some may be lost.
-    pub fn has_changed(&self) -> bool {
-        let mut messages = Some(Vec::new());
-        let drained = drain(self.socket.get_ref(), self.is_wanted, &mut messages);
-
-        let is_drained = drained.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
-        !is_drained || messages.is_none_or(|messages| !messages.is_empty())
     }
 
     /// Waits for notifications and returns all that are queued, or `None` if the queue overflowed.
@@ -156,6 +149,76 @@ impl KernelNotifications {
             if !messages.as_ref().is_some_and(Vec::is_empty) {
                 return Ok(messages);
             }
+        }
+    }
+}
+
+/// A subscription for callers that do not wait. Its notifications wake no
+/// thread, and stay in the kernel until they are taken.
+#[derive(Debug)]
+pub(super) struct Backlog(OwnedFd);
+
+impl Backlog {
+    /// Subscribes to rtnetlink `groups` in `namespace`, and keeps that alive.
+    pub(super) fn open(namespace: &NetNs, groups: u32) -> io::Result<Self> {
+        namespace.run_in_place(|| Self::of(SockProtocol::NetlinkRoute, groups))?
+    }
+
+    /// Subscribes to the changes to the nftables ruleset in the calling thread's namespace.
+    pub(super) fn of_firewall() -> io::Result<Self> {
+        Self::of(SockProtocol::NetlinkNetFilter, GROUP_NFTABLES)
+    }
+
+    fn of(protocol: SockProtocol, groups: u32) -> io::Result<Self> {
+        let socket = open(protocol, groups)?;
+        let _ = setsockopt(&socket, sockopt::RcvBufForce, &BACKLOG_BUFFER);
+        Ok(Self(socket))
+    }
+
+    /// Returns the notifications since the last call, or `None` if any may have been lost.
+    pub(super) fn take(&self) -> Option<Vec<Notification>> {
+        let mut messages = Some(Vec::new());
+        let drained = drain(&self.0, |_| true, &mut messages);
+        if !drained.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            return None;
+        }
+        Some(messages?.into_iter().map(Notification).collect())
+    }
+}
+
+/// One netlink message. Parsing that of a device takes longer than receiving it, so its header can
+/// be read without that.
+#[derive(Debug)]
+pub(super) struct Notification(Vec<u8>);
+
+impl Notification {
+    /// Returns the type, such as [`libc::RTM_NEWLINK`].
+    pub(super) fn kind(&self) -> u16 {
+        NetlinkBuffer::new(&self.0).message_type()
+    }
+
+    /// Returns the port ID of the socket whose request has caused the notification.
+    pub(super) fn origin(&self) -> u32 {
+        NetlinkBuffer::new(&self.0).port_number()
+    }
+
+    /// Returns what follows `struct nlmsghdr`.
+    pub(super) fn body(&self) -> &[u8] {
+        NetlinkBuffer::new(&self.0).payload()
+    }
+
+    /// Returns the interface index in a message about a device, an address or a neighbour. It is at
+    /// the same offset in `struct ifinfomsg`, `struct ifaddrmsg` and `struct ndmsg`.
+    pub(super) fn device(&self) -> Option<u32> {
+        let index = self.body().get(4..)?.first_chunk()?;
+        Some(u32::from_ne_bytes(*index))
+    }
+
+    /// Parses an rtnetlink message.
+    pub(super) fn parse(&self) -> Option<Message> {
+        match NetlinkMessage::deserialize(&self.0).ok()?.payload {
+            NetlinkPayload::InnerMessage(message) => Some(message),
+            _ => None,
         }
     }
 }
@@ -227,7 +290,8 @@ fn drain(
 ) -> io::Result<()> {
     let mut buffer = [0; 8192];
     loop {
-        match recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
+        match recv(socket.as_raw_fd(), &mut buffer, MsgFlags::MSG_TRUNC) {
+            Ok(length) if length > buffer.len() => *messages = None,
             Ok(length) => {
                 if let Some(messages) = messages {
                     messages.extend(split(&buffer[..length], is_wanted));

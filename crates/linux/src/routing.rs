@@ -1,4 +1,4 @@
-//! Installs routes, permanent neighbours and routing rules.
+//! Installs routes, permanent neighbours and routing rules, and restores those that are lost.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -6,16 +6,26 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::AddressFamily;
-use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage, NeighbourState};
+use netlink_packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+};
 use netlink_packet_route::route::{
-    RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
+    RouteType,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use nix::errno::Errno;
+use tracing::debug;
 use weave_common::types::Mac;
 
 use super::address::family;
+use super::ip_version::IpVersion;
 use super::netlink::{Message, Netlink, Request, Result};
+use super::netns::NetNs;
+use super::notifications::{
+    Backlog, GROUP_IPV4_ADDRESSES, GROUP_IPV4_ROUTES, GROUP_IPV6_ROUTES, GROUP_LINKS,
+    GROUP_NEIGHBOURS, GROUP_RULES, Notification,
+};
 
 /// The routing table that applies unless a rule selects another (`RT_TABLE_MAIN`).
 pub const MAIN_TABLE: u32 = 254;
@@ -62,18 +72,120 @@ pub enum Entry {
     },
 }
 
-impl Netlink {
-    /// Turns the entries `before` into `after`, and leaves all others alone. An entry that changes
-    /// is replaced without a gap.
+/// The owner of some entries in one network namespace. It keeps that alive. All methods block.
+///
+/// The kernel's notifications tell it when entries may be lost, so the cost of an update depends on
+/// what has changed, and not on the number of entries.
+#[derive(Debug)]
+pub struct Routing {
+    entries: BTreeSet<Entry>,
+    notifications: Backlog,
+    /// Whether the kernel had all `entries` before the pending notifications.
+    is_complete: bool,
+}
+
+impl Routing {
+    /// Creates an owner without any entries in `namespace`.
+    ///
+    /// # Errors
+    /// Fails if it cannot subscribe to the notifications.
+    pub fn open(namespace: &NetNs) -> Result<Self> {
+        let routes = GROUP_IPV4_ROUTES | GROUP_IPV6_ROUTES | GROUP_RULES;
+        let groups = GROUP_LINKS | GROUP_IPV4_ADDRESSES | GROUP_NEIGHBOURS | routes;
+        Ok(Self {
+            entries: BTreeSet::new(),
+            notifications: Backlog::open(namespace, groups)?,
+            is_complete: true,
+        })
+    }
+
+    /// Replaces the owner's entries, and restores those that the kernel has lost. Other entries are
+    /// left alone. `netlink` must be a connection to the same namespace.
     ///
     /// # Errors
     /// Returns the first error. The other changes have still been applied, and the call can be
     /// repeated.
-    pub fn change_routing(
-        &mut self,
-        before: &BTreeSet<Entry>,
-        after: &BTreeSet<Entry>,
-    ) -> Result<()> {
+    pub fn ensure(&mut self, netlink: &mut Netlink, entries: BTreeSet<Entry>) -> Result<()> {
+        let notifications = self.notifications.take();
+        let is_intact =
+            notifications.is_some_and(|all| !all.iter().any(|one| self.reports_loss(one)));
+        let is_complete = std::mem::take(&mut self.is_complete) && is_intact;
+
+        netlink.change_routing(&self.entries, &entries)?;
+        self.entries = entries;
+
+        if !is_complete {
+            debug!(
+                entries = self.entries.len(),
+                "restoring routes that may have been lost"
+            );
+            netlink.change_routing(&BTreeSet::new(), &self.entries)?;
+        }
+        self.is_complete = true;
+        Ok(())
+    }
+
+    /// Returns whether the change in a notification may have removed or replaced an entry.
+    fn reports_loss(&self, notification: &Notification) -> bool {
+        let is_on_own_device = || notification.device().is_none_or(|index| self.uses(index));
+        match notification.kind() {
+            // The kernel does not report the IPv4 routes that go with a device or its last address.
+            libc::RTM_NEWLINK | libc::RTM_DELLINK | libc::RTM_DELADDR => is_on_own_device(),
+            libc::RTM_DELRULE => true,
+            libc::RTM_NEWROUTE | libc::RTM_DELROUTE => self.is_removed_by(notification),
+            libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH => {
+                is_on_own_device() && self.is_removed_by(notification)
+            }
+            _ => false,
+        }
+    }
+
+    fn is_removed_by(&self, notification: &Notification) -> bool {
+        match notification.parse() {
+            Some(Message::DelRoute(route)) => self.find(route_key(&route)).is_some(),
+            Some(Message::NewRoute(route)) => {
+                let Some(&Entry::Route { device, via, .. }) = self.find(route_key(&route)) else {
+                    return false;
+                };
+                let mut own = vec![RouteAttribute::Oif(device)];
+                own.extend(via.map(|via| RouteAttribute::Gateway(via.into())));
+                route.header.kind != RouteType::Unicast
+                    || route.header.protocol != RouteProtocol::Static
+                    || !own.iter().all(|one| route.attributes.contains(one))
+            }
+            Some(Message::DelNeighbour(neighbour)) => {
+                self.find(neighbour_key(&neighbour)).is_some()
+            }
+            Some(Message::NewNeighbour(neighbour)) => {
+                let Some(Entry::Neighbour { mac, .. }) = self.find(neighbour_key(&neighbour))
+                else {
+                    return false;
+                };
+                let own = NeighbourAttribute::LinkLayerAddress(mac.octets().into());
+                neighbour.header.state != NeighbourState::Permanent
+                    || !neighbour.attributes.contains(&own)
+            }
+            _ => true,
+        }
+    }
+
+    fn uses(&self, index: u32) -> bool {
+        self.entries.iter().any(|entry| match entry {
+            Entry::Neighbour { device, .. } | Entry::Route { device, .. } => *device == index,
+            Entry::Rule { .. } => false,
+        })
+    }
+
+    /// Returns the entry with this [key](Entry::key), which sorts before all others that have it.
+    fn find(&self, key: Option<Entry>) -> Option<&Entry> {
+        let next = self.entries.range(key?..).next()?;
+        (Some(next.key()) == key).then_some(next)
+    }
+}
+
+impl Netlink {
+    /// Turns the entries `before` into `after`. An entry that changes is replaced without a gap.
+    fn change_routing(&mut self, before: &BTreeSet<Entry>, after: &BTreeSet<Entry>) -> Result<()> {
         let additions: Vec<_> = after.difference(before).collect();
         let replaced: BTreeSet<_> = additions.iter().map(|entry| entry.key()).collect();
         let mut removals: Vec<_> = before.difference(after).collect();
@@ -92,29 +204,6 @@ impl Netlink {
             }
         }
         Ok(())
-    }
-
-    /// Adds those of the `entries` that the kernel has lost, such as the routes of a device that
-    /// has been down.
-    ///
-    /// # Errors
-    /// Returns the first error. The other entries have still been added.
-    pub fn restore_routing(&mut self, entries: &BTreeSet<Entry>) -> Result<()> {
-        let mut requests = Vec::new();
-        for entry in entries {
-            let (message, mut flags) = entry.request(true);
-            // Replacing an IPv6 route with itself would notify every subscriber.
-            if matches!(entry, Entry::Route { .. }) {
-                flags = NLM_F_CREATE | NLM_F_EXCL;
-            }
-            requests.push((message, flags));
-        }
-
-        let mut errors = self.batch(requests)?.into_iter().filter_map(Result::err);
-        match errors.find(|error| !error.is(Errno::EEXIST)) {
-            Some(error) => Err(error),
-            None => Ok(()),
-        }
     }
 }
 
@@ -188,6 +277,46 @@ impl Entry {
             (removal, 0)
         }
     }
+}
+
+fn neighbour_key(neighbour: &NeighbourMessage) -> Option<Entry> {
+    let mut attributes = neighbour.attributes.iter();
+    let address = attributes.find_map(|attribute| match attribute {
+        NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => Some(IpAddr::from(*ip)),
+        NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => Some(IpAddr::from(*ip)),
+        _ => None,
+    })?;
+
+    Some(Entry::Neighbour {
+        device: neighbour.header.ifindex,
+        address,
+        mac: Mac::new([0; 6]),
+    })
+}
+
+fn route_key(route: &RouteMessage) -> Option<Entry> {
+    // A default route has no destination.
+    let mut address = match route.header.address_family {
+        AddressFamily::Inet6 => IpVersion::V6.unspecified(),
+        _ => IpVersion::V4.unspecified(),
+    };
+    let mut table = route.header.table.into();
+    for attribute in &route.attributes {
+        match attribute {
+            RouteAttribute::Destination(RouteAddress::Inet(ip)) => address = (*ip).into(),
+            RouteAttribute::Destination(RouteAddress::Inet6(ip)) => address = (*ip).into(),
+            RouteAttribute::Table(id) => table = *id,
+            _ => {}
+        }
+    }
+
+    Some(Entry::Route {
+        table,
+        destination: IpNet::new(address, route.header.destination_prefix_length).ok()?,
+        device: 0,
+        via: None,
+        mtu: None,
+    })
 }
 
 fn neighbour(device: u32, address: IpAddr, mac: [u8; 6]) -> NeighbourMessage {

@@ -5,7 +5,6 @@
 //! change copies that buffer, which costs less than verifying the owner's signature over it.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -191,12 +190,13 @@ impl AsRef<Self> for Records {
 /// Collects IDs and values in any order. If an ID is repeated, its last value wins.
 impl<I: AsRef<[u8]>, V: AsRef<[u8]>> FromIterator<(I, V)> for Records {
     fn from_iter<T: IntoIterator<Item = (I, V)>>(records: T) -> Self {
-        let records = Vec::from_iter(records);
-        let mut sorted = BTreeMap::new();
-        for (id, value) in &records {
-            sorted.insert(id.as_ref(), value.as_ref());
-        }
-        Self::from_sorted(sorted.iter().map(|(id, value)| (*id, *value)))
+        // The sort is stable, and takes linear time if the IDs ascend already, as they often do.
+        let mut records = Vec::from_iter(records);
+        records.sort_by(|(one, _), (other, _)| one.as_ref().cmp(other.as_ref()));
+
+        let groups = records.chunk_by(|(one, _), (other, _)| one.as_ref() == other.as_ref());
+        let latest = groups.filter_map(<[_]>::last);
+        Self::from_sorted(latest.map(|(id, value)| (id.as_ref(), value.as_ref())))
     }
 }
 
@@ -211,6 +211,8 @@ impl fmt::Debug for Records {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::collection::{btree_map, vec};
     use proptest::prelude::*;
 

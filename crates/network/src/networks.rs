@@ -178,8 +178,8 @@ impl Networks {
         }
 
         let inner = Inner {
-            joined: watch::Sender::new(state.local().joined()),
-            ports: watch::Sender::new(state.local().ports()),
+            joined: watch::Sender::default(),
+            ports: watch::Sender::default(),
             pruned_ports: watch::Sender::new(state.local().pruned_ports()),
             shared_peers: watch::Sender::new(SharedPeers::new()),
             locked: Mutex::new(Locked { state, mesh_events }),
@@ -195,7 +195,7 @@ impl Networks {
         };
 
         // Restoring the state has queued its devices and records.
-        networks.catch_up();
+        networks.notify_subscribers();
         tokio::spawn(networks.clone().watch_mesh());
         tokio::spawn(networks.clone().watch_learned(datapath));
         networks
@@ -248,6 +248,11 @@ impl Networks {
     /// Returns a network's definition, or `None` if the network is unknown.
     pub fn spec(&self, id: &NetworkId) -> Option<NetworkSpec> {
         self.with_state(|state| state.local().network(id).cloned())
+    }
+
+    /// Returns the definitions of all networks.
+    pub fn specs(&self) -> Vec<NetworkSpec> {
+        self.with_state(|state| state.local().networks().cloned().collect())
     }
 
     /// Returns the segment that `weave attach` and `weave expose` join for `address`, which has
@@ -412,8 +417,11 @@ impl Networks {
         self.with_state(|state| state.view().swarm_address(endpoint))
     }
 
-    /// Records the container name of each endpoint, for status output and error messages.
+    /// Records the container names of these endpoints, for status output and error messages.
     pub async fn set_container_names(&self, names: BTreeMap<EndpointId, String>) {
+        if names.is_empty() {
+            return;
+        }
         self.with_state(|state| state.handle_containers(&names));
         warn_unsaved(self.save_attachments().await);
     }
@@ -624,9 +632,9 @@ impl Networks {
     /// Notifies the subscribers that depend on the networks, and persists the networks.
     async fn save_definitions(&self) -> Result<(), NetworkError> {
         self.with_state(|state| {
-            send_if_changed(&self.inner.ports, state.local().ports());
             send_if_changed(&self.inner.pruned_ports, state.local().pruned_ports());
         });
+        self.notify_subscribers();
 
         self.save(|inner| &inner.definitions, |state| state.definitions())
             .await
@@ -634,14 +642,22 @@ impl Networks {
 
     /// Notifies the subscribers that depend on the endpoints, and persists the endpoints.
     async fn save_attachments(&self) -> Result<(), NetworkError> {
-        self.with_state(|state| {
-            send_if_changed(&self.inner.joined, state.local().joined());
-            send_if_changed(&self.inner.ports, state.local().ports());
-            send_if_changed(&self.inner.pruned_ports, state.local().pruned_ports());
-        });
-
+        self.notify_subscribers();
         self.save(|inner| &inner.attachments, |state| state.attachments())
             .await
+    }
+
+    /// Passes the changes to the local endpoints on to their subscribers.
+    fn notify_subscribers(&self) {
+        self.with_state(|state| {
+            let changed = state.take_changed_endpoints();
+            let local = state.local();
+
+            update_entries(&self.inner.joined, &changed, |id| local.joined(id));
+            if update_entries(&self.inner.ports, &changed, |id| local.port(id)) {
+                send_if_changed(&self.inner.pruned_ports, local.pruned_ports());
+            }
+        });
     }
 
     /// Persists the current value of a document and waits for the write to finish.
@@ -714,6 +730,24 @@ fn send_if_changed<T: PartialEq>(watchers: &watch::Sender<T>, value: T) {
         *current = value;
         is_new
     });
+}
+
+/// Gives some entries of a watched map their `current` values. Returns whether any has changed, and
+/// notifies the receivers only then.
+fn update_entries<T: PartialEq>(
+    watchers: &watch::Sender<BTreeMap<EndpointId, T>>,
+    ids: &BTreeSet<EndpointId>,
+    current: impl Fn(&EndpointId) -> Option<T>,
+) -> bool {
+    watchers.send_if_modified(|entries| {
+        let mut has_changed = false;
+        for id in ids {
+            let (old, new) = (entries.remove(id), current(id));
+            has_changed |= old != new;
+            entries.extend(new.map(|value| (id.clone(), value)));
+        }
+        has_changed
+    })
 }
 
 /// Logs a failed write. The next successful write will include the change.

@@ -44,9 +44,14 @@ pub(super) enum SetElement {
     Callee { selector: SelectorId, mac: Mac },
 }
 
-/// The elements to add (`true`) and to delete (`false`).
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct ElementChanges(pub BTreeMap<SetElement, bool>);
+/// What must happen to the kernel's sets.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum ElementChanges {
+    /// These elements must be added (`true`) and deleted (`false`).
+    Listed(BTreeMap<SetElement, bool>),
+    /// The table must be built from all [elements](Compiler::elements).
+    All,
+}
 
 /// A group of endpoints that the rules of a local port depend on. Names are resolved.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -163,9 +168,9 @@ impl Compiler {
         let changed = || update.changes.iter().map(|(_, party, _)| party);
 
         // The elements that the change does not affect cancel out.
-        changes.extend(self.elements_near(changed()), false);
+        changes.extend(|| self.elements_near(changed()), false);
         self.parties.apply(&update);
-        changes.extend(self.elements_near(changed()), true);
+        changes.extend(|| self.elements_near(changed()), true);
 
         let mut removed = Vec::new();
         for (_, party, is_added) in update.changes {
@@ -190,7 +195,7 @@ impl Compiler {
     ) {
         self.is_selection_stale = false;
         if wanted.is_some() != self.selectors.is_some() {
-            changes.extend(self.address_elements(), wanted.is_some());
+            changes.extend(|| self.address_elements(), wanted.is_some());
         }
 
         // A selector keeps its ID, so that neither its elements nor the rules that use it change.
@@ -209,8 +214,8 @@ impl Compiler {
             self.selectors = Some(selectors);
         }
 
-        changes.extend(self.selected_elements(&removed), false);
-        changes.extend(self.selected_elements(&added), true);
+        changes.extend(|| self.selected_elements(&removed), false);
+        changes.extend(|| self.selected_elements(&added), true);
     }
 
     /// Returns all elements that the kernel needs.
@@ -331,19 +336,22 @@ impl Compiler {
 
     /// Returns the elements that do not depend on selectors.
     fn address_elements(&self) -> BTreeSet<SetElement> {
-        let mut elements = BTreeSet::new();
-        let mut macs = BTreeSet::new();
+        let mut elements = Vec::new();
+        let mut open = BTreeSet::new();
         for Located { party, .. } in self.parties.all() {
-            if macs.insert(party.mac) {
-                elements.extend(mac_elements(self.tag, party.mac, &self.group(party.mac)));
+            let addresses = party.all_addresses();
+            elements.extend(addresses.map(|address| self.address_element(&party, address)));
+            if !is_closed(&party) {
+                open.insert(party.mac);
             }
-            elements.extend(
-                party
-                    .all_addresses()
-                    .map(|address| self.address_element(&party, address)),
-            );
+            elements.extend(mac_elements(self.tag, party.mac, &[party]));
         }
-        elements
+
+        // A MAC address is closed only if all endpoints that have it are.
+        let is_open =
+            |element: &_| matches!(element, SetElement::Closed { mac, .. } if open.contains(mac));
+        elements.retain(|element| !is_open(element));
+        BTreeSet::from_iter(elements)
     }
 
     fn selected_elements(&self, selectors: &Selectors) -> BTreeSet<SetElement> {
@@ -375,12 +383,22 @@ impl Compiler {
     }
 }
 
+impl Default for ElementChanges {
+    fn default() -> Self {
+        Self::Listed(BTreeMap::new())
+    }
+}
+
 impl ElementChanges {
-    /// Records changes. Adding and deleting the same element cancel out.
-    fn extend(&mut self, elements: impl IntoIterator<Item = SetElement>, is_added: bool) {
-        for element in elements {
-            if self.0.insert(element, is_added) == Some(!is_added) {
-                self.0.remove(&element);
+    /// Records changes, if they are listed. Adding and deleting the same element cancel out.
+    fn extend(&mut self, elements: impl FnOnce() -> BTreeSet<SetElement>, is_added: bool) {
+        let Self::Listed(changes) = self else {
+            return;
+        };
+
+        for element in elements() {
+            if changes.insert(element, is_added) == Some(!is_added) {
+                changes.remove(&element);
             }
         }
     }
@@ -490,6 +508,15 @@ mod tests {
     use crate::party::tests::party;
     use crate::record::encode;
 
+    impl ElementChanges {
+        pub(crate) fn into_listed(self) -> BTreeMap<SetElement, bool> {
+            match self {
+                Self::Listed(changes) => changes,
+                Self::All => panic!("the changes are not listed"),
+            }
+        }
+    }
+
     fn set(compiler: &mut Compiler, host: u8, party: Option<Party>, changes: &mut ElementChanges) {
         let records = party.iter().map(|party| ("e", encode(party))).collect();
         compiler.set_parties(PeerId::from_bytes([host; 16]), &records, changes);
@@ -534,7 +561,7 @@ mod tests {
             );
         }
         // One MAC address, and three IP addresses in three sets.
-        assert_eq!(changes.0.len(), 10);
+        assert_eq!(changes.into_listed().len(), 10);
     }
 
     fn any_party() -> impl Strategy<Value = Party> {
@@ -569,7 +596,7 @@ mod tests {
                     set(&mut compiler, number, party, &mut changes);
                 }
                 if is_applied {
-                    for (element, is_added) in std::mem::take(&mut changes).0 {
+                    for (element, is_added) in std::mem::take(&mut changes).into_listed() {
                         let is_valid = if is_added { kernel.insert(element) } else { kernel.remove(&element) };
                         prop_assert!(is_valid, "{element:?}");
                     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use weave_linux::netns::NetNs;
 use weave_linux::nftables::{Batch, Connection, Counter, Element, Family, NftError, table};
 
-use super::compiler::{PortRules, SetElement};
+use super::compiler::{ElementChanges, PortRules, SetElement};
 use super::counters::CounterSet;
 use super::probe::NeighbourProbe;
 use super::ruleset;
@@ -60,14 +60,16 @@ impl Table {
     pub(super) fn apply(
         &mut self,
         ports: &PortTable,
-        elements: BTreeMap<SetElement, bool>,
+        elements: ElementChanges,
         snapshot: impl FnOnce() -> (PortTable, Vec<SetElement>),
     ) -> Result<(), NftError> {
-        let changes = |batch: &mut Batch| {
-            change_ports(batch, &self.installed, ports);
-            change_elements(batch, elements);
-        };
-        if !ports.is_empty() && self.owner.update(changes) {
+        if let ElementChanges::Listed(elements) = elements
+            && !ports.is_empty()
+            && self.owner.update(|batch| {
+                change_ports(batch, &self.installed, ports);
+                change_elements(batch, elements);
+            })
+        {
             self.installed = Arc::clone(ports);
             return Ok(());
         }

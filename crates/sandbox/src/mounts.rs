@@ -12,6 +12,7 @@ use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, warn};
+use weave_common::changes::copy_changes;
 use weave_linux::dockerd_mounts;
 use weave_linux::netns::{NetNs, SandboxMount};
 use weave_linux::notifications::MountNotifications;
@@ -42,6 +43,7 @@ pub struct Mounts {
 #[derive(Debug)]
 struct Tracker {
     run_dir: PathBuf,
+    joined: JoinedEndpoints,
     states: BTreeMap<PathBuf, State>,
     /// When to check the mounted sandboxes.
     check_at: Option<Instant>,
@@ -66,6 +68,7 @@ impl Mounts {
 
         let tracker = Tracker {
             run_dir: run_dir.clone(),
+            joined: JoinedEndpoints::new(),
             states: BTreeMap::new(),
             check_at: None,
             notifications: notifications.ok(),
@@ -98,12 +101,9 @@ impl Mounts {
 
 impl Tracker {
     async fn run(mut self, mut joined: watch::Receiver<JoinedEndpoints>) {
-        let mut has_changed = self.set_sandboxes(&joined.borrow_and_update());
+        self.set_sandboxes(&joined.borrow_and_update());
         loop {
-            has_changed |= self.check();
-            if std::mem::take(&mut has_changed) {
-                self.publish();
-            }
+            self.check();
 
             let timer = OptionFuture::from(self.deadline().map(sleep_until));
             let event = self.notifications.as_ref().map(MountNotifications::changed);
@@ -112,7 +112,7 @@ impl Tracker {
                     if changed.is_err() {
                         return;
                     }
-                    has_changed = self.set_sandboxes(&joined.borrow_and_update());
+                    self.set_sandboxes(&joined.borrow_and_update());
                 }
                 Some(result) = OptionFuture::from(event) => {
                     if let Err(error) = result {
@@ -126,29 +126,27 @@ impl Tracker {
         }
     }
 
-    /// Replaces the tracked sandboxes. Returns whether they have changed.
-    fn set_sandboxes(&mut self, joined: &JoinedEndpoints) -> bool {
-        let paths: BTreeSet<_> = joined.values().map(|joined| &joined.sandbox).collect();
-        if paths.iter().copied().eq(self.states.keys()) {
-            return false;
-        }
-
+    /// Replaces the tracked sandboxes.
+    fn set_sandboxes(&mut self, joined: &JoinedEndpoints) {
         let since = Instant::now();
-        self.states.retain(|path, _| paths.contains(path));
-        for path in paths {
-            let state = self.states.entry(path.clone());
-            state.or_insert(State::Missing { since });
+        for (id, old) in copy_changes(&mut self.joined, joined) {
+            if let Some(old) = old
+                && joined.values().all(|other| other.sandbox != old.sandbox)
+            {
+                self.states.remove(&old.sandbox);
+            }
+            if let Some(new) = joined.get(&id) {
+                let state = self.states.entry(new.sandbox.clone());
+                state.or_insert(State::Missing { since });
+            }
         }
-        true
     }
 
-    /// Looks for the missing sandboxes, and for the others if that is due. Returns whether any has
-    /// been mounted or unmounted.
-    fn check(&mut self) -> bool {
+    /// Looks for the missing sandboxes, and for the others if that is due, and publishes the result.
+    fn check(&mut self) {
         let now = Instant::now();
         let checks_all = self.check_at.take_if(|at| *at <= now).is_some();
 
-        let mut has_changed = false;
         for (path, state) in &mut self.states {
             let was_mounted = state.is_mounted();
             if was_mounted && !checks_all {
@@ -163,7 +161,6 @@ impl Tracker {
             }
             if mount.is_some() != was_mounted {
                 debug!(path = %path.display(), ?mount, "the mount of a sandbox has changed");
-                has_changed = true;
             }
 
             let is_watched = mount == Some(SandboxMount::Here) && self.notifications.is_some();
@@ -171,13 +168,25 @@ impl Tracker {
                 self.check_at.get_or_insert(now + CHECK_INTERVAL);
             }
         }
-        has_changed
+        self.publish();
     }
 
     fn publish(&self) {
-        let states = self.states.iter();
-        let is_mounted = states.map(|(path, state)| (path.clone(), state.is_mounted()));
-        self.is_mounted.send_replace(is_mounted.collect());
+        self.is_mounted.send_if_modified(|published| {
+            let states = self.states.iter();
+            let current = states.map(|(path, state)| (path, state.is_mounted()));
+            let known = published
+                .iter()
+                .map(|(path, is_mounted)| (path, *is_mounted));
+            if known.eq(current.clone()) {
+                return false;
+            }
+
+            *published = current
+                .map(|(path, is_mounted)| (path.clone(), is_mounted))
+                .collect();
+            true
+        });
     }
 
     /// Returns when to [`check`](Self::check) again if there is no event.

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{Instrument, debug, warn_span};
+use weave_common::changes::copy_changes;
 use weave_common::task::blocking;
 use weave_linux::netns::NetNs;
 
@@ -65,7 +66,7 @@ enum Phase {
 
 /// Maintains an installation from `create` in each sandbox whose path is a key of `wanted`. Never
 /// returns. The tasks run on the caller's runtime.
-pub async fn run<T, I: Installation>(
+pub async fn run<T: Clone + PartialEq, I: Installation>(
     mounts: Mounts,
     mut wanted: watch::Receiver<BTreeMap<PathBuf, T>>,
     outcomes: watch::Sender<Outcomes>,
@@ -74,35 +75,36 @@ pub async fn run<T, I: Installation>(
     let mut is_mounted = mounts.subscribe();
     let mut tasks = JoinSet::new();
     let mut phases = BTreeMap::<PathBuf, watch::Sender<Phase>>::new();
+    let (mut known_wanted, mut known_mounted) = (BTreeMap::new(), BTreeMap::new());
+    let mut changed = Vec::new();
 
     loop {
-        {
-            let wanted = wanted.borrow_and_update();
-            let is_mounted = is_mounted.borrow_and_update();
+        let changes = copy_changes(&mut known_wanted, &wanted.borrow_and_update());
+        changed.extend(changes.into_iter().map(|(path, _)| path));
+        let changes = copy_changes(&mut known_mounted, &is_mounted.borrow_and_update());
+        changed.extend(changes.into_iter().map(|(path, _)| path));
 
-            for path in wanted.keys() {
-                if phases.contains_key(path) {
-                    continue;
-                }
-                let (sender, phase) = watch::channel(Phase::AwaitMount);
+        for path in changed.drain(..) {
+            let phase = match (known_wanted.contains_key(&path), known_mounted.get(&path)) {
+                (false, _) => Phase::CleanUp,
+                (true, Some(true)) => Phase::Maintain,
+                (true, _) => Phase::AwaitMount,
+            };
+
+            if let Some(sender) = phases.get(&path) {
+                sender.send_if_modified(|old| std::mem::replace(old, phase) != phase);
+            } else if phase != Phase::CleanUp {
+                let (sender, phase) = watch::channel(phase);
                 phases.insert(path.clone(), sender);
 
+                let span = warn_span!("sandbox", path = %path.display());
+                let installation = create(&path);
                 let sandbox = MountedSandbox {
                     run_dir: mounts.run_dir().to_owned(),
-                    path: path.clone(),
+                    path,
                     outcomes: outcomes.clone(),
                 };
-                let span = warn_span!("sandbox", path = %path.display());
-                tasks.spawn(manage(create(path), sandbox, phase).instrument(span));
-            }
-
-            for (path, sender) in &phases {
-                let phase = match (wanted.contains_key(path), is_mounted.get(path)) {
-                    (false, _) => Phase::CleanUp,
-                    (true, Some(true)) => Phase::Maintain,
-                    (true, _) => Phase::AwaitMount,
-                };
-                sender.send_if_modified(|old| std::mem::replace(old, phase) != phase);
+                tasks.spawn(manage(installation, sandbox, phase).instrument(span));
             }
         }
 
@@ -110,7 +112,9 @@ pub async fn run<T, I: Installation>(
             Ok(()) = wanted.changed() => {}
             Ok(()) = is_mounted.changed() => {}
             Some(Ok(path)) = tasks.join_next() => {
+                // The sandbox may have become wanted again during its cleanup.
                 phases.remove(&path);
+                changed.push(path);
             }
             else => pending().await,
         }

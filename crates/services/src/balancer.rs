@@ -734,7 +734,7 @@ mod tests {
         one.set_services(Some(web()));
         let mut tasks = tasks(&[("e1", 3), ("e2", 4)]);
         for (paused, expected) in [("e1", &[4][..]), ("e2", &[3, 4])] {
-            tasks.get_mut(&paused.parse().unwrap()).unwrap().state = TaskState::Paused;
+            tasks.get_mut(paused).unwrap().state = TaskState::Paused;
             one.set_tasks(tasks.clone());
             assert_eq!(addresses(&mut one), expected);
         }

@@ -100,7 +100,7 @@ impl Services {
             support: Support::default(),
             stopped: false,
         };
-        state.handle_joined(joined.borrow_and_update().clone());
+        state.handle_joined(on_swarm_networks(&joined.borrow_and_update()));
         state.inherited = state.clients.keys().cloned().collect();
 
         let rules = Arc::new(Shared::default());
@@ -225,11 +225,13 @@ impl Services {
                 }
                 result = joined.changed(), if joined_is_open => {
                     joined_is_open = result.is_ok();
-                    let endpoints = joined.borrow_and_update().clone();
-                    self.update(|state| {
-                        state.handle_joined(endpoints);
-                        self.publish_tasks(state);
-                    });
+                    let endpoints = on_swarm_networks(&joined.borrow_and_update());
+                    if endpoints != self.state().joined {
+                        self.update(|state| {
+                            state.handle_joined(endpoints);
+                            self.publish_tasks(state);
+                        });
+                    }
                 }
                 // The next iteration picks up the new deadline.
                 () = self.inner.changed.notified() => {}
@@ -447,6 +449,17 @@ fn count_translated() -> io::Result<BTreeMap<(Ipv4Addr, Ipv4Addr), usize>> {
     Ok(counts)
 }
 
+/// Returns the endpoints that can be clients or tasks of a service.
+fn on_swarm_networks(joined: &JoinedEndpoints) -> JoinedEndpoints {
+    let mut endpoints = JoinedEndpoints::new();
+    for (id, endpoint) in joined {
+        if endpoint.segment.is_swarm() {
+            endpoints.insert(id.clone(), endpoint.clone());
+        }
+    }
+    endpoints
+}
+
 #[cfg(test)]
 mod tests {
     use std::process::Command;
@@ -565,7 +578,7 @@ mod tests {
     fn endpoint(id: &str, network: &str, sandbox: &Path) -> (EndpointId, Joined) {
         let joined = Joined {
             network: network.parse().unwrap(),
-            segment: SegmentId::of_name(network),
+            segment: SegmentId::of_swarm_network(&network.parse().unwrap()),
             subnets: vec!["10.0.0.0/8".parse().unwrap()],
             sandbox: sandbox.to_owned(),
             resolves_names: true,

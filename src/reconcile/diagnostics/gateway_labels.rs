@@ -143,6 +143,10 @@ fn obstacle(labelled: &Labelled, key: &str) -> Option<(&'static str, &'static st
 pub(super) fn closed_ports(snapshot: &Snapshot) -> Vec<Warning> {
     let mut problems = Vec::new();
     for status in &snapshot.ports {
+        if !is_open_nowhere(status) && status.backends.iter().any(|b| b.ready && b.reachable) {
+            continue;
+        }
+
         let own = status
             .backends
             .iter()
@@ -177,9 +181,6 @@ fn why_closed(status: &PortStatus, container: &Container) -> Option<(&'static st
         let remedy = "check that a host has a matching address, and that WEAVE_PUBLISH_ADDRESSES \
                       includes it";
         return Some(("is open on no host", remedy));
-    }
-    if status.backends.iter().any(|b| b.ready && b.reachable) {
-        return None;
     }
 
     match container.state {

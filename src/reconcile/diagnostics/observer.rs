@@ -6,13 +6,11 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
-use weave_docker::engine::{EngineError, Network};
+use weave_docker::engine::EngineError;
 use weave_docker::mirror::{Container, Containers};
 use weave_gateway::has_gateway_label;
-use weave_network::JoinedEndpoints;
 
 use super::probes::addresses;
 use super::probes::interfaces::InterfaceProbe;
@@ -39,33 +37,12 @@ const SLOW_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) struct Observer {
     daemon: Arc<Subsystems>,
     snapshot: Snapshot,
-    inputs: Inputs,
-    /// Whether the containers must be examined again. That is most of an idle daemon's work
-    /// otherwise.
-    has_changed: bool,
     interfaces: InterfaceProbe,
     sandboxes: SandboxProbe,
     paths: PathProbe,
     mesh_due: Instant,
     version_due: Instant,
     routes_due: Instant,
-}
-
-/// Subscriptions to everything that decides which containers are on our networks.
-#[derive(Debug)]
-struct Inputs {
-    containers: watch::Receiver<Containers>,
-    networks: watch::Receiver<Option<Vec<Network>>>,
-    joined: watch::Receiver<JoinedEndpoints>,
-}
-
-impl Inputs {
-    /// Returns whether any has changed since the last call.
-    fn take_change(&mut self) -> bool {
-        self.containers.borrow_and_update().has_changed()
-            | self.networks.borrow_and_update().has_changed()
-            | self.joined.borrow_and_update().has_changed()
-    }
 }
 
 impl Observer {
@@ -76,17 +53,9 @@ impl Observer {
             ..Snapshot::default()
         };
 
-        let inputs = Inputs {
-            containers: daemon.docker.containers.clone(),
-            networks: daemon.docker.networks.clone(),
-            joined: daemon.networks.joined(),
-        };
-
         Self {
             daemon,
             snapshot,
-            inputs,
-            has_changed: true,
             interfaces: InterfaceProbe::new(),
             sandboxes: SandboxProbe::new(),
             paths: PathProbe::new(),
@@ -98,8 +67,6 @@ impl Observer {
 
     /// Returns the current state. A fact whose probe fails keeps its previous value.
     pub(super) async fn observe(&mut self) -> &Snapshot {
-        self.has_changed |= self.inputs.take_change();
-
         self.read_settings();
         self.read_mirror();
         self.probe_host().await;
@@ -174,11 +141,6 @@ impl Observer {
         if snapshot.plugin.is_none() {
             let name = async { Ok::<_, Infallible>(PluginName::of(daemon).get().await) };
             snapshot.plugin = probe("the plugin's name", name).await.flatten();
-
-            // The name decides which networks are ours.
-            if snapshot.plugin.is_some() {
-                self.has_changed = true;
-            }
         }
 
         if Instant::now() >= self.version_due {
@@ -195,9 +157,7 @@ impl Observer {
         let containers = &snapshot.containers;
         let networks = snapshot.own_networks().map(|n| n.id.as_str()).collect();
 
-        let interfaces = self
-            .interfaces
-            .probe(daemon, containers, &networks, self.has_changed);
+        let interfaces = self.interfaces.probe(daemon, containers, &networks);
         let sandboxes = self.sandboxes.probe(daemon, containers);
         let (interfaces, sandboxes, labelled) = tokio::join!(
             probe("the interfaces of containers", interfaces),
@@ -207,7 +167,6 @@ impl Observer {
 
         if let Some(names) = interfaces {
             snapshot.without_interface = names;
-            self.has_changed = false;
         }
         snapshot.without_sandbox = sandboxes.flatten();
 
@@ -237,7 +196,10 @@ async fn labelled(
     daemon: &Subsystems,
     containers: &Containers,
 ) -> Result<Vec<Labelled>, EngineError> {
-    let restricted = daemon.gateways.restricted();
+    let restricted = daemon.gateways.restricted().into_iter();
+    let mut allowlists: BTreeMap<_, _> = restricted
+        .map(|one| (one.id, one.restriction.allowlist.clone()))
+        .collect();
     let mut labelled = Vec::new();
     for container in containers.running() {
         let Container { labels, image, .. } = &**container;
@@ -253,16 +215,16 @@ async fn labelled(
                 routed.insert(endpoint, is_default);
             }
             let network = attachment.network_id.parse().ok();
-            let spec = network.and_then(|network| daemon.networks.spec(&network));
-            has_own_network |= spec.is_some();
-            has_external_network |= spec.is_some_and(|spec| !spec.options.internal);
+            let is_internal = network.and_then(|network| daemon.networks.is_internal(&network));
+            has_own_network |= is_internal.is_some();
+            has_external_network |= is_internal == Some(false);
         }
 
-        let endpoint = restricted.iter().find(|one| routed.contains_key(&one.id));
+        let allowlist = routed.keys().find_map(|id| allowlists.remove(id));
         labelled.push(Labelled {
             container: Arc::clone(container),
             labels: daemon.workloads.resolve(labels, image).await?,
-            allowlist: endpoint.map(|one| one.restriction.allowlist.clone()),
+            allowlist,
             routed,
             has_external_network,
             has_own_network,

@@ -1,8 +1,10 @@
 //! Tells weaveDNS in which containers to intercept queries, and warns where that does not work.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use weave_common::changes::copy_changes;
 use weave_common::types::EndpointId;
 use weave_common::warnings::{Warning, Warnings};
 use weave_dns::{Dns, Interceptor, OtherNames, Sandbox, SandboxNetwork, Sandboxes, Subnets};
@@ -39,26 +41,26 @@ pub(super) async fn watch(
     let mut containers = docker.containers.clone();
     let mut listed = docker.networks.clone();
     let mut outcomes = interceptor.outcomes();
+    let mut state = State::default();
 
     loop {
         // Copied one by one, so that no sender waits for another channel or for the file system.
-        let state = State {
-            joined: joined.borrow_and_update().clone(),
-            attached: attached.borrow_and_update().clone(),
-            containers: containers.borrow_and_update().clone(),
-            networks: listed.borrow_and_update().clone().unwrap_or_default(),
-        };
-        let known_outcomes = outcomes.borrow_and_update().clone();
-
-        // Outbound policy needs the queries even where Docker resolves the containers' names.
-        let mut sandboxes = state.sandboxes();
-        for path in restricted.borrow_and_update().keys() {
-            sandboxes.entry(path.clone()).or_default().is_restricted = true;
+        state.handle_joined(&joined.borrow_and_update());
+        state.handle_attached(&attached.borrow_and_update());
+        state.handle_containers(containers.borrow_and_update().clone());
+        state.handle_networks(listed.borrow_and_update().as_deref().unwrap_or_default());
+        state.handle_restricted(restricted.borrow_and_update().keys());
+        let mut failures = Outcomes::new();
+        for (path, outcome) in outcomes.borrow_and_update().iter() {
+            if outcome.is_err() {
+                failures.insert(path.clone(), outcome.clone());
+            }
         }
+
         dns.set_subnets(subnets(&networks));
-        interceptor.set_sandboxes(sandboxes);
+        interceptor.set_sandboxes(state.refresh());
         docker.request(state.queries());
-        let warning = state.warning(&known_outcomes, &dns);
+        let warning = state.warning(&failures, &dns);
         warnings.note(TOPIC, warning);
 
         let changed = tokio::select! {
@@ -78,24 +80,30 @@ pub(super) async fn watch(
 /// Returns the subnets of our networks, including those that only the host has joined.
 fn subnets(networks: &Networks) -> Subnets {
     let mut subnets = Subnets::new();
-    for id in networks.endpoints_by_network().keys() {
-        if let Some(spec) = networks.spec(id) {
-            subnets
-                .entry(spec.segment())
-                .or_default()
-                .extend(spec.subnets());
-        }
+    for spec in networks.specs() {
+        subnets
+            .entry(spec.segment())
+            .or_default()
+            .extend(spec.subnets());
     }
     subnets
 }
 
-/// The latest state of the local containers and their networks.
+/// The latest state of the local containers and their networks, and the sandboxes derived from it.
 #[derive(Debug, Default)]
 struct State {
     joined: JoinedEndpoints,
     attached: AttachedEndpoints,
     containers: Containers,
     networks: Vec<Network>,
+    /// The sandboxes of the containers with outbound policy.
+    restricted: BTreeMap<PathBuf, ()>,
+
+    /// The result of [`names_left_to_docker`](Self::names_left_to_docker) at the last refresh.
+    names: Option<NamesByNetwork>,
+    sandboxes: Sandboxes,
+    /// The sandboxes that must be derived again.
+    outdated: BTreeSet<PathBuf>,
 }
 
 /// The endpoints in one sandbox on whose networks weaveDNS resolves names.
@@ -107,19 +115,116 @@ struct Endpoints<'a> {
 }
 
 /// The names on the networks that are left to Docker, by network ID.
-type NamesByNetwork<'a> = BTreeMap<&'a str, Arc<BTreeSet<String>>>;
+type NamesByNetwork = BTreeMap<String, Arc<BTreeSet<String>>>;
 
 impl State {
+    fn handle_joined(&mut self, joined: &JoinedEndpoints) {
+        for (id, old) in copy_changes(&mut self.joined, joined) {
+            self.outdated.extend(old.map(|old| old.sandbox));
+            self.mark_endpoint(id.as_str());
+        }
+    }
+
+    fn handle_attached(&mut self, attached: &AttachedEndpoints) {
+        for (id, _) in copy_changes(&mut self.attached, attached) {
+            self.mark_endpoint(id.as_str());
+        }
+    }
+
+    fn handle_containers(&mut self, containers: Containers) {
+        let old = std::mem::replace(&mut self.containers, containers);
+        if old.is_known() != self.containers.is_known() {
+            self.mark_all();
+        }
+
+        for (id, new) in self.containers.changes_since(&old) {
+            let versions = old.get(&id).into_iter().chain(&new);
+            for attachment in versions.flat_map(|container| &container.attachments) {
+                self.mark_endpoint(&attachment.endpoint_id);
+            }
+
+            let attached = self.attached.iter().filter(|(_, one)| one.owner() == id);
+            for endpoint in Vec::from_iter(attached.map(|(endpoint, _)| endpoint.clone())) {
+                self.mark_endpoint(endpoint.as_str());
+            }
+        }
+    }
+
+    fn handle_networks(&mut self, networks: &[Network]) {
+        if self.networks != networks {
+            self.networks = networks.to_vec();
+            self.mark_all();
+        }
+    }
+
+    fn handle_restricted<'a>(&mut self, paths: impl Iterator<Item = &'a PathBuf> + Clone) {
+        if !paths.clone().eq(self.restricted.keys()) {
+            let restricted = paths.map(|path| (path.clone(), ())).collect();
+            let changes = copy_changes(&mut self.restricted, &restricted);
+            self.outdated
+                .extend(changes.into_iter().map(|(path, _)| path));
+        }
+    }
+
+    fn mark_endpoint(&mut self, id: &str) {
+        let joined = self.joined.get(id);
+        self.outdated.extend(joined.map(|one| one.sandbox.clone()));
+    }
+
+    fn mark_all(&mut self) {
+        let all = self.joined.values().map(|joined| joined.sandbox.clone());
+        self.outdated.extend(all);
+    }
+
     /// Returns the sandboxes whose queries must be intercepted.
-    fn sandboxes(&self) -> Sandboxes {
+    fn refresh(&mut self) -> &Sandboxes {
+        self.refresh_names();
+
+        let outdated = std::mem::take(&mut self.outdated);
+        let mut current = self.derive(&outdated);
+        for path in outdated {
+            // Outbound policy needs the queries even where Docker resolves the containers' names.
+            if self.restricted.contains_key(&path) {
+                current.entry(path.clone()).or_default().is_restricted = true;
+            }
+            self.sandboxes.remove(&path);
+        }
+        self.sandboxes.extend(current);
+        &self.sandboxes
+    }
+
+    /// Updates the names that are left to Docker, and marks the sandboxes that depend on them.
+    fn refresh_names(&mut self) {
+        let mut names = None;
+        if self.joined.values().any(|joined| joined.resolves_names) {
+            names = self.names_left_to_docker();
+        }
+        if names == self.names {
+            return;
+        }
+
+        if names.is_none() {
+            self.mark_all();
+        }
+        for (path, sandbox) in &self.sandboxes {
+            if sandbox.container.is_none() || sandbox.other_names != OtherNames::Within(Vec::new())
+            {
+                self.outdated.insert(path.clone());
+            }
+        }
+        self.names = names;
+    }
+
+    /// Returns those of the sandboxes at `paths` that have networks for weaveDNS.
+    fn derive(&self, paths: &BTreeSet<PathBuf>) -> Sandboxes {
         let mut sandboxes = Sandboxes::new();
-        let all_endpoints = self.endpoints();
-        if all_endpoints.is_empty() {
+        if paths.is_empty() {
             return sandboxes;
         }
 
-        let names = self.names_left_to_docker();
-        for mut endpoints in all_endpoints {
+        // Ordering paths is slow.
+        let paths: BTreeSet<_> = paths.iter().map(|path| path.as_os_str()).collect();
+        for mut endpoints in self.endpoints(|path| paths.contains(path.as_os_str())) {
             let container = endpoints.container;
             endpoints
                 .joined
@@ -129,7 +234,7 @@ impl State {
                 container: container.map(|container| container.id.clone()),
                 is_inspected: container.is_some_and(|container| container.detail.is_some())
                     && !self.networks.is_empty(),
-                other_names: self.other_names(container, names.as_ref()),
+                other_names: self.other_names(container),
                 ..Sandbox::default()
             };
             for (id, joined) in &endpoints.joined {
@@ -165,11 +270,17 @@ impl State {
 
     /// Returns the warning about the containers that cannot resolve names on other hosts.
     fn warning(&self, outcomes: &Outcomes, dns: &Dns) -> Option<Warning> {
+        let mut details = self.containers.running().flat_map(|one| &one.detail);
+        if outcomes.values().all(Result::is_ok)
+            && !details.any(|detail| runtime::has_own_network_stack(&detail.runtime, detail.pid))
+        {
+            return None;
+        }
         let server = dns.listening().ok().map(|address| address.ip());
 
         let mut names = Vec::new();
         let mut cause = None;
-        for endpoints in self.endpoints() {
+        for endpoints in self.endpoints(|_| true) {
             let Some(container) = endpoints.container else {
                 continue;
             };
@@ -210,22 +321,26 @@ impl State {
         )
     }
 
-    /// Groups the endpoints by sandbox. No group is empty.
-    fn endpoints(&self) -> Vec<Endpoints<'_>> {
-        let mut by_id = BTreeMap::new();
-        let mut by_endpoint = BTreeMap::new();
+    /// Groups the endpoints in the selected sandboxes by sandbox. No group is empty.
+    fn endpoints(&self, is_selected: impl Fn(&Path) -> bool) -> Vec<Endpoints<'_>> {
+        let mut selected = BTreeMap::new();
+        for (id, joined) in &self.joined {
+            if joined.resolves_names && is_selected(&joined.sandbox) {
+                selected.insert(id.as_str(), (id, joined, None));
+            }
+        }
         for container in self.containers.running() {
-            by_id.insert(container.id.as_str(), container.as_ref());
             for attachment in &container.attachments {
-                by_endpoint.insert(attachment.endpoint_id.as_str(), container.as_ref());
+                if let Some((_, _, owner)) = selected.get_mut(attachment.endpoint_id.as_str()) {
+                    *owner = Some(container);
+                }
             }
         }
 
         let mut by_sandbox = BTreeMap::<_, Endpoints<'_>>::new();
-        for (id, joined) in self.joined.iter().filter(|(_, j)| j.resolves_names) {
-            let mut container = by_endpoint.get(id.as_str());
+        for (id, joined, mut container) in selected.into_values() {
             if let Some(attached) = self.attached.get(id) {
-                container = by_id.get(attached.owner());
+                container = self.containers.get(attached.owner());
                 // Docker sends no `Leave` for this endpoint, and its interface lasts as long as
                 // the namespace, which our sockets would keep alive.
                 if container.is_none() && self.containers.is_known() {
@@ -234,7 +349,7 @@ impl State {
             }
 
             let endpoints = by_sandbox.entry(&joined.sandbox).or_default();
-            endpoints.container = endpoints.container.or(container.copied());
+            endpoints.container = endpoints.container.or(container.map(Arc::as_ref));
             endpoints.joined.push((id, joined));
         }
         by_sandbox.into_values().collect()
@@ -263,7 +378,7 @@ impl State {
 
     /// Returns the names of the local containers on the networks that are left to Docker, or `None`
     /// while some are unknown.
-    fn names_left_to_docker(&self) -> Option<NamesByNetwork<'_>> {
+    fn names_left_to_docker(&self) -> Option<NamesByNetwork> {
         if !self.containers.is_known() {
             return None;
         }
@@ -283,17 +398,17 @@ impl State {
         }
 
         let shared = by_network.into_iter();
-        Some(shared.map(|(id, names)| (id, Arc::new(names))).collect())
+        Some(
+            shared
+                .map(|(id, names)| (id.to_owned(), Arc::new(names)))
+                .collect(),
+        )
     }
 
     /// Returns the names that Docker may resolve on the other networks of a container. One that
     /// Docker has not reported yet may be on any of them.
-    fn other_names(
-        &self,
-        container: Option<&Container>,
-        names: Option<&NamesByNetwork<'_>>,
-    ) -> OtherNames {
-        let Some(names) = names else {
+    fn other_names(&self, container: Option<&Container>) -> OtherNames {
+        let Some(names) = &self.names else {
             return OtherNames::Unknown;
         };
         let Some(container) = container else {
@@ -313,14 +428,19 @@ impl State {
     /// Returns the network ID and the endpoint ID wherever Docker resolves a container's names.
     fn other_networks<'a>(&self, container: &'a Container) -> Vec<(&'a str, &'a str)> {
         let mut others = Vec::new();
-        for (id, attachment) in container.endpoints() {
-            let is_ours = self.joined.get(&id).is_some_and(Joined::resolves_all_names);
-            let network = self.network(&attachment.network_id);
-            if !is_ours && network.is_none_or(|network| network.name != DEFAULT_BRIDGE) {
-                others.push((
-                    attachment.network_id.as_str(),
-                    attachment.endpoint_id.as_str(),
-                ));
+        for attachment in &container.attachments {
+            let (network, endpoint) = (&*attachment.network_id, &*attachment.endpoint_id);
+            let is_ours = self
+                .joined
+                .get(endpoint)
+                .is_some_and(Joined::resolves_all_names);
+            if !is_ours
+                && !endpoint.is_empty()
+                && self
+                    .network(network)
+                    .is_none_or(|one| one.name != DEFAULT_BRIDGE)
+            {
+                others.push((network, endpoint));
             }
         }
         others
@@ -337,8 +457,8 @@ fn endpoint_detail<'a>(container: &'a Container, endpoint: &str) -> Option<&'a E
 
 #[cfg(test)]
 mod tests {
-    use std::path::{Path, PathBuf};
-
+    use proptest::collection::{btree_set, vec};
+    use proptest::prelude::*;
     use serde_json::{Value, json};
     use weave_common::store::Store;
     use weave_common::types::SegmentId;
@@ -356,23 +476,24 @@ mod tests {
             {"Id": "bridge", "Name": "bridge", "Scope": "local"},
             {"Id": "overlay", "Name": "overlay", "Scope": "swarm"},
         ]);
-        let joined = ["a", "b", "c"].map(|network| {
-            let joined = Joined {
-                network: network.parse().unwrap(),
-                segment: SegmentId::of_name(network),
-                subnets: Vec::new(),
-                sandbox: PathBuf::from("app"),
-                resolves_names: true,
-            };
-            (format!("app{network}").parse().unwrap(), joined)
-        });
+        let joined = ["a", "b", "c"].map(|network| endpoint("app", network));
 
-        State {
-            joined: joined.into(),
-            attached: AttachedEndpoints::new(),
-            containers: Containers::of_inspected(containers),
-            networks: serde_json::from_value(networks).unwrap(),
-        }
+        let mut state = State::default();
+        state.handle_joined(&joined.into());
+        state.handle_containers(Containers::of_inspected(containers));
+        state.handle_networks(&serde_json::from_value::<Vec<_>>(networks).unwrap());
+        state
+    }
+
+    fn endpoint(container: &str, network: &str) -> (EndpointId, Joined) {
+        let joined = Joined {
+            network: network.parse().unwrap(),
+            segment: SegmentId::of_name(network),
+            subnets: Vec::new(),
+            sandbox: PathBuf::from(container),
+            resolves_names: true,
+        };
+        (format!("{container}{network}").parse().unwrap(), joined)
     }
 
     fn container(name: &str, networks: &[&str]) -> Value {
@@ -388,8 +509,7 @@ mod tests {
     }
 
     fn sandbox(containers: &[Value]) -> Sandbox {
-        let mut sandboxes = state(containers).sandboxes();
-        sandboxes.remove(Path::new("app")).unwrap()
+        state(containers).refresh()[Path::new("app")].clone()
     }
 
     #[test]
@@ -442,5 +562,42 @@ mod tests {
         app["HostConfig"]["Runtime"] = json!("runsc");
         let gvisor = warning(&app, Ok(())).unwrap();
         assert!(gvisor.contains("runtime runsc"), "{gvisor}");
+    }
+
+    proptest! {
+        /// The driver, the mirror and outbound policy report the same containers in any order.
+        #[test]
+        fn incremental_updates_equal_a_full_derivation(
+            steps in vec((0..3, btree_set((0..3_usize, 0..4_usize), 0..8)), 1..12),
+        ) {
+            const CONTAINERS: [&str; 3] = ["app", "db", "web"];
+            const NETWORKS: [&str; 4] = ["a", "b", "local", "overlay"];
+
+            let mut incremental = state(&[]);
+            for (source, pairs) in steps {
+                let pairs = || pairs.iter().map(|&(c, n)| (CONTAINERS[c], NETWORKS[n]));
+                if source == 0 {
+                    let ours = pairs().filter(|(_, network)| NETWORKS[..2].contains(network));
+                    incremental.handle_joined(&ours.map(|(c, n)| endpoint(c, n)).collect());
+                } else if source == 1 {
+                    let mut networks = BTreeMap::<_, Vec<_>>::new();
+                    for (name, network) in pairs() {
+                        networks.entry(name).or_default().push(network);
+                    }
+                    let all = Vec::from_iter(networks.iter().map(|(c, n)| container(c, n)));
+                    incremental.handle_containers(Containers::of_inspected(&all));
+                } else {
+                    let paths = BTreeSet::from_iter(pairs().map(|(name, _)| PathBuf::from(name)));
+                    incremental.handle_restricted(paths.iter());
+                }
+
+                let mut full = State::default();
+                full.handle_joined(&incremental.joined);
+                full.handle_containers(incremental.containers.clone());
+                full.handle_networks(&incremental.networks);
+                full.handle_restricted(incremental.restricted.keys());
+                prop_assert_eq!(incremental.refresh(), full.refresh());
+            }
+        }
     }
 }

@@ -7,14 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{MissedTickBehavior, sleep};
 use tracing::debug;
 use weave_common::task::blocking;
+use weave_common::tick;
 use weave_common::warnings::{Warning, Warnings};
 use weave_config::Paths;
 use weave_docker::engine::{Engine, EngineError, NetworkContainer, found};
 use weave_docker::mirror::Mirror;
-use weave_firewall::gwbridge_guard::{BridgePorts, GwbridgeEndpoint, GwbridgeError, GwbridgeGuard};
+use weave_firewall::gwbridge_guard::{
+    self, GwbridgeEndpoint, GwbridgeError, GwbridgeGuard, PortFinder,
+};
 use weave_linux::interfaces::GWBRIDGE;
 use weave_linux::netns::NetNs;
 use weave_linux::notifications::{self, KernelNotifications};
@@ -30,6 +33,9 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Delay before another attempt to identify a container or to install the rules.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Interval for restoring the bridge's FDB entries.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
 
 const TOPIC: &str = "gwbridge";
 
@@ -74,13 +80,20 @@ pub(super) async fn watch(deps: Dependencies) {
 /// Applies new and deleted ports. This must not wait for Docker, which can take long to respond.
 async fn follow_ports(guard: &GwbridgeGuard) {
     let changes = [KernelNotifications::of_interfaces()];
+    let mut repairs = tick::interval(REPAIR_INTERVAL);
+    repairs.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut update: fn(&GwbridgeGuard) -> _ = GwbridgeGuard::refresh;
     loop {
         let guard = guard.clone();
-        if let Err(error) = blocking(move || guard.refresh()).await {
+        if let Err(error) = blocking(move || update(&guard)).await {
             debug!(%error, "failed to update the rules of {GWBRIDGE}");
         }
+
         sleep(PORTS_INTERVAL).await;
-        notifications::wait(&changes).await;
+        tokio::select! {
+            () = notifications::wait(&changes) => update = GwbridgeGuard::refresh,
+            _ = repairs.tick() => update = GwbridgeGuard::repair,
+        }
     }
 }
 
@@ -88,19 +101,32 @@ async fn follow_containers(deps: &Dependencies, guard: &GwbridgeGuard) {
     let changes = [KernelNotifications::of_interfaces()];
     let mut containers = deps.docker.containers.clone();
     let mut protected = guard.protected();
+    let mut networks = deps.docker.networks.clone();
     let mut listing = Listing::new();
+    // The name of the bridge's device, while Docker has nothing to add to the listing.
+    let mut known_bridge: Option<String> = None;
     loop {
         containers.mark_unchanged();
         let sandboxes = protected.borrow_and_update().clone();
+        if networks.borrow_and_update().has_changed() {
+            known_bridge = None;
+        }
+
+        // Docker's response lists all containers, so it is asked only about unknown ports.
+        let bridge = match known_bridge.take() {
+            Some(bridge) if retain_existing(&mut listing, &bridge).await => Ok(bridge),
+            _ => list(deps, &sandboxes, &mut listing).await,
+        };
 
         let mut must_retry = true;
-        match list(deps, &sandboxes, &mut listing).await {
+        match bridge {
             Ok(bridge) => {
                 let endpoints = listing
                     .values()
                     .filter_map(|listed| listed.endpoint.clone());
                 let endpoints: Vec<_> = endpoints.collect();
                 let is_complete = endpoints.len() == listing.len();
+                known_bridge = is_complete.then(|| bridge.clone());
 
                 let guard = guard.clone();
                 let installed = blocking(move || guard.identify(bridge, endpoints)).await;
@@ -116,9 +142,24 @@ async fn follow_containers(deps: &Dependencies, guard: &GwbridgeGuard) {
             () = notifications::wait(&changes) => {}
             Ok(()) = containers.changed() => {}
             Ok(()) = protected.changed() => {}
+            Ok(()) = networks.changed() => known_bridge = None,
             () = sleep(RETRY_DELAY), if must_retry => {}
         }
     }
+}
+
+/// Forgets the containers whose ports are gone. Returns whether `listing` has all other ports.
+async fn retain_existing(listing: &mut Listing, bridge: &str) -> bool {
+    let bridge = bridge.to_owned();
+    let Ok(mut ports) = blocking(move || gwbridge_guard::ports(&bridge)).await else {
+        return false;
+    };
+
+    listing.retain(|_, listed| {
+        let endpoint = listed.endpoint.as_ref();
+        endpoint.is_some_and(|endpoint| ports.remove(&endpoint.port).is_some())
+    });
+    ports.is_empty()
 }
 
 /// Brings `listing` up to date, and returns the name of the bridge's device.
@@ -157,7 +198,11 @@ async fn list(
     if !unlocated.is_empty() {
         let bridge = bridge.clone();
         let run_dir = deps.paths.run();
-        match blocking(move || locate(&bridge, &run_dir, unlocated)).await {
+        let located = listing
+            .values()
+            .filter_map(|listed| listed.endpoint.as_ref());
+        let taken: BTreeSet<_> = located.map(|endpoint| endpoint.port).collect();
+        match blocking(move || locate(&bridge, &taken, &run_dir, unlocated)).await {
             Ok(located) => {
                 for (id, endpoint) in located {
                     listing
@@ -193,13 +238,7 @@ async fn inspect(
     }
 
     // Docker does not respond about a container until it has started.
-    let is_running = deps
-        .docker
-        .containers
-        .borrow()
-        .running()
-        .any(|c| c.id == id);
-    if !is_running {
+    if deps.docker.containers.borrow().get(id).is_none() {
         return Ok(None);
     }
     let Some(container) = found(deps.engine.container(id).await)? else {
@@ -212,14 +251,16 @@ async fn inspect(
     Ok(Some(listed(&container.name, sandbox.into())))
 }
 
-/// Finds the ports of containers, which are given by ID, endpoint and sandbox. Returns them by
-/// endpoint ID.
+/// Finds the ports of containers, which are given by ID, endpoint and sandbox, among those that are
+/// not `taken`. Returns them by endpoint ID.
 fn locate(
     bridge: &str,
+    taken: &BTreeSet<u32>,
     run_dir: &Path,
     containers: Vec<(String, NetworkContainer, PathBuf)>,
 ) -> Result<BTreeMap<String, GwbridgeEndpoint>, GwbridgeError> {
-    let mut ports = BridgePorts::list(bridge)?;
+    let all = gwbridge_guard::ports(bridge)?.into_keys();
+    let mut ports = PortFinder::new(all.filter(|port| !taken.contains(port)))?;
     let mut located = BTreeMap::new();
     for (id, container, sandbox) in containers {
         let Ok(namespace) = NetNs::open_sandbox(run_dir, &sandbox) else {
@@ -250,7 +291,7 @@ fn warning(
     for listed in listing.values() {
         // A container that is merely stopping is gone after a few attempts.
         let is_lost = listed.endpoint.is_none() && listed.attempts > 3;
-        if protected.contains(&listed.sandbox) && (is_lost || failure.is_some()) {
+        if (is_lost || failure.is_some()) && protected.contains(&listed.sandbox) {
             names.push(listed.name.as_str());
         }
     }

@@ -12,7 +12,7 @@ use tracing::debug;
 use weave_common::types::EndpointId;
 use weave_common::warnings::{Warning, Warnings};
 use weave_docker::engine::EngineError;
-use weave_docker::mirror::{Container, Containers, Mirror, Query};
+use weave_docker::mirror::{Container, ContainerChanges, Containers, Mirror, Query};
 use weave_linux::interfaces::GWBRIDGE;
 use weave_network::Networks;
 use weave_policy::{Enforcer, Workload};
@@ -36,6 +36,14 @@ struct Connection {
 /// The containers that have bridge ports, by ID.
 type Connections<'a> = BTreeMap<&'a str, Connection>;
 
+/// The labels of a container that policy must disregard.
+#[derive(Debug)]
+struct Doubt {
+    container: String,
+    /// Their keys, or `None` for all, because the image has been removed.
+    keys: Option<Vec<&'static str>>,
+}
+
 /// The dependencies of [`sync`].
 #[derive(Debug)]
 pub(super) struct Dependencies {
@@ -52,33 +60,47 @@ pub(super) async fn sync(deps: Dependencies) {
     let mut running = deps.docker.containers.clone();
     let mut networks = deps.docker.networks.clone();
     let mut attached = deps.attachments.endpoints();
-    let mut seen = BTreeSet::new();
     let mut assigned = AssignedAddresses::default();
     if running.wait_for(Containers::is_known).await.is_err() {
         return;
     }
 
+    let mut known = Containers::default();
+    let mut doubts = BTreeMap::<_, Doubt>::new();
+    let (mut affects_all, mut must_retry) = (true, false);
     loop {
-        let containers: Vec<_> = running.borrow_and_update().running().cloned().collect();
-        networks.mark_unchanged();
-        attached.mark_unchanged();
+        // A removed image may have been loaded again.
+        let lacks_image = doubts.values().any(|doubt| doubt.keys.is_none());
+        let must_repeat = std::mem::take(&mut affects_all) || must_retry || lacks_image;
+        let current = running.borrow_and_update().clone();
+        if must_repeat {
+            known = Containers::default();
+            doubts.clear();
+        }
+        let changes = current.changes_since(&known);
+        known = current;
 
-        let connections = connections(&deps, &containers);
-        report_gaps(&deps, &containers, &connections);
-        assigned.update(current_addresses(&deps, &containers));
-        report_addresses(&deps, &assigned, &connections);
-        let is_identified = identify(&deps, &containers, &connections).await;
-        let remembered = remember_images(&deps, &containers, &mut seen).await;
-        if let Err(error) = &remembered {
-            debug!(%error, "failed to inspect an image; retrying");
+        if must_repeat || !changes.is_empty() {
+            let containers: Vec<_> = known.running().cloned().collect();
+            let connections = connections(&deps, &containers);
+            report_gaps(&deps, &containers, &connections);
+            assigned.update(current_addresses(&deps, &containers));
+            report_addresses(&deps, &assigned, &connections);
+
+            let is_identified = identify(&deps, &changes, &connections, &mut doubts).await;
+            let remembered = remember_images(&deps, &changes).await;
+            if let Err(error) = &remembered {
+                debug!(%error, "failed to inspect an image; retrying");
+            }
+
+            // No event announces that Docker is responding again.
+            must_retry = !is_identified || remembered.is_err();
         }
 
-        // No event announces that Docker is responding again.
-        let must_retry = !is_identified || remembered.is_err();
         let changed = tokio::select! {
             changed = running.changed() => changed,
-            changed = networks.changed() => changed,
-            changed = attached.changed() => changed,
+            changed = networks.changed() => changed.inspect(|()| affects_all = true),
+            changed = attached.changed() => changed.inspect(|()| affects_all = true),
             () = sleep(RETRY_DELAY), if must_retry => Ok(()),
         };
         if changed.is_err() {
@@ -90,23 +112,29 @@ pub(super) async fn sync(deps: Dependencies) {
 /// Finds the bridge ports of `containers`, whether Docker or `weave attach` has created them.
 fn connections<'a>(deps: &Dependencies, containers: &'a [Arc<Container>]) -> Connections<'a> {
     let mut attached = BTreeMap::<_, Vec<_>>::new();
-    for (endpoint, attachment) in deps.attachments.endpoints().borrow().iter() {
-        let endpoints = attached.entry(attachment.owner().to_owned()).or_default();
-        endpoints.push(endpoint.clone());
+    let attachments = deps.attachments.endpoints().borrow().clone();
+    for (endpoint, attachment) in &attachments {
+        let endpoints = attached.entry(attachment.owner()).or_default();
+        endpoints.push(endpoint.as_str());
     }
 
     let ports = deps.networks.ports();
     let ports = ports.borrow();
     let mut connections = Connections::new();
     for container in containers {
-        let mut endpoints = attached.remove(&container.id).unwrap_or_default();
-        endpoints.extend(container.endpoints().map(|(endpoint, _)| endpoint));
+        let mut endpoints = attached.remove(container.id.as_str()).unwrap_or_default();
+        endpoints.extend(
+            container
+                .attachments
+                .iter()
+                .map(|one| one.endpoint_id.as_str()),
+        );
 
         for endpoint in endpoints {
-            if let Some(port) = ports.get(&endpoint) {
+            if let Some((endpoint, port)) = ports.get_key_value(endpoint) {
                 let connection = connections.entry(container.id.as_str()).or_default();
                 connection.has_option |= port.access.allow.is_some();
-                connection.endpoints.push(endpoint);
+                connection.endpoints.push(endpoint.clone());
             }
         }
     }
@@ -193,19 +221,19 @@ fn report_addresses(
     deps.policy.set_assigned_addresses(by_endpoint);
 }
 
-/// Passes the workloads of the connected containers to policy, and warns about the labels that it
-/// must disregard. Returns whether Docker has answered all questions.
+/// Passes the workloads of the changed containers to policy, updates their `doubts`, and warns about
+/// all of those. Returns whether Docker has answered all questions.
 async fn identify(
     deps: &Dependencies,
-    containers: &[Arc<Container>],
+    changes: &ContainerChanges,
     connections: &Connections<'_>,
+    doubts: &mut BTreeMap<String, Doubt>,
 ) -> bool {
     let mut is_complete = true;
     let mut workloads = BTreeMap::new();
-    let mut without_image = Vec::new();
-    let mut ignored = Vec::new();
 
-    for container in containers {
+    doubts.retain(|id, _| !changes.contains_key(id));
+    for container in changes.values().flatten() {
         let Some(connection) = connections.get(container.id.as_str()) else {
             continue;
         };
@@ -221,12 +249,14 @@ async fn identify(
             }
         };
 
-        if labels.is_image_known() {
-            for key in Workload::ignored_labels(&labels, connection.has_option) {
-                ignored.push(format!("{key} on container {name}"));
-            }
-        } else {
-            without_image.push(name.as_str());
+        let ignored = || Workload::ignored_labels(&labels, connection.has_option);
+        let keys = labels.is_image_known().then(ignored);
+        if keys.as_ref().is_none_or(|keys| !keys.is_empty()) {
+            let doubt = Doubt {
+                container: name.clone(),
+                keys,
+            };
+            doubts.insert(container.id.clone(), doubt);
         }
 
         let workload = Workload::new(name, &labels);
@@ -235,29 +265,38 @@ async fn identify(
         }
     }
 
-    deps.policy.identify(&workloads);
-    let warnings = &deps.warnings;
-    warnings.note("removed images", removed_images(&without_image));
-    warnings.note("inherited labels", inherited_labels(&ignored));
+    if !workloads.is_empty() {
+        deps.policy.identify(&workloads);
+    }
+    report_doubts(&deps.warnings, doubts);
     is_complete
 }
 
-/// Looks up the image of every container that is not in `seen`. A container may be connected to one
-/// of our networks after its image has gone.
+fn report_doubts(warnings: &Warnings, doubts: &BTreeMap<String, Doubt>) {
+    let mut without_image = Vec::new();
+    let mut ignored = Vec::new();
+    for Doubt { container, keys } in doubts.values() {
+        if keys.is_none() {
+            without_image.push(container.as_str());
+        }
+        for key in keys.iter().flatten() {
+            ignored.push(format!("{key} on container {container}"));
+        }
+    }
+
+    warnings.note("removed images", removed_images(&without_image));
+    warnings.note("inherited labels", inherited_labels(&ignored));
+}
+
+/// Looks up the images of the changed containers. A container may be connected to one of our
+/// networks after its image has gone.
 async fn remember_images(
     deps: &Dependencies,
-    containers: &[Arc<Container>],
-    seen: &mut BTreeSet<String>,
+    changes: &ContainerChanges,
 ) -> Result<(), EngineError> {
-    let running: BTreeSet<_> = containers.iter().map(|container| &container.id).collect();
-    seen.retain(|id| running.contains(id));
-
-    for container in containers {
-        if !seen.contains(&container.id) {
-            let Container { labels, image, .. } = &**container;
-            deps.workloads.resolve(labels, image).await?;
-            seen.insert(container.id.clone());
-        }
+    for container in changes.values().flatten() {
+        let Container { labels, image, .. } = &**container;
+        deps.workloads.resolve(labels, image).await?;
     }
     Ok(())
 }

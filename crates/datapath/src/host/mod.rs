@@ -11,7 +11,7 @@ pub mod probe_frame;
 mod resolution;
 mod underlay;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -291,28 +291,6 @@ impl HostDatapath {
     pub async fn tap_drops(&self) -> Result<u64, DatapathError> {
         self.query("read TAP drop counters", Devices::count_tap_drops)
             .await
-    }
-
-    /// Returns the names of the container ports that have a carrier and are on a bridge that is up.
-    pub async fn connected_ports(&self) -> Result<BTreeSet<String>, DatapathError> {
-        self.query("list container ports", |devices| {
-            let links = devices.in_weave.links(None)?;
-            let up: BTreeSet<_> = links
-                .iter()
-                .filter(|link| link.up)
-                .map(|link| link.index)
-                .collect();
-
-            let mut connected = BTreeSet::new();
-            for link in links {
-                let is_bridge_up = link.master.is_some_and(|bridge| up.contains(&bridge));
-                if devices::is_port(&link.name) && link.carrier && is_bridge_up {
-                    connected.insert(link.name);
-                }
-            }
-            Ok(connected)
-        })
-        .await
     }
 
     /// Creates the sockets that send and receive VXLAN probes.

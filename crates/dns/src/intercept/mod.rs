@@ -24,6 +24,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{debug, warn};
 use weave_common::backoff::Backoff;
+use weave_common::changes::copy_changes;
 use weave_common::task::blocking;
 use weave_common::tick;
 use weave_common::types::EndpointId;
@@ -131,8 +132,9 @@ impl Interceptor {
     }
 
     /// Replaces the sandboxes whose queries are intercepted.
-    pub fn set_sandboxes(&self, sandboxes: Sandboxes) {
-        self.sandboxes.send_replace(sandboxes);
+    pub fn set_sandboxes(&self, sandboxes: &Sandboxes) {
+        self.sandboxes
+            .send_if_modified(|own| !copy_changes(own, sandboxes).is_empty());
     }
 
     /// Subscribes to the outcomes.

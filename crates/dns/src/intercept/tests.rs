@@ -107,13 +107,13 @@ impl Fixture {
             ..Sandbox::default()
         };
         let sandboxes = [(self.path.clone(), sandbox)].into();
-        self.interceptor.set_sandboxes(sandboxes);
+        self.interceptor.set_sandboxes(&sandboxes);
     }
 }
 
 impl Drop for Fixture {
     fn drop(&mut self) {
-        self.interceptor.set_sandboxes(Sandboxes::new());
+        self.interceptor.set_sandboxes(&Sandboxes::new());
         NetNs::forget(self.dir.path(), "sandbox").unwrap();
     }
 }
@@ -236,7 +236,7 @@ fn known_names_are_answered_and_the_others_reach_docker() {
 fn on_standby_only_a_reverse_lookup_starts_the_diversion() {
     Fixture::run_idle(|fixture| {
         let sandboxes = [(fixture.path.clone(), Sandbox::default())];
-        fixture.interceptor.set_sandboxes(sandboxes.into());
+        fixture.interceptor.set_sandboxes(&sandboxes.into());
         eventually(|| fixture.dns.status().intercepted == 1);
 
         let diverted = || BTreeMap::from(fixture.dns.status().counters.total())["forwarded"];
@@ -297,7 +297,7 @@ fn docker_answers_once_the_sandbox_has_left() {
         let socket = client();
         eventually(|| over_udp(&socket, "db") == OURS);
 
-        fixture.interceptor.set_sandboxes(Sandboxes::new());
+        fixture.interceptor.set_sandboxes(&Sandboxes::new());
         eventually(|| over_udp(&socket, "db") == DOCKERS);
         eventually(|| over_tcp("db") == DOCKERS);
         eventually(|| !nft(&["list tables"]).contains("weave-dns"));

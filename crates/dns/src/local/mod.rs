@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use weave_common::lookup::{self, short_id};
 use weave_common::types::{DnsName, SegmentId};
@@ -50,6 +51,8 @@ pub(super) struct AddedName {
 pub(super) struct Local {
     /// The running containers by identifier.
     containers: BTreeMap<String, Arc<LocalContainer>>,
+    /// The encoded registrations of those that have names, by the same key.
+    encoded: BTreeMap<String, Bytes>,
     added: Vec<AddedName>,
 }
 
@@ -61,6 +64,15 @@ impl Local {
 
     /// Adds or updates a container, or removes it if `container` is `None`.
     pub(super) fn handle_container(&mut self, id: String, container: Option<Arc<LocalContainer>>) {
+        self.encoded.remove(&id);
+        if let Some(container) = container.as_ref().filter(|one| !one.bindings.is_empty()) {
+            let own = Registration {
+                container: Some(container.name.clone()),
+                bindings: container.bindings.clone(),
+            };
+            self.encoded.insert(id.clone(), own.encode());
+        }
+
         match container {
             Some(container) => self.containers.insert(id, container),
             None => self.containers.remove(&id),
@@ -74,24 +86,17 @@ impl Local {
 
     /// Returns the [`Registration`]s of the containers' own names, and of the added names that resolve.
     pub(super) fn records(&self) -> Records {
-        let mut records = Vec::new();
-        for (id, container) in &self.containers {
-            if !container.bindings.is_empty() {
-                let own = Registration {
-                    container: Some(container.name.clone()),
-                    bindings: container.bindings.clone(),
-                };
-                records.push((short_id(id).to_owned(), own.encode()));
-            }
-        }
-        for (origin, added) in self
+        let added = self
             .added
             .iter()
-            .filter_map(|entry| self.registration(entry))
-        {
-            records.push((origin, added.encode()));
-        }
-        Records::from_iter(records)
+            .filter_map(|entry| self.registration(entry));
+        let added: Vec<_> = added
+            .map(|(origin, added)| (origin, added.encode()))
+            .collect();
+
+        let own = self.encoded.iter().map(|(id, value)| (short_id(id), value));
+        let added = added.iter().map(|(origin, value)| (origin.as_str(), value));
+        own.chain(added).collect()
     }
 
     /// Returns the IDs of containers that have added names but are not running.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use weave_common::changes::changed_keys;
 use weave_common::labels::ContainerLabels;
 use weave_common::swarm::TaskState;
 use weave_common::types::EndpointId;
@@ -304,12 +305,13 @@ fn inspected_state(container: &ContainerDetail) -> TaskState {
 /// Changed containers by ID; `None` for a container that has exited.
 pub type ContainerChanges = BTreeMap<String, Option<Arc<Container>>>;
 
-/// The running containers on this host.
+/// The running containers on this host. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Containers {
     /// Whether the first list has been received.
     is_known: bool,
-    running: BTreeMap<String, Arc<Container>>,
+    /// Shared with the copies of the cache until it changes.
+    running: Arc<BTreeMap<String, Arc<Container>>>,
     /// The signals that each container has received since it started.
     signals: BTreeMap<String, BTreeSet<i32>>,
     /// The last signal of each container's latest run, if it is one of [`RELOAD_SIGNALS`].
@@ -317,8 +319,6 @@ pub struct Containers {
     /// Containers that have started (`true`) or exited (`false`) since the last list. The next list
     /// may not reflect these events yet.
     since_list: BTreeMap<String, bool>,
-    /// The changes since the last call to `take_changes`; `None` before the first call.
-    changes: Option<ContainerChanges>,
     /// Whether receivers need to be notified.
     changed: bool,
 }
@@ -339,6 +339,17 @@ impl Containers {
         self.running.get(id)
     }
 
+    /// Returns the containers that differ from those in an older copy of the cache.
+    pub fn changes_since(&self, old: &Self) -> ContainerChanges {
+        let mut changes = ContainerChanges::new();
+        if !Arc::ptr_eq(&self.running, &old.running) {
+            for id in changed_keys(&old.running, &self.running) {
+                changes.insert(id.clone(), self.running.get(id).cloned());
+            }
+        }
+        changes
+    }
+
     /// Returns whether a container is known to have stopped or restarted since it ran in `sandbox`.
     pub fn has_left_sandbox(&self, id: &str, sandbox: &Path) -> bool {
         let Some(container) = self.running.get(id) else {
@@ -347,15 +358,6 @@ impl Containers {
 
         let detail = container.detail.as_ref();
         detail.is_some_and(|detail| detail.sandbox != sandbox)
-    }
-
-    /// Returns the container names by endpoint ID.
-    pub fn names(&self) -> BTreeMap<EndpointId, String> {
-        let endpoints = self.running().flat_map(|container| {
-            let endpoints = container.endpoints();
-            endpoints.map(|(endpoint, _)| (endpoint, container.name.clone()))
-        });
-        endpoints.collect()
     }
 
     /// Returns whether the container has received `SIGTERM`, `SIGKILL` or its custom stop signal.
@@ -505,38 +507,24 @@ impl Containers {
         self.is_known && std::mem::take(&mut self.changed)
     }
 
-    /// Returns the changes since the previous call. The first call returns all running containers.
-    pub(super) fn take_changes(&mut self) -> ContainerChanges {
-        if let Some(changes) = self.changes.replace(ContainerChanges::new()) {
-            return changes;
-        }
-
-        let running = self.running.iter();
-        running
-            .map(|(id, container)| (id.clone(), Some(Arc::clone(container))))
-            .collect()
-    }
-
     /// Replaces or removes a container, and records the change if there is one.
     fn set(&mut self, id: &str, container: Option<Container>) {
-        let container = container.map(Arc::new);
-        let old = match container.clone() {
-            Some(container) => self.running.insert(id.to_owned(), container),
-            None => self.running.remove(id),
-        };
-        if old == container {
+        if self.running.get(id).map(Arc::as_ref) == container.as_ref() {
             return;
         }
+
+        let container = container.map(Arc::new);
+        let running = Arc::make_mut(&mut self.running);
+        let old = match container.clone() {
+            Some(container) => running.insert(id.to_owned(), container),
+            None => running.remove(id),
+        };
 
         // The container may have restarted while the event stream was disconnected.
         if let (Some(old), Some(new)) = (&old, &container)
             && !new.is_same_run_as(old)
         {
             self.signals.remove(id);
-        }
-
-        if let Some(changes) = &mut self.changes {
-            changes.insert(id.to_owned(), container);
         }
         self.changed = true;
     }
@@ -581,9 +569,12 @@ pub(crate) mod tests {
     use super::*;
 
     impl Containers {
-        /// Returns the changes, if receivers would be notified.
-        fn published(&mut self) -> Option<ContainerChanges> {
-            self.poll_changed().then(|| self.take_changes())
+        /// Returns the changes that `change` makes, if receivers would be notified.
+        fn published(&mut self, change: impl FnOnce(&mut Self)) -> Option<ContainerChanges> {
+            self.poll_changed();
+            let old = self.clone();
+            change(self);
+            self.poll_changed().then(|| self.changes_since(&old))
         }
 
         fn ids(&self) -> Vec<&str> {
@@ -624,7 +615,11 @@ pub(crate) mod tests {
     fn started(of: &[&str]) -> Containers {
         let mut containers = Containers::default();
         assert!(containers.handle_list(list(of)).is_empty());
-        assert_eq!(containers.published().unwrap().len(), of.len());
+        assert!(containers.poll_changed());
+        assert_eq!(
+            containers.changes_since(&Containers::default()).len(),
+            of.len()
+        );
         containers
     }
 
@@ -632,8 +627,8 @@ pub(crate) mod tests {
     fn a_stale_list_does_not_undo_kill_and_die_events() {
         let mut containers = started(&["a", "b"]);
         assert!(!containers.kill("a", 15));
-        assert!(!containers.handle_event("b", &event("die")));
-        assert_eq!(containers.published().unwrap()["b"], None);
+        let changes = containers.published(|all| assert!(!all.handle_event("b", &event("die"))));
+        assert_eq!(changes.unwrap()["b"], None);
         // Engine 20.10 sends the `die` event before it updates its list.
         assert_eq!(containers.handle_list(list(&["a", "b"])), ["b"]);
         assert_eq!(
@@ -641,7 +636,7 @@ pub(crate) mod tests {
             (vec!["a"], vec!["a"])
         );
         containers.handle_inspected("b", None);
-        assert_eq!(containers.published(), None);
+        assert!(!containers.poll_changed());
         // The next list recovers from a lost event.
         assert!(containers.handle_list(list(&["a", "b", "c"])).is_empty());
         assert_eq!(containers.ids(), ["a", "b", "c"]);
@@ -652,7 +647,7 @@ pub(crate) mod tests {
         let mut containers = started(&["a"]);
         for action in ["die", "destroy"] {
             assert!(!containers.handle_event("a", &event(action)));
-            assert!(containers.published().is_some(), "{action}");
+            assert!(containers.poll_changed(), "{action}");
         }
     }
 
@@ -707,27 +702,27 @@ pub(crate) mod tests {
         let mut containers = Containers::default();
         containers.handle_event("a", &event("start"));
         containers.handle_inspected("a", detail("a", "{}"));
-        assert_eq!(containers.published(), None);
+        assert!(!containers.poll_changed());
         containers.handle_event("b", &event("pause"));
         // The list predates the start of `a`.
         assert_eq!(containers.handle_list(list(&["b"])), ["a"]);
-        let changes = containers.published().unwrap();
-        assert!(changes.into_keys().eq(["a", "b"]));
+        assert!(containers.poll_changed());
+        assert_eq!(containers.ids(), ["a", "b"]);
     }
 
     #[test]
     fn a_container_is_inspected_when_the_list_disagrees() {
         let mut containers = started(&["a", "b"]);
         containers.handle_inspected("a", detail("a", r#"{"Hostname":"shop"}"#));
-        containers.published();
-        assert!(containers.handle_list(list(&["a", "b"])).is_empty());
-        assert_eq!(containers.published(), None);
+        let changes =
+            containers.published(|all| assert!(all.handle_list(list(&["a", "b"])).is_empty()));
+        assert_eq!(changes, None);
         let mut renamed = list(&["a"]);
         renamed[0].names = vec!["/zoo/a".to_owned(), "/new".to_owned()];
-        assert_eq!(containers.handle_list(renamed), ["a"]);
+        let changes = containers.published(|all| assert_eq!(all.handle_list(renamed), ["a"]));
         // The inspected details are kept, because the list does not include them.
         assert!(containers.running["a"].detail.is_some());
-        assert_eq!(containers.published().unwrap()["b"], None);
+        assert_eq!(changes.unwrap()["b"], None);
     }
 
     #[test]
@@ -807,14 +802,6 @@ pub(crate) mod tests {
         let mut listed = list(&["a", "b"]);
         listed[1].status = "Up 2 seconds (unhealthy)".to_owned();
         assert_eq!(Containers::default().handle_list(listed), ["b"]);
-    }
-
-    #[test]
-    fn containers_are_named_by_each_of_their_endpoints() {
-        let text = r#"[{"Id":"c","Names":["/web"],"NetworkSettings":{"Networks":{
-            "a":{"EndpointID":"e1"},"b":{"EndpointID":"e2"},"host":{"EndpointID":""}}}}]"#;
-        let expected = ["e1", "e2"].map(|id| (id.parse().unwrap(), "web".to_owned()));
-        assert_eq!(Containers::of_list(text).names(), expected.into());
     }
 
     #[test]

@@ -83,7 +83,6 @@ pub struct Mirror {
     pub is_connected: watch::Receiver<bool>,
     /// The containers' addresses on `docker_gwbridge`. Only refreshed on [request](Self::request).
     pub gwbridge: watch::Receiver<Gwbridge>,
-    changes: watch::Sender<Containers>,
     low_priority: watch::Sender<BTreeSet<Query>>,
 }
 
@@ -122,26 +121,11 @@ impl Mirror {
             service_templates: synchroniser.service_templates.subscribe(),
             is_connected: synchroniser.is_connected.subscribe(),
             gwbridge: synchroniser.gwbridge.subscribe(),
-            changes: synchroniser.containers.clone(),
             low_priority: synchroniser.low_priority.clone(),
         };
 
         tasks.spawn(synchroniser.run());
         mirror
-    }
-
-    /// Returns the container changes since the previous call. The first call returns all running
-    /// containers.
-    ///
-    /// The changes are consumed, so there must be only one caller.
-    pub fn take_changes(&self) -> ContainerChanges {
-        let mut changes = ContainerChanges::new();
-        self.changes.send_if_modified(|containers| {
-            changes = containers.take_changes();
-            // Receivers see no difference, so they are not notified.
-            false
-        });
-        changes
     }
 
     /// Returns the network names by ID.
@@ -570,7 +554,7 @@ mod tests {
         let list = engine.requested("/containers/json").await;
         respond(list, r#"[{"Id":"a","State":"running"}]"#).await;
         wait_for_running(&mut mirror, "a").await;
-        assert!(mirror.take_changes().into_keys().eq(["a"]));
+        let first = mirror.containers.borrow().clone();
         send_event(&mut events, "start", "b").await;
         let inspect_b = engine.requested("/containers/b/json").await;
         send_event(&mut events, "kill", "a").await;
@@ -592,7 +576,8 @@ mod tests {
         respond(inspect_c, r#"{"Id":"c"}"#).await;
         respond(inspect_d, &RUNNING.replacen('{', r#"{"Id":"d","#, 1)).await;
         wait_for_running(&mut mirror, "d").await;
-        assert!(mirror.take_changes().into_keys().eq(["b", "d"]));
+        let changes = mirror.containers.borrow().changes_since(&first);
+        assert!(changes.into_keys().eq(["b", "d"]));
     }
 
     #[tokio::test]

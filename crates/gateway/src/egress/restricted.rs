@@ -44,7 +44,7 @@ pub(super) struct Context {
 pub struct Restricted {
     context: Arc<Context>,
     /// The first endpoint's restriction. The other endpoints differ only in their subnets.
-    restriction: Restriction,
+    restriction: Arc<Restriction>,
     /// The label with the addresses of its extra hosts.
     destinations: Allowlist,
     traces: Mutex<Traces>,

@@ -5,17 +5,21 @@
 //! container that reuses the address inherits nothing. [`super::guard`] has already verified the
 //! packets' source addresses.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use weave_linux::ip_version::IpVersion;
 use weave_linux::nftables::packet::{TCP, UDP};
 use weave_linux::nftables::{
-    self, Batch, ChainKind, Data, Element, Family, Field, Hook, PRIORITY_FILTER, PRIORITY_RAW, Rule,
+    self, Batch, ChainKind, Data, Element, Family, Field, Hook, PRIORITY_FILTER, PRIORITY_RAW,
+    Part, Rule,
 };
 use weave_policy::{AllowedPorts, Allowlist, Destination, Protocol, Traffic, Verdict};
 
 use super::rules::{ESTABLISHED, NEW, SEGMENT, from, state, to};
-use crate::layout::{Container, Layout, Socket};
+use crate::layout::{Layout, Socket};
+use crate::restriction::Restriction;
 
 pub(crate) const TABLE: &str = "weave-egress";
 
@@ -29,6 +33,26 @@ const COUNTERS: &str = "counters";
 /// The types of an echo request (RFC 792 and RFC 4443).
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REQUEST_V6: u8 = 128;
+
+/// What the chains and sets for one address of a restricted container are derived from.
+#[derive(Debug, PartialEq)]
+pub(super) struct ContainerRules {
+    /// The name of the container's bridge port.
+    port: String,
+    address: IpAddr,
+    restriction: Arc<Restriction>,
+}
+
+impl Part for ContainerRules {
+    fn add_to(&self, batch: &mut Batch) {
+        add_container(
+            batch,
+            &self.port,
+            self.address,
+            &self.restriction.destinations(),
+        );
+    }
+}
 
 /// Returns the name of the set with the addresses at which answers have opened these `ports`.
 pub(crate) fn addresses_set(port: &str, ports: AllowedPorts) -> String {
@@ -93,20 +117,35 @@ pub(crate) fn decode_flow(key: &[u8]) -> Option<(IpAddr, Traffic)> {
     Some((address, Traffic::Other(protocol)))
 }
 
-/// Returns the contents of a gateway's table, or `None` if it has no restricted containers.
-pub(super) fn gateway_table(layout: &Layout) -> Option<Batch> {
-    layout.restricted().next()?;
+/// Returns the parts of a gateway's table, by the containers' outside addresses.
+pub(super) fn containers(layout: &Layout) -> BTreeMap<IpAddr, ContainerRules> {
+    let mut parts = BTreeMap::new();
+    for (container, restriction) in layout.restricted() {
+        for &address in &container.addresses {
+            let outside = container.outside.address(IpVersion::of(address));
+            parts.entry(outside).or_insert_with(|| ContainerRules {
+                port: container.port.clone(),
+                address,
+                restriction: Arc::clone(restriction),
+            });
+        }
+    }
+    parts
+}
 
+/// Returns a gateway's table without its [`containers`]. It is empty if there are none.
+pub(super) fn common(layout: &Layout) -> Batch {
     let mut batch = Batch::new(Family::Ipv4, TABLE);
+    if layout.restricted().next().is_none() {
+        return batch;
+    }
+
     for &version in layout.versions() {
         batch.family = version.family();
         batch.add_table();
         add_common_chains(&mut batch, layout, version);
-        for (container, restriction) in layout.restricted() {
-            add_container(&mut batch, container, &restriction.destinations(), version);
-        }
     }
-    Some(batch)
+    batch
 }
 
 fn add_common_chains(batch: &mut Batch, layout: &Layout, version: IpVersion) {
@@ -161,11 +200,9 @@ fn add_common_chains(batch: &mut Batch, layout: &Layout, version: IpVersion) {
     );
 }
 
-fn add_container(batch: &mut Batch, container: &Container, list: &Allowlist, version: IpVersion) {
-    let Some(&address) = container.addresses.iter().find(|own| version.has(**own)) else {
-        return;
-    };
-    let port = &container.port;
+fn add_container(batch: &mut Batch, port: &str, address: IpAddr, list: &Allowlist) {
+    let version = IpVersion::of(address);
+    batch.family = version.family();
 
     let flow = [
         version.original_destination(),

@@ -13,7 +13,6 @@
 //! All functions block.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -22,9 +21,7 @@ use weave_common::store::{Document, Report, Store, StoreError};
 use weave_firewall::ingress;
 use weave_firewall::tables::{self, FORWARDING, Rules};
 use weave_linux::interfaces::{self, UPLINK_BRIDGE};
-use weave_linux::link::Link;
-use weave_linux::netlink::Netlink;
-use weave_linux::netns::NetNs;
+use weave_linux::link_cache::{CachedLink, Links};
 use weave_linux::nftables::{
     ChainKind, Connection, Family, Field, Hook, KeyType, PRIORITY_FILTER, Rule,
 };
@@ -162,35 +159,37 @@ struct Bridges {
 
 impl Bridges {
     fn list() -> Result<Self, GatewayError> {
-        let links = Netlink::open(&NetNs::current()?)?.links(None)?;
-        let is_external = |link: &&Link| !["veth", "tun"].contains(&link.kind.as_str());
+        Ok(interfaces::with_links(Self::of)?)
+    }
+
+    fn of(links: &Links) -> Self {
+        let is_external = |link: &&CachedLink| !["veth", "tun"].contains(&link.kind.as_str());
         let external: BTreeSet<_> = links
-            .iter()
+            .values()
             .filter(is_external)
             .filter_map(|port| port.master)
             .collect();
 
         let mut bridges = Self::default();
-        for link in links {
+        for (index, link) in links {
             if link.kind != "bridge" || link.name.starts_with(UPLINK_BRIDGE) {
                 continue;
             }
-            if external.contains(&link.index) {
-                bridges.external.insert(link.name);
+            if external.contains(index) {
+                bridges.external.insert(link.name.clone());
             } else {
-                bridges.of_guests.insert(link.name);
+                bridges.of_guests.insert(link.name.clone());
             }
         }
-        Ok(bridges)
+        bridges
     }
 
     /// Returns whether a guest bridge has a routable IPv6 address. Its manager relies on
     /// forwarding, but may not have written the sysctl because it was already on.
     fn use_ipv6(&self) -> io::Result<bool> {
-        Ok(interfaces::addresses()?.iter().any(|own| {
-            matches!(own.net.addr(), IpAddr::V6(address) if !address.is_unicast_link_local())
-                && self.of_guests.contains(&own.interface)
-        }))
+        Ok(interfaces::addresses()?
+            .iter()
+            .any(|own| own.net.addr().is_ipv6() && self.of_guests.contains(&own.interface)))
     }
 }
 

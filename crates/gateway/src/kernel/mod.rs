@@ -63,6 +63,15 @@ pub(super) struct Kernel {
     on_segment: BTreeSet<Slot>,
 }
 
+/// Which gateways [`Kernel::apply`] looks at.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extent {
+    /// Those whose layout has changed, or whose last update has failed.
+    Changed,
+    /// All, to repair what other programs have changed.
+    All,
+}
+
 /// The results of [`Kernel::apply`].
 #[derive(Debug, Default)]
 pub(super) struct Results {
@@ -151,9 +160,12 @@ impl Kernel {
                 in_weave,
                 fdb: FdbWriter::open(weave)?,
             },
+            bridges: [
+                Bridge::open(&host, Link::Uplink)?,
+                Bridge::open(&host, Link::Hairpin)?,
+            ],
             host,
             install_rules,
-            bridges: Link::ALL.map(Bridge::new),
             tracked: None,
             probes: Probes::default(),
             guard: Table::new(guard::TABLE, guard::FAMILIES).in_namespace(weave.clone()),
@@ -170,6 +182,7 @@ impl Kernel {
         &mut self,
         layouts: &[Layout],
         limit: u32,
+        extent: Extent,
     ) -> Result<Results, GatewayError> {
         // The guard comes first, so that no gateway is ever open to its whole segment.
         let with_containers = layouts.iter().filter(|l| !l.containers.is_empty());
@@ -185,7 +198,7 @@ impl Kernel {
                 hairpin.apply(&self.host, in_host, layouts)?,
             ];
             for layout in layouts {
-                let result = self.apply_gateway(bridges, layout, limit);
+                let result = self.apply_gateway(bridges, layout, limit, extent);
                 let namespace = self.gateways.get(&layout.slot).and_then(Option::as_ref);
                 let condition = GatewayCondition {
                     transit_mtu: namespace.and_then(|namespace| namespace.transit_mtu),
@@ -318,11 +331,15 @@ impl Kernel {
         bridges: [u32; 2],
         layout: &Layout,
         limit: u32,
+        extent: Extent,
     ) -> Result<(), GatewayError> {
         let namespace = match self.gateways.entry(layout.slot).or_default() {
             Some(namespace) => namespace,
             none => none.insert(Namespace::open(&self.around.run_dir, layout.slot)?),
         };
+        if extent == Extent::Changed && namespace.is_up_to_date(layout, limit) {
+            return Ok(());
+        }
         namespace.apply(&mut self.around, bridges, layout, limit)
     }
 }

@@ -1,7 +1,8 @@
 //! One gateway's namespace, with its devices, routes and rules. All of them outlive the daemon.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
@@ -16,16 +17,18 @@ use weave_linux::ip_version::IpVersion;
 use weave_linux::link::{self, VethSpec};
 use weave_linux::netlink::Netlink;
 use weave_linux::netns::NetNs;
+use weave_linux::nftables::PartitionedTable;
 use weave_linux::nftables::table::Table;
-use weave_linux::routing::Entry;
+use weave_linux::routing::Routing;
 use weave_linux::{conntrack, sysctl};
 
-use super::rules::{self, SEGMENT, TRANSIT};
+use super::egress::ContainerRules;
+use super::rules::{self, PortKey, PortRules, SEGMENT, TRANSIT};
 use super::uplink::MAX_MTU;
 use super::{egress, guard, transit};
 use crate::GatewayError;
 use crate::addresses::{Link, Slot};
-use crate::layout::{Interfaces, Layout, Socket, transport_protocol};
+use crate::layout::{Frontend, Interfaces, Layout, Socket, transport_protocol};
 
 /// The name prefix of the gateways' namespaces. It is followed by the [`Slot`] number.
 pub(super) const NAME_PREFIX: &str = "weave-gw";
@@ -80,11 +83,13 @@ pub(super) struct Namespace {
     slot: Slot,
     pub namespace: NetNs,
     netlink: Netlink,
-    table: Table,
-    egress: Table,
-    routing: BTreeSet<Entry>,
+    table: PartitionedTable<PortKey, PortRules>,
+    egress: PartitionedTable<IpAddr, ContainerRules>,
+    routing: Routing,
     /// The layout against which the conntrack entries were last checked.
     tracked: Option<Layout>,
+    /// The limit of the last update, if that has succeeded. `tracked` is then its layout.
+    applied_limit: Option<u32>,
     /// The MTU of the interface on the transit segment, in bytes.
     pub transit_mtu: Option<u16>,
 }
@@ -103,14 +108,16 @@ impl Namespace {
         }
         sysctl::set(&namespace, &disabled, "0")?;
 
+        let table = |name| Table::new(name, rules::FAMILIES).in_namespace(namespace.clone());
         Ok(Self {
             slot,
             netlink: Netlink::open(&namespace)?,
-            table: Table::new(rules::TABLE, rules::FAMILIES).in_namespace(namespace.clone()),
-            egress: Table::new(egress::TABLE, rules::FAMILIES).in_namespace(namespace.clone()),
+            table: PartitionedTable::new(table(rules::TABLE)),
+            egress: PartitionedTable::new(table(egress::TABLE)),
+            routing: Routing::open(&namespace)?,
             namespace,
-            routing: BTreeSet::new(),
             tracked: None,
+            applied_limit: None,
             transit_mtu: None,
         })
     }
@@ -125,6 +132,14 @@ impl Namespace {
         Ok(NetNs::forget(&around.run_dir, &name(slot))?)
     }
 
+    /// Returns whether the last call to [`apply`](Self::apply) has left nothing to do for these
+    /// arguments.
+    pub(super) fn is_up_to_date(&self, layout: &Layout, limit: u32) -> bool {
+        self.applied_limit == Some(limit)
+            && self.transit_mtu.is_some() == layout.transit.is_some()
+            && self.tracked.as_ref() == Some(layout)
+    }
+
     /// Makes the gateway match its layout, and repairs what other programs have changed. The
     /// array has the indexes of the links' bridges, and `limit` is the number of connections per
     /// port.
@@ -136,6 +151,9 @@ impl Namespace {
         limit: u32,
     ) -> Result<(), GatewayError> {
         debug_assert_eq!(layout.slot, self.slot);
+        let is_changed = !self.is_up_to_date(layout, limit);
+        self.applied_limit = None;
+
         self.namespace.keep(&around.run_dir, &name(self.slot))?;
         self.set_parameters()?;
 
@@ -150,20 +168,23 @@ impl Namespace {
 
         // Install the egress filter before the NAT rules, so that no container is ever unfiltered.
         // The guard has already cut off the containers that have left.
-        self.egress
-            .ensure_or_remove(egress::gateway_table(layout))?;
-        let rules = rules::table(layout, around.mesh_ports, limit);
-        self.table.ensure(rules)?;
-
-        let routing = layout.routing(interfaces);
-        if routing == self.routing {
-            self.netlink.restore_routing(&routing)?;
-        } else {
-            self.netlink.change_routing(&self.routing, &routing)?;
-            self.routing = routing;
+        if is_changed || !self.egress.verify() {
+            let containers = egress::containers(layout);
+            self.egress.ensure(egress::common(layout), containers)?;
+        }
+        if is_changed || !self.table.verify() {
+            let common = rules::common(layout, around.mesh_ports);
+            self.table.ensure(common, rules::ports(layout, limit))?;
         }
 
-        self.forget_stale_connections(layout)
+        let routing = layout.routing(interfaces);
+        self.routing.ensure(&mut self.netlink, routing)?;
+
+        if is_changed {
+            self.forget_stale_connections(layout)?;
+        }
+        self.applied_limit = Some(limit);
+        Ok(())
     }
 
     fn set_parameters(&self) -> io::Result<()> {
@@ -257,7 +278,6 @@ impl Namespace {
         if !link.up {
             self.netlink.lift_gso_limit(TRANSIT)?;
             self.netlink.set_link_up(TRANSIT, "")?;
-            self.routing.clear();
         }
         Ok(Some((link.index, link.mtu.try_into().unwrap_or(MAX_MTU))))
     }
@@ -300,21 +320,14 @@ impl Namespace {
 
     /// Adds an address and brings the interface up.
     fn add_address(&mut self, interface: &str, address: IpNet) -> Result<(), GatewayError> {
-        // An interface that was down has lost its routes.
-        if self.netlink.bring_up(interface, address, &[])? {
-            self.routing.clear();
-        }
+        self.netlink.bring_up(interface, address, &[])?;
         Ok(())
     }
 
-    /// Logs the frontends that have changed since the last call.
-    fn log_backends(&self, layout: &Layout) {
-        let previous = self.tracked.as_ref().map_or(&[][..], |old| &old.frontends);
-        for frontend in layout
-            .frontends
-            .iter()
-            .filter(|new| !previous.contains(new))
-        {
+    /// Deletes the tracked connections that would keep leading to a container that has left.
+    fn forget_stale_connections(&mut self, layout: &Layout) -> Result<(), GatewayError> {
+        let old_frontends = self.tracked.as_ref().map_or(&[][..], |old| &old.frontends);
+        for frontend in frontends_not_in(&layout.frontends, old_frontends) {
             debug!(
                 segment = %layout.segment,
                 port = %frontend.port,
@@ -323,27 +336,28 @@ impl Namespace {
                 "chose the backends of a port"
             );
         }
-    }
 
-    /// Deletes the tracked connections that would keep leading to a container that has left.
-    fn forget_stale_connections(&mut self, layout: &Layout) -> Result<(), GatewayError> {
+        let containers = layout.containers.iter();
+        let containers: BTreeMap<_, _> = containers.map(|own| (own.outside, own)).collect();
+        let mut departed = BTreeSet::new();
+        for old in self.tracked.iter().flat_map(|old| &old.containers) {
+            if containers.get(&old.outside) != Some(&old) {
+                departed.extend(old.addresses.iter().copied());
+            }
+        }
+
         // Listing the connections takes milliseconds even if there are none.
-        let has_lost_nothing = self.tracked.as_ref().is_some_and(|old| {
-            let is_kept = |container| layout.containers.contains(container);
-            old.frontends == layout.frontends && old.containers.iter().all(is_kept)
-        });
-
+        let has_lost_nothing = departed.is_empty()
+            && frontends_not_in(old_frontends, &layout.frontends).is_empty()
+            && self
+                .tracked
+                .as_ref()
+                .is_some_and(|old| old.restoring.is_subset(&layout.restoring));
         if !has_lost_nothing {
-            self.log_backends(layout);
-
-            // Even an established connection must not reach the next container with the address.
-            let previous = self.tracked.iter().flat_map(|old| &old.containers);
-            let departed = previous.filter(|container| !layout.containers.contains(container));
-            let departed: BTreeSet<_> = departed.flat_map(|c| &c.addresses).collect();
-
             let outside = layout.outside_addresses();
             let is_stale = |entry: &conntrack::Entry| {
                 let (source, translated) = (entry.source.ip(), entry.reply_destination.ip());
+                // Even an established connection must not reach the next container with the address.
                 if departed.contains(&entry.reply_source.ip()) {
                     return true;
                 }
@@ -359,6 +373,14 @@ impl Namespace {
         self.tracked = Some(layout.clone());
         Ok(())
     }
+}
+
+/// Returns those of `these` frontends that `others` lack or have in another state.
+fn frontends_not_in<'a>(these: &'a [Frontend], others: &[Frontend]) -> Vec<&'a Frontend> {
+    let key = |frontend: &Frontend| (frontend.slot, frontend.version);
+    let others: BTreeMap<_, _> = others.iter().map(|other| (key(other), other)).collect();
+    let is_missing = |frontend: &&Frontend| others.get(&key(frontend)) != Some(frontend);
+    these.iter().filter(is_missing).collect()
 }
 
 /// Returns whether a connection to a published port should get another backend. An established TCP

@@ -13,13 +13,14 @@ use weave_linux::nftables::packet::{ACK, RST, SYN, TCP, UDP};
 use weave_linux::nftables::{
     Batch, ChainKind, ConntrackStatus, Data, Element, Family, Field, Hook, KeyType,
     PRIORITY_DESTINATION_NAT, PRIORITY_FILTER, PRIORITY_MANGLE, PRIORITY_RAW, PRIORITY_SOURCE_NAT,
-    Rule, Verdict,
+    Part, Rule, Verdict,
 };
 use weave_linux::user_namespace;
+use weave_policy::Protocol;
 
 use super::limit;
-use crate::addresses::{Link, Station};
-use crate::layout::{self, Layout, Socket};
+use crate::addresses::{Link, Slot, Station};
+use crate::layout::{self, Arrival, Frontend, Layout, Socket};
 
 pub(super) const TABLE: &str = "weave-router";
 pub(super) const FAMILIES: &[Family] = &[Family::Ipv4, Family::Ipv6];
@@ -53,6 +54,35 @@ pub(super) const NEW: u32 = 1 << 3;
 /// The flags of the response to a SYN for a closed port (RFC 9293, section 3.10.7.1).
 const REFUSAL: u8 = RST | ACK;
 
+/// Identifies a [`PortRules`].
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PortKey {
+    Frontend(IpVersion, Slot),
+    /// The protocol and the first number of the port.
+    Arrivals(IpVersion, Protocol, u16),
+}
+
+/// What the chains of one published port are derived from, in one IP version.
+#[derive(Debug, PartialEq)]
+pub(super) enum PortRules {
+    /// For connections from the host.
+    Frontend(Frontend),
+    /// For connections from other gateways, which share a `limit`. There is at least one socket.
+    Arrivals {
+        sockets: Vec<(Socket, Arrival)>,
+        limit: u32,
+    },
+}
+
+impl Part for PortRules {
+    fn add_to(&self, batch: &mut Batch) {
+        match self {
+            Self::Frontend(frontend) => choose_backend(batch, frontend),
+            Self::Arrivals { sockets, limit } => deliver_arrivals(batch, sockets, *limit),
+        }
+    }
+}
+
 /// Returns the name of a gateway's interface on a link.
 pub(super) fn interface(link: Link) -> &'static str {
     match link {
@@ -61,16 +91,35 @@ pub(super) fn interface(link: Link) -> &'static str {
     }
 }
 
-/// Returns the contents of the table. `mesh` are the ports that containers must not reach, and
-/// `limit` is the number of connections that one port may get from other hosts.
-pub(super) fn table(layout: &Layout, mesh: MeshPorts, limit: u32) -> Batch {
+/// Returns the parts of the table. `limit` is the number of connections that one port may get from
+/// other hosts.
+pub(super) fn ports(layout: &Layout, limit: u32) -> BTreeMap<PortKey, PortRules> {
+    let mut arrivals = BTreeMap::<_, Vec<_>>::new();
+    for (&socket, &arrival) in &layout.arrivals {
+        let port = arrival.port;
+        let key = PortKey::Arrivals(IpVersion::of(socket.address), port.protocol, port.first);
+        arrivals.entry(key).or_default().push((socket, arrival));
+    }
+
+    let mut parts = BTreeMap::new();
+    for (key, sockets) in arrivals {
+        parts.insert(key, PortRules::Arrivals { sockets, limit });
+    }
+    for frontend in layout.open_frontends() {
+        let key = PortKey::Frontend(frontend.version, frontend.slot);
+        parts.insert(key, PortRules::Frontend(frontend.clone()));
+    }
+    parts
+}
+
+/// Returns the table without its [`ports`]. `mesh` are the ports that containers must not reach.
+pub(super) fn common(layout: &Layout, mesh: MeshPorts) -> Batch {
     let mut batch = Batch::new(Family::Ipv4, TABLE);
     for &version in layout.versions() {
         batch.family = version.family();
         batch.add_table();
         remember_senders(&mut batch);
-        choose_backends(&mut batch, layout, version);
-        deliver_arrivals(&mut batch, layout, version, limit);
+        dispatch_to_ports(&mut batch, version);
         filter(&mut batch, layout, version);
         translate_sources(&mut batch, layout, version);
         close_mesh_ports(&mut batch, mesh);
@@ -106,38 +155,50 @@ fn remember_senders(batch: &mut Batch) {
     batch.add_rules("marks", rules);
 }
 
-/// Sends each new connection from the host to a random one of its frontend's backends.
-fn choose_backends(batch: &mut Batch, layout: &Layout, version: IpVersion) {
-    let socket = Field::key_type(&version.destination_socket());
+/// Passes each new connection to the chain of its port, and drops all others from other gateways.
+fn dispatch_to_ports(batch: &mut Batch, version: IpVersion) {
+    let socket = version.destination_socket();
+    let key = Field::key_type(&socket);
     batch.add_verdict_map(FRONTENDS, version.key_type());
-    batch.add_dynamic_set(REFUSED, socket, REFUSED_TIMEOUT, Some(MAX_REFUSED));
-
-    for frontend in layout.open_frontends().filter(|f| f.version == version) {
-        let choices = &frontend.choices;
-        let is_range = frontend.port.is_range();
-        let chain = format!("backends-{}", frontend.slot.0);
-        batch.add_chain(&chain);
-        if !choices.others.is_empty() {
-            let retries = format!("retries-{}", frontend.slot.0);
-            batch.add_chain(&retries);
-            batch.add_rules(&retries, random_choice(&choices.usable(), is_range));
-
-            let is_retry = Rule::new().in_set(&version.source_socket(), REFUSED);
-            batch.add_rule(&chain, &is_retry.goto(&retries));
-        }
-        batch.add_rules(&chain, random_choice(&choices.nearest, is_range));
-
-        let goto = Data::Verdict(Verdict::Goto(chain));
-        for &link in frontend.links() {
-            let address = Element::address(frontend.slot.address_on(link, version));
-            batch.add_elements(FRONTENDS, &[address.to(goto.clone())]);
-        }
-    }
+    batch.add_dynamic_set(REFUSED, key, REFUSED_TIMEOUT, Some(MAX_REFUSED));
+    batch.add_verdict_map(ARRIVALS, Field::key_type(&socket));
 
     let priority = PRIORITY_DESTINATION_NAT;
-    let to_frontend = from_host().dispatch(&[version.destination()], FRONTENDS);
     batch.add_base_chain("destinations", ChainKind::Nat, Hook::Prerouting, priority);
-    batch.add_rule("destinations", &to_frontend);
+    limit::add_refusals(batch, &socket);
+    batch.add_rules(
+        "destinations",
+        [
+            from_host().dispatch(&[version.destination()], FRONTENDS),
+            from(TRANSIT).dispatch(&socket, ARRIVALS),
+            from(TRANSIT).count_and_drop(),
+        ],
+    );
+}
+
+/// Sends each new connection from the host to a random one of the frontend's backends.
+fn choose_backend(batch: &mut Batch, frontend: &Frontend) {
+    let (version, choices) = (frontend.version, &frontend.choices);
+    let is_range = frontend.port.is_range();
+    batch.family = version.family();
+
+    let chain = format!("backends-{}", frontend.slot.0);
+    batch.add_chain(&chain);
+    if !choices.others.is_empty() {
+        let retries = format!("retries-{}", frontend.slot.0);
+        batch.add_chain(&retries);
+        batch.add_rules(&retries, random_choice(&choices.usable(), is_range));
+
+        let is_retry = Rule::new().in_set(&version.source_socket(), REFUSED);
+        batch.add_rule(&chain, &is_retry.goto(&retries));
+    }
+    batch.add_rules(&chain, random_choice(&choices.nearest, is_range));
+
+    let goto = Data::Verdict(Verdict::Goto(chain));
+    for &link in frontend.links() {
+        let address = Element::address(frontend.slot.address_on(link, version));
+        batch.add_elements(FRONTENDS, &[address.to(goto.clone())]);
+    }
 }
 
 /// Returns rules that DNAT to one of `backends`, chosen uniformly at random. For a range, they keep
@@ -155,31 +216,27 @@ fn random_choice(backends: &[Socket], is_range: bool) -> Vec<Rule> {
     rules
 }
 
-/// Translates the transit ports of the local backends, and drops all other new connections from
-/// other gateways.
-fn deliver_arrivals(batch: &mut Batch, layout: &Layout, version: IpVersion, limit: u32) {
+/// Translates the transit ports of a port's local backends.
+fn deliver_arrivals(batch: &mut Batch, sockets: &[(Socket, Arrival)], limit: u32) {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for (socket, arrival) in &layout.arrivals {
-        if version.has(socket.address) {
-            let translation = Some(arrival.backend).filter(|backend| backend != socket);
-            let group = groups.entry((arrival.port, translation));
-            group.or_default().push(socket.element());
-        }
+    for (socket, arrival) in sockets {
+        batch.family = IpVersion::of(socket.address).family();
+        let translation = Some(arrival.backend).filter(|backend| backend != socket);
+        let group = groups.entry((arrival.port, translation));
+        group.or_default().push(socket.element());
     }
 
-    let key = version.destination_socket();
-    batch.add_verdict_map(ARRIVALS, Field::key_type(&key));
-    limit::add_refusals(batch, &key);
     for (index, ((port, translation), sockets)) in groups.into_iter().enumerate() {
+        let name = format!("{}-{}", port.protocol as u8, port.first);
+
         // Each host that opens the port enforces its own limit. This limit bounds their total.
-        let set = format!("connections-{}-{}", port.protocol as u8, port.first);
-        let over_limit = limit::enforce(batch, &set, &[], limit);
+        let over_limit = limit::enforce(batch, &format!("connections-{name}"), &[], limit);
         let deliver = match translation {
             Some(backend) => Rule::new().dnat_to(backend.address, backend.port),
             None => Rule::new().accept(),
         };
 
-        let chain = format!("arrival-{index}");
+        let chain = format!("arrival-{name}-{index}");
         batch.add_chain(&chain);
         batch.add_rules(&chain, [over_limit, deliver]);
 
@@ -187,9 +244,6 @@ fn deliver_arrivals(batch: &mut Batch, layout: &Layout, version: IpVersion, limi
         let elements = sockets.into_iter().map(|socket| socket.to(goto.clone()));
         batch.add_elements(ARRIVALS, &Vec::from_iter(elements));
     }
-
-    batch.add_rule("destinations", &from(TRANSIT).dispatch(&key, ARRIVALS));
-    batch.add_rule("destinations", &from(TRANSIT).count_and_drop());
 }
 
 fn filter(batch: &mut Batch, layout: &Layout, version: IpVersion) {

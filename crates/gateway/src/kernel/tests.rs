@@ -9,9 +9,12 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
 use socket2::{Domain, Type};
 use tempfile::TempDir;
 use weave_common::types::{Mac, PeerId, SegmentId};
@@ -28,7 +31,7 @@ use weave_linux::nftables::{Family, NftError};
 use weave_linux::testing::{eventually, sh};
 use weave_policy::{Identity, Protocol};
 
-use super::{Kernel, transit};
+use super::{Extent, Kernel, transit};
 use crate::addresses::{Link, Slot, Station, gateway_range, loopback_client};
 use crate::egress::Egress;
 use crate::findings::Findings;
@@ -244,14 +247,14 @@ impl Host {
             id: "e1".parse().unwrap(),
             segment: segment(),
             sandbox: "sandbox".into(),
-            restriction: Restriction {
+            restriction: Arc::new(Restriction {
                 identity: Identity::stand_in("app"),
                 allowlist: label.parse().unwrap(),
                 name_servers: Vec::new(),
                 extra_hosts: Vec::new(),
                 subnets: layout.subnets.iter().copied().collect(),
                 is_privileged: false,
-            },
+            }),
             gateway: GATEWAY,
             addresses: layout.containers[0].addresses.clone(),
         };
@@ -277,8 +280,113 @@ impl Drop for Host {
     }
 }
 
+/// Returns the usual layout of `host`, with a random choice of further containers.
+fn random_layout(host: &Host, random: &mut ChaCha8Rng) -> Layout {
+    let mut layout = host.layout();
+    for number in 2..8_u8 {
+        if random.random_ratio(1, 3) {
+            continue;
+        }
+
+        let last = random.random_range(0..2) * 100 + number;
+        let addresses = [format!("10.40.0.{last}"), format!("fd00::{last}")];
+        let addresses: [IpAddr; 2] = addresses.map(|address| address.parse().unwrap());
+        let labels = [
+            "example.com:443",
+            "192.0.2.0/24, example.com",
+            "internet:53/udp",
+        ];
+        let egress = labels
+            .get(random.random_range(0..6))
+            .map(|label| Restriction {
+                identity: Identity::stand_in("app"),
+                allowlist: label.parse().unwrap(),
+                name_servers: Vec::new(),
+                extra_hosts: Vec::new(),
+                subnets: Vec::new(),
+                is_privileged: false,
+            });
+        layout.containers.push(Container {
+            port: format!("vpe{number}"),
+            mac: Mac::new([2, 0, 0, 0, random.random_range(0..2), number]),
+            addresses: addresses.into(),
+            mtu: MTU - random.random_range(0..2),
+            outside: Slot(OUTSIDE.0 + u16::from(number)),
+            egress: egress.map(Arc::new),
+        });
+
+        if random.random() {
+            let port = ["80", "81/udp", "90-92"][random.random_range(0..3)];
+            let slot = Slot(400 + u16::from(number));
+            for address in addresses {
+                add_backend(&mut layout, port.parse().unwrap(), slot, address);
+            }
+        }
+    }
+    layout
+}
+
+/// Publishes a port of a container. If it is the first with that port, its frontend gets `slot`.
+fn add_backend(layout: &mut Layout, port: PublishedPort, slot: Slot, address: IpAddr) {
+    let version = IpVersion::of(address);
+    let backend = Socket {
+        address,
+        protocol: port.protocol,
+        port: port.first,
+    };
+    for backend in backend.range(port) {
+        let mut transit = backend;
+        transit.port += if port.is_range() { 0 } else { 1000 };
+        layout.arrivals.insert(transit, Arrival { port, backend });
+        layout.targets.insert(backend);
+    }
+
+    let mut frontends = layout.frontends.iter_mut();
+    match frontends.find(|known| (known.port, known.version) == (port, version)) {
+        Some(frontend) => frontend.choices.others.push(backend),
+        None => layout.frontends.push(Frontend {
+            slot,
+            version,
+            port,
+            target: port.first,
+            addresses: [version.unspecified()].into(),
+            is_loopback: false,
+            choices: Choices {
+                nearest: vec![backend],
+                ..Choices::default()
+            },
+        }),
+    }
+}
+
+/// Returns the rules, routes and neighbours of a host's gateway, in a canonical order.
+fn kernel_state(host: &Host) -> BTreeSet<String> {
+    let routes = "ip route show table all proto static; ip -6 route show table all proto static";
+    let neighbours = "ip neighbour show nud permanent";
+    let mut objects = BTreeSet::new();
+    for namespace in [&host.namespace, &host.weave, &host.gateway()] {
+        let listing = run(namespace, &format!("{routes}; {neighbours}"));
+        objects.extend(listing.lines().map(str::to_owned));
+
+        // Chains and sets are listed in the order of their creation, and elements in any.
+        let ruleset = run(namespace, "nft --stateless list ruleset");
+        for table in ruleset.split("table ").skip(1) {
+            let (name, body) = table.split_once('\n').unwrap();
+            for object in body.split("\n\t}").map(str::trim) {
+                let mut words: Vec<_> = object.split([' ', ',', '\t', '\n']).collect();
+                words.retain(|word| !word.is_empty());
+                if !object.starts_with("chain") {
+                    words.sort_unstable();
+                }
+                objects.insert(format!("{name} {}", words.join(" ")));
+            }
+        }
+    }
+    objects
+}
+
 fn apply(kernel: &mut Kernel, layouts: &[Layout], limit: u32) {
-    for (outcome, result) in kernel.apply(layouts, limit).unwrap().gateways {
+    for (outcome, result) in kernel.apply(layouts, limit, Extent::All).unwrap().gateways {
         result.unwrap();
         assert_eq!(outcome.transit_mtu, Some(MTU));
     }
@@ -878,6 +986,63 @@ fn lost_routes_and_forwarding_are_restored() {
     let _server = lab.tcp_server();
     for version in IpVersion::BOTH {
         lab.tcp_client(host.frontend(version));
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn replaced_routes_are_restored() {
+    let lab = Lab::new();
+    let host = &lab.hosts[1];
+    let (layouts, gateway) = ([host.layout()], host.gateway());
+    host.with_kernel(|kernel, limit| {
+        for version in ["-4", "-6"] {
+            apply(kernel, &layouts, limit);
+            apply(kernel, &layouts, limit);
+            let list = format!("ip {version} route show default");
+            let before = run(&gateway, &list);
+
+            run(
+                &gateway,
+                &format!("ip {version} route replace blackhole default"),
+            );
+            apply(kernel, &layouts, limit);
+            assert_eq!(run(&gateway, &list), before);
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn any_sequence_of_updates_equals_a_new_gateway() {
+    for seed in 0..4 {
+        let mut random = ChaCha8Rng::seed_from_u64(seed);
+        let (updated, new) = (Lab::new(), Lab::new());
+        let (updated, new) = (&updated.hosts[1], &new.hosts[1]);
+        let updates = [(); 25].map(|()| [random_layout(updated, &mut random)]);
+
+        // Replacing a table, which would hide a wrong difference, changes its chains' handles.
+        let gateway = updated.gateway();
+        let handle = || {
+            run(
+                &gateway,
+                "nft --stateless --handle list chain ip weave-router forward",
+            )
+        };
+        updated.with_kernel(|kernel, limit| {
+            apply(kernel, &updates[0], limit);
+            let first = handle();
+            for layouts in &updates {
+                let results = kernel.apply(layouts, limit, Extent::Changed).unwrap();
+                assert!(results.gateways[0].1.is_ok(), "seed {seed}: {results:?}");
+            }
+            assert_eq!(handle(), first, "seed {seed}");
+        });
+        new.apply(updates.last().unwrap());
+
+        let (updated, new) = (kernel_state(updated), kernel_state(new));
+        let differences = Vec::from_iter(updated.symmetric_difference(&new));
+        assert!(differences.is_empty(), "seed {seed}: {differences:#?}");
     }
 }
 

@@ -7,7 +7,7 @@ use nix::errno::Errno;
 use weave_linux::ip_version::IpVersion;
 use weave_linux::netlink::Netlink;
 use weave_linux::netns::NetNs;
-use weave_linux::routing::{Entry, MAIN_TABLE};
+use weave_linux::routing::{Entry, MAIN_TABLE, Routing};
 use weave_linux::sysctl;
 
 use crate::GatewayError;
@@ -24,17 +24,17 @@ pub(super) struct Bridge {
     link: Link,
     index: Option<u32>,
     has_ipv6: bool,
-    routes: BTreeSet<Entry>,
+    routing: Routing,
 }
 
 impl Bridge {
-    pub(crate) fn new(link: Link) -> Self {
-        Self {
+    pub(crate) fn open(host: &NetNs, link: Link) -> Result<Self, GatewayError> {
+        Ok(Self {
             link,
             index: None,
             has_ipv6: false,
-            routes: BTreeSet::new(),
-        }
+            routing: Routing::open(host)?,
+        })
     }
 
     /// Creates or repairs the bridge, routes the addresses on it to their gateways, and returns the
@@ -73,9 +73,7 @@ impl Bridge {
         }
 
         let routes = self.routes(bridge.index, layouts);
-        in_host.change_routing(&self.routes, &routes)?;
-        self.routes = routes;
-        in_host.restore_routing(&self.routes)?;
+        self.routing.ensure(in_host, routes)?;
         Ok(bridge.index)
     }
 
@@ -111,11 +109,8 @@ impl Bridge {
         }
         in_host.set_link_up(name, "a link to Weave Net's gateways")?;
 
-        *self = Self {
-            index: Some(index),
-            has_ipv6,
-            ..Self::new(self.link)
-        };
+        self.index = Some(index);
+        self.has_ipv6 = has_ipv6;
         Ok(())
     }
 

@@ -16,11 +16,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use tracing::debug;
+use weave_common::cached_json::CachedJson;
 use weave_common::port_range::PortRange;
 use weave_common::types::{EndpointId, Mac, PeerId, SegmentId};
 use weave_datapath::port_name;
@@ -30,7 +32,7 @@ use weave_network::record::Record;
 use weave_network::{EndpointPort, EndpointPorts};
 use weave_policy::NonPublic;
 
-use self::ports::{Distance, Located, Publication};
+use self::ports::{ClaimKey, Distance, Located, Publication};
 use self::ranks::{Ranks, current_claimants};
 use self::restoring::Restoring;
 use self::scope::{Config, OwnAddress};
@@ -56,7 +58,7 @@ pub type OutsideAddresses = BTreeMap<EndpointId, Vec<IpAddr>>;
 #[serde(default)]
 pub(super) struct Stored {
     gateways: BTreeMap<SegmentId, Slot>,
-    routed: BTreeMap<EndpointId, Routed>,
+    routed: BTreeMap<EndpointId, CachedJson<Routed>>,
     frontends: BTreeMap<Slot, FrontendKey>,
     /// The hosts whose claims each frontend [waits for](restoring) after a restart.
     backend_hosts: BTreeMap<Slot, BTreeSet<PeerId>>,
@@ -69,7 +71,7 @@ pub(super) struct Stored {
 
 /// Identifies the frontends that share a slot. They keep the slot for as long as the service claims
 /// the port, so that their connections can drain.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct FrontendKey {
     segment: SegmentId,
     service: String,
@@ -89,7 +91,7 @@ struct Routed {
     /// publish ports, because replies must return through the gateway that requests came from.
     has_default_route: bool,
     backend: Backend,
-    egress: Option<Restriction>,
+    egress: Option<Arc<Restriction>>,
 }
 
 /// An endpoint that is joining its network.
@@ -193,7 +195,7 @@ impl State {
         // Docker would fail to add the route to the gateway a second time.
         let is_twin =
             |other: &Routed| other.sandbox == port.sandbox && other.segment == port.segment;
-        if self.stored.routed.values().any(is_twin) {
+        if self.stored.routed.values().any(|other| is_twin(other)) {
             return Ok(Vec::new());
         }
 
@@ -235,7 +237,7 @@ impl State {
             subnets: port.subnets.clone(),
             outside,
             has_default_route: request.egress.is_some() && is_first,
-            egress: request.egress.clone(),
+            egress: request.egress.clone().map(Arc::new),
             backend: Backend {
                 container: request.container.clone(),
                 service: request.service.clone(),
@@ -246,7 +248,9 @@ impl State {
                 claims,
             },
         };
-        self.stored.routed.insert(new.endpoint.clone(), routed);
+        self.stored
+            .routed
+            .insert(new.endpoint.clone(), routed.into());
         self.remembered.insert(new.endpoint.clone());
         Ok(addresses_like(slot, &port.addresses))
     }
@@ -257,7 +261,9 @@ impl State {
         let Some(routed) = self.stored.routed.get_mut(endpoint) else {
             return false;
         };
-        routed.has_default_route = has_it;
+        if routed.has_default_route != has_it {
+            routed.has_default_route = has_it;
+        }
         !routed.backend.claims.is_empty()
     }
 
@@ -269,17 +275,16 @@ impl State {
     /// Updates the backends' names and readiness. Backends that are not `running` are not ready.
     pub(super) fn handle_running(&mut self, running: &BTreeMap<EndpointId, Running>) -> bool {
         let mut is_changed = false;
-        for (endpoint, Routed { backend, .. }) in &mut self.stored.routed {
-            let Some(container) = running.get(endpoint) else {
-                is_changed |= backend.is_ready;
-                backend.is_ready = false;
-                continue;
+        for (endpoint, routed) in &mut self.stored.routed {
+            let backend = &routed.backend;
+            let (name, is_ready) = match running.get(endpoint) {
+                Some(now) => (&now.name, now.is_ready.unwrap_or(backend.is_ready)),
+                None => (&backend.container, false),
             };
 
-            let is_ready = container.is_ready.unwrap_or(backend.is_ready);
-            if container.name != backend.container || is_ready != backend.is_ready {
-                backend.container.clone_from(&container.name);
-                backend.is_ready = is_ready;
+            if *name != backend.container || is_ready != backend.is_ready {
+                routed.backend.container = name.clone();
+                routed.backend.is_ready = is_ready;
                 is_changed = true;
             }
         }
@@ -411,7 +416,7 @@ impl State {
 
     /// Gives a slot to each frontend that has addresses, and returns their networks.
     fn allocate_frontends(&mut self, reserved: &Reserved) -> BTreeSet<SegmentId> {
-        let mut claimed = Vec::new();
+        let mut claimed = BTreeSet::new();
         let mut open = Vec::new();
         for publication in self.publications().iter().filter(|p| p.is_candidate()) {
             for is_loopback in [false, true] {
@@ -419,18 +424,18 @@ impl State {
                 if !self.open_at(publication, is_loopback, reserved).is_empty() {
                     open.push(key.clone());
                 }
-                claimed.push(key);
+                claimed.insert(key);
             }
         }
 
         let frontends = &mut self.stored.frontends;
         frontends.retain(|slot, key| claimed.contains(key) || self.restoring.contains(*slot));
         let segments = open.iter().map(|key| key.segment.clone()).collect();
+        let known: BTreeSet<_> = frontends.values().collect();
+        open.retain(|key| !known.contains(key));
         for key in open {
             // A port without a slot stays closed. The hosts of its backends report the warning.
-            if !self.stored.frontends.values().any(|known| *known == key)
-                && let Ok(slot) = self.allocate_from_pool()
-            {
+            if let Ok(slot) = self.allocate_from_pool() {
                 debug!(port = %key.port, key.service, key.is_loopback, ?slot, "opening a port");
                 self.stored.frontends.insert(slot, key);
             }
@@ -443,6 +448,11 @@ impl State {
 impl State {
     pub(super) fn stored(&self) -> Stored {
         self.stored.clone()
+    }
+
+    pub(super) fn has_restricted(&self) -> bool {
+        let mut routed = self.stored.routed.values();
+        routed.any(|routed| routed.egress.is_some())
     }
 
     /// Returns the endpoints with outbound policy.
@@ -544,6 +554,10 @@ impl State {
         let diverted = self.monitor.diverted();
         let external = self.addresses.iter().filter(|own| own.is_external());
         let external: Vec<_> = external.map(|own| own.address).collect();
+
+        // Most ports are open at the same few addresses, and `is_local` asks the kernel.
+        let mut answers = BTreeMap::new();
+        let mut is_local = |address| *answers.entry(address).or_insert_with(|| is_local(address));
 
         let mut records = BTreeMap::new();
         for (layout, condition) in applied.iter().filter(|(l, _)| l.transit.is_some()) {
@@ -824,14 +838,20 @@ impl State {
         let is_current = |distance: Distance, socket: &Socket| {
             distance == Distance::Local || !local.contains_key(&socket.address)
         };
+        let mut slots = BTreeMap::<_, Vec<_>>::new();
+        for (slot, key) in &self.stored.frontends {
+            if key.segment == *segment {
+                let of_claim = slots.entry(key.claim()).or_default();
+                of_claim.push((*slot, key.is_loopback));
+            }
+        }
         for publication in &own {
             add_backends(&mut layout, &publication.permitted(false), is_current);
-            for (slot, key) in &self.stored.frontends {
-                if key.is_for(publication) {
-                    let addresses = self.open_at(publication, key.is_loopback, reserved);
-                    let frontend = (*slot, key.is_loopback);
-                    add_frontends(&mut layout, publication, frontend, &addresses, is_current);
-                }
+            for &frontend @ (_, is_loopback) in
+                slots.get(&publication.claim()).into_iter().flatten()
+            {
+                let addresses = self.open_at(publication, is_loopback, reserved);
+                add_frontends(&mut layout, publication, frontend, &addresses, is_current);
             }
         }
 
@@ -917,7 +937,7 @@ impl State {
 
     /// Returns the local endpoints that publish ports.
     fn publishers(&self) -> impl Iterator<Item = &Routed> {
-        let all = self.stored.routed.values();
+        let all = self.stored.routed.values().map(|routed| &**routed);
         all.filter(|routed| routed.has_default_route && !routed.backend.claims.is_empty())
     }
 
@@ -943,9 +963,8 @@ impl FrontendKey {
             && backend.claims.iter().any(|claim| claim.port == self.port)
     }
 
-    fn is_for(&self, publication: &Publication<'_>) -> bool {
-        (self.port, &self.segment, &*self.service)
-            == (publication.port, publication.segment, publication.service)
+    fn claim(&self) -> ClaimKey<'_> {
+        (self.port, &self.service, &self.segment)
     }
 }
 

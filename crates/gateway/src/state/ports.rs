@@ -40,6 +40,9 @@ pub(super) enum Distance {
     Disconnected,
 }
 
+/// Identifies a [`Publication`] by its port, service and segment.
+pub(super) type ClaimKey<'a> = (PublishedPort, &'a str, &'a SegmentId);
+
 /// A port as one service claims it.
 #[derive(Debug, Clone)]
 pub(super) struct Publication<'a> {
@@ -85,13 +88,32 @@ pub(super) fn resolve<'a>(
         }
     }
 
+    // Only publications whose numbers overlap, directly or through others, can conflict.
     let mut all: Vec<_> = grouped.into_values().collect();
+    all.sort_by_key(|p| (p.port.protocol, p.port.first));
+    let mut start = 0;
+    let mut last = 0;
     for index in 0..all.len() {
-        all[index].must_yield = all[index].has_failed() || all[index].is_superseded(&all);
+        let port = all[index].port;
+        last = last.max(port.last);
+        let next = all.get(index + 1).map(|next| next.port);
+        if next.is_none_or(|next| next.protocol != port.protocol || next.first > last) {
+            choose_winners(&mut all[start..=index]);
+            (start, last) = (index + 1, 0);
+        }
     }
 
-    // The sort is stable, so the order of the map breaks ties.
-    all.sort_by_key(|p| (p.must_yield, !p.is_local(), p.rank));
+    all.sort_by_key(|p| (p.port.first, p.port.protocol));
+    all
+}
+
+/// Sorts competing publications by precedence, and gives each port to the first that claims it.
+fn choose_winners(all: &mut [Publication<'_>]) {
+    for index in 0..all.len() {
+        all[index].must_yield = all[index].has_failed() || all[index].is_superseded(all);
+    }
+
+    all.sort_by_key(|p| (p.must_yield, !p.is_local(), p.rank, p.claim()));
     for index in 0..all.len() {
         if all[index].is_candidate() {
             let port = all[index].port;
@@ -100,12 +122,13 @@ pub(super) fn resolve<'a>(
             all[index].winner = winner.map(|other| (other.service, other.container()));
         }
     }
-
-    all.sort_by_key(|p| (p.port.first, p.port.protocol));
-    all
 }
 
 impl<'a> Publication<'a> {
+    pub(super) fn claim(&self) -> ClaimKey<'a> {
+        (self.port, self.service, self.segment)
+    }
+
     /// Returns the name of one of the containers, preferably a local one.
     pub(crate) fn container(&self) -> &'a str {
         let all = self.backends.iter().map(|(located, _)| located);

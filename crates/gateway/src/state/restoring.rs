@@ -107,7 +107,9 @@ impl Restoring {
     /// keeps them.
     pub(super) fn add_to(&self, layout: &mut Layout, publications: &[&Publication<'_>]) {
         for (slot, Waiting { key, .. }) in &self.frontends {
-            let is_claimed = publications.iter().any(|known| key.is_for(known));
+            let is_claimed = publications
+                .iter()
+                .any(|known| known.claim() == key.claim());
             if key.segment == layout.segment && !is_claimed {
                 layout.restoring.insert(*slot);
                 // Without a NAT chain for IPv6, the kernel stops translating tracked connections.
@@ -131,10 +133,11 @@ impl Restoring {
             all.insert(*slot, waiting.hosts.clone());
         }
 
+        let publications: BTreeMap<_, _> = publications.iter().map(|p| (p.claim(), p)).collect();
         for (slot, key) in frontends {
             if !key.is_loopback
                 && used.contains(&key.segment)
-                && let Some(publication) = publications.iter().find(|known| key.is_for(known))
+                && let Some(publication) = publications.get(&key.claim())
                 && !publication.is_local()
             {
                 let hosts = publication.backends.iter().map(|(located, _)| located.peer);

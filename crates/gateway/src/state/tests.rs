@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weave_common::types::{EndpointId, Mac, PeerId, SegmentId};
@@ -111,8 +112,7 @@ impl Host {
 
     /// Removes a container.
     fn stop(&mut self, service: &str, number: u8) {
-        self.ports
-            .remove(&format!("{service}{number}").parse().unwrap());
+        self.ports.remove(format!("{service}{number}").as_str());
         self.state.handle_ports(&self.ports);
     }
 
@@ -780,14 +780,14 @@ fn a_container_stays_restricted_across_a_restart() {
     let mut host = Host::new(1);
     host.start("app", 1, &[]);
     let routed = host.state.stored.routed.values_mut().next().unwrap();
-    routed.egress = Some(Restriction {
+    routed.egress = Some(Arc::new(Restriction {
         identity: Identity::stand_in("app"),
         allowlist: Allowlist::default(),
         name_servers: Vec::new(),
         extra_hosts: Vec::new(),
         subnets: Vec::new(),
         is_privileged: false,
-    });
+    }));
 
     let stored = serde_json::to_value(host.state.stored()).unwrap();
     host.restart(serde_json::from_value(stored).unwrap());

@@ -7,11 +7,13 @@
 mod commits;
 mod constants;
 mod contents;
+mod diff;
 mod expr;
 mod field;
 mod key;
 mod key_type;
 pub mod packet;
+mod partitioned;
 mod rule;
 pub mod table;
 
@@ -19,10 +21,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::ControlFlow;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
-use nix::sys::socket::{setsockopt, sockopt};
+use nix::errno::Errno;
+use nix::sys::socket::{NetlinkAddr, getsockname, setsockopt, sockopt};
 use thiserror::Error;
 
 pub(crate) use self::commits::Checkpoint;
@@ -35,6 +38,7 @@ pub use self::field::Field;
 pub use self::key::Key;
 pub use self::key_type::KeyType;
 use self::key_type::interface_name;
+pub use self::partitioned::{Part, PartitionedTable};
 pub use self::rule::{ConntrackStatus, Rule};
 use super::netns::NetNs;
 use super::nfnetlink::{
@@ -172,6 +176,8 @@ struct Message {
 #[derive(Debug)]
 pub struct Connection {
     socket: OwnedFd,
+    /// The socket's port ID, which the notifications about its transactions carry.
+    port: u32,
     own_commits: OwnCommits,
 }
 
@@ -452,12 +458,12 @@ impl Batch {
 
     /// Adds elements to a set or map.
     pub fn add_elements(&mut self, set: &str, elements: &[Element]) {
-        self.elements(NFT_MSG_NEWSETELEM, FLAG_CREATE, set, elements);
+        self.elements(NFT_MSG_NEWSETELEM, set, &encode_elements(elements));
     }
 
     /// Deletes elements from a set or map. All of them must exist.
     pub fn delete_elements(&mut self, set: &str, elements: &[Element]) {
-        self.elements(NFT_MSG_DELSETELEM, 0, set, elements);
+        self.elements(NFT_MSG_DELSETELEM, set, &encode_elements(elements));
     }
 
     /// Turns the elements `before` of a set or map into `after`, and leaves all others alone.
@@ -502,16 +508,22 @@ impl Batch {
             .text(NFTA_SET_NAME, set)
             .number(NFTA_SET_KEY_TYPE, kind)
             .number(NFTA_SET_KEY_LEN, length)
-            // Lets rules in the same batch refer to the set.
-            .number(NFTA_SET_ID, self.messages.len() as u32 + 1)
+            // The kernel requires an ID, but uses it only for rules that do not name their set.
+            .number(NFTA_SET_ID, 1)
             .bytes(NFTA_SET_USERDATA, &user_data)
     }
 
-    fn elements(&mut self, message: u16, flags: u16, set: &str, elements: &[Element]) {
+    /// Adds or deletes encoded elements, depending on the type of the `message`.
+    fn elements(&mut self, message: u16, set: &str, elements: &[impl AsRef<[u8]>]) {
+        let flags = match message {
+            NFT_MSG_NEWSETELEM => FLAG_CREATE,
+            _ => 0,
+        };
+
         for chunk in elements.chunks(ELEMENTS_PER_MESSAGE) {
             let mut list = Attributes::new();
             for element in chunk {
-                list = list.nested(NFTA_LIST_ELEM, &element.encode());
+                list = list.bytes(libc::NLA_F_NESTED as u16 | NFTA_LIST_ELEM, element.as_ref());
             }
 
             let body = self
@@ -547,8 +559,12 @@ impl Connection {
     /// # Errors
     /// Fails if the kernel has no netfilter sockets.
     pub fn open() -> Result<Self, NftError> {
+        let failed = |error: Errno| NftError::Socket(error.into());
+        let socket = open().map_err(failed)?;
+        let address: NetlinkAddr = getsockname(socket.as_raw_fd()).map_err(failed)?;
         Ok(Self {
-            socket: open().map_err(|error| NftError::Socket(error.into()))?,
+            socket,
+            port: address.pid(),
             own_commits: OwnCommits::current().map_err(NftError::Socket)?,
         })
     }
@@ -740,6 +756,10 @@ impl Element {
             Some(Data::Bytes(bytes)) => element.nested(NFTA_SET_ELEM_DATA, &value(bytes)),
         }
     }
+}
+
+fn encode_elements(elements: &[Element]) -> Vec<Vec<u8>> {
+    elements.iter().map(|element| element.encode().0).collect()
 }
 
 /// Encodes messages between the delimiters of a batch. They are numbered from 1, so that an error

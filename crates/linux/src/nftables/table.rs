@@ -11,16 +11,18 @@
 //! 2. Every few seconds, or after a notification, call [`Table::verify`], and do the same if that
 //!    returns `false`.
 //!
-//! [`Table::ensure`] does both for a table that is small enough to be written as a whole.
+//! [`Table::ensure`] does both, given the whole contents, and so does
+//! [`PartitionedTable`](super::PartitionedTable) for a table that is too large to build each time.
 
 use tracing::{debug, warn};
 
 use super::commits::Checkpoint;
 use super::constants::*;
 use super::contents::{Contents, Objects};
-use super::{Batch, Connection, Family, NftError};
+use super::{Batch, Connection, Family, NftError, diff};
 use crate::netns::NetNs;
-use crate::nfnetlink::{Attributes, find_text};
+use crate::nfnetlink::{Attributes, find_text, skip_netfilter_header};
+use crate::notifications::{Backlog, NEW_GENERATION, Notification};
 
 /// How many listings must differ before a table counts as changed. A listing can skip objects if
 /// a transaction or the resizing of a set interrupts it.
@@ -33,8 +35,11 @@ pub struct Table {
     families: &'static [Family],
     /// `None` if the table is in the namespace of the calling thread.
     namespace: Option<NetNs>,
-    /// An idle connection to `namespace`.
+    /// An idle connection to the namespace.
     connection: Option<Connection>,
+    is_watched: bool,
+    /// The changes to the ruleset since `connection` was opened, if the table is watched.
+    changes: Option<Backlog>,
     state: State,
     /// The batch that [`ensure`](Self::ensure) has written, unless anything was written since.
     ensured: Option<Batch>,
@@ -64,6 +69,8 @@ impl Table {
             families,
             namespace: None,
             connection: None,
+            is_watched: false,
+            changes: None,
             state: State::Unknown,
             ensured: None,
         }
@@ -73,6 +80,16 @@ impl Table {
     /// open, which makes updates faster.
     pub fn in_namespace(mut self, namespace: NetNs) -> Self {
         self.namespace = Some(namespace);
+        self
+    }
+
+    /// Makes the owner follow the kernel's notifications, so that it need not list the table after
+    /// transactions that concern only others. It then keeps the calling thread's namespace alive.
+    ///
+    /// This suits the host's namespace, in which Docker commits transactions for every container.
+    pub fn watched(mut self) -> Self {
+        debug_assert!(self.namespace.is_none());
+        self.is_watched = true;
         self
     }
 
@@ -186,28 +203,31 @@ impl Table {
         Ok(())
     }
 
-    /// [Replaces](Self::replace) the table, unless it still is what the last call has written with
-    /// the same `contents`.
+    /// Gives the table these `contents`, in one transaction. If it still is what the last call has
+    /// written, only the difference is sent. Otherwise it is [replaced](Self::replace).
     ///
     /// # Errors
     /// Fails if the kernel rejects the contents. The table is then unchanged.
     pub fn ensure(&mut self, contents: Batch) -> Result<(), NftError> {
-        if self.ensured.as_ref() != Some(&contents) || !self.verify() {
+        let none = self.batch();
+        let before = self.ensured.take();
+        if !before.is_some_and(|before| self.change([&before, &none], [&contents, &none])) {
             self.replace(&contents)?;
-            self.ensured = Some(contents);
         }
+        self.ensured = Some(contents);
         Ok(())
     }
 
-    /// [Ensures](Self::ensure) the `contents`, or [removes](Self::remove) the table without any.
-    ///
-    /// # Errors
-    /// Fails if the kernel rejects the change. The table is then unchanged.
-    pub fn ensure_or_remove(&mut self, contents: Option<Batch>) -> Result<(), NftError> {
-        match contents {
-            Some(contents) => self.ensure(contents),
-            None => self.remove(),
+    /// Turns the objects that the batches `before` have created into those of `after`. Returns
+    /// `false` if the caller must [`replace`](Self::replace) the table instead.
+    pub(super) fn change(&mut self, before: [&Batch; 2], after: [&Batch; 2]) -> bool {
+        if !self.verify() {
+            return false;
         }
+        if before == after {
+            return true;
+        }
+        diff::changes(before, after).is_some_and(|changes| self.update(|batch| *batch = changes))
     }
 
     /// Removes the table if it exists.
@@ -224,7 +244,8 @@ impl Table {
     /// Returns whether the table is as it was last written, which may be absent. If it is not, the
     /// caller must [`replace`](Self::replace) or [`remove`](Self::remove) it.
     ///
-    /// This takes a single query, unless another program has changed any table in the namespace.
+    /// This takes a single query, unless another program has changed any table in the namespace,
+    /// or this one if it is [watched](Self::watched).
     /// If the kernel cannot be queried, the table counts as intact until the next call.
     #[must_use]
     pub fn verify(&mut self) -> bool {
@@ -256,9 +277,20 @@ impl Table {
     }
 
     fn compare(&mut self, connection: &Connection) -> Result<(), NftError> {
+        let is_suspect = self.take_changes(connection);
+        if let State::Written { verified, .. } = &mut self.state
+            && is_suspect
+        {
+            *verified = None;
+        }
+
         let State::Written { contents, verified } = &self.state else {
             return Ok(());
         };
+        if self.is_watched && verified.is_some() {
+            return Ok(());
+        }
+
         // Taken first, so that the next call notices a change during the listing.
         let now = connection.checkpoint()?;
         if verified.as_ref() == Some(&now) {
@@ -280,6 +312,24 @@ impl Table {
             *verified = Some(now);
         }
         Ok(())
+    }
+
+    /// Returns whether the notifications since the last call leave any doubt about the table.
+    fn take_changes(&self, connection: &Connection) -> bool {
+        let Some(changes) = &self.changes else {
+            return false;
+        };
+
+        // All but the end of a transaction name their table in the same attribute.
+        let is_tampering = |change: &Notification| {
+            let table = find_text(skip_netfilter_header(change.body()), NFTA_TABLE_NAME);
+            change.kind() != NEW_GENERATION
+                && change.origin() != connection.port
+                && table.is_none_or(|table| table == self.name)
+        };
+        changes
+            .take()
+            .is_none_or(|all| all.iter().any(is_tampering))
     }
 
     /// Turns the `found` tables into `contents`, which `wanted` summarises.
@@ -421,12 +471,20 @@ impl Table {
         let connection = match (self.connection.take(), &self.namespace) {
             (Some(connection), _) => connection,
             (None, Some(namespace)) => Connection::open_in(namespace)?,
+            (None, None) if self.is_watched => {
+                // Whatever has happened without a subscription is unknown.
+                if let State::Written { verified, .. } = &mut self.state {
+                    *verified = None;
+                }
+                self.changes = Some(Backlog::of_firewall().map_err(NftError::Socket)?);
+                Connection::open()?
+            }
             (None, None) => Connection::open()?,
         };
 
         // After an error, the connection may hold further responses and is dropped.
         let result = call(self, &connection)?;
-        if self.namespace.is_some() {
+        if self.namespace.is_some() || self.is_watched {
             self.connection = Some(connection);
         }
         Ok(result)
@@ -531,8 +589,12 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn every_kind_of_change_is_noticed_and_undone() {
-        in_namespace(|| {
-            let mut table = owner();
+        assert_changes_are_undone(owner());
+        assert_changes_are_undone(owner().watched());
+    }
+
+    fn assert_changes_are_undone(mut table: Table) {
+        in_namespace(move || {
             table.replace(&contents()).unwrap();
             let original = listing();
 
@@ -607,6 +669,24 @@ mod tests {
 
             nft(&["add chain ip other input; add element ip t seen { 10.0.0.9 }"]);
             assert!(table.verify());
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_watched_table_notices_a_change_whose_notification_was_lost() {
+        in_namespace(|| {
+            let mut table = owner().watched();
+            table.replace(&contents()).unwrap();
+
+            let mut flood = Batch::new(Family::Ipv4, "other");
+            flood.add_table();
+            flood.add_set("many", KeyType::Ipv4);
+            flood.add_elements("many", &Vec::from_iter((0..100_000).map(address)));
+            flood.apply().unwrap();
+
+            nft(&["flush chain ip t refuse"]);
+            assert!(!table.verify());
         });
     }
 

@@ -54,10 +54,6 @@ impl Host {
         let mut networks = Vec::new();
         let mut default_interfaces = BTreeSet::new();
         for (own, is_point_to_point) in interfaces::addresses_with_link_type()? {
-            if matches!(own.net.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local()) {
-                continue;
-            }
-
             // An IPv4 address is listed under its label, such as `eth0:1`.
             let interface = own.interface.split(':').next().unwrap_or_default();
             if default_sources.contains(&own.net.addr()) {

@@ -1,9 +1,11 @@
 //! This host's settings, networks and endpoints: everything that does not come from other peers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
+use weave_common::cached_json::CachedJson;
 use weave_common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId};
 use weave_datapath::port_name;
 
@@ -11,8 +13,8 @@ use super::endpoint::Endpoint;
 use super::routes::connected_routes;
 use super::vni::vni_of;
 use crate::{
-    AccessOptions, Config, EndpointPort, EndpointPorts, EndpointSpec, EndpointsByNetwork, Joined,
-    JoinedEndpoints, NetworkError, NetworkSpec, PrunedPorts, Sharing, VNI_OPTION,
+    AccessOptions, Config, EndpointPort, EndpointSpec, EndpointsByNetwork, Joined, NetworkError,
+    NetworkSpec, PrunedPorts, Sharing, VNI_OPTION,
 };
 
 /// This host's settings, networks and endpoints.
@@ -28,7 +30,11 @@ pub(crate) struct LocalHost {
     networks: BTreeMap<NetworkId, NetworkSpec>,
     /// The networks on each segment that this host has joined.
     segments: BTreeMap<SegmentId, BTreeSet<NetworkId>>,
-    endpoints: BTreeMap<EndpointId, Endpoint>,
+    /// The inverse of `segments`.
+    segment_ids: BTreeMap<NetworkId, SegmentId>,
+    endpoints: BTreeMap<EndpointId, CachedJson<Endpoint>>,
+    /// The endpoints for which [`joined`](Self::joined) or [`port`](Self::port) may have changed.
+    changed: BTreeSet<EndpointId>,
 }
 
 /// The queries that the I/O layer passes on to other modules.
@@ -52,25 +58,17 @@ impl LocalHost {
         details.map(|(key, value)| (key.to_owned(), value)).into()
     }
 
-    /// Returns the endpoints that are joined to a container.
-    pub(crate) fn joined(&self) -> JoinedEndpoints {
-        let mut all = JoinedEndpoints::new();
-        for (id, endpoint) in &self.endpoints {
-            let Some(sandbox) = endpoint.container_sandbox() else {
-                continue;
-            };
-
-            let network = self.network_of(endpoint);
-            let joined = Joined {
-                network: network.id.clone(),
-                segment: network.segment(),
-                subnets: network.subnets().collect(),
-                sandbox: sandbox.to_owned(),
-                resolves_names: !network.options.without_dns,
-            };
-            all.insert(id.clone(), joined);
-        }
-        all
+    /// Describes an endpoint, if it is joined to a container.
+    pub(crate) fn joined(&self, id: &EndpointId) -> Option<Joined> {
+        let endpoint = self.endpoint(id)?;
+        let network = self.network_of(endpoint);
+        Some(Joined {
+            network: network.id.clone(),
+            segment: self.segment_of(endpoint),
+            subnets: network.subnets().collect(),
+            sandbox: endpoint.container_sandbox()?.to_owned(),
+            resolves_names: !network.options.without_dns,
+        })
     }
 
     /// Returns whether a network is internal, or is that of `weave attach` on the segment of one.
@@ -84,31 +82,23 @@ impl LocalHost {
         Some(self.networks_on(&segment).any(|one| one.options.internal))
     }
 
-    /// Returns the endpoints that have a bridge port.
-    pub(crate) fn ports(&self) -> EndpointPorts {
-        let mut ports = EndpointPorts::new();
-        for (id, endpoint) in &self.endpoints {
-            let Some(sandbox) = &endpoint.sandbox else {
-                continue;
-            };
+    /// Describes an endpoint, if it has a bridge port.
+    pub(crate) fn port(&self, id: &EndpointId) -> Option<EndpointPort> {
+        let endpoint = self.endpoint(id)?;
+        let access = match endpoint.container_sandbox() {
+            Some(_) => self.access_options(self.network_of(endpoint)).clone(),
+            // A network's options do not apply to the host's own endpoint.
+            None => AccessOptions::default(),
+        };
 
-            let network = self.network_of(endpoint);
-            let access = match endpoint.container_sandbox() {
-                Some(_) => self.access_options(network).clone(),
-                // A network's options do not apply to the host's own endpoint.
-                None => AccessOptions::default(),
-            };
-            let port = EndpointPort {
-                segment: network.segment(),
-                mac: endpoint.assigned_mac,
-                addresses: endpoint.addresses(),
-                subnets: endpoint.subnets(),
-                sandbox: sandbox.clone(),
-                access,
-            };
-            ports.insert(id.clone(), port);
-        }
-        ports
+        Some(EndpointPort {
+            segment: self.segment_of(endpoint),
+            mac: endpoint.assigned_mac,
+            addresses: endpoint.addresses(),
+            subnets: endpoint.subnets(),
+            sandbox: endpoint.sandbox.clone()?,
+            access,
+        })
     }
 
     /// Returns the segments that use pruning, with the ports of their local containers.
@@ -130,7 +120,14 @@ impl LocalHost {
     /// Returns a network's segment and its options for network policy.
     pub(crate) fn access(&self, id: &NetworkId) -> Option<(SegmentId, AccessOptions)> {
         let network = self.networks.get(id)?;
-        Some((network.segment(), self.access_options(network).clone()))
+        Some((
+            self.segment_ids[id].clone(),
+            self.access_options(network).clone(),
+        ))
+    }
+
+    pub(crate) fn networks(&self) -> impl Iterator<Item = &NetworkSpec> {
+        self.networks.values()
     }
 
     pub(crate) fn endpoints_by_network(&self) -> EndpointsByNetwork {
@@ -164,8 +161,15 @@ impl LocalHost {
             path_mtus: BTreeMap::new(),
             networks: BTreeMap::new(),
             segments: BTreeMap::new(),
+            segment_ids: BTreeMap::new(),
             endpoints: BTreeMap::new(),
+            changed: BTreeSet::new(),
         }
+    }
+
+    /// Returns the endpoints whose description may have changed since the last call.
+    pub(super) fn take_changed(&mut self) -> BTreeSet<EndpointId> {
+        std::mem::take(&mut self.changed)
     }
 
     /// Adds a network, or updates one that stays on its segment.
@@ -177,14 +181,18 @@ impl LocalHost {
             "a network must be removed before it changes its segment"
         );
 
-        let on_segment = self.segments.entry(segment).or_default();
+        let on_segment = self.segments.entry(segment.clone()).or_default();
         on_segment.insert(network.id.clone());
+        self.mark_changed(&segment);
+        self.segment_ids.insert(network.id.clone(), segment);
         self.networks.insert(network.id.clone(), network);
     }
 
     /// Removes a network, and returns its segment and the endpoints that it still had.
     pub(super) fn remove_network(&mut self, id: &NetworkId) -> Option<(SegmentId, Vec<Endpoint>)> {
-        let segment = self.networks.remove(id)?.segment();
+        let segment = self.segment_ids.remove(id)?;
+        self.networks.remove(id);
+        self.mark_changed(&segment);
 
         let on_segment = self.segments.entry(segment.clone()).or_default();
         on_segment.remove(id);
@@ -195,7 +203,7 @@ impl LocalHost {
         let endpoints = self
             .endpoints
             .extract_if(.., |_, endpoint| endpoint.spec.network == *id)
-            .map(|(_, endpoint)| endpoint)
+            .map(|(_, endpoint)| Endpoint::clone(&endpoint))
             .collect();
         Some((segment, endpoints))
     }
@@ -203,10 +211,13 @@ impl LocalHost {
     /// Adds an endpoint to a known network.
     pub(super) fn insert_endpoint(&mut self, endpoint: Endpoint) {
         debug_assert!(self.networks.contains_key(&endpoint.spec.network));
-        self.endpoints.insert(endpoint.id().clone(), endpoint);
+        self.changed.insert(endpoint.id().clone());
+        self.endpoints
+            .insert(endpoint.id().clone(), endpoint.into());
     }
 
-    pub(super) fn remove_endpoint(&mut self, id: &EndpointId) -> Option<Endpoint> {
+    pub(super) fn remove_endpoint(&mut self, id: &EndpointId) -> Option<CachedJson<Endpoint>> {
+        self.changed.insert(id.clone());
         self.endpoints.remove(id)
     }
 
@@ -218,7 +229,7 @@ impl LocalHost {
         sandbox: PathBuf,
         mtu: u16,
     ) -> Result<&Endpoint, NetworkError> {
-        let mut endpoint = match self.endpoints.get(id) {
+        let mut endpoint = match self.endpoint(id) {
             Some(endpoint) if endpoint.spec.network == *network => endpoint.clone(),
             _ => return Err(NetworkError::UnknownEndpoint(id.clone())),
         };
@@ -240,6 +251,7 @@ impl LocalHost {
             Some(endpoint) if endpoint.has_port() => {
                 endpoint.sandbox = None;
                 endpoint.routes.clear();
+                self.changed.insert(id.clone());
                 true
             }
             _ => false,
@@ -255,10 +267,6 @@ impl LocalHost {
             }
             _ => false,
         }
-    }
-
-    pub(super) fn networks(&self) -> impl Iterator<Item = &NetworkSpec> {
-        self.networks.values()
     }
 
     pub(super) fn networks_on(&self, segment: &SegmentId) -> impl Iterator<Item = &NetworkSpec> {
@@ -286,7 +294,7 @@ impl LocalHost {
     }
 
     pub(super) fn segment_of(&self, endpoint: &Endpoint) -> SegmentId {
-        self.network_of(endpoint).segment()
+        self.segment_ids[&endpoint.spec.network].clone()
     }
 
     /// Returns whether any local network on the segment has the `encrypted` option.
@@ -300,11 +308,16 @@ impl LocalHost {
     }
 
     pub(super) fn endpoint(&self, id: &EndpointId) -> Option<&Endpoint> {
-        self.endpoints.get(id)
+        self.endpoints.get(id).map(Deref::deref)
     }
 
     pub(super) fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
-        self.endpoints.values()
+        self.endpoints.values().map(Deref::deref)
+    }
+
+    /// Returns the endpoints in the form in which they are persisted.
+    pub(super) fn stored_endpoints(&self) -> Vec<CachedJson<Endpoint>> {
+        self.endpoints.values().cloned().collect()
     }
 
     pub(super) fn endpoints_on(&self, segment: &SegmentId) -> impl Iterator<Item = &Endpoint> {
@@ -368,13 +381,18 @@ impl LocalHost {
         &network.options.access
     }
 
+    /// Marks all endpoints on a segment, because they can depend on any of its networks.
+    fn mark_changed(&mut self, segment: &SegmentId) {
+        let ids = Vec::from_iter(self.endpoints_on(segment).map(|one| one.id().clone()));
+        self.changed.extend(ids);
+    }
+
     /// Returns the other endpoints of the container that has joined `endpoint`.
     fn siblings(&self, endpoint: &Endpoint) -> Vec<&Endpoint> {
         let Some(sandbox) = endpoint.container_sandbox() else {
             return Vec::new();
         };
-        self.endpoints
-            .values()
+        self.endpoints()
             .filter(|other| other.id() != endpoint.id())
             .filter(|other| other.container_sandbox() == Some(sandbox))
             .collect()

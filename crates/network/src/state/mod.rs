@@ -40,6 +40,7 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use tracing::debug;
+use weave_common::cached_json::CachedJson;
 use weave_common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId};
 use weave_datapath::{DesiredState, Inventory, Learned, PortSpec, SegmentSpec, port_name};
 use weave_mesh::{Kind, MeshEvent, Presence, Records};
@@ -76,7 +77,7 @@ pub(super) struct Definitions {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Attachments {
-    endpoints: Vec<Endpoint>,
+    endpoints: Vec<CachedJson<Endpoint>>,
     /// The endpoints' networks. The [`Definitions`] lack them if they were lost, or restored from
     /// an older backup. This copy then keeps the running containers connected.
     networks: Vec<NetworkSpec>,
@@ -157,7 +158,7 @@ impl NetworkState {
 
         for endpoint in attachments.endpoints {
             if state.local.network(&endpoint.spec.network).is_some() {
-                state.add_endpoint(endpoint);
+                state.add_endpoint(Endpoint::clone(&endpoint));
             }
         }
         state
@@ -272,6 +273,11 @@ impl NetworkState {
         &self.local
     }
 
+    /// Returns the local endpoints that may have been added, changed or removed since the last call.
+    pub(super) fn take_changed_endpoints(&mut self) -> BTreeSet<EndpointId> {
+        self.local.take_changed()
+    }
+
     pub(super) fn view(&self) -> View<'_> {
         View {
             local: &self.local,
@@ -323,7 +329,7 @@ impl NetworkState {
         let networks = self.local.networks().filter(|spec| used.contains(&spec.id));
 
         Attachments {
-            endpoints: self.local.endpoints().cloned().collect(),
+            endpoints: self.local.stored_endpoints(),
             networks: networks.cloned().collect(),
         }
     }
@@ -492,8 +498,7 @@ impl NetworkState {
     ) {
         // The segment's querier may not have noticed its removal yet.
         if self.local.has_segment(segment) {
-            self.listeners.set(segment, listeners);
-            self.records_dirty = true;
+            self.records_dirty |= self.listeners.set(segment, listeners);
         }
     }
 

@@ -59,12 +59,16 @@ pub(super) type NeededGroups<'a> = Result<&'a BTreeSet<IpAddr>, NeedsAllGroups<'
 pub(super) struct LocalListeners(BTreeMap<SegmentId, Result<Listeners, ListenersUnknown>>);
 
 impl LocalListeners {
+    /// Returns whether the segment's record has changed.
     pub(super) fn set(
         &mut self,
         segment: &SegmentId,
         listeners: Result<Listeners, ListenersUnknown>,
-    ) {
+    ) -> bool {
+        let old = self.0.get(segment).and_then(|old| old.as_ref().ok());
+        let has_changed = old != listeners.as_ref().ok();
         self.0.insert(segment.clone(), listeners);
+        has_changed
     }
 
     pub(super) fn remove(&mut self, segment: &SegmentId) {

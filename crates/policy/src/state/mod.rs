@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use tracing::debug;
+use weave_common::cached_json::CachedJson;
 use weave_common::types::{EndpointId, PeerId, SegmentId};
 use weave_datapath::port_name;
 use weave_mesh::{Kind, MeshEvent, Presence, Records};
@@ -38,7 +39,7 @@ const DEPARTED_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_DEPARTED: usize = 1024;
 
 /// The workloads of the local endpoints, which are stored while the table exists.
-pub(super) type StoredWorkloads = BTreeMap<EndpointId, Workload>;
+pub(super) type StoredWorkloads = BTreeMap<EndpointId, CachedJson<Workload>>;
 
 /// The policy of all segments, as this host knows it.
 #[derive(Debug)]
@@ -75,7 +76,7 @@ pub(super) struct PolicyState {
 struct Local {
     endpoint: EndpointId,
     port: EndpointPort,
-    workload: Workload,
+    workload: CachedJson<Workload>,
     party: Arc<Party>,
 }
 
@@ -141,7 +142,7 @@ impl PolicyState {
 
         for (endpoint, port) in ports {
             let workload = match stored.remove(endpoint) {
-                Some(workload) => workload,
+                Some(workload) => Workload::clone(&workload),
                 None if has_table && !port.is_host() => Workload::UNKNOWN,
                 None => Workload::default(),
             };
@@ -168,7 +169,7 @@ impl PolicyState {
         let local = Local {
             endpoint: endpoint.clone(),
             port: port.clone(),
-            workload,
+            workload: workload.into(),
             party,
         };
         self.blocked.remove(&port_name(endpoint));
@@ -179,7 +180,7 @@ impl PolicyState {
     /// Updates the workload of an endpoint, if it has been admitted.
     pub(super) fn handle_identified(&mut self, endpoint: &EndpointId, workload: &Workload) {
         if let Some(local) = self.local.get(&port_name(endpoint))
-            && local.workload != *workload
+            && *local.workload != *workload
         {
             self.handle_admit(endpoint, &local.port.clone(), workload.clone());
         }
@@ -193,7 +194,7 @@ impl PolicyState {
 
         for (name, local) in changed {
             if let Some(port) = ports.get(&local.endpoint) {
-                self.handle_admit(&local.endpoint, port, local.workload);
+                self.handle_admit(&local.endpoint, port, Workload::clone(&local.workload));
                 continue;
             }
 
@@ -301,16 +302,13 @@ impl PolicyState {
 
     /// Returns whether the table has changed since the last [`take_update`](Self::take_update).
     pub(super) fn has_update(&self) -> bool {
-        self.are_ports_changed || !self.elements.0.is_empty()
+        self.are_ports_changed || self.elements != ElementChanges::default()
     }
 
     /// Returns the rules of all ports, and the elements that have changed since the last call.
-    pub(super) fn take_update(&mut self) -> (PortTable, BTreeMap<SetElement, bool>) {
+    pub(super) fn take_update(&mut self) -> (PortTable, ElementChanges) {
         self.are_ports_changed = false;
-        (
-            Arc::clone(&self.ports),
-            std::mem::take(&mut self.elements).0,
-        )
+        (Arc::clone(&self.ports), std::mem::take(&mut self.elements))
     }
 
     /// Like [`take_update`](Self::take_update), but returns all elements.
@@ -344,14 +342,14 @@ impl PolicyState {
     fn update_siblings(&mut self) {
         let mut interfaces = BTreeMap::<_, Vec<&Local>>::new();
         for local in self.local.values() {
-            let container = (&local.port.segment, &local.port.sandbox);
+            let container = (local.port.sandbox.as_os_str(), &local.port.segment);
             interfaces.entry(container).or_default().push(local);
         }
 
         let mut changed = Vec::new();
         for (name, local) in &self.local {
             let mut sibling_addresses = Vec::new();
-            for other in &interfaces[&(&local.port.segment, &local.port.sandbox)] {
+            for other in &interfaces[&(local.port.sandbox.as_os_str(), &local.port.segment)] {
                 if other.endpoint != local.endpoint {
                     sibling_addresses.extend(other.party.all_addresses());
                 }
@@ -397,6 +395,10 @@ impl PolicyState {
                 continue;
             };
             let wanted = (has_policy && !locals.is_empty()).then(|| selectors(compiler, &locals));
+            // Without ports there is no table, so the first one needs a snapshot anyway.
+            if wanted.is_some() && self.ports.is_empty() {
+                self.elements = ElementChanges::All;
+            }
             compiler.select(wanted, &mut self.last_selector, &mut self.elements);
 
             if compiler.is_loaded() || is_monitored {

@@ -196,7 +196,7 @@ fn a_remote_container_changes_no_rules() {
     exchange(&mut server, &mut client);
     let (after, elements) = server.state.take_update();
     assert!(Arc::ptr_eq(&before, &after));
-    assert_eq!(elements.len(), 11);
+    assert_eq!(elements.into_listed().len(), 11);
 }
 
 #[test]

@@ -36,17 +36,14 @@ impl PolicyState {
 
     /// Returns whether a local endpoint relies on the table to drop connections.
     pub(crate) fn is_protected(&self, endpoint: &EndpointId) -> bool {
-        let guard = self
-            .local
-            .get(&port_name(endpoint))
-            .and_then(|local| local.party.guard.as_ref());
-        guard.is_some_and(|guard| guard.mode != Mode::Audit)
+        let local = self.local.get(&port_name(endpoint));
+        local.is_some_and(Local::is_protected)
     }
 
     /// Returns the sandboxes of the containers that have a protected endpoint.
     pub(crate) fn protected_sandboxes(&self) -> BTreeSet<PathBuf> {
         let locals = self.local.values();
-        let protected = locals.filter(|local| self.is_protected(&local.endpoint));
+        let protected = locals.filter(|local| local.is_protected());
         protected.map(|local| local.port.sandbox.clone()).collect()
     }
 
@@ -168,6 +165,11 @@ impl PolicyState {
 }
 
 impl Local {
+    fn is_protected(&self) -> bool {
+        let guard = self.party.guard.as_ref();
+        guard.is_some_and(|guard| guard.mode != Mode::Audit)
+    }
+
     /// Returns the container's name, or the ID of its endpoint until the name is known.
     pub(super) fn name(&self) -> String {
         match &self.party.identity {

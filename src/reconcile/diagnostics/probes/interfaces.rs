@@ -4,14 +4,16 @@
 //! state, so the check also works after that state is lost, as it is by `weave reset`.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::time::Instant;
 
 use weave_common::suspects::{Grace, Suspects};
+use weave_common::task::blocking;
 use weave_common::types::EndpointId;
-use weave_datapath::{DatapathError, port_name};
+use weave_datapath::port_name;
 use weave_docker::engine::Engine;
 use weave_docker::mirror::Containers;
-use weave_linux::notifications::KernelNotifications;
+use weave_linux::link_cache::{LinkCache, Links};
 
 use crate::subsystems::Subsystems;
 
@@ -33,10 +35,8 @@ pub(crate) struct InterfaceProbe {
     suspects: Suspects<Interface>,
     /// The suspects that the Engine has confirmed, and need not be asked about again.
     confirmed: BTreeSet<Interface>,
-    /// The working ports, unless they must be listed again. That is slow with many containers.
-    ports: Option<BTreeSet<String>>,
-    /// The changes to the devices. Without a subscription, they are listed every time.
-    links: Option<KernelNotifications>,
+    /// The devices in the namespace of the bridges, once they have been needed.
+    links: Option<LinkCache>,
 }
 
 impl InterfaceProbe {
@@ -44,7 +44,6 @@ impl InterfaceProbe {
         Self {
             suspects: Suspects::new(GRACE),
             confirmed: BTreeSet::new(),
-            ports: None,
             links: None,
         }
     }
@@ -53,46 +52,32 @@ impl InterfaceProbe {
     /// given by ID.
     ///
     /// `containers` must have been read before the call, because a port exists before Docker
-    /// reports its endpoint. `has_changed` is whether they or the networks may differ from those
-    /// of the last call.
+    /// reports its endpoint.
     pub(crate) async fn probe(
         &mut self,
         daemon: &Subsystems,
         containers: &Containers,
         networks: &BTreeSet<&str>,
-        has_changed: bool,
-    ) -> Result<BTreeSet<String>, DatapathError> {
-        if self
-            .links
-            .as_ref()
-            .is_none_or(KernelNotifications::has_changed)
-        {
-            self.ports = None;
-        }
-        if self.links.is_none()
-            && let Ok(namespace) = daemon.datapath.namespace()
-        {
-            self.links = KernelNotifications::of_links_in(namespace).ok();
-        }
-
-        // The ports are kept only if all interfaces were working.
-        if self.ports.is_some() && !has_changed {
-            return Ok(BTreeSet::new());
-        }
-
+    ) -> io::Result<BTreeSet<String>> {
         let mut broken = expected(containers, networks);
         if !broken.is_empty() {
-            let ports = match self.ports.take() {
-                Some(ports) => ports,
-                None => daemon.datapath.connected_ports().await?,
-            };
-            broken.retain(|interface| match &interface.endpoint {
-                Some(endpoint) => !ports.contains(&port_name(endpoint)),
-                None => true,
-            });
+            let namespace = daemon
+                .datapath
+                .namespace()
+                .map_err(io::Error::other)?
+                .clone();
+            let links = self.links.take();
+            (broken, self.links) = blocking(move || {
+                let mut links = links.map_or_else(|| LinkCache::open(namespace), Ok)?;
+                remove_working(&mut broken, links.links()?);
 
-            // The kernel delays its notifications about a carrier, so suspects get a fresh list.
-            self.ports = broken.is_empty().then_some(ports);
+                // The kernel delays its notifications about a carrier, so suspects get a fresh list.
+                if !broken.is_empty() {
+                    links.invalidate();
+                }
+                io::Result::Ok((broken, Some(links)))
+            })
+            .await?;
         }
 
         let names = self.update(&daemon.engine, &broken).await;
@@ -120,6 +105,22 @@ impl InterfaceProbe {
             .map(|interface| interface.container_name.clone())
             .collect()
     }
+}
+
+/// Removes the interfaces whose ports have a carrier and are on a bridge that is up.
+fn remove_working(interfaces: &mut BTreeSet<Interface>, links: &Links) {
+    let mut working = BTreeSet::new();
+    for link in links.values().filter(|link| link.carrier) {
+        let bridge = link.master.and_then(|bridge| links.get(&bridge));
+        if bridge.is_some_and(|bridge| bridge.up) {
+            working.insert(&link.name);
+        }
+    }
+
+    interfaces.retain(|interface| match &interface.endpoint {
+        Some(endpoint) => !working.contains(&port_name(endpoint)),
+        None => true,
+    });
 }
 
 /// Returns the interfaces that running containers should have on `networks`.

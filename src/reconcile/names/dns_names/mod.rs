@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
+use weave_common::changes::copy_changes;
 use weave_common::lookup::short_id;
 use weave_common::types::{DnsName, SegmentId};
 use weave_dns::{Binding, Dns, LocalChanges, LocalContainer, SEARCH_FIRST};
@@ -15,7 +16,7 @@ use weave_docker::mirror::{
     Container, ContainerChanges, Containers, Detail, Gwbridge, Mirror, Query,
 };
 use weave_gateway::OutsideAddresses;
-use weave_network::{JoinedEndpoints, Networks};
+use weave_network::{Joined, JoinedEndpoints, Networks};
 
 use crate::attach::{Attached, AttachedEndpoints};
 
@@ -49,15 +50,19 @@ pub(super) async fn watch(
 
     let deadline = Instant::now() + INSPECTION_TIMEOUT;
     let mut is_publishing = false;
+    let mut known = Containers::default();
     loop {
         // An endpoint joins and gets its outside address before Docker reports it, so read Docker's
         // changes first.
-        let changes = docker.take_changes();
-        let ours = networks.endpoints_by_network().into_keys();
-        names.handle_networks(ours.map(|id| id.to_string()).collect());
+        let containers = docker.containers.borrow_and_update().clone();
+        let changes = containers.changes_since(&known);
+        known = containers;
+
+        let ours = networks.specs().into_iter();
+        names.handle_networks(ours.map(|spec| spec.id.to_string()).collect());
         names.handle_joined(&joined.borrow_and_update());
         if outside.has_changed().unwrap_or(false) {
-            names.outside.clone_from(&outside.borrow_and_update());
+            copy_changes(&mut names.outside, &outside.borrow_and_update());
         }
         names.handle_containers(changes);
 
@@ -95,9 +100,9 @@ pub(super) struct Names {
     /// Whether the server runs. Only its clients have source addresses.
     has_server: bool,
     containers: BTreeMap<String, Arc<Container>>,
-    /// The segments of the joined endpoints, by endpoint ID. Docker also lists the endpoint of a
-    /// connect that has failed, whose address may by now belong to another container.
-    segments: BTreeMap<String, SegmentId>,
+    /// Docker also lists the endpoint of a connect that has failed, whose address may by now belong
+    /// to another container.
+    joined: JoinedEndpoints,
     /// The IDs of our networks.
     networks: BTreeSet<String>,
     attached: AttachedEndpoints,
@@ -114,7 +119,7 @@ impl Names {
             domain,
             has_server,
             containers: BTreeMap::new(),
-            segments: BTreeMap::new(),
+            joined: JoinedEndpoints::new(),
             networks: BTreeSet::new(),
             attached: AttachedEndpoints::new(),
             gwbridge: Gwbridge::new(),
@@ -139,37 +144,33 @@ impl Names {
     fn handle_networks(&mut self, networks: BTreeSet<String>) {
         let changed = &self.networks ^ &networks;
         self.networks = networks;
-        self.mark_containers(|attachment| changed.contains(&attachment.network_id));
+        if !changed.is_empty() {
+            self.mark_containers(|attachment| changed.contains(&attachment.network_id));
+        }
     }
 
     /// Replaces the joined endpoints.
     fn handle_joined(&mut self, joined: &JoinedEndpoints) {
-        let mut segments = BTreeMap::new();
-        for (id, endpoint) in joined {
-            segments.insert(id.to_string(), endpoint.segment.clone());
+        let changes = copy_changes(&mut self.joined, joined);
+        let changed: BTreeSet<_> = changes.into_iter().map(|(id, _)| id).collect();
+        if !changed.is_empty() {
+            self.mark_containers(|attachment| changed.contains(attachment.endpoint_id.as_str()));
         }
-
-        let changed = changed_keys(&self.segments, &segments);
-        self.segments = segments;
-        self.mark_containers(|attachment| changed.contains(&attachment.endpoint_id));
     }
 
     /// Replaces the endpoints created by `weave attach` and `weave expose`.
     fn handle_attached(&mut self, attached: &AttachedEndpoints) {
-        let old = std::mem::replace(&mut self.attached, attached.clone());
-        for endpoint in changed_keys(&old, attached) {
-            for version in [&old, attached] {
-                if let Some(changed) = version.get(&endpoint) {
-                    self.mark_changed(changed.owner().to_owned());
-                }
+        for (endpoint, old) in copy_changes(&mut self.attached, attached) {
+            for changed in old.iter().chain(attached.get(&endpoint)) {
+                self.mark_changed(changed.owner().to_owned());
             }
         }
     }
 
     /// Replaces the containers' addresses on `docker_gwbridge`.
     fn handle_gwbridge(&mut self, gwbridge: &Gwbridge) {
-        self.changed.extend(changed_keys(&self.gwbridge, gwbridge));
-        self.gwbridge.clone_from(gwbridge);
+        let changes = copy_changes(&mut self.gwbridge, gwbridge);
+        self.changed.extend(changes.into_iter().map(|(id, _)| id));
     }
 
     /// Returns whether all containers on our networks have been inspected.
@@ -224,7 +225,7 @@ impl Names {
     /// Returns whether a container is on one of our segments, through Docker or `weave attach`.
     fn is_ours(&self, id: &str, container: &Container) -> bool {
         let mut attachments = container.attachments.iter();
-        attachments.any(|attachment| self.segments.contains_key(&attachment.endpoint_id))
+        attachments.any(|attachment| self.joined.contains_key(attachment.endpoint_id.as_str()))
             || self.attached_to(id).next().is_some()
     }
 
@@ -266,7 +267,8 @@ impl Names {
 
         // Names are bound only to its addresses on our own networks.
         for attachment in &container.attachments {
-            let Some(segment) = self.segments.get(&attachment.endpoint_id) else {
+            let Some(Joined { segment, .. }) = self.joined.get(attachment.endpoint_id.as_str())
+            else {
                 continue;
             };
             local.segments.insert(segment.clone());
@@ -357,16 +359,6 @@ impl Names {
         let all = self.attached.values();
         all.filter(move |attached| attached.owner() == id)
     }
-}
-
-/// Returns the keys that are missing from one map or have different values in the two.
-fn changed_keys<K: Ord + Clone, V: Ord>(
-    one: &BTreeMap<K, V>,
-    other: &BTreeMap<K, V>,
-) -> BTreeSet<K> {
-    let [one, other] = [one, other].map(|map| map.iter().collect::<BTreeSet<_>>());
-    let changed_keys = one.symmetric_difference(&other);
-    changed_keys.map(|(key, _)| (*key).clone()).collect()
 }
 
 /// Returns whether `hostname` has dots, but is not in `domain`. Containers often take a public name

@@ -29,7 +29,7 @@ assert_eq "$(restorations)" 0 'restorations without a cause'
 } | sed "s/$UNDERLAY.2/192.0.2.9/" | on 1 tee /run/firewalls/run/saved.nft >/dev/null
 weave 1 hide >/dev/null
 # Otherwise this update could overwrite the reloaded table before the daemon has seen it.
-wait_for 5 lacks_table 'inet weave-ports'
+wait_for 5 omits vethweave on 1 nft list table inet weave-ports
 
 reload
 wait_for 5 is_current
