@@ -3,6 +3,7 @@
 # their containers talk to each other.
 # Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/launch.sh"
 
 hosts=$(seq 24)
 without() { grep -vxE "$1" <<<"$hosts"; } # PATTERN
@@ -18,7 +19,7 @@ each() { # CMD...
   for job in "${jobs[@]}"; do wait "$job" || return; done
 }
 
-launch() { WEAVE_PASSWORD=a-long-enough-password weave "$1" launch --publish-ports 8080 $UNDERLAY.1; } # N
+launch_host() { WEAVE_PASSWORD=a-long-enough-password weave "$1" launch --publish-ports 8080 $UNDERLAY.1; } # N
 serve() { # N NAME [ARGS...]
   d "$1" run -d --name "$2" --network weave "${@:3}" lab socat TCP-LISTEN:80,fork,reuseaddr "EXEC:echo $2"
 }
@@ -37,8 +38,8 @@ is_healthy() { weave "$1" status --check; } # N
 
 scenario 'launch, and containers on every host'
 lab_up 24
-launch 1
-hosts=$(without 1) each launch
+launch_host 1
+hosts=$(without 1) each launch_host
 each serve_own
 assert_all_reach_all
 wait_for 30 each is_healthy
@@ -62,9 +63,11 @@ weave 2 remove --yes host5 host9
 assert_all_reach_all
 
 scenario 'the others return, having missed the new password'
-for number in 1 13 5; do lab poweron $number; done
+for number in 1 13 5 9; do lab poweron $number; done
 for number in 1 13; do wait_for 60 d $number start c$number; done
 hosts+=$'\n1\n13'
 assert_all_reach_all
 wait_for 60 status_shows 5 'this host was removed from the mesh'
 wait_for 60 each is_healthy
+
+launch_down
