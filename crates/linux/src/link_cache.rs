@@ -3,7 +3,7 @@
 //! Listing the devices takes milliseconds on a host with hundreds of containers, each of which
 //! causes several notifications when it starts.
 //!
-//! Only a few attributes are read. A complete parser takes ten times as long, and skips the whole
+//! Only a few attributes are read. A complete parser is slower, and skips the whole
 //! device if a driver has an attribute that it does not understand.
 
 use std::collections::BTreeMap;

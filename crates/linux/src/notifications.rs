@@ -71,7 +71,7 @@ const LEARNED_FILTER: [SockFilter; 8] = [
 /// Receive buffer size for FDB notifications, in bytes. Holds several thousand of them.
 const FDB_RECEIVE_BUFFER: usize = 4 * 1024 * 1024;
 
-/// Receive buffer size of a [`Backlog`], in bytes. Holds the notifications of some 30 containers.
+/// Receive buffer size of a [`Backlog`], in bytes. An overflow only costs a full listing.
 const BACKLOG_BUFFER: usize = 1024 * 1024;
 
 /// Timeout of [`wait`] when all subscriptions work.

@@ -261,6 +261,7 @@ impl State {
         let Some(routed) = self.stored.routed.get_mut(endpoint) else {
             return false;
         };
+        // Any assignment would discard the entry's cached JSON.
         if routed.has_default_route != has_it {
             routed.has_default_route = has_it;
         }
