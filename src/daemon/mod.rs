@@ -182,6 +182,7 @@ async fn shut_down(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
     let (own, ports) = (daemon.mesh.id(), daemon.gateways.status());
     let has_open_ports = ports.iter().any(|port| port.open_on.contains(&own));
     daemon.health.set_stopping(has_open_ports);
+    daemon.catalog.announce_stop(&daemon.mesh);
 
     daemon.mesh.stop().await;
     tasks.shutdown().await;

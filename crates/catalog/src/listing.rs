@@ -99,6 +99,23 @@ impl Listing {
         endpoint.ipv4.filter(|_| is_on_segment)
     }
 
+    /// Removes those containers of `stopped` hosts whose labels a container of another host has too.
+    ///
+    /// Nothing shows whether a stopped host is still running. Its container is better than no
+    /// route, but must not take a share of the requests from one that is known to work.
+    pub(crate) fn prefer_replicas_to(&mut self, stopped: &BTreeSet<PeerId>) {
+        let mut replicated = BTreeSet::new();
+        for listed in self.containers.values() {
+            if !stopped.contains(&listed.owner) {
+                replicated.insert(listed.entry.labels.clone());
+            }
+        }
+
+        self.containers.retain(|_, listed| {
+            !stopped.contains(&listed.owner) || !replicated.contains(&listed.entry.labels)
+        });
+    }
+
     /// Remembers the containers that have left since `previous`, and counts the change.
     pub(crate) fn succeed(&mut self, previous: &Self) {
         self.generation = previous.generation + u64::from(self.containers != previous.containers);

@@ -12,7 +12,7 @@ use weave_network::EndpointPorts;
 use weave_network::record::Record;
 
 use crate::prefixes::Prefixes;
-use crate::record::{Entry, Header, MAX_ENTRY_BYTES, MAX_HOST_BYTES, SEPARATOR};
+use crate::record::{Entry, Header, MAX_ENTRY_BYTES, MAX_HOST_BYTES, SEPARATOR, STOPPED};
 
 /// Maximum number of characters of a label's key in a warning.
 const MAX_QUOTED_KEY: usize = 100;
@@ -159,6 +159,13 @@ impl Publication {
         let entries = entries.map(|(key, entry)| (key.as_str(), entry.encode()));
         headers.chain(entries).collect()
     }
+
+    /// Returns the last records of a daemon that stops on request.
+    pub(crate) fn final_records(&self) -> Records {
+        let records = self.records();
+        let stopped = (STOPPED.as_bytes(), &[][..]);
+        records.iter().chain([stopped]).collect()
+    }
 }
 
 fn key(network: &NetworkId, endpoint: &EndpointId) -> String {
@@ -188,6 +195,14 @@ mod tests {
         let unknown = ContainerLabels::merged(&own, &[]).with_image(None);
         let unknown = select_labels(&prefixes, &unknown);
         assert_eq!(unknown, Err(Withheld::UnknownImage));
+    }
+
+    #[test]
+    fn a_daemon_that_stops_adds_a_record_to_its_last_ones() {
+        let publication = Publication::new(vec![network("traefik.")]);
+        let records = publication.final_records();
+        assert_eq!(records.len(), publication.records().len() + 1);
+        assert!(records.get(STOPPED).is_some());
     }
 
     #[test]

@@ -4,7 +4,8 @@
 //! ID. Each container has an [`Entry`], keyed by that ID, a slash and its short endpoint ID. The
 //! address is not part of it: receivers take that from the owner's record of the endpoint.
 //!
-//! A host that has had such networks, and has none left, publishes a single empty record.
+//! A host that has had such networks, and has none left, publishes a single empty record. A daemon
+//! that stops on request adds the record [`STOPPED`].
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -25,6 +26,9 @@ pub(crate) const MAX_HOST_BYTES: usize = 512 << 10;
 
 /// Separates the network from the endpoint in the key of an entry.
 pub(crate) const SEPARATOR: char = '/';
+
+/// The key of an empty record, which says that the owner's containers have outlived its daemon.
+pub(crate) const STOPPED: &str = "stop";
 
 /// Announces that a host has a network with the option.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -129,6 +129,16 @@ impl Catalog {
         }
     }
 
+    /// Tells the other hosts that this host's containers keep running without its daemon. Call this
+    /// just before the mesh stops.
+    pub fn announce_stop(&self, mesh: &Mesh) {
+        if let Some(publication) = self.publication()
+            && !publication.networks.is_empty()
+        {
+            mesh.set_records(Kind::CATALOG, &publication.final_records());
+        }
+    }
+
     /// Returns the status of each catalog, optionally with its containers.
     pub fn status(&self, with_containers: bool) -> Vec<CatalogStatus> {
         let mut all = Vec::new();

@@ -14,6 +14,7 @@ use weave_network::NetworkRecord;
 
 use crate::listing::Listing;
 use crate::publication::Network;
+use crate::record::STOPPED;
 
 /// How long a new daemon waits for a host that is unreachable, if it has that host's records from
 /// the cache or from others, or if the host had already failed. Connecting takes about a second.
@@ -147,11 +148,15 @@ impl Table {
 
         let mut listing = Listing::new(network.clone());
         let mut missing = BTreeSet::new();
+        let mut stopped = BTreeSet::new();
         for (host, catalog) in self.all(Kind::CATALOG) {
             if catalog.presence == Presence::Failed {
-                continue;
+                if catalog.records.get(STOPPED).is_none() {
+                    continue;
+                }
+                stopped.insert(host);
             }
-            if catalog.presence == Presence::Missing {
+            if catalog.presence >= Presence::Missing {
                 missing.insert(host);
             }
             let endpoints = self.hosts[&host].get(&Kind::ENDPOINT);
@@ -160,6 +165,9 @@ impl Table {
         }
         if !missing.is_empty() {
             self.remove_superseded(&mut listing, &missing);
+        }
+        if !stopped.is_empty() {
+            listing.prefer_replicas_to(&stopped);
         }
 
         // A host without the option publishes nothing, but advertises its network anyway.
@@ -189,7 +197,7 @@ impl Table {
         }
         for (host, option) in listings.into_iter().flat_map(|listing| &listing.options) {
             if *host != me && option.is_some() {
-                known.insert(*host, false);
+                known.entry(*host).or_insert(false);
             }
         }
         known
@@ -278,6 +286,15 @@ mod tests {
             self.records(host, Kind::CATALOG, &records.catalog(), presence);
         }
 
+        /// Delivers the container `cHOST` of a site, whose daemon has stopped if it has failed.
+        fn deliver_site(&mut self, host: u8, site: &str, presence: Presence) {
+            let entry = entry(&format!("c{host}"), &[("traefik.site", site)]);
+            let mut records = Host::new("traefik.").with(entry, &format!("10.0.0.{host}"));
+            records.has_stopped = presence == Failed;
+            self.records(host, Kind::ENDPOINT, &records.endpoints(), presence);
+            self.records(host, Kind::CATALOG, &records.catalog(), presence);
+        }
+
         fn withdraw(&mut self, host: u8) {
             for kind in Table::KINDS {
                 self.records(host, *kind, &Records::default(), Reachable);
@@ -317,6 +334,35 @@ mod tests {
         let known = fixture.table.known_hosts(peer(2), &fixture.listing());
         let expected = [(peer(3), false), (peer(4), false), (peer(5), true)];
         assert_eq!(known, expected.into());
+    }
+
+    #[test]
+    fn a_stopped_host_keeps_the_containers_that_have_no_replica() {
+        let mut fixture = Fixture::start(&[]);
+        fixture.deliver_site(2, "shop", Failed);
+        fixture.deliver_site(3, "shop", Failed);
+        fixture.deliver_site(4, "blog", Reachable);
+        assert_eq!(fixture.names().unwrap(), "c2 c3 c4");
+        let known = fixture.table.known_hosts(peer(4), &fixture.listing());
+        assert_eq!(known, [(peer(2), true), (peer(3), true)].into());
+
+        fixture.deliver_site(5, "shop", Reachable);
+        assert_eq!(fixture.names().unwrap(), "c4 c5");
+    }
+
+    #[test]
+    fn a_stopped_host_loses_its_containers_like_a_missing_one() {
+        let mut fixture = Fixture::start(&[]);
+        fixture.deliver_site(2, "shop", Failed);
+        fixture.deliver_site(3, "blog", Failed);
+
+        let other = Host::new("traefik.").with(entry("unrelated", &[]), "10.0.0.2");
+        fixture.records(4, Kind::ENDPOINT, &other.endpoints(), Reachable);
+        assert_eq!(fixture.names().unwrap(), "c3");
+
+        fixture.withdraw(3);
+        fixture.wait(FAILURE_TIMEOUT);
+        assert_eq!(fixture.names().unwrap(), "");
     }
 
     #[test]

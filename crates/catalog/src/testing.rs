@@ -8,7 +8,7 @@ use weave_common::types::{Mac, PeerId, SegmentId};
 use weave_mesh::Records;
 use weave_network::record::{EndpointRecord, Record};
 
-use crate::record::Header;
+use crate::record::{Header, STOPPED};
 use crate::{Entry, Listing, Network};
 
 pub(crate) fn peer(number: u8) -> PeerId {
@@ -65,6 +65,8 @@ pub(crate) struct Host {
     entries: Vec<Entry>,
     /// The segment and address of each endpoint, whose ID is the name of its container.
     pub endpoints: BTreeMap<String, (&'static str, Option<Ipv4Addr>)>,
+    /// Whether its daemon has stopped on request.
+    pub has_stopped: bool,
 }
 
 impl Host {
@@ -76,6 +78,7 @@ impl Host {
             header: Header { segment, prefixes },
             entries: Vec::new(),
             endpoints: BTreeMap::new(),
+            has_stopped: false,
         }
     }
 
@@ -90,7 +93,11 @@ impl Host {
         let entries = self.entries.iter();
         let entries = entries.map(|entry| (format!("n2/{}", entry.name), entry.encode()));
         let header = ("n2".to_owned(), self.header.encode());
-        entries.chain([header]).collect()
+        let mut records = Vec::from_iter(entries.chain([header]));
+        if self.has_stopped {
+            records.push((STOPPED.to_owned(), Default::default()));
+        }
+        records.into_iter().collect()
     }
 
     pub(crate) fn endpoints(&self) -> Records {

@@ -50,6 +50,18 @@ assert_steady
 # nsenter has stopped along with dockerd, and passes the signal on.
 kill -CONT "$(<"$RUN/host2/dockerd.outer")"
 
+scenario "a site's host stays stopped for longer than the mesh waits for it"
+site 2 wiki2 wiki
+site 3 wiki3 wiki
+wait_for 20 is_served_by wiki wiki2 wiki3
+weave 3 stop
+wait_for 40 is_served_by wiki wiki2
+assert_eq "$(listed 1 -f name=blog | wc -w)" 1 "the stopped host's containers without a replica"
+launch 3 >/dev/null
+wait_for 20 is_served_by wiki wiki2 wiki3
+d 2 rm -f wiki2 >/dev/null
+d 3 rm -f wiki3 >/dev/null
+
 scenario "another site's host reboots"
 blog=$(app 3 blog)
 lab reboot 3
@@ -70,6 +82,15 @@ assert_both_sites() {
 scenario "after the proxy's host reboots, its first list is complete"
 lab reboot 1
 assert_eq "$(first_list)" 2 'containers in the first list'
+assert_both_sites
+
+scenario "so it is after that host's Docker restarts, and starts its own site again"
+site_image 1
+site 1 local local --restart always
+wait_for 20 is_served_by local local
+lab dockerd 1 restart
+assert_eq "$(first_list)" 3 'containers in the first list'
+d 1 rm -f local >/dev/null
 assert_both_sites
 
 scenario 'so it is if that host is the first to return from a power cut'
