@@ -28,12 +28,10 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>
     let names = daemon.docker.network_names();
     let mut unfiltered = Vec::new();
     for (id, port) in daemon.networks.ports().borrow().iter() {
-        if !restricted.contains_key(id) {
-            unfiltered.extend(
-                port.addresses
-                    .first()
-                    .map(|address| (port.sandbox.clone(), *address)),
-            );
+        if !restricted.contains_key(id)
+            && let Some(address) = port.addresses.first()
+        {
+            unfiltered.push((port.sandbox.clone(), *address));
         }
     }
 

@@ -82,18 +82,23 @@ async fn follow_ports(guard: &GwbridgeGuard) {
     let changes = [KernelNotifications::of_interfaces()];
     let mut repairs = tick::interval(REPAIR_INTERVAL);
     repairs.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut update: fn(&GwbridgeGuard) -> _ = GwbridgeGuard::refresh;
+    let mut is_repair = false;
     loop {
         let guard = guard.clone();
-        if let Err(error) = blocking(move || update(&guard)).await {
+        let result = if is_repair {
+            blocking(move || guard.repair()).await
+        } else {
+            blocking(move || guard.refresh()).await
+        };
+        if let Err(error) = result {
             debug!(%error, "failed to update the rules of {GWBRIDGE}");
         }
 
         sleep(PORTS_INTERVAL).await;
-        tokio::select! {
-            () = notifications::wait(&changes) => update = GwbridgeGuard::refresh,
-            _ = repairs.tick() => update = GwbridgeGuard::repair,
-        }
+        is_repair = tokio::select! {
+            () = notifications::wait(&changes) => false,
+            _ = repairs.tick() => true,
+        };
     }
 }
 

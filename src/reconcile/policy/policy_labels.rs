@@ -67,11 +67,9 @@ pub(super) async fn sync(deps: Dependencies) {
 
     let mut known = Containers::default();
     let mut doubts = BTreeMap::<_, Doubt>::new();
-    let (mut affects_all, mut must_retry) = (true, false);
+    let mut must_repeat = true;
+    let mut must_retry = false;
     loop {
-        // A removed image may have been loaded again.
-        let lacks_image = doubts.values().any(|doubt| doubt.keys.is_none());
-        let must_repeat = std::mem::take(&mut affects_all) || must_retry || lacks_image;
         let current = running.borrow_and_update().clone();
         if must_repeat {
             known = Containers::default();
@@ -97,15 +95,17 @@ pub(super) async fn sync(deps: Dependencies) {
             must_retry = !is_identified || remembered.is_err();
         }
 
-        let changed = tokio::select! {
-            changed = running.changed() => changed,
-            changed = networks.changed() => changed.inspect(|()| affects_all = true),
-            changed = attached.changed() => changed.inspect(|()| affects_all = true),
-            () = sleep(RETRY_DELAY), if must_retry => Ok(()),
+        let affects_all = tokio::select! {
+            Ok(()) = running.changed() => false,
+            Ok(()) = networks.changed() => true,
+            Ok(()) = attached.changed() => true,
+            () = sleep(RETRY_DELAY), if must_retry => true,
+            else => return,
         };
-        if changed.is_err() {
-            return;
-        }
+
+        // A removed image may have been loaded again.
+        let lacks_image = doubts.values().any(|doubt| doubt.keys.is_none());
+        must_repeat = affects_all || must_retry || lacks_image;
     }
 }
 

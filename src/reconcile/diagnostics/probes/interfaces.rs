@@ -61,27 +61,40 @@ impl InterfaceProbe {
     ) -> io::Result<BTreeSet<String>> {
         let mut broken = expected(containers, networks);
         if !broken.is_empty() {
-            let namespace = daemon
-                .datapath
-                .namespace()
-                .map_err(io::Error::other)?
-                .clone();
-            let links = self.links.take();
-            (broken, self.links) = blocking(move || {
-                let mut links = links.map_or_else(|| LinkCache::open(namespace), Ok)?;
-                remove_working(&mut broken, links.links()?);
-
-                // The kernel delays its notifications about a carrier, so suspects get a fresh list.
-                if !broken.is_empty() {
-                    links.invalidate();
-                }
-                io::Result::Ok((broken, Some(links)))
-            })
-            .await?;
+            broken = self.find_broken(daemon, broken).await?;
         }
 
         let names = self.update(&daemon.engine, &broken).await;
         Ok(names.into_iter().collect())
+    }
+
+    /// Returns those of `interfaces` that have no working port.
+    async fn find_broken(
+        &mut self,
+        daemon: &Subsystems,
+        mut interfaces: BTreeSet<Interface>,
+    ) -> io::Result<BTreeSet<Interface>> {
+        let namespace = daemon.datapath.namespace().map_err(io::Error::other)?;
+        let namespace = namespace.clone();
+        let cache = self.links.take();
+
+        let check = move || {
+            let mut cache = match cache {
+                Some(cache) => cache,
+                None => LinkCache::open(namespace)?,
+            };
+            remove_working(&mut interfaces, cache.links()?);
+
+            // The kernel delays its notifications about a carrier, so suspects get a fresh list.
+            if !interfaces.is_empty() {
+                cache.invalidate();
+            }
+            io::Result::Ok((interfaces, cache))
+        };
+        let (broken, cache) = blocking(check).await?;
+
+        self.links = Some(cache);
+        Ok(broken)
     }
 
     /// Records the result of a check, and returns the names of the containers that are cut off.
