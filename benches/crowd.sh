@@ -150,7 +150,7 @@ echo "all taken in: $took_in s, $(calc "$(spent) / 1000" 1) s of processor time"
 profile rest idle
 echo "at rest: $(calc "$idle / 10" 2) % of a processor, $(awk '/^VmRSS/ {rss = $2} /^VmHWM/ {most = $2} /^RssAnon/ {anonymous = $2}
   END {printf "%.0f MB (%.0f anonymous), at most %.0f", rss / 1024, anonymous / 1024, most / 1024}' "/proc/$daemon/status")"
-on 1 "$BUNDLE/rootfs/weave" status | grep -E 'Peers|Connections|Transports' || true
+on 1 "$BUNDLE/rootfs/weave" status | grep -E Hosts || true
 
 TZ=UTC nsenter --net="$namespace" bridge -t monitor fdb >"$work/fdb" 2>/dev/null &
 started+=($!)

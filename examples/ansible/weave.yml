@@ -77,7 +77,7 @@
                    else 'running' if 'mesh' in weave_state else 'not_running' }}
       changed_when: false
 
-    - name: Require a member that can remove hosts
+    - name: Require a host that can remove hosts
       when: weave_names != [] and weave_members == []
       ansible.builtin.fail:
         msg: Nothing was changed, because weave_remove needs another host on which Weave Net is running.
@@ -177,7 +177,7 @@
       ansible.builtin.fail:
         msg: >-
           Nothing was changed, because weave_password is not the password of {{ weave_mismatches | join(', ') }}.
-          {{ 'No member matches weave_remove.' if weave_names else '' }}
+          {{ 'No host matches weave_remove.' if weave_names else '' }}
           Correct it, or change the password of all hosts with -e weave_change_password=true.
 
     # If the name was removed before, the run may be a repetition, which `weave remove` recognises.
@@ -195,7 +195,7 @@
       ansible.builtin.fail:
         msg: Nothing was changed, because weave_password has fewer than 12 characters.
 
-    - name: Refuse to give a new password to members that the inventory lacks
+    - name: Refuse to give a new password to hosts that the inventory lacks
       vars:
         known: >-
           {{ weave_ids + weave_state.departed + (weave_removed + weave_leaving) | map(attribute='id') | list }}
@@ -206,7 +206,7 @@
       when: inventory_hostname in weave_members and weave_plan.password_differs and strangers != []
       ansible.builtin.fail:
         msg: >-
-          Nothing was changed, because these members would get the new password, but are not in the inventory:
+          Nothing was changed, because these hosts would get the new password, but are not in the inventory:
           {{ strangers | items2dict(key_name='id', value_name='nickname') }}.
           Add them under these names, or add their IDs to weave_remove.
 
@@ -217,7 +217,7 @@
         dest: "{{ weave }}"
         mode: "0755"
 
-    - name: Update the mesh through one member
+    - name: Update the mesh through one host
       when: inventory_hostname in weave_members[:1] and (weave_plan.password_differs or weave_names != [])
       vars:
         arguments: "{{ ['remove'] + weave_names if weave_names else ['password', '--change'] }}"

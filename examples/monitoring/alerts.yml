@@ -73,7 +73,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The mesh is partitioned: some hosts cannot reach all known peers"
+          summary: "The mesh is partitioned: some hosts cannot reach all the others"
           remedy: "Reconnect the partitions with weave connect HOST."
       - alert: WeaveNoTransport
         expr: weave_peer_path_fault{fault="down"}
@@ -114,7 +114,7 @@ groups:
           severity: warning
         annotations:
           summary: "Unreachable hosts own {{ $value | humanizePercentage }} of the address range"
-          remedy: "Use weave remove to reclaim the addresses of peers that will not return."
+          remedy: "Use weave remove to reclaim the addresses of hosts that will not return."
       - alert: WeaveAllocationsWait
         expr: weave_ipam_pending_allocates + weave_ipam_pending_claims > 0
         for: 1m

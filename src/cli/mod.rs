@@ -68,13 +68,13 @@ Containers keep running. Traffic within this host and traffic that uses VXLAN ar
 
 Traffic that uses the tunnel is interrupted until the next `weave launch`, because the daemon \
 forwards it. If a password is set, this includes all traffic between hosts, except within \
---trusted-subnets. To see which transport each peer uses, run `weave status peers`.
+--trusted-subnets. To see which transport each host uses, run `weave status hosts`.
 
 weaveDNS and the API proxy stop as well.";
 
 const REMOVE_HELP: &str = "\
 The removed hosts know the password, so the command replaces it, as `weave password --change` does. \
-Only the members that it lists get the new one. Members that are offline get it when they \
+Only the hosts that it lists get the new one. Hosts that are offline get it when they \
 reconnect. Nothing restarts.
 
 A host that has the name of a removed one can be removed only by its ID, so that repeating the \
@@ -249,7 +249,7 @@ enum Command {
     /// Shut hosts out of the mesh permanently, and reclaim their addresses
     #[command(after_help = REMOVE_HELP)]
     Remove(remove::Remove),
-    /// Reclaim the IP ranges of a dead peer; to shut it out too, use `weave remove`
+    /// Reclaim the IP ranges of a dead host; to shut it out too, use `weave remove`
     Rmpeer(remove::Rmpeer),
     /// Print the password with which new hosts can join, or change it on all hosts
     #[command(after_help = PASSWORD_HELP)]

@@ -54,7 +54,7 @@ pub(crate) enum Command {
     // The response lists the peers that were not targets in the first place.
     /// Stop connecting to the given hosts; to shut one out, use `weave remove`
     Forget {
-        /// Hosts to forget, as listed by `weave status targets`
+        /// Hosts to forget, as listed by `weave status hosts`
         #[arg(value_name = "PEER", required = true)]
         peers: Vec<PeerAddress>,
     },

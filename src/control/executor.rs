@@ -364,7 +364,7 @@ impl Executor {
         {
             return Err(ControlError::Refused(
                 "the change is in effect, but this host has not stored it, and would have to learn \
-                 of it from another member after a restart; see `weave status` for the cause"
+                 of it from another host after a restart; see `weave status` for the cause"
                     .to_owned(),
             ));
         }

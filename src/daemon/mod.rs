@@ -159,7 +159,7 @@ async fn wait_for_exit(
         () = context.restart.notified() => return Ok(Exit::Restart),
         () = daemon.mesh.replaced() => {
             return Err(io::Error::other(
-                "another machine has the same peer identity, probably a clone; restarting with a \
+                "another machine has the same identity, probably a clone; restarting with a \
                  new identity",
             ));
         }

@@ -105,8 +105,8 @@ impl Wanted<'_> {
     }
 
     fn needs_datapath(self) -> bool {
-        use Section::{Connections, Health, Networks, Peers, Plugin, Tunnel};
-        self.has_any(&[Health, Connections, Peers, Networks, Tunnel, Plugin])
+        use Section::{Connections, Health, Hosts, Networks, Peers, Plugin};
+        self.has_any(&[Health, Hosts, Connections, Peers, Networks, Plugin])
     }
 
     /// The datapath's status builds on the transports, which the networks select.
@@ -253,7 +253,7 @@ impl Collector {
         if wanted.has_any(&[Section::Ports, Section::Health]) {
             report.ports = self.daemon.gateways.status();
         }
-        if wanted.has_any(&[Section::Health, Section::Peers]) {
+        if wanted.has_any(&[Section::Health, Section::Hosts, Section::Peers]) {
             report.health = self.health_status(&report);
             report.warnings = all_warnings::list(&report);
         }

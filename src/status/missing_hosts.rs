@@ -50,7 +50,7 @@ fn replaced_password(mesh: &MeshStatus) -> Option<Warning> {
          may have been removed"
     );
     let remedy = "run `weave reset --force`, and launch with the password that `weave password` \
-                  prints on a member";
+                  prints on a host of the mesh";
     Some(Warning::new(message, remedy).outage())
 }
 
@@ -153,7 +153,7 @@ fn isolation_warning(mesh: &MeshStatus) -> Option<Warning> {
         None => 4,
     })?;
     let message = format!(
-        "no peer is reachable, so local containers cannot reach containers on other hosts; {}: {}",
+        "no other host is reachable, so local containers cannot reach containers on other hosts; {}: {}",
         failed.address, failed.reason
     );
 
@@ -167,8 +167,8 @@ fn isolation_warning(mesh: &MeshStatus) -> Option<Warning> {
         );
     }
 
-    let remedy = "check this host's network and `weave status connections`, or run `weave connect \
-                  --replace` if all peers have left; the daemon keeps retrying";
+    let remedy = "check this host's network and `weave status hosts`, or run `weave connect \
+                  --replace` if all others have left; the daemon keeps retrying";
     Some(Warning::new(message, remedy).see("a-host-is-unreachable"))
 }
 
@@ -240,7 +240,7 @@ mod tests {
             let problems = problems(&report);
             problems
                 .iter()
-                .any(|p| p.message.contains("no peer is reachable"))
+                .any(|p| p.message.contains("no other host is reachable"))
         };
         assert!(warns(&[(Connecting, ""), (Retrying, "timed out")]));
         assert!(warns(&[(Refused, "wrong password")]));

@@ -71,12 +71,10 @@ fn missing_members(mesh: &MeshStatus) -> Option<Warning> {
 fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {
     let remedy = match ipam.state {
         IpamState::AwaitingConsensus => Some(
-            "start the missing peers, or set --ipalloc-init=consensus=N to the actual number of \
-             peers (as a plugin setting: EXTRA_ARGS=--ipalloc-init=consensus=N)",
+            "start the missing hosts, or set --ipalloc-init=consensus=N to the actual number of \
+             hosts (as a plugin setting: EXTRA_ARGS=--ipalloc-init=consensus=N)",
         ),
-        IpamState::Fenced => {
-            Some("run `weave status connections` to see why the peers are unreachable")
-        }
+        IpamState::Fenced => Some("run `weave status hosts` to see why they are unreachable"),
         IpamState::DiskFull => Some("free up space in /var/lib/weave; the daemon keeps retrying"),
         IpamState::Idle | IpamState::Ready => None,
     };

@@ -37,7 +37,7 @@ impl fmt::Display for PasswordState {
             Self::NotSet => "not set",
             Self::Set => "set",
             Self::FromFile => "set, from the file",
-            Self::Lost => "a random password, so no peer can connect",
+            Self::Lost => "a random password, so no other host can connect",
         })
     }
 }

@@ -4,14 +4,14 @@
 /// `=` takes a value, which may be passed as the next argument.
 const RETIRED: &[(&str, &str)] = &[
     (
-        "peers are identified by a generated key; use --nickname to set a display name",
+        "hosts are identified by a generated key; use --nickname to set a display name",
         "--name= --print-peer-name",
     ),
     (
         "Docker always restarts the plugin, even after a reboot, until you run `weave stop`",
         "--no-restart",
     ),
-    ("peers always persist across restarts", "--resume"),
+    ("hosts always persist across restarts", "--resume"),
     (
         "use --dns-listen-address",
         "--dns-effective-listen-address=",
@@ -21,7 +21,7 @@ const RETIRED: &[(&str, &str)] = &[
         "--dns-fallback-timeout= --resolv-conf=",
     ),
     (
-        "the transport to each peer is selected automatically; see `weave status peers`",
+        "the transport to each host is selected automatically; see `weave status hosts`",
         "--no-fastdp --no-bridged-fastdp --datapath= --bufsz= --iface= \
          WEAVE_NO_FASTDP WEAVE_NO_BRIDGED_FASTDP",
     ),
@@ -80,7 +80,7 @@ const RETIRED: &[(&str, &str)] = &[
         "--weave-bridge= --docker-bridge= --db-prefix= --proc-path= --host-root= --expect-npc",
     ),
     (
-        "peers negotiate the protocol version automatically",
+        "hosts negotiate the protocol version automatically",
         "--min-protocol-version=",
     ),
     ("use --ipalloc-init consensus=COUNT", "--init-peer-count="),

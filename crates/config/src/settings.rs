@@ -136,7 +136,7 @@ settings! {
     "WEAVE_PEERS", "--peers" => List("HOSTS") peers: Vec<PeerAddress> = Vec::new(), "none";
         parsed,
 
-    /// Authenticate peers and encrypt all traffic with this password
+    /// Authenticate other hosts and encrypt all traffic with this password
     "WEAVE_PASSWORD", "--password" => One("PASSWORD") password: Option<Secret> = None, "not set";
         any,
 
@@ -178,11 +178,11 @@ settings! {
     "WEAVE_PORT", "--port" => One("PORT") port: ControlPort = ControlPort(6783);
         ControlPort::parse,
 
-    /// Local address to bind to and advertise to peers
+    /// Local address to bind to and advertise to other hosts
     "WEAVE_HOST", "--host" => One("IP") host: Option<IpAddr> = None, "all addresses";
         some(values::host_address),
 
-    /// Name of this peer in status output; defaults to the hostname
+    /// Name of this host in status output; defaults to the hostname
     "WEAVE_NICKNAME", "--nickname" => One("NAME") nickname: String = values::default_nickname();
         values::nickname,
 
@@ -200,7 +200,7 @@ settings! {
     "WEAVE_NO_DISCOVERY", "--no-discovery" => Switch no_discovery: bool = false;
         switch,
 
-    /// Maximum number of peer connections; 0 for no limit
+    /// Maximum number of connections to other hosts; 0 for no limit
     "WEAVE_CONN_LIMIT", "--conn-limit", "--connlimit" =>
         One("COUNT") conn_limit: Option<usize> = Some(200), "no limit";
         values::connection_limit,
@@ -219,7 +219,7 @@ settings! {
         One("CIDR") ipalloc_default_subnet: Option<Ipv4Net> = None, "the entire range";
         some(values::range),
 
-    /// Reclaim a peer's IP ranges after it has been unreachable this long, or `never`
+    /// Reclaim a host's IP ranges after it has been unreachable this long, or `never`
     "IPALLOC_TAKEOVER_AFTER", "--ipalloc-takeover-after" =>
         One("DURATION") ipalloc_takeover_after: Option<Duration> =
             Some(values::TAKEOVER_AFTER), "never";

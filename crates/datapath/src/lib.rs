@@ -91,13 +91,13 @@ pub enum DesiredState {
 impl fmt::Display for DesiredState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Segment(spec) => write!(f, "setting up segment {}", spec.id),
+            Self::Segment(spec) => write!(f, "setting up network {}", spec.id),
             Self::NoSegment(tag) => write!(f, "removing the devices with tag {tag:08x}"),
             Self::Forwarding(segment, _) => {
-                write!(f, "updating the forwarding table of segment {segment}")
+                write!(f, "updating the forwarding table of network {segment}")
             }
             Self::Announced(segment, mac, _) => {
-                write!(f, "announcing {mac} on segment {segment}")
+                write!(f, "announcing {mac} on network {segment}")
             }
             Self::Port(port) => write!(f, "attaching endpoint {}", port.endpoint),
             Self::NoPort(port) => write!(f, "removing port {port}"),
@@ -150,7 +150,7 @@ pub enum DatapathError {
         reason: String,
     },
     /// The segment has no devices on this host.
-    #[error("segment {0} has no devices on this host")]
+    #[error("network {0} has no devices on this host")]
     UnknownSegment(SegmentId),
     /// Several independent steps failed. The remaining steps were still carried out.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]

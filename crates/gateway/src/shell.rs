@@ -527,7 +527,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         // 12. Report the problems of all steps.
         for (segment, reason) in transit_failures.iter().chain(&failures) {
             problems.push(format!(
-                "the gateway of segment {segment} does not work: {reason}"
+                "the gateway of network {segment} does not work: {reason}"
             ));
         }
         self.report_ports(unbound).await;

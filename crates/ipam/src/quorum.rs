@@ -46,7 +46,7 @@ fn explain(mesh: &MeshStatus) -> String {
     }
 
     let list = missing.join("; ");
-    format!("missing: {list}. See `weave status connections`")
+    format!("missing: {list}. See `weave status hosts`")
 }
 
 /// Lists each unreachable peer or target as `name (reason)`.

@@ -20,7 +20,7 @@ use super::session::table::Sessions;
 use super::session::{ConnId, Session};
 
 /// The reason for closing a session because of a duplicate identity.
-pub(super) const CLOSE_REASON: &str = "duplicate peer identity";
+pub(super) const CLOSE_REASON: &str = "duplicate host identity";
 
 /// The remedy of the warnings about a duplicate identity, which the mesh resolves by itself.
 const CLONE_REMEDY: &str = "to prevent this, run `weave reset` on a host before copying its disk";
@@ -123,7 +123,7 @@ pub(super) fn arbitrate(
     // Tell both hosts, because a NAT or a firewall may let only one of them dial the other.
     actions.send(winner_conn, Message::DuplicateAt(vec![loser.address()]));
     let message = format!(
-        "two hosts share the identity of peer {}; the host at {} must generate a new one",
+        "two hosts share the identity {}; the host at {} must generate a new one",
         loser.peer().short(),
         loser.session().remote.ip()
     );

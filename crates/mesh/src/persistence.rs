@@ -63,7 +63,7 @@ impl PersistentState {
         };
 
         let peers = PEERS.load(store).unwrap_or_else(|error| {
-            let what = format!("failed to load the list of known peers: {error}");
+            let what = format!("failed to load the list of known hosts: {error}");
             let remedy = "name a peer with `weave connect`, or restart the daemon if there is none";
             warnings.set("known peers", Warning::new(what, remedy));
             Vec::new()
@@ -86,7 +86,7 @@ impl PersistentState {
                  does not accept its password, which those hosts may know"
             );
             let remedy = "remove the file, and launch this host with the WEAVE_PASSWORD that \
-                          `weave password` prints on another member";
+                          `weave password` prints on another host";
             warnings.set("trust", Warning::new(what, remedy));
         });
 
@@ -170,7 +170,7 @@ fn unwritable(state: &PersistentState, error: &StoreError) -> Warning {
         let remedy = "free up disk space; this host cannot join the mesh until then";
         Warning::new(what, remedy)
     } else {
-        let what = format!("failed to store the list of known peers and removed hosts: {error}");
+        let what = format!("failed to store the list of known hosts and removed hosts: {error}");
         Warning::new(
             what,
             "free up disk space, or make the directory writable; the daemon keeps retrying",
@@ -219,7 +219,7 @@ mod tests {
         assert!(
             warnings.all()[0]
                 .message
-                .contains("failed to store the list of known peers")
+                .contains("failed to store the list of known hosts")
         );
         persistent.send_modify(|persistent| persistent.is_cloned = true);
         tokio::time::sleep(RETRY_DELAY * 2).await;

@@ -62,7 +62,7 @@ impl Problems {
                 warnings.push(
                     Warning::new(
                         format!("connection from {host} was refused: {reason}"),
-                        "if that host should be a peer, run `weave status` on it and compare its \
+                        "if that host should be in the mesh, run `weave status` on it and compare its \
                      settings with this host's",
                     )
                     .symptom()

@@ -338,7 +338,7 @@ impl Shell {
         status.counters = *self.counters.lock();
 
         if let Err(error) = &self.listening {
-            let message = format!("peers cannot connect to this host: {}", error.message);
+            let message = format!("other hosts cannot connect to this one: {}", error.message);
             status.warnings.push(Warning::new(message, &error.remedy));
         }
         status.warnings.extend(self.warnings.all());
@@ -499,7 +499,7 @@ impl Shell {
             && connection.queue.push(message).is_err()
         {
             connection.task.abort();
-            self.handle_closed(conn, "send queue overflow: the remote peer is not reading");
+            self.handle_closed(conn, "send queue overflow: the remote host is not reading");
         }
     }
 
@@ -550,7 +550,7 @@ impl Shell {
         match membership.unproven() {
             Some(reason) if !has_password => {
                 let what = format!(
-                    "cannot prove this host's swarm membership, so all peers are rejected: {reason}"
+                    "cannot prove this host's swarm membership, so all other hosts are rejected: {reason}"
                 );
                 let remedy =
                     "check this node's state with `docker info`; the daemon keeps retrying";
@@ -742,8 +742,9 @@ fn derive_key(config: &MeshConfig, warnings: &Warnings) -> Option<PasswordKey> {
     match PasswordKey::derive(config.password.as_ref()?) {
         Ok(key) => Some(key),
         Err(error) => {
-            let what =
-                format!("failed to derive a key from the password: {error}; rejecting all peers");
+            let what = format!(
+                "failed to derive a key from the password: {error}; rejecting all other hosts"
+            );
             let remedy = "check the password and the free memory, and restart the daemon";
             warnings.set("password", Warning::new(what, remedy));
             // Leaving the key out would turn authentication off.

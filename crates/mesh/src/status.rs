@@ -157,7 +157,7 @@ impl StatusView<'_> {
         Some(Warning::new(
             format!(
                 "these hosts have not yet learned of the latest removal or password change, and \
-                 may still admit former members: {hosts}"
+                 may still admit removed hosts: {hosts}"
             ),
             "they learn of it when they reconnect; if one is gone for good, remove it with `weave remove`",
         ).local())
@@ -168,7 +168,7 @@ impl StatusView<'_> {
         Some(Warning::new(
             format!(
                 "these hosts are configured with a replaced password, which they ignore, but with \
-                 which a rebuilt one could join former members: {hosts}"
+                 which a rebuilt one could join removed hosts: {hosts}"
             ),
             "replace it wherever hosts are provisioned, and launch each of them with the new one, \
              as in `WEAVE_PASSWORD=$(weave password) weave launch`",
@@ -236,7 +236,7 @@ impl StatusView<'_> {
         let reason = if self.sessions.active().get(&peer) == Some(&conn) {
             String::new()
         } else {
-            "inactive: another session with this peer is in use".to_owned()
+            "inactive: another session with that host is in use".to_owned()
         };
 
         ConnectionStatus {

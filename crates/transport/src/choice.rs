@@ -183,10 +183,10 @@ impl Reason {
                 "a password is set and only the other host trusts the subnet".to_owned()
             }
             Self::Encrypted(PlaintextPermission::OffNetwork) => {
-                "the chosen network does not reach the peer".to_owned()
+                "the chosen network does not reach that host".to_owned()
             }
             Self::Detour(to) => {
-                format!("the chosen network does not reach the peer; the tunnel uses {to}")
+                format!("the chosen network does not reach that host; the tunnel uses {to}")
             }
             Self::Encrypted(_) => "a password is set".to_owned(),
             Self::NoVxlan => "this host cannot use VXLAN".to_owned(),
@@ -197,12 +197,12 @@ impl Reason {
                 format!("{nic} corrupts VXLAN packets (checksum offload)")
             }
             Self::VxlanUnstable => format!("UDP {vxlan_port} is open again, but not yet stable"),
-            Self::NoAddress => "the peer has no known address".to_owned(),
-            Self::ThroughNat => "the peer is behind a NAT".to_owned(),
+            Self::NoAddress => "the other host has no known address".to_owned(),
+            Self::ThroughNat => "the other host is behind a NAT".to_owned(),
             Self::Relayed(relay) => format!("traffic is relayed via {}", name(relay)),
             Self::OverTcp => format!("UDP is blocked; the tunnel uses TCP {port}"),
             Self::Unreachable => {
-                format!("the peer does not respond on UDP {port} or UDP {vxlan_port}")
+                format!("the other host does not respond on UDP {port} or UDP {vxlan_port}")
             }
         }
     }

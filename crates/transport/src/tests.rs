@@ -654,7 +654,7 @@ fn larger_id_delays_connecting_and_retries_after_failure() {
     assert_eq!(later.connections.len(), 2);
     assert_eq!(
         later.last().1,
-        "the peer does not respond on UDP 7000 or UDP 7001"
+        "the other host does not respond on UDP 7000 or UDP 7001"
     );
     // Both peers become reachable to each other at the same time.
     later.lose();
@@ -696,7 +696,10 @@ fn peer_behind_a_nat_is_tried_at_its_mapping() {
     host.path(PEER, direct(mapping));
     host.wait(SECOND * 60);
     assert_eq!(host.paths[&PEER].address, Some(mapping));
-    assert_eq!(host.last(), (Transport::Tunnel, "the peer is behind a NAT"));
+    assert_eq!(
+        host.last(),
+        (Transport::Tunnel, "the other host is behind a NAT")
+    );
 }
 
 #[test]

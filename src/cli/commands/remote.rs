@@ -120,13 +120,13 @@ async fn affected_state(command: &Command, paths: &Paths, client: &Client) -> Op
 /// Returns the text for standard output. Notes for the user go to standard error at once.
 fn format_response(command: &Command, response: &[String]) -> String {
     match command {
-        Command::Connect { .. } => "to check progress, run: weave status connections\n".to_owned(),
+        Command::Connect { .. } => "to check progress, run: weave status hosts\n".to_owned(),
         Command::Forget { .. } => {
             // The response lists the peers that the daemon did not know.
             for peer in response {
                 eprintln!(
                     "weave: {peer} is not a configured peer; to list the configured peers, run \
-                     `weave status targets`"
+                     `weave status hosts`"
                 );
             }
             String::new()

@@ -31,13 +31,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const WHAT_NEXT: &str = "\
 Replace the previous password wherever hosts are provisioned: a host that is built with it cannot
-join this mesh, but could join former members. `weave password` prints the new one. Then launch
-each member with it, which restarts nothing.
+join this mesh, but could join removed hosts. `weave password` prints the new one. Then launch
+each host with it, which restarts nothing.
 ";
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Remove {
-    /// Nicknames or IDs of the hosts, as shown by `weave status peers`
+    /// Nicknames or IDs of the hosts, as shown by `weave status hosts`
     #[arg(value_name = "HOST", required = true)]
     hosts: Vec<String>,
     /// Keep only this host and the given ones, and remove all others
@@ -49,14 +49,14 @@ pub(in crate::cli) struct Remove {
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Rmpeer {
-    /// Peer nickname or ID, as shown by `weave status ipam`
+    /// Nickname or ID of the host, as shown by `weave status ipam`
     peer: String,
 }
 
 #[derive(Debug, Args)]
 #[command(mut_group("Change", |group| group.requires("change")))]
 pub(in crate::cli) struct Password {
-    /// Replace the password on all members, without a restart
+    /// Replace the password on all hosts, without a restart
     #[arg(long = "change", id = "change")]
     is_change: bool,
     #[command(flatten)]
@@ -197,7 +197,7 @@ impl Rmpeer {
                 )));
             }
 
-            terminal::progress("reclaiming the peer's IP ranges");
+            terminal::progress("reclaiming the host's IP ranges");
             client.command(&Command::Rmpeer { peer: host.id }).await?;
         }
         Ok(())
@@ -368,7 +368,7 @@ impl Hosts {
         }
 
         CommandError::Usage(format!(
-            "{problem}\nrun `weave status peers` to list the hosts, or `weave password --change` \
+            "{problem}\nrun `weave status hosts` to list the hosts, or `weave password --change` \
              to shut out all that are not listed"
         ))
     }
@@ -471,7 +471,7 @@ async fn report_spread(client: &Client) -> Result<(), CommandError> {
         .is_some_and(|rotation| !rotation.diverged.is_empty());
     if has_split || is_spreading(&mesh) {
         return Err(CommandError::Failed(
-            "the change is in effect here, but some running members have not stored it; run \
+            "the change is in effect here, but some running hosts have not stored it; run \
              `weave status` here and on them"
                 .to_owned(),
         ));

@@ -49,6 +49,12 @@ impl Status {
         paths: &Paths,
         client: &Client,
     ) -> Result<(), CommandError> {
+        if self.section == Some(Section::Flows) {
+            return Err(CommandError::Usage(
+                "flows is not a section of the status; run `weave flows`".to_owned(),
+            ));
+        }
+
         let mut result = self.show(client).await;
         if self.check && result.is_ok() {
             result = check(client).await;
@@ -105,6 +111,9 @@ impl Report {
         let style = terminal::style();
         let mut text = client.get(&url(None, style)).await?;
         for &section in Section::value_variants() {
+            if section.is_part_of_hosts() {
+                continue;
+            }
             let table = client.get(&url(Some(section), style)).await?;
             text += &format!("\n--- {section}\n{table}");
         }
@@ -179,9 +188,12 @@ fn extract(report: &str, section: Option<Section>) -> Result<String, io::Error> 
     let mut report: Value = serde_json::from_str(report)?;
     let json = match section {
         None => report,
-        Some(section @ (Section::Connections | Section::Peers | Section::Targets)) => {
-            report["mesh"][section.to_string()].take()
-        }
+        Some(section) if section.is_part_of_hosts() => report["mesh"][section.to_string()].take(),
+        Some(Section::Hosts) => json!({
+            "mesh": report["mesh"],
+            "transports": report["transports"],
+            "tunnel": report["tunnel"],
+        }),
         Some(Section::Networks) => report["segments"].take(),
         Some(Section::Plugin) => json!({
             "scope": report["scope"],

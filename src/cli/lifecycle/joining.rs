@@ -42,21 +42,21 @@ pub(super) struct Progress {
 pub(super) enum NotJoined {
     #[error(
         "this host has not joined the mesh, because its password was rejected\n\
-         launch it with the WEAVE_PASSWORD that `weave password` prints on a member; if this host \
+         launch it with the WEAVE_PASSWORD that `weave password` prints on a host of the mesh; if this host \
          is the first to get a password, launch the others with it\n\
          the plugin is running with the new settings, and keeps trying"
     )]
     Rejected,
     #[error(
-        "some peers have rejected this host's password, so those that have admitted it may be \
-         former members\n\
+        "some hosts have rejected this host's password, so those that have admitted it may be \
+         removed hosts\n\
          if the password was replaced, run `weave reset --force`, and launch with the one that \
-         `weave password` prints on a member; otherwise launch the other peers with this one\n\
+         `weave password` prints on a host of the mesh; otherwise launch the other hosts with this one\n\
          the plugin is running with the new settings"
     )]
     PartlyRejected,
     #[error(
-        "this host has not connected to any other within {}; see `weave status connections`\n\
+        "this host has not connected to any other within {}; see `weave status hosts`\n\
          the plugin is running with the new settings, and keeps trying",
         humantime::format_duration(*.0)
     )]
@@ -69,9 +69,9 @@ pub(super) enum NotJoined {
     )]
     ShutOut,
     #[error(
-        "the mesh has replaced this password, so only former members would admit this host\n\
+        "the mesh has replaced this password, so only removed hosts would admit this host\n\
          replace it wherever hosts are provisioned, with the one that `weave password` prints on \
-         a member"
+         a host of the mesh"
     )]
     Replaced,
 }

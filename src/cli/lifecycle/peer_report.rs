@@ -40,7 +40,7 @@ impl PeerLine {
     }
 
     fn pending(peer: &str) -> Self {
-        let state = "still connecting; see `weave status connections`";
+        let state = "still connecting; see `weave status hosts`";
         Self::new(peer, state, None, false)
     }
 
@@ -180,7 +180,7 @@ fn connected(id: PeerId, mesh: &MeshStatus, report: &Report) -> (String, bool) {
     let status = report.transports.iter().find(|status| status.peer == id);
     let selected = status.map(|status| &status.selected);
     let Some(selected) = selected.filter(|selected| selected.transport != Transport::None) else {
-        let state = format!("connected to {nickname} (no transport yet; see `weave status peers`)");
+        let state = format!("connected to {nickname} (no transport yet; see `weave status hosts`)");
         return (state, false);
     };
 

@@ -328,7 +328,7 @@ impl<'a> Tracer<'a> {
         let text = format!("{name} does not resolve, because it is on {hosts} (unreachable)");
         print_step(StepOutcome::Failed, "name", &text)?;
         Err(CommandError::Unreachable(format!(
-            "{name} is only on unreachable hosts: {hosts}; see `weave status connections`"
+            "{name} is only on unreachable hosts: {hosts}; see `weave status hosts`"
         )))
     }
 
@@ -784,8 +784,7 @@ impl<'a> Tracer<'a> {
 
         let host = &to.host;
         if self.is_cut_off(to) {
-            let text =
-                format!("{host} or its daemon is unreachable; see `weave status connections`");
+            let text = format!("{host} or its daemon is unreachable; see `weave status hosts`");
             return (StepOutcome::Failed, text);
         }
 

@@ -15,7 +15,7 @@ use weave_mesh::Mesh;
 
 const FILE_NAME: &str = "peers";
 
-/// Source of these peers, as shown by `weave status targets`.
+/// Source of these peers, as shown by `weave status hosts`.
 const SOURCE: &str = "file";
 
 /// Polling interval. Reads are cheap because the file stays in the page cache.

@@ -1,4 +1,4 @@
-//! `weave status connections`: peer connections, and peers that are reached indirectly.
+//! `weave status connections`, which scripts for Weave Net 2 call.
 
 use weave_common::nicknames::Nicknames;
 use weave_mesh::{ConnectionState, ConnectionStatus, MeshStatus, PeerStatus};
@@ -12,7 +12,7 @@ use crate::status::Report;
 pub(super) fn connections(report: &Report, text: &mut Text) {
     let Some(mesh) = &report.mesh else { return };
 
-    text.start_table("DIR  ADDRESS  STATE  PEER  TRANSPORT  MTU  RTT  INFO");
+    text.start_table("DIR  ADDRESS  STATE  HOST  TRANSPORT  MTU  RTT  INFO");
     let names = mesh.nicknames();
 
     for connection in &mesh.connections {
@@ -21,7 +21,7 @@ pub(super) fn connections(report: &Report, text: &mut Text) {
         text.add_row([
             cell(direction),
             cell(connection.address),
-            state_cell(connection.state.to_string(), state(connection.state)),
+            state(connection.state),
             peer_name(connection, &names),
             optional(transport.map(|t| t.selected.transport)),
             optional(transport.and_then(|t| t.mtu)),
@@ -65,7 +65,7 @@ fn without_session(mesh: &MeshStatus) -> impl Iterator<Item = &PeerStatus> {
         .filter(|peer| peer.id != mesh.id && peer.reachable && peer.via != Some(peer.id))
 }
 
-fn info(connection: &ConnectionStatus, transport: Option<&TransportStatus>) -> String {
+pub(super) fn info(connection: &ConnectionStatus, transport: Option<&TransportStatus>) -> String {
     let mut info = vec![connection.reason.clone()];
     if let Some(transport) = transport {
         info.push(transport.selected.reason.clone());
@@ -78,10 +78,11 @@ fn info(connection: &ConnectionStatus, transport: Option<&TransportStatus>) -> S
     info.join("; ")
 }
 
-fn state(state: ConnectionState) -> State {
-    match state {
+pub(super) fn state(state: ConnectionState) -> Cell {
+    let colour = match state {
         ConnectionState::Established => State::Good,
         ConnectionState::Connecting => State::Plain,
         ConnectionState::Retrying | ConnectionState::Refused => State::Bad,
-    }
+    };
+    state_cell(state, colour)
 }

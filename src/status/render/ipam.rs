@@ -19,7 +19,7 @@ pub(super) fn ipam(report: &Report, text: &mut Text) {
         return;
     }
 
-    text.start_table("SUBNET  PEER  ADDRESSES  SHARE  IN USE  REACHABLE");
+    text.start_table("SUBNET  HOST  ADDRESSES  SHARE  IN USE  REACHABLE");
     let names = report.nicknames();
     let percent = |thousandths: u32| format!("{}.{} %", thousandths / 10, thousandths % 10);
     for status in &ipam.subnets {
@@ -37,7 +37,7 @@ pub(super) fn ipam(report: &Report, text: &mut Text) {
 
     for status in &ipam.subnets {
         for (number, owner) in [
-            (status.unreachable, "owned by unreachable peers"),
+            (status.unreachable, "owned by unreachable hosts"),
             (status.unaccounted, "without a known owner"),
         ] {
             if number > 0 {

@@ -1,4 +1,5 @@
-//! The mesh's lines in the overview, `weave status peers` and `weave status targets`.
+//! The mesh's lines in the overview, and `weave status peers` and `weave status targets`, which
+//! scripts for Weave Net 2 call.
 
 use weave_common::nicknames::{Nicknames, abridged};
 use weave_common::types::PeerId;
@@ -12,7 +13,7 @@ use crate::status::Report;
 const MAX_REMOVED: usize = 3;
 
 pub(super) fn overview(report: &Report, mesh: &MeshStatus, text: &mut Text) {
-    text.add_field("Peer", mesh.id.called(&mesh.nickname), State::Plain);
+    text.add_field("Host", mesh.id.called(&mesh.nickname), State::Plain);
     text.add_field("Password", password(mesh), State::Plain);
     if let Some(rotation) = &mesh.rotation {
         rotation_fields(mesh, rotation, text);
@@ -25,8 +26,8 @@ pub(super) fn overview(report: &Report, mesh: &MeshStatus, text: &mut Text) {
     } else {
         State::Bad
     };
-    let peers = format!("{known} ({reachable} reachable), including this host");
-    text.add_field("Peers", peers, state);
+    let peers = format!("{known} ({reachable} reachable), including this one");
+    text.add_field("Hosts", peers, state);
 }
 
 /// Describes whether a password is set, and what follows from that.
@@ -56,7 +57,7 @@ fn rotation_fields(mesh: &MeshStatus, rotation: &RotationStatus, text: &mut Text
 pub(super) fn peers(report: &Report, text: &mut Text) {
     let Some(mesh) = &report.mesh else { return };
 
-    text.start_table("PEER  ID  REACHABLE  TRANSPORT  MTU  LINKS  VERSION  ADDRESSES");
+    text.start_table("HOST  ID  REACHABLE  TRANSPORT  MTU  LINKS  VERSION  ADDRESSES");
     let names = mesh.nicknames();
     for peer in &mesh.peers {
         let transport = transport(report, peer.id);
@@ -95,7 +96,7 @@ pub(super) fn reached(mesh: &MeshStatus, names: &Nicknames, peer: &PeerStatus) -
 pub(super) fn targets(report: &Report, text: &mut Text) {
     let Some(mesh) = &report.mesh else { return };
 
-    text.start_table("TARGET  SOURCE  ADDRESSES");
+    text.start_table("PEER  SOURCE  ADDRESSES");
     for target in &mesh.targets {
         let addresses = list(&target.addresses);
         let was_removed = |address| mesh.dial_outcomes.get(address) == Some(&DialOutcome::Removed);

@@ -4,6 +4,7 @@ mod catalog;
 mod connections;
 mod dns;
 mod health;
+mod hosts;
 mod ipam;
 mod mesh;
 mod multicast;
@@ -27,6 +28,9 @@ pub(crate) use weave_common::nicknames::abridged;
 use self::text::{State, Text, state_cell};
 use super::report::Report;
 
+/// The most services and hosts that the overview lists. Those with a fault come first.
+const OVERVIEW_ROWS: usize = 12;
+
 /// The most networks that the overview names.
 const MAX_NETWORKS: usize = 8;
 
@@ -42,15 +46,11 @@ pub(crate) enum Style {
 /// A section of the status that can be shown on its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Section {
-    /// The services of all hosts, the paths between hosts, and free addresses.
+    /// The services of all hosts, and used addresses.
     Health,
-    /// Peer connections and connection attempts.
-    Connections,
-    /// All known peers.
-    Peers,
-    /// Hosts that the daemon is configured to connect to.
-    Targets,
-    /// Networks and their segments.
+    /// All hosts, the paths to them, and failed connections.
+    Hosts,
+    /// Networks, and the hosts that have them.
     Networks,
     /// Container endpoints on all hosts.
     Endpoints,
@@ -58,26 +58,34 @@ pub(crate) enum Section {
     Multicast,
     /// The network policies of the containers on this host.
     Policy,
-    /// The flows recorded so far; see also `weave flows`.
-    Flows,
     /// Virtual IPs of swarm services.
     Services,
     /// Ports that are published on every host, and their containers.
     Ports,
     /// The containers that the read-only Docker sockets list.
     Catalog,
-    /// IP address ownership and usage per peer.
+    /// IP address ownership and usage per host.
     Ipam,
     /// weaveDNS listener, statistics and entries.
     Dns,
     /// The Docker API proxy.
     Proxy,
-    /// Tunnel path and traffic per peer.
-    Tunnel,
     /// Plugin sockets and network scope.
     Plugin,
     /// Effective and rejected settings.
     Settings,
+    /// The part of the report that `weave flows` shows.
+    #[value(hide = true)]
+    Flows,
+    /// The sessions and attempts, for scripts for Weave Net 2.
+    #[value(hide = true)]
+    Connections,
+    /// The known hosts, for scripts for Weave Net 2.
+    #[value(hide = true)]
+    Peers,
+    /// The configured peers, for scripts for Weave Net 2.
+    #[value(hide = true)]
+    Targets,
 }
 
 impl Section {
@@ -90,10 +98,17 @@ impl Section {
         )
     }
 
-    /// Returns the sections that the overview needs.
+    /// Returns whether [`Self::Hosts`] has the same facts.
+    pub(crate) const fn is_part_of_hosts(self) -> bool {
+        matches!(self, Self::Connections | Self::Peers | Self::Targets)
+    }
+
+    /// Returns the sections that the overview needs. It asks for the parts of [`Self::Hosts`], which
+    /// the daemon knows even if it is older than the command.
     pub(crate) fn short() -> Vec<Self> {
-        let all = Self::value_variants().iter().copied();
-        all.filter(|section| !section.is_large()).collect()
+        let mut sections = Self::value_variants().to_vec();
+        sections.retain(|section| !section.is_large() && *section != Self::Hosts);
+        sections
     }
 }
 
@@ -109,6 +124,8 @@ pub(crate) fn overview(report: &Report, style: Style) -> String {
     let mut text = Text::new(style);
     warnings(report, &mut text);
     health::overview(report, &mut text);
+    hosts::overview(report, &mut text);
+    text.end_table();
 
     let uptime = duration(Duration::from_secs(report.uptime_seconds));
     let version = format!("{}, up {uptime}", report.version);
@@ -148,6 +165,7 @@ fn network_fields(report: &Report, text: &mut Text) {
 pub(crate) fn section(report: &Report, section: Section, style: Style) -> String {
     let show = match section {
         Section::Health => health::health,
+        Section::Hosts => hosts::hosts,
         Section::Connections => connections::connections,
         Section::Peers => mesh::peers,
         Section::Targets => mesh::targets,
@@ -162,7 +180,6 @@ pub(crate) fn section(report: &Report, section: Section, style: Style) -> String
         Section::Ipam => ipam::ipam,
         Section::Dns => dns::dns,
         Section::Proxy => proxy::proxy,
-        Section::Tunnel => tunnel::tunnel,
         Section::Plugin => plugin::plugin,
         Section::Settings => settings::settings,
     };
@@ -233,6 +250,14 @@ fn warnings(report: &Report, text: &mut Text) {
         }
     }
     text.end_table();
+}
+
+/// Refers to `section` for the rows of a table beyond `limit`.
+fn omitted(rows: usize, limit: usize, section: Section, text: &mut Text) {
+    if rows > limit {
+        let more = rows - limit;
+        text.add_line(format!("and {more} more; see `weave status {section}`"));
+    }
 }
 
 fn counted(number: usize, noun: &str) -> String {

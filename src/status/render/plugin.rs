@@ -13,8 +13,8 @@ pub(super) fn plugin(report: &Report, text: &mut Text) {
     });
 
     match report.mesh.as_ref().map(|mesh| &mesh.listening) {
-        Some(Ok(address)) => text.add_line(format!("listening for peers on {address}")),
-        Some(Err(reason)) => text.add_line(format!("not listening for peers: {reason}")),
+        Some(Ok(address)) => text.add_line(format!("listening for other hosts on {address}")),
+        Some(Err(reason)) => text.add_line(format!("not listening for other hosts: {reason}")),
         None => {}
     }
 

@@ -45,10 +45,10 @@ pub(crate) fn spread(mesh: &MeshStatus, style: Style) -> String {
     let pending = mesh.rotation.iter().flat_map(|rotation| &rotation.pending);
     let pending: Vec<_> = pending.map(|peer| nicknames.unique(*peer)).collect();
     if pending.is_empty() {
-        text.add_line("All members have the current password.");
+        text.add_line("All hosts have the current password.");
     } else {
         text.add_line(format!(
-            "These members do not have the current password yet, and admit former members until then: {}",
+            "These hosts do not have the current password yet, and admit removed hosts until then: {}",
             short_list(pending)
         ));
     }

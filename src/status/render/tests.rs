@@ -87,9 +87,9 @@ HOST   PATH           ADDRESS    RTT     LOSS
 node2  direct, VXLAN  192.0.2.2  412 µs  0 %
 
  Version:  3.0.0, up 1d 2h
-    Peer:  node1 (0101010101)
+    Host:  node1 (0101010101)
 Password:  set: container traffic is encrypted
-   Peers:  2 (2 reachable), including this host
+   Hosts:  2 (2 reachable), including this one
 Networks:  web
   Policy:  enforced on 0 endpoints, partly on 1; gaps at shop (see `weave status policy`); no container matches backup; outbound for 1 container
  Catalog:  web (1)
@@ -118,15 +118,6 @@ shop        1/2    node3 (unreachable), node2  443/tcp
 shop/api    0/1    node3 (unreachable)         -
 shop/cache  0/1    node1 (crashing)            -
 shop/db     2/2    node1, node2                -
-
-HOST   PATH           ADDRESS    RTT     LOSS
-node3  unreachable    -          -       -
-node2  direct, VXLAN  192.0.2.2  412 µs  0 %
-
-FROM   TO     FAULT
-node1  node2  lossy
-node2  node1  lossy
-node2  node1  tcp
 
 NETWORK  USED ADDRESSES
 web      3 of 65533
@@ -193,7 +184,7 @@ fn tables_are_aligned() {
     assert_eq!(
         shown(Section::Connections),
         "\
-DIR  ADDRESS         STATE        PEER   TRANSPORT  MTU   RTT     INFO
+DIR  ADDRESS         STATE        HOST   TRANSPORT  MTU   RTT     INFO
 ->   192.0.2.2:6783  established  node2  vxlan      1450  412 µs  target of the settings; nothing is encrypted
 ->   192.0.2.3:6783  retrying     -      -          -     -       connection refused; retrying in 1m 15s
 "
@@ -201,7 +192,7 @@ DIR  ADDRESS         STATE        PEER   TRANSPORT  MTU   RTT     INFO
     assert_eq!(
         shown(Section::Peers),
         "\
-PEER   ID          REACHABLE  TRANSPORT  MTU   LINKS  VERSION  ADDRESSES
+HOST   ID          REACHABLE  TRANSPORT  MTU   LINKS  VERSION  ADDRESSES
 node1  0101010101  this host  -          -     1      3.0.0    192.0.2.2:6783
 node2  0202020202  directly   vxlan      1450  1      3.0.0    192.0.2.2:6783
 "
@@ -209,14 +200,14 @@ node2  0202020202  directly   vxlan      1450  1      3.0.0    192.0.2.2:6783
     assert_eq!(
         shown(Section::Targets),
         "\
-TARGET  SOURCE    ADDRESSES
-node2   settings  192.0.2.2:6783
+PEER   SOURCE    ADDRESSES
+node2  settings  192.0.2.2:6783
 "
     );
     assert_eq!(
         shown(Section::Networks),
         "\
-NETWORK  SCOPE  ENCRYPTED  SUBNETS      VNI   MTU   PEERS        SEGMENT
+NETWORK  SCOPE  ENCRYPTED  SUBNETS      VNI   MTU   HOSTS        SEGMENT
 web      local  no         10.1.0.0/16  4097  1450  node1 node2  name:web
 "
     );
@@ -225,10 +216,10 @@ web      local  no         10.1.0.0/16  4097  1450  node1 node2  name:web
         "\
 ready: this host owns 524288 addresses of 10.32.0.0/12
 
-SUBNET        PEER   ADDRESSES  SHARE   IN USE  REACHABLE
+SUBNET        HOST   ADDRESSES  SHARE   IN USE  REACHABLE
 10.32.0.0/12  node1  524288     50.0 %  3       yes
 10.32.0.0/12  node2  524288     50.0 %  0       no
-10.32.0.0/12: 524288 addresses owned by unreachable peers
+10.32.0.0/12: 524288 addresses owned by unreachable hosts
 "
     );
     assert_eq!(
@@ -268,23 +259,25 @@ shop     front    10.2.0.2  1/2    10.2.0.3  node1  ready     3
 }
 
 #[test]
-fn tunnel_section_shows_traffic_and_drops() {
+fn hosts_are_shown_with_their_paths_connections_and_traffic() {
+    let report = examples::report_with_outages();
     assert_eq!(
-        shown(Section::Tunnel),
+        section(&report, Section::Hosts, Style::Plain),
         "\
-listening on 0.0.0.0:6783
-offloads: udp_segment, udp_gro
-dropped (unknown peer): 1 unknown_session
-
-PEER   PATH     TO              RTT     MTU   CIPHER       KEY AGE  SENT    RECEIVED  RELAYED  DROPPED
-node2  direct   192.0.2.2:6783  412 µs  1390  AES-256-GCM  1m 15s   1.5 MB  999 B     0 B      2 replayed
-node3  relayed  via node2       -       -     -            -        0 B     0 B       0 B      none
+HOSTSTABLE
 "
     );
-    let mut report = examples::report();
-    report.tunnel = None;
-    let text = section(&report, Section::Tunnel, Style::Plain);
-    assert!(text.starts_with("no tunnel"), "{text}");
+}
+
+#[test]
+fn the_overview_lists_faulty_hosts_first() {
+    let text = overview(&examples::report_with_outages(), Style::Plain);
+    let table = "\
+HOST   PATH           ADDRESS    RTT     LOSS
+node3  unreachable    -          -       -
+node2  direct, VXLAN  192.0.2.2  412 µs  0 %
+";
+    assert!(text.contains(table), "{text}");
 }
 
 #[test]

@@ -1,53 +1,18 @@
-//! `weave status tunnel`: path, traffic and drops per peer.
+//! The tunnel's part of `weave status hosts`: its traffic and drops.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use weave_tunnel::{TunnelPeerStatus, TunnelStatus};
-
-use super::text::{State, Text, cell, counts, optional, state_cell};
+use super::text::{Text, cell, counts, optional};
 use super::{bytes, duration};
 use crate::status::Report;
 
-pub(super) fn tunnel(report: &Report, text: &mut Text) {
-    let Some(tunnel) = &report.tunnel else {
-        text.add_line("no tunnel: containers cannot be attached on this host");
-        return;
-    };
-
-    summary(tunnel, text);
-    peers(report, tunnel, text);
-}
-
-fn summary(tunnel: &TunnelStatus, text: &mut Text) {
-    text.add_line(match &tunnel.listening {
-        Some(address) => format!("listening on {address}"),
-        None => "not listening".to_owned(),
-    });
-    if let Some(problem) = &tunnel.problem {
-        text.add_line(format!("problem: {problem}"));
-    }
-    if !tunnel.offloads.is_empty() {
-        text.add_line(format!("offloads: {}", tunnel.offloads.join(", ")));
-    }
-
-    if !tunnel.drops.is_empty() {
-        text.add_line(format!("dropped (unknown peer): {}", drops(&tunnel.drops)));
-    }
-    if tunnel.congestion_drops > 0 {
-        let count = tunnel.congestion_drops;
-        text.add_line(format!("dropped (congestion control): {count}"));
-    }
-}
-
-fn peers(report: &Report, tunnel: &TunnelStatus, text: &mut Text) {
-    text.start_table("PEER  PATH  TO  RTT  MTU  CIPHER  KEY AGE  SENT  RECEIVED  RELAYED  DROPPED");
+pub(super) fn traffic(report: &Report, text: &mut Text) {
+    let Some(tunnel) = &report.tunnel else { return };
     let names = report.nicknames();
+
+    text.start_table("TUNNEL TO  CIPHER  KEY AGE  SENT  RECEIVED  RELAYED  DROPPED");
     for peer in &tunnel.peers {
-        let state = match peer.path.as_str() {
-            "down" => State::Bad,
-            _ => State::Good,
-        };
         let age = peer.key_age_seconds.map(Duration::from_secs);
         let name = if names.is_shared(&peer.nickname) {
             names.unique(peer.peer)
@@ -57,10 +22,6 @@ fn peers(report: &Report, tunnel: &TunnelStatus, text: &mut Text) {
 
         text.add_row([
             cell(name),
-            state_cell(&peer.path, state),
-            cell(destination(peer)),
-            optional(rtt(report, peer).map(duration)),
-            optional(peer.mtu),
             optional(peer.cipher.as_ref()),
             optional(age.map(duration)),
             cell(bytes(peer.sent.bytes)),
@@ -69,25 +30,17 @@ fn peers(report: &Report, tunnel: &TunnelStatus, text: &mut Text) {
             cell(drops(&peer.drops)),
         ]);
     }
-}
 
-/// Describes where the packets for a peer are sent.
-fn destination(peer: &TunnelPeerStatus) -> String {
-    match (&peer.via, peer.address) {
-        (Some(via), _) => format!("via {via}"),
-        (None, Some(address)) => address.to_string(),
-        (None, None) => "-".to_owned(),
+    if !tunnel.drops.is_empty() {
+        text.add_line(format!("dropped (unknown host): {}", drops(&tunnel.drops)));
     }
-}
-
-/// Returns the round-trip time of the mesh connection to `peer`, if there is one.
-fn rtt(report: &Report, peer: &TunnelPeerStatus) -> Option<Duration> {
-    report
-        .mesh
-        .iter()
-        .flat_map(|mesh| &mesh.connections)
-        .filter(|connection| connection.peer == Some(peer.peer))
-        .find_map(|connection| connection.rtt)
+    if tunnel.congestion_drops > 0 {
+        let count = tunnel.congestion_drops;
+        text.add_line(format!("dropped (congestion control): {count}"));
+    }
+    if let Some(problem) = &tunnel.problem {
+        text.add_line(format!("the tunnel has a problem: {problem}"));
+    }
 }
 
 fn drops(drops: &BTreeMap<String, u64>) -> String {

@@ -59,7 +59,9 @@ assert_times_out() { # CMD... that runs clients/echo.py
 has_policy_table() { on "$1" ip netns exec weave nft list tables | matches weave-policy; } # N
 has_no_policy_table() { omits weave-policy on "$1" ip netns exec weave nft list tables; } # N
 
-has_flow() { weave "$1" status flows | tr -s ' ' | matches -F "$2 "; } # N 'FROM TO PORT VERDICT'
+# Unlike `weave flows`, this makes no further container count its flows.
+recorded_flows() { on "$1" curl -sf --max-time 60 http://127.0.0.1:6782/status/flows; } # N
+has_flow() { recorded_flows "$1" | tr -s ' ' | matches -F "$2 "; } # N 'FROM TO PORT VERDICT'
 
 has_violations() { # N REASON
   on "$1" curl -sf http://127.0.0.1:6782/metrics | matches -E "^weave_policy_violations_total.*reason=\"$2\"} [1-9]"
@@ -96,5 +98,5 @@ assert_shop_is_protected() { # N
   assert_contains "$(weave "$1" flows --denied | tr -s ' ')" 'shop/web shop/db 5432/tcp denied'
   wait_for 30 has_no_audited_flows "$1"
 }
-has_no_audited_flows() { omits audited weave "$1" status flows; } # N
+has_no_audited_flows() { omits audited recorded_flows "$1"; } # N
 shop_works() { d "$1" exec "$(d "$1" ps -q -f name=shop.web)" cat /tmp/index.html | matches 'Hello from db'; } # N

@@ -41,7 +41,7 @@ impl HostDatapath {
     ///
     /// Returns `None` if there is no route or the lookup fails.
     pub async fn nic_towards(&self, to: IpAddr) -> Option<String> {
-        let lookup = self.query("look up the route to a peer", move |devices| {
+        let lookup = self.query("look up the route to a host", move |devices| {
             devices.in_host.interface_to(to)
         });
         let Ok(Some(Link { name, .. })) = lookup.await else {

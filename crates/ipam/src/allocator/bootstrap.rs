@@ -112,7 +112,7 @@ impl Bootstrap {
                 names.join(",")
             ),
             Init::Observer => {
-                "this host is an observer, waiting for the voting peers to bootstrap the ring"
+                "this host is an observer, waiting for the voting hosts to bootstrap the ring"
                     .to_owned()
             }
             Init::Consensus { expected: 1 } if self.paxos.voters().len() == 1 => {
@@ -134,7 +134,7 @@ impl Bootstrap {
         }
 
         let mut text = format!(
-            "waiting for {} of {expected} expected peers: {} known ({})",
+            "waiting for {} of {expected} expected hosts: {} known ({})",
             self.paxos.quorum(),
             names.len(),
             short_list(&names)

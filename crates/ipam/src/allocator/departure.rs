@@ -68,7 +68,7 @@ pub(super) fn expire(cx: &Context) -> Response {
     } else if cx.is_fenced() {
         cx.fence.reason(cx.now())
     } else if cx.state().is_frozen() {
-        "another peer's ranges are being taken over".to_owned()
+        "another host's ranges are being taken over".to_owned()
     } else if let Some(transfer) = awaited_transfer(cx) {
         let recipient = cx.peers.name(transfer.to.peer);
         format!("{recipient} has not acknowledged the ranges that were transferred to it")

@@ -96,7 +96,7 @@ fn exhaustion_reason(cx: &Context, searches: &Searches, kind: &RequestKind) -> S
         .iter()
         .all(|(ring_subnet, range, _)| owners_known(cx, ring_subnet, *range));
     if are_owners_known {
-        "this host has no free addresses, and no other peer is known to have any".to_owned()
+        "this host has no free addresses, and no other host is known to have any".to_owned()
     } else {
         owners_missing(cx)
     }
@@ -201,8 +201,8 @@ fn takeover_delay_reason(cx: &Context, peer: PeerId) -> String {
         return format!("the takeover of the IP ranges of {name} continues in the background");
     }
     format!(
-        "cannot take over the IP ranges of {name} while other peers that may have received some \
-         of them are unreachable: {}; reconnect those peers, or remove them too",
+        "cannot take over the IP ranges of {name} while other hosts that may have received some \
+         of them are unreachable: {}; reconnect those hosts, or remove them too",
         short_list(blockers)
     )
 }

@@ -72,9 +72,9 @@ impl Fence {
     /// Explains to the operator why this peer is fenced.
     pub(super) fn reason(&self, now: Instant) -> String {
         let cause = match self.since_majority(now) {
-            Some(_) => "this host has been cut off from the majority of its peers for too long",
+            Some(_) => "this host has been cut off from the majority of the hosts for too long",
             None => {
-                "this host is cut off from the majority of its peers and cannot determine how \
+                "this host is cut off from the majority of the hosts and cannot determine how \
                  long it was down, because its clock may be wrong"
             }
         };

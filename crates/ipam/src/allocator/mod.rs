@@ -788,7 +788,7 @@ impl Allocator {
 
         if self.cx.peers.is_reachable(peer) {
             return Err(IpamError::Invalid(format!(
-                "cannot remove peer {}: it is still reachable; stop it first, or run \
+                "cannot remove host {}: it is still reachable; stop it first, or run \
                  `weave reset` on it",
                 peer.short()
             )));

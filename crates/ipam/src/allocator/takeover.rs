@@ -287,7 +287,7 @@ impl Takeovers {
 
         let required = required_consents(cx, target);
         if required.iter().any(|peer| !cx.peers.is_reachable(*peer)) {
-            self.withdraw_proposal(cx, "a peer that must consent is unreachable");
+            self.withdraw_proposal(cx, "a host that must consent is unreachable");
             return;
         }
 
@@ -297,12 +297,12 @@ impl Takeovers {
             // The proposal promised unanimous consent, so it must be replaced by one with a new
             // epoch.
             Some(own) if own.next == own.epoch && next_epoch != cx.state().epoch() => {
-                self.withdraw_proposal(cx, "another peer is now presumed dead");
+                self.withdraw_proposal(cx, "another host is now presumed dead");
                 return;
             }
             // A peer that has been asked keeps its ranges in the new epoch, so it cannot be left out.
             Some(_) if !attempt.asked.is_subset(&required) => {
-                self.withdraw_proposal(cx, "a peer that was asked is now presumed dead");
+                self.withdraw_proposal(cx, "a host that was asked is now presumed dead");
                 return;
             }
             Some(_) => {}
@@ -553,7 +553,7 @@ impl Takeovers {
                 return;
             }
             Some(agreed) if agreed.taker == me && proposal.taker.peer < me.peer => {
-                self.withdraw_proposal(cx, "a peer with a lower ID has precedence");
+                self.withdraw_proposal(cx, "a host with a lower ID has precedence");
             }
             // The earlier takeover will never end if its taker is dead.
             Some(agreed) if agreed.taker == proposal.incarnation => {}

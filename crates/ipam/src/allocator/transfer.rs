@@ -201,12 +201,12 @@ fn refuse_used(cx: &Context, holders: &[Holder], space: AddressSpace) -> Refusal
 pub(super) fn check_can_donate(cx: &Context, to: Incarnation) -> Result<(), Refusal> {
     if cx.is_fenced() {
         return Err(unavailable(
-            "has been cut off from the majority of its peers for too long",
+            "has been cut off from the majority of the hosts for too long",
         ));
     }
     if cx.state().is_frozen() {
         return Err(unavailable(
-            "is waiting for the takeover of a dead peer's ranges",
+            "is waiting for the takeover of a dead host's ranges",
         ));
     }
     if cx.state().removed.contains(&to) {

@@ -41,9 +41,9 @@ pub(super) const ENTRY_OVERHEAD: usize = 1 + 2 + 10 + 1 + 3;
 /// The limit that an owner's records would exceed.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub(crate) enum QuotaError {
-    #[error("peer exceeds the limit of {MAX_RECORDS} records")]
+    #[error("host exceeds the limit of {MAX_RECORDS} records")]
     Records,
-    #[error("peer exceeds the limit of {MAX_OWNER_BYTES} bytes of records")]
+    #[error("host exceeds the limit of {MAX_OWNER_BYTES} bytes of records")]
     Bytes,
 }
 

@@ -78,15 +78,15 @@ pub(crate) enum DeltaError {
     NameTooLong(usize),
     #[error("record value of {0} bytes exceeds the limit of {MAX_VALUE} bytes")]
     ValueTooLong(usize),
-    #[error("delta for a forgotten peer contains records")]
+    #[error("delta for a forgotten host contains records")]
     ForgottenWithRecords,
-    #[error("cannot add peer {0}: limit of {MAX_OWNERS} peers reached")]
+    #[error("cannot add host {0}: limit of {MAX_OWNERS} hosts reached")]
     TooManyOwners(PeerId),
     #[error("neighbour exceeds its memory quota of {MAX_BYTES_PER_NEIGHBOUR} bytes")]
     NeighbourQuota,
     #[error(transparent)]
     OwnerQuota(#[from] QuotaError),
-    #[error("invalid signature on the records of peer {0}")]
+    #[error("invalid signature on the records of host {0}")]
     Signature(PeerId),
 }
 

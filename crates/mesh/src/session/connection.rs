@@ -88,7 +88,7 @@ pub(crate) struct Failure {
 pub(crate) enum SessionError {
     #[error("connection closed by the remote host")]
     Closed,
-    #[error("write timed out: the remote peer is not reading")]
+    #[error("write timed out: the remote host is not reading")]
     WriteTimeout,
     #[error(transparent)]
     Io(#[from] io::Error),

@@ -324,7 +324,7 @@ impl Handshake {
             let cause = if self.input.starts_with(WEAVE_NET_MAGIC) {
                 "the remote host runs Weave Net 1 or 2, which is incompatible with this version"
             } else {
-                "invalid magic number; the remote host is not a weave peer"
+                "invalid magic number; the remote host does not run Weave Net"
             };
             return Err(Refusal::protocol(cause));
         }

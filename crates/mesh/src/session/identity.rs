@@ -236,7 +236,7 @@ fn unix_time() -> u64 {
 
 fn unreadable(store: &Store, error: &LoadError) -> Warning {
     let what = format!(
-        "failed to load the peer identity ({error}); using a temporary one until the next restart"
+        "failed to load this host's identity ({error}); using a temporary one until the next restart"
     );
     let dir = store.dir().display();
     let remedy = format!("repair or remove identity.json in {dir}, and restart the daemon");
@@ -245,7 +245,7 @@ fn unreadable(store: &Store, error: &LoadError) -> Warning {
 
 fn unwritable(store: &Store, error: &StoreError) -> Warning {
     let what =
-        format!("failed to store the peer identity ({error}); it may change after a restart");
+        format!("failed to store this host's identity ({error}); it may change after a restart");
     Warning::new(what, format!("make {} writable", store.dir().display()))
 }
 
@@ -275,7 +275,7 @@ mod tests {
         assert!(
             warnings.all()[0]
                 .message
-                .contains("failed to store the peer identity")
+                .contains("failed to store this host's identity")
         );
     }
 

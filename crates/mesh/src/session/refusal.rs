@@ -16,19 +16,19 @@ pub enum Refusal {
     Abandoned(String),
     /// The two hosts have different passwords.
     #[error(
-        "the passwords differ: if both hosts should be members, launch one with the \
+        "the passwords differ: if both hosts should be in the mesh, launch one with the \
          WEAVE_PASSWORD that `weave password` prints on the other"
     )]
     PasswordMismatch,
     /// The mesh has replaced this host's password.
     #[error(
         "the mesh has replaced this host's password, which removed hosts may still know: replace \
-         it wherever hosts are provisioned, with the one that `weave password` prints on a member"
+         it wherever hosts are provisioned, with the one that `weave password` prints on a host of the mesh"
     )]
     PasswordReplacedHere,
     /// The mesh has replaced the remote host's password.
     #[error(
-        "the remote host has a password that the mesh has replaced: if it should be a member, \
+        "the remote host has a password that the mesh has replaced: if it should be in the mesh, \
          launch it with the WEAVE_PASSWORD that `weave password` prints here"
     )]
     PasswordReplacedThere,
@@ -59,10 +59,10 @@ pub enum Refusal {
     )]
     SwarmUnprovenThere,
     /// This host rejected the remote host's membership proof.
-    #[error("the remote host is not a member of this swarm: {0}")]
+    #[error("the remote host is not a node of this swarm: {0}")]
     SwarmProof(String),
     /// The remote host rejected this host's membership proof, or this host has changed swarms.
-    #[error("this host is not a member of the remote host's swarm")]
+    #[error("this host is not a node of the remote host's swarm")]
     AnotherSwarm,
     /// The remote host's node was removed from the swarm.
     #[error("the remote host was removed from the swarm")]
@@ -76,7 +76,7 @@ pub enum Refusal {
     /// `weave remove` has shut out this host.
     #[error(
         "this host was removed from the mesh: to rejoin, run `weave reset --force`, and launch it \
-         with the WEAVE_PASSWORD that `weave password` prints on a member"
+         with the WEAVE_PASSWORD that `weave password` prints on a host of the mesh"
     )]
     RemovedFromMeshHere,
     /// Each host has a rotation of the password, and the two cannot be merged.

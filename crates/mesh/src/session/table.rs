@@ -42,7 +42,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) enum Timeout {
     #[error("heartbeat timed out after {} s", IDLE_TIMEOUT.as_secs())]
     Idle,
-    #[error("ping timed out; superseded by another session with the same peer")]
+    #[error("ping timed out; superseded by another session with the same host")]
     Superseded,
 }
 

@@ -793,11 +793,11 @@ impl MeshState {
 
         let reason = match goodbye {
             Goodbye::ConnectionLimit { limit } => {
-                format!("the remote peer reached its limit of {limit} connections")
+                format!("the remote host reached its limit of {limit} connections")
             }
             Goodbye::DuplicateSession => "duplicate session".to_owned(),
             Goodbye::DuplicateIdentity => duplicate_identity::CLOSE_REASON.to_owned(),
-            Goodbye::Shutdown => "the remote peer is shutting down".to_owned(),
+            Goodbye::Shutdown => "the remote host is shutting down".to_owned(),
         };
         let cause = match goodbye {
             Goodbye::ConnectionLimit { .. } => CloseCause::SessionLimit,

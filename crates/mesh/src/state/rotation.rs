@@ -34,7 +34,7 @@ pub enum RotateError {
     )]
     NoPassword,
     /// The new password is the current one or an earlier one.
-    #[error("the mesh has used this password before, so former members know it; choose another")]
+    #[error("the mesh has used this password before, so removed hosts know it; choose another")]
     Reused,
     /// The hosts to remove include this one.
     #[error("a host cannot remove itself; run the command on another host, or run `weave reset`")]

@@ -307,7 +307,7 @@ mod tests {
         let later = work.poll_timeout().unwrap();
         let job = work.next(later).unwrap();
         assert_eq!(job.desired, devices());
-        let message = format!("setting up segment {}: {reason}", segment());
+        let message = format!("setting up network {}: {reason}", segment());
         assert_eq!(work.problems(), [message.as_str()]);
         // A repeated failure is not logged again, but remains listed.
         assert_eq!(work.finish(job, failure(), later), None);

@@ -173,7 +173,7 @@ impl View<'_> {
         if peer.via(id, encryption).is_none() {
             return SelectedTransport {
                 transport: Transport::None,
-                reason: "the peer's address is not known".to_owned(),
+                reason: "the other host's address is not known".to_owned(),
                 fault: Some(PathFault::Down),
             };
         }

@@ -39,7 +39,7 @@ pub(crate) enum HandshakeError {
     #[error("handshake failed: {0}")]
     Noise(#[from] snow::Error),
     /// The remote static key does not match the expected peer ID.
-    #[error("peer identity mismatch: expected {expected}, got {got}")]
+    #[error("host identity mismatch: expected {expected}, got {got}")]
     WrongPeer {
         expected: PeerId,
         /// The peer ID derived from the key that was presented.

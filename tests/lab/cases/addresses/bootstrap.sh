@@ -14,11 +14,11 @@ is_refused() {
   if refusal=$(d 1 run --rm --network web lab true 2>&1); then fail "an address was allocated before the ring was bootstrapped"; fi
 }
 within 8 is_refused
-assert_contains "$refusal" "waiting for 2 of 3 expected peers"
+assert_contains "$refusal" "waiting for 2 of 3 expected hosts"
 assert_contains "$refusal" "missing: $UNDERLAY.2:6783 ("
-assert_contains "$(weave 1 status ipam)" "waiting for 2 of 3 expected peers"
-assert_refused "waiting for 2 of 3 expected peers" weave 1 prime
-assert_refused "waiting for 2 of 3 expected peers" weave 1 ipam claim near 10.40.0.9/16
+assert_contains "$(weave 1 status ipam)" "waiting for 2 of 3 expected hosts"
+assert_refused "waiting for 2 of 3 expected hosts" weave 1 prime
+assert_refused "waiting for 2 of 3 expected hosts" weave 1 ipam claim near 10.40.0.9/16
 # Addresses outside the managed subnets do not need the ring.
 within 2 weave 1 ipam claim far 10.99.0.9/24
 weave 1 ipam release far
@@ -27,7 +27,7 @@ weave 1 ipam release far
 plugin 2 "EXTRA_ARGS=--ipalloc-init=observer" WEAVE_PEERS=$UNDERLAY.1
 wait_for 15 has_connections 1 1
 refusal=$(weave 1 prime 2>&1) && fail "an observer completed the quorum"
-assert_contains "$refusal" "waiting for 2 of 3 expected peers"
+assert_contains "$refusal" "waiting for 2 of 3 expected hosts"
 assert_contains "$refusal" "no configured peer is missing"
 plugin 3 "EXTRA_ARGS=--ipalloc-init=consensus=3" WEAVE_PEERS=$UNDERLAY.1
 wait_for 15 has_ring 1

@@ -81,7 +81,7 @@ assert_nothing_got_out
 
 scenario 'flows and traces'
 for flow in 'api.example 7000/tcp allowed' 'api.example 7001/udp denied' "$EVIL 7000/tcp denied" 'x.evil.example (lookup) 53/udp denied'; do
-  has_flow 1 "app $flow" || fail "no flow $flow: $(weave 1 status flows)"
+  has_flow 1 "app $flow" || fail "no flow $flow: $(recorded_flows 1)"
 done
 assert_exit 0 'egress     allowed' weave 1 trace app api.example:7000
 assert_exit 0 'egress     allowed' weave 1 trace app api.example:7000/udp

@@ -12,7 +12,7 @@ network 1 web --internal --subnet 10.40.0.0/16
 restricted 1 app web 'api.example, db.corp.example:7000, private vip.corp.example:7000, private docker.corp.example:7000' \
   --dns-search corp.example
 explains() { [[ $(weave 1 trace "${@:2}" 2>&1) == *"$1"* ]]; } # TEXT CONTAINER TO
-assert_flow() { has_flow 1 "$1" || fail "no flow $1: $(weave 1 status flows)"; }
+assert_flow() { has_flow 1 "$1" || fail "no flow $1: $(recorded_flows 1)"; }
 
 scenario 'a trace opens nothing, and leaves no flows'
 for to in api.example{,:7000,:7000/udp} vip:7000; do wait_for 10 weave 1 trace app "$to"; done
@@ -22,14 +22,14 @@ wait_for 10 explains 'it belongs to this host; to allow it, write `172.17.0.1:70
 wait_for 10 explains 'the name nas.corp.example is not in' app nas:7000
 wait_for 10 explains 'MX records: the name b.cdn.example is not in' app api.example:25
 # Engine 26 tries to forward unlisted names from inside the container, which the gateway denies.
-own_flows() { weave 1 status flows | sed "\| $UNDERLAY.254 *53/udp *denied |d"; }
+own_flows() { recorded_flows 1 | sed "\| $UNDERLAY.254 *53/udp *denied |d"; }
 assert_omits '^app ' own_flows
 assert_contains "$(weave 1 policy suggest)" "$EGRESS=none"
 assert_prohibited 1 app TCP:$API:7000
 # The bridge counts the flows of a container with inbound policy too.
 restricted 1 guarded web api.example --label "$ALLOW=none"
 wait_for 10 weave 1 trace guarded api.example:7000
-assert_omits '^guarded .* 7000/tcp' weave 1 status flows
+assert_omits '^guarded .* 7000/tcp' recorded_flows 1
 d 1 rm -f guarded >/dev/null
 
 scenario 'only an open address has a reverse name, and every denied lookup is listed'

@@ -15,5 +15,5 @@ within 2 weave 1 hide 10.99.1.2/24
 assert_empty attached 1 c1
 
 # Dynamic allocation times out, and the error mentions the missing peers.
-assert_refused 'expected peers' on 1 timeout 20 "$WEAVE" attach net:default c1
+assert_refused 'expected hosts' on 1 timeout 20 "$WEAVE" attach net:default c1
 launch_down

@@ -46,10 +46,11 @@ assert_contains "$(weave 1 status connections)" established
 assert_contains "$(weave 1 ps)" "$one/12"
 assert_contains "$(weave 1 ps --json c1)" "$one/12"
 assert_empty weave 1 ps nobody
-for section in health targets connections peers networks endpoints multicast services ipam dns tunnel plugin settings; do
+for section in health hosts targets connections peers networks endpoints multicast services ipam dns plugin settings; do
   weave 1 status $section --json | jq -e . >/dev/null
   weave 1 status $section | matches .
 done
+weave 1 status hosts | matches -E '^host2 .* direct, VXLAN .* 1450 '
 assert_contains "$(weave 1 status peers)" 1450
 assert_contains "$(weave 1 status connections)" 1450
 weave 1 status plugin | matches -E '^/run/docker/plugins/weavemesh.sock +listening' || fail 'the driver socket is not listening'

@@ -30,7 +30,7 @@ weave 1 connect $UNDERLAY.9:7000
 weave 1 forget $UNDERLAY.3
 wait_for 5 has_targets 1 $UNDERLAY.9:7000
 # Forgetting an unknown target prints a hint.
-assert_contains "$(weave 1 forget $UNDERLAY.77 2>&1)" 'weave status targets'
+assert_contains "$(weave 1 forget $UNDERLAY.77 2>&1)" 'weave status hosts'
 
 # Targets persist across a crash and a relaunch, unless launch is given new peers.
 kill_daemon 1
@@ -74,7 +74,7 @@ wait_for 20 uses_transport 3 1 vxlan
 weave 2 stop
 wait_for 10 has_connections 1 0
 stays 2 reaches 1 c1 "$three"
-assert_contains "$(weave 1 status | grep Peers:)" '(1 reachable)'
+assert_contains "$(weave 1 status | grep Hosts:)" '(1 reachable)'
 weave 1 connect $UNDERLAY.3
 wait_for 10 has_connections 1 1
 reaches 3 c3 "$one"

@@ -41,11 +41,11 @@ daemons=$(daemon_pid 1)/$(daemon_pid 2)
 weave 4 stop
 output=$(answer y)
 assert_contains "$output" 'removed host3'
-assert_contains "$output" 'admit former members until then: host4'
+assert_contains "$output" 'admit removed hosts until then: host4'
 assert_contains "$output" 'wherever hosts are provisioned'
 for number in 1 2; do
   is_shut_out_by $number
-  wait_for 10 status_shows $number 'may still admit former members: host4'
+  wait_for 10 status_shows $number 'may still admit removed hosts: host4'
 done
 reaches 1 c1 "$(address 2 c2 weave)"
 assert_eq "$(daemon_pid 1)/$(daemon_pid 2)" "$daemons" "the daemons' processes"

@@ -41,7 +41,7 @@ wait_for 30 uses_transport 1 2 tunnel
 assert_contains "$(weave 1 status)" 'is using UDP port 6784'
 # Status no longer shows problems that have ended.
 on 1 pkill -x socat
-wait_for 30 omits 'UDP port 6784|setting up segment' weave 1 status
+wait_for 30 omits 'UDP port 6784|setting up network' weave 1 status
 wait_for 60 uses_transport 1 2 vxlan
 reaches 1 c1 "$there"
 assert_reachable_again 1 c1 "$there"

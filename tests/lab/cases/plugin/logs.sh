@@ -17,7 +17,7 @@ weave 2 logs | grep -qE 'transferred an IP range to a peer peer="host1 .* range=
 ids=$(d 1 inspect -f '{{with .NetworkSettings.Networks.web}}{{.NetworkID}} {{.EndpointID}}{{end}}' low)
 log_contains 1 "DEBUG network{id=${ids:0:12}}:endpoint{id=${ids:65:12}}: plugin call succeeded"
 weave 1 logs | matches -E 'DEBUG.*(dialling|accepted connection)'
-assert_omits 'DEBUG.*finished setting up segment' weave 1 logs
+assert_omits 'DEBUG.*finished setting up network' weave 1 logs
 assert_eq "$(weave 1 logs -n 2 | wc -l)" 2 lines
 assert_exit 2 'one of these modules' launch 1 --log-level ipman=debug
 

@@ -128,7 +128,7 @@ for to in audited audited:81 audited:81/udp 10.40.9.9:81 '[::ffff:10.40.0.11]:81
   wait_for 15 trace_exits_with 0 2 tracer "$to"
 done
 assert_exit 4 'policy denies' weave 2 trace tracer db:80
-for number in 1 2; do omits tracer weave $number status flows; done
+for number in 1 2; do omits tracer recorded_flows $number; done
 assert_allowed 2 tracer tcp 10.40.0.11 81
 wait_for 5 has_flow 1 'tracer audited 81/tcp audited'
 d 1 rm -f audited >/dev/null
@@ -160,4 +160,4 @@ scenario 'an idle flow gets the verdict of the recreated server'
 d 1 rm -f observed >/dev/null
 server 1 observed trial --ip 10.41.0.12 --label "$ALLOW=visitor:80"
 wait_for 5 has_flow 1 'visitor observed 80/tcp allowed'
-assert_eq "$(weave 1 status flows | grep -c observed)" 1 'rows of the flow'
+assert_eq "$(recorded_flows 1 | grep -c observed)" 1 'rows of the flow'

@@ -40,7 +40,7 @@ for name in proxy intruder; do service $name public 1 --constraint node.hostname
 wait_for 60 has_ready_tasks 2 backend 2
 wait_for 10 weave 2 trace proxy backend:80
 # The probes of the virtual IP and of its tasks are no flows.
-for number in 1 2; do assert_omits '^proxy .* 80/tcp' weave $number status flows; done
+for number in 1 2; do assert_omits '^proxy .* 80/tcp' recorded_flows $number; done
 assert_exit 4 'nothing in the network option `proxy:80` matches' weave 2 trace intruder backend:80
 assert_denied 2 "$(task_container 2 intruder)" tcp "$(vip backend)" 80
 

@@ -17,7 +17,7 @@ behind_nats() { # KIND-OF-MASQUERADING
 }
 
 behind_nats ''
-wait_for 60 takes b 'tunnel the peer is behind a NAT'
+wait_for 60 takes b 'tunnel the other host is behind a NAT'
 assert_traffic_passes 10.40.0.2
 underlay_down
 

@@ -27,7 +27,7 @@ for address in 10.40.0.1 10.40.0.2; do wait_for 30 reaches_from t $address; done
 
 inside middle ip link set dev b down
 wait_for 20 has_lost b
-assert_contains "$(daemon a remove --yes --all-except b c)" 'admit former members until then: b'
+assert_contains "$(daemon a remove --yes --all-except b c)" 'admit removed hosts until then: b'
 wait_for 10 is_cut_off 10.40.0.1
 wait_for 15 is_refused
 

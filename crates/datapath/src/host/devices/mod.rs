@@ -165,7 +165,7 @@ impl Devices {
             && other.spec.id != spec.id
         {
             return Err(DatapathError::Step {
-                step: format!("set up segment {}", spec.id),
+                step: format!("set up network {}", spec.id),
                 reason: format!("segment {} has the same tag {tag:08x}", other.spec.id),
             });
         }
@@ -297,7 +297,7 @@ impl Devices {
         if segment.spec.vxlan && !port.segment.vxlan {
             return Err(DatapathError::Step {
                 step: failed(),
-                reason: "the segment can still send unencrypted traffic".to_owned(),
+                reason: "the network can still send unencrypted traffic".to_owned(),
             });
         }
 
