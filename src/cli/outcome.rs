@@ -25,6 +25,9 @@ pub(super) struct CommandOutcome {
     /// Whether `weave launch` was given another password than the host had.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) password_differs: Option<bool>,
+    /// The hosts that have yet to learn of a removal or a new password.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) pending_hosts: Option<Vec<String>>,
     /// Whether the changes were only planned.
     #[serde(skip)]
     pub(super) is_dry_run: bool,

@@ -116,8 +116,7 @@ impl Remove {
             if self.all_except {
                 eprintln!("weave: warning: the password stays, so whoever knows it can still join");
             }
-            report_spread(client).await?;
-            return Ok(CommandOutcome::unchanged());
+            return report_spread(client).await;
         }
 
         let outcome = rotate(client, &hosts, &remove, password, self.change.yes).await?;
@@ -225,8 +224,7 @@ impl Password {
 
         let password = self.change.read(client).await?;
         if matches!(password, NewPassword::Current) {
-            report_spread(client).await?;
-            return Ok(CommandOutcome::unchanged());
+            return report_spread(client).await;
         }
 
         let hosts = Hosts::fetch(client).await?;
@@ -451,17 +449,18 @@ async fn rotate(
     client.command(&Command::Password(command)).await?;
 
     terminal::print(WHAT_NEXT)?;
-    report_spread(client).await?;
+    let mut outcome = report_spread(client).await?;
 
-    let mut outcome = CommandOutcome::changed("replaced the password");
+    outcome.add("replaced the password");
     if !remove.is_empty() {
         outcome.add(format!("removed {}", render::rotation::names(remove)));
     }
     Ok(outcome)
 }
 
-/// Says which members have the current password. Fails if a running one does not get it.
-async fn report_spread(client: &Client) -> Result<(), CommandError> {
+/// Says which members lack the current password, also in the returned outcome, which has no change.
+/// Fails if a running one does not get it.
+async fn report_spread(client: &Client) -> Result<CommandOutcome, CommandError> {
     let mesh = wait_for_members(client).await?;
     terminal::print(&render::rotation::spread(&mesh, terminal::style()))?;
 
@@ -476,7 +475,10 @@ async fn report_spread(client: &Client) -> Result<(), CommandError> {
                 .to_owned(),
         ));
     }
-    Ok(())
+
+    let mut outcome = CommandOutcome::unchanged();
+    outcome.pending_hosts = Some(render::rotation::pending(&mesh));
+    Ok(outcome)
 }
 
 /// Waits until all reachable members have the new password, or until the timeout.

@@ -41,9 +41,7 @@ pub(crate) fn plan(keep: &[&PeerStatus], remove: &[&PeerStatus], style: Style) -
 /// Says which members have the new password, given the state of the mesh afterwards.
 pub(crate) fn spread(mesh: &MeshStatus, style: Style) -> String {
     let mut text = Text::new(style);
-    let nicknames = mesh.nicknames();
-    let pending = mesh.rotation.iter().flat_map(|rotation| &rotation.pending);
-    let pending: Vec<_> = pending.map(|peer| nicknames.unique(*peer)).collect();
+    let pending = pending(mesh);
     if pending.is_empty() {
         text.add_line("All hosts have the current password.");
     } else {
@@ -53,6 +51,13 @@ pub(crate) fn spread(mesh: &MeshStatus, style: Style) -> String {
         ));
     }
     text.finish()
+}
+
+/// Returns the names of the members that do not have the current password yet.
+pub(crate) fn pending(mesh: &MeshStatus) -> Vec<String> {
+    let nicknames = mesh.nicknames();
+    let pending = mesh.rotation.iter().flat_map(|rotation| &rotation.pending);
+    pending.map(|peer| nicknames.unique(*peer)).collect()
 }
 
 /// Returns why `host` could be another identity of a removed host, or an empty string.
