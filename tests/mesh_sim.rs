@@ -523,9 +523,18 @@ impl Sim {
             return Err([Refusal::PasswordMismatch, Refusal::PasswordMismatch]);
         }
         for side in [0, 1] {
-            if let Some(key) = &confirmed[side].key
-                && let Err(refusal) = nodes[side].passwords.check(nodes[1 - side].id, key)
+            let Some(key) = &confirmed[side].key else {
+                continue;
+            };
+            let other = nodes[1 - side].id;
+            let mut checked = nodes[side].passwords.check(other, key);
+            if let Some(known) = nodes[side].state.closed_membership()
+                && !known.contains(&other)
             {
+                checked = Err(Refusal::PasswordReplacedThere);
+            }
+
+            if let Err(refusal) = checked {
                 let mut refusals = [Refusal::PasswordReplacedHere, Refusal::PasswordReplacedHere];
                 refusals[side] = refusal;
                 return Err(refusals);

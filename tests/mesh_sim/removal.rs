@@ -169,6 +169,48 @@ fn the_address_of_a_removed_host_is_dialled_only_as_a_target() {
 }
 
 #[test]
+fn a_removed_host_admits_no_newcomer_until_it_has_a_mesh_of_its_own() {
+    let mut sim = mesh(1, 4);
+    sim.remove(0, &[2, 3]);
+    sim.run(ms(20_000));
+
+    // What the removed hosts have learned outlasts a reboot, even if no member answers any more.
+    sim.kill(0);
+    sim.kill(1);
+    sim.reboot(3);
+    let rebuilt = sim.launch(ORIGIN, &[2, 3]);
+    sim.run(ms(60_000));
+    assert!(!sim.lets_in(rebuilt, 2) && !sim.lets_in(rebuilt, 3));
+    assert!(sim.lets_in(2, 3));
+
+    // It was a thief who removed them.
+    sim.kill(rebuilt);
+    let keep = [2, 3].map(|node| sim.nodes[node].id).into();
+    sim.rotate(2, &keep, &[0, 1]);
+    sim.run(ms(5000));
+    let newcomer = sim.launch(sim.key(2), &[3]);
+    sim.expect_mesh_of(&[2, 3, newcomer], 60);
+}
+
+#[test]
+fn a_removed_host_can_move_to_another_mesh() {
+    const OTHER: PasswordKey = PasswordKey([9; 32]);
+    let mut sim = mesh(1, 3);
+    sim.remove(0, &[2]);
+    sim.run(ms(20_000));
+    assert!(sim.nodes[2].state.closed_membership().is_some());
+
+    sim.set_passwords(2, Passwords::new(OTHER));
+    let state = &mut sim.nodes[2].state;
+    state.handle_credentials_changed(Some(Lapse::PasswordRetired), sim.now);
+    sim.drain(2);
+    sim.run(ms(60_000));
+
+    let other = sim.launch(OTHER, &[2]);
+    sim.expect_mesh_of(&[2, other], 60);
+}
+
+#[test]
 fn members_are_named_until_their_settings_have_the_new_password() {
     let mut sim = mesh(1, 4);
     let outdated = |sim: &Sim| {

@@ -34,6 +34,8 @@ const PROBATION: Duration = Duration::from_secs(25);
 pub enum Lapse {
     /// One of the two hosts refused the other's credentials.
     Refused,
+    /// The peer has refused this host because it was removed, so this host's password is replaced.
+    RemovedHere,
     /// This host no longer accepts a password with which the peer may have joined.
     PasswordRetired,
     /// This host no longer admits the swarm with whose certificate the peer joined.
@@ -113,8 +115,22 @@ impl Lapsed {
         }
     }
 
-    pub(super) fn set_against_cached(&mut self, cause: Lapse) {
+    /// Notes that this host has changed its credentials, which counts against the cached peers too.
+    pub(super) fn handle_retired(&mut self, cause: Lapse) {
         self.against_cached = Some(cause);
+
+        // A removal says nothing about the mesh that the new credentials belong to.
+        for entry in self.peers.values_mut() {
+            if entry.cause == Lapse::RemovedHere {
+                entry.cause = cause;
+            }
+        }
+    }
+
+    /// Returns the lapsed peers that have refused this host because it was removed.
+    pub(super) fn removers(&self) -> impl Iterator<Item = PeerId> {
+        let peers = self.peers.keys().copied();
+        peers.filter(|peer| self.contains(*peer) && self.cause(*peer) == Some(Lapse::RemovedHere))
     }
 
     pub(super) fn against_cached(&self) -> Option<Lapse> {
@@ -150,7 +166,7 @@ impl Lapsed {
         // affect the remaining nodes.
         let mut peers = BTreeSet::new();
         for (peer, entry) in &self.peers {
-            let concerns_others = matches!(entry.cause, Lapse::Refused | Lapse::PasswordRetired);
+            let concerns_others = !matches!(entry.cause, Lapse::SwarmLeft | Lapse::Reported);
             if concerns_others && entry.back_since.is_none() {
                 peers.insert(*peer);
             }

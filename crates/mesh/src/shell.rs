@@ -397,9 +397,14 @@ impl Shell {
     {
         let (queue, outbox) = connection::queue(&self.counters);
 
+        let mut credentials = Arc::clone(&self.credentials);
+        if let Some(known) = self.state.closed_membership() {
+            Arc::make_mut(&mut credentials).closed_membership = Some(known);
+        }
+
         // The connection outlives whatever caused it, so its span has no parent.
         let span = tracing::info_span!(parent: None, "peer", %address, name = field::Empty);
-        let run = span.in_scope(|| run(Arc::clone(&self.credentials), outbox));
+        let run = span.in_scope(|| run(credentials, outbox));
 
         let connection = Connection {
             queue,

@@ -1,5 +1,6 @@
 //! The local inputs to a handshake: identity, passwords, swarm membership and peer details.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -45,6 +46,8 @@ pub struct Credentials {
     pub(crate) identity: Identity,
     /// The passwords, one of which the other side must know.
     pub(crate) passwords: Passwords,
+    /// The only peers that may join with a password, if this host has been removed.
+    pub(crate) closed_membership: Option<BTreeSet<PeerId>>,
     /// The swarm membership, which authenticates both sides if no password is set.
     pub(crate) membership: Membership,
     /// The metadata to send at the end of the handshake.
@@ -62,6 +65,7 @@ impl Credentials {
         Self {
             identity,
             passwords,
+            closed_membership: None,
             membership: Membership::default(),
             details,
         }

@@ -562,6 +562,11 @@ impl Handshake {
         self.local
             .passwords
             .check(peer, &self.passwords[confirmed])?;
+        if let Some(known) = &self.local.closed_membership
+            && !known.contains(&peer)
+        {
+            return Err(Refusal::PasswordReplacedThere);
+        }
 
         tracing::debug!("the remote host confirmed the password");
         self.send_details()
@@ -861,6 +866,21 @@ pub(crate) mod tests {
             Err(Refusal::PasswordReplacedThere),
         );
         assert_eq!(pair.run(|_| ()), refusals);
+    }
+
+    #[test]
+    fn a_removed_host_admits_only_the_peers_that_it_knows() {
+        let [known, newcomer] = [(); 2].map(|()| credentials(Some(1)));
+        let mut removed = credentials(Some(1));
+        Arc::make_mut(&mut removed).closed_membership = Some([known.identity.id()].into());
+
+        let mut pair = Pair::of(known, removed.clone());
+        assert_eq!(pair.run(|_| ()), (Ok(()), Ok(())));
+
+        let mut inbound = Pair::of(newcomer.clone(), removed.clone());
+        assert_eq!(inbound.run(|_| ()).0, Err(Refusal::PasswordReplacedHere));
+        let mut outbound = Pair::of(removed, newcomer);
+        assert_eq!(outbound.run(|_| ()).1, Err(Refusal::PasswordReplacedHere));
     }
 
     #[test]

@@ -16,10 +16,28 @@ use crate::{Kind, MeshEvent, Records, Refusal};
 impl MeshState {
     /// Handles a handshake that failed after `peer` had proved its identity.
     pub fn handle_refusal(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) {
-        let is_evidence = refusal.ends_membership() || self.members.has_left(peer, refusal);
-        if is_evidence {
+        if *refusal == Refusal::RemovedFromMeshHere {
+            // Another removed host may have reported the peer before it refused this one.
+            if self.lapsed.contains(peer) && self.lapsed.cause(peer) == Some(Lapse::Reported) {
+                self.lapsed.insert(peer, Lapse::RemovedHere, now);
+                self.schedule_persist(now);
+            }
+            self.lapse_if_unreachable(peer, Lapse::RemovedHere, now);
+        } else if refusal.ends_membership() || self.members.has_left(peer, refusal) {
             self.lapse_if_unreachable(peer, Lapse::Refused, now);
         }
+    }
+
+    /// Returns the only peers that handshakes may admit, if a member has refused this host as removed.
+    ///
+    /// A newcomer with this host's password is then meant for the mesh that has replaced it. Known
+    /// peers stay, because a thief may have removed them all. Removing the thief lifts the limit.
+    pub fn closed_membership(&self) -> Option<BTreeSet<PeerId>> {
+        let mut removers = self.lapsed.removers();
+        if !removers.any(|peer| self.members.roster.admits(peer)) {
+            return None;
+        }
+        Some(self.known_peers())
     }
 
     /// Handles a change of the passwords or of the swarm that this host accepts, also since the
@@ -76,7 +94,7 @@ impl MeshState {
 
     fn lapse_all_peers(&mut self, cause: Lapse, now: Instant) {
         debug!(?cause, "all peers must authenticate again");
-        self.lapsed.set_against_cached(cause);
+        self.lapsed.handle_retired(cause);
 
         let sessions: Vec<_> = self.sessions.iter().map(|(conn, _)| conn).collect();
         for conn in sessions {

@@ -55,6 +55,7 @@ assert_exit 1 'this host was removed' launch 3 --wait=1s
 assert_exit 2 'already been removed' weave 2 remove host3
 assert_exit 0 'already been removed' weave 2 remove "$(value 3 '{{.mesh.id}}')"
 assert_eq "$(weave 1 remove host3 --yes --json | jq .changed)" false 'whether a rerun changes anything'
+assert_eq "$(weave 1 remove host3 --yes --json | jq -c .pending_hosts)" '["host4"]' 'the hosts that do not know yet'
 assert_exit 1 'used this password before' weave 1 password --change --yes --stdin <<<first-password
 assert_report_matches_schema 1
 
@@ -110,5 +111,11 @@ for number in 1 2 3; do
   wait_for 10 lists_no_host4 $number
   wait_for 10 nothing_lost $number
 done
+
+echo 'a host that is rebuilt with the old password does not join a removed host'
+weave 1 remove host2 --yes
+wait_for 15 status_shows 2 'this host was removed from the mesh'
+assert_exit 1 "has replaced this host's password" launch 4 --password=second-password --wait=4m $UNDERLAY.2
+has_connections 2 0
 
 launch_down
