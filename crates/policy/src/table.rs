@@ -1,7 +1,7 @@
 //! Installs the policy's nftables table in the namespace of the bridges.
 //!
-//! Every change is one transaction, so no packet sees a partial state. The table outlives the
-//! daemon, and exists only while a port needs it.
+//! Every change takes effect in one transaction, so no packet sees a partial state. The table
+//! outlives the daemon, and exists only while a port needs it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +15,12 @@ use super::probe::NeighbourProbe;
 use super::ruleset;
 
 const TABLE: &str = "weave-policy";
+
+/// The most elements that one transaction adds to a new table.
+///
+/// If any program on the machine follows nftables, the kernel holds a notification of 4 to 8 KiB for
+/// each element until the commit (`nf_tables_setelem_notify`). 100,000 endpoints would need gigabytes.
+const ELEMENTS_PER_STEP: usize = 1024;
 
 /// The rules by port name. A port without rules is blocked.
 pub(super) type PortTable = Arc<BTreeMap<String, Option<PortRules>>>;
@@ -80,12 +86,41 @@ impl Table {
             return self.owner.remove();
         }
 
-        let mut batch = self.owner.batch();
-        batch.add_table();
-        ruleset::add_shared(&mut batch);
+        if elements.len() > ELEMENTS_PER_STEP
+            && !self.exists()
+            && self.create_in_steps(&elements)?
+        {
+            return Ok(());
+        }
+
+        let mut batch = self.shared_part();
         change_ports(&mut batch, &PortTable::default(), &self.installed);
         change_elements(&mut batch, elements.iter().map(|element| (*element, true)));
         self.owner.replace(&batch)
+    }
+
+    /// Creates the table in several transactions. It affects no packet until the last one adds the
+    /// ports. Returns `false` if another program has interfered.
+    fn create_in_steps(&mut self, elements: &[SetElement]) -> Result<bool, NftError> {
+        self.owner.replace(&self.shared_part())?;
+
+        for step in elements.chunks(ELEMENTS_PER_STEP) {
+            let additions = step.iter().map(|element| (*element, true));
+            if !self.owner.update(|batch| change_elements(batch, additions)) {
+                return Ok(false);
+            }
+        }
+
+        let add_ports = |batch: &mut _| change_ports(batch, &PortTable::default(), &self.installed);
+        Ok(self.owner.update(add_ports))
+    }
+
+    /// Returns a batch that creates the table without ports and elements.
+    fn shared_part(&self) -> Batch {
+        let mut batch = self.owner.batch();
+        batch.add_table();
+        ruleset::add_shared(&mut batch);
+        batch
     }
 
     /// Keeps a probe from being counted. Returns `false` if the kernel has rejected that.
