@@ -104,6 +104,14 @@ impl Bench {
         self.start_as(number, NAMES[usize::from(number)], option, labels);
     }
 
+    /// Starts remote containers that never send, with five set elements each.
+    pub(super) fn start_bystanders(&mut self, numbers: std::ops::Range<u8>) {
+        for number in numbers {
+            self.remote.admit(number, None, workload("bystander", &[]));
+        }
+        self.install();
+    }
+
     /// Gives a container's IP addresses to a new one without labels.
     pub(super) fn replace(&mut self, number: u8, name: &str) {
         self.stop(number);

@@ -224,6 +224,29 @@ fn only_a_virtual_router_may_reply_from_another_mac_address() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_large_table_is_the_same_if_it_is_created_in_steps() {
+    let mut bench = Bench::with_labels(&[(1, "web:80")]);
+    bench.start_bystanders(10..250);
+    let list = |bench: &Bench| {
+        let ruleset = bench.nft("list ruleset");
+        let words = ruleset.split([' ', '\t', '\n', ',']).map(str::to_owned);
+        let mut words = Vec::from_iter(words.filter(|word| !word.is_empty()));
+        words.sort();
+        words
+    };
+
+    bench.lose_table();
+    let in_steps = list(&bench);
+    bench.rebuild();
+    assert_eq!(in_steps, list(&bench));
+
+    bench.lose_table();
+    assert!(bench.passes(3, 1, &bench.packet(3, 1, false, "80")));
+    assert!(!bench.passes(4, 1, &bench.packet(4, 1, false, "80")));
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_connection_resumes_after_the_table_was_lost() {
     let mut bench = Bench::with_labels(&[(1, "web:80")]);
     let request = bench.packet(1, 4, false, "5432");
