@@ -18,7 +18,7 @@ const TABLE: &str = "weave-policy";
 
 /// The most elements that one transaction adds to a new table.
 ///
-/// If any program on the machine follows nftables, the kernel holds a notification of 4 to 8 KiB for
+/// If any program on the machine follows nftables, the kernel holds a notification of 8 KiB for
 /// each element until the commit (`nf_tables_setelem_notify`). 100,000 endpoints would need gigabytes.
 const ELEMENTS_PER_STEP: usize = 1024;
 
