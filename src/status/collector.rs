@@ -11,10 +11,10 @@ use weave_common::types::{EndpointId, NetworkId, SegmentId};
 use weave_common::warnings::Warning;
 use weave_config::Scope;
 use weave_datapath::{DatapathError, HostDatapath};
-use weave_dns::DnsStatus;
+use weave_dns::{DnsStatus, ListenError};
 use weave_ipam::IpamStatus;
 use weave_linux::link::LinkTraffic;
-use weave_linux::{memory, tap};
+use weave_linux::{listeners, memory, tap};
 use weave_mesh::{Kind, MeshStatus};
 use weave_network::{
     EndpointStatus, MulticastStatus, NetworkDirectory, NetworkStatus, TransportStatus,
@@ -277,7 +277,16 @@ impl Collector {
     }
 
     fn dns_warning(&self, report: &Report) -> Option<Warning> {
-        let error = self.daemon.dns.as_ref()?.listening().err()?;
+        let dns = self.daemon.dns.as_ref()?;
+        let error = dns.listening().err()?;
+
+        // The clients of another server, such as a Pi-hole, name the same address.
+        if let ListenError::Unused(address) = error
+            && dns.has_clients_at(address.ip())
+            && !listeners::has_udp_socket(address)
+        {
+            return Some(own_warnings::of_unserved_clients(address));
+        }
         own_warnings::of_dns(&error, report.dns.as_ref()?.server_required)
     }
 

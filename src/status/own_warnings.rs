@@ -1,5 +1,7 @@
 //! Derives this host's warnings from the status of its subsystems.
 
+use std::net::SocketAddr;
+
 use weave_common::warnings::Warning;
 use weave_dns::ListenError;
 use weave_ipam::{IpamState, IpamStatus};
@@ -52,6 +54,15 @@ pub(super) fn of_dns(error: &ListenError, is_required: bool) -> Option<Warning> 
         warning
             .outage_if(is_required)
             .see("weavedns-is-not-listening"),
+    )
+}
+
+/// Warns that containers name the address of the server, which nobody has requested.
+pub(super) fn of_unserved_clients(address: SocketAddr) -> Warning {
+    let ip = address.ip();
+    Warning::new(
+        format!("a container has the DNS server {ip}, but nothing is listening there"),
+        "remove its `dns` setting, which names don't need, or run `weave launch --dns`",
     )
 }
 
@@ -134,6 +145,7 @@ mod tests {
     fn a_bridge_without_an_address_needs_a_restart_of_dockerd() {
         let warning = of_dns(&ListenError::NoBridge, false).unwrap();
         assert!(warning.remedy.contains("restart dockerd"));
-        assert_eq!(of_dns(&ListenError::Unused, false), None);
+        let address = "172.17.0.1:53".parse().unwrap();
+        assert_eq!(of_dns(&ListenError::Unused(address), false), None);
     }
 }

@@ -215,7 +215,7 @@ pub enum ListenError {
     Disabled,
     /// The server runs on demand, and there is none.
     #[error("not requested; `weave dns-args` or `weave launch --dns` starts it")]
-    Unused,
+    Unused(SocketAddr),
     /// The server runs on demand, and has left its address to another program.
     #[error("{0}: Address already in use at the last attempt; `weave dns-args` tries again")]
     Yielded(SocketAddr),
@@ -244,7 +244,7 @@ pub enum ListenError {
 impl ListenError {
     /// Returns whether the server does not even try to listen, because it is not needed.
     fn is_idle(&self) -> bool {
-        matches!(self, Self::Unused | Self::Yielded(_))
+        matches!(self, Self::Unused(_) | Self::Yielded(_))
     }
 }
 
@@ -427,7 +427,7 @@ impl Dns {
         });
         self.shared.demand_changed.notify_one();
         let is_pending = |state: &Result<_, _>| {
-            matches!(state, Err(ListenError::Starting | ListenError::Unused))
+            matches!(state, Err(ListenError::Starting | ListenError::Unused(_)))
         };
         let outcome = listening.wait_for(|state| !is_pending(state)).await;
         outcome.expect("`self` has the sender").clone().map(drop)
@@ -488,7 +488,7 @@ impl Dns {
         match demand {
             None | Some((true, _)) => Ok(()),
             Some((false, Holder::Other)) => Err(ListenError::Yielded(address)),
-            Some((false, _)) => Err(ListenError::Unused),
+            Some((false, _)) => Err(ListenError::Unused(address)),
         }
     }
 
@@ -626,7 +626,7 @@ impl Dns {
         let has_clients = match &listening {
             Ok(address)
             | Err(ListenError::Bind { address, .. } | ListenError::Stopped(address)) => {
-                shared.read(|zone| zone.acl.clients(address.ip()).next().is_some())
+                self.has_clients_at(address.ip())
             }
             Err(_) => false,
         };
@@ -652,6 +652,12 @@ impl Dns {
             unreachable,
             entries: Vec::new(),
         }
+    }
+
+    /// Returns whether a container on our networks has `address` among its DNS servers.
+    pub fn has_clients_at(&self, address: IpAddr) -> bool {
+        self.shared
+            .read(|zone| zone.acl.clients(address).next().is_some())
     }
 
     /// Changes the added names, persisting them before they are published.
