@@ -99,14 +99,14 @@ impl Listing {
         endpoint.ipv4.filter(|_| is_on_segment)
     }
 
-    /// Removes those containers of `stopped` hosts whose labels a container of another host has too.
+    /// Removes those containers of `stopped` hosts whose labels a ready container of another host has.
     ///
     /// Nothing shows whether a stopped host is still running. Its container is better than no
     /// route, but must not take a share of the requests from one that is known to work.
     pub(crate) fn prefer_replicas_to(&mut self, stopped: &BTreeSet<PeerId>) {
         let mut replicated = BTreeSet::new();
         for listed in self.containers.values() {
-            if !stopped.contains(&listed.owner) {
+            if !stopped.contains(&listed.owner) && listed.entry.is_ready() {
                 replicated.insert(listed.entry.labels.clone());
             }
         }

@@ -94,6 +94,11 @@ pub(crate) fn is_valid_name(name: &str) -> bool {
 }
 
 impl Entry {
+    /// Returns whether a proxy sends requests to the container.
+    pub(crate) fn is_ready(&self) -> bool {
+        !self.is_paused && matches!(self.health, None | Some(Health::Healthy))
+    }
+
     /// Returns Docker's word for the container's state.
     pub(crate) fn status(&self) -> &'static str {
         if self.is_paused { "paused" } else { "running" }

@@ -32,6 +32,8 @@ pub struct Table {
     hosts: BTreeMap<PeerId, BTreeMap<Kind, Received>>,
     /// The known hosts that have not delivered their catalog, and when to give up on each.
     awaited: BTreeMap<PeerId, Instant>,
+    /// The hosts whose daemon has stopped on request, and has not been reachable since.
+    stopped: BTreeSet<PeerId>,
     started: Instant,
     /// Whether the mesh has delivered the records that it had when the table subscribed.
     is_current: bool,
@@ -65,6 +67,7 @@ impl Table {
         Self {
             hosts: BTreeMap::new(),
             awaited,
+            stopped: BTreeSet::new(),
             started,
             is_current: false,
         }
@@ -87,6 +90,7 @@ impl Table {
             } => {
                 if kind == Kind::CATALOG && !records.is_empty() {
                     self.handle_delivered(owner, presence, now);
+                    self.note_stop(owner, &records, presence);
                 }
                 self.set_records(owner, kind, records, presence);
             }
@@ -104,6 +108,7 @@ impl Table {
     pub fn forget(&mut self, host: PeerId) {
         self.hosts.remove(&host);
         self.awaited.remove(&host);
+        self.stopped.remove(&host);
     }
 
     /// Replaces a host's records of one kind. This host's own are [`Presence::Reachable`].
@@ -151,7 +156,7 @@ impl Table {
         let mut stopped = BTreeSet::new();
         for (host, catalog) in self.all(Kind::CATALOG) {
             if catalog.presence == Presence::Failed {
-                if catalog.records.get(STOPPED).is_none() {
+                if !self.stopped.contains(&host) {
                     continue;
                 }
                 stopped.insert(host);
@@ -209,6 +214,16 @@ impl Table {
             self.awaited.remove(&host);
         } else if let Some(deadline) = self.awaited.get_mut(&host) {
             *deadline = (now + CONNECT_TIMEOUT).min(*deadline);
+        }
+    }
+
+    /// Notes whether a host has stopped. The records of its next daemon can arrive while it still
+    /// counts as failed.
+    fn note_stop(&mut self, host: PeerId, catalog: &Records, presence: Presence) {
+        if catalog.get(STOPPED).is_some() {
+            self.stopped.insert(host);
+        } else if presence != Presence::Failed {
+            self.stopped.remove(&host);
         }
     }
 
@@ -348,6 +363,29 @@ mod tests {
 
         fixture.deliver_site(5, "shop", Reachable);
         assert_eq!(fixture.names().unwrap(), "c4 c5");
+    }
+
+    #[test]
+    fn a_replica_that_serves_nothing_does_not_displace_a_stopped_one() {
+        let mut fixture = Fixture::start(&[]);
+        fixture.deliver_site(2, "shop", Failed);
+
+        let mut starting = entry("c3", &[("traefik.site", "shop")]);
+        starting.health = Some(crate::Health::Starting);
+        let replica = Host::new("traefik.").with(starting, "10.0.0.3");
+        fixture.records(3, Kind::ENDPOINT, &replica.endpoints(), Reachable);
+        fixture.records(3, Kind::CATALOG, &replica.catalog(), Reachable);
+        assert_eq!(fixture.names().unwrap(), "c2 c3");
+    }
+
+    #[test]
+    fn a_stopped_host_stays_listed_while_it_returns_but_not_if_it_then_fails() {
+        let mut fixture = Fixture::start(&[]);
+        fixture.deliver_site(2, "shop", Failed);
+        for (presence, expected) in [(Failed, "c2"), (Reachable, "c2"), (Failed, "")] {
+            fixture.deliver(2, presence);
+            assert_eq!(fixture.names().unwrap(), expected);
+        }
     }
 
     #[test]
