@@ -26,7 +26,7 @@ fn status_output_contains_no_secrets() {
         "ipam",
         "dns",
         "proxy",
-        "tunnel",
+        "hosts",
         "plugin",
         "settings",
     ] {

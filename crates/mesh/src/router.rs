@@ -28,7 +28,7 @@ const SPARE_HOPS: u32 = 8;
 #[non_exhaustive]
 pub enum SendError {
     /// There is currently no route to the peer.
-    #[error("no route to host {0}")]
+    #[error("the mesh has no route to {0}")]
     Unreachable(PeerId),
     /// The payload exceeds [`MAX_PAYLOAD`].
     #[error("payload of {0} bytes exceeds the limit of {max} bytes", max = MAX_PAYLOAD)]

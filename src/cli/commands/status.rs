@@ -193,6 +193,7 @@ fn extract(report: &str, section: Option<Section>) -> Result<String, io::Error> 
             "mesh": report["mesh"],
             "transports": report["transports"],
             "tunnel": report["tunnel"],
+            "faulty_paths": report["health"]["faulty_paths"],
         }),
         Some(Section::Networks) => report["segments"].take(),
         Some(Section::Plugin) => json!({

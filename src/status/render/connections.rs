@@ -51,7 +51,7 @@ pub(super) fn connections(report: &Report, text: &mut Text) {
     }
 }
 
-fn peer_name(connection: &ConnectionStatus, names: &Nicknames) -> Cell {
+pub(super) fn peer_name(connection: &ConnectionStatus, names: &Nicknames) -> Cell {
     match (connection.peer, &connection.nickname) {
         (Some(peer), Some(nickname)) if names.is_shared(nickname) => cell(names.unique(peer)),
         (_, nickname) => optional(nickname.as_ref()),

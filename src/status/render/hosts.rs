@@ -68,7 +68,9 @@ fn faulty_paths(report: &Report, text: &mut Text) {
 
 /// Lists the connections that are not established, with the reason.
 fn attempts(mesh: &MeshStatus, text: &mut Text) {
-    text.start_table("CONNECTION  STATE  REASON");
+    let names = mesh.nicknames();
+
+    text.start_table("CONNECTION  HOST  STATE  REASON");
     for connection in &mesh.connections {
         if connection.state == ConnectionState::Established {
             continue;
@@ -77,6 +79,7 @@ fn attempts(mesh: &MeshStatus, text: &mut Text) {
         let direction = if connection.outbound { "to" } else { "from" };
         text.add_row([
             cell(format!("{direction} {}", connection.address)),
+            connections::peer_name(connection, &names),
             connections::state(connection.state),
             cell(connections::info(connection, None)),
         ]);

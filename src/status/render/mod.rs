@@ -49,6 +49,8 @@ pub(crate) enum Section {
     /// The services of all hosts, and used addresses.
     Health,
     /// All hosts, the paths to them, and failed connections.
+    // The command of an earlier build asks for `tunnel` with every report.
+    #[value(alias = "tunnel")]
     Hosts,
     /// Networks, and the hosts that have them.
     Networks,
