@@ -183,13 +183,15 @@ fn a_removed_host_admits_no_newcomer_until_it_has_a_mesh_of_its_own() {
     assert!(!sim.lets_in(rebuilt, 2) && !sim.lets_in(rebuilt, 3));
     assert!(sim.lets_in(2, 3));
 
-    // It was a thief who removed them.
+    // It was a thief who removed them, and another host has obeyed it.
     sim.kill(rebuilt);
-    let keep = [2, 3].map(|node| sim.nodes[node].id).into();
-    sim.rotate(2, &keep, &[0, 1]);
+    let keep = [1, 2, 3].map(|node| sim.nodes[node].id).into();
+    sim.rotate(2, &keep, &[0]);
     sim.run(ms(5000));
     let newcomer = sim.launch(sim.key(2), &[3]);
-    sim.expect_mesh_of(&[2, 3, newcomer], 60);
+    sim.run_until("the newcomer has joined", ms(60_000), |sim| {
+        sim.lets_in(newcomer, 2) && sim.lets_in(3, newcomer)
+    });
 }
 
 #[test]

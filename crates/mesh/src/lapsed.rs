@@ -115,14 +115,15 @@ impl Lapsed {
         }
     }
 
-    /// Notes that this host has changed its credentials, which counts against the cached peers too.
-    pub(super) fn handle_retired(&mut self, cause: Lapse) {
+    pub(super) fn set_against_cached(&mut self, cause: Lapse) {
         self.against_cached = Some(cause);
+    }
 
-        // A removal says nothing about the mesh that the new credentials belong to.
+    /// Forgets that this host was removed, which says nothing about the mesh of its new password.
+    pub(super) fn handle_new_password(&mut self) {
         for entry in self.peers.values_mut() {
             if entry.cause == Lapse::RemovedHere {
-                entry.cause = cause;
+                entry.cause = Lapse::Refused;
             }
         }
     }

@@ -17,11 +17,7 @@ impl MeshState {
     /// Handles a handshake that failed after `peer` had proved its identity.
     pub fn handle_refusal(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) {
         if *refusal == Refusal::RemovedFromMeshHere {
-            // Another removed host may have reported the peer before it refused this one.
-            if self.lapsed.contains(peer) && self.lapsed.cause(peer) == Some(Lapse::Reported) {
-                self.lapsed.insert(peer, Lapse::RemovedHere, now);
-                self.schedule_persist(now);
-            }
+            // The refusal is not authenticated by a password, so it counts only from a member.
             self.lapse_if_unreachable(peer, Lapse::RemovedHere, now);
         } else if refusal.ends_membership() || self.members.has_left(peer, refusal) {
             self.lapse_if_unreachable(peer, Lapse::Refused, now);
@@ -31,7 +27,7 @@ impl MeshState {
     /// Returns the only peers that handshakes may admit, if a member has refused this host as removed.
     ///
     /// A newcomer with this host's password is then meant for the mesh that has replaced it. Known
-    /// peers stay, because a thief may have removed them all. Removing the thief lifts the limit.
+    /// peers stay, because a thief may have removed them all. A new password lifts the limit.
     pub fn closed_membership(&self) -> Option<BTreeSet<PeerId>> {
         let mut removers = self.lapsed.removers();
         if !removers.any(|peer| self.members.roster.admits(peer)) {
@@ -94,7 +90,8 @@ impl MeshState {
 
     fn lapse_all_peers(&mut self, cause: Lapse, now: Instant) {
         debug!(?cause, "all peers must authenticate again");
-        self.lapsed.handle_retired(cause);
+        self.lapsed.set_against_cached(cause);
+        self.lapsed.handle_new_password();
 
         let sessions: Vec<_> = self.sessions.iter().map(|(conn, _)| conn).collect();
         for conn in sessions {

@@ -36,12 +36,15 @@ impl MeshState {
         }
     }
 
-    /// Forgets the peers that have been unreachable for long, unless they are still members.
+    /// Forgets the peers that have been unreachable for long, unless they are still members, or
+    /// are the evidence that this host was removed.
     pub(super) fn forget_expired(&mut self, now: Instant) {
         // All hosts keep the same members, because the list is ordered by ID.
         let mut kept = 0;
+        let removers = Vec::from_iter(self.lapsed.removers());
         for peer in self.peers.expired(self.config.forget_after, now) {
-            if kept < self.config.max_dead_members && self.standing(peer) == Standing::Member {
+            let is_needed = self.standing(peer) == Standing::Member || removers.contains(&peer);
+            if kept < self.config.max_dead_members && is_needed {
                 kept += 1;
             } else {
                 self.forget(peer, now);

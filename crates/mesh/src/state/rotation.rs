@@ -247,6 +247,9 @@ impl MeshState {
             }
         }
 
+        self.lapsed.handle_new_password();
+        self.schedule_persist(now);
+
         let known = self.known_peers();
         let keyring = Arc::new(keyring);
         let roster = &mut self.members.roster;
