@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use weave_common::types::{Mac, PeerId, SegmentId};
 use weave_mesh::Records;
 
-use super::parties::{Located, Parties, Query};
+use super::parties::{Parties, Query};
 use super::party::{Mode, Party};
 use super::rule::{Name, PortRange, Source};
 
@@ -195,7 +195,7 @@ impl Compiler {
     ) {
         self.is_selection_stale = false;
         if wanted.is_some() != self.selectors.is_some() {
-            changes.extend(|| self.address_elements(), wanted.is_some());
+            changes.extend(|| self.all_elements(&Selectors::new()), wanted.is_some());
         }
 
         // A selector keeps its ID, so that neither its elements nor the rules that use it change.
@@ -219,12 +219,11 @@ impl Compiler {
     }
 
     /// Returns all elements that the kernel needs.
-    pub(super) fn elements(&self) -> impl Iterator<Item = SetElement> {
-        self.selectors.iter().flat_map(|selectors| {
-            self.address_elements()
-                .into_iter()
-                .chain(self.selected_elements(selectors))
-        })
+    pub(super) fn elements(&self) -> BTreeSet<SetElement> {
+        match &self.selectors {
+            Some(selectors) => self.all_elements(selectors),
+            None => BTreeSet::new(),
+        }
     }
 
     /// Returns the selectors that the rules of a local endpoint need.
@@ -334,23 +333,24 @@ impl Compiler {
         elements
     }
 
-    /// Returns the elements that do not depend on selectors.
-    fn address_elements(&self) -> BTreeSet<SetElement> {
-        let mut elements = Vec::new();
-        let mut open = BTreeSet::new();
-        for Located { party, .. } in self.parties.all() {
-            let addresses = party.all_addresses();
-            elements.extend(addresses.map(|address| self.address_element(&party, address)));
-            if !is_closed(&party) {
-                open.insert(party.mac);
-            }
-            elements.extend(mac_elements(self.tag, party.mac, &[party]));
-        }
+    /// Returns the elements of all endpoints for `selectors`, and those that depend on none.
+    fn all_elements(&self, selectors: &Selectors) -> BTreeSet<SetElement> {
+        // Decoding takes most of the time, so each endpoint is decoded only once.
+        let mut parties = Vec::from_iter(self.parties.all().map(|found| found.party));
+        parties.sort_unstable_by_key(|party| party.mac);
 
-        // A MAC address is closed only if all endpoints that have it are.
-        let is_open =
-            |element: &_| matches!(element, SetElement::Closed { mac, .. } if open.contains(mac));
-        elements.retain(|element| !is_open(element));
+        let mut elements = Vec::new();
+        for group in parties.chunk_by(|one, other| one.mac == other.mac) {
+            let mac = group[0].mac;
+            elements.extend(mac_elements(self.tag, mac, group));
+            if !selectors.is_empty() {
+                elements.extend(selected(mac, group, selectors));
+            }
+            for party in group {
+                let addresses = party.all_addresses();
+                elements.extend(addresses.map(|address| self.address_element(party, address)));
+            }
+        }
         BTreeSet::from_iter(elements)
     }
 
@@ -532,6 +532,7 @@ mod tests {
     fn clients(compiler: &Compiler) -> usize {
         compiler
             .elements()
+            .into_iter()
             .filter(|element| matches!(element, SetElement::Client { .. }))
             .count()
     }
@@ -600,7 +601,7 @@ mod tests {
                         let is_valid = if is_added { kernel.insert(element) } else { kernel.remove(&element) };
                         prop_assert!(is_valid, "{element:?}");
                     }
-                    prop_assert_eq!(&kernel, &compiler.elements().collect());
+                    prop_assert_eq!(&kernel, &compiler.elements());
                 }
             }
         }
