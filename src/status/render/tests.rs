@@ -264,7 +264,26 @@ fn hosts_are_shown_with_their_paths_connections_and_traffic() {
     assert_eq!(
         section(&report, Section::Hosts, Style::Plain),
         "\
-HOSTSTABLE
+HOST   ID          PATH           ADDRESS    RTT     LOSS  MTU   VERSION  REASON
+node1  0101010101  this host      -          -       -     -     3.0.0    -
+node2  0202020202  direct, VXLAN  192.0.2.2  412 µs  0 %   1450  3.0.0    nothing is encrypted
+node3  0303030303  unreachable    -          -       -     -     3.0.0    -
+
+FROM   TO     FAULT
+node1  node2  lossy
+node2  node1  lossy
+node2  node1  tcp
+
+PEER   SOURCE    ADDRESSES
+node2  settings  192.0.2.2:6783
+
+CONNECTION         HOST  STATE     REASON
+to 192.0.2.3:6783  -     retrying  connection refused; retrying in 1m 15s
+
+TUNNEL TO  CIPHER       KEY AGE  SENT    RECEIVED  RELAYED  DROPPED
+node2      AES-256-GCM  1m 15s   1.5 MB  999 B     0 B      2 replayed
+node3      -            -        0 B     0 B       0 B      none
+dropped (unknown host): 1 unknown_session
 "
     );
 }
@@ -286,7 +305,7 @@ fn the_plugin_is_shown_with_its_sockets() {
         shown(Section::Plugin),
         "\
 network scope is local: this engine is not part of a swarm (WEAVE_SCOPE is auto)
-listening for peers on 0.0.0.0:6783
+listening for other hosts on 0.0.0.0:6783
 
 SOCKET                          STATE
 /run/docker/plugins/weave.sock  listening
