@@ -432,7 +432,9 @@ impl Lab {
         let options = format!("-u -b 10M -l {size} -n {}", 2000 * size);
         let sum = self.iperf_sum(&format!("10.0.0.{}", to + 1), from, to, &options);
         let [packets, lost] = ["packets", "lost_packets"].map(|name| sum[name].as_u64().unwrap());
-        assert!(packets >= 1000 && lost < packets * 9 / 10, "{sum}");
+
+        // The server stops reading when the client finishes, and counts no datagram after that.
+        assert!(packets - lost >= 200, "{sum}");
     }
 
     /// Runs iperf3 and returns its receiver-side summary.
