@@ -43,7 +43,13 @@ fn all_hosts(report: &Report, mesh: &MeshStatus, text: &mut Text) {
 
     text.start_table("HOST  ID  PATH  ADDRESS  RTT  LOSS  MTU  VERSION  REASON");
     for peer in &mesh.peers {
-        let transport = transport(report, peer.id).filter(|_| peer.reachable);
+        // An unreachable host's last transport says nothing about its path now.
+        let transport = if peer.reachable {
+            transport(report, peer.id)
+        } else {
+            None
+        };
+
         let mut row = vec![cell(&peer.nickname), cell(peer.id.short())];
         row.extend(path_columns(report, mesh, peer, &faulty));
         row.push(optional(transport.and_then(|transport| transport.mtu)));
