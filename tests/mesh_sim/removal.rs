@@ -195,18 +195,45 @@ fn a_removed_host_admits_no_newcomer_until_it_has_a_mesh_of_its_own() {
 }
 
 #[test]
-fn a_removed_host_can_move_to_another_mesh() {
-    const OTHER: PasswordKey = PasswordKey([9; 32]);
-    let mut sim = mesh(1, 3);
-    sim.remove(0, &[2]);
+fn a_removed_host_learns_of_its_removal_after_it_has_met_another() {
+    let mut sim = mesh(1, 4);
+    sim.kill(3);
+    sim.remove(0, &[2, 3]);
     sim.run(ms(20_000));
+
+    sim.kill(0);
+    sim.kill(1);
+    sim.reboot(3);
+    sim.run(ms(20_000));
+    assert!(sim.lets_in(3, 2));
+
+    sim.reboot(0);
+    sim.run_until("the host admits no newcomer", ms(600_000), |sim| {
+        sim.nodes[3].state.closed_membership().is_some()
+    });
+}
+
+#[test]
+fn a_removed_host_stays_closed_until_it_moves_to_another_mesh() {
+    const OTHER: PasswordKey = PasswordKey([9; 32]);
+    let setup = Setup {
+        forget_after: Duration::from_secs(60),
+        ..signed()
+    };
+    let mut sim = mesh(1, 3);
+    sim.restart(2, &setup, false);
+    sim.run(ms(10_000));
+    sim.remove(0, &[2]);
+    sim.run(ms(600_000));
     assert!(sim.nodes[2].state.closed_membership().is_some());
 
     sim.set_passwords(2, Passwords::new(OTHER));
     let state = &mut sim.nodes[2].state;
     state.handle_credentials_changed(Some(Lapse::PasswordRetired), sim.now);
     sim.drain(2);
-    sim.run(ms(60_000));
+
+    // It forgets the old mesh, but keeps dialling it, and is refused each time.
+    sim.run(ms(1_800_000));
 
     let other = sim.launch(OTHER, &[2]);
     sim.expect_mesh_of(&[2, other], 60);

@@ -164,10 +164,14 @@ impl Lapsed {
         self.report_at.take_if(|at| *at <= now)?;
 
         // Report only lapses that concern other hosts. This host's departure from a swarm does not
-        // affect the remaining nodes.
+        // affect the remaining nodes. Another removed host must get its own refusal, which it would
+        // ignore from a peer that has already lapsed.
         let mut peers = BTreeSet::new();
         for (peer, entry) in &self.peers {
-            let concerns_others = !matches!(entry.cause, Lapse::SwarmLeft | Lapse::Reported);
+            let concerns_others = !matches!(
+                entry.cause,
+                Lapse::SwarmLeft | Lapse::RemovedHere | Lapse::Reported
+            );
             if concerns_others && entry.back_since.is_none() {
                 peers.insert(*peer);
             }

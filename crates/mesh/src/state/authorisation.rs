@@ -16,7 +16,10 @@ use crate::{Kind, MeshEvent, Records, Refusal};
 impl MeshState {
     /// Handles a handshake that failed after `peer` had proved its identity.
     pub fn handle_refusal(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) {
-        if *refusal == Refusal::RemovedFromMeshHere {
+        // A forgotten peer belongs to a mesh that this host has left, and still refuses its identity.
+        let is_forgotten = self.replica.position(peer).is_forgotten();
+
+        if *refusal == Refusal::RemovedFromMeshHere && !is_forgotten {
             // The refusal is not authenticated by a password, so it counts only from a member.
             self.lapse_if_unreachable(peer, Lapse::RemovedHere, now);
         } else if refusal.ends_membership() || self.members.has_left(peer, refusal) {
