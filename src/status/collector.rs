@@ -281,7 +281,7 @@ impl Collector {
         let error = dns.listening().err()?;
 
         // The clients of another server, such as a Pi-hole, name the same address.
-        if let ListenError::Unused(address) = error
+        if let ListenError::Unused(address) | ListenError::Yielded(address) = error
             && dns.has_clients_at(address.ip())
             && !listeners::has_udp_socket(address)
         {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
@@ -18,10 +18,9 @@ const SERVING_STATES: [&str; 2] = ["0A", "07"];
 /// Blocks the thread while it reads the descriptors of all processes.
 pub fn process_name(protocol: &str, ports: &RangeInclusive<u16>) -> Option<String> {
     let mut sockets = BTreeSet::new();
-    for suffix in ["", "6"] {
-        if let Ok(table) = File::open(format!("/proc/thread-self/net/{protocol}{suffix}")) {
-            let rows = BufReader::new(table).lines().map_while(Result::ok);
-            sockets.extend(rows.filter_map(|row| serving_socket(&row, ports)));
+    for table in [protocol, &format!("{protocol}6")] {
+        for socket in serving_sockets(table).filter(|socket| ports.contains(&socket.local.port())) {
+            sockets.insert(PathBuf::from(format!("socket:[{}]", socket.inode)));
         }
     }
     if sockets.is_empty() {
@@ -43,38 +42,57 @@ pub fn process_name(protocol: &str, ports: &RangeInclusive<u16>) -> Option<Strin
 }
 
 /// Returns whether a UDP socket in this thread's network namespace may receive datagrams for
-/// `address`. Any IPv6 socket on the port counts.
+/// `address`.
 pub fn has_udp_socket(address: SocketAddr) -> bool {
-    let port = format!(":{:04X}", address.port());
-    let mut local_addresses = vec![format!("00000000{port}")];
-    if let SocketAddr::V4(address) = address {
-        local_addresses.push(format!("{}{port}", hexadecimal(*address.ip())));
-    }
-
-    let read = |name| fs::read_to_string(format!("/proc/thread-self/net/{name}"));
-    let ipv4 = read("udp").unwrap_or_default();
-    let ipv6 = read("udp6").unwrap_or_default();
-    let local = |row: &str| row.split_whitespace().nth(1).unwrap_or_default().to_owned();
-    ipv4.lines()
-        .any(|row| local_addresses.contains(&local(row)))
-        || ipv6.lines().any(|row| local(row).ends_with(&port))
+    let mut sockets = serving_sockets("udp").chain(serving_sockets("udp6"));
+    sockets.any(|Socket { local, .. }| {
+        let ip = local.ip().to_canonical();
+        local.port() == address.port() && (ip.is_unspecified() || ip == address.ip())
+    })
 }
 
-/// Formats an address as proc_net(5) does, which prints its bytes as a native integer.
-fn hexadecimal(address: Ipv4Addr) -> String {
-    format!("{:08X}", u32::from_ne_bytes(address.octets()))
+/// A socket that listens, or receives datagrams from anywhere.
+struct Socket {
+    local: SocketAddr,
+    inode: u64,
 }
 
-/// Returns the target of a descriptor's link for the socket in `row`, if it serves one of `ports`.
-fn serving_socket(row: &str, ports: &RangeInclusive<u16>) -> Option<PathBuf> {
+/// Returns the serving sockets in a table of proc_net(5), such as `udp6`.
+fn serving_sockets(table: &str) -> impl Iterator<Item = Socket> + use<> {
+    let file = File::open(format!("/proc/thread-self/net/{table}")).into_iter();
+    let rows = file.flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
+    rows.filter_map(|row| serving_socket(&row))
+}
+
+fn serving_socket(row: &str) -> Option<Socket> {
     let fields: Vec<_> = row.split_whitespace().collect();
     let [_, local, _, state, _, _, _, _, _, inode, ..] = fields[..] else {
         return None;
     };
+    if !SERVING_STATES.contains(&state) {
+        return None;
+    }
 
-    let port = u16::from_str_radix(local.split_once(':')?.1, 16).ok()?;
-    let is_serving = ports.contains(&port) && SERVING_STATES.contains(&state);
-    is_serving.then(|| format!("socket:[{inode}]").into())
+    let (address, port) = local.split_once(':')?;
+    let port = u16::from_str_radix(port, 16).ok()?;
+    Some(Socket {
+        local: SocketAddr::new(parse_address(address)?, port),
+        inode: inode.parse().ok()?,
+    })
+}
+
+/// Parses an address of proc_net(5), which prints each four bytes as a native integer.
+fn parse_address(text: &str) -> Option<IpAddr> {
+    let mut bytes = Vec::new();
+    for start in (0..text.len()).step_by(8) {
+        let word = u32::from_str_radix(text.get(start..start + 8)?, 16).ok()?;
+        bytes.extend(word.to_ne_bytes());
+    }
+
+    match <[u8; 4]>::try_from(bytes) {
+        Ok(ipv4) => Some(ipv4.into()),
+        Err(bytes) => Some(<[u8; 16]>::try_from(bytes).ok()?.into()),
+    }
 }
 
 #[cfg(test)]
@@ -99,6 +117,13 @@ mod tests {
             let _resolved = UdpSocket::bind("127.0.0.53:53").unwrap();
             assert!(!has_udp_socket(address));
             assert!(has_udp_socket("127.0.0.53:53".parse().unwrap()));
+
+            let _unbound = UdpSocket::bind("[::1]:53").unwrap();
+            assert!(!has_udp_socket(address));
+            assert!(has_udp_socket("[::1]:53".parse().unwrap()));
+
+            let _dual_stack = UdpSocket::bind("[::]:54").unwrap();
+            assert!(has_udp_socket("127.0.0.1:54".parse().unwrap()));
         });
     }
 }
