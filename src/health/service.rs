@@ -70,6 +70,8 @@ pub(crate) enum SwarmFaultKind {
     Crashing,
     /// An update has failed, but enough tasks run.
     UpdatePaused,
+    /// It is global, and no node qualifies. Users also arrange that to stop such a service.
+    NoNodes,
 }
 
 /// A network of a service.
@@ -108,6 +110,16 @@ impl FaultKind {
             Self::NotListening => "not listening",
             Self::Unhealthy => "unhealthy",
         }
+    }
+}
+
+impl SwarmFault {
+    /// Returns whether the service is down, or has too few tasks.
+    pub(crate) fn is_outage(&self) -> bool {
+        matches!(
+            self.kind,
+            SwarmFaultKind::MissingTasks | SwarmFaultKind::Crashing
+        )
     }
 }
 

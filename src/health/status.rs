@@ -7,7 +7,7 @@ use weave_common::types::PeerId;
 use weave_common::warnings::Warning;
 use weave_network::PathFault;
 
-use super::service::{Fault, FaultKind, ServiceNetwork, SwarmFault, SwarmFaultKind};
+use super::service::{Fault, FaultKind, ServiceNetwork, SwarmFault};
 
 /// The services and faults of all hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,11 +155,7 @@ impl ServiceHealth {
     pub(crate) fn has_outage(&self) -> bool {
         use FaultKind::{Crashing, GivenUp, NotListening};
 
-        if self
-            .swarm
-            .as_ref()
-            .is_some_and(|swarm| swarm.kind != SwarmFaultKind::UpdatePaused)
-        {
+        if self.swarm.as_ref().is_some_and(SwarmFault::is_outage) {
             return true;
         }
         let mut faults = self.hosts.iter().filter_map(|host| host.fault.as_ref());

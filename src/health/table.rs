@@ -10,7 +10,7 @@ use weave_network::PathFault;
 
 use super::placement::{MAX_SERVICES, Placement};
 use super::record::{self, Condition, Stop};
-use super::service::{SwarmFault, SwarmFaultKind};
+use super::service::SwarmFault;
 use super::status::{
     AddressUsage, FaultyPath, FullNetwork, HealthStatus, LostHost, ServiceHealth, ServiceHost,
 };
@@ -343,7 +343,7 @@ fn service(name: &[u8], placements: Vec<(PeerId, Presence, Placement)>) -> Servi
         let is_current = presence != Presence::Failed;
 
         // A manager that is behind the others must not hide an outage.
-        let is_mild = |fault: &SwarmFault| fault.kind == SwarmFaultKind::UpdatePaused;
+        let is_mild = |fault: &SwarmFault| !fault.is_outage();
         if is_current && placement.swarm.is_some() && service.swarm.as_ref().is_none_or(is_mild) {
             service.swarm = placement.swarm;
         }
@@ -375,6 +375,7 @@ fn printable(name: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::health::SwarmFaultKind;
 
     const OWN: PeerId = PeerId::from_bytes([1; 16]);
     const OTHER: PeerId = PeerId::from_bytes([2; 16]);

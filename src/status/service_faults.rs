@@ -49,7 +49,7 @@ pub(super) fn warnings(health: &HealthStatus, names: &Nicknames) -> Vec<Warning>
 /// Returns the warning about a service, if it has a fault.
 pub(crate) fn describe(service: &ServiceHealth, names: &Nicknames) -> Option<Warning> {
     match &service.swarm {
-        Some(fault) if fault.kind != SwarmFaultKind::UpdatePaused || service.fault().is_none() => {
+        Some(fault) if fault.is_outage() || service.fault().is_none() => {
             Some(of_swarm(&service.name, fault))
         }
         _ => Some(of_container(service, service.fault()?, names)),
@@ -114,11 +114,19 @@ fn of_swarm(name: &str, fault: &SwarmFault) -> Warning {
     );
 
     let warning = |problem| Warning::new(format!("{problem}: {subject}"), &remedy);
-    match kind {
-        SwarmFaultKind::MissingTasks => warning("a service lacks tasks").outage(),
-        SwarmFaultKind::Crashing => warning("a service keeps crashing").outage(),
+    let warning = match kind {
+        SwarmFaultKind::MissingTasks => warning("a service lacks tasks"),
+        SwarmFaultKind::Crashing => warning("a service keeps crashing"),
         SwarmFaultKind::UpdatePaused => warning("the update of a service has failed"),
-    }
+        SwarmFaultKind::NoNodes => Warning::new(
+            format!("a global service matches no available node: {name}"),
+            format!(
+                "on a manager, compare the constraints in `docker service inspect --pretty \
+                 {service}` with the nodes, or remove the service"
+            ),
+        ),
+    };
+    warning.outage_if(fault.is_outage())
 }
 
 fn of_container(service: &ServiceHealth, fault: &Fault, names: &Nicknames) -> Warning {

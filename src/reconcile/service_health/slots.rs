@@ -87,9 +87,17 @@ impl Slots {
         let lacks_slots = (slots.len() as u64) < desired && is_overdue(&SlotId::default(), now);
         let sound = (slots.len() - crashing.len() - vacant.len()) as u64;
 
+        // Swarm creates no task for a node that does not qualify. A job may have finished on all.
+        let is_nowhere = service.spec.mode.global.is_some()
+            && slots.is_empty()
+            && tasks.iter().all(|task| task.status.state != "complete");
+        let lacks_nodes = is_nowhere && is_overdue(&SlotId::default(), now);
+
         // Hosts do not publish a short-lived container, so nothing would announce its end.
         let is_young = |slot: &Slot| now.since(slot.current.updated_at) < GRACE;
-        self.is_unsettled = running + finished < desired || slots.values().any(is_young);
+        self.is_unsettled = running + finished < desired
+            || slots.values().any(is_young)
+            || (is_nowhere && !lacks_nodes);
 
         let (kind, error) = if sound < desired && !crashing.is_empty() {
             let error = last_error(crashing.iter().flat_map(|slot| slot.tasks()));
@@ -98,6 +106,8 @@ impl Slots {
             let error = last_error(vacant.iter().flat_map(|slot| slot.tasks()));
             let state = vacant.first().map(|slot| slot.describe());
             (SwarmFaultKind::MissingTasks, error.or(state))
+        } else if lacks_nodes {
+            (SwarmFaultKind::NoNodes, None)
         } else if desired > 0 && service.update_status.state.ends_with("paused") {
             (SwarmFaultKind::UpdatePaused, last_error(tasks.iter()))
         } else {
@@ -270,7 +280,7 @@ mod tests {
 
     use serde_json::{Value, from_value, json};
 
-    use super::SwarmFaultKind::{Crashing, MissingTasks};
+    use super::SwarmFaultKind::{Crashing, MissingTasks, NoNodes};
     use super::*;
 
     fn at(seconds: u64) -> Timestamp {
@@ -353,6 +363,27 @@ mod tests {
         let global = service(json!({"Global": {}}), "any");
         assert_eq!(judge(&global, &history("shutdown"), 999), None);
         assert_eq!(judge(&global, &history("failed"), 999), Some(MissingTasks));
+    }
+
+    #[test]
+    fn a_global_service_needs_a_node_unless_it_has_finished() {
+        let global = service(json!({"Global": {}}), "on-failure");
+        for (tasks, expected) in [
+            (Vec::new(), Some(NoNodes)),
+            (history("shutdown"), Some(NoNodes)),
+            (history("complete"), None),
+        ] {
+            let mut slots = Slots::default();
+            assert_eq!(
+                slots.judge(&global, &tasks, &BTreeSet::new(), at(200)),
+                None
+            );
+            assert_eq!(slots.is_unsettled, expected.is_some());
+
+            let fault = slots.judge(&global, &tasks, &BTreeSet::new(), at(230));
+            assert_eq!(fault.map(|fault| fault.kind), expected);
+            assert!(!slots.is_unsettled);
+        }
     }
 
     #[test]

@@ -67,6 +67,10 @@ watch=40 ordinary 'draining a node with a global service' \
   'deploy logs "exec idle" --mode global; wait_for 20 has_running_tasks logs 2; set_availability drain' \
   'd 1 service rm logs; set_availability active'
 
+warning 'a global service has a mistyped constraint' 'matches no available node: logs' \
+  'deploy logs "exec idle" --mode global --constraint node.labels.tier==bakc; pause 20' \
+  'd 1 node update --label-add tier=bakc host2; wait_for 30 is_all_well; d 1 service rm logs'
+
 probe='fetches 1 client big' outage 'a reservation exceeds every node' 'lacks tasks: big .*insufficient resources' \
   'deploy big "$SERVER; exec idle" --reserve-memory 4000G' \
   'update big --reserve-memory 8M; wait_for 30 is_all_well; d 1 service rm big'
