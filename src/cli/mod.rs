@@ -55,12 +55,12 @@ const LAUNCH_HELP: &str = "\
 Settings that are not specified keep their current values, unless --unset restores their defaults. \
 Flags override environment variables.
 
-A running daemon applies these without a restart: peers, --trusted-subnets, \
+A running daemon applies these without a restart: the list of hosts, --trusted-subnets, \
 --publish-ports, --publish-addresses, --dns-ttl and --log-level.
 
-Launch waits a few seconds for the peers and reports on each. It fails if a component (the mesh \
+Launch waits a few seconds for those hosts and reports on each. It fails if a component (the mesh \
 listener, weaveDNS, the API proxy or the network `weave`) is not serving. It also fails if the host \
-joins nobody because of its password. Otherwise, a peer that does not connect is a failure only \
+joins nobody because of its password. Otherwise, a host that does not connect is a failure only \
 with --wait, because hosts can be launched in any order.";
 
 const STOP_HELP: &str = "\

@@ -44,18 +44,18 @@ pub(crate) trait Control: ReportSource {
 pub(crate) enum Command {
     /// Connect to other hosts, and reconnect after restarts
     Connect {
-        /// Replace all previously configured peers with these
+        /// Replace all previously configured hosts with these
         #[arg(long)]
         replace: bool,
         /// Hosts to connect to: `host`, `host:port`, `address:port` or `[IPv6 address]:port`
-        #[arg(value_name = "PEER", required_unless_present = "replace")]
+        #[arg(value_name = "HOST", required_unless_present = "replace")]
         peers: Vec<PeerAddress>,
     },
     // The response lists the peers that were not targets in the first place.
     /// Stop connecting to the given hosts; to shut one out, use `weave remove`
     Forget {
         /// Hosts to forget, as listed by `weave status hosts`
-        #[arg(value_name = "PEER", required = true)]
+        #[arg(value_name = "HOST", required = true)]
         peers: Vec<PeerAddress>,
     },
     /// Allocate, claim, look up or release a container's IP addresses

@@ -163,7 +163,7 @@ fn isolation_warning(mesh: &MeshStatus) -> Option<Warning> {
         return Some(
             Warning::new(message, remedy)
                 .outage()
-                .see("a-peer-is-refused"),
+                .see("a-host-is-refused"),
         );
     }
 

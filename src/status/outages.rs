@@ -140,7 +140,7 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
             format!("no container traffic gets through between {paths}"),
             format!("check that both hosts are up, and {check_size}"),
         )
-        .see("a-peer-shows-no-route-to-host-or-timed-out"),
+        .see("a-host-shows-no-route-to-host-or-timed-out"),
         PathFault::Lossy => Warning::new(
             format!("packets are being lost between {paths}"),
             "look for a saturated or faulty link, with `mtr HOST` and `ip -s link` on both hosts",

@@ -147,7 +147,7 @@ impl FromStr for PeerId {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let error = || ParseError::new("a peer id of 32 hexadecimal digits", text);
+        let error = || ParseError::new("a host ID of 32 hexadecimal digits", text);
         if text.len() != 32 || !text.is_ascii() {
             return Err(error());
         }

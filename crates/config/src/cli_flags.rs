@@ -179,7 +179,8 @@ fn positional() -> Arg {
     Arg::new(POSITIONAL)
         .action(ArgAction::Append)
         .value_parser(parse_peers)
-        .help("Peers to connect to, as HOST[:PORT]; the other peers are discovered through them")
+        .value_name("HOST")
+        .help("Hosts to connect to, as HOST[:PORT]; the others are discovered through them")
 }
 
 /// Builds a repeatable flag. Without `takes_value`, a value is optional and must follow `=`.

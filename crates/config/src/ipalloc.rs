@@ -42,7 +42,7 @@ impl FromStr for AllocationInit {
             _ => None,
         };
 
-        let expected = "`consensus`, `consensus=NUMBER`, `seed=PEER,PEER,...` or `observer`";
+        let expected = "`consensus`, `consensus=NUMBER`, `seed=HOST,HOST,...` or `observer`";
         mode.ok_or_else(|| ParseError::new(expected, text))
     }
 }

@@ -51,7 +51,7 @@ const RETIRED: &[(&str, &str)] = &[
     ),
     ("built-in profiling is not supported", "--profile="),
     (
-        "the discovery service has shut down; specify peers with WEAVE_PEERS",
+        "the discovery service has shut down; specify hosts with WEAVE_PEERS",
         "--token= --peer-discovery-url=",
     ),
     (

@@ -132,7 +132,7 @@ macro_rules! settings {
 }
 
 settings! {
-    /// Peers to connect to, as HOST[:PORT], separated by spaces or commas
+    /// Hosts to connect to, as HOST[:PORT], separated by spaces or commas
     "WEAVE_PEERS", "--peers" => List("HOSTS") peers: Vec<PeerAddress> = Vec::new(), "none";
         parsed,
 
@@ -196,7 +196,7 @@ settings! {
     "--status-names" => List("NAMES") status_names: Vec<DnsName> = Vec::new(), "none";
         parsed,
 
-    /// Connect only to the specified peers
+    /// Connect only to the specified hosts
     "WEAVE_NO_DISCOVERY", "--no-discovery" => Switch no_discovery: bool = false;
         switch,
 
@@ -210,7 +210,7 @@ settings! {
         One("CIDR") ipalloc_range: Ipv4Net = values::DEFAULT_RANGE;
         values::range,
 
-    /// IPAM bootstrap mode: consensus[=COUNT], seed=PEER,... or observer
+    /// IPAM bootstrap mode: consensus[=COUNT], seed=HOST,... or observer
     "--ipalloc-init" => One("MODE") ipalloc_init: AllocationInit = AllocationInit::Consensus(None);
         parsed,
 

@@ -34,7 +34,7 @@ impl Ipam {
 fn explain(mesh: &MeshStatus) -> String {
     let mut missing = missing_peers(mesh);
     if missing.is_empty() {
-        return "no configured peer is missing: add peers with `weave connect`, or check that \
+        return "no configured host is missing: add hosts with `weave connect`, or check that \
                 --ipalloc-init matches the hosts that vote"
             .to_owned();
     }

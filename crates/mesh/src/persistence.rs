@@ -64,7 +64,7 @@ impl PersistentState {
 
         let peers = PEERS.load(store).unwrap_or_else(|error| {
             let what = format!("failed to load the list of known hosts: {error}");
-            let remedy = "name a peer with `weave connect`, or restart the daemon if there is none";
+            let remedy = "name a host with `weave connect`, or restart the daemon if there is none";
             warnings.set("known peers", Warning::new(what, remedy));
             Vec::new()
         });

@@ -66,7 +66,7 @@ impl Problems {
                      settings with this host's",
                     )
                     .symptom()
-                    .see("a-peer-is-refused"),
+                    .see("a-host-is-refused"),
                 );
             }
         }

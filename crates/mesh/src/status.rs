@@ -224,7 +224,7 @@ impl StatusView<'_> {
             if let Some(error) = error {
                 warnings.push(Warning::new(
                     format!("{target} (from {source}): {error}"),
-                    "check the name, or replace the list of peers with `weave launch PEER...`",
+                    "check the name, or replace the list of hosts with `weave launch HOST...`",
                 ));
             }
         }

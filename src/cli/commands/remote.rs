@@ -73,7 +73,7 @@ pub(in crate::cli) async fn change(
 /// Returns the change that `command` can make, or `None` if it does not report one.
 fn describe(command: &Command) -> Option<&'static str> {
     let change = match command {
-        Command::Connect { .. } | Command::Forget { .. } => "updated the list of peers",
+        Command::Connect { .. } | Command::Forget { .. } => "updated the list of hosts",
         Command::Attachments(_) => "updated the attached addresses",
         Command::DnsAdd(_) => "added the name",
         Command::DnsRemove(_) => "removed the name",
@@ -125,8 +125,7 @@ fn format_response(command: &Command, response: &[String]) -> String {
             // The response lists the peers that the daemon did not know.
             for peer in response {
                 eprintln!(
-                    "weave: {peer} is not a configured peer; to list the configured peers, run \
-                     `weave status hosts`"
+                    "weave: {peer} is not a configured host; to list those, run `weave status hosts`"
                 );
             }
             String::new()

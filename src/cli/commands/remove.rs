@@ -50,6 +50,7 @@ pub(in crate::cli) struct Remove {
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Rmpeer {
     /// Nickname or ID of the host, as shown by `weave status ipam`
+    #[arg(value_name = "HOST")]
     peer: String,
 }
 

@@ -58,7 +58,7 @@ pub(in crate::cli) struct Launch {
     #[arg(default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[arg(hide_possible_values = true)]
     proxy: Option<bool>,
-    /// Keep the changes made by `weave connect`, even if peers are specified
+    /// Keep the changes made by `weave connect`, even if hosts are specified
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[arg(hide_possible_values = true)]
@@ -192,7 +192,7 @@ pub(in crate::cli) async fn setup(
     .await?;
 
     terminal::print(&format!(
-        "the plugin {NAME} is ready; next: weave launch [peers...]\n"
+        "the plugin {NAME} is ready; next: weave launch [HOST...]\n"
     ))?;
     Ok(outcome)
 }
@@ -520,7 +520,7 @@ impl<'a> Launcher<'a> {
             outcome.add("set this host's password");
         }
         if plan.reset_targets && Targets::load(&self.store).ok() != Some(Targets::default()) {
-            outcome.add("discarded the peers that were added or forgotten since the last launch");
+            outcome.add("discarded the hosts that were added or forgotten since the last launch");
         }
 
         for (component, on, name) in [
@@ -776,7 +776,7 @@ impl<'a> Launcher<'a> {
             .collect();
         let (report, lines) = peer_report::wait(client, &peers, expectation).await?;
         for line in &lines {
-            terminal::print(&format!("peer {}\n", line.text))?;
+            terminal::print(&format!("{}\n", line.text))?;
         }
         print_warnings(&report, &lines, &settings, self.engine).await?;
 

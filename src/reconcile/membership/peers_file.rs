@@ -50,7 +50,7 @@ pub(super) async fn watch(mesh: Mesh, store: Store, warnings: Warnings) {
                     mesh.set_targets(SOURCE, peers.clone());
                 }
                 Err(error) => {
-                    let message = format!("failed to read peers from {}: {error}", file.display());
+                    let message = format!("failed to read hosts from {}: {error}", file.display());
                     let remedy = "write one host[:port] per line; until then the previous list \
                                   stays in effect";
                     warnings.set(TOPIC, Warning::new(message, remedy));

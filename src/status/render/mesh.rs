@@ -96,7 +96,7 @@ pub(super) fn reached(mesh: &MeshStatus, names: &Nicknames, peer: &PeerStatus) -
 pub(super) fn targets(report: &Report, text: &mut Text) {
     let Some(mesh) = &report.mesh else { return };
 
-    text.start_table("PEER  SOURCE  ADDRESSES");
+    text.start_table("CONFIGURED HOST  SOURCE  ADDRESSES");
     for target in &mesh.targets {
         let addresses = list(&target.addresses);
         let was_removed = |address| mesh.dial_outcomes.get(address) == Some(&DialOutcome::Removed);

@@ -200,8 +200,8 @@ node2  0202020202  directly   vxlan      1450  1      3.0.0    192.0.2.2:6783
     assert_eq!(
         shown(Section::Targets),
         "\
-PEER   SOURCE    ADDRESSES
-node2  settings  192.0.2.2:6783
+CONFIGURED HOST  SOURCE    ADDRESSES
+node2            settings  192.0.2.2:6783
 "
     );
     assert_eq!(
@@ -274,8 +274,8 @@ node1  node2  lossy
 node2  node1  lossy
 node2  node1  tcp
 
-PEER   SOURCE    ADDRESSES
-node2  settings  192.0.2.2:6783
+CONFIGURED HOST  SOURCE    ADDRESSES
+node2            settings  192.0.2.2:6783
 
 CONNECTION         HOST  STATE     REASON
 to 192.0.2.3:6783  -     retrying  connection refused; retrying in 1m 15s

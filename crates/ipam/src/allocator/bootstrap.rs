@@ -107,12 +107,11 @@ impl Bootstrap {
     pub(super) fn reason(&self, cx: &Context) -> String {
         match &cx.config().init {
             Init::Seed(names) => format!(
-                "checking for an earlier incarnation of this host before joining the ring with \
-                 seed list {}",
+                "checking whether this host had addresses before, with seed list {}",
                 names.join(",")
             ),
             Init::Observer => {
-                "this host is an observer, waiting for the voting hosts to bootstrap the ring"
+                "this host is an observer, waiting for the voting hosts to divide the range"
                     .to_owned()
             }
             Init::Consensus { expected: 1 } if self.paxos.voters().len() == 1 => {

@@ -158,12 +158,12 @@ fn other_ring(cx: &Context, members: &[&PeerRingState]) -> Option<String> {
     let strays = match members.len().cmp(&own_members.len()) {
         Ordering::Less => theirs.clone(),
         Ordering::Greater => short_list(own_members),
-        Ordering::Equal => "all hosts of one of them".to_owned(),
+        Ordering::Equal => "all hosts of one group".to_owned(),
     };
     Some(format!(
-        "there is a different ring for {range} on {theirs}: the two rings were bootstrapped \
-         separately; run `weave reset` on {strays}, and name a host of the remaining ring in the \
-         next `weave launch`"
+        "{range} was divided separately on {theirs}, so two groups of hosts allocate from it; run \
+         `weave reset` on {strays}, and name a host of the remaining group in the next `weave \
+         launch`"
     ))
 }
 

@@ -127,7 +127,9 @@ fn check_request(
 
     let (ring_id, epoch) = request.ring;
     if state.ring_id() != Some(ring_id) {
-        return Err(unavailable("belongs to a different ring"));
+        return Err(unavailable(
+            "belongs to hosts that divided the range separately",
+        ));
     }
     if state.epoch() != epoch {
         return Err(unavailable(

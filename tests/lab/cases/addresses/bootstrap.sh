@@ -28,7 +28,7 @@ plugin 2 "EXTRA_ARGS=--ipalloc-init=observer" WEAVE_PEERS=$UNDERLAY.1
 wait_for 15 has_connections 1 1
 refusal=$(weave 1 prime 2>&1) && fail "an observer completed the quorum"
 assert_contains "$refusal" "waiting for 2 of 3 expected hosts"
-assert_contains "$refusal" "no configured peer is missing"
+assert_contains "$refusal" "no configured host is missing"
 plugin 3 "EXTRA_ARGS=--ipalloc-init=consensus=3" WEAVE_PEERS=$UNDERLAY.1
 wait_for 15 has_ring 1
 for number in 2 3; do network $number web --ipam-driver "$PLUGIN" --subnet 10.40.0.0/16; done
@@ -67,9 +67,9 @@ plugin 3
 network 3 other --ipam-driver "$PLUGIN" --subnet 10.61.0.0/16
 run 3 c1 other
 weave 3 connect $UNDERLAY.1
-wait_for 15 conflicts_contain 3 "were bootstrapped separately"
+wait_for 15 conflicts_contain 3 "divided separately"
 for number in 1 3; do wait_for 15 conflicts_contain $number '`weave reset` on host3,'; done
-assert_contains "$(weave 1 status)" "bootstrapped separately"
+assert_contains "$(weave 1 status)" "divided separately"
 run 1 c9 web
 run 3 c9 other
 assert_ne "$(ring 1)" "$(ring 3)" 'the two rings'

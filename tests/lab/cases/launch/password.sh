@@ -7,16 +7,16 @@
 lab_up 2
 # On a busy machine, an outcome may take longer than launch waits. Repeating it changes nothing.
 reports() { launch "$1" "${@:3}" 2>&1 | matches -- "$2"; } # N PATTERN ARGS...
-is_connected() { wait_for 15 reports 2 "peer $UNDERLAY.1: connected to host1 (tunnel, encrypted)"; }
+is_connected() { wait_for 15 reports 2 "$UNDERLAY.1: connected to host1 (tunnel, encrypted)"; }
 
 launch 1 --port 7000 --password=first $UNDERLAY.1 $UNDERLAY.2 >/dev/null
-wait_for 15 reports 1 "peer $UNDERLAY.2: connection refused"
-wait_for 15 reports 1 "peer $UNDERLAY.1: this host"
+wait_for 15 reports 1 "$UNDERLAY.2: connection refused"
+wait_for 15 reports 1 "$UNDERLAY.1: this host"
 assert_exit 1 'keeps trying' launch 2 --port 7000 --password=second --wait=1s $UNDERLAY.1
 is_rejected() { # without --wait
   local output code=0
   output=$(launch 2 2>&1) || code=$?
-  [[ $code == 1 && $output == *"peer $UNDERLAY.1: password rejected"*'has not joined the mesh'* ]]
+  [[ $code == 1 && $output == *"$UNDERLAY.1: password rejected"*'has not joined the mesh'* ]]
 }
 wait_for 30 is_rejected
 

@@ -166,7 +166,7 @@ impl Devices {
         {
             return Err(DatapathError::Step {
                 step: format!("set up network {}", spec.id),
-                reason: format!("segment {} has the same tag {tag:08x}", other.spec.id),
+                reason: format!("network {} has the same tag {tag:08x}", other.spec.id),
             });
         }
 
