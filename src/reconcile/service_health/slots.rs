@@ -125,7 +125,11 @@ impl Slots {
 }
 
 impl<'a> Slot<'a> {
-    fn new(mut tasks: Vec<&'a Task>, unavailable: &BTreeSet<String>) -> Option<Self> {
+    fn new(
+        mut tasks: Vec<&'a Task>,
+        unavailable: &BTreeSet<String>,
+        update_started_at: Timestamp,
+    ) -> Option<Self> {
         // The tasks of a dead node keep the state that it last reported.
         let runs =
             |task: &Task| task.status.state == "running" && !unavailable.contains(&task.node_id);
@@ -136,9 +140,12 @@ impl<'a> Slot<'a> {
             tasks.truncate(index + 1);
         }
 
-        // The failures of another version say nothing about this one.
+        // The failures of another version say nothing about this one. An update can also repair
+        // tasks without changing them, as by switching to `stop-first`.
         let current = tasks.pop()?;
-        let other_version = tasks.iter().rposition(|task| task.spec != current.spec);
+        let other_version = tasks
+            .iter()
+            .rposition(|task| task.spec != current.spec || task.updated_at < update_started_at);
         Some(Self {
             earlier: tasks.split_off(other_version.map_or(0, |index| index + 1)),
             current,
@@ -251,7 +258,7 @@ fn slots<'a>(
     let changed_at = Timestamp(service.update_status.started_at.0.or(service.updated_at.0));
     let mut slots = BTreeMap::new();
     for (id, tasks) in by_slot {
-        let Some(slot) = Slot::new(tasks, unavailable) else {
+        let Some(slot) = Slot::new(tasks, unavailable, service.update_status.started_at) else {
             continue;
         };
 
@@ -356,6 +363,16 @@ mod tests {
         let mut tasks = history("failed failed failed running");
         tasks[3].spec = json!({"ForceUpdate": 1}).into();
         assert_eq!(judge(&replicated(1, "any"), &tasks, 301), None);
+    }
+
+    #[test]
+    fn an_update_of_the_order_ends_a_crash_loop() {
+        let tasks = history("failed failed failed running");
+        for (started_at, expected) in [(0, Some(Crashing)), (301, None)] {
+            let mut service = replicated(1, "any");
+            service.update_status.started_at = at(started_at);
+            assert_eq!(judge(&service, &tasks, 305), expected);
+        }
     }
 
     #[test]
