@@ -778,6 +778,11 @@ impl<'a> Launcher<'a> {
         for line in &lines {
             terminal::print(&format!("{}\n", line.text))?;
         }
+        if lines.is_empty()
+            && let Some(text) = peer_report::discovered(&report)
+        {
+            terminal::print(&format!("{text}\n"))?;
+        }
         print_warnings(&report, &lines, &settings, self.engine).await?;
 
         verify_settings(&settings, &report)?;
@@ -792,7 +797,7 @@ impl<'a> Launcher<'a> {
         }
         Ok(Verified {
             joined,
-            next_steps: next_steps(&peers, drivers),
+            next_steps: next_steps(peers.is_empty() && !progress.has_joined, drivers),
         })
     }
 }
@@ -898,10 +903,10 @@ fn verify_settings(expected: &Settings, report: &Report) -> Result<(), CommandEr
     Ok(())
 }
 
-fn next_steps(peers: &[PeerAddress], drivers: bool) -> String {
+fn next_steps(is_alone: bool, drivers: bool) -> String {
     let mut text = format!("weave {VERSION} is running.\n");
 
-    if peers.is_empty() {
+    if is_alone {
         text += "  weave connect HOST              connect to another host\n";
     }
     if drivers {

@@ -1,8 +1,10 @@
 //! Reports the outcome of connecting to each peer that `weave launch` was given.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use weave_common::nicknames::short_list;
 use weave_common::types::PeerId;
 use weave_common::warnings::Warning;
 use weave_config::PeerAddress;
@@ -98,16 +100,38 @@ pub(super) async fn wait(
 
 /// Summarises the result of [`wait`].
 pub(super) fn progress(report: &Report, lines: &[PeerLine]) -> Progress {
-    let mut outcomes = report
-        .mesh
-        .iter()
-        .flat_map(|mesh| mesh.dial_outcomes.values());
-    Progress {
-        is_replaced: outcomes.any(|outcome| matches!(outcome, DialOutcome::PasswordReplaced(_))),
+    let mut progress = Progress {
+        is_replaced: false,
         has_joined: has_joined(report),
         is_rejected: lines.iter().any(|line| line.is_rejected),
         is_settled: lines.iter().all(|line| line.is_settled),
+    };
+    let Some(mesh) = &report.mesh else {
+        return progress;
+    };
+
+    let outcomes = || mesh.dial_outcomes.values();
+    progress.is_replaced = outcomes().any(|one| matches!(one, DialOutcome::PasswordReplaced(_)));
+
+    // A host without a list depends on those that it has discovered, such as its swarm's managers.
+    if lines.is_empty() && !progress.has_joined {
+        let mut addresses = mesh.targets.iter().flat_map(|target| &target.addresses);
+        progress.is_settled = addresses.all(|address| mesh.dial_outcomes.contains_key(address));
+        progress.is_rejected =
+            outcomes().any(|one| matches!(one, DialOutcome::PasswordRejected(_)));
     }
+    progress
+}
+
+/// Names the hosts that this one has joined, for a launch without a list of hosts.
+pub(super) fn discovered(report: &Report) -> Option<String> {
+    let mesh = report.mesh.as_ref().filter(|_| has_joined(report))?;
+    let nicknames = report.nicknames();
+
+    let peers = mesh.peers.iter();
+    let others = peers.filter(|peer| peer.reachable && peer.id != mesh.id);
+    let names = BTreeSet::from_iter(others.map(|peer| nicknames.unique(peer.id)));
+    Some(format!("connected to {}", short_list(names)))
 }
 
 /// Returns whether the host is connected to another one.
