@@ -533,7 +533,7 @@ def no_warnings(context):
         # Faults kill the tasks of one slot again and again, which is reported for a while afterwards.
         expected += ["a service keeps crashing", "the update of a service has failed"]
         for network in USER_NETWORKS:
-            expected += [f" {network}` and its former options", f"network connect {network} "]
+            expected += [f"recreate {network} with the driver", f"network connect {network} "]
         # The intruder looks like a renamed client while the allowed one is gone.
         expected += ["which matches no container", "only on ports that it does not use"]
         # This loop reads those warnings in full on their own host.

@@ -8,7 +8,7 @@ use super::text::{State, Text, cell, list, optional, state_cell};
 use crate::status::Report;
 
 pub(super) fn networks(report: &Report, text: &mut Text) {
-    text.start_table("NETWORK  SCOPE  ENCRYPTED  SUBNETS  VNI  MTU  HOSTS  SEGMENT");
+    text.start_table("NETWORK  SCOPE  ENCRYPTED  SUBNETS  VNI  MTU  OTHER HOSTS  SEGMENT");
     for segment in &report.segments {
         let segment_cells = || {
             [

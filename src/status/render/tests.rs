@@ -207,7 +207,7 @@ node2            settings  192.0.2.2:6783
     assert_eq!(
         shown(Section::Networks),
         "\
-NETWORK  SCOPE  ENCRYPTED  SUBNETS      VNI   MTU   HOSTS        SEGMENT
+NETWORK  SCOPE  ENCRYPTED  SUBNETS      VNI   MTU   OTHER HOSTS  SEGMENT
 web      local  no         10.1.0.0/16  4097  1450  node1 node2  name:web
 "
     );

@@ -257,7 +257,8 @@ fn manual_repair(reference: &Dangling<'_>, driver: &str, networks: &[Network]) -
     let name = reference.network;
     if !networks.iter().any(|network| network.name == name) {
         return format!(
-            "recreate it with `docker network create -d {driver} {name}` and its former options"
+            "recreate {name} with the driver {driver}, and with its former --ipam-driver, --subnet \
+             and other options"
         );
     }
 
