@@ -29,6 +29,8 @@ const FUTILE_TASK: Duration = Duration::from_secs(10);
 pub(super) struct Slots {
     /// Since when each slot has lacked a task. Swarm's history may be too short to show that.
     vacant_since: BTreeMap<SlotId, Timestamp>,
+    /// The start of the latest rolling update. Swarm forgets it at the next change, such as scaling.
+    update_started_at: Timestamp,
     /// Whether the verdict can change without any announcement.
     pub is_unsettled: bool,
 }
@@ -52,7 +54,8 @@ impl Slots {
         unavailable: &BTreeSet<String>,
         now: Timestamp,
     ) -> Option<SwarmFault> {
-        let slots = slots(service, tasks, unavailable);
+        self.update_started_at = self.update_started_at.max(service.update_status.started_at);
+        let slots = slots(service, tasks, unavailable, self.update_started_at);
         let desired = match &service.spec.mode.replicated {
             Some(mode) => mode.replicas,
             None => slots.len() as u64,
@@ -241,6 +244,7 @@ fn slots<'a>(
     service: &Service,
     tasks: &'a [Task],
     unavailable: &BTreeSet<String>,
+    update_started_at: Timestamp,
 ) -> BTreeMap<SlotId, Slot<'a>> {
     let is_global = service.spec.mode.global.is_some();
 
@@ -258,7 +262,7 @@ fn slots<'a>(
     let changed_at = Timestamp(service.update_status.started_at.0.or(service.updated_at.0));
     let mut slots = BTreeMap::new();
     for (id, tasks) in by_slot {
-        let Some(slot) = Slot::new(tasks, unavailable, service.update_status.started_at) else {
+        let Some(slot) = Slot::new(tasks, unavailable, update_started_at) else {
             continue;
         };
 
@@ -368,10 +372,12 @@ mod tests {
     #[test]
     fn an_update_of_the_order_ends_a_crash_loop() {
         let tasks = history("failed failed failed running");
-        for (started_at, expected) in [(0, Some(Crashing)), (301, None)] {
-            let mut service = replicated(1, "any");
-            service.update_status.started_at = at(started_at);
-            assert_eq!(judge(&service, &tasks, 305), expected);
+        let (mut slots, mut service) = (Slots::default(), replicated(1, "any"));
+        let scaled = Timestamp(None);
+        for (started_at, expected) in [(at(0), Some(Crashing)), (at(301), None), (scaled, None)] {
+            service.update_status.started_at = started_at;
+            let fault = slots.judge(&service, &tasks, &BTreeSet::new(), at(305));
+            assert_eq!(fault.map(|fault| fault.kind), expected);
         }
     }
 
