@@ -774,7 +774,7 @@ impl<'a> Launcher<'a> {
             .chain(targets.added())
             .cloned()
             .collect();
-        let (report, lines) = peer_report::wait(client, &peers, expectation).await?;
+        let (report, lines) = peer_report::wait(client, self.engine, &peers, expectation).await?;
         for line in &lines {
             terminal::print(&format!("{}\n", line.text))?;
         }

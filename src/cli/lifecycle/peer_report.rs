@@ -8,6 +8,8 @@ use weave_common::nicknames::short_list;
 use weave_common::types::PeerId;
 use weave_common::warnings::Warning;
 use weave_config::PeerAddress;
+use weave_docker::engine::{Engine, EngineError};
+use weave_docker::mirror::Swarm;
 use weave_mesh::{ConnectionState, DialOutcome, MeshStatus, TargetStatus};
 use weave_network::Transport;
 
@@ -73,9 +75,11 @@ impl PeerLine {
 /// report and one line per peer.
 pub(super) async fn wait(
     client: &Client,
+    engine: &Engine,
     peers: &[PeerAddress],
     expectation: Expectation,
 ) -> Result<(Report, Vec<PeerLine>), CommandError> {
+    let expects_targets = peers.is_empty() && has_other_nodes(engine).await?;
     let start = Instant::now();
 
     loop {
@@ -83,7 +87,13 @@ pub(super) async fn wait(
         match client.overview().await {
             Ok(report) => {
                 let lines: Vec<_> = peers.iter().map(|peer| line(peer, &report)).collect();
-                if expectation.is_decided(progress(&report, &lines), elapsed) {
+                let mut progress = progress(&report, &lines);
+
+                // The daemon serves before the Engine has told it about the swarm's nodes.
+                let has_targets = report.mesh.iter().any(|mesh| !mesh.targets.is_empty());
+                progress.is_settled &= has_targets || !expects_targets;
+
+                if expectation.is_decided(progress, elapsed) {
                     return Ok((report, lines));
                 }
             }
@@ -114,9 +124,10 @@ pub(super) fn progress(report: &Report, lines: &[PeerLine]) -> Progress {
     progress.is_replaced = outcomes().any(|one| matches!(one, DialOutcome::PasswordReplaced(_)));
 
     // A host without a list depends on those that it has discovered, such as its swarm's managers.
-    if lines.is_empty() && !progress.has_joined {
+    if lines.is_empty() {
         let mut addresses = mesh.targets.iter().flat_map(|target| &target.addresses);
-        progress.is_settled = addresses.all(|address| mesh.dial_outcomes.contains_key(address));
+        progress.is_settled =
+            addresses.all(|address| mesh.dial_outcomes.get(address).is_some_and(is_final));
         progress.is_rejected =
             outcomes().any(|one| matches!(one, DialOutcome::PasswordRejected(_)));
     }
@@ -145,6 +156,26 @@ pub(super) fn has_joined(report: &Report) -> bool {
     let mut peers = mesh.peers.iter();
     connections.any(|connection| connection.state == ConnectionState::Established)
         && peers.any(|peer| peer.reachable && peer.id != mesh.id)
+}
+
+/// Returns whether the Engine is in a swarm with nodes that the daemon will dial.
+async fn has_other_nodes(engine: &Engine) -> Result<bool, EngineError> {
+    let mut swarm = Swarm {
+        info: engine.info().await?.swarm,
+        ..Swarm::default()
+    };
+
+    // Listing the nodes stalls without a quorum, which the only manager always has.
+    if swarm.info.control_available && swarm.others().is_empty() {
+        swarm.nodes = engine.nodes().await.ok();
+    }
+    Ok(!swarm.others().is_empty())
+}
+
+/// Returns whether another attempt is unlikely to end differently. A host that has seen several
+/// wrong passwords closes most connections without a reason, whatever the password is now.
+fn is_final(outcome: &DialOutcome) -> bool {
+    !matches!(outcome, DialOutcome::Rejected(_))
 }
 
 /// Describes the state of the connection to `peer`.
@@ -187,7 +218,7 @@ fn line(peer: &PeerAddress, report: &Report) -> PeerLine {
         }
         DialOutcome::Rejected(cause) => {
             let state = format!("not connected: {cause}");
-            PeerLine::new(&name, &state, Some(cause.as_str()), has_tried_all)
+            PeerLine::new(&name, &state, Some(cause.as_str()), is_final(best))
         }
         DialOutcome::Unreachable(cause) => {
             let state = unreachable(cause, port);
@@ -271,6 +302,7 @@ mod tests {
         let reachable = Some(DialOutcome::Reachable(PeerId::from_bytes([2; 16])));
         let password = Some(DialOutcome::PasswordRejected("they differ".into()));
         let timeout = Some(DialOutcome::Unreachable("timed out after 3 s".into()));
+        let closed = Some(DialOutcome::Rejected("closed".into()));
         for (outcomes, expected, is_settled) in [
             (vec![None], "still connecting", false),
             (
@@ -288,6 +320,7 @@ mod tests {
                 true,
             ),
             (vec![Some(DialOutcome::Local)], "this host", true),
+            (vec![closed], "not connected: closed", false),
         ] {
             let line = describe(&outcomes);
             assert!(
