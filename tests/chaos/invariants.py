@@ -536,8 +536,8 @@ def no_warnings(context):
             expected += [f"recreate {network} with the driver", f"network connect {network} "]
         # The intruder looks like a renamed client while the allowed one is gone.
         expected += ["which matches no container", "only on ports that it does not use"]
-        # This loop reads those warnings in full on their own host.
-        expected.append("there are more warnings on ")
+        # Both the sender and the receiver abridge a long list, which this loop reads in full on its host.
+        expected.append("there are more warnings ")
         containers = [c for host in context.snapshot.hosts for c in host.containers]
         if any(c.name in PUBLISHED_PORTS and not c.docker_addresses for c in containers):
             expected.append("it is on no Weave Net network")
