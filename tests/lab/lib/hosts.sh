@@ -46,8 +46,29 @@ lab() { # COMMAND...
   "$LIB/../lab.sh" "$@"
 }
 
-# Runs docker on host N. It exits too soon to benefit from garbage collection or a second thread.
-d() { GOGC=800 GOMAXPROCS=1 on "$1" docker "${@:2}"; }
+# Runs docker on host N.
+d() { # N ARGS...
+  # It exits too soon to benefit from garbage collection or a second thread.
+  local -x GOGC=800 GOMAXPROCS=1
+  case ${*:2:2} in
+    'service update' | 'service scale' | 'service rollback' | 'node update' | 'node promote' | 'node demote')
+      retry_conflicts on "$1" docker "${@:2}" ;;
+    *) on "$1" docker "${@:2}" ;;
+  esac
+}
+
+# Repeats a command that reads and then writes a swarm object, if swarm has changed the object in
+# between. It does so by itself, for example when the previous update completes.
+retry_conflicts() { # CMD...
+  local errors code
+  for _ in 1 2 3 4 5; do
+    code=0
+    { errors=$(trap - ERR; "$@" 2>&1 >&3) || code=$?; } 3>&1
+    [[ $code != 0 && $errors == *'update out of sequence'* ]] || break
+  done
+  [[ -z $errors ]] || echo "$errors" >&2
+  return $code
+}
 
 host_numbers() { # of all hosts, running or not
   local dir
