@@ -15,6 +15,9 @@ pub(super) const MANIFEST: &str = include_str!("../../../config.json");
 
 const PROGRAM_MODE: u32 = 0o755;
 
+/// The fields of a manifest that Docker fills in itself, and those that only people read.
+const IGNORED_FIELDS: [&str; 4] = ["dockerversion", "rootfs", "description", "documentation"];
+
 /// Environment variables by name.
 pub(super) type Variables = BTreeMap<String, String>;
 
@@ -87,21 +90,22 @@ pub(super) async fn replace_program(
     Ok(path.is_file() && store::replace_with_mode(&path, program, PROGRAM_MODE).is_ok())
 }
 
-/// Returns whether the plugin was created from the manifest of this executable.
+/// Returns whether the plugin was created from the manifest of this executable, apart from its
+/// wording. Recreating a plugin interrupts traffic for seconds, which no help text is worth.
 pub(super) fn has_manifest(plugin: &Plugin) -> bool {
     let own = serde_json::from_str(MANIFEST).unwrap_or_default();
     normalise(&plugin.config) == normalise(&own)
 }
 
 /// Removes the differences between a manifest and Docker's copy of it. That has capitalised keys,
-/// Go's zero value for every omitted field, and two fields that Docker fills in itself.
+/// Go's zero value for every omitted field, and the [`IGNORED_FIELDS`].
 fn normalise(value: &Value) -> Value {
     match value {
         Value::Object(fields) => {
             let mut kept = Map::new();
             for (key, value) in fields {
                 let (key, value) = (key.to_lowercase(), normalise(value));
-                if !value.is_null() && key != "dockerversion" && key != "rootfs" {
+                if !value.is_null() && !IGNORED_FIELDS.contains(&key.as_str()) {
                     kept.insert(key, value);
                 }
             }
@@ -144,6 +148,9 @@ mod tests {
         plugin.config["DockerVersion"] = "28.0.0".into();
         plugin.config["IpcHost"] = false.into();
         plugin.config["Args"] = serde_json::json!({"Name": "", "Value": null});
+        assert!(has_manifest(&plugin));
+
+        plugin.config["env"][0]["description"] = "An earlier wording".into();
         assert!(has_manifest(&plugin));
 
         plugin.config["IpcHost"] = true.into();

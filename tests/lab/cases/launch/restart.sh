@@ -47,7 +47,7 @@ mesh_ready 2
 
 scenario 'a version with another manifest needs a new plugin'
 plugin_id() { d 1 plugin inspect -f '{{.Id}}' "$PLUGIN"; }
-LC_ALL=C sed 's/"See weave --help and/"SEE weave --help and/' "$WEAVE" >"$other"
+LC_ALL=C sed 's|"workdir": "/"|"workdir":  ""|' "$WEAVE" >"$other"
 wait_for_preferred_transports
 ping_start 2 c2 "$one" "$ping"
 id=$(plugin_id)
