@@ -145,6 +145,8 @@ def _broken_containers(snapshot):
         is_reported = any(container.name in warning for warning in snapshot.warnings)
         if is_reported and not container.details["NetworkSettings"]["SandboxKey"]:
             names = [container.name, *container.addresses, *container.docker_addresses]
+            # Swarm counts such a task as running, so its service stays short of a replica.
+            names += [container.service] if container.service else []
             yield f"Docker runs {container.name} without a sandbox", names
 
     for state in snapshot.hosts:
