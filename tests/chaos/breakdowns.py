@@ -146,7 +146,8 @@ def _broken_containers(snapshot):
         if is_reported and not container.details["NetworkSettings"]["SandboxKey"]:
             names = [container.name, *container.addresses, *container.docker_addresses]
             # Swarm counts such a task as running, so its service stays short of a replica.
-            names += [container.service] if container.service else []
+            if container.service:
+                names.append(container.service)
             yield f"Docker runs {container.name} without a sandbox", names
 
     for state in snapshot.hosts:

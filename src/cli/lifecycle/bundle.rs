@@ -98,7 +98,7 @@ pub(super) fn has_manifest(plugin: &Plugin) -> bool {
 }
 
 /// Removes the differences between a manifest and Docker's copy of it. That has capitalised keys,
-/// Go's zero value for every omitted field, and the [`IGNORED_FIELDS`].
+/// and Go's zero value for every omitted field. Also removes the [`IGNORED_FIELDS`].
 fn normalise(value: &Value) -> Value {
     match value {
         Value::Object(fields) => {

@@ -91,7 +91,9 @@ pub(super) async fn wait(
 
                 // The daemon serves before the Engine has told it about the swarm's nodes.
                 let has_targets = report.mesh.iter().any(|mesh| !mesh.targets.is_empty());
-                progress.is_settled &= has_targets || !expects_targets;
+                if expects_targets && !has_targets {
+                    progress.is_settled = false;
+                }
 
                 if expectation.is_decided(progress, elapsed) {
                     return Ok((report, lines));

@@ -372,7 +372,10 @@ mod tests {
     #[test]
     fn an_update_of_the_order_ends_a_crash_loop() {
         let tasks = history("failed failed failed running");
-        let (mut slots, mut service) = (Slots::default(), replicated(1, "any"));
+        let mut slots = Slots::default();
+        let mut service = replicated(1, "any");
+
+        // Scaling clears the status of the update.
         let scaled = Timestamp(None);
         for (started_at, expected) in [(at(0), Some(Crashing)), (at(301), None), (scaled, None)] {
             service.update_status.started_at = started_at;

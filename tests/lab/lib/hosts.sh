@@ -58,7 +58,7 @@ d() { # N ARGS...
 }
 
 # Repeats a command that reads and then writes a swarm object, if swarm has changed the object in
-# between. It does so by itself, for example when the previous update completes.
+# between. Swarm makes such changes by itself, for example when the previous update completes.
 retry_conflicts() { # CMD...
   local errors code
   for _ in 1 2 3 4 5; do

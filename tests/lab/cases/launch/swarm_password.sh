@@ -9,7 +9,7 @@ launch 1 --password choose-a-long-one >/dev/null
 
 assert_exit 1 'has not joined the mesh' launch 2
 
-# By now, host1 limits the rate of host2's handshakes.
+# By now, host1 may limit the rate of host2's handshakes.
 assert_exit 1 'has not joined the mesh' launch 2 --password another-long-one
 
 # Another node with the same wrong password does not make up for the first.
