@@ -114,7 +114,7 @@ engines:
 	@$(PART) 'download of cloud-init' tests/lab/host/cloud_init.sh
 
 lab-test: export PROFILE ?= dev
-lab-test: $(if $(BUNDLE),,plugin) $(if $(TEST)$(filter core,$(CASES)),,engines) ## cases on real engines (TEST=part of a name, ENGINE=28|26|20.10|native, CASES=core|gate, PROFILE=release)
+lab-test: $(if $(BUNDLE),,plugin) $(if $(TEST)$(filter core,$(CASES)),,engines) ## cases on real engines (TEST=part of a name, ENGINE=28|26|20.10|current|native, CASES=core|gate, PROFILE=release)
 	@$(PART) '$(strip $(CASES) cases on real engines)' tests/lab/run.sh $(TEST)
 
 own-engine-test: export PROFILE ?= dev

@@ -15,6 +15,14 @@ concurrency:
 
 jobs:
   gate:
+    name: gate (${{ matrix.engine || 'Debian' }} engine)
+    strategy:
+      fail-fast: false
+      matrix:
+        # Docker's latest release, and then Debian's engines, as in a run without the variable.
+        engine: [current, ""]
+    env:
+      ENGINE: ${{ matrix.engine }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The gate needs Debian and root. The lab's Engines create cgroups, load kernel modules, and
@@ -36,5 +44,5 @@ jobs:
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
-          name: lab-logs-${{ github.run_attempt }}
+          name: lab-logs-${{ matrix.engine }}-${{ github.run_attempt }}
           path: /tmp/weave-lab-tests/test/*.log

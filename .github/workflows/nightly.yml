@@ -17,6 +17,7 @@ jobs:
       matrix:
         check:
           # Unlike the release build, this profile has the debug assertions.
+          - lab-test PROFILE=gate ENGINE=current
           - lab-test PROFILE=gate ENGINE=28
           - lab-test PROFILE=gate ENGINE=26
           - lab-test PROFILE=gate ENGINE=20.10

@@ -6,7 +6,8 @@ set -euo pipefail
 
 usage() {
   cat <<'TEXT'
-usage: lab.sh COMMAND...          LAB=name (default lab), ENGINE=28|26|20.10|native|FOLDER, LAB_MTU=1500
+usage: lab.sh COMMAND...          LAB=name (default lab), ENGINE=28|26|20.10|current|native|FOLDER,
+                                  STORE=containerd|classic (the image store), LAB_MTU=1500
   up [N]                          start N hosts (default 3) and wait for their engines
   down                            stop all hosts and delete their state
   ps                              hosts, engines and their state
@@ -200,7 +201,8 @@ dockerd_start() { # N
   (
     cgroup_enter "$number"
     # GOGC: dockerd re-executes itself for each container, and spent a third of that time in GC.
-    exec setsid env -i PATH="$(<"$RUN/path")" HOME=/root GOGC=400 ${DOCKERD_ENV:-} nsenter -t "$pid" -m -u -n -p $CGROUP_NS -- \
+    exec setsid env -i PATH="$(<"$RUN/path")" HOME=/root GOGC=400 "$(<"$STATE/store")" ${DOCKERD_ENV:-} \
+      nsenter -t "$pid" -m -u -n -p $CGROUP_NS -- \
       dockerd --insecure-registry $UNDERLAY.0/24 "${parent[@]}" "${flags[@]}"
   ) </dev/null >>"$RUN/host$number/dockerd.log" 2>&1 9>&- &
   echo $! >"$RUN/host$number/dockerd.outer"
@@ -283,18 +285,30 @@ plugin_rename() { # FOLDER N
   done
 }
 
+# Prints the variable that makes dockerd use the image store in STORE. Engine 26 has no flag for
+# that, and the cases overwrite daemon.json.
+store_variable() {
+  case ${STORE:-containerd} in
+    containerd) echo TEST_INTEGRATION_USE_SNAPSHOTTER=1 ;;
+    classic) echo TEST_INTEGRATION_USE_GRAPHDRIVER=1 ;;
+    *) fail "expected STORE=containerd or STORE=classic, got '$STORE'" ;;
+  esac
+}
+
 up() {
-  local count=${1:-3} number engine_path
+  local count=${1:-3} number engine_path store
   [[ $count =~ ^[1-9][0-9]*$ && $count -le 200 ]] || fail "up: expected 1 to 200 hosts, got '$count'"
   [[ $EUID == 0 ]] || fail "needs root"
   [[ ! -e $RUN/up ]] || fail "lab '$LAB' is up already (lab.sh down)"
   engine_path=$("$HERE/host/engines.sh" "${ENGINE:-}")
+  store=$(store_variable)
   down
   mkdir -p "$RUN" "$STATE" /etc/docker
   touch "$RUN/up"
   # The selected engine's binaries take precedence over the installed ones.
   echo "${engine_path:+$engine_path:}/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin" >"$RUN/path"
   echo "${LAB_MTU:-1500}" >"$STATE/mtu"
+  echo "$store" >"$STATE/store"
   for ((number = 1; number <= count; number++)); do host_prepare "$number"; done
   switch_up
   each host_up

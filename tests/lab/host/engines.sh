@@ -3,8 +3,8 @@
 # machine's packages or apt lists.
 set -euo pipefail
 
-# 28, 26, 20.10, native (the installed engine) or a directory. The default is the newest that Debian
-# packages.
+# 28, 26, 20.10, current (Docker's latest release), native (the installed engine) or a directory. The
+# default is the newest that Debian packages.
 ENGINE=${1:-28}
 CACHE=${WEAVE_LAB_CACHE:-/var/cache/weave-lab}
 
@@ -16,8 +16,19 @@ suite_of() {
     20.10) echo bookworm ;;
     26) echo trixie ;;
     28) echo sid ;;
-    *) echo "engine $1: expected native, 20.10, 26 or 28" >&2; return 1 ;;
+    *) echo "engine $1: expected current, native, 20.10, 26 or 28" >&2; return 1 ;;
   esac
+}
+
+# Docker's static build includes containerd, runc and the client.
+download_current() { # DIR
+  local releases archive
+  releases=https://download.docker.com/linux/static/stable/$(uname -m)
+  archive=$(curl -fsS --retry 3 "$releases/" | grep -oE 'docker-[0-9]+\.[0-9]+\.[0-9]+\.tgz' | sort -V | tail -n 1)
+  echo "Downloading $archive" >&2
+  mkdir -p "$1.new"
+  curl -fsS --retry 3 "$releases/$archive" | tar -xz --strip-components 1 -C "$1.new"
+  mv -T "$1.new" "$1"
 }
 
 if [[ $ENGINE == */* ]]; then
@@ -29,11 +40,18 @@ if [[ $ENGINE == native || $(native_version) == "$ENGINE".* ]]; then
   command -v dockerd >/dev/null || { echo "no dockerd on this machine: run 'make test-deps'" >&2; exit 1; }
   exit 0
 fi
-suite=$(suite_of "$ENGINE")
 into=$CACHE/engines/$ENGINE
 mkdir -p "$CACHE/engines"
 exec 9>"$CACHE/engines/.lock"
 flock 9
+
+if [[ $ENGINE == current ]]; then
+  [[ -x $into/dockerd ]] || download_current "$into"
+  echo "$into"
+  exit 0
+fi
+
+suite=$(suite_of "$ENGINE")
 # Their runc needs a newer libc than bookworm has. The installed runc works with every engine.
 [[ -x $into/usr/sbin/dockerd ]] || "$(dirname "$0")/unpack.sh" "$suite" "$into" docker.io containerd
 echo "$into/usr/sbin:$into/usr/bin"

@@ -15,7 +15,9 @@ scenario "the connect is refused, and another container takes the address"
 assert_refused "works.weave.allow" d 1 network connect web first
 run 1 second web
 second=$(address 1 second web)
-echo "Docker lists '$(address 1 first web)' for the first container, and $second for the second"
+# Engine 29 lists nothing for the first container.
+listed=$(d 1 inspect -f '{{with index .NetworkSettings.Networks "web"}}{{.IPAddress}}{{end}}' first)
+echo "Docker lists '$listed' for the first container, and $second for the second"
 
 scenario "the daemon restarts, and reads Docker's records again"
 kill_and_replace_daemon 1

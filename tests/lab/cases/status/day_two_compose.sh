@@ -77,9 +77,11 @@ outage 'a clean exit at a restart of Docker' 'shop/api \(on host2\): it stopped 
    d 2 wait shop-job-1; pause 6; lab dockerd 2 stop; lab dockerd 2 start' \
   'd 2 start shop-api-1; wait_for 20 is_all_well; d 2 rm shop-job-1; up 2 api'
 
-# The service is quick to stop, and the other container keeps the daemon running for a while.
+# The service is quick to stop, and the other container keeps the daemon running for a while. The
+# status ignores a container in its first seconds, and the previous row has just recreated this one.
 outage 'an orderly shutdown' 'host2.*services that are down: shop/api' \
-  'd 2 run -d --rm --stop-timeout 8 --network none lab sleep 3600; lab dockerd 2 stop
+  'wait_for 10 on 2 grep -q "$(d 2 ps -q -f name=shop-api-1)" /var/lib/weave/expected-containers.json
+   d 2 run -d --rm --stop-timeout 8 --network none lab sleep 3600; lab dockerd 2 stop
    wait_for 20 trace_says api "only on unreachable hosts: host2"' \
   'lab dockerd 2 start'
 
