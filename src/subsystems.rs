@@ -23,6 +23,7 @@ use weave_transport::path_mtu::PathMtus;
 
 use crate::attach::Attachments;
 use crate::health::Health;
+use crate::labels::container_files::ContainerFiles;
 use crate::labels::workloads::Workloads;
 use crate::plugin::scope::ScopeSelector;
 use crate::plugin::sockets::Sockets;
@@ -56,6 +57,7 @@ pub(crate) struct Subsystems {
     pub(crate) policy: Enforcer,
     pub(crate) gateways: Gateways,
     pub(crate) egress: Egress,
+    pub(crate) files: ContainerFiles,
     pub(crate) workloads: Workloads,
     pub(crate) mounts: Mounts,
     pub(crate) services: Services,

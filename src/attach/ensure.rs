@@ -129,7 +129,7 @@ impl Shared {
         let name = container.name.trim_start_matches('/');
         self.deps
             .workloads
-            .of_container(name, &container.config.labels, &container.image)
+            .of_container(name, &container.config.labels, &container.source_image())
             .await
     }
 

@@ -154,6 +154,8 @@ pub(crate) enum PolicyCommand {
     Violations,
     /// Returns the [containers of a service](weave_policy::Enforcer::locate) on all hosts.
     Locate(String),
+    /// Returns the IDs and [identities](weave_policy::Identity) of a service's local containers.
+    Identify(String),
     /// Returns the [decision](weave_policy::Decision) on a connection.
     Decide {
         /// The segment of both addresses.

@@ -204,6 +204,12 @@ impl Executor {
                 Err(error) => Err(ControlError::Refused(error.to_string())),
             },
             PolicyCommand::Locate(service) => Ok(json!(self.daemon.policy.locate(&service).await)),
+            PolicyCommand::Identify(service) => {
+                match self.daemon.workloads.of_service(&service).await {
+                    Ok(members) => Ok(json!(members)),
+                    Err(error) => Err(ControlError::Refused(error.to_string())),
+                }
+            }
             PolicyCommand::Violations => Ok(json!(self.daemon.policy.violation_warnings().await)),
             PolicyCommand::Survey => {
                 let names = self.daemon.mesh.status().nicknames();

@@ -64,7 +64,12 @@ impl DaemonContext {
         let store = Store::at(paths.state());
         let runtime_store = Store::at(paths.run().join("weave"));
         let engine = Engine::new(paths.docker_socket());
-        let docker = Mirror::start(engine.for_background(), &runtime_store, tasks);
+        let docker = Mirror::start(
+            engine.for_background(),
+            paths.clone(),
+            &runtime_store,
+            tasks,
+        );
         let warnings = Warnings::default();
         let scope = ScopeSelector::new(settings.scope, store.clone(), docker.swarm.clone());
         let toggles = load_toggles(&settings, &store, &warnings);

@@ -15,6 +15,7 @@ mod priority;
 
 pub(crate) mod supervisor;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,8 +49,10 @@ use crate::attach::{self, Attachments};
 use crate::control::{Departure, Executor, Process, Reloader, Targets, socket};
 use crate::fixed_owners::FixedOwners;
 use crate::health::Health;
+use crate::labels::container_files::ContainerFiles;
 use crate::labels::workloads::Workloads;
 use crate::plugin::calls::Drivers;
+use crate::plugin::failed_starts::{self, FailedStarts};
 use crate::proxy::{Proxy, bind_mounts};
 use crate::reconcile;
 use crate::reconcile::membership::certificate::Certificates;
@@ -226,12 +229,16 @@ async fn build(
     let egress = Egress::new(context.paths.run(), Resolver::new(context.paths.clone()));
     let policy = start_policy(context, &mesh, &networks, &datapath, egress.clone());
     let gateways = start_gateways(context, &mesh, &networks, &datapath, egress.clone(), tasks);
+    let files = ContainerFiles::new(
+        context.paths.clone(),
+        context.store.clone(),
+        context.docker.swarm.clone(),
+    );
     let workloads = Workloads::new(
         context.engine.clone(),
         context.docker.is_connected.clone(),
-        context.docker.swarm.clone(),
-        context.paths.clone(),
-        context.store.clone(),
+        files.clone(),
+        &context.store,
     );
     let mounts = Mounts::start(context.paths.run(), networks.joined());
     let services = start_services(&mesh, &networks, mounts.clone());
@@ -257,6 +264,8 @@ async fn build(
         fixed_owners,
         swarm_tasks: Arc::new(services.clone()),
         failed_waits: Arc::default(),
+        failed_starts: start_failed_starts(context, files.clone(), tasks),
+        run_dir: context.paths.run(),
     }));
     tasks.spawn(context.notify_when_ready());
 
@@ -297,6 +306,7 @@ async fn build(
         policy,
         gateways,
         egress,
+        files,
         workloads,
         health,
         catalog,
@@ -380,6 +390,23 @@ fn start_services(mesh: &Mesh, networks: &Networks, mounts: Mounts) -> Services 
         mesh.subscribe_to(&[Kind::SERVICE, Kind::BACKEND]),
         mesh.publisher(),
     )
+}
+
+fn start_failed_starts(
+    context: &DaemonContext,
+    files: ContainerFiles,
+    tasks: &mut JoinSet<()>,
+) -> FailedStarts {
+    let dependencies = failed_starts::Dependencies {
+        engine: context.engine.for_background(),
+        is_connected: context.docker.is_connected.clone(),
+        containers: context.docker.containers.clone(),
+        files,
+        warnings: context.warnings.clone(),
+    };
+    let starts = FailedStarts::load(dependencies, &context.runtime_store);
+    tasks.spawn(starts.clone().run());
+    starts
 }
 
 fn start_fixed_owners(
@@ -615,11 +642,12 @@ fn start_policy(
     let sender = mesh.clone();
     let containers = context.docker.containers.clone();
     let images = move || {
-        let containers = containers.borrow();
-        containers
-            .running()
-            .map(|container| (container.name.clone(), container.image.clone()))
-            .collect()
+        let mut images = BTreeMap::new();
+        for container in containers.borrow().running() {
+            let image = container.image.clone();
+            images.insert(container.name.clone(), [image.id, image.name]);
+        }
+        images
     };
 
     Enforcer::start(weave_policy::Dependencies {

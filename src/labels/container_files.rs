@@ -7,17 +7,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{fs, io};
 
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
+use tokio::sync::watch;
 use tracing::debug;
-use weave_common::labels::ContainerLabels;
-use weave_docker::engine::HostConfig;
+use weave_common::labels::{ContainerLabels, OVERSIZED};
+use weave_common::store::Store;
+use weave_common::task::blocking;
+use weave_config::Paths;
+use weave_docker::abridge;
+use weave_docker::data_root::DataRoot;
+use weave_docker::engine::{ContainerImage, HostConfig};
+use weave_docker::mirror::Swarm;
 use weave_gateway::GATEWAY_LABELS;
 use weave_policy::{EGRESS, POLICY_LABELS};
+
+use super::starting::{self, StartingContainer};
 
 /// A container's configuration, in its directory.
 pub(super) const CONFIG: &str = "config.v2.json";
@@ -25,6 +35,18 @@ const HOST_CONFIG: &str = "hostconfig.json";
 
 /// The database of libnetwork, below the data root.
 const NETWORK_DATABASE: &str = "network/files/local-kv.db";
+
+/// A cloneable handle to the containers in Docker's data root.
+#[derive(Debug, Clone)]
+pub(crate) struct ContainerFiles {
+    pub(super) paths: Paths,
+    /// Contains the last known [`DataRoot`].
+    store: Store,
+    /// The Engine's last reported state, which includes its data root.
+    pub(super) reported: watch::Receiver<Option<Swarm>>,
+    /// The mentions of each container. Labels never change, so each file is read only once.
+    mentions: Arc<Mutex<BTreeMap<OsString, Mentions>>>,
+}
 
 /// The kinds of Weave Net labels that occur in the configuration of one or more containers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -48,8 +70,9 @@ impl Mentions {
 pub(crate) struct StoredContainer {
     pub name: String,
     pub labels: ContainerLabels,
-    /// The ID of its image.
-    pub image: String,
+    pub image: ContainerImage,
+    /// When its latest run began, as Docker has written it.
+    pub started_at: String,
     /// Whether its process is running, rather than waiting for its restart.
     pub is_running: bool,
     /// Whether `docker stop` or `docker kill` has ended its last run. The API does not report that.
@@ -79,8 +102,8 @@ impl StoredContainer {
     /// Reads the container with this ID from the data root.
     pub(super) fn read(root: &Path, id: &str) -> io::Result<Self> {
         let read = |name| -> io::Result<Value> {
-            let text = fs::read(root.join("containers").join(id).join(name))?;
-            Ok(serde_json::from_slice(&text)?)
+            let text = abridge::read_file(&root.join("containers").join(id).join(name))?;
+            Ok(serde_json::from_str(&text)?)
         };
         let config = read(CONFIG)?;
         let host_config = read(HOST_CONFIG)?;
@@ -101,7 +124,13 @@ impl StoredContainer {
         Ok(Self {
             name: name.trim_start_matches('/').to_owned(),
             labels: Option::deserialize(&config["Config"]["Labels"])?.unwrap_or_default(),
-            image: String::deserialize(&config["Image"])?,
+            image: ContainerImage {
+                container: id.to_owned(),
+                id: String::deserialize(&config["Image"])?,
+                name: Option::deserialize(&config["Config"]["Image"])?.unwrap_or_default(),
+                manifest: Option::deserialize(&config["ImageManifest"])?,
+            },
+            started_at: Option::deserialize(&state["StartedAt"])?.unwrap_or_default(),
             is_running: state["Running"] == true && state["Restarting"] != true,
             is_stopped_by_user: config["HasBeenManuallyStopped"] == true,
             networks,
@@ -114,11 +143,56 @@ impl StoredContainer {
     }
 }
 
-/// A cache of each container's [`Mentions`]. Labels never change, so each file is read only once.
-#[derive(Debug, Default)]
-pub(super) struct ContainerFiles(Mutex<BTreeMap<OsString, Mentions>>);
-
 impl ContainerFiles {
+    /// Creates a handle. `store` contains the [`DataRoot`], for as long as none is `reported`.
+    pub(crate) fn new(
+        paths: Paths,
+        store: Store,
+        reported: watch::Receiver<Option<Swarm>>,
+    ) -> Self {
+        Self {
+            paths,
+            store,
+            reported,
+            mentions: Arc::default(),
+        }
+    }
+
+    /// Reads the container with this full ID.
+    ///
+    /// # Errors
+    /// Fails if its files are missing or malformed.
+    pub(crate) async fn read(&self, id: &str) -> io::Result<StoredContainer> {
+        let (this, id) = (self.clone(), id.to_owned());
+        blocking(move || StoredContainer::read(&this.root(), &id)).await
+    }
+
+    /// Returns the containers that Docker may be starting.
+    ///
+    /// # Errors
+    /// Fails if the data root cannot be read.
+    pub(crate) async fn starting(&self) -> io::Result<Vec<StartingContainer>> {
+        let this = self.clone();
+        blocking(move || starting::scan(&this.root())).await
+    }
+
+    /// Returns a path to the data root.
+    pub(super) fn root(&self) -> PathBuf {
+        let data_root = self.reported_root().or_else(|| self.root_without_api());
+        data_root.unwrap_or_default().resolve(&self.paths)
+    }
+
+    /// Returns the data root that the Engine has reported to this daemon.
+    pub(super) fn reported_root(&self) -> Option<DataRoot> {
+        let data_root = self.reported.borrow().as_ref()?.data_root.clone();
+        Some(DataRoot { data_root })
+    }
+
+    /// Returns the data root of the running dockerd, or else the stored one.
+    pub(super) fn root_without_api(&self) -> Option<DataRoot> {
+        DataRoot::in_use(&self.paths).or_else(|| DataRoot::load(&self.store))
+    }
+
     /// Returns the kinds of labels that the containers in the data root use, or `None` if there are
     /// no containers. An unreadable container may use all kinds.
     pub(super) fn scan(&self, root: &Path) -> io::Result<Option<Mentions>> {
@@ -127,19 +201,23 @@ impl ContainerFiles {
             .map(|entry| Ok(entry?.file_name()))
             .collect::<io::Result<BTreeSet<_>>>()?;
 
-        let mut known = self.0.lock();
+        let mut known = self.mentions.lock();
         known.retain(|id, _| ids.contains(id));
         let mut has_unreadable = false;
         for id in ids {
             if known.contains_key(&id) {
                 continue;
             }
-            let config = match fs::read_to_string(directory.join(&id).join(CONFIG)) {
+            let config = match abridge::read_file(&directory.join(&id).join(CONFIG)) {
                 // The container is being created or removed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => {
                     debug!(%error, ?id, "failed to read the configuration of a container");
                     has_unreadable = true;
+                    continue;
+                }
+                Ok(config) if config.contains(OVERSIZED) => {
+                    known.insert(id, Mentions::ALL);
                     continue;
                 }
                 Ok(config) => config,
@@ -175,6 +253,17 @@ fn sandbox_owner(database: &[u8], sandbox: &str) -> Option<String> {
     let (_, rest) = rest.split_once('"')?;
     let (owner, _) = rest.strip_prefix(r#","Cid":""#)?.split_once('"')?;
     Some(owner.to_owned())
+}
+
+#[cfg(test)]
+impl ContainerFiles {
+    /// Returns a handle for a host without containers, whose state is in `dir`.
+    pub(crate) fn of_empty_host(dir: &Path) -> Self {
+        let (paths, store) = (Paths::below(dir), Store::at(dir));
+        DataRoot::default().save(&store).unwrap();
+        fs::create_dir_all(DataRoot::default().resolve(&paths).join("containers")).unwrap();
+        Self::new(paths, store, watch::channel(None).1)
+    }
 }
 
 #[cfg(test)]

@@ -12,6 +12,8 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use weave_common::labels::ContainerLabels;
+use weave_docker::abridge;
+use weave_docker::engine::{ContainerImage, Descriptor};
 use weave_docker::json::read_from_docker;
 
 use super::container_files::CONFIG;
@@ -26,8 +28,7 @@ pub(crate) struct UnstartedTask {
     /// `SERVICE.SLOT.TASK`.
     pub name: String,
     pub labels: ContainerLabels,
-    /// The ID of its image.
-    pub image: String,
+    pub image: ContainerImage,
     /// The address that swarm has allocated, by network ID.
     pub allocated: BTreeMap<String, Ipv4Addr>,
     /// Whether its start has failed, so that swarm has given it up.
@@ -81,8 +82,11 @@ impl UnstartedTasks {
 read_from_docker! {
 /// A container's configuration file (moby, `container/container.go`).
 struct Stored {
+    #[serde(rename = "ID")]
+    pub id: String,
     pub name: String,
     pub image: String,
+    pub image_manifest: Option<Descriptor>,
     pub created: String,
     /// Whether swarm has created the container. Anyone can imitate its labels.
     pub managed: bool,
@@ -92,6 +96,7 @@ struct Stored {
 }
 
 struct StoredConfig {
+    pub image: String,
     pub labels: ContainerLabels,
 }
 
@@ -120,7 +125,7 @@ struct StoredAddresses {
 
 /// Reads a container's configuration. Returns `None` if it is no [`UnstartedTask`], which is final.
 fn read_task(path: &Path) -> io::Result<Option<UnstartedTask>> {
-    let text = fs::read_to_string(path)?;
+    let text = abridge::read_file(path)?;
     if !text.contains(FIXED_IP) {
         return Ok(None);
     }
@@ -141,7 +146,12 @@ fn read_task(path: &Path) -> io::Result<Option<UnstartedTask>> {
     Ok(Some(UnstartedTask {
         name: stored.name.trim_start_matches('/').to_owned(),
         labels,
-        image: stored.image,
+        image: ContainerImage {
+            container: stored.id,
+            id: stored.image,
+            name: stored.config.image,
+            manifest: stored.image_manifest,
+        },
         allocated,
         has_failed: is_fatal(&stored.state.error),
         created: stored.created,

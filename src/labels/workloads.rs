@@ -16,16 +16,13 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::{broadcast, watch};
 use tokio::time::timeout;
-use weave_common::labels::ContainerLabels;
+use weave_common::labels::{ContainerLabels, OVERSIZED};
 use weave_common::store::Store;
 use weave_common::task::blocking;
 use weave_common::types::{EndpointId, NetworkId};
-use weave_config::Paths;
-use weave_docker::data_root::DataRoot;
-use weave_docker::engine::{Engine, EngineError, dockerd};
-use weave_docker::mirror::Swarm;
+use weave_docker::engine::{ContainerImage, Engine, EngineError, dockerd};
 use weave_gateway::{LabelError, Request, has_gateway_label};
-use weave_policy::{EGRESS, ExtraHost, Workload};
+use weave_policy::{EGRESS, ExtraHost, Identity, Workload};
 
 use super::container_files::{ContainerFiles, Mentions, StoredContainer};
 use super::fixed_ip::FIXED_IP;
@@ -50,12 +47,8 @@ const HOST_GATEWAY: &str = "host-gateway";
 pub(crate) struct Workloads {
     engine: Engine,
     is_connected: watch::Receiver<bool>,
-    paths: Paths,
-    store: Store,
+    files: ContainerFiles,
     images: Arc<Images>,
-    /// The Engine's last reported state, which includes its data root.
-    reported: watch::Receiver<Option<Swarm>>,
-    files: Arc<ContainerFiles>,
     joins: broadcast::Sender<PathBuf>,
     unstarted: Arc<UnstartedTasks>,
 }
@@ -86,22 +79,18 @@ pub(crate) struct Unidentified {
 
 impl Workloads {
     /// Creates a handle. `is_connected` reports whether the Engine's API is up, and `store`
-    /// contains the [`DataRoot`] and the labels of images.
+    /// contains the labels of images.
     pub(crate) fn new(
         engine: Engine,
         is_connected: watch::Receiver<bool>,
-        reported: watch::Receiver<Option<Swarm>>,
-        paths: Paths,
-        store: Store,
+        files: ContainerFiles,
+        store: &Store,
     ) -> Self {
         Self {
-            images: Arc::new(Images::load(engine.clone(), store.clone())),
+            images: Arc::new(Images::load(engine.clone(), files.clone(), store)),
             engine,
             is_connected,
-            paths,
-            store,
-            reported,
-            files: Arc::default(),
+            files,
             joins: broadcast::Sender::new(JOIN_BACKLOG),
             unstarted: Arc::default(),
         }
@@ -156,7 +145,7 @@ impl Workloads {
         self.without_api(sandbox, &reason).await
     }
 
-    /// Returns the workload of a container, given its name, its labels and the ID of its image.
+    /// Returns the workload of a container, given its name, its labels and its image.
     ///
     /// # Errors
     /// Fails if the image has to be inspected and Docker does not respond.
@@ -164,20 +153,20 @@ impl Workloads {
         &self,
         name: &str,
         labels: &ContainerLabels,
-        image: &str,
+        image: &ContainerImage,
     ) -> Result<Workload, EngineError> {
         Ok(Workload::new(name, &self.resolve(labels, image).await?))
     }
 
-    /// Finds out which of a container's labels are its own, given the ID of its image. None is if
-    /// the image was removed before it was first looked up.
+    /// Like [`resolve_all`](Self::resolve_all), for the labels that Weave Net defines, and those that
+    /// name a service. Without any of them, the image is not looked up.
     ///
     /// # Errors
     /// Fails if the image has to be inspected and Docker does not respond.
     pub(crate) async fn resolve(
         &self,
         labels: &ContainerLabels,
-        image: &str,
+        image: &ContainerImage,
     ) -> Result<ContainerLabels, EngineError> {
         if !has_gateway_label(labels)
             && !Workload::depends_on_image(labels)
@@ -186,7 +175,40 @@ impl Workloads {
             // No label could grant anything, so the image makes no difference.
             return Ok(labels.assume_own());
         }
+        self.resolve_all(labels, image).await
+    }
+
+    /// Finds out which of a container's labels are its own. None is if those of its image are
+    /// unknown.
+    ///
+    /// # Errors
+    /// Fails if the image has to be inspected and Docker does not respond.
+    pub(crate) async fn resolve_all(
+        &self,
+        labels: &ContainerLabels,
+        image: &ContainerImage,
+    ) -> Result<ContainerLabels, EngineError> {
         Ok(labels.with_image(self.images.labels(image).await?))
+    }
+
+    /// Returns the IDs and identities of the running containers of the services called `service`.
+    ///
+    /// # Errors
+    /// Fails if Docker does not respond.
+    pub(crate) async fn of_service(
+        &self,
+        service: &str,
+    ) -> Result<Vec<(String, Identity)>, EngineError> {
+        let mut members = Vec::new();
+        for container in self.engine.containers().await? {
+            let image = container.source_image();
+            let labels = self.resolve(&container.labels, &image).await?;
+            let identity = Identity::new(container.name(), &labels);
+            if identity.is_of_service(service) {
+                members.push((container.id, identity));
+            }
+        }
+        Ok(members)
     }
 
     /// Reads a joining container from Docker's files, given its ID or else its `sandbox`. Without
@@ -199,19 +221,17 @@ impl Workloads {
         id: Option<String>,
         sandbox: &Path,
     ) -> io::Result<StoredContainer> {
-        let this = self.clone();
+        let files = self.files.clone();
         let sandbox = sandbox.to_owned();
         blocking(move || {
-            let root = this
-                .data_root_without_api()
-                .unwrap_or_default()
-                .resolve(&this.paths);
+            let root = files.root_without_api().unwrap_or_default();
+            let root = root.resolve(&files.paths);
             let mut container = match id {
                 Some(id) => StoredContainer::read(&root, &id)?,
                 None => StoredContainer::of_sandbox(&root, &sandbox)?,
             };
             if container.name_servers.is_empty() {
-                container.name_servers = dockerd::name_servers(&this.paths)?;
+                container.name_servers = dockerd::name_servers(&files.paths)?;
             }
             Ok(container)
         })
@@ -234,7 +254,7 @@ impl Workloads {
             .filter_map(|entry| entry.split_once(':'))
         {
             let addresses = if address == HOST_GATEWAY {
-                let paths = self.paths.clone();
+                let paths = self.files.paths.clone();
                 blocking(move || dockerd::host_gateway(&paths)).await?
             } else {
                 Vec::from_iter(address.parse().ok())
@@ -258,17 +278,7 @@ impl Workloads {
     /// Fails if Docker's files cannot be read.
     pub(crate) async fn unstarted_tasks(&self) -> io::Result<Vec<UnstartedTask>> {
         let this = self.clone();
-        blocking(move || this.unstarted.scan(&this.data_root().resolve(&this.paths))).await
-    }
-
-    /// Returns whether a user has ended the last run of the container with this ID.
-    ///
-    /// # Errors
-    /// Fails if Docker's files cannot be read.
-    pub(crate) async fn is_stopped_by_user(&self, id: &str) -> io::Result<bool> {
-        let (this, id) = (self.clone(), id.to_owned());
-        let read = move || StoredContainer::read(&this.data_root().resolve(&this.paths), &id);
-        Ok(blocking(read).await?.is_stopped_by_user)
+        blocking(move || this.unstarted.scan(&this.files.root())).await
     }
 
     /// Stores the labels of images for as long as containers use them. Never returns.
@@ -279,29 +289,14 @@ impl Workloads {
     /// Returns whether it is certain that no container on this host has one of our labels.
     async fn is_host_unlabelled(&self) -> bool {
         // The stored data root may belong to an earlier Engine, and still exist.
-        let Some(data_root) = self.reported.borrow().as_ref().map(|s| s.data_root.clone()) else {
+        let Some(data_root) = self.files.reported_root() else {
             return false;
         };
 
         // A data root without any container is the wrong one.
-        let this = self.clone();
-        let scan = move || {
-            this.files
-                .scan(&DataRoot { data_root }.resolve(&this.paths))
-        };
+        let files = self.files.clone();
+        let scan = move || files.scan(&data_root.resolve(&files.paths));
         matches!(blocking(scan).await, Ok(Some(all)) if all == Mentions::default())
-    }
-
-    fn data_root(&self) -> DataRoot {
-        let reported = self.reported.borrow().as_ref().map(|s| s.data_root.clone());
-        match reported {
-            Some(data_root) => DataRoot { data_root },
-            None => self.data_root_without_api().unwrap_or_default(),
-        }
-    }
-
-    fn data_root_without_api(&self) -> Option<DataRoot> {
-        DataRoot::in_use(&self.paths).or_else(|| DataRoot::load(&self.store))
     }
 
     async fn look_up(
@@ -323,7 +318,8 @@ impl Workloads {
             return Ok(None);
         };
 
-        let labels = self.resolve(&container.labels, &container.image_id).await?;
+        let image = container.source_image();
+        let labels = self.resolve(&container.labels, &image).await?;
         Ok(Some(Joining {
             id: Some(container.id.clone()),
             workload: Workload::new(name, &labels),
@@ -341,12 +337,12 @@ impl Workloads {
         sandbox: Option<&Path>,
         reason: &str,
     ) -> Result<Joining, Unidentified> {
-        let this = self.clone();
+        let files = self.files.clone();
         let sandbox = sandbox.map(PathBuf::from);
         let read_files = move || {
-            let reported = this.data_root_without_api();
-            let root = reported.clone().unwrap_or_default().resolve(&this.paths);
-            let mentions = match this.files.scan(&root) {
+            let reported = files.root_without_api();
+            let root = reported.clone().unwrap_or_default().resolve(&files.paths);
+            let mentions = match files.scan(&root) {
                 // There is no Docker on this host, and another program is calling the driver.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && reported.is_none() => None,
                 // A container with outbound policy starts only if its files can be read, so none
@@ -373,6 +369,14 @@ impl Workloads {
         let mut request = Ok(Request::default());
         let mut labels = ContainerLabels::default();
         match container {
+            Some(Ok(container)) if container.labels.has(OVERSIZED) => {
+                return Ok(Joining {
+                    id: None,
+                    workload: Workload::new(&container.name, &container.labels),
+                    request,
+                    labels,
+                });
+            }
             Some(Ok(container)) if has_gateway_label(&container.labels) => {
                 let lookup = self.resolve(&container.labels, &container.image);
                 labels = match timeout(RESTART_LOOKUP_TIMEOUT, lookup).await {
@@ -414,17 +418,8 @@ impl Workloads {
 impl Workloads {
     /// Returns a handle for a host without containers, whose state is in `dir`.
     pub(crate) fn of_empty_host(engine: Engine, dir: &Path) -> Self {
-        let (paths, store) = (Paths::below(dir), Store::at(dir));
-        DataRoot::default().save(&store).unwrap();
-        let containers = DataRoot::default().resolve(&paths).join("containers");
-        std::fs::create_dir_all(containers).unwrap();
-        Self::new(
-            engine,
-            watch::channel(true).1,
-            watch::channel(None).1,
-            paths,
-            store,
-        )
+        let files = ContainerFiles::of_empty_host(dir);
+        Self::new(engine, watch::channel(true).1, files, &Store::at(dir))
     }
 }
 
@@ -432,7 +427,10 @@ impl Workloads {
 mod tests {
     use std::fs;
 
-    use weave_docker::testing::FakeEngine;
+    use weave_config::Paths;
+    use weave_docker::data_root::DataRoot;
+    use weave_docker::mirror::Swarm;
+    use weave_docker::testing::{FakeEngine, classic_image};
     use weave_policy::{ALLOW, Labels};
 
     use super::*;
@@ -475,7 +473,7 @@ mod tests {
             data_root: DataRoot::default().data_root,
             ..Swarm::default()
         };
-        workloads.reported = watch::channel(Some(reported)).1;
+        workloads.files.reported = watch::channel(Some(reported)).1;
         assert!(!is_asked(&workloads).await);
 
         write(dir.path(), "containers/c2/config.v2.json", ALLOW);
@@ -489,7 +487,7 @@ mod tests {
 
     #[tokio::test]
     async fn without_the_api_published_ports_are_found_on_disk() {
-        let image = [("/images/i1/json", r#"{"Config":{"Labels":null}}"#)];
+        let image = [("/images/i1/json", classic_image(&[]))];
         let fake = FakeEngine::start(Some("1.41"), image);
         let dir = tempfile::tempdir().unwrap();
         let workloads = Workloads::of_empty_host(fake.engine(), dir.path());
@@ -564,7 +562,7 @@ mod tests {
                     r#"{"Containers":{"ep-e1":{"Name":"db","EndpointID":"e1"}}}"#,
                 ),
                 ("/containers/json", containers),
-                ("/images/i1/json", r#"{"Config":{"Labels":null}}"#),
+                ("/images/i1/json", &classic_image(&[])),
             ],
         );
         let dir = tempfile::tempdir().unwrap();
@@ -599,13 +597,9 @@ mod tests {
     async fn a_host_that_never_had_docker_has_no_labels() {
         let dir = tempfile::tempdir().unwrap();
         let (paths, store) = (Paths::below(dir.path()), Store::at(dir.path()));
-        let workloads = Workloads::new(
-            Engine::new("/nonexistent"),
-            watch::channel(false).1,
-            watch::channel(None).1,
-            paths,
-            store,
-        );
+        let files = ContainerFiles::new(paths, store.clone(), watch::channel(None).1);
+        let engine = Engine::new("/nonexistent");
+        let workloads = Workloads::new(engine, watch::channel(false).1, files, &store);
         assert_eq!(look_up(&workloads).await, Workload::default());
     }
 }

@@ -1,5 +1,6 @@
 //! Dispatches plugin protocol calls, enforces their timeouts and formats their errors.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use weave_network::Networks;
 use weave_policy::Enforcer;
 
 use super::error::CallError;
+use super::failed_starts::FailedStarts;
 use super::handover::{FailedWaits, STOP_TIMEOUT, SwarmTasks};
 use super::scope::ScopeSelector;
 use super::{network_spec, wire};
@@ -68,6 +70,10 @@ pub(crate) struct Drivers {
     pub(crate) swarm_tasks: Arc<dyn SwarmTasks>,
     /// What tasks have waited for in vain.
     pub(crate) failed_waits: Arc<FailedWaits>,
+    /// Restores the networks that Docker drops after a failed start.
+    pub(crate) failed_starts: FailedStarts,
+    /// The host's `/run`, below which Docker mounts the containers' network namespaces.
+    pub(crate) run_dir: PathBuf,
 }
 
 /// The request handler for one plugin socket. Clones share the same state.
@@ -326,6 +332,7 @@ mod tests {
     use weave_config::Paths;
 
     use super::*;
+    use crate::labels::container_files::ContainerFiles;
     use crate::plugin::tests::doubles::{self, IpamGuard, NetworksGuard};
 
     const METHODS: [&str; 19] = [
@@ -353,24 +360,8 @@ mod tests {
     fn calls(networks: Networks, ipam: Ipam) -> Calls {
         let engine = Engine::new("/nonexistent/docker.sock");
         let (paths, store) = (Paths::below("/nonexistent"), Store::at("/nonexistent"));
-        let drivers = Drivers {
-            policy: Enforcer::in_memory(networks.clone()),
-            gateways: Gateways::in_memory(networks.clone()),
-            workloads: Workloads::new(
-                engine.clone(),
-                watch::channel(false).1,
-                watch::channel(None).1,
-                paths,
-                store,
-            ),
-            networks,
-            ipam,
-            engine,
-            interceptor: None,
-            fixed_owners: FixedOwners::default(),
-            swarm_tasks: Arc::new(doubles::NoTasks),
-            failed_waits: Arc::default(),
-        };
+        let files = ContainerFiles::new(paths, store.clone(), watch::channel(None).1);
+        let drivers = doubles::assemble(engine, networks, ipam, files, &store);
         let drivers = watch::channel(Some(drivers)).1;
         Calls::with_scope(Scope::Local, drivers)
     }

@@ -23,6 +23,7 @@ use super::error::{CallError, in_field, invalid};
 use super::network_spec::{self, string_options};
 use super::sharing::SharingResolver;
 use super::wire;
+use crate::labels::endpoint_config::MAC_OPTION;
 use crate::labels::keys::MULTICAST_OPTION;
 use crate::labels::workloads::Joining;
 
@@ -31,8 +32,9 @@ use crate::labels::workloads::Joining;
 /// It matches Docker's built-in drivers, because programs assume that peers reach them on `eth0`.
 /// The interface on `docker_gwbridge` gets a higher number.
 const INTERFACE_PREFIX: &str = "eth";
-/// Endpoint option with a user-specified MAC address, in base64 (libnetwork `netlabel.MacAddress`).
-pub(crate) const MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
+/// Endpoint option with the interface's sysctls, as a list of `NAME=VALUE` (libnetwork
+/// `netlabel.EndpointSysctls`).
+const SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
 /// Join option with the ports that Docker publishes for the container (libnetwork
 /// `netlabel.PortMap`).
 const PORT_MAP_OPTION: &str = "com.docker.network.portmap";
@@ -120,6 +122,7 @@ impl Drivers {
     ) -> Result<Value, CallError> {
         let spec = endpoint_spec(&request)?;
         self.sharing().decide_before_use(&spec.network).await?;
+        self.check_reuse(&spec).await?;
 
         let create = || self.networks.create_endpoint(spec.clone());
         let mac = self.with_definition(create).await?;
@@ -130,6 +133,10 @@ impl Drivers {
                     .endpoint_created(address, &network.id, &network.segment());
             }
         }
+
+        self.failed_starts
+            .handle_created(&spec.network, &spec.endpoint)
+            .await;
 
         if request.interface.mac_address.is_empty() {
             Ok(json!({ "Interface": { "MacAddress": mac.to_string() } }))
@@ -153,7 +160,10 @@ impl Drivers {
         request: wire::EndpointRequest,
     ) -> Result<Value, CallError> {
         let (_, endpoint) = ids(&request)?;
-        self.networks.delete_endpoint(endpoint).await;
+        tokio::join!(
+            self.failed_starts.handle_deleted(&endpoint),
+            self.networks.delete_endpoint(endpoint.clone()),
+        );
         Ok(json!({}))
     }
 
@@ -212,6 +222,8 @@ impl Drivers {
         if timeout_at(deadline, ready).await.is_err() {
             warn!("timed out preparing the container; its first packets and queries may be lost");
         }
+
+        self.failed_starts.handle_joined(&endpoint);
         Ok(join_response(&attachment, &gateways))
     }
 
@@ -232,7 +244,9 @@ impl Drivers {
 
         let mut wanted = joining.request?;
         if let Some(restriction) = &mut wanted.egress {
+            let is_restored = |id: &String| self.failed_starts.is_restoring(id);
             let candidate = Candidate {
+                is_restored: joining.id.as_ref().is_some_and(is_restored),
                 id: joining.id,
                 labels: &joining.labels,
                 sandbox,
@@ -260,8 +274,8 @@ impl Drivers {
         }
 
         let engine = self.engine.clone().with_timeout(DEFINITION_TIMEOUT);
-        let version = engine.version().await.ok();
-        version.and_then(|version| parse_version(&version.version)) >= Some(FORGETS_SINCE)
+        let version = engine.release().await.ok();
+        version.and_then(|version| parse_version(&version)) >= Some(FORGETS_SINCE)
     }
 
     /// Handles `NetworkDriver.ProgramExternalConnectivity`, which means that the endpoint has got
@@ -388,6 +402,10 @@ fn endpoint_spec(request: &wire::EndpointRequest) -> Result<EndpointSpec, CallEr
     let ipv4 = address("Address", &interface.address, |ip| ip.is_ipv4())?;
     let ipv6 = address("AddressIPv6", &interface.address_ipv6, |ip| ip.is_ipv6())?;
 
+    // Docker releases the address once it has set up the interface, and tells only the IPAM driver
+    // (moby, `libnetwork/sandbox_linux.go`). It could not add any IPv6 route either.
+    let ipv6 = ipv6.filter(|_| !disables_ipv6(request.options.get(SYSCTLS_OPTION)));
+
     let mac = match interface.mac_address.as_str() {
         "" => mac_option(request.options.get(MAC_OPTION))?,
         text => Some(text.parse().map_err(in_field("MacAddress"))?),
@@ -432,6 +450,14 @@ fn address(
         Ok(address) if has_family(address.addr()) => Ok(Some(address)),
         _ => Err(invalid(field, "an address like 10.32.0.5/16", text)),
     }
+}
+
+/// Returns whether the value of [`SYSCTLS_OPTION`] leaves IPv6 disabled.
+fn disables_ipv6(option: Option<&Value>) -> bool {
+    let sysctls = option.and_then(Value::as_str).unwrap_or_default();
+    let mut settings = sysctls.rsplit(',').filter_map(|one| one.split_once('='));
+    let last = settings.find(|(name, _)| name.ends_with(".disable_ipv6"));
+    last.is_some_and(|(_, value)| value.trim() != "0")
 }
 
 /// Parses the value of [`MAC_OPTION`].
@@ -487,6 +513,20 @@ mod tests {
         assert_eq!(parse_option("false"), Some(Some(false)));
         assert_eq!(parse_option(""), Some(Some(true)));
         assert_eq!(parse_option("perhaps"), None);
+    }
+
+    #[test]
+    fn an_endpoint_that_disables_ipv6_has_no_ipv6_address() {
+        let has_ipv6 = |sysctls: &str| {
+            let mut request = endpoint("", json!({ SYSCTLS_OPTION: sysctls }));
+            request.interface.address_ipv6 = "fd00::2/64".to_owned();
+            endpoint_spec(&request).unwrap().ipv6.is_some()
+        };
+        assert!(has_ipv6("net.ipv4.conf.IFNAME.forwarding=1"));
+        assert!(has_ipv6("net.ipv6.conf.IFNAME.disable_ipv6=0"));
+        assert!(!has_ipv6(
+            "net.ipv6.conf.IFNAME.disable_ipv6=1,net.ipv4.conf.IFNAME.forwarding=0"
+        ));
     }
 
     #[tokio::test]

@@ -87,6 +87,8 @@ pub(super) struct Candidate<'a> {
     pub network: &'a NetworkId,
     /// Whether Docker publishes ports for it.
     pub has_ports: bool,
+    /// Whether it is getting back a network that it [lost](super::failed_starts) at its last start.
+    pub is_restored: bool,
 }
 
 /// The dependencies of the checks on a container with outbound policy.
@@ -143,7 +145,7 @@ impl EgressCheck<'_> {
 
         // Docker remembers a network that it has failed to connect a running container to, and
         // reports the container as attached. The status lists a gap instead.
-        if !stored.is_running {
+        if !stored.is_running || candidate.is_restored {
             if restriction.is_privileged {
                 return Err(unenforceable(Obstacle::Privileged));
             }
@@ -184,7 +186,7 @@ impl EgressCheck<'_> {
 
         // The API is down while dockerd restarts the containers that it has started before.
         if candidate.id.is_some() {
-            let version = engine.version().await?.version;
+            let version = engine.release().await?;
             if parse_version(&version).is_some_and(|version| version < MIN_EGRESS_ENGINE) {
                 return Err(Obstacle::OldEngine(version));
             }

@@ -66,6 +66,17 @@ pub(crate) enum CallError {
     /// The network subsystem returned an error.
     #[error(transparent)]
     Network(#[from] NetworkError),
+    /// Docker has allocated an address that a running container on this host still has.
+    #[error(
+        "Docker has allocated the address {address}, which {holder} on this host still uses; \
+         restart that container, or choose another address"
+    )]
+    AddressReused {
+        /// The new endpoint's address.
+        address: IpAddr,
+        /// The container, as it appears in messages.
+        holder: String,
+    },
     /// Network policy refused the container.
     #[error(transparent)]
     Policy(#[from] AdmitError),
@@ -160,8 +171,10 @@ pub(crate) enum FixedIpError {
     Lookup(#[from] EngineError),
     #[error("failed to read Docker's containers: {0}; check the permissions of its data root")]
     Files(#[source] std::io::Error),
-    #[error("the task's image has been removed, and may have set the label; update the service")]
-    ImageRemoved,
+    #[error(
+        "the task's image was removed or is unreadable, and may have set the label; update the service"
+    )]
+    UnknownImage,
     #[error(
         "address {address} is already used by {} on host {}; {}",
         .user.description, .user.host, .rival.remedy()

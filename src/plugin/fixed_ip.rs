@@ -187,7 +187,7 @@ impl Drivers {
     ) -> Result<Option<&'a str>, FixedIpError> {
         let labels = self.workloads.resolve(&task.labels, &task.image).await?;
         if !labels.is_image_known() {
-            return Err(FixedIpError::ImageRemoved);
+            return Err(FixedIpError::UnknownImage);
         }
         Ok(labels.own(FIXED_IP).and(task.labels.any(FIXED_IP)))
     }
@@ -328,7 +328,7 @@ mod tests {
     use std::fs;
 
     use serde_json::{Value, json};
-    use weave_docker::testing::FakeEngine;
+    use weave_docker::testing::{FakeEngine, classic_image};
     use weave_network::VNI_OPTION;
 
     use super::*;
@@ -358,11 +358,13 @@ mod tests {
                     "ep-e2": {"Name": "dns.1.2", "EndpointID": "e2"},
                 },
             });
-            let labelled = json!({"Config": {"Labels": {FIXED_IP: "10.90.0.53"}}});
             let responses = [
                 ("/networks/n1", network.to_string()),
-                ("/images/plain/json", "{}".to_owned()),
-                ("/images/labelled/json", labelled.to_string()),
+                ("/images/plain/json", classic_image(&[])),
+                (
+                    "/images/labelled/json",
+                    classic_image(&[(FIXED_IP, "10.90.0.53")]),
+                ),
             ];
             let engine = FakeEngine::start(Some("1.41"), responses);
 

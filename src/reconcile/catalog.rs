@@ -18,7 +18,6 @@ use weave_docker::engine;
 use weave_docker::mirror::{Container, Containers, Detail, Query};
 use weave_policy::Identity;
 
-use crate::labels::images::Images;
 use crate::plugin::network_spec;
 use crate::plugin::sharing::SharingResolver;
 use crate::subsystems::Subsystems;
@@ -54,11 +53,7 @@ pub(super) async fn publish(daemon: Arc<Subsystems>) {
     loop {
         let is_wanted = networks.borrow_and_update().as_deref().map(has_option);
         if is_wanted == Some(true) {
-            let images = Images::load_for_catalog(daemon.engine.clone(), daemon.store.clone());
-            tokio::select! {
-                () = images.maintain() => {}
-                () = follow(&daemon, &images) => {}
-            }
+            follow(&daemon).await;
         }
         if is_wanted.is_some() {
             daemon.catalog.publish(Publication::default());
@@ -76,7 +71,7 @@ fn has_option(networks: &[engine::Network]) -> bool {
 }
 
 /// Publishes after every change, until no network has the option.
-async fn follow(daemon: &Subsystems, images: &Images) {
+async fn follow(daemon: &Subsystems) {
     let mut listed = daemon.docker.networks.clone();
     let mut containers = daemon.docker.containers.clone();
     // A network's first endpoint can change its segment.
@@ -95,7 +90,7 @@ async fn follow(daemon: &Subsystems, images: &Images) {
         let networks = networks(daemon, &definitions).await;
         let candidates = candidates(&networks, &containers.borrow_and_update());
 
-        let (publication, withheld) = collect(daemon, images, &networks, candidates).await;
+        let (publication, withheld) = collect(daemon, &networks, candidates).await;
         let is_pending = withheld.iter().any(|(_, why)| *why == Withheld::Pending);
         let is_first = daemon.catalog.publication().is_none();
         if !(is_pending && is_first && Instant::now() < first_deadline) {
@@ -184,7 +179,6 @@ fn candidates<'a>(networks: &'a [Network], containers: &Containers) -> Vec<Candi
 /// Returns the publication, and the names of the containers that it withholds.
 async fn collect(
     daemon: &Subsystems,
-    images: &Images,
     networks: &[Network],
     candidates: Vec<Candidate<'_>>,
 ) -> (Publication, Vec<(String, Withheld)>) {
@@ -200,12 +194,13 @@ async fn collect(
     for candidate in candidates {
         let (container, network) = (&candidate.container, &candidate.network.id);
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let image = timeout(remaining, images.labels(&container.image)).await;
+        let lookup = daemon
+            .workloads
+            .resolve_all(&container.labels, &container.image);
 
-        let entry = match (image, &container.detail) {
+        let entry = match (timeout(remaining, lookup).await, &container.detail) {
             _ if !candidate.has_address => Err(Withheld::NoAddress),
-            (Ok(Ok(image)), Some(detail)) => {
-                let labels = container.labels.with_image(image);
+            (Ok(Ok(labels)), Some(detail)) => {
                 entry(container, detail, &labels, &candidate.network.prefixes)
             }
             // A new daemon knows its containers from a list before it has inspected them.

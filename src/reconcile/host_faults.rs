@@ -1,4 +1,4 @@
-//! Warns about a full disk and a hung Engine, before the next container fails to start.
+//! Warns about a full disk and a faulty Engine, before the next container fails to start.
 //!
 //! These are not among the diagnostics, whose rounds must not wait for a hung Engine.
 
@@ -24,6 +24,7 @@ const MIN_FREE_BLOCKS: nix::libc::fsblkcnt_t = 256;
 /// Keeps the warnings up to date, until shutdown.
 pub(super) async fn watch(engine: Engine, docker: Mirror, store: Store, warnings: Warnings) {
     let engine = engine.with_timeout(PING_TIMEOUT);
+    let mut was_list_failing = false;
     loop {
         tick::sleep(INTERVAL).await;
 
@@ -34,6 +35,13 @@ pub(super) async fn watch(engine: Engine, docker: Mirror, store: Store, warnings
         let is_connected = *docker.is_connected.borrow();
         let hangs = is_connected && engine.hangs().await;
         warnings.note("docker", hangs.then(engine_warning));
+
+        // The first round after a hang can still see its timeout.
+        let mut list_error = docker.list_error.borrow().clone();
+        list_error.take_if(|_| hangs || !is_connected);
+        let is_lasting = std::mem::replace(&mut was_list_failing, list_error.is_some());
+        let warning = list_error.filter(|_| is_lasting).map(list_warning);
+        warnings.note("container list", warning);
     }
 }
 
@@ -62,6 +70,15 @@ fn disk_warning(directory: &Path) -> Option<Warning> {
 
     let message = format!("the disk of /var/lib/weave {state}, so containers may fail to start");
     Some(Warning::new(message, remedy))
+}
+
+fn list_warning(error: String) -> Warning {
+    let message = format!("cannot list the containers, so names and ports may be missing: {error}");
+    Warning::new(
+        message,
+        "check that `docker ps` responds within a few seconds",
+    )
+    .outage()
 }
 
 fn engine_warning() -> Warning {

@@ -9,6 +9,7 @@ mod catalog;
 mod diagnostics;
 pub(crate) mod gateways;
 mod host_faults;
+mod image_labels;
 pub(crate) mod membership;
 mod names;
 pub(crate) mod networks;
@@ -58,6 +59,8 @@ pub(crate) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) {
     tasks.spawn(daemon.attachments.clone().collect_garbage());
     tasks.spawn(daemon.attachments.clone().reconcile(containers));
 
+    tasks.spawn(image_labels::read_early(Arc::clone(daemon)));
+    tasks.spawn(daemon.workloads.clone().store_images());
     tasks.spawn(catalog::publish(Arc::clone(daemon)));
     tasks.spawn(service_health::run(Arc::clone(daemon)));
     tasks.spawn(host_faults::watch(

@@ -52,8 +52,8 @@ pub enum Withheld {
     /// The image has the same label.
     #[error("its label {0:?} comes from its image")]
     Inherited(String),
-    /// The image was removed before its labels were read.
-    #[error("its image was removed, so its labels may come from that")]
+    /// The labels of the image could not be read.
+    #[error("its image was removed or is unreadable, so its labels may come from that")]
     UnknownImage,
     /// The entry is too large.
     #[error("its labels and ports take more than {} KiB", MAX_ENTRY_BYTES >> 10)]

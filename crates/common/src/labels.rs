@@ -12,6 +12,14 @@ pub const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 /// The label in which Compose records a container's service.
 pub const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 
+/// The size in bytes up to which a container's labels are read, as JSON. Docker has no limit. This
+/// is the largest manifest that registries are expected to accept (OCI Distribution Specification).
+pub const MAX_LABEL_BYTES: usize = 4 << 20;
+
+/// The key that stands in for all labels if they exceed [`MAX_LABEL_BYTES`]. Any of them may be a
+/// restriction, so such a container cannot join a network.
+pub const OVERSIZED: &str = "(oversized)";
+
 /// The length of swarm's identifiers, which are in base 36 (swarmkit, `identity/randomid.go`).
 const SWARM_ID_LEN: usize = 25;
 
@@ -37,7 +45,7 @@ pub struct ContainerLabels {
 }
 
 impl ContainerLabels {
-    /// Returns these labels, given those of the `image`, or `None` if that has been removed.
+    /// Returns these labels, given those of the `image`, or `None` if they are unknown.
     #[must_use]
     pub fn with_image(&self, image: Option<LabelMap>) -> Self {
         Self {

@@ -7,8 +7,9 @@
 // Serde takes paths as strings, so `read_from_docker!` cannot use `$crate`.
 extern crate self as weave_docker;
 
+pub mod abridge;
 pub mod address_pools;
-
+pub mod content_store;
 pub mod crash_loop;
 pub mod data_root;
 pub mod engine;

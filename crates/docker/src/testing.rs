@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use hyper_util::server::graceful::GracefulShutdown;
+use serde_json::{Value, json};
 use warp::Filter;
 use weave_common::http_server;
 
@@ -18,7 +20,14 @@ use super::engine::Engine;
 pub struct FakeEngine {
     dir: tempfile::TempDir,
     task: tokio::task::JoinHandle<()>,
-    requests: Arc<std::sync::Mutex<Vec<String>>>,
+    requests: Arc<std::sync::Mutex<Vec<(String, Bytes)>>>,
+}
+
+/// Returns the description of an image with these labels in the classic image store.
+pub fn classic_image(labels: &[(&str, &str)]) -> String {
+    let config = json!({"Labels": BTreeMap::from_iter(labels.iter().copied())});
+    let driver = json!({"Data": {"UpperDir": "/var/lib/docker/overlay2/1/diff"}});
+    json!({"Os": "linux", "Config": config, "GraphDriver": driver}).to_string()
 }
 
 impl FakeEngine {
@@ -34,9 +43,10 @@ impl FakeEngine {
             .collect();
         let requests = Arc::new(std::sync::Mutex::new(Vec::new()));
         let log = Arc::clone(&requests);
-        let filter = warp::path::full().map(move |path: warp::path::FullPath| {
+        let request = warp::path::full().and(warp::body::bytes());
+        let filter = request.map(move |path: warp::path::FullPath, body| {
             let path = path.as_str();
-            log.lock().unwrap().push(path.to_owned());
+            log.lock().unwrap().push((path.to_owned(), body));
             let builder = warp::http::Response::builder();
             if path == "/_ping" {
                 return match version {
@@ -82,7 +92,16 @@ impl FakeEngine {
 
     /// Returns the paths of all requests so far, in order.
     pub fn requests(&self) -> Vec<String> {
-        self.requests.lock().unwrap().clone()
+        let requests = self.requests.lock().unwrap();
+        requests.iter().map(|(path, _)| path.clone()).collect()
+    }
+
+    /// Returns the JSON bodies of the requests for `path` so far, in order.
+    pub fn bodies(&self, path: &str) -> Vec<Value> {
+        let mut requests = self.requests.lock().unwrap().clone();
+        requests.retain(|(requested, _)| requested.ends_with(path));
+        let parse = |(_, body): &(_, Bytes)| serde_json::from_slice(body).unwrap();
+        requests.iter().map(parse).collect()
     }
 }
 

@@ -269,6 +269,18 @@ impl Gateways {
         Ok(addresses)
     }
 
+    /// Checks what an endpoint has been granted against its labels, whose origin must be known. The
+    /// grant may stem from the stored state of another daemon.
+    pub fn verify_grants(&self, endpoint: &EndpointId, request: &Request) {
+        if self
+            .0
+            .change(|state| state.handle_labels(endpoint, request))
+        {
+            tracing::info!(%endpoint, "revoking what a container has got from its image's labels");
+            self.0.wake.notify_one();
+        }
+    }
+
     /// Waits briefly for Docker to have the uplink network that the admitted endpoints need.
     pub async fn wait_for_uplink(&self) {
         let mut uplink = self.0.uplink.subscribe();

@@ -37,12 +37,23 @@ pub fn resolve(path: &Path) -> PathBuf {
 /// Returns the paths of the files that dockerd has open, in its mount namespace. There are none
 /// unless exactly one dockerd is running.
 pub fn open_files() -> impl Iterator<Item = PathBuf> {
-    let files =
-        only_dockerd().and_then(|dockerd| fs::read_dir(format!("/proc/{}/fd", dockerd.pid)).ok());
+    let dockerd = only_dockerd().into_iter();
+    dockerd.flat_map(|dockerd| open_files_of(dockerd.pid))
+}
+
+/// Returns the files with this path suffix that any containerd of this host has open, as paths that
+/// this process can open. That includes a containerd that is embedded in dockerd.
+pub fn containerd_files(suffix: &str) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for pid in processes::all() {
+        let is_containerd =
+            command(pid).is_some_and(|name| name.starts_with(b"dockerd") || name == b"containerd");
+        if is_containerd && is_root_on_host(pid) {
+            let open = open_files_of(pid).filter(|file| file.ends_with(suffix));
+            files.extend(open.map(|file| resolve_in(pid, &file)));
+        }
+    }
     files
-        .into_iter()
-        .flatten()
-        .filter_map(|file| fs::read_link(file.ok()?.path()).ok())
 }
 
 /// Returns `path` as seen in each of Docker's mount namespaces other than this process's own.
@@ -72,20 +83,12 @@ struct Process {
 impl Process {
     /// Inspects a process. Returns `None` unless it belongs to this host's Docker Engine.
     fn inspect(pid: u32) -> Option<Self> {
-        let is_dockerd = match fs::read(format!("/proc/{pid}/comm")).ok()?.trim_ascii() {
+        let is_dockerd = match command(pid)?.as_slice() {
             name if name.starts_with(b"dockerd") => true,
             b"containerd-shim" => false,
             _ => return None,
         };
-
-        // Any process can choose its name, and the swarm's CA certificate is read through the one
-        // found here. Accept only root on the host: no containers and no rootless Docker.
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let is_root = status.lines().any(|line| line.starts_with("Uid:\t0\t"));
-        let is_on_host = ["user", "pid", "net"]
-            .into_iter()
-            .all(|kind| namespace(pid, kind) == namespace("self", kind));
-        if !is_root || !is_on_host {
+        if !is_root_on_host(pid) {
             return None;
         }
 
@@ -129,6 +132,27 @@ impl Scan {
         };
         self.at.elapsed() < max_age && self.processes.iter().all(Process::is_running)
     }
+}
+
+fn command(pid: u32) -> Option<Vec<u8>> {
+    let name = fs::read(format!("/proc/{pid}/comm")).ok()?;
+    Some(name.trim_ascii().to_vec())
+}
+
+/// Any process can choose its name, and the swarm's CA certificate is read through the one found
+/// here. Accept only root on the host: no containers and no rootless Docker.
+fn is_root_on_host(pid: u32) -> bool {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let is_root = status.lines().any(|line| line.starts_with("Uid:\t0\t"));
+    let mut kinds = ["user", "pid", "net"].into_iter();
+    is_root && kinds.all(|kind| namespace(pid, kind) == namespace("self", kind))
+}
+
+fn open_files_of(pid: u32) -> impl Iterator<Item = PathBuf> {
+    let files = fs::read_dir(format!("/proc/{pid}/fd"))
+        .into_iter()
+        .flatten();
+    files.filter_map(|file| fs::read_link(file.ok()?.path()).ok())
 }
 
 fn only_dockerd() -> Option<Process> {

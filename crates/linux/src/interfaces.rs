@@ -180,6 +180,17 @@ fn with_cache<T>(call: impl FnOnce(&mut Cache) -> io::Result<T>) -> io::Result<T
     }))
 }
 
+/// Returns the MAC and IP addresses in the calling thread's network namespace, without a cache.
+pub fn all_addresses() -> io::Result<(Vec<[u8; 6]>, Vec<IpAddr>)> {
+    let (mut macs, mut addresses) = (Vec::new(), Vec::new());
+    for entry in getifaddrs()? {
+        let link = entry.address.as_ref().and_then(|one| one.as_link_addr());
+        macs.extend(link.and_then(|link| link.addr()));
+        addresses.extend(parse(entry).map(|own| own.net.addr()));
+    }
+    Ok((macs, addresses))
+}
+
 fn list_addresses() -> io::Result<Vec<(InterfaceAddress, bool)>> {
     let mut addresses = Vec::new();
     for entry in getifaddrs()? {

@@ -117,8 +117,8 @@ pub struct Dependencies<P, S> {
     pub send: S,
     /// Returns the destinations that the containers with outbound policy have used. It may block.
     pub usage: Box<dyn Fn() -> BTreeSet<Usage> + Send + Sync>,
-    /// Returns the ID of each running container's image, by the container's name.
-    pub images: Box<dyn Fn() -> BTreeMap<String, String> + Send + Sync>,
+    /// Returns the ID and the name of each running container's image, by the container's name.
+    pub images: Box<dyn Fn() -> BTreeMap<String, [String; 2]> + Send + Sync>,
 }
 
 /// A cloneable handle to network policy on this host.
@@ -149,7 +149,7 @@ struct Inner {
     store: Store,
     publish: Box<dyn Fn(Kind, Records) + Send + Sync>,
     usage: Box<dyn Fn() -> BTreeSet<Usage> + Send + Sync>,
-    images: Box<dyn Fn() -> BTreeMap<String, String> + Send + Sync>,
+    images: Box<dyn Fn() -> BTreeMap<String, [String; 2]> + Send + Sync>,
 }
 
 impl Enforcer {
@@ -788,7 +788,7 @@ impl Inner {
         for server in state.servers().values().flatten() {
             // A server without flows gets a label too.
             findings.observations.insert(Observation::new(server, None));
-            if let Some(image) = images.get(&*server.name) {
+            for image in images.get(&*server.name).into_iter().flatten() {
                 let image = (server.without_replica(), image.clone());
                 findings.supplement.images.insert(image);
             }

@@ -49,7 +49,8 @@ pub(super) struct Supplement {
     pub images: Images,
 }
 
-/// The running servers, each with the ID of its image.
+/// The running servers, each with the ID and with the name of its image. One image has different
+/// IDs in the two image stores.
 type Images = BTreeSet<(Identity, String)>;
 
 /// A server, and one of its clients if it has any. Replicas of a service are not distinguished.

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use weave_common::labels::{COMPOSE_PROJECT, COMPOSE_SERVICE, ContainerLabels, LabelMap};
+use weave_common::labels::{
+    COMPOSE_PROJECT, COMPOSE_SERVICE, ContainerLabels, LabelMap, MAX_LABEL_BYTES, OVERSIZED,
+};
 use weave_common::types::{ParseError, parse_bool};
 
 use super::address_ranges::AddressRanges;
@@ -94,12 +96,6 @@ impl Workload {
         keys.any(|key| labels.has(key))
     }
 
-    /// Returns whether a label can make a difference to [`Workload::new`], in this version or a
-    /// later one.
-    pub fn may_read(key: &str) -> bool {
-        key.starts_with("works.weave.") || key.starts_with("com.docker.")
-    }
-
     /// Interprets the labels of the container `name`.
     pub fn new(name: &str, labels: &ContainerLabels) -> Self {
         Self {
@@ -137,6 +133,13 @@ impl Workload {
 
 impl Labels {
     fn new(name: &str, labels: &ContainerLabels) -> Self {
+        if labels.has(OVERSIZED) {
+            return Self::Invalid(format!(
+                "the labels of container {name} exceed {} MiB; shorten them, also in its image",
+                MAX_LABEL_BYTES >> 20
+            ));
+        }
+
         let allow = match labels.any(ALLOW).map(str::parse::<Rules>).transpose() {
             Ok(allow) => allow,
             Err(error) => return Self::invalid(name, labels, ALLOW, &error),

@@ -115,7 +115,10 @@ impl Trace {
         let report = client.sections(&sections).await?;
         let docker = DockerHost::connect(None, paths, client).await?;
 
-        let container = source::find(&docker.engine, &self.from, &report.endpoints).await?;
+        let identify = PolicyCommand::Identify(self.from.clone());
+        let members: Vec<_> = client.policy(identify).await?;
+        let container =
+            source::find(&docker.engine, &self.from, &members, &report.endpoints).await?;
         let name = container.name.trim_start_matches('/');
         let owner = source::namespace_owner(&docker.engine, &container).await?;
         if let Some(owner) = &owner {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::{fs, io};
 
 use weave_common::lookup::Ambiguous;
-use weave_docker::engine::{Container, ContainerDetail, Engine, found};
+use weave_docker::engine::{ContainerDetail, Engine, found};
 use weave_network::EndpointStatus;
 use weave_policy::Identity;
 
@@ -16,29 +16,26 @@ const MAX_NAMESPACE_DEPTH: usize = 8;
 
 /// Finds a running container by its name, its service, or its ID, in that order.
 ///
+/// `members` are the IDs and identities of the local containers of the services with that name.
 /// `endpoints` are those of all hosts. The name of a remote container is never an ID prefix.
 pub(super) async fn find(
     engine: &Engine,
     reference: &str,
+    members: &[(String, Identity)],
     endpoints: &[EndpointStatus],
 ) -> Result<ContainerDetail, CommandError> {
-    let mut containers = engine.containers().await?;
-    for container in &mut containers {
-        // A copy of a service's container has inherited its labels. If the image has been removed,
-        // only the daemon can tell, and the labels are taken at face value.
-        let claimed = Identity::new(container.name(), &container.labels.assume_own());
-        if claimed.is_of_service(reference) {
-            let image = found(engine.image(&container.image_id).await)?.unwrap_or_default();
-            container.labels = container.labels.with_image(Some(image.config.labels));
-        }
-    }
+    let containers = engine.containers().await?;
+    let id = match containers.iter().find(|one| one.name() == reference) {
+        Some(container) => Some(container.id.as_str()),
+        None => first_member(members, reference)?,
+    };
 
     let is_remote = endpoints
         .iter()
         .any(|endpoint| !endpoint.local && endpoint.container.as_deref() == Some(reference));
 
-    let detail = match by_name(&containers, reference)? {
-        Some(container) => found(engine.container(&container.id).await)?,
+    let detail = match id {
+        Some(id) => found(engine.container(id).await)?,
         None if is_remote => None,
         None => engine.resolve_container(reference).await?,
     };
@@ -90,26 +87,19 @@ pub(super) fn is_same_namespace(
     Ok(namespace(one.state.pid)? == namespace(other.state.pid)?)
 }
 
-/// Returns the container with this name, or else the first one of the service with this name.
-fn by_name<'a>(
-    containers: &'a [Container],
+/// Returns the ID of the first container of the service with this name.
+fn first_member<'a>(
+    members: &'a [(String, Identity)],
     name: &str,
-) -> Result<Option<&'a Container>, Ambiguous> {
-    if let Some(container) = containers.iter().find(|container| container.name() == name) {
-        return Ok(Some(container));
-    }
-
+) -> Result<Option<&'a str>, Ambiguous> {
     let mut services = BTreeMap::new();
-    for container in containers {
-        let identity = Identity::new(container.name(), &container.labels);
-        if identity.is_of_service(name) {
-            services.entry(identity.to_string()).or_insert(container);
-        }
+    for (id, identity) in members {
+        services.entry(identity.to_string()).or_insert(id.as_str());
     }
 
     // A service outside any project has no longer name by which it could be selected.
-    if let Some(container) = services.get(name) {
-        return Ok(Some(container));
+    if let Some(id) = services.get(name) {
+        return Ok(Some(id));
     }
     if services.len() > 1 {
         return Err(Ambiguous {
@@ -122,7 +112,6 @@ fn by_name<'a>(
 
 #[cfg(test)]
 mod tests {
-    use weave_common::labels::ContainerLabels;
     use weave_docker::testing::FakeEngine;
 
     use super::*;
@@ -139,33 +128,30 @@ mod tests {
         ];
         let fake = FakeEngine::start(Some("1.41"), responses);
 
-        let error = find(&fake.engine(), "db", &[]).await.unwrap_err();
+        let error = find(&fake.engine(), "db", &[], &[]).await.unwrap_err();
         assert!(matches!(error, CommandError::Usage(_)), "{error}");
-        assert!(find(&fake.engine(), "db12", &[]).await.is_ok());
+        assert!(find(&fake.engine(), "db12", &[], &[]).await.is_ok());
     }
 
     #[test]
     fn a_service_in_two_projects_is_ambiguous() {
-        let container = |id: &str, project: &str| -> Container {
-            let labels = [
-                ("com.docker.compose.project", project),
-                ("com.docker.compose.service", "db"),
-            ];
-            Container {
-                id: id.to_owned(),
-                labels: ContainerLabels::merged(&labels, &[]),
-                ..Container::default()
-            }
+        let member = |id: &str, project: &str| {
+            let identity = Identity {
+                name: id.into(),
+                project: Some(project.into()),
+                service: Some("db".into()),
+            };
+            (id.to_owned(), identity)
         };
-        let containers = [
-            container("1", "shop"),
-            container("2", "shop"),
-            container("3", "blog"),
+        let members = [
+            member("1", "shop"),
+            member("2", "shop"),
+            member("3", "blog"),
         ];
 
-        assert_eq!(by_name(&containers[..2], "db").unwrap().unwrap().id, "1");
-        assert_eq!(by_name(&containers, "blog/db").unwrap().unwrap().id, "3");
-        let error = by_name(&containers, "db").unwrap_err();
+        assert_eq!(first_member(&members[..2], "db").unwrap(), Some("1"));
+        assert_eq!(first_member(&members[2..], "blog/db").unwrap(), Some("3"));
+        let error = first_member(&members, "db").unwrap_err();
         assert_eq!(error.choices, ["blog/db", "shop/db"]);
     }
 }

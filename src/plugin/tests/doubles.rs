@@ -3,7 +3,8 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
+use weave_common::store::Store;
 use weave_common::swarm::TaskState;
 use weave_common::types::{NetworkId, PeerId};
 use weave_docker::engine::Engine;
@@ -15,18 +16,35 @@ use weave_policy::Enforcer;
 use weave_services::Certainty;
 
 use crate::fixed_owners::FixedOwners;
+use crate::labels::container_files::ContainerFiles;
 use crate::labels::workloads::Workloads;
 use crate::plugin::calls::Drivers;
+use crate::plugin::failed_starts::FailedStarts;
 use crate::plugin::handover::SwarmTasks;
 
 /// Returns drivers that use both doubles and `engine`, and the guards that keep them alive.
 pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksGuard, IpamGuard)) {
     let (networks, networks_guard) = NetworksGuard::start();
     let (ipam, ipam_guard) = IpamGuard::start();
-    let drivers = Drivers {
+    let dir = networks_guard.dir.path();
+    let files = ContainerFiles::of_empty_host(dir);
+    let drivers = assemble(engine, networks, ipam, files, &Store::at(dir));
+    (drivers, (networks_guard, ipam_guard))
+}
+
+/// Returns drivers that consist of these parts.
+pub(in crate::plugin) fn assemble(
+    engine: Engine,
+    networks: Networks,
+    ipam: Ipam,
+    files: ContainerFiles,
+    store: &Store,
+) -> Drivers {
+    Drivers {
         policy: Enforcer::in_memory(networks.clone()),
         gateways: Gateways::in_memory(networks.clone()),
-        workloads: Workloads::of_empty_host(engine.clone(), networks_guard.dir.path()),
+        workloads: Workloads::new(engine.clone(), watch::channel(true).1, files.clone(), store),
+        failed_starts: FailedStarts::of_idle_host(engine.clone(), files, store),
         networks,
         ipam,
         engine,
@@ -34,13 +52,13 @@ pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksGuard, Ip
         fixed_owners: FixedOwners::default(),
         swarm_tasks: Arc::new(NoTasks),
         failed_waits: Arc::default(),
-    };
-    (drivers, (networks_guard, ipam_guard))
+        run_dir: "/nonexistent".into(),
+    }
 }
 
 /// A swarm without running tasks.
 #[derive(Debug)]
-pub(in crate::plugin) struct NoTasks;
+struct NoTasks;
 
 impl SwarmTasks for NoTasks {
     fn find(&self, _: PeerId, _: &NetworkId, _: Ipv4Addr) -> Option<(TaskState, Certainty)> {

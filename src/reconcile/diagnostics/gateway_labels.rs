@@ -62,7 +62,10 @@ fn withheld_destinations(labelled: &Labelled) -> Option<Warning> {
 /// Returns why a label does not count as the container's own, and the remedy.
 fn why_inherited(labels: &ContainerLabels) -> (&'static str, &'static str) {
     if !labels.is_image_known() {
-        return ("its image has been removed", "recreate the container");
+        return (
+            "its image was removed or is unreadable",
+            "recreate the container",
+        );
     }
 
     let remedy = "give the container another value than the image; to confirm the image's, write \

@@ -14,12 +14,12 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
     tasks.spawn(policy_labels::sync(policy_labels::Dependencies {
         attachments: daemon.attachments.clone(),
         docker: daemon.docker.clone(),
+        gateways: daemon.gateways.clone(),
         networks: daemon.networks.clone(),
         policy: daemon.policy.clone(),
         warnings: daemon.warnings.clone(),
         workloads: daemon.workloads.clone(),
     }));
-    tasks.spawn(daemon.workloads.clone().store_images());
     tasks.spawn(gwbridge_ports::watch(gwbridge_ports::Dependencies {
         docker: daemon.docker.clone(),
         engine: daemon.engine.clone(),

@@ -11,8 +11,8 @@ use tokio::time::sleep;
 use tracing::debug;
 use weave_common::types::EndpointId;
 use weave_common::warnings::{Warning, Warnings};
-use weave_docker::engine::EngineError;
 use weave_docker::mirror::{Container, ContainerChanges, Containers, Mirror, Query};
+use weave_gateway::{Gateways, Request};
 use weave_linux::interfaces::GWBRIDGE;
 use weave_network::Networks;
 use weave_policy::{Enforcer, Workload};
@@ -40,7 +40,7 @@ type Connections<'a> = BTreeMap<&'a str, Connection>;
 #[derive(Debug)]
 struct Doubt {
     container: String,
-    /// Their keys, or `None` for all, because the image has been removed.
+    /// Their keys, or `None` for all, because those of the image are unknown.
     keys: Option<Vec<&'static str>>,
 }
 
@@ -49,6 +49,7 @@ struct Doubt {
 pub(super) struct Dependencies {
     pub attachments: Attachments,
     pub docker: Mirror,
+    pub gateways: Gateways,
     pub networks: Networks,
     pub policy: Enforcer,
     pub warnings: Warnings,
@@ -85,14 +86,8 @@ pub(super) async fn sync(deps: Dependencies) {
             assigned.update(current_addresses(&deps, &containers));
             report_addresses(&deps, &assigned, &connections);
 
-            let is_identified = identify(&deps, &changes, &connections, &mut doubts).await;
-            let remembered = remember_images(&deps, &changes).await;
-            if let Err(error) = &remembered {
-                debug!(%error, "failed to inspect an image; retrying");
-            }
-
             // No event announces that Docker is responding again.
-            must_retry = !is_identified || remembered.is_err();
+            must_retry = !identify(&deps, &changes, &connections, &mut doubts).await;
         }
 
         let affects_all = tokio::select! {
@@ -259,6 +254,14 @@ async fn identify(
             doubts.insert(container.id.clone(), doubt);
         }
 
+        if labels.is_image_known()
+            && let Ok(request) = Request::new(name, &labels)
+        {
+            for endpoint in &connection.endpoints {
+                deps.gateways.verify_grants(endpoint, &request);
+            }
+        }
+
         let workload = Workload::new(name, &labels);
         for endpoint in &connection.endpoints {
             workloads.insert(endpoint.clone(), workload.clone());
@@ -288,27 +291,14 @@ fn report_doubts(warnings: &Warnings, doubts: &BTreeMap<String, Doubt>) {
     warnings.note("inherited labels", inherited_labels(&ignored));
 }
 
-/// Looks up the images of the changed containers. A container may be connected to one of our
-/// networks after its image has gone.
-async fn remember_images(
-    deps: &Dependencies,
-    changes: &ContainerChanges,
-) -> Result<(), EngineError> {
-    for container in changes.values().flatten() {
-        let Container { labels, image, .. } = &**container;
-        deps.workloads.resolve(labels, image).await?;
-    }
-    Ok(())
-}
-
 fn removed_images(containers: &[&str]) -> Option<Warning> {
     if containers.is_empty() {
         return None;
     }
 
     let message = format!(
-        "the image of container {} was removed before Weave Net saw it, so network policy treats \
-         all labels as inherited: they name no project, grant nothing and cannot enable audit mode",
+        "the image of container {} was removed or is unreadable, so network policy treats all \
+         labels as inherited: they name no project, grant nothing and cannot enable audit mode",
         containers.join(", ")
     );
     Some(Warning::new(message, "recreate the container"))

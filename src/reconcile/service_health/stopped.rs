@@ -82,7 +82,8 @@ impl Stopped {
                 continue;
             }
 
-            let is_deliberate = daemon.workloads.is_stopped_by_user(&id).await;
+            let stored = daemon.files.read(&id).await;
+            let is_deliberate = stored.map(|stored| stored.is_stopped_by_user);
             let is_deliberate = is_deliberate.unwrap_or_else(|error| {
                 // These are the exit codes after SIGKILL and SIGTERM.
                 debug!(%error, id, "failed to read who stopped a container; using its exit code");

@@ -16,6 +16,9 @@ use weave_linux::ip_version::LINK_LOCAL;
 /// The default for dockerd's `--config-file`.
 const CONFIG_FILE: &str = "/etc/docker/daemon.json";
 
+/// The option for containers without `--stop-timeout` (moby, `daemon/config/config.go`).
+const STOP_TIMEOUT: &str = "default-stop-timeout";
+
 /// The configuration file of dockerd is unreadable or malformed.
 #[derive(Debug, Error)]
 #[error("cannot read Docker's configuration file {path}: {error}", path = path.display())]
@@ -52,6 +55,17 @@ pub fn host_gateway(paths: &Paths) -> io::Result<Vec<IpAddr>> {
         }
     }
     Ok(addresses)
+}
+
+/// Returns the value of `default-stop-timeout` in seconds, if it is set. The API does not report it.
+///
+/// # Errors
+/// Fails like [`name_servers`].
+pub(crate) fn default_stop_timeout(paths: &Paths) -> io::Result<Option<u32>> {
+    let daemon = Dockerd::with_config(paths)?;
+    let configured = daemon.config[STOP_TIMEOUT].to_string();
+    let text = daemon.option(STOP_TIMEOUT).unwrap_or(&configured);
+    Ok(text.parse().ok())
 }
 
 /// The startup configuration of the dockerd process.

@@ -13,11 +13,13 @@ use hyper::body::Incoming;
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep_until};
+use weave_common::labels::MAX_LABEL_BYTES;
 
 use super::{Engine, EngineError, Event, JSON, ShutdownState, filters, malformed};
+use crate::abridge::Abridger;
 
-/// Maximum size of an event in bytes. An event includes all labels of its container.
-const MAX_EVENT_BYTES: usize = 1 << 20;
+/// Maximum size of an abridged event in bytes. An event includes all labels of its container.
+const MAX_EVENT_BYTES: usize = 2 * MAX_LABEL_BYTES;
 
 /// Interval between pings on the [`IdleConnection`]. Engine 20.10 closes a connection after five
 /// minutes without a request (moby, `api/server/server.go`, `ReadHeaderTimeout`).
@@ -27,7 +29,10 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct Events {
     body: Incoming,
-    buffer: Vec<u8>,
+    /// The rest of the last frame.
+    unread: Bytes,
+    /// The start of the next event.
+    line: Abridger,
     /// The Engine's start time.
     started: Option<SystemTime>,
     idle: Option<IdleConnection>,
@@ -64,7 +69,8 @@ impl Engine {
 
         Ok(Events {
             body: response.into_body(),
-            buffer: Vec::new(),
+            unread: Bytes::new(),
+            line: Abridger::default(),
             started,
             idle,
             shutdown: Arc::clone(&self.shutdown),
@@ -94,11 +100,7 @@ impl Events {
             };
 
             match frame {
-                Some(Ok(frame)) => {
-                    if let Some(data) = frame.data_ref() {
-                        self.buffer.extend_from_slice(data);
-                    }
-                }
+                Some(Ok(frame)) => self.unread = frame.into_data().unwrap_or_default(),
                 Some(Err(error)) => {
                     self.record_shutdown().await;
                     return Err(malformed("/events", error));
@@ -111,19 +113,28 @@ impl Events {
         }
     }
 
-    /// Parses the first complete event in the buffer. Each event is one line of JSON.
+    /// Parses the next complete event that has been received. Each event is one line of JSON.
     fn take_buffered(&mut self) -> Result<Option<Event>, EngineError> {
-        while let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = self.buffer.drain(..=end).collect();
-            if !line.trim_ascii().is_empty() {
+        while !self.unread.is_empty() {
+            let end = self.unread.iter().position(|byte| *byte == b'\n');
+            let part = self
+                .unread
+                .split_to(end.map_or(self.unread.len(), |end| end + 1));
+            if self.line.len() <= MAX_EVENT_BYTES {
+                self.line.push(&part);
+            }
+            if end.is_none() {
+                break;
+            }
+
+            // The action of a health check's event includes its command.
+            let line = std::mem::take(&mut self.line).finish();
+            if line.len() > MAX_EVENT_BYTES {
+                tracing::debug!("skipping an oversized event");
+            } else if !line.trim_ascii().is_empty() {
                 let event = serde_json::from_slice(&line);
                 return event.map(Some).map_err(|error| malformed("/events", error));
             }
-        }
-
-        if self.buffer.len() > MAX_EVENT_BYTES {
-            let error = format!("event exceeds {MAX_EVENT_BYTES} bytes");
-            return Err(malformed("/events", error));
         }
         Ok(None)
     }
@@ -176,6 +187,7 @@ async fn closed(connection: &mut Option<IdleConnection>) {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
     use tokio::io::AsyncWriteExt;
     use tokio::time::{sleep, timeout};
 
@@ -204,6 +216,22 @@ mod tests {
         assert_eq!(first.actor.attributes["name"], "web");
         assert_eq!(events.next().await.unwrap().unwrap().kind, "network");
         assert!(events.next().await.unwrap().is_none());
+    }
+
+    #[tokio::test]
+    async fn an_enormous_event_does_not_end_the_stream() {
+        let enormous = "x".repeat(MAX_EVENT_BYTES);
+        let stream = [
+            json!({"Action": "start", "Actor": {"ID": "c1", "Attributes": {"k": enormous}}}),
+            json!({"Action": enormous}),
+            json!({"Action": "die"}),
+        ];
+        let stream = stream.map(|event| format!("{event}\n")).concat();
+        let fake = FakeEngine::start(Some("1.41"), [("/events", stream)]);
+
+        let mut events = fake.engine().events(&["container"]).await.unwrap();
+        assert_eq!(events.next().await.unwrap().unwrap().actor.id, "c1");
+        assert_eq!(events.next().await.unwrap().unwrap().action, "die");
     }
 
     /// Simulates systemd socket activation, where any connection would start the Engine.

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HeaderMap, TRAILER, TRANSFER_ENCODING,
+    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HeaderMap, SERVER, TRAILER, TRANSFER_ENCODING,
 };
 use hyper::{Method, Request, Response};
 pub use model::*;
@@ -32,6 +32,8 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use weave_common::{http_client, lookup, tick};
 use zeroize::Zeroizing;
+
+use crate::abridge::Abridger;
 
 /// The newest API version that this client has been tested with (Engine 28.5).
 pub const MAX_API_VERSION: (u16, u16) = (1, 51);
@@ -233,6 +235,20 @@ impl Engine {
         self.get("/version").await
     }
 
+    /// Returns the Engine's version, such as `28.5.2`. Unlike [`version`](Self::version), this stays
+    /// quick on a busy host, unless a proxy has removed the header `Server`.
+    pub async fn release(&self) -> Result<String, EngineError> {
+        let ping = self.request(Method::GET, "/_ping", JSON, Bytes::new());
+        let ping = self.run_with_timeout("/_ping", ping).await?;
+
+        // The value is `Docker/28.5.2 (linux)` (moby, `daemon/server/middleware/version.go`).
+        let server = ping.headers().get(SERVER).and_then(|h| h.to_str().ok());
+        match server.and_then(|text| text.strip_prefix("Docker/")?.split(' ').next()) {
+            Some(version) => Ok(version.to_owned()),
+            None => Ok(self.version().await?.version),
+        }
+    }
+
     /// Returns the swarm's unlock key. Fails unless the Engine is an unlocked manager.
     pub async fn unlock_key(&self) -> Result<Zeroizing<String>, EngineError> {
         let response: UnlockKey = self.get("/swarm/unlockkey").await?;
@@ -289,20 +305,21 @@ impl Engine {
     /// Lists the running containers with their endpoints.
     pub async fn containers(&self) -> Result<Vec<Container>, EngineError> {
         let engine = self.clone().with_timeout(LIST_TIMEOUT);
-        engine.get("/containers/json").await
+        engine.get_abridged("/containers/json").await
     }
 
     /// Lists the containers in any state.
     pub async fn all_containers(&self) -> Result<Vec<Container>, EngineError> {
         let engine = self.clone().with_timeout(LIST_TIMEOUT);
-        engine.get("/containers/json?all=true").await
+        engine.get_abridged("/containers/json?all=true").await
     }
 
     /// Lists the containers that are not running, including those that wait for a restart.
     pub async fn stopped_containers(&self) -> Result<Vec<Container>, EngineError> {
         let filter = filters("status", &["created", "restarting", "exited"]);
         let path = format!("/containers/json?all=true&filters={filter}");
-        self.clone().with_timeout(LIST_TIMEOUT).get(&path).await
+        let engine = self.clone().with_timeout(LIST_TIMEOUT);
+        engine.get_abridged(&path).await
     }
 
     /// Lists the containers in any state that match a filter, such as `label` or `name`. This reads
@@ -313,20 +330,24 @@ impl Engine {
         value: &str,
     ) -> Result<Vec<Container>, EngineError> {
         let filter = filters(filter, &[value]);
-        self.get(&format!("/containers/json?all=true&filters={filter}"))
+        self.get_abridged(&format!("/containers/json?all=true&filters={filter}"))
             .await
     }
 
-    /// Inspects an image by ID.
-    pub async fn image(&self, id: &str) -> Result<Image, EngineError> {
-        self.get(&format!("/images/{}/json", escape(id))).await
+    /// Inspects an image by ID, or its manifest for `platform`. Engines before 28.1 ignore that.
+    pub async fn image(&self, id: &str, platform: Option<&Value>) -> Result<Image, EngineError> {
+        let mut path = format!("/images/{}/json", escape(id));
+        if let Some(platform) = platform {
+            path += &format!("?platform={}", escape(&platform.to_string()));
+        }
+        self.get_abridged(&path).await
     }
 
     /// Inspects a container by name or ID.
     pub async fn container(&self, name: &str) -> Result<ContainerDetail, EngineError> {
         let path = format!("/containers/{}/json", escape(name));
         let engine = self.clone().with_timeout(self.inspection_timeout);
-        engine.get(&path).await
+        engine.get_abridged(&path).await
     }
 
     /// Returns whether the Engine states that a container does not exist. A request that fails for
@@ -362,6 +383,16 @@ impl Engine {
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
         let body = self.call(Method::GET, path, JSON, Bytes::new()).await?;
+        serde_json::from_slice(&body).map_err(|error| malformed(path, error))
+    }
+
+    /// Like [`get`](Self::get), for a response whose size the author of an image can choose.
+    async fn get_abridged<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
+        let request = async {
+            let response = self.open(Method::GET, path, JSON, Bytes::new()).await?;
+            read_abridged(path, response.into_body()).await
+        };
+        let body = self.run_with_timeout(path, request).await?;
         serde_json::from_slice(&body).map_err(|error| malformed(path, error))
     }
 
@@ -518,6 +549,19 @@ async fn read(call: &str, body: Incoming) -> Result<Bytes, EngineError> {
         .await
         .map_err(|error| malformed(call, error))?;
     Ok(collected.to_bytes())
+}
+
+async fn read_abridged(call: &str, mut body: Incoming) -> Result<Vec<u8>, EngineError> {
+    let mut abridger = Abridger::default();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| malformed(call, error))?;
+        abridger.push(&frame.into_data().unwrap_or_default());
+        if abridger.len() > MAX_RESPONSE_BYTES {
+            let reason = format!("it exceeds {} MiB", MAX_RESPONSE_BYTES >> 20);
+            return Err(malformed(call, reason));
+        }
+    }
+    Ok(abridger.finish())
 }
 
 fn malformed(call: &str, reason: impl ToString) -> EngineError {

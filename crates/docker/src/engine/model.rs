@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
+use serde_json::Value;
 use weave_common::labels::{ContainerLabels, LabelMap};
 use weave_linux::interfaces::generated_bridge_name;
 
@@ -156,7 +157,7 @@ pub struct ServiceMode {
     /// Present if the service has a fixed number of tasks.
     pub replicated: Option<Replicated>,
     /// Present if the service has one task on each node.
-    pub global: Option<serde_json::Value>,
+    pub global: Option<Value>,
 }
 
 /// The settings of a replicated [`Service`].
@@ -376,7 +377,7 @@ pub struct Plugin {
     /// The settings that `docker plugin set` changes.
     pub settings: PluginSettings,
     /// The plugin's manifest, in the format of `config.json`.
-    pub config: serde_json::Value,
+    pub config: Value,
 }
 
 /// The settings of a [`Plugin`].
@@ -394,6 +395,10 @@ pub struct Container {
     /// The ID of the container's image.
     #[serde(rename = "ImageID")]
     pub image_id: String,
+    /// The name of that image, or its ID if the name has since moved to another.
+    pub image: String,
+    /// The manifest that the container runs. Since Engine 28, with the containerd image store.
+    pub image_manifest_descriptor: Option<Descriptor>,
     /// The container's state: `running`, `exited`, ...
     pub state: String,
     /// The human-readable state, including health: `Up 2 minutes (healthy)`.
@@ -438,6 +443,8 @@ pub struct ContainerDetail {
     pub name: String,
     /// The ID of the container's image.
     pub image: String,
+    /// The manifest that the container runs. Since Engine 28, with the containerd image store.
+    pub image_manifest_descriptor: Option<Descriptor>,
     /// The container's runtime state.
     pub state: ContainerState,
     /// How often the restart policy has restarted the container since it was last started by hand.
@@ -454,6 +461,28 @@ pub struct ContainerDetail {
 pub struct Image {
     /// The defaults for containers that are created from the image.
     pub config: ImageConfig,
+    /// The operating system; empty if Docker has not found the image's configuration.
+    pub os: String,
+    /// The index or manifest that is described. Since Engine 28, with the containerd image store.
+    pub descriptor: Option<Descriptor>,
+    /// The storage driver.
+    pub graph_driver: GraphDriver,
+}
+
+/// The storage driver of an [`Image`].
+pub struct GraphDriver {
+    /// Where the layers are. Only the drivers of the classic image store report that, and not all.
+    pub data: BTreeMap<String, String>,
+}
+
+/// A reference to an index or a manifest (OCI Image Format, `descriptor.md`).
+pub struct Descriptor {
+    /// The digest of its content, such as `sha256:…`.
+    #[serde(rename = "digest")]
+    pub digest: String,
+    /// The platform of a manifest.
+    #[serde(rename = "platform")]
+    pub platform: Option<Value>,
 }
 
 /// The configuration of an [`Image`].
@@ -511,6 +540,8 @@ pub struct HealthCheck {
 
 /// The host-independent configuration of a container.
 pub struct ContainerConfig {
+    /// The name of the image, as the user has written it.
+    pub image: String,
     /// The health check, from the container or its image.
     pub healthcheck: HealthCheck,
     /// The value of `--hostname`; defaults to the short container ID.
@@ -518,7 +549,7 @@ pub struct ContainerConfig {
     /// The value of `--domainname`.
     pub domainname: String,
     /// The values of `--expose` and `EXPOSE`, such as `80/tcp`, as keys.
-    pub exposed_ports: BTreeMap<String, serde_json::Value>,
+    pub exposed_ports: BTreeMap<String, Value>,
     /// The stop signal, from `--stop-signal` or the image: a number, or a name with optional `SIG`.
     pub stop_signal: String,
     /// The value of `--stop-timeout` in seconds, which is negative for none.
@@ -612,6 +643,20 @@ pub(crate) struct UnlockKey {
 }
 }
 
+/// The image that a container was created from.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ContainerImage {
+    /// The container's full ID.
+    pub container: String,
+    /// The image's ID. That differs between the image stores, and with containerd's it covers all
+    /// platforms.
+    pub id: String,
+    /// The image's name, such as `postgres:17`, or else its ID.
+    pub name: String,
+    /// The manifest that the container runs, if Docker has reported one.
+    pub manifest: Option<Descriptor>,
+}
+
 impl SwarmInfo {
     /// Returns whether the Engine is in a swarm, or `None` if its state is inconclusive.
     pub fn is_member(&self) -> Option<bool> {
@@ -677,6 +722,28 @@ impl Container {
     pub fn name(&self) -> &str {
         let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
         names.find(|name| !name.contains('/')).unwrap_or(&self.id)
+    }
+
+    /// Returns the container's image.
+    pub fn source_image(&self) -> ContainerImage {
+        ContainerImage {
+            container: self.id.clone(),
+            id: self.image_id.clone(),
+            name: self.image.clone(),
+            manifest: self.image_manifest_descriptor.clone(),
+        }
+    }
+}
+
+impl ContainerDetail {
+    /// Returns the container's image.
+    pub fn source_image(&self) -> ContainerImage {
+        ContainerImage {
+            container: self.id.clone(),
+            id: self.image.clone(),
+            name: self.config.image.clone(),
+            manifest: self.image_manifest_descriptor.clone(),
+        }
     }
 }
 

@@ -18,13 +18,13 @@ use weave_common::swarm::TaskState;
 use weave_common::types::EndpointId;
 
 use super::signal;
-use crate::engine::{self, ContainerDetail, EndpointSettings, Event, Timestamp};
+use crate::engine::{self, ContainerDetail, ContainerImage, EndpointSettings, Event, Timestamp};
 
 /// Default for `--health-retries` (moby, `daemon/health.go`, `defaultProbeRetries`).
 const DEFAULT_HEALTH_RETRIES: u32 = 3;
 
-/// How long a container that has received its stop signal may take to exit, beyond its own
-/// `--stop-timeout`. Docker's default is 10 seconds, and events do not report the timeout of
+/// How long a container that has received its stop signal may take to exit, beyond its
+/// configured timeout. Without one, Docker waits 10 seconds, and events do not report the timeout of
 /// `docker stop -t`.
 const STOP_MARGIN: Duration = Duration::from_secs(30);
 
@@ -41,8 +41,8 @@ pub struct Container {
     pub id: String,
     /// The name, without a leading slash.
     pub name: String,
-    /// The ID of the container's image.
-    pub image: String,
+    /// The container's image.
+    pub image: ContainerImage,
     /// The labels, including those inherited from the image.
     pub labels: ContainerLabels,
     /// The container's readiness, derived from its health check and whether it is paused.
@@ -82,8 +82,8 @@ pub struct Detail {
     pub endpoint_options: BTreeSet<String>,
     /// The number of the container's custom stop signal, if any.
     pub stop_signal: Option<i32>,
-    /// The value of `--stop-timeout` in seconds, or zero.
-    pub stop_timeout: u32,
+    /// The value of `--stop-timeout` in seconds.
+    pub stop_timeout: Option<u32>,
     /// Whether the container has `--privileged`, `NET_ADMIN` or `SYS_ADMIN`.
     pub is_privileged: bool,
     /// The exposed ports, such as `80/tcp`.
@@ -147,12 +147,12 @@ impl Container {
 
         Self {
             name: container.name().to_owned(),
+            image: container.source_image(),
             state: state(&container.state, health.unwrap_or_default()),
             attachments: attachments(container.network_settings),
             network_mode: container.host_config.network_mode,
             host_ports: host_ports.filter(|port| *port != 0).collect(),
             labels: container.labels,
-            image: container.image_id,
             id: container.id,
             detail: None,
         }
@@ -172,13 +172,13 @@ impl Container {
 
         Self {
             name: container.name.trim_start_matches('/').to_owned(),
+            image: container.source_image(),
             state: inspected_state(&container),
             detail: Some(Detail::of(&container)),
             attachments: attachments(container.network_settings),
             network_mode: container.host_config.network_mode,
             host_ports,
             labels: container.config.labels,
-            image: container.image,
             id: container.id,
         }
     }
@@ -228,9 +228,7 @@ impl Detail {
             stop_signal: signal::number(&config.stop_signal),
             stop_timeout: config
                 .stop_timeout
-                .unwrap_or(0)
-                .try_into()
-                .unwrap_or(u32::MAX),
+                .map(|seconds| seconds.try_into().unwrap_or(u32::MAX)),
             is_privileged: container.host_config.is_privileged(),
             exposed_ports: config.exposed_ports.keys().cloned().collect(),
             has_health_check: !container.state.health.status.is_empty(),
@@ -382,18 +380,19 @@ impl Containers {
     }
 
     /// Returns how long after a signal a container that still runs counts as having survived it.
-    pub(super) fn survival_timeout(&self, id: &str) -> Duration {
+    /// `default` is the Engine's `default-stop-timeout` in seconds.
+    pub(super) fn survival_timeout(&self, id: &str, default: Option<u32>) -> Duration {
         let Some(container) = self.running.get(id) else {
             return STOP_MARGIN;
         };
 
-        let own = container.detail.as_ref().map_or(0, |d| d.stop_timeout);
+        let own = container.detail.as_ref().and_then(|d| d.stop_timeout);
         let margin = if container.is_task() {
             TASK_STOP_MARGIN
         } else {
             STOP_MARGIN
         };
-        Duration::from_secs(own.into()) + margin
+        Duration::from_secs(own.or(default).unwrap_or(0).into()) + margin
     }
 
     /// Forgets the signals that a container has survived. `docker kill` does not follow up on one.
@@ -820,5 +819,17 @@ pub(crate) mod tests {
             let container = Container::inspected(detail("a", config).unwrap());
             assert_eq!(containers.was_reloaded(&container), expected, "{signals:?}");
         }
+    }
+
+    #[test]
+    fn the_engines_stop_timeout_applies_unless_the_container_has_one() {
+        let timeout = |own: Option<u32>, default| {
+            let config = serde_json::json!({"StopTimeout": own});
+            let json = serde_json::json!({"Id": "a", "State": {"Running": true}, "Config": config});
+            Containers::of_inspected(&[json]).survival_timeout("a", default) - STOP_MARGIN
+        };
+        assert_eq!(timeout(None, None), Duration::ZERO);
+        assert_eq!(timeout(None, Some(90)), Duration::from_secs(90));
+        assert_eq!(timeout(Some(5), Some(90)), Duration::from_secs(5));
     }
 }

@@ -15,12 +15,14 @@ mod work_queue;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use weave_common::store::{Discard, Document, Saved, Store};
 use weave_common::swarm::{Service, ServiceId};
+use weave_common::task::run_blocking;
 use weave_common::types::NetworkId;
+use weave_config::Paths;
 use weave_linux::interfaces::GWBRIDGE;
 
 pub use self::containers::{Container, ContainerChanges, Containers, Detail, EndpointDetail};
@@ -29,10 +31,15 @@ pub use self::restarts::{Exit, Restarted, Restarts};
 pub use self::services::{KnownServices, ServiceTemplate};
 pub use self::swarm::Swarm;
 use self::work_queue::{PollOutcome, WorkQueue};
-use crate::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, Timestamp, found};
+use crate::engine::{
+    self, ContainerDetail, Engine, EngineError, Event, Network, Timestamp, dockerd, found,
+};
 
 /// The object types whose events are subscribed to.
-const EVENT_TYPES: [&str; 4] = ["container", "network", "node", "service"];
+const EVENT_TYPES: [&str; 5] = ["container", "daemon", "network", "node", "service"];
+
+/// The number of created containers that a subscriber may lag behind.
+const CREATION_BACKLOG: usize = 256;
 
 /// The crashes so far, which Docker could not tell the next daemon.
 static CRASHES: Document<Crashes, Discard> = Document::new("crashes");
@@ -64,6 +71,8 @@ pub type Gwbridge = BTreeMap<String, Vec<IpAddr>>;
 pub struct Mirror {
     /// The running containers on this host.
     pub containers: watch::Receiver<Containers>,
+    /// Why the last attempt to list the running containers has failed, if Docker was reachable.
+    pub list_error: watch::Receiver<Option<String>>,
     /// The containers that their restart policy has restarted, including those that are waiting.
     pub restarts: watch::Receiver<Restarts>,
     /// The networks; `None` until the first response.
@@ -84,15 +93,20 @@ pub struct Mirror {
     /// The containers' addresses on `docker_gwbridge`. Only refreshed on [request](Self::request).
     pub gwbridge: watch::Receiver<Gwbridge>,
     low_priority: watch::Sender<BTreeSet<Query>>,
+    creations: broadcast::Sender<String>,
 }
 
 impl Mirror {
     /// Starts mirroring an Engine, which does not have to be running yet. `store` should be in
     /// memory, because events wait for its writes.
-    pub fn start(engine: Engine, store: &Store, tasks: &mut JoinSet<()>) -> Self {
+    pub fn start(engine: Engine, paths: Paths, store: &Store, tasks: &mut JoinSet<()>) -> Self {
         let crashes = Saved::load(&CRASHES, store);
         let synchroniser = Synchroniser {
             engine,
+            paths,
+            default_stop_timeout: None,
+            creations: broadcast::Sender::new(CREATION_BACKLOG),
+            list_error: watch::Sender::default(),
             queries: WorkQueue::default(),
             responses: JoinSet::new(),
             signalled: BTreeMap::new(),
@@ -112,6 +126,7 @@ impl Mirror {
 
         let mirror = Self {
             containers: synchroniser.containers.subscribe(),
+            list_error: synchroniser.list_error.subscribe(),
             restarts: synchroniser.restarts.subscribe(),
             networks: synchroniser.networks.subscribe(),
             network_removals: synchroniser.network_removals.subscribe(),
@@ -122,6 +137,7 @@ impl Mirror {
             is_connected: synchroniser.is_connected.subscribe(),
             gwbridge: synchroniser.gwbridge.subscribe(),
             low_priority: synchroniser.low_priority.clone(),
+            creations: synchroniser.creations.clone(),
         };
 
         tasks.spawn(synchroniser.run());
@@ -133,6 +149,12 @@ impl Mirror {
         let networks = self.networks.borrow();
         let named = |network: &Network| Some((network.id.parse().ok()?, network.name.clone()));
         networks.iter().flatten().filter_map(named).collect()
+    }
+
+    /// Subscribes to the IDs of the containers that Docker creates while it [is
+    /// connected](Self::is_connected).
+    pub fn creations(&self) -> broadcast::Receiver<String> {
+        self.creations.subscribe()
     }
 
     /// Queues low-priority queries, which are sent when no others are due.
@@ -175,6 +197,11 @@ async fn execute(engine: &Engine, query: &Query) -> Result<QueryResult, EngineEr
 /// The task that keeps the cache up to date.
 struct Synchroniser {
     engine: Engine,
+    paths: Paths,
+    /// The Engine's `default-stop-timeout` in seconds.
+    default_stop_timeout: Option<u32>,
+    creations: broadcast::Sender<String>,
+    list_error: watch::Sender<Option<String>>,
     queries: WorkQueue,
     responses: JoinSet<(Query, Result<QueryResult, EngineError>)>,
     /// When each container that has received a signal counts as having survived it.
@@ -210,6 +237,7 @@ impl Synchroniser {
         // Subscribe before listing, so that no change falls between the two.
         let mut events = self.engine.events(&EVENT_TYPES).await?;
         self.is_connected.send_replace(true);
+        self.read_stop_timeout();
         for list in [Query::Containers, Query::Networks, Query::Swarm] {
             self.queries.request(list, Instant::now());
         }
@@ -233,6 +261,13 @@ impl Synchroniser {
                 _ = low_priority_changes.changed() => {}
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             }
+        }
+    }
+
+    fn read_stop_timeout(&mut self) {
+        match run_blocking(|| dockerd::default_stop_timeout(&self.paths)) {
+            Ok(seconds) => self.default_stop_timeout = seconds,
+            Err(error) => tracing::debug!(%error, "failed to read Docker's default stop timeout"),
         }
     }
 
@@ -276,6 +311,9 @@ impl Synchroniser {
             ("container", action) if is_update(action) => {
                 self.handle_container_event(&event.actor.id, event, now);
             }
+            // There is no subscriber while the daemon starts.
+            ("container", "create") => _ = self.creations.send(event.actor.id.clone()),
+            ("daemon", "reload") => self.read_stop_timeout(),
             ("network", "connect" | "disconnect") => {
                 if let Some(id) = event.actor.attributes.get("container") {
                     self.handle_container_event(id, event, now);
@@ -303,7 +341,8 @@ impl Synchroniser {
             || self.restarts.borrow().follows(id);
 
         if event.action == "kill" {
-            let timeout = self.containers.borrow().survival_timeout(id);
+            let default = self.default_stop_timeout;
+            let timeout = self.containers.borrow().survival_timeout(id, default);
             self.signalled.insert(id.to_owned(), now + timeout);
         } else if event.action == "die" {
             self.signalled.remove(id);
@@ -327,6 +366,12 @@ impl Synchroniser {
         if !self.queries.handle_response(&query, now) {
             tracing::trace!(?query, "discarding an outdated response from Docker");
             return;
+        }
+
+        if query == Query::Containers {
+            let error = response.as_ref().err();
+            let error = error.filter(|error| !matches!(error, EngineError::Unreachable { .. }));
+            replace(&self.list_error, error.map(EngineError::to_string));
         }
 
         let outcome = match response {
@@ -496,10 +541,11 @@ mod tests {
             Self { dir, queries }
         }
 
-        fn engine(&self) -> Engine {
+        fn start_mirror(&self, tasks: &mut JoinSet<()>) -> Mirror {
             // A long timeout prevents retries on a slow machine.
-            let engine = Engine::new(self.dir.path().join("d.sock"));
-            engine.with_timeout(Duration::from_secs(600))
+            let dir = self.dir.path();
+            let engine = Engine::new(dir.join("d.sock")).with_timeout(Duration::from_secs(600));
+            Mirror::start(engine, Paths::below(dir), &Store::at(dir), tasks)
         }
 
         /// Waits for the next request and asserts that its path starts with `path`.
@@ -540,7 +586,7 @@ mod tests {
     async fn subscribed_mirror() -> (ScriptedEngine, Mirror, UnixStream, JoinSet<()>) {
         let mut engine = ScriptedEngine::start();
         let mut tasks = JoinSet::new();
-        let mirror = Mirror::start(engine.engine(), &Store::at(engine.dir.path()), &mut tasks);
+        let mirror = engine.start_mirror(&mut tasks);
         let mut events = engine.requested("/events").await;
         write(&mut events, "").await;
         (engine, mirror, events, tasks)
@@ -584,7 +630,7 @@ mod tests {
     async fn a_start_during_subscription_is_not_missed() {
         let mut engine = ScriptedEngine::start();
         let mut tasks = JoinSet::new();
-        let mut mirror = Mirror::start(engine.engine(), &Store::at(engine.dir.path()), &mut tasks);
+        let mut mirror = engine.start_mirror(&mut tasks);
         let (requested, mut events) = engine.queries.recv().await.unwrap();
         write(&mut events, "").await;
         respond(engine.requested("/containers/json").await, "[]").await;

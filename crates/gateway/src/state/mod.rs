@@ -30,7 +30,7 @@ use weave_linux::ip_version::IpVersion;
 use weave_mesh::{MeshEvent, Presence, Records};
 use weave_network::record::Record;
 use weave_network::{EndpointPort, EndpointPorts};
-use weave_policy::NonPublic;
+use weave_policy::{Allowlist, NonPublic};
 
 use self::ports::{ClaimKey, Distance, Located, Publication};
 use self::ranks::{Ranks, current_claimants};
@@ -319,6 +319,30 @@ impl State {
         let before = routed.len();
         routed.retain(|endpoint, _| ports.contains_key(endpoint));
         routed.len() != before
+    }
+
+    /// Takes the ports and destinations from an endpoint whose labels turn out not to ask for any.
+    /// Returns whether it had some.
+    pub(super) fn handle_labels(&mut self, endpoint: &EndpointId, request: &Request) -> bool {
+        let Some(routed) = self.stored.routed.get_mut(endpoint) else {
+            return false;
+        };
+        let mut has_changed = false;
+
+        if request.ports.is_empty() && !routed.backend.claims.is_empty() {
+            routed.backend.claims.clear();
+            has_changed = true;
+        }
+
+        let is_closed = |one: &Restriction| one.allowlist == Allowlist::default();
+        if request.egress.as_ref().is_some_and(is_closed)
+            && routed.egress.as_deref().is_some_and(|own| !is_closed(own))
+            && let Some(restriction) = &mut routed.egress
+        {
+            Arc::make_mut(restriction).allowlist = Allowlist::default();
+            has_changed = true;
+        }
+        has_changed
     }
 
     pub(super) fn handle_mesh_event(&mut self, event: MeshEvent) -> bool {

@@ -793,3 +793,19 @@ fn a_container_stays_restricted_across_a_restart() {
     host.restart(serde_json::from_value(stored).unwrap());
     assert_eq!(host.state.restricted().len(), 1);
 }
+
+#[test]
+fn a_stored_port_is_closed_if_the_labels_do_not_ask_for_it() {
+    let mut host = Host::new(1);
+    host.start("web", 1, &["80"]);
+    let endpoint = "web1".parse().unwrap();
+    let asking = Request {
+        ports: vec![("80".parse().unwrap(), 8080)],
+        ..Request::default()
+    };
+
+    assert!(!host.state.handle_labels(&endpoint, &asking));
+    assert_eq!(host.sockets(), ["192.0.2.1:80"]);
+    assert!(host.state.handle_labels(&endpoint, &Request::default()));
+    assert_eq!(host.sockets(), [""; 0]);
+}

@@ -1,6 +1,5 @@
 //! Looks after the containers that cannot start on our networks. None of these tasks starts one.
 
-mod endpoint;
 pub(super) mod overlaps;
 pub(super) mod stopped;
 

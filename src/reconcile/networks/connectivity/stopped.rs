@@ -15,7 +15,8 @@ use weave_common::warnings::Warning;
 use weave_docker::engine::{Container, EngineError, Network, found};
 use weave_ipam::pools::DEFAULT_NETWORK;
 
-use super::{Dependencies, arguments, endpoint, is_own};
+use super::{Dependencies, arguments, is_own};
+use crate::labels::endpoint_config;
 use crate::plugin::default_network::{self, LEGACY_DRIVER};
 
 /// The remembered [`Drivers`]. Those of existing networks are learned again from Docker.
@@ -198,7 +199,7 @@ impl Repairer {
         if !reference.network_id.is_empty()
             && let Some(container) = found(engine.container_json(id).await)?
         {
-            let config = endpoint::config(&container, network);
+            let config = endpoint_config::of_inspected(&container, network);
             engine.connect_container(network, id, &config).await?;
             let container = reference.container.name();
             tracing::info!(container, network, "reconnected stopped container");

@@ -23,17 +23,13 @@ d 1 stop seen >/dev/null
 # A running daemon also looks at containers that have never started.
 lab plugin 1 disable -f
 create_from_own_image unseen
-d 1 rmi -f seen unseen >/dev/null
+d 1 rmi -f $(d 1 inspect -f '{{.Image}}' seen unseen) >/dev/null
 lab plugin 1 enable
 
 lab reboot 1
 wait_for 30 d 1 start seen unseen
 assert_allowed_again 1 seen tcp 10.40.0.10 80
-if d 1 image inspect "$(d 1 inspect -f '{{.Image}}' unseen)" >/dev/null 2>&1; then
-  echo 'skipped: the containerd image store only untags an image that is in use'
-else
-  wait_for 10 has_warning 1 'the image of container unseen was removed'
-  assert_denied 1 unseen tcp 10.40.0.10 80
-  d 1 rm -f unseen >/dev/null
-  wait_for 10 has_no_warning 1 'the image of container'
-fi
+wait_for 10 has_warning 1 'the image of container unseen was removed'
+assert_denied 1 unseen tcp 10.40.0.10 80
+d 1 rm -f unseen >/dev/null
+wait_for 10 has_no_warning 1 'the image of container'

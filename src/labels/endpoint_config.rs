@@ -1,20 +1,38 @@
-//! Recovers the settings with which a container was connected to a network.
+//! Recovers the settings with which a container was connected to a network, as the `EndpointConfig`
+//! that connects it in the same way again.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 use weave_common::types::Mac;
 
-use crate::plugin::driver::MAC_OPTION;
+/// Endpoint option with a user-specified MAC address, in base64 (libnetwork `netlabel.MacAddress`).
+pub(crate) const MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
 
 /// The fields of Docker's `EndpointSettings` that the user chooses. The others are runtime state.
 const CONFIGURED: [&str; 5] = ["IPAMConfig", "Links", "Aliases", "DriverOpts", "GwPriority"];
 
-/// Returns the `EndpointConfig` that connects a container to `network` as it was connected before.
-///
-/// `container` is the response to `GET /containers/ID/json`.
-pub(super) fn config(container: &Value, network: &str) -> Value {
+/// Returns the settings for `network`, given the response to `GET /containers/ID/json`.
+pub(crate) fn of_inspected(container: &Value, network: &str) -> Value {
     let endpoint = &container["NetworkSettings"]["Networks"][network];
+    if container["HostConfig"]["NetworkMode"] == network {
+        return config(endpoint, &container["Config"]["MacAddress"]);
+    }
+    config(endpoint, &Value::Null)
+}
+
+/// Returns the settings of an endpoint in a container's configuration file.
+pub(super) fn of_stored(endpoint: &Value) -> Value {
+    let mut config = config(endpoint, &endpoint["DesiredMacAddress"]);
+
+    // This is the address that swarm allocated for the last run.
+    if endpoint["IPAMOperational"] == true {
+        config["IPAMConfig"] = Value::Null;
+    }
+    config
+}
+
+fn config(endpoint: &Value, mac: &Value) -> Value {
     let mut config = json!({});
     for field in CONFIGURED {
         if !endpoint[field].is_null() {
@@ -22,9 +40,9 @@ pub(super) fn config(container: &Value, network: &str) -> Value {
         }
     }
 
-    // Engine 28 ignores `MacAddress` in a connect request, but passes driver options on to us.
-    if container["HostConfig"]["NetworkMode"] == network
-        && let Some(mac) = container["Config"]["MacAddress"].as_str()
+    // Before API 1.54, Docker ignores `MacAddress` in a connect request. It does pass driver options
+    // on to us.
+    if let Some(mac) = mac.as_str()
         && let Ok(mac) = mac.parse::<Mac>()
         && config.get("DriverOpts").is_none_or(Value::is_object)
     {
@@ -54,7 +72,7 @@ mod tests {
             "IPAMConfig": {"IPv4Address": "10.5.0.9"}, "Aliases": ["db"],
             "DriverOpts": {MAC_OPTION: "Aqq7zN3u"},
         });
-        assert_eq!(config(&container, "web"), expected);
-        assert_eq!(config(&container, "second"), json!({}));
+        assert_eq!(of_inspected(&container, "web"), expected);
+        assert_eq!(of_inspected(&container, "second"), json!({}));
     }
 }
