@@ -103,7 +103,15 @@ impl Restarts {
         let container = containers.get(id);
         let code = event.actor.attributes.get("exitCode");
         let code = code.and_then(|code| code.parse().ok()).unwrap_or(0);
-        let run = now.since(container.map(|one| one.started_at()).unwrap_or_default());
+
+        // On a busy host, an inspection of the next run can overtake the event. Engine 20.10 does not
+        // report the duration.
+        let seconds = event.actor.attributes.get("execDuration");
+        let run = match seconds.and_then(|seconds| seconds.parse().ok()) {
+            Some(seconds) => Duration::from_secs(seconds),
+            None => now.since(container.map(|one| one.started_at()).unwrap_or_default()),
+        };
+
         let has_failed = code != 0 || (run < FUTILE_RUN && self.by_id.contains_key(id));
         if !has_failed || container.is_some_and(|one| one.is_task() || containers.is_stopping(one))
         {
@@ -238,6 +246,22 @@ mod tests {
             script.seconds += seconds + 30;
             assert_eq!(script.is_crashing(), Some(false));
         }
+    }
+
+    #[test]
+    fn a_run_is_not_futile_because_its_exit_is_reported_late() {
+        let mut script = Script::default();
+        let event = json!({"Actor": {"Attributes": {"exitCode": "0", "execDuration": "15"}}});
+        let event = serde_json::from_value(event).unwrap();
+        for _ in 0..FAILURES {
+            script.seconds += 15;
+            script.inspect("running", 1);
+            let now = script.now();
+            script
+                .restarts
+                .handle_exit("db", &event, &script.containers, now);
+        }
+        assert_eq!(script.is_crashing(), Some(false));
     }
 
     #[test]
