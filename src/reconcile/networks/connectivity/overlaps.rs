@@ -1,8 +1,8 @@
 //! Warns about containers that are connected to networks with overlapping subnets.
 //!
-//! Docker cannot route to both, so it refuses the second network. It still keeps that network in
-//! the container's configuration, and the container fails at its next start. No event announces the
-//! refusal, but the driver has been asked to join the container's sandbox.
+//! Docker cannot route to both, so it refuses the second network. Before Engine 29, it still
+//! keeps that network in the container's configuration, and the container fails at its next start.
+//! No event announces the refusal, but the driver has been asked to join the container's sandbox.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -48,11 +48,13 @@ for name in shop blog; do reaches 1 $name 10.90.0.1; done
 assert_contains "$(weave 1 status ipam)" '10.90.0.0/16 (name:blog)'
 
 scenario 'a container that tries to join both'
-# Some Engines refuse, and others leave the second network without a route.
+# Some Engines refuse, and others leave the second network without a route. Engine 29 also takes the
+# network out of the container's configuration again.
 d 1 network connect blog shop || true
-wait_for 10 has_warning 1 'container shop cannot use both blog'
+is_configured=$(d 1 inspect -f '{{if index .NetworkSettings.Networks "blog"}}yes{{end}}' shop)
+[[ -z $is_configured ]] || wait_for 10 has_warning 1 'container shop cannot use both blog'
 d 1 stop -t 0 shop >/dev/null
-d 1 network disconnect blog shop
+[[ -z $is_configured ]] || d 1 network disconnect blog shop
 d 1 start shop >/dev/null
 wait_for 10 has_no_warning 1 'overlapping subnets'
 
