@@ -1,12 +1,12 @@
 //! Finds and remembers the labels that containers have inherited from their images.
 //!
 //! With the containerd image store, an image's ID is that of an index, whose manifests can have
-//! different labels. Only a description of the very manifest that a container runs counts. Anything
-//! else leaves the labels unknown, so that none of the container's grants anything.
+//! different labels. A description counts only if it covers the very manifest that a container runs.
+//! Anything else leaves the labels unknown, so that none of the container's grants anything.
 //!
 //! No description lasts as long as the container: rebuilding its tag can be enough to remove it
-//! (docker/compose#14028). Labels never change, so they are read once, and stored until the last
-//! container of their image is removed.
+//! (docker/compose#14028). The labels are therefore stored until the last container of their image is
+//! removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,10 +16,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tracing::debug;
-use weave_common::labels::{LabelMap, OVERSIZED};
+use weave_common::labels::{LabelMap, OVERSIZED, add_image_labels};
 use weave_common::store::{Discard, Document, Saved, Store};
 use weave_common::task::blocking;
-use weave_docker::content_store;
+use weave_docker::content_store::{self, BlobError};
 use weave_docker::engine::{ContainerImage, Descriptor, Engine, EngineError, Image};
 
 use super::container_files::ContainerFiles;
@@ -49,6 +49,8 @@ struct State {
     known: Known,
     /// The IDs of the images that have not been looked up since the last garbage collection began.
     idle: BTreeSet<String>,
+    /// The containers for which `known` is up to date. A host can gain manifests of an image.
+    checked: BTreeSet<String>,
 }
 
 impl Images {
@@ -58,6 +60,7 @@ impl Images {
         let state = State {
             known: saved.content().clone(),
             idle: BTreeSet::new(),
+            checked: BTreeSet::new(),
         };
         Self {
             engine,
@@ -76,7 +79,10 @@ impl Images {
         &self,
         image: &ContainerImage,
     ) -> Result<Option<LabelMap>, EngineError> {
-        if let Some(labels) = self.recall(image, image.manifest.as_ref()) {
+        let is_checked = self.state.lock().checked.contains(&image.container);
+        if let Some(labels) = self.recall(image, image.manifest.as_ref())
+            && (is_checked || image.manifest.is_none())
+        {
             return Ok(Some(labels));
         }
 
@@ -96,8 +102,9 @@ impl Images {
 
         let digest = digest(image, manifest.ok().flatten().as_ref()).to_owned();
         let mut state = self.state.lock();
+        state.checked.insert(image.container.clone());
         let manifests = state.known.entry(image.id.clone()).or_default();
-        if manifests.insert(digest, labels.clone()).is_none() {
+        if manifests.insert(digest, labels.clone()).as_ref() != Some(&labels) {
             self.added.notify_one();
         }
         Ok(Some(labels))
@@ -145,15 +152,27 @@ impl Images {
         image: &ContainerImage,
         manifest: &Descriptor,
     ) -> Result<Option<LabelMap>, EngineError> {
-        if let Some(labels) = self.recall(image, Some(manifest)) {
-            return Ok(Some(labels));
+        let known = self.recall(image, Some(manifest));
+        if known.is_some() && self.state.lock().checked.contains(&image.container) {
+            return Ok(known);
         }
 
-        let digest = manifest.digest.clone();
-        if let Some(labels) = blocking(move || content_store::labels(&digest)).await {
-            return Ok(Some(labels));
+        let (id, digest) = (image.id.clone(), manifest.digest.clone());
+        match blocking(move || content_store::labels(&id, &digest)).await {
+            Ok(mut labels) => {
+                add_image_labels(&mut labels, known.unwrap_or_default());
+                return Ok(Some(labels));
+            }
+            Err(BlobError::Missing) if known.is_some() => return Ok(known),
+            Err(error) => {
+                debug!(%error, manifest.digest, "failed to read the labels of a manifest");
+                if let Some(manifests) = self.state.lock().known.get_mut(&image.id) {
+                    manifests.remove(&manifest.digest);
+                }
+            }
         }
 
+        // The Engines that describe a single manifest also merge the labels of the one they record.
         // An index can have several manifests for one platform.
         let inspected = self.inspect(&image.id, manifest.platform.as_ref()).await?;
         let is_same = |other: &Descriptor| other.digest == manifest.digest;
@@ -206,7 +225,9 @@ impl Images {
         let containers = self.engine.all_containers().await?;
 
         let mut state = self.state.lock();
-        for container in containers {
+        let ids = BTreeSet::from_iter(containers.iter().map(|container| &container.id));
+        state.checked.retain(|id| ids.contains(id));
+        for container in &containers {
             state.idle.remove(&container.image_id);
         }
         for image in std::mem::take(&mut state.idle) {

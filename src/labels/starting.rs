@@ -6,8 +6,11 @@
 //! `daemon/container_operations.go`, `initializeNetworking`).
 
 use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::{fs, io};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -16,6 +19,10 @@ use weave_docker::abridge;
 
 use super::container_files::CONFIG;
 use super::endpoint_config;
+
+/// How the configuration of a running container describes it, within its first [`HEAD_BYTES`].
+const RUNNING: &str = r#""State":{"Running":true,"Paused":false,"Restarting":false"#;
+const HEAD_BYTES: u64 = 128;
 
 /// A container as it was before its current start. It is not a swarm task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,18 +45,18 @@ pub(crate) struct Connection {
 }
 
 /// Returns the containers in the data root that may be starting. The result can include a stopped
-/// one, since a container can change the time of its `hostname`.
+/// one, since another container can share its `hostname`.
 pub(super) fn scan(root: &Path) -> io::Result<Vec<StartingContainer>> {
-    let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
-
     let mut starting = Vec::new();
     for entry in fs::read_dir(root.join("containers"))? {
         let directory = entry?.path();
-        let Some(began) = modified(&directory.join("hostname")) else {
+        let config = directory.join(CONFIG);
+        let (Some(began), Some(saved)) = (changed_at(&directory.join("hostname")), changed_at(&config)) else {
             continue;
         };
-        let config = directory.join(CONFIG);
-        if modified(&config).is_none_or(|saved| began < saved) {
+
+        // The order says nothing if the clock has been set back.
+        if began < saved && saved <= SystemTime::now() {
             continue;
         }
 
@@ -63,9 +70,24 @@ pub(super) fn scan(root: &Path) -> io::Result<Vec<StartingContainer>> {
     Ok(starting)
 }
 
+/// Returns the time of a file's last status change. Unlike that of its last modification, a container
+/// cannot set it back.
+fn changed_at(path: &Path) -> Option<SystemTime> {
+    let file = fs::metadata(path).ok()?;
+    let seconds = file.ctime().try_into().ok()?;
+    Some(UNIX_EPOCH + Duration::new(seconds, file.ctime_nsec().try_into().ok()?))
+}
+
 /// Reads a container's configuration. Returns `None` if it is running, or if it is a swarm task,
 /// which is replaced instead of being started again.
 fn read(path: &Path) -> io::Result<Option<StartingContainer>> {
+    // A running container must not make every start read its labels, which come later in the file.
+    let mut head = Vec::new();
+    File::open(path)?.take(HEAD_BYTES).read_to_end(&mut head)?;
+    if String::from_utf8_lossy(&head).contains(RUNNING) {
+        return Ok(None);
+    }
+
     let stored: Value = serde_json::from_str(&abridge::read_file(path)?)?;
     let state = &stored["State"];
     if stored["Managed"] == true || (state["Running"] == true && state["Restarting"] != true) {
@@ -87,4 +109,21 @@ fn read(path: &Path) -> io::Result<Option<StartingContainer>> {
         started_at: text(&state["StartedAt"]),
         networks,
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_modification_time_of_the_hostname_does_not_hide_a_start() {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("containers/c1");
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(directory.join(CONFIG), r#"{"ID":"c1"}"#).unwrap();
+
+        let hostname = File::create(directory.join("hostname")).unwrap();
+        hostname.set_modified(UNIX_EPOCH).unwrap();
+        assert_eq!(scan(root.path()).unwrap().len(), 1);
+    }
 }

@@ -6,12 +6,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::sys::statvfs::{FsFlags, statvfs};
+use weave_common::labels::{MAX_LABEL_BYTES, OVERSIZED};
+use weave_common::nicknames::short_list;
 use weave_common::store::Store;
 use weave_common::task::blocking;
 use weave_common::tick;
 use weave_common::warnings::{Warning, Warnings};
 use weave_docker::engine::Engine;
-use weave_docker::mirror::Mirror;
+use weave_docker::mirror::{Containers, Mirror};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -42,7 +44,29 @@ pub(super) async fn watch(engine: Engine, docker: Mirror, store: Store, warnings
         let is_lasting = std::mem::replace(&mut was_list_failing, list_error.is_some());
         let warning = list_error.filter(|_| is_lasting).map(list_warning);
         warnings.note("container list", warning);
+
+        let warning = labels_warning(&docker.containers.borrow());
+        warnings.note("oversized labels", warning);
     }
+}
+
+/// Docker repeats a container's labels in each of its events, which all share one stream.
+fn labels_warning(containers: &Containers) -> Option<Warning> {
+    let mut oversized = Vec::from_iter(containers.running());
+    oversized.retain(|container| container.labels.has(OVERSIZED));
+    if oversized.is_empty() {
+        return None;
+    }
+
+    let message = format!(
+        "labels of more than {} MiB can delay Docker's news of all containers: {}",
+        MAX_LABEL_BYTES >> 20,
+        short_list(oversized.iter().map(|container| container.name.clone()))
+    );
+    Some(Warning::new(
+        message,
+        "remove the container, or use another image",
+    ))
 }
 
 fn disk_warning(directory: &Path) -> Option<Warning> {

@@ -20,6 +20,9 @@ pub const MAX_LABEL_BYTES: usize = 4 << 20;
 /// restriction, so such a container cannot join a network.
 pub const OVERSIZED: &str = "(oversized)";
 
+/// Stands in for the value of a label in which the manifests of an image differ.
+const ANY_VALUE: &str = "(various)";
+
 /// The length of swarm's identifiers, which are in base 36 (swarmkit, `identity/randomid.go`).
 const SWARM_ID_LEN: usize = 25;
 
@@ -28,6 +31,17 @@ const SWARM_TASK_NAME: &str = "com.docker.swarm.task.name";
 
 /// Labels by their keys.
 pub type LabelMap = BTreeMap<String, String>;
+
+/// Adds the labels of another manifest to those of an image. If the two differ in a label, any value
+/// of it counts as inherited.
+pub fn add_image_labels(image: &mut LabelMap, other: LabelMap) {
+    for (key, value) in other {
+        let known = image.entry(key).or_insert_with(|| value.clone());
+        if *known != value {
+            ANY_VALUE.clone_into(known);
+        }
+    }
+}
 
 /// A container's labels, into which Docker has merged those of its image.
 ///
@@ -82,7 +96,8 @@ impl ContainerLabels {
 
     /// Returns the value of a label, unless it may be inherited.
     pub fn own(&self, key: &str) -> Option<&str> {
-        if self.image.as_ref()?.get(key) == self.all.get(key) {
+        let inherited = self.image.as_ref()?.get(key).map(String::as_str);
+        if inherited == self.any(key) || inherited == Some(ANY_VALUE) {
             return None;
         }
         self.any(key)
@@ -168,6 +183,18 @@ mod tests {
 
         assert!(without_image.is_task(&name));
         assert!(!without_image.is_task(&format!("copy-of-{name}")));
+    }
+
+    #[test]
+    fn a_label_in_which_the_manifests_differ_is_never_own() {
+        let label = |value: &str| LabelMap::from([("a".to_owned(), value.to_owned())]);
+        let mut image = label("1");
+        add_image_labels(&mut image, label("2"));
+
+        for value in ["1", "2"] {
+            let labels = ContainerLabels::from(label(value)).with_image(Some(image.clone()));
+            assert_eq!(labels.own("a"), None);
+        }
     }
 
     #[test]

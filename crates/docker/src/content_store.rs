@@ -4,16 +4,20 @@
 //! not even then if the host already had one of its layers. The blobs have neither problem, and can
 //! be read while dockerd is starting. Each is verified against its digest, so it does not matter
 //! which containerd it comes from.
+//!
+//! Engine 26 can merge the labels of another manifest than the one that it records for a container.
+//! The labels of every manifest of the image that is on the host therefore count as well.
 
+use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::Read;
+use std::io::{ErrorKind, Read};
 use std::path::Path;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
-use tracing::debug;
-use weave_common::labels::{LabelMap, MAX_LABEL_BYTES};
+use thiserror::Error;
+use weave_common::labels::{LabelMap, MAX_LABEL_BYTES, add_image_labels};
 use weave_linux::dockerd_mounts;
 
 /// A file below containerd's root directory that it never closes (containerd,
@@ -23,42 +27,104 @@ const OPEN_FILE: &str = "io.containerd.metadata.v1.bolt/meta.db";
 /// The directory of the blobs, below that root.
 const BLOBS: &str = "io.containerd.content.v1.content/blobs/sha256";
 
-/// Returns the labels in the configuration of the manifest with this digest, or `None` if its blobs
-/// are missing, too large or ambiguous.
-pub fn labels(manifest: &str) -> Option<LabelMap> {
+/// The number of manifests and indexes up to which an image is read. Official images have about 20.
+const MAX_MANIFESTS: usize = 256;
+
+/// The reason why the labels of an image cannot be read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub enum BlobError {
+    /// The image has been removed, or containerd's directory cannot be found.
+    #[error("a blob is missing")]
+    Missing,
+    /// Docker may read labels that this module cannot.
+    #[error("a blob is too large, malformed or ambiguous")]
+    Unusable,
+}
+
+/// Returns the labels that a container of the `manifest` may have inherited from the `image`. Both
+/// are digests.
+pub fn labels(image: &str, manifest: &str) -> Result<LabelMap, BlobError> {
     for file in dockerd_mounts::containerd_files(OPEN_FILE) {
-        let root = file.parent()?.parent()?;
-        if let Some(labels) = labels_in(&root.join(BLOBS), manifest) {
-            return Some(labels);
+        let root = file.ancestors().nth(2).ok_or(BlobError::Missing)?;
+        match labels_in(&root.join(BLOBS), image, manifest) {
+            Err(BlobError::Missing) => {}
+            result => return result,
         }
     }
-    debug!(manifest, "found no usable blobs of a manifest");
-    None
+    Err(BlobError::Missing)
 }
 
-/// Follows a manifest to its labels (OCI Image Format, `manifest.md` and `config.md`).
-fn labels_in(blobs: &Path, manifest: &str) -> Option<LabelMap> {
+/// Follows an image to its labels (OCI Image Format, `image-index.md`, `manifest.md` and `config.md`).
+fn labels_in(blobs: &Path, image: &str, manifest: &str) -> Result<LabelMap, BlobError> {
     let manifest = read_blob(blobs, manifest)?;
-    let digest = field(field(&manifest, "config")?, "digest")?;
-    let config = read_blob(blobs, serde_json::from_str(digest).ok()?)?;
+    let config = follow(blobs, field(&manifest, "config")?)?;
+    let mut labels = labels_of(&config.ok_or(BlobError::Missing)?)?;
 
-    let labels = field(field(&config, "config")?, "Labels")?;
-    let labels: Option<LabelMap> = serde_json::from_str(labels).ok()?;
-    Some(labels.unwrap_or_default())
+    let mut unread = vec![read_blob(blobs, image)?];
+    let mut seen = BTreeSet::new();
+    while let Some(document) = unread.pop() {
+        let config = field(&document, "config")?;
+        if config != "null"
+            && let Some(config) = follow(blobs, config)?
+        {
+            add_image_labels(&mut labels, labels_of(&config)?);
+            ensure_small(labels.keys().chain(labels.values()))?;
+        }
+
+        let children: Option<Vec<&RawValue>> = parse(field(&document, "manifests")?)?;
+        for child in children.unwrap_or_default() {
+            if seen.insert(hex_digest(child.get())) {
+                unread.extend(follow(blobs, child.get())?);
+            }
+            ensure_small(unread.iter())?;
+            if seen.len() > MAX_MANIFESTS {
+                return Err(BlobError::Unusable);
+            }
+        }
+    }
+    Ok(labels)
 }
 
-fn read_blob(blobs: &Path, digest: &str) -> Option<String> {
-    let name = digest.strip_prefix("sha256:")?;
-    if !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return None;
+fn ensure_small<'a>(texts: impl Iterator<Item = &'a String>) -> Result<(), BlobError> {
+    if texts.map(String::len).sum::<usize>() > MAX_LABEL_BYTES {
+        return Err(BlobError::Unusable);
     }
+    Ok(())
+}
+
+fn labels_of(config: &str) -> Result<LabelMap, BlobError> {
+    let labels: Option<LabelMap> = parse(field(field(config, "config")?, "Labels")?)?;
+    Ok(labels.unwrap_or_default())
+}
+
+/// Reads the blob of a descriptor. Returns `None` if Docker cannot have read it either.
+fn follow(blobs: &Path, descriptor: &str) -> Result<Option<String>, BlobError> {
+    match read_blob(blobs, parse(field(descriptor, "digest")?)?) {
+        Ok(text) => Ok(Some(text)),
+        Err(BlobError::Missing) if field(descriptor, "data")? == "null" => Ok(None),
+        Err(_) => Err(BlobError::Unusable),
+    }
+}
+
+fn read_blob(blobs: &Path, digest: &str) -> Result<String, BlobError> {
+    let name = digest.strip_prefix("sha256:");
+    let name = name.filter(|name| name.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    let name = name.ok_or(BlobError::Unusable)?;
+    let file = File::open(blobs.join(name)).map_err(|error| match error.kind() {
+        ErrorKind::NotFound => BlobError::Missing,
+        _ => BlobError::Unusable,
+    })?;
 
     // A blob that is cut off at the limit does not match its digest.
     let mut text = String::new();
-    let file = File::open(blobs.join(name)).ok()?;
-    let mut limited = file.take(MAX_LABEL_BYTES as u64);
-    limited.read_to_string(&mut text).ok()?;
-    (hex_digest(&text) == name).then_some(text)
+    match file.take(MAX_LABEL_BYTES as u64).read_to_string(&mut text) {
+        Ok(_) if hex_digest(&text) == name => Ok(text),
+        _ => Err(BlobError::Unusable),
+    }
+}
+
+fn parse<'a, T: Deserialize<'a>>(json: &'a str) -> Result<T, BlobError> {
+    serde_json::from_str(json).map_err(|_| BlobError::Unusable)
 }
 
 fn hex_digest(text: &str) -> String {
@@ -68,21 +134,21 @@ fn hex_digest(text: &str) -> String {
 
 /// Returns the JSON of an object's field, which is `null` if the field or the object is missing.
 ///
-/// Returns `None` unless Docker must read the same value. Go's `encoding/json` ignores the case of
+/// Fails unless Docker must read the same value. Go's `encoding/json` ignores the case of
 /// keys, folds some other letters into ASCII ones, and merges the values of a repeated key.
-fn field<'a>(object: &'a str, name: &str) -> Option<&'a str> {
-    let fields: Option<Fields<'a>> = serde_json::from_str(object).ok()?;
+fn field<'a>(object: &'a str, name: &str) -> Result<&'a str, BlobError> {
+    let fields: Option<Fields<'a>> = parse(object)?;
 
     let mut found = None;
     for (key, value) in fields.unwrap_or_default().0 {
         if !key.is_ascii() {
-            return None;
+            return Err(BlobError::Unusable);
         }
         if key.eq_ignore_ascii_case(name) && found.replace(value.get()).is_some() {
-            return None;
+            return Err(BlobError::Unusable);
         }
     }
-    Some(found.unwrap_or("null"))
+    Ok(found.unwrap_or("null"))
 }
 
 /// The fields of a JSON object. Unlike a map, this keeps repeated keys.
@@ -114,6 +180,8 @@ impl<'de> Visitor<'de> for Fields<'de> {
 mod tests {
     use std::fs;
 
+    use serde_json::json;
+
     use super::*;
 
     fn write_blob(blobs: &Path, text: &str) -> String {
@@ -129,7 +197,10 @@ mod tests {
     #[test]
     fn labels_are_read_as_docker_reads_them_or_not_at_all() {
         let blobs = tempfile::tempdir().unwrap();
-        let labels = |config| labels_in(blobs.path(), &write_manifest(blobs.path(), config));
+        let labels = |config| {
+            let manifest = write_manifest(blobs.path(), config);
+            labels_in(blobs.path(), &manifest, &manifest).ok()
+        };
         let expected = LabelMap::from([("a".to_owned(), "1".to_owned())]);
 
         for config in [
@@ -159,10 +230,31 @@ mod tests {
         let manifest = write_manifest(blobs.path(), config);
 
         fs::write(blobs.path().join(hex_digest(config)), "{}").unwrap();
-        assert_eq!(labels_in(blobs.path(), &manifest), None);
-
         let index = write_blob(blobs.path(), r#"{"manifests":[]}"#);
-        assert_eq!(labels_in(blobs.path(), &index), None);
-        assert_eq!(labels_in(blobs.path(), "sha256:../x"), None);
+        for digest in [&manifest, &index, "sha256:../x"] {
+            let labels = labels_in(blobs.path(), digest, digest);
+            assert_eq!(labels, Err(BlobError::Unusable), "{digest}");
+        }
+    }
+
+    #[test]
+    fn every_manifest_on_the_host_counts() {
+        let blobs = tempfile::tempdir().unwrap();
+        let index = |children: &[&str]| {
+            let children = children.iter().map(|digest| json!({"digest": digest}));
+            let index = json!({"manifests": Vec::from_iter(children)});
+            write_blob(blobs.path(), &index.to_string())
+        };
+        let own = write_manifest(blobs.path(), r#"{"config":{"Labels":{"a":"1"}}}"#);
+        let other = write_manifest(blobs.path(), r#"{"config":{"Labels":{"b":"2"}}}"#);
+
+        let image = index(&[&own, &index(&[&other]), "sha256:00"]);
+        let labels = labels_in(blobs.path(), &image, &own).unwrap();
+        assert_eq!(Vec::from_iter(labels.keys()), ["a", "b"]);
+
+        let inline = r#"{"manifests":[{"digest":"sha256:00","data":"e30="}]}"#;
+        let image = write_blob(blobs.path(), inline);
+        let labels = labels_in(blobs.path(), &image, &own);
+        assert_eq!(labels, Err(BlobError::Unusable));
     }
 }

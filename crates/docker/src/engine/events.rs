@@ -10,12 +10,13 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::Method;
 use hyper::body::Incoming;
+use serde_json::json;
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep_until};
 use weave_common::labels::MAX_LABEL_BYTES;
 
-use super::{Engine, EngineError, Event, JSON, ShutdownState, filters, malformed};
+use super::{Engine, EngineError, Event, JSON, ShutdownState, escape, malformed};
 use crate::abridge::Abridger;
 
 /// Maximum size of an abridged event in bytes. An event includes all labels of its container.
@@ -40,10 +41,14 @@ pub(crate) struct Events {
 }
 
 impl Engine {
-    /// Subscribes to events for the given object types (`container`, `network`, ...).
+    /// Subscribes to events for the given object types (`container`, `network`, ...) and actions.
     ///
     /// The stream ends when the Engine exits. The caller must then reconnect and resynchronise.
-    pub(crate) async fn events(&self, types: &[&str]) -> Result<Events, EngineError> {
+    pub(crate) async fn events(
+        &self,
+        types: &[&str],
+        actions: &[&str],
+    ) -> Result<Events, EngineError> {
         // The Engine sends the response headers just before it subscribes to its own events (moby,
         // `getEvents`). Passing `since` makes it replay the events from that gap.
         let since = SystemTime::now()
@@ -53,7 +58,7 @@ impl Engine {
             "/events?since={}.{:09}&filters={}",
             since.as_secs(),
             since.subsec_nanos(),
-            filters("type", types)
+            escape(&json!({"type": types, "event": actions}).to_string())
         );
         let response = self.open(Method::GET, &path, JSON, Bytes::new());
         let response = self.run_with_timeout(&path, response).await?;
@@ -127,7 +132,7 @@ impl Events {
                 break;
             }
 
-            // The action of a health check's event includes its command.
+            // Only labels are abridged, and other fields have no limit either.
             let line = std::mem::take(&mut self.line).finish();
             if line.len() > MAX_EVENT_BYTES {
                 tracing::debug!("skipping an oversized event");
@@ -210,7 +215,7 @@ mod tests {
                 ),
             )],
         );
-        let mut events = fake.engine().events(&["container"]).await.unwrap();
+        let mut events = fake.engine().events(&["container"], &[]).await.unwrap();
         let first = events.next().await.unwrap().unwrap();
         assert_eq!(first.action, "start");
         assert_eq!(first.actor.attributes["name"], "web");
@@ -229,7 +234,7 @@ mod tests {
         let stream = stream.map(|event| format!("{event}\n")).concat();
         let fake = FakeEngine::start(Some("1.41"), [("/events", stream)]);
 
-        let mut events = fake.engine().events(&["container"]).await.unwrap();
+        let mut events = fake.engine().events(&["container"], &[]).await.unwrap();
         assert_eq!(events.next().await.unwrap().unwrap().actor.id, "c1");
         assert_eq!(events.next().await.unwrap().unwrap().action, "die");
     }
@@ -254,7 +259,7 @@ mod tests {
             let engine = Engine::new(&socket);
             let client = engine.clone();
             let subscriber = tokio::spawn(async move {
-                let mut events = client.events(&[]).await.unwrap();
+                let mut events = client.events(&[], &[]).await.unwrap();
                 events.next().await
             });
             let mut connections = Vec::new();

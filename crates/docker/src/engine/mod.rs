@@ -733,6 +733,6 @@ mod tests {
         engine.containers().await.unwrap();
         let error = engine.container("no such container").await.unwrap_err();
         assert!(error.is_not_found(), "{error}");
-        engine.events(&["container"]).await.unwrap();
+        engine.events(&["container"], &[]).await.unwrap();
     }
 }

@@ -38,6 +38,30 @@ use crate::engine::{
 /// The object types whose events are subscribed to.
 const EVENT_TYPES: [&str; 5] = ["container", "daemon", "network", "node", "service"];
 
+/// The actions that can change a container's cached state. `health_status` is a prefix.
+const CONTAINER_UPDATES: [&str; 9] = [
+    "start",
+    "kill",
+    "die",
+    "stop",
+    "destroy",
+    "rename",
+    "pause",
+    "unpause",
+    "health_status",
+];
+
+/// The other actions that are subscribed to. Each event repeats all labels of its container, so the
+/// three of every health check could hold up the rest.
+const OTHER_ACTIONS: [&str; 6] = [
+    "create",
+    "update",
+    "remove",
+    "connect",
+    "disconnect",
+    "reload",
+];
+
 /// The number of created containers that a subscriber may lag behind.
 const CREATION_BACKLOG: usize = 256;
 
@@ -235,7 +259,8 @@ impl Synchroniser {
     /// Processes events and queries until the event stream ends.
     async fn sync(&mut self) -> Result<(), EngineError> {
         // Subscribe before listing, so that no change falls between the two.
-        let mut events = self.engine.events(&EVENT_TYPES).await?;
+        let actions = [&CONTAINER_UPDATES[..], &OTHER_ACTIONS].concat();
+        let mut events = self.engine.events(&EVENT_TYPES, &actions).await?;
         self.is_connected.send_replace(true);
         self.read_stop_timeout();
         for list in [Query::Containers, Query::Networks, Query::Swarm] {
@@ -489,13 +514,9 @@ fn replace<T: PartialEq>(sender: &watch::Sender<T>, new: T) -> bool {
     })
 }
 
-/// Returns whether an event can change a container's cached state. Health checks generate many
-/// events that cannot.
 fn is_update(action: &str) -> bool {
-    let updates = [
-        "start", "kill", "die", "stop", "destroy", "rename", "pause", "unpause",
-    ];
-    updates.contains(&action) || action.starts_with("health_status")
+    let mut updates = CONTAINER_UPDATES.iter();
+    updates.any(|update| action.starts_with(update))
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ outage 'no node meets the constraint' 'lacks tasks: app \(0 of 2 tasks\): no sui
   'update app --constraint-add node.hostname==host2; wait_for 30 is_updated; set_availability drain' \
   'set_availability active; update app --constraint-rm node.hostname==host2'
 
-outage 'a release with a missing image' 'lacks tasks: app \(0 of 2 tasks\): No such image' \
+outage 'a release with a missing image' 'lacks tasks: app \(0 of 2 tasks\): .*localhost:1/missing' \
   'update app --update-parallelism 0 --image localhost:1/missing' \
   'd 1 service rollback -d app'
 
