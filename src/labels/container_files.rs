@@ -9,6 +9,7 @@ use std::ffi::OsString;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 use std::{fs, io};
 
 use parking_lot::Mutex;
@@ -21,7 +22,7 @@ use weave_common::store::Store;
 use weave_common::task::blocking;
 use weave_config::Paths;
 use weave_docker::abridge;
-use weave_docker::data_root::DataRoot;
+use weave_docker::data_root::{CONFIG, DataRoot};
 use weave_docker::engine::{ContainerImage, HostConfig};
 use weave_docker::mirror::Swarm;
 use weave_gateway::GATEWAY_LABELS;
@@ -29,8 +30,6 @@ use weave_policy::{EGRESS, POLICY_LABELS};
 
 use super::starting::{self, StartingContainer};
 
-/// A container's configuration, in its directory.
-pub(super) const CONFIG: &str = "config.v2.json";
 const HOST_CONFIG: &str = "hostconfig.json";
 
 /// The database of libnetwork, below the data root.
@@ -165,6 +164,22 @@ impl ContainerFiles {
     pub(crate) async fn read(&self, id: &str) -> io::Result<StoredContainer> {
         let (this, id) = (self.clone(), id.to_owned());
         blocking(move || StoredContainer::read(&this.root(), &id)).await
+    }
+
+    /// Returns when Docker last saved each of these containers, as far as that can be determined.
+    pub(crate) async fn saved_at(&self, ids: Vec<String>) -> BTreeMap<String, SystemTime> {
+        let this = self.clone();
+        blocking(move || {
+            let containers = this.root().join("containers");
+            let mut times = BTreeMap::new();
+            for id in ids {
+                if let Some(time) = starting::changed_at(&containers.join(&id).join(CONFIG)) {
+                    times.insert(id, time);
+                }
+            }
+            times
+        })
+        .await
     }
 
     /// Returns the containers that Docker may be starting.

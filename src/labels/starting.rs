@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tracing::debug;
 use weave_docker::abridge;
+use weave_docker::data_root::CONFIG;
 
-use super::container_files::CONFIG;
 use super::endpoint_config;
 
 /// How the configuration of a running container describes it, within its first [`HEAD_BYTES`].
@@ -51,7 +51,9 @@ pub(super) fn scan(root: &Path) -> io::Result<Vec<StartingContainer>> {
     for entry in fs::read_dir(root.join("containers"))? {
         let directory = entry?.path();
         let config = directory.join(CONFIG);
-        let (Some(began), Some(saved)) = (changed_at(&directory.join("hostname")), changed_at(&config)) else {
+        let (Some(began), Some(saved)) =
+            (changed_at(&directory.join("hostname")), changed_at(&config))
+        else {
             continue;
         };
 
@@ -72,7 +74,7 @@ pub(super) fn scan(root: &Path) -> io::Result<Vec<StartingContainer>> {
 
 /// Returns the time of a file's last status change. Unlike that of its last modification, a container
 /// cannot set it back.
-fn changed_at(path: &Path) -> Option<SystemTime> {
+pub(super) fn changed_at(path: &Path) -> Option<SystemTime> {
     let file = fs::metadata(path).ok()?;
     let seconds = file.ctime().try_into().ok()?;
     Some(UNIX_EPOCH + Duration::new(seconds, file.ctime_nsec().try_into().ok()?))

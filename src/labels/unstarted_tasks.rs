@@ -13,10 +13,10 @@ use std::{fs, io};
 use parking_lot::Mutex;
 use weave_common::labels::ContainerLabels;
 use weave_docker::abridge;
+use weave_docker::data_root::CONFIG;
 use weave_docker::engine::{ContainerImage, Descriptor};
 use weave_docker::json::read_from_docker;
 
-use super::container_files::CONFIG;
 use super::fixed_ip::FIXED_IP;
 
 /// How Go prints the zero time.

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use tracing::debug;
 use weave_docker::engine::{ContainerDetail, EngineError, Timestamp, found};
@@ -24,6 +25,8 @@ pub(super) struct Stopped {
     pub failed: BTreeMap<String, (Arc<Container>, Fault)>,
     /// The IDs of the one-off jobs. There may be thousands, so they are inspected only once.
     jobs: BTreeSet<String>,
+    /// When Docker last saved each container that has no fault. A failed start saves it again.
+    cleared: BTreeMap<String, SystemTime>,
 }
 
 impl Stopped {
@@ -60,9 +63,18 @@ impl Stopped {
         expected: &BTreeSet<String>,
     ) -> Result<(), EngineError> {
         let engine_start = Timestamp(daemon.engine.started());
+        let ids = suspects.iter().map(|suspect| suspect.id.clone());
+        let mut saved_at = daemon.files.saved_at(ids.collect()).await;
+        self.cleared
+            .retain(|id, time| saved_at.get(id) == Some(time));
+
         let mut failed = BTreeMap::new();
         for suspect in suspects {
             let id = suspect.id.clone();
+            if self.cleared.contains_key(&id) {
+                continue;
+            }
+
             let detail = match found(daemon.engine.container(&id).await) {
                 Ok(Some(detail)) => detail,
                 // Docker locks a container while it starts.
@@ -110,6 +122,8 @@ impl Stopped {
             {
                 let fault = Fault::new(kind, &suspect.name, &cause);
                 failed.insert(id, (Arc::new(container), fault));
+            } else if !expected.contains(&id) {
+                self.cleared.extend(saved_at.remove_entry(&id));
             }
         }
 
