@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use weave_common::store::Store;
 use weave_common::types::{PeerId, Secret};
 use weave_config::PeerAddress;
+use weave_mesh::gossip::message::MAX_VALUE;
 use weave_mesh::{ConnectionState, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents, MeshStatus};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -120,6 +121,21 @@ async fn records_published_before_connecting_are_replicated() {
     let (two, _) = start(config("two", Some(address)));
     let mut events = two.subscribe();
     until(&mut events, has_record(one.id(), "early", Some("bird"))).await;
+}
+
+#[tokio::test]
+async fn records_beyond_the_limits_are_an_outage() {
+    let (mesh, _) = start(config("one", None));
+
+    for (count, size, expected) in [(1, MAX_VALUE + 1, 1), (1, 1, 0), (3, MAX_VALUE, 1)] {
+        let (ids, value) = ([b"a", b"b", b"c"], vec![0; size]);
+        let records = ids[..count].iter().map(|id| (&id[..], &value[..]));
+        mesh.set_records(Kind::NAME, &records.collect());
+
+        let warnings = mesh.status().warnings;
+        let outages = warnings.iter().filter(|warning| warning.is_outage);
+        assert_eq!(outages.count(), expected, "{count} of {size} bytes");
+    }
 }
 
 #[tokio::test]

@@ -130,7 +130,7 @@ impl Mesh {
     ///
     /// The first call also replaces the records of the previous daemon on all other hosts, so wait
     /// until the set is complete. Peers that are unreachable receive it when they reconnect. A record
-    /// that is too long is left out, and logged.
+    /// that is too long is left out, which the status reports as an outage.
     pub fn set_records(&self, kind: Kind, records: &Records) {
         let result = self.lock().state.set_records(kind, records, Instant::now());
         if let Err(error) = &result {

@@ -206,13 +206,13 @@ impl RecordSet {
             totals(self.live.kinds().chain(self.tombstones.kinds()))
         };
 
-        if records + delta.entries.len() > MAX_RECORDS {
-            return Err(QuotaError::Records);
-        }
-        if bytes + delta.entries.iter().map(size).sum::<usize>() > MAX_OWNER_BYTES {
-            return Err(QuotaError::Bytes);
-        }
-        Ok(())
+        let added = delta.entries.iter().map(size).sum::<usize>();
+        check_totals((records + delta.entries.len(), bytes + added))
+    }
+
+    /// Checks that the present records are within the owner's quota.
+    pub(super) fn check_size(&self) -> Result<(), QuotaError> {
+        check_totals(totals(self.live.kinds().chain(self.tombstones.kinds())))
     }
 
     /// Applies the entries of a delta. `live` is the result of [`with_entries`] for them.
@@ -333,6 +333,16 @@ pub(super) fn signed_hash(position: Position, collected: u64, live: &Versioned) 
 /// Returns an upper bound on the encoded size of an entry, in bytes.
 pub(super) fn size(entry: &Entry) -> usize {
     ENTRY_OVERHEAD + entry.key.id.len() + entry.value.as_ref().map_or(0, Bytes::len)
+}
+
+fn check_totals((records, bytes): (usize, usize)) -> Result<(), QuotaError> {
+    if records > MAX_RECORDS {
+        return Err(QuotaError::Records);
+    }
+    if bytes > MAX_OWNER_BYTES {
+        return Err(QuotaError::Bytes);
+    }
+    Ok(())
 }
 
 /// Returns the number of records, and the size of their IDs and values in bytes.

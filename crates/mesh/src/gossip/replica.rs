@@ -193,6 +193,12 @@ impl Replica {
         true
     }
 
+    /// Fails if the other peers refuse this one's records.
+    pub(crate) fn check_own_quota(&self) -> Result<(), QuotaError> {
+        let own = self.owners.get(&self.own);
+        own.map_or(Ok(()), RecordSet::check_size)
+    }
+
     /// Sets or deletes one of the records that describe the mesh itself. Returns whether anything
     /// changed.
     pub fn publish(&mut self, key: &Key, value: Option<&[u8]>, now: Instant) -> bool {

@@ -116,6 +116,8 @@ pub struct MeshState {
     duplicates: DuplicateDetector,
 
     replica: Replica,
+    /// The kinds of which a record has been left out.
+    unpublished: BTreeMap<Kind, PublishError>,
     epoch: Epoch,
     broadcast: Broadcast,
     cache: Cache,
@@ -163,6 +165,7 @@ impl MeshState {
             own_removals: BTreeMap::new(),
             duplicates: DuplicateDetector::new(config.instance, config.renewed),
             replica: Replica::new(config.id, epoch.get(), config.signer.clone()),
+            unpublished: BTreeMap::new(),
             epoch,
             broadcast: Broadcast::new(config.id, now),
             cache: Cache::default(),
@@ -419,10 +422,11 @@ impl MeshState {
             let valid = records
                 .iter()
                 .filter(|record| size_error(*record).is_none());
-            return self
-                .set_records(kind, &valid.collect(), now)
-                .and(Err(error));
+            self.set_records(kind, &valid.collect(), now)?;
+            self.unpublished.insert(kind, error.clone());
+            return Err(error);
         }
+        self.unpublished.remove(&kind);
 
         let own = self.config.id;
         let before = self.replica.position(own);
@@ -571,7 +575,20 @@ impl MeshState {
     /// Returns the status of the mesh. The shell fills in `listening`, `password` and `counters`,
     /// and appends its own warnings.
     pub fn status(&self, now: Instant) -> MeshStatus {
-        self.status_view().status(now)
+        let mut status = self.status_view().status(now);
+        status.warnings.extend(self.publication_warning());
+        status
+    }
+
+    /// Reports that the other peers lack some of this one's records.
+    fn publication_warning(&self) -> Option<Warning> {
+        let cause = match self.unpublished.values().next() {
+            Some(error) => error.to_string(),
+            None => self.replica.check_own_quota().err()?.to_string(),
+        };
+        let message = format!("this host cannot tell the others all of its state: {cause}");
+        let remedy = "remove some of its networks, containers or names";
+        Some(Warning::new(message, remedy).outage())
     }
 
     fn status_view(&self) -> StatusView<'_> {
