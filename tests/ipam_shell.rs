@@ -414,6 +414,7 @@ async fn start_in_mesh(
     let carrier = mesh.clone();
     let send_command = move |command| match command {
         MeshCommand::Publish(records) => carrier.set_records(Kind::RING, &records),
+        MeshCommand::Forget(peer) => carrier.forget(peer),
         MeshCommand::Send { to, payload } => carrier.send(to, Kind::RING, payload).unwrap(),
     };
     let ipam = Ipam::start(config, dir, send_command, mesh.subscribe()).unwrap();

@@ -110,6 +110,8 @@ struct World {
     queue: BTreeMap<(Duration, u64), (usize, Delivery)>,
     sequence: u64,
     holders: Holders,
+    /// The incarnations whose eviction any host has written to its disk.
+    evicted: BTreeSet<Incarnation>,
     workload: Workload,
     faults_enabled: bool,
     takeover_after: Option<Duration>,
@@ -155,6 +157,7 @@ impl World {
             queue: BTreeMap::new(),
             sequence: 0,
             holders: Holders::new(),
+            evicted: BTreeSet::new(),
             workload: Workload::Subnets,
             faults_enabled: true,
             takeover_after: Some(TAKEOVER_AFTER),
@@ -272,11 +275,10 @@ impl World {
     /// Crashes the daemon. A random prefix of the unsynced entries survives.
     fn crash(&mut self, at: usize) {
         let stopped = self.clock(at);
+        let survives = self.rng.random_range(0..=self.peers[at].unsynced.len());
+        self.peers[at].unsynced.truncate(survives);
+        self.sync(at);
         let peer = &mut self.peers[at];
-        let survives = self.rng.random_range(0..=peer.unsynced.len());
-        for entry in peer.unsynced.drain(..).take(survives) {
-            peer.durable.apply(&entry);
-        }
         peer.allocator = None;
         peer.stopped = stopped;
         peer.waiting.clear();
@@ -372,18 +374,22 @@ impl World {
                 self.peers[at].unsynced.push(entry);
                 continue;
             }
-            let peer = &mut self.peers[at];
-            for entry in peer.unsynced.drain(..) {
-                peer.durable.apply(&entry);
-            }
+            self.sync(at);
             self.perform(at, action);
         }
+        self.sync(at);
+        let peer = &self.peers[at];
+        let allocator = peer.allocator.as_ref().unwrap();
+        assert_eq!(allocator.state(), &peer.durable, "seed {}", self.seed);
+    }
+
+    /// Writes a host's journal entries to its disk.
+    fn sync(&mut self, at: usize) {
         let peer = &mut self.peers[at];
         for entry in peer.unsynced.drain(..) {
             peer.durable.apply(&entry);
+            self.evicted.extend(&peer.durable.removed);
         }
-        let allocator = peer.allocator.as_ref().unwrap();
-        assert_eq!(allocator.state(), &peer.durable, "seed {}", self.seed);
     }
 
     /// Sends a record that has changed to the connected peers, and loses some of the copies.
@@ -430,6 +436,10 @@ impl World {
                     }
                 }
             }
+            Action::Mesh(MeshCommand::Forget(peer)) => {
+                let other = self.peers.iter().position(|one| one.id == peer).unwrap();
+                self.forget(at, other);
+            }
             Action::Reply { request, result } => self.handle_response(at, request, result),
         }
     }
@@ -452,11 +462,7 @@ impl World {
         if self.peers[at].containers.get(&container) == Some(&address) {
             return;
         }
-        let lost: BTreeSet<Incarnation> = self
-            .peers
-            .iter()
-            .flat_map(|peer| peer.durable.removed.iter().copied())
-            .collect();
+        let lost = &self.evicted;
         if self.removed_live_host {
             let holders = self.holders.entry(address).or_default();
             holders.push((at, incarnation, container.clone()));
@@ -602,20 +608,23 @@ impl World {
     fn forget_absent(&mut self) {
         for at in self.live() {
             for other in 0..self.peers.len() {
-                if other == at || self.connected(at, other) {
-                    continue;
-                }
-                let (id, now) = (self.peers[other].id, self.now(at));
-                let known = std::mem::take(&mut self.peers[at].known);
-                let (gone, known): (Records, Records) = known
-                    .into_iter()
-                    .partition(|((owner, _), _)| *owner == other);
-                self.peers[at].known = known;
-                for (_, key) in gone.into_keys() {
-                    self.allocator(at).handle_record(id, &key, None, now);
-                }
+                self.forget(at, other);
             }
             self.pump(at);
+        }
+    }
+
+    /// Makes a host's mesh drop the records of another, unless that is reachable.
+    fn forget(&mut self, at: usize, other: usize) {
+        if other == at || self.connected(at, other) {
+            return;
+        }
+
+        let (id, now) = (self.peers[other].id, self.now(at));
+        let known = &mut self.peers[at].known;
+        let gone = Vec::from_iter(known.extract_if(.., |(owner, _), _| *owner == other));
+        for ((_, key), _) in gone {
+            self.allocator(at).handle_record(id, &key, None, now);
         }
     }
 
@@ -791,9 +800,7 @@ impl World {
         // A host may have died before any other peer persisted its membership.
         let known = |dead: &Peer| {
             let (peer, generation) = (dead.id, dead.durable.generation);
-            let incarnation = Incarnation { peer, generation };
-            live.iter()
-                .any(|at| self.peers[*at].durable.removed.contains(&incarnation))
+            self.evicted.contains(&Incarnation { peer, generation })
         };
         if self.peers.iter().filter(|peer| peer.dead).all(known) {
             let owned: u128 = live

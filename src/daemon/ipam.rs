@@ -57,6 +57,7 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh) -> Ipam {
 fn execute_mesh_command(mesh: &Mesh, command: MeshCommand) {
     match command {
         MeshCommand::Publish(records) => mesh.set_records(Kind::RING, &records),
+        MeshCommand::Forget(peer) => mesh.forget(peer),
         MeshCommand::Send { to, payload } => {
             if let Err(error) = mesh.send(to, Kind::RING, payload) {
                 tracing::error!(%error, %to, "failed to send an IPAM update to the mesh");

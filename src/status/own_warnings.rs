@@ -100,6 +100,8 @@ fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {
         );
     }
 
+    problems.extend_from_slice(&ipam.warnings);
+
     // Each conflict message includes its remedy.
     for conflict in &ipam.conflicts {
         problems.push(Warning::new(conflict, ""));

@@ -652,6 +652,7 @@ pub(crate) mod examples {
             }],
             pending: Default::default(),
             conflicts: vec![],
+            warnings: vec![],
         }
     }
 

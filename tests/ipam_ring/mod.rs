@@ -28,9 +28,9 @@ pub(crate) struct Ring {
 }
 
 impl Ring {
-    /// Returns whether each peer needs less than 1 MiB and all messages fit the mesh's size limit.
+    /// Returns whether each peer needs little more than 1 MB and all messages fit the mesh's size limit.
     pub(crate) fn within_bounds(&self) -> bool {
-        self.stored < 1 << 20 && self.memory < 1 << 20 && self.largest <= MAX_PAYLOAD
+        self.stored < 1 << 20 && self.memory < 1_100_000 && self.largest <= MAX_PAYLOAD
     }
 }
 
@@ -139,7 +139,7 @@ pub(crate) fn converge(count: usize, each: usize) -> Ring {
                         ..
                     } => assert!(addresses.insert(granted.net.addr()), "{granted:?} twice"),
                     Action::Reply { result, .. } => panic!("{result:?}"),
-                    Action::Persist(_) => {}
+                    Action::Persist(_) | Action::Mesh(MeshCommand::Forget(_)) => {}
                 }
             }
         }

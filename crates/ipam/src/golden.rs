@@ -1,6 +1,7 @@
 //! Pins the formats of the IPAM records and messages (`docs/development/protocol.md`).
 
 use std::fmt::Debug;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use serde::Serialize;
@@ -8,10 +9,11 @@ use serde::de::DeserializeOwned;
 use weave_common::golden::{assert_bytes, assert_format};
 use weave_common::types::{PeerId, SegmentId};
 
+use super::electorate::{Absence, Electorate};
 use super::paxos::{Ballot, PaxosRecord};
 use super::range::Range;
 use super::ring::{Epoch, Held, Incarnation, PeerRingState, RingId, TakeoverProposal, Transfer};
-use super::wire::{self, Consent, Envelope, Message, RangeRequest, Refusal};
+use super::wire::{self, Confirmation, Consent, Envelope, Message, RangeRequest, Refusal};
 use super::{AddressSpace, ScopedSubnet};
 
 fn assert_value<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, value: &T) {
@@ -84,6 +86,15 @@ fn ring_state_record() {
     };
     let ranges: Box<[Range]> = [Range::new(0x0a20_0000, 0x0a27_ffff)].into();
     let on_segment = ScopedSubnet::new(subnet(), Some(&SegmentId::of_name("web")));
+    let absence = Absence {
+        since: 10,
+        duration: Duration::from_secs(12),
+    };
+    let electorate = Electorate {
+        number: 11,
+        voters: [incarnation(1)].into(),
+        absent: [(incarnation(5), absence)].into(),
+    };
     let record = PeerRingState {
         generation: 1,
         revision: 2,
@@ -97,7 +108,7 @@ fn ring_state_record() {
         owned_ranges: [(ring_subnet(), ranges)].into_iter().collect(),
         transfers: [transfer].into(),
         next_transfer: 8,
-        taken: [(incarnation(3).peer, 9)].into_iter().collect(),
+        taken: [(incarnation(3), 9)].into_iter().collect(),
         removed: [incarnation(4)].into(),
         takeover: Some(Box::new(proposal())),
         leaves: true,
@@ -108,14 +119,12 @@ fn ring_state_record() {
         subnets: [("web".to_owned(), subnet())].into(),
         used: [(ring_subnet(), 10)].into_iter().collect(),
         statics: [(ring_subnet(), 80), (on_segment, 90)].into(),
-        divided: None,
+        divided: [((on_segment, Range::new(100, 110)), true)].into(),
+        electorate: 11,
+        electorates: [electorate].into(),
     };
     assert_bytes("record/ring-state-key", wire::RING_STATE_KEY);
     assert_value("record/ring-state", &record);
-
-    let divided = Some([(on_segment, Range::new(100, 110))].into());
-    let record = PeerRingState { divided, ..record };
-    assert_value("record/ring-state-divided", &record);
 }
 
 #[test]
@@ -131,6 +140,11 @@ fn messages() {
         revision: 7,
         known: 8,
     };
+    let confirmation = Confirmation {
+        incarnation: incarnation(2),
+        id: 9,
+        revision: 10,
+    };
     let refusal = |reason| Message::Refusal { id: 1, reason };
     for (name, message) in [
         ("request", Message::RangeRequest(request)),
@@ -140,8 +154,8 @@ fn messages() {
             "unavailable",
             refusal(Refusal::Unavailable("no".to_owned())),
         ),
-        ("eviction-check", Message::EvictionCheck),
-        ("not-evicted", Message::NotEvicted(incarnation(2))),
+        ("eviction-check", Message::EvictionCheck(9)),
+        ("not-evicted", Message::NotEvicted(confirmation)),
         ("agreed", Message::Agreed(consent)),
         ("consent-request", Message::ConsentRequest(proposal())),
     ] {

@@ -24,11 +24,13 @@
 //!   taken over. Transfers, slots and votes are bound to an incarnation, so a new one cannot
 //!   inherit them by mistake. The ranges of an ended incarnation are taken over
 //!   (`allocator/takeover.rs`).
-//! - **Takeover** requires the consent of every peer that is not itself presumed dead. Consenting
-//!   peers suspend all transfers until the takeover ends, so ranges in flight are counted exactly
-//!   once. An automatic takeover also requires a majority, and a peer fences itself (stops
-//!   allocating) after three quarters of the takeover timeout without one. An evicted peer that
-//!   returns starts a new incarnation and claims the addresses that its containers still use.
+//! - **Takeover** requires the consent of every peer that may have received some of the ranges
+//!   (`allocator/absentees.rs`). Consenting peers suspend all transfers until the takeover ends, so
+//!   ranges in flight are counted exactly once. An evicted peer that returns starts a new
+//!   incarnation and claims the addresses that its containers still use.
+//! - **Leases.** An automatic takeover also requires that a majority of the voters has listed the
+//!   peer as absent for the takeover timeout (`allocator/voting.rs`). Such a peer cannot renew its
+//!   lease, and has fenced itself (stopped allocating) by then (`allocator/fence.rs`).
 //! - **Durability.** Each step is one journal entry, which is synced before any of its effects
 //!   leave the host ([`state`], `journal.rs`). Before a peer drops its own record of a range, it
 //!   persists the ring state of the new owner, in case that owner loses its disk.
@@ -66,12 +68,14 @@ use self::state::Entry;
 pub mod allocator;
 pub mod clock;
 mod divisions;
+pub mod electorate;
 #[cfg(any(test, feature = "test-utils"))]
 pub mod fuzz;
 pub mod gc;
 #[cfg(test)]
 mod golden;
 mod holder;
+mod incarnation;
 mod journal;
 mod network_pools;
 mod paxos;

@@ -8,10 +8,12 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use weave_common::types::PeerId;
 
+use super::electorate::Electorate;
+pub use super::incarnation::Incarnation;
 use super::range::{Range, RangeSet};
 use super::scoped_subnet::ScopedSubnet;
 use super::table::Table;
@@ -39,15 +41,6 @@ impl std::fmt::Display for RingId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:016x}", self.0)
     }
-}
-
-/// A peer's participation in the ring. It ends when the peer loses its state or is evicted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Incarnation {
-    /// The peer.
-    pub peer: PeerId,
-    /// Increases with each new incarnation of the peer.
-    pub generation: u64,
 }
 
 /// A generation of the ring. A takeover starts a new epoch unless every peer that might be alive
@@ -143,8 +136,8 @@ pub(crate) struct PeerRingState {
     /// Lower bound for the sequence number of the peer's next transfer.
     pub next_transfer: u64,
     /// Acknowledgements: the sequence number of the last transfer accepted from each donor.
-    pub taken: Table<PeerId, u64>,
-    /// The incarnations whose ranges the peer has taken over.
+    pub taken: Table<Incarnation, u64>,
+    /// The incarnations whose ranges the peer has taken over, until they no longer matter.
     pub removed: BTreeSet<Incarnation>,
     /// The takeover that the peer is proposing. Boxed to save memory in large rings, as it is
     /// rarely set.
@@ -166,12 +159,12 @@ pub(crate) struct PeerRingState {
     pub used: Table<ScopedSubnet, u64>,
     /// The static addresses that the peer remembers, in ascending order.
     pub statics: Box<[(ScopedSubnet, u128)]>,
-    /// The ranges that the peer has divided. `None` if its version divides none.
-    #[serde(
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "or_default"
-    )]
-    pub divided: Option<Box<[PoolRange]>>,
+    /// The ranges that the peer has divided, each with whether it has a network there.
+    pub divided: Box<[(PoolRange, bool)]>,
+    /// The number of the peer's current electorate.
+    pub electorate: u64,
+    /// That electorate, and the later ones that the peer has accepted. Usually empty without a vote.
+    pub electorates: Box<[Electorate]>,
 }
 
 impl PeerRingState {
@@ -199,6 +192,12 @@ impl PeerRingState {
         self.transfers
             .iter()
             .filter(move |transfer| transfer.ring_subnet == *ring_subnet)
+    }
+
+    /// Iterates over the divided ranges in which the peer has a network.
+    pub(super) fn wanted_divisions(&self) -> impl Iterator<Item = PoolRange> {
+        let wanted = self.divided.iter().filter(|(_, is_wanted)| *is_wanted);
+        wanted.map(|(range, _)| *range)
     }
 
     /// Returns a copy without the volatile fields, which are meaningless once the peer is gone.
@@ -229,7 +228,7 @@ impl PeerRingState {
             .iter()
             .all(|held| Range::of_net(&held.ring_subnet).contains(held.address));
         let are_slots_valid = self.slots.len() <= usize::from(self.slots_total);
-        let mut divided = self.divided.iter().flatten();
+        let mut divided = self.divided.iter().map(|(range, _)| range);
         let are_divisions_valid = divided.all(|(ring_subnet, range)| range.is_within(ring_subnet));
 
         are_ranges_valid
@@ -249,15 +248,6 @@ pub(super) fn slots_of(ring_subnet: &IpNet, slots: &BTreeSet<u16>, total: u16) -
 pub(crate) fn share_of(range: Range, slots: &BTreeSet<u16>, total: u16) -> RangeSet {
     let slots = slots.iter();
     slots.filter_map(|&slot| range.slot(slot, total)).collect()
-}
-
-/// Deserialises a last field that earlier versions do not write.
-pub(crate) fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
-where
-    D: Deserializer<'de>,
-    T: Deserialize<'de> + Default,
-{
-    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 /// Counts the distinct slots below `total` in `sets`.
@@ -302,8 +292,16 @@ impl View {
         true
     }
 
-    pub(super) fn retain(&mut self, keeps: impl Fn(&PeerRingState) -> bool) {
-        self.peer_states.retain(|_, peer_state| keeps(peer_state));
+    /// Removes and returns the ring states that `selects` matches, oldest incarnation first.
+    pub(super) fn extract(
+        &mut self,
+        selects: impl Fn(&Incarnation, &PeerRingState) -> bool,
+    ) -> Vec<(PeerId, PeerRingState)> {
+        let selected = self
+            .peer_states
+            .extract_if(.., |key, value| selects(key, value));
+        let unwrap = |(key, value): (Incarnation, _)| (key.peer, Arc::unwrap_or_clone(value));
+        selected.map(unwrap).collect()
     }
 
     pub(super) fn remove(&mut self, incarnation: &Incarnation) {
@@ -443,7 +441,9 @@ pub(super) mod tests {
                     subnets: [("web".to_owned(), subnet)].into(),
                     used: Table::from_iter([(ring_subnet, 7)]),
                     statics: [(ring_subnet, base + 9)].into(),
-                    divided: Some([(ring_subnet, range(16, 15))].into()),
+                    divided: [((ring_subnet, range(16, 15)), true)].into(),
+                    electorate: 0,
+                    electorates: [].into(),
                 }
             })
     }

@@ -13,6 +13,7 @@ use weave_common::types::{NetworkId, PeerId, SegmentId};
 
 use super::clock::Reading;
 use super::divisions::Divisions;
+use super::electorate::{Electorate, Electorates};
 use super::holder::Holder;
 use super::network_pools::NetworkPools;
 use super::paxos::Ballot;
@@ -20,7 +21,7 @@ use super::pools::Pool;
 use super::range::{Range, RangeSet, address, number};
 use super::ring::{
     Epoch, Held, Incarnation, PeerRingState, PoolRange, RingId, TakeoverProposal, Transfer,
-    or_default, slots_of,
+    slots_of,
 };
 use super::scoped_subnet::ScopedSubnet;
 use super::statics::StaticAddresses;
@@ -92,8 +93,10 @@ pub struct State {
     pub generation: u64,
     /// Incremented by every change that must be published.
     pub revision: u64,
-    /// When a majority was last reachable. May be somewhat earlier than the true time.
+    /// When this peer's lease began.
     pub contact: Option<Reading>,
+    /// The hosts that vote, and those that are absent.
+    pub electorates: Electorates,
     /// The other peers' ring states, so that a dead peer's ranges are still known after all
     /// remaining peers restart.
     pub seen: Table<Incarnation, StoredPeerState>,
@@ -116,12 +119,10 @@ pub struct State {
     /// The sequence number of the next transfer.
     pub next_transfer: u64,
     /// The sequence number of the last transfer accepted from each donor.
-    pub taken: BTreeMap<PeerId, u64>,
-    /// Incarnations whose ranges have been taken over by any peer.
+    pub taken: BTreeMap<Incarnation, u64>,
+    /// Incarnations whose ranges any peer has taken over in this epoch, or that an electorate still
+    /// names. The ring states of all others are obsolete because of their epoch.
     pub removed: BTreeSet<Incarnation>,
-    /// Incarnations that were in `removed` when this peer entered an epoch without having consented
-    /// to it. They may be alive in that epoch, in which case they will publish their state there.
-    pub unconfirmed_removals: BTreeSet<Incarnation>,
     /// The subset of `removed` that this peer is responsible for advertising.
     pub announced: BTreeSet<Incarnation>,
     /// Whether this peer is leaving permanently. Cleared when it allocates or claims an address.
@@ -142,10 +143,6 @@ pub struct State {
     /// The pools of named segments, by serial number.
     pub bindings: BTreeMap<u32, Binding>,
     /// The ranges that are divided among the slots.
-    #[serde(
-        skip_serializing_if = "Divisions::is_empty",
-        deserialize_with = "or_default"
-    )]
     pub divisions: Divisions,
 }
 
@@ -171,7 +168,7 @@ pub enum Entry {
     /// The recipient acknowledged all transfers up to this sequence number.
     Acknowledged(Incarnation, u64),
     /// Transfers from a peer were accepted.
-    Accept(PeerId, Vec<Transfer>),
+    Accept(Incarnation, Vec<Transfer>),
     /// This peer proposed or consented to a takeover.
     Agree(TakeoverProposal),
     /// The agreed takeover was aborted.
@@ -204,7 +201,7 @@ pub enum Entry {
     Snapshot(Box<State>),
     /// The ring states of other peers changed.
     StoredPeerState(Vec<(Incarnation, StoredPeerState)>),
-    /// A majority was reachable at this time.
+    /// The lease was renewed at this time.
     Contact(Reading),
     /// The daemon started. Increments the revision, so that new publications supersede old ones.
     Started,
@@ -220,8 +217,16 @@ pub enum Entry {
     Unbind(u32),
     /// This peer is no longer leaving.
     Stay,
-    /// The range was divided among the slots.
-    Divide(PoolRange),
+    /// The range was divided among the slots, and this peer has a network there (`true`) or not.
+    Divide(PoolRange, bool),
+    /// No peer has a network with the divided range.
+    Undivide(PoolRange),
+    /// This peer does not use the ring subnet, in which it owns exactly its slots.
+    Close(ScopedSubnet),
+    /// This peer proposed or accepted an electorate.
+    AcceptElectorate(Electorate),
+    /// At this time, this peer learned that the electorate was chosen.
+    AdoptElectorate(Electorate, Reading),
 }
 
 impl State {
@@ -236,6 +241,7 @@ impl State {
             generation,
             revision: 0,
             contact: None,
+            electorates: Electorates::default(),
             seen: Table::default(),
             ring_info: None,
             promised: Ballot::default(),
@@ -244,10 +250,9 @@ impl State {
             used: BTreeMap::new(),
             cursors: BTreeMap::new(),
             transfers: Vec::new(),
-            next_transfer: generation.max(1),
+            next_transfer: 1,
             taken: BTreeMap::new(),
             removed: BTreeSet::new(),
-            unconfirmed_removals: BTreeSet::new(),
             announced: BTreeSet::new(),
             leaves: false,
             agreed: None,
@@ -293,7 +298,12 @@ impl State {
             Entry::Leave => self.leaves = true,
             Entry::Stay => self.leaves = false,
             Entry::StoredPeerState(updates) => self.seen.extend(updates.clone()),
-            Entry::Contact(at) => self.contact = Some(*at),
+            Entry::Contact(at) => {
+                self.contact = Some(*at);
+                self.electorates.record_age(*at);
+            }
+            Entry::AcceptElectorate(proposal) => self.electorates.accepted.push(proposal.clone()),
+            Entry::AdoptElectorate(chosen, at) => self.electorates.adopt(chosen, *at),
 
             // Addresses and networks.
             Entry::Hold(key, holder) => self.hold(*key, holder),
@@ -314,10 +324,12 @@ impl State {
             Entry::Network(pools, true) => self.networks.add_network(pools.clone()),
             Entry::Network(pools, false) => self.networks.remove_network(pools),
             Entry::Bind(serial, binding) => _ = self.bindings.insert(*serial, binding.clone()),
-            Entry::Unbind(serial) => self.unbind(*serial),
+            Entry::Unbind(serial) => _ = self.bindings.remove(serial),
+            Entry::Close(ring_subnet) => self.close(ring_subnet),
 
             // Transfers.
-            Entry::Divide(range) => self.divide(*range),
+            Entry::Divide(range, is_wanted) => self.divide(*range, *is_wanted),
+            Entry::Undivide(range) => self.divisions.remove(range),
             Entry::Donate(transfer) => self.donate(transfer),
             Entry::Accept(donor, transfers) => self.accept(*donor, transfers),
             Entry::Acknowledged(recipient, number) => self.acknowledge(*recipient, *number),
@@ -331,8 +343,9 @@ impl State {
                 slots,
                 owned_ranges,
             } => {
+                self.announce_evictions(announced);
                 self.take_over(slots, owned_ranges);
-                self.announce_eviction(*incarnation, announced);
+                self.announce_evictions([incarnation]);
             }
             Entry::Removed(incarnation) => self.forget(*incarnation),
             Entry::EnterEpoch(epoch) => self.enter_epoch(*epoch),
@@ -360,6 +373,7 @@ impl State {
             Entry::Static(key) => !self.statics.contains(key),
             Entry::Vote(..)
             | Entry::Bind(..)
+            | Entry::Unbind(_)
             | Entry::Borrow(..)
             | Entry::Network(..)
             | Entry::StoredPeerState(..)
@@ -449,19 +463,60 @@ impl State {
         }
     }
 
-    /// Returns whether this incarnation has ever owned or taken over any ranges. If so, other peers
-    /// may depend on it.
-    pub(super) fn has_owned_ranges(&self) -> bool {
-        let has_slots = self
-            .ring_info
-            .as_ref()
-            .is_some_and(|ring_info| !ring_info.slots.is_empty());
-        has_slots || !self.owned_ranges.is_empty() || !self.announced.is_empty()
+    /// Returns whether other peers may depend on this incarnation, because it has owned ranges,
+    /// taken some over, or voted.
+    pub(super) fn has_obligations(&self) -> bool {
+        let ring_info = self.ring_info.as_ref();
+        let has_slots = ring_info.is_some_and(|ring_info| !ring_info.slots.is_empty());
+        let has_owned = has_slots || !self.owned_ranges.is_empty() || !self.taken.is_empty();
+        has_owned || !self.announced.is_empty() || self.votes_in(self.electorates.iter())
     }
 
     /// Returns whether this peer has ever known another peer of the ring.
     pub(super) fn has_met_others(&self) -> bool {
-        !self.seen.is_empty() || !self.removed.is_empty() || !self.unconfirmed_removals.is_empty()
+        !self.seen.is_empty() || !self.removed.is_empty() || self.epoch() != Epoch::default()
+    }
+
+    /// Iterates over the voters of an electorate that have not been evicted.
+    pub(super) fn voters<'a>(
+        &'a self,
+        electorate: &'a Electorate,
+    ) -> impl Iterator<Item = &'a Incarnation> {
+        electorate.voters.difference(&self.removed)
+    }
+
+    /// Returns whether an incarnation with these `slots` has a vote in an electorate.
+    pub(super) fn has_vote(
+        &self,
+        electorate: &Electorate,
+        incarnation: &Incarnation,
+        slots: &BTreeSet<u16>,
+    ) -> bool {
+        match self.voters(electorate).next() {
+            Some(_) => electorate.voters.contains(incarnation),
+            None => !slots.is_empty(),
+        }
+    }
+
+    /// Returns whether this peer has a vote in any of the `electorates`.
+    pub(super) fn votes_in<'a>(
+        &self,
+        mut electorates: impl Iterator<Item = &'a Electorate>,
+    ) -> bool {
+        self.ring_info.as_ref().is_some_and(|ring_info| {
+            electorates.any(|one| self.has_vote(one, &self.incarnation(), &ring_info.slots))
+        })
+    }
+
+    /// Returns whether closing a ring subnet would change nothing but the size of the ring state.
+    pub(super) fn can_close(&self, ring_subnet: &ScopedSubnet) -> bool {
+        let Some(ring_info) = &self.ring_info else {
+            return false;
+        };
+        let initial = slots_of(ring_subnet, &ring_info.slots, ring_info.total);
+        let mut transfers = self.transfers.iter();
+        self.owned_ranges.get(ring_subnet) == Some(&initial)
+            && !transfers.any(|transfer| transfer.ring_subnet == *ring_subnet)
     }
 
     /// Returns whether an incarnation has been evicted, or this peer has consented to its eviction.
@@ -522,8 +577,9 @@ impl State {
         first_free(from_cursor).or_else(|| first_free(range))
     }
 
-    /// Selects addresses in `range` to transfer: the upper half of the longest free run, limited to
-    /// `max_len` addresses but at least one. Selects `avoided` ones only if no others are free.
+    /// Selects addresses in `range` to transfer: the end of the longest free run, limited to half of
+    /// the free addresses and to `max_len`, but at least one. Selects `avoided` ones only if no others
+    /// are free.
     pub(super) fn spare(
         &self,
         ring_subnet: &ScopedSubnet,
@@ -536,7 +592,10 @@ impl State {
 
         let longest = preferred.iter().max_by_key(|run| run.len());
         let run = longest.or_else(|| self.free(ring_subnet, range).next())?;
-        let len = run.len().div_ceil(2).min(max_len).max(1);
+
+        // Halving every run would fragment the ring further with each host that joins.
+        let half = preferred.len().max(run.len()).div_ceil(2);
+        let len = run.len().min(half).min(max_len).max(1);
         Some(Range::new(run.last - (len - 1), run.last))
     }
 
@@ -652,6 +711,9 @@ impl State {
             .filter(|(_, holders)| holders.iter().any(Holder::is_gateway))
             .map(|(key, _)| key);
 
+        let electorates = &self.electorates;
+        let is_voting = !electorates.accepted.is_empty() || self.votes_in(electorates.iter());
+
         Some(PeerRingState {
             nickname: nickname.into(),
             generation: self.generation,
@@ -666,7 +728,7 @@ impl State {
             owned_ranges: owned_ranges.collect(),
             transfers: self.transfers.clone().into(),
             next_transfer: self.next_transfer,
-            taken: self.taken.iter().map(|(peer, n)| (*peer, *n)).collect(),
+            taken: self.taken.iter().map(|(donor, n)| (*donor, *n)).collect(),
             // Evictions that were learned from other peers are advertised by those peers.
             removed: self.announced.clone(),
             takeover: self.own_proposal().map(Box::new),
@@ -678,7 +740,9 @@ impl State {
             subnets: self.subnets.iter().cloned().collect(),
             used: used_counts.collect(),
             statics: self.statics.iter().copied().collect(),
-            divided: Some(self.divisions.iter().map(|(range, _)| *range).collect()),
+            divided: self.divisions.flags().collect(),
+            electorate: electorates.current.number,
+            electorates: electorates.iter().filter(|_| is_voting).cloned().collect(),
         })
     }
 
@@ -691,10 +755,6 @@ impl State {
         self.owned_ranges
             .entry(*ring_subnet)
             .or_insert_with(initial_ranges)
-    }
-
-    fn used_in(&mut self, ring_subnet: &ScopedSubnet) -> &mut BTreeMap<u128, Vec<Holder>> {
-        self.used.entry(*ring_subnet).or_default()
     }
 
     fn join_ring(&mut self, ring_info: &RingInfo) {
@@ -710,7 +770,7 @@ impl State {
         self.ring_info = Some(ring_info.clone());
     }
 
-    fn divide(&mut self, (ring_subnet, range): PoolRange) {
+    fn divide(&mut self, (ring_subnet, range): PoolRange, is_wanted: bool) {
         let mut unsettled = RangeSet::from_iter([range]);
         unsettled.subtract(&self.used_addresses(&ring_subnet));
 
@@ -720,7 +780,8 @@ impl State {
                 unsettled.remove(Range::single(*address));
             }
         }
-        self.divisions.insert((ring_subnet, range), unsettled);
+        self.divisions
+            .insert((ring_subnet, range), is_wanted, unsettled);
     }
 
     fn hold(&mut self, key: AddressKey, holder: &Holder) {
@@ -735,7 +796,8 @@ impl State {
             self.divisions.settle(&ring_subnet, Range::single(address));
         }
 
-        let holders = self.used_in(&ring_subnet).entry(address).or_default();
+        let used = self.used.entry(ring_subnet).or_default();
+        let holders = used.entry(address).or_default();
         if !holders.contains(holder) {
             holders.push(holder.clone());
         }
@@ -750,15 +812,22 @@ impl State {
             .insert((ring_subnet, pool), address.saturating_add(1));
     }
 
-    fn release(&mut self, (ring_subnet, address): AddressKey, holder: &Holder) {
-        let used = self.used_in(&ring_subnet);
-        let Some(holders) = used.get_mut(&address) else {
+    fn release(&mut self, key: AddressKey, holder: &Holder) {
+        let used = self.used.get_mut(&key.0);
+        let Some(holders) = used.and_then(|used| used.get_mut(&key.1)) else {
             return;
         };
-
         holders.retain(|other| other != holder);
         if holders.is_empty() {
-            used.remove(&address);
+            self.release_all(key);
+        }
+    }
+
+    fn release_all(&mut self, (ring_subnet, address): AddressKey) {
+        let used = self.used.entry(ring_subnet).or_default();
+        used.remove(&address);
+        if used.is_empty() {
+            self.used.remove(&ring_subnet);
         }
     }
 
@@ -779,27 +848,9 @@ impl State {
         }
     }
 
-    /// Removes a binding, and closes its ring subnet if that is still as it was when opened.
-    /// Otherwise, every project that has ever run would stay in the ring state.
-    fn unbind(&mut self, serial: u32) {
-        let Some(binding) = self.bindings.remove(&serial) else {
-            return;
-        };
-        let Some(ring_info) = &self.ring_info else {
-            return;
-        };
-
-        let ring_subnet = ScopedSubnet::new(binding.subnet, Some(&binding.segment));
-        let initial = slots_of(&ring_subnet, &ring_info.slots, ring_info.total);
-        let is_initial =
-            !initial.is_empty() && self.owned_ranges.get(&ring_subnet) == Some(&initial);
-        let is_unused = self.used.get(&ring_subnet).is_none_or(BTreeMap::is_empty);
-
-        if is_initial && is_unused && self.transfers.is_empty() {
-            self.owned_ranges.remove(&ring_subnet);
-            self.used.remove(&ring_subnet);
-            self.cursors.retain(|(subnet, _), _| *subnet != ring_subnet);
-        }
+    fn close(&mut self, ring_subnet: &ScopedSubnet) {
+        self.owned_ranges.remove(ring_subnet);
+        self.cursors.retain(|(subnet, _), _| subnet != ring_subnet);
     }
 
     fn donate(&mut self, transfer: &Transfer) {
@@ -808,15 +859,14 @@ impl State {
 
         // The recipient becomes responsible for the swarm service that uses the address.
         if transfer.in_use {
-            self.used_in(&transfer.ring_subnet)
-                .remove(&transfer.range.first);
+            self.release_all((transfer.ring_subnet, transfer.range.first));
         }
 
         self.next_transfer = self.next_transfer.max(transfer.number + 1);
         self.transfers.push(transfer.clone());
     }
 
-    fn accept(&mut self, donor: PeerId, transfers: &[Transfer]) {
+    fn accept(&mut self, donor: Incarnation, transfers: &[Transfer]) {
         for transfer in transfers {
             self.open(&transfer.ring_subnet).insert(transfer.range);
             self.divisions.settle(&transfer.ring_subnet, transfer.range);
@@ -844,15 +894,17 @@ impl State {
 
         if let Some(ring_info) = &mut self.ring_info {
             ring_info.slots.extend(slots);
-            if let Some(proposal) = &self.agreed {
-                ring_info.epoch = proposal.next;
-            }
+        }
+        if let Some(proposal) = self.agreed
+            && proposal.next != self.epoch()
+        {
+            self.enter_epoch(proposal.next);
         }
     }
 
-    /// Starts to advertise an eviction, along with those that the evicted incarnation advertised.
-    fn announce_eviction(&mut self, evicted: Incarnation, inherited: &BTreeSet<Incarnation>) {
-        for &incarnation in inherited.iter().chain([&evicted]) {
+    /// Starts to advertise evictions.
+    fn announce_evictions<'a>(&mut self, evicted: impl IntoIterator<Item = &'a Incarnation>) {
+        for &incarnation in evicted {
             self.announced.insert(incarnation);
             self.forget(incarnation);
         }
@@ -862,22 +914,28 @@ impl State {
         if let Some(ring_info) = &mut self.ring_info {
             ring_info.epoch = epoch;
         }
-        if self.has_agreed_to(epoch) {
-            return;
+
+        // The stored ring states, votes and evictions may not hold in the new epoch. The peers in
+        // that epoch will advertise which apply.
+        if !self.has_agreed_to(epoch) {
+            self.agreed = None;
+            self.seen = Table::default();
+            self.electorates = Electorates::default();
         }
 
-        // The stored ring states and evictions may not hold in the new epoch. The peers in that
-        // epoch will advertise which evictions apply.
-        self.agreed = None;
-        self.unconfirmed_removals.append(&mut self.removed);
-        self.announced.clear();
-        self.seen = Table::default();
+        // The epoch itself keeps an evicted peer out, so only its votes need a record.
+        let electorates = &self.electorates;
+        self.removed
+            .retain(|evicted| electorates.iter().any(|one| one.names(evicted)));
+
+        // The taker may have dropped some of these, and a newcomer must still learn of them.
+        self.announced.clone_from(&self.removed);
     }
 
     /// Records an eviction, and drops everything that refers to the evicted incarnation.
     fn forget(&mut self, incarnation: Incarnation) {
         self.removed.insert(incarnation);
-        self.unconfirmed_removals.remove(&incarnation);
+        self.taken.remove(&incarnation);
         self.seen.remove(&incarnation);
         self.agreed
             .take_if(|agreed| agreed.incarnation == incarnation);
@@ -888,12 +946,12 @@ impl State {
 
     fn start_incarnation(&mut self, generation: u64) {
         self.generation = generation;
-        self.next_transfer = self.next_transfer.max(generation);
         self.leaves = false;
 
         // The new incarnation owns nothing. It keeps the addresses in use, and so claims them.
         self.owned_ranges.clear();
         self.transfers.clear();
+        self.taken.clear();
         self.agreed = None;
         self.cursors.clear();
         if let Some(ring_info) = &mut self.ring_info {

@@ -6,6 +6,7 @@ use std::fmt;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weave_common::types::PeerId;
+use weave_common::warnings::Warning;
 
 /// The state of address allocation on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +30,8 @@ pub struct IpamStatus {
     pub pending: BTreeMap<String, usize>,
     /// Problems that need an operator's attention.
     pub conflicts: Vec<String>,
+    /// The limits that this host has reached or is about to reach.
+    pub warnings: Vec<Warning>,
 }
 
 /// Whether this host can allocate addresses.

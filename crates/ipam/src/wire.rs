@@ -11,7 +11,7 @@ use super::ring::{Epoch, Incarnation, RingId, TakeoverProposal};
 use super::scoped_subnet::ScopedSubnet;
 
 /// The format version. Records and messages with a different version are ignored.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 
 /// The addresses that would satisfy a request: ring subnet, range and address space.
 pub(crate) type RangeQuery = (ScopedSubnet, Range, AddressSpace);
@@ -30,11 +30,10 @@ pub(crate) enum Message {
         id: u64,
         reason: Refusal,
     },
-    /// Sent by a fenced peer to check whether it has been evicted.
-    EvictionCheck,
-    /// Confirms that the incarnation has not been evicted, and that the sender has not consented to
-    /// its eviction.
-    NotEvicted(Incarnation),
+    /// Asks whether the sender has been evicted, with an ID for the response.
+    EvictionCheck(u64),
+    /// Confirms that the sender has not consented to the eviction of the recipient.
+    NotEvicted(Confirmation),
     /// Consents to a takeover. The sender suspends its transfers and accepts no more from the
     /// evicted incarnation.
     Agreed(Consent),
@@ -54,6 +53,17 @@ pub(crate) struct RangeRequest {
     pub need: RangeQuery,
     /// The sequence number of the last transfer that the requester accepted from this donor.
     pub taken: Option<u64>,
+}
+
+/// The response to an eviction check.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Confirmation {
+    /// The incarnation that has asked.
+    pub incarnation: Incarnation,
+    /// The ID of the check.
+    pub id: u64,
+    /// The revision of the sender's ring state.
+    pub revision: u64,
 }
 
 /// A peer's consent to a takeover.

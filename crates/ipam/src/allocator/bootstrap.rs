@@ -348,13 +348,12 @@ impl Bootstrap {
 }
 
 fn enter_ring(cx: &mut Context, ring_info: RingInfo) {
-    // The time without a majority is counted from here.
-    let now = cx.now();
-    cx.fence.record_contact(&mut cx.ledger, now);
+    // The first lease begins here.
+    cx.ledger.persist(Entry::Contact(cx.clock()));
     cx.ledger.persist(Entry::JoinRing(ring_info));
 
     // Process the ring states that arrived before this peer had a ring.
-    cx.peers.reprocess_all();
+    cx.peers.enter_epoch(cx.ledger.state());
     log_bootstrap(cx);
 }
 

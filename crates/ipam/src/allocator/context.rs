@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
 use weave_common::types::PeerId;
 
@@ -11,8 +12,9 @@ use super::fence::Fence;
 use super::ledger::Ledger;
 use super::peers::Peers;
 use crate::clock::Reading;
+use crate::electorate::Absence;
 use crate::range::{Range, RangeSet};
-use crate::ring::{PeerRingState, Transfer};
+use crate::ring::{Incarnation, PeerRingState, Transfer};
 use crate::state::State;
 use crate::wire::RangeQuery;
 use crate::{Config, Init, ScopedSubnet};
@@ -35,12 +37,17 @@ impl Context {
         config: Config,
         state: State,
         clock: Reading,
-        rng: ChaCha8Rng,
+        mut rng: ChaCha8Rng,
         now: Instant,
     ) -> Self {
         Self {
             peers: Peers::new(&state),
-            fence: Fence::new(config.takeover_after, &state, clock, now),
+            fence: Fence::new(
+                config.takeover_after,
+                rng.random::<u32>().into(),
+                clock,
+                now,
+            ),
             ledger: Ledger::new(state),
             rng,
             config,
@@ -75,6 +82,49 @@ impl Context {
     /// Iterates over the other peers of this ring and their latest ring states.
     pub(super) fn ring_peers(&self) -> impl Iterator<Item = (PeerId, &PeerRingState)> {
         self.peers.ring_peers(self.state())
+    }
+
+    /// Iterates over the reachable peers in this epoch that are staying, and so can be given ranges.
+    pub(super) fn recipients(&self) -> impl Iterator<Item = (Incarnation, &PeerRingState)> {
+        let can_receive = |(peer, peer_state): &(PeerId, &PeerRingState)| {
+            let is_staying = peer_state.epoch == self.state().epoch() && !peer_state.leaves;
+            is_staying && self.peers.is_reachable(*peer)
+        };
+        let recipients = self.ring_peers().filter(can_receive);
+        recipients.map(|(peer, peer_state)| (peer_state.incarnation(peer), peer_state))
+    }
+
+    /// Returns whether the peer of an incarnation has a later one.
+    pub(super) fn is_superseded(&self, incarnation: &Incarnation) -> bool {
+        if incarnation.peer == self.config.me {
+            return *incarnation != self.state().incarnation();
+        }
+        let latest = self.peers.view().of(incarnation.peer);
+        latest.is_some_and(|latest| latest.generation > incarnation.generation)
+    }
+
+    /// Returns whether an incarnation may be running on this peer or on a reachable one.
+    pub(super) fn is_present(&self, incarnation: &Incarnation) -> bool {
+        let peer = incarnation.peer;
+        !self.is_superseded(incarnation)
+            && (peer == self.config.me || self.peers.is_reachable(peer))
+    }
+
+    pub(super) fn clock(&self) -> Reading {
+        self.fence.clock(self.now)
+    }
+
+    /// Returns what must be added to the durations of the absences in the current electorate.
+    pub(super) fn electorate_age(&self) -> Duration {
+        self.state().electorates.age(self.clock())
+    }
+
+    /// Returns whether another peer may consider an absence in the current electorate to have timed
+    /// out. Each peer measures the time itself, and the lease has ended well before this.
+    pub(super) fn is_nearly_timed_out(&self, absence: &Absence) -> bool {
+        let duration = absence.duration + self.electorate_age();
+        let timeout = self.config.takeover_after;
+        timeout.is_some_and(|timeout| duration >= timeout / 8 * 7)
     }
 
     /// Returns whether this peer is fenced and must not allocate.

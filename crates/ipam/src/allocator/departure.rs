@@ -14,6 +14,7 @@
 use weave_common::types::PeerId;
 
 use super::context::Context;
+use super::cut_off::fence_reason;
 use super::transfer::{check_can_donate, start_transfer};
 use crate::range::Range;
 use crate::ring::{Incarnation, PeerRingState, Transfer};
@@ -23,7 +24,7 @@ use crate::{IpamError, Response, ScopedSubnet};
 /// Asks the preferred successor for a response. A peer that cannot write its journal sends none.
 pub(super) fn probe_successor(cx: &mut Context) {
     if let Some(successor) = choose_successor(cx, |peer| cx.peers.is_reachable(peer)) {
-        cx.ledger.send(successor.peer, &Message::EvictionCheck);
+        cx.ledger.send(successor.peer, &Message::EvictionCheck(0));
     }
 }
 
@@ -66,7 +67,7 @@ pub(super) fn expire(cx: &Context) -> Response {
     let reason = if !staying_peers(cx).any(|(peer, _)| cx.peers.is_reachable(peer)) {
         "no other host that shares the IP range is reachable".to_owned()
     } else if cx.is_fenced() {
-        cx.fence.reason(cx.now())
+        fence_reason(cx)
     } else if cx.state().is_frozen() {
         "another host's ranges are being taken over".to_owned()
     } else if let Some(transfer) = awaited_transfer(cx) {

@@ -5,7 +5,7 @@
 //! *n* is entitled to *share* *i* of the range, which moves by ordinary transfers:
 //!
 //! 1. A peer lists the range in its ring state before it uses the pool. Every peer that sees it
-//!    there does the same.
+//!    there does the same, for as long as any has a network with the range.
 //! 2. It transfers its free addresses in the shares of others, as soon as each is reachable. Until
 //!    then, they remain its own.
 //! 3. No peer asks another for addresses of the subnet before that one lists the range.
@@ -22,15 +22,21 @@ use crate::ring::{PoolRange, share_of};
 use crate::state::Entry;
 
 /// Divides a range, unless that has happened already. Returns whether it is new.
-pub(super) fn divide(cx: &mut Context, range: PoolRange) -> bool {
-    if !cx.state().divisions.admits(&range) {
-        return false;
+///
+/// `is_wanted` is whether this peer needs the range for a network of its own.
+pub(super) fn divide(cx: &mut Context, range: PoolRange, is_wanted: bool) -> bool {
+    let divisions = &cx.state().divisions;
+    match divisions.is_wanted(&range) {
+        Some(false) if is_wanted => cx.ledger.persist(Entry::Divide(range, true)),
+        None if !divisions.is_full() => {
+            let (ring_subnet, addresses) = range;
+            debug!(range = %describe([(ring_subnet.net, addresses)]), "dividing an IP range");
+            cx.ledger.persist(Entry::Divide(range, is_wanted));
+            return true;
+        }
+        _ => {}
     }
-
-    let (ring_subnet, addresses) = range;
-    debug!(range = %describe([(ring_subnet.net, addresses)]), "dividing an IP range");
-    cx.ledger.persist(Entry::Divide(range));
-    true
+    false
 }
 
 /// Transfers this peer's addresses in the shares of reachable peers.
@@ -49,13 +55,7 @@ pub(super) fn transfer_shares(cx: &mut Context) {
             continue;
         }
 
-        for (peer, peer_state) in cx.ring_peers() {
-            let to = peer_state.incarnation(peer);
-            let is_current = peer_state.epoch == state.epoch() && !peer_state.leaves;
-            if !is_current || !cx.peers.is_reachable(peer) {
-                continue;
-            }
-
+        for (to, peer_state) in cx.recipients() {
             for share in share_of(range, &peer_state.slots, peer_state.slots_total).iter() {
                 shares.extend(surplus.within(share).map(|part| (to, ring_subnet, part)));
             }

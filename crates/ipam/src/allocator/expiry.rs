@@ -5,15 +5,19 @@ use std::collections::BTreeSet;
 use weave_common::nicknames::short_list;
 use weave_common::types::PeerId;
 
+use super::absentees::required_consents;
 use super::bootstrap::Bootstrap;
 use super::context::Context;
+use super::cut_off::fence_reason;
 use super::departure;
 use super::request::{Claim, RequestKind, Source, allocated, borrow};
 use super::search::Searches;
-use super::takeover::required_consents;
 use crate::range::{Range, RangeSet, describe};
 use crate::wire::RangeQuery;
 use crate::{AddressSpace, IpamError, Response, ScopedSubnet};
+
+/// Maximum number of hosts in a suggested command.
+const MAX_NAMED_HOSTS: usize = 5;
 
 /// Returns the response to a request that has reached its deadline.
 pub(super) fn expire(
@@ -45,7 +49,7 @@ pub(super) fn expire(
         return Err(IpamError::NoQuorum(bootstrap.reason(cx)));
     }
     if cx.is_fenced() {
-        return Err(IpamError::NoQuorum(cx.fence.reason(cx.now())));
+        return Err(IpamError::NoQuorum(fence_reason(cx)));
     }
     Err(IpamError::Exhausted {
         pool: wanted,
@@ -74,10 +78,10 @@ fn exhaustion_reason(cx: &Context, searches: &Searches, kind: &RequestKind) -> S
     let absent = unreachable_owners(cx, &needs);
 
     let mut reasons = searches.responses(cx, &needs);
-    for peer in &absent {
-        let name = cx.peers.name(*peer);
+    if !absent.is_empty() {
+        let names = short_list(absent.iter().map(|peer| cx.peers.name(*peer)));
         reasons.push(format!(
-            "{name} cannot be reached and may be using that part of the subnet"
+            "{names} cannot be reached and may be using that part of the subnet"
         ));
     }
 
@@ -85,7 +89,10 @@ fn exhaustion_reason(cx: &Context, searches: &Searches, kind: &RequestKind) -> S
     let mut seen = BTreeSet::new();
     reasons.retain(|reason| seen.insert(reason.clone()));
     if !absent.is_empty() {
-        return format!("{}; {}", reasons.join(", "), remedy(cx, kind, &absent));
+        let unreachable = reasons.pop().unwrap_or_default();
+        let reasons = [short_list(reasons), unreachable].join(", ");
+        let reasons = reasons.trim_start_matches(", ");
+        return format!("{reasons}; {}", remedy(cx, kind, &absent));
     }
     if !reasons.is_empty() {
         return short_list(reasons);
@@ -124,7 +131,7 @@ fn remedy(cx: &Context, kind: &RequestKind, absent: &BTreeSet<PeerId>) -> String
             describe(usable)
         )
     };
-    let ids: Vec<_> = absent.iter().map(PeerId::to_string).collect();
+    let ids = Vec::from_iter(absent.iter().take(MAX_NAMED_HOSTS).map(PeerId::to_string));
     format!(
         "{alternative}; otherwise wait for the missing host or, only if it is gone for good, run \
          `weave remove {}`",

@@ -1,51 +1,67 @@
-//! Self-fencing: a peer stops allocating when it has been without a majority for so long that its
-//! ranges may have been taken over.
+//! Self-fencing: a peer allocates only while it has a lease, which ends before its ranges can be
+//! taken over.
+//!
+//! To renew the lease, it asks the reachable voters for their revisions. If their ring states, at
+//! those revisions, have half of the votes and list it as absent in no electorate, no takeover
+//! timeout was running when it asked. Reachability would not do, because the ring state that says
+//! otherwise may still be in flight.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tracing::debug;
-use weave_common::types::PeerId;
 use weave_config::TAKEOVER_AFTER;
 
 use super::ledger::Ledger;
 use super::peers::Peers;
+use super::tally::Tally;
 use crate::clock::Reading;
+use crate::ring::{Incarnation, PeerRingState};
 use crate::state::{Entry, State};
-use crate::wire::Message;
+use crate::wire::{Confirmation, Message};
 
-/// Minimum interval between two counts of the reachable peers. Counting visits every peer.
-const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// The lease is renewed after this fraction of the takeover timeout, 22.5 minutes by default.
+const RENEWAL_DIVISOR: u32 = 64;
 
-/// Tracks this peer's contact with a majority.
+/// Minimum interval between two renewals.
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The number of missed renewals after which the end of the lease is announced.
+const MISSES_TO_WARN: u32 = 4;
+
+/// Keeps this peer's lease.
 #[derive(Debug)]
 pub(super) struct Fence {
     takeover_after: Option<Duration>,
-    /// When this host last reached a majority of the peers.
-    majority_seen: Option<Reading>,
-    /// Peers that have confirmed that this incarnation has not been evicted.
-    confirmations: BTreeSet<PeerId>,
+    renewal: Option<Renewal>,
+    last_id: u64,
     /// The latest clock reading, and when it was taken.
     clock: (Reading, Instant),
 }
 
+/// An attempt to renew the lease.
+#[derive(Debug)]
+struct Renewal {
+    id: u64,
+    /// When the new lease would begin.
+    started: Reading,
+    /// The revision with which each voter has responded.
+    revisions: BTreeMap<Incarnation, u64>,
+}
+
 impl Fence {
+    /// Numbers renewals from `last_id` on. It should be random, so that responses meant for the
+    /// previous process are ignored.
     pub(super) fn new(
         takeover_after: Option<Duration>,
-        state: &State,
+        last_id: u64,
         clock: Reading,
         now: Instant,
     ) -> Self {
-        let majority_seen = match state.contact {
-            // A peer that has never been in a ring has no ranges to lose.
-            None if state.ring_info.is_none() => Some(clock),
-            contact => contact,
-        };
-
         Self {
             takeover_after,
-            majority_seen,
-            confirmations: BTreeSet::new(),
+            renewal: None,
+            last_id,
             clock: (clock, now),
         }
     }
@@ -54,40 +70,38 @@ impl Fence {
         self.clock = (clock, now);
     }
 
+    pub(super) fn clock(&self, now: Instant) -> Reading {
+        let (read, at) = self.clock;
+        read.later(now.saturating_duration_since(at))
+    }
+
     /// Returns whether this peer must not allocate.
     pub(super) fn is_fenced(&self, state: &State, now: Instant) -> bool {
-        let Some(takeover_after) = self.takeover_after else {
-            return false;
-        };
-        // A peer that has never met another cannot have been evicted.
-        if !state.has_met_others() || !can_be_outvoted(state) {
-            return false;
-        }
+        self.time_left(state, now) == Some(Duration::ZERO)
+    }
+
+    /// Returns for how long this peer may still allocate, if its renewals keep failing.
+    pub(super) fn time_left(&self, state: &State, now: Instant) -> Option<Duration> {
+        let lease = lease_duration(self.takeover_after?);
 
         // If the time cannot be determined, it may have been too long.
-        self.since_majority(now)
-            .is_none_or(|elapsed| elapsed >= fence_after(takeover_after))
+        let age = self.lease_age(state, now).unwrap_or(lease);
+        if age < lease.min(self.renewal_interval() * MISSES_TO_WARN) {
+            return None;
+        }
+
+        // A peer that has never met another, or that cannot be outvoted, is never taken over.
+        let needs_lease = state.has_met_others() && !Tally::of_self(state).has_half();
+        needs_lease.then(|| lease.saturating_sub(age))
     }
 
-    /// Explains to the operator why this peer is fenced.
-    pub(super) fn reason(&self, now: Instant) -> String {
-        let cause = match self.since_majority(now) {
-            Some(_) => "this host has been cut off from the majority of the hosts for too long",
-            None => {
-                "this host is cut off from the majority of the hosts and cannot determine how \
-                 long it was down, because its clock may be wrong"
-            }
-        };
-
-        format!(
-            "{cause}, so its IP ranges may have been taken over. Reconnect it, or run \
-             `weave remove` for hosts that are gone for good"
-        )
+    /// Returns the time since the lease began, or `None` if it cannot be determined.
+    pub(super) fn lease_age(&self, state: &State, now: Instant) -> Option<Duration> {
+        self.clock(now).since(&state.contact?)
     }
 
-    /// Records contact if a majority is reachable. A fenced peer first asks the peers whether it
-    /// has been evicted, and repeats the question if `retransmit` is set.
-    pub(super) fn check_majority(
+    /// Renews the lease if that is due, and repeats the requests if `retransmit` is set.
+    pub(super) fn renew(
         &mut self,
         ledger: &mut Ledger,
         peers: &Peers,
@@ -95,102 +109,79 @@ impl Fence {
         now: Instant,
     ) {
         let state = ledger.state();
-        let is_recent = self
-            .since_majority(now)
-            .is_some_and(|elapsed| elapsed < COUNT_INTERVAL);
-        if is_recent || !peers.is_majority(state, |peer| peers.is_reachable(peer)) {
+        let previous = self.renewal.take();
+        if state.ring_info.is_none() || !self.is_due(state, now) {
             return;
         }
 
-        if !self.is_fenced(state, now) {
-            self.record_contact(ledger, now);
+        let reachable = Tally::of_reachable(state, peers);
+        if !reachable.has_half() || reachable.misses_self() {
+            return;
+        }
+        let is_new = previous.is_none();
+        let renewal = previous.unwrap_or_else(|| self.start_renewal(now));
+
+        let has_responded = |voter: &Incarnation, peer_state: &PeerRingState| {
+            let revision = renewal.revisions.get(voter);
+            revision.is_some_and(|revision| peer_state.revision >= *revision)
+        };
+        let confirmed = Tally::of(state, peers, has_responded);
+        if confirmed.has_half() && !confirmed.misses_self() {
+            debug!("renewed the lease on this host's IP ranges");
+            ledger.persist(Entry::Contact(renewal.started));
             return;
         }
 
-        // Reachability is not enough to lift the fence: the update that announces this peer's
-        // eviction may still be in flight.
-        if peers.is_majority(state, |peer| self.confirmations.contains(&peer)) {
-            debug!("a majority has confirmed that this host was not evicted, resuming allocation");
-            self.confirmations.clear();
-            self.record_contact(ledger, now);
-            return;
-        }
-
-        if retransmit || self.confirmations.is_empty() {
-            let recipients: Vec<PeerId> = peers.ring_peers(state).map(|(peer, _)| peer).collect();
-            debug!(
-                peers = recipients.len(),
-                "asking whether this host was evicted"
-            );
-            for peer in recipients {
-                ledger.send(peer, &Message::EvictionCheck);
+        if is_new || retransmit {
+            let mut voters = Vec::from_iter(reachable.other_voters());
+            voters.retain(|voter| !renewal.revisions.contains_key(voter));
+            for voter in voters {
+                ledger.send(voter.peer, &Message::EvictionCheck(renewal.id));
             }
         }
+        self.renewal = Some(renewal);
     }
 
-    /// Handles a peer's confirmation that this incarnation has not been evicted.
-    pub(super) fn handle_not_evicted(&mut self, from: PeerId) {
-        self.confirmations.insert(from);
-    }
-
-    pub(super) fn handle_unreachable(&mut self, peer: PeerId) {
-        self.confirmations.remove(&peer);
-    }
-
-    /// Records that a majority is reachable. The time is persisted periodically, because the
-    /// daemon's downtime also counts towards fencing.
-    pub(super) fn record_contact(&mut self, ledger: &mut Ledger, now: Instant) {
-        let clock = self.clock(now);
-        self.majority_seen = Some(clock);
-
-        if self.should_persist(ledger.state(), clock) {
-            ledger.persist(Entry::Contact(clock));
+    /// Handles a voter's response.
+    pub(super) fn handle_confirmation(&mut self, from: Incarnation, confirmation: &Confirmation) {
+        if let Some(renewal) = &mut self.renewal
+            && renewal.id == confirmation.id
+        {
+            renewal.revisions.insert(from, confirmation.revision);
         }
     }
 
-    /// Returns whether `clock` should replace the persisted contact time.
-    fn should_persist(&self, state: &State, clock: Reading) -> bool {
-        let Some(persisted) = state.contact else {
-            return true;
-        };
+    pub(super) fn is_renewing(&self) -> bool {
+        self.renewal.is_some()
+    }
 
-        // Replace an untrusted reading as soon as the clock is trusted, since it would be useless
-        // after a power failure.
-        if clock.is_trusted && !persisted.is_trusted {
+    pub(super) fn renewal_interval(&self) -> Duration {
+        let takeover_after = self.takeover_after.unwrap_or(TAKEOVER_AFTER);
+        (takeover_after / RENEWAL_DIVISOR).max(MIN_RENEWAL_INTERVAL)
+    }
+
+    fn is_due(&self, state: &State, now: Instant) -> bool {
+        // An untrusted reading would be useless after a power failure.
+        let was_trusted = state.contact.is_some_and(|contact| contact.is_trusted);
+        if self.clock(now).is_trusted && !was_trusted {
             return true;
         }
-
-        clock
-            .since(&persisted)
-            .is_none_or(|age| age >= self.contact_interval())
+        let age = self.lease_age(state, now);
+        age.is_none_or(|age| age >= self.renewal_interval())
     }
 
-    /// Returns the maximum age of the persisted contact time, a small fraction of the takeover
-    /// timeout.
-    pub(super) fn contact_interval(&self) -> Duration {
-        self.takeover_after.unwrap_or(TAKEOVER_AFTER) / 16
-    }
-
-    /// Returns the time since a majority was last reachable, or `None` if it cannot be determined.
-    fn since_majority(&self, now: Instant) -> Option<Duration> {
-        self.clock(now).since(&self.majority_seen?)
-    }
-
-    fn clock(&self, now: Instant) -> Reading {
-        let (read, at) = self.clock;
-        read.later(now.saturating_duration_since(at))
+    fn start_renewal(&mut self, now: Instant) -> Renewal {
+        self.last_id += 1;
+        Renewal {
+            id: self.last_id,
+            started: self.clock(now),
+            revisions: BTreeMap::new(),
+        }
     }
 }
 
-/// Returns whether the other peers can form a majority. A peer with at least half of the slots
-/// is never evicted automatically.
-fn can_be_outvoted(state: &State) -> bool {
-    let ring_info = state.ring_info.as_ref();
-    ring_info.is_none_or(|ring_info| ring_info.slots.len() * 2 < usize::from(ring_info.total))
-}
-
-/// Returns how long a peer may allocate without a majority: three quarters of the takeover timeout.
-/// The remainder allows for clock drift and for the takeover itself.
-fn fence_after(after: Duration) -> Duration {
-    after / 4 * 3
+/// Returns the duration of a lease: three quarters of the takeover timeout. The remainder allows for
+/// clock drift and for the takeover itself.
+fn lease_duration(takeover_after: Duration) -> Duration {
+    takeover_after / 4 * 3
 }

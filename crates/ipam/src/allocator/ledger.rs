@@ -42,6 +42,8 @@ pub enum MeshCommand {
         /// The message.
         payload: Bytes,
     },
+    /// Drop the records of an unreachable peer, which has timed out and been taken over.
+    Forget(PeerId),
 }
 
 /// Owns the durable state, so that it cannot change without a journal entry.
@@ -126,6 +128,10 @@ impl Ledger {
     /// Replaces this peer's records.
     pub(super) fn publish(&mut self, records: Records) {
         self.command(MeshCommand::Publish(records));
+    }
+
+    pub(super) fn forget(&mut self, peer: PeerId) {
+        self.command(MeshCommand::Forget(peer));
     }
 
     fn command(&mut self, command: MeshCommand) {

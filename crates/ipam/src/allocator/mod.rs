@@ -10,7 +10,8 @@
 //! |---|---|
 //! | `Ledger` | The durable state and the queue of actions |
 //! | `Peers` | The other peers' ring states, reachability and evictions |
-//! | `Fence` | The time of the last contact with a majority |
+//! | `Fence` | The renewal of the lease |
+//! | `Voting` | When to propose the next electorate |
 //! | `Bootstrap` | The Paxos round |
 //! | `Searches` | The requests for transfers that are in flight |
 //! | `Takeovers` | This peer's attempt to take over a dead peer's ranges |
@@ -18,18 +19,22 @@
 //! | `Subnets` | The pools of Docker's networks |
 //! | `Bindings` | The addresses of pools whose segment is not known yet |
 //! | `Collector` | The releases that a snapshot of Docker's state may predate |
+//! | `Idle` | The subnets and ranges that no network uses |
 //! | `Publisher` | The records that were last published |
 //!
 //! The first three form the `Context`, which is passed to the others.
 
+mod absentees;
 mod bindings;
 mod bootstrap;
 mod collector;
 mod context;
+mod cut_off;
 mod departure;
 mod division;
 mod expiry;
 mod fence;
+mod idle;
 mod ledger;
 mod peers;
 mod pending;
@@ -40,7 +45,9 @@ mod search;
 mod subnets;
 mod suspects;
 mod takeover;
+mod tally;
 mod transfer;
+mod voting;
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -55,6 +62,7 @@ use self::bindings::Bindings;
 use self::bootstrap::Bootstrap;
 use self::collector::Collector;
 use self::context::Context;
+use self::idle::Idle;
 pub use self::ledger::{Action, MeshCommand};
 use self::pending::PendingRequests;
 use self::publisher::Publisher;
@@ -62,6 +70,7 @@ use self::request::{Claim, RequestKind, Source};
 use self::search::Searches;
 use self::subnets::Subnets;
 use self::takeover::Takeovers;
+use self::voting::Voting;
 use super::clock::Reading;
 use super::holder::Holder;
 use super::range::Range;
@@ -89,6 +98,8 @@ pub struct Allocator {
     bootstrap: Bootstrap,
     searches: Searches,
     takeovers: Takeovers,
+    voting: Voting,
+    idle: Idle,
     pending: PendingRequests,
     subnets: Subnets,
     bindings: Bindings,
@@ -138,6 +149,8 @@ impl Allocator {
             bootstrap,
             searches,
             takeovers,
+            voting: Voting::default(),
+            idle: Idle::default(),
             pending: PendingRequests::default(),
             subnets: Subnets::default(),
             bindings: Bindings::default(),
@@ -196,11 +209,14 @@ impl Allocator {
                 self.bootstrap.handle_record(owner, record);
                 cx.ledger.mark_dirty();
             }
+            wire::RING_STATE_KEY if value.is_none() => {
+                cx.peers.handle_withdrawn(cx.ledger.state(), owner);
+            }
             // Records under this peer's own ID are merged too: they reveal its other incarnations.
             wire::RING_STATE_KEY => {
                 if let Some(peer_state) = value.and_then(wire::decode::<PeerRingState>)
                     && peer_state.is_valid()
-                    && cx.peers.merge(cx.ledger.state(), owner, peer_state, now)
+                    && cx.peers.merge(cx.ledger.state(), owner, peer_state)
                 {
                     cx.ledger.mark_dirty();
                 }
@@ -220,7 +236,6 @@ impl Allocator {
     pub fn handle_unreachable(&mut self, peer: PeerId, now: Instant) {
         self.cx.set_now(now);
         self.cx.peers.set_unreachable(peer, now);
-        self.cx.fence.handle_unreachable(peer);
         self.cx.ledger.mark_dirty();
     }
 
@@ -249,11 +264,11 @@ impl Allocator {
         match message {
             Message::RangeRequest(request) => transfer::handle_range_request(cx, sender, &request),
             Message::Refusal { id, reason } => self.searches.handle_refusal(from, id, reason),
-            Message::EvictionCheck => takeover::handle_eviction_check(cx, sender),
-            Message::NotEvicted(incarnation) => {
+            Message::EvictionCheck(id) => takeover::handle_eviction_check(cx, sender, id),
+            Message::NotEvicted(confirmation) => {
                 // A confirmation for an earlier incarnation says nothing about this one.
-                if incarnation == cx.state().incarnation() {
-                    cx.fence.handle_not_evicted(from);
+                if confirmation.incarnation == cx.state().incarnation() {
+                    cx.fence.handle_confirmation(sender, &confirmation);
                     cx.peers.record_response(from);
                 }
             }
@@ -362,8 +377,8 @@ impl Allocator {
         self.publisher.publish(&mut self.cx, votes, is_tick);
 
         self.tick_at = if is_tick && self.is_idle() {
-            // Only the time of the last contact with a majority needs to be kept fresh.
-            let interval = self.cx.fence.contact_interval();
+            // Only the lease and the absences of other peers need a timer.
+            let interval = self.cx.fence.renewal_interval();
             self.cx.now() + interval.clamp(TICK_INTERVAL, IDLE_TICK_INTERVAL)
         } else {
             // Recent activity may need a prompt follow-up.
@@ -386,17 +401,20 @@ impl Allocator {
         if !cx.state().has_met_others() {
             cx.peers.persist(&mut cx.ledger);
         }
-        cx.fence
-            .check_majority(&mut cx.ledger, &cx.peers, self.is_tick_due, now);
-
         for peer in cx.peers.take_changed() {
             self.process_ring_state(peer);
         }
 
         let cx = &mut self.cx;
+        cx.peers.admit_doubtful(cx.ledger.state());
         if self.is_tick_due {
             cx.peers.persist(&mut cx.ledger);
+            cx.peers.update_timers(cx.ledger.state(), now);
+            self.idle.collect(cx);
         }
+        self.voting.advance(cx, self.is_tick_due);
+        cx.fence
+            .renew(&mut cx.ledger, &cx.peers, self.is_tick_due, now);
 
         // Requests come last, so that they can use the ranges that this round has gained.
         self.takeovers.advance(cx, self.is_tick_due);
@@ -420,13 +438,14 @@ impl Allocator {
             return;
         }
 
-        for range in peer_state.divided.iter().flatten() {
-            division::divide(cx, *range);
+        for range in peer_state.wanted_divisions() {
+            division::divide(cx, range, false);
         }
 
         // Evictions precede transfers, because they decide which ones are still valid.
         let is_current = self.takeovers.handle_peer_state(cx, peer, &peer_state);
         if is_current {
+            self.voting.handle_peer_state(cx, &peer_state);
             transfer::process_transfers(cx, &mut self.searches, peer, &peer_state);
         }
     }
@@ -445,7 +464,8 @@ impl Allocator {
             && !has_requests
             && !is_in_takeover
             && state.transfers.is_empty()
-            && !self.cx.is_fenced()
+            && !self.voting.is_busy()
+            && !self.cx.fence.is_renewing()
             && self.cx.peers.is_idle()
     }
 }
@@ -454,7 +474,9 @@ impl Allocator {
 impl Allocator {
     /// Allocates a pool.
     pub(crate) fn request_pool(&mut self, request: &PoolRequest) -> Result<Pool, IpamError> {
-        self.subnets.request_pool(&mut self.cx, request)
+        let pool = self.subnets.request_pool(&mut self.cx, request)?;
+        self.idle.add_pool(pool.subnet);
+        Ok(pool)
     }
 
     /// Returns whether a pool for `request` could be mistaken for that of another network, which
@@ -467,7 +489,7 @@ impl Allocator {
     }
 
     /// Releases a pool.
-    pub(crate) fn release_pool(&mut self, pool: Pool) {
+    pub fn release_pool(&mut self, pool: Pool) {
         self.collector.pool_released(pool.subnet);
         self.subnets.release_pool(&mut self.cx, pool);
         self.bindings.pool_released(&mut self.cx, pool);
@@ -707,6 +729,7 @@ impl Allocator {
     /// The snapshot must have been started at least
     /// [`SNAPSHOT_INTERVAL`](super::gc::SNAPSHOT_INTERVAL) after the previous call.
     pub fn reconcile(&mut self, in_use: &InUse) -> Reconciled {
+        self.idle.set_pools(&in_use.pools);
         let reconciled = self.collector.reconcile(&mut self.cx, in_use);
         self.retry_pending();
         reconciled
@@ -743,6 +766,11 @@ impl Allocator {
         let latest = self.cx.peers.view().of(peer);
         let own_ring = self.state().ring_id();
         if latest.is_none_or(|latest| own_ring.is_some_and(|ring_id| ring_id != latest.ring_id)) {
+            // If its ring state has been lost, it must at least not hold up other takeovers.
+            let mut absent = self.state().electorates.current.absent.keys();
+            if absent.any(|one| one.peer == peer) {
+                self.cx.peers.evict(peer);
+            }
             self.reply(id, Ok(None));
             return;
         }
@@ -809,7 +837,7 @@ impl Allocator {
 
         for range in &ranges {
             // The shares leave first, or this peer's next address could be all of another's.
-            if division::divide(&mut self.cx, *range) {
+            if division::divide(&mut self.cx, *range, true) {
                 division::transfer_shares(&mut self.cx);
             }
         }

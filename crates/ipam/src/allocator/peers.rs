@@ -7,13 +7,16 @@ use std::time::{Duration, Instant};
 use weave_common::types::PeerId;
 
 use super::ledger::Ledger;
-use crate::ring::{Epoch, Incarnation, PeerRingState, View, count_slots};
+use crate::ring::{Epoch, Incarnation, PeerRingState, View};
 use crate::state::{Entry, State, StoredPeerState};
 
 /// The other peers, as seen from this one.
 #[derive(Debug)]
 pub(super) struct Peers {
     view: View,
+    /// The ring states from earlier epochs that are not in the view. Each may be that of a peer which
+    /// has been taken over since.
+    doubtful: BTreeMap<PeerId, PeerRingState>,
     /// Whether a ring state has changed since the view was last persisted.
     view_dirty: bool,
     /// Peers whose ring state has yet to be processed.
@@ -23,7 +26,7 @@ pub(super) struct Peers {
     reachable: BTreeSet<PeerId>,
     /// Peers that have responded to an eviction check since this peer started to leave.
     responded: BTreeSet<PeerId>,
-    /// When each peer's takeover timeout started.
+    /// When each peer became unreachable, or when the daemon started.
     unreachable_since: BTreeMap<PeerId, Instant>,
     /// Peers that an operator or the swarm has removed on this host.
     evicted: BTreeSet<PeerId>,
@@ -43,6 +46,7 @@ impl Peers {
             changed: view.latest().map(|(peer, _)| peer).collect(),
             silent: view.latest().map(|(peer, _)| peer).collect(),
             view,
+            doubtful: BTreeMap::new(),
             view_dirty: false,
             reachable: BTreeSet::new(),
             responded: BTreeSet::new(),
@@ -83,83 +87,81 @@ impl Peers {
         }
     }
 
-    /// Returns whether this peer and the peers that match `includes` own a majority of the slots.
-    ///
-    /// Slots serve as votes because all peers know their total, and each has exactly one owner.
-    pub(super) fn is_majority(&self, state: &State, includes: impl Fn(PeerId) -> bool) -> bool {
-        let Some(ring_info) = &state.ring_info else {
-            return false;
-        };
-
-        // A reachable peer may have started a new incarnation since its state was persisted.
-        let may_be_outdated = |peer| self.reachable.contains(&peer) && self.silent.contains(&peer);
-        let slots_of_others = self
-            .ring_peers(state)
-            .filter(|(peer, _)| includes(*peer) && !may_be_outdated(*peer))
-            .map(|(_, peer_state)| &peer_state.slots);
-
-        let votes = count_slots(ring_info.total, slots_of_others.chain([&ring_info.slots]));
-        votes * 2 > usize::from(ring_info.total)
-    }
-
-    /// Handles a received ring state. Returns whether the view changed.
+    /// Handles a received ring state. Returns whether there is anything new to process.
     pub(super) fn merge(
         &mut self,
         state: &State,
         owner: PeerId,
         peer_state: PeerRingState,
-        now: Instant,
     ) -> bool {
         self.silent.remove(&owner);
-
+        self.doubtful.remove(&owner);
         let incarnation = peer_state.incarnation(owner);
-        if incarnation == state.incarnation()
-            || !self.should_merge(state, &incarnation, &peer_state)
-        {
+        if incarnation == state.incarnation() {
             return false;
         }
 
-        // The peer may have only just joined, and the takeover timeout must not include the time
-        // before that.
-        if self.view.get(&incarnation).is_none() {
-            self.restart_timeout(owner, now);
+        // Epochs of different rings are not comparable.
+        let mut order = Ordering::Equal;
+        if state.ring_id() == Some(peer_state.ring_id) {
+            order = peer_state.epoch.cmp(&state.epoch());
         }
+        match order {
+            // A later epoch overrides this peer's evictions.
+            Ordering::Greater => self.insert(owner, peer_state),
+            _ if state.removed.contains(&incarnation) => false,
+            Ordering::Equal => self.insert(owner, peer_state),
+            // Others may own whatever the peer has acquired since this epoch began without it.
+            Ordering::Less if self.view.get(&incarnation).is_some() => false,
+            Ordering::Less => {
+                self.doubtful.insert(owner, peer_state);
+                true
+            }
+        }
+    }
 
+    /// Handles the end of a peer's record. It keeps its ranges in this ring until they are taken over.
+    pub(super) fn handle_withdrawn(&mut self, state: &State, owner: PeerId) {
+        self.doubtful.remove(&owner);
+        let latest = self.view.of(owner).map(|peer_state| peer_state.ring_id);
+        if let Some(own) = state.ring_id()
+            && latest.is_some_and(|ring_id| ring_id != own)
+        {
+            self.view
+                .extract(|one, peer_state| one.peer == owner && peer_state.ring_id != own);
+        }
+    }
+
+    /// Moves the doubtful ring states into the view whose peers have evidently not been taken over:
+    /// they are listed as absent, or have a slot that no other peer has.
+    pub(super) fn admit_doubtful(&mut self, state: &State) {
+        let Some(ring_info) = &state.ring_info else {
+            return;
+        };
+
+        let view = &self.view;
+        let is_unowned = |slot: &u16| {
+            !ring_info.slots.contains(slot) && !view.iter().any(|(_, one)| one.slots.contains(slot))
+        };
+        let is_member = |peer: &PeerId, peer_state: &mut PeerRingState| {
+            let incarnation = peer_state.incarnation(*peer);
+            let is_absent = state.electorates.current.absent.contains_key(&incarnation);
+            let is_initial = peer_state.epoch == Epoch::default();
+            !state.removed.contains(&incarnation)
+                && (is_absent || (is_initial && peer_state.slots.iter().any(is_unowned)))
+        };
+        for (peer, peer_state) in Vec::from_iter(self.doubtful.extract_if(.., is_member)) {
+            self.insert(peer, peer_state);
+        }
+    }
+
+    fn insert(&mut self, owner: PeerId, peer_state: PeerRingState) -> bool {
         let has_changed = self.view.merge(owner, peer_state);
         if has_changed {
             self.view_dirty = true;
             self.changed.insert(owner);
         }
         has_changed
-    }
-
-    /// Returns whether a received ring state should be merged into the view.
-    fn should_merge(
-        &self,
-        state: &State,
-        incarnation: &Incarnation,
-        peer_state: &PeerRingState,
-    ) -> bool {
-        let is_removed = state.removed.contains(incarnation);
-
-        // Epochs of different rings are not comparable.
-        if state.ring_id() != Some(peer_state.ring_id) {
-            return !is_removed;
-        }
-
-        match peer_state.epoch.cmp(&state.epoch()) {
-            // A later epoch overrides this peer's evictions.
-            Ordering::Greater => true,
-            Ordering::Equal => !is_removed,
-            // The peer has yet to enter this epoch, and others may own whatever it has acquired
-            // since the epoch began. Its earlier ranges are already known, unless it is an initial
-            // peer whose state was never received.
-            Ordering::Less => {
-                let is_new = self.view.get(incarnation).is_none()
-                    && !state.unconfirmed_removals.contains(incarnation);
-                is_new && !is_removed && peer_state.epoch == Epoch::default()
-            }
-        }
     }
 
     /// Persists the ring states of the other peers.
@@ -225,10 +227,12 @@ impl Peers {
         self.view_dirty = true;
     }
 
-    /// Drops the ring states that `epoch` makes obsolete.
-    pub(super) fn enter_epoch(&mut self, epoch: Epoch) {
-        self.view
-            .retain(|peer_state| peer_state.epoch == epoch || peer_state.epoch == Epoch::default());
+    /// Doubts the ring states from before the epoch that this peer has entered as a newcomer.
+    pub(super) fn enter_epoch(&mut self, state: &State) {
+        let is_earlier = |_: &_, other: &PeerRingState| {
+            Some(other.ring_id) == state.ring_id() && other.epoch < state.epoch()
+        };
+        self.doubtful.extend(self.view.extract(is_earlier));
         self.invalidate();
     }
 
@@ -237,7 +241,7 @@ impl Peers {
         self.view.remove(&incarnation);
         if self.view.of(incarnation.peer).is_none() {
             self.evicted.remove(&incarnation.peer);
-            self.unreachable_since.remove(&incarnation.peer);
+            self.silent.remove(&incarnation.peer);
         }
     }
 
@@ -247,6 +251,11 @@ impl Peers {
 
     pub(super) fn is_reachable(&self, peer: PeerId) -> bool {
         self.reachable.contains(&peer)
+    }
+
+    /// Returns whether a peer is reachable, and its ring state is not merely the persisted one.
+    pub(super) fn is_current(&self, peer: PeerId) -> bool {
+        self.is_reachable(peer) && !self.silent.contains(&peer)
     }
 
     /// Returns whether a peer is reachable, and has responded since [`Self::clear_responses`].
@@ -269,31 +278,34 @@ impl Peers {
         self.evicted.remove(&peer);
     }
 
-    /// Marks a peer as unreachable, and starts its takeover timeout unless that is running.
     pub(super) fn set_unreachable(&mut self, peer: PeerId, now: Instant) {
         self.reachable.remove(&peer);
+        self.responded.remove(&peer);
         self.unreachable_since.entry(peer).or_insert(now);
     }
 
-    /// Starts the takeover timeout of the peers that have never been reachable.
-    pub(super) fn start_timeouts(&mut self, state: &State, now: Instant) {
-        let ring_peers = self.ring_peers(state).map(|(peer, _)| peer);
-        let missing: Vec<PeerId> = ring_peers
-            .filter(|peer| !self.is_reachable(*peer))
-            .collect();
-        for peer in missing {
-            self.set_unreachable(peer, now);
+    /// Starts the timers of the peers and voters that have never been reachable, and drops those of
+    /// the peers that are no longer in the ring.
+    pub(super) fn update_timers(&mut self, state: &State, now: Instant) {
+        let voters = state
+            .electorates
+            .current
+            .voters
+            .iter()
+            .map(|voter| voter.peer);
+        let members = self.ring_peers(state).map(|(peer, _)| peer).chain(voters);
+
+        let mut timers = BTreeMap::new();
+        for peer in members.filter(|peer| *peer != state.owner && !self.is_reachable(*peer)) {
+            timers.insert(
+                peer,
+                self.unreachable_since.get(&peer).copied().unwrap_or(now),
+            );
         }
+        self.unreachable_since = timers;
     }
 
-    /// Restarts a peer's takeover timeout, if it is running.
-    pub(super) fn restart_timeout(&mut self, peer: PeerId, now: Instant) {
-        if let Some(since) = self.unreachable_since.get_mut(&peer) {
-            *since = now;
-        }
-    }
-
-    /// Returns for how long a peer's takeover timeout has been running.
+    /// Returns for how long a peer has been unreachable.
     pub(super) fn unreachable_for(&self, peer: PeerId, now: Instant) -> Option<Duration> {
         Some(now.duration_since(*self.unreachable_since.get(&peer)?))
     }
@@ -318,53 +330,13 @@ impl Peers {
                 .is_some_and(|peer_state| peer_state.leaves)
     }
 
-    /// Returns whether no peer is missing or has unfinished work, and the view is persisted.
+    /// Returns whether no reachable peer has unfinished work, and the view is persisted.
     pub(super) fn is_idle(&self) -> bool {
-        // A peer without a ring state has no ranges to take over.
-        let mut missing = self.unreachable_since.keys().chain(&self.evicted);
-        let is_peer_missing = missing.any(|peer| self.view.of(*peer).is_some());
-        if self.view_dirty || is_peer_missing {
-            return false;
-        }
-
-        !self
-            .view
-            .latest()
-            .any(|(_, peer_state)| is_unfinished(peer_state))
+        let is_busy = |(peer, peer_state)| is_unfinished(peer_state) && self.is_reachable(peer);
+        !self.view_dirty && !self.view.latest().any(is_busy)
     }
 }
 
 fn is_unfinished(peer_state: &PeerRingState) -> bool {
     !peer_state.held.is_empty() || !peer_state.transfers.is_empty()
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-    use crate::ring::tests::any_peer_state;
-
-    proptest! {
-        #[test]
-        fn only_a_peer_with_a_ring_state_is_missing(mut peer_state in any_peer_state()) {
-            let [me, peer] = [1, 2].map(|n| PeerId::from_bytes([n; 16]));
-            let mut peers = Peers::new(&State::new(me, peer_state.range, 1));
-            let incarnation = peer_state.incarnation(peer);
-            peer_state.held = Default::default();
-            peer_state.transfers = Box::default();
-            peers.view.merge(peer, peer_state);
-            prop_assert!(peers.is_idle());
-
-            peers.set_unreachable(peer, Instant::now());
-            prop_assert!(!peers.is_idle());
-
-            peers.remove(incarnation);
-            prop_assert!(peers.is_idle());
-
-            // A peer that leaves the ring disconnects only after its removal.
-            peers.set_unreachable(peer, Instant::now());
-            prop_assert!(peers.is_idle());
-        }
-    }
 }

@@ -1,6 +1,7 @@
 //! Publishes this peer's Paxos record and ring state when they change.
 
 use super::context::Context;
+use super::voting::is_sole_witness;
 use crate::paxos::PaxosRecord;
 use crate::ring::PeerRingState;
 use crate::wire;
@@ -44,6 +45,10 @@ impl Publisher {
         let Some(mut peer_state) = state.to_peer_state(&cx.config().nickname) else {
             return false;
         };
+
+        if peer_state.electorates.is_empty() && is_sole_witness(cx) {
+            peer_state.electorates = [state.electorates.current.clone()].into();
+        }
 
         // The sequence number advances only if some other field has changed.
         peer_state.sequence = published.map_or(0, |published| published.sequence);

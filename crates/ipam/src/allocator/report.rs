@@ -5,10 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::nicknames::short_list;
 use weave_common::types::PeerId;
+use weave_common::warnings::Warning;
 
 use super::bootstrap::Bootstrap;
 use super::context::Context;
+use super::cut_off::{fence_reason, lease_warning};
 use super::pending::PendingRequests;
+use crate::divisions::CAPACITY;
 use crate::range::{Range, address};
 use crate::ring::{Held, PeerRingState, RingId};
 use crate::{IpamState, IpamStatus, PeerShare, ScopedSubnet, SubnetStatus};
@@ -35,7 +38,20 @@ pub(super) fn status(cx: &Context, bootstrap: &Bootstrap, pending: &PendingReque
         subnets,
         pending: pending.counts(),
         conflicts: conflicts(cx),
+        warnings: [lease_warning(cx), divisions_warning(cx)]
+            .into_iter()
+            .flatten()
+            .collect(),
     }
+}
+
+fn divisions_warning(cx: &Context) -> Option<Warning> {
+    let message = format!(
+        "the networks have reached the limit of {CAPACITY} different values of --ip-range, so a \
+         host cannot start containers on a further one while the owner of its range is unreachable"
+    );
+    let warning = Warning::new(message, "remove the networks that are not in use").outage();
+    cx.state().divisions.is_full().then_some(warning)
 }
 
 /// Returns the subnets besides the main range that any peer of this ring has opened.
@@ -69,7 +85,7 @@ fn summary(cx: &Context, bootstrap: &Bootstrap, pending: &PendingRequests) -> (I
     }
 
     if cx.is_fenced() {
-        return (IpamState::Fenced, cx.fence.reason(cx.now()));
+        return (IpamState::Fenced, fence_reason(cx));
     }
 
     let range = cx.state().range;
@@ -170,7 +186,7 @@ fn other_ring(cx: &Context, members: &[&PeerRingState]) -> Option<String> {
 /// Describes the first range that both this host and the given peer own.
 fn shared_ownership(cx: &Context, peer: PeerId, peer_state: &PeerRingState) -> Option<String> {
     // The peer's last ring state predates a transfer to this host, so it still lists that range.
-    let last_accepted = cx.state().taken.get(&peer);
+    let last_accepted = cx.state().taken.get(&peer_state.incarnation(peer));
     if last_accepted.is_some_and(|number| *number >= peer_state.next_transfer) {
         return None;
     }

@@ -226,11 +226,12 @@ impl RangeSearch {
         self.tried.insert(donor);
         self.responses.entry(donor).or_default();
 
+        let incarnation = cx.peers.view().of(donor).map(|one| one.incarnation(donor));
         let request = RangeRequest {
             id: self.id,
             ring,
             need,
-            taken: cx.state().taken.get(&donor).copied(),
+            taken: incarnation.and_then(|donor| cx.state().taken.get(&donor).copied()),
         };
         cx.ledger.send(donor, &Message::RangeRequest(request));
     }
@@ -272,10 +273,7 @@ pub(super) fn no_free_addresses() -> Refusal {
 /// Returns whether a peer has yet to divide a range of a ring subnet. If asked for addresses, it
 /// might give away the share of another.
 fn is_behind(cx: &Context, peer_state: &PeerRingState, subnet: &ScopedSubnet) -> bool {
-    let Some(divided) = &peer_state.divided else {
-        return false;
-    };
-
-    let mut ranges = cx.state().divisions.within(subnet);
-    divided.len() < CAPACITY && ranges.any(|range| !divided.contains(&(*subnet, range)))
+    let divided = &peer_state.divided;
+    let has = |range| divided.iter().any(|(other, _)| *other == (*subnet, range));
+    divided.len() < CAPACITY && !cx.state().divisions.within(subnet).all(has)
 }

@@ -11,15 +11,14 @@
 //!    ranges that no peer owns.
 //!
 //! Peers consent to one takeover at a time. If two takers compete, the lower peer ID wins. An
-//! unreachable peer blocks the takeover unless it is also presumed dead.
+//! unreachable peer blocks the takeover unless it can be [left out](super::absentees).
 //!
-//! A peer that is presumed dead may be alive, after an operator's mistake or a long partition.
+//! A peer that is left out may be alive, as after an operator's mistake or a long partition.
 //! Every takeover without unanimous consent therefore starts a new [`Epoch`]. A peer that learns of
 //! a later epoch to which it did not consent gives up its ranges and claims the addresses that its
 //! containers use. It consents to such a takeover only when the taker asks it to. Otherwise it could
 //! find a proposal that has already been completed without it, and keep ranges that were taken.
 
-use std::cell::LazyCell;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -27,13 +26,15 @@ use std::time::{Duration, Instant};
 use tracing::{debug, info, warn};
 use weave_common::types::PeerId;
 
+use super::absentees::{required_consents, timed_out};
 use super::context::Context;
+use super::tally::Tally;
 use super::transfer::serve_claims;
 use crate::ScopedSubnet;
 use crate::range::{RangeSet, describe};
 use crate::ring::{Epoch, Incarnation, PeerRingState, TakeoverProposal};
 use crate::state::Entry;
-use crate::wire::{Consent, Message};
+use crate::wire::{Confirmation, Consent, Message};
 
 /// Time after which an attempt is aborted, so that the other peers can resume transfers.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -45,14 +46,12 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between a timed-out attempt and the next one.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Start delay per reachable peer with a lower ID, so that usually only one peer makes an attempt.
+/// Start delay per reachable peer whose ID is closer to the target's. Usually only the closest makes
+/// an attempt. A fixed choice would gather all ranges on one host, and lose them with it.
 const STAGGER_DELAY: Duration = Duration::from_secs(3);
 
 /// Limits the start delay in large rings to this many times [`STAGGER_DELAY`].
 const MAX_STAGGER_STEPS: usize = 20;
-
-/// Allowance for the transfers that a lost incarnation made after its last known ring state.
-const LOST_TRANSFERS_MARGIN: u64 = 1 << 32;
 
 /// This peer's part in takeovers: as the taker, as a consenting peer, or as the evicted peer.
 #[derive(Debug, Default)]
@@ -112,9 +111,6 @@ impl Takeovers {
         if cx.state().ring_id().is_none() {
             return;
         }
-
-        let now = cx.now();
-        cx.peers.start_timeouts(cx.ledger.state(), now);
 
         if self.attempt.is_none()
             && let Some(target) = self.next_target(cx)
@@ -190,11 +186,7 @@ impl Takeovers {
 
         warn!("the IPAM state on this host was lost or is outdated; rejoining the ring");
 
-        // The generation number is also a lower bound for transfer numbers. Recipients ignore any
-        // number that does not exceed those which they have accepted from this peer.
-        let unused_number = latest.next_transfer.saturating_add(LOST_TRANSFERS_MARGIN);
-        let at_least = latest.generation.max(unused_number);
-        self.start_incarnation(cx, at_least);
+        self.start_incarnation(cx, latest.generation);
     }
 
     /// Starts an incarnation whose generation number is above `at_least` and the current one.
@@ -216,7 +208,11 @@ impl Takeovers {
 
     /// Chooses the incarnation whose ranges to take over next.
     fn next_target(&self, cx: &Context) -> Option<Incarnation> {
-        let candidates = due_for_takeover(cx);
+        let mut candidates = due_for_takeover(cx);
+        candidates.retain(|candidate| {
+            let required = required_consents(cx, *candidate);
+            required.iter().all(|peer| cx.peers.is_reachable(*peer))
+        });
 
         // A dead taker keeps the transfers of all consenting peers suspended, so it goes first.
         if let Some(agreed) = cx.state().agreed
@@ -237,8 +233,10 @@ impl Takeovers {
         let delay = if cx.peers.is_evicted_here(target.peer) {
             Duration::ZERO
         } else {
-            let me = cx.config().me;
-            let rank = cx.peers.reachable().filter(|peer| **peer < me).count();
+            let distance = |peer: PeerId| distance(peer, target.peer);
+            let own = distance(cx.config().me);
+            let others = cx.recipients().map(|(other, _)| distance(other.peer));
+            let rank = others.filter(|other| *other < own).count();
             STAGGER_DELAY * rank.min(MAX_STAGGER_STEPS) as u32
         };
         debug!(
@@ -378,10 +376,18 @@ impl Takeovers {
             }
         }
 
+        // The ring state may be that of a peer which has been taken over before.
+        let mut slots = dead.slots;
+        for (peer, other) in cx.ring_peers() {
+            if other.incarnation(peer) != target {
+                slots.retain(|slot| !other.slots.contains(slot));
+            }
+        }
+
         cx.ledger.persist(Entry::TakeOver {
             incarnation: target,
             announced,
-            slots: dead.slots,
+            slots,
             owned_ranges,
         });
         self.forget(cx, target);
@@ -416,7 +422,7 @@ impl Takeovers {
 
         // This peer was wrongly presumed dead, and must give up its ranges.
         if evicted == cx.state().incarnation() {
-            if cx.state().has_owned_ranges() {
+            if cx.state().has_obligations() {
                 log_eviction(cx, None);
             }
             self.start_incarnation(cx, 0);
@@ -445,19 +451,33 @@ impl Takeovers {
         }
 
         // The ranges must be given up first, so that a crash cannot carry them into the new epoch.
-        if cx.state().has_owned_ranges() {
+        if cx.state().has_obligations() {
             log_eviction(cx, evicted_by_us);
+            self.start_incarnation(cx, 0);
+        } else if cx.is_fenced() {
+            // This incarnation may have been evicted so long ago that no peer says so any more.
             self.start_incarnation(cx, 0);
         }
 
         cx.ledger.persist(Entry::EnterEpoch(epoch));
         self.attempt = None;
-        cx.peers.enter_epoch(epoch);
+        cx.peers.enter_epoch(cx.ledger.state());
     }
 
     /// Drops the volatile state about an incarnation whose ranges have been taken over.
     fn forget(&mut self, cx: &mut Context, evicted: Incarnation) {
         cx.peers.remove(evicted);
+
+        // Whoever removes a peer by hand decides what the mesh keeps of it.
+        let state = cx.state();
+        let absence = state.electorates.current.absent.get(&evicted);
+        if absence.is_some_and(|absence| cx.is_nearly_timed_out(absence))
+            && cx.peers.view().of(evicted.peer).is_none()
+            && !cx.is_present(&evicted)
+            && state.votes_in(state.electorates.iter())
+        {
+            cx.ledger.forget(evicted.peer);
+        }
         self.attempt.take_if(|attempt| attempt.target == evicted);
     }
 
@@ -588,33 +608,8 @@ fn log_eviction(cx: &Context, evicted_by_us: Option<&str>) {
     }
 }
 
-/// Returns the peers whose consent is required to evict an incarnation.
-///
-/// This excludes unreachable peers that an operator or the swarm has removed, or that a
-/// majority considers timed out.
-pub(super) fn required_consents(cx: &Context, target: Incarnation) -> BTreeSet<PeerId> {
-    let has_majority = has_majority(cx);
-    let is_presumed_dead = |peer| {
-        let is_gone = cx.peers.is_evicted(peer) || (has_majority && is_timed_out(cx, peer));
-        is_gone && !cx.peers.is_reachable(peer)
-    };
-
-    // A reachable peer may have received a transfer before its first ring state has arrived here.
-    let mut required: BTreeSet<PeerId> = cx.ring_peers().map(|(peer, _)| peer).collect();
-    required.extend(cx.peers.reachable());
-    required.retain(|&peer| peer != cx.config().me && !is_presumed_dead(peer));
-
-    // The target's peer has a say only if it has a later incarnation, which may own ranges.
-    let latest = cx.peers.view().of(target.peer);
-    if latest.is_some_and(|latest| latest.generation == target.generation) {
-        required.remove(&target.peer);
-    }
-
-    required
-}
-
-/// Confirms to a fenced peer that it has not been evicted, if that is so.
-pub(super) fn handle_eviction_check(cx: &mut Context, sender: Incarnation) {
+/// Confirms to a peer that it has not been evicted, if that is so.
+pub(super) fn handle_eviction_check(cx: &mut Context, sender: Incarnation, id: u64) {
     // The sender will learn of the takeover from the taker's ring state.
     if cx.state().has_agreed_to_evict(sender) {
         debug!(
@@ -624,10 +619,13 @@ pub(super) fn handle_eviction_check(cx: &mut Context, sender: Incarnation) {
         return;
     }
 
-    // Restart the takeover timeout, even if the mesh has not yet reported the peer as reachable.
-    let now = cx.now();
-    cx.peers.restart_timeout(sender.peer, now);
-    cx.ledger.send(sender.peer, &Message::NotEvicted(sender));
+    let confirmation = Confirmation {
+        incarnation: sender,
+        id,
+        revision: cx.state().revision,
+    };
+    cx.ledger
+        .send(sender.peer, &Message::NotEvicted(confirmation));
 }
 
 /// Proposes to take over the ranges of `target`. The proposal is published in the ring state.
@@ -668,31 +666,32 @@ fn is_acceptable(cx: &Context, proposal: &TakeoverProposal) -> bool {
         return false;
     }
 
-    proposal.known_gone || is_timed_out(cx, target.peer) || is_known_gone(cx, &target)
+    let absence = Tally::of_self(state).absence(&target);
+    let is_timed_out = absence.is_some_and(|absence| cx.is_nearly_timed_out(&absence));
+
+    // A peer that has only just joined relies on the voters.
+    let has_no_say = !state.votes_in(state.electorates.iter());
+    proposal.known_gone
+        || is_known_gone(cx, &target)
+        || (!cx.is_present(&target) && (is_timed_out || has_no_say))
 }
 
-/// Returns whether a peer has been unreachable for the takeover timeout.
-fn is_timed_out(cx: &Context, peer: PeerId) -> bool {
-    let Some(timeout) = cx.config().takeover_after else {
-        return false;
-    };
-    cx.peers
-        .unreachable_for(peer, cx.now())
-        .is_some_and(|elapsed| elapsed >= timeout)
+/// Returns the XOR distance between two IDs.
+fn distance(one: PeerId, other: PeerId) -> u128 {
+    u128::from_be_bytes(*one.as_bytes()) ^ u128::from_be_bytes(*other.as_bytes())
 }
 
 /// Returns the incarnations whose ranges are due for takeover.
 fn due_for_takeover(cx: &Context) -> Vec<Incarnation> {
     let state = cx.state();
-    // Counting visits every peer, and is only needed once one of them has timed out.
-    let has_majority = LazyCell::new(|| has_majority(cx));
+    let timed_out = timed_out(cx);
 
     let mut due = Vec::new();
     for (incarnation, peer_state) in cx.peers.view().iter() {
         if Some(peer_state.ring_id) != state.ring_id() || state.removed.contains(incarnation) {
             continue;
         }
-        if is_known_gone(cx, incarnation) || (is_timed_out(cx, incarnation.peer) && *has_majority) {
+        if is_known_gone(cx, incarnation) || timed_out.contains(incarnation) {
             due.push(*incarnation);
         }
     }
@@ -702,25 +701,17 @@ fn due_for_takeover(cx: &Context) -> Vec<Incarnation> {
 /// Returns whether an incarnation has been superseded, or its peer was removed and is unreachable.
 fn is_known_gone(cx: &Context, incarnation: &Incarnation) -> bool {
     let peer = incarnation.peer;
-    let latest = cx.peers.view().of(peer);
-
-    // The view never contains this peer's current incarnation.
-    let is_superseded = peer == cx.config().me
-        || latest.is_some_and(|latest| latest.generation != incarnation.generation);
-    is_superseded || (cx.peers.is_evicted(peer) && !cx.peers.is_reachable(peer))
-}
-
-/// Returns whether the peers not presumed dead form a majority, which rules out a competing
-/// decision by the rest.
-fn has_majority(cx: &Context) -> bool {
-    let dead = |peer| cx.peers.is_evicted(peer) || is_timed_out(cx, peer);
-    !cx.is_fenced() && cx.peers.is_majority(cx.state(), |peer| !dead(peer))
+    cx.is_superseded(incarnation) || (cx.peers.is_evicted(peer) && !cx.peers.is_reachable(peer))
 }
 
 /// Returns the epoch that follows a takeover with the consent of `required`.
 fn epoch_after(cx: &Context, required: &BTreeSet<PeerId>) -> Epoch {
     let state = cx.state();
-    let is_unanimous = cx.ring_peers().all(|(peer, _)| required.contains(&peer));
+    let absent = state.electorates.current.absent.keys();
+    let unknown = absent.filter(|one| !state.removed.contains(one) && !cx.is_superseded(one));
+    let members = cx.ring_peers().map(|(peer, _)| peer);
+    let mut others = members.chain(unknown.map(|one| one.peer));
+    let is_unanimous = others.all(|peer| peer == state.owner || required.contains(&peer));
     if is_unanimous {
         return state.epoch();
     }
@@ -746,10 +737,20 @@ fn ranges_left_by(
 ) -> RangeSet {
     let view = cx.peers.view();
 
-    // An outgoing transfer may never have reached its recipient.
+    // An outgoing transfer may never have reached its recipient. If it has, the range may have moved
+    // on to a peer that is left out.
     let mut left = dead.owned(ring_subnet);
     for transfer in dead.transfers_in(ring_subnet) {
-        left.insert(transfer.range);
+        let is_own = transfer.to == cx.state().incarnation();
+        let recipient = if is_own {
+            Some(own)
+        } else {
+            view.get(&transfer.to)
+        };
+        let accepted = recipient.and_then(|recipient| recipient.taken.get(&target));
+        if accepted.is_none_or(|number| *number < transfer.number) {
+            left.insert(transfer.range);
+        }
     }
 
     // An incoming transfer is irrevocable, even if the dead peer never accepted it.

@@ -16,8 +16,8 @@ use crate::wire::{Message, RangeRequest, Refusal};
 use crate::{AddressSpace, ScopedSubnet};
 
 /// Minimum ring size assumed when sizing a transfer, which is limited to half of an equal share.
-/// With halving alone, the tenth requester would receive almost nothing.
-const MIN_ASSUMED_PEERS: u128 = 4;
+/// Dead hosts keep their ranges for a day, so even a small ring can have dozens of owners.
+const MIN_ASSUMED_PEERS: u128 = 16;
 
 /// Maximum number of unacknowledged transfers to one peer. Only an unresponsive peer reaches it.
 const MAX_UNACKNOWLEDGED: usize = 256;
@@ -46,7 +46,7 @@ pub(super) fn process_transfers(
 ) {
     let incarnation = peer_state.incarnation(peer);
 
-    if let Some(&number) = peer_state.taken.get(&cx.config().me) {
+    if let Some(&number) = peer_state.taken.get(&cx.state().incarnation()) {
         handle_acknowledgement(cx, incarnation, number);
     }
     accept_transfers(cx, searches, incarnation, &peer_state.transfers);
@@ -203,7 +203,7 @@ fn refuse_used(cx: &Context, holders: &[Holder], space: AddressSpace) -> Refusal
 pub(super) fn check_can_donate(cx: &Context, to: Incarnation) -> Result<(), Refusal> {
     if cx.is_fenced() {
         return Err(unavailable(
-            "has been cut off from the majority of the hosts for too long",
+            "has been cut off from the other hosts for too long",
         ));
     }
     if cx.state().is_frozen() {
@@ -253,13 +253,15 @@ fn accept_transfers(
     donor: Incarnation,
     transfers: &[Transfer],
 ) {
-    // The taker gets whatever this peer had not accepted when it consented.
-    if cx.state().has_agreed_to_evict(donor) {
+    // The taker gets whatever this peer had not accepted when it consented, or when it learned of the
+    // donor's absence.
+    let is_absent = cx.state().electorates.current.absent.contains_key(&donor);
+    if is_absent || cx.state().has_agreed_to_evict(donor) {
         return;
     }
 
     let me = cx.state().incarnation();
-    let last_accepted = cx.state().taken.get(&donor.peer).copied();
+    let last_accepted = cx.state().taken.get(&donor).copied();
     let mut accepted = Vec::new();
     for transfer in transfers {
         let is_new = last_accepted.is_none_or(|last| transfer.number > last);
@@ -289,5 +291,5 @@ fn accept_transfers(
         }
         searches.handle_transfer(donor.peer, transfer);
     }
-    cx.ledger.persist(Entry::Accept(donor.peer, accepted));
+    cx.ledger.persist(Entry::Accept(donor, accepted));
 }

@@ -79,7 +79,7 @@ impl Peer {
                 Action::Mesh(MeshCommand::Send { payload, .. }) => {
                     other.allocator.handle_message(me, payload, now);
                 }
-                Action::Persist(_) | Action::Reply { .. } => {}
+                _ => {}
             }
         }
         self.actions

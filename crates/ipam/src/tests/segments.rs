@@ -179,6 +179,7 @@ fn removed_project_leaves_nothing_in_the_ring() {
     let address = pair.request(0, pool, None).unwrap();
     pair.release(0, pool, &address);
     pair.allocator(0).release_pool(pool);
+    pair.peers[0].wait_until(pair.now + Duration::from_secs(1));
 
     let state = pair.allocator(0).state();
     assert!(state.owned_ranges.is_empty() && state.bindings.is_empty());

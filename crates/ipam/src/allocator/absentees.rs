@@ -1,0 +1,105 @@
+//! Decides which unreachable peers a takeover can do without.
+//!
+//! An unreachable peer may be running, and may have received ranges from the target. A takeover
+//! therefore waits for it, unless one of these holds:
+//!
+//! - An operator or the swarm has removed it.
+//! - It has timed out, and so is fenced.
+//! - Its last ring state shows that it knew of the absence of the target, and of all that have timed
+//!   out. It has refused their transfers since. Without this, no takeover would ever complete while
+//!   hosts keep leaving.
+
+use std::collections::BTreeSet;
+
+use weave_common::types::PeerId;
+
+use super::context::Context;
+use super::tally::Tally;
+use crate::ring::Incarnation;
+
+/// Returns the incarnations that have been absent for the takeover timeout, if a majority of the
+/// voters is there to confirm that.
+pub(super) fn timed_out(cx: &Context) -> BTreeSet<Incarnation> {
+    let mut timed_out = BTreeSet::new();
+    let Some(timeout) = cx.config().takeover_after else {
+        return timed_out;
+    };
+
+    let (state, age) = (cx.state(), cx.electorate_age());
+    for (incarnation, absence) in &state.electorates.current.absent {
+        let is_gone = !cx.is_present(incarnation) && !state.removed.contains(incarnation);
+        if is_gone && absence.duration + age >= timeout {
+            timed_out.insert(*incarnation);
+        }
+    }
+
+    // Counting visits every peer, and is only needed once one of them has timed out.
+    if !timed_out.is_empty() {
+        let tally = Tally::of_reachable(state, &cx.peers);
+        let has_majority = tally.has_majority() && !cx.is_fenced();
+        timed_out.retain(|incarnation| has_majority && tally.absence(incarnation).is_some());
+    }
+    timed_out
+}
+
+/// Returns the peers whose consent is required to evict an incarnation.
+pub(super) fn required_consents(cx: &Context, target: Incarnation) -> BTreeSet<PeerId> {
+    let state = cx.state();
+    let timed_out = timed_out(cx);
+    let informed_since = informed_since(cx, timed_out.iter().chain([&target]));
+    let absent = &state.electorates.current.absent;
+
+    // A reachable peer may have received a transfer before its first ring state has arrived here.
+    let mut required: BTreeSet<PeerId> = cx.peers.reachable().copied().collect();
+    for (peer, peer_state) in cx.ring_peers() {
+        let incarnation = peer_state.incarnation(peer);
+        let is_informed = absent.contains_key(&incarnation)
+            && informed_since.is_some_and(|since| peer_state.electorate >= since);
+        if !is_informed && !timed_out.contains(&incarnation) && !cx.peers.is_evicted(peer) {
+            required.insert(peer);
+        }
+    }
+
+    // A peer whose ring state has not arrived may own any range.
+    for incarnation in absent.keys() {
+        let is_unknown = cx.peers.view().of(incarnation.peer).is_none();
+        let is_gone = state.removed.contains(incarnation) || cx.peers.is_evicted(incarnation.peer);
+        if is_unknown && !is_gone && !timed_out.contains(incarnation) {
+            required.insert(incarnation.peer);
+        }
+    }
+
+    // The target's peer has a say only if it has a later incarnation, which may own ranges.
+    if !cx.is_superseded(&target) {
+        required.remove(&target.peer);
+    }
+    required.remove(&state.owner);
+    required
+}
+
+/// Returns the number of the first electorate that lists the absences of all `donors`, unless one of
+/// them has made transfers that this peer does not know.
+fn informed_since<'a>(cx: &Context, donors: impl Iterator<Item = &'a Incarnation>) -> Option<u64> {
+    let tally = Tally::of_reachable(cx.state(), &cx.peers);
+    if !tally.has_majority() {
+        return None;
+    }
+
+    let mut since = 0;
+    for donor in donors {
+        since = since.max(tally.absence(donor)?.since);
+
+        let known = cx.peers.view().get(donor);
+        let next = known.map_or(0, |peer_state| peer_state.next_transfer);
+        let theirs = cx
+            .peers
+            .view()
+            .iter()
+            .map(|(_, other)| other.taken.get(donor));
+        let mut accepted = theirs.chain([cx.state().taken.get(donor)]).flatten();
+        if accepted.any(|number| *number >= next) {
+            return None;
+        }
+    }
+    Some(since)
+}

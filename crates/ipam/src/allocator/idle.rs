@@ -1,0 +1,144 @@
+//! Forgets the ring subnets and the divided ranges whose networks have been removed.
+//!
+//! A peer without a network in a ring subnet transfers its ranges there back to the owners of their
+//! slots. Once a peer owns exactly its slots, it closes the subnet, which changes no ownership. When
+//! all have done so, the subnet is in no ring state, as if it had never been used.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use tracing::debug;
+
+use super::context::Context;
+use super::transfer::{check_can_donate, start_transfer};
+use crate::ScopedSubnet;
+use crate::range::{Range, address};
+use crate::ring::{PoolRange, slots_of};
+use crate::state::Entry;
+
+/// How long a peer keeps what no network uses. `docker compose down` is often followed by `up`.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The ring subnets and ranges that no network on this host uses.
+#[derive(Debug, Default)]
+pub(super) struct Idle {
+    /// The subnets of Docker's networks on this host, once Docker has listed them.
+    pools: Option<BTreeSet<IpNet>>,
+    since: BTreeMap<PoolRange, Instant>,
+}
+
+impl Idle {
+    /// Records the subnets of all of Docker's networks.
+    pub(super) fn set_pools(&mut self, pools: &BTreeSet<IpNet>) {
+        self.pools = Some(pools.clone());
+    }
+
+    /// Records the subnet of a network that Docker is creating.
+    pub(super) fn add_pool(&mut self, subnet: IpNet) {
+        if let Some(pools) = &mut self.pools {
+            pools.insert(subnet);
+        }
+    }
+
+    /// Gives up what has been idle for long enough.
+    pub(super) fn collect(&mut self, cx: &mut Context) {
+        let state = cx.state();
+        let mut subnets = Vec::from_iter(state.owned_ranges.keys().copied());
+        subnets.retain(|subnet| *subnet != state.range.into());
+        let whole = |subnet: &ScopedSubnet| (*subnet, Range::of_net(subnet));
+
+        let mut since = BTreeMap::new();
+        for range in subnets.iter().map(whole).chain(state.divisions.wanted()) {
+            if !self.is_in_use(cx, range) {
+                since.insert(range, self.since.get(&range).copied().unwrap_or(cx.now()));
+            }
+        }
+        self.since = since;
+
+        self.collect_divisions(cx);
+        for subnet in subnets {
+            let is_divided = cx.state().divisions.within(&subnet).next().is_some();
+            if is_divided || !self.since.contains_key(&whole(&subnet)) {
+                continue;
+            }
+
+            // The bindings show at once that a named segment is unused. Docker's list lags behind.
+            let has_timed_out = self.has_timed_out(cx, &whole(&subnet));
+            if has_timed_out {
+                return_ranges(cx, subnet);
+            }
+            if (has_timed_out || subnet.segment.is_some()) && cx.state().can_close(&subnet) {
+                debug!(subnet = %subnet.net, "closing an unused ring subnet");
+                cx.ledger.persist(Entry::Close(subnet));
+            }
+        }
+    }
+
+    fn collect_divisions(&self, cx: &mut Context) {
+        for range in Vec::from_iter(cx.state().divisions.wanted()) {
+            if self.has_timed_out(cx, &range) {
+                cx.ledger.persist(Entry::Divide(range, false));
+            }
+        }
+        if cx.state().divisions.is_empty() {
+            return;
+        }
+
+        let mut unwanted: BTreeSet<_> = cx.state().divisions.unwanted().collect();
+        for (_, peer_state) in cx.ring_peers() {
+            for range in peer_state.wanted_divisions() {
+                unwanted.remove(&range);
+            }
+        }
+        for range in unwanted {
+            cx.ledger.persist(Entry::Undivide(range));
+        }
+    }
+
+    fn has_timed_out(&self, cx: &Context, range: &PoolRange) -> bool {
+        let since = self.since.get(range);
+        since.is_some_and(|since| cx.now() >= *since + IDLE_TIMEOUT)
+    }
+
+    /// Returns whether a network or a container on this host may need addresses from a range.
+    fn is_in_use(&self, cx: &Context, (subnet, range): PoolRange) -> bool {
+        let state = cx.state();
+        let used = state.used.get(&subnet);
+        if used.is_some_and(|used| used.range(range.first..=range.last).next().is_some()) {
+            return true;
+        }
+
+        if subnet.segment.is_some() {
+            let mut bindings = state.bindings.values();
+            return bindings.any(|one| ScopedSubnet::new(one.subnet, Some(&one.segment)) == subnet);
+        }
+        let first = address(&subnet, range.first);
+        let has_range = |pools: &BTreeSet<IpNet>| pools.iter().any(|pool| pool.contains(&first));
+        self.pools.as_ref().is_none_or(has_range) || cx.is_swarm_address(first)
+    }
+}
+
+/// Transfers this peer's ranges in a ring subnet to the reachable owners of their slots.
+fn return_ranges(cx: &mut Context, subnet: ScopedSubnet) {
+    // A static address stays on the host that has used it.
+    let state = cx.state();
+    if state.statics.iter().any(|(other, _)| *other == subnet) {
+        return;
+    }
+
+    let owned = state.owned(&subnet);
+    let mut transfers = Vec::new();
+    for (to, peer_state) in cx.recipients() {
+        for slot in slots_of(&subnet, &peer_state.slots, peer_state.slots_total).iter() {
+            transfers.extend(owned.within(slot).map(|range| (to, range)));
+        }
+    }
+
+    for (to, range) in transfers {
+        // Outdated ring states can show two owners of one slot.
+        if check_can_donate(cx, to).is_ok() && cx.state().owned(&subnet).covers(range) {
+            start_transfer(cx, to, subnet, range, false);
+        }
+    }
+}
