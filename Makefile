@@ -12,7 +12,7 @@ PARALLEL := tests/parallel.sh
 # The same, but one after another, and keeps the results in target/results/.
 RECORD := tests/record.sh
 # What upgrade-test starts from: the latest release, or an earlier commit until there is one.
-PREVIOUS_RELEASE := ec9eb899
+PREVIOUS_RELEASE := 77ff6501
 # The Cargo profile of the tests, and of the plugin in the targets that share their build.
 TEST_PROFILE = $(or $(PROFILE),dev)
 # Tests that need root are marked as ignored, and so are those that only run by hand.
