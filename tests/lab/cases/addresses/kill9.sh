@@ -6,7 +6,8 @@
 mesh_up 3 IPALLOC_RANGE=10.128.0.0/9
 for number in 1 2 3; do wait_for 8 weave $number prime; done
 # Of these 4,194,304 addresses, one host initially owns 2,796,202 and another the rest. The third
-# receives 524,288 whenever it runs out.
+# receives the last 131,072 of either. The specific addresses lie elsewhere: after a restart, a request
+# for one succeeds if no container has it, even if a client does.
 ipam_network 3 web --subnet 10.128.0.0/10
 AT_MOST=500000
 
@@ -27,7 +28,7 @@ def ask(client):
         try:
             plugin = plugin or Plugin("plugin")
             asked += 1
-            chosen = f"10.{187 + int(host[-1])}.{client * 64 + asked // 25600}.{asked // 100 % 256}" if asked % 100 == 0 else ""
+            chosen = f"10.{180 + int(host[-1])}.{client * 64 + asked // 25600}.{asked // 100 % 256}" if asked % 100 == 0 else ""
             body = {"AddressSpace": "weavelocal", "Pool": "10.128.0.0/10"} if not pool else {"PoolID": pool, "Address": chosen}
             plugin.request("POST", "/IpamDriver.RequestPool" if not pool else "/IpamDriver.RequestAddress", json.dumps(body))
             answer = json.loads(plugin.getresponse().read())
@@ -66,7 +67,7 @@ for ((round = 1; round <= 6; round++)); do
   wait_for 20 daemon_responds $((round % 3 + 1))
 done
 # Only every hundredth request is for a specific address.
-has_chosen() { grep -q " 10\.$((187 + $1))\." "$WORK/granted$1"; }
+has_chosen() { grep -q " 10\.$((180 + $1))\." "$WORK/granted$1"; }
 for number in 1 2 3; do wait_for 20 has_chosen $number; done
 rm "$WORK/until"
 wait "${pids[@]}"
