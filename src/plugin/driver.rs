@@ -400,11 +400,13 @@ fn endpoint_spec(request: &wire::EndpointRequest) -> Result<EndpointSpec, CallEr
     let (network, endpoint) = ids(request)?;
     let interface = &request.interface;
     let ipv4 = address("Address", &interface.address, |ip| ip.is_ipv4())?;
-    let ipv6 = address("AddressIPv6", &interface.address_ipv6, |ip| ip.is_ipv6())?;
+    let mut ipv6 = address("AddressIPv6", &interface.address_ipv6, |ip| ip.is_ipv6())?;
 
     // Docker releases the address once it has set up the interface, and tells only the IPAM driver
     // (moby, `libnetwork/sandbox_linux.go`). It could not add any IPv6 route either.
-    let ipv6 = ipv6.filter(|_| !disables_ipv6(request.options.get(SYSCTLS_OPTION)));
+    if disables_ipv6(request.options.get(SYSCTLS_OPTION)) {
+        ipv6 = None;
+    }
 
     let mac = match interface.mac_address.as_str() {
         "" => mac_option(request.options.get(MAC_OPTION))?,

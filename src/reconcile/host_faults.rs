@@ -39,10 +39,15 @@ pub(super) async fn watch(engine: Engine, docker: Mirror, store: Store, warnings
         warnings.note("docker", hangs.then(engine_warning));
 
         // The first round after a hang can still see its timeout.
-        let mut list_error = docker.list_error.borrow().clone();
-        list_error.take_if(|_| hangs || !is_connected);
-        let is_lasting = std::mem::replace(&mut was_list_failing, list_error.is_some());
-        let warning = list_error.filter(|_| is_lasting).map(list_warning);
+        let mut list_error = None;
+        if is_connected && !hangs {
+            list_error = docker.list_error.borrow().clone();
+        }
+        let warning = match &list_error {
+            Some(error) if was_list_failing => Some(list_warning(error)),
+            _ => None,
+        };
+        was_list_failing = list_error.is_some();
         warnings.note("container list", warning);
 
         let warning = labels_warning(&docker.containers.borrow());
@@ -96,7 +101,7 @@ fn disk_warning(directory: &Path) -> Option<Warning> {
     Some(Warning::new(message, remedy))
 }
 
-fn list_warning(error: String) -> Warning {
+fn list_warning(error: &str) -> Warning {
     let message = format!("cannot list the containers, so names and ports may be missing: {error}");
     Warning::new(
         message,

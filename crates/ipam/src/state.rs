@@ -712,7 +712,10 @@ impl State {
             .map(|(key, _)| key);
 
         let electorates = &self.electorates;
-        let is_voting = !electorates.accepted.is_empty() || self.votes_in(electorates.iter());
+        let mut advertised = Vec::new();
+        if !electorates.accepted.is_empty() || self.votes_in(electorates.iter()) {
+            advertised.extend(electorates.iter().cloned());
+        }
 
         Some(PeerRingState {
             nickname: nickname.into(),
@@ -742,7 +745,7 @@ impl State {
             statics: self.statics.iter().copied().collect(),
             divided: self.divisions.flags().collect(),
             electorate: electorates.current.number,
-            electorates: electorates.iter().filter(|_| is_voting).cloned().collect(),
+            electorates: advertised.into(),
         })
     }
 

@@ -25,7 +25,8 @@ pub(super) fn timed_out(cx: &Context) -> BTreeSet<Incarnation> {
         return timed_out;
     };
 
-    let (state, age) = (cx.state(), cx.electorate_age());
+    let state = cx.state();
+    let age = cx.electorate_age();
     for (incarnation, absence) in &state.electorates.current.absent {
         let is_gone = !cx.is_present(incarnation) && !state.removed.contains(incarnation);
         if is_gone && absence.duration + age >= timeout {

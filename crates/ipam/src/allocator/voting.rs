@@ -192,10 +192,11 @@ fn next_voters(cx: &Context) -> BTreeSet<Incarnation> {
 /// autoscaling group adds for some hours must not take the majority with them.
 fn is_established(cx: &Context, incarnation: &Incarnation) -> bool {
     let state = cx.state();
-    let own = state.ring_info.as_ref().map(|ring_info| &ring_info.slots);
-    let slots = match cx.peers.view().get(incarnation) {
-        Some(peer_state) => Some(&peer_state.slots),
-        None => own.filter(|_| *incarnation == state.incarnation()),
+    let slots = if *incarnation == state.incarnation() {
+        state.ring_info.as_ref().map(|ring_info| &ring_info.slots)
+    } else {
+        let peer_state = cx.peers.view().get(incarnation);
+        peer_state.map(|peer_state| &peer_state.slots)
     };
 
     let joined = Duration::from_millis(incarnation.generation);
