@@ -9,7 +9,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -916,6 +916,34 @@ fn no_schedule_allocates_an_address_twice() {
         losses <= schedules.div_ceil(500),
         "ranges were lost in {losses} schedules"
     );
+}
+
+/// The later hosts have no vote, so that takeovers proceed without asking them.
+#[test]
+fn no_address_is_allocated_twice_while_hosts_are_replaced() {
+    for seed in 0..scaled(200) {
+        let mut world = settled(seed);
+        world.faults_enabled = true;
+
+        let mut later = VecDeque::new();
+        for _ in 0..16 {
+            later.push_back(world.add());
+            if later.len() > 3 {
+                world.kill(later.pop_front().unwrap());
+            }
+
+            for &host in &later {
+                if world.peers[host].allocator.is_some() {
+                    world.allocate(host);
+                    world.pump(host);
+                }
+                world.random_step();
+                let pause = MILLISECOND * world.rng.random_range(1..8000);
+                world.run(pause);
+            }
+        }
+        world.heal_and_check();
+    }
 }
 
 /// Returns a healthy cluster with some addresses in use.

@@ -188,6 +188,47 @@ fn autoscaling_group_loses_most_of_its_hosts_every_night() {
 }
 
 #[test]
+fn takeovers_complete_although_a_dead_host_always_seems_reachable() {
+    let mut world = World::new(9, "10.32.0.0/20", 3);
+    let mut lost = world.add_host();
+    world.lose_silently(lost);
+
+    for _ in 0..80 {
+        let next = world.add_host();
+        world.run(HOUR);
+        world.lose_silently(next);
+        world.notice_loss(lost);
+        lost = next;
+        world.assert_departed_hosts_are_forgotten();
+    }
+}
+
+#[test]
+fn slots_of_a_first_host_go_to_one_that_is_likely_to_stay() {
+    for seed in 0..4 {
+        let mut world = World::new(seed, DEFAULT_RANGE, 3);
+        world.switch_off(2);
+        world.run(DAY - HOUR);
+        let newcomers = [(); 6].map(|()| world.add_host());
+        world.run(2 * HOUR);
+
+        for host in newcomers {
+            world.call(host, |allocator| {
+                assert!(
+                    allocator
+                        .state()
+                        .ring_info
+                        .as_ref()
+                        .unwrap()
+                        .slots
+                        .is_empty()
+                );
+            });
+        }
+    }
+}
+
+#[test]
 fn later_hosts_outvote_the_first_ones_after_a_day() {
     let mut world = World::new(8, DEFAULT_RANGE, 2);
     for _ in 0..3 {
@@ -201,49 +242,47 @@ fn later_hosts_outvote_the_first_ones_after_a_day() {
     ordinary_day(&mut world);
 }
 
+/// Creates a network with a unique name, runs a container on it, and removes both.
+fn run_project(world: &mut World, host: usize, serial: u32, range: &str, address: Option<&str>) {
+    let pool: Pool = format!("weave-local-10.90.0.0/24{range}#{serial}")
+        .parse()
+        .unwrap();
+    let name = format!("build{serial}");
+    let (network, segment) = (name.parse().unwrap(), SegmentId::of_name(&name));
+    world.call(host, |allocator| {
+        allocator.bind_pool(pool, &network, &segment)
+    });
+
+    let request = AddressRequest {
+        pool,
+        address: address.map(|address| address.parse().unwrap()),
+        gateway: false,
+    };
+    let address = world.request(host, |allocator, id| {
+        allocator.request_address(id, &request)
+    });
+    world.call(host, |allocator| {
+        allocator.release_address(pool, address);
+        allocator.release_pool(pool);
+    });
+    world.run(DAY / 200);
+}
+
 #[test]
 fn ci_host_runs_200_projects_a_day() {
     let mut world = World::new(6, DEFAULT_RANGE, 2);
     let host = world.add_host();
-    let mut serial = 0;
-    let mut run_project = |world: &mut World| {
-        serial += 1;
-        let range = if serial % 10 == 0 {
-            "-10.90.0.128/25"
-        } else {
-            ""
-        };
-        let pool: Pool = format!("weave-local-10.90.0.0/24{range}#{serial}")
-            .parse()
-            .unwrap();
-        let name = format!("build{serial}");
-        let (network, segment) = (name.parse().unwrap(), SegmentId::of_name(&name));
-        world.call(host, |allocator| {
-            allocator.bind_pool(pool, &network, &segment)
-        });
-
-        let request = AddressRequest {
-            pool,
-            address: None,
-            gateway: false,
-        };
-        let address = world.request(host, |allocator, id| {
-            allocator.request_address(id, &request)
-        });
-        world.call(host, |allocator| {
-            allocator.release_address(pool, address);
-            allocator.release_pool(pool);
-        });
-        world.run(DAY / 200);
-    };
-
-    run_project(&mut world);
+    run_project(&mut world, host, 0, "", None);
     world.run(HOUR);
     let new_size = world.largest_allocator();
 
+    let mut serial = 0;
     for day in 0..days() {
         for _ in 0..200 {
-            run_project(&mut world);
+            serial += 1;
+            let has_range = serial % 10 == 0;
+            let range = if has_range { "-10.90.0.128/25" } else { "" };
+            run_project(&mut world, host, serial, range, None);
         }
 
         world.run(HOUR);
@@ -254,4 +293,16 @@ fn ci_host_runs_200_projects_a_day() {
             assert_eq!(world.status(host).subnets.len(), 1, "day {day}");
         }
     }
+}
+
+#[test]
+fn network_with_a_static_address_leaves_the_ring_after_a_day() {
+    let mut world = World::new(10, DEFAULT_RANGE, 2);
+    let host = world.add_host();
+    run_project(&mut world, host, 1, "", Some("10.90.0.9"));
+
+    world.run(12 * HOUR);
+    assert_eq!(world.status(0).subnets.len(), 2);
+    world.run(13 * HOUR);
+    assert_eq!(world.status(0).subnets.len(), 1);
 }

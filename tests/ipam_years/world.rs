@@ -97,15 +97,30 @@ impl World {
     }
 
     pub(crate) fn switch_off(&mut self, host: usize) {
+        self.lose_silently(host);
+        self.notice_loss(host);
+    }
+
+    /// Switches a host off, but the others consider it reachable until [`Self::notice_loss`].
+    pub(crate) fn lose_silently(&mut self, host: usize) {
         while !self.hosts[host].containers.is_empty() {
             self.stop_container(host);
         }
         self.hosts[host].switched_at = self.time;
-        self.stop_daemon(host);
+        self.end_daemon(host);
+    }
+
+    pub(crate) fn notice_loss(&mut self, host: usize) {
+        let now = self.now();
+        for allocator in self.allocators.values_mut() {
+            allocator.handle_unreachable(self.hosts[host].id, now);
+        }
+        self.deliver();
     }
 
     pub(crate) fn restart_daemon(&mut self, host: usize) {
-        self.stop_daemon(host);
+        self.end_daemon(host);
+        self.notice_loss(host);
         self.run(Duration::from_secs(2));
         self.start_daemon(host);
     }
@@ -278,18 +293,12 @@ impl World {
         self.deliver();
     }
 
-    fn stop_daemon(&mut self, host: usize) {
+    fn end_daemon(&mut self, host: usize) {
         let stopped = self.allocators.remove(&host).unwrap();
         self.hosts[host].disk = Some(stopped.state().clone());
         if self.allocators.is_empty() {
             self.records.clear();
         }
-
-        let now = self.now();
-        for allocator in self.allocators.values_mut() {
-            allocator.handle_unreachable(self.hosts[host].id, now);
-        }
-        self.deliver();
     }
 
     /// Performs the allocators' actions until they have none left.

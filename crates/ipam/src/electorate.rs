@@ -47,6 +47,20 @@ impl Electorate {
         self.voters.contains(incarnation) || self.absent.contains_key(incarnation)
     }
 
+    /// Iterates over the absent incarnations that a `later` electorate does not name. Each has either
+    /// returned or been taken over.
+    pub(crate) fn dropped_by<'a>(
+        &'a self,
+        later: &'a Self,
+    ) -> impl Iterator<Item = &'a Incarnation> {
+        self.absent.keys().filter(|absent| !later.names(absent))
+    }
+
+    /// Returns whether this electorate lists an absence that the one with this `number` did not.
+    pub(crate) fn has_absence_after(&self, number: u64) -> bool {
+        self.absent.values().any(|absence| absence.since > number)
+    }
+
     /// Returns whether this electorate lists `incarnation` with the absence that began at `since`.
     pub(crate) fn continues(&self, incarnation: &Incarnation, since: u64) -> bool {
         let absence = self.absent.get(incarnation);

@@ -36,8 +36,12 @@ fn incarnation(number: u8) -> Incarnation {
 }
 
 fn epoch(weight: u64) -> Epoch {
-    let taker = Some((incarnation(1), 2));
-    Epoch { weight, taker }
+    Epoch {
+        weight,
+        taker: Some((incarnation(1), 2)),
+        series: 3,
+        absent_by: 4,
+    }
 }
 
 fn proposal() -> TakeoverProposal {
@@ -120,6 +124,8 @@ fn ring_state_record() {
         used: [(ring_subnet(), 10)].into_iter().collect(),
         statics: [(ring_subnet(), 80), (on_segment, 90)].into(),
         divided: [((on_segment, Range::new(100, 110)), true)].into(),
+        joined: 9,
+        accepted_in: Some(10),
         electorate: 11,
         electorates: [electorate].into(),
     };

@@ -49,8 +49,8 @@ impl std::fmt::Display for RingId {
 /// Peers of the same epoch own disjoint ranges. Ranges from different epochs may overlap, for
 /// example after both sides of a partition have evicted each other.
 ///
-/// The greatest epoch wins. A peer that did not consent to the takeover owns nothing in the new
-/// epoch, and starts a new incarnation if it owned anything before.
+/// The greatest epoch wins. A peer that did not consent to the takeover starts a new incarnation if it
+/// owned anything before, unless the epoch [spares](Self::spares) it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Epoch {
     /// Each takeover adds the square of the number of consenting peers. If two sides of a partition
@@ -59,6 +59,21 @@ pub struct Epoch {
     /// The incarnation that performed the takeover, and its attempt number. `None` in the ring's
     /// first epoch.
     pub taker: Option<(Incarnation, u64)>,
+    /// A random number, shared by successive epochs that evict only peers which have timed out.
+    pub series: u64,
+    /// The number of an electorate by which all peers that this series has evicted were absent, or 0
+    /// in its first epoch.
+    pub absent_by: u64,
+}
+
+impl Epoch {
+    /// Returns whether a peer from an `earlier` epoch keeps its ranges without having consented.
+    ///
+    /// A peer that has `joined` while all the evicted ones were absent is not one of them, and has
+    /// never accepted their transfers.
+    pub(crate) fn spares(&self, earlier: Self, joined: u64) -> bool {
+        self.series == earlier.series && self.absent_by > 0 && joined >= self.absent_by
+    }
 }
 
 /// A proposed takeover, to which the peers must consent.
@@ -161,6 +176,10 @@ pub(crate) struct PeerRingState {
     pub statics: Box<[(ScopedSubnet, u128)]>,
     /// The ranges that the peer has divided, each with whether it has a network there.
     pub divided: Box<[(PoolRange, bool)]>,
+    /// The number of the last electorate that the peer adopted before it owned anything.
+    pub joined: u64,
+    /// The number of the peer's electorate when it first accepted a transfer in its current lease.
+    pub accepted_in: Option<u64>,
     /// The number of the peer's current electorate.
     pub electorate: u64,
     /// That electorate, and the later ones that the peer has accepted. Usually empty without a vote.
@@ -192,6 +211,13 @@ impl PeerRingState {
         self.transfers
             .iter()
             .filter(move |transfer| transfer.ring_subnet == *ring_subnet)
+    }
+
+    /// Returns whether the peer has accepted a transfer before an absence in `electorate` began, and
+    /// has not been in contact with the voters since.
+    pub(super) fn is_unconfirmed_in(&self, electorate: &Electorate) -> bool {
+        let accepted_in = self.accepted_in;
+        accepted_in.is_some_and(|number| electorate.has_absence_after(number))
     }
 
     /// Iterates over the divided ranges in which the peer has a network.
@@ -442,6 +468,8 @@ pub(super) mod tests {
                     used: Table::from_iter([(ring_subnet, 7)]),
                     statics: [(ring_subnet, base + 9)].into(),
                     divided: [((ring_subnet, range(16, 15)), true)].into(),
+                    joined: 0,
+                    accepted_in: None,
                     electorate: 0,
                     electorates: [].into(),
                 }

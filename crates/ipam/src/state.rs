@@ -97,6 +97,11 @@ pub struct State {
     pub contact: Option<Reading>,
     /// The hosts that vote, and those that are absent.
     pub electorates: Electorates,
+    /// The number of the last electorate that this incarnation adopted before it had obligations, and
+    /// that does not list it as absent.
+    pub joined: u64,
+    /// The number of the current electorate when this peer first accepted a transfer in its lease.
+    pub accepted_in: Option<u64>,
     /// The other peers' ring states, so that a dead peer's ranges are still known after all
     /// remaining peers restart.
     pub seen: Table<Incarnation, StoredPeerState>,
@@ -187,7 +192,7 @@ pub enum Entry {
     /// Another peer took over the ranges of an incarnation.
     Removed(Incarnation),
     /// The ring entered a new epoch. This peer owns nothing in it unless it consented to the
-    /// takeover that started it.
+    /// takeover that started it, or is spared.
     EnterEpoch(Epoch),
     /// This peer was evicted or lost its state, and starts an incarnation with this generation
     /// number.
@@ -242,6 +247,8 @@ impl State {
             revision: 0,
             contact: None,
             electorates: Electorates::default(),
+            joined: 0,
+            accepted_in: None,
             seen: Table::default(),
             ring_info: None,
             promised: Ballot::default(),
@@ -300,10 +307,11 @@ impl State {
             Entry::StoredPeerState(updates) => self.seen.extend(updates.clone()),
             Entry::Contact(at) => {
                 self.contact = Some(*at);
+                self.accepted_in = None;
                 self.electorates.record_age(*at);
             }
             Entry::AcceptElectorate(proposal) => self.electorates.accepted.push(proposal.clone()),
-            Entry::AdoptElectorate(chosen, at) => self.electorates.adopt(chosen, *at),
+            Entry::AdoptElectorate(chosen, at) => self.adopt_electorate(chosen, *at),
 
             // Addresses and networks.
             Entry::Hold(key, holder) => self.hold(*key, holder),
@@ -376,8 +384,8 @@ impl State {
             | Entry::Unbind(_)
             | Entry::Borrow(..)
             | Entry::Network(..)
-            | Entry::StoredPeerState(..)
-            | Entry::Contact(_) => false,
+            | Entry::StoredPeerState(..) => false,
+            Entry::Contact(_) => self.accepted_in.is_some(),
             // This peer's own proposals are published in its ring state.
             Entry::Agree(proposal) => proposal.taker.peer == self.owner,
             Entry::AbortTakeover => self.own_proposal().is_some(),
@@ -535,6 +543,14 @@ impl State {
     /// Returns whether this peer consented to the takeover that started `epoch`.
     pub(super) fn has_agreed_to(&self, epoch: Epoch) -> bool {
         self.agreed.is_some_and(|agreed| agreed.next == epoch)
+    }
+
+    /// Returns whether this peer keeps its ranges in a later `epoch` without having consented.
+    pub(super) fn is_spared_by(&self, epoch: Epoch) -> bool {
+        // This peer may have dealt with a peer that is known to be gone, so it must not miss the end
+        // of that takeover.
+        let is_waiting = self.agreed.is_some_and(|agreed| agreed.known_gone);
+        epoch.spares(self.epoch(), self.joined) && !is_waiting
     }
 
     /// Returns whether this peer owns an address.
@@ -744,6 +760,8 @@ impl State {
             used: used_counts.collect(),
             statics: self.statics.iter().copied().collect(),
             divided: self.divisions.flags().collect(),
+            joined: self.joined,
+            accepted_in: self.accepted_in,
             electorate: electorates.current.number,
             electorates: advertised.into(),
         })
@@ -771,6 +789,21 @@ impl State {
         }
 
         self.ring_info = Some(ring_info.clone());
+    }
+
+    fn adopt_electorate(&mut self, chosen: &Electorate, at: Reading) {
+        if !self.has_obligations() && !chosen.absent.contains_key(&self.incarnation()) {
+            self.joined = chosen.number;
+        }
+
+        for incarnation in self.electorates.current.dropped_by(chosen) {
+            let stored = self.seen.get(incarnation);
+            let peer_state = stored.and_then(StoredPeerState::peer_state);
+            if peer_state.is_some_and(|peer_state| peer_state.epoch < self.epoch()) {
+                self.seen.remove(incarnation);
+            }
+        }
+        self.electorates.adopt(chosen, at);
     }
 
     fn divide(&mut self, (ring_subnet, range): PoolRange, is_wanted: bool) {
@@ -870,6 +903,8 @@ impl State {
     }
 
     fn accept(&mut self, donor: Incarnation, transfers: &[Transfer]) {
+        self.accepted_in
+            .get_or_insert(self.electorates.current.number);
         for transfer in transfers {
             self.open(&transfer.ring_subnet).insert(transfer.range);
             self.divisions.settle(&transfer.ring_subnet, transfer.range);
@@ -914,16 +949,18 @@ impl State {
     }
 
     fn enter_epoch(&mut self, epoch: Epoch) {
+        if !self.has_agreed_to(epoch) {
+            // The stored ring states, votes and evictions may not hold in the new epoch. The peers
+            // in that epoch will advertise which apply.
+            if !self.is_spared_by(epoch) {
+                self.seen = Table::default();
+                self.electorates = Electorates::default();
+                self.joined = 0;
+            }
+            self.agreed = None;
+        }
         if let Some(ring_info) = &mut self.ring_info {
             ring_info.epoch = epoch;
-        }
-
-        // The stored ring states, votes and evictions may not hold in the new epoch. The peers in
-        // that epoch will advertise which apply.
-        if !self.has_agreed_to(epoch) {
-            self.agreed = None;
-            self.seen = Table::default();
-            self.electorates = Electorates::default();
         }
 
         // The epoch itself keeps an evicted peer out, so only its votes need a record.
@@ -949,6 +986,8 @@ impl State {
 
     fn start_incarnation(&mut self, generation: u64) {
         self.generation = generation;
+        self.joined = 0;
+        self.accepted_in = None;
         self.leaves = false;
 
         // The new incarnation owns nothing. It keeps the addresses in use, and so claims them.

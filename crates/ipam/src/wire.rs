@@ -125,7 +125,7 @@ fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
 pub(crate) const PAXOS_KEY: &[u8] = b"birth";
 
 /// Key of the record that holds a peer's ring state.
-pub(crate) const RING_STATE_KEY: &[u8] = b"part";
+pub(crate) const RING_STATE_KEY: &[u8] = weave_mesh::RING_STATE_ID;
 
 #[cfg(test)]
 mod tests {

@@ -1,13 +1,17 @@
-//! Decides which unreachable peers a takeover can do without.
+//! Decides which peers a takeover can do without.
 //!
 //! An unreachable peer may be running, and may have received ranges from the target. A takeover
 //! therefore waits for it, unless one of these holds:
 //!
 //! - An operator or the swarm has removed it.
 //! - It has timed out, and so is fenced.
-//! - Its last ring state shows that it knew of the absence of the target, and of all that have timed
-//!   out. It has refused their transfers since. Without this, no takeover would ever complete while
-//!   hosts keep leaving.
+//! - Its last ring state shows that it knew of the target's absence. It has since refused the target's
+//!   transfers, and those of any peer that may be passing one on. Without this, no takeover would ever
+//!   complete while hosts keep leaving.
+//!
+//! A peer that has died seems reachable for a few seconds, and a busy autoscaling group always has
+//! such a peer. The peers without a vote that the new epoch [spares](crate::ring::Epoch::spares) are
+//! therefore not asked at all.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +19,7 @@ use weave_common::types::PeerId;
 
 use super::context::Context;
 use super::tally::Tally;
-use crate::ring::Incarnation;
+use crate::ring::{Epoch, Incarnation};
 
 /// Returns the incarnations that have been absent for the takeover timeout, if a majority of the
 /// voters is there to confirm that.
@@ -47,7 +51,7 @@ pub(super) fn timed_out(cx: &Context) -> BTreeSet<Incarnation> {
 pub(super) fn required_consents(cx: &Context, target: Incarnation) -> BTreeSet<PeerId> {
     let state = cx.state();
     let timed_out = timed_out(cx);
-    let informed_since = informed_since(cx, timed_out.iter().chain([&target]));
+    let informed_since = informed_since(cx, &target);
     let absent = &state.electorates.current.absent;
 
     // A reachable peer may have received a transfer before its first ring state has arrived here.
@@ -58,6 +62,20 @@ pub(super) fn required_consents(cx: &Context, target: Incarnation) -> BTreeSet<P
             && informed_since.is_some_and(|since| peer_state.electorate >= since);
         if !is_informed && !timed_out.contains(&incarnation) && !cx.peers.is_evicted(peer) {
             required.insert(peer);
+        }
+    }
+
+    if let Some(absent_by) = absent_by(cx, target) {
+        let next = Epoch {
+            absent_by,
+            ..state.epoch()
+        };
+        let voters = BTreeSet::from_iter(Tally::of_reachable(state, &cx.peers).other_voters());
+        for (peer, peer_state) in cx.ring_peers() {
+            let has_vote = voters.contains(&peer_state.incarnation(peer));
+            if next.spares(peer_state.epoch, peer_state.joined) && !has_vote {
+                required.remove(&peer);
+            }
         }
     }
 
@@ -78,29 +96,31 @@ pub(super) fn required_consents(cx: &Context, target: Incarnation) -> BTreeSet<P
     required
 }
 
-/// Returns the number of the first electorate that lists the absences of all `donors`, unless one of
-/// them has made transfers that this peer does not know.
-fn informed_since<'a>(cx: &Context, donors: impl Iterator<Item = &'a Incarnation>) -> Option<u64> {
+/// Returns [`Epoch::absent_by`] for the takeover of `target`, or `None` if that must start a new series.
+pub(super) fn absent_by(cx: &Context, target: Incarnation) -> Option<u64> {
+    let has_removal = cx.ring_peers().any(|(peer, _)| cx.peers.is_evicted(peer));
+    if has_removal || !timed_out(cx).contains(&target) {
+        return None;
+    }
+
+    let since = informed_since(cx, &target)?;
+    Some(since.max(cx.state().epoch().absent_by))
+}
+
+/// Returns the number of the first electorate that lists the absence of `donor`, unless that has made
+/// transfers which this peer does not know.
+fn informed_since(cx: &Context, donor: &Incarnation) -> Option<u64> {
     let tally = Tally::of_reachable(cx.state(), &cx.peers);
     if !tally.has_majority() {
         return None;
     }
 
-    let mut since = 0;
-    for donor in donors {
-        since = since.max(tally.absence(donor)?.since);
-
-        let known = cx.peers.view().get(donor);
-        let next = known.map_or(0, |peer_state| peer_state.next_transfer);
-        let theirs = cx
-            .peers
-            .view()
-            .iter()
-            .map(|(_, other)| other.taken.get(donor));
-        let mut accepted = theirs.chain([cx.state().taken.get(donor)]).flatten();
-        if accepted.any(|number| *number >= next) {
-            return None;
-        }
+    let view = cx.peers.view();
+    let next = view.get(donor).map_or(0, |known| known.next_transfer);
+    let theirs = view.iter().map(|(_, other)| other.taken.get(donor));
+    let mut accepted = theirs.chain([cx.state().taken.get(donor)]).flatten();
+    if accepted.any(|number| *number >= next) {
+        return None;
     }
-    Some(since)
+    Some(tally.absence(donor)?.since)
 }

@@ -151,6 +151,11 @@ impl Fence {
         }
     }
 
+    /// Discards a renewal in progress, so that the next lease begins after the present moment.
+    pub(super) fn restart_renewal(&mut self) {
+        self.renewal = None;
+    }
+
     pub(super) fn is_renewing(&self) -> bool {
         self.renewal.is_some()
     }
@@ -166,6 +171,14 @@ impl Fence {
         if self.clock(now).is_trusted && !was_trusted {
             return true;
         }
+
+        // Other peers refuse this one's transfers until then.
+        let electorate = &state.electorates.current;
+        let accepted_in = state.accepted_in;
+        if accepted_in.is_some_and(|number| electorate.has_absence_after(number)) {
+            return true;
+        }
+
         let age = self.lease_age(state, now);
         age.is_none_or(|age| age >= self.renewal_interval())
     }

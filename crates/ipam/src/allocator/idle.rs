@@ -12,6 +12,7 @@ use tracing::debug;
 
 use super::context::Context;
 use super::transfer::{check_can_donate, start_transfer};
+use super::voting::takeover_after;
 use crate::ScopedSubnet;
 use crate::range::{Range, address};
 use crate::ring::{PoolRange, slots_of};
@@ -64,11 +65,12 @@ impl Idle {
             }
 
             // The bindings show at once that a named segment is unused. Docker's list lags behind.
-            let has_timed_out = self.has_timed_out(cx, &whole(&subnet));
-            if has_timed_out {
+            let is_unused =
+                subnet.segment.is_some() || self.is_idle_for(cx, &whole(&subnet), IDLE_TIMEOUT);
+            if self.is_idle_for(cx, &whole(&subnet), return_delay(cx, subnet)) {
                 return_ranges(cx, subnet);
             }
-            if (has_timed_out || subnet.segment.is_some()) && cx.state().can_close(&subnet) {
+            if is_unused && cx.state().can_close(&subnet) {
                 debug!(subnet = %subnet.net, "closing an unused ring subnet");
                 cx.ledger.persist(Entry::Close(subnet));
             }
@@ -77,7 +79,7 @@ impl Idle {
 
     fn collect_divisions(&self, cx: &mut Context) {
         for range in Vec::from_iter(cx.state().divisions.wanted()) {
-            if self.has_timed_out(cx, &range) {
+            if self.is_idle_for(cx, &range, IDLE_TIMEOUT) {
                 cx.ledger.persist(Entry::Divide(range, false));
             }
         }
@@ -96,9 +98,9 @@ impl Idle {
         }
     }
 
-    fn has_timed_out(&self, cx: &Context, range: &PoolRange) -> bool {
+    fn is_idle_for(&self, cx: &Context, range: &PoolRange, time: Duration) -> bool {
         let since = self.since.get(range);
-        since.is_some_and(|since| cx.now() >= *since + IDLE_TIMEOUT)
+        since.is_some_and(|since| cx.now() >= *since + time)
     }
 
     /// Returns whether a network or a container on this host may need addresses from a range.
@@ -119,15 +121,19 @@ impl Idle {
     }
 }
 
+/// Returns how long this peer keeps its ranges in an idle ring subnet.
+fn return_delay(cx: &Context, subnet: ScopedSubnet) -> Duration {
+    // While a static address stays here, its container can start without any other host.
+    let mut statics = cx.state().statics.iter();
+    if statics.any(|(other, _)| *other == subnet) {
+        return takeover_after(cx).max(IDLE_TIMEOUT);
+    }
+    IDLE_TIMEOUT
+}
+
 /// Transfers this peer's ranges in a ring subnet to the reachable owners of their slots.
 fn return_ranges(cx: &mut Context, subnet: ScopedSubnet) {
-    // A static address stays on the host that has used it.
-    let state = cx.state();
-    if state.statics.iter().any(|(other, _)| *other == subnet) {
-        return;
-    }
-
-    let owned = state.owned(&subnet);
+    let owned = cx.state().owned(&subnet);
     let mut transfers = Vec::new();
     for (to, peer_state) in cx.recipients() {
         for slot in slots_of(&subnet, &peer_state.slots, peer_state.slots_total).iter() {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use weave_common::types::PeerId;
 
 use super::ledger::Ledger;
+use crate::electorate::Electorate;
 use crate::ring::{Epoch, Incarnation, PeerRingState, View};
 use crate::state::{Entry, State, StoredPeerState};
 
@@ -111,6 +112,9 @@ impl Peers {
             Ordering::Greater => self.insert(owner, peer_state),
             _ if state.removed.contains(&incarnation) => false,
             Ordering::Equal => self.insert(owner, peer_state),
+            Ordering::Less if state.epoch().spares(peer_state.epoch, peer_state.joined) => {
+                self.insert(owner, peer_state)
+            }
             // Others may own whatever the peer has acquired since this epoch began without it.
             Ordering::Less if self.view.get(&incarnation).is_some() => false,
             Ordering::Less => {
@@ -234,6 +238,17 @@ impl Peers {
         };
         self.doubtful.extend(self.view.extract(is_earlier));
         self.invalidate();
+    }
+
+    /// Drops the absent peers that a `chosen` electorate no longer names, unless they have returned to
+    /// this epoch. A peer that was spared may have skipped the epoch that evicted them.
+    pub(super) fn drop_evicted(&mut self, state: &State, chosen: &Electorate) {
+        for incarnation in state.electorates.current.dropped_by(chosen) {
+            let peer_state = self.view.get(incarnation);
+            if peer_state.is_some_and(|peer_state| peer_state.epoch < state.epoch()) {
+                self.remove(*incarnation);
+            }
+        }
     }
 
     /// Drops an incarnation whose ranges have been taken over.

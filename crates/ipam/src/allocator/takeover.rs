@@ -11,25 +11,28 @@
 //!    ranges that no peer owns.
 //!
 //! Peers consent to one takeover at a time. If two takers compete, the lower peer ID wins. An
-//! unreachable peer blocks the takeover unless it can be [left out](super::absentees).
+//! unresponsive peer blocks the takeover unless it can be [left out](super::absentees).
 //!
 //! A peer that is left out may be alive, as after an operator's mistake or a long partition.
 //! Every takeover without unanimous consent therefore starts a new [`Epoch`]. A peer that learns of
-//! a later epoch to which it did not consent gives up its ranges and claims the addresses that its
-//! containers use. It consents to such a takeover only when the taker asks it to. Otherwise it could
-//! find a proposal that has already been completed without it, and keep ranges that were taken.
+//! a later epoch to which it did not consent, and which does not spare it, gives up its ranges and
+//! claims the addresses that its containers use. It consents to such a takeover only when the taker
+//! asks it to. Otherwise it could find a proposal that has already been completed without it, and
+//! keep ranges that were taken.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use rand::RngExt as _;
 use tracing::{debug, info, warn};
 use weave_common::types::PeerId;
 
-use super::absentees::{required_consents, timed_out};
+use super::absentees::{absent_by, required_consents, timed_out};
 use super::context::Context;
 use super::tally::Tally;
 use super::transfer::serve_claims;
+use super::voting::{age, takeover_after};
 use crate::ScopedSubnet;
 use crate::range::{RangeSet, describe};
 use crate::ring::{Epoch, Incarnation, PeerRingState, TakeoverProposal};
@@ -233,9 +236,13 @@ impl Takeovers {
         let delay = if cx.peers.is_evicted_here(target.peer) {
             Duration::ZERO
         } else {
-            let distance = |peer: PeerId| distance(peer, target.peer);
-            let own = distance(cx.config().me);
-            let others = cx.recipients().map(|(other, _)| distance(other.peer));
+            // A newcomer may be short-lived, and would take the ranges and slots with it.
+            let order = |taker: Incarnation| {
+                let is_newcomer = age(cx, &taker) < takeover_after(cx);
+                (is_newcomer, distance(taker.peer, target.peer))
+            };
+            let own = order(cx.state().incarnation());
+            let others = cx.recipients().map(|(other, _)| order(other));
             let rank = others.filter(|other| *other < own).count();
             STAGGER_DELAY * rank.min(MAX_STAGGER_STEPS) as u32
         };
@@ -289,7 +296,7 @@ impl Takeovers {
             return;
         }
 
-        let next_epoch = epoch_after(cx, &required);
+        let next_epoch = epoch_after(cx, target, &required);
         match in_progress {
             None => propose(cx, target, next_epoch),
             // The proposal promised unanimous consent, so it must be replaced by one with a new
@@ -433,19 +440,20 @@ impl Takeovers {
 
     /// Enters a later epoch.
     ///
-    /// Unless this peer consented to the takeover that started the epoch, others may now own its
-    /// ranges, so it starts a new incarnation. A peer that has just joined skips that: it owns
-    /// nothing, and may simply have received a state from before the takeover first.
+    /// Unless this peer consented to the takeover that started the epoch, or is spared, others may
+    /// now own its ranges, so it starts a new incarnation. A peer that has just joined skips that: it
+    /// owns nothing, and may simply have received a state from before the takeover first.
     ///
     /// `evicted_by_us` is the nickname of the peer that advertised the epoch, if this side had
     /// evicted that peer in turn.
     fn enter_epoch(&mut self, cx: &mut Context, epoch: Epoch, evicted_by_us: Option<&str>) {
         let has_consented = cx.state().has_agreed_to(epoch);
+        let is_spared = cx.state().is_spared_by(epoch);
         debug!(
             weight = epoch.weight,
-            has_consented, "entering a new ring epoch"
+            has_consented, is_spared, "entering a new ring epoch"
         );
-        if has_consented {
+        if has_consented || is_spared {
             cx.ledger.persist(Entry::EnterEpoch(epoch));
             return;
         }
@@ -629,7 +637,11 @@ pub(super) fn handle_eviction_check(cx: &mut Context, sender: Incarnation, id: u
 }
 
 /// Proposes to take over the ranges of `target`. The proposal is published in the ring state.
-fn propose(cx: &mut Context, target: Incarnation, next_epoch: Epoch) {
+fn propose(cx: &mut Context, target: Incarnation, mut next_epoch: Epoch) {
+    if next_epoch != cx.state().epoch() && next_epoch.absent_by == 0 {
+        next_epoch.series = cx.rng.random();
+    }
+
     let state = cx.state();
     let proposal = TakeoverProposal {
         incarnation: target,
@@ -705,7 +717,7 @@ fn is_known_gone(cx: &Context, incarnation: &Incarnation) -> bool {
 }
 
 /// Returns the epoch that follows a takeover with the consent of `required`.
-fn epoch_after(cx: &Context, required: &BTreeSet<PeerId>) -> Epoch {
+fn epoch_after(cx: &Context, target: Incarnation, required: &BTreeSet<PeerId>) -> Epoch {
     let state = cx.state();
     let absent = state.electorates.current.absent.keys();
     let unknown = absent.filter(|one| !state.removed.contains(one) && !cx.is_superseded(one));
@@ -721,6 +733,8 @@ fn epoch_after(cx: &Context, required: &BTreeSet<PeerId>) -> Epoch {
     Epoch {
         weight: state.epoch().weight.saturating_add(consenting * consenting),
         taker: Some((state.incarnation(), state.revision + 1)),
+        series: state.epoch().series,
+        absent_by: absent_by(cx, target).unwrap_or(0),
     }
 }
 

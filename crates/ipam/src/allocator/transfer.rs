@@ -49,7 +49,7 @@ pub(super) fn process_transfers(
     if let Some(&number) = peer_state.taken.get(&cx.state().incarnation()) {
         handle_acknowledgement(cx, incarnation, number);
     }
-    accept_transfers(cx, searches, incarnation, &peer_state.transfers);
+    accept_transfers(cx, searches, incarnation, peer_state);
     serve_claims(cx, incarnation, peer_state);
 }
 
@@ -251,19 +251,24 @@ fn accept_transfers(
     cx: &mut Context,
     searches: &mut Searches,
     donor: Incarnation,
-    transfers: &[Transfer],
+    peer_state: &PeerRingState,
 ) {
     // The taker gets whatever this peer had not accepted when it consented, or when it learned of the
     // donor's absence.
-    let is_absent = cx.state().electorates.current.absent.contains_key(&donor);
-    if is_absent || cx.state().has_agreed_to_evict(donor) {
+    let electorate = &cx.state().electorates.current;
+    if electorate.absent.contains_key(&donor) || cx.state().has_agreed_to_evict(donor) {
+        return;
+    }
+
+    // The donor may have the range from a peer that is absent now, without the majority knowing.
+    if peer_state.is_unconfirmed_in(electorate) {
         return;
     }
 
     let me = cx.state().incarnation();
     let last_accepted = cx.state().taken.get(&donor).copied();
     let mut accepted = Vec::new();
-    for transfer in transfers {
+    for transfer in &peer_state.transfers {
         let is_new = last_accepted.is_none_or(|last| transfer.number > last);
         if transfer.to == me && is_new && transfer.range.is_within(&transfer.ring_subnet) {
             accepted.push(transfer.clone());
@@ -291,5 +296,6 @@ fn accept_transfers(
         }
         searches.handle_transfer(donor.peer, transfer);
     }
+    cx.fence.restart_renewal();
     cx.ledger.persist(Entry::Accept(donor, accepted));
 }

@@ -147,6 +147,7 @@ impl Voting {
             "adopting an electorate"
         );
         self.due_at = None;
+        cx.peers.drop_evicted(cx.ledger.state(), &chosen);
         let clock = cx.clock();
         cx.ledger.persist(Entry::AdoptElectorate(chosen, clock));
 
@@ -168,6 +169,12 @@ pub(super) fn is_sole_witness(cx: &Context) -> bool {
         is_missed |= peer_state.electorate < current;
     }
     is_missed
+}
+
+/// Returns the time since an incarnation began, by the wall clock.
+pub(super) fn age(cx: &Context, incarnation: &Incarnation) -> Duration {
+    let began = Duration::from_millis(incarnation.generation);
+    cx.clock().time.saturating_sub(began)
 }
 
 /// Returns the voters that the electorate should have.
@@ -198,10 +205,8 @@ fn is_established(cx: &Context, incarnation: &Incarnation) -> bool {
         let peer_state = cx.peers.view().get(incarnation);
         peer_state.map(|peer_state| &peer_state.slots)
     };
-
-    let joined = Duration::from_millis(incarnation.generation);
-    let age = cx.clock().time.saturating_sub(joined);
-    slots.is_some_and(|slots| !slots.is_empty()) || age >= takeover_after(cx).max(MIN_PROBATION)
+    let probation = takeover_after(cx).max(MIN_PROBATION);
+    slots.is_some_and(|slots| !slots.is_empty()) || age(cx, incarnation) >= probation
 }
 
 fn fill(
@@ -286,6 +291,6 @@ fn absence_delay(cx: &Context) -> Duration {
 }
 
 /// A peer that takes nothing over still votes, since the others may.
-fn takeover_after(cx: &Context) -> Duration {
+pub(super) fn takeover_after(cx: &Context) -> Duration {
     cx.config().takeover_after.unwrap_or(TAKEOVER_AFTER)
 }

@@ -2,6 +2,7 @@
 
 use super::statics::Pair;
 use super::*;
+use crate::divisions::CAPACITY;
 
 /// A range in the second peer's half of its subnet.
 fn pool() -> Pool {
@@ -39,4 +40,19 @@ fn share_arrives_unasked_and_is_stored() {
 
     let snapshot = Entry::Snapshot(Box::new(pair.allocator(0).state().clone()));
     assert_eq!(wire::decode_exact(&wire::encode(&snapshot)), Some(snapshot));
+}
+
+#[test]
+fn too_many_ranges_are_reported() {
+    let mut pair = Pair::new();
+    let (network, segment) = ("web".parse().unwrap(), SegmentId::of_name("web"));
+    for number in 0..CAPACITY {
+        let prefix = format!("10.{}.{}", 100 + number / 256, number % 256);
+        let pool = format!("weave-local-{prefix}.0/24-{prefix}.0/28#{number}");
+        pair.allocator(0)
+            .bind_pool(pool.parse().unwrap(), &network, &segment);
+    }
+
+    let warnings = pair.allocator(0).status().warnings;
+    assert!(warnings[0].message.contains("--ip-range"), "{warnings:?}");
 }
