@@ -20,8 +20,8 @@ use weave_mesh::password::{PasswordKey, Passwords, RotationId};
 use weave_mesh::signature::{Signer, x25519_key};
 use weave_mesh::state::{Action, ConnId, KnownPeer, Lapse, MeshState, MeshStateConfig, Session};
 use weave_mesh::{
-    CacheWrite, ConnectionState, Key, Kind, Membership, MeshEvent, Presence, Records, Refusal,
-    TargetStatus,
+    CacheWrite, ConnectionState, Key, Kind, Membership, MeshEvent, Presence, RING_STATE_ID,
+    Records, Refusal, TargetStatus,
 };
 use x25519_dalek::{PublicKey, StaticSecret};
 
@@ -289,7 +289,6 @@ impl Sim {
             discovery: setup.discovery,
             conn_limit: setup.conn_limit,
             forget_after: setup.forget_after,
-            max_dead_members: 1,
             known: node.map_or_else(Vec::new, |node| node.stored.clone()),
             lapsed: node.map_or_else(BTreeMap::new, |node| node.lapsed.clone()),
             renewed: None,
@@ -1344,22 +1343,67 @@ fn a_member_that_has_left_is_not_missing_on_a_host_that_was_down() {
 }
 
 #[test]
-fn dead_members_are_forgotten_only_beyond_the_limit() {
+fn a_dead_member_is_forgotten_although_the_others_keep_restarting() {
+    let setup = Setup {
+        forget_after: Duration::from_secs(300),
+        ..Setup::default()
+    };
+    let mut sim = connected(4, 5, &setup);
+    let ring_state = Records::from_iter([(RING_STATE_ID, b"ranges")]);
+    let owner = &mut sim.nodes[4].state;
+    owner.set_records(Kind::RING, &ring_state, sim.now).unwrap();
+    sim.drain(4);
+    sim.run(ms(1000));
+
+    sim.kill(3);
+    sim.kill(4);
+    for round in 0..9 {
+        sim.restart(round % 3, &setup, false);
+        sim.run(Duration::from_secs(45));
+    }
+
+    // The host that owns addresses is left to the allocator.
+    for node in sim.alive() {
+        let peers = node.state.status(sim.now).peers;
+        let knows = |index: usize| peers.iter().any(|peer| peer.id == sim.nodes[index].id);
+        assert!(!knows(3) && knows(4));
+    }
+}
+
+#[test]
+fn a_host_that_is_cut_off_forgets_nobody() {
     let setup = Setup {
         forget_after: Duration::from_secs(60),
         ..Setup::default()
     };
-    let mut sim = Sim::new(4, 5, &setup);
-    seed_one_each(&mut sim);
-    sim.run(ms(5000));
-    sim.kill(2);
-    sim.run(Duration::from_secs(70));
+    let mut sim = connected(4, 3, &setup);
+    sim.partition(|index| u32::from(index == 0));
+    sim.run(Duration::from_secs(120));
+    assert!(sim.nodes[0].forgotten.is_empty());
+
+    sim.partition(|_| 0);
+    sim.run_until("healing", ms(120_000), Sim::converged);
+    assert!(sim.nodes[0].forgotten.is_empty());
+}
+
+#[test]
+fn a_host_that_was_down_does_not_miss_a_member_whose_marker_is_gone() {
+    let mut sim = full_mesh(4, 4);
+    sim.run(ms(10_000));
+    sim.kill(0);
     sim.kill(3);
-    let id = sim.nodes[2].id.max(sim.nodes[3].id);
-    sim.run(Duration::from_secs(50));
-    assert!(sim.alive().all(|node| node.forgotten.is_empty()));
-    sim.run(Duration::from_secs(20));
-    assert!(sim.alive().all(|node| node.forgotten.contains(&id)));
+    sim.run(ms(10_000));
+
+    let id = sim.nodes[3].id;
+    sim.nodes[1].state.forget(id, sim.now);
+    sim.drain(1);
+    sim.run(ms(10_000));
+    reboot(&mut sim, &[1, 2]);
+    sim.run(Duration::from_secs(3600));
+
+    reboot(&mut sim, &[0]);
+    sim.run(ms(40_000));
+    assert_missing(&mut sim, &[]);
 }
 
 #[test]
@@ -1514,7 +1558,6 @@ fn a_new_identity_is_kept_for_an_hour() {
             discovery: true,
             conn_limit: 9,
             forget_after: Duration::from_secs(9),
-            max_dead_members: 1,
             known: Vec::new(),
             lapsed: BTreeMap::new(),
             renewed: Some(sim.now),

@@ -4,22 +4,19 @@
 //! the only evidence of a host that has not come back.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use weave_common::types::PeerId;
 
 use super::dial::KnownPeer;
-use super::peers::{FAILURE_TIMEOUT, Peers};
 
 /// The absent members. The set only ever shrinks.
 #[derive(Debug)]
 pub(super) struct Absent {
     nicknames: BTreeMap<PeerId, String>,
-    fail_at: Instant,
 }
 
 impl Absent {
-    pub(super) fn new(known: &[KnownPeer], now: Instant) -> Self {
+    pub(super) fn new(known: &[KnownPeer]) -> Self {
         let mut nicknames = BTreeMap::new();
         for peer in known {
             if let Some(nickname) = &peer.nickname {
@@ -27,10 +24,7 @@ impl Absent {
             }
         }
 
-        Self {
-            nicknames,
-            fail_at: now + FAILURE_TIMEOUT,
-        }
+        Self { nicknames }
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = PeerId> {
@@ -43,12 +37,6 @@ impl Absent {
 
     pub(super) fn nickname(&self, peer: PeerId) -> Option<&str> {
         self.nicknames.get(&peer).map(String::as_str)
-    }
-
-    /// Returns those that have had enough time to connect, or that had already failed.
-    pub(super) fn failed(&self, peers: &Peers, now: Instant) -> Vec<PeerId> {
-        let has_failed = |peer: &PeerId| now >= self.fail_at || peers.has_failed(*peer);
-        self.ids().filter(has_failed).collect()
     }
 
     /// Drops a peer whose records have arrived, or that is no longer a member. Returns whether it

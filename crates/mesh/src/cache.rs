@@ -68,6 +68,11 @@ impl Cache {
         self.due.get_or_insert(soon.max(allowed));
     }
 
+    /// Makes the next write for `owner` replace its file.
+    pub(super) fn compact(&mut self, owner: PeerId) {
+        self.files.remove(&owner);
+    }
+
     /// Returns the deadline for [`flush`](Self::flush).
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.due
@@ -257,7 +262,6 @@ mod tests {
             discovery: true,
             conn_limit: 10,
             forget_after: Duration::MAX,
-            max_dead_members: 0,
             known: Vec::new(),
             lapsed: BTreeMap::new(),
             renewed: None,

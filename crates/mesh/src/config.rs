@@ -102,10 +102,8 @@ pub struct MeshStateConfig {
     pub discovery: bool,
     /// Maximum number of concurrent sessions.
     pub conn_limit: usize,
-    /// How long a peer may be unreachable before it is removed permanently.
+    /// How long a peer may be unreachable before it is forgotten, unless it may own addresses.
     pub forget_after: Duration,
-    /// How many members are kept beyond `forget_after`, so that the status still misses them.
-    pub max_dead_members: usize,
     /// The peers persisted by the previous instance.
     pub known: Vec<KnownPeer>,
     /// The lapsed peers persisted by the previous instance.

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use weave_common::golden::{LATER_FIELDS, assert_bytes, assert_format};
 use weave_common::types::{PeerId, Secret};
 
-use super::gossip::message::{Delta, Digest, Goodbye, Message, Position, Routed};
+use super::gossip::message::{Delta, Digest, Goodbye, Message, Position, Routed, Unreachable};
 use super::gossip::records::{LinkInfo, PeerInfo};
 use super::gossip::replica::Replica;
 use super::password::roster::RotationInfo;
@@ -219,6 +219,12 @@ fn rotations() {
         lapsed::decode,
     );
     assert_message("message/keyring", &Message::Keyring(Arc::new(keyring)));
+
+    let unreachable = Unreachable {
+        uptime: 3,
+        peers: vec![(ONE, 4)],
+    };
+    assert_message("message/unreachable", &Message::Unreachable(unreachable));
 }
 
 /// The initiator of a session, written from the specification alone.

@@ -74,6 +74,10 @@ pub use crate::session::membership::{
 };
 pub use crate::session::refusal::Refusal;
 
+/// The ID of the [`Kind::RING`] record of a peer that may own addresses. The mesh keeps such a peer
+/// until the allocator lets it go.
+pub const RING_STATE_ID: &[u8] = b"part";
+
 /// The type of a record or message, which determines the subsystem that handles it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Kind(pub u8);

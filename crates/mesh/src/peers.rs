@@ -195,27 +195,42 @@ impl Peers {
         self.next_failure.get_or_insert(now + FAILURE_TIMEOUT);
     }
 
+    /// Backdates the times of a peer that has been unreachable for another host `since` then.
+    pub(super) fn backdate_expiry(&mut self, peer: PeerId, since: Instant, now: Instant) {
+        if !self.is_reachable(peer) {
+            let own = self.unreachable_since.entry(peer).or_insert(since);
+            *own = since.min(*own);
+            self.next_failure = Some(now);
+        }
+    }
+
     pub(super) fn cancel_expiry(&mut self, peer: PeerId) {
         self.unreachable_since.remove(&peer);
+        self.failed.remove(&peer);
+    }
+
+    /// Iterates over the unreachable peers, each with the time when it became so.
+    pub(super) fn unreachable(&self) -> impl Iterator<Item = (PeerId, Instant)> {
+        self.unreachable_since
+            .iter()
+            .map(|(peer, since)| (*peer, *since))
     }
 
     /// Returns the peers that have been unreachable for at least `retention`.
     pub(super) fn expired(&self, retention: Duration, now: Instant) -> Vec<PeerId> {
-        self.unreachable_since
-            .iter()
-            .filter(|(_, since)| now.duration_since(**since) >= retention)
-            .map(|(peer, _)| *peer)
+        self.unreachable()
+            .filter(|(_, since)| now.duration_since(*since) >= retention)
+            .map(|(peer, _)| peer)
             .collect()
     }
 
     /// Removes a peer and reports it as forgotten.
     pub(super) fn forget(&mut self, peer: PeerId, actions: &mut Actions, now: Instant) {
         self.set_info(peer, None);
-        self.cancel_expiry(peer);
         self.excluded.remove(&peer);
         self.forgotten_at.insert(peer, now);
         self.set_unreachable(peer, actions);
-        self.failed.remove(&peer);
+        self.cancel_expiry(peer);
         tracing::debug!(%peer, "peer was forgotten");
         actions.event(MeshEvent::Forgotten { peer });
     }

@@ -49,10 +49,6 @@ use crate::session::refusal::Penalty;
 /// a host that is switched off over a long weekend.
 const FORGET_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// How many members are exempt from [`FORGET_AFTER`]. Without a limit, a fleet that replaces its
-/// hosts and never removes them would fill the replica.
-const MAX_DEAD_MEMBERS: usize = 256;
-
 struct Connection {
     queue: SendQueue,
     task: AbortHandle,
@@ -724,7 +720,6 @@ fn state_config(
         discovery: config.discovery,
         conn_limit: config.conn_limit,
         forget_after: FORGET_AFTER,
-        max_dead_members: MAX_DEAD_MEMBERS,
         known: persistent.peers.clone(),
         lapsed: trust.map(|trust| trust.lapsed.clone()).unwrap_or_default(),
         renewed: identity.renewed(),

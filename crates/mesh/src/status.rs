@@ -47,7 +47,11 @@ impl StatusView<'_> {
         let mut peers = self.peers();
         let mut shut_out = self.shut_out(&peers);
         let mut missing = Vec::new();
-        for peer in self.absent.failed(self.peers, now) {
+        for peer in self
+            .absent
+            .ids()
+            .filter(|peer| self.peers.has_failed(*peer))
+        {
             peers.push(self.peer(peer));
             if self.lapsed.contains(peer) {
                 shut_out.push(peer);

@@ -193,6 +193,14 @@ impl Broadcast {
         self.prunes.remove(&conn);
     }
 
+    /// Drops the tree of an owner that the replica no longer has.
+    pub(crate) fn remove_owner(&mut self, owner: PeerId) {
+        self.parents.remove(&owner);
+        for neighbour in self.neighbours.values_mut() {
+            neighbour.views.remove(&owner);
+        }
+    }
+
     /// Starts anti-entropy on a new session, if this peer initiated it.
     pub(crate) fn start_sync(&self, conn: ConnId, cx: &mut Context<'_>) {
         let Some(neighbour) = self.neighbours.get(&conn) else {

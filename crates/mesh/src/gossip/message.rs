@@ -168,6 +168,16 @@ pub enum Goodbye {
     Shutdown,
 }
 
+/// For how long peers have been unreachable. Neighbours exchange this, so that the times do not start
+/// again on each host that restarts or joins.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unreachable {
+    /// For how many seconds the sender's daemon has been running.
+    pub uptime: u64,
+    /// Each peer that the sender cannot reach, with the duration in seconds.
+    pub peers: Vec<(PeerId, u64)>,
+}
+
 /// A message within a session. New variants must be added at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
@@ -193,10 +203,12 @@ pub enum Message {
     Summary(Vec<u32>),
     /// The sender's history of the password.
     Keyring(Arc<Keyring>),
+    /// The peers that the sender cannot reach.
+    Unreachable(Unreachable),
 }
 
 /// The number of [`Message`] variants.
-const KINDS: u8 = 11;
+const KINDS: u8 = 12;
 
 /// An error decoding a [`Message`].
 #[derive(Debug, Error, Clone, PartialEq, Eq)]

@@ -31,7 +31,7 @@ const TOMBSTONE_RETENTION: Duration = Duration::from_secs(600);
 const MAX_TOMBSTONES: usize = 1024;
 
 /// Maximum number of owners, so that a faulty peer cannot exhaust this host's memory.
-const MAX_OWNERS: usize = 8192;
+pub(crate) const MAX_OWNERS: usize = 8192;
 
 /// Memory quota for all records received from one neighbour, including relayed ones. A mesh of 200
 /// hosts with 200 containers each needs about a fifth of it.

@@ -37,7 +37,9 @@ fn range_of(owner: PeerId) -> usize {
 
 fn summary(positions: impl Iterator<Item = (PeerId, Position)>) -> Vec<u32> {
     let mut summary = vec![0_u32; RANGES];
-    for (owner, position) in positions {
+
+    // A host that has never known a forgotten peer does not accept its marker.
+    for (owner, position) in positions.filter(|(_, position)| !position.is_forgotten()) {
         let range = &mut summary[range_of(owner)];
         *range = range.wrapping_add(checksum(owner, position));
     }

@@ -185,6 +185,11 @@ impl Roster {
         self.diverged.remove(&peer);
     }
 
+    /// Drops the proof of a peer that has long been forgotten. Its next session or record has another.
+    pub(crate) fn drop_proof(&mut self, peer: PeerId) {
+        self.proven.remove(&peer);
+    }
+
     /// Decodes a record, provided that it has a valid proof from a peer that was not removed.
     fn verify(&self, owner: PeerId, value: Option<&[u8]>) -> Option<RotationInfo> {
         let keyring = self.keyring()?;

@@ -134,6 +134,7 @@ pub struct MeshState {
     /// Whether the paths to all peers must be chosen again, and not only to the dirty ones.
     are_paths_outdated: bool,
 
+    started_at: Instant,
     persist_at: Option<Instant>,
     housekeeping_at: Instant,
     housekeeping_rounds: u64,
@@ -151,7 +152,11 @@ impl MeshState {
         }
 
         let failed = config.known.iter().filter(|known| known.has_failed);
-        let peers = Peers::new(failed.map(|known| known.id).collect());
+        let mut peers = Peers::new(failed.map(|known| known.id).collect());
+        let absent = Absent::new(&config.known);
+        for peer in absent.ids() {
+            peers.start_expiry(peer, now);
+        }
 
         let mut state = Self {
             rng,
@@ -172,11 +177,12 @@ impl MeshState {
             link_advertiser: LinkAdvertiser::default(),
             router: Router::new(config.id, relay_auth, now),
             peers,
-            absent: Absent::new(&config.known, now),
+            absent,
             problems: Problems::default(),
             chooser: AddressChooser::new(now),
             is_choice_outdated: true,
             are_paths_outdated: false,
+            started_at: now,
             persist_at: None,
             housekeeping_at: now + HOUSEKEEPING_INTERVAL,
             housekeeping_rounds: 0,
@@ -252,6 +258,7 @@ impl MeshState {
             Message::Summary(summary) => self.handle_summary(conn, &summary, now),
             Message::Redirect(others) => self.handle_redirect(conn, &others, now),
             Message::Keyring(keyring) => self.handle_keyring(conn, &keyring, now),
+            Message::Unreachable(theirs) => self.handle_unreachable(conn, &theirs, now),
         }
     }
 
@@ -651,6 +658,7 @@ impl MeshState {
 
         let (broadcast, mut cx) = self.gossip(now);
         broadcast.start_sync(conn, &mut cx);
+        self.send_unreachable(conn, now);
     }
 
     /// Returns whether a session with a new neighbour can be kept, evicting another if necessary.
@@ -1098,6 +1106,9 @@ impl MeshState {
             self.schedule_persist(now);
         }
         self.peers.set_info(owner, info);
+
+        // The file must not begin with a certificate that has since been replaced.
+        self.cache.compact(owner);
     }
 
     fn process_link_record(&mut self, owner: PeerId, id: &[u8], is_up: bool, now: Instant) {
@@ -1164,6 +1175,7 @@ impl MeshState {
 
         self.expire(now);
         self.request_absent();
+        self.repeat_unreachable(now);
         self.router.optimise(now);
         if self.housekeeping_rounds.is_multiple_of(RETURN_ROUNDS) {
             self.retry_chosen_addresses(now);
@@ -1209,7 +1221,11 @@ impl MeshState {
         self.forget_departed(now);
         self.forget_expired(now);
         for peer in self.peers.take_old_tombstones(now) {
-            self.replica.drop_forgotten(peer);
+            if !self.replica.contains(peer) {
+                self.replica.drop_forgotten(peer);
+                self.broadcast.remove_owner(peer);
+                self.members.roster.drop_proof(peer);
+            }
         }
     }
 
