@@ -92,6 +92,16 @@ pub(super) fn conflicts(claims: &[Claim]) -> Option<Warning> {
     Some(Warning::new(messages.join("; "), remedy))
 }
 
+/// Returns a warning if claims may have been left out.
+pub(super) fn overflow(claims: &[Claim]) -> Option<Warning> {
+    let message = format!(
+        "the services have reached the limit of {MAX_CLAIMS} ranges of fixed addresses, so the \
+         addresses of the newest ones are not protected from other services"
+    );
+    let remedy = format!("list ranges instead of single addresses in the label {FIXED_IP}");
+    (claims.len() >= MAX_CLAIMS).then(|| Warning::new(message, remedy).outage())
+}
+
 /// Returns the oldest claim to `address`.
 pub(super) fn owner(claims: &[Claim], address: Ipv4Addr) -> Option<&Claim> {
     claims.iter().filter(|claim| claim.contains(address)).min()

@@ -70,7 +70,8 @@ impl FixedOwners {
                 .set(mesh.id(), own.clone(), Presence::Reachable);
 
             let conflicts = own.as_deref().and_then(claims::conflicts);
-            warnings.note("owners of fixed addresses", conflicts);
+            let overflow = own.as_deref().and_then(claims::overflow);
+            warnings.note("owners of fixed addresses", overflow.or(conflicts));
             if let Some(own) = own {
                 saved.update(own);
             }

@@ -175,6 +175,9 @@ impl LoadBalancer {
     pub(super) fn poll_changed(&mut self) -> BTreeSet<NetworkId> {
         let has_complete_list = self.has_complete_list();
         let dirty = self.take_dirty(has_complete_list);
+        if has_complete_list {
+            self.drop_outdated_lists();
+        }
 
         // Release all VIPs before assigning any, because one may have moved between two services.
         let mut released = self.release_vips(&dirty);
@@ -293,6 +296,13 @@ impl LoadBalancer {
             .collect()
     }
 
+    /// Drops the lists that are not believed, so that they cannot become the fallback years later.
+    fn drop_outdated_lists(&mut self) {
+        for peer in self.peers.values_mut().filter(|peer| !peer.is_believed()) {
+            peer.services.clear();
+        }
+    }
+
     /// Removes the VIPs of `services` from the tables, and returns their backend sets.
     fn release_vips(
         &mut self,
@@ -399,6 +409,11 @@ impl LoadBalancer {
         }
 
         // Without a complete list, outdated knowledge is better than none.
+        let is_recent = |peer: &Peer| peer.list_presence != Presence::Failed;
+        if peers().any(|peer| is_recent(peer) && !peer.services.is_empty()) {
+            return find(|peer| peer.is_manager && peer.list_presence != Presence::Failed)
+                .or_else(|| find(is_recent));
+        }
         find(|peer| peer.is_manager).or_else(|| find(|_| true))
     }
 
@@ -760,6 +775,19 @@ mod tests {
         worker.hear(&old, Presence::Missing);
         let _ = worker.balancer.poll_changed();
         assert!(worker.balancer.vip_tables().is_empty());
+    }
+
+    #[test]
+    fn the_list_of_a_dead_manager_is_not_the_fallback() {
+        let (mut worker, mut manager, mut dead) = (host(1), host(2), host(3));
+        let deleted = web().into_values().map(|one| (ServiceId("z".into()), one));
+        dead.set_services(Some(deleted.collect()));
+        manager.set_services(Some(web()));
+        worker.set_tasks(tasks(&[("a", 5)]));
+
+        worker.hear(&dead, Presence::Failed);
+        worker.hear(&manager, Presence::Missing);
+        assert_eq!(addresses(&mut worker), [5]);
     }
 
     #[test]
