@@ -345,6 +345,14 @@ impl Takeovers {
     /// Completes a takeover to which all `required` peers have consented.
     fn take_over(&mut self, cx: &mut Context, target: Incarnation, required: &BTreeSet<PeerId>) {
         let Some(dead) = cx.peers.view().get(&target).cloned() else {
+            // No peer knows of any range, so the target has nothing left but its vote.
+            cx.ledger.persist(Entry::TakeOver {
+                incarnation: target,
+                announced: BTreeSet::new(),
+                slots: BTreeSet::new(),
+                owned_ranges: BTreeMap::new(),
+            });
+            self.forget(cx, target);
             return;
         };
         let Some(own) = cx.state().to_peer_state(&cx.config().nickname) else {
@@ -705,6 +713,14 @@ fn due_for_takeover(cx: &Context) -> Vec<Incarnation> {
         }
         if is_known_gone(cx, incarnation) || timed_out.contains(incarnation) {
             due.push(*incarnation);
+        }
+    }
+
+    // Two sides that have evicted each other can be left with a voter whose ring state is gone.
+    let is_outvoted = || !Tally::of_reachable(state, &cx.peers).has_majority();
+    for voter in state.voters(&state.electorates.current) {
+        if cx.peers.view().get(voter).is_none() && cx.is_superseded(voter) && is_outvoted() {
+            due.push(*voter);
         }
     }
     due

@@ -214,6 +214,11 @@ pub(super) fn check_can_donate(cx: &Context, to: Incarnation) -> Result<(), Refu
     if cx.state().removed.contains(&to) {
         return Err(unavailable("has evicted this host"));
     }
+
+    // If the recipient died, nobody would take the range over.
+    if cx.peers.view().get(&to).is_none() {
+        return Err(unavailable("has not received this host's ring state yet"));
+    }
     Ok(())
 }
 
@@ -237,6 +242,7 @@ pub(super) fn start_transfer(
         range = %describe([(ring_subnet.net, range)]),
         "transferred an IP range to a peer"
     );
+    cx.peers.persist(&mut cx.ledger);
     cx.ledger.persist(Entry::Donate(Transfer {
         to,
         number: cx.state().next_transfer,
