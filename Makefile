@@ -6,18 +6,18 @@ HOSTS ?= 3
 # Not called LAB: that variable names the lab, and must reach the scripts unchanged.
 LAB_SH := tests/lab/lab.sh
 # Runs a stage and reports its duration.
-PART := tests/part.sh
+PART := .ci/part.sh
 # Runs each argument, a list of targets, in a make of its own, all at the same time.
-PARALLEL := tests/parallel.sh
+PARALLEL := .ci/parallel.sh
 # The same, but one after another, and keeps the results in target/results/.
-RECORD := tests/record.sh
+RECORD := .ci/record.sh
 # What upgrade-test starts from: the latest release, or an earlier commit until there is one.
 PREVIOUS_RELEASE := 77ff6501
 # The Cargo profile of the tests, and of the plugin in the targets that share their build.
 TEST_PROFILE = $(or $(PROFILE),dev)
 # Tests that need root are marked as ignored, and so are those that only run by hand.
 SELECTED_TESTS := --skip manual_ $(if $(filter 0,$(shell id -u)),--include-ignored)
-FAIL_ON_PANIC := --config 'target."cfg(unix)".runner=["$(CURDIR)/tests/fail_on_panic.sh"]'
+FAIL_ON_PANIC := --config 'target."cfg(unix)".runner=["$(CURDIR)/.ci/fail_on_panic.sh"]'
 # Runs the tests that these arguments of cargo select. nextest gives each a process. Without it, they
 # must take turns, because the child process of one test keeps the sockets and TAP devices of another
 # open until it calls exec.
@@ -38,8 +38,20 @@ endif
 
 .PHONY: help root deps demo-deps kernel-deps release-deps test-deps long-deps plugin install uninstall release push quick check findings-index unit-tests integration-tests engines lab-test own-engine-test test test-all page-test upgrade-test kernel-test vm-test chaos-test chaos-fresh chaos-self-check release-check minor-release-check bench fuzz lab lab-down demo
 
+# A target's comment is its help text. HELP_GROUPS orders the list, and any other target comes last.
+HELP_GROUPS := 'Start here:demo quick test install' \
+  'Build and release:deps test-deps long-deps release-deps plugin uninstall release push' \
+  'Check a change:check test-all lab-test own-engine-test page-test lab lab-down' \
+  'Long checks:upgrade-test kernel-test vm-test chaos-test chaos-fresh chaos-self-check fuzz bench release-check minor-release-check'
+
 help: ## list the targets
-	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
+	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | awk -F '\t' ' \
+	  function show(name) { printf "  %-20s %s\n", name, text[name]; delete text[name] } \
+	  BEGIN { for (count = 1; count < ARGC; count++) group[count] = ARGV[count]; ARGC = 1 } \
+	  { text[$$1] = $$2 } \
+	  END { for (i = 1; i < count; i++) { split(group[i], part, ":"); print part[1] ":"; \
+	          n = split(part[2], names, " "); for (j = 1; j <= n; j++) show(names[j]); print "" } \
+	        print "Other:"; for (name in text) show(name) }' $(HELP_GROUPS)
 
 # Fails before a long build instead of after it.
 root:
@@ -90,16 +102,16 @@ quick: ## check the formatting, and run the unit tests that need no root (TEST=p
 
 check: ## check formatting, lints, documentation, dependencies and workflows
 	@$(PART) formatting cargo fmt --all --check
-	@$(PART) shellcheck nice tests/shellcheck.sh
+	@$(PART) shellcheck nice .ci/shellcheck.sh
 	@$(PART) clippy nice cargo clippy --locked --all-targets -- -D warnings
 	@$(PART) documentation env RUSTDOCFLAGS="-D warnings" nice cargo doc --locked --no-deps
-	@$(PART) 'index of findings' sh -c 'tests/findings_index.sh | diff findings/README.md - || { echo "run: make findings-index"; exit 1; }'
+	@$(PART) 'index of findings' sh -c '.ci/findings_index.sh | diff findings/README.md - || { echo "run: make findings-index"; exit 1; }'
 	@hash cargo-deny actionlint || { echo "run: make test-deps" >&2; exit 1; }
-	@$(PART) 'licences, bans and sources of dependencies' tests/dependencies.sh
+	@$(PART) 'licences, bans and sources of dependencies' .ci/dependencies.sh
 	@$(PART) workflows actionlint .github/workflows/*.yml
 
 findings-index: ## regenerate findings/README.md
-	tests/findings_index.sh >findings/README.md
+	.ci/findings_index.sh >findings/README.md
 
 unit-tests:
 	@$(PART) 'unit tests' $(call RUN_TESTS,$(UNIT_TESTS))

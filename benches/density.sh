@@ -2,7 +2,7 @@
 # Measures what a host's own containers cost its daemon: the CPU time of starting and removing one
 # more, and the CPU time at rest. Each build has a real host with one peer, and they take turns.
 # usage: density.sh BINARY [OTHER]    static `weave` binaries
-#   KINDS="bridge plain allow egress publish networks"   see KINDS in lib/density.py
+#   KINDS="bridge plain allow egress publish publish6 silent networks"   see KINDS in lib/density.py
 #   RESIDENTS="0 150"   numbers of containers of the same kind that keep running
 #   ROUNDS=5            each round starts and removes four containers
 #   REBOOT=1            also time a reboot with the published ports; 0 skips that

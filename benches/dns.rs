@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use weave_dns::{Binding, LocalContainer};
 
-#[path = "../tests/dns_peer/mod.rs"]
+#[path = "../tests/support/dns_peer.rs"]
 mod dns_peer;
 
 use dns_peer::{Peer, answers, client_socket, query, request};

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-#[path = "../tests/ipam_ring/mod.rs"]
+#[path = "../tests/support/ipam_ring.rs"]
 mod ipam_ring;
 
 /// Number of concurrent clients.

@@ -1,8 +1,8 @@
 //! The guides as text, for `weave help TOPIC` and the links of the status page.
 //!
 //! Warnings refer to them, and a host may have nothing but the binary. A topic is a page, such as
-//! `swarm`, one of its sections, such as `swarm/leave-a-swarm`, or a section of the troubleshooting
-//! guide on its own.
+//! `swarm`, one of its sections, such as `swarm/leave-a-swarm`, a section of the troubleshooting
+//! guide on its own, or the code of a warning.
 
 const DEFAULT_PAGE: &str = "troubleshooting";
 
@@ -39,6 +39,9 @@ pub(crate) fn text(topic: &str) -> Option<String> {
     if let Some(markdown) = page(topic) {
         return Some(replace_links(markdown, topic));
     }
+    if let Some(markdown) = warning_entry(topic) {
+        return Some(replace_links(&markdown, DEFAULT_PAGE));
+    }
 
     let (name, anchor) = topic.split_once('/').unwrap_or((DEFAULT_PAGE, topic));
     Some(replace_links(&section(page(name)?, anchor)?, name))
@@ -47,6 +50,20 @@ pub(crate) fn text(topic: &str) -> Option<String> {
 fn page(name: &str) -> Option<&'static str> {
     let (_, markdown) = PAGES.iter().find(|(own, _)| *own == name)?;
     Some(markdown)
+}
+
+/// Returns the meaning of a warning's code, and the section of the same page that it links to.
+fn warning_entry(code: &str) -> Option<String> {
+    let markdown = page(DEFAULT_PAGE)?;
+    let (_, rest) = markdown.split_once(&format!("\n| `{code}` | "))?;
+    let (meaning, _) = rest.split_once(" |\n")?;
+
+    let link = meaning.split_once("](#");
+    let anchor = link.and_then(|(_, rest)| rest.split(')').next());
+    Some(match anchor.and_then(|anchor| section(markdown, anchor)) {
+        Some(section) => section,
+        None => format!("{meaning}\n"),
+    })
 }
 
 /// Returns the section whose heading has this anchor on GitHub, with its subsections.

@@ -2,22 +2,17 @@
 //!
 //! This crate is the daemon and the `weave` command. It connects the libraries in `crates/` to
 //! Docker and to the operator. Start reading at [`cli::main`] for a command, at `daemon/mod.rs` for
-//! how the subsystems are connected, or at `plugin/driver.rs` for a call from Docker.
+//! how the subsystems are connected, or at `crates/plugin` for a call from Docker.
 //! `docs/development/architecture.md` lists all crates and modules.
 //!
 //! Protocols are sans-IO state machines: they take events and the current time, and return actions
 //! and a deadline. Thin shells around them own the sockets, clocks, randomness and tasks.
 
-mod attach;
 pub mod cli;
 mod control;
 mod daemon;
-mod fixed_owners;
 mod guides;
-mod health;
-mod labels;
-mod plugin;
-mod proxy;
+mod locals;
 mod reconcile;
 mod status;
 mod subsystems;

@@ -5,9 +5,10 @@ use std::time::Instant;
 
 use tokio::sync::{Mutex, watch};
 use weave_catalog::Catalog;
+use weave_common::paths::Paths;
 use weave_common::store::Store;
 use weave_common::warnings::Warnings;
-use weave_config::{LegacySocket, LoadedSettings, Paths, Settings};
+use weave_config::{LegacySocket, LoadedSettings, Settings};
 use weave_datapath::HostDatapath;
 use weave_dns::{Dns, Interceptor};
 use weave_docker::engine::Engine;
@@ -21,13 +22,14 @@ use weave_sandbox::Mounts;
 use weave_services::Services;
 use weave_transport::path_mtu::PathMtus;
 
-use crate::attach::Attachments;
-use crate::health::Health;
-use crate::labels::container_files::ContainerFiles;
-use crate::labels::workloads::Workloads;
-use crate::plugin::scope::ScopeSelector;
-use crate::plugin::sockets::Sockets;
-use crate::proxy::Proxy;
+use crate::locals::Locals;
+use weave_attach::Attachments;
+use weave_health::Health;
+use weave_labels::container_files::ContainerFiles;
+use weave_labels::workloads::Workloads;
+use weave_plugin::scope::ScopeSelector;
+use weave_plugin::sockets::Sockets;
+use weave_proxy::Proxy;
 
 /// The settings, Docker's state and the subsystems of a running daemon.
 #[derive(Debug)]
@@ -59,6 +61,8 @@ pub(crate) struct Subsystems {
     pub(crate) egress: Egress,
     pub(crate) files: ContainerFiles,
     pub(crate) workloads: Workloads,
+    /// The running containers, with their labels and endpoints.
+    pub(crate) locals: watch::Sender<Locals>,
     pub(crate) mounts: Mounts,
     pub(crate) services: Services,
     pub(crate) health: Health,

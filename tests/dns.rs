@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+#[path = "support/dns_peer.rs"]
 mod dns_peer;
 
 use std::time::{Duration, Instant};

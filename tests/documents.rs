@@ -1,5 +1,4 @@
-//! Checks the Markdown files and the warnings for broken links, and the former for driver names
-//! that lack a tag.
+//! Checks the Markdown files for broken links, driver names that lack a tag, and missing warning codes.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -7,8 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-/// Directories that hold build output.
-const BUILD_DIRS: [&str; 3] = ["target", "plugin", "plugin.new"];
+use weave_common::warnings::Code;
+
+/// The directories at the top level that hold build output, besides any named `target`.
+const BUILD_DIRS: [&str; 2] = ["plugin", "plugin.new"];
 
 /// The flags of `docker network create` that take a driver name.
 const DRIVER_FLAGS: [&str; 3] = ["-d", "--driver", "--ipam-driver"];
@@ -33,7 +34,7 @@ fn files(directory: &Path, suffix: &str) -> BTreeMap<PathBuf, String> {
             continue;
         }
         if path.is_dir() {
-            if !BUILD_DIRS.contains(&name.as_ref()) {
+            if name != "target" && !BUILD_DIRS.iter().any(|one| path == root().join(one)) {
                 found.extend(files(&path, suffix));
             }
         } else if name.ends_with(suffix) {
@@ -136,18 +137,19 @@ fn no_link_is_broken() {
 }
 
 #[test]
-fn warnings_link_to_existing_headings() {
-    let anchors = anchors(&read(&root().join("docs/guides/troubleshooting.md")));
-    let mut count = 0;
+fn each_warning_code_is_documented_and_used() {
+    let page = read(&root().join("docs/guides/troubleshooting.md"));
+    let (_, table) = page.split_once("## Warning codes").unwrap();
+    let rows = table.lines().filter_map(|line| line.strip_prefix("| `"));
+    let documented = Vec::from_iter(rows.filter_map(|row| row.split('`').next()));
+    assert_eq!(documented, Code::NAMES);
+
     let sources = ["src", "crates"].map(|directory| files(&root().join(directory), ".rs"));
-    for (path, text) in sources.into_iter().flatten() {
-        for argument in text.split(".see(").skip(1) {
-            let anchor = argument.split('"').nth(1).unwrap();
-            assert!(anchors.contains(anchor), "{}: {anchor}", path.display());
-            count += 1;
-        }
+    for name in Code::NAMES {
+        let constant = format!("Code::{}", name.to_uppercase().replace('-', "_"));
+        let mut texts = sources.iter().flat_map(BTreeMap::values);
+        assert!(texts.any(|text| text.contains(&constant)), "{name}");
     }
-    assert!(count > 0);
 }
 
 #[test]

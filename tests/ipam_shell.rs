@@ -13,8 +13,8 @@ use ipnet::IpNet;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use tokio::sync::mpsc;
+use weave_common::peer_address::PeerAddress;
 use weave_common::types::PeerId;
-use weave_config::PeerAddress;
 use weave_ipam::gc::MISSES_TO_COLLECT;
 use weave_ipam::{
     AddressRequest, AddressSpace, Config, InUse, Init, Ipam, IpamError, IpamState, MeshCommand,

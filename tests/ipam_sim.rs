@@ -26,7 +26,9 @@ use weave_ipam::ring::Incarnation;
 use weave_ipam::state::{Entry, State};
 use weave_ipam::{Config, Init, MeshCommand, Response};
 
+#[path = "support/effort.rs"]
 mod effort;
+#[path = "support/ipam_ring.rs"]
 mod ipam_ring;
 #[path = "ipam_sim/partition.rs"]
 mod partition;
@@ -924,6 +926,7 @@ fn no_address_is_allocated_twice_while_hosts_are_replaced() {
     for seed in 0..scaled(200) {
         let mut world = settled(seed);
         world.faults_enabled = true;
+        world.is_traced = std::env::var("IPAM_SIM_SEED") == Ok(seed.to_string());
 
         let mut later = VecDeque::new();
         for _ in 0..16 {

@@ -17,6 +17,7 @@ use weave_common::types::SegmentId;
 use weave_ipam::{AddressRequest, IpamState, Pool};
 use world::World;
 
+#[path = "support/effort.rs"]
 mod effort;
 #[path = "ipam_years/world.rs"]
 mod world;
@@ -126,6 +127,33 @@ fn host_without_a_majority_warns_for_hours_before_it_stops() {
     world.switch_on(2);
     work(&mut world);
     assert_eq!(world.status(0).warnings, []);
+}
+
+#[test]
+fn half_of_the_voters_report_that_takeovers_have_stopped() {
+    let mut world = World::new(4, DEFAULT_RANGE, 4);
+    world.switch_off(2);
+    world.switch_off(3);
+    world.run(2 * DAY);
+    work(&mut world);
+    let warnings = format!("{:?}", world.status(0).warnings);
+    assert!(warnings.contains("not being taken over"), "{warnings}");
+
+    world.switch_on(2);
+    world.run(HOUR);
+    assert_eq!(world.status(0).warnings, []);
+}
+
+#[test]
+fn host_that_never_stops_allocating_is_never_taken_over() {
+    let mut world = World::new(4, DEFAULT_RANGE, 3);
+    world.never_fenced = Some(2);
+    world.restart_daemon(2);
+    world.run(HOUR);
+
+    world.switch_off(2);
+    world.run(3 * DAY);
+    assert_eq!(world.status(0).subnets[0].peers.len(), 3);
 }
 
 /// Replaces 20 of 8 hosts each day. `choose` picks the next one from the running hosts.

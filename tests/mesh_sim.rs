@@ -29,6 +29,7 @@ use x25519_dalek::{PublicKey, StaticSecret};
 mod addresses;
 #[path = "mesh_sim/catalog.rs"]
 mod catalog;
+#[path = "support/effort.rs"]
 mod effort;
 #[path = "mesh_sim/presence.rs"]
 mod presence;

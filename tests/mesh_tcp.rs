@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+#[path = "support/stopwatch.rs"]
 mod stopwatch;
 
 use std::io::{Read, Write};
@@ -11,9 +12,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use stopwatch::Stopwatch;
 use tokio::time::timeout;
+use weave_common::peer_address::PeerAddress;
 use weave_common::store::Store;
 use weave_common::types::{PeerId, Secret};
-use weave_config::PeerAddress;
 use weave_mesh::gossip::message::MAX_VALUE;
 use weave_mesh::{ConnectionState, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents, MeshStatus};
 

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+#[path = "support/stopwatch.rs"]
 mod stopwatch;
 
 use std::collections::BTreeMap;
@@ -427,14 +428,26 @@ impl Lab {
         assert!(sum["bytes"].as_u64() > Some(6_000_000), "{sum}");
     }
 
-    /// Sends 2,000 datagrams of `size` bytes at a low rate. Tolerates loss on a busy machine.
-    fn assert_datagrams(&self, from: u8, to: u8, size: u32) {
-        let options = format!("-u -b 10M -l {size} -n {}", 2000 * size);
-        let sum = self.iperf_sum(&format!("10.0.0.{}", to + 1), from, to, &options);
-        let [packets, lost] = ["packets", "lost_packets"].map(|name| sum[name].as_u64().unwrap());
+    /// Sends 2,000 datagrams of `size` bytes, all of which must arrive. They go in batches that no
+    /// queue can overflow with, however busy the machine is.
+    fn assert_datagrams(&self, from: u8, to: u8, size: usize) {
+        let bind = |at| self.inside("c", at, || UdpSocket::bind("0.0.0.0:0").unwrap());
+        let (sender, receiver) = (bind(from), bind(to));
+        let address = SocketAddr::from(([10, 0, 0, to + 1], receiver.local_addr().unwrap().port()));
+        let timeout = Duration::from_secs(60);
+        receiver.set_read_timeout(Some(timeout)).unwrap();
 
-        // The server stops reading when the client finishes, and counts no datagram after that.
-        assert!(packets - lost >= 200, "{sum}");
+        let mut received = vec![0; size + 1];
+        for batch in 0..250 {
+            let sent = vec![batch; size];
+            for _ in 0..8 {
+                sender.send_to(&sent, address).unwrap();
+            }
+            for _ in 0..8 {
+                let len = receiver.recv(&mut received).expect("a datagram is lost");
+                assert_eq!(received[..len], sent);
+            }
+        }
     }
 
     /// Runs iperf3 and returns its receiver-side summary.

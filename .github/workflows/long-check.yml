@@ -48,7 +48,7 @@ jobs:
           name: release
           path: release
       - run: make long-deps
-      - run: tests/record.sh "$CHECK"
+      - run: .ci/record.sh "$CHECK"
         env:
           BINARY: ${{ inputs.binary }}
           CHECK: ${{ inputs.check }}

@@ -26,12 +26,23 @@ KINDS = {
     "allow": ("guarded", {"works.weave.allow": "client:80"}),
     "egress": ("closed", {"works.weave.egress": "api.example.com:443, 192.0.2.0/24:5432"}),
     "publish": ("web", {"works.weave.publish": "{port}:80"}),
+    "publish6": ("web", {"works.weave.publish": "{port}:80"}),
+    "silent": ("web", {"works.weave.publish": "{port}:80"}),
     "networks": ("web", {}),
+}
+
+# The containers listen on IPv4, except for these kinds.
+SERVER = ["socat", "TCP4-LISTEN:80,fork,reuseaddr", "EXEC:echo up"]
+COMMANDS = {
+    "publish6": ["socat", "TCP6-LISTEN:80,fork,reuseaddr", "EXEC:echo up"],
+    "silent": ["sleep", "86400"],
 }
 
 CHANGES_PER_ROUND = 4
 # The time for the daemon to finish its work after a start, and after a removal.
 PAUSE_SECONDS = 0.3
+# Until then, the daemon checks new containers more often.
+SETTLING_SECONDS = 40
 # Includes one of the daemon's full listings of Docker's containers.
 REST_SECONDS = 30
 
@@ -79,7 +90,7 @@ class Host:
         port = next(self.ports)
         body = {
             "Image": "lab",
-            "Cmd": ["socat", "TCP-LISTEN:80,fork,reuseaddr", "EXEC:echo up"],
+            "Cmd": COMMANDS.get(kind, SERVER),
             "Labels": {key: value.format(port=port) for key, value in labels.items()},
             "HostConfig": {
                 "NetworkMode": network or default_network,
@@ -167,7 +178,7 @@ def report(what, unit, rounds):
 def measure(hosts, kind, count):
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda host: host.fill(kind, count), hosts))
-    time.sleep(3)
+    time.sleep(SETTLING_SECONDS if count > 0 else 3)
 
     if count > 0:
         report(f"{kind}, at rest with {count}", "% of a core", [at_rest(hosts)])

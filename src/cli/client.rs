@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
 use weave_common::http_client::{self, RequestError};
-use weave_config::Paths;
+use weave_common::paths::Paths;
 
 use super::error::CommandError;
 use crate::control::{COMMAND_TIMEOUT, Command, PolicyCommand};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use weave_common::lookup;
+use weave_common::paths::Paths;
 use weave_common::types::HOST;
-use weave_config::Paths;
 use weave_datapath::NAMESPACE;
 use weave_docker::engine::{Engine, EngineError};
 

@@ -18,7 +18,8 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
-use weave_config::{HOST_ROOT_VARIABLE, Paths, SettingArgs};
+use weave_common::paths::{HOST_ROOT_VARIABLE, Paths};
+use weave_config::SettingArgs;
 
 use self::client::Client;
 use self::commands::{

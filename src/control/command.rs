@@ -12,12 +12,12 @@ use clap::{Args, Subcommand};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use weave_common::peer_address::PeerAddress;
 use weave_common::types::{DnsName, PeerId, Secret, SegmentId};
-use weave_config::PeerAddress;
 use weave_policy::Traffic;
 
-use crate::attach::AttachCommand;
 use crate::status::ReportSource;
+use weave_attach::AttachCommand;
 
 /// Timeout for a request on the control socket.
 ///
@@ -166,16 +166,6 @@ pub(crate) enum PolicyCommand {
         to: IpAddr,
         /// The protocol and port.
         traffic: Traffic,
-    },
-    /// Keeps the probe of a trace out of the flows between containers, and returns whether that has
-    /// succeeded.
-    ExemptProbe {
-        /// The segment of the source.
-        segment: SegmentId,
-        /// The other hosts at which the probe may arrive.
-        hosts: std::collections::BTreeSet<weave_common::types::PeerId>,
-        /// The probe.
-        probe: weave_policy::NeighbourProbe,
     },
     /// Announces a trace, and returns whether its source has outbound policy.
     AnnounceTrace {

@@ -9,10 +9,11 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::timeout;
+use weave_common::peer_address::PeerAddress;
 use weave_common::store::StoreError;
 use weave_common::task::run_blocking;
 use weave_common::types::{DnsName, PeerId, Secret};
-use weave_config::{PasswordState, PeerAddress};
+use weave_config::PasswordState;
 use weave_dns::{Dns, DnsError, NameRequest};
 use weave_ipam::IpamError;
 use weave_mesh::password::PasswordKey;
@@ -26,10 +27,10 @@ use super::reload::Reloader;
 use super::reset::Departure;
 use super::targets::Targets;
 use super::toggles::Toggles;
-use crate::attach::{AttachCommand, AttachError};
 use crate::status::render::Section;
 use crate::status::{Collector, Report, ReportSource};
 use crate::subsystems::Subsystems;
+use weave_attach::{AttachCommand, AttachError};
 
 /// How long to wait until a new password is on disk. Less than the timeout of a command, so that
 /// the operator learns that it is in effect nevertheless.
@@ -225,18 +226,6 @@ impl Executor {
             } => Ok(json!(
                 self.daemon.policy.decide(&segment, from, to, traffic)
             )),
-            PolicyCommand::ExemptProbe {
-                segment,
-                hosts,
-                probe,
-            } => {
-                let is_exempt = self
-                    .daemon
-                    .policy
-                    .exempt_probe(&segment, &hosts, probe)
-                    .await;
-                Ok(is_exempt.into())
-            }
             PolicyCommand::AnnounceTrace { sandbox, name } => {
                 let container = self.daemon.egress.container(&sandbox);
                 if let (Some(container), Some(name)) = (&container, name) {

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{info, warn};
-use weave_config::Paths;
+use weave_common::paths::Paths;
 
 use super::command::ControlError;
 use super::toggles::Toggles;

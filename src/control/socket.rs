@@ -14,17 +14,14 @@ use warp::Filter;
 use warp::body::BodyDeserializeError;
 use warp::http::StatusCode;
 use warp::reject::{LengthRequired, PayloadTooLarge, Rejection};
-use weave_common::socket_file::SocketFile;
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
+use weave_plugin::socket_file::SocketFile;
 
 use super::{COMMAND_TIMEOUT, Command, Control, ControlError};
 use crate::status::http;
 use crate::status::serve::{self, HttpResponse, Routes};
 
-/// The start of the warning that the socket could not be bound. `weave launch` finds it in the log.
-pub(crate) const WARNING_PREFIX: &str = "failed to listen on the control socket ";
-
-const TOPIC: &str = "control socket";
+const SUBJECT: &str = "control socket";
 
 /// Serves the control socket until the future is dropped. If binding fails, sets a warning and
 /// retries.
@@ -35,15 +32,15 @@ pub(crate) async fn serve(path: PathBuf, control: Arc<impl Control>, warnings: W
             Ok(bound) => break bound,
             Err(error) => {
                 let path = path.display();
-                let message = format!("{WARNING_PREFIX}{path}: {error}");
+                let message = format!("failed to listen on the control socket {path}: {error}");
                 let remedy = "stop any other Weave Net daemon; the `weave` command cannot reach \
                               this one until then";
-                warnings.set(TOPIC, Warning::new(message, remedy));
+                warnings.set(SUBJECT, Warning::new(Code::CONTROL_SOCKET, message, remedy));
                 tokio::time::sleep(serve::BIND_RETRY_DELAY).await;
             }
         }
     };
-    warnings.clear(TOPIC);
+    warnings.clear(SUBJECT);
 
     serve::serve(listener, routes(control)).await
 }

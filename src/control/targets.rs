@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use weave_common::peer_address::PeerAddress;
 use weave_common::store::{Document, Report, Store, StoreError};
-use weave_config::PeerAddress;
 
 /// The overrides, which only the operator can repeat.
 pub(super) const DOCUMENT: Document<Targets, Report> = Document::new("peer-overrides");

@@ -9,17 +9,18 @@ use std::time::Instant;
 
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
+use weave_common::paths::Paths;
 use weave_common::store::Store;
-use weave_common::warnings::{Warning, Warnings};
-use weave_config::{LegacySocket, LoadedSettings, Paths, Scope, Settings};
+use weave_common::warnings::{Code, Warning, Warnings};
+use weave_config::{LegacySocket, LoadedSettings, Scope, Settings};
 use weave_docker::engine::Engine;
 use weave_docker::mirror::Mirror;
 use weave_linux::notify::{Channel, Message};
 
 use crate::control::toggles::Toggles;
-use crate::plugin::calls::{Calls, Drivers};
-use crate::plugin::scope::{Membership, ScopeSelector};
-use crate::plugin::sockets::{self, Sockets};
+use weave_plugin::calls::{Calls, Drivers};
+use weave_plugin::scope::{Membership, ScopeSelector};
+use weave_plugin::sockets::{self, Sockets};
 
 /// The plugin sockets and the dependencies that all subsystems share.
 #[derive(Debug)]
@@ -158,7 +159,10 @@ fn load_toggles(settings: &Settings, store: &Store, warnings: &Warnings) -> Togg
     let (toggles, load_error) = Toggles::load(store.clone(), &sockets);
     if let Some(error) = load_error {
         let remedy = "remove the file and repeat `weave launch-plugin` or `weave stop-plugin`";
-        warnings.set("components", Warning::new(error.to_string(), remedy));
+        warnings.set(
+            "components",
+            Warning::new(Code::STATE_UNREADABLE, error.to_string(), remedy),
+        );
     }
     toggles
 }

@@ -1,7 +1,7 @@
 //! Starts weaveDNS and connects it to the mesh.
 
 use tokio::task::JoinSet;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_dns::{Dns, DnsConfig, Interceptor};
 use weave_gateway::Egress;
 use weave_mesh::{Kind, Mesh, Records};
@@ -55,6 +55,7 @@ pub(super) fn start_interceptor(
         Ok(interceptor) => Some(interceptor),
         Err(error) => {
             let warning = Warning::new(
+                Code::DNS_NOT_INTERCEPTED,
                 format!("containers cannot resolve names on other hosts: no thread: {error}"),
                 "raise the daemon's limits on threads and open files, and restart it",
             )

@@ -14,10 +14,10 @@ use std::{future, io, thread};
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::fchdir;
-use weave_config::{MANAGED_SOCKET_NAME, Paths};
+use weave_common::paths::{MANAGED_SOCKET_NAME, Paths};
 
-use crate::plugin::calls::Calls;
-use crate::plugin::plugin_socket::PluginSocket;
+use weave_plugin::calls::Calls;
+use weave_plugin::plugin_socket::PluginSocket;
 
 /// Name of the file that holds the cause.
 const FILE_NAME: &str = "weave.error";

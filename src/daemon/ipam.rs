@@ -1,7 +1,7 @@
 //! Starts the IP address allocator and connects it to the mesh.
 
 use ipnet::IpNet;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_ipam::watermark::Watermark;
 use weave_ipam::{Config, Init, Ipam, MeshCommand};
 use weave_mesh::{Kind, Mesh};
@@ -45,9 +45,7 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh) -> Ipam {
         Err(error) => {
             let remedy = "repair or remove the directory, then restart the daemon; until then \
                           `--ipam-driver` with this plugin does not work";
-            let warning = Warning::new(error.to_string(), remedy)
-                .outage()
-                .see("ipamjournal-is-corrupt");
+            let warning = Warning::new(Code::STATE_UNREADABLE, error.to_string(), remedy).outage();
             context.warnings.set("ipam", warning);
             Ipam::unavailable(error.to_string())
         }

@@ -26,10 +26,11 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 use weave_catalog::Catalog;
+use weave_common::paths::Paths;
 use weave_common::store::Store;
 use weave_common::task::blocking;
-use weave_common::warnings::Warning;
-use weave_config::{LoadedSettings, Paths};
+use weave_common::warnings::{Code, Warning};
+use weave_config::LoadedSettings;
 use weave_datapath::{DatapathConfig, HostDatapath, namespace_pin};
 use weave_firewall::port_filter;
 use weave_firewall::reconciler::Firewall;
@@ -45,19 +46,19 @@ use weave_transport::vxlan_rules::VxlanRules;
 use weave_transport::{path_mtu, vxlan_senders};
 
 use self::context::DaemonContext;
-use crate::attach::{self, Attachments};
 use crate::control::{Departure, Executor, Process, Reloader, Targets, socket};
-use crate::fixed_owners::FixedOwners;
-use crate::health::Health;
-use crate::labels::container_files::ContainerFiles;
-use crate::labels::workloads::Workloads;
-use crate::plugin::calls::Drivers;
-use crate::plugin::failed_starts::{self, FailedStarts};
-use crate::proxy::{Proxy, bind_mounts};
 use crate::reconcile;
 use crate::reconcile::membership::certificate::Certificates;
 use crate::status::{Collector, http};
 use crate::subsystems::Subsystems;
+use weave_attach::Attachments;
+use weave_health::Health;
+use weave_labels::container_files::ContainerFiles;
+use weave_labels::workloads::Workloads;
+use weave_plugin::calls::Drivers;
+use weave_plugin::failed_starts::{self, FailedStarts};
+use weave_plugin::fixed_owners::FixedOwners;
+use weave_proxy::{Proxy, bind_mounts};
 
 /// Underlay MTU to assume if the kernel does not report one: that of Ethernet (RFC 894).
 const DEFAULT_MTU: u16 = 1500;
@@ -203,7 +204,8 @@ async fn build(
     let datapath = Arc::new(open_datapath(context).await);
 
     // Block containers from the mesh's ports before opening them.
-    let firewall = Firewall::start(settings, warnings.clone()).await;
+    let port = settings.port;
+    let firewall = Firewall::start(port.control(), port.vxlan(), warnings.clone()).await;
     tasks.spawn(firewall.run());
     let mesh = start_mesh(context, &certificates);
 
@@ -270,7 +272,7 @@ async fn build(
     tasks.spawn(context.notify_when_ready());
 
     let attachments = Attachments::load(
-        attach::Dependencies {
+        weave_attach::Dependencies {
             engine: context.engine.clone(),
             ipam: ipam.clone(),
             networks: networks.clone(),
@@ -311,6 +313,7 @@ async fn build(
         health,
         catalog,
         ipam,
+        locals: watch::Sender::new(None),
         mounts,
         services,
         dns,
@@ -338,7 +341,7 @@ async fn prepare_transport(
         rules.confine(confinement, &[].into()).await;
     }
 
-    let mut encryption = EncryptionSettings::new(settings);
+    let mut encryption = encryption_settings(settings);
     let former_senders = vxlan_senders::restore_filter(
         &mut encryption,
         &rules,
@@ -356,15 +359,35 @@ async fn prepare_transport(
     }
 }
 
+/// Trusted subnets count only if a password is set.
+fn encryption_settings(settings: &weave_config::Settings) -> EncryptionSettings {
+    EncryptionSettings {
+        encrypt: settings.password.is_some(),
+        trusted: match settings.password {
+            Some(_) => settings.trusted_subnets.clone(),
+            None => Vec::new(),
+        },
+    }
+}
+
 /// Spawns the tasks that select transports, track multicast listeners and discover path MTUs.
 fn start_forwarding(
     daemon: &Subsystems,
     transport: weave_transport::Config,
     tasks: &mut JoinSet<()>,
 ) {
+    let mut loaded = daemon.loaded.subscribe();
+    let (sender, encryption) = tokio::sync::watch::channel(transport.encryption.clone());
+    tasks.spawn(async move {
+        while loaded.changed().await.is_ok() {
+            let current = encryption_settings(&loaded.borrow_and_update().settings);
+            sender.send_replace(current);
+        }
+    });
+
     tasks.spawn(weave_transport::run(
         transport,
-        daemon.loaded.subscribe(),
+        encryption,
         daemon.mesh.clone(),
         daemon.networks.clone(),
         Arc::clone(&daemon.datapath),
@@ -560,7 +583,8 @@ async fn open_datapath(context: &DaemonContext) -> HostDatapath {
         Ok(datapath) => datapath,
         Err(error) => {
             let warning = Warning::new(
-                format!("{}{error}", weave_datapath::WARNING_PREFIX),
+                Code::DATAPATH_FAILED,
+                format!("the datapath is unavailable: {error}"),
                 "use a kernel with network namespaces and packet sockets, and if Docker runs in a \
                  container, make that container privileged",
             )
@@ -577,7 +601,7 @@ fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
 
     let overrides = Targets::load(&context.store).unwrap_or_else(|error| {
         let remedy = "repair or remove the file, then repeat `weave connect`";
-        let warning = Warning::new(error.to_string(), remedy);
+        let warning = Warning::new(Code::STATE_UNREADABLE, error.to_string(), remedy);
         context.warnings.set("targets", warning);
         Targets::default()
     });

@@ -13,17 +13,17 @@ use weave_common::labels::{COMPOSE_PROJECT, COMPOSE_SERVICE, ContainerLabels};
 use weave_common::nicknames::short_list;
 use weave_common::swarm::TaskState;
 use weave_common::types::{EndpointId, NetworkId};
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_docker::engine;
 use weave_docker::mirror::{Container, Containers, Detail, Query};
 use weave_policy::Identity;
 
-use crate::plugin::network_spec;
-use crate::plugin::sharing::SharingResolver;
 use crate::subsystems::Subsystems;
+use weave_plugin::network_spec;
+use weave_plugin::sharing::SharingResolver;
 
-/// The topic of the warning.
-const TOPIC: &str = "containers withheld from a catalog";
+/// The subject of the warning.
+const SUBJECT: &str = "containers withheld from a catalog";
 
 /// Minimum interval between two publications, so that a burst of changes makes one.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
@@ -57,7 +57,7 @@ pub(super) async fn publish(daemon: Arc<Subsystems>) {
         }
         if is_wanted.is_some() {
             daemon.catalog.publish(Publication::default());
-            daemon.warnings.clear(TOPIC);
+            daemon.warnings.clear(SUBJECT);
         }
 
         if networks.changed().await.is_err() {
@@ -95,7 +95,7 @@ async fn follow(daemon: &Subsystems) {
         let is_first = daemon.catalog.publication().is_none();
         if !(is_pending && is_first && Instant::now() < first_deadline) {
             daemon.catalog.publish(publication);
-            daemon.warnings.note(TOPIC, warning(&withheld));
+            daemon.warnings.note(SUBJECT, warning(&withheld));
         }
 
         sleep(MIN_INTERVAL).await;
@@ -260,5 +260,5 @@ fn warning(withheld: &[(String, Withheld)]) -> Option<Warning> {
     let reasons = withheld.iter().map(|(name, why)| format!("{name} ({why})"));
     let message = format!("the catalog withholds {}", short_list(reasons));
     let remedy = "remove that cause, and recreate each container";
-    Some(Warning::new(message, remedy).see("a-container-is-missing-from-the-catalog"))
+    Some(Warning::new(Code::CATALOG_WITHHELD, message, remedy))
 }

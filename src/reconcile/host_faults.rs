@@ -11,7 +11,7 @@ use weave_common::nicknames::short_list;
 use weave_common::store::Store;
 use weave_common::task::blocking;
 use weave_common::tick;
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_docker::engine::Engine;
 use weave_docker::mirror::{Containers, Mirror};
 
@@ -26,7 +26,6 @@ const MIN_FREE_BLOCKS: nix::libc::fsblkcnt_t = 256;
 /// Keeps the warnings up to date, until shutdown.
 pub(super) async fn watch(engine: Engine, docker: Mirror, store: Store, warnings: Warnings) {
     let engine = engine.with_timeout(PING_TIMEOUT);
-    let mut was_list_failing = false;
     loop {
         tick::sleep(INTERVAL).await;
 
@@ -38,17 +37,8 @@ pub(super) async fn watch(engine: Engine, docker: Mirror, store: Store, warnings
         let hangs = is_connected && engine.hangs().await;
         warnings.note("docker", hangs.then(engine_warning));
 
-        // The first round after a hang can still see its timeout.
-        let mut list_error = None;
-        if is_connected && !hangs {
-            list_error = docker.list_error.borrow().clone();
-        }
-        let warning = match &list_error {
-            Some(error) if was_list_failing => Some(list_warning(error)),
-            _ => None,
-        };
-        was_list_failing = list_error.is_some();
-        warnings.note("container list", warning);
+        let failure = engine.lasting_failure().filter(|_| is_connected && !hangs);
+        warnings.note("query", failure.as_deref().map(query_warning));
 
         let warning = labels_warning(&docker.containers.borrow());
         warnings.note("oversized labels", warning);
@@ -69,6 +59,7 @@ fn labels_warning(containers: &Containers) -> Option<Warning> {
         short_list(oversized.iter().map(|container| container.name.clone()))
     );
     Some(Warning::new(
+        Code::DOCKER_SLOW,
         message,
         "remove the container, or use another image",
     ))
@@ -98,20 +89,22 @@ fn disk_warning(directory: &Path) -> Option<Warning> {
     };
 
     let message = format!("the disk of /var/lib/weave {state}, so containers may fail to start");
-    Some(Warning::new(message, remedy))
+    Some(Warning::new(Code::STATE_UNWRITABLE, message, remedy))
 }
 
-fn list_warning(error: &str) -> Warning {
-    let message = format!("cannot list the containers, so names and ports may be missing: {error}");
+fn query_warning(error: &str) -> Warning {
+    let message = format!("a query keeps failing, so names, ports and cleanup may lag: {error}");
     Warning::new(
+        Code::DOCKER_SLOW,
         message,
-        "check that `docker ps` responds within a few seconds",
+        "check that `docker ps` responds within a few seconds, and read Docker's log",
     )
     .outage()
 }
 
 fn engine_warning() -> Warning {
     Warning::new(
+        Code::DOCKER_SLOW,
         "Docker does not respond, so changes to its containers go unnoticed",
         "check the host's load and `journalctl -u docker`; if this persists, restart dockerd",
     )

@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use tokio::task::JoinSet;
 
+use crate::locals;
 use crate::subsystems::Subsystems;
 
 /// Spawns all reconciliation tasks.
@@ -47,12 +48,14 @@ pub(crate) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) {
         daemon.docker.clone(),
         daemon.services.clone(),
     ));
-    tasks.spawn(sync::sync_containers(
+    tasks.spawn(locals::join(
         daemon.docker.clone(),
-        daemon.attachments.clone(),
         daemon.networks.clone(),
-        daemon.services.clone(),
+        daemon.attachments.clone(),
+        daemon.workloads.clone(),
+        daemon.locals.clone(),
     ));
+    tasks.spawn(sync::sync_containers(Arc::clone(daemon)));
 
     // The interfaces that we have added to containers.
     let containers = daemon.docker.containers.clone();

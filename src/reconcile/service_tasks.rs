@@ -2,28 +2,27 @@
 
 use std::collections::BTreeMap;
 
-use weave_common::swarm::{ServiceId, TaskState};
+use weave_common::swarm::ServiceId;
 use weave_common::types::EndpointId;
-use weave_docker::mirror::Containers;
 use weave_services::Backend;
+
+use crate::locals::Local;
 
 /// The labels in which swarm records a task's service ID and node ID.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
 const NODE_LABEL: &str = "com.docker.swarm.node.id";
 
 /// Returns the running tasks by endpoint ID, with one entry for each of a task's endpoints.
-pub(super) fn tasks(containers: &Containers) -> BTreeMap<EndpointId, Backend> {
+pub(super) fn tasks<'a>(locals: impl Iterator<Item = &'a Local>) -> BTreeMap<EndpointId, Backend> {
     let mut tasks = BTreeMap::new();
-    for container in containers.running().filter(|one| one.is_task()) {
+    for Local {
+        container, state, ..
+    } in locals.filter(|one| one.container.is_task())
+    {
         let Some(service) = container.labels.any(SERVICE_LABEL) else {
             continue;
         };
         let node = container.labels.any(NODE_LABEL).unwrap_or_default();
-        let state = if containers.is_stopping(container) {
-            TaskState::Stopping
-        } else {
-            container.state
-        };
 
         for (endpoint, attachment) in container.endpoints() {
             let Ok(network) = attachment.network_id.parse() else {
@@ -38,7 +37,7 @@ pub(super) fn tasks(containers: &Containers) -> BTreeMap<EndpointId, Backend> {
                 service: ServiceId(service.to_owned()),
                 network,
                 address,
-                state,
+                state: *state,
                 node: node.to_owned(),
                 slot: slot(&container.name).to_owned(),
             };
@@ -57,6 +56,8 @@ fn slot(task: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use weave_common::swarm::SWARM_TASK;
+    use weave_common::swarm::TaskState;
+    use weave_docker::mirror::Containers;
 
     use super::*;
 
@@ -82,7 +83,13 @@ mod tests {
         ];
         let mut containers = Containers::of_list(&format!("[{}]", containers.join(",")));
         containers.kill("e", 15);
-        let tasks = tasks(&containers);
+        let locals = Vec::from_iter(containers.running().map(|container| Local {
+            container: container.clone(),
+            state: containers.state(container),
+            labels: None,
+            endpoints: BTreeMap::new(),
+        }));
+        let tasks = tasks(locals.iter());
         let placed = |task: &Backend| task.node == "n1" && task.slot == "web.site.3";
         assert!(tasks.values().all(placed), "{tasks:?}");
         let states: Vec<_> = tasks

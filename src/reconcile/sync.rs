@@ -1,56 +1,67 @@
 //! Forwards Docker's containers, services and swarm nodes to the subsystems that depend on them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use weave_config::PeerAddress;
+use weave_common::peer_address::PeerAddress;
+use weave_common::swarm::TaskState;
+use weave_common::types::EndpointId;
 use weave_docker::mirror::{Containers, Mirror, Query};
+use weave_gateway::{PUBLISH, Running};
 use weave_mesh::Mesh;
 use weave_network::Networks;
 use weave_services::Services;
 
 use super::service_tasks::tasks;
-use crate::attach::Attachments;
+use crate::locals::{Local, changed};
+use crate::subsystems::Subsystems;
 
-/// Forwards the running containers and the attachments to the networks and the load balancer.
-pub(super) async fn sync_containers(
-    docker: Mirror,
-    attachments: Attachments,
-    networks: Networks,
-    services: Services,
-) {
-    let mut running = docker.containers;
-    let mut attached = attachments.endpoints();
-    let mut named = Containers::default();
-
+/// Forwards the containers' names and states to the networks, the gateways and the load balancer.
+pub(super) async fn sync_containers(daemon: Arc<Subsystems>) {
+    let mut locals = daemon.locals.subscribe();
+    let mut attached = daemon.attachments.endpoints();
+    let mut previous = Arc::default();
     loop {
-        let changed = tokio::select! {
-            changed = running.changed() => changed,
-            changed = attached.changed() => changed,
-        };
-        if changed.is_err() {
-            return;
-        }
+        let current = locals.borrow_and_update().clone();
+        if let Some(current) = current {
+            let all = || current.values().map(Arc::as_ref);
+            daemon.services.set_tasks(tasks(all()));
+            daemon.gateways.set_running(&publishers(all()));
 
-        let containers = running.borrow_and_update().clone();
-        if !containers.is_known() {
-            continue;
-        }
-        services.set_tasks(tasks(&containers));
-
-        let mut names = BTreeMap::new();
-        for container in containers.changes_since(&named).into_values().flatten() {
-            for (endpoint, _) in container.endpoints() {
-                names.insert(endpoint, container.name.clone());
+            let mut names = BTreeMap::new();
+            for local in changed(&current, &previous) {
+                let name = &local.container.name;
+                names.extend(local.endpoints.keys().map(|id| (id.clone(), name.clone())));
             }
+            // These include the endpoints of `weave expose`.
+            for (endpoint, attachment) in attached.borrow_and_update().iter() {
+                names.insert(endpoint.clone(), attachment.name.clone());
+            }
+            daemon.networks.set_container_names(names).await;
+            previous = current;
         }
-        named = containers;
 
-        // Docker does not list the endpoints of `weave attach` and `weave expose`.
-        for (endpoint, attachment) in attached.borrow_and_update().iter() {
-            names.insert(endpoint.clone(), attachment.name.clone());
+        tokio::select! {
+            Ok(()) = locals.changed() => {}
+            Ok(()) = attached.changed() => {}
+            else => return,
         }
-        networks.set_container_names(names).await;
     }
+}
+
+fn publishers<'a>(locals: impl Iterator<Item = &'a Local>) -> BTreeMap<EndpointId, Running> {
+    let mut running = BTreeMap::new();
+    for local in locals.filter(|local| local.container.labels.has(PUBLISH)) {
+        let is_ready = match local.state {
+            TaskState::Starting => None,
+            state => Some(state == TaskState::Ready),
+        };
+        for endpoint in local.endpoints.keys() {
+            let name = local.container.name.clone();
+            running.insert(endpoint.clone(), Running { name, is_ready });
+        }
+    }
+    running
 }
 
 /// Forwards a manager's list of swarm services to the load balancer.

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::nicknames::Nicknames;
 use weave_common::types::PeerId;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
 use super::report::Report;
 use super::{missing_hosts, outages};
-use crate::health::warnings::sanitise;
 
 /// The most warnings of other hosts that are listed, which fill about two screens.
 const MAX_REMOTE: usize = 32;
@@ -36,35 +35,46 @@ pub(super) fn list(report: &Report) -> Vec<Warning> {
     warnings
 }
 
-/// Merges the identical warnings of several hosts, and names the hosts unless it is only this one.
+/// Returns those of [`list`] that this host has found by itself.
+pub(super) fn found_here(report: &Report) -> impl Iterator<Item = &Warning> {
+    let reported = BTreeSet::from_iter(report.health.warnings.iter().map(|(_, one)| one.key()));
+    report.warnings.iter().filter(move |warning| {
+        let mut own = report.own_warnings.iter();
+        !reported.contains(&warning.key()) || own.any(|own| own.key() == warning.key())
+    })
+}
+
+/// Merges the warnings of several hosts by code and subject, and names the hosts unless it is only
+/// this one. Each has the text of its first host.
 fn merge(report: &Report, own: PeerId, names: &Nicknames) -> Vec<Warning> {
     let mut merged = Vec::new();
     let mut positions = BTreeMap::new();
     for (peer, warning) in report.warnings_by_host() {
-        let Warning {
-            message,
-            remedy,
-            is_outage,
-            ..
-        } = sanitise(warning);
         let position = *positions
-            .entry((message, remedy, is_outage))
+            .entry((warning.key(), warning.is_outage))
             .or_insert(merged.len());
         if position == merged.len() {
-            merged.push((warning, BTreeSet::new()));
+            merged.push((warning, BTreeSet::new(), BTreeSet::new()));
         }
-        merged[position].1.insert(peer);
+
+        // A text can name containers, which are not those of the other hosts.
+        let (first, hosts, similar) = &mut merged[position];
+        if first.message == warning.message {
+            hosts.insert(peer);
+        } else if !hosts.contains(&peer) {
+            similar.insert(peer);
+        }
     }
-    merged.sort_by_key(|(warning, _)| (!warning.is_outage, warning.is_symptom));
+    merged.sort_by_key(|(warning, ..)| (!warning.is_outage, warning.is_symptom));
 
     let mut warnings = Vec::new();
     let mut remote = 0;
     let mut omitted = BTreeSet::new();
-    for (warning, hosts) in merged {
+    for (warning, hosts, similar) in merged {
         let is_remote = !hosts.contains(&own);
         remote += usize::from(is_remote);
         if is_remote && remote > MAX_REMOTE {
-            omitted.extend(hosts);
+            omitted.extend(hosts.into_iter().chain(similar));
             continue;
         }
 
@@ -72,12 +82,19 @@ fn merge(report: &Report, own: PeerId, names: &Nicknames) -> Vec<Warning> {
         if is_remote || hosts.len() > 1 {
             warning.message = format!("on {}: {}", names.list(hosts), warning.message);
         }
+        if !similar.is_empty() {
+            warning.message += &format!("; `weave status` on {} has more", names.list(similar));
+        }
         warnings.push(warning);
     }
 
     if !omitted.is_empty() {
         let message = format!("there are more warnings on {}", names.list(omitted));
-        warnings.push(Warning::new(message, "run `weave status` there").local());
+        warnings.push(
+            Warning::new(Code::MORE_WARNINGS, message, "run `weave status` there")
+                .about("hosts")
+                .local(),
+        );
     }
     warnings
 }
@@ -86,6 +103,10 @@ fn merge(report: &Report, own: PeerId, names: &Nicknames) -> Vec<Warning> {
 mod tests {
     use super::*;
     use crate::status::report::examples;
+
+    fn warning(text: &str) -> Warning {
+        Warning::new(Code::LABEL_UNKNOWN, text, "").about(text)
+    }
 
     /// Returns the messages on the first host, if the hosts from the second on have a warning each.
     fn messages(own: &[Warning], others: impl IntoIterator<Item = Warning>) -> Vec<String> {
@@ -99,7 +120,7 @@ mod tests {
 
     #[test]
     fn identical_warnings_are_merged() {
-        let own = [Warning::new("typo", ""), Warning::new("full", "")];
+        let own = [warning("typo"), warning("full")];
         assert_eq!(
             messages(&own, [own[0].clone()]),
             ["on node1, node2: typo", "full"]
@@ -108,22 +129,28 @@ mod tests {
     }
 
     #[test]
+    fn another_hosts_text_is_not_attributed_to_this_one() {
+        let other = warning("container b").about("container a");
+        assert_eq!(
+            messages(&[warning("container a")], [other]),
+            ["container a; `weave status` on node2 has more"]
+        );
+    }
+
+    #[test]
     fn an_outage_comes_first_and_replaces_its_symptoms() {
-        let own = [
-            Warning::new("typo", ""),
-            Warning::new("closed", "").outage().symptom(),
-        ];
+        let own = [warning("typo"), warning("closed").outage().symptom()];
         assert_eq!(messages(&own, []), ["closed", "typo"]);
         assert_eq!(
-            messages(&own, [Warning::new("taken", "").outage()]),
+            messages(&own, [warning("taken").outage()]),
             ["on node2: taken", "typo"]
         );
     }
 
     #[test]
     fn a_thousand_warnings_hide_neither_an_outage_nor_those_of_this_host() {
-        let others = (0..1000).map(|n| Warning::new(n.to_string(), "").outage_if(n == 999));
-        let messages = messages(&[Warning::new("own", "")], others);
+        let others = (0..1000).map(|n| warning(&n.to_string()).outage_if(n == 999));
+        let messages = messages(&[warning("own")], others);
 
         assert_eq!(messages.len(), MAX_REMOTE + 2);
         assert!(messages[0].ends_with(": 999") && messages[1] == "own");

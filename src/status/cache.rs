@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
 use super::render;
 
@@ -60,9 +60,11 @@ impl<T: Clone> StatusCache<T> {
 fn timeout_warning(subsystem: &str, fallback: &str) -> Warning {
     let seconds = TIMEOUT.as_secs();
     Warning::new(
+        Code::DAEMON_SLOW,
         format!("{subsystem} did not respond within {seconds} s: {fallback}"),
         "check the load on this host, then the daemon's log",
     )
+    .about(subsystem)
     .local()
 }
 

@@ -8,7 +8,7 @@ use weave_common::nicknames::Nicknames;
 use weave_common::task::{blocking, run_blocking};
 use weave_common::tick;
 use weave_common::types::{EndpointId, NetworkId, SegmentId};
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_config::Scope;
 use weave_datapath::{DatapathError, HostDatapath};
 use weave_dns::{DnsStatus, ListenError};
@@ -30,10 +30,10 @@ use super::report::{
 };
 use super::source::ReportSource;
 use super::{all_warnings, egress, own_warnings, transports, vip_conflicts};
-use crate::attach::AttachmentReport;
-use crate::health::warnings::WarningPublisher;
-use crate::health::{HealthStatus, LostHost};
 use crate::subsystems::Subsystems;
+use weave_attach::AttachmentReport;
+use weave_health::warnings::WarningPublisher;
+use weave_health::{HealthStatus, LostHost};
 
 /// The time between two collections of this host's warnings. From 200 hosts on, it grows with the
 /// mesh, so that neither their share of the CPU nor the rate of the resulting gossip does.
@@ -217,13 +217,14 @@ impl Collector {
         warnings.extend(self.tap_warning());
         warnings.extend(self.daemon.catalog.warnings(&nicknames));
 
+        let loaded = self.daemon.loaded.borrow().clone();
         let mut report = Report {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: self.daemon.started.elapsed().as_secs(),
             heap_bytes: memory::allocated(),
             scope: self.scope_report(),
-            settings: self.daemon.loaded.borrow().settings.effective(),
-            rejected: self.daemon.loaded.borrow().rejected.clone(),
+            settings: loaded.settings.effective(),
+            rejected: loaded.rejected.clone(),
             warnings: Vec::new(),
             own_warnings: warnings,
             dns: self.dns_status(wanted, mesh.as_ref()),
@@ -373,6 +374,7 @@ impl Collector {
         if wanted.has(Section::Policy) {
             let (restricted, warning) = egress::status(&self.daemon);
             status.egress = restricted;
+            status.outbound_denials = self.daemon.egress.denials();
             status.warnings.extend(warning);
         }
         status
@@ -443,23 +445,32 @@ impl Collector {
         self.daemon.loaded.borrow().settings.password.as_ref()?;
         let error = tap::check_support().err()?;
 
-        let message = format!("{}{error}", weave_datapath::WARNING_PREFIX);
+        let message = format!("the datapath is unavailable: {error}");
         let remedy = "encrypted traffic needs this device; if Docker runs in a container or a \
                       restricted service, give it access";
         Some(
-            Warning::new(message, remedy)
-                .outage()
-                .see("the-daemon-cant-open-devnettun"),
+            Warning::new(Code::DATAPATH_FAILED, message, remedy)
+                .about("tun")
+                .outage(),
         )
     }
 
     /// Returns the ID of the container behind each local endpoint.
     fn container_ids(&self) -> BTreeMap<EndpointId, String> {
         let mut ids = BTreeMap::new();
-        for container in self.daemon.docker.containers.borrow().running() {
-            for (endpoint, _) in container.endpoints() {
-                ids.insert(endpoint, container.id.clone());
-            }
+        for (id, local) in self
+            .daemon
+            .locals
+            .borrow()
+            .iter()
+            .flat_map(|all| all.iter())
+        {
+            ids.extend(
+                local
+                    .endpoints
+                    .keys()
+                    .map(|endpoint| (endpoint.clone(), id.clone())),
+            );
         }
         for (endpoint, attachment) in self.daemon.attachments.endpoints().borrow().iter() {
             ids.insert(endpoint.clone(), attachment.owner().to_owned());
@@ -531,19 +542,21 @@ impl Collector {
                 format!("virtual IPs of swarm services do not work on this host: {reason}");
             let remedy = "enable it in the kernel and restart the daemon; until then, create \
                           services with `--endpoint-mode dnsrr`";
-            let warning = Warning::new(message, remedy);
-            warnings.push(
-                warning
-                    .outage_if(!services.services.is_empty())
-                    .see("a-service-resolves-but-times-out-or-a-proxy-returns-504"),
-            );
+            let warning = Warning::new(Code::VIRTUAL_IP_FAILED, message, remedy).about("kernel");
+            warnings.push(warning.outage_if(!services.services.is_empty()));
         }
         if let Some(reason) = &services.no_flows {
-            warnings.push(Warning::new(
-                format!("UDP flows to swarm services may stay pinned to removed tasks: {reason}"),
-                "enable it in the kernel and restart the daemon; until then, make UDP clients \
+            warnings.push(
+                Warning::new(
+                    Code::KERNEL_FEATURE,
+                    format!(
+                        "UDP flows to swarm services may stay pinned to removed tasks: {reason}"
+                    ),
+                    "enable it in the kernel and restart the daemon; until then, make UDP clients \
                  switch to a new source port after a timeout",
-            ));
+                )
+                .about("conntrack"),
+            );
         }
         warnings
     }

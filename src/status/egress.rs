@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::task::run_blocking;
 use weave_common::types::{HOST, NetworkId, SegmentId};
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_docker::mirror::Container;
 use weave_policy::{EGRESS, EgressStatus};
 
@@ -89,7 +89,8 @@ pub(super) fn status(daemon: &Subsystems) -> (Vec<EgressStatus>, Option<Warning>
     }
 
     let remedy = Vec::from_iter(remedies).join("; ");
-    let warning = (!problems.is_empty()).then(|| Warning::new(problems.join("; "), remedy));
+    let warning = (!problems.is_empty())
+        .then(|| Warning::new(Code::POLICY_GAP, problems.join("; "), remedy).about("egress"));
     (all, warning)
 }
 

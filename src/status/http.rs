@@ -16,7 +16,7 @@ use warp::http::StatusCode;
 use warp::reject::{InvalidQuery, MethodNotAllowed, Reject, Rejection};
 use weave_common::task::run_blocking;
 use weave_common::types::DnsName;
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_linux::tcp;
 
 use super::render::{self, Section, Style};
@@ -24,12 +24,12 @@ use super::serve::{self, HttpResponse, Routes};
 use super::{Report, ReportSource, metrics};
 use crate::guides;
 
-const TOPIC: &str = "status address";
+const SUBJECT: &str = "status address";
 
 /// Timeout for building the response to a request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The status page, which polls `/report` and `/healthz`.
+/// The status page, which polls `/report`.
 const PAGE: &str = include_str!("page.html");
 
 /// Serves the status page, `/status`, `/report`, `/metrics` and `/healthz` until the future is
@@ -48,12 +48,12 @@ pub(crate) async fn serve(
             Err(error) => {
                 let message = format!("the status server failed to listen on {address}: {error}");
                 let remedy = "free the address or set WEAVE_STATUS_ADDR; the daemon keeps retrying";
-                warnings.set(TOPIC, Warning::new(message, remedy));
+                warnings.set(SUBJECT, Warning::new(Code::LISTEN_FAILED, message, remedy));
                 tokio::time::sleep(serve::BIND_RETRY_DELAY).await;
             }
         }
     };
-    warnings.clear(TOPIC);
+    warnings.clear(SUBJECT);
 
     tracing::info!("status server listening on http://{address}/status");
     serve::serve(listener.socket, routes(source, names)).await
@@ -187,10 +187,10 @@ pub(crate) fn read_only_routes(source: Arc<impl ReportSource>, report_timeout: D
     page.or(help).unify().or(views).unify().boxed()
 }
 
-fn guide(topic: warp::path::Tail) -> HttpResponse {
-    match guides::text(topic.as_str()) {
+fn guide(subject: warp::path::Tail) -> HttpResponse {
+    match guides::text(subject.as_str()) {
         Some(guide) => text(guide),
-        None => HttpResponse::text(StatusCode::NOT_FOUND, "unknown topic\n"),
+        None => HttpResponse::text(StatusCode::NOT_FOUND, "unknown subject\n"),
     }
 }
 

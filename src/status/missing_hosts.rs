@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use weave_common::nicknames::{Nicknames, short_list};
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_mesh::{ConnectionState, ConnectionStatus, DialOutcome, MeshStatus};
 
 use super::render::duration;
 use super::report::Report;
-use crate::health::{HealthStatus, LostHost};
+use weave_health::{HealthStatus, LostHost};
 
 pub(super) fn warnings(report: &Report, mesh: &MeshStatus, names: &Nicknames) -> Vec<Warning> {
     let health = &report.health;
@@ -51,7 +51,7 @@ fn replaced_password(mesh: &MeshStatus) -> Option<Warning> {
     );
     let remedy = "run `weave reset --force`, and launch with the password that `weave password` \
                   prints on a host of the mesh";
-    Some(Warning::new(message, remedy).outage())
+    Some(Warning::new(Code::HOST_REMOVED, message, remedy).outage())
 }
 
 fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
@@ -74,17 +74,14 @@ fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
         "{remedy}; if it is gone for good, start its services on another host and run `weave \
          remove HOST`"
     );
-    Some(
-        Warning::new(message, remedy)
-            .outage()
-            .see("a-host-is-unreachable"),
-    )
+    Some(Warning::new(Code::HOST_UNREACHABLE, message, remedy).outage())
 }
 
 fn drained_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
     let hosts = Vec::from_iter(health.lost_hosts.iter().filter(|host| host.drained));
     let (message, remedy) = describe(&hosts, names)?;
     Some(Warning::new(
+        Code::HOST_STOPPED,
         format!("{message}; no service is affected"),
         format!("{remedy}; if it is gone for good, run `weave remove HOST`"),
     ))
@@ -123,12 +120,13 @@ fn shut_out_hosts(report: &Report, names: &Nicknames) -> Option<Warning> {
 
     let hosts = names.list(mesh.shut_out.iter().copied());
     Some(Warning::new(
+        Code::HOST_SHUT_OUT,
         format!(
             "these hosts are shut out, because their password differs from this one's: {hosts}"
         ),
         "launch the hosts that have the wrong password with the one that `weave password` prints \
          on the others, or run `weave remove HOST` if a host is gone for good",
-    ).see("a-host-is-shut-out"))
+    ))
 }
 
 /// Returns a warning if no connection is established and at least one attempt has failed.
@@ -160,16 +158,12 @@ fn isolation_warning(mesh: &MeshStatus) -> Option<Warning> {
     let outcome = mesh.dial_outcomes.get(&failed.address);
     if let Some(DialOutcome::PasswordRejected(_)) = outcome {
         let remedy = "launch all hosts with the same WEAVE_PASSWORD";
-        return Some(
-            Warning::new(message, remedy)
-                .outage()
-                .see("a-host-is-refused"),
-        );
+        return Some(Warning::new(Code::HOST_REFUSED, message, remedy).outage());
     }
 
     let remedy = "check this host's network and `weave status hosts`, or run `weave connect \
                   --replace` if all others have left; the daemon keeps retrying";
-    Some(Warning::new(message, remedy).see("a-host-is-unreachable"))
+    Some(Warning::new(Code::HOST_ISOLATED, message, remedy))
 }
 
 #[cfg(test)]

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::nicknames::{Nicknames, short_list};
 use weave_common::types::PeerId;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_network::PathFault;
 use weave_tunnel::path::probe::BASE_PLPMTU;
 
 use super::report::Report;
 use super::{mesh_ports, service_faults};
-use crate::health::{FaultyPath, HealthStatus};
+use weave_health::{FaultyPath, HealthStatus};
 
 /// Returns the outages, most severe first.
 fn find(report: &Report) -> Vec<Warning> {
@@ -58,7 +58,7 @@ fn different_ports(report: &Report, names: &Nicknames) -> Option<Warning> {
         format!("hosts use different ports, which stops their containers' traffic: {ports}");
     let remedy =
         "give all hosts the same WEAVE_PORT, with `weave stop` and `weave launch --port PORT`";
-    Some(Warning::new(message, remedy).see("hosts-use-different-ports"))
+    Some(Warning::new(Code::MESH_PORTS_DIFFER, message, remedy))
 }
 
 fn full_networks(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
@@ -78,6 +78,7 @@ fn full_networks(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
         format!("{network} (all {size} in use; on {})", short_list(hosts))
     }));
     Some(Warning::new(
+        Code::NETWORK_FULL,
         format!("containers cannot start, because a network has no free address: {networks}"),
         "stop containers that are not needed, or recreate the network with a larger --subnet or \
          --ip-range",
@@ -137,23 +138,27 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
     );
     Some(match fault {
         PathFault::Down => Warning::new(
+            Code::PATH_DOWN,
             format!("no container traffic gets through between {paths}"),
             format!("check that both hosts are up, and {check_size}"),
-        )
-        .see("a-host-shows-no-route-to-host-or-timed-out"),
+        ),
         PathFault::Lossy => Warning::new(
+            Code::PATH_LOSSY,
             format!("packets are being lost between {paths}"),
             "look for a saturated or faulty link, with `mtr HOST` and `ip -s link` on both hosts",
         ),
         PathFault::Tcp => Warning::new(
+            Code::PATH_SLOW,
             format!("UDP is blocked, so traffic takes a slower path over TCP between {paths}"),
             check_size,
         )
-        .see("udp-is-blocked"),
+        .about("tcp"),
         PathFault::Relayed => Warning::new(
+            Code::PATH_SLOW,
             format!("traffic is relayed, and so depends on a third host, between {paths}"),
             format!("{open_port}; if both are behind a NAT, forward that port to one of them"),
-        ),
+        )
+        .about("relayed"),
     })
 }
 

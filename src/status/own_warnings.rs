@@ -2,14 +2,14 @@
 
 use std::net::SocketAddr;
 
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_dns::ListenError;
 use weave_ipam::{IpamState, IpamStatus};
 use weave_mesh::MeshStatus;
 
 use super::report::{MissingFeature, Report};
-use crate::plugin::sockets::SocketStatus;
-use crate::proxy::ProxyStatus;
+use weave_plugin::sockets::SocketStatus;
+use weave_proxy::ProxyStatus;
 
 /// Returns the warnings that follow from the sections of a report.
 pub(super) fn of_sections(report: &Report) -> Vec<Warning> {
@@ -24,7 +24,10 @@ pub(super) fn of_sections(report: &Report) -> Vec<Warning> {
 
     for rejected in &report.rejected {
         let remedy = "correct or remove the setting";
-        warnings.push(Warning::new(rejected.to_string(), remedy));
+        warnings.push(
+            Warning::new(Code::SETTING_INVALID, rejected.to_string(), remedy)
+                .about(&rejected.setting),
+        );
     }
     warnings.extend(report.missing_features.iter().map(of_missing_feature));
     warnings
@@ -32,7 +35,12 @@ pub(super) fn of_sections(report: &Report) -> Vec<Warning> {
 
 pub(super) fn of_missing_feature(feature: &MissingFeature) -> Warning {
     let message = format!("this host lacks {}: {}", feature.name, feature.detail);
-    Warning::new(message, "use a kernel that has this feature")
+    Warning::new(
+        Code::KERNEL_FEATURE,
+        message,
+        "use a kernel that has this feature",
+    )
+    .about(&feature.name)
 }
 
 /// Warns that weaveDNS is not listening, unless that is harmless.
@@ -49,18 +57,19 @@ pub(super) fn of_dns(error: &ListenError, is_required: bool) -> Option<Warning> 
         _ => return None,
     };
 
-    let warning = Warning::new(format!("weaveDNS is not listening: {error}"), remedy);
-    Some(
-        warning
-            .outage_if(is_required)
-            .see("weavedns-is-not-listening"),
-    )
+    let warning = Warning::new(
+        Code::DNS_NOT_LISTENING,
+        format!("weaveDNS is not listening: {error}"),
+        remedy,
+    );
+    Some(warning.outage_if(is_required))
 }
 
 /// Warns that containers name the address of the server, which nobody has requested.
 pub(super) fn of_unserved_clients(address: SocketAddr) -> Warning {
     let ip = address.ip();
     Warning::new(
+        Code::DNS_NOT_LISTENING,
         format!("a container has the DNS server {ip}, but nothing is listening there"),
         "remove its `dns` setting, which names don't need, or run `weave launch --dns`",
     )
@@ -76,7 +85,12 @@ fn missing_members(mesh: &MeshStatus) -> Option<Warning> {
     let hosts = mesh.nicknames().list(mesh.missing.iter().copied());
     let message = format!("these hosts have been unreachable since this one booted: {hosts}");
     let remedy = "start them, or run `weave remove HOST` on a host that misses them";
-    Some(Warning::new(message, remedy).outage().symptom())
+    Some(
+        Warning::new(Code::HOST_UNREACHABLE, message, remedy)
+            .about("since boot")
+            .outage()
+            .symptom(),
+    )
 }
 
 fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {
@@ -93,18 +107,15 @@ fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {
     let mut problems = Vec::new();
     if let Some(remedy) = remedy {
         let message = format!("no new addresses: {}", ipam.reason);
-        problems.push(
-            Warning::new(message, remedy)
-                .outage()
-                .see("no-new-addresses"),
-        );
+        problems.push(Warning::new(Code::NO_ADDRESSES, message, remedy).outage());
     }
 
     problems.extend_from_slice(&ipam.warnings);
 
     // Each conflict message includes its remedy.
-    for conflict in &ipam.conflicts {
-        problems.push(Warning::new(conflict, ""));
+    if !ipam.conflicts.is_empty() {
+        let message = ipam.conflicts.join("; ");
+        problems.push(Warning::new(Code::ADDRESS_CONFLICT, message, "").about("ranges"));
     }
     problems
 }
@@ -115,17 +126,27 @@ fn proxy_problems(proxy: &ProxyStatus) -> Vec<Warning> {
         let address = &listener.address;
 
         if let Some(error) = &listener.error {
-            problems.push(Warning::new(
-                format!("the proxy is not listening on {address}: {error}"),
-                "free the address, fix the TLS files or change the proxy's options; the daemon \
+            problems.push(
+                Warning::new(
+                    Code::LISTEN_FAILED,
+                    format!("the proxy is not listening on {address}: {error}"),
+                    "free the address, fix the TLS files or change the proxy's options; the daemon \
                  keeps retrying",
-            ));
+                )
+                .about(address),
+            );
         }
         if let Some(error) = &listener.stale {
-            problems.push(Warning::new(
-                format!("the proxy on {address} is still using its previous certificates: {error}"),
-                "fix the TLS files; they are reloaded when they change",
-            ));
+            problems.push(
+                Warning::new(
+                    Code::PROXY_FAILED,
+                    format!(
+                        "the proxy on {address} is still using its previous certificates: {error}"
+                    ),
+                    "fix the TLS files; they are reloaded when they change",
+                )
+                .about(address),
+            );
         }
     }
     problems
@@ -133,10 +154,14 @@ fn proxy_problems(proxy: &ProxyStatus) -> Vec<Warning> {
 
 fn socket_problem(socket: &SocketStatus) -> Option<Warning> {
     let error = socket.error.as_ref()?;
-    Some(Warning::new(
-        format!("Docker cannot reach {}: {error}", socket.path),
-        "stop the process that is using this socket",
-    ))
+    Some(
+        Warning::new(
+            Code::LISTEN_FAILED,
+            format!("Docker cannot reach {}: {error}", socket.path),
+            "stop the process that is using this socket",
+        )
+        .about(&socket.path),
+    )
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use weave_catalog::CatalogStatus;
 use weave_common::nicknames::Nicknames;
 use weave_common::types::{NetworkId, PeerId, SegmentId, Vni};
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_config::{EffectiveSetting, Rejected, Scope};
 use weave_dns::DnsStatus;
 use weave_gateway::PortStatus;
@@ -20,10 +20,10 @@ use weave_policy::{Flow, PolicyStatus};
 use weave_services::ServiceStatus;
 use weave_tunnel::TunnelStatus;
 
-use crate::attach::AttachmentReport;
-use crate::health::HealthStatus;
-use crate::plugin::sockets::SocketStatus;
-use crate::proxy::ProxyStatus;
+use weave_attach::AttachmentReport;
+use weave_health::HealthStatus;
+use weave_plugin::sockets::SocketStatus;
+use weave_proxy::ProxyStatus;
 
 /// A snapshot of the daemon's state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +45,6 @@ pub(crate) struct Report {
     /// their effects. Included with the section `health`.
     pub(crate) warnings: Vec<Warning>,
     /// The problems that this host has found by itself, including mere effects of an outage.
-    #[serde(default)]
     pub(crate) own_warnings: Vec<Warning>,
     /// The services and faults of all hosts.
     pub(crate) health: HealthStatus,
@@ -78,7 +77,6 @@ pub(crate) struct Report {
     /// The ports that are published on every host.
     pub(crate) ports: Vec<PortStatus>,
     /// The catalogs that this host serves.
-    #[serde(default)]
     pub(crate) catalog: Vec<CatalogStatus>,
     /// Kernel features that this host lacks.
     pub(crate) missing_features: Vec<MissingFeature>,
@@ -166,7 +164,11 @@ pub(crate) fn no_password(port: u16) -> Warning {
         "no password is set: any host that can reach TCP port {port} can join the mesh, and \
          container traffic between hosts is not encrypted"
     );
-    Warning::new(message, "set the same WEAVE_PASSWORD on all hosts")
+    Warning::new(
+        Code::NO_PASSWORD,
+        message,
+        "set the same WEAVE_PASSWORD on all hosts",
+    )
 }
 
 impl SegmentReport {
@@ -231,9 +233,10 @@ pub(crate) mod examples {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
+    use weave_common::paths::Paths;
     use weave_common::swarm::TaskState;
     use weave_common::types::Mac;
-    use weave_config::{Paths, ProxyAddress, Settings};
+    use weave_config::{ProxyAddress, Settings};
     use weave_dns::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry};
     use weave_ipam::{IpamState, PeerShare, SubnetStatus};
     use weave_linux::link::Traffic;
@@ -246,12 +249,12 @@ pub(crate) mod examples {
     use weave_tunnel::TunnelPeerStatus;
 
     use super::*;
-    use crate::health::{
+    use crate::status::{all_warnings, own_warnings};
+    use weave_health::{
         AddressUsage, Fault, FaultKind, FaultyPath, FullNetwork, LostHost, ServiceHealth,
         ServiceHost,
     };
-    use crate::proxy::ListenerStatus;
-    use crate::status::{all_warnings, own_warnings};
+    use weave_proxy::ListenerStatus;
 
     /// Returns a report whose settings have the password `hunter2`, an invalid MTU and one peer.
     pub(crate) fn report() -> Report {
@@ -276,6 +279,7 @@ pub(crate) mod examples {
             }),
             warnings: Vec::new(),
             own_warnings: vec![Warning::new(
+                Code::DOCKER_SLOW,
                 "docker.sock does not answer",
                 "wait, or restart Docker",
             )],
@@ -718,7 +722,11 @@ pub(crate) mod examples {
             },
             tombstones: 5,
             name_tombstones: 0,
-            warnings: vec![Warning::new("192.0.2.9 has another password", "")],
+            warnings: vec![Warning::new(
+                Code::HOST_REFUSED,
+                "192.0.2.9 has another password",
+                "",
+            )],
         }
     }
 
@@ -746,6 +754,7 @@ pub(crate) mod examples {
         PolicyStatus {
             protected: vec![protected],
             gaps: vec![gap],
+            outbound_denials: [("shop/job".to_owned(), 4)].into(),
             egress: vec![EgressStatus {
                 container: "job".into(),
                 label: "api.example:443".into(),

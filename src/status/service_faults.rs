@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use weave_common::nicknames::{Nicknames, short_list};
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
-use crate::health::{Fault, FaultKind, HealthStatus, ServiceHealth, SwarmFault, SwarmFaultKind};
+use weave_health::{Fault, FaultKind, HealthStatus, ServiceHealth, SwarmFault, SwarmFaultKind};
 
 /// The most services that get a warning of their own.
 const MAX_WARNINGS: usize = 8;
@@ -32,13 +32,17 @@ pub(super) fn warnings(health: &HealthStatus, names: &Nicknames) -> Vec<Warning>
     if !rest.is_empty() {
         let services = short_list(rest.iter().map(|(service, _)| service.name.clone()));
         let message = format!("further services have a fault: {services}");
-        warnings.push(Warning::new(message, "see `weave status health`"));
+        warnings.push(
+            Warning::new(Code::MORE_WARNINGS, message, "see `weave status health`")
+                .about("services"),
+        );
     }
 
     let shared = shared_names(health);
     if !shared.is_empty() {
         let shared = short_list(shared.into_iter().map(|one| one.description));
         warnings.push(Warning::new(
+            Code::SERVICE_NAME_SHARED,
             format!("one name leads to the services of several projects: {shared}"),
             "rename the service or its alias, or give each project its own network",
         ));
@@ -113,12 +117,19 @@ fn of_swarm(name: &str, fault: &SwarmFault) -> Warning {
          {service}`"
     );
 
-    let warning = |problem| Warning::new(format!("{problem}: {subject}"), &remedy);
+    let warning = |problem| {
+        Warning::new(
+            Code::SERVICE_FAILING,
+            format!("{problem}: {subject}"),
+            &remedy,
+        )
+    };
     let warning = match kind {
         SwarmFaultKind::MissingTasks => warning("a service lacks tasks"),
         SwarmFaultKind::Crashing => warning("a service keeps crashing"),
         SwarmFaultKind::UpdatePaused => warning("the update of a service has failed"),
         SwarmFaultKind::NoNodes => Warning::new(
+            Code::SERVICE_FAILING,
             format!("a global service matches no available node: {name}"),
             format!(
                 "on a manager, compare the constraints in `docker service inspect --pretty \
@@ -126,7 +137,7 @@ fn of_swarm(name: &str, fault: &SwarmFault) -> Warning {
             ),
         ),
     };
-    warning.outage_if(fault.is_outage())
+    warning.about(name).outage_if(fault.is_outage())
 }
 
 fn of_container(service: &ServiceHealth, fault: &Fault, names: &Nicknames) -> Warning {
@@ -148,9 +159,11 @@ fn of_container(service: &ServiceHealth, fault: &Fault, names: &Nicknames) -> Wa
     );
     let (problem, remedy) = advice(fault.kind, &fault.container);
     let warning = Warning::new(
+        Code::SERVICE_FAILING,
         format!("{problem}: {subject}"),
         format!("on {example}, {remedy}"),
-    );
+    )
+    .about(&service.name);
     warning.outage_if(service.has_outage())
 }
 
@@ -212,8 +225,8 @@ fn subject(name: &str, extent: &str, cause: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::ServiceNetwork;
     use crate::status::report::examples;
+    use weave_health::ServiceNetwork;
 
     fn warnings_of(services: impl IntoIterator<Item = ServiceHealth>) -> Vec<Warning> {
         let mut report = examples::report();

@@ -34,24 +34,18 @@ const INSPECT_SCRIPT: &str = r#"new Promise(done => {
   const count = what => document.querySelectorAll(what).length;
   const look = () => {
     if (count('#peers tr') !== PEERS + 1) { setTimeout(look, 50); return; }
-    const graph = document.getElementById('graph'), box = graph.getBBox(), view = graph.viewBox.baseVal;
     const boxes = [...document.querySelectorAll('#flows .edge text, #flows rect')].map(e => e.getBoundingClientRect());
     const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
     done({
       overlaps: boxes.filter((a, i) => boxes.slice(0, i).some(b => overlap(a, b))).length,
-      covered: [...graph.querySelectorAll('line')].filter(({ x1, y1, x2, y2 }) => Math.hypot(
-        x1.baseVal.value + x2.baseVal.value - view.width, y1.baseVal.value + y2.baseVal.value - view.height) < 1).length,
-      circles: count('#graph circle'), names: count('#graph text:not(.rtt)'), times: count('#graph text.rtt'),
-      vxlan: count('#graph line[style*="--vxlan"]'), tunnel: count('#graph line[style*="--tunnel"]'),
-      bad: count('#graph line[style*="--bad"]'), images: count('img'),
+      vxlan: count('#peers td.vxlan'), tunnel: count('#peers td.tunnel'), images: count('img'),
       services: count('#flows .node'), allowed: count('#flows .edge.allowed'),
       audited: count('#flows .edge.audited'), denied: count('#flows .edge.denied'),
       connections: count('#connections tr') - 1, networks: count('#networks tr') - 1,
       rows: count('#services tr') - 1, first: document.querySelector('#services td').textContent,
       endpoints: count('#endpoints tr') - 1, shares: count('#ipam .share'),
-      commands: count('#problems code'), backticks: document.getElementById('problems').textContent.includes('`'),
-      problems: count('#problems li'), hidden: document.getElementById('problems').hidden,
-      inside: box.x >= 0 && box.y >= 0 && box.x + box.width <= view.width && box.y + box.height <= view.height,
+      commands: count('.problems code'), backticks: document.querySelector('main').textContent.includes('`'),
+      outages: count('#outages li'), warnings: count('#warnings li'), hidden: document.getElementById('warnings').hidden,
       fits: document.documentElement.scrollWidth <= innerWidth,
       background: getComputedStyle(document.body).backgroundColor,
       text: document.body.textContent,
@@ -405,24 +399,26 @@ fn manual_page_renders_small_and_large_meshes_in_both_themes() {
         for peers in [8, 100] {
             let expected_report = report(peers);
             let problems = expected_report.warnings.len();
+            let outages = expected_report
+                .warnings
+                .iter()
+                .filter(|one| one.is_outage)
+                .count();
             *fake.report.lock().unwrap() = Some(expected_report);
             browser.open(address, scheme);
             let seen = browser.inspect(peers);
             let tunnels = (2..peers).filter(|n| n % 4 == 0).count();
             for (key, expected) in [
-                ("circles", peers),
-                ("names", peers),
-                ("times", if peers == 8 { peers - 2 } else { 0 }),
                 ("tunnel", tunnels),
                 ("vxlan", peers - 2 - tunnels),
-                ("bad", 1),
                 ("images", 0),
                 ("connections", peers - 1),
                 ("networks", 2),
                 ("endpoints", peers + 1),
                 ("shares", peers),
                 ("rows", peers + 3),
-                ("problems", problems),
+                ("outages", outages),
+                ("warnings", problems - outages),
                 ("services", 6),
                 ("allowed", 4),
                 ("audited", 1),
@@ -434,7 +430,7 @@ fn manual_page_renders_small_and_large_meshes_in_both_themes() {
             assert!(problems > 1);
             assert!(seen["commands"] != 0 && seen["backticks"] == false);
             assert_eq!(seen["first"], format!("shop/cart{peers}"));
-            for (key, expected) in [("hidden", false), ("inside", true), ("fits", true)] {
+            for (key, expected) in [("hidden", false), ("fits", true)] {
                 assert_eq!(seen[key], expected, "{key}, {peers} peers, {scheme}");
             }
             backgrounds.insert(seen["background"].to_string());
@@ -459,12 +455,6 @@ fn manual_page_renders_small_and_large_meshes_in_both_themes() {
     let seen = browser.inspect(9);
     assert_eq!(seen["images"], 0);
     assert!(seen["text"].as_str().unwrap().matches(HOSTILE).count() >= 4);
-
-    // No path between two other hosts runs through this one, in the centre.
-    for peers in [5, 7] {
-        *fake.report.lock().unwrap() = Some(report(peers));
-        assert_eq!(browser.inspect(peers)["covered"], 0, "{peers} peers");
-    }
 
     // Labels stay apart even if all services talk to each other on several ports.
     let mut expected_report = report(10);

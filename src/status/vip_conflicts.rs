@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weave_common::types::SegmentId;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_network::{EndpointStatus, RELOAD_SWARM_ALLOCATOR};
 use weave_services::ServiceStatus;
 
@@ -42,9 +42,9 @@ fn warning(address: IpAddr, container: &str, service: &str) -> Warning {
         "restart the container (for a task, use `docker service update --force`), and then \
          {RELOAD_SWARM_ALLOCATOR}"
     );
-    Warning::new(message, remedy)
+    Warning::new(Code::SWARM_ADDRESS_CONFLICT, message, remedy)
+        .about(address)
         .outage()
-        .see("swarm-allocates-an-address-twice")
 }
 
 #[cfg(test)]

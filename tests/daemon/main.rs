@@ -10,5 +10,5 @@ mod overload;
 mod process;
 mod secrets;
 mod service;
-#[path = "../stopwatch/mod.rs"]
+#[path = "../support/stopwatch.rs"]
 mod stopwatch;

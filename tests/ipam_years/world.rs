@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use weave_common::types::PeerId;
-use weave_config::TAKEOVER_AFTER;
+use weave_common::types::TAKEOVER_AFTER;
 use weave_ipam::allocator::{Action, Allocator};
 use weave_ipam::clock::Reading;
 use weave_ipam::gc::InUse;
@@ -26,6 +26,8 @@ const URGENT: Duration = Duration::from_secs(1);
 
 pub(crate) struct World {
     pub rng: ChaCha8Rng,
+    /// The host that starts with `IPALLOC_TAKEOVER_AFTER=never`, if any.
+    pub never_fenced: Option<usize>,
     range: IpNet,
     initial_hosts: u16,
     base: Instant,
@@ -52,6 +54,7 @@ impl World {
     /// Returns a mesh of `initial_hosts`, each of which runs a container.
     pub(crate) fn new(seed: u64, range: &str, initial_hosts: u16) -> Self {
         let mut world = Self {
+            never_fenced: None,
             rng: ChaCha8Rng::seed_from_u64(seed),
             range: range.parse().unwrap(),
             initial_hosts,
@@ -268,6 +271,9 @@ impl World {
         } = self.hosts[host];
         let mut config = Config::new(id, format!("host{host}"), self.range);
         config.init = Init::Observer;
+        if self.never_fenced == Some(host) {
+            config.takeover_after = None;
+        }
         if host < self.initial_hosts.into() {
             let expected = self.initial_hosts;
             config.init = Init::Consensus { expected };

@@ -5,7 +5,7 @@ use weave_mesh::{Removed, Swarm, SwarmNode};
 
 use super::*;
 
-/// A Unix time at which the certificates in `tests/swarm` are valid.
+/// A Unix time at which the certificates in `tests/fixtures/swarm` are valid.
 const TIME: u64 = 1_797_600_000;
 
 const MANAGER: &str = "manager-node";
@@ -15,7 +15,7 @@ impl Sim {
     /// Gives a peer a test certificate and a freshly signed membership proof.
     fn join(&mut self, index: usize, certificate: &str) {
         let read = |file: &str| {
-            let path = format!("{}/tests/swarm/{file}", env!("CARGO_MANIFEST_DIR"));
+            let path = format!("{}/tests/fixtures/swarm/{file}", env!("CARGO_MANIFEST_DIR"));
             std::fs::read(path).unwrap()
         };
         let swarm = Swarm::Node(Arc::new(SwarmNode {

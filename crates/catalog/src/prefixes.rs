@@ -5,10 +5,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+pub use weave_common::labels::keys::CATALOG;
 use weave_common::types::{ParseError, parse_bool};
-
-/// The network option that lists the prefixes of the labels to publish.
-pub const CATALOG: &str = "works.weave.catalog";
 
 /// Maximum length of the option's value in bytes, which is enough for a dozen tools.
 const MAX_LEN: usize = 256;

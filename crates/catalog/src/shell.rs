@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 use weave_common::nicknames::Nicknames;
 use weave_common::store::{Discard, Document, Saved};
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_mesh::{Kind, Mesh, MeshEvent, Presence, Records};
 use weave_network::record::EndpointRecord;
 use weave_network::{EndpointPorts, Stores};
@@ -297,7 +297,7 @@ impl Worker {
                     let directory = self.deps.directory.display();
                     let remedy =
                         format!("rename the network, or empty its directory in {directory}");
-                    warning = Some(Warning::new(message, remedy));
+                    warning = Some(Warning::new(Code::CATALOG_FAILED, message, remedy));
                 }
             }
         }
@@ -309,7 +309,8 @@ impl Worker {
 
     fn note_namesakes(&self, has_namesakes: bool) {
         let message = "cannot serve a catalog, because two networks have its name";
-        let warning = has_namesakes.then(|| Warning::new(message, "remove one of the networks"));
+        let warning = has_namesakes
+            .then(|| Warning::new(Code::CATALOG_FAILED, message, "remove one of the networks"));
         self.deps.warnings.note("catalog names", warning);
     }
 }

@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 use weave_common::nicknames::{Nicknames, short_list};
 use weave_common::types::PeerId;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
 use crate::listing::{Listed, Listing};
 use crate::prefixes::CATALOG;
@@ -68,12 +68,13 @@ pub(crate) fn warnings(listing: &Listing, nicknames: &Nicknames) -> Vec<Warning>
     if !listing.refused.is_empty() {
         let hosts = nicknames.list(listing.refused.iter().copied());
         warnings.push(Warning::new(
+            Code::CATALOG_CONFLICT,
             format!(
                 "the catalog of network {network} refuses containers of {hosts}, whose labels are \
                  incomplete or invalid, or whose addresses are outside its subnets"
             ),
             format!("give the network the same {CATALOG} and subnets on all hosts"),
-        ));
+        ).about(format!("{network} labels")));
     }
     warnings
 }
@@ -92,6 +93,7 @@ fn disagreement(listing: &Listing, nicknames: &Nicknames) -> Option<Warning> {
         None => format!("not set on {}", nicknames.list(hosts)),
     });
     Some(Warning::new(
+        Code::CATALOG_CONFLICT,
         format!(
             "the hosts of network {} disagree about {CATALOG}, so containers may be missing from \
              its catalog: {}",
@@ -99,7 +101,7 @@ fn disagreement(listing: &Listing, nicknames: &Nicknames) -> Option<Warning> {
             short_list(values)
         ),
         "create the network with the same option on all hosts",
-    ))
+    ).about(format!("{} option", listing.network.name)))
 }
 
 /// Warns about containers that differ, but get the same default name in Traefik.
@@ -126,7 +128,11 @@ fn collision(listing: &Listing, nicknames: &Nicknames) -> Option<Warning> {
             listing.network.name
         );
         let remedy = "rename one container or Compose project, or give replicas the same labels";
-        return Some(Warning::new(message, remedy).local());
+        return Some(
+            Warning::new(Code::CATALOG_CONFLICT, message, remedy)
+                .about(format!("{} names", listing.network.name))
+                .local(),
+        );
     }
     None
 }

@@ -6,6 +6,7 @@
 pub mod backoff;
 pub mod cached_json;
 pub mod changes;
+pub mod docker_socket;
 pub mod forwarding;
 #[cfg(any(test, feature = "test-utils"))]
 pub mod golden;
@@ -15,13 +16,13 @@ pub mod json;
 pub mod labels;
 pub mod lookup;
 pub mod nicknames;
+pub mod paths;
+pub mod peer_address;
 pub mod port_range;
 pub mod quota;
 #[cfg(feature = "schema")]
 mod schema;
-pub mod socket_file;
 pub mod source_key;
-pub mod spans;
 pub mod store;
 pub mod subnet;
 pub mod suspects;

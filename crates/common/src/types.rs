@@ -5,10 +5,15 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
+
+/// Default time that a peer must be unreachable before its IP ranges are reclaimed. One day exceeds
+/// the usual downtime for repairing a host.
+pub const TAKEOVER_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 /// Placeholder container name for addresses that `weave expose` assigns to the host. It cannot
 /// collide with a real name, because container names contain no colons.

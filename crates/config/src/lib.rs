@@ -15,15 +15,12 @@
 
 mod cli_flags;
 mod daemon_flags;
-mod docker_socket;
 mod file;
 mod ipalloc;
 mod layer;
 mod load;
 mod log_filter;
 mod password;
-mod paths;
-mod peers;
 mod ports;
 mod proxy;
 mod quoting;
@@ -35,21 +32,18 @@ mod tls;
 mod values;
 
 pub use self::cli_flags::{InvalidSetting, SettingArgs};
-pub use self::docker_socket::DockerSocket;
 pub use self::file::read_small;
 pub use self::ipalloc::AllocationInit;
 pub use self::load::{LoadedSettings, Rejected};
 pub use self::log_filter::LogFilter;
 pub use self::password::{PasswordState, STORED_PASSWORD};
-pub use self::paths::{HOST_ROOT_VARIABLE, MANAGED_SOCKET_NAME, Paths};
-pub use self::peers::{Host, PeerAddress};
 pub use self::ports::ControlPort;
 pub use self::proxy::{DEDICATED_PROXY_SOCKET, ProxyAddress};
 pub use self::raw::RawSettings;
 pub use self::settings::{EffectiveSetting, LAUNCH_DEFAULTS, RELOADABLE, Settings};
 pub use self::source::Source;
-pub use self::tls::{MissingTlsFile, TlsFiles, TlsSource};
-pub use self::values::{DnsMode, LegacySocket, Scope, TAKEOVER_AFTER};
+pub use self::tls::{MissingTlsFile, TlsSource};
+pub use self::values::{DnsMode, LegacySocket, Scope};
 
 #[cfg(test)]
 mod tests;

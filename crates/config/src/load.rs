@@ -11,9 +11,8 @@ use super::layer::{self, Layer};
 use super::settings::{
     self, EXTRA_ARGS, MAY_BE_EMPTY, PASSWORD, PASSWORD_FILE, Setting, Settings, Shape,
 };
-use super::{
-    PasswordState, Paths, STORED_PASSWORD, Source, daemon_flags, password, quoting, retired,
-};
+use super::{PasswordState, STORED_PASSWORD, Source, daemon_flags, password, quoting, retired};
+use weave_common::paths::Paths;
 
 /// Maximum number of list entries per setting and source.
 const MAX_LIST: usize = 256;
@@ -25,7 +24,7 @@ const MAX_REJECTED: usize = 100;
 const MAX_DISPLAY_LEN: usize = 128;
 
 /// `WEAVE_` variables that are not settings. They configure the process itself or its clients.
-const NOT_SETTINGS: [&str; 2] = [super::paths::HOST_ROOT_VARIABLE, "WEAVE_CIDR"];
+const NOT_SETTINGS: [&str; 2] = [weave_common::paths::HOST_ROOT_VARIABLE, "WEAVE_CIDR"];
 
 const NOT_UTF8: &str = "must be valid UTF-8";
 

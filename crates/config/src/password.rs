@@ -7,8 +7,8 @@ use std::string::FromUtf8Error;
 use thiserror::Error;
 use weave_common::types::Secret;
 
-use super::Paths;
 use super::file::{FileError, read_small};
+use weave_common::paths::Paths;
 
 /// File in which `weave launch` stores the password, because `docker plugin inspect` shows all
 /// settings.

@@ -1,5 +1,7 @@
 //! The ports used for traffic between hosts.
 
+use weave_common::peer_address::port_number;
+
 /// The mesh port (TCP and UDP). VXLAN uses the next port, so the valid range is 1 to 65534.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ControlPort(pub(super) u16);
@@ -20,12 +22,4 @@ impl ControlPort {
     pub const fn vxlan(self) -> u16 {
         self.0 + 1
     }
-}
-
-/// Parses a nonzero port number. Only digits are accepted, without a sign.
-pub(super) fn port_number(text: &str) -> Option<u16> {
-    if !text.chars().all(|c| c.is_ascii_digit()) {
-        return None;
-    }
-    text.parse().ok().filter(|port| *port != 0)
 }

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::settings::{self, EXTRA_ARGS, MAY_BE_EMPTY, Setting, Shape};
-use super::{Paths, Rejected, Settings, daemon_flags, quoting, retired, values};
+use super::{Rejected, Settings, daemon_flags, quoting, retired, values};
+use weave_common::paths::Paths;
 
 const PASSWORD: &str = "WEAVE_PASSWORD";
 const PASSWORD_FILE: &str = "WEAVE_PASSWORD_FILE";

@@ -14,10 +14,9 @@ use weave_common::types::{DnsName, Secret};
 use super::values::{
     self, DnsMode, LegacySocket, Scope, Show, any, named, number, parsed, some, switch,
 };
-use super::{
-    AllocationInit, ControlPort, DockerSocket, LogFilter, PasswordState, PeerAddress, ProxyAddress,
-    Source,
-};
+use super::{AllocationInit, ControlPort, LogFilter, PasswordState, ProxyAddress, Source};
+use weave_common::docker_socket::DockerSocket;
+use weave_common::peer_address::PeerAddress;
 
 /// The defaults of `weave launch` and `weave daemon`. These settings are unset in a plugin that was
 /// installed with `docker plugin install`.
@@ -222,7 +221,7 @@ settings! {
     /// Reclaim a host's IP ranges after it has been unreachable this long, or `never`
     "IPALLOC_TAKEOVER_AFTER", "--ipalloc-takeover-after" =>
         One("DURATION") ipalloc_takeover_after: Option<Duration> =
-            Some(values::TAKEOVER_AFTER), "never";
+            Some(weave_common::types::TAKEOVER_AFTER), "never";
         values::takeover_after,
 
     /// Create the network `weave` on the default subnet

@@ -5,6 +5,8 @@ use std::path::Path;
 
 use proptest::prelude::*;
 
+use weave_common::paths::Paths;
+
 use super::settings::{EXTRA_ARGS, MAY_BE_EMPTY, SETTINGS};
 use super::*;
 
@@ -649,5 +651,44 @@ fn values_are_validated() {
             ("off", "off"),
         ],
         &["docker"],
+    );
+}
+
+#[test]
+fn peers_are_hosts_or_addresses_with_or_without_port() {
+    check(
+        "--peers",
+        &[
+            ("host2", "host2"),
+            ("Host2.Example.:7000", "host2.example:7000"),
+            ("192.0.2.1", "192.0.2.1"),
+            ("192.0.2.1:6783", "192.0.2.1:6783"),
+            ("fd00::1", "fd00::1"),
+            ("[fd00::1]", "fd00::1"),
+            ("[fd00::1]:6783", "[fd00::1]:6783"),
+            ("my_host-1", "my_host-1"),
+        ],
+        &[
+            "",
+            ":",
+            ":1",
+            "host:",
+            "host:0",
+            "host:65536",
+            "host:+1",
+            "300.1.1.1",
+            "1.2.3",
+            "[host]:1",
+            "[fd00::1",
+            "[fd00::1]6783",
+            "a..b",
+            "-a",
+            "a/b",
+            "a b",
+            "0.0.0.0",
+            "[::]:6783",
+            "224.0.0.1",
+            "tcp://host",
+        ],
     );
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use thiserror::Error;
+use weave_common::paths::TlsFiles;
 
 use super::Settings;
 
@@ -22,26 +23,6 @@ pub enum TlsSource {
 #[error("{flag} is missing; it is required for TLS")]
 pub struct MissingTlsFile {
     flag: &'static str,
-}
-
-/// Host paths of a TLS server's PEM files.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TlsFiles {
-    /// The CA certificate for verifying clients. `None` disables client authentication.
-    pub authority: Option<PathBuf>,
-    /// The server's certificate chain.
-    pub certificate: PathBuf,
-    /// The server's private key.
-    pub key: PathBuf,
-}
-
-impl TlsFiles {
-    /// Returns each file together with the flag that specifies it.
-    pub fn named(&self) -> impl Iterator<Item = (&'static str, &PathBuf)> {
-        let authority = self.authority.iter().map(|path| ("--tlscacert", path));
-        let own = [("--tlscert", &self.certificate), ("--tlskey", &self.key)];
-        authority.chain(own)
-    }
 }
 
 impl Settings {
@@ -78,7 +59,7 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Paths;
+    use weave_common::paths::Paths;
 
     fn source(line: &str) -> TlsSource {
         let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();

@@ -15,15 +15,13 @@ use serde::{Deserialize, Serialize};
 use weave_common::port_range::PortRange;
 use weave_common::types::{DnsName, ParseError, Secret};
 
-use super::ports::port_number;
-use super::{AllocationInit, ControlPort, DockerSocket, PeerAddress, ProxyAddress};
+use super::{AllocationInit, ControlPort, ProxyAddress};
+use weave_common::docker_socket::DockerSocket;
+use weave_common::peer_address::PeerAddress;
+use weave_common::peer_address::port_number;
 
 /// Default IP allocation range.
 pub(super) const DEFAULT_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 32, 0, 0), 12);
-
-/// Default time that a peer must be unreachable before its IP ranges are reclaimed. One day exceeds
-/// the usual downtime for repairing a host.
-pub const TAKEOVER_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 /// Minimum takeover delay. A peer that is unreachable for less time may just be restarting.
 const MIN_TAKEOVER_AFTER: Duration = Duration::from_secs(10);

@@ -29,9 +29,6 @@ use weave_common::forwarding::Forwarding;
 use weave_common::types::{EndpointId, Mac, SegmentId, Vni};
 use weave_linux::interfaces::OWN_VETH;
 
-/// The start of a warning that containers cannot be connected, which makes `weave launch` fail.
-pub const WARNING_PREFIX: &str = "the datapath is unavailable: ";
-
 /// The MAC address of every gateway on its segment. It stays on its host, and the gateway installs
 /// its FDB entry, so the forwarding state neither replaces nor removes that.
 pub const GATEWAY_MAC: Mac = Mac::new([0x06, 0x75, 0, 0, 0, 1]);

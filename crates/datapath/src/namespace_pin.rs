@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_common::tick;
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
 
 use super::host::HostDatapath;
 
@@ -19,10 +19,10 @@ pub async fn keep_namespace_pinned(datapath: Arc<HostDatapath>, warnings: Warnin
         return;
     }
 
-    let topic = "namespace of the devices";
+    let subject = "namespace of the devices";
     loop {
         match datapath.pin_namespace().await {
-            Ok(false) => warnings.clear(topic),
+            Ok(false) => warnings.clear(subject),
             Ok(true) => tracing::warn!(
                 "restored the network namespace `weave`, which another program had deleted"
             ),
@@ -33,7 +33,7 @@ pub async fn keep_namespace_pinned(datapath: Arc<HostDatapath>, warnings: Warnin
                     "failed to pin the network namespace, so containers will lose their networks \
                      when the daemon exits: {error}"
                 );
-                warnings.set(topic, Warning::new(message, remedy));
+                warnings.set(subject, Warning::new(Code::DEVICE_FAILED, message, remedy));
             }
         }
 

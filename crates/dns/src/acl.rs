@@ -139,8 +139,8 @@ impl Acl {
         })
     }
 
-    /// Returns the address whose quotas a query counts against. The host has only one, and so have
-    /// all unidentified clients together, because they can choose among many.
+    /// Returns the address whose quotas a query counts against. The host shares one quota across
+    /// its addresses. So do all unidentified clients, which could otherwise switch addresses.
     pub(super) fn account(&self, source: Source) -> IpAddr {
         match self.origin(source) {
             Origin::Known(Client::Host) => Ipv4Addr::LOCALHOST.into(),

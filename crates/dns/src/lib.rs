@@ -169,7 +169,7 @@ impl DnsConfig {
             has_server: true,
             is_on_demand: false,
             listen: None,
-            resolver: Resolver::new(weave_config::Paths::below(dir)),
+            resolver: Resolver::new(weave_common::paths::Paths::below(dir)),
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use weave_common::paths::Paths;
 use weave_common::store::{Discard, Document, Store, StoreError};
-use weave_config::Paths;
 use weave_linux::dockerd_mounts;
 
 /// A container's configuration, in its directory below `containers`.

@@ -6,8 +6,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::debug;
 use weave_common::task::blocking;
-use weave_common::warnings::{Warning, Warnings};
-use weave_config::Settings;
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_linux::nftables::NftError;
 use weave_linux::notifications::{self, KernelNotifications};
 
@@ -20,8 +19,8 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 /// Delay before retrying after the kernel has rejected the rules.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-const TOPIC: &str = "closed ports";
-const TABLES_TOPIC: &str = "firewall tables";
+const SUBJECT: &str = "closed ports";
+const TABLES_SUBJECT: &str = "firewall tables";
 
 /// The remedy if the kernel supports our rules but rejects them.
 const REJECTED_REMEDY: &str = "check with `nft list tables` that no other program owns a table \
@@ -39,12 +38,9 @@ pub struct Firewall {
 }
 
 impl Firewall {
-    /// Blocks containers from the mesh's ports.
-    pub async fn start(settings: &Settings, warnings: Warnings) -> Self {
-        let ports = MeshPorts {
-            control: settings.port.control(),
-            vxlan: settings.port.vxlan(),
-        };
+    /// Blocks containers from the mesh's `control` port and its `vxlan` port.
+    pub async fn start(control: u16, vxlan: u16, warnings: Warnings) -> Self {
+        let ports = MeshPorts { control, vxlan };
         let mut firewall = Self {
             ports,
             by_port: true,
@@ -72,7 +68,7 @@ impl Firewall {
                 sleep(RETRY_DELAY).await;
                 continue;
             }
-            self.warnings.clear(TABLES_TOPIC);
+            self.warnings.clear(TABLES_SUBJECT);
 
             tokio::select! {
                 () = notifications::wait(&changes) => {}
@@ -90,8 +86,8 @@ impl Firewall {
         if error.is_unsupported() {
             debug!("{message}");
         } else {
-            let warning = Warning::new(message, REJECTED_REMEDY);
-            self.warnings.set(TABLES_TOPIC, warning);
+            let warning = Warning::new(Code::FIREWALL_FAILED, message, REJECTED_REMEDY);
+            self.warnings.set(TABLES_SUBJECT, warning);
         }
     }
 
@@ -107,7 +103,10 @@ impl Firewall {
                 let message =
                     format!("failed to list the host's interfaces for its firewall rules: {error}");
                 let remedy = "raise the daemon's limit on open files; the daemon keeps retrying";
-                self.warnings.set(TOPIC, Warning::new(message, remedy));
+                self.warnings.set(
+                    SUBJECT,
+                    Warning::new(Code::FIREWALL_FAILED, message, remedy),
+                );
                 return false;
             }
         };
@@ -125,9 +124,9 @@ impl Firewall {
 
         self.closed = (closed.is_ok() && self.by_port).then_some(interfaces);
         match closed {
-            Ok(()) if self.by_port => self.warnings.clear(TOPIC),
-            Ok(()) => self.warnings.set(TOPIC, custom_bridges_warning()),
-            Err(error) => self.warnings.set(TOPIC, open_ports_warning(&error)),
+            Ok(()) if self.by_port => self.warnings.clear(SUBJECT),
+            Ok(()) => self.warnings.set(SUBJECT, custom_bridges_warning()),
+            Err(error) => self.warnings.set(SUBJECT, open_ports_warning(&error)),
         }
         true
     }
@@ -151,7 +150,7 @@ fn custom_bridges_warning() -> Warning {
                    cannot filter by bridge port";
     let remedy = "enable NF_TABLES_BRIDGE in the kernel, and restart the daemon; until then, a \
                   password keeps them out of the mesh";
-    Warning::new(message, remedy)
+    Warning::new(Code::FIREWALL_FAILED, message, remedy)
 }
 
 fn open_ports_warning(error: &NftError) -> Warning {
@@ -161,5 +160,5 @@ fn open_ports_warning(error: &NftError) -> Warning {
     } else {
         REJECTED_REMEDY
     };
-    Warning::new(message, remedy)
+    Warning::new(Code::FIREWALL_FAILED, message, remedy)
 }

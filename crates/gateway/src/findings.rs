@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_linux::interfaces::{InterfaceAddress, UPLINK_BRIDGE};
 use weave_linux::ip_version::IpVersion;
 
@@ -85,7 +85,7 @@ impl Monitor {
             .map(|port| format!("port {port} has reached its limit of about {limit} connections"));
         let remedy = "ban the clients in DOCKER-USER, or raise the sysctl \
                       net.netfilter.nf_conntrack_max, of which a port gets a ninth";
-        let warning = combine(full, remedy).map(|w| w.see("a-port-has-reached-its-limit"));
+        let warning = combine(Code::PORT_FULL, full, remedy);
         warnings.note("port limits", warning.map(Warning::outage));
 
         let diverted = findings.diverted.iter().map(|(port, address)| {
@@ -98,7 +98,7 @@ impl Monitor {
                       Docker, or find the rule with `iptables -t nat -S` and `nft list ruleset`";
         warnings.note(
             "diverted ports",
-            combine(diverted, remedy).map(Warning::outage),
+            combine(Code::PORT_DIVERTED, diverted, remedy).map(Warning::outage),
         );
 
         let redirected = findings.redirected.iter().map(|(port, address)| {
@@ -108,7 +108,10 @@ impl Monitor {
             )
         });
         let remedy = "delete the rule, and add its port to the label works.weave.publish";
-        warnings.note("redirected ports", combine(redirected, remedy));
+        warnings.note(
+            "redirected ports",
+            combine(Code::PORT_DIVERTED, redirected, remedy),
+        );
 
         let versions: BTreeSet<_> = findings.blocked.iter().map(|path| path.1).collect();
         let blocked = versions.iter().map(|version| {
@@ -121,7 +124,7 @@ impl Monitor {
         let remedy = "check `sysctl net.ipv4.ip_forward net.ipv6.conf.all.forwarding`, allow that range \
                       in DOCKER-USER and the other forwarding rules, and exempt it from a VPN's \
                       routes; to shield a metadata service, block only its address";
-        let warning = combine(blocked, remedy).map(|w| w.see("the-host-does-not-forward-packets"));
+        let warning = combine(Code::FORWARDING_BLOCKED, blocked, remedy);
         warnings.note("gateway firewall", warning.map(Warning::outage));
     }
 }
@@ -129,10 +132,14 @@ impl Monitor {
 /// Returns the warning about the `interfaces` for which the host does not forward IPv6.
 pub(super) fn forwarding_warning(interfaces: &BTreeSet<String>) -> Option<Warning> {
     let problems = interfaces.iter().map(|interface| {
-format!("this host drops IPv6 packets from {interface}, because it forwards only for containers and guests")
-});
-    let remedy = "if it is meant to be a router, run `sysctl -w net.ipv6.conf.all.forwarding=1`, and add that to /etc/sysctl.d";
-    combine(problems, remedy)
+        format!(
+            "this host drops IPv6 packets from {interface}, because it forwards only for \
+             containers and guests"
+        )
+    });
+    let remedy = "if it is meant to be a router, run `sysctl -w net.ipv6.conf.all.forwarding=1`, \
+                  and add that to /etc/sysctl.d";
+    combine(Code::FORWARDING_BLOCKED, problems, remedy)
 }
 
 /// Returns the warning about the host's `addresses` on other links that overlap the gateways' range.
@@ -151,7 +158,11 @@ pub(super) fn overlap_warning(
             remedies.insert(remedy);
         }
     }
-    combine(problems, &Vec::from_iter(remedies).join("; "))
+    combine(
+        Code::GATEWAY_OVERLAP,
+        problems,
+        &Vec::from_iter(remedies).join("; "),
+    )
 }
 
 /// Describes how an address or its subnet overlaps the gateways' range, and returns the remedy.
@@ -190,9 +201,13 @@ fn overlap(address: &InterfaceAddress) -> Option<(String, &'static str)> {
 }
 
 /// Returns one warning about all `problems`, if there are any.
-pub(super) fn combine(problems: impl IntoIterator<Item = String>, remedy: &str) -> Option<Warning> {
+pub(super) fn combine(
+    code: Code,
+    problems: impl IntoIterator<Item = String>,
+    remedy: &str,
+) -> Option<Warning> {
     let problems = Vec::from_iter(problems);
-    (!problems.is_empty()).then(|| Warning::new(problems.join("; "), remedy))
+    (!problems.is_empty()).then(|| Warning::new(code, problems.join("; "), remedy))
 }
 
 #[cfg(test)]

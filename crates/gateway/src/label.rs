@@ -8,18 +8,13 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use thiserror::Error;
 use weave_common::labels::ContainerLabels;
+pub use weave_common::labels::keys::{GATEWAY, PUBLISH};
 use weave_common::port_range::{PortRange, parse_numbers, split_protocol};
 use weave_common::subnet::overlap;
 use weave_common::types::{ParseError, as_text, parse_bool};
 use weave_policy::{Allowlist, EGRESS, Identity, Protocol};
 
 use super::restriction::Restriction;
-
-/// The container label that lists the ports to publish.
-pub const PUBLISH: &str = "works.weave.publish";
-
-/// The container label and network option that routes containers through a gateway.
-pub const GATEWAY: &str = "works.weave.gateway";
 
 /// The labels that make up a [`Request`].
 pub const GATEWAY_LABELS: [&str; 3] = [PUBLISH, GATEWAY, EGRESS];

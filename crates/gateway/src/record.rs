@@ -1,6 +1,6 @@
 //! The gossip records of the hosts that take part in publishing ports.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -8,8 +8,10 @@ use weave_common::port_range::PortRange;
 
 use super::label::PublishedPort;
 
-/// A host's gateway for one network. Keyed by the network's segment.
-
+/// A host's gateway for one network.
+///
+/// It is published in [parts](Self::split), so that a container's start sends only what is new. Their
+/// keys are the network's segment, a zero byte, and the name of the part.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GatewayRecord {
     /// The MTU of the gateway's interface on the transit segment in bytes, or `None` while it has
@@ -62,12 +64,40 @@ pub(super) struct Claim {
 }
 
 impl GatewayRecord {
-    /// Drops the addresses for which the kernel must not get a route.
-    pub(super) fn validated(mut self) -> Self {
-        for backend in &mut self.backends {
+    /// Returns a part for each open port, one for each backend, and one for the rest. `endpoints`
+    /// names the backends.
+    pub(super) fn split<'a>(
+        &self,
+        endpoints: impl Iterator<Item = &'a str>,
+    ) -> BTreeMap<String, Self> {
+        let rest = Self {
+            transit_mtu: self.transit_mtu,
+            addresses: self.addresses.clone(),
+            ..Self::default()
+        };
+
+        let mut parts = BTreeMap::from([(String::new(), rest)]);
+        for open @ (port, _) in &self.open {
+            let part = parts.entry(port.to_string()).or_default();
+            part.open.insert(open.clone());
+        }
+        for (endpoint, backend) in endpoints.zip(&self.backends) {
+            let part = parts.entry(endpoint.to_owned()).or_default();
+            part.backends.push(backend.clone());
+        }
+        parts
+    }
+
+    /// Adds another host's part, without the addresses for which the kernel must not get a route.
+    pub(super) fn merge(&mut self, part: Self) {
+        self.transit_mtu = self.transit_mtu.or(part.transit_mtu);
+        self.open.extend(part.open);
+        self.addresses.extend(part.addresses);
+
+        for mut backend in part.backends {
             let is_special = |ip: &IpAddr| ip.is_unspecified() || ip.is_multicast();
             backend.addresses.retain(|address| !is_special(address));
+            self.backends.push(backend);
         }
-        self
     }
 }

@@ -21,7 +21,6 @@ pub struct Restriction {
     /// The DNS servers configured for the container or dockerd. If empty, the host's servers apply.
     pub name_servers: Vec<IpAddr>,
     /// The names that Docker adds to the container's `/etc/hosts`.
-    #[serde(default)]
     pub extra_hosts: Vec<ExtraHost>,
     /// All subnets of the endpoint's network.
     pub subnets: Vec<IpNet>,

@@ -22,7 +22,7 @@ use weave_common::suspects::{Grace, Suspects};
 use weave_common::task::blocking;
 use weave_common::tick;
 use weave_common::types::{EndpointId, NetworkId};
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_firewall::port_filter::MeshPorts;
 use weave_firewall::source_filter::Protected;
 use weave_firewall::tables;
@@ -76,7 +76,7 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 /// deployment, both run until the old one is taken down.
 const HANDOVER_GRACE: Grace = Grace::Time(Duration::from_secs(30));
 
-const GATEWAYS_TOPIC: &str = "gateways";
+const GATEWAYS_SUBJECT: &str = "gateways";
 
 /// The reason why a container that needs a gateway must not start.
 #[derive(Debug, Error)]
@@ -546,8 +546,8 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         let state = self.shared.state.lock();
         let warnings = &self.dependencies.warnings;
         warnings.note(
-            GATEWAYS_TOPIC,
-            combine(problems, remedy).map(Warning::outage),
+            GATEWAYS_SUBJECT,
+            combine(Code::GATEWAY_FAILED, problems, remedy).map(Warning::outage),
         );
         warnings.note("unserved ports", unserved_warning(state.unserved_ports()));
         warnings.note("gateway range", overlap_warning(&layouts, &self.addresses));
@@ -560,7 +560,7 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         let find_container = &self.dependencies.find_container;
         let taken = self.holders.describe(unbound, find_container).await;
         let warnings = &self.dependencies.warnings;
-        warnings.note("taken ports", port_warning(taken, true));
+        warnings.note("taken ports", port_warning(Code::PORT_TAKEN, taken, true));
 
         let state = self.shared.state.lock();
         let conflicts = state.conflicts();
@@ -573,7 +573,10 @@ impl<P: Fn(Kind, Records)> Worker<P> {
         self.displaced.record_check(ports, Instant::now());
 
         let is_outage = self.displaced.due().next().is_some();
-        warnings.note("port conflicts", port_warning(conflicts, is_outage));
+        warnings.note(
+            "port conflicts",
+            port_warning(Code::PORT_CONFLICT, conflicts, is_outage),
+        );
     }
 
     async fn update_egress(
@@ -618,10 +621,11 @@ impl<P: Fn(Kind, Records)> Worker<P> {
     fn report_unknown_addresses(&self, error: &io::Error) -> Failures {
         let reason = format!("cannot list the host's addresses: {error}");
         let warning = Warning::new(
+            Code::GATEWAY_FAILED,
             format!("failed to update the gateways: {reason}"),
             "raise the daemon's limit on open files; the daemon keeps retrying",
         );
-        self.dependencies.warnings.set(GATEWAYS_TOPIC, warning);
+        self.dependencies.warnings.set(GATEWAYS_SUBJECT, warning);
 
         let state = self.shared.state.lock();
         state
@@ -818,13 +822,13 @@ fn non_public(addresses: &[InterfaceAddress]) -> io::Result<NonPublic> {
 
 fn unserved_warning(problems: Vec<String>) -> Option<Warning> {
     let remedy = "check those hosts and the network to them, or start the service on another host";
-    combine(problems, remedy).map(|warning| warning.local().symptom().see("a-host-is-unreachable"))
+    combine(Code::PORT_CLOSED, problems, remedy).map(|warning| warning.local().symptom())
 }
 
-fn port_warning(problems: Vec<String>, is_outage: bool) -> Option<Warning> {
+fn port_warning(code: Code, problems: Vec<String>, is_outage: bool) -> Option<Warning> {
     let remedy = "free the port, or change the label works.weave.publish; the daemon keeps \
                   retrying, and `weave status ports` shows where each port is open";
-    combine(problems, remedy).map(|warning| warning.outage_if(is_outage).see("cannot-publish-port"))
+    combine(code, problems, remedy).map(|warning| warning.outage_if(is_outage))
 }
 
 #[cfg(any(test, feature = "test-utils"))]

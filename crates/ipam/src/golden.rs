@@ -104,6 +104,7 @@ fn ring_state_record() {
         revision: 2,
         sequence: 3,
         nickname: "host1".into(),
+        takeover_after: Some(weave_common::types::TAKEOVER_AFTER),
         ring_id: RingId(4),
         epoch: epoch(5),
         range: subnet(),

@@ -56,8 +56,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
+use weave_common::types::TAKEOVER_AFTER;
 use weave_common::types::{NetworkId, PeerId, SegmentId};
-use weave_config::TAKEOVER_AFTER;
 use weave_mesh::Mesh;
 
 use self::allocator::Allocator;

@@ -7,13 +7,11 @@ use std::str::FromStr;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+pub use weave_common::labels::keys::NAME_OPTION;
 use weave_common::subnet::overlap;
 
 use super::range::{Range, address, number};
 use super::{AddressSpace, IpamError};
-
-/// The IPAM option that gives a network its cluster-wide name.
-pub const NAME_OPTION: &str = "works.weave.network";
 
 /// The name of the default network, whose subnet comes from the settings.
 pub const DEFAULT_NETWORK: &str = "weave";

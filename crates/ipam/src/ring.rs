@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -134,6 +135,9 @@ pub(crate) struct PeerRingState {
     pub sequence: u64,
     /// The peer's nickname.
     pub nickname: Box<str>,
+    /// The peer's takeover timeout, from which it derives its lease. `None` if it never stops
+    /// allocating.
+    pub takeover_after: Option<Duration>,
     /// The identifier of the ring.
     pub ring_id: RingId,
     /// The latest ring epoch known to the peer.
@@ -433,6 +437,7 @@ pub(super) mod tests {
                     revision,
                     sequence: 0,
                     nickname: "host".into(),
+                    takeover_after: None,
                     ring_id: RingId(1),
                     epoch: Epoch::default(),
                     range: subnet,

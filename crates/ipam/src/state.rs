@@ -26,7 +26,7 @@ use super::ring::{
 use super::scoped_subnet::ScopedSubnet;
 use super::statics::StaticAddresses;
 use super::table::Table;
-use super::{AddressSpace, wire};
+use super::{AddressSpace, Config, wire};
 
 /// A ring subnet and an address within it.
 pub type AddressKey = (ScopedSubnet, u128);
@@ -710,7 +710,7 @@ impl State {
     }
 
     /// Builds the ring state to publish. Returns `None` before the ring is bootstrapped.
-    pub(super) fn to_peer_state(&self, nickname: &str) -> Option<PeerRingState> {
+    pub(super) fn to_peer_state(&self, config: &Config) -> Option<PeerRingState> {
         let ring_info = self.ring_info.as_ref()?;
 
         let owned_ranges = self
@@ -734,7 +734,8 @@ impl State {
         }
 
         Some(PeerRingState {
-            nickname: nickname.into(),
+            nickname: config.nickname.as_str().into(),
+            takeover_after: config.takeover_after,
             generation: self.generation,
             revision: self.revision,
             // The publisher numbers the publications.

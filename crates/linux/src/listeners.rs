@@ -1,25 +1,45 @@
-//! Finds the process that has bound a port, as `ss -p` does.
+//! Finds the sockets that serve ports, and their processes, through sock_diag(7) as `ss` does.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::{BufRead, BufReader};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
+use std::{fs, io};
 
-use super::processes;
+use netlink_packet_core::{NLM_F_DUMP, NetlinkMessage, Parseable};
+use netlink_packet_sock_diag::inet::{
+    ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags,
+};
+use netlink_packet_sock_diag::{AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP, SockDiagMessage};
+use nix::sys::socket::SockProtocol;
 
-/// `TCP_LISTEN`, and `TCP_CLOSE` for an unconnected UDP socket, as proc_net(5) prints them.
-const SERVING_STATES: [&str; 2] = ["0A", "07"];
+use super::netns::NetNs;
+use super::{nfnetlink, processes};
+
+/// Returns the addresses of the TCP listeners in a namespace.
+///
+/// # Errors
+/// Fails if the namespace cannot be entered, or the kernel lacks `CONFIG_INET_DIAG`.
+pub fn tcp_listeners(namespace: &NetNs) -> io::Result<Vec<SocketAddr>> {
+    let netlink = namespace.run_in_place(open)??;
+    let sockets = serving_sockets(&netlink, IPPROTO_TCP)?;
+    Ok(sockets.into_iter().map(|socket| socket.local).collect())
+}
 
 /// Returns the name of another process that serves one of `ports` in this thread's network
 /// namespace. `protocol` is `tcp` or `udp`.
 ///
 /// Blocks the thread while it reads the descriptors of all processes.
 pub fn process_name(protocol: &str, ports: &RangeInclusive<u16>) -> Option<String> {
+    let protocol = if protocol == "tcp" {
+        IPPROTO_TCP
+    } else {
+        IPPROTO_UDP
+    };
     let mut sockets = BTreeSet::new();
-    for table in [protocol, &format!("{protocol}6")] {
-        for socket in serving_sockets(table).filter(|socket| ports.contains(&socket.local.port())) {
+    for socket in serving_sockets(&open().ok()?, protocol).ok()? {
+        if ports.contains(&socket.local.port()) {
             sockets.insert(PathBuf::from(format!("socket:[{}]", socket.inode)));
         }
     }
@@ -44,8 +64,10 @@ pub fn process_name(protocol: &str, ports: &RangeInclusive<u16>) -> Option<Strin
 /// Returns whether a UDP socket in this thread's network namespace may receive datagrams for
 /// `address`.
 pub fn has_udp_socket(address: SocketAddr) -> bool {
-    let mut sockets = serving_sockets("udp").chain(serving_sockets("udp6"));
-    sockets.any(|Socket { local, .. }| {
+    let Ok(sockets) = open().and_then(|netlink| serving_sockets(&netlink, IPPROTO_UDP)) else {
+        return true;
+    };
+    sockets.into_iter().any(|Socket { local, .. }| {
         let ip = local.ip().to_canonical();
         local.port() == address.port() && (ip.is_unspecified() || ip == address.ip())
     })
@@ -54,45 +76,47 @@ pub fn has_udp_socket(address: SocketAddr) -> bool {
 /// A socket that listens, or receives datagrams from anywhere.
 struct Socket {
     local: SocketAddr,
-    inode: u64,
+    inode: u32,
 }
 
-/// Returns the serving sockets in a table of proc_net(5), such as `udp6`.
-fn serving_sockets(table: &str) -> impl Iterator<Item = Socket> + use<> {
-    let file = File::open(format!("/proc/thread-self/net/{table}")).into_iter();
-    let rows = file.flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
-    rows.filter_map(|row| serving_socket(&row))
+fn open() -> io::Result<OwnedFd> {
+    Ok(nfnetlink::connect(SockProtocol::NetlinkSockDiag)?)
 }
 
-fn serving_socket(row: &str) -> Option<Socket> {
-    let fields: Vec<_> = row.split_whitespace().collect();
-    let [_, local, _, state, _, _, _, _, _, inode, ..] = fields[..] else {
-        return None;
+/// Returns the serving sockets of both IP versions. Asking only for their state spares the kernel
+/// a walk through all connections.
+fn serving_sockets(netlink: &OwnedFd, protocol: u8) -> io::Result<Vec<Socket>> {
+    // An unconnected UDP socket has the state `TCP_CLOSE`.
+    let states = match protocol {
+        IPPROTO_TCP => StateFlags::LISTEN,
+        _ => StateFlags::CLOSE,
     };
-    if !SERVING_STATES.contains(&state) {
-        return None;
-    }
 
-    let (address, port) = local.split_once(':')?;
-    let port = u16::from_str_radix(port, 16).ok()?;
-    Some(Socket {
-        local: SocketAddr::new(parse_address(address)?, port),
-        inode: inode.parse().ok()?,
-    })
-}
-
-/// Parses an address of proc_net(5), which prints each four bytes as a native integer.
-fn parse_address(text: &str) -> Option<IpAddr> {
-    let mut bytes = Vec::new();
-    for start in (0..text.len()).step_by(8) {
-        let word = u32::from_str_radix(text.get(start..start + 8)?, 16).ok()?;
-        bytes.extend(word.to_ne_bytes());
+    let mut sockets = Vec::new();
+    for (family, socket_id) in [
+        (AF_INET, SocketId::new_v4()),
+        (AF_INET6, SocketId::new_v6()),
+    ] {
+        let request = SockDiagMessage::InetRequest(InetRequest {
+            family,
+            protocol,
+            extensions: ExtensionFlags::empty(),
+            states: states.clone(),
+            socket_id,
+        });
+        let bytes = nfnetlink::encode_request(NetlinkMessage::from(request), NLM_F_DUMP);
+        nfnetlink::query(netlink, &bytes, |_, body| {
+            if let Ok(InetResponse { header, .. }) = InetResponse::parse(body) {
+                let id = header.socket_id;
+                let local = SocketAddr::new(id.source_address, id.source_port);
+                sockets.push(Socket {
+                    local,
+                    inode: header.inode,
+                });
+            }
+        })?;
     }
-
-    match <[u8; 4]>::try_from(bytes) {
-        Ok(ipv4) => Some(ipv4.into()),
-        Err(bytes) => Some(<[u8; 16]>::try_from(bytes).ok()?.into()),
-    }
+    Ok(sockets)
 }
 
 #[cfg(test)]

@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use weave_common::paths::Paths;
+use weave_common::peer_address::PeerAddress;
 use weave_common::types::{PeerId, Secret};
-use weave_config::{Paths, PeerAddress};
 use weave_resolver::Resolver;
 
 use super::dial::KnownPeer;

@@ -8,7 +8,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
 use super::action::{Action, Actions};
 use super::gossip::message::{Delta, Goodbye, Message};
@@ -91,7 +91,11 @@ impl DuplicateDetector {
         };
 
         problems.warn(
-            Warning::new(format!("{evidence}; {outcome}"), CLONE_REMEDY),
+            Warning::new(
+                Code::HOST_CLONED,
+                format!("{evidence}; {outcome}"),
+                CLONE_REMEDY,
+            ),
             now,
         );
         evidence
@@ -127,7 +131,10 @@ pub(super) fn arbitrate(
         loser.peer().short(),
         loser.session().remote.ip()
     );
-    problems.warn(Warning::new(message, CLONE_REMEDY), now);
+    problems.warn(
+        Warning::new(Code::HOST_CLONED, message, CLONE_REMEDY).about(loser.peer().short()),
+        now,
+    );
 
     let mut losing_conns = Vec::new();
     for (conn, link) in sessions.iter() {

@@ -13,11 +13,11 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until, timeout};
+use weave_common::peer_address::PeerAddress;
 use weave_common::store::Store;
 use weave_common::task::{blocking, run_blocking};
 use weave_common::tick;
 use weave_common::types::{PeerId, Secret};
-use weave_config::PeerAddress;
 use weave_linux::tcp::Listener;
 
 use super::addresses::{Choices, Host};

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use weave_common::store::{Discard, Document, Report, Store, StoreError};
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
 
 use super::addresses::Choices;
 use super::dial::KnownPeer;
@@ -65,7 +65,10 @@ impl PersistentState {
         let peers = PEERS.load(store).unwrap_or_else(|error| {
             let what = format!("failed to load the list of known hosts: {error}");
             let remedy = "name a host with `weave connect`, or restart the daemon if there is none";
-            warnings.set("known peers", Warning::new(what, remedy));
+            warnings.set(
+                "known peers",
+                Warning::new(Code::STATE_UNREADABLE, what, remedy),
+            );
             Vec::new()
         });
 
@@ -76,7 +79,10 @@ impl PersistentState {
             );
             let remedy = "to invalidate their certificates, run `docker swarm ca --rotate` on a \
                           manager; restarting the daemon clears this warning";
-            warnings.set("membership", Warning::new(what, remedy));
+            warnings.set(
+                "membership",
+                Warning::new(Code::STATE_UNREADABLE, what, remedy),
+            );
             StoredMembership::default()
         });
 
@@ -87,7 +93,7 @@ impl PersistentState {
             );
             let remedy = "remove the file, and launch this host with the WEAVE_PASSWORD that \
                           `weave password` prints on another host";
-            warnings.set("trust", Warning::new(what, remedy));
+            warnings.set("trust", Warning::new(Code::STATE_UNREADABLE, what, remedy));
         });
 
         Self {
@@ -148,7 +154,7 @@ pub(super) async fn run(
         match saved {
             Ok(()) if latest.is_cloned => return true,
             Ok(()) => {
-                warnings.clear("disk");
+                warnings.clear("mesh state");
                 if !latest.peers.is_empty() {
                     warnings.clear("known peers");
                 }
@@ -157,7 +163,7 @@ pub(super) async fn run(
                 }
                 on_saved(&latest);
             }
-            Err(error) => warnings.set("disk", unwritable(&latest, &error)),
+            Err(error) => warnings.set("mesh state", unwritable(&latest, &error)),
         }
     }
 }
@@ -168,10 +174,11 @@ fn unwritable(state: &PersistentState, error: &StoreError) -> Warning {
         let what =
             format!("another host has the same identity, and storing a new one failed: {error}");
         let remedy = "free up disk space; this host cannot join the mesh until then";
-        Warning::new(what, remedy)
+        Warning::new(Code::STATE_UNWRITABLE, what, remedy)
     } else {
         let what = format!("failed to store the list of known hosts and removed hosts: {error}");
         Warning::new(
+            Code::STATE_UNWRITABLE,
             what,
             "free up disk space, or make the directory writable; the daemon keeps retrying",
         )

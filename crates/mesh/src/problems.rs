@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
 use super::session::refusal::Refusal;
 
@@ -28,7 +28,8 @@ impl Problems {
     /// Adds a warning, or renews it if it is already listed.
     pub(super) fn warn(&mut self, warning: Warning, now: Instant) {
         tracing::debug!("{warning}");
-        self.warnings.retain(|(_, other)| *other != warning);
+        self.warnings
+            .retain(|(_, other)| other.key() != warning.key());
         if self.warnings.len() >= MAX_WARNINGS {
             self.warnings.pop_front();
         }
@@ -61,12 +62,12 @@ impl Problems {
             if *at + RETENTION > now {
                 warnings.push(
                     Warning::new(
+                        Code::HOST_REFUSED,
                         format!("connection from {host} was refused: {reason}"),
                         "if that host should be in the mesh, run `weave status` on it and compare its \
                      settings with this host's",
-                    )
-                    .symptom()
-                    .see("a-host-is-refused"),
+                    ).about(host)
+                    .symptom(),
                 );
             }
         }
@@ -81,7 +82,7 @@ mod tests {
     #[test]
     fn a_warning_lasts_only_while_its_cause_recurs() {
         let start = Instant::now();
-        let warning = Warning::new("two hosts share an identity", "");
+        let warning = Warning::new(Code::LISTEN_FAILED, "two hosts share an identity", "");
         let mut problems = Problems::default();
 
         problems.warn(warning.clone(), start);

@@ -17,7 +17,7 @@ use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 use tracing::{Instrument, Span, field};
 use weave_common::store::Store;
 use weave_common::types::PeerId;
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
 
 use super::action::Action;
 use super::addresses::host::source_towards;
@@ -335,7 +335,9 @@ impl Shell {
 
         if let Err(error) = &self.listening {
             let message = format!("other hosts cannot connect to this one: {}", error.message);
-            status.warnings.push(Warning::new(message, &error.remedy));
+            status
+                .warnings
+                .push(Warning::new(Code::LISTEN_FAILED, message, &error.remedy).about("mesh"));
         }
         status.warnings.extend(self.warnings.all());
         status
@@ -555,7 +557,8 @@ impl Shell {
                 );
                 let remedy =
                     "check this node's state with `docker info`; the daemon keeps retrying";
-                self.warnings.set("swarm", Warning::new(what, remedy));
+                self.warnings
+                    .set("swarm", Warning::new(Code::MESH_UNAVAILABLE, what, remedy));
             }
             _ => self.warnings.clear("swarm"),
         }
@@ -746,7 +749,10 @@ fn derive_key(config: &MeshConfig, warnings: &Warnings) -> Option<PasswordKey> {
                 "failed to derive a key from the password: {error}; rejecting all other hosts"
             );
             let remedy = "check the password and the free memory, and restart the daemon";
-            warnings.set("password", Warning::new(what, remedy));
+            warnings.set(
+                "password",
+                Warning::new(Code::MESH_UNAVAILABLE, what, remedy),
+            );
             // Leaving the key out would turn authentication off.
             Some(PasswordKey::random())
         }
@@ -768,7 +774,7 @@ mod tests {
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::time::timeout;
-    use weave_config::PeerAddress;
+    use weave_common::peer_address::PeerAddress;
 
     use super::*;
     use crate::gossip::message::Delta;
@@ -935,7 +941,11 @@ mod tests {
             swarm: Swarm::Unproven("locked".to_owned()),
             ..config(None)
         };
-        let mut shell = Shell::load(in_swarm, None, Err(Warning::new("not listening", "")));
+        let mut shell = Shell::load(
+            in_swarm,
+            None,
+            Err(Warning::new(Code::LISTEN_FAILED, "not listening", "")),
+        );
         assert!(shell.credentials.membership.is_in_swarm());
 
         shell.set_swarm(Swarm::None);

@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use weave_common::nicknames::Nicknames;
+use weave_common::nicknames::short_list;
 use weave_common::types::PeerId;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
 use super::absent::Absent;
 use super::config::MeshStateConfig;
@@ -22,7 +23,7 @@ use super::session::table::{Link, Sessions};
 use super::standing::Standing;
 use super::{
     ConnectionState, ConnectionStatus, Kind, MeshCounters, MeshStatus, PeerStatus, Refusal,
-    RotationStatus, TargetStatus,
+    RotationStatus,
 };
 
 /// A read-only view of the parts of the state machine that the status covers.
@@ -159,29 +160,32 @@ impl StatusView<'_> {
     fn pending_warning(&self, rotation: &RotationStatus) -> Option<Warning> {
         let hosts = self.names(rotation.pending.iter().copied())?;
         Some(Warning::new(
+            Code::PASSWORD_OUTDATED,
             format!(
                 "these hosts have not yet learned of the latest removal or password change, and \
                  may still admit removed hosts: {hosts}"
             ),
             "they learn of it when they reconnect; if one is gone for good, remove it with `weave remove`",
-        ).local())
+        ).about("pending").local())
     }
 
     fn outdated_warning(&self, rotation: &RotationStatus) -> Option<Warning> {
         let hosts = self.names(rotation.outdated_settings.iter().copied())?;
         Some(Warning::new(
+            Code::PASSWORD_OUTDATED,
             format!(
                 "these hosts are configured with a replaced password, which they ignore, but with \
                  which a rebuilt one could join removed hosts: {hosts}"
             ),
             "replace it wherever hosts are provisioned, and launch each of them with the new one, \
              as in `WEAVE_PASSWORD=$(weave password) weave launch`",
-        ).local())
+        ).about("settings").local())
     }
 
     fn diverged_warning(&self) -> Option<Warning> {
         let hosts = self.names(self.members.roster.diverged())?;
         Some(Warning::new(
+            Code::MESH_SPLIT,
             format!(
                 "the mesh has split, because its two sides have accepted conflicting removals; \
                  the other side includes: {hosts}"
@@ -213,24 +217,34 @@ impl StatusView<'_> {
         // Each of these includes its remedy.
         let mut refusals = [Refusal::RemovedFromMeshHere, Refusal::RemovedHere].into_iter();
         let refusal = refusals.find(|refusal| self.dialer.has_refusal(refusal))?;
-        Some(Warning::new(refusal.to_string(), "").outage().local())
+        Some(
+            Warning::new(Code::HOST_REMOVED, refusal.to_string(), "")
+                .outage()
+                .local(),
+        )
     }
 
     fn warnings(&self, now: Instant) -> Vec<Warning> {
         let mut warnings = self.problems.list(now);
-        for TargetStatus {
-            target,
-            source,
-            error,
-            ..
-        } in self.dialer.targets()
-        {
-            if let Some(error) = error {
-                warnings.push(Warning::new(
-                    format!("{target} (from {source}): {error}"),
-                    "check the name, or replace the list of hosts with `weave launch HOST...`",
+
+        // One name server that fails affects all names, so they share a warning.
+        let mut failures = Vec::new();
+        for target in self.dialer.targets() {
+            if let Some(error) = &target.error {
+                failures.push(format!(
+                    "{} (from {}): {error}",
+                    target.target, target.source
                 ));
             }
+        }
+        if !failures.is_empty() {
+            let remedy = "check this host's name server and the names, or replace the list of \
+                          hosts with `weave launch HOST...`";
+            warnings.push(Warning::new(
+                Code::HOSTNAME_UNRESOLVED,
+                short_list(failures),
+                remedy,
+            ));
         }
         warnings
     }

@@ -28,6 +28,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+pub use weave_common::labels::keys::VNI_OPTION;
 use weave_common::types::{EndpointId, Mac, NetworkId, ParseError, PeerId, SegmentId, Vni};
 
 pub use self::address_spec::AddressSpec;
@@ -40,9 +41,6 @@ pub use self::status::{
     TransportStatus,
 };
 pub use self::transport::{EncryptionSettings, PathFault, SelectedTransport, Transport, is_within};
-
-/// The option that carries a network's VNI from the swarm manager to all nodes.
-pub const VNI_OPTION: &str = "works.weave.vni";
 
 /// How [`HOST`](weave_common::types::HOST) appears in messages.
 const EXPOSED: &str = "`weave expose`";
@@ -164,7 +162,6 @@ pub struct NetworkOptions {
     /// `works.weave.network`: the segment of a local-scope network.
     pub segment: Option<String>,
     /// Selects the segment if neither `vni` nor `segment` is set.
-    #[serde(default)]
     pub sharing: Sharing,
     /// The value of `com.docker.network.driver.mtu`, in bytes.
     pub mtu: Option<u16>,

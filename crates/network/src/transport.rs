@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use weave_config::Settings;
 
 /// The transport that carries frames to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -79,17 +78,6 @@ pub struct EncryptionSettings {
 }
 
 impl EncryptionSettings {
-    /// Extracts the encryption settings. Trusted subnets count only if a password is set.
-    pub fn new(settings: &Settings) -> Self {
-        Self {
-            encrypt: settings.password.is_some(),
-            trusted: match settings.password {
-                Some(_) => settings.trusted_subnets.clone(),
-                None => Vec::new(),
-            },
-        }
-    }
-
     /// Returns whether VXLAN can be used at all, and segments therefore need VXLAN devices.
     pub fn allows_vxlan(&self) -> bool {
         !self.encrypt || !self.trusted.is_empty()

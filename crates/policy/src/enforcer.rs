@@ -31,7 +31,6 @@ use super::counters::CounterSet;
 use super::egress::Usage;
 use super::flows::FlowLog;
 use super::party::Decision;
-use super::probe::NeighbourProbe;
 use super::record::{Body, MAX_FINDINGS_LEN, Message, decode};
 use super::requests::Requests;
 use super::rule::Traffic;
@@ -397,31 +396,6 @@ impl Enforcer {
         self.0.state.lock().decide(segment, from, to, traffic)
     }
 
-    /// Keeps a probe on `segment` from being counted, here and on the other `hosts`.
-    /// Returns `false` if one of them may count it anyway.
-    pub async fn exempt_probe(
-        &self,
-        segment: &SegmentId,
-        hosts: &BTreeSet<PeerId>,
-        probe: NeighbourProbe,
-    ) -> bool {
-        let responsive = {
-            let state = self.0.state.lock();
-            // A host that counts flows needs the names of their parties.
-            if !state.needs_identity(segment) {
-                return true;
-            }
-            hosts & &state.responsive_hosts()
-        };
-
-        let request = Body::ExemptProbe(probe);
-        let (responses, is_added) = tokio::join!(
-            self.0.requests.send(&responsive, request, SURVEY_TIMEOUT),
-            self.add_probe(probe)
-        );
-        is_added && responses.len() == hosts.len()
-    }
-
     /// Collects the findings of all hosts. `nickname` names a host.
     pub async fn survey(&self, nickname: impl Fn(PeerId) -> String) -> Survey {
         let responsive = self.0.state.lock().responsive_hosts();
@@ -551,9 +525,6 @@ impl Enforcer {
                     .requests
                     .respond(from, message.id, Body::Located(containers));
             }
-            Body::ExemptProbe(probe) => {
-                tokio::spawn(self.clone().confirm_probe(from, message.id, probe));
-            }
             Body::Confirmed | Body::Observed(_) | Body::Located(_) => {
                 self.0.requests.handle_response(from, message);
             }
@@ -573,21 +544,6 @@ impl Enforcer {
             self.install().await;
             self.0.requests.respond(host, id, Body::Confirmed);
         }
-    }
-
-    async fn confirm_probe(self, host: PeerId, id: u64, probe: NeighbourProbe) {
-        if self.add_probe(probe).await {
-            self.0.requests.respond(host, id, Body::Confirmed);
-        }
-    }
-
-    async fn add_probe(&self, probe: NeighbourProbe) -> bool {
-        let inner = Arc::clone(&self.0);
-        blocking(move || match inner.table.lock().as_mut() {
-            Some(table) => table.add_probe(probe),
-            None => true,
-        })
-        .await
     }
 
     async fn report(self, host: PeerId, id: u64) {
@@ -781,8 +737,7 @@ impl Inner {
         let mut flows = self.flows.lock();
         let is_current = self.update_flows(&mut flows);
         let mut findings = flows.findings();
-        (findings.usage, findings.supplement.usage) =
-            usage.partition(|one| one.used.is_universal());
+        findings.usage = usage.collect();
 
         let state = self.state.lock();
         for server in state.servers().values().flatten() {
@@ -790,7 +745,7 @@ impl Inner {
             findings.observations.insert(Observation::new(server, None));
             for image in images.get(&*server.name).into_iter().flatten() {
                 let image = (server.without_replica(), image.clone());
-                findings.supplement.images.insert(image);
+                findings.images.insert(image);
             }
             if !is_current {
                 findings

@@ -10,9 +10,9 @@ use weave_mesh::Kind;
 use super::party::Party;
 use super::party::tests::port;
 use super::record::{Body, Interest, Message, Support, decode, encode};
-use super::survey::{BlindSpot, Cause, Findings, Observation, Supplement};
+use super::survey::{BlindSpot, Cause, Findings, Observation};
 use super::workload::tests::workload;
-use super::{ALLOW, AUDIT, NeighbourProbe, Traffic, Usage, Use, Verdict};
+use super::{ALLOW, AUDIT, Traffic, Usage, Use, Verdict};
 
 fn assert_record<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, record: &T) {
     assert_format(name, record, encode, |bytes| decode(bytes));
@@ -50,33 +50,24 @@ fn records_and_messages() {
         blind_spots: [BlindSpot::new(&db, Cause::Restarted)].into(),
         is_truncated: true,
         usage: usage.into(),
-        supplement: Supplement::default(),
+        images: [(db.clone(), "sha256:1".to_owned())].into(),
     };
-    let observed = Body::Observed(findings.clone());
     for used in [
         Use::Lookup("private a.example".parse().unwrap()),
         Use::ReverseLookup,
         Use::NameServer([192, 0, 2, 53].into()),
     ] {
         let client = db.clone();
-        findings.supplement.usage.insert(Usage { client, used });
+        findings.usage.insert(Usage { client, used });
     }
-    findings.supplement.images = [(db.clone(), "sha256:1".to_owned())].into();
     let located = Body::Located([("e1".to_owned(), db)].into());
-    let probe = NeighbourProbe {
-        source: port(1, None).mac,
-        source_port: 61000,
-        traffic: Traffic::Ping,
-    };
     for (name, body) in [
         ("policy/confirm", Body::Confirm("e1".to_owned())),
         ("policy/confirmed", Body::Confirmed),
         ("policy/observe", Body::Observe),
-        ("policy/observed", observed),
-        ("policy/observed-supplement", Body::Observed(findings)),
+        ("policy/observed", Body::Observed(findings)),
         ("policy/locate", Body::Locate("db".to_owned())),
         ("policy/located", located),
-        ("policy/exempt-probe", Body::ExemptProbe(probe)),
     ] {
         assert_record(name, &Message { id: 300, body });
     }

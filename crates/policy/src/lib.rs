@@ -20,7 +20,6 @@ mod losses;
 mod parties;
 mod party;
 mod port_ranges;
-mod probe;
 mod record;
 mod requests;
 mod rule;
@@ -43,7 +42,6 @@ pub use self::egress::{
 pub use self::enforcer::{AdmitError, Dependencies, Enforcer, MonitorError};
 pub use self::flows::FLOW_LIFETIME;
 pub use self::party::{Decision, Guard, Mode, Verdict};
-pub use self::probe::{NeighbourProbe, PROBE_PORTS, TRACE_LIFETIME};
 pub use self::rule::{Entry, Name, PortRange, Protocol, Rules, Source, Traffic};
 pub use self::state::NetworkView;
 pub use self::status::{EgressStatus, Flow, FlowKey, Gap, PolicyStatus, Protected, Violations};

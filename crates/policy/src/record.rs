@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use weave_mesh::codec;
 use weave_mesh::gossip::message::MAX_PAYLOAD;
 
-use super::probe::NeighbourProbe;
 use super::survey::Findings;
 use super::workload::Identity;
 
@@ -43,7 +42,7 @@ pub(super) struct Message {
 pub(super) enum Body {
     /// Requests a response once the receiver's rules include the sender's endpoint with this ID.
     Confirm(String),
-    /// The response to `Confirm` and `ExemptProbe`.
+    /// The response to `Confirm`.
     Confirmed,
     /// Requests the receiver's findings.
     Observe,
@@ -53,8 +52,6 @@ pub(super) enum Body {
     Locate(String),
     /// The response to `Locate`, by the short ID of each endpoint.
     Located(BTreeMap<String, Identity>),
-    /// Requests a response once the receiver's rules do not count this probe.
-    ExemptProbe(NeighbourProbe),
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Bytes {

@@ -23,6 +23,9 @@ pub struct PolicyStatus {
     ///
     /// Status reports fill it in.
     pub egress: Vec<EgressStatus>,
+    /// The number of packets and lookups that outbound policy has denied, by service. Other
+    /// containers share the empty name.
+    pub outbound_denials: BTreeMap<String, u64>,
     /// The packets that violated a policy.
     pub violations: Vec<Violations>,
     /// Problems that need an operator's attention. Status reports move them to their warnings.

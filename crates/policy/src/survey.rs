@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use weave_mesh::codec;
 
 use super::egress::Usage;
@@ -16,7 +16,6 @@ use super::workload::Identity;
 pub struct Survey {
     pub(super) observations: BTreeSet<Observation>,
     pub(super) usage: BTreeSet<Usage>,
-    #[serde(default)]
     pub(super) images: Images,
     /// Each blind spot with the nickname of a host that has reported it.
     pub(super) blind_spots: Vec<(BlindSpot, String)>,
@@ -33,18 +32,6 @@ pub(super) struct Findings {
     pub blind_spots: BTreeSet<BlindSpot>,
     pub is_truncated: bool,
     /// The destinations that the containers with outbound policy have used.
-    pub usage: BTreeSet<Usage>,
-    #[serde(
-        skip_serializing_if = "Supplement::is_empty",
-        deserialize_with = "Supplement::or_empty"
-    )]
-    pub supplement: Supplement,
-}
-
-/// The findings that older hosts neither send nor read.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Supplement {
-    /// The uses that would keep an older host from decoding the message.
     pub usage: BTreeSet<Usage>,
     pub images: Images,
 }
@@ -89,8 +76,7 @@ impl Survey {
     pub(super) fn add(&mut self, host: &str, findings: Findings) {
         self.observations.extend(findings.observations);
         self.usage.extend(findings.usage);
-        self.usage.extend(findings.supplement.usage);
-        self.images.extend(findings.supplement.images);
+        self.images.extend(findings.images);
         for spot in findings.blind_spots {
             self.blind_spots.push((spot, host.to_owned()));
         }
@@ -144,30 +130,13 @@ impl Findings {
         self.observations
             .retain(|observation| fits(codec::encode(0, observation)));
         self.usage.retain(|usage| fits(codec::encode(0, usage)));
-        let Supplement { usage, images } = &mut self.supplement;
-        usage.retain(|usage| fits(codec::encode(0, usage)));
-        images.retain(|image| fits(codec::encode(0, image)));
+        self.images.retain(|image| fits(codec::encode(0, image)));
 
         self.is_truncated = self.len() < total;
     }
 
     fn len(&self) -> usize {
-        self.blind_spots.len() + self.observations.len() + self.usage.len() + self.supplement.len()
-    }
-}
-
-impl Supplement {
-    fn len(&self) -> usize {
-        self.usage.len() + self.images.len()
-    }
-
-    fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
-    /// Accepts a message that ends before the supplement. Postcard has no defaults.
-    fn or_empty<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Self::deserialize(deserializer).unwrap_or_default())
+        self.blind_spots.len() + self.observations.len() + self.usage.len() + self.images.len()
     }
 }
 

@@ -11,7 +11,6 @@ use weave_linux::nftables::{Batch, Connection, Counter, Element, Family, NftErro
 
 use super::compiler::{ElementChanges, PortRules, SetElement};
 use super::counters::CounterSet;
-use super::probe::NeighbourProbe;
 use super::ruleset;
 
 const TABLE: &str = "weave-policy";
@@ -121,11 +120,6 @@ impl Table {
         batch.add_table();
         ruleset::add_shared(&mut batch);
         batch
-    }
-
-    /// Keeps a probe from being counted. Returns `false` if the kernel has rejected that.
-    pub(super) fn add_probe(&mut self, probe: NeighbourProbe) -> bool {
-        !self.has_ports() || self.owner.update(|batch| ruleset::add_probe(batch, probe))
     }
 
     /// Makes the next [`apply`](Self::apply) rebuild the table, as a restart of the daemon does.

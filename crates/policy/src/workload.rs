@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+pub use weave_common::labels::keys::{ADDRESSES, ALLOW, AUDIT, EGRESS};
 use weave_common::labels::{
     COMPOSE_PROJECT, COMPOSE_SERVICE, ContainerLabels, LabelMap, MAX_LABEL_BYTES, OVERSIZED,
 };
@@ -14,14 +15,6 @@ use weave_common::types::{ParseError, parse_bool};
 use super::address_ranges::AddressRanges;
 use super::rule::{Name, Rules};
 
-/// The container label and network option that lists the allowed sources.
-pub const ALLOW: &str = "works.weave.allow";
-/// The container label and network option that records denials instead of enforcing them.
-pub const AUDIT: &str = "works.weave.audit";
-/// The container label that lists further addresses from which the container may send.
-pub const ADDRESSES: &str = "works.weave.addresses";
-/// The container label that lists the destinations outside its networks that it may connect to.
-pub const EGRESS: &str = "works.weave.egress";
 /// The labels that make up a container's policy.
 pub const POLICY_LABELS: [&str; 3] = [ALLOW, AUDIT, ADDRESSES];
 
@@ -41,7 +34,6 @@ pub struct Workload {
     /// The container's policy labels.
     pub labels: Labels,
     /// Whether the container has the label [`EGRESS`], even if that is inherited.
-    #[serde(default)]
     pub has_egress: bool,
 }
 

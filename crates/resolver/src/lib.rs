@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 use tracing::debug;
-use weave_config::Paths;
+use weave_common::paths::Paths;
 
 use self::files::Configuration;
 pub use self::files::{DNS_PORT, MAX_SERVERS, name_servers};

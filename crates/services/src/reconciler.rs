@@ -15,7 +15,7 @@ use tokio::time::sleep_until;
 use tracing::{debug, warn};
 use weave_common::swarm::{Service, ServiceId, TaskState};
 use weave_common::types::{EndpointId, NetworkId, PeerId};
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_linux::conntrack;
 use weave_linux::netns::NetNs;
 use weave_mesh::{Kind, MeshEvents, Records};
@@ -399,9 +399,11 @@ impl State {
                 let path = path.display();
                 problems.push(
                     Warning::new(
+                        Code::VIRTUAL_IP_FAILED,
                         format!("failed to update service VIPs in namespace {path}: {problem}"),
                         "the daemon keeps retrying; if this persists, restart the container",
                     )
+                    .about(&path)
                     .outage(),
                 );
             }

@@ -16,8 +16,7 @@ use tokio::time::{sleep_until, timeout};
 use tracing::{debug, error, info};
 use weave_common::tick;
 use weave_common::types::PeerId;
-use weave_common::warnings::{Warning, Warnings};
-use weave_config::LoadedSettings;
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_datapath::{DatapathError, HostDatapath};
 use weave_firewall::vxlan_filter;
 use weave_mesh::addresses::Choices;
@@ -44,7 +43,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Runs transport selection until shutdown. Returns immediately if there is no datapath.
 pub async fn run(
     config: Config,
-    settings: watch::Receiver<LoadedSettings>,
+    settings: watch::Receiver<EncryptionSettings>,
     mesh: Mesh,
     networks: Networks,
     datapath: Arc<HostDatapath>,
@@ -114,7 +113,7 @@ impl Shell {
     async fn run(
         mut self,
         mut events: MeshEvents,
-        mut settings: watch::Receiver<LoadedSettings>,
+        mut settings: watch::Receiver<EncryptionSettings>,
         mut shared: watch::Receiver<SharedPeers>,
         mut accepted: mpsc::Receiver<TcpStream>,
         mut updates: mpsc::UnboundedReceiver<Update>,
@@ -151,7 +150,7 @@ impl Shell {
                     self.selector.handle_shared(shared.borrow_and_update().clone());
                 }
                 Ok(()) = settings.changed() => {
-                    let encryption = EncryptionSettings::new(&settings.borrow_and_update().settings);
+                    let encryption = settings.borrow_and_update().clone();
                     self.update_trust(encryption).await;
                 }
                 Ok(()) = self.choices.changed() => self.choices.mark_changed(),
@@ -161,8 +160,8 @@ impl Shell {
                 _ = probe_round.tick() => {
                     self.vxlan_rules.retry(self.selector.senders()).await;
                     self.send_probes().await;
-                    for (topic, warning) in self.selector.warnings(Instant::now()) {
-                        self.warnings.note(topic, warning);
+                    for (subject, warning) in self.selector.warnings(Instant::now()) {
+                        self.warnings.note(subject, warning);
                     }
                 }
                 () = wait_for(deadline) => self.selector.handle_timeout(Instant::now()),
@@ -352,7 +351,11 @@ impl Shell {
                 self.selector.handle_tunnel_started(Instant::now());
             }
             Err(error) => {
-                let warning = Warning::new(error.to_string(), error.remedy());
+                let code = match error {
+                    TunnelError::Listen { .. } => Code::LISTEN_FAILED,
+                    _ => Code::TUNNEL_FAILED,
+                };
+                let warning = Warning::new(code, error.to_string(), error.remedy());
                 let is_needed = self.selector.config.encryption.encrypt;
                 self.warnings.set("tunnel", warning.outage_if(is_needed));
             }
@@ -369,8 +372,10 @@ impl Shell {
             Ok(()) => self.warnings.clear("vxlan"),
             Err(error) => {
                 let remedy = "all traffic uses the tunnel until a retry succeeds";
-                self.warnings
-                    .set("vxlan", Warning::new(error.to_string(), remedy));
+                self.warnings.set(
+                    "vxlan",
+                    Warning::new(Code::VXLAN_FAILED, error.to_string(), remedy),
+                );
             }
         }
     }

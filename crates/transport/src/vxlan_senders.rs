@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weave_common::task::blocking;
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_firewall::vxlan_egress::Confinement;
 use weave_firewall::vxlan_filter;
 use weave_mesh::addresses::Choices;
@@ -50,7 +50,10 @@ pub async fn restore_filter(
 
     // A host that never uses VXLAN does not miss the filter.
     if encryption.allows_vxlan() {
-        warnings.set("vxlan filter", Warning::new(message, remedy));
+        warnings.set(
+            "vxlan filter",
+            Warning::new(Code::VXLAN_FAILED, message, remedy),
+        );
     } else {
         warnings.clear("vxlan filter");
     }

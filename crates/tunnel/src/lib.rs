@@ -83,15 +83,12 @@ pub struct TunnelConfig {
     pub workers: Option<NonZeroUsize>,
 }
 
-/// The start of the error about the tunnel's port, which makes `weave launch` fail.
-pub const LISTEN_ERROR: &str = "cannot listen on UDP port";
-
 /// Error returned by tunnel operations.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum TunnelError {
     /// The UDP socket could not be bound.
-    #[error("{LISTEN_ERROR} {port}: {}", weave_linux::tcp::bind_failure(.source))]
+    #[error("cannot listen on UDP port {port}: {}", weave_linux::tcp::bind_failure(.source))]
     Listen {
         /// The UDP port.
         port: u16,

@@ -3,7 +3,9 @@
 use std::borrow::Cow;
 
 use clap::Args;
-use weave_config::{DockerSocket, Paths, ProxyAddress};
+use weave_common::docker_socket::DockerSocket;
+use weave_common::paths::Paths;
+use weave_config::ProxyAddress;
 
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;

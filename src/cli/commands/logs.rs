@@ -7,7 +7,7 @@ use std::{fs, io};
 use clap::Args;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
-use weave_config::Paths;
+use weave_common::paths::Paths;
 
 use crate::cli::error::CommandError;
 use crate::cli::lifecycle::docker_host::listener_pid;

@@ -8,8 +8,8 @@ use clap::Args;
 use ipnet::IpNet;
 use serde::Serialize;
 use weave_common::lookup::{self, Ambiguous};
+use weave_common::paths::Paths;
 use weave_common::types::HOST;
-use weave_config::Paths;
 use weave_gateway::is_transit_endpoint;
 use weave_network::EndpointStatus;
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
+use weave_common::paths::Paths;
 use weave_common::warnings::Warning;
-use weave_config::Paths;
 use weave_docker::engine::Engine;
 
 use super::template;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde_json::{Map, Value};
+use weave_common::paths::Paths;
 use weave_common::store;
-use weave_config::Paths;
 use weave_docker::engine::{Engine, EngineError, Plugin};
 use weave_linux::dockerd_mounts;
 

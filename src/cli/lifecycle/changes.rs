@@ -33,7 +33,7 @@ pub(super) fn add_settings(outcome: &mut CommandOutcome, before: &Settings, afte
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use weave_config::Paths;
+    use weave_common::paths::Paths;
 
     use super::*;
 

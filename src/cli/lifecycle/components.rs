@@ -4,17 +4,16 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use tokio::time::{Instant, sleep};
-use weave_common::warnings::Warning;
+use weave_common::warnings::Code;
 use weave_dns::DnsStatus;
 use weave_docker::engine::Engine;
 use weave_ipam::pools::DEFAULT_NETWORK;
 
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
-use crate::plugin::default_network;
-use crate::proxy::ListenerStatus;
-use crate::reconcile::networks::default_network::WARNING_PREFIX;
 use crate::status::Report;
+use weave_plugin::default_network;
+use weave_proxy::ListenerStatus;
 
 /// Timeout for a component that has not reported an error yet.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -116,8 +115,7 @@ impl Components<'_> {
                 let remedy = "free the port, or change --port or --host";
                 failures.push(Failure::listener("mesh", cause, remedy, false));
             }
-            failures.extend(datapath_failure(report));
-            failures.extend(tunnel_failure(report));
+            failures.extend(datapath_failures(report));
             failures.extend(dns_failure(report));
         }
         if self.drivers {
@@ -133,10 +131,8 @@ impl Components<'_> {
 
     async fn network_failure(&self, report: &Report) -> Option<Failure> {
         let (engine, subnet) = self.network?;
-        let reported = report
-            .own_warnings
-            .iter()
-            .find_map(|warning| warning.message.strip_prefix(WARNING_PREFIX));
+        let mut warnings = report.own_warnings.iter();
+        let reported = warnings.find(|warning| warning.is(Code::DEFAULT_NETWORK));
 
         let (cause, timeout) = match (engine.network(DEFAULT_NETWORK).await, reported) {
             // A network that exists but does not match will not change by waiting.
@@ -145,7 +141,7 @@ impl Components<'_> {
                 Duration::ZERO,
             ),
             // The daemon has failed to create it, and retries.
-            (Err(_), Some(cause)) => (cause.to_owned(), NETWORK_TIMEOUT),
+            (Err(_), Some(warning)) => (warning.message.clone(), NETWORK_TIMEOUT),
             // The daemon has not tried yet.
             (Err(error), None) => (error.to_string(), STARTUP_TIMEOUT),
         };
@@ -157,24 +153,17 @@ impl Components<'_> {
     }
 }
 
-fn datapath_failure(report: &Report) -> Option<Failure> {
-    report.own_warnings.iter().find_map(|warning| {
-        let cause = warning
-            .message
-            .strip_prefix(weave_datapath::WARNING_PREFIX)?;
-        let remedy = &warning.remedy;
-        Some(Failure::new("datapath", cause, remedy, Duration::ZERO))
-    })
-}
-
-fn tunnel_failure(report: &Report) -> Option<Failure> {
-    let mut warnings = report.own_warnings.iter();
-    let warning =
-        warnings.find(|warning| warning.message.starts_with(weave_tunnel::LISTEN_ERROR))?;
-    let Warning {
-        message, remedy, ..
-    } = warning;
-    Some(Failure::new("tunnel", message, remedy, TUNNEL_TIMEOUT))
+fn datapath_failures(report: &Report) -> Vec<Failure> {
+    let mut failures = Vec::new();
+    for warning in &report.own_warnings {
+        let (cause, remedy) = (&warning.message, &warning.remedy);
+        if warning.is(Code::DATAPATH_FAILED) {
+            failures.push(Failure::new("datapath", cause, remedy, Duration::ZERO));
+        } else if warning.is(Code::LISTEN_FAILED) && warning.subject == "tunnel" {
+            failures.push(Failure::new("tunnel", cause, remedy, TUNNEL_TIMEOUT));
+        }
+    }
+    failures
 }
 
 fn dns_failure(report: &Report) -> Option<Failure> {

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use tokio::net::UnixStream;
 use tokio::time::timeout;
+use weave_common::docker_socket::DockerSocket;
+use weave_common::paths::Paths;
 use weave_common::store::{Store, StoreError};
-use weave_config::{DEDICATED_PROXY_SOCKET, DockerSocket, Paths, Settings};
+use weave_config::{DEDICATED_PROXY_SOCKET, Settings};
 use weave_docker::engine::{Engine, found};
 
 use super::install;

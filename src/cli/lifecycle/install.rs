@@ -7,8 +7,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use weave_common::paths::Paths;
 use weave_common::store::{Store, StoreError};
-use weave_config::{Paths, RawSettings};
+use weave_config::RawSettings;
 use weave_docker::engine::{Engine, EngineError, Plugin};
 
 use super::bundle::{self, Variables};
@@ -16,10 +17,10 @@ use super::saved_settings;
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::{advice, terminal};
-use crate::control::socket;
 use crate::daemon::failed_start;
 use crate::daemon::log_file::{LogReader, tail};
 use crate::daemon::supervisor::CRASH_MESSAGE;
+use weave_common::warnings::Code;
 
 /// Name of the plugin and its drivers. A plugin from a registry is prefixed with the registry.
 pub(in crate::cli) const NAME: &str = "weaveworks/net-plugin:latest";
@@ -323,7 +324,7 @@ pub(super) async fn wait_for_daemon(
 fn failure_in_log(log: &str) -> Option<&'static str> {
     if log.matches(CRASH_MESSAGE).count() >= MAX_CRASHES {
         Some("the daemon keeps crashing")
-    } else if log.contains(socket::WARNING_PREFIX) {
+    } else if log.contains(Code::CONTROL_SOCKET.name()) {
         Some("the daemon has no control socket")
     } else {
         None

@@ -16,11 +16,15 @@ use std::{fs, io};
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
+use weave_common::docker_socket::DockerSocket;
+use weave_common::paths::Paths;
+use weave_common::peer_address::PeerAddress;
 use weave_common::store::Store;
 use weave_common::types::Secret;
+use weave_common::warnings::Code;
 use weave_config::{
-    DockerSocket, LAUNCH_DEFAULTS, PasswordState, Paths, PeerAddress, ProxyAddress, RawSettings,
-    STORED_PASSWORD, SettingArgs, Settings, Source, TlsSource,
+    LAUNCH_DEFAULTS, PasswordState, ProxyAddress, RawSettings, STORED_PASSWORD, SettingArgs,
+    Settings, Source, TlsSource,
 };
 use weave_docker::engine::{Engine, EngineError, Plugin, daemon_tls};
 
@@ -862,16 +866,15 @@ async fn print_warnings(
     let mut warnings = report.warnings.clone();
     warnings.retain(|warning| {
         let mut own = report.own_warnings.iter();
-        warning.is_outage || own.any(|own| warning.message.ends_with(&own.message))
+        warning.is_outage || own.any(|own| own.key() == warning.key())
     });
 
     // The daemon adds this warning only once it has determined that its scope is local.
-    let open_mesh = no_password(settings.port.control());
     if settings.password.is_none()
-        && !warnings.contains(&open_mesh)
+        && !warnings.iter().any(|one| one.is(Code::NO_PASSWORD))
         && engine.info().await?.swarm.is_member() != Some(true)
     {
-        warnings.push(open_mesh);
+        warnings.push(no_password(settings.port.control()));
     }
 
     for warning in warnings {

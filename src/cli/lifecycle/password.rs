@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use weave_common::paths::Paths;
 use weave_common::store;
 use weave_common::types::Secret;
-use weave_config::{Paths, STORED_PASSWORD, Settings};
+use weave_config::{STORED_PASSWORD, Settings};
 
 use super::joining::NotJoined;
 use crate::cli::client::Client;

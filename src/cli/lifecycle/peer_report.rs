@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use weave_common::nicknames::short_list;
+use weave_common::peer_address::PeerAddress;
 use weave_common::types::PeerId;
-use weave_common::warnings::Warning;
-use weave_config::PeerAddress;
+use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::{Engine, EngineError};
 use weave_docker::mirror::Swarm;
 use weave_mesh::{ConnectionState, DialOutcome, MeshStatus, TargetStatus};
@@ -25,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct PeerLine {
     /// The peer and its state, with the remedy if it is not connected.
     pub(super) text: String,
-    /// The daemon's description of the failure.
-    cause: Option<String>,
+    /// Whether the peer could not be resolved or reached, or has refused this host.
+    has_failed: bool,
     /// Whether the outcome is known, so that waiting longer is pointless.
     is_settled: bool,
     /// Whether the peer has rejected this host's password.
@@ -34,10 +34,10 @@ pub(super) struct PeerLine {
 }
 
 impl PeerLine {
-    fn new(peer: &str, state: &str, cause: Option<&str>, is_settled: bool) -> Self {
+    fn new(peer: &str, state: &str, has_failed: bool, is_settled: bool) -> Self {
         Self {
             text: format!("{peer}: {state}"),
-            cause: cause.map(str::to_owned),
+            has_failed,
             is_settled,
             is_rejected: false,
         }
@@ -45,7 +45,7 @@ impl PeerLine {
 
     fn pending(peer: &str) -> Self {
         let state = "still connecting; see `weave status hosts`";
-        Self::new(peer, state, None, false)
+        Self::new(peer, state, false, false)
     }
 
     /// Describes a peer whose name has not been resolved, either because of `cause` or not yet.
@@ -60,14 +60,17 @@ impl PeerLine {
         };
 
         let state = format!("name does not resolve: {reason}; check it, or use an IP address");
-        Self::new(peer, &state, Some(cause), has_failed)
+        Self::new(peer, &state, true, has_failed)
     }
 
     /// Returns whether `warning` only repeats this line.
     pub(super) fn covers(&self, warning: &Warning) -> bool {
-        self.cause
-            .as_ref()
-            .is_some_and(|cause| warning.message.ends_with(cause))
+        let codes = [
+            Code::HOSTNAME_UNRESOLVED,
+            Code::HOST_ISOLATED,
+            Code::HOST_REFUSED,
+        ];
+        self.has_failed && codes.into_iter().any(|code| warning.is(code))
     }
 }
 
@@ -207,24 +210,24 @@ fn line(peer: &PeerAddress, report: &Report) -> PeerLine {
     match best {
         DialOutcome::Reachable(id) => {
             let (state, is_settled) = connected(*id, mesh, report);
-            PeerLine::new(&name, &state, None, is_settled)
+            PeerLine::new(&name, &state, false, is_settled)
         }
-        DialOutcome::Local => PeerLine::new(&name, "this host", None, true),
-        DialOutcome::Removed => PeerLine::new(&name, "its host was removed", None, true),
+        DialOutcome::Local => PeerLine::new(&name, "this host", false, true),
+        DialOutcome::Removed => PeerLine::new(&name, "its host was removed", false, true),
         DialOutcome::PasswordRejected(cause) | DialOutcome::PasswordReplaced(cause) => {
             let state = format!("password rejected: {cause}");
             PeerLine {
                 is_rejected: true,
-                ..PeerLine::new(&name, &state, Some(cause.as_str()), true)
+                ..PeerLine::new(&name, &state, true, true)
             }
         }
         DialOutcome::Rejected(cause) => {
             let state = format!("not connected: {cause}");
-            PeerLine::new(&name, &state, Some(cause.as_str()), is_final(best))
+            PeerLine::new(&name, &state, true, is_final(best))
         }
         DialOutcome::Unreachable(cause) => {
             let state = unreachable(cause, port);
-            PeerLine::new(&name, &state, Some(cause.as_str()), has_tried_all)
+            PeerLine::new(&name, &state, true, has_tried_all)
         }
     }
 }

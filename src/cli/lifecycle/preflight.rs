@@ -3,9 +3,8 @@
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
-use weave_config::{
-    InvalidSetting, PasswordState, Paths, ProxyAddress, RawSettings, Rejected, Settings,
-};
+use weave_common::paths::Paths;
+use weave_config::{InvalidSetting, PasswordState, ProxyAddress, RawSettings, Rejected, Settings};
 
 use super::docker_host::is_proxy_address;
 use crate::cli::advice;

@@ -7,8 +7,9 @@ use std::time::Duration;
 use std::{fs, io};
 
 use clap::Args;
+use weave_common::paths::Paths;
 use weave_common::store::Store;
-use weave_config::{DEDICATED_PROXY_SOCKET, Paths};
+use weave_config::DEDICATED_PROXY_SOCKET;
 use weave_datapath::NAMESPACE;
 use weave_docker::engine::Engine;
 use weave_firewall::tables;
@@ -18,14 +19,14 @@ use weave_linux::netns::NetNs;
 
 use super::docker_host::DockerHost;
 use super::install;
-use crate::attach::AttachCommand;
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::cli::outcome::CommandOutcome;
 use crate::cli::{advice, containers, terminal};
 use crate::control::{Command, ResetLock};
-use crate::plugin::default_network::{self, LEGACY_DRIVER};
 use crate::reconcile::gateways::uplink_network;
+use weave_attach::AttachCommand;
+use weave_plugin::default_network::{self, LEGACY_DRIVER};
 
 /// Maximum number of attempts to remove a network.
 const REMOVE_ATTEMPTS: u32 = 3;

@@ -7,8 +7,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use weave_common::paths::Paths;
 use weave_common::store::{self, Store};
-use weave_config::Paths;
 use weave_datapath::NAMESPACE;
 use weave_docker::engine::{Engine, EngineError, Plugin, found};
 use weave_ipam::pools::DEFAULT_NETWORK;

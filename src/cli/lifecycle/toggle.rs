@@ -2,7 +2,8 @@
 //! disable a component of the running daemon.
 
 use clap::Args;
-use weave_config::{Paths, SettingArgs};
+use weave_common::paths::Paths;
+use weave_config::SettingArgs;
 
 use super::components::Components;
 use super::docker_host::DockerHost;

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use thiserror::Error;
 use tokio::net::UnixStream;
-use weave_config::Paths;
+use weave_common::paths::Paths;
 use weave_datapath::NAMESPACE;
 use weave_docker::engine::{Engine, Plugin, found};
 use weave_gateway::is_gateway_port;

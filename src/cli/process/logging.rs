@@ -106,8 +106,9 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::process::Command;
 
-    use weave_common::spans;
-    use weave_config::{Paths, Settings};
+    use weave_common::paths::Paths;
+    use weave_config::Settings;
+    use weave_plugin::spans;
 
     use super::*;
     use crate::cli::process::panic_hook;

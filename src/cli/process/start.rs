@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use clap::Args;
 use nix::sys::signal::SigSet;
+use weave_common::paths::Paths;
 use weave_common::store::Store;
-use weave_config::{
-    LAUNCH_DEFAULTS, LoadedSettings, LogFilter, Paths, Rejected, SettingArgs, Settings,
-};
+use weave_config::{LAUNCH_DEFAULTS, LoadedSettings, LogFilter, Rejected, SettingArgs, Settings};
 use weave_linux::{fd_store, memory, open_files, privileges};
 
 use super::logging;

@@ -17,14 +17,14 @@ use clap::Args;
 use futures_util::future::join_all;
 use weave_common::lookup::{Ambiguous, could_be_prefix};
 use weave_common::nicknames::short_list;
+use weave_common::paths::Paths;
 use weave_common::types::{DnsName, HOST, PeerId};
-use weave_config::Paths;
 use weave_docker::engine::{ContainerDetail, Engine};
 use weave_gateway::{Explanation, Probe};
 use weave_linux::ip_version::IpVersion;
 use weave_linux::netns::NetNs;
 use weave_network::{EndpointStatus, PathFault, Transport};
-use weave_policy::{Decision, Identity, NeighbourProbe, Protocol, Traffic, Verdict};
+use weave_policy::{Decision, Identity, Protocol, Traffic, Verdict};
 use weave_resolver::Resolver;
 
 use self::conclusion::{Conclusion, Forecast};
@@ -36,9 +36,9 @@ use super::error::CommandError;
 use super::lifecycle::docker_host::DockerHost;
 use super::terminal;
 use crate::control::PolicyCommand;
-use crate::health::ServiceHost;
 use crate::status::render::Section;
 use crate::status::{NetworkReport, Report, mesh_ports};
+use weave_health::ServiceHost;
 
 /// The port at which mail is delivered to the targets of MX records.
 const SMTP: Traffic = Traffic::Port(Protocol::Tcp, 25);
@@ -71,11 +71,8 @@ struct Tracer<'a> {
     traffic: Traffic,
     /// Whether the source has outbound policy.
     is_restricted: bool,
-    /// The source port by which the rules recognise probes.
+    /// The source port by which the gateway recognises a probe.
     probe_port: u16,
-    /// The same for a virtual IP. With one port, its probe would collide with that of a task, and
-    /// NAT would choose another.
-    vip_probe_port: u16,
 }
 
 /// The endpoints that a name may refer to, under descriptions that tell the meanings apart.
@@ -141,7 +138,7 @@ impl Trace {
 
         let process = format!("/proc/{}", container.state.pid);
         let namespace = NetNs::open(format!("{process}/ns/net"))?;
-        let (probe_port, vip_probe_port) = namespace.run(probe::free_ports)??;
+        let probe_port = namespace.run(probe::free_port)??;
         let tracer = Tracer {
             client,
             engine: &docker.engine,
@@ -154,7 +151,6 @@ impl Trace {
             traffic,
             is_restricted,
             probe_port,
-            vip_probe_port,
         };
 
         tracer.describe_source(owner.name.trim_start_matches('/'))?;
@@ -443,55 +439,6 @@ impl<'a> Tracer<'a> {
         Ok(Some(decision.verdict))
     }
 
-    /// Keeps the probes out of the flows of this and other `hosts`, and so out of suggested labels.
-    async fn exempt_probe(
-        &self,
-        from: &EndpointStatus,
-        hosts: BTreeSet<PeerId>,
-    ) -> Result<(), CommandError> {
-        for source_port in [self.probe_port, self.vip_probe_port] {
-            let exempt = PolicyCommand::ExemptProbe {
-                segment: from.segment.clone(),
-                hosts: hosts.clone(),
-                probe: NeighbourProbe {
-                    source: from.mac,
-                    source_port,
-                    traffic: self.traffic,
-                },
-            };
-
-            let is_exempt: bool = self.client.policy(exempt).await?;
-            if !is_exempt {
-                let text = "a host may count the probe as a flow";
-                return Ok(print_step(StepOutcome::Warning, "policy", text)?);
-            }
-        }
-        Ok(())
-    }
-
-    /// Does the same for an address that any neighbour may hold or route, unless the probe is known
-    /// to go `via_gateway`.
-    async fn exempt_routed_probe(&self, via_gateway: bool) -> Result<(), CommandError> {
-        for from in &self.sources {
-            let mut hosts = BTreeSet::new();
-            for other in &self.report.endpoints {
-                if !via_gateway && other.segment == from.segment && !self.is_cut_off(other) {
-                    hosts.extend(other.peer);
-                }
-            }
-            self.exempt_probe(from, hosts).await?;
-        }
-        Ok(())
-    }
-
-    fn probe_port_for(&self, to: IpAddr) -> u16 {
-        let mut services = self.report.services.iter();
-        if self.is_on_link(to) && services.any(|service| service.vip == to) {
-            return self.vip_probe_port;
-        }
-        self.probe_port
-    }
-
     /// Returns the addresses of the container or service that `name` refers to.
     async fn look_up_container(&self, name: &str) -> Result<Addresses<'a>, CommandError> {
         let mut candidates = self.candidates(name).await?;
@@ -708,7 +655,6 @@ impl<'a> Tracer<'a> {
             if self.is_on_link(address) {
                 return Ok(Forecast::Elsewhere);
             }
-            self.exempt_routed_probe(self.is_restricted).await?;
             if self.check_egress(address).await? == Some(Verdict::Denied) {
                 return Ok(Forecast::Prohibited);
             }
@@ -746,8 +692,6 @@ impl<'a> Tracer<'a> {
             print_step(StepOutcome::Warning, "container", &text)?;
         }
 
-        self.exempt_probe(from, BTreeSet::from_iter(to.peer))
-            .await?;
         match self.check_policy(from, address).await? {
             Forecast::Open if self.is_path_down(to) => Ok(Forecast::PathDown),
             Forecast::Open if transport == StepOutcome::Failed => Ok(Forecast::Broken),
@@ -759,7 +703,6 @@ impl<'a> Tracer<'a> {
     /// Checks the way to an address that no container has.
     async fn follow_external(&self, address: IpAddr) -> Result<Forecast, CommandError> {
         let verdict = self.check_egress(address).await?;
-        self.exempt_routed_probe(verdict.is_some()).await?;
         if verdict.is_none() {
             let text =
                 format!("{address} is not the address of a container on this host's networks");
@@ -875,9 +818,10 @@ impl<'a> Tracer<'a> {
             results.push((address, Conclusion::Unreachable));
         }
 
-        let probes = forecasts
-            .iter()
-            .map(|(to, _)| probe::probe(*to, traffic, Some(self.probe_port_for(*to))));
+        let probes = forecasts.iter().map(|(to, _)| {
+            let source_port = (!self.is_on_link(*to)).then_some(self.probe_port);
+            probe::probe(*to, traffic, source_port)
+        });
         let responses = probe::in_namespace(&self.namespace, join_all(probes))?;
         for ((address, forecast), response) in forecasts.iter().zip(&responses) {
             results.push((*address, Conclusion::of_probe(*forecast, response)));

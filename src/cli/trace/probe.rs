@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use weave_datapath::frames::checksum;
 use weave_linux::ip_version::IpVersion;
 use weave_linux::netns::NetNs;
-use weave_policy::{PROBE_PORTS, Protocol, Traffic};
+use weave_policy::{Protocol, Traffic};
 
 use crate::status::render::duration;
 
@@ -73,14 +73,14 @@ pub(super) fn in_namespace<T: Send>(
     })?
 }
 
-/// Returns two random [`PROBE_PORTS`] that are unused in the calling thread's namespace.
-pub(super) fn free_ports() -> io::Result<(u16, u16)> {
-    let mut ports = Vec::from_iter(PROBE_PORTS);
+/// Returns a random port that is unused in the calling thread's namespace. It is above Linux's default
+/// `ip_local_port_range`, so that no connection of the container is mistaken for a probe.
+pub(super) fn free_port() -> io::Result<u16> {
+    let mut ports = Vec::from_iter(61000..=u16::MAX);
     ports.shuffle(&mut rand::rng());
 
-    let mut free = ports.into_iter().filter(|port| !is_in_use(*port));
-    let pair = free.next().zip(free.next());
-    pair.ok_or_else(|| io::Error::other("the source has no free port for a probe; try again"))
+    let free = ports.into_iter().find(|port| !is_in_use(*port));
+    free.ok_or_else(|| io::Error::other("the source has no free port for a probe; try again"))
 }
 
 /// Opens a connection, or sends a datagram or a ping. A ping has `source_port` as its identifier.

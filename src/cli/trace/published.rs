@@ -5,8 +5,8 @@
 
 use std::net::IpAddr;
 
+use weave_common::paths::Paths;
 use weave_common::types::PeerId;
-use weave_config::Paths;
 use weave_gateway::{BackendStatus, PortStatus, loopback_client};
 use weave_linux::netns::NetNs;
 use weave_policy::{Decision, Traffic, Verdict};

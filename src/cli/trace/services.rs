@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use weave_common::nicknames::short_list;
 
 use crate::cli::error::CommandError;
-use crate::health::ServiceHealth;
 use crate::status::{Report, service_faults};
+use weave_health::ServiceHealth;
 
 /// The services of all hosts, as a source sees them.
 pub(super) struct Services<'a> {

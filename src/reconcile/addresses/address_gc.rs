@@ -12,8 +12,8 @@ use weave_ipam::{InUse, Ipam, SwarmUsage};
 use weave_network::Networks;
 
 use super::addresses_in_use;
-use crate::attach::Attachments;
 use crate::reconcile::plugin_name::PluginName;
+use weave_attach::Attachments;
 
 /// Delay before retrying a failed Docker request.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

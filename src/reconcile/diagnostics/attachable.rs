@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
 use super::snapshot::Snapshot;
 use crate::reconcile::networks::connectivity::arguments;
@@ -26,14 +26,12 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
         return Vec::new();
     }
 
-    vec![
-        Warning::new(
-            format!(
-                "`docker swarm leave` would disconnect all containers from these attachable local \
+    vec![Warning::new(
+        Code::NETWORK_ATTACHABLE,
+        format!(
+            "`docker swarm leave` would disconnect all containers from these attachable local \
              networks: {names}"
-            ),
-            format!("recreate {names} without --attachable"),
-        )
-        .see("weave-status-warns-about-docker-swarm-leave"),
-    ]
+        ),
+        format!("recreate {names} without --attachable"),
+    )]
 }

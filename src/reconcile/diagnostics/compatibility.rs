@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::{MAX_API_VERSION, SwarmInfo, Version, parse_version};
 
 use super::snapshot::Snapshot;
@@ -51,7 +51,7 @@ fn check_listen_address(swarm: &SwarmInfo, listens_at: IpAddr) -> Option<Warning
     );
     let remedy = "unset WEAVE_HOST, since container traffic uses the swarm's --data-path-addr \
                   anyway; or list all hosts in WEAVE_PEERS";
-    Some(Warning::new(message, remedy))
+    Some(Warning::new(Code::SETTING_INVALID, message, remedy))
 }
 
 /// Returns a warning if the Engine's minimum API version is newer than any that we support.
@@ -69,7 +69,7 @@ fn check_api_version(version: &Version) -> Option<Warning> {
     let remedy = format!(
         "set min-api-version to {major}.{minor} or lower in daemon.json, or upgrade Weave Net"
     );
-    Some(Warning::new(message, remedy))
+    Some(Warning::new(Code::DOCKER_INCOMPATIBLE, message, remedy))
 }
 
 /// Returns a warning if an upgraded Engine could not start the plugin with this runc and kernel.
@@ -95,12 +95,13 @@ fn check_minimum(name: &str, installed: &str, minimum: (u16, u16)) -> Option<War
 
     let (major, minor) = minimum;
     Some(Warning::new(
+        Code::DOCKER_INCOMPATIBLE,
         format!(
             "Docker Engine 29.5 and later will not start on this host while the plugin is enabled: \
              they require {name} {major}.{minor} or newer, but {installed} is installed"
         ),
         format!("upgrade {name} before upgrading the Engine"),
-    ).see("namespace-time--does-not-exist"))
+    ))
 }
 
 #[cfg(test)]

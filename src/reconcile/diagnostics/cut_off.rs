@@ -1,6 +1,6 @@
 //! Warns about running containers that have lost their interface or their sandbox.
 
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
 use super::probes::sandboxes::MissingSandboxes;
 use super::snapshot::Snapshot;
@@ -13,13 +13,14 @@ pub(super) fn interfaces(snapshot: &Snapshot) -> Vec<Warning> {
 
     let names = arguments(&snapshot.without_interface);
     vec![Warning::new(
+        Code::CONTAINER_CUT_OFF,
         "containers are cut off: their network interface was deleted or is down, for example after \
          `weave reset` or `ip -all netns delete`",
         format!(
             "restart them with `docker restart {names}`; but after a failed `docker network \
              connect`, stop the container, disconnect it from that network, and start it"
         ),
-    ).outage().see("containers-are-cut-off")]
+    ).outage()]
 }
 
 pub(super) fn sandboxes(snapshot: &Snapshot) -> Vec<Warning> {
@@ -34,6 +35,7 @@ pub(super) fn sandboxes(snapshot: &Snapshot) -> Vec<Warning> {
 
     let names = containers.join(" ");
     vec![Warning::new(
+        Code::CONTAINER_NAMESPACE,
         format!(
             "virtual IPs of services and `weave attach` do not work in these containers: {names}; \
              cannot open the network namespace {key}: {error}"
@@ -42,5 +44,5 @@ pub(super) fn sandboxes(snapshot: &Snapshot) -> Vec<Warning> {
             "run `docker restart {names}`; if the warning returns, run dockerd in the host's mount \
              namespace, or grant the weave daemon CAP_SYS_PTRACE"
         ),
-    ).outage().see("cannot-open-the-network-namespace")]
+    ).outage()]
 }

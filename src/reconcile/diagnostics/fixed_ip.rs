@@ -1,11 +1,11 @@
 //! Warns about running containers on which the label `works.weave.fixed-ip` has no effect.
 
 use weave_common::swarm::slot_number;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_docker::mirror::Container;
 
 use super::snapshot::Snapshot;
-use crate::labels::fixed_ip::{FIXED_IP, FixedIps};
+use weave_labels::fixed_ip::{FIXED_IP, FixedIps};
 
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
     let mut problems = Vec::new();
@@ -19,19 +19,24 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
             container.name
         );
         if !container.is_task() {
-            problems.push(Warning::new(
-                format!("{subject}, which is not a swarm task"),
-                "use `--ip`, or `ipv4_address` in a Compose file",
-            ));
+            problems.push(
+                Warning::new(
+                    Code::LABEL_INEFFECTIVE,
+                    format!("{subject}, which is not a swarm task"),
+                    "use `--ip`, or `ipv4_address` in a Compose file",
+                )
+                .about(&container.name),
+            );
         } else if !has_addresses(container, label) {
             problems.push(Warning::new(
+                Code::LABEL_INEFFECTIVE,
                 format!(
                     "{subject}: its image has the same value, it is on no Weave Net network, or it \
                      was restarted by hand"
                 ),
                 "end the service's value with a comma, add such a network with an IPv4 subnet, or \
                  remove the container",
-            ));
+            ).about(&container.name));
         }
     }
     problems

@@ -2,7 +2,7 @@
 
 use weave_common::labels::ContainerLabels;
 use weave_common::swarm::TaskState;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::parse_version;
 use weave_docker::mirror::Container;
 use weave_gateway::{GATEWAY, MIN_EGRESS_ENGINE, PUBLISH, PortStatus, Request};
@@ -35,7 +35,7 @@ fn old_engine(snapshot: &Snapshot) -> Option<Warning> {
         labelled.container.name
     );
     let remedy = format!("upgrade to Engine {} or later", MIN_EGRESS_ENGINE.0);
-    Some(Warning::new(message, remedy))
+    Some(Warning::new(Code::LABEL_INEFFECTIVE, message, remedy).about(&labelled.container.name))
 }
 
 /// Warns if `none` is enforced in place of a label whose origin is or was in doubt.
@@ -53,9 +53,9 @@ fn withheld_destinations(labelled: &Labelled) -> Option<Warning> {
     let name = &labelled.container.name;
     let message = format!("the label {EGRESS} opens nothing for container {name}: {reason}");
     Some(
-        Warning::new(message, remedy)
-            .outage()
-            .see("a-label-has-no-effect"),
+        Warning::new(Code::LABEL_INEFFECTIVE, message, remedy)
+            .about(name)
+            .outage(),
     )
 }
 
@@ -86,7 +86,16 @@ fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
     let if_all_own = Request::new(name, &labels.assume_own());
 
     let (reason, remedy) = match (request, if_all_own) {
-        (Err(error), _) => return Some(Warning::new(error.to_string(), "correct the label")),
+        (Err(error), _) => {
+            return Some(
+                Warning::new(
+                    Code::LABEL_INEFFECTIVE,
+                    error.to_string(),
+                    "correct the label",
+                )
+                .about(name),
+            );
+        }
         (Ok(own), Ok(all))
             if key != EGRESS && (own.ports != all.ports || own.is_routed < all.is_routed) =>
         {
@@ -98,9 +107,9 @@ fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
     let is_unpublished = key == PUBLISH && labels.own(PUBLISH).is_some();
     let message = format!("the label {key} has no effect on container {name}: {reason}");
     Some(
-        Warning::new(message, remedy)
-            .outage_if(is_unpublished)
-            .see("a-label-has-no-effect"),
+        Warning::new(Code::LABEL_INEFFECTIVE, message, remedy)
+            .about(name)
+            .outage_if(is_unpublished),
     )
 }
 
@@ -162,9 +171,11 @@ pub(super) fn closed_ports(snapshot: &Snapshot) -> Vec<Warning> {
                     "port {} of container {} {reason}",
                     status.port, container.name
                 );
-                let warning = Warning::new(message, remedy).symptom();
+                let warning = Warning::new(Code::PORT_CLOSED, message, remedy)
+                    .about(format!("{} {}", container.name, status.port))
+                    .symptom();
                 if is_open_nowhere(status) {
-                    problems.push(warning.outage().see("a-port-is-open-on-no-host"));
+                    problems.push(warning.outage());
                 } else {
                     problems.push(warning.local());
                 }

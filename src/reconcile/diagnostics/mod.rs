@@ -6,7 +6,7 @@
 //! To add a check, write a function that takes the snapshot, and list it in [`CHECKS`]. If the
 //! snapshot lacks a fact, add it there and in [`observer`], which does all of the I/O.
 //!
-//! The loop also passes the facts that concern other hosts to [`health`](crate::health).
+//! The loop also passes the facts that concern other hosts to [`health`](weave_health).
 
 mod attachable;
 mod compatibility;
@@ -29,8 +29,8 @@ use weave_common::warnings::Warning;
 
 use self::observer::Observer;
 use self::snapshot::Snapshot;
-use crate::health::Observations;
 use crate::subsystems::Subsystems;
+use weave_health::Observations;
 
 /// The time between two rounds of checks.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -43,7 +43,7 @@ const SECOND_ROUND: Grace = Grace::Checks(2);
 /// Returns the problems of one kind. It may have no side effects.
 type Check = fn(&Snapshot) -> Vec<Warning>;
 
-/// Each check with the topic of its warning, and how long a problem must last to be reported.
+/// Each check with the subject of its warning, and how long a problem must last to be reported.
 #[rustfmt::skip]
 const CHECKS: &[(&str, Grace, Check)] = &[
     ("api version", AT_ONCE, compatibility::api_version),
@@ -67,16 +67,16 @@ const CHECKS: &[(&str, Grace, Check)] = &[
 pub(super) async fn run(daemon: Arc<Subsystems>) {
     let mut observer = Observer::new(Arc::clone(&daemon));
     let mut checks = Vec::new();
-    for &(topic, grace, check) in CHECKS {
-        checks.push((topic, check, Suspects::new(grace)));
+    for &(subject, grace, check) in CHECKS {
+        checks.push((subject, check, Suspects::new(grace)));
     }
 
     loop {
         let snapshot = observer.observe().await;
         let now = Instant::now();
-        for (topic, check, suspects) in &mut checks {
+        for (subject, check, suspects) in &mut checks {
             let warning = lasting(check(snapshot), suspects, now);
-            daemon.warnings.note(topic, warning);
+            daemon.warnings.note(subject, warning);
         }
 
         daemon.health.set_observations(observations(snapshot));
@@ -91,25 +91,24 @@ fn observations(snapshot: &Snapshot) -> Observations {
     }
 }
 
-/// Combines the problems that have outlasted their grace period into one warning. A problem is
-/// identified by its message.
+/// Combines the problems that have outlasted their grace period into one warning. A check's
+/// problems all have the same code.
 fn lasting(
     mut problems: Vec<Warning>,
     suspects: &mut Suspects<String>,
     now: Instant,
 ) -> Option<Warning> {
-    suspects.record_check(problems.iter().map(|p| p.message.clone()), now);
-    problems.retain(|problem| suspects.is_due(&problem.message));
-    if problems.is_empty() {
-        return None;
-    }
+    suspects.record_check(problems.iter().map(|p| p.subject.clone()), now);
+    problems.retain(|problem| suspects.is_due(&problem.subject));
+    let first = problems.first()?;
 
     let messages: BTreeSet<_> = problems.iter().map(|p| p.message.as_str()).collect();
     let remedies: BTreeSet<_> = problems.iter().map(|p| p.remedy.as_str()).collect();
     Some(Warning {
+        code: first.code.clone(),
+        subject: String::new(),
         message: Vec::from_iter(messages).join("; "),
         remedy: Vec::from_iter(remedies).join("; "),
-        link: problems.iter().find_map(|p| p.link.clone()),
         is_outage: problems.iter().any(|p| p.is_outage),
         is_symptom: problems.iter().all(|p| p.is_symptom),
         is_local: problems.iter().all(|p| p.is_local),
@@ -118,12 +117,14 @@ fn lasting(
 
 #[cfg(test)]
 mod tests {
+    use weave_common::warnings::Code;
+
     use super::*;
 
     #[test]
     fn a_host_about_which_nothing_is_known_has_no_problems() {
-        for (topic, _, check) in CHECKS {
-            assert_eq!(check(&Snapshot::default()), [], "{topic}");
+        for (subject, _, check) in CHECKS {
+            assert_eq!(check(&Snapshot::default()), [], "{subject}");
         }
     }
 
@@ -131,9 +132,11 @@ mod tests {
     fn each_problem_has_its_own_grace_period() {
         let mut suspects = Suspects::new(SECOND_ROUND);
         let mut round = |messages: &[&str]| {
-            let problems = messages.iter().map(|text| Warning::new(*text, "fix it"));
+            let problems = messages
+                .iter()
+                .map(|text| Warning::new(Code::SETTING_INVALID, *text, "fix it").about(text));
             let warning = lasting(problems.collect(), &mut suspects, Instant::now());
-            warning.map(|warning| warning.to_string())
+            warning.map(|warning| format!("{}; {}", warning.message, warning.remedy))
         };
 
         assert_eq!(round(&["a"]), None);

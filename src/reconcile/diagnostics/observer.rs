@@ -8,8 +8,6 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use tracing::debug;
-use weave_docker::engine::EngineError;
-use weave_docker::mirror::{Container, Containers};
 use weave_gateway::has_gateway_label;
 
 use super::probes::addresses;
@@ -19,6 +17,7 @@ use super::probes::sandboxes::SandboxProbe;
 use super::snapshot::{Labelled, Snapshot};
 use crate::reconcile::plugin_name::PluginName;
 use crate::subsystems::Subsystems;
+use weave_common::swarm::TaskState;
 
 /// How long an Engine or a kernel that does not respond may hold up a round.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -159,10 +158,9 @@ impl Observer {
 
         let interfaces = self.interfaces.probe(daemon, containers, &networks);
         let sandboxes = self.sandboxes.probe(daemon, containers);
-        let (interfaces, sandboxes, labelled) = tokio::join!(
+        let (interfaces, sandboxes) = tokio::join!(
             probe("the interfaces of containers", interfaces),
             probe("the sandboxes of containers", sandboxes),
-            probe("the labels of images", labelled(daemon, containers)),
         );
 
         if let Some(names) = interfaces {
@@ -171,7 +169,7 @@ impl Observer {
         snapshot.without_sandbox = sandboxes.flatten();
 
         // A stale list would describe containers that are gone.
-        snapshot.labelled = labelled.unwrap_or_default();
+        snapshot.labelled = labelled(daemon);
         snapshot.ports.clear();
         if !snapshot.labelled.is_empty() {
             snapshot.ports = daemon.gateways.status();
@@ -192,20 +190,21 @@ async fn probe<T, E: Display>(
     None
 }
 
-async fn labelled(
-    daemon: &Subsystems,
-    containers: &Containers,
-) -> Result<Vec<Labelled>, EngineError> {
+fn labelled(daemon: &Subsystems) -> Vec<Labelled> {
+    let locals = daemon.locals.borrow().clone().unwrap_or_default();
     let restricted = daemon.gateways.restricted().into_iter();
     let mut allowlists: BTreeMap<_, _> = restricted
         .map(|one| (one.id, one.restriction.allowlist.clone()))
         .collect();
     let mut labelled = Vec::new();
-    for container in containers.running() {
-        let Container { labels, image, .. } = &**container;
-        if !has_gateway_label(labels) || containers.is_stopping(container) {
+    for local in locals
+        .values()
+        .filter(|one| one.state != TaskState::Stopping)
+    {
+        let container = &local.container;
+        let Some(labels) = local.labels.as_ref().filter(|all| has_gateway_label(all)) else {
             continue;
-        }
+        };
 
         let mut routed = BTreeMap::new();
         let mut has_external_network = false;
@@ -223,12 +222,12 @@ async fn labelled(
         let allowlist = routed.keys().find_map(|id| allowlists.remove(id));
         labelled.push(Labelled {
             container: Arc::clone(container),
-            labels: daemon.workloads.resolve(labels, image).await?,
+            labels: labels.clone(),
             allowlist,
             routed,
             has_external_network,
             has_own_network,
         });
     }
-    Ok(labelled)
+    labelled
 }

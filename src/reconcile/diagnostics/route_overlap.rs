@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ipnet::{IpNet, Ipv4Net};
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_linux::link::Link;
 use weave_linux::route::IpRoute;
 use weave_linux::routing::MAIN_TABLE;
@@ -29,6 +29,7 @@ pub(super) fn diverted_subnets(snapshot: &Snapshot) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for (subnet, device) in &snapshot.diverted_subnets {
         warnings.push(Warning::new(
+            Code::ROUTE_OVERLAP,
             format!(
                 "this host routes the exposed subnet {subnet} to {device} instead of its containers"
             ),
@@ -36,7 +37,7 @@ pub(super) fn diverted_subnets(snapshot: &Snapshot) -> Vec<Warning> {
                 "remove that route or, if it is a VPN's, run `ip rule add priority 100 to {subnet} \
                  lookup main protocol kernel`"
             ),
-        ));
+        ).about(subnet));
     }
     warnings
 }
@@ -84,7 +85,7 @@ fn overlap_warning(
     };
     let list = descriptions.join(", ");
     let message = format!("IPALLOC_RANGE {range} overlaps routes of this host: {list}");
-    Some(Warning::new(message, remedy).see("overlaps-routes-of-this-host"))
+    Some(Warning::new(Code::ROUTE_OVERLAP, message, remedy))
 }
 
 #[cfg(test)]

@@ -16,8 +16,8 @@ use weave_network::PathFault;
 use weave_policy::Allowlist;
 
 use super::probes::sandboxes::MissingSandboxes;
-use crate::health::AddressUsage;
 use crate::reconcile::networks::connectivity::is_own;
+use weave_health::AddressUsage;
 
 /// The observed state of this host. Facts that are not known yet are empty.
 #[derive(Debug, Default)]

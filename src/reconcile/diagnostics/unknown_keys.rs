@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_gateway::PUBLISH;
 use weave_network::VNI_OPTION;
 
 use super::snapshot::Snapshot;
-use crate::labels::keys::{self, Place, UnknownKey};
-use crate::plugin::network_spec;
+use weave_labels::keys::{self, Place, UnknownKey};
+use weave_plugin::network_spec;
 
 /// Docker's own drivers that accept options.
 const BUILT_IN_DRIVERS: [&str; 4] = ["bridge", "overlay", "macvlan", "ipvlan"];
@@ -79,10 +79,14 @@ pub(super) fn unusable_networks(snapshot: &Snapshot) -> Vec<Warning> {
         } else {
             continue;
         };
-        problems.push(Warning::new(
-            format!("no container can join network {}: {error}", network.name),
-            "remove the network, and create it with correct options",
-        ));
+        problems.push(
+            Warning::new(
+                Code::NETWORK_INVALID,
+                format!("no container can join network {}: {error}", network.name),
+                "remove the network, and create it with correct options",
+            )
+            .about(&network.name),
+        );
     }
     problems
 }
@@ -100,7 +104,11 @@ impl Findings {
             let owner = place.owner();
             let names = Vec::from_iter(names).join(", ");
             let message = format!("the {place} {key} has no effect on {owner} {names}");
-            warnings.push(Warning::new(message, hint).outage_if(keys::resembles(&key, PUBLISH)));
+            warnings.push(
+                Warning::new(Code::LABEL_UNKNOWN, message, hint)
+                    .about(&key)
+                    .outage_if(keys::resembles(&key, PUBLISH)),
+            );
         }
         warnings
     }
@@ -134,7 +142,7 @@ mod tests {
         assert_eq!(
             of_containers(&snapshot)[0].to_string(),
             "the label works.weave.alow has no effect on container a, b; \
-             did you mean works.weave.allow?"
+             did you mean works.weave.allow?; see `weave help label-unknown`"
         );
     }
 

@@ -1,6 +1,6 @@
-//! Tasks that connect the gateways with Docker's containers and networks.
+//! Tasks that connect the gateways with Docker's networks.
 
-mod published_ports;
+mod bridges;
 pub(crate) mod uplink_network;
 
 use tokio::task::JoinSet;
@@ -9,11 +9,7 @@ use crate::subsystems::Subsystems;
 
 /// Spawns the tasks.
 pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
-    tasks.spawn(published_ports::follow_readiness(
-        daemon.docker.clone(),
-        daemon.gateways.clone(),
-    ));
-    tasks.spawn(published_ports::follow_bridges(daemon.docker.clone()));
+    tasks.spawn(bridges::follow(daemon.docker.clone()));
     tasks.spawn(uplink_network::maintain(uplink_network::Dependencies {
         docker: daemon.docker.clone(),
         engine: daemon.engine.clone(),

@@ -11,7 +11,7 @@ use tracing::debug;
 use weave_common::backoff::Backoff;
 use weave_common::task::blocking;
 use weave_common::tick;
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_docker::engine::{Engine, EngineError, Network, found, parse_address, parse_version};
 use weave_docker::mirror::Mirror;
 use weave_gateway::{
@@ -39,7 +39,7 @@ const UNPROTECTED_SINCE: (u16, u16) = (28, 0);
 const GATEWAY_MODE: &str = "com.docker.network.bridge.gateway_mode_ipv";
 const UNPROTECTED: &str = "nat-unprotected";
 
-const TOPIC: &str = "uplink network";
+const SUBJECT: &str = "uplink network";
 
 #[derive(Debug, Error)]
 enum UplinkError {
@@ -112,14 +112,14 @@ pub(super) async fn maintain(deps: Dependencies) {
                     // The earlier IPv6 failure may have had the same cause, so try IPv6 again.
                     without_ipv6 = None;
                     debug!(%error, "failed to update the network {UPLINK_NETWORK}");
-                    deps.warnings.note(TOPIC, warning(wanted, &error));
+                    deps.warnings.note(SUBJECT, warning(wanted, &error));
                     sleep(RETRY_DELAY).await;
                     continue;
                 }
             }
         }
         may_exist = wanted != UplinkNetwork::Absent;
-        deps.warnings.note(TOPIC, without_ipv6.clone());
+        deps.warnings.note(SUBJECT, without_ipv6.clone());
 
         let changed = tokio::select! {
             changed = uplink.wait_for(|uplink| uplink.requested() != requested) => changed.map(drop),
@@ -263,7 +263,7 @@ fn warning(wanted: UplinkNetwork, error: &UplinkError) -> Option<Warning> {
         "remove any network that has its name or its subnet 169.254.64.0/18; the daemon keeps \
          retrying"
     };
-    Some(Warning::new(message, remedy).outage())
+    Some(Warning::new(Code::GATEWAY_FAILED, message, remedy).outage())
 }
 
 fn ipv6_warning(error: &EngineError) -> Warning {
@@ -271,6 +271,7 @@ fn ipv6_warning(error: &EngineError) -> Warning {
         "published ports and containers with a gateway may be cut off in IPv6, because the Docker network {UPLINK_NETWORK} cannot have it: {error}"
     );
     Warning::new(
+        Code::GATEWAY_FAILED,
         message,
         "remove the cause, and restart Docker or wait for the daemon's next attempt",
     )

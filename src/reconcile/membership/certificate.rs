@@ -17,16 +17,17 @@ use pkcs8::EncryptedPrivateKeyInfoRef;
 use serde_json::Value;
 use thiserror::Error;
 use tokio::sync::watch;
+use weave_common::paths::Paths;
 use weave_common::store::Store;
 use weave_common::tick;
-use weave_config::{Paths, read_small};
+use weave_config::read_small;
 use weave_docker::data_root::DataRoot;
 use weave_docker::engine::Engine;
 use weave_docker::mirror;
 use weave_mesh::{Mesh, Swarm, SwarmNode, swarm_id};
 use zeroize::Zeroizing;
 
-use crate::plugin::scope::Membership;
+use weave_plugin::scope::Membership;
 
 /// Interval at which the files are read. Short, so that a joining node gets peers quickly.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -371,7 +372,11 @@ mod tests {
 
     /// Reads a fixture of the test swarm.
     fn file(name: &str) -> Vec<u8> {
-        fs::read(format!("{}/tests/swarm/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
+        fs::read(format!(
+            "{}/tests/fixtures/swarm/{name}",
+            env!("CARGO_MANIFEST_DIR")
+        ))
+        .unwrap()
     }
 
     /// A host with a temporary Docker data root.

@@ -25,10 +25,12 @@ pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
         daemon.mesh.clone(),
         daemon.ipam.clone(),
         daemon.store.clone(),
+        daemon.warnings.clone(),
     ));
     tasks.spawn(removed_hosts::reclaim(
         daemon.mesh.clone(),
         daemon.ipam.clone(),
+        daemon.warnings.clone(),
     ));
     tasks.spawn(peers_file::watch(
         daemon.mesh.clone(),

@@ -7,11 +7,14 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use weave_common::store::Store;
 use weave_common::types::PeerId;
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_docker::mirror::Mirror;
-use weave_ipam::Ipam;
+use weave_ipam::{Ipam, IpamError};
 use weave_mesh::{Mesh, PeerStatus};
 
 use super::swarm_nodes::SwarmNodes;
+
+const SUBJECT: &str = "removed nodes";
 
 /// Interval between checks while a removal is pending.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,7 +37,13 @@ const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Takes over the IP ranges of nodes that were removed from the swarm and are unreachable.
 ///
 /// Only managers can list nodes, so this has no effect on a worker.
-pub(super) async fn retire_nodes(docker: Mirror, mesh: Mesh, ipam: Ipam, store: Store) {
+pub(super) async fn retire_nodes(
+    docker: Mirror,
+    mesh: Mesh,
+    ipam: Ipam,
+    store: Store,
+    warnings: Warnings,
+) {
     let mut swarm = docker.swarm;
     let mut nodes = SwarmNodes::load(store);
     let mut removals = Removals::default();
@@ -56,12 +65,14 @@ pub(super) async fn retire_nodes(docker: Mirror, mesh: Mesh, ipam: Ipam, store: 
         // Without a current list, a removed host may have rejoined unnoticed.
         if !has_list || nodes.removed().is_empty() || started.elapsed() < RECONNECT_GRACE {
             removals = Removals::default();
+            warnings.clear(SUBJECT);
             continue;
         }
 
         let status = mesh.status();
         // A mesh that does not check swarm certificates would admit the host again.
         let may_return = !status.swarm;
+        let mut failure = None;
         for action in removals.poll(nodes.removed(), &status.peers, may_return, Instant::now()) {
             match action {
                 Action::Evict(peer, address) => match ipam.remove_peer(peer).await {
@@ -70,7 +81,7 @@ pub(super) async fn retire_nodes(docker: Mirror, mesh: Mesh, ipam: Ipam, store: 
                         mesh.forget(peer);
                         nodes.forget_removed(address);
                     }
-                    Err(error) => tracing::debug!(%error, %peer, "failed to evict a removed node"),
+                    Err(error) => failure = Some(eviction_warning(address, &error)),
                 },
                 Action::Forget(address) => {
                     tracing::debug!(%address, "removed node is running or unknown; not evicting");
@@ -78,7 +89,13 @@ pub(super) async fn retire_nodes(docker: Mirror, mesh: Mesh, ipam: Ipam, store: 
                 }
             }
         }
+        warnings.note(SUBJECT, failure);
     }
+}
+
+fn eviction_warning(node: IpAddr, error: &IpamError) -> Warning {
+    let message = format!("the addresses of the removed node {node} are not free yet: {error}");
+    Warning::new(Code::NO_ADDRESSES, message, "the daemon keeps retrying")
 }
 
 /// The action to take for the removed node with this address.

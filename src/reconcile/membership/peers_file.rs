@@ -7,10 +7,10 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use weave_common::peer_address::PeerAddress;
 use weave_common::store::Store;
 use weave_common::tick;
-use weave_common::warnings::{Warning, Warnings};
-use weave_config::PeerAddress;
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_mesh::Mesh;
 
 const FILE_NAME: &str = "peers";
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of the file, in bytes.
 const MAX_SIZE: u64 = 1 << 20;
 
-const TOPIC: &str = "peers file";
+const SUBJECT: &str = "peers file";
 
 /// Keeps the mesh's targets in sync with the file until shutdown.
 pub(super) async fn watch(mesh: Mesh, store: Store, warnings: Warnings) {
@@ -46,14 +46,17 @@ pub(super) async fn watch(mesh: Mesh, store: Store, warnings: Warnings) {
             match &parsed {
                 Ok(peers) => {
                     tracing::debug!(count = peers.len(), "read the peers file");
-                    warnings.clear(TOPIC);
+                    warnings.clear(SUBJECT);
                     mesh.set_targets(SOURCE, peers.clone());
                 }
                 Err(error) => {
                     let message = format!("failed to read hosts from {}: {error}", file.display());
                     let remedy = "write one host[:port] per line; until then the previous list \
                                   stays in effect";
-                    warnings.set(TOPIC, Warning::new(message, remedy));
+                    warnings.set(
+                        SUBJECT,
+                        Warning::new(Code::SETTING_INVALID, message, remedy),
+                    );
                 }
             }
             applied = Some(parsed);

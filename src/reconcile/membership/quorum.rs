@@ -7,13 +7,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use weave_config::{AllocationInit, Host, LoadedSettings, Paths, PeerAddress, Scope, Settings};
+use weave_common::paths::Paths;
+use weave_common::peer_address::{Host, PeerAddress};
+use weave_config::{AllocationInit, LoadedSettings, Scope, Settings};
 use weave_docker::mirror::{Mirror, Swarm};
 use weave_ipam::{Init, Ipam};
 use weave_linux::interfaces;
 use weave_resolver::Resolver;
 
-use crate::plugin::scope::ScopeSelector;
+use weave_plugin::scope::ScopeSelector;
 
 /// Delay before resolving the names of peers again. DNS may not work yet when the host boots.
 const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(5);

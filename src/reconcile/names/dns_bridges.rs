@@ -5,7 +5,7 @@ use weave_dns::{Bridges, Dns};
 use weave_docker::engine::Network;
 use weave_docker::mirror::Mirror;
 
-use crate::attach::AttachedEndpoints;
+use weave_attach::AttachedEndpoints;
 
 /// Follows Docker's bridge networks and the interfaces of `weave expose` until shutdown.
 pub(super) async fn watch(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use weave_common::changes::copy_changes;
 use weave_common::types::EndpointId;
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_dns::{Dns, Interceptor, OtherNames, Sandbox, SandboxNetwork, Sandboxes, Subnets};
 use weave_docker::engine::Network;
 use weave_docker::mirror::{Container, Containers, EndpointDetail, Mirror, Query};
@@ -15,12 +15,12 @@ use weave_gateway::Egress;
 use weave_network::{Joined, JoinedEndpoints, Networks};
 use weave_sandbox::Outcomes;
 
-use crate::attach::{AttachedEndpoints, Attachments};
+use weave_attach::{AttachedEndpoints, Attachments};
 
 /// Docker's default network, on which it resolves no names.
 const DEFAULT_BRIDGE: &str = "bridge";
 
-const TOPIC: &str = "dns interception";
+const SUBJECT: &str = "dns interception";
 
 /// Keeps the interceptor and the warning up to date, until shutdown.
 ///
@@ -61,7 +61,7 @@ pub(super) async fn watch(
         interceptor.set_sandboxes(state.refresh());
         docker.request(state.queries());
         let warning = state.warning(&failures, &dns);
-        warnings.note(TOPIC, warning);
+        warnings.note(SUBJECT, warning);
 
         let changed = tokio::select! {
             changed = joined.changed() => changed,
@@ -314,11 +314,7 @@ impl State {
         );
         let remedy = "start them with the flags that `weave dns-args` prints; under gVisor or Kata, \
                       also mount an /etc/resolv.conf with that server";
-        Some(
-            Warning::new(message, remedy)
-                .outage()
-                .see("these-containers-cannot-resolve-names-on-other-hosts"),
-        )
+        Some(Warning::new(Code::DNS_NOT_INTERCEPTED, message, remedy).outage())
     }
 
     /// Groups the endpoints in the selected sandboxes by sandbox. No group is empty.

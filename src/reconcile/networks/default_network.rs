@@ -6,21 +6,18 @@ use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use weave_common::backoff::Backoff;
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_docker::engine::{Engine, EngineError, Network};
 use weave_ipam::pools::DEFAULT_NETWORK;
 
-use crate::plugin::default_network::{LEGACY_DRIVER, NetworkError, check, definition};
+use weave_plugin::default_network::{LEGACY_DRIVER, NetworkError, check, definition};
 
 /// Delay before a failed creation is retried. The Engine API becomes available within seconds of
 /// the plugin starting.
 const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(250), Duration::from_secs(10));
 
-/// Prefix of the warning that the network is missing or misconfigured. The cause follows it.
-pub(crate) const WARNING_PREFIX: &str = "Docker network `weave` is missing or misconfigured: ";
-
-/// The topic of the warning about the network.
-const TOPIC: &str = "network weave";
+/// The subject of the warning about the network.
+const SUBJECT: &str = "network weave";
 
 /// Ensures that the `weave` network exists while `wanted` is true, and warns if that fails.
 ///
@@ -57,13 +54,13 @@ pub(super) async fn reconcile(
 
         match result {
             Ok(()) => {
-                warnings.clear(TOPIC);
+                warnings.clear(SUBJECT);
                 retries = 0;
             }
             Err(NetworkError::Transient(error)) if !BACKOFF.is_at_max(retries) => {
                 tracing::debug!(%error, "failed to create network {DEFAULT_NETWORK}; retrying");
             }
-            Err(error) => warnings.set(TOPIC, warning(&error)),
+            Err(error) => warnings.set(SUBJECT, warning(&error)),
         }
 
         tokio::select! {
@@ -81,7 +78,11 @@ fn warning(error: &NetworkError) -> Warning {
         "the daemon keeps retrying; meanwhile, create a network with a different name using \
          `docker network create -d {LEGACY_DRIVER} --ipam-driver {LEGACY_DRIVER} --subnet SUBNET`"
     );
-    Warning::new(format!("{WARNING_PREFIX}{error}"), remedy)
+    Warning::new(
+        Code::DEFAULT_NETWORK,
+        format!("Docker network `weave` is missing or misconfigured: {error}"),
+        remedy,
+    )
 }
 
 /// Creates the `weave` network.

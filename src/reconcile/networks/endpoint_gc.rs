@@ -22,7 +22,7 @@ use weave_ipam::Ipam;
 use weave_network::{EndpointsByNetwork, JoinedEndpoints, Networks};
 use weave_sandbox::Mounts;
 
-use crate::attach::is_attachment_network;
+use weave_attach::is_attachment_network;
 
 /// Interval between scans. A scan costs at most one Engine request for each network on which a
 /// container is starting.

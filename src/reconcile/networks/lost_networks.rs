@@ -13,8 +13,8 @@ use weave_ipam::Ipam;
 use weave_network::Networks;
 
 use super::connectivity::is_own;
-use crate::plugin::sharing::SharingResolver;
 use crate::reconcile::plugin_name::PluginName;
+use weave_plugin::sharing::SharingResolver;
 
 /// Delay before listing Docker's networks again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

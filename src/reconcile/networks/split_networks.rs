@@ -7,19 +7,19 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use weave_common::tick;
 use weave_common::types::{NetworkId, PeerId};
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_docker::engine::{Engine, Network};
 use weave_docker::mirror::Mirror;
 use weave_ipam::Ipam;
 use weave_mesh::{Kind, Mesh, MeshEvent};
 use weave_network::{NetworkRecord, Networks};
 
-use crate::health::Health;
-use crate::plugin::default_network::is_automatic;
-use crate::plugin::sharing::SharingResolver;
+use weave_health::Health;
+use weave_plugin::default_network::is_automatic;
+use weave_plugin::sharing::SharingResolver;
 
-/// The topic of the warning.
-const TOPIC: &str = "networks of the same name";
+/// The subject of the warning.
+const SUBJECT: &str = "networks of the same name";
 
 /// Interval for looking at the services on networks that are separate from their namesakes.
 const SERVICES_INTERVAL: Duration = Duration::from_secs(4);
@@ -73,7 +73,7 @@ pub(super) async fn watch(deps: Dependencies, loaded: oneshot::Sender<()>) {
             // A network's first endpoint can change its segment.
             Ok(()) = joined.changed() => true,
             () = tick::sleep(SERVICES_INTERVAL), if !separate.is_empty() => {
-                deps.warnings.note(TOPIC, warning(&deps, &local, &separate));
+                deps.warnings.note(SUBJECT, warning(&deps, &local, &separate));
                 continue;
             }
             event = updates.recv() => {
@@ -98,7 +98,8 @@ pub(super) async fn watch(deps: Dependencies, loaded: oneshot::Sender<()>) {
             deps.mesh.set_records(Kind::NETWORK, &records.collect());
         }
         separate = separate_namesakes(&deps, &local);
-        deps.warnings.note(TOPIC, warning(&deps, &local, &separate));
+        deps.warnings
+            .note(SUBJECT, warning(&deps, &local, &separate));
     }
 }
 
@@ -210,8 +211,7 @@ fn describe(
              subnet of at least one is assigned automatically{more}",
             network.name, other.host
         );
-        return Warning::new(message, deps.sharing().remedy(network))
-            .see("is-separate-from-the-network-of-the-same-name");
+        return Warning::new(Code::NETWORK_SPLIT, message, deps.sharing().remedy(network));
     }
 
     if own.segment.is_named() != other.segment.is_named() {
@@ -222,7 +222,7 @@ fn describe(
         );
         let remedy = "recreate the other with that option; Compose 2.0 to 5.1 ignores it in \
                       `ipam.options`, so copy it to `driver_opts`";
-        return Warning::new(message, remedy);
+        return Warning::new(Code::NETWORK_SPLIT, message, remedy);
     }
 
     // Both hosts use the same words, so that the status merges their warnings.
@@ -253,10 +253,10 @@ fn describe(
         network.name, other.host
     );
     Warning::new(
+        Code::NETWORK_SPLIT,
         message,
         format!("{remedy}, or rename it if the two are unrelated"),
     )
-    .see("containers-on-the-same-network-cant-communicate-across-hosts")
 }
 
 /// Returns whether two networks of the same name cannot communicate, although the user did not

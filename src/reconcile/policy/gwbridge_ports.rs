@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use tokio::time::{MissedTickBehavior, sleep};
 use tracing::debug;
+use weave_common::paths::Paths;
 use weave_common::task::blocking;
 use weave_common::tick;
-use weave_common::warnings::{Warning, Warnings};
-use weave_config::Paths;
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_docker::engine::{Engine, EngineError, NetworkContainer, found};
 use weave_docker::mirror::Mirror;
 use weave_firewall::gwbridge_guard::{
@@ -37,7 +37,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Interval for restoring the bridge's FDB entries.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
 
-const TOPIC: &str = "gwbridge";
+const SUBJECT: &str = "gwbridge";
 
 /// A container that Docker lists on the bridge.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ pub(super) async fn watch(deps: Dependencies) {
             () = follow_containers(&deps, &guard) => {}
             () = async { _ = protected.wait_for(BTreeSet::is_empty).await } => {}
         }
-        deps.warnings.clear(TOPIC);
+        deps.warnings.clear(SUBJECT);
     }
 }
 
@@ -137,7 +137,7 @@ async fn follow_containers(deps: &Dependencies, guard: &GwbridgeGuard) {
                 let installed = blocking(move || guard.identify(bridge, endpoints)).await;
                 must_retry = !is_complete || installed.is_err();
                 let warning = warning(&listing, &sandboxes, installed.err());
-                deps.warnings.note(TOPIC, warning);
+                deps.warnings.note(SUBJECT, warning);
             }
             Err(error) => debug!(%error, "failed to list the containers on {GWBRIDGE}"),
         }
@@ -308,10 +308,12 @@ fn warning(
     let names = names.join(" ");
     Some(match failure {
         Some(error) => Warning::new(
+            Code::POLICY_GAP,
             format!("network policy does not protect {names} on {GWBRIDGE}: {error}"),
             "enable NF_TABLES_BRIDGE and NFT_CT in the kernel; the daemon keeps retrying",
         ),
         None => Warning::new(
+            Code::POLICY_GAP,
             format!(
                 "other containers can use the addresses of {names} on {GWBRIDGE}: cannot \
                  find their ports on that bridge"

@@ -5,21 +5,15 @@ mod gwbridge_ports;
 mod policy_gaps;
 mod policy_labels;
 
+use std::sync::Arc;
+
 use tokio::task::JoinSet;
 
 use crate::subsystems::Subsystems;
 
 /// Spawns the tasks.
-pub(super) fn start(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
-    tasks.spawn(policy_labels::sync(policy_labels::Dependencies {
-        attachments: daemon.attachments.clone(),
-        docker: daemon.docker.clone(),
-        gateways: daemon.gateways.clone(),
-        networks: daemon.networks.clone(),
-        policy: daemon.policy.clone(),
-        warnings: daemon.warnings.clone(),
-        workloads: daemon.workloads.clone(),
-    }));
+pub(super) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) {
+    tasks.spawn(policy_labels::sync(Arc::clone(daemon)));
     tasks.spawn(gwbridge_ports::watch(gwbridge_ports::Dependencies {
         docker: daemon.docker.clone(),
         engine: daemon.engine.clone(),

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::Network;
 use weave_docker::mirror::Container;
 use weave_policy::{ALLOW, EGRESS, Gap, POLICY_LABELS};
@@ -161,7 +161,11 @@ impl Gaps {
             return None;
         }
         let remedies: Vec<_> = self.remedies.iter().copied().collect();
-        Some(Warning::new(self.problems.join("; "), remedies.join("; ")))
+        Some(Warning::new(
+            Code::POLICY_GAP,
+            self.problems.join("; "),
+            remedies.join("; "),
+        ))
     }
 
     fn add(&mut self, container: &Container, reason: String) {

@@ -18,18 +18,14 @@ use weave_policy::Identity;
 use super::listeners::Listeners;
 use super::placement::{self, Replica};
 use super::stopped::{self, Stopped};
-use crate::attach::AttachedEndpoints;
-use crate::health::{Fault, FaultKind, ServiceNetwork};
 use crate::reconcile::networks::connectivity::is_own;
 use crate::subsystems::Subsystems;
+use weave_attach::AttachedEndpoints;
+use weave_health::{Fault, FaultKind, ServiceNetwork};
 
 /// The reported faults by container ID. The next daemon reports them without a grace period, and
 /// even if the container's network is gone.
 static DOCUMENT: Document<BTreeMap<String, FaultKind>, Discard> = Document::new("service-faults");
-
-/// The IDs of the Compose services' containers that run or should. After a reboot, nothing else tells
-/// a server that has shut down cleanly from a job that has finished.
-static EXPECTED: Document<BTreeSet<String>, Discard> = Document::new("expected-containers");
 
 /// The grace period for the faults that ordinary operations cause briefly, such as the pause during
 /// `docker commit`.
@@ -67,15 +63,15 @@ pub(super) struct LocalServices<'a> {
 
     listeners: Listeners,
     suspects: Suspects<(String, FaultKind)>,
+    /// Whether a fault is within its grace period.
+    has_unreported_fault: bool,
     reported: Saved<BTreeMap<String, FaultKind>>,
-    expected: Saved<BTreeSet<String>>,
     replicas: Option<Vec<Replica>>,
 }
 
 impl<'a> LocalServices<'a> {
     pub(super) fn new(daemon: &'a Subsystems, plugin: Option<&'a str>) -> Self {
         let reported = Saved::load(&DOCUMENT, &daemon.store);
-        let expected = Saved::load(&EXPECTED, &daemon.store);
         Self {
             daemon,
             plugin,
@@ -86,16 +82,11 @@ impl<'a> LocalServices<'a> {
             running: Containers::default(),
             restarted: BTreeMap::new(),
             stopped: Stopped::default(),
-            connected: reported
-                .content()
-                .keys()
-                .chain(expected.content())
-                .cloned()
-                .collect(),
+            connected: reported.content().keys().cloned().collect(),
             listeners: Listeners::default(),
             suspects: Suspects::new(GRACE),
+            has_unreported_fault: false,
             reported,
-            expected,
             replicas: None,
         }
     }
@@ -127,7 +118,7 @@ impl<'a> LocalServices<'a> {
             IDLE_INTERVAL
         };
         let is_list_due = self.listed_at.is_none_or(|at| now >= at + interval);
-        if !is_active && !is_list_due && self.suspects.count() == 0 {
+        if !is_active && !is_list_due && !self.has_unreported_fault {
             return Ok(false);
         }
 
@@ -138,9 +129,7 @@ impl<'a> LocalServices<'a> {
             self.without_engine()
         } else {
             self.listeners.expire(now);
-            let replicas = self.examine(is_list_due).await?;
-            self.expected.update(expected_ids(&replicas));
-            replicas
+            self.examine(is_list_due).await?
         };
 
         self.keep_lasting_faults(&mut replicas, now);
@@ -185,13 +174,10 @@ impl<'a> LocalServices<'a> {
     async fn examine(&mut self, is_list_due: bool) -> Result<Vec<Replica>, EngineError> {
         let settled = self.connected.clone();
         if is_list_due {
-            let expected = self.expected.content();
             let mut suspects = self.stopped.list(self.daemon).await?;
             self.connected = self.find_connected();
             suspects.retain(|container| self.connected.contains(&container.id));
-            self.stopped
-                .inspect(self.daemon, suspects, self.reported.content(), expected)
-                .await?;
+            self.stopped.inspect(self.daemon, suspects).await?;
             self.listed_at = Some(Instant::now());
         } else {
             // Only a listing shows whether a container that has exited still exists.
@@ -370,6 +356,7 @@ impl<'a> LocalServices<'a> {
     fn keep_lasting_faults(&mut self, replicas: &mut [Replica], now: Instant) {
         let mut suspects = Vec::new();
         let mut reported = BTreeMap::new();
+        self.has_unreported_fault = false;
         for Replica {
             container, fault, ..
         } in replicas
@@ -385,6 +372,7 @@ impl<'a> LocalServices<'a> {
                 suspects.push(suspect);
                 if is_new && !is_due {
                     *fault = None;
+                    self.has_unreported_fault = true;
                     continue;
                 }
             }
@@ -398,17 +386,6 @@ impl<'a> LocalServices<'a> {
         self.suspects.record_check(suspects, now);
         self.reported.update(reported);
     }
-}
-
-/// Returns the contents of [`EXPECTED`].
-fn expected_ids(replicas: &[Replica]) -> BTreeSet<String> {
-    let mut ids = BTreeSet::new();
-    for replica in replicas {
-        if replica.identity.service.is_some() && !replica.container.is_task() {
-            ids.insert(replica.container.id.clone());
-        }
-    }
-    ids
 }
 
 /// Returns whether a fault gets the [`GRACE`] period.

@@ -2,7 +2,7 @@
 //!
 //! Each host judges its own containers ([`local`]), including those that have [`stopped`]. Swarm
 //! replaces containers instead of restarting them, and may not create any, so the managers judge its
-//! services by their tasks ([`swarm`]). Both results go to [`health`](crate::health).
+//! services by their tasks ([`swarm`]). Both results go to [`health`](weave_health).
 
 mod listeners;
 mod local;

@@ -7,7 +7,7 @@ use weave_common::lookup::short_id;
 use weave_docker::mirror::Container;
 use weave_policy::Identity;
 
-use crate::health::{Fault, FaultKind, MAX_SERVICES, Placement, ServiceNetwork};
+use weave_health::{Fault, FaultKind, MAX_SERVICES, Placement, ServiceNetwork};
 
 /// How many of those services may be single containers, of which a host can have thousands.
 const MAX_SINGLE_CONTAINERS: usize = 16;

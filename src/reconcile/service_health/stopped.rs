@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use tracing::debug;
-use weave_docker::engine::{ContainerDetail, EngineError, Timestamp, found};
+use weave_docker::engine::{ContainerDetail, EngineError, found};
 use weave_docker::mirror::{Container, Exit};
 use weave_gateway::is_one_off;
 use weave_policy::Identity;
 
-use crate::health::{Fault, FaultKind};
 use crate::subsystems::Subsystems;
+use weave_health::{Fault, FaultKind};
 
 /// The containers that are not running.
 #[derive(Debug, Default)]
@@ -53,16 +53,12 @@ impl Stopped {
         Ok(suspects)
     }
 
-    /// Determines which of the `suspects` have failed. `reported` has the published faults by ID,
-    /// and `expected` the IDs of the containers that were last known to run or to have a fault.
+    /// Determines which of the `suspects` have failed.
     pub(super) async fn inspect(
         &mut self,
         daemon: &Subsystems,
         suspects: Vec<Arc<Container>>,
-        reported: &BTreeMap<String, FaultKind>,
-        expected: &BTreeSet<String>,
     ) -> Result<(), EngineError> {
-        let engine_start = Timestamp(daemon.engine.started());
         let ids = suspects.iter().map(|suspect| suspect.id.clone());
         let mut saved_at = daemon.files.saved_at(ids.collect()).await;
         self.cleared
@@ -77,9 +73,13 @@ impl Stopped {
 
             let detail = match found(daemon.engine.container(&id).await) {
                 Ok(Some(detail)) => detail,
-                // Docker locks a container while it starts.
-                Ok(None) | Err(EngineError::Timeout { .. }) => continue,
-                Err(error) => return Err(error),
+                Ok(None) => continue,
+                Err(error @ EngineError::Unreachable { .. }) => return Err(error),
+                // Docker locks a container while it starts. Until it responds, the fault stands.
+                Err(_) => {
+                    failed.extend(self.failed.get(&id).map(|old| (id, old.clone())));
+                    continue;
+                }
             };
 
             let labels = daemon
@@ -102,27 +102,10 @@ impl Stopped {
                 matches!(detail.state.exit_code, 137 | 143) && !detail.state.oom_killed
             });
 
-            // Only the daemon that saw the signal knows that it was a reload, so its verdict stands.
-            let container = Container::inspected(detail.clone());
-            let is_same_run = self
-                .failed
-                .get(&id)
-                .is_none_or(|(old, _)| old.started_at() == container.started_at());
-            let is_reported = matches!(
-                reported.get(&id),
-                Some(FaultKind::Exited | FaultKind::GivenUp)
-            );
-            let is_crash = (is_reported && is_same_run)
-                || daemon.docker.containers.borrow().was_reloaded(&container);
-
-            let ended_with_engine =
-                expected.contains(&id) && detail.state.finished_at < engine_start;
-            if let Some((kind, cause)) =
-                judge(&detail, is_deliberate && !is_crash, ended_with_engine)
-            {
+            if let Some((kind, cause)) = judge(&detail, is_deliberate) {
                 let fault = Fault::new(kind, &suspect.name, &cause);
-                failed.insert(id, (Arc::new(container), fault));
-            } else if !expected.contains(&id) {
+                failed.insert(id, (Arc::new(Container::inspected(detail)), fault));
+            } else {
                 self.cleared.extend(saved_at.remove_entry(&id));
             }
         }
@@ -148,11 +131,7 @@ fn has_policy(container: &ContainerDetail) -> bool {
 }
 
 /// Returns the fault of a service's container and its cause, given whether a user ended its last run.
-fn judge(
-    container: &ContainerDetail,
-    is_deliberate: bool,
-    ended_with_engine: bool,
-) -> Option<(FaultKind, String)> {
+fn judge(container: &ContainerDetail, is_deliberate: bool) -> Option<(FaultKind, String)> {
     let state = &container.state;
     let is_policy_removed = container.restart_count > 0 && !has_policy(container);
     if state.running || is_policy_removed {
@@ -169,16 +148,8 @@ fn judge(
         };
         return Some((kind, state.error.clone()));
     }
-    if is_deliberate {
+    if is_deliberate || state.exit_code == 0 {
         return None;
-    }
-    if state.exit_code == 0 {
-        // A job has finished, unless the previous Engine stopped the container as it shut down.
-        if state.status != "exited" || !ended_with_engine {
-            return None;
-        }
-        let cause = "it stopped with Docker, and lacks `restart: unless-stopped`";
-        return Some((FaultKind::Exited, cause.to_owned()));
     }
 
     let kind = if has_given_up {
@@ -215,7 +186,7 @@ mod tests {
             container.state.exit_code = 137;
             container.state.error = error.to_owned();
 
-            let kind = judge(&container, is_deliberate, false).map(|(kind, _)| kind);
+            let kind = judge(&container, is_deliberate).map(|(kind, _)| kind);
             assert_eq!(kind, expected, "{policy} {restarts} {error}");
         }
     }

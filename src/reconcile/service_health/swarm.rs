@@ -11,15 +11,15 @@ use tokio::sync::watch;
 use tracing::debug;
 use weave_common::tick;
 use weave_common::types::SegmentId;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::{Network, Service, Timestamp};
 use weave_docker::mirror::Mirror;
 use weave_policy::Identity;
 
 use super::slots::Slots;
-use crate::health::{Placement, ServiceNetwork, SwarmFault};
 use crate::reconcile::networks::connectivity::is_own;
 use crate::subsystems::Subsystems;
+use weave_health::{Placement, ServiceNetwork, SwarmFault};
 
 /// The most services whose tasks are listed in one round.
 const MAX_LISTINGS: usize = 8;
@@ -248,6 +248,7 @@ fn lacks_quorum(docker: &Mirror) -> bool {
 
 fn quorum_warning() -> Warning {
     Warning::new(
+        Code::SWARM_NO_LEADER,
         "this manager finds no swarm leader, so failed tasks may be neither replaced nor reported",
         "start more than half of the managers, and allow TCP port 2377 between them",
     )

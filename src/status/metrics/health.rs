@@ -4,8 +4,8 @@
 //! dead host cannot export, or what takes two hosts to see, is exported by all.
 
 use super::snapshot::{Snapshot, labels, peer_labels};
-use crate::health::{AddressUsage, HealthStatus};
 use crate::status::Report;
+use weave_health::{AddressUsage, HealthStatus};
 
 pub(super) fn add(metrics: &mut Snapshot, report: &Report) {
     containers(metrics, report);

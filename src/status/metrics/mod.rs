@@ -17,7 +17,7 @@ use weave_tunnel::{TunnelPeerStatus, TunnelStatus};
 
 use self::snapshot::{Labels, Snapshot, labels, peer_labels};
 use super::Report;
-use crate::health::warnings::shareable;
+use crate::status::all_warnings;
 
 /// Renders all metrics for `report`.
 pub(super) fn page(report: &Report) -> Result<String, fmt::Error> {
@@ -70,17 +70,17 @@ fn daemon(metrics: &mut Snapshot, report: &Report) {
     );
 
     let mut own = BTreeMap::new();
-    for warning in shareable(&report.own_warnings) {
+    for warning in all_warnings::found_here(report) {
         let labels = labels(&[
-            ("message", &warning.message),
-            ("remedy", &warning.remedy),
+            ("code", &warning.code),
+            ("subject", &warning.subject),
             ("outage", &warning.is_outage),
         ]);
         own.insert(labels, 1);
     }
     metrics.gauges(
         "weave_warning",
-        "The warnings that this host reports to the others",
+        "The warnings of `weave status` that this host has found by itself",
         own,
     );
 
@@ -258,6 +258,13 @@ fn policy(metrics: &mut Snapshot, report: &Report) {
         "weave_policy_violations_total",
         "Packets that violated network policy or reached one of its limits",
         samples,
+    );
+
+    let denials = report.policy.outbound_denials.iter();
+    metrics.counters(
+        "weave_policy_outbound_denials_total",
+        "Packets and DNS lookups that outbound policy denied",
+        denials.map(|(service, count)| (labels(&[("service", service)]), *count)),
     );
 }
 

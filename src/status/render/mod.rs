@@ -49,8 +49,6 @@ pub(crate) enum Section {
     /// The services of all hosts, and used addresses.
     Health,
     /// All hosts, the paths to them, and failed connections.
-    // The command of an earlier build asks for `tunnel` with every report.
-    #[value(alias = "tunnel")]
     Hosts,
     /// Networks, and the hosts that have them.
     Networks,
@@ -230,8 +228,18 @@ pub(crate) fn bytes(bytes: u64) -> String {
 
 fn warnings(report: &Report, text: &mut Text) {
     if report.warnings.is_empty() {
-        let verdict = "Healthy: no host reports a problem";
-        text.add_row([state_cell(verdict, State::Good)]);
+        // An unreachable host gets its warning only after a restart would have ended.
+        let unreachable = report.current_peers().filter(|peer| !peer.reachable);
+        text.add_row([match unreachable.count() {
+            0 => state_cell("No host reports a problem", State::Plain),
+            count => {
+                let hosts = counted(count, "host");
+                state_cell(
+                    format!("{hosts} not responding; no other problem reported"),
+                    State::Bad,
+                )
+            }
+        }]);
     }
 
     let (outages, others): (Vec<_>, Vec<_>) = report.warnings.iter().partition(|w| w.is_outage);
@@ -245,10 +253,8 @@ fn warnings(report: &Report, text: &mut Text) {
             if !warning.remedy.is_empty() {
                 text.add_row([state_cell(format!("    {}", warning.remedy), State::Faint)]);
             }
-            if let Some(topic) = &warning.link {
-                let link = format!("    see `weave help {topic}`");
-                text.add_row([state_cell(link, State::Faint)]);
-            }
+            let help = format!("    see `weave help {}`", warning.code);
+            text.add_row([state_cell(help, State::Faint)]);
         }
     }
     text.end_table();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weave_policy::{Mode, PolicyStatus, Verdict};
+use weave_policy::{Mode, PolicyStatus, Protected, Verdict};
 
 use super::text::{State, Text, cell, optional, state_cell};
 use super::{bytes, counted, duration};
@@ -50,7 +50,17 @@ fn inbound_summary(status: &PolicyStatus) -> Option<String> {
         } else {
             enforced += 1;
         }
-        missing.extend(protected.missing_sources.iter().map(String::as_str));
+
+        // A label applies to all of a container's networks, and one match is enough.
+        for source in &protected.missing_sources {
+            let mut all = status.protected.iter();
+            let matches = |other: &Protected| {
+                other.container == protected.container && !other.missing_sources.contains(source)
+            };
+            if !all.any(matches) {
+                missing.insert(source.as_str());
+            }
+        }
     }
 
     let mut line = format!("enforced on {}", counted(enforced, "endpoint"));

@@ -1,8 +1,8 @@
 //! `weave status proxy`: the Docker API proxy's listeners and counters.
 
 use super::text::Text;
-use crate::proxy::ListenerStatus;
 use crate::status::Report;
+use weave_proxy::ListenerStatus;
 
 pub(super) fn proxy(report: &Report, text: &mut Text) {
     let Some(proxy) = &report.proxy else {

@@ -75,9 +75,12 @@ fn overview_starts_with_warnings() {
 Warnings
   ! docker.sock does not answer
     wait, or restart Docker
+    see `weave help docker-slow`
   ! 192.0.2.9 has another password
+    see `weave help host-refused`
   ! WEAVE_MTU=\"99\" is ignored: expected a number of bytes from 576 to 65535; effective value: auto-detected
     correct or remove the setting
+    see `weave help setting-invalid`
 
 SERVICE  READY  HOSTS         PUBLISHED PORTS
 shop     2/2    node1, node2  443/tcp
@@ -98,10 +101,13 @@ Networks:  web
 }
 
 #[test]
-fn overview_says_first_that_all_is_well() {
+fn headline_claims_only_what_was_checked() {
     let mut report = examples::report();
     report.warnings.clear();
-    assert!(overview(&report, Style::Plain).starts_with("Healthy: no host reports a problem\n\n"));
+    assert!(overview(&report, Style::Plain).starts_with("No host reports a problem\n\n"));
+
+    report.mesh.as_mut().unwrap().peers[1].reachable = false;
+    assert!(overview(&report, Style::Plain).starts_with("1 host not responding; no other problem"));
 }
 
 #[test]

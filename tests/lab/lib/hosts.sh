@@ -154,9 +154,17 @@ warnings_in() { value "$1" "{{range .$2}}"'{{.message}}; {{.remedy}}{{"\n"}}{{en
 # Prints what host N has found by itself, without the warnings that other hosts report.
 warning_lines() { { warnings_in "$1" own_warnings && warnings_in "$1" warnings; } | awk '!/^on / && !seen[$0]++'; }
 
-# Whether one of those contains the text. Both fail while the daemon does not respond.
-has_warning() { warning_lines "$1" | matches -F -- "$2"; } # N TEXT
-has_no_warning() { local all; all=$(warning_lines "$1") && [[ $all != *"$2"* ]]; } # N TEXT
+# Prints those with a code, or all for `any`. Fails for an unknown code, and while the daemon does not respond.
+warnings_with() { # N CODE
+  [[ $2 == any ]] || grep -qF "= \"$2\"," "$REPO/crates/common/src/warnings/code.rs" || fail "no warning has the code $2"
+  local all
+  all=$(value "$1" '{{range .own_warnings}}{{.code}} {{.message}}; {{.remedy}}{{"\n"}}{{end}}{{range .warnings}}{{.code}} {{.message}}; {{.remedy}}{{"\n"}}{{end}}') &&
+    awk -v code="$2" '$2 != "on" && (code == "any" || $1 == code)' <<<"$all"
+}
+
+# Whether such a warning exists, and mentions a detail such as a container's name.
+has_warning() { warnings_with "$1" "$2" | matches -F -- "${3:-$2}"; } # N CODE [DETAIL]
+has_no_warning() { local all; all=$(warnings_with "$1" "$2") && [[ $all != *"${3:-$2}"* ]]; } # N CODE [DETAIL]
 
 # Asserts that host N lists no warning but that about the password. Those of other hosts end late.
 assert_no_warnings() { wait_for 5 prints '' unexpected_warnings "$1"; } # N

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
-use weave_config::{Paths, TlsFiles};
+use weave_common::paths::{Paths, TlsFiles};
 use weave_linux::dockerd_mounts;
 
 use super::dockerd::{ConfigFileError, Dockerd};

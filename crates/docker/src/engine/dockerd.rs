@@ -8,7 +8,7 @@ use std::{fs, io};
 use nix::sys::socket::{getsockopt, sockopt};
 use serde_json::Value;
 use thiserror::Error;
-use weave_config::Paths;
+use weave_common::paths::Paths;
 use weave_linux::dockerd_mounts;
 use weave_linux::interfaces::{self, DEFAULT_BRIDGE};
 use weave_linux::ip_version::LINK_LOCAL;

@@ -8,6 +8,7 @@ mod commands;
 pub mod daemon_tls;
 pub mod dockerd;
 mod events;
+mod failures;
 mod model;
 mod timestamp;
 
@@ -33,6 +34,7 @@ use tokio::time::{Instant, sleep};
 use weave_common::{http_client, lookup, tick};
 use zeroize::Zeroizing;
 
+use self::failures::Failures;
 use crate::abridge::Abridger;
 
 /// The newest API version that this client has been tested with (Engine 28.5).
@@ -130,6 +132,7 @@ pub struct Engine {
     /// The timeout of [`container`](Self::container), which waits for the container's lock.
     inspection_timeout: Duration,
     shutdown: ShutdownState,
+    failures: Arc<parking_lot::Mutex<Failures>>,
 }
 
 /// The start time of an Engine that is shutting down, and the time at which the shutdown began.
@@ -146,6 +149,7 @@ impl Engine {
             timeout: DEFAULT_TIMEOUT,
             inspection_timeout: DEFAULT_TIMEOUT,
             shutdown: Arc::default(),
+            failures: Arc::default(),
         }
     }
 
@@ -221,6 +225,11 @@ impl Engine {
             self.run_with_timeout("/_ping", self.ping()).await?;
         }
         Ok(info)
+    }
+
+    /// Returns the error of a query that keeps failing, in this client or a clone of it.
+    pub fn lasting_failure(&self) -> Option<String> {
+        self.failures.lock().lasting(Instant::now().into_std())
     }
 
     /// Returns whether the Engine accepts a ping, but does not respond in time.
@@ -382,8 +391,8 @@ impl Engine {
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
-        let body = self.call(Method::GET, path, JSON, Bytes::new()).await?;
-        serde_json::from_slice(&body).map_err(|error| malformed(path, error))
+        let body = self.call(Method::GET, path, JSON, Bytes::new()).await;
+        self.parse(path, body)
     }
 
     /// Like [`get`](Self::get), for a response whose size the author of an image can choose.
@@ -392,8 +401,23 @@ impl Engine {
             let response = self.open(Method::GET, path, JSON, Bytes::new()).await?;
             read_abridged(path, response.into_body()).await
         };
-        let body = self.run_with_timeout(path, request).await?;
-        serde_json::from_slice(&body).map_err(|error| malformed(path, error))
+        self.parse(path, self.run_with_timeout(path, request).await)
+    }
+
+    /// Parses the response to a query, and records its outcome.
+    fn parse<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: Result<impl AsRef<[u8]>, EngineError>,
+    ) -> Result<T, EngineError> {
+        let result = body.and_then(|body| {
+            serde_json::from_slice(body.as_ref()).map_err(|error| malformed(path, error))
+        });
+        let now = Instant::now().into_std();
+        self.failures
+            .lock()
+            .record(path, result.as_ref().err(), now);
+        result
     }
 
     /// Sends a request and returns the complete response body.

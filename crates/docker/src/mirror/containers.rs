@@ -31,9 +31,6 @@ const STOP_MARGIN: Duration = Duration::from_secs(30);
 /// The stop margin for a swarm task, whose grace period only the managers know.
 const TASK_STOP_MARGIN: Duration = Duration::from_secs(600);
 
-/// The signals that conventionally make a server reload its configuration or reopen its logs.
-const RELOAD_SIGNALS: [Signal; 3] = [Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2];
-
 /// A running container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Container {
@@ -312,8 +309,6 @@ pub struct Containers {
     running: Arc<BTreeMap<String, Arc<Container>>>,
     /// The signals that each container has received since it started.
     signals: BTreeMap<String, BTreeSet<i32>>,
-    /// The last signal of each container's latest run, if it is one of [`RELOAD_SIGNALS`].
-    reloads: BTreeMap<String, i32>,
     /// Containers that have started (`true`) or exited (`false`) since the last list. The next list
     /// may not reflect these events yet.
     since_list: BTreeMap<String, bool>,
@@ -370,13 +365,12 @@ impl Containers {
             || custom.is_some_and(|signal| signals.contains(&signal))
     }
 
-    /// Returns whether the last signal to a container, which may have exited since, asked it to
-    /// reload. Docker records any signal as a manual stop (moby, `daemon/kill.go`).
-    pub fn was_reloaded(&self, container: &Container) -> bool {
-        let custom = container.detail.as_ref().and_then(|d| d.stop_signal);
-        self.reloads
-            .get(&container.id)
-            .is_some_and(|signal| Some(*signal) != custom)
+    /// Returns the state of a running container, which is `Stopping` from its stop signal on.
+    pub fn state(&self, container: &Container) -> TaskState {
+        if self.is_stopping(container) {
+            return TaskState::Stopping;
+        }
+        container.state
     }
 
     /// Returns how long after a signal a container that still runs counts as having survived it.
@@ -407,7 +401,6 @@ impl Containers {
     pub(super) fn handle_event(&mut self, id: &str, event: &Event) -> bool {
         match event.action.as_str() {
             "start" => {
-                self.reloads.remove(id);
                 self.since_list.insert(id.to_owned(), true);
                 self.changed |= self.signals.remove(id).is_some();
                 true
@@ -421,7 +414,6 @@ impl Containers {
             "kill" => self.handle_kill(id, event),
             // State is retained for an exited container until it is removed, so notify receivers.
             "destroy" => {
-                self.reloads.remove(id);
                 self.changed = true;
                 false
             }
@@ -437,11 +429,6 @@ impl Containers {
             && let Ok(signal) = text.parse::<i32>()
         {
             signals.insert(signal);
-            if RELOAD_SIGNALS.iter().any(|reload| *reload as i32 == signal) {
-                self.reloads.insert(id.to_owned(), signal);
-            } else {
-                self.reloads.remove(id);
-            }
         }
         self.changed = true;
 
@@ -801,24 +788,6 @@ pub(crate) mod tests {
         let mut listed = list(&["a", "b"]);
         listed[1].status = "Up 2 seconds (unhealthy)".to_owned();
         assert_eq!(Containers::default().handle_list(listed), ["b"]);
-    }
-
-    #[test]
-    fn a_reload_is_remembered_unless_a_stop_follows() {
-        for (signals, config, expected) in [
-            (&[1][..], "{}", true),
-            (&[1, 15], "{}", false),
-            (&[1], r#"{"StopSignal":"SIGHUP"}"#, false),
-        ] {
-            let mut containers = started(&["a"]);
-            for &signal in signals {
-                containers.kill("a", signal);
-            }
-            containers.handle_event("a", &event("die"));
-
-            let container = Container::inspected(detail("a", config).unwrap());
-            assert_eq!(containers.was_reloaded(&container), expected, "{signals:?}");
-        }
     }
 
     #[test]

@@ -18,11 +18,11 @@ use std::net::IpAddr;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
+use weave_common::paths::Paths;
 use weave_common::store::{Discard, Document, Saved, Store};
 use weave_common::swarm::{Service, ServiceId};
 use weave_common::task::run_blocking;
 use weave_common::types::NetworkId;
-use weave_config::Paths;
 use weave_linux::interfaces::GWBRIDGE;
 
 pub use self::containers::{Container, ContainerChanges, Containers, Detail, EndpointDetail};
@@ -95,8 +95,6 @@ pub type Gwbridge = BTreeMap<String, Vec<IpAddr>>;
 pub struct Mirror {
     /// The running containers on this host.
     pub containers: watch::Receiver<Containers>,
-    /// Why the last attempt to list the running containers has failed, if Docker was reachable.
-    pub list_error: watch::Receiver<Option<String>>,
     /// The containers that their restart policy has restarted, including those that are waiting.
     pub restarts: watch::Receiver<Restarts>,
     /// The networks; `None` until the first response.
@@ -130,7 +128,6 @@ impl Mirror {
             paths,
             default_stop_timeout: None,
             creations: broadcast::Sender::new(CREATION_BACKLOG),
-            list_error: watch::Sender::default(),
             queries: WorkQueue::default(),
             responses: JoinSet::new(),
             signalled: BTreeMap::new(),
@@ -150,7 +147,6 @@ impl Mirror {
 
         let mirror = Self {
             containers: synchroniser.containers.subscribe(),
-            list_error: synchroniser.list_error.subscribe(),
             restarts: synchroniser.restarts.subscribe(),
             networks: synchroniser.networks.subscribe(),
             network_removals: synchroniser.network_removals.subscribe(),
@@ -225,7 +221,6 @@ struct Synchroniser {
     /// The Engine's `default-stop-timeout` in seconds.
     default_stop_timeout: Option<u32>,
     creations: broadcast::Sender<String>,
-    list_error: watch::Sender<Option<String>>,
     queries: WorkQueue,
     responses: JoinSet<(Query, Result<QueryResult, EngineError>)>,
     /// When each container that has received a signal counts as having survived it.
@@ -391,12 +386,6 @@ impl Synchroniser {
         if !self.queries.handle_response(&query, now) {
             tracing::trace!(?query, "discarding an outdated response from Docker");
             return;
-        }
-
-        if query == Query::Containers {
-            let error = response.as_ref().err();
-            let error = error.filter(|error| !matches!(error, EngineError::Unreachable { .. }));
-            replace(&self.list_error, error.map(EngineError::to_string));
         }
 
         let outcome = match response {

@@ -14,10 +14,6 @@ use super::{Container, Containers};
 use crate::crash_loop::{FAILURES, FailedRuns};
 use crate::engine::{self, ContainerDetail, Event, Timestamp};
 
-/// The length below which a run between two restarts has failed even with exit code 0, as when a
-/// server forks into the background. It leaves time for a busy Engine to report the exit.
-const FUTILE_RUN: Duration = Duration::from_secs(3);
-
 /// A container that is waiting for a restart, or is running after one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restarted {
@@ -112,9 +108,7 @@ impl Restarts {
             None => now.since(container.map(|one| one.started_at()).unwrap_or_default()),
         };
 
-        let has_failed = code != 0 || (run < FUTILE_RUN && self.by_id.contains_key(id));
-        if !has_failed || container.is_some_and(|one| one.is_task() || containers.is_stopping(one))
-        {
+        if code == 0 || container.is_some_and(|one| one.is_task() || containers.is_stopping(one)) {
             self.crashes.remove(id);
             return;
         }
@@ -249,22 +243,6 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_not_futile_because_its_exit_is_reported_late() {
-        let mut script = Script::default();
-        let event = json!({"Actor": {"Attributes": {"exitCode": "0", "execDuration": "15"}}});
-        let event = serde_json::from_value(event).unwrap();
-        for _ in 0..FAILURES {
-            script.seconds += 15;
-            script.inspect("running", 1);
-            let now = script.now();
-            script
-                .restarts
-                .handle_exit("db", &event, &script.containers, now);
-        }
-        assert_eq!(script.is_crashing(), Some(false));
-    }
-
-    #[test]
     fn a_crash_loop_outlasts_the_daemon() {
         let mut script = Script::default();
         script.inspect("restarting", 50);
@@ -294,15 +272,5 @@ mod tests {
         let list: Vec<_> = serde_json::from_value(list).unwrap();
         assert_eq!(script.restarts.to_inspect(&list), ["a"]);
         assert_eq!(script.restarts.to_inspect(&[]), ["db"]);
-    }
-
-    #[test]
-    fn exiting_at_once_is_a_crash_loop_even_with_code_zero() {
-        let mut script = Script::default();
-        script.inspect("running", 1);
-        for _ in 0..FAILURES {
-            script.run(0, "0");
-        }
-        assert_eq!(script.is_crashing(), Some(true));
     }
 }

@@ -10,10 +10,10 @@ use weave_datapath::port_name;
 use weave_linux::ip_version::IpVersion;
 use weave_linux::netns::NetNs;
 use weave_linux::nftables::{self, Batch, Connection, Counter, Element, Family, NftError};
-use weave_policy::{TRACE_LIFETIME, Traffic, Verdict};
+use weave_policy::{Traffic, Verdict};
 
 use super::answers::{Change, Opening};
-use super::traces::Probe;
+use super::traces::{Probe, TRACE_LIFETIME};
 use crate::kernel::egress::{self, MAX_COUNTERS, TABLE};
 use crate::kernel::namespace_name;
 use crate::restriction::RestrictedEndpoint;

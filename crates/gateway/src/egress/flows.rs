@@ -47,6 +47,8 @@ struct Client {
     stopped: Option<Instant>,
     /// Whether allowed flows are missing.
     has_lost_flows: bool,
+    /// The number of denied packets and lookups.
+    denials: u64,
     flows: BTreeMap<Verdict, Flows>,
 }
 
@@ -94,6 +96,10 @@ impl FlowLog {
             return;
         };
 
+        if verdict == Verdict::Denied {
+            client.denials += increase.packets;
+        }
+
         let flows = client.flows.entry(verdict).or_default();
         let (total, seen) = flows.entry(flow).or_insert((Counter::default(), now));
         total.packets += increase.packets;
@@ -137,6 +143,16 @@ impl FlowLog {
             }
         }
         all
+    }
+
+    /// Returns the number of denials for each service. Other containers share the empty name.
+    pub(super) fn denials(&self) -> BTreeMap<String, u64> {
+        let mut denials = BTreeMap::new();
+        for (identity, client) in &self.0 {
+            let service = identity.service.is_some().then(|| identity.to_string());
+            *denials.entry(service.unwrap_or_default()).or_default() += client.denials;
+        }
+        denials
     }
 
     /// Returns the lookups and connections that a suggested label must allow for each client.

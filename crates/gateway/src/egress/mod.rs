@@ -90,6 +90,11 @@ impl Egress {
         self.context.flows.lock().flows(Instant::now())
     }
 
+    /// Returns the number of denied packets and lookups by service, up to the last maintenance.
+    pub fn denials(&self) -> BTreeMap<String, u64> {
+        self.context.flows.lock().denials()
+    }
+
     /// Returns the destinations that the running and the recently stopped containers have used.
     /// This blocks.
     pub fn usage(&self) -> BTreeSet<Usage> {
@@ -157,7 +162,7 @@ impl Egress {
     /// Returns a handle for a host whose `/run` is `dir`, and whose other files are below `dir`
     /// too.
     pub(crate) fn for_test(dir: &Path) -> Self {
-        let resolver = Resolver::new(weave_config::Paths::below(dir));
+        let resolver = Resolver::new(weave_common::paths::Paths::below(dir));
         let egress = Self::new(dir.to_owned(), resolver);
         egress.set_non_public(NonPublic::default());
         egress
@@ -166,7 +171,7 @@ impl Egress {
 
 #[cfg(test)]
 mod tests {
-    use weave_config::Paths;
+    use weave_common::paths::Paths;
     use weave_policy::Reach;
 
     use super::*;

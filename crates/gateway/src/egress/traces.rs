@@ -7,13 +7,17 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use weave_common::types::DnsName;
-use weave_policy::{Decision, TRACE_LIFETIME, Traffic};
+use weave_policy::{Decision, Traffic};
 
 use super::answers::MAX_ANSWERS;
+
+/// How long an announcement lasts. A probe's closed socket can linger for as long
+/// (`tcp_fin_timeout`).
+pub(super) const TRACE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A connection with which `weave trace` is about to test an external destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -381,7 +381,8 @@ impl State {
             !hosts.is_empty()
         });
         for (id, value) in records.iter() {
-            if let Ok(Ok(segment)) = str::from_utf8(id).map(SegmentId::parse)
+            if let Ok(Some((segment, _))) = str::from_utf8(id).map(|id| id.split_once('\0'))
+                && let Ok(segment) = SegmentId::parse(segment)
                 && let Ok(record) = GatewayRecord::decode(value)
             {
                 for backend in &record.backends {
@@ -389,7 +390,10 @@ impl State {
                         .handle_remote_backend(owner, &segment, backend);
                 }
                 let hosts = self.remote.entry(segment).or_default();
-                hosts.insert(owner, (record.validated(), presence));
+                let (whole, _) = hosts
+                    .entry(owner)
+                    .or_insert_with(|| (GatewayRecord::default(), presence));
+                whole.merge(record);
                 is_changed = true;
             }
         }
@@ -621,11 +625,15 @@ impl State {
 
         let mut encoded = Vec::new();
         for (segment, record) in &self.own {
-            encoded.push((segment.as_str(), record.encode()));
+            let routed = self.stored.routed.iter();
+            let publishers = routed.filter(|(_, one)| one.publishes() && one.segment == *segment);
+            for (name, part) in record.split(publishers.map(|(id, _)| id.short())) {
+                encoded.push((format!("{segment}\0{name}"), part.encode()));
+            }
         }
         if !self.config.accepted.is_empty() {
             let ports = self.config.accepted.clone();
-            encoded.push(("", AcceptedRecord { ports }.encode()));
+            encoded.push((String::new(), AcceptedRecord { ports }.encode()));
         }
         Records::from_iter(encoded)
     }
@@ -963,12 +971,18 @@ impl State {
     /// Returns the local endpoints that publish ports.
     fn publishers(&self) -> impl Iterator<Item = &Routed> {
         let all = self.stored.routed.values().map(|routed| &**routed);
-        all.filter(|routed| routed.has_default_route && !routed.backend.claims.is_empty())
+        all.filter(|routed| routed.publishes())
     }
 
     fn records_of(&self, segment: &SegmentId) -> impl Iterator<Item = (PeerId, &GatewayRecord)> {
         let records = self.remote.get(segment).into_iter().flatten();
         records.map(|(peer, (record, _))| (*peer, record))
+    }
+}
+
+impl Routed {
+    fn publishes(&self) -> bool {
+        self.has_default_route && !self.backend.claims.is_empty()
     }
 }
 

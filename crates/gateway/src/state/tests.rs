@@ -167,7 +167,7 @@ impl Host {
     }
 
     fn record(&mut self) -> Option<GatewayRecord> {
-        GatewayRecord::decode(self.records().get(segment().as_str())?).ok()
+        GatewayRecord::decode(self.records().get(format!("{}\0", segment()))?).ok()
     }
 
     /// Receives the current records of another host, which is reachable.
@@ -505,7 +505,12 @@ fn a_service_that_returns_does_not_displace_its_successor() {
 fn the_same_name_on_another_network_is_another_service() {
     let [mut a, mut b] = [1, 2].map(Host::new);
     a.start("web", 1, &["80"]);
-    let elsewhere = Records::from_iter([("name:zone", a.record().unwrap().encode())]);
+    let records = a.records();
+    let parts = records.iter().filter_map(|(id, value)| {
+        let (_, part) = str::from_utf8(id).unwrap().split_once('\0')?;
+        Some((format!("name:zone\0{part}"), value))
+    });
+    let elsewhere = Records::from_iter(parts);
     b.receive(1, &elsewhere, Presence::Missing);
 
     b.start("web", 2, &["80"]);

@@ -33,7 +33,12 @@ pub(super) fn timed_out(cx: &Context) -> BTreeSet<Incarnation> {
     let age = cx.electorate_age();
     for (incarnation, absence) in &state.electorates.current.absent {
         let is_gone = !cx.is_present(incarnation) && !state.removed.contains(incarnation);
-        if is_gone && absence.duration + age >= timeout {
+        let is_due = |timeout| absence.duration + age >= timeout;
+
+        // The peer's lease follows its own setting, which may be longer.
+        let peer_state = cx.peers.view().get(incarnation);
+        let is_fenced = peer_state.is_none_or(|theirs| theirs.takeover_after.is_some_and(is_due));
+        if is_gone && is_due(timeout) && is_fenced {
             timed_out.insert(*incarnation);
         }
     }

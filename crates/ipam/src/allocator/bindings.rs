@@ -5,10 +5,10 @@
 //! Later requests carry nothing but the pool's ID. Each local pool therefore gets a serial number,
 //! which is bound to the segment when the network is created.
 //!
-//! Networks with one subnet are created in turn, so that their pools can be told apart. That fails
-//! if Docker is very slow, and the binding can be lost with the journal. An unbound pool allocates
-//! from the shared subnet, where an address is unique on this host. The endpoint that gets the
-//! address then reveals the network.
+//! Networks with the same subnet are created one at a time, so that their pools can be told apart.
+//! That fails if Docker is very slow, and the binding can be lost with the journal. An unbound
+//! pool allocates from the shared subnet, where an address is unique on this host. The endpoint that
+//! gets the address then reveals the network.
 
 use std::collections::BTreeMap;
 

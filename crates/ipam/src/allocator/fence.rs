@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tracing::debug;
-use weave_config::TAKEOVER_AFTER;
+use weave_common::types::TAKEOVER_AFTER;
 
 use super::ledger::Ledger;
 use super::peers::Peers;

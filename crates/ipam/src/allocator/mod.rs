@@ -49,6 +49,7 @@ mod tally;
 mod transfer;
 mod voting;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -76,7 +77,7 @@ use super::holder::Holder;
 use super::range::Range;
 use super::ring::{Incarnation, PeerRingState, PoolRange};
 use super::state::{Entry, State};
-use super::wire::{self, Envelope, Message};
+use super::wire::{self, Envelope, Message, RangeRequest};
 use super::{
     AddressRequest, AddressSpace, Config, CreatedPools, Granted, InUse, Init, IpamError,
     IpamStatus, Pool, PoolRequest, Reconciled, Response, ScopedSubnet,
@@ -97,6 +98,8 @@ pub struct Allocator {
     cx: Context,
     bootstrap: Bootstrap,
     searches: Searches,
+    /// The latest request of each newcomer whose first ring state is still on its way.
+    early_requests: BTreeMap<PeerId, (Incarnation, RangeRequest)>,
     takeovers: Takeovers,
     voting: Voting,
     idle: Idle,
@@ -148,6 +151,7 @@ impl Allocator {
             cx,
             bootstrap,
             searches,
+            early_requests: BTreeMap::new(),
             takeovers,
             voting: Voting::default(),
             idle: Idle::default(),
@@ -236,6 +240,7 @@ impl Allocator {
     pub fn handle_unreachable(&mut self, peer: PeerId, now: Instant) {
         self.cx.set_now(now);
         self.cx.peers.set_unreachable(peer, now);
+        self.early_requests.remove(&peer);
         self.cx.ledger.mark_dirty();
     }
 
@@ -262,6 +267,9 @@ impl Allocator {
             generation,
         };
         match message {
+            Message::RangeRequest(request) if cx.peers.view().get(&sender).is_none() => {
+                self.early_requests.insert(from, (sender, request));
+            }
             Message::RangeRequest(request) => transfer::handle_range_request(cx, sender, &request),
             Message::Refusal { id, reason } => self.searches.handle_refusal(from, id, reason),
             Message::EvictionCheck(id) => takeover::handle_eviction_check(cx, sender, id),
@@ -447,6 +455,9 @@ impl Allocator {
         if is_current {
             self.voting.handle_peer_state(cx, &peer_state);
             transfer::process_transfers(cx, &mut self.searches, peer, &peer_state);
+        }
+        if let Some((sender, request)) = self.early_requests.remove(&peer) {
+            transfer::handle_range_request(cx, sender, &request);
         }
     }
 

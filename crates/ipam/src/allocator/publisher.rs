@@ -42,7 +42,7 @@ impl Publisher {
         if is_revision_published && !refresh {
             return false;
         }
-        let Some(mut peer_state) = state.to_peer_state(&cx.config().nickname) else {
+        let Some(mut peer_state) = state.to_peer_state(cx.config()) else {
             return false;
         };
 

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::nicknames::short_list;
 use weave_common::types::PeerId;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
 use super::bootstrap::Bootstrap;
 use super::context::Context;
-use super::cut_off::{fence_reason, lease_warning};
+use super::cut_off::{fence_reason, lease_warning, tie_warning};
 use super::pending::PendingRequests;
 use crate::divisions::CAPACITY;
 use crate::range::{Range, address};
@@ -38,7 +38,7 @@ pub(super) fn status(cx: &Context, bootstrap: &Bootstrap, pending: &PendingReque
         subnets,
         pending: pending.counts(),
         conflicts: conflicts(cx),
-        warnings: [lease_warning(cx), divisions_warning(cx)]
+        warnings: [lease_warning(cx), tie_warning(cx), divisions_warning(cx)]
             .into_iter()
             .flatten()
             .collect(),
@@ -50,7 +50,13 @@ fn divisions_warning(cx: &Context) -> Option<Warning> {
         "the networks have reached the limit of {CAPACITY} different values of --ip-range, so a \
          host cannot start containers on a further one while the owner of its range is unreachable"
     );
-    let warning = Warning::new(message, "remove the networks that are not in use").outage();
+    let warning = Warning::new(
+        Code::NO_ADDRESSES,
+        message,
+        "remove the networks that are not in use",
+    )
+    .about("ranges")
+    .outage();
     cx.state().divisions.is_full().then_some(warning)
 }
 

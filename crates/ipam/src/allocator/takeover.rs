@@ -355,7 +355,7 @@ impl Takeovers {
             self.forget(cx, target);
             return;
         };
-        let Some(own) = cx.state().to_peer_state(&cx.config().nickname) else {
+        let Some(own) = cx.state().to_peer_state(cx.config()) else {
             return;
         };
 
@@ -716,10 +716,10 @@ fn due_for_takeover(cx: &Context) -> Vec<Incarnation> {
         }
     }
 
-    // Two sides that have evicted each other can be left with a voter whose ring state is gone.
+    // A voter's ring state may have died with the other voters, or with a side that was evicted.
     let is_outvoted = || !Tally::of_reachable(state, &cx.peers).has_majority();
     for voter in state.voters(&state.electorates.current) {
-        if cx.peers.view().get(voter).is_none() && cx.is_superseded(voter) && is_outvoted() {
+        if cx.peers.view().get(voter).is_none() && is_known_gone(cx, voter) && is_outvoted() {
             due.push(*voter);
         }
     }

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use tracing::debug;
-use weave_config::TAKEOVER_AFTER;
+use weave_common::types::TAKEOVER_AFTER;
 
 use super::context::Context;
 use super::tally::Tally;

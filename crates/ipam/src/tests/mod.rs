@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use weave_config::TAKEOVER_AFTER;
+use weave_common::types::TAKEOVER_AFTER;
 
 use super::allocator::{Action, Allocator};
 use super::range::Range;

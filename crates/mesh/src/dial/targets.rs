@@ -9,7 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use weave_common::backoff::Backoff;
-use weave_config::{Host, PeerAddress};
+use weave_common::peer_address::{Host, PeerAddress};
 use weave_resolver::{ResolveError, Resolver};
 
 use crate::TargetStatus;
@@ -136,7 +136,7 @@ fn target(source: &str, peer: &PeerAddress, found: &Lookups, default_port: u16) 
 #[cfg(test)]
 mod tests {
     use tokio::sync::mpsc;
-    use weave_config::Paths;
+    use weave_common::paths::Paths;
 
     use super::*;
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use weave_common::store::{Document, Report, Store, StoreError};
 use weave_common::types::{ParseError, PeerId};
-use weave_common::warnings::{Warning, Warnings};
+use weave_common::warnings::{Code, Warning, Warnings};
 use weave_linux::clock;
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::{Zeroize, ZeroizeOnDrop};
@@ -88,7 +88,7 @@ impl Identity {
 
         // Store the start counter before it is used, so that a crash cannot make it repeat.
         if let Err(error) = identity.save(identity.epoch, store) {
-            warnings.set("disk", unwritable(store, &error));
+            warnings.set("mesh state", unwritable(store, &error));
         }
         identity
     }
@@ -240,13 +240,17 @@ fn unreadable(store: &Store, error: &LoadError) -> Warning {
     );
     let dir = store.dir().display();
     let remedy = format!("repair or remove identity.json in {dir}, and restart the daemon");
-    Warning::new(what, remedy)
+    Warning::new(Code::STATE_UNREADABLE, what, remedy)
 }
 
 fn unwritable(store: &Store, error: &StoreError) -> Warning {
     let what =
         format!("failed to store this host's identity ({error}); it may change after a restart");
-    Warning::new(what, format!("make {} writable", store.dir().display()))
+    Warning::new(
+        Code::STATE_UNWRITABLE,
+        what,
+        format!("make {} writable", store.dir().display()),
+    )
 }
 
 #[cfg(test)]

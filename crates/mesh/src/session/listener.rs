@@ -7,7 +7,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_linux::tcp::{self, Listener};
 
 use super::connection::canonical;
@@ -84,16 +84,15 @@ async fn rebind(host: Option<IpAddr>, port: u16, on_bound: impl Fn(Status)) -> L
 /// Describes the outcome of [`bind`] for the mesh's status.
 pub(crate) fn status(bound: &Result<Listener, BindError>) -> Status {
     match bound {
-        Ok(listener) => listener
-            .socket
-            .local_addr()
-            .map_err(|error| Warning::new(error.to_string(), "restart the daemon")),
+        Ok(listener) => listener.socket.local_addr().map_err(|error| {
+            Warning::new(Code::LISTEN_FAILED, error.to_string(), "restart the daemon")
+        }),
         Err(error) => {
             let remedy = match error.cause.kind() {
                 io::ErrorKind::AddrNotAvailable => tcp::MISSING_ADDRESS_REMEDY,
                 _ => "free the port or set WEAVE_PORT; the daemon keeps retrying",
             };
-            Err(Warning::new(error.to_string(), remedy))
+            Err(Warning::new(Code::LISTEN_FAILED, error.to_string(), remedy))
         }
     }
 }

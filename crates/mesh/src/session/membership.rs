@@ -409,7 +409,10 @@ pub(crate) mod tests {
     /// root, a manager, a worker, and a worker of another swarm.
     pub(crate) fn node(name: &str) -> Swarm {
         let read = |file: &str| {
-            let path = format!("{}/../../tests/swarm/{file}", env!("CARGO_MANIFEST_DIR"));
+            let path = format!(
+                "{}/../../tests/fixtures/swarm/{file}",
+                env!("CARGO_MANIFEST_DIR")
+            );
             Bytes::from(std::fs::read(path).unwrap())
         };
         let swarm = name.split('-').next().unwrap();

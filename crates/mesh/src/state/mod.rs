@@ -21,7 +21,7 @@ use rustls_pki_types::UnixTime;
 use thiserror::Error;
 use tracing::{debug, trace};
 use weave_common::types::PeerId;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
 pub use self::rotation::RotateError;
 use super::absent::Absent;
@@ -595,7 +595,7 @@ impl MeshState {
         };
         let message = format!("this host cannot tell the others all of its state: {cause}");
         let remedy = "remove some of its networks, containers or names";
-        Some(Warning::new(message, remedy).outage())
+        Some(Warning::new(Code::GOSSIP_FAILED, message, remedy).outage())
     }
 
     fn status_view(&self) -> StatusView<'_> {
@@ -1024,9 +1024,11 @@ impl MeshState {
             Applied::Own(theirs) => self.bump_epoch(theirs, now),
             Applied::Refused(error) => {
                 let warning = Warning::new(
+                    Code::GOSSIP_FAILED,
                     format!("rejected gossip update from {remote}: {error}"),
                     "if this repeats, check that host's version and `weave logs`",
-                );
+                )
+                .about(remote.ip());
                 self.problems.warn(warning, now);
             }
             Applied::Updated { .. } | Applied::Known | Applied::Gap => {}

@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tracing::{Instrument, Span, debug, info, info_span, warn};
 use weave_common::types::SegmentId;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_datapath::{Datapath, DatapathError, DesiredState, PortSpec, port_name};
 
 use self::work::{Job, JobOutcome, Subject, Work};
@@ -131,10 +131,8 @@ impl DeviceWorker {
     pub(super) fn warnings(&self) -> Vec<Warning> {
         let remedy = "remove the cause that the message names; the daemon keeps retrying";
         let problems = self.0.state().work.problems();
-        problems
-            .into_iter()
-            .map(|problem| Warning::new(problem, remedy))
-            .collect()
+        let message = (!problems.is_empty()).then(|| problems.join("; "));
+        Vec::from_iter(message.map(|message| Warning::new(Code::DEVICE_FAILED, message, remedy)))
     }
 }
 

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use weave_common::swarm::{is_same_slot, slot_number};
 use weave_common::types::SegmentId;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
 use super::endpoint::Endpoint;
 use super::local::LocalHost;
@@ -144,7 +144,7 @@ pub(super) fn warnings(local: &LocalHost, peers: &Peers) -> Vec<Warning> {
                 let is_replaced = names.is_some_and(|(own, theirs)| {
                     slot_number(own).is_some() && is_same_slot(own, theirs)
                 });
-                warnings.push(duplicate_ip(conflict, &segment, is_replaced));
+                warnings.push(duplicate_ip(conflict, &segment, is_replaced).about(address));
             }
         }
 
@@ -166,11 +166,12 @@ fn duplicate_mac(endpoint: &Endpoint, other: &str, host: &str) -> Warning {
         endpoint.description(),
     );
     Warning::new(
+        Code::MAC_CONFLICT,
         message,
         "give each container its own, or let the plugin assign them",
     )
+    .about(endpoint.assigned_mac)
     .outage()
-    .see("a-mac-address-is-also-used-by-another-container")
 }
 
 /// Adds the likely cause and the remedy to the description of an IP address conflict.
@@ -179,6 +180,7 @@ fn duplicate_mac(endpoint: &Endpoint, other: &str, host: &str) -> Warning {
 fn duplicate_ip(conflict: String, segment: &SegmentId, is_replaced: bool) -> Warning {
     if segment.is_swarm() && is_replaced {
         Warning::new(
+            Code::SWARM_ADDRESS_CONFLICT,
             format!(
                 "{conflict}: one of these tasks has replaced the other while it was unreachable"
             ),
@@ -188,6 +190,7 @@ fn duplicate_ip(conflict: String, segment: &SegmentId, is_replaced: bool) -> War
         .outage()
     } else if segment.is_swarm() {
         Warning::new(
+            Code::SWARM_ADDRESS_CONFLICT,
             format!("{conflict}: swarm has allocated it twice"),
             format!(
                 "restart one of them (for a task, use `docker service update --force`), and then \
@@ -196,15 +199,14 @@ fn duplicate_ip(conflict: String, segment: &SegmentId, is_replaced: bool) -> War
             ),
         )
         .outage()
-        .see("swarm-allocates-an-address-twice")
     } else {
         Warning::new(
+            Code::ADDRESS_CONFLICT,
             conflict,
             "if their networks are unrelated, recreate one with another --subnet or \
              works.weave.network; otherwise, restart one of them, and give each host its own part \
              of the subnet (`--ip-range`)",
         )
         .outage()
-        .see("an-address-is-in-use-on-two-hosts")
     }
 }

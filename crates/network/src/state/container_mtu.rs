@@ -137,8 +137,8 @@ fn widest_path(local: &LocalHost, peers: &Peers, segment: &SegmentId) -> Path {
             .unwrap_or((local.underlay_mtu, ANY_IPV4));
     };
 
-    // The link at the other end may be narrower. A host with jumbo frames keeps them for the hosts
-    // that join later, and implausibly small values must not cripple the segment.
+    // The link at the other end may be narrower. Ignore peers below half our MTU, so that one
+    // narrow peer doesn't lower it for later ones.
     let minimum = mtu::MIN_IPV6.max(own.0 / 2);
     members()
         .filter(|(_, theirs)| *theirs >= minimum)

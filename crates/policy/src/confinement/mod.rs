@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use thiserror::Error;
 use tracing::debug;
 use weave_common::types::EndpointId;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_datapath::{host_name, port_name};
 use weave_linux::netns::NetNs;
 use weave_linux::offload;
@@ -134,7 +134,10 @@ impl Confinement {
                 "failed to confine the containers on internal networks, so they can route through \
                  their neighbours: {failure}"
             );
-            return vec![Warning::new(message, KERNEL_REMEDY)];
+            return vec![
+                Warning::new(Code::POLICY_NOT_ENFORCED, message, KERNEL_REMEDY)
+                    .about("internal networks"),
+            ];
         }
 
         let blocked = table.blocked().unwrap_or_else(|error| {
@@ -179,5 +182,8 @@ fn blocked_warning(port: &Port, addresses: &BTreeSet<IpAddr>) -> Warning {
     } else {
         format!("if it is a router or uses one, list the addresses in its label {ADDRESSES}")
     };
-    Warning::new(message, remedy)
+    Warning::new(Code::POLICY_DROPPED, message, remedy).about(format!(
+        "{} routed",
+        port.container.as_deref().unwrap_or_default()
+    ))
 }

@@ -17,9 +17,6 @@ use super::rules;
 
 const TABLE: &str = "weave-egress";
 
-/// Earlier builds had the table in the bridge family. Its ports are taken over in one transaction.
-const FAMILIES: &[Family] = &[Family::Netdev, Family::Bridge];
-
 /// A confined port.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Port {
@@ -46,7 +43,7 @@ impl PortTable {
     /// Adopts the ports in the kernel's table. One that is not in `subnets` gets none.
     pub(super) fn open(namespace: NetNs, subnets: BTreeMap<String, Vec<IpNet>>) -> Self {
         let mut this = Self {
-            table: Table::new(TABLE, FAMILIES).in_namespace(namespace.clone()),
+            table: Table::new(TABLE, &[Family::Netdev]).in_namespace(namespace.clone()),
             namespace,
             ports: BTreeMap::new(),
             to_adopt: Some(subnets),

@@ -39,18 +39,7 @@ pub enum Use {
     NameServer(IpAddr),
 }
 
-impl Use {
-    /// Returns whether hosts of all versions can decode the use.
-    pub(crate) fn is_universal(&self) -> bool {
-        match self {
-            Self::Nothing | Self::Lost => true,
-            Self::Lookup(to) | Self::Connection(to, _) => {
-                !matches!(to, Destination::Names(names) if names.is_private)
-            }
-            Self::ReverseLookup | Self::NameServer(_) => false,
-        }
-    }
-}
+impl Use {}
 
 /// The label for one client.
 #[derive(Debug, Default)]

@@ -8,7 +8,6 @@ use weave_linux::nftables::{Batch, Field, KeyType, Rule, Verdict};
 
 use super::chains::Chains;
 use super::packet::{Direction, FIRST_EPHEMERAL_PORT, IcmpTypes, View};
-use super::probes;
 use crate::counters::{CounterSet, FlowSet, Reason, TOTALS};
 
 /// The frames that a chain counts.
@@ -44,16 +43,7 @@ pub(super) fn add_chains(chains: &mut Chains) {
         chains.add(malformed_chain(direction), rules);
     }
 
-    for (set, verdict) in [
-        (FlowSet::Denied, Verdict::Drop),
-        (FlowSet::Audited, Verdict::Accept),
-    ] {
-        let mut rules = Vec::new();
-        for probe in [probes::with_ports(), probes::pings()].concat() {
-            rules.push(probe.then(verdict.clone()));
-        }
-        chains.add(probes_chain(set), rules);
-
+    for set in [FlowSet::Denied, FlowSet::Audited] {
         add_split_chain(chains, set.chain(), Direction::Received, |_, _, frames| {
             count_violations(frames, set)
         });
@@ -68,11 +58,6 @@ pub(super) fn allowed_chain(direction: Direction) -> String {
 /// Returns the chain that counts and drops a frame whose headers the rules cannot rely on.
 pub(super) fn malformed_chain(direction: Direction) -> String {
     format!("malformed-{}", direction.name())
-}
-
-/// Returns the chain that gives a probe the verdict of the violations in `set`, without counting it.
-pub(super) fn probes_chain(set: FlowSet) -> String {
-    format!("{}-probes", set.chain())
 }
 
 /// Returns the rule that counts a violation at the container's port.
@@ -121,9 +106,6 @@ fn count_allowed(chains: &mut Chains, name: &str, frames: Frames) -> Vec<Rule> {
     let (requests, replies) = flow_sets(frames.direction);
 
     let mut with_ports = Vec::new();
-    for probe in probes::with_ports() {
-        with_ports.push(probe.then(Verdict::Return));
-    }
     for ip in IpVersion::BOTH {
         for rule in count_with_ports(ip, frames) {
             with_ports.push(rule.then(Verdict::Return));
@@ -134,9 +116,6 @@ fn count_allowed(chains: &mut Chains, name: &str, frames: Frames) -> Vec<Rule> {
     let mut rules = Vec::new();
     for protocol in [TCP, UDP] {
         rules.push(Rule::new().protocol(protocol).goto(&with_ports));
-    }
-    for probe in probes::pings() {
-        rules.push(probe.then(Verdict::Return));
     }
     for ip in IpVersion::BOTH {
         rules.extend(count_portless(ip, frames, requests));

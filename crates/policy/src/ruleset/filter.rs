@@ -256,7 +256,6 @@ fn deny(port: &PortRules, filter: &Filter) -> Vec<Rule> {
     };
 
     vec![
-        Rule::new().jump(&count::probes_chain(set)),
         // Discovery protocols multicast all the time, which would keep an alert firing.
         to_container(port).and(&count::total(Direction::Received, reason)),
         to_container(port).jump(set.chain()),

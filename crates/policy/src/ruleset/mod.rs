@@ -39,7 +39,6 @@ mod fragments;
 mod headers;
 mod packet;
 mod peers;
-mod probes;
 mod replies;
 mod source;
 
@@ -50,7 +49,6 @@ use weave_linux::nftables::{
 use self::chains::Chains;
 use self::packet::{Direction, versions};
 pub(super) use self::peers::encode;
-pub(super) use self::probes::add_probe;
 pub(super) use self::replies::{DATAGRAM_TIMEOUT, MAX_REQUESTS, TCP_TIMEOUT};
 use super::compiler::PortRules;
 
@@ -62,7 +60,6 @@ const OUTPUTS: &str = "outputs";
 pub(super) fn add_shared(batch: &mut Batch) {
     peers::add_sets(batch);
     count::add_sets(batch);
-    probes::add_set(batch);
     replies::add_shared_sets(batch);
 
     let mut chains = Chains::default();

@@ -20,9 +20,6 @@ pub(super) const IPV6_FRAGMENT_HEADER_LEN: u16 = 8;
 /// Length of the header that precedes the quoted packet in an ICMP error (RFC 792 and RFC 4443).
 pub(super) const ICMP_HEADER_LEN: u32 = 8;
 
-/// The identifier of an ICMP echo message (RFC 792 and RFC 4443).
-pub(super) const ECHO_ID: Field = Field::transport(4, KeyType::Port);
-
 /// The types of the ICMP messages that the rules tell apart.
 #[derive(Debug)]
 pub(super) struct IcmpTypes {
@@ -105,6 +102,8 @@ impl IcmpTypes {
 impl View {
     /// Returns the fields of a packet that the container sends or receives.
     pub(super) fn of(ip: IpVersion, direction: Direction) -> Self {
+        let echo_id = Field::transport(4, KeyType::Port);
+
         match direction {
             Direction::Sent => Self {
                 peer_mac: Field::DESTINATION_MAC,
@@ -113,7 +112,7 @@ impl View {
                 own_address: ip.source(),
                 own_port: Field::SOURCE_PORT,
                 protocol: Field::PROTOCOL,
-                echo_id: ECHO_ID,
+                echo_id,
                 own_ping: ip.icmp_type(IcmpTypes::of(ip).echo_request),
             },
             Direction::Received => Self {
@@ -123,7 +122,7 @@ impl View {
                 own_address: ip.destination(),
                 own_port: Field::DESTINATION_PORT,
                 protocol: Field::PROTOCOL,
-                echo_id: ECHO_ID,
+                echo_id,
                 own_ping: ip.icmp_type(IcmpTypes::of(ip).echo_reply),
             },
         }

@@ -3,10 +3,10 @@
 //! A denial alone shows only that the policy works, and a source that matches nothing may be a
 //! nightly job. It takes a denied client together with an entry that seems to be meant for it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
 use super::PolicyState;
 use crate::flows::{ACTIVITY_TIMEOUT, FlowLog, Record, Sighting};
@@ -40,7 +40,7 @@ impl PolicyState {
             }
         }
 
-        let mut messages = BTreeSet::new();
+        let mut messages = BTreeMap::new();
         for record in denied {
             let key = &record.sighting.key;
             let Some((server, missing)) = self.server_of(&record.sighting, protected) else {
@@ -57,16 +57,24 @@ impl PolicyState {
             } else {
                 continue;
             };
-            messages.insert(format!(
-                "network policy denies {} access to {} ({}): {ALLOW} {cause}",
-                key.client, key.server, key.port
-            ));
+            let subject = format!("{} {}", key.client, key.server);
+            messages.insert(
+                subject,
+                format!(
+                    "network policy denies {} access to {} ({}): {ALLOW} {cause}",
+                    key.client, key.server, key.port
+                ),
+            );
         }
 
         let remedy = format!(
             "correct {ALLOW} and recreate the container; if the denial is intended, stop the client"
         );
-        let warning = |message| Warning::new(message, &remedy).outage();
+        let warning = |(subject, message)| {
+            Warning::new(Code::POLICY_LOCKOUT, message, &remedy)
+                .about(subject)
+                .outage()
+        };
         messages.into_iter().map(warning).collect()
     }
 
@@ -86,26 +94,26 @@ impl PolicyState {
     }
 }
 
-/// Returns a source for the flow's port that matches nothing, and may be meant for its client.
+/// Returns the sources for the flow's port that match nothing, and may be meant for its client.
 fn unmatched_source(sighting: &Sighting, server: &Party, missing: &[String]) -> Option<String> {
     let key = &sighting.key;
     let client = sighting.client.as_ref()?;
     let is_same_project = key.client.project.is_some() && key.client.project == key.server.project;
 
-    let mut unmatched = None;
+    let mut unmatched = Vec::new();
     for entry in server.entries().filter(|entry| entry.covers(key.port)) {
         if let Source::Named(name) = &entry.source
             && missing.contains(&name.to_string())
         {
             if is_same_project || client.names().any(|own| resembles(name, &own)) {
-                unmatched = Some(name.to_string());
+                unmatched.push(name.to_string());
             }
         } else if key.client.project != key.server.project {
             // The port has its clients, and this one belongs to another application.
             return None;
         }
     }
-    unmatched
+    (!unmatched.is_empty()).then(|| unmatched.join(" and "))
 }
 
 /// Returns whether `source` is a client's name with a typing error, or without its project.

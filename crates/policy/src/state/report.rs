@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::nicknames::short_list;
 use weave_common::types::{PeerId, SegmentId};
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
 use super::{Local, PolicyState};
 use crate::parties::{Query, decode_on};
@@ -31,6 +31,7 @@ impl PolicyState {
         let mut status = PolicyStatus::default();
         if let Some(failure) = self.failure() {
             status.warnings.push(Warning::new(
+                Code::POLICY_NOT_ENFORCED,
                 format!("network policy is NOT enforced on this host: {failure}"),
                 "use a kernel with CONFIG_NF_TABLES_BRIDGE; until then, protected containers do not start",
             ).outage());
@@ -102,9 +103,14 @@ impl PolicyState {
                 short_list(hosts)
             );
             warnings.push(
-                Warning::new(message, "run `weave status` there")
-                    .local()
-                    .symptom(),
+                Warning::new(
+                    Code::POLICY_NOT_ENFORCED,
+                    message,
+                    "run `weave status` there",
+                )
+                .about(&network.name)
+                .local()
+                .symptom(),
             );
         }
         warnings
@@ -147,12 +153,13 @@ impl PolicyState {
             }
         });
         Some(Warning::new(
+            Code::POLICY_DIFFERS,
             format!(
                 "the option {ALLOW} of network {} is {first}, but {other}",
                 network.name
             ),
             "each host enforces its own option; recreate the network with the same one on all hosts",
-        ))
+        ).about(&network.name))
     }
 }
 
@@ -199,5 +206,9 @@ fn label_warning(local: &Local) -> Option<Warning> {
         local.name()
     );
     let is_invalid = matches!(local.workload.labels, Labels::Invalid(_));
-    Some(Warning::new(message, remedy).outage_if(is_invalid))
+    Some(
+        Warning::new(Code::POLICY_LABELS, message, remedy)
+            .about(local.name())
+            .outage_if(is_invalid),
+    )
 }

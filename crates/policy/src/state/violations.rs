@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use humantime::format_duration;
 use ipnet::IpNet;
 use weave_common::types::EndpointId;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 
 use super::{Local, PolicyState};
 use crate::counters::{Reason, Subject};
@@ -134,13 +134,15 @@ fn spoofed(local: &Local, addresses: &BTreeSet<IpAddr>) -> Warning {
 
     if local.port.is_host() {
         return Warning::new(
+            Code::POLICY_DROPPED,
             format!(
                 "network policy has dropped packets that this host forwarded from addresses of the network itself{examples}"
             ),
             "find their sender, or add the address with `weave expose`",
-        );
+        ).about("host spoofed");
     }
     Warning::new(
+        Code::POLICY_DROPPED,
         format!(
             "network policy has dropped packets that {} sent from addresses that are not its own{examples}",
             local.name()
@@ -148,22 +150,23 @@ fn spoofed(local: &Local, addresses: &BTreeSet<IpAddr>) -> Warning {
         format!(
             "if it is a router or has a virtual IP, list the addresses in its label {ADDRESSES}"
         ),
-    )
-    .see("weave-status-warns-about-spoofed-packets")
+    ).about(format!("{} spoofed", local.name()))
 }
 
 fn unrecorded(local: &Local) -> Warning {
     Warning::new(
+        Code::POLICY_DROPPED,
         format!(
             "{} has more than {MAX_REQUESTS} recent requests, so network policy drops the replies to further ones",
             local.name()
         ),
         "make it reuse its sockets, or allow the servers that it uses in its label",
-    )
+    ).about(format!("{} requests", local.name()))
 }
 
 fn late(local: &Local) -> Warning {
     Warning::new(
+        Code::POLICY_DROPPED,
         format!(
             "network policy has dropped what look like late replies to {}",
             local.name()
@@ -175,4 +178,5 @@ fn late(local: &Local) -> Warning {
             format_duration(TCP_TIMEOUT),
         ),
     )
+    .about(format!("{} late", local.name()))
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use weave_common::nicknames::{Nicknames, short_list};
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_mesh::addresses::{self, NetworkKind, Path};
 use weave_network::Transport;
 use weave_tunnel::PathState;
@@ -18,13 +18,13 @@ const OFF_NETWORK_REMEDY: &str = "check the VPN or the private network on both h
                                   both were given addresses on it; traffic returns by itself";
 
 impl PathSelector {
-    /// Returns each topic with its current warning, if any.
+    /// Returns each subject with its current warning, if any.
     pub(crate) fn warnings(&self, now: Instant) -> [(&'static str, Option<Warning>); 4] {
         let has_stopped = |peer: &Peer| peer.has_left(now) && peer.path == PathState::Down;
         let stopped = self.list(has_stopped).map(|hosts| {
             let message =
                 format!("the chosen network does not reach {hosts}, so traffic has stopped");
-            Warning::new(message, OFF_NETWORK_REMEDY).outage()
+            Warning::new(Code::PATH_DOWN, message, OFF_NETWORK_REMEDY).outage()
         });
 
         let takes_detour = |peer: &Peer| peer.has_left(now) && peer.path != PathState::Down;
@@ -33,12 +33,13 @@ impl PathSelector {
                 "the chosen network does not reach {hosts}, so traffic is encrypted and takes \
                  another path"
             );
-            Warning::new(message, OFF_NETWORK_REMEDY)
+            Warning::new(Code::PATH_OFF_NETWORK, message, OFF_NETWORK_REMEDY)
         });
 
         let flaps = |peer: &Peer| peer.failures.is_flapping(now);
         let flapping = self.list(flaps).map(|hosts| {
             Warning::new(
+                Code::PATH_LOSSY,
                 format!("the path to {hosts} is flapping: it keeps failing and recovering"),
                 "look for an unstable link or VPN, or an overloaded host; `weave logs` has the times",
             ).symptom()
@@ -46,6 +47,7 @@ impl PathSelector {
 
         let public = self.list(Peer::gets_public_plaintext).map(|hosts| {
             Warning::new(
+                Code::PATH_PUBLIC,
                 format!("container traffic is sent in plaintext to the public address of {hosts}"),
                 "set the same WEAVE_PASSWORD on all hosts, or launch them with their addresses on a \
                  VPN or a private network",

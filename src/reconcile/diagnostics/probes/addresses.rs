@@ -6,8 +6,8 @@ use std::net::Ipv4Addr;
 use ipnet::{IpNet, Ipv4Net};
 use weave_docker::engine::Network;
 
-use crate::health::AddressUsage;
 use crate::subsystems::Subsystems;
+use weave_health::AddressUsage;
 
 /// The addresses that the containers of a network can get.
 #[derive(Debug, Default)]

@@ -18,7 +18,7 @@ use weave_docker::mirror::{
 use weave_gateway::OutsideAddresses;
 use weave_network::{Joined, JoinedEndpoints, Networks};
 
-use crate::attach::{Attached, AttachedEndpoints};
+use weave_attach::{Attached, AttachedEndpoints};
 
 /// How long the first update waits for the containers' aliases. Until that update, other hosts keep
 /// the names from the daemon's previous run, and Docker is asked about local ones.

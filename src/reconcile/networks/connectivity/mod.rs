@@ -9,7 +9,7 @@ use weave_common::warnings::Warnings;
 use weave_docker::engine::{Engine, Network};
 use weave_docker::mirror::Mirror;
 
-use crate::plugin::default_network::LEGACY_DRIVERS;
+use weave_plugin::default_network::LEGACY_DRIVERS;
 
 /// The handles that the tasks need.
 #[derive(Debug, Clone)]

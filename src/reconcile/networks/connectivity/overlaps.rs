@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::broadcast;
 use weave_common::subnet::overlap;
 use weave_common::tick;
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::{EngineError, Network, NetworkSettings, found};
 
 use super::{Dependencies, is_own};
@@ -160,6 +160,7 @@ fn warning(problems: &[String]) -> Option<Warning> {
     }
 
     Some(Warning::new(
+        Code::NETWORK_OVERLAP,
         format!("networks have overlapping subnets: {}", problems.join("; ")),
         "recreate one of the networks with another subnet on all hosts, or stop the container and \
          run `docker network disconnect NETWORK CONTAINER`",

@@ -11,13 +11,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use weave_common::store::{Discard, Document, Store};
-use weave_common::warnings::Warning;
+use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::{Container, EngineError, Network, found};
 use weave_ipam::pools::DEFAULT_NETWORK;
 
 use super::{Dependencies, arguments, is_own};
-use crate::labels::endpoint_config;
-use crate::plugin::default_network::{self, LEGACY_DRIVER};
+use weave_labels::endpoint_config;
+use weave_plugin::default_network::{self, LEGACY_DRIVER};
 
 /// The remembered [`Drivers`]. Those of existing networks are learned again from Docker.
 const DOCUMENT: Document<Drivers, Discard> = Document::new("network-drivers");
@@ -274,16 +274,14 @@ fn warning(problems: &[(String, String)]) -> Option<Warning> {
 
     let names = arguments(problems.iter().map(|(name, _)| name));
     let details: BTreeSet<_> = problems.iter().map(|(_, text)| text.as_str()).collect();
-    Some(
-        Warning::new(
-            format!("stopped containers cannot start because their network was removed: {names}"),
-            format!(
-                "{}; or recreate or remove the containers",
-                Vec::from_iter(details).join("; ")
-            ),
-        )
-        .see("stopped-containers-cannot-start"),
-    )
+    Some(Warning::new(
+        Code::NETWORK_REMOVED,
+        format!("stopped containers cannot start because their network was removed: {names}"),
+        format!(
+            "{}; or recreate or remove the containers",
+            Vec::from_iter(details).join("; ")
+        ),
+    ))
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ wait_for 30 has_error web 'no address for slot 2; extend the range'
 scenario 'a second service cannot have the address'
 fixed_service copy 10.90.0.11 --constraint node.hostname==host2
 wait_for 30 has_error copy 'belongs to service web'
-wait_for 10 has_warning 1 'service copy cannot have the fixed address 10.90.0.11, which belongs to service web'
+wait_for 10 has_warning 1 fixed-address 'service copy cannot have the fixed address 10.90.0.11, which belongs to service web'
 d 1 service rm web copy >/dev/null
 
 scenario 'the DNS server of the examples moves to another host'
@@ -47,6 +47,6 @@ d 1 commit single labelled >/dev/null
 d 1 service create -d --no-resolve-image --name inherits --network fixed --constraint node.hostname==host1 labelled >/dev/null
 wait_for 30 runs_on 1 inherits
 assert_ne "$(address 1 "$(task_container 1 inherits)" fixed)" 10.90.0.20
-wait_for 10 has_warning 1 'its image has the same value'
-wait_for 10 has_warning 1 'container single, which is not a swarm task'
-wait_for 10 has_warning 1 'use `--ip`'
+wait_for 10 has_warning 1 label-ineffective 'its image has the same value'
+wait_for 10 has_warning 1 label-ineffective 'container single, which is not a swarm task'
+wait_for 10 has_warning 1 label-ineffective 'use `--ip`'

@@ -30,7 +30,7 @@ wait_for 60 has_running_tasks probe 3
 for number in 1 3; do wait_for 30 leads_to $number $ADDRESS 2 server; done
 recovers 5 leads_to 1 $ADDRESS 2 server
 wait_for 30 prints $ADDRESS lookup 1 "$(task_container 1 probe)" tasks.server
-wait_for 10 has_no_warning 2 'is also used by'
+wait_for 10 has_no_warning 2 any 'is also used by'
 
 # Host 3 still owns the address, because it could not transfer it.
 scenario 'start-first fails with a borrowed address, on the same host and on its owner'

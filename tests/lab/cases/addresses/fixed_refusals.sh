@@ -42,17 +42,17 @@ wait_for 30 leads_to 2 10.90.0.53 1 first
 scenario 'a second service with the same address fails, and names the first'
 fixed_service second 10.90.0.53 --constraint node.hostname==host2
 wait_for 30 has_error second 'belongs to service first; choose another address'
-wait_for 10 has_warning 1 'service second cannot have the fixed address 10.90.0.53, which belongs to service first'
+wait_for 10 has_warning 1 fixed-address 'service second cannot have the fixed address 10.90.0.53, which belongs to service first'
 
 scenario "the first keeps it without a task and through a restart of the manager's daemon"
 d 1 service scale -d first=0 >/dev/null
 wait_for 30 is_gone_from 1 first
 kill_and_replace_daemon 1
-wait_for 20 has_warning 1 'which belongs to service first'
+wait_for 20 has_warning 1 fixed-address 'which belongs to service first'
 stays 10 is_gone_from 2 second
 d 1 service rm first >/dev/null
 wait_for 30 leads_to 1 10.90.0.53 2 second
-wait_for 10 has_no_warning 1 'belongs to service'
+wait_for 10 has_no_warning 1 fixed-address 'belongs to service'
 d 1 service rm second >/dev/null
 
 scenario 'the older service wins if both start at once on two hosts'

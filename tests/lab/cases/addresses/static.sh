@@ -52,11 +52,11 @@ scenario 'a container that tries to join both'
 # network out of the container's configuration again.
 d 1 network connect blog shop || true
 is_configured=$(d 1 inspect -f '{{if index .NetworkSettings.Networks "blog"}}yes{{end}}' shop)
-[[ -z $is_configured ]] || wait_for 10 has_warning 1 'container shop cannot use both blog'
+[[ -z $is_configured ]] || wait_for 10 has_warning 1 network-overlap 'container shop cannot use both blog'
 d 1 stop -t 0 shop >/dev/null
 [[ -z $is_configured ]] || d 1 network disconnect blog shop
 d 1 start shop >/dev/null
-wait_for 10 has_no_warning 1 'overlapping subnets'
+wait_for 10 has_no_warning 1 network-overlap 'overlapping subnets'
 
 scenario "the host's address comes from the project's addresses"
 read -r exposed _ < <(weave 1 expose shop)

@@ -60,8 +60,8 @@ d 2 commit base labelled >/dev/null
 d 2 run -d --name inherits --network web --label traefik.enable=true labelled >/dev/null
 d 2 run -d --name overrides --network web --label traefik.http.routers.bank.middlewares=mine labelled >/dev/null
 run 2 large web --label traefik.enable=true --label "traefik.large=$(printf %17000s '' | tr ' ' x)"
-wait_for 10 has_warning 2 'inherits (its label "traefik.http.routers.bank.middlewares" comes from its image)'
-wait_for 10 has_warning 2 'large (its labels and ports take more than 16 KiB)'
+wait_for 10 has_warning 2 catalog-withheld 'inherits (its label "traefik.http.routers.bank.middlewares" comes from its image)'
+wait_for 10 has_warning 2 catalog-withheld 'large (its labels and ports take more than 16 KiB)'
 wait_for 10 prints 'near overrides' listed 1
 wait_for 20 status_shows 1 'the catalog withholds inherits'
 
@@ -70,11 +70,11 @@ kill_and_replace_daemon 2
 d 2 rename overrides renamed
 wait_for 20 prints 'near renamed' listed 1
 d 2 rm -f inherits large renamed >/dev/null
-wait_for 10 has_no_warning 2 'the catalog withholds'
+wait_for 10 has_no_warning 2 catalog-withheld 'the catalog withholds'
 
 scenario 'different containers of the same name are reported'
 run 2 near web --label prometheus.job=unrelated
-wait_for 10 has_warning 1 'have the same name in the catalog of network web'
+wait_for 10 has_warning 1 catalog-conflict 'have the same name in the catalog of network web'
 
 scenario 'hosts that disagree about the option are reported, and the directory outlasts its network'
 directory=$(on 2 stat -c %i ${SOCKET%/*})
@@ -87,6 +87,6 @@ wait_for 10 prints near listed 1
 
 clean_host 2
 network 2 web --subnet 10.40.0.0/16 --ip-range 10.40.2.0/24 -o "$CATALOG=traefik."
-wait_for 10 has_warning 2 '`prometheus.,traefik.` on host1, `traefik.` on host2'
+wait_for 10 has_warning 2 catalog-conflict '`prometheus.,traefik.` on host1, `traefik.` on host2'
 assert_empty listed 2
 assert_eq "$(on 2 stat -c %i ${SOCKET%/*})" "$directory" 'the inode of the directory'

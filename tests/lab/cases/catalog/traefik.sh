@@ -16,7 +16,7 @@ scenario 'replicas of the same name on two hosts share the requests'
 typed 3 'SITE=shop docker compose -p shop up -d'
 replica=$(app 3 shop)
 wait_for 10 is_served_by shop "$shop" "$replica"
-has_no_warning 1 'the same name in the catalog' || fail 'replicas count as a collision'
+has_no_warning 1 catalog-conflict 'the same name in the catalog' || fail 'replicas count as a collision'
 
 scenario 'a rolling replacement loses no request'
 steady_start shop

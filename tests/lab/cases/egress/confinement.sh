@@ -64,7 +64,7 @@ for container in app bare; do
   through_neighbour $container
   reflected $container
 done
-is_reported() { through_neighbour bare && has_warning 1 "bare sent to a neighbour with addresses outside its internal network"; }
+is_reported() { through_neighbour bare && has_warning 1 policy-dropped "bare sent to a neighbour with addresses outside its internal network"; }
 wait_for 10 is_reported
 as_other app "$(address 1 open web)" send app ",bind=$(address 1 open web)"
 send app '' 4000

@@ -26,11 +26,6 @@ own_flows() { recorded_flows 1 | sed "\| $UNDERLAY.254 *53/udp *denied |d"; }
 assert_omits '^app ' own_flows
 assert_contains "$(weave 1 policy suggest)" "$EGRESS=none"
 assert_prohibited 1 app TCP:$API:7000
-# The bridge counts the flows of a container with inbound policy too.
-restricted 1 guarded web api.example --label "$ALLOW=none"
-wait_for 10 weave 1 trace guarded api.example:7000
-assert_omits '^guarded .* 7000/tcp' recorded_flows 1
-d 1 rm -f guarded >/dev/null
 
 scenario 'only an open address has a reverse name, and every denied lookup is listed'
 reverse() { ask 1 app 127.0.0.11 7.0.99.10.in-addr.arpa PTR; }

@@ -38,15 +38,15 @@ restricted 1 app web none --label works.weave.audit=true
 wait_for 10 lists_policy inherited none
 is_closed mistyped
 assert_prohibited 1 app TCP:$UNDERLAY.1:6783
-wait_for 10 has_warning 1 "the label $EGRESS opens nothing for container inherited: the image has the same value"
-wait_for 10 has_warning 1 "did you mean $EGRESS?"
-wait_for 10 has_warning 1 'has no effect on container elsewhere: it is on no Weave Net network'
+wait_for 10 has_warning 1 policy-labels "the label $EGRESS opens nothing for container inherited: the image has the same value"
+wait_for 10 has_warning 1 label-unknown "did you mean $EGRESS?"
+wait_for 10 has_warning 1 label-ineffective 'has no effect on container elsewhere: it is on no Weave Net network'
 d 1 rm -f inherited mistyped elsewhere >/dev/null
 
 scenario 'gaps'
 for other in bridge usual; do
   d 1 network connect $other app
-  wait_for 10 has_warning 1 "does not confine container app: its network $other is not an internal"
+  wait_for 10 has_warning 1 policy-gap "does not confine container app: its network $other is not an internal"
   d 1 network disconnect $other app
 done
 restricted 1 admin web none --cap-add NET_ADMIN --label works.weave.trusted=true
@@ -54,13 +54,13 @@ run 1 sidecar container:app --cap-add NET_ADMIN
 wait_for 10 status_shows 1 'gaps at admin, sidecar'
 d 1 rm -f admin sidecar >/dev/null
 weave 1 attach app >/dev/null
-wait_for 10 has_warning 1 'does not confine container app: its interface with the address'
+wait_for 10 has_warning 1 policy-gap 'does not confine container app: its interface with the address'
 weave 1 detach app >/dev/null
 weave 1 expose web >/dev/null
 wait_for 10 lists_gap 'it reaches this host, which has exposed its network'
 wait_for 10 status_shows 1 'outbound for 1 container, with gaps at app'
 weave 1 hide web >/dev/null
-wait_for 10 has_no_warning 1 $EGRESS
+wait_for 10 has_no_warning 1 any $EGRESS
 
 scenario 'nothing remains'
 d 1 rm -f app >/dev/null

@@ -29,7 +29,7 @@ is_connected
 assert_exit 1 'cannot change the port to 7100' launch 2 --port 7100
 weave 2 stop >/dev/null
 launch 2 --port 7100 $UNDERLAY.1:7000 >/dev/null
-for number in 1 2; do wait_for 15 has_warning $number '7100 (on host2)'; done
+for number in 1 2; do wait_for 15 has_warning $number mesh-ports-differ '7100 (on host2)'; done
 launch 2 --port 7000 $UNDERLAY.1 >/dev/null
 is_connected
 

@@ -55,6 +55,6 @@ wait_for 5 on 1 python3 -S "$CLIENTS/dns.py" ask 172.17.0.1 example.org A tcp
 d 1 kill plain >/dev/null
 launch 1 >/dev/null
 wait_for 5 names 1 proxied proxied.weave "$(address 1 proxied weave)"
-has_no_warning 1 weaveDNS || fail "unexpected warning: $(warning_lines 1)"
+has_no_warning 1 dns-not-intercepted weaveDNS || fail "unexpected warning: $(warning_lines 1)"
 assert_refused 'Address already in use' weave 1 dns-args
 launch_down

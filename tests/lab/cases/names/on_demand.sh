@@ -10,7 +10,7 @@ resolves_itself() { prints "NOERROR $(address 1 "$1" weave)" dns_query_in 1 "$1"
 launch_up 1
 run 1 plain weave --restart always --dns 172.17.0.1
 stays $STABLE_SECONDS has_no_server
-wait_for 10 has_warning 1 'has the DNS server 172.17.0.1, but nothing is listening'
+wait_for 10 has_warning 1 dns-not-listening 'has the DNS server 172.17.0.1, but nothing is listening'
 
 scenario 'from `weave dns-args` until the last client has gone, also after a reboot'
 dns_run 1 client weave --restart always
@@ -33,7 +33,7 @@ wait_for 5 resolves_itself client
 d 1 rm -f client >/dev/null
 wait_for 20 answers_at 172.17.0.1
 wait_for 5 prints $EXTERNAL resolves 1 plain example.org
-wait_for 10 has_no_warning 1 'nothing is listening'
+wait_for 10 has_no_warning 1 dns-not-listening 'nothing is listening'
 d 1 rm -f pihole >/dev/null
 wait_for 15 prints '' on 1 ss -Hlun 'sport = 53'
 

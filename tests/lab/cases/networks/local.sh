@@ -47,7 +47,7 @@ warns() { report "$1" | jq -r '.own_warnings[].message' | grep -F "network plain
 wait_for 10 warns 1 2
 wait_for 10 warns 2 1
 d 2 network rm plain >/dev/null
-wait_for 10 has_no_warning 1 'network plain has subnet'
+wait_for 10 has_no_warning 1 network-split 'network plain has subnet'
 # A network with two subnets and a custom interface prefix.
 for number in 1 2; do
   network $number wide --subnet 192.168.10.0/25 --subnet 192.168.20.0/25 --opt com.docker.network.container_iface_prefix=wide

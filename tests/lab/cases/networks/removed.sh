@@ -22,11 +22,11 @@ assert_contains "$(address 1 cidr weave-10.2.1.0-24)" 10.2.1.
 reaches 1 cidr 10.32.0.77
 
 scenario "a user's own network is not recreated"
-wait_for 20 has_warning 1 "network was removed: user; recreate own with the driver $PLUGIN"
+wait_for 20 has_warning 1 network-removed "network was removed: user; recreate own with the driver $PLUGIN"
 network 1 own --subnet 10.7.0.0/16
-wait_for 20 has_warning 1 'run `docker network connect own user`'
+wait_for 20 has_warning 1 network-removed 'run `docker network connect own user`'
 d 1 network connect --alias sql own user
-wait_for 20 has_no_warning 1 "network was removed"
+wait_for 20 has_no_warning 1 network-removed "network was removed"
 d 1 start user >/dev/null
 assert_eq "$(lookup 1 user sql)" "$(address 1 user own)" "address of the alias"
 
@@ -34,9 +34,9 @@ scenario "the network is pruned while a container waits for its restart policy"
 p 1 run -d --name crashing --restart always -e WEAVE_CIDR=net:10.2.2.0/24 lab false >/dev/null
 is_pruned() { d 1 network prune -f | matches weave-10.2.2.0-24; }
 wait_for 20 is_pruned
-wait_for 30 has_warning 1 'run `docker start crashing`'
+wait_for 30 has_warning 1 service-failing 'run `docker start crashing`'
 wait_for 20 d 1 start crashing >/dev/null
-wait_for 20 has_no_warning 1 'docker start'
+wait_for 20 has_no_warning 1 service-failing 'docker start'
 d 1 rm -f crashing >/dev/null
 
 scenario "the networks are pruned while Docker still lists an exiting container as running"
@@ -58,14 +58,14 @@ wait_for 20 is_pruned
 pause 2
 touch "$WORK/volume/release"
 wait_for 20 d 1 network inspect weave-10.2.2.0-24
-wait_for 20 has_warning 1 "network was removed: exiting; recreate brief"
+wait_for 20 has_warning 1 network-removed "network was removed: exiting; recreate brief"
 d 1 rm exiting >/dev/null
 d 1 volume rm slow >/dev/null
 on 1 pkill -f slow_volume.py
 on 1 rm /run/docker/plugins/slow.sock
 
 scenario "a network is removed before the daemon has listed it"
-wait_for 20 has_no_warning 1 "network was removed"
+wait_for 20 has_no_warning 1 network-removed "network was removed"
 daemon=$(daemon_pid 1)
 on 1 kill -STOP "$daemon"
 # Only another driver can create a network meanwhile.
@@ -83,18 +83,18 @@ wait_for 20 remembers second
 d 1 run --name job --restart on-failure --net first lab echo ran >/dev/null
 d 1 network connect second job
 d 1 network rm second >/dev/null
-wait_for 20 has_warning 1 "removed: job; recreate second with the driver $PLUGIN"
+wait_for 20 has_warning 1 network-removed "removed: job; recreate second with the driver $PLUGIN"
 wait_for 20 d 1 network rm first
 assert_refused "not found" d 1 start job
 network 1 first --subnet 10.8.1.0/24
 network 1 second --subnet 10.8.2.0/24
-wait_for 20 has_warning 1 'docker network connect first job'
+wait_for 20 has_warning 1 network-removed 'docker network connect first job'
 d 1 network connect first job
-wait_for 20 has_no_warning 1 'network was removed'
-wait_for 20 has_warning 1 'run `docker start job`'
+wait_for 20 has_no_warning 1 network-removed 'network was removed'
+wait_for 20 has_warning 1 service-failing 'run `docker start job`'
 assert_eq "$(d 1 logs job)" ran 'output of the job'
 d 1 rm -f job >/dev/null
-wait_for 20 has_no_warning 1 'docker start'
+wait_for 20 has_no_warning 1 service-failing 'docker start'
 d 1 network rm first second >/dev/null
 
 scenario "interfaces are deleted"
@@ -102,14 +102,14 @@ plain 1 isolated
 run 1 unplugged own
 d 1 network disconnect own unplugged
 on 1 nsenter -t "$(container_pid 1 user)" -n ip link delete "$(interface 1 user "$(address 1 user own)")"
-wait_for 20 has_warning 1 '`docker restart user`'
+wait_for 20 has_warning 1 container-cut-off '`docker restart user`'
 remedy='`docker restart cidr fixed user`'
 assert_contains "$(weave 1 reset --yes 2>&1)" "$remedy"
 assert_refused "$remedy" weave 1 status
 launch 1 >/dev/null
-wait_for 20 has_warning 1 "$remedy"
+wait_for 20 has_warning 1 container-cut-off "$remedy"
 d 1 restart -t 0 cidr fixed user >/dev/null
-wait_for 20 has_no_warning 1 "cut off"
+wait_for 20 has_no_warning 1 container-cut-off "cut off"
 reaches 1 cidr 10.32.0.77
 
 d 1 rm -f user unplugged >/dev/null

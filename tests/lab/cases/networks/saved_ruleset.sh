@@ -42,10 +42,10 @@ wait_for 5 is_logged 'set peers was changed'
 # A table that another program owns cannot be restored until that program exits (Linux 5.12).
 on 1 sh -c '{ echo "delete table ip weave-vxlan; add table ip weave-vxlan { flags owner; }"
   until [ -e /run/release ]; do sleep 0.2; done; } | nft -i' >/dev/null &
-wait_for 5 has_warning 1 'failed to restore firewall rules'
+wait_for 5 has_warning 1 firewall-failed 'failed to restore firewall rules'
 on 1 touch /run/release
 wait_for 5 is_current
-wait_for 5 has_no_warning 1 'failed to restore'
+wait_for 5 has_no_warning 1 firewall-failed 'failed to restore'
 
 weave 1 stop
 reload

@@ -39,7 +39,7 @@ YAML
 compose() { typed "$1" "docker compose -p shop ${*:2}"; } # N ARGS...
 compose 1 up -d
 network 2 shop_default
-for number in 1 2; do wait_for 10 has_warning $number 'network shop_default is separate'; done
+for number in 1 2; do wait_for 10 has_warning $number network-split 'network shop_default is separate'; done
 # A network that is in use keeps working.
 d 1 restart -t 0 web >/dev/null
 d 2 network rm shop_default >/dev/null
@@ -55,12 +55,12 @@ compose 1 up -d
 network 2 shop_default "${flags[@]}"
 run 2 web shop_default
 wait_for 5 reaches 2 web "$(address 1 web shop_default)"
-for number in 1 2; do wait_for 10 has_no_warning $number shop_default; done
+for number in 1 2; do wait_for 10 has_no_warning $number network-split shop_default; done
 
 scenario "the lines avoid the subnets of other networks"
 suggested() { warning_lines 1 | grep -oP -- '--subnet \K[0-9./]+'; }
 for number in 1 2; do network $number proxy_default; done
-wait_for 10 has_warning 1 'network proxy_default is separate'
+wait_for 10 has_warning 1 network-split 'network proxy_default is separate'
 first=$(suggested)
 network 2 nextcloud_default --ipam-driver "$PLUGIN" --ipam-opt works.weave.network=nextcloud --subnet "$first"
 suggests_another() { [[ $(suggested) == 10.* ]] && has_changed "$first" suggested; }

@@ -14,9 +14,9 @@ within 2 d 1 plugin enable "$PLUGIN"
 # Do not touch the real /usr/local or the build directory.
 sources=$WORK/sources
 rm -rf "$sources"
-mkdir -p "$sources/tests"
+mkdir -p "$sources/.ci"
 cp -r "$REPO"/{Makefile,Cargo.toml,config.json,rootfs-build} "$sources/"
-cp "$REPO/tests/part.sh" "$sources/tests/"
+cp "$REPO/.ci/part.sh" "$sources/.ci/"
 on 1 mount -t tmpfs tmpfs /usr/local
 made() { on 1 env BINARY="$BUNDLE/rootfs/weave" make -s -C "$sources" "$@"; }
 

@@ -11,10 +11,10 @@ p 1 run -d --name friend lab >/dev/null
 p 1 run -d --name intruder lab >/dev/null
 p 1 run -d --name proxied -e WEAVE_CIDR=10.32.9.1/12 --label "$ALLOW=friend" lab >/dev/null
 run 1 attached bridge --label "$ALLOW=friend"
-wait_for 5 has_warning 1 'has no effect on container attached'
+wait_for 5 has_warning 1 policy-gap 'has no effect on container attached'
 weave 1 attach 10.32.9.2/12 attached
-wait_for 5 has_no_warning 1 'has no effect'
-wait_for 5 has_warning 1 'only partly protects container attached: it is open on the bridge network bridge'
+wait_for 5 has_no_warning 1 policy-gap 'has no effect'
+wait_for 5 has_warning 1 policy-gap 'only partly protects container attached: it is open on the bridge network bridge'
 for address in 10.32.9.1 10.32.9.2; do
   wait_for 5 reaches 1 friend $address
   reaches_not 1 intruder $address
@@ -28,12 +28,12 @@ reaches_not 1 former 10.32.9.1
 run 1 bad none --label "$ALLOW="
 assert_exit 1 "invalid label $ALLOW" weave 1 attach bad
 d 1 network create --label "$ALLOW=friend" mislabelled >/dev/null
-wait_for 5 has_warning 1 'has no effect on network mislabelled'
+wait_for 5 has_warning 1 label-unknown 'has no effect on network mislabelled'
 
 assert_refused "did you mean $ALLOW?" network 1 mistyped -o works.weave.alow=none
 run 1 mistyped name=weave,driver-opt=works.weave.multicats=true --label works.weave.alow=none
-wait_for 5 has_warning 1 'the label works.weave.alow has no effect on container mistyped'
-wait_for 5 has_warning 1 'did you mean works.weave.multicast?'
+wait_for 5 has_warning 1 label-unknown 'the label works.weave.alow has no effect on container mistyped'
+wait_for 5 has_warning 1 label-unknown 'did you mean works.weave.multicast?'
 
 # Gaps come and go with the containers' configuration.
 has_gaps() { [[ $(value 1 '{{range .policy.gaps}}{{.container}} {{end}}' | xargs) == "$1" ]]; } # NAMES
@@ -48,13 +48,13 @@ wait_for 5 has_gaps ''
 run 1 published weave --label "$ALLOW=friend" -p 8080:80
 wait_for 5 has_gaps published
 run 1 sidecar container:db --label "$ALLOW=none"
-wait_for 5 has_warning 1 'has no effect on container sidecar: it uses the network namespace of db'
+wait_for 5 has_warning 1 policy-gap 'has no effect on container sidecar: it uses the network namespace of db'
 run 1 direct host --label "$ALLOW=none"
-wait_for 5 has_warning 1 "has no effect on container direct: it uses the host's"
+wait_for 5 has_warning 1 policy-gap "has no effect on container direct: it uses the host's"
 
 d 1 rm -f direct sidecar published mistyped >/dev/null
 d 1 network rm mislabelled >/dev/null
 for text in 'has no effect' 'did you mean' 'only partly'; do
-  wait_for 10 has_no_warning 1 "$text"
+  wait_for 10 has_no_warning 1 any "$text"
 done
 launch_down

@@ -67,7 +67,7 @@ assert_denied 2 friend tcp 10.41.0.10 81
 # The same network without the option.
 network 1 closed --subnet 10.41.0.0/16
 run 1 stray closed --ip 10.41.0.20
-wait_for 5 has_warning 1 "the option $ALLOW of network closed"
+wait_for 5 has_warning 1 policy-differs "the option $ALLOW of network closed"
 d 1 rm -f stray >/dev/null
 d 1 network rm closed >/dev/null
-wait_for 10 has_no_warning 1 'of network closed'
+wait_for 10 has_no_warning 1 policy-differs 'of network closed'

@@ -51,7 +51,7 @@ assert_denied 1 bridged udp "$db" 81
 wait_for 30 has_connections 1 1
 wait_for 5 has_element protected4 "$db"
 assert_shielded
-has_no_warning 1 docker_gwbridge
+has_no_warning 1 policy-gap docker_gwbridge
 
 d 1 rm -f db >/dev/null
 wait_for 5 has_no_table

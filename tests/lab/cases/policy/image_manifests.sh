@@ -64,7 +64,7 @@ scenario 'enormous labels keep only their own container from starting'
 for key in {1..90}; do printf 'key%s=%050000d\n' "$key" 0; done >"$WORK/labels"
 run 1 enormous none --label-file "$WORK/labels"
 kill_and_replace_daemon 1
-wait_for 30 has_warning 1 'all containers: enormous'
+wait_for 30 has_warning 1 docker-slow 'all containers: enormous'
 assert_refused 'exceed 4 MiB' run 1 refused web --label-file "$WORK/labels"
 create_pair shared
 check_pair shared

@@ -67,7 +67,7 @@ former=$(d 2 inspect -f '{{.NetworkSettings.Networks.bridge.IPAddress}}' moved)
 d 2 network connect $(at 7) web moved
 assert_denied 2 moved udp 10.40.0.10 80 1 "$former"
 wait_for 5 has_violations 2 spoofed
-wait_for 10 has_no_warning 2 'not its own'
+wait_for 10 has_no_warning 2 policy-dropped 'not its own'
 
 # The next daemon inherits the counter, and learns the address from Docker again.
 kill_and_replace_daemon 2
@@ -79,9 +79,9 @@ is_counted_again() {
   has_changed "$before" spoofed_packets 2
 }
 wait_for 10 is_counted_again
-wait_for 10 has_no_warning 2 'not its own'
+wait_for 10 has_no_warning 2 policy-dropped 'not its own'
 d 2 network disconnect bridge moved
-has_no_warning 2 'not its own'
+has_no_warning 2 policy-dropped 'not its own'
 d 2 rm -f moved >/dev/null
 
 scenario 'a free address needs a label and then matches only subnets'
@@ -93,7 +93,7 @@ for name in other router; do
   for address in 10.40.9.1 10.40.0.3; do inside 2 $name ip address add $address/32 dev eth0; done
 done
 assert_denied 2 other tcp 10.40.0.10 81 1 10.40.9.1
-wait_for 5 has_warning 2 'that other sent from addresses that are not its own (10.40.9.1'
+wait_for 5 has_warning 2 policy-dropped 'that other sent from addresses that are not its own (10.40.9.1'
 assert_contains "$(weave 2 flows --denied 2>&1)" "in its label $ADDRESSES"
 assert_allowed 2 router tcp 10.40.0.10 81 1 10.40.9.1
 assert_denied 2 router tcp 10.40.0.10 80 1 10.40.9.1
@@ -118,21 +118,6 @@ assert_exit 4 'policy denies' weave 2 trace blog/api shop/db:80
 assert_exit 5 'nothing listens' weave 2 trace api 10.40.0.5:82
 assert_exit 2 'no container or service named nowhere' weave 2 trace api nowhere:80
 assert_exit 2 'running on this host' weave 2 trace db api
-
-scenario 'a trace is no flow on either host, so it changes no suggestion'
-server 1 audited web $(at 11) --label "$ALLOW=tracer:80" --label works.weave.audit=true --label works.weave.addresses=10.40.9.9
-inside 1 audited ip address add 10.40.9.9/32 dev eth0
-run 2 tracer web $(at 12) --label "$ALLOW=none"
-wait_for 15 trace_exits_with 0 2 tracer audited:80
-for to in audited audited:81 audited:81/udp 10.40.9.9:81 '[::ffff:10.40.0.11]:81'; do
-  wait_for 15 trace_exits_with 0 2 tracer "$to"
-done
-assert_exit 4 'policy denies' weave 2 trace tracer db:80
-for number in 1 2; do omits tracer recorded_flows $number; done
-assert_allowed 2 tracer tcp 10.40.0.11 81
-wait_for 5 has_flow 1 'tracer audited 81/tcp audited'
-d 1 rm -f audited >/dev/null
-d 2 rm -f tracer >/dev/null
 
 for number in 1 2; do
   lab plugin $number disable -f

@@ -30,7 +30,7 @@ for use_inbound in 0 1; do
   begin_to_leave 10.40.0.6
   assert_causes_drop 10.40.0.6 10.40.0.99
   d 1 network disconnect web client
-  has_no_warning 1 'this host forwarded'
+  has_no_warning 1 policy-dropped 'this host forwarded'
 done
 
 scenario 'open sockets use the default route while Docker removes the interface'
@@ -43,12 +43,12 @@ for attempt in 1 2 3; do
   begin_to_leave 10.40.0.7
   assert_causes_drop 10.40.0.7 10.40.0.10
   d 1 network disconnect web client
-  if has_no_warning 1 'this host forwarded'; then break; fi
+  if has_no_warning 1 policy-dropped 'this host forwarded'; then break; fi
 done
-has_no_warning 1 'this host forwarded'
+has_no_warning 1 policy-dropped 'this host forwarded'
 
 scenario 'another address of the network is reported'
 inside 1 client ip address add 10.40.0.8/32 dev eth0
 assert_denied 1 client udp 10.40.0.10 80 1 10.40.0.8
-wait_for 5 has_warning 1 'this host forwarded from addresses of the network itself (10.40.0.8)'
+wait_for 5 has_warning 1 policy-dropped 'this host forwarded from addresses of the network itself (10.40.0.8)'
 weave 1 hide 10.40.9.9/16 >/dev/null

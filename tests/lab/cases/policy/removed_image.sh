@@ -29,7 +29,7 @@ lab plugin 1 enable
 lab reboot 1
 wait_for 30 d 1 start seen unseen
 assert_allowed_again 1 seen tcp 10.40.0.10 80
-wait_for 10 has_warning 1 'the image of container unseen was removed'
+wait_for 10 has_warning 1 policy-labels 'the image of container unseen was removed'
 assert_denied 1 unseen tcp 10.40.0.10 80
 d 1 rm -f unseen >/dev/null
-wait_for 10 has_no_warning 1 'the image of container'
+wait_for 10 has_no_warning 1 policy-labels 'the image of container'

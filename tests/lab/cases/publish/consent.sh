@@ -27,7 +27,7 @@ launch 1 $command >/dev/null
 assert_response "web $CLIENT" outside "tcp $UNDERLAY.1 80"
 assert_response "web $CLIENT6" outside "tcp fd77::1 2375"
 assert_response "web $CLIENT" outside "udp $UNDERLAY.1 5001"
-wait_for 10 has_warning 1 'cannot publish port 22/tcp of container web'
+wait_for 10 has_warning 1 port-taken 'cannot publish port 22/tcp of container web'
 assert_response sshd outside "tcp $UNDERLAY.1 22"
 assert_response '*refused' outside 'tcp fd77::1 22'
 assert_response '*refused' on 1 'tcp 127.0.0.1 2375'

@@ -44,7 +44,7 @@ check
 administer 1 'firewall-cmd --reload'
 administer 2 'ufw reload'
 check
-for number in 1 2; do wait_for 10 has_no_warning $number 'does not forward'; done
+for number in 1 2; do wait_for 10 has_no_warning $number forwarding-blocked 'does not forward'; done
 
 for number in 1 2; do clean_host $number; done
 launch_down

@@ -13,7 +13,7 @@ is_open() { assert_response "10.* $UNDERLAY.254" router "tcp $UNDERLAY.1 $1 wait
 start proxy 80
 start web 81
 d 1 network connect aside web
-wait_for 10 has_warning 1 'another network has its default route'
+wait_for 10 has_warning 1 label-ineffective 'another network has its default route'
 
 scenario 'the plugin has been enabled again'
 restart_plugin 1
@@ -30,7 +30,7 @@ lab dockerd 1 restart --live-restore
 is_open 80
 ids=$(d 1 inspect -f '{{with .NetworkSettings.Networks.edge}}{"NetworkID": "{{.NetworkID}}", "EndpointID": "{{.EndpointID}}"}{{end}}' proxy)
 on 1 sh -c 'curl -fsS --unix-socket /run/docker/plugins/*/weave.sock -d "$0" http://plugin/NetworkDriver.RevokeExternalConnectivity' "$ids"
-wait_for 10 has_warning 1 'proxy: another network has its default route'
+wait_for 10 has_warning 1 label-ineffective 'proxy: another network has its default route'
 lab dockerd 1 kill9
 lab dockerd 1 start
 is_open 80

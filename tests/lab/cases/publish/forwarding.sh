@@ -54,11 +54,11 @@ scenario 'other machines are not routed until the administrator asks for it'
 publish
 wait_for 10 forwards 1
 add_machine lan 43 veth
-is_reported() { ! is_routed lan && has_warning 1 'drops IPv6 packets from lan'; }
+is_reported() { ! is_routed lan && has_warning 1 forwarding-blocked 'drops IPv6 packets from lan'; }
 wait_for 10 is_reported
 on 1 sysctl -qw net.ipv6.conf.all.forwarding=1
 wait_for 10 is_routed lan
-wait_for 5 has_no_warning 1 'drops IPv6'
+wait_for 5 has_no_warning 1 forwarding-blocked 'drops IPv6'
 unpublish
 stays $STABLE_SECONDS forwards 1
 remove_machine lan

@@ -21,7 +21,7 @@ d 1 network create aaa >/dev/null
 d 1 network connect aaa diverted
 for text in 'both: it also has ports' 'bridged: it is on no Weave Net network' 'inherits: the image has the same' \
   'diverted: another network has its default route' 'container nowhere is open on no host'; do
-  wait_for 10 has_warning 1 "$text"
+  wait_for 10 has_warning 1 any "$text"
 done
 for port in 70 71 73 74; do assert_response '*refused' outside "tcp $UNDERLAY.2 $port"; done
 d 1 network disconnect aaa diverted
@@ -29,15 +29,15 @@ assert_response "diverted $CLIENT" outside "tcp $UNDERLAY.2 74"
 d 1 rm -f typo both bridged nowhere inherits diverted >/dev/null
 for text in 'it also has ports' 'no Weave Net network' 'the image has the same' \
   'its default route' 'open on no host'; do
-  wait_for 10 has_no_warning 1 "$text"
+  wait_for 10 has_no_warning 1 any "$text"
 done
 
 scenario 'conflicts with a process, with Docker and with another service'
 serve process 80 on 2
 backend 2 classic bridge -p 81:80
 backend 1 web web --label "$PUBLISH=80, 81:80, 82:80, 83:80/udp"
-wait_for 10 has_warning 2 'cannot publish port 80/tcp of container web: the process '
-wait_for 10 has_warning 2 'cannot publish port 81/tcp of container web: Docker publishes it for container classic'
+wait_for 10 has_warning 2 port-taken 'cannot publish port 80/tcp of container web: the process '
+wait_for 10 has_warning 2 port-taken 'cannot publish port 81/tcp of container web: Docker publishes it for container classic'
 assert_response "web $CLIENT" outside "tcp $UNDERLAY.1 80"
 assert_response "process $CLIENT" outside "tcp $UNDERLAY.2 80"
 assert_response "classic $CLIENT" outside "tcp $UNDERLAY.2 81"
@@ -46,10 +46,10 @@ assert_refused 'already in use' run 2 late bridge -p 82:80
 
 d 2 rm -f classic late >/dev/null
 assert_response "web $CLIENT" outside "tcp $UNDERLAY.2 81"
-wait_for 10 has_no_warning 2 'cannot publish port 81/tcp'
+wait_for 10 has_no_warning 2 port-taken 'cannot publish port 81/tcp'
 
 backend 2 a-rival web --label "$PUBLISH=82:80"
-wait_for 10 has_warning 1 'port 82/tcp of container a-rival is not published on this host'
+wait_for 10 has_warning 1 port-conflict 'port 82/tcp of container a-rival is not published on this host'
 assert_eq "$(probe outside "names $UNDERLAY.1 82")" web
 assert_response a-rival outside "names $UNDERLAY.2 82"
 

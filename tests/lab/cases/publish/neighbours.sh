@@ -44,10 +44,10 @@ assert_no_response on 1 "tcp $frontend 80"
 
 scenario "another link in the gateways' range keeps working, and is reported"
 on 1 sh -ec 'ip address add 169.254.100.1/30 dev podman0; ip -n guest address add 169.254.100.2/30 dev eth0'
-wait_for 10 has_warning 1 'the address 169.254.100.1/30 of podman0 is in 169.254.64.0/18'
+wait_for 10 has_warning 1 gateway-overlap 'the address 169.254.100.1/30 of podman0 is in 169.254.64.0/18'
 on 1 ip netns exec guest ping -c 1 -w 20 169.254.100.1 >/dev/null
 on 1 sh -ec 'ip link delete podman0; ip netns delete guest'
-wait_for 10 has_no_warning 1 'of podman0'
+wait_for 10 has_no_warning 1 gateway-overlap 'of podman0'
 
 scenario "a container's packet from a frontend's address does not reach conntrack"
 run 1 client bridge
@@ -69,11 +69,11 @@ scenario 'a VPN routes everything but the LAN to its exit node'
 on 1 sh -ec "ip tuntap add vpn0 mode tun; ip link set vpn0 up; iptables -I FORWARD -o vpn0 -j ACCEPT
   ip route add default dev vpn0 table 52; ip rule add priority 5270 lookup 52
   ip rule add priority 5000 to $UNDERLAY.0/24 lookup main"
-wait_for 15 has_warning 1 'does not forward packets for 169.254.64.0/18'
+wait_for 15 has_warning 1 forwarding-blocked 'does not forward packets for 169.254.64.0/18'
 on 1 sh -ec "$(documented guides/publish.md 'Other software on the host' 'ip rule')"
 assert_response 'web *' router "tcp $UNDERLAY.1 80"
-wait_for 10 has_no_warning 1 'does not forward'
-wait_for 30 has_warning 1 'routes the exposed subnet 10.32.0.0/12 to vpn0'
+wait_for 10 has_no_warning 1 forwarding-blocked 'does not forward'
+wait_for 30 has_warning 1 route-overlap 'routes the exposed subnet 10.32.0.0/12 to vpn0'
 weave 1 hide >/dev/null
 
 launch_down

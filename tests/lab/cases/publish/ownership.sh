@@ -11,7 +11,7 @@ scenario 'a restart, a reboot and a new name'
 backend 3 owner web --restart always --label "$PUBLISH=80"
 wait_for 10 lists_port 2 '80/tcp owner 1/1 host1 host2 host3'
 backend 2 a-rival web --label "$PUBLISH=80"
-wait_for 10 has_warning 3 'port 80/tcp of container a-rival is not published'
+wait_for 10 has_warning 3 port-conflict 'port 80/tcp of container a-rival is not published'
 d 3 restart -t 0 owner >/dev/null
 serve owner 80 inside 3 owner
 for number in 1 3; do assert_response "owner $CLIENT" outside "tcp $UNDERLAY.$number 80 wait=2"; done
@@ -36,7 +36,7 @@ d 1 rm -f one-off >/dev/null
 scenario 'a host that fails'
 lab cut 3
 wait_for 60 responds "a-rival $CLIENT" outside "tcp $UNDERLAY.1 80 wait=2"
-wait_for 10 has_warning 1 'port 81/tcp of container app has no ready container'
+wait_for 10 has_warning 1 port-closed 'port 81/tcp of container app has no ready container'
 assert_omits 'unreachable.*free the port' warning_lines 1
 assert_exit 5 'no reachable host' weave 1 trace $CLIENT app:81
 assert_exit 5 'not open on host3' weave 1 trace $CLIENT $UNDERLAY.3:80

@@ -110,18 +110,18 @@ scenario 'differences'
 assert_response '*refused' on 1 'tcp 127.0.0.1 8081'
 assert_response '*refused' on 1 'tcp ::1 8080'
 is_reported() {
-  wait_for 15 has_warning 1 'does not forward packets for 169.254.64.0/18'
+  wait_for 15 has_warning 1 forwarding-blocked 'does not forward packets for 169.254.64.0/18'
   # The port counts as open until IPv6 is cut off too.
   on 1 nft 'table ip6 block { chain forward { type filter hook forward priority 0; drop; }; }'
   wait_for 15 lists_port 1 '8081/tcp remote 1/1 host2'
   on 1 nft delete table ip6 block
 }
 with_rule iptables filter 'DOCKER-USER -d 169.254.0.0/16 -j DROP' is_reported
-wait_for 10 has_no_warning 1 'does not forward'
+wait_for 10 has_no_warning 1 forwarding-blocked 'does not forward'
 wait_for 10 lists_port 1 '8081/tcp remote 1/1 host1 host2'
 is_redirected() {
   assert_response '*refused' outside "tcp $UNDERLAY.1 18080"
-  wait_for 10 has_warning 1 "redirects to port 8080/tcp at $UNDERLAY.1 do not reach"
+  wait_for 10 has_warning 1 port-diverted "redirects to port 8080/tcp at $UNDERLAY.1 do not reach"
 }
 with_rule iptables nat 'PREROUTING -p tcp --dport 18080 -j REDIRECT --to-ports 8080' is_redirected
 
@@ -132,8 +132,8 @@ with_rule iptables nat "PREROUTING -d 198.51.100.9 -p tcp -j DNAT --to $(address
   assert_response 'docker *' outside 'tcp 198.51.100.9 8081'
 is_diverted() {
   assert_response 'docker *' outside "tcp $UNDERLAY.1 8080"
-  wait_for 10 has_warning 1 "clients of port 8080/tcp at $UNDERLAY.1 do not reach"
-  has_no_warning 1 'clients of port 8081/tcp'
+  wait_for 10 has_warning 1 port-diverted "clients of port 8080/tcp at $UNDERLAY.1 do not reach"
+  has_no_warning 1 port-diverted 'clients of port 8081/tcp'
 }
 with_rule iptables nat "PREROUTING -p tcp --dport 8080 -j DNAT --to $(address 1 docker classic):80" is_diverted
 

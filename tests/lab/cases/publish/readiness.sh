@@ -14,9 +14,9 @@ wait_for 10 lists_port 1 '80/tcp stubborn 1/1 host1'
 d 1 kill -s TERM stubborn >/dev/null
 
 run 1 sick web --label "$PUBLISH=81" --health-cmd false --health-interval 1s --health-retries 1
-wait_for 15 has_warning 1 'port 81/tcp of container sick has no ready container'
+wait_for 15 has_warning 1 port-closed 'port 81/tcp of container sick has no ready container'
 d 1 rm -f sick >/dev/null
-wait_for 15 has_no_warning 1 'container sick'
+wait_for 15 has_no_warning 1 port-closed 'container sick'
 
 has_survived() { lab log 1 | matches 'survived its stop signal'; }
 wait_for 40 has_survived

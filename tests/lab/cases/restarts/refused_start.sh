@@ -51,4 +51,4 @@ add_slow_runtime 1 3 --version slow
 d 1 restart app >/dev/null
 on 1 sh -c 'echo "{\"default-runtime\": \"runc\"}" >/etc/docker/daemon.json; kill -HUP "$(cat /run/docker.pid)"'
 assert_eq "$(networks app)" closed 'networks after a restart'
-has_no_warning 1 'Docker has dropped'
+has_no_warning 1 container-cut-off 'Docker has dropped'

@@ -48,7 +48,7 @@ for restore in 'tar -C /var/lib -xf /run/backup.tar' true; do
     wait_for 10 reaches 1 "one-$host_part" "10.50.${host_part}1"
   done
   log_contains 1 'the IPAM journal is an older copy'
-  for number in 1 2; do wait_for 30 has_no_warning $number 'both own'; done
+  for number in 1 2; do wait_for 30 has_no_warning $number address-conflict 'both own'; done
 done
 for number in 1 2; do clean_host $number; done
 launch_down

@@ -65,10 +65,10 @@ on 1 socat -u UDP6-RECV:6783 /dev/null &
 is_taken() { on 1 ss -Hlun 'sport = :6783' | matches .; }
 wait_for 5 is_taken
 lab plugin 1 enable
-wait_for 10 has_warning 1 'cannot listen on UDP port 6783'
+wait_for 10 has_warning 1 listen-failed 'cannot listen on UDP port 6783'
 PROGRAM=$WORK/next assert_exit 1 'tunnel: cannot listen on UDP port 6783' launch 1
 on 1 pkill -KILL -x socat
-wait_for 20 has_no_warning 1 'cannot listen on UDP port'
+wait_for 20 has_no_warning 1 listen-failed 'cannot listen on UDP port'
 
 rm "$WORK/next"
 launch_down

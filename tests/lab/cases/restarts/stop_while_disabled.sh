@@ -25,9 +25,9 @@ wait_for 60 has_given_up
 lab plugin 1 enable
 mesh_ready 2
 
-wait_for 20 has_warning 1 'run `docker start api`'
+wait_for 20 has_warning 1 service-failing 'run `docker start api`'
 d 1 start api >/dev/null
-wait_for 20 has_no_warning 1 'docker start'
+wait_for 20 has_no_warning 1 service-failing 'docker start'
 d 1 rm -f api >/dev/null
 d 1 network rm other >/dev/null
 

@@ -5,7 +5,7 @@
 . "$LIB/publish.sh"
 . "$LIB/outages.sh"
 
-is_healthy() { weave "$1" status --check | sed -n 1p | matches '^Healthy'; } # N
+is_healthy() { weave "$1" status --check | sed -n 1p | matches '^No host reports a problem'; } # N
 
 launch_up 2 --password correct-horse-battery
 backend 1 web weave --label "$PUBLISH=80"
@@ -16,7 +16,7 @@ on 1 sysctl -qw net.ipv4.ip_forward=0
 wait_for 30 warns_first 2 'on host1: this host does not forward packets'
 assert_exit 1 'outage: on host1' weave 2 status --check
 for number in 1 2; do wait_for 10 prints 1 value $number '{{len .warnings}}'; done
-has_metric 1 '^weave_warning\{message="this host does not forward.*outage="true"\} 1' || fail 'no metric for the warning'
+has_metric 1 '^weave_warning\{code="forwarding-blocked".*outage="true"\} 1' || fail 'no metric for the warning'
 
 topic=$(value 2 '{{range .warnings}}{{.link}}{{end}}')
 assert_contains "$(weave 2 help "$topic")" "Allow the gateways' range"

@@ -70,17 +70,10 @@ outage 'a reboot without a restart policy' 'has failed.*shop/api \(on host2\).*d
   'up 2 api "restart: \"no\""; lab reboot 2' \
   'd 2 start shop-api-1; wait_for 20 is_all_well; up 2 api'
 
-# The job has finished earlier, with the same exit code.
-outage 'a clean exit at a restart of Docker' 'shop/api \(on host2\): it stopped with Docker' \
-  'up 2 job "image: lab, command: sleep 8"
-   up 2 api "restart: \"no\", $(command_of "$SERVER; quit() { exit 0; }; trap quit TERM; sleep 3600 & wait")"
-   d 2 wait shop-job-1; pause 6; lab dockerd 2 stop; lab dockerd 2 start' \
-  'd 2 start shop-api-1; wait_for 20 is_all_well; d 2 rm shop-job-1; up 2 api'
-
 # The service is quick to stop, and the other container keeps the daemon running for a while. The
 # status ignores a container in its first seconds, and the previous row has just recreated this one.
 outage 'an orderly shutdown' 'host2.*services that are down: shop/api' \
-  'wait_for 10 on 2 grep -q "$(d 2 ps -q -f name=shop-api-1)" /var/lib/weave/expected-containers.json
+  'pause 6; wait_for 20 is_all_well
    d 2 run -d --rm --stop-timeout 8 --network none lab sleep 3600; lab dockerd 2 stop
    wait_for 20 trace_says api "only on unreachable hosts: host2"' \
   'lab dockerd 2 start'
@@ -106,17 +99,9 @@ ordinary 'one-off jobs, which succeed or fail' \
 ordinary 'restarts by hand, and a snapshot' \
   'for _ in 1 2 3 4; do compose 2 restart api; done; d 2 commit shop-api-1'
 
-outage 'a crash after a reload by signal' 'shop/api \(on host2\): exit code 3' \
-  'up 2 api "restart: \"no\""; d 2 kill -s HUP shop-api-1; ends_with 2 shop-api-1 "sleep 3; exit 3"' \
-  'up 2 api'
-
 outage 'a mount that is gone at a restart' 'cannot start: shop/api \(on host2\).*/run/conf' \
   'on 2 mkdir /run/conf; up 2 api "volumes: [{type: bind, source: /run/conf, target: /conf, bind: {create_host_path: false}}]"
    on 2 rmdir /run/conf; assert_refused /run/conf d 2 restart shop-api-1' \
-  'up 2 api'
-
-outage 'a server that daemonises' 'keeps crashing: shop/api \(on host2\): exit code 0' \
-  'up 2 api "$(command_of "$SERVER")"' \
   'up 2 api'
 
 ordinary 'stopping a worker that exits with an error' \

@@ -15,9 +15,9 @@ d 1 run -d --name sidecar --network container:blog-db-1 --restart on-failure:1 l
 # The containers keep the network on both hosts, so that no task races with its removal.
 d 1 service create -d --no-resolve-image --name api --network web --restart-delay 1s lab false >/dev/null
 
-wait_for 30 has_warning 2 'keeps crashing: api (0 of 1 tasks): task: non-zero exit (1)'
-wait_for 30 has_warning 2 'given up restarting a service: sidecar (on host1): exit code 1'
-wait_for 10 has_warning 2 'several projects: db on network web (blog/db, wiki/db)'
+wait_for 30 has_warning 2 service-failing 'keeps crashing: api (0 of 1 tasks): task: non-zero exit (1)'
+wait_for 30 has_warning 2 service-failing 'given up restarting a service: sidecar (on host1): exit code 1'
+wait_for 10 has_warning 2 service-name-shared 'several projects: db on network web (blog/db, wiki/db)'
 assert_refused 'keeps crashing' weave 2 status --check
 has_metric 2 '^weave_service_outage\{service="api"\} 1' || fail 'no metric for the swarm service'
 assert_report_matches_schema 2

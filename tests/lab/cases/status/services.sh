@@ -32,7 +32,7 @@ for name in cache queue; do
 done
 for number in 1 2; do
   wait_for 20 warns_first $number 'a service keeps crashing: shop/cache (on host2): exit code 1'
-  wait_for 20 has_warning $number 'a service keeps crashing: shop/queue'
+  wait_for 20 has_warning $number service-failing 'a service keeps crashing: shop/queue'
   has_row $number 'shop/cache 0/1 host2 \(crashing\) -' || fail 'the crashing service is not listed'
 done
 assert_refused 'outage: a service keeps crashing' weave 1 status --check --json

@@ -18,7 +18,7 @@ before=$(endpoint plain weave)$(endpoint cidr weave-10.33.1.0-24)
 d 1 swarm init --advertise-addr $UNDERLAY.1 >/dev/null
 wait_for 40 network 1 shared --attachable
 assert_eq "$(scope_of shared)" swarm "scope of a network created right after swarm init"
-wait_for 20 has_warning 1 "recreate compose without --attachable"
+wait_for 20 has_warning 1 network-attachable "recreate compose without --attachable"
 wait_for 40 d 1 run --rm --network shared lab true
 run 1 visitor shared
 
@@ -29,7 +29,7 @@ assert_eq "$(endpoint plain weave)$(endpoint cidr weave-10.33.1.0-24)" "$before"
 wait_for 20 is_disconnected db compose
 d 1 network connect compose db
 d 1 network connect shared visitor
-wait_for 20 has_no_warning 1 "swarm leave"
+wait_for 20 has_no_warning 1 network-attachable "swarm leave"
 
 d 1 rm -f plain cidr db visitor >/dev/null
 d 1 network rm compose shared >/dev/null

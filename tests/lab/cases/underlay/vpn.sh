@@ -15,7 +15,7 @@ assert_on_the_vpn() {
   for number in 1 2; do
     wait_for 30 shows_path $number $((3 - number)) 'direct, VXLAN' $VPN.$((3 - number))
     wait_for 30 has_sessions_within $number $VPN
-    wait_for 10 has_no_warning $number 'chosen network'
+    wait_for 10 has_no_warning $number any 'chosen network'
   done
   wait_for 10 reaches 1 c1 "$there"
   assert_no_plaintext
@@ -41,14 +41,14 @@ scenario 'the default route takes over from the VPN'
 vpn_down 2
 for number in 1 2; do
   wait_for 30 shows_path $number $((3 - number)) 'direct, encrypted' $UNDERLAY.$((3 - number))
-  wait_for 10 has_warning $number 'so traffic is encrypted'
+  wait_for 10 has_warning $number path-off-network 'so traffic is encrypted'
 done
 wait_for 10 reaches 1 c1 "$there"
 assert_no_plaintext
 
 scenario 'the daemon starts before the VPN'
 kill_and_replace_daemon 2
-wait_for 30 has_warning 2 'so traffic is encrypted'
+wait_for 30 has_warning 2 path-off-network 'so traffic is encrypted'
 vpn_up 2
 assert_on_the_vpn
 
@@ -56,7 +56,7 @@ scenario 'the kernel rejects the rules that keep VXLAN on the VPN'
 allows_vxlan() { on 1 nft list set ip weave-vxlan peers | matches -F $VPN.2; }
 on 1 sh -c '{ echo "delete table ip weave-underlay; add table ip weave-underlay { flags owner; }"
   until [ -e /run/release ]; do sleep 0.2; done; } | nft -i' >/dev/null &
-wait_for 10 has_warning 1 'failed to restore firewall rules'
+wait_for 10 has_warning 1 firewall-failed 'failed to restore firewall rules'
 kill_and_replace_daemon 1
 wait_for 30 has_sessions_within 1 $VPN
 wait_for 30 reaches 1 c1 "$there"
@@ -68,7 +68,7 @@ scenario 'only one host has --host'
 launch 2 --host $VPN.2 $VPN.1 $VPN.2 >/dev/null
 assert_on_the_vpn
 vpn_down 2
-wait_for 30 has_warning 2 'so traffic has stopped'
+wait_for 30 has_warning 2 path-down 'so traffic has stopped'
 assert_no_plaintext
 
 launch_down

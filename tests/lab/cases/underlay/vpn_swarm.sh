@@ -53,7 +53,7 @@ assert_on_the_vpn
 
 scenario 'the route between the workers vanishes'
 on 2 ip route add throw $VPN.3 table 52
-wait_for 30 has_warning 2 'so traffic is encrypted'
+wait_for 30 has_warning 2 path-off-network 'so traffic is encrypted'
 wait_for 20 reaches 2 web "$there"
 on 2 ip route delete throw $VPN.3 table 52
 assert_on_the_vpn

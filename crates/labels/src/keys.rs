@@ -1,0 +1,179 @@
+//! Finds the `works.weave.*` keys that have no effect where they are.
+//!
+//! Docker accepts any key anywhere, so a mistyped or misplaced one would silently leave a container
+//! unprotected.
+
+pub use weave_common::labels::keys::{DNS_OPTION, MULTICAST_OPTION, PRUNE_OPTION, TRUSTED};
+
+use thiserror::Error;
+use weave_common::labels::keys::KEYS;
+pub use weave_common::labels::keys::Place;
+
+const PREFIX: &str = "works.weave.";
+
+/// The prefixes that people write instead of [`PREFIX`].
+const MISTAKEN_PREFIXES: [&str; 2] = ["weave.", "weave.works."];
+
+/// The label with which Weave Scope and Weave Net 2 mark their own images.
+const ROLE_LABEL: &str = "works.weave.role";
+
+/// Maximum number of edits between a mistyped key and the one that is suggested for it.
+const MAX_EDITS: usize = 2;
+
+/// A key that is meant for Weave Net, but has no effect in its place.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Error)]
+#[error("unknown {place} {key}; {hint}")]
+pub struct UnknownKey {
+    /// The place in which the key was found.
+    pub place: Place,
+    /// The key as the user wrote it.
+    pub key: String,
+    /// A suggested correction.
+    pub hint: String,
+}
+
+/// Returns the keys that are meant for Weave Net, but have no effect in `place`.
+pub fn unknown<'a>(place: Place, keys: impl IntoIterator<Item = &'a String>) -> Vec<UnknownKey> {
+    let mut unknown = Vec::new();
+    for key in keys {
+        if let Some(hint) = hint(place, key) {
+            let key = key.clone();
+            unknown.push(UnknownKey { place, key, hint });
+        }
+    }
+    unknown
+}
+
+/// Checks the keys of a request.
+///
+/// # Errors
+/// Returns the first key that is meant for Weave Net, but has no effect in `place`.
+pub fn check<'a>(
+    place: Place,
+    keys: impl IntoIterator<Item = &'a String>,
+) -> Result<(), UnknownKey> {
+    match unknown(place, keys).into_iter().next() {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
+}
+
+/// Returns whether `key` is `known`, or probably a misspelling of it.
+pub fn resembles(key: &str, known: &str) -> bool {
+    closest(&key.trim().to_ascii_lowercase()).is_some_and(|(meant, _)| meant == known)
+}
+
+/// Returns how to correct a key, or `None` if it is correct or belongs to another program.
+fn hint(place: Place, key: &str) -> Option<String> {
+    let normalised = key.trim().to_ascii_lowercase();
+    // Computing edit distances for every label of every container would be too slow.
+    let may_be_ours = normalised.contains("weave") || normalised.starts_with("works.");
+    if !may_be_ours || key == ROLE_LABEL {
+        return None;
+    }
+
+    let Some((meant, places)) = closest(&normalised) else {
+        // A key that resembles none of ours is a mistake only if it has our prefix.
+        if !normalised.starts_with(PREFIX) {
+            return None;
+        }
+        return Some(list_keys(place));
+    };
+
+    match (meant == key, places.contains(&place)) {
+        (true, true) => None,
+        (false, true) => Some(format!("did you mean {meant}?")),
+        (_, false) => {
+            let usages: Vec<_> = places.iter().map(|place| place.usage()).collect();
+            Some(format!("set {meant} {}", usages.join(", or ")))
+        }
+    }
+}
+
+/// Returns the entry of [`KEYS`] that `key` is, or is probably a misspelling of.
+fn closest(key: &str) -> Option<(&'static str, &'static [Place])> {
+    if let Some(exact) = KEYS.iter().copied().find(|(known, _)| *known == key) {
+        return Some(exact);
+    }
+
+    let distance = |known: &str| {
+        for prefix in MISTAKEN_PREFIXES {
+            if key.strip_prefix(prefix) == known.strip_prefix(PREFIX) {
+                return 0;
+            }
+        }
+        strsim::osa_distance(key, known)
+    };
+
+    // Two edits turn a name as short as `dns` into unrelated words, such as `deny`.
+    let max_edits = |known: &str| MAX_EDITS.min((known.len() - PREFIX.len()) / 2);
+
+    KEYS.iter()
+        .copied()
+        .filter(|(known, _)| distance(known) <= max_edits(known))
+        .min_by_key(|(known, _)| distance(known))
+}
+
+fn list_keys(place: Place) -> String {
+    let valid = KEYS.iter().filter(|(_, places)| places.contains(&place));
+    let valid: Vec<_> = valid.map(|(key, _)| *key).collect();
+    if valid.is_empty() {
+        return "remove it".to_owned();
+    }
+    format!("the known ones are {}", valid.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_common::labels::keys::{ADDRESSES, ALLOW, AUDIT, EGRESS, FIXED_IP, GATEWAY, PUBLISH};
+
+    use super::*;
+
+    #[test]
+    fn a_key_is_accepted_only_in_its_places() {
+        for (key, places) in KEYS {
+            for place in *places {
+                assert_eq!(hint(*place, key), None);
+            }
+            let hint = hint(Place::ServiceLabel, key).unwrap();
+            assert!(hint.starts_with(&format!("set {key} on ")), "{hint}");
+        }
+    }
+
+    #[test]
+    fn a_mistyped_key_gets_a_suggestion() {
+        for key in [
+            "works.weave.alow",
+            "works.weave.allowed",
+            "Works.Weave.Allow",
+            "works.weave.allow ",
+            "work.weave.allow",
+            "works.waeve.allow",
+            "works_weave_allow",
+            "weave.allow",
+            "weave.works.allow",
+        ] {
+            let error = check(Place::NetworkOption, [&key.to_owned()]).unwrap_err();
+            let expected = format!("unknown network option {key}; did you mean {ALLOW}?");
+            assert_eq!(error.to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn an_invented_key_gets_a_list() {
+        assert_eq!(
+            hint(Place::ContainerLabel, "works.weave.deny").unwrap(),
+            format!(
+                "the known ones are {ADDRESSES}, {ALLOW}, {AUDIT}, {EGRESS}, {FIXED_IP}, {GATEWAY}, \
+                 {PUBLISH}, {TRUSTED}"
+            )
+        );
+    }
+
+    #[test]
+    fn keys_of_other_programs_are_ignored() {
+        for key in ["allow", "weave.version", "io.weaveworks.allow", ROLE_LABEL] {
+            assert_eq!(hint(Place::ContainerLabel, key), None, "{key}");
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! Reads the Weave Net labels and options of Docker's objects.
+
+pub mod container_files;
+pub mod endpoint_config;
+pub mod fixed_ip;
+mod images;
+pub mod keys;
+pub mod starting;
+pub mod unstarted_tasks;
+pub mod workloads;

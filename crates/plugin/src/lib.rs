@@ -1,0 +1,27 @@
+//! Docker's remote network driver and remote IPAM driver, served on one socket.
+//!
+//! [`plugin_socket`] accepts requests and [`calls`] dispatches them with a timeout. `driver` and
+//! `ipam_driver` translate them into calls to the network and IPAM subsystems. [`scope`] selects
+//! local or global (swarm) scope.
+
+pub mod calls;
+pub mod default_network;
+pub mod driver;
+mod egress;
+mod error;
+pub mod failed_starts;
+mod fixed_ip;
+pub mod fixed_owners;
+pub mod handover;
+mod ipam_driver;
+pub mod network_spec;
+pub mod plugin_socket;
+mod reused_address;
+pub mod scope;
+pub mod sharing;
+pub mod socket_file;
+pub mod sockets;
+pub mod spans;
+#[cfg(test)]
+mod tests;
+mod wire;

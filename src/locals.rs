@@ -1,0 +1,195 @@
+//! Joins the running containers with their labels and with their endpoints on our networks.
+//!
+//! One task does this for all features. It never waits for Docker to describe an image, so a
+//! container can appear before its labels do.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tracing::debug;
+use weave_common::labels::ContainerLabels;
+use weave_common::swarm::TaskState;
+use weave_common::types::EndpointId;
+use weave_docker::mirror::{Container, Containers, Mirror};
+use weave_network::{EndpointPort, EndpointPorts, Networks};
+
+use weave_attach::{AttachedEndpoints, Attachments};
+use weave_labels::workloads::Workloads;
+
+/// Delay before an image is inspected again. No event announces that Docker is responding again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The running containers, or `None` until Docker has listed them.
+pub(crate) type Locals = Option<Arc<ById>>;
+
+/// Containers by ID. An entry is replaced whenever anything in it changes.
+pub(crate) type ById = BTreeMap<String, Arc<Local>>;
+
+/// A running container.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Local {
+    pub container: Arc<Container>,
+    /// Its state, which is `Stopping` from its stop signal on.
+    pub state: TaskState,
+    /// Its labels, as resolved against its image. `None` while Docker does not describe that.
+    pub labels: Option<ContainerLabels>,
+    /// Its endpoints on our networks, whether Docker or `weave attach` has created them.
+    pub endpoints: BTreeMap<EndpointId, EndpointPort>,
+}
+
+/// Iterates over the containers that are new or have changed since `previous`.
+pub(crate) fn changed<'a>(
+    current: &'a ById,
+    previous: &'a ById,
+) -> impl Iterator<Item = &'a Local> {
+    current.iter().filter_map(|(id, local)| {
+        let is_known = previous.get(id).is_some_and(|old| Arc::ptr_eq(old, local));
+        (!is_known).then_some(&**local)
+    })
+}
+
+/// Keeps `output` up to date, until shutdown.
+pub(crate) async fn join(
+    docker: Mirror,
+    networks: Networks,
+    attachments: Attachments,
+    workloads: Workloads,
+    output: watch::Sender<Locals>,
+) {
+    let mut containers = docker.containers;
+    let mut attached = attachments.endpoints();
+    let ports = networks.ports();
+    if containers.wait_for(Containers::is_known).await.is_err() {
+        return;
+    }
+
+    let mut labels = Labels {
+        workloads,
+        by_container: BTreeMap::new(),
+        pending: BTreeSet::new(),
+        lookups: JoinSet::new(),
+    };
+    let mut is_changed = true;
+    loop {
+        // Copied one by one, so that no sender waits for another channel.
+        let running = containers.borrow_and_update().clone();
+        let attached_now = attached.borrow_and_update().clone();
+        labels.update(&running, is_changed);
+
+        let previous = output.borrow().clone();
+        let current = derive(&previous, &running, &labels, &attached_now, &ports.borrow());
+        if current != previous {
+            output.send_replace(current);
+        }
+
+        is_changed = tokio::select! {
+            Ok(()) = containers.changed() => true,
+            Ok(()) = attached.changed() => true,
+            Some(Ok((id, found))) = labels.lookups.join_next() => {
+                labels.pending.remove(&id);
+                labels.by_container.extend(found.map(|found| (id, found)));
+                false
+            }
+            else => return,
+        };
+    }
+}
+
+/// The resolved labels of the running containers.
+struct Labels {
+    workloads: Workloads,
+    by_container: BTreeMap<String, ContainerLabels>,
+    /// The IDs of the containers that have one of the `lookups`.
+    pending: BTreeSet<String>,
+    lookups: JoinSet<(String, Option<ContainerLabels>)>,
+}
+
+impl Labels {
+    /// Resolves the missing labels, in the background if that needs I/O. With `is_changed`, also
+    /// looks for the removed images, which may have been loaded again.
+    fn update(&mut self, running: &Containers, is_changed: bool) {
+        self.by_container.retain(|id, _| running.get(id).is_some());
+
+        for container in running.running() {
+            let id = &container.id;
+            let known = self.by_container.get(id);
+            let is_due = known.is_none_or(|labels| is_changed && !labels.is_image_known());
+            if !is_due || self.pending.contains(id) {
+                continue;
+            }
+
+            let mut lookup = Box::pin(look_up(self.workloads.clone(), Arc::clone(container)));
+            if let Some((id, Some(labels))) = (&mut lookup).now_or_never() {
+                self.by_container.insert(id, labels);
+            } else {
+                self.pending.insert(id.clone());
+                self.lookups.spawn(lookup);
+            }
+        }
+    }
+}
+
+async fn look_up(
+    workloads: Workloads,
+    container: Arc<Container>,
+) -> (String, Option<ContainerLabels>) {
+    let labels = workloads.resolve(&container.labels, &container.image).await;
+    if let Err(error) = &labels {
+        debug!(%error, container.name, "failed to inspect the image; retrying");
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    (container.id.clone(), labels.ok())
+}
+
+fn derive(
+    previous: &Locals,
+    running: &Containers,
+    labels: &Labels,
+    attached: &AttachedEndpoints,
+    ports: &EndpointPorts,
+) -> Locals {
+    let mut attached_to = BTreeMap::<_, Vec<_>>::new();
+    for (endpoint, attachment) in attached {
+        let endpoints = attached_to.entry(attachment.owner()).or_default();
+        endpoints.push(endpoint.as_str());
+    }
+
+    let mut locals = BTreeMap::new();
+    for container in running.running() {
+        let id = &container.id;
+        let mut endpoints = attached_to.remove(id.as_str()).unwrap_or_default();
+        endpoints.extend(container.attachments.iter().map(|one| &*one.endpoint_id));
+        let found = endpoints
+            .into_iter()
+            .filter_map(|id| ports.get_key_value(id));
+        let endpoints = BTreeMap::from_iter(found);
+
+        let state = running.state(container);
+        let labels = labels.by_container.get(id);
+        let is_current = |old: &&Arc<Local>| {
+            Arc::ptr_eq(&old.container, container)
+                && old.state == state
+                && old.labels.as_ref().map(ContainerLabels::is_image_known)
+                    == labels.map(ContainerLabels::is_image_known)
+                && old.endpoints.keys().eq(endpoints.keys().copied())
+        };
+        let old = previous.as_ref().and_then(|previous| previous.get(id));
+        let local = old.filter(is_current).cloned().unwrap_or_else(|| {
+            let endpoints = endpoints.iter();
+            Arc::new(Local {
+                container: Arc::clone(container),
+                state,
+                labels: labels.cloned(),
+                endpoints: endpoints
+                    .map(|(id, port)| ((*id).clone(), (*port).clone()))
+                    .collect(),
+            })
+        });
+        locals.insert(id.clone(), local);
+    }
+    Some(Arc::new(locals))
+}
