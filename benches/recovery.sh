@@ -1,14 +1,17 @@
 #!/usr/bin/env bash
-# Measures the failure detection and restart times that the documentation states, on three real
-# engines, and fails if one is not met. Takes about two minutes, and needs an idle machine.
-# usage: recovery.sh BINARY [OTHER]    static `weave` binaries; of OTHER, only the pauses are measured
+# Measures the failover, failure detection and restart times that the documentation states, on three real
+# engines, and fails if one is not met. Takes about 15 minutes, and needs an idle machine.
+# usage: recovery.sh BINARY [OTHER]    static `weave` binaries; OTHER has no limits, and takes up to 25 minutes more
+#   ROUNDS=9    ONLY='failover promises pauses'; the further part `suspicions` takes three times MINUTES=10
 export LAB=${LAB:-recovery}
 . "$(dirname "$0")/../tests/lab/lib/hosts.sh"
 . "$REPO/benches/lib/compare.sh"
-select_binary "${1:?usage: recovery.sh BINARY [OTHER]}"
+binary=$(realpath -e "${1:?usage: recovery.sh BINARY [OTHER]}")
+select_binary "$binary"
 . "$LIB/launch.sh"
 . "$LIB/services.sh"
-ROUNDS=${ROUNDS:-3}
+. "$REPO/benches/lib/failover.sh"
+ROUNDS=${ROUNDS:-9}
 other=${2:+$(realpath -e "$2")}
 # The interval of ping_start.
 PING_MS=50
@@ -25,14 +28,19 @@ time_until() { # BEGIN CMD...
 
 # Runs a measurement ROUNDS times, and compares the median with the limit, if there is one.
 row() { # WHAT LIMIT-MS CMD...
-  local round median verdict=''
+  local round
   for ((round = 0; round < ROUNDS; round++)); do "${@:3}"; done >"$WORK/samples"
-  median=$(median <"$WORK/samples")
+  print_row "$1" "$2" "$WORK/samples"
+}
+
+print_row() { # WHAT LIMIT-MS FILE
+  local median verdict=''
+  median=$(median <"$3")
   if [[ -n $2 ]]; then
     verdict="at most $2: ok"
     ((${median%.*} <= $2)) || verdict="at most $2: NOT MET" failed=1
   fi
-  printf '%-44s %7s %7s  %s\n' "$1" "$median" "$(sort -n "$WORK/samples" | tail -n 1)" "$verdict"
+  printf '%-44s %7s %7s  %s\n' "$1" "$median" "$(sort -n "$3" | tail -n 1)" "$verdict"
 }
 
 has_lost_host3() { has_connections 1 1 && has_connections 2 1; }
@@ -107,19 +115,48 @@ encrypted_pauses() { # BINARY
   rm "$WORK/next"
 }
 
+# These are "immediate" and "about 5 s" in docs/development/internals.md, "within a second" in the guide to names,
+# and the ten seconds of SECURITY.md. All include the time that the polling commands take.
+promises() {
+  lab down
+  mesh_up 3
+  local_network 3 web 10.40
+  for number in 1 2 3; do run "$number" "c$number" web --ip "10.40.$number.10"; done
+
+  row 'VXLAN traffic pauses in a plugin restart' 0 restart
+  row 'all peers detect a dead daemon' 250 dead_peer
+  row 'all peers detect a failed link' 5500 failed_link
+  row 'a name appears on another host' 1000 new_name
+
+  lab down
+  launch_up 3 --password=correct-horse
+  for number in 2 3; do run "$number" "c$number" weave; done
+  ROUNDS=1 row 'a removed host loses its traffic and names' 10000 removed_host
+}
+
+new_name() {
+  run 1 new web
+  time_until "$(now_ms)" d 2 exec c2 getent hosts new
+  d 1 rm -f new >/dev/null
+  wait_for 10 prints '' weave 2 dns-lookup new
+}
+
+removed_host() {
+  local address
+  address=$(address 3 c3 weave)
+  is_shut_out() { ! inside 2 c2 ping -c 1 -W 0.2 "$address" && ! d 2 exec c2 getent hosts c3; }
+  wait_for 10 reaches 2 c2 "$address"
+  weave 1 remove host3 --yes >/dev/null &
+  time_until "$(now_ms)" is_shut_out
+  wait $!
+}
+
+pauses() {
+  encrypted_pauses "$WEAVE"
+  [[ -z $other ]] || encrypted_pauses "$other"
+}
+
 trap 'lab down' EXIT
-lab down
-mesh_up 3
-local_network 2 web 10.40
-for number in 1 2; do run "$number" "c$number" web --ip "10.40.$number.10"; done
-
-printf '%-44s %7s %7s\n' "engine $(d 1 version -f '{{.Server.Version}}'), $ROUNDS rounds, in ms" median worst
-row 'VXLAN traffic pauses in a plugin restart' 0 restart
-# "Immediate" and "about 5 s" in docs/development/internals.md. Both include the time that
-# the polling commands take.
-row 'all peers detect a dead daemon' 250 dead_peer
-row 'all peers detect a failed link' 5500 failed_link
-
-encrypted_pauses "$WEAVE"
-[[ -z $other ]] || encrypted_pauses "$other"
+printf '%-44s %7s %7s\n' "$ROUNDS rounds, in ms" median worst
+for part in ${ONLY:-failover promises pauses}; do "$part"; done
 exit $failed

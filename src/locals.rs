@@ -11,14 +11,13 @@ use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::debug;
+use weave_attach::{AttachedEndpoints, Attachments};
 use weave_common::labels::ContainerLabels;
 use weave_common::swarm::TaskState;
 use weave_common::types::EndpointId;
 use weave_docker::mirror::{Container, Containers, Mirror};
-use weave_network::{EndpointPort, EndpointPorts, Networks};
-
-use weave_attach::{AttachedEndpoints, Attachments};
 use weave_labels::workloads::Workloads;
+use weave_network::{EndpointPort, EndpointPorts, Networks};
 
 /// Delay before an image is inspected again. No event announces that Docker is responding again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::{Mutex, watch};
+use weave_attach::Attachments;
 use weave_catalog::Catalog;
 use weave_common::paths::Paths;
 use weave_common::store::Store;
@@ -14,22 +15,21 @@ use weave_dns::{Dns, Interceptor};
 use weave_docker::engine::Engine;
 use weave_docker::mirror::Mirror;
 use weave_gateway::{Egress, Gateways};
+use weave_health::Health;
 use weave_ipam::Ipam;
+use weave_labels::container_files::ContainerFiles;
+use weave_labels::workloads::Workloads;
 use weave_mesh::Mesh;
 use weave_network::Networks;
+use weave_plugin::scope::ScopeSelector;
+use weave_plugin::sockets::Sockets;
 use weave_policy::Enforcer;
+use weave_proxy::Proxy;
 use weave_sandbox::Mounts;
 use weave_services::Services;
 use weave_transport::path_mtu::PathMtus;
 
 use crate::locals::Locals;
-use weave_attach::Attachments;
-use weave_health::Health;
-use weave_labels::container_files::ContainerFiles;
-use weave_labels::workloads::Workloads;
-use weave_plugin::scope::ScopeSelector;
-use weave_plugin::sockets::Sockets;
-use weave_proxy::Proxy;
 
 /// The settings, Docker's state and the subsystems of a running daemon.
 #[derive(Debug)]

@@ -241,7 +241,9 @@ impl Lab {
                     Output::Message(to, message) => mesh.clone().send(me, to, message),
                     Output::Path(peer, state) => eprintln!("{me:?}: {peer:?} {state:?}"),
                     Output::RelayRequested(peer) => eprintln!("{me:?}: no route to {peer:?}"),
-                    Output::ObservedAddress(..) => {}
+                    Output::ObservedAddress(..)
+                    | Output::HeartbeatReply(..)
+                    | Output::ProbeMissed(_) => {}
                 }
             })
         };

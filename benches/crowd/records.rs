@@ -151,6 +151,7 @@ impl Container {
         encode(&(
             Some(self.name()),
             vec![(Some(self.segment()), addresses, names)],
+            false,
         ))
     }
 

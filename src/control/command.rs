@@ -12,12 +12,12 @@ use clap::{Args, Subcommand};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use weave_attach::AttachCommand;
 use weave_common::peer_address::PeerAddress;
 use weave_common::types::{DnsName, PeerId, Secret, SegmentId};
 use weave_policy::Traffic;
 
 use crate::status::ReportSource;
-use weave_attach::AttachCommand;
 
 /// Timeout for a request on the control socket.
 ///

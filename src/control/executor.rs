@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::timeout;
+use weave_attach::{AttachCommand, AttachError};
 use weave_common::peer_address::PeerAddress;
 use weave_common::store::StoreError;
 use weave_common::task::run_blocking;
@@ -30,7 +31,6 @@ use super::toggles::Toggles;
 use crate::status::render::Section;
 use crate::status::{Collector, Report, ReportSource};
 use crate::subsystems::Subsystems;
-use weave_attach::{AttachCommand, AttachError};
 
 /// How long to wait until a new password is on disk. Less than the timeout of a command, so that
 /// the operator learns that it is in effect nevertheless.

@@ -16,11 +16,11 @@ use weave_config::{LegacySocket, LoadedSettings, Scope, Settings};
 use weave_docker::engine::Engine;
 use weave_docker::mirror::Mirror;
 use weave_linux::notify::{Channel, Message};
-
-use crate::control::toggles::Toggles;
 use weave_plugin::calls::{Calls, Drivers};
 use weave_plugin::scope::{Membership, ScopeSelector};
 use weave_plugin::sockets::{self, Sockets};
+
+use crate::control::toggles::Toggles;
 
 /// The plugin sockets and the dependencies that all subsystems share.
 #[derive(Debug)]

@@ -54,12 +54,10 @@ pub(super) fn start_interceptor(
     match Interceptor::start(dns, mounts, Box::new(GatewayPolicy(egress))) {
         Ok(interceptor) => Some(interceptor),
         Err(error) => {
-            let warning = Warning::new(
-                Code::DNS_NOT_INTERCEPTED,
-                format!("containers cannot resolve names on other hosts: no thread: {error}"),
-                "raise the daemon's limits on threads and open files, and restart it",
-            )
-            .outage();
+            let message =
+                format!("containers cannot resolve names on other hosts: no thread: {error}");
+            let remedy = "raise the daemon's limits on threads and open files, and restart it";
+            let warning = Warning::new(Code::DNS_NOT_INTERCEPTED, message, remedy).outage();
             context.warnings.set("dns thread", warning);
             None
         }

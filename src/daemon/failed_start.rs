@@ -15,7 +15,6 @@ use std::{future, io, thread};
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::fchdir;
 use weave_common::paths::{MANAGED_SOCKET_NAME, Paths};
-
 use weave_plugin::calls::Calls;
 use weave_plugin::plugin_socket::PluginSocket;
 

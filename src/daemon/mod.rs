@@ -25,6 +25,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
+use weave_attach::Attachments;
 use weave_catalog::Catalog;
 use weave_common::paths::Paths;
 use weave_common::store::Store;
@@ -35,10 +36,17 @@ use weave_datapath::{DatapathConfig, HostDatapath, namespace_pin};
 use weave_firewall::port_filter;
 use weave_firewall::reconciler::Firewall;
 use weave_gateway::{Egress, Gateways};
+use weave_health::Health;
+use weave_labels::container_files::ContainerFiles;
+use weave_labels::workloads::Workloads;
 use weave_linux::fd_store;
 use weave_mesh::{Kind, Mesh, MeshConfig};
 use weave_network::{EncryptionSettings, Networks, Stores};
+use weave_plugin::calls::Drivers;
+use weave_plugin::failed_starts::{self, FailedStarts};
+use weave_plugin::fixed_owners::FixedOwners;
 use weave_policy::Enforcer;
+use weave_proxy::{Proxy, bind_mounts};
 use weave_resolver::Resolver;
 use weave_sandbox::Mounts;
 use weave_services::Services;
@@ -51,14 +59,6 @@ use crate::reconcile;
 use crate::reconcile::membership::certificate::Certificates;
 use crate::status::{Collector, http};
 use crate::subsystems::Subsystems;
-use weave_attach::Attachments;
-use weave_health::Health;
-use weave_labels::container_files::ContainerFiles;
-use weave_labels::workloads::Workloads;
-use weave_plugin::calls::Drivers;
-use weave_plugin::failed_starts::{self, FailedStarts};
-use weave_plugin::fixed_owners::FixedOwners;
-use weave_proxy::{Proxy, bind_mounts};
 
 /// Underlay MTU to assume if the kernel does not report one: that of Ethernet (RFC 894).
 const DEFAULT_MTU: u16 = 1500;
@@ -582,13 +582,10 @@ async fn open_datapath(context: &DaemonContext) -> HostDatapath {
     match blocking(move || HostDatapath::open(&config)).await {
         Ok(datapath) => datapath,
         Err(error) => {
-            let warning = Warning::new(
-                Code::DATAPATH_FAILED,
-                format!("the datapath is unavailable: {error}"),
-                "use a kernel with network namespaces and packet sockets, and if Docker runs in a \
-                 container, make that container privileged",
-            )
-            .outage();
+            let message = format!("the datapath is unavailable: {error}");
+            let remedy = "use a kernel with network namespaces and packet sockets, and if Docker \
+                          runs in a container, make that container privileged";
+            let warning = Warning::new(Code::DATAPATH_FAILED, message, remedy).outage();
             context.warnings.set("datapath", warning);
             HostDatapath::unavailable(error)
         }

@@ -16,11 +16,12 @@ use weave_common::types::{EndpointId, NetworkId};
 use weave_common::warnings::{Code, Warning};
 use weave_docker::engine;
 use weave_docker::mirror::{Container, Containers, Detail, Query};
+use weave_gateway::is_one_off;
+use weave_plugin::network_spec;
+use weave_plugin::sharing::SharingResolver;
 use weave_policy::Identity;
 
 use crate::subsystems::Subsystems;
-use weave_plugin::network_spec;
-use weave_plugin::sharing::SharingResolver;
 
 /// The subject of the warning.
 const SUBJECT: &str = "containers withheld from a catalog";
@@ -200,6 +201,12 @@ async fn collect(
 
         let entry = match (timeout(remaining, lookup).await, &container.detail) {
             _ if !candidate.has_address => Err(Withheld::NoAddress),
+            // `docker compose run` copies the labels of a service, but does not add a replica.
+            (Ok(Ok(labels)), _)
+                if is_one_off(&Identity::new(&container.name, &labels), &labels) =>
+            {
+                continue;
+            }
             (Ok(Ok(labels)), Some(detail)) => {
                 entry(container, detail, &labels, &candidate.network.prefixes)
             }

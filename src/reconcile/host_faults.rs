@@ -58,11 +58,8 @@ fn labels_warning(containers: &Containers) -> Option<Warning> {
         MAX_LABEL_BYTES >> 20,
         short_list(oversized.iter().map(|container| container.name.clone()))
     );
-    Some(Warning::new(
-        Code::DOCKER_SLOW,
-        message,
-        "remove the container, or use another image",
-    ))
+    let remedy = "remove the container, or use another image";
+    Some(Warning::new(Code::DOCKER_SLOW, message, remedy))
 }
 
 fn disk_warning(directory: &Path) -> Option<Warning> {
@@ -94,18 +91,13 @@ fn disk_warning(directory: &Path) -> Option<Warning> {
 
 fn query_warning(error: &str) -> Warning {
     let message = format!("a query keeps failing, so names, ports and cleanup may lag: {error}");
-    Warning::new(
-        Code::DOCKER_SLOW,
-        message,
-        "check that `docker ps` responds within a few seconds, and read Docker's log",
-    )
-    .outage()
+    let remedy = "check that `docker ps` responds within a few seconds, and read Docker's log";
+    Warning::new(Code::DOCKER_SLOW, message, remedy).outage()
 }
 
 fn engine_warning() -> Warning {
-    Warning::new(
-        Code::DOCKER_SLOW,
-        "Docker does not respond, so changes to its containers go unnoticed",
-        "check the host's load and `journalctl -u docker`; if this persists, restart dockerd",
-    )
+    let message = "Docker does not respond, so changes to its containers go unnoticed";
+    let remedy =
+        "check the host's load and `journalctl -u docker`; if this persists, restart dockerd";
+    Warning::new(Code::DOCKER_SLOW, message, remedy)
 }

@@ -54,7 +54,7 @@ fn publishers<'a>(locals: impl Iterator<Item = &'a Local>) -> BTreeMap<EndpointI
     for local in locals.filter(|local| local.container.labels.has(PUBLISH)) {
         let is_ready = match local.state {
             TaskState::Starting => None,
-            state => Some(state == TaskState::Ready),
+            state => Some(state.is_ready()),
         };
         for endpoint in local.endpoints.keys() {
             let name = local.container.name.clone();

@@ -59,13 +59,11 @@ impl<T: Clone> StatusCache<T> {
 
 fn timeout_warning(subsystem: &str, fallback: &str) -> Warning {
     let seconds = TIMEOUT.as_secs();
-    Warning::new(
-        Code::DAEMON_SLOW,
-        format!("{subsystem} did not respond within {seconds} s: {fallback}"),
-        "check the load on this host, then the daemon's log",
-    )
-    .about(subsystem)
-    .local()
+    let message = format!("{subsystem} did not respond within {seconds} s: {fallback}");
+    let remedy = "check the load on this host, then the daemon's log";
+    Warning::new(Code::DAEMON_SLOW, message, remedy)
+        .about(subsystem)
+        .local()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use weave_attach::AttachmentReport;
 use weave_common::nicknames::Nicknames;
 use weave_common::task::{blocking, run_blocking};
 use weave_common::tick;
@@ -12,6 +13,8 @@ use weave_common::warnings::{Code, Warning};
 use weave_config::Scope;
 use weave_datapath::{DatapathError, HostDatapath};
 use weave_dns::{DnsStatus, ListenError};
+use weave_health::warnings::WarningPublisher;
+use weave_health::{HealthStatus, LostHost};
 use weave_ipam::IpamStatus;
 use weave_linux::link::LinkTraffic;
 use weave_linux::{listeners, memory, tap};
@@ -31,9 +34,6 @@ use super::report::{
 use super::source::ReportSource;
 use super::{all_warnings, egress, own_warnings, transports, vip_conflicts};
 use crate::subsystems::Subsystems;
-use weave_attach::AttachmentReport;
-use weave_health::warnings::WarningPublisher;
-use weave_health::{HealthStatus, LostHost};
 
 /// The time between two collections of this host's warnings. From 200 hosts on, it grows with the
 /// mesh, so that neither their share of the CPU nor the rate of the resulting gossip does.
@@ -546,17 +546,11 @@ impl Collector {
             warnings.push(warning.outage_if(!services.services.is_empty()));
         }
         if let Some(reason) = &services.no_flows {
-            warnings.push(
-                Warning::new(
-                    Code::KERNEL_FEATURE,
-                    format!(
-                        "UDP flows to swarm services may stay pinned to removed tasks: {reason}"
-                    ),
-                    "enable it in the kernel and restart the daemon; until then, make UDP clients \
-                 switch to a new source port after a timeout",
-                )
-                .about("conntrack"),
-            );
+            let message =
+                format!("UDP flows to swarm services may stay pinned to removed tasks: {reason}");
+            let remedy = "enable it in the kernel and restart the daemon; until then, make UDP \
+                          clients switch to a new source port after a timeout";
+            warnings.push(Warning::new(Code::KERNEL_FEATURE, message, remedy).about("conntrack"));
         }
         warnings
     }

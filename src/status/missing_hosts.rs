@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use weave_common::nicknames::{Nicknames, short_list};
 use weave_common::warnings::{Code, Warning};
+use weave_health::{HealthStatus, LostHost};
 use weave_mesh::{ConnectionState, ConnectionStatus, DialOutcome, MeshStatus};
 
 use super::render::duration;
 use super::report::Report;
-use weave_health::{HealthStatus, LostHost};
 
 pub(super) fn warnings(report: &Report, mesh: &MeshStatus, names: &Nicknames) -> Vec<Warning> {
     let health = &report.health;
@@ -80,11 +80,9 @@ fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
 fn drained_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
     let hosts = Vec::from_iter(health.lost_hosts.iter().filter(|host| host.drained));
     let (message, remedy) = describe(&hosts, names)?;
-    Some(Warning::new(
-        Code::HOST_STOPPED,
-        format!("{message}; no service is affected"),
-        format!("{remedy}; if it is gone for good, run `weave remove HOST`"),
-    ))
+    let message = format!("{message}; no service is affected");
+    let remedy = format!("{remedy}; if it is gone for good, run `weave remove HOST`");
+    Some(Warning::new(Code::HOST_STOPPED, message, remedy))
 }
 
 /// Returns what has happened to the hosts and how to get them back, unless there are none.
@@ -119,14 +117,12 @@ fn shut_out_hosts(report: &Report, names: &Nicknames) -> Option<Warning> {
     }
 
     let hosts = names.list(mesh.shut_out.iter().copied());
-    Some(Warning::new(
-        Code::HOST_SHUT_OUT,
-        format!(
-            "these hosts are shut out, because their password differs from this one's: {hosts}"
-        ),
-        "launch the hosts that have the wrong password with the one that `weave password` prints \
-         on the others, or run `weave remove HOST` if a host is gone for good",
-    ))
+    let message = format!(
+        "these hosts are shut out, because their password differs from this one's: {hosts}"
+    );
+    let remedy = "launch the hosts that have the wrong password with the one that `weave password` \
+                  prints on the others, or run `weave remove HOST` if a host is gone for good";
+    Some(Warning::new(Code::HOST_SHUT_OUT, message, remedy))
 }
 
 /// Returns a warning if no connection is established and at least one attempt has failed.
@@ -151,7 +147,8 @@ fn isolation_warning(mesh: &MeshStatus) -> Option<Warning> {
         None => 4,
     })?;
     let message = format!(
-        "no other host is reachable, so local containers cannot reach containers on other hosts; {}: {}",
+        "no other host is reachable, so local containers cannot reach containers on other hosts; \
+         {}: {}",
         failed.address, failed.reason
     );
 

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use weave_common::nicknames::{Nicknames, short_list};
 use weave_common::types::PeerId;
 use weave_common::warnings::{Code, Warning};
+use weave_health::{FaultyPath, HealthStatus};
 use weave_network::PathFault;
 use weave_tunnel::path::probe::BASE_PLPMTU;
 
 use super::report::Report;
 use super::{mesh_ports, service_faults};
-use weave_health::{FaultyPath, HealthStatus};
 
 /// Returns the outages, most severe first.
 fn find(report: &Report) -> Vec<Warning> {
@@ -77,12 +77,11 @@ fn full_networks(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
     let networks = short_list(hosts.into_iter().map(|((network, size), hosts)| {
         format!("{network} (all {size} in use; on {})", short_list(hosts))
     }));
-    Some(Warning::new(
-        Code::NETWORK_FULL,
-        format!("containers cannot start, because a network has no free address: {networks}"),
-        "stop containers that are not needed, or recreate the network with a larger --subnet or \
-         --ip-range",
-    ))
+    let message =
+        format!("containers cannot start, because a network has no free address: {networks}");
+    let remedy = "stop containers that are not needed, or recreate the network with a larger \
+                  --subnet or --ip-range";
+    Some(Warning::new(Code::NETWORK_FULL, message, remedy))
 }
 
 /// Warns about the paths that have `fault`.
@@ -140,7 +139,10 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
         PathFault::Down => Warning::new(
             Code::PATH_DOWN,
             format!("no container traffic gets through between {paths}"),
-            format!("check that both hosts are up, and {check_size}"),
+            format!(
+                "check that both hosts are up and accept UDP port {port} on loopback, and \
+                 {check_size}"
+            ),
         ),
         PathFault::Lossy => Warning::new(
             Code::PATH_LOSSY,

@@ -6,10 +6,10 @@ use weave_common::warnings::{Code, Warning};
 use weave_dns::ListenError;
 use weave_ipam::{IpamState, IpamStatus};
 use weave_mesh::MeshStatus;
-
-use super::report::{MissingFeature, Report};
 use weave_plugin::sockets::SocketStatus;
 use weave_proxy::ProxyStatus;
+
+use super::report::{MissingFeature, Report};
 
 /// Returns the warnings that follow from the sections of a report.
 pub(super) fn of_sections(report: &Report) -> Vec<Warning> {
@@ -35,12 +35,8 @@ pub(super) fn of_sections(report: &Report) -> Vec<Warning> {
 
 pub(super) fn of_missing_feature(feature: &MissingFeature) -> Warning {
     let message = format!("this host lacks {}: {}", feature.name, feature.detail);
-    Warning::new(
-        Code::KERNEL_FEATURE,
-        message,
-        "use a kernel that has this feature",
-    )
-    .about(&feature.name)
+    let remedy = "use a kernel that has this feature";
+    Warning::new(Code::KERNEL_FEATURE, message, remedy).about(&feature.name)
 }
 
 /// Warns that weaveDNS is not listening, unless that is harmless.
@@ -57,22 +53,17 @@ pub(super) fn of_dns(error: &ListenError, is_required: bool) -> Option<Warning> 
         _ => return None,
     };
 
-    let warning = Warning::new(
-        Code::DNS_NOT_LISTENING,
-        format!("weaveDNS is not listening: {error}"),
-        remedy,
-    );
+    let message = format!("weaveDNS is not listening: {error}");
+    let warning = Warning::new(Code::DNS_NOT_LISTENING, message, remedy);
     Some(warning.outage_if(is_required))
 }
 
 /// Warns that containers name the address of the server, which nobody has requested.
 pub(super) fn of_unserved_clients(address: SocketAddr) -> Warning {
     let ip = address.ip();
-    Warning::new(
-        Code::DNS_NOT_LISTENING,
-        format!("a container has the DNS server {ip}, but nothing is listening there"),
-        "remove its `dns` setting, which names don't need, or run `weave launch --dns`",
-    )
+    let message = format!("a container has the DNS server {ip}, but nothing is listening there");
+    let remedy = "remove its `dns` setting, which names don't need, or run `weave launch --dns`";
+    Warning::new(Code::DNS_NOT_LISTENING, message, remedy)
 }
 
 /// Tells the hosts that have joined after a power cut about the members that they have never seen.
@@ -126,27 +117,16 @@ fn proxy_problems(proxy: &ProxyStatus) -> Vec<Warning> {
         let address = &listener.address;
 
         if let Some(error) = &listener.error {
-            problems.push(
-                Warning::new(
-                    Code::LISTEN_FAILED,
-                    format!("the proxy is not listening on {address}: {error}"),
-                    "free the address, fix the TLS files or change the proxy's options; the daemon \
-                 keeps retrying",
-                )
-                .about(address),
-            );
+            let message = format!("the proxy is not listening on {address}: {error}");
+            let remedy = "free the address, fix the TLS files or change the proxy's options; the \
+                          daemon keeps retrying";
+            problems.push(Warning::new(Code::LISTEN_FAILED, message, remedy).about(address));
         }
         if let Some(error) = &listener.stale {
-            problems.push(
-                Warning::new(
-                    Code::PROXY_FAILED,
-                    format!(
-                        "the proxy on {address} is still using its previous certificates: {error}"
-                    ),
-                    "fix the TLS files; they are reloaded when they change",
-                )
-                .about(address),
-            );
+            let message =
+                format!("the proxy on {address} is still using its previous certificates: {error}");
+            let remedy = "fix the TLS files; they are reloaded when they change";
+            problems.push(Warning::new(Code::PROXY_FAILED, message, remedy).about(address));
         }
     }
     problems
@@ -154,14 +134,9 @@ fn proxy_problems(proxy: &ProxyStatus) -> Vec<Warning> {
 
 fn socket_problem(socket: &SocketStatus) -> Option<Warning> {
     let error = socket.error.as_ref()?;
-    Some(
-        Warning::new(
-            Code::LISTEN_FAILED,
-            format!("Docker cannot reach {}: {error}", socket.path),
-            "stop the process that is using this socket",
-        )
-        .about(&socket.path),
-    )
+    let message = format!("Docker cannot reach {}: {error}", socket.path);
+    let remedy = "stop the process that is using this socket";
+    Some(Warning::new(Code::LISTEN_FAILED, message, remedy).about(&socket.path))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use weave_attach::AttachmentReport;
 use weave_catalog::CatalogStatus;
 use weave_common::nicknames::Nicknames;
 use weave_common::types::{NetworkId, PeerId, SegmentId, Vni};
@@ -12,18 +13,16 @@ use weave_common::warnings::{Code, Warning};
 use weave_config::{EffectiveSetting, Rejected, Scope};
 use weave_dns::DnsStatus;
 use weave_gateway::PortStatus;
+use weave_health::HealthStatus;
 use weave_ipam::IpamStatus;
 use weave_linux::link::LinkTraffic;
 use weave_mesh::{MeshStatus, PeerStatus};
 use weave_network::{EndpointStatus, MulticastStatus, TransportStatus};
+use weave_plugin::sockets::SocketStatus;
 use weave_policy::{Flow, PolicyStatus};
+use weave_proxy::ProxyStatus;
 use weave_services::ServiceStatus;
 use weave_tunnel::TunnelStatus;
-
-use weave_attach::AttachmentReport;
-use weave_health::HealthStatus;
-use weave_plugin::sockets::SocketStatus;
-use weave_proxy::ProxyStatus;
 
 /// A snapshot of the daemon's state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,11 +163,8 @@ pub(crate) fn no_password(port: u16) -> Warning {
         "no password is set: any host that can reach TCP port {port} can join the mesh, and \
          container traffic between hosts is not encrypted"
     );
-    Warning::new(
-        Code::NO_PASSWORD,
-        message,
-        "set the same WEAVE_PASSWORD on all hosts",
-    )
+    let remedy = "set the same WEAVE_PASSWORD on all hosts";
+    Warning::new(Code::NO_PASSWORD, message, remedy)
 }
 
 impl SegmentReport {
@@ -238,6 +234,10 @@ pub(crate) mod examples {
     use weave_common::types::Mac;
     use weave_config::{ProxyAddress, Settings};
     use weave_dns::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry};
+    use weave_health::{
+        AddressUsage, Fault, FaultKind, FaultyPath, FullNetwork, LostHost, ServiceHealth,
+        ServiceHost,
+    };
     use weave_ipam::{IpamState, PeerShare, SubnetStatus};
     use weave_linux::link::Traffic;
     use weave_mesh::{ConnectionState, ConnectionStatus, MeshCounters, TargetStatus};
@@ -245,16 +245,12 @@ pub(crate) mod examples {
     use weave_policy::{
         EgressStatus, FlowKey, Gap, Guard, Identity, Mode, Protected, Reason, Verdict, Violations,
     };
+    use weave_proxy::ListenerStatus;
     use weave_services::{BackendStatus, Certainty};
     use weave_tunnel::TunnelPeerStatus;
 
     use super::*;
     use crate::status::{all_warnings, own_warnings};
-    use weave_health::{
-        AddressUsage, Fault, FaultKind, FaultyPath, FullNetwork, LostHost, ServiceHealth,
-        ServiceHost,
-    };
-    use weave_proxy::ListenerStatus;
 
     /// Returns a report whose settings have the password `hunter2`, an invalid MTU and one peer.
     pub(crate) fn report() -> Report {

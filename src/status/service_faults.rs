@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use weave_common::nicknames::{Nicknames, short_list};
 use weave_common::warnings::{Code, Warning};
-
 use weave_health::{Fault, FaultKind, HealthStatus, ServiceHealth, SwarmFault, SwarmFaultKind};
 
 /// The most services that get a warning of their own.
@@ -41,11 +40,9 @@ pub(super) fn warnings(health: &HealthStatus, names: &Nicknames) -> Vec<Warning>
     let shared = shared_names(health);
     if !shared.is_empty() {
         let shared = short_list(shared.into_iter().map(|one| one.description));
-        warnings.push(Warning::new(
-            Code::SERVICE_NAME_SHARED,
-            format!("one name leads to the services of several projects: {shared}"),
-            "rename the service or its alias, or give each project its own network",
-        ));
+        let message = format!("one name leads to the services of several projects: {shared}");
+        let remedy = "rename the service or its alias, or give each project its own network";
+        warnings.push(Warning::new(Code::SERVICE_NAME_SHARED, message, remedy));
     }
     warnings
 }
@@ -118,11 +115,8 @@ fn of_swarm(name: &str, fault: &SwarmFault) -> Warning {
     );
 
     let warning = |problem| {
-        Warning::new(
-            Code::SERVICE_FAILING,
-            format!("{problem}: {subject}"),
-            &remedy,
-        )
+        let message = format!("{problem}: {subject}");
+        Warning::new(Code::SERVICE_FAILING, message, &remedy)
     };
     let warning = match kind {
         SwarmFaultKind::MissingTasks => warning("a service lacks tasks"),
@@ -158,12 +152,9 @@ fn of_container(service: &ServiceHealth, fault: &Fault, names: &Nicknames) -> Wa
         &fault.cause,
     );
     let (problem, remedy) = advice(fault.kind, &fault.container);
-    let warning = Warning::new(
-        Code::SERVICE_FAILING,
-        format!("{problem}: {subject}"),
-        format!("on {example}, {remedy}"),
-    )
-    .about(&service.name);
+    let message = format!("{problem}: {subject}");
+    let remedy = format!("on {example}, {remedy}");
+    let warning = Warning::new(Code::SERVICE_FAILING, message, remedy).about(&service.name);
     warning.outage_if(service.has_outage())
 }
 
@@ -224,9 +215,10 @@ fn subject(name: &str, extent: &str, cause: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weave_health::ServiceNetwork;
+
     use super::*;
     use crate::status::report::examples;
-    use weave_health::ServiceNetwork;
 
     fn warnings_of(services: impl IntoIterator<Item = ServiceHealth>) -> Vec<Warning> {
         let mut report = examples::report();

@@ -27,7 +27,7 @@ use weave_datapath::{
 use weave_linux::fdb::{FdbEntry, OnMove};
 use weave_linux::netlink::Netlink;
 use weave_linux::netns::NetNs;
-use weave_transport::vxlan_probe::{ProbeResult, Target, VxlanProbes};
+use weave_transport::vxlan_probe::{ProbeResult, Report, Target, VxlanProbes};
 
 const BROADCAST: Mac = Mac::new([0xff; 6]);
 
@@ -625,8 +625,15 @@ async fn probes_detect_vxlan_state() {
         };
         probes[at].set([(peers[other], target)].into());
     }
-    let is_good = |result: ProbeResult| {
-        result.alive_since.is_some() && result.full_size && result.intact_since.is_some()
+    let is_good = |report| {
+        matches!(
+            report,
+            Report::Result(ProbeResult {
+                alive_since: Some(_),
+                full_size: true,
+                intact_since: Some(_)
+            })
+        )
     };
     let mut good = [false; 2];
     while good != [true; 2] {
@@ -638,7 +645,8 @@ async fn probes_detect_vxlan_state() {
     wait_for("the failure is detected", || {
         verify(1);
         let (at, result) = results.recv_timeout(QUIET_PERIOD).ok()?;
-        (at == 1 && result.alive_since.is_none()).then_some(())
+        (at == 1 && matches!(result, Report::Result(one) if one.alive_since.is_none()))
+            .then_some(())
     });
 }
 

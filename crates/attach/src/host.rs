@@ -10,11 +10,11 @@ use weave_docker::address_pools::BUILTIN_IPAM_DRIVER;
 use weave_docker::engine::{Network, found, parse_address};
 use weave_linux::interfaces;
 use weave_network::{AddressSpec, NetworkSpec, Pool};
+use weave_plugin::sharing::SharingResolver;
 
 use super::record::{Attachment, DockerNetwork, HOST};
 use super::target::Target;
 use super::{AttachError, Shared, refused};
-use weave_plugin::sharing::SharingResolver;
 
 impl Shared {
     /// Gives the host an address for each target, or one in the default subnet if there is none.

@@ -343,11 +343,9 @@ impl Shared {
         match &done {
             Ok(()) => self.deps.warnings.clear(COMMIT_SUBJECT),
             Err(error) => {
-                let warning = Warning::new(
-                    Code::ATTACH_FAILED,
-                    error.to_string(),
-                    "the daemon retries every second",
-                );
+                let message = error.to_string();
+                let remedy = "the daemon retries every second";
+                let warning = Warning::new(Code::ATTACH_FAILED, message, remedy);
                 self.deps.warnings.set(COMMIT_SUBJECT, warning);
             }
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use sha2::{Digest, Sha256};
 use weave_common::labels::{COMPOSE_PROJECT, COMPOSE_SERVICE};
 use weave_common::types::PeerId;
-use weave_mesh::Records;
+use weave_mesh::{Availability, Presence, Records};
 use weave_network::record::{EndpointRecord, Record};
 
 use crate::prefixes::Prefixes;
@@ -99,20 +99,27 @@ impl Listing {
         endpoint.ipv4.filter(|_| is_on_segment)
     }
 
-    /// Removes those containers of `stopped` hosts whose labels a ready container of another host has.
+    /// Removes the containers of unresponsive hosts that have a replica with a better [`Availability`].
     ///
-    /// Nothing shows whether a stopped host is still running. Its container is better than no
-    /// route, but must not take a share of the requests from one that is known to work.
-    pub(crate) fn prefer_replicas_to(&mut self, stopped: &BTreeSet<PeerId>) {
-        let mut replicated = BTreeSet::new();
+    /// The others stay, because a proxy skips the unready ones by itself, and needs longer to reload
+    /// than a host's daemon does to restart.
+    pub(crate) fn prefer_available_replicas(&mut self, presences: &BTreeMap<PeerId, Presence>) {
+        if presences.values().all(|one| *one < Presence::Suspected) {
+            return;
+        }
+        let availability =
+            |listed: &Listed| Availability::new(presences[&listed.owner], listed.entry.is_ready());
+
+        let mut best = BTreeMap::new();
         for listed in self.containers.values() {
-            if !stopped.contains(&listed.owner) && listed.entry.is_ready() {
-                replicated.insert(listed.entry.labels.clone());
-            }
+            let own = availability(listed);
+            let best = best.entry(listed.entry.replica_key()).or_insert(own);
+            *best = own.min(*best);
         }
 
         self.containers.retain(|_, listed| {
-            !stopped.contains(&listed.owner) || !replicated.contains(&listed.entry.labels)
+            presences[&listed.owner] < Presence::Suspected
+                || availability(listed) == best[&listed.entry.replica_key()]
         });
     }
 

@@ -99,6 +99,14 @@ impl Entry {
         !self.is_paused && matches!(self.health, None | Some(Health::Healthy))
     }
 
+    /// Returns what replicas have in common: their labels, and their Compose or swarm service.
+    pub(crate) fn replica_key(&self) -> (LabelMap, Option<(String, String)>) {
+        // Swarm names a task `SERVICE.SLOT.TASK`.
+        let task = self.name.split_once('.');
+        let swarm = task.map(|(service, _)| (String::new(), service.to_owned()));
+        (self.labels.clone(), self.compose.clone().or(swarm))
+    }
+
     /// Returns Docker's word for the container's state.
     pub(crate) fn status(&self) -> &'static str {
         if self.is_paused { "paused" } else { "running" }

@@ -153,15 +153,13 @@ impl Table {
 
         let mut listing = Listing::new(network.clone());
         let mut missing = BTreeSet::new();
-        let mut stopped = BTreeSet::new();
+        let mut presences = BTreeMap::new();
         for (host, catalog) in self.all(Kind::CATALOG) {
-            if catalog.presence == Presence::Failed {
-                if !self.stopped.contains(&host) {
-                    continue;
-                }
-                stopped.insert(host);
+            if catalog.presence == Presence::Failed && !self.stopped.contains(&host) {
+                continue;
             }
-            if catalog.presence >= Presence::Missing {
+            presences.insert(host, catalog.presence);
+            if catalog.presence >= Presence::Missing && !catalog.presence.is_current() {
                 missing.insert(host);
             }
             let endpoints = self.hosts[&host].get(&Kind::ENDPOINT);
@@ -171,9 +169,7 @@ impl Table {
         if !missing.is_empty() {
             self.remove_superseded(&mut listing, &missing);
         }
-        if !stopped.is_empty() {
-            listing.prefer_replicas_to(&stopped);
-        }
+        listing.prefer_available_replicas(&presences);
 
         // A host without the option publishes nothing, but advertises its network anyway.
         for (host, networks) in self.all(Kind::NETWORK) {
@@ -210,7 +206,7 @@ impl Table {
 
     /// Ends or shortens the wait for a host whose catalog has arrived.
     fn handle_delivered(&mut self, host: PeerId, presence: Presence, now: Instant) {
-        if matches!(presence, Presence::Reachable | Presence::Unconfirmed) {
+        if presence.is_current() || presence == Presence::Unconfirmed {
             self.awaited.remove(&host);
         } else if let Some(deadline) = self.awaited.get_mut(&host) {
             *deadline = (now + CONNECT_TIMEOUT).min(*deadline);

@@ -39,6 +39,13 @@ pub enum TaskState {
     Paused,
 }
 
+impl TaskState {
+    /// Returns whether a container in this state should get new clients.
+    pub fn is_ready(self) -> bool {
+        self == Self::Ready
+    }
+}
+
 /// Returns the slot in the name of a task, `SERVICE.SLOT.TASK`. The task of a global service has
 /// the ID of its node there, and no slot.
 pub fn slot_number(task: &str) -> Option<u32> {

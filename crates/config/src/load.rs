@@ -6,13 +6,13 @@ use std::path::Path;
 
 use figment::Figment;
 use serde::{Deserialize, Serialize};
+use weave_common::paths::Paths;
 
 use super::layer::{self, Layer};
 use super::settings::{
     self, EXTRA_ARGS, MAY_BE_EMPTY, PASSWORD, PASSWORD_FILE, Setting, Settings, Shape,
 };
 use super::{PasswordState, STORED_PASSWORD, Source, daemon_flags, password, quoting, retired};
-use weave_common::paths::Paths;
 
 /// Maximum number of list entries per setting and source.
 const MAX_LIST: usize = 256;

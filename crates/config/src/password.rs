@@ -5,10 +5,10 @@ use std::path::Path;
 use std::string::FromUtf8Error;
 
 use thiserror::Error;
+use weave_common::paths::Paths;
 use weave_common::types::Secret;
 
 use super::file::{FileError, read_small};
-use weave_common::paths::Paths;
 
 /// File in which `weave launch` stores the password, because `docker plugin inspect` shows all
 /// settings.

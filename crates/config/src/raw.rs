@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_common::paths::Paths;
+
 use super::settings::{self, EXTRA_ARGS, MAY_BE_EMPTY, Setting, Shape};
 use super::{Rejected, Settings, daemon_flags, quoting, retired, values};
-use weave_common::paths::Paths;
 
 const PASSWORD: &str = "WEAVE_PASSWORD";
 const PASSWORD_FILE: &str = "WEAVE_PASSWORD_FILE";

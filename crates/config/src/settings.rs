@@ -8,6 +8,8 @@ use std::time::Duration;
 use ipnet::{IpNet, Ipv4Net};
 use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
+use weave_common::docker_socket::DockerSocket;
+use weave_common::peer_address::PeerAddress;
 use weave_common::port_range::PortRange;
 use weave_common::types::{DnsName, Secret};
 
@@ -15,8 +17,6 @@ use super::values::{
     self, DnsMode, LegacySocket, Scope, Show, any, named, number, parsed, some, switch,
 };
 use super::{AllocationInit, ControlPort, LogFilter, PasswordState, ProxyAddress, Source};
-use weave_common::docker_socket::DockerSocket;
-use weave_common::peer_address::PeerAddress;
 
 /// The defaults of `weave launch` and `weave daemon`. These settings are unset in a plugin that was
 /// installed with `docker plugin install`.

@@ -4,7 +4,6 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
 use proptest::prelude::*;
-
 use weave_common::paths::Paths;
 
 use super::settings::{EXTRA_ARGS, MAY_BE_EMPTY, SETTINGS};

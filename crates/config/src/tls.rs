@@ -58,8 +58,9 @@ impl Settings {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weave_common::paths::Paths;
+
+    use super::*;
 
     fn source(line: &str) -> TlsSource {
         let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();

@@ -12,13 +12,13 @@ use clap::ValueEnum;
 use ipnet::{IpNet, Ipv4Net};
 use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
+use weave_common::docker_socket::DockerSocket;
+use weave_common::peer_address::PeerAddress;
+use weave_common::peer_address::port_number;
 use weave_common::port_range::PortRange;
 use weave_common::types::{DnsName, ParseError, Secret};
 
 use super::{AllocationInit, ControlPort, ProxyAddress};
-use weave_common::docker_socket::DockerSocket;
-use weave_common::peer_address::PeerAddress;
-use weave_common::peer_address::port_number;
 
 /// Default IP allocation range.
 pub(super) const DEFAULT_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 32, 0, 0), 12);

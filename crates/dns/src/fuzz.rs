@@ -99,6 +99,7 @@ fn zone() -> Zone {
         names: name.parse().into_iter().collect(),
     });
     let registration = Registration {
+        is_unready: false,
         container: None,
         bindings: bindings.into(),
     };

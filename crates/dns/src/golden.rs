@@ -8,6 +8,7 @@ use super::record::{Binding, Registration};
 #[test]
 fn record() {
     let registration = Registration {
+        is_unready: true,
         container: Some("c1".to_owned()),
         bindings: vec![Binding {
             segment: Some(SegmentId::of_name("web")),

@@ -30,6 +30,8 @@ pub(super) struct Registration {
     pub(super) container: Option<String>,
     /// The container's names on each network.
     pub(super) bindings: Vec<Binding>,
+    /// Whether the container is starting, unhealthy, paused or stopping.
+    pub(super) is_unready: bool,
 }
 
 impl Registration {
@@ -50,6 +52,7 @@ pub(super) struct RegistrationRef<'a> {
     #[serde(borrow)]
     pub(super) container: Option<&'a str>,
     pub(super) bindings: Vec<BindingRef<'a>>,
+    pub(super) is_unready: bool,
 }
 
 /// A [`Binding`] of a [`RegistrationRef`].
@@ -84,6 +87,7 @@ mod tests {
         ) {
             let record = Registration {
                 container,
+                is_unready: true,
                 bindings: vec![Binding {
                     segment: segment.map(|name| SegmentId::of_name(&name)),
                     addresses,
@@ -104,6 +108,7 @@ mod tests {
         let registered = (
             None::<String>,
             vec![(None::<String>, Vec::<IpAddr>::new(), vec!["foo"])],
+            false,
         );
         let mut value = codec::encode(FORMAT_VERSION, &registered).to_vec();
         assert!(Registration::decode(&value).is_ok());

@@ -121,9 +121,9 @@ impl Monitor {
                 gateway_range(*version)
             )
         });
-        let remedy = "check `sysctl net.ipv4.ip_forward net.ipv6.conf.all.forwarding`, allow that range \
-                      in DOCKER-USER and the other forwarding rules, and exempt it from a VPN's \
-                      routes; to shield a metadata service, block only its address";
+        let remedy = "check `sysctl net.ipv4.ip_forward net.ipv6.conf.all.forwarding`, allow that \
+                      range in DOCKER-USER and the other forwarding rules, and exempt it from a \
+                      VPN's routes; to shield a metadata service, block only its address";
         let warning = combine(Code::FORWARDING_BLOCKED, blocked, remedy);
         warnings.note("gateway firewall", warning.map(Warning::outage));
     }

@@ -620,11 +620,9 @@ impl<P: Fn(Kind, Records)> Worker<P> {
     /// Warns that an update was skipped, and returns a failure for every gateway.
     fn report_unknown_addresses(&self, error: &io::Error) -> Failures {
         let reason = format!("cannot list the host's addresses: {error}");
-        let warning = Warning::new(
-            Code::GATEWAY_FAILED,
-            format!("failed to update the gateways: {reason}"),
-            "raise the daemon's limit on open files; the daemon keeps retrying",
-        );
+        let message = format!("failed to update the gateways: {reason}");
+        let remedy = "raise the daemon's limit on open files; the daemon keeps retrying";
+        let warning = Warning::new(Code::GATEWAY_FAILED, message, remedy);
         self.dependencies.warnings.set(GATEWAYS_SUBJECT, warning);
 
         let state = self.shared.state.lock();

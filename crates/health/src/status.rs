@@ -52,7 +52,8 @@ pub struct ServiceHealth {
 pub struct ServiceHost {
     /// The host.
     pub peer: PeerId,
-    /// Whether the host is reachable. If not, the numbers are the last that it reported.
+    /// Whether the host and its containers are reachable from here. If not, the numbers are the
+    /// last that it reported.
     pub reachable: bool,
     /// The number of containers that run, or should.
     pub containers: u32,

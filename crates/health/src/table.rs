@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use tracing::info;
 use weave_common::types::PeerId;
-use weave_mesh::{Kind, MeshEvent, Presence, Records};
+use weave_mesh::{Availability, Kind, MeshEvent, Presence, Records};
 use weave_network::PathFault;
 
 use super::placement::{MAX_SERVICES, Placement};
@@ -357,7 +357,7 @@ fn service(name: &[u8], placements: Vec<(PeerId, Presence, Placement)>) -> Servi
         if placement.containers > 0 {
             service.hosts.push(ServiceHost {
                 peer,
-                reachable: presence == Presence::Reachable,
+                reachable: Availability::new(presence, true).can_serve(),
                 containers: placement.containers,
                 ready: placement.ready,
                 crashing: placement.crashing,

@@ -80,11 +80,9 @@ fn shareable(own: &[Warning]) -> Vec<Warning> {
 
     if warnings.len() > MAX_WARNINGS {
         warnings.truncate(MAX_WARNINGS - 1);
-        warnings.push(Warning::new(
-            Code::MORE_WARNINGS,
-            "there are more warnings than a host can report",
-            "run `weave status` there",
-        ));
+        let message = "there are more warnings than a host can report";
+        let remedy = "run `weave status` there";
+        warnings.push(Warning::new(Code::MORE_WARNINGS, message, remedy));
     }
     warnings
 }

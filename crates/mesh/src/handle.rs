@@ -149,6 +149,12 @@ impl Mesh {
         self.lock().state.handle_silent(peers);
     }
 
+    /// Sets the peers that container traffic does not seem to reach. Their replicas become
+    /// [suspected](super::Presence::Suspected).
+    pub fn set_suspected(&self, peers: BTreeSet<PeerId>) {
+        self.change(|shell| shell.state.handle_suspected(peers));
+    }
+
     /// Sends a best-effort unicast message, relayed by other peers if necessary. The message is
     /// dropped if the peer is unreachable.
     ///

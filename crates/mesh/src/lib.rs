@@ -15,6 +15,7 @@
 mod absent;
 mod action;
 pub mod addresses;
+mod availability;
 mod cache;
 pub mod codec;
 mod config;
@@ -58,6 +59,7 @@ use weave_common::nicknames::Nicknames;
 use weave_common::types::PeerId;
 use weave_common::warnings::Warning;
 
+pub use self::availability::Availability;
 pub use self::cache::CacheWrite;
 pub use self::config::MeshConfig;
 pub use self::events::MeshEvents;
@@ -152,6 +154,14 @@ impl Kind {
                 | Self::LEAVING
         )
     }
+
+    /// Returns whether the records describe replicas, among which clients choose by [`Availability`].
+    fn describes_replicas(self) -> bool {
+        matches!(
+            self,
+            Self::NAME | Self::GATEWAY | Self::BACKEND | Self::CATALOG | Self::PLACEMENT
+        )
+    }
 }
 
 /// Identifies a record among the records of its owner.
@@ -186,10 +196,24 @@ pub enum Presence {
     /// The host is unreachable, and may be restarting its daemon. The records are only a fallback.
     #[default]
     Missing,
+    /// The records are current, but container traffic does not seem to reach the host from here. That
+    /// may be wrong, so it must only steer new connections. Only the records of replicas have this
+    /// presence and the next.
+    Suspected,
+    /// The records are not current, and container traffic does not seem to reach the host either.
+    Overdue,
     /// The host has been unreachable for [`FAILURE_TIMEOUT`], or its containers stopped responding
     /// before its daemon did. If it has returned with a new daemon, that has not published records
     /// of this kind yet.
     Failed,
+}
+
+impl Presence {
+    /// Returns whether the host is reachable in the mesh, and its running daemon has published the
+    /// records.
+    pub fn is_current(self) -> bool {
+        matches!(self, Self::Reachable | Self::Suspected)
+    }
 }
 
 /// An event that the mesh delivers to its subscribers.

@@ -34,6 +34,8 @@ pub(super) struct Peers {
     failed_records: BTreeSet<(PeerId, Kind)>,
     /// The peers whose containers do not respond. No restart of a daemon causes that.
     silent: BTreeSet<PeerId>,
+    /// The peers that container traffic does not seem to reach at the moment.
+    suspected: BTreeSet<PeerId>,
     forgotten_at: BTreeMap<PeerId, Instant>,
     /// The peers that were reported as excluded, and have not been reachable since.
     excluded: BTreeSet<PeerId>,
@@ -52,6 +54,12 @@ impl Peers {
     pub(super) fn presence(&self, peer: PeerId, kind: Kind, is_stale: bool) -> Presence {
         if self.has_failed(peer) || (is_stale && self.failed_records.contains(&(peer, kind))) {
             Presence::Failed
+        } else if kind.describes_replicas() && self.suspected.contains(&peer) {
+            if self.is_reachable(peer) && !is_stale {
+                Presence::Suspected
+            } else {
+                Presence::Overdue
+            }
         } else if !self.is_reachable(peer) {
             Presence::Missing
         } else if is_stale {
@@ -71,6 +79,13 @@ impl Peers {
 
     pub(super) fn set_silent(&mut self, peers: BTreeSet<PeerId>) {
         self.silent = peers;
+    }
+
+    /// Replaces the suspected peers, and returns those for which that is a change.
+    pub(super) fn set_suspected(&mut self, peers: BTreeSet<PeerId>) -> BTreeSet<PeerId> {
+        let changed = &self.suspected ^ &peers;
+        self.suspected = peers;
+        changed
     }
 
     /// Ends the failure of a peer that has returned, except for its records of the `stale` kinds.

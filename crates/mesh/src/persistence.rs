@@ -177,11 +177,9 @@ fn unwritable(state: &PersistentState, error: &StoreError) -> Warning {
         Warning::new(Code::STATE_UNWRITABLE, what, remedy)
     } else {
         let what = format!("failed to store the list of known hosts and removed hosts: {error}");
-        Warning::new(
-            Code::STATE_UNWRITABLE,
-            what,
-            "free up disk space, or make the directory writable; the daemon keeps retrying",
-        )
+        let remedy =
+            "free up disk space, or make the directory writable; the daemon keeps retrying";
+        Warning::new(Code::STATE_UNWRITABLE, what, remedy)
     }
 }
 

@@ -60,14 +60,13 @@ impl Problems {
 
         for (host, (at, reason)) in &self.refused {
             if *at + RETENTION > now {
+                let message = format!("connection from {host} was refused: {reason}");
+                let remedy = "if that host should be in the mesh, run `weave status` on it and \
+                              compare its settings with this host's";
                 warnings.push(
-                    Warning::new(
-                        Code::HOST_REFUSED,
-                        format!("connection from {host} was refused: {reason}"),
-                        "if that host should be in the mesh, run `weave status` on it and compare its \
-                     settings with this host's",
-                    ).about(host)
-                    .symptom(),
+                    Warning::new(Code::HOST_REFUSED, message, remedy)
+                        .about(host)
+                        .symptom(),
                 );
             }
         }

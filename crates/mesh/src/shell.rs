@@ -553,7 +553,8 @@ impl Shell {
         match membership.unproven() {
             Some(reason) if !has_password => {
                 let what = format!(
-                    "cannot prove this host's swarm membership, so all other hosts are rejected: {reason}"
+                    "cannot prove this host's swarm membership, so all other hosts are rejected: \
+                     {reason}"
                 );
                 let remedy =
                     "check this node's state with `docker info`; the daemon keeps retrying";

@@ -165,7 +165,8 @@ impl StatusView<'_> {
                 "these hosts have not yet learned of the latest removal or password change, and \
                  may still admit removed hosts: {hosts}"
             ),
-            "they learn of it when they reconnect; if one is gone for good, remove it with `weave remove`",
+            "they learn of it when they reconnect; if one is gone for good, remove it with `weave \
+             remove`",
         ).about("pending").local())
     }
 
@@ -184,15 +185,14 @@ impl StatusView<'_> {
 
     fn diverged_warning(&self) -> Option<Warning> {
         let hosts = self.names(self.members.roster.diverged())?;
-        Some(Warning::new(
-            Code::MESH_SPLIT,
-            format!(
-                "the mesh has split, because its two sides have accepted conflicting removals; \
-                 the other side includes: {hosts}"
-            ),
-            "launch the hosts of one side with the WEAVE_PASSWORD that `weave password` prints on \
-             the other, and repeat the removals that `weave status` no longer lists",
-        ).outage())
+        let message = format!(
+            "the mesh has split, because its two sides have accepted conflicting removals; the \
+             other side includes: {hosts}"
+        );
+        let remedy = "launch the hosts of one side with the WEAVE_PASSWORD that `weave password` \
+                      prints on the other, and repeat the removals that `weave status` no longer \
+                      lists";
+        Some(Warning::new(Code::MESH_SPLIT, message, remedy).outage())
     }
 
     /// Returns a short list of the peers' names, or `None` if there are no peers.
@@ -240,11 +240,8 @@ impl StatusView<'_> {
         if !failures.is_empty() {
             let remedy = "check this host's name server and the names, or replace the list of \
                           hosts with `weave launch HOST...`";
-            warnings.push(Warning::new(
-                Code::HOSTNAME_UNRESOLVED,
-                short_list(failures),
-                remedy,
-            ));
+            let message = short_list(failures);
+            warnings.push(Warning::new(Code::HOSTNAME_UNRESOLVED, message, remedy));
         }
         warnings
     }

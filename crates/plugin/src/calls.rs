@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::spans;
 use bytes::Bytes;
 use hyper::StatusCode;
 use serde::de::DeserializeOwned;
@@ -18,6 +17,7 @@ use weave_dns::Interceptor;
 use weave_docker::engine::Engine;
 use weave_gateway::Gateways;
 use weave_ipam::{Ipam, Pool};
+use weave_labels::workloads::Workloads;
 use weave_network::Networks;
 use weave_policy::Enforcer;
 
@@ -27,7 +27,7 @@ use super::handover::{FailedWaits, STOP_TIMEOUT, SwarmTasks};
 use super::scope::ScopeSelector;
 use super::{network_spec, wire};
 use crate::fixed_owners::FixedOwners;
-use weave_labels::workloads::Workloads;
+use crate::spans;
 
 /// Timeout for a call.
 ///
@@ -327,10 +327,10 @@ mod tests {
     use proptest::prelude::*;
     use weave_common::paths::Paths;
     use weave_common::store::Store;
+    use weave_labels::container_files::ContainerFiles;
 
     use super::*;
     use crate::tests::doubles::{self, IpamGuard, NetworksGuard};
-    use weave_labels::container_files::ContainerFiles;
 
     const METHODS: [&str; 19] = [
         "Plugin.Activate",

@@ -8,7 +8,6 @@ use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
 use weave_docker::engine::{Engine, EngineError, Network, found};
 use weave_ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
-
 use weave_labels::keys::MULTICAST_OPTION;
 
 /// The driver of the `weave` network. It is a legacy plugin, because only those can provide local

@@ -15,6 +15,9 @@ use tokio::time::{Instant, timeout_at};
 use tracing::warn;
 use weave_common::types::{EndpointId, Mac, NetworkId};
 use weave_docker::engine::parse_version;
+use weave_labels::endpoint_config::MAC_OPTION;
+use weave_labels::keys::MULTICAST_OPTION;
+use weave_labels::workloads::Joining;
 use weave_network::{Attachment, EndpointSpec, NetworkError};
 
 use super::calls::Drivers;
@@ -23,9 +26,6 @@ use super::error::{CallError, in_field, invalid};
 use super::network_spec::{self, string_options};
 use super::sharing::SharingResolver;
 use super::wire;
-use weave_labels::endpoint_config::MAC_OPTION;
-use weave_labels::keys::MULTICAST_OPTION;
-use weave_labels::workloads::Joining;
 
 /// Default prefix of interface names in containers.
 ///

@@ -10,12 +10,11 @@ use weave_common::labels::ContainerLabels;
 use weave_common::types::{NetworkId, parse_bool};
 use weave_docker::engine::{Engine, EngineError, parse_version};
 use weave_gateway::{MIN_EGRESS_ENGINE, Restriction};
-use weave_network::Networks;
-use weave_policy::EGRESS;
-
 use weave_labels::container_files::StoredContainer;
 use weave_labels::keys::TRUSTED;
 use weave_labels::workloads::Workloads;
+use weave_network::Networks;
+use weave_policy::EGRESS;
 
 /// Timeout for each request to Docker. A plugin call has time for several.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -9,15 +9,15 @@ use weave_common::types::{NetworkId, ParseError};
 use weave_docker::engine::EngineError;
 use weave_gateway::{LabelError, NoGateway};
 use weave_ipam::IpamError;
+use weave_labels::fixed_ip::{FIXED_IP, InvalidFixedIp};
+use weave_labels::keys::UnknownKey;
+use weave_labels::workloads::Unidentified;
 use weave_linux::interfaces::InterfaceAddress;
 use weave_network::{AddressUser, NetworkError};
 use weave_policy::AdmitError;
 
 use super::egress::Unenforceable;
 use super::handover::Rival;
-use weave_labels::fixed_ip::{FIXED_IP, InvalidFixedIp};
-use weave_labels::keys::UnknownKey;
-use weave_labels::workloads::Unidentified;
 
 /// An error from handling a plugin call.
 #[derive(Debug, Error)]

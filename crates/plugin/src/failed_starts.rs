@@ -25,7 +25,6 @@ use weave_common::types::{EndpointId, NetworkId};
 use weave_common::warnings::{Code, Warning, Warnings};
 use weave_docker::engine::{Engine, EngineError, found, parse_version};
 use weave_docker::mirror::Containers;
-
 use weave_labels::container_files::ContainerFiles;
 use weave_labels::starting::{Connection, StartingContainer};
 

@@ -20,13 +20,13 @@ use weave_common::swarm::slot_number;
 use weave_common::types::{EndpointId, NetworkId, SegmentId};
 use weave_docker::engine::found;
 use weave_ipam::{AddressRequest, AddressSpace, IpamError};
+use weave_labels::fixed_ip::{self, FIXED_IP, FixedIps, InvalidFixedIp};
+use weave_labels::unstarted_tasks::UnstartedTask;
 
 use super::calls::Drivers;
 use super::error::FixedIpError;
 use super::handover::{NEWS_TIMEOUT, Rival, STOP_TIMEOUT};
 use crate::fixed_owners::Ownership;
-use weave_labels::fixed_ip::{self, FIXED_IP, FixedIps, InvalidFixedIp};
-use weave_labels::unstarted_tasks::UnstartedTask;
 
 /// Interval between a waiting task's attempts to claim its address.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -9,13 +9,13 @@ use weave_common::subnet::overlap;
 use weave_docker::address_pools::UNSPECIFIED_SUBNET_SINCE;
 use weave_docker::engine::parse_version;
 use weave_ipam::{AddressRequest, AddressSpace, Pool, PoolRequest};
+use weave_labels::keys::{self, Place};
 use weave_linux::interfaces::{self, InterfaceAddress};
 
 use super::calls::{CALL_TIMEOUT, Drivers};
 use super::error::{CallError, invalid};
 use super::network_spec::string_options;
 use super::wire;
-use weave_labels::keys::{self, Place};
 
 /// The name of [`AddressSpace::Local`].
 const LOCAL_SPACE: &str = "weavelocal";

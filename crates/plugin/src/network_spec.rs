@@ -10,13 +10,13 @@ use weave_common::types::{self, NetworkId, ParseError};
 use weave_docker::engine;
 use weave_gateway::GATEWAY;
 use weave_ipam::pools::NAME_OPTION;
+use weave_labels::keys::{self, DNS_OPTION, MULTICAST_OPTION, PRUNE_OPTION, Place, UnknownKey};
 use weave_network::{
     AccessOptions, NetworkError, NetworkOptions, NetworkSpec, Pool, Sharing, VNI_OPTION,
 };
 use weave_policy::{ALLOW, AUDIT, Rules};
 
 use super::wire;
-use weave_labels::keys::{self, DNS_OPTION, MULTICAST_OPTION, PRUNE_OPTION, Place, UnknownKey};
 
 /// The key under which the Engine puts the user's `--opt` values (libnetwork
 /// `netlabel.GenericData`).

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::socket_file::{SocketError, SocketFile};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::{Stream, StreamExt};
 use hyper::{StatusCode, header};
@@ -19,6 +18,7 @@ use weave_common::http_server;
 
 use super::calls::Calls;
 use super::wire::CONTENT_TYPE;
+use crate::socket_file::{SocketError, SocketFile};
 
 /// Maximum size of a request body, in bytes. Docker's requests are a few kilobytes, or more with
 /// many published ports.

@@ -156,11 +156,9 @@ impl ScopeSelector {
             _ => "has left its swarm; its networks are still global",
         };
 
-        Some(Warning::new(
-            Code::SCOPE_OUTDATED,
-            format!("this engine {change} (WEAVE_SCOPE=auto)"),
-            "disable and enable the plugin to change the scope",
-        ))
+        let message = format!("this engine {change} (WEAVE_SCOPE=auto)");
+        let remedy = "disable and enable the plugin to change the scope";
+        Some(Warning::new(Code::SCOPE_OUTDATED, message, remedy))
     }
 
     /// Waits until the plugin must exit to change its scope. Docker restarts a managed plugin that

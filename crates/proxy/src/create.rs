@@ -7,11 +7,11 @@ use std::net::Ipv4Addr;
 use serde_json::{Map, Value, json};
 use weave_config::Settings;
 use weave_dns::{SEARCH_FIRST, search_domains};
+use weave_labels::keys::MULTICAST_OPTION;
 
 use super::fields::{append, field_mut, key, list_field, object_field, object_mut, text_field};
 use super::hostname::hostname;
 use super::links::{BRIDGE, Link};
-use weave_labels::keys::MULTICAST_OPTION;
 
 /// The network names that clients send when the user has specified no network.
 pub(super) const DEFAULT_NETWORK_MODES: [&str; 3] = ["", "default", "bridge"];

@@ -7,10 +7,10 @@ use ipnet::IpNet;
 use weave_docker::engine::{Engine, Network, found};
 use weave_ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
 use weave_network::AddressSpec;
+use weave_plugin::default_network::{self, LEGACY_DRIVERS, name_of_subnet};
 
 use super::ApiError;
 use super::create::Placement;
-use weave_plugin::default_network::{self, LEGACY_DRIVERS, name_of_subnet};
 
 /// Returns a placement for each of `specs`, creating networks as needed. The first is the
 /// container's primary network.

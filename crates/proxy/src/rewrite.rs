@@ -15,11 +15,11 @@ use tracing::{debug, warn};
 use weave_common::paths::Paths;
 use weave_config::Settings;
 use weave_docker::engine::{Engine, EngineError, found, parse_version};
+use weave_plugin::default_network;
 
 use super::create::Placement;
 use super::links::{Link, without_link};
 use super::{ApiError, create, inspect, networks, selection, start};
-use weave_plugin::default_network;
 
 /// First API version in which `start` has no body.
 const START_WITHOUT_BODY: (u16, u16) = (1, 24);

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use tracing::debug;
 use weave_common::swarm::{Service, ServiceId, TaskState};
 use weave_common::types::{EndpointId, NetworkId, PeerId};
-use weave_mesh::{Index, Kind, MeshEvent, Presence, Records};
+use weave_mesh::{Availability, Index, Kind, MeshEvent, Presence, Records};
 use weave_network::record::Record;
 
 use super::record::{Backend, DOWN, MANAGER};
@@ -39,8 +39,7 @@ type NetworkVip = (NetworkId, Ipv4Addr);
 struct Task {
     peer: PeerId,
     certainty: Certainty,
-    /// Whether its host has [failed](Presence::Failed).
-    has_failed: bool,
+    presence: Presence,
     backend: Backend,
 }
 
@@ -417,19 +416,15 @@ impl LoadBalancer {
         find(|peer| peer.is_manager).or_else(|| find(|_| true))
     }
 
-    /// Computes a service's backend set on one network from the tasks with the highest certainty.
-    ///
-    /// A host that is unreachable or has not confirmed its tasks may only be restarting its daemon,
-    /// so its tasks are used as a last resort, before those of a failed host.
+    /// Computes a service's backend set on one network from the tasks with the best [`Availability`].
     fn backend_set(&self, network: &NetworkId, service: &ServiceId) -> BackendSet {
         let mut set = BackendSet::default();
-        let mut ready_by_certainty: BTreeMap<(Certainty, bool), BTreeSet<Ipv4Addr>> =
-            BTreeMap::new();
+        let mut ready_by_rank: BTreeMap<_, BTreeSet<Ipv4Addr>> = BTreeMap::new();
         let mut paused = BTreeSet::new();
 
         for Task {
             certainty,
-            has_failed,
+            presence,
             backend,
             ..
         } in self.tasks(service)
@@ -440,8 +435,8 @@ impl LoadBalancer {
 
             let group = match (backend.state, certainty) {
                 (_, Certainty::Abandoned) => &mut set.abandoned,
-                (TaskState::Ready, _) => ready_by_certainty
-                    .entry((certainty, has_failed))
+                (TaskState::Ready, _) => ready_by_rank
+                    .entry((Availability::new(presence, true), certainty))
                     .or_default(),
                 (TaskState::Paused, _) => &mut paused,
                 (TaskState::Stopping, Certainty::Confirmed) => &mut set.stopping,
@@ -450,8 +445,8 @@ impl LoadBalancer {
             group.insert(backend.address);
         }
 
-        set.ready = match ready_by_certainty.pop_first() {
-            Some((_, most_certain)) => most_certain,
+        set.ready = match ready_by_rank.pop_first() {
+            Some((_, best)) => best,
             // Most pauses are short (`docker commit`, backups), so waiting beats being refused.
             None => paused,
         };
@@ -483,17 +478,24 @@ impl LoadBalancer {
             };
 
             let certainty = match (found.host.task_presence, is_down(&backend.node)) {
-                (Presence::Reachable, false) => Certainty::Confirmed,
+                // A suspicion must not end connections, as abandoning a task does.
+                (Presence::Reachable | Presence::Suspected, false) => Certainty::Confirmed,
                 // The host's daemon outlives its engine and keeps advertising stale tasks.
-                (Presence::Reachable, true) | (Presence::Unconfirmed, _) => Certainty::Remembered,
-                (Presence::Missing | Presence::Failed, false) => Certainty::Unreachable,
+                (Presence::Reachable | Presence::Suspected, true) | (Presence::Unconfirmed, _) => {
+                    Certainty::Remembered
+                }
+                (Presence::Missing | Presence::Overdue | Presence::Failed, false) => {
+                    Certainty::Unreachable
+                }
                 // The mesh and swarm agree that the host is gone.
-                (Presence::Missing | Presence::Failed, true) => Certainty::Abandoned,
+                (Presence::Missing | Presence::Overdue | Presence::Failed, true) => {
+                    Certainty::Abandoned
+                }
             };
             tasks.push(Task {
                 peer: found.owner,
                 certainty,
-                has_failed: found.host.task_presence == Presence::Failed,
+                presence: found.host.task_presence,
                 backend,
             });
         }
@@ -513,7 +515,10 @@ impl Task {
             address: self.backend.address,
             peer: self.peer,
             host: String::new(),
-            certainty: self.certainty,
+            certainty: match self.presence {
+                Presence::Suspected => Certainty::Unreachable,
+                _ => self.certainty,
+            },
             state: self.backend.state,
             connections: 0,
         }

@@ -397,14 +397,13 @@ impl State {
         for (path, outcome) in outcomes {
             if let Err(problem) = outcome {
                 let path = path.display();
+                let message =
+                    format!("failed to update service VIPs in namespace {path}: {problem}");
+                let remedy = "the daemon keeps retrying; if this persists, restart the container";
                 problems.push(
-                    Warning::new(
-                        Code::VIRTUAL_IP_FAILED,
-                        format!("failed to update service VIPs in namespace {path}: {problem}"),
-                        "the daemon keeps retrying; if this persists, restart the container",
-                    )
-                    .about(&path)
-                    .outage(),
+                    Warning::new(Code::VIRTUAL_IP_FAILED, message, remedy)
+                        .about(&path)
+                        .outage(),
                 );
             }
         }

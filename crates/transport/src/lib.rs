@@ -8,6 +8,7 @@
 //!   reached directly: NAT traversal, relaying through a third peer, and TCP.
 //! - `choice` selects the transport for a single peer.
 //! - `probe_schedule` decides which peers are probed each second.
+//! - `heartbeat` notices quickly when the selected transport fails, for the choice among replicas.
 //! - [`vxlan_probe`] and `offload_probe` test whether VXLAN works, and `path_mtu` tracks the
 //!   underlay's MTU.
 //!
@@ -21,6 +22,7 @@
 //! Start reading at `choice.rs` for the rules, or at [`run`] for the task that applies them.
 
 mod choice;
+mod heartbeat;
 mod offload_probe;
 pub mod path_mtu;
 mod probe_schedule;

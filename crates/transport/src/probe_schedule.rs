@@ -46,6 +46,16 @@ impl ActivePeers {
 }
 
 impl PathSelector {
+    /// Iterates over the peers that need heartbeats: those that are known to get traffic, and those to
+    /// which no transport works.
+    pub(super) fn needing_heartbeats(&self, used: &ActivePeers) -> impl Iterator<Item = PeerId> {
+        self.peers.iter().filter_map(move |(id, peer)| {
+            let is_used =
+                used.tunnel.contains(id) || (used.vxlan.is_some() && used.contains(*id, peer));
+            (is_used || peer.is_down()).then_some(*id)
+        })
+    }
+
     /// Returns the peers to probe in this round, on both transports. Call every [`PROBE_INTERVAL`].
     pub(super) fn next_probe_round(
         &mut self,

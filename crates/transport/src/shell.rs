@@ -23,14 +23,15 @@ use weave_mesh::addresses::Choices;
 use weave_mesh::datagrams::{self, ConnectionLimiter};
 use weave_mesh::{Kind, Mesh, MeshEvent, MeshEvents};
 use weave_network::record::Record;
-use weave_network::{EncryptionSettings, Networks, SharedPeers};
+use weave_network::{EncryptionSettings, Networks, SharedPeers, Transport};
 use weave_tunnel::io::stream::DatagramStream;
 use weave_tunnel::{Output, StreamAddresses, TunnelConfig, TunnelError};
 
 use super::choice::{Choice, Reason};
+use super::heartbeat::{Heartbeat, Heartbeats};
 use super::probe_schedule::{self, ActivePeers};
 use super::selector::{Action, PathSelector};
-use super::vxlan_probe::{ProbeResult, Target, VxlanProbes};
+use super::vxlan_probe::{Report, Target, VxlanProbes};
 use super::vxlan_rules::VxlanRules;
 use super::{Config, vxlan_senders};
 
@@ -69,6 +70,7 @@ pub async fn run(
         choices,
         vxlan_rules: VxlanRules::new(config.vxlan_port),
         selector: PathSelector::new(mesh.id(), config),
+        heartbeats: Heartbeats::default(),
         mesh,
         networks,
         datapath,
@@ -86,12 +88,13 @@ pub async fn run(
 /// An event from one of the threads or tasks that the shell has started.
 enum Update {
     Tunnel(Output),
-    Vxlan(PeerId, ProbeResult),
+    Vxlan(PeerId, Report),
     Disconnected(PeerId),
 }
 
 struct Shell {
     selector: PathSelector,
+    heartbeats: Heartbeats,
     vxlan_rules: VxlanRules,
     choices: watch::Receiver<Choices>,
     mesh: Mesh,
@@ -128,6 +131,12 @@ impl Shell {
             self.run_actions().await;
             let deadline = self.selector.poll_timeout();
 
+            // Replies that are waiting here must not count as missing.
+            if updates.is_empty() {
+                self.run_heartbeats();
+            }
+            let heartbeat_at = self.heartbeats.poll_timeout(Instant::now());
+
             // Both channels are drained, so that the selector recomputes once for each burst.
             tokio::select! {
                 event = events.recv() => {
@@ -147,7 +156,10 @@ impl Shell {
                     if changed.is_err() {
                         return;
                     }
-                    self.selector.handle_shared(shared.borrow_and_update().clone());
+                    let shared = shared.borrow_and_update().clone();
+                    let peers = shared.keys().copied().collect();
+                    self.heartbeats.handle_shared(&peers, Instant::now());
+                    self.selector.handle_shared(shared);
                 }
                 Ok(()) = settings.changed() => {
                     let encryption = settings.borrow_and_update().clone();
@@ -165,6 +177,7 @@ impl Shell {
                     }
                 }
                 () = wait_for(deadline) => self.selector.handle_timeout(Instant::now()),
+                () = wait_for(heartbeat_at) => {}
             }
         }
     }
@@ -189,7 +202,44 @@ impl Shell {
             .handle_trusted_subnets(encryption.trusted, senders, Instant::now());
     }
 
+    /// Sends the heartbeats that are due, and tells the mesh which peers miss theirs.
+    fn run_heartbeats(&mut self) {
+        let now = Instant::now();
+        for Heartbeat {
+            peer,
+            transport,
+            seq,
+        } in self.heartbeats.poll_transmit(now)
+        {
+            match (transport, &self.probes) {
+                (Transport::Vxlan, Some(probes)) => probes.send_heartbeat(peer, seq),
+                _ => self
+                    .datapath
+                    .with_tunnel(|tunnel| tunnel.send_heartbeat(peer, seq)),
+            }
+        }
+        if let Some(suspected) = self.heartbeats.poll_suspected(now) {
+            self.mesh.set_suspected(suspected);
+        }
+    }
+
     fn handle_mesh_event(&mut self, event: MeshEvent) {
+        let now = Instant::now();
+        match event {
+            MeshEvent::Reachable { peer, .. } => {
+                self.heartbeats.handle_reachability(peer, true, now);
+                self.datapath
+                    .with_tunnel(|tunnel| tunnel.reset_downtime(peer));
+            }
+            MeshEvent::Unreachable { peer } => {
+                self.heartbeats.handle_reachability(peer, false, now)
+            }
+            MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => {
+                self.heartbeats.handle_removal(peer);
+            }
+            _ => {}
+        }
+
         match event {
             MeshEvent::Message {
                 from,
@@ -198,7 +248,7 @@ impl Shell {
             } => self
                 .datapath
                 .with_tunnel(|tunnel| tunnel.handle_mesh_message(from, payload)),
-            event => self.selector.handle_mesh_event(event, Instant::now()),
+            event => self.selector.handle_mesh_event(event, now),
         }
     }
 
@@ -206,7 +256,12 @@ impl Shell {
         let now = Instant::now();
         match update {
             Update::Tunnel(output) => self.handle_tunnel_output(output, now),
-            Update::Vxlan(peer, result) => self.selector.handle_vxlan_result(peer, result, now),
+            Update::Vxlan(peer, Report::Result(result)) => {
+                self.selector.handle_vxlan_result(peer, result, now)
+            }
+            Update::Vxlan(peer, Report::HeartbeatReply(seq)) => {
+                self.heartbeats.handle_reply(peer, seq, now)
+            }
             Update::Disconnected(peer) => {
                 self.connected.remove(&peer);
                 self.selector.handle_disconnected(peer, now);
@@ -222,6 +277,8 @@ impl Shell {
                 }
             }
             Output::Path(peer, path) => self.selector.handle_path(peer, path, now),
+            Output::HeartbeatReply(peer, seq) => self.heartbeats.handle_reply(peer, seq, now),
+            Output::ProbeMissed(peer) => self.heartbeats.monitor(peer, now),
             Output::RelayRequested(peer) => self.selector.handle_relay_request(peer),
             Output::ObservedAddress(peer, address) => {
                 self.selector.handle_observed_address(peer, address);
@@ -272,7 +329,7 @@ impl Shell {
     }
 
     /// Makes the networks use a newly chosen transport to a peer.
-    async fn set_transport(&self, peer: PeerId, choice: Choice) {
+    async fn set_transport(&mut self, peer: PeerId, choice: Choice) {
         // Looking up the NIC takes a netlink request, and only this reason mentions it.
         let nic = match choice.reason {
             Reason::VxlanCorrupted => self.nic_to(peer).await,
@@ -286,6 +343,7 @@ impl Shell {
             reason = selected.reason,
             "transport chosen"
         );
+        self.heartbeats.handle_transport(peer, selected.transport);
         self.networks.set_transport(peer, selected);
     }
 
@@ -310,6 +368,9 @@ impl Shell {
             None => BTreeSet::new(),
         };
         let used = ActivePeers { tunnel, vxlan };
+        for peer in self.selector.needing_heartbeats(&used) {
+            self.heartbeats.monitor(peer, Instant::now());
+        }
 
         // Both transports probe the same peers, so that their results can be compared.
         let peers = self.selector.next_probe_round(&used, Instant::now());
@@ -401,9 +462,9 @@ impl Shell {
     fn start_probes(&self) -> Result<VxlanProbes, DatapathError> {
         let sockets = self.datapath.probe_sockets(self.mesh.id())?;
         let updates_tx = self.updates_tx.clone();
-        let output = move |peer, result| {
+        let output = move |peer, report| {
             // Sending fails only during shutdown.
-            let _ = updates_tx.send(Update::Vxlan(peer, result));
+            let _ = updates_tx.send(Update::Vxlan(peer, report));
         };
 
         VxlanProbes::start(sockets, output).map_err(|error| DatapathError::Unsupported {

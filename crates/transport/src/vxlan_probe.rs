@@ -60,7 +60,17 @@ pub struct ProbeResult {
     pub intact_since: Option<Instant>,
 }
 
+/// What the probe thread reports about a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Report {
+    /// The result has changed.
+    Result(ProbeResult),
+    /// The peer has replied to the [heartbeat](VxlanProbes::send_heartbeat) with this sequence number.
+    HeartbeatReply(u32),
+}
+
 enum Command {
+    Heartbeat(PeerId, u32),
     SetTargets(BTreeMap<PeerId, Target>),
     Verify(BTreeSet<PeerId>),
 }
@@ -72,13 +82,13 @@ pub struct VxlanProbes {
 }
 
 impl VxlanProbes {
-    /// Starts the probe thread. `output` is called whenever a result changes and must not block.
+    /// Starts the probe thread. `output` must not block.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
     pub fn start(
         link: impl ProbeIo,
-        output: impl Fn(PeerId, ProbeResult) + Send + 'static,
+        output: impl Fn(PeerId, Report) + Send + 'static,
     ) -> io::Result<Self> {
         let (commands, queue) = channel();
         let wake = link.waker();
@@ -106,6 +116,11 @@ impl VxlanProbes {
         self.command(Command::Verify(peers));
     }
 
+    /// Sends a small probe whose fate does not affect the result.
+    pub fn send_heartbeat(&self, peer: PeerId, seq: u32) {
+        self.command(Command::Heartbeat(peer, seq));
+    }
+
     fn command(&self, command: Command) {
         // Cannot fail: the thread runs until the sender is dropped.
         let _ = self.commands.send(command);
@@ -121,7 +136,7 @@ struct ProbeThread<L> {
     /// Number of times that probing has started. It forms the upper half of the sequence numbers,
     /// so that replies from before a restart match no prober.
     started: u64,
-    output: Box<dyn Fn(PeerId, ProbeResult) + Send>,
+    output: Box<dyn Fn(PeerId, Report) + Send>,
 }
 
 struct Peer {
@@ -191,6 +206,14 @@ impl<L: ProbeIo> ProbeThread<L> {
 
     fn handle_command(&mut self, command: Command, now: Instant) {
         match command {
+            Command::Heartbeat(peer, seq) => {
+                let probe = Message {
+                    seq: seq.into(),
+                    is_reply: false,
+                };
+                // An error is like a loss on the network.
+                let _ = self.link.send(peer, &probe, 0, false);
+            }
             Command::SetTargets(targets) => {
                 self.peers.retain(|id, _| targets.contains_key(id));
                 for (id, target) in targets {
@@ -232,6 +255,11 @@ impl<L: ProbeIo> ProbeThread<L> {
     }
 
     fn handle_reply(&mut self, seq: u64, from: PeerId, now: Instant) {
+        // Only heartbeats have no number of a prober in the upper half.
+        if let Ok(seq) = u32::try_from(seq) {
+            (self.output)(from, Report::HeartbeatReply(seq));
+            return;
+        }
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
@@ -260,7 +288,8 @@ impl<L: ProbeIo> ProbeThread<L> {
         // A peer that receives replies sends only offloaded probes (see `Peer::verify`), so a plain
         // probe suggests that our packets are being lost. Also probe again if the path looks down,
         // because our earlier probes may have arrived before the peer was ready.
-        let is_in_doubt = !is_offloaded(seq) || !peer.prober.is_alive();
+        let is_plain = !is_offloaded(seq) && u32::try_from(seq).is_err();
+        let is_in_doubt = is_plain || !peer.prober.is_alive();
         let has_recent_reply = peer
             .last_reply
             .is_some_and(|at| now.saturating_duration_since(at) < REPLY_VALIDITY);
@@ -283,7 +312,7 @@ impl<L: ProbeIo> ProbeThread<L> {
                 offloads_intact = result.intact_since.is_some(),
                 "VXLAN probe result changed"
             );
-            (self.output)(id, result);
+            (self.output)(id, Report::Result(result));
         }
 
         let deadline = peer.poll_timeout()?;
@@ -449,9 +478,14 @@ mod tests {
                 })
                 .unwrap()
         };
-        while next().alive_since.is_none() {}
+        let is_alive = |report| matches!(report, Report::Result(one) if one.alive_since.is_some());
+        while !is_alive(next()) {}
+
+        probing.send_heartbeat(two, 7);
+        while next() != Report::HeartbeatReply(7) {}
+
         drop(responder);
-        while next().alive_since.is_some() {}
+        while is_alive(next()) {}
     }
 
     proptest! {

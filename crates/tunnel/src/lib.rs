@@ -163,6 +163,10 @@ pub enum Output {
     RelayRequested(PeerId),
     /// A peer reported the source address from which it receives this host's packets.
     ObservedAddress(PeerId, SocketAddr),
+    /// A peer has replied to the [heartbeat](Tunnel::send_heartbeat) with this sequence number.
+    HeartbeatReply(PeerId, u32),
+    /// A probe on a peer's working path has timed out, which may be the start of a failure.
+    ProbeMissed(PeerId),
 }
 
 /// Handle to the running tunnel. Dropping it stops the tunnel.
@@ -251,6 +255,16 @@ impl Tunnel {
     /// Sets the local address through which `peer` is reached over TCP.
     pub fn set_stream(&self, peer: PeerId, stream: SocketAddr) {
         self.command(move |control, _| control.set_stream(peer, stream));
+    }
+
+    /// Sends a small probe on the path that frames take to `peer`. Its fate affects nothing here.
+    pub fn send_heartbeat(&self, peer: PeerId, seq: u32) {
+        self.command(move |control, _| control.send_heartbeat(peer, seq));
+    }
+
+    /// Stops counting a peer's past downtime as loss, because the whole host was away.
+    pub fn reset_downtime(&self, peer: PeerId) {
+        self.command(move |control, now| control.reset_downtime(peer, now));
     }
 
     /// Probes the paths to these peers. Paths that are not probed are assumed to still work.

@@ -4,6 +4,7 @@ use std::io;
 use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
+use weave_attach::ATTACHMENTS_DOCUMENT;
 use weave_common::paths::Paths;
 use weave_common::store::{Discard, Document, Store};
 use weave_dns::NAMES_DOCUMENT;
@@ -13,7 +14,6 @@ use crate::cli::error::CommandError;
 use crate::cli::outcome::{self, CommandOutcome};
 use crate::cli::{containers, terminal};
 use crate::control::{AddressCommand, Command, Component, TARGETS_DOCUMENT, TOGGLES_DOCUMENT};
-use weave_attach::ATTACHMENTS_DOCUMENT;
 
 /// Executes `command` on the daemon and prints the response, as JSON if `json` is set.
 pub(in crate::cli) async fn run(
@@ -153,13 +153,13 @@ fn format_response(command: &Command, response: &[String]) -> String {
 mod tests {
     use std::sync::Arc;
 
+    use weave_attach::AttachCommand;
     use weave_common::peer_address::PeerAddress;
     use weave_common::warnings::Warnings;
 
     use super::*;
     use crate::control::socket;
     use crate::control::socket::tests::Fake;
-    use weave_attach::AttachCommand;
 
     #[tokio::test]
     async fn commands_reach_the_daemon() {

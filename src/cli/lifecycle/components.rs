@@ -8,12 +8,12 @@ use weave_common::warnings::Code;
 use weave_dns::DnsStatus;
 use weave_docker::engine::Engine;
 use weave_ipam::pools::DEFAULT_NETWORK;
+use weave_plugin::default_network;
+use weave_proxy::ListenerStatus;
 
 use crate::cli::client::Client;
 use crate::cli::error::CommandError;
 use crate::status::Report;
-use weave_plugin::default_network;
-use weave_proxy::ListenerStatus;
 
 /// Timeout for a component that has not reported an error yet.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);

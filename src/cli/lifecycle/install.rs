@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use weave_common::paths::Paths;
 use weave_common::store::{Store, StoreError};
+use weave_common::warnings::Code;
 use weave_config::RawSettings;
 use weave_docker::engine::{Engine, EngineError, Plugin};
 
@@ -20,7 +21,6 @@ use crate::cli::{advice, terminal};
 use crate::daemon::failed_start;
 use crate::daemon::log_file::{LogReader, tail};
 use crate::daemon::supervisor::CRASH_MESSAGE;
-use weave_common::warnings::Code;
 
 /// Name of the plugin and its drivers. A plugin from a registry is prefixed with the registry.
 pub(in crate::cli) const NAME: &str = "weaveworks/net-plugin:latest";

@@ -7,6 +7,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use clap::Args;
+use weave_attach::AttachCommand;
 use weave_common::paths::Paths;
 use weave_common::store::Store;
 use weave_config::DEDICATED_PROXY_SOCKET;
@@ -16,6 +17,7 @@ use weave_firewall::tables;
 use weave_gateway::UPLINK_NETWORK;
 use weave_ipam::pools::DEFAULT_NETWORK;
 use weave_linux::netns::NetNs;
+use weave_plugin::default_network::{self, LEGACY_DRIVER};
 
 use super::docker_host::DockerHost;
 use super::install;
@@ -25,8 +27,6 @@ use crate::cli::outcome::CommandOutcome;
 use crate::cli::{advice, containers, terminal};
 use crate::control::{Command, ResetLock};
 use crate::reconcile::gateways::uplink_network;
-use weave_attach::AttachCommand;
-use weave_plugin::default_network::{self, LEGACY_DRIVER};
 
 /// Maximum number of attempts to remove a network.
 const REMOVE_ATTEMPTS: u32 = 3;

@@ -21,6 +21,7 @@ use weave_common::paths::Paths;
 use weave_common::types::{DnsName, HOST, PeerId};
 use weave_docker::engine::{ContainerDetail, Engine};
 use weave_gateway::{Explanation, Probe};
+use weave_health::ServiceHost;
 use weave_linux::ip_version::IpVersion;
 use weave_linux::netns::NetNs;
 use weave_network::{EndpointStatus, PathFault, Transport};
@@ -38,7 +39,6 @@ use super::terminal;
 use crate::control::PolicyCommand;
 use crate::status::render::Section;
 use crate::status::{NetworkReport, Report, mesh_ports};
-use weave_health::ServiceHost;
 
 /// The port at which mail is delivered to the targets of MX records.
 const SMTP: Traffic = Traffic::Port(Protocol::Tcp, 25);

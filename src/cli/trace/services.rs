@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use weave_common::nicknames::short_list;
+use weave_health::ServiceHealth;
 
 use crate::cli::error::CommandError;
 use crate::status::{Report, service_faults};
-use weave_health::ServiceHealth;
 
 /// The services of all hosts, as a source sees them.
 pub(super) struct Services<'a> {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::sleep;
+use weave_attach::Attachments;
 use weave_config::LegacySocket;
 use weave_docker::engine::{Engine, EngineError};
 use weave_docker::mirror::{Containers, Mirror, Swarm};
@@ -13,7 +14,6 @@ use weave_network::Networks;
 
 use super::addresses_in_use;
 use crate::reconcile::plugin_name::PluginName;
-use weave_attach::Attachments;
 
 /// Delay before retrying a failed Docker request.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -26,12 +26,10 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
         return Vec::new();
     }
 
-    vec![Warning::new(
-        Code::NETWORK_ATTACHABLE,
-        format!(
-            "`docker swarm leave` would disconnect all containers from these attachable local \
-             networks: {names}"
-        ),
-        format!("recreate {names} without --attachable"),
-    )]
+    let message = format!(
+        "`docker swarm leave` would disconnect all containers from these attachable local \
+         networks: {names}"
+    );
+    let remedy = format!("recreate {names} without --attachable");
+    vec![Warning::new(Code::NETWORK_ATTACHABLE, message, remedy)]
 }

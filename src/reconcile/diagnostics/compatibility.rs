@@ -94,14 +94,12 @@ fn check_minimum(name: &str, installed: &str, minimum: (u16, u16)) -> Option<War
     }
 
     let (major, minor) = minimum;
-    Some(Warning::new(
-        Code::DOCKER_INCOMPATIBLE,
-        format!(
-            "Docker Engine 29.5 and later will not start on this host while the plugin is enabled: \
-             they require {name} {major}.{minor} or newer, but {installed} is installed"
-        ),
-        format!("upgrade {name} before upgrading the Engine"),
-    ))
+    let message = format!(
+        "Docker Engine 29.5 and later will not start on this host while the plugin is enabled: \
+         they require {name} {major}.{minor} or newer, but {installed} is installed"
+    );
+    let remedy = format!("upgrade {name} before upgrading the Engine");
+    Some(Warning::new(Code::DOCKER_INCOMPATIBLE, message, remedy))
 }
 
 #[cfg(test)]

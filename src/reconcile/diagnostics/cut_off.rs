@@ -12,15 +12,13 @@ pub(super) fn interfaces(snapshot: &Snapshot) -> Vec<Warning> {
     }
 
     let names = arguments(&snapshot.without_interface);
-    vec![Warning::new(
-        Code::CONTAINER_CUT_OFF,
-        "containers are cut off: their network interface was deleted or is down, for example after \
-         `weave reset` or `ip -all netns delete`",
-        format!(
-            "restart them with `docker restart {names}`; but after a failed `docker network \
-             connect`, stop the container, disconnect it from that network, and start it"
-        ),
-    ).outage()]
+    let message = "containers are cut off: their network interface was deleted or is down, for \
+                   example after `weave reset` or `ip -all netns delete`";
+    let remedy = format!(
+        "restart them with `docker restart {names}`; but after a failed `docker network connect`, \
+         stop the container, disconnect it from that network, and start it"
+    );
+    vec![Warning::new(Code::CONTAINER_CUT_OFF, message, remedy).outage()]
 }
 
 pub(super) fn sandboxes(snapshot: &Snapshot) -> Vec<Warning> {
@@ -34,15 +32,13 @@ pub(super) fn sandboxes(snapshot: &Snapshot) -> Vec<Warning> {
     };
 
     let names = containers.join(" ");
-    vec![Warning::new(
-        Code::CONTAINER_NAMESPACE,
-        format!(
-            "virtual IPs of services and `weave attach` do not work in these containers: {names}; \
-             cannot open the network namespace {key}: {error}"
-        ),
-        format!(
-            "run `docker restart {names}`; if the warning returns, run dockerd in the host's mount \
-             namespace, or grant the weave daemon CAP_SYS_PTRACE"
-        ),
-    ).outage()]
+    let message = format!(
+        "virtual IPs of services and `weave attach` do not work in these containers: {names}; \
+         cannot open the network namespace {key}: {error}"
+    );
+    let remedy = format!(
+        "run `docker restart {names}`; if the warning returns, run dockerd in the host's mount \
+         namespace, or grant the weave daemon CAP_SYS_PTRACE"
+    );
+    vec![Warning::new(Code::CONTAINER_NAMESPACE, message, remedy).outage()]
 }

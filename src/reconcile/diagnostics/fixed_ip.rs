@@ -3,9 +3,9 @@
 use weave_common::swarm::slot_number;
 use weave_common::warnings::{Code, Warning};
 use weave_docker::mirror::Container;
+use weave_labels::fixed_ip::{FIXED_IP, FixedIps};
 
 use super::snapshot::Snapshot;
-use weave_labels::fixed_ip::{FIXED_IP, FixedIps};
 
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
     let mut problems = Vec::new();
@@ -19,13 +19,10 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
             container.name
         );
         if !container.is_task() {
+            let message = format!("{subject}, which is not a swarm task");
+            let remedy = "use `--ip`, or `ipv4_address` in a Compose file";
             problems.push(
-                Warning::new(
-                    Code::LABEL_INEFFECTIVE,
-                    format!("{subject}, which is not a swarm task"),
-                    "use `--ip`, or `ipv4_address` in a Compose file",
-                )
-                .about(&container.name),
+                Warning::new(Code::LABEL_INEFFECTIVE, message, remedy).about(&container.name),
             );
         } else if !has_addresses(container, label) {
             problems.push(Warning::new(

@@ -87,14 +87,9 @@ fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
 
     let (reason, remedy) = match (request, if_all_own) {
         (Err(error), _) => {
-            return Some(
-                Warning::new(
-                    Code::LABEL_INEFFECTIVE,
-                    error.to_string(),
-                    "correct the label",
-                )
-                .about(name),
-            );
+            let message = error.to_string();
+            let remedy = "correct the label";
+            return Some(Warning::new(Code::LABEL_INEFFECTIVE, message, remedy).about(name));
         }
         (Ok(own), Ok(all))
             if key != EGRESS && (own.ports != all.ports || own.is_routed < all.is_routed) =>

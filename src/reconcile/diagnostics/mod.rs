@@ -26,11 +26,11 @@ use std::time::{Duration, Instant};
 use weave_common::suspects::{Grace, Suspects};
 use weave_common::tick;
 use weave_common::warnings::Warning;
+use weave_health::Observations;
 
 use self::observer::Observer;
 use self::snapshot::Snapshot;
 use crate::subsystems::Subsystems;
-use weave_health::Observations;
 
 /// The time between two rounds of checks.
 const INTERVAL: Duration = Duration::from_secs(2);

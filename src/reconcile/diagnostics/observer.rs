@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use tracing::debug;
+use weave_common::swarm::TaskState;
 use weave_gateway::has_gateway_label;
 
 use super::probes::addresses;
@@ -17,7 +18,6 @@ use super::probes::sandboxes::SandboxProbe;
 use super::snapshot::{Labelled, Snapshot};
 use crate::reconcile::plugin_name::PluginName;
 use crate::subsystems::Subsystems;
-use weave_common::swarm::TaskState;
 
 /// How long an Engine or a kernel that does not respond may hold up a round.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);

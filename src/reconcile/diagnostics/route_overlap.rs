@@ -28,16 +28,14 @@ pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
 pub(super) fn diverted_subnets(snapshot: &Snapshot) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for (subnet, device) in &snapshot.diverted_subnets {
-        warnings.push(Warning::new(
-            Code::ROUTE_OVERLAP,
-            format!(
-                "this host routes the exposed subnet {subnet} to {device} instead of its containers"
-            ),
-            format!(
-                "remove that route or, if it is a VPN's, run `ip rule add priority 100 to {subnet} \
-                 lookup main protocol kernel`"
-            ),
-        ).about(subnet));
+        let message = format!(
+            "this host routes the exposed subnet {subnet} to {device} instead of its containers"
+        );
+        let remedy = format!(
+            "remove that route or, if it is a VPN's, run `ip rule add priority 100 to {subnet} \
+             lookup main protocol kernel`"
+        );
+        warnings.push(Warning::new(Code::ROUTE_OVERLAP, message, remedy).about(subnet));
     }
     warnings
 }

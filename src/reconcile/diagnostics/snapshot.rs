@@ -10,6 +10,7 @@ use weave_common::types::{EndpointId, PeerId};
 use weave_docker::engine::{Network, SwarmInfo, Version};
 use weave_docker::mirror::{Container, Containers};
 use weave_gateway::PortStatus;
+use weave_health::AddressUsage;
 use weave_linux::link::Link;
 use weave_linux::route::IpRoute;
 use weave_network::PathFault;
@@ -17,7 +18,6 @@ use weave_policy::Allowlist;
 
 use super::probes::sandboxes::MissingSandboxes;
 use crate::reconcile::networks::connectivity::is_own;
-use weave_health::AddressUsage;
 
 /// The observed state of this host. Facts that are not known yet are empty.
 #[derive(Debug, Default)]

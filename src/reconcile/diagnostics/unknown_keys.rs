@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::warnings::{Code, Warning};
 use weave_gateway::PUBLISH;
+use weave_labels::keys::{self, Place, UnknownKey};
 use weave_network::VNI_OPTION;
+use weave_plugin::network_spec;
 
 use super::snapshot::Snapshot;
-use weave_labels::keys::{self, Place, UnknownKey};
-use weave_plugin::network_spec;
 
 /// Docker's own drivers that accept options.
 const BUILT_IN_DRIVERS: [&str; 4] = ["bridge", "overlay", "macvlan", "ipvlan"];
@@ -79,14 +79,9 @@ pub(super) fn unusable_networks(snapshot: &Snapshot) -> Vec<Warning> {
         } else {
             continue;
         };
-        problems.push(
-            Warning::new(
-                Code::NETWORK_INVALID,
-                format!("no container can join network {}: {error}", network.name),
-                "remove the network, and create it with correct options",
-            )
-            .about(&network.name),
-        );
+        let message = format!("no container can join network {}: {error}", network.name);
+        let remedy = "remove the network, and create it with correct options";
+        problems.push(Warning::new(Code::NETWORK_INVALID, message, remedy).about(&network.name));
     }
     problems
 }

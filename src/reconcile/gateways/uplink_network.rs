@@ -268,13 +268,11 @@ fn warning(wanted: UplinkNetwork, error: &UplinkError) -> Option<Warning> {
 
 fn ipv6_warning(error: &EngineError) -> Warning {
     let message = format!(
-        "published ports and containers with a gateway may be cut off in IPv6, because the Docker network {UPLINK_NETWORK} cannot have it: {error}"
+        "published ports and containers with a gateway may be cut off in IPv6, because the Docker \
+         network {UPLINK_NETWORK} cannot have it: {error}"
     );
-    Warning::new(
-        Code::GATEWAY_FAILED,
-        message,
-        "remove the cause, and restart Docker or wait for the daemon's next attempt",
-    )
+    let remedy = "remove the cause, and restart Docker or wait for the daemon's next attempt";
+    Warning::new(Code::GATEWAY_FAILED, message, remedy)
 }
 
 #[cfg(test)]

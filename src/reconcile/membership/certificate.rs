@@ -25,9 +25,8 @@ use weave_docker::data_root::DataRoot;
 use weave_docker::engine::Engine;
 use weave_docker::mirror;
 use weave_mesh::{Mesh, Swarm, SwarmNode, swarm_id};
-use zeroize::Zeroizing;
-
 use weave_plugin::scope::Membership;
+use zeroize::Zeroizing;
 
 /// Interval at which the files are read. Short, so that a joining node gets peers quickly.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -13,9 +13,8 @@ use weave_config::{AllocationInit, LoadedSettings, Scope, Settings};
 use weave_docker::mirror::{Mirror, Swarm};
 use weave_ipam::{Init, Ipam};
 use weave_linux::interfaces;
-use weave_resolver::Resolver;
-
 use weave_plugin::scope::ScopeSelector;
+use weave_resolver::Resolver;
 
 /// Delay before resolving the names of peers again. DNS may not work yet when the host boots.
 const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(5);

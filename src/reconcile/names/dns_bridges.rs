@@ -1,11 +1,10 @@
 //! Tells the weaveDNS server which of the host's interfaces belong to internal networks.
 
 use tokio::sync::watch;
+use weave_attach::AttachedEndpoints;
 use weave_dns::{Bridges, Dns};
 use weave_docker::engine::Network;
 use weave_docker::mirror::Mirror;
-
-use weave_attach::AttachedEndpoints;
 
 /// Follows Docker's bridge networks and the interfaces of `weave expose` until shutdown.
 pub(super) async fn watch(

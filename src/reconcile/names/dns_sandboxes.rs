@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use weave_attach::{AttachedEndpoints, Attachments};
 use weave_common::changes::copy_changes;
 use weave_common::types::EndpointId;
 use weave_common::warnings::{Code, Warning, Warnings};
@@ -14,8 +15,6 @@ use weave_docker::runtime;
 use weave_gateway::Egress;
 use weave_network::{Joined, JoinedEndpoints, Networks};
 use weave_sandbox::Outcomes;
-
-use weave_attach::{AttachedEndpoints, Attachments};
 
 /// Docker's default network, on which it resolves no names.
 const DEFAULT_BRIDGE: &str = "bridge";
@@ -312,8 +311,8 @@ impl State {
             names.join(" "),
             cause?
         );
-        let remedy = "start them with the flags that `weave dns-args` prints; under gVisor or Kata, \
-                      also mount an /etc/resolv.conf with that server";
+        let remedy = "start them with the flags that `weave dns-args` prints; under gVisor or \
+                      Kata, also mount an /etc/resolv.conf with that server";
         Some(Warning::new(Code::DNS_NOT_INTERCEPTED, message, remedy).outage())
     }
 

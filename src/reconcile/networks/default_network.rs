@@ -9,7 +9,6 @@ use weave_common::backoff::Backoff;
 use weave_common::warnings::{Code, Warning, Warnings};
 use weave_docker::engine::{Engine, EngineError, Network};
 use weave_ipam::pools::DEFAULT_NETWORK;
-
 use weave_plugin::default_network::{LEGACY_DRIVER, NetworkError, check, definition};
 
 /// Delay before a failed creation is retried. The Engine API becomes available within seconds of
@@ -78,11 +77,8 @@ fn warning(error: &NetworkError) -> Warning {
         "the daemon keeps retrying; meanwhile, create a network with a different name using \
          `docker network create -d {LEGACY_DRIVER} --ipam-driver {LEGACY_DRIVER} --subnet SUBNET`"
     );
-    Warning::new(
-        Code::DEFAULT_NETWORK,
-        format!("Docker network `weave` is missing or misconfigured: {error}"),
-        remedy,
-    )
+    let message = format!("Docker network `weave` is missing or misconfigured: {error}");
+    Warning::new(Code::DEFAULT_NETWORK, message, remedy)
 }
 
 /// Creates the `weave` network.

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
+use weave_attach::is_attachment_network;
 use weave_common::suspects::{Grace, Suspects};
 use weave_common::tick;
 use weave_common::types::{EndpointId, NetworkId};
@@ -21,8 +22,6 @@ use weave_gateway::is_transit_network;
 use weave_ipam::Ipam;
 use weave_network::{EndpointsByNetwork, JoinedEndpoints, Networks};
 use weave_sandbox::Mounts;
-
-use weave_attach::is_attachment_network;
 
 /// Interval between scans. A scan costs at most one Engine request for each network on which a
 /// container is starting.

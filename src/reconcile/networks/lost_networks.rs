@@ -11,10 +11,10 @@ use weave_common::types::NetworkId;
 use weave_docker::engine::Engine;
 use weave_ipam::Ipam;
 use weave_network::Networks;
+use weave_plugin::sharing::SharingResolver;
 
 use super::connectivity::is_own;
 use crate::reconcile::plugin_name::PluginName;
-use weave_plugin::sharing::SharingResolver;
 
 /// Delay before listing Docker's networks again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -10,11 +10,10 @@ use weave_common::types::{NetworkId, PeerId};
 use weave_common::warnings::{Code, Warning, Warnings};
 use weave_docker::engine::{Engine, Network};
 use weave_docker::mirror::Mirror;
+use weave_health::Health;
 use weave_ipam::Ipam;
 use weave_mesh::{Kind, Mesh, MeshEvent};
 use weave_network::{NetworkRecord, Networks};
-
-use weave_health::Health;
 use weave_plugin::default_network::is_automatic;
 use weave_plugin::sharing::SharingResolver;
 
@@ -252,11 +251,8 @@ fn describe(
         "network {} {difference} on {}, so its containers cannot reach each other{more}",
         network.name, other.host
     );
-    Warning::new(
-        Code::NETWORK_SPLIT,
-        message,
-        format!("{remedy}, or rename it if the two are unrelated"),
-    )
+    let remedy = format!("{remedy}, or rename it if the two are unrelated");
+    Warning::new(Code::NETWORK_SPLIT, message, remedy)
 }
 
 /// Returns whether two networks of the same name cannot communicate, although the user did not

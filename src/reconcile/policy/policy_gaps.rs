@@ -161,11 +161,9 @@ impl Gaps {
             return None;
         }
         let remedies: Vec<_> = self.remedies.iter().copied().collect();
-        Some(Warning::new(
-            Code::POLICY_GAP,
-            self.problems.join("; "),
-            remedies.join("; "),
-        ))
+        let message = self.problems.join("; ");
+        let remedy = remedies.join("; ");
+        Some(Warning::new(Code::POLICY_GAP, message, remedy))
     }
 
     fn add(&mut self, container: &Container, reason: String) {

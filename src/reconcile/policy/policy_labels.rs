@@ -168,11 +168,8 @@ fn removed_images(containers: &[&str]) -> Option<Warning> {
          labels as inherited: they name no project, grant nothing and cannot enable audit mode",
         containers.join(", ")
     );
-    Some(Warning::new(
-        Code::POLICY_LABELS,
-        message,
-        "recreate the container",
-    ))
+    let remedy = "recreate the container";
+    Some(Warning::new(Code::POLICY_LABELS, message, remedy))
 }
 
 fn inherited_labels(labels: &[String]) -> Option<Warning> {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use tracing::debug;
+use weave_attach::AttachedEndpoints;
 use weave_common::labels::ContainerLabels;
 use weave_common::store::{Discard, Document, Saved};
 use weave_common::suspects::{Grace, Suspects};
@@ -13,6 +14,7 @@ use weave_common::swarm::TaskState;
 use weave_docker::engine::{EngineError, Timestamp};
 use weave_docker::mirror::{Container, Containers, Mirror, Query, Restarted};
 use weave_gateway::is_one_off;
+use weave_health::{Fault, FaultKind, ServiceNetwork};
 use weave_policy::Identity;
 
 use super::listeners::Listeners;
@@ -20,8 +22,6 @@ use super::placement::{self, Replica};
 use super::stopped::{self, Stopped};
 use crate::reconcile::networks::connectivity::is_own;
 use crate::subsystems::Subsystems;
-use weave_attach::AttachedEndpoints;
-use weave_health::{Fault, FaultKind, ServiceNetwork};
 
 /// The reported faults by container ID. The next daemon reports them without a grace period, and
 /// even if the container's network is gone.
@@ -282,7 +282,7 @@ impl<'a> LocalServices<'a> {
         let mut is_ready = false;
         if running.is_some() && fault.is_none() {
             fault = self.fault_while_running(&container, &labels).await;
-            is_ready = container.state == TaskState::Ready && !self.has_lost_network(&container);
+            is_ready = container.state.is_ready() && !self.has_lost_network(&container);
         }
         Ok(Some(Replica {
             networks: self.networks(&container, &identity),

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use weave_common::lookup::short_id;
 use weave_docker::mirror::Container;
-use weave_policy::Identity;
-
 use weave_health::{Fault, FaultKind, MAX_SERVICES, Placement, ServiceNetwork};
+use weave_policy::Identity;
 
 /// How many of those services may be single containers, of which a host can have thousands.
 const MAX_SINGLE_CONTAINERS: usize = 16;

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use weave_docker::crash_loop::FailedRuns;
 use weave_docker::engine::{Service, Task, Timestamp};
-
 use weave_health::{SwarmFault, SwarmFaultKind};
 
 /// How long a slot may lack a running task. Swarm's default restart delay is 5 seconds.

@@ -11,10 +11,10 @@ use tracing::debug;
 use weave_docker::engine::{ContainerDetail, EngineError, found};
 use weave_docker::mirror::{Container, Exit};
 use weave_gateway::is_one_off;
+use weave_health::{Fault, FaultKind};
 use weave_policy::Identity;
 
 use crate::subsystems::Subsystems;
-use weave_health::{Fault, FaultKind};
 
 /// The containers that are not running.
 #[derive(Debug, Default)]

@@ -14,12 +14,12 @@ use weave_common::types::SegmentId;
 use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::{Network, Service, Timestamp};
 use weave_docker::mirror::Mirror;
+use weave_health::{Placement, ServiceNetwork, SwarmFault};
 use weave_policy::Identity;
 
 use super::slots::Slots;
 use crate::reconcile::networks::connectivity::is_own;
 use crate::subsystems::Subsystems;
-use weave_health::{Placement, ServiceNetwork, SwarmFault};
 
 /// The most services whose tasks are listed in one round.
 const MAX_LISTINGS: usize = 8;
@@ -247,12 +247,10 @@ fn lacks_quorum(docker: &Mirror) -> bool {
 }
 
 fn quorum_warning() -> Warning {
-    Warning::new(
-        Code::SWARM_NO_LEADER,
-        "this manager finds no swarm leader, so failed tasks may be neither replaced nor reported",
-        "start more than half of the managers, and allow TCP port 2377 between them",
-    )
-    .symptom()
+    let message =
+        "this manager finds no swarm leader, so failed tasks may be neither replaced nor reported";
+    let remedy = "start more than half of the managers, and allow TCP port 2377 between them";
+    Warning::new(Code::SWARM_NO_LEADER, message, remedy).symptom()
 }
 
 fn placements(followed: &BTreeMap<String, Followed>) -> SwarmServices {

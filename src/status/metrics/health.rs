@@ -3,9 +3,10 @@
 //! A host exports its own share of each, so that the series of a mesh can be summed. Only what a
 //! dead host cannot export, or what takes two hosts to see, is exported by all.
 
+use weave_health::{AddressUsage, HealthStatus};
+
 use super::snapshot::{Snapshot, labels, peer_labels};
 use crate::status::Report;
-use weave_health::{AddressUsage, HealthStatus};
 
 pub(super) fn add(metrics: &mut Snapshot, report: &Report) {
     containers(metrics, report);

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_health::ServiceHealth;
+
 use super::text::{State, Text, cell, list, optional, state_cell};
 use super::{OVERVIEW_ROWS, Section, abridged, omitted};
 use crate::status::Report;
-use weave_health::ServiceHealth;
 
 /// The most hosts that are named in the row of a service.
 const MAX_HOSTS: usize = 4;

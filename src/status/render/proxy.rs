@@ -1,8 +1,9 @@
 //! `weave status proxy`: the Docker API proxy's listeners and counters.
 
+use weave_proxy::ListenerStatus;
+
 use super::text::Text;
 use crate::status::Report;
-use weave_proxy::ListenerStatus;
 
 pub(super) fn proxy(report: &Report, text: &mut Text) {
     let Some(proxy) = &report.proxy else {

@@ -240,7 +240,7 @@ impl Zone {
                 && let Some(qualified) = self.qualify(name)
             {
                 let key = tree_key(qualified.as_str());
-                let mut entries = self.table.named(&key, Some(&network.segment));
+                let mut entries = self.table.named(&key, Some(&network.segment), |_| false);
                 entries.retain(|entry| is_of_container(entry, name));
                 addresses.extend(entries.iter().map(|entry| entry.address));
             }
@@ -288,16 +288,10 @@ impl Zone {
         let Some(qualified) = self.qualify(name) else {
             return Vec::new();
         };
-        let mut entries = self.table.named(&tree_key(qualified.as_str()), segment);
-
-        // Container names are unique only on each host, so a local container hides its namesakes.
         let is_named = |entry: &Entry<'_>| is_of_container(entry, name);
-        if entries
-            .iter()
-            .any(|e| self.table.is_local(e) && is_named(e))
-        {
-            entries.retain(|entry| self.table.is_local(entry) || !is_named(entry));
-        }
+        let entries = self
+            .table
+            .named(&tree_key(qualified.as_str()), segment, is_named);
 
         let mut addresses: Vec<_> = entries.iter().map(|entry| entry.address).collect();
         if let Some(segment) = segment
@@ -461,6 +455,7 @@ mod tests {
         for (host, id, segment, names, addresses) in CONTAINERS {
             let qualify = |name: &str| format!("{name}.weave.local").parse().unwrap();
             let mut registration = Registration {
+                is_unready: false,
                 container: None,
                 bindings: vec![Binding {
                     segment: None,

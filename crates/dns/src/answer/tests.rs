@@ -33,6 +33,7 @@ fn zone() -> Zone {
     let many: Vec<String> = (1..=60).map(|last| format!("10.9.0.{last}")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     let registration = Registration {
+        is_unready: false,
         container: None,
         bindings: vec![
             binding(Some("web"), "foo.weave.local", &["10.1.0.1", "fd00::1"]),
@@ -174,6 +175,7 @@ fn large_responses_are_truncated_without_edns_or_tcp() {
 fn local_addresses_come_first_and_all_in_random_order() {
     let mut zone = zone();
     let remote = Registration {
+        is_unready: false,
         container: None,
         bindings: vec![binding(None, "many.weave.local", &["10.8.0.1", "10.8.0.2"])],
     };

@@ -31,6 +31,9 @@ pub struct LocalContainer {
     pub has_dns_args: bool,
     /// The segments that the container is attached to.
     pub segments: BTreeSet<SegmentId>,
+    /// Whether it is starting, unhealthy, paused or stopping. A name that it shares then leads to
+    /// the others.
+    pub is_unready: bool,
 }
 
 /// Changed containers by ID. `None` means that the container has stopped.
@@ -69,6 +72,7 @@ impl Local {
             let own = Registration {
                 container: Some(container.name.clone()),
                 bindings: container.bindings.clone(),
+                is_unready: container.is_unready,
             };
             self.encoded.insert(id.clone(), own.encode());
         }
@@ -196,6 +200,7 @@ impl Local {
         let registration = Registration {
             container: container.map(|container| container.name.clone()),
             bindings: entry.bindings(container),
+            is_unready: container.is_some_and(|container| container.is_unready),
         };
         let origin = format!("{}+{}", short_id(id.unwrap_or_default()), entry.name);
         Some((origin, registration))

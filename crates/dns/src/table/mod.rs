@@ -3,16 +3,15 @@
 //! This sans-IO state machine takes the local records and mesh events, and serves forward and reverse
 //! lookups.
 //!
-//! The entries of a peer that is [missing or unconfirmed](Presence) are a fallback: they resolve
-//! unless a reachable peer has the same name, since a name without other replicas has nothing to
-//! lose. Those of a failed peer are kept, but do not resolve.
+//! A name resolves to those of its containers with the best [`Availability`]. The entries of a failed
+//! peer are kept, but do not resolve.
 
 mod records;
 
 use std::net::IpAddr;
 
 use weave_common::types::{DnsName, PeerId, SegmentId};
-use weave_mesh::{Kind, MeshEvent, Presence, Records};
+use weave_mesh::{Availability, Kind, MeshEvent, Presence, Records};
 
 pub(super) use self::records::Entry;
 use self::records::Names;
@@ -93,7 +92,7 @@ impl Table {
             return None;
         }
 
-        let visible = resolving(entries, |entry| is_visible(entry, client));
+        let visible = owning(entries, |entry| is_visible(entry, client));
         let names = visible.iter().filter_map(|entry| entry.name.parse().ok());
         let mut names: Vec<_> = names.collect();
         names.sort_unstable();
@@ -102,9 +101,24 @@ impl Table {
     }
 
     /// Returns the entries that resolve for a [`tree_key`] on exactly this segment.
-    pub(super) fn named(&self, key: &str, segment: Option<&SegmentId>) -> Vec<Entry<'_>> {
-        let segment = segment.map(SegmentId::as_str);
-        self.select(key, |entry| entry.segment == segment)
+    ///
+    /// If a local entry `is_own_name` of its container, it hides the remote ones that are. Container
+    /// names are unique only on each host, so those are not its replicas.
+    pub(super) fn named(
+        &self,
+        key: &str,
+        segment: Option<&SegmentId>,
+        is_own_name: impl Fn(&Entry<'_>) -> bool,
+    ) -> Vec<Entry<'_>> {
+        let mut entries = self.records.named(key);
+        entries.retain(|entry| entry.segment == segment.map(SegmentId::as_str));
+
+        let is_taken = entries
+            .iter()
+            .any(|entry| self.is_local(entry) && is_own_name(entry));
+        resolving(entries, |entry| {
+            !is_taken || self.is_local(entry) || !is_own_name(entry)
+        })
     }
 
     /// Returns the entries that resolve for a [`tree_key`], among those that are relevant.
@@ -119,7 +133,7 @@ impl Table {
     /// Returns an entry that resolves for an address on `segment`.
     pub(super) fn with_address(&self, address: IpAddr, segment: &SegmentId) -> Option<Entry<'_>> {
         let entries = self.records.with_address(address);
-        let entries = resolving(entries, |entry| entry.segment == Some(segment.as_str()));
+        let entries = owning(entries, |entry| entry.segment == Some(segment.as_str()));
         entries.first().copied()
     }
 
@@ -158,11 +172,7 @@ impl Table {
     pub(super) fn records(&self) -> Vec<(PeerId, Records, bool)> {
         let mut all = Vec::new();
         for (id, owner) in self.records.owners() {
-            all.push((
-                id,
-                owner.records.clone(),
-                owner.presence == Presence::Reachable,
-            ));
+            all.push((id, owner.records.clone(), owner.presence.is_current()));
         }
         all
     }
@@ -179,7 +189,7 @@ impl Table {
         let mut unreachable = 0;
         for (_, owner) in self.records.owners() {
             total += owner.entries;
-            if owner.presence != Presence::Reachable {
+            if !owner.presence.is_current() {
                 unreachable += owner.entries;
             }
         }
@@ -194,17 +204,26 @@ impl Table {
     }
 }
 
-/// Keeps the relevant entries of reachable peers or, if there are none, the fallbacks.
+/// Keeps those of a name's relevant entries that clients should connect to.
 fn resolving<'a>(
     mut entries: Vec<Entry<'a>>,
     is_relevant: impl Fn(&Entry<'a>) -> bool,
 ) -> Vec<Entry<'a>> {
     entries.retain(|entry| is_relevant(entry) && !has_failed(entry));
-    if entries
-        .iter()
-        .any(|entry| entry.presence == Presence::Reachable)
-    {
-        entries.retain(|entry| entry.presence == Presence::Reachable);
+    Availability::retain_best(&mut entries, |entry| {
+        Availability::new(entry.presence, entry.is_ready)
+    });
+    entries
+}
+
+/// Keeps those of an address's relevant entries that are current or, if there are none, the others.
+fn owning<'a>(
+    mut entries: Vec<Entry<'a>>,
+    is_relevant: impl Fn(&Entry<'a>) -> bool,
+) -> Vec<Entry<'a>> {
+    entries.retain(|entry| is_relevant(entry) && !has_failed(entry));
+    if entries.iter().any(|entry| entry.presence.is_current()) {
+        entries.retain(|entry| entry.presence.is_current());
     }
     entries
 }

@@ -21,6 +21,7 @@ const INDEXED_LEVELS: usize = 4;
 pub(crate) struct Entry<'a> {
     pub(crate) owner: PeerId,
     pub(crate) presence: Presence,
+    pub(crate) is_ready: bool,
     /// The ID of its record. For a container's own names, that is the container's short ID.
     pub(crate) id: &'a [u8],
     pub(crate) name: &'a str,
@@ -205,6 +206,7 @@ fn select<'a>(
             entries.extend(binding.addresses.iter().map(|&address| Entry {
                 owner,
                 presence,
+                is_ready: !registration.is_unready,
                 id,
                 name,
                 address,

@@ -29,6 +29,7 @@ fn on(name: &str) -> [Arc<LocalContainer>; 1] {
 
 fn registration(on: Option<&str>, names: &[&str], addresses: &[[u8; 4]]) -> Registration {
     Registration {
+        is_unready: false,
         container: Some("c".to_owned()),
         bindings: vec![Binding {
             segment: on.map(segment),

@@ -767,7 +767,7 @@ impl State {
         let own = self.own.get(publication.segment);
         let others = self.remote.get(publication.segment).into_iter().flatten();
         let others = others
-            .filter(|(_, (_, presence))| *presence == Presence::Reachable)
+            .filter(|(_, (_, presence))| presence.is_current())
             .map(|(peer, (record, _))| (*peer, record));
         (own.map(|record| (self.config.me, record)).into_iter())
             .chain(others)
@@ -944,7 +944,7 @@ impl State {
                 segment: &routed.segment,
                 peer: self.config.me,
                 distance: Distance::Local,
-                has_failed: false,
+                presence: Presence::Reachable,
                 backend: &routed.backend,
             });
         }
@@ -960,7 +960,7 @@ impl State {
                     segment,
                     peer: *peer,
                     distance,
-                    has_failed: *presence == Presence::Failed,
+                    presence: *presence,
                     backend,
                 }));
             }

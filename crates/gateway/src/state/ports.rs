@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use weave_common::port_range::PortRange;
 use weave_common::types::{PeerId, SegmentId};
 use weave_linux::ip_version::IpVersion;
+use weave_mesh::{Availability, Presence};
 use weave_policy::Protocol;
 
 use crate::label::PublishedPort;
@@ -24,9 +25,14 @@ pub(super) struct Located<'a> {
     pub segment: &'a SegmentId,
     pub peer: PeerId,
     pub distance: Distance,
-    /// Whether the host has [failed](weave_mesh::Presence::Failed).
-    pub has_failed: bool,
+    pub presence: Presence,
     pub backend: &'a Backend,
+}
+
+impl Located<'_> {
+    fn has_failed(&self) -> bool {
+        self.presence == Presence::Failed
+    }
 }
 
 /// The reachability of a backend's host, ordered from most to least preferred.
@@ -34,7 +40,7 @@ pub(super) struct Located<'a> {
 pub(super) enum Distance {
     Local,
     Reachable,
-    /// The host has either failed, or is restarting its daemon and still forwards.
+    /// The host has failed, is suspected of that, or is restarting its daemon and still forwards.
     Unreachable,
     /// The host's gateway is not on the transit segment.
     Disconnected,
@@ -198,8 +204,8 @@ impl<'a> Publication<'a> {
         })
     }
 
-    /// Returns the ready backends for which `is_current` holds. Backends on unreachable hosts get
-    /// new connections only if there are no others, and backends on failed hosts come last.
+    /// Returns the ready backends for which `is_current` holds. New connections go to the nearest of
+    /// those with the best [`Availability`].
     ///
     /// While no backend is ready, TCP clients retransmit their SYN. Datagrams would be lost, so
     /// they go to the unready backends, and UDP flows last as long as with `-p`.
@@ -217,12 +223,17 @@ impl<'a> Publication<'a> {
         let is_ready = |located: &Located<'_>| located.backend.is_ready;
         let has_ready = ready
             .iter()
-            .any(|(located, _)| is_ready(located) && !located.has_failed);
+            .any(|(located, _)| is_ready(located) && !located.has_failed());
         if has_ready || self.port.protocol == Protocol::Tcp {
             ready.retain(|(located, _)| is_ready(located));
         }
         ready.sort_unstable_by_key(|(_, socket)| *socket);
-        let rank = |located: &Located<'_>| (located.distance, located.has_failed);
+        let rank = |located: &Located<'_>| {
+            (
+                Availability::new(located.presence, is_ready(located)),
+                located.distance,
+            )
+        };
         let best = ready.iter().map(|(located, _)| rank(located)).min();
 
         let mut choices = Choices::default();
@@ -231,7 +242,7 @@ impl<'a> Publication<'a> {
                 choices.nearest.push(socket);
             } else if located.distance == Distance::Reachable {
                 choices.others.push(socket);
-            } else if !located.has_failed {
+            } else if !located.has_failed() {
                 choices.uncertain.push(socket);
             }
         }
@@ -240,7 +251,9 @@ impl<'a> Publication<'a> {
 
     /// Returns whether the hosts of all backends have failed.
     pub(super) fn has_failed(&self) -> bool {
-        self.backends.iter().all(|(located, _)| located.has_failed)
+        self.backends
+            .iter()
+            .all(|(located, _)| located.has_failed())
     }
 
     /// Returns whether an update has changed the service's entry, and only the new one is ready.
@@ -256,6 +269,6 @@ impl<'a> Publication<'a> {
 
     fn is_ready(&self) -> bool {
         let mut backends = self.backends.iter();
-        backends.any(|(located, _)| located.backend.is_ready && !located.has_failed)
+        backends.any(|(located, _)| located.backend.is_ready && !located.has_failed())
     }
 }

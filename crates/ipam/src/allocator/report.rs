@@ -50,13 +50,10 @@ fn divisions_warning(cx: &Context) -> Option<Warning> {
         "the networks have reached the limit of {CAPACITY} different values of --ip-range, so a \
          host cannot start containers on a further one while the owner of its range is unreachable"
     );
-    let warning = Warning::new(
-        Code::NO_ADDRESSES,
-        message,
-        "remove the networks that are not in use",
-    )
-    .about("ranges")
-    .outage();
+    let remedy = "remove the networks that are not in use";
+    let warning = Warning::new(Code::NO_ADDRESSES, message, remedy)
+        .about("ranges")
+        .outage();
     cx.state().divisions.is_full().then_some(warning)
 }
 

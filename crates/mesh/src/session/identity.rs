@@ -236,7 +236,8 @@ fn unix_time() -> u64 {
 
 fn unreadable(store: &Store, error: &LoadError) -> Warning {
     let what = format!(
-        "failed to load this host's identity ({error}); using a temporary one until the next restart"
+        "failed to load this host's identity ({error}); using a temporary one until the next \
+         restart"
     );
     let dir = store.dir().display();
     let remedy = format!("repair or remove identity.json in {dir}, and restart the daemon");
@@ -246,11 +247,8 @@ fn unreadable(store: &Store, error: &LoadError) -> Warning {
 fn unwritable(store: &Store, error: &StoreError) -> Warning {
     let what =
         format!("failed to store this host's identity ({error}); it may change after a restart");
-    Warning::new(
-        Code::STATE_UNWRITABLE,
-        what,
-        format!("make {} writable", store.dir().display()),
-    )
+    let remedy = format!("make {} writable", store.dir().display());
+    Warning::new(Code::STATE_UNWRITABLE, what, remedy)
 }
 
 #[cfg(test)]

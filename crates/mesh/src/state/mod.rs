@@ -1023,12 +1023,9 @@ impl MeshState {
         match applied {
             Applied::Own(theirs) => self.bump_epoch(theirs, now),
             Applied::Refused(error) => {
-                let warning = Warning::new(
-                    Code::GOSSIP_FAILED,
-                    format!("rejected gossip update from {remote}: {error}"),
-                    "if this repeats, check that host's version and `weave logs`",
-                )
-                .about(remote.ip());
+                let message = format!("rejected gossip update from {remote}: {error}");
+                let remedy = "if this repeats, check that host's version and `weave logs`";
+                let warning = Warning::new(Code::GOSSIP_FAILED, message, remedy).about(remote.ip());
                 self.problems.warn(warning, now);
             }
             Applied::Updated { .. } | Applied::Known | Applied::Gap => {}

@@ -1,5 +1,6 @@
 //! Decides which peers are reachable, and delivers each set of records with its presence.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use tracing::debug;
@@ -27,6 +28,18 @@ impl MeshState {
             events.push(MeshEvent::Reachable { peer, address });
         }
         events
+    }
+
+    /// Sets the peers that container traffic does not seem to reach, which changes the presence of
+    /// their replicas.
+    pub fn handle_suspected(&mut self, peers: BTreeSet<PeerId>) {
+        for peer in self.peers.set_suspected(peers) {
+            for event in self.record_events(peer) {
+                if matches!(&event, MeshEvent::Records { kind, .. } if kind.describes_replicas()) {
+                    self.actions.event(event);
+                }
+            }
+        }
     }
 
     /// Emits events for peers whose reachability or address changed.

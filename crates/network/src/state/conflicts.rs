@@ -165,13 +165,10 @@ fn duplicate_mac(endpoint: &Endpoint, other: &str, host: &str) -> Warning {
         endpoint.assigned_mac,
         endpoint.description(),
     );
-    Warning::new(
-        Code::MAC_CONFLICT,
-        message,
-        "give each container its own, or let the plugin assign them",
-    )
-    .about(endpoint.assigned_mac)
-    .outage()
+    let remedy = "give each container its own, or let the plugin assign them";
+    Warning::new(Code::MAC_CONFLICT, message, remedy)
+        .about(endpoint.assigned_mac)
+        .outage()
 }
 
 /// Adds the likely cause and the remedy to the description of an IP address conflict.
@@ -179,34 +176,24 @@ fn duplicate_mac(endpoint: &Endpoint, other: &str, host: &str) -> Warning {
 /// `is_replaced` means that one container is the task that has taken the other's place.
 fn duplicate_ip(conflict: String, segment: &SegmentId, is_replaced: bool) -> Warning {
     if segment.is_swarm() && is_replaced {
-        Warning::new(
-            Code::SWARM_ADDRESS_CONFLICT,
-            format!(
-                "{conflict}: one of these tasks has replaced the other while it was unreachable"
-            ),
-            "swarm stops the older one when its node reaches a manager; if it does not, as during \
-             a paused update, use `docker stop`",
-        )
-        .outage()
+        let message = format!(
+            "{conflict}: one of these tasks has replaced the other while it was unreachable"
+        );
+        let remedy = "swarm stops the older one when its node reaches a manager; if it does not, \
+                      as during a paused update, use `docker stop`";
+        Warning::new(Code::SWARM_ADDRESS_CONFLICT, message, remedy).outage()
     } else if segment.is_swarm() {
-        Warning::new(
-            Code::SWARM_ADDRESS_CONFLICT,
-            format!("{conflict}: swarm has allocated it twice"),
-            format!(
-                "restart one of them (for a task, use `docker service update --force`), and then \
-                 {RELOAD_SWARM_ALLOCATOR}; if it comes from the label works.weave.fixed-ip, change \
-                 that instead"
-            ),
-        )
-        .outage()
+        let message = format!("{conflict}: swarm has allocated it twice");
+        let remedy = format!(
+            "restart one of them (for a task, use `docker service update --force`), and then \
+             {RELOAD_SWARM_ALLOCATOR}; if it comes from the label works.weave.fixed-ip, change \
+             that instead"
+        );
+        Warning::new(Code::SWARM_ADDRESS_CONFLICT, message, remedy).outage()
     } else {
-        Warning::new(
-            Code::ADDRESS_CONFLICT,
-            conflict,
-            "if their networks are unrelated, recreate one with another --subnet or \
-             works.weave.network; otherwise, restart one of them, and give each host its own part \
-             of the subnet (`--ip-range`)",
-        )
-        .outage()
+        let remedy = "if their networks are unrelated, recreate one with another --subnet or \
+                      works.weave.network; otherwise, restart one of them, and give each host its \
+                      own part of the subnet (`--ip-range`)";
+        Warning::new(Code::ADDRESS_CONFLICT, conflict, remedy).outage()
     }
 }

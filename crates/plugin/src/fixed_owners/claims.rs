@@ -6,9 +6,8 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 use weave_common::warnings::{Code, Warning};
 use weave_docker::mirror::ServiceTemplate;
-use weave_mesh::{Records, codec};
-
 use weave_labels::fixed_ip::{FIXED_IP, FixedIps};
+use weave_mesh::{Records, codec};
 
 const FORMAT_VERSION: u8 = 1;
 
@@ -89,11 +88,8 @@ pub(super) fn conflicts(claims: &[Claim]) -> Option<Warning> {
         ));
     }
     let remedy = format!("change the label {FIXED_IP} of one of them, or remove that service");
-    Some(Warning::new(
-        Code::FIXED_ADDRESS,
-        messages.join("; "),
-        remedy,
-    ))
+    let message = messages.join("; ");
+    Some(Warning::new(Code::FIXED_ADDRESS, message, remedy))
 }
 
 /// Returns a warning if claims may have been left out.

@@ -10,6 +10,8 @@ use weave_common::types::{NetworkId, PeerId};
 use weave_docker::engine::Engine;
 use weave_gateway::Gateways;
 use weave_ipam::{Init, Ipam};
+use weave_labels::container_files::ContainerFiles;
+use weave_labels::workloads::Workloads;
 use weave_mesh::MeshEvent;
 use weave_network::Networks;
 use weave_policy::Enforcer;
@@ -19,8 +21,6 @@ use crate::calls::Drivers;
 use crate::failed_starts::FailedStarts;
 use crate::fixed_owners::FixedOwners;
 use crate::handover::SwarmTasks;
-use weave_labels::container_files::ContainerFiles;
-use weave_labels::workloads::Workloads;
 
 /// Returns drivers that use both doubles and `engine`, and the guards that keep them alive.
 pub(crate) fn drivers(engine: Engine) -> (Drivers, (NetworksGuard, IpamGuard)) {

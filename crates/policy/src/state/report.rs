@@ -33,7 +33,8 @@ impl PolicyState {
             status.warnings.push(Warning::new(
                 Code::POLICY_NOT_ENFORCED,
                 format!("network policy is NOT enforced on this host: {failure}"),
-                "use a kernel with CONFIG_NF_TABLES_BRIDGE; until then, protected containers do not start",
+                "use a kernel with CONFIG_NF_TABLES_BRIDGE; until then, protected containers do \
+                 not start",
             ).outage());
         }
 
@@ -102,15 +103,12 @@ impl PolicyState {
                 network.name,
                 short_list(hosts)
             );
+            let remedy = "run `weave status` there";
             warnings.push(
-                Warning::new(
-                    Code::POLICY_NOT_ENFORCED,
-                    message,
-                    "run `weave status` there",
-                )
-                .about(&network.name)
-                .local()
-                .symptom(),
+                Warning::new(Code::POLICY_NOT_ENFORCED, message, remedy)
+                    .about(&network.name)
+                    .local()
+                    .symptom(),
             );
         }
         warnings
@@ -152,14 +150,13 @@ impl PolicyState {
                 None => format!("not set on {host}"),
             }
         });
-        Some(Warning::new(
-            Code::POLICY_DIFFERS,
-            format!(
-                "the option {ALLOW} of network {} is {first}, but {other}",
-                network.name
-            ),
-            "each host enforces its own option; recreate the network with the same one on all hosts",
-        ).about(&network.name))
+        let message = format!(
+            "the option {ALLOW} of network {} is {first}, but {other}",
+            network.name
+        );
+        let remedy = "each host enforces its own option; recreate the network with the same one on \
+                      all hosts";
+        Some(Warning::new(Code::POLICY_DIFFERS, message, remedy).about(&network.name))
     }
 }
 

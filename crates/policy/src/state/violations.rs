@@ -133,50 +133,44 @@ fn spoofed(local: &Local, addresses: &BTreeSet<IpAddr>) -> Warning {
     };
 
     if local.port.is_host() {
-        return Warning::new(
-            Code::POLICY_DROPPED,
-            format!(
-                "network policy has dropped packets that this host forwarded from addresses of the network itself{examples}"
-            ),
-            "find their sender, or add the address with `weave expose`",
-        ).about("host spoofed");
+        let message = format!(
+            "network policy has dropped packets that this host forwarded from addresses of the \
+             network itself{examples}"
+        );
+        let remedy = "find their sender, or add the address with `weave expose`";
+        return Warning::new(Code::POLICY_DROPPED, message, remedy).about("host spoofed");
     }
-    Warning::new(
-        Code::POLICY_DROPPED,
-        format!(
-            "network policy has dropped packets that {} sent from addresses that are not its own{examples}",
-            local.name()
-        ),
-        format!(
-            "if it is a router or has a virtual IP, list the addresses in its label {ADDRESSES}"
-        ),
-    ).about(format!("{} spoofed", local.name()))
+    let message = format!(
+        "network policy has dropped packets that {} sent from addresses that are not its \
+         own{examples}",
+        local.name()
+    );
+    let remedy = format!(
+        "if it is a router or has a virtual IP, list the addresses in its label {ADDRESSES}"
+    );
+    Warning::new(Code::POLICY_DROPPED, message, remedy).about(format!("{} spoofed", local.name()))
 }
 
 fn unrecorded(local: &Local) -> Warning {
-    Warning::new(
-        Code::POLICY_DROPPED,
-        format!(
-            "{} has more than {MAX_REQUESTS} recent requests, so network policy drops the replies to further ones",
-            local.name()
-        ),
-        "make it reuse its sockets, or allow the servers that it uses in its label",
-    ).about(format!("{} requests", local.name()))
+    let message = format!(
+        "{} has more than {MAX_REQUESTS} recent requests, so network policy drops the replies to \
+         further ones",
+        local.name()
+    );
+    let remedy = "make it reuse its sockets, or allow the servers that it uses in its label";
+    Warning::new(Code::POLICY_DROPPED, message, remedy).about(format!("{} requests", local.name()))
 }
 
 fn late(local: &Local) -> Warning {
-    Warning::new(
-        Code::POLICY_DROPPED,
-        format!(
-            "network policy has dropped what look like late replies to {}",
-            local.name()
-        ),
-        format!(
-            "replies pass for {} after the last datagram and {} after the last TCP segment; enable \
-             keepalives, or allow the sender, which `weave flows --denied` shows",
-            format_duration(DATAGRAM_TIMEOUT),
-            format_duration(TCP_TIMEOUT),
-        ),
-    )
-    .about(format!("{} late", local.name()))
+    let message = format!(
+        "network policy has dropped what look like late replies to {}",
+        local.name()
+    );
+    let remedy = format!(
+        "replies pass for {} after the last datagram and {} after the last TCP segment; enable \
+         keepalives, or allow the sender, which `weave flows --denied` shows",
+        format_duration(DATAGRAM_TIMEOUT),
+        format_duration(TCP_TIMEOUT),
+    );
+    Warning::new(Code::POLICY_DROPPED, message, remedy).about(format!("{} late", local.name()))
 }

@@ -36,7 +36,7 @@ use self::connect::TcpState;
 use self::failures::Failures;
 use self::relay::Relay;
 use super::Config;
-use super::choice::{Choice, Chooser, Evidence, PlaintextPermission};
+use super::choice::{Choice, Chooser, Evidence, PlaintextPermission, Reason};
 use super::vxlan_probe::{ProbeResult, Target};
 
 /// Debounce delay between a mesh event and the topology query that it triggers.
@@ -604,6 +604,12 @@ impl Peer {
             self.trusted = trusted;
             self.trust_changed_at = Some(now);
         }
+    }
+
+    /// Returns whether no transport works.
+    pub(super) fn is_down(&self) -> bool {
+        self.reported
+            .is_some_and(|choice| choice.reason == Reason::Unreachable)
     }
 
     /// Returns every address from which the peer's packets may come.

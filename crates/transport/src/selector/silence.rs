@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::{Action, PathSelector, bring_forward};
-use crate::choice::Reason;
 
 /// How long all transports must be down before a peer counts as silent. It takes a while to find a
 /// path to a new or restarted peer.
@@ -19,8 +18,7 @@ impl PathSelector {
         let mut silent = BTreeSet::new();
         for (&id, peer) in &mut self.peers {
             // The choice for a peer without a common segment is not kept up to date.
-            let reason = peer.reported.map(|choice| choice.reason);
-            if peer.shared_since.is_none() || reason != Some(Reason::Unreachable) {
+            if peer.shared_since.is_none() || !peer.is_down() {
                 peer.down_since = None;
                 continue;
             }

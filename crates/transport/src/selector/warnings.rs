@@ -38,20 +38,19 @@ impl PathSelector {
 
         let flaps = |peer: &Peer| peer.failures.is_flapping(now);
         let flapping = self.list(flaps).map(|hosts| {
-            Warning::new(
-                Code::PATH_LOSSY,
-                format!("the path to {hosts} is flapping: it keeps failing and recovering"),
-                "look for an unstable link or VPN, or an overloaded host; `weave logs` has the times",
-            ).symptom()
+            let message =
+                format!("the path to {hosts} is flapping: it keeps failing and recovering");
+            let remedy = "look for an unstable link or VPN, or an overloaded host; `weave logs` \
+                          has the times";
+            Warning::new(Code::PATH_LOSSY, message, remedy).symptom()
         });
 
         let public = self.list(Peer::gets_public_plaintext).map(|hosts| {
-            Warning::new(
-                Code::PATH_PUBLIC,
-                format!("container traffic is sent in plaintext to the public address of {hosts}"),
-                "set the same WEAVE_PASSWORD on all hosts, or launch them with their addresses on a \
-                 VPN or a private network",
-            )
+            let message =
+                format!("container traffic is sent in plaintext to the public address of {hosts}");
+            let remedy = "set the same WEAVE_PASSWORD on all hosts, or launch them with their \
+                          addresses on a VPN or a private network";
+            Warning::new(Code::PATH_PUBLIC, message, remedy)
         });
 
         [

@@ -27,7 +27,8 @@ use super::crypto::seal::ReceiveKey;
 use super::events::Event;
 use super::io::shared::Shared;
 use super::io::stream::StreamAddresses;
-use super::packet::wire::{Probe, RelayHeader};
+use super::packet::wire::{BodyKind, Probe, RelayHeader};
+use super::path::downtime::Downtime;
 use super::path::probe::{MAX_PLPMTU, Prober};
 use super::path::table::Segment;
 use super::{Output, PathState, PeerPaths, TunnelPeerStatus};
@@ -208,6 +209,29 @@ impl Control {
         }
     }
 
+    pub(super) fn send_heartbeat(&self, id: PeerId, seq: u32) {
+        // Probers have their own number in the upper half of theirs.
+        let probe = Probe {
+            seq: seq.into(),
+            seen: None,
+        };
+        if let Some(peer) = self.peers.get(&id)
+            && let (Some(key), Some(path)) = (&peer.entry.send, peer.entry.path)
+            && let Some(packet) = key.seal_probe(path.relay, BodyKind::Probe, &probe, 0)
+        {
+            // An error is like a loss on the network.
+            let _ = self.shared.socket.send_one(path.to, &packet);
+        }
+    }
+
+    pub(super) fn reset_downtime(&mut self, id: PeerId, now: Instant) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.downtime = Downtime::default();
+            peer.downtime
+                .record(peer.entry.state != PathState::Down, now);
+        }
+    }
+
     pub(super) fn peer_statuses(&self, now: Instant) -> Vec<TunnelPeerStatus> {
         let peers = self.peers.values();
         peers.map(|peer| peer.status(&self.keys, now)).collect()
@@ -313,6 +337,10 @@ impl Control {
     }
 
     fn handle_probe_reply(&mut self, id: PeerId, reply: Probe, now: Instant) {
+        if let Ok(seq) = u32::try_from(reply.seq) {
+            (self.output)(Output::HeartbeatReply(id, seq));
+            return;
+        }
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
@@ -477,7 +505,11 @@ impl Control {
                 self.probers_created += 1;
                 Prober::new(self.probers_created << 32, MAX_PLPMTU, now)
             });
+            let was_answered = prober.is_answered();
             candidate.probe(prober, &self.shared.socket, key, now);
+            if was_answered && !prober.is_answered() {
+                (self.output)(Output::ProbeMissed(id));
+            }
         }
     }
 

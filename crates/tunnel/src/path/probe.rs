@@ -136,6 +136,11 @@ impl Prober {
         self.alive_since.is_some()
     }
 
+    /// Returns `true` if the path is alive, and no round has timed out since its last reply.
+    pub(crate) fn is_answered(&self) -> bool {
+        self.is_alive() && self.silent_rounds == 0
+    }
+
     /// Returns the time since which the path has been continuously alive.
     pub fn alive_since(&self) -> Option<Instant> {
         self.alive_since

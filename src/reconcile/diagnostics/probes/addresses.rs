@@ -5,9 +5,9 @@ use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv4Net};
 use weave_docker::engine::Network;
+use weave_health::AddressUsage;
 
 use crate::subsystems::Subsystems;
-use weave_health::AddressUsage;
 
 /// The addresses that the containers of a network can get.
 #[derive(Debug, Default)]

@@ -44,6 +44,19 @@ impl PathProbe {
                 );
             }
         }
+
+        // The grace period starts when a host returns.
+        if !current.is_empty() {
+            for peer in daemon
+                .mesh
+                .status()
+                .peers
+                .iter()
+                .filter(|peer| !peer.reachable)
+            {
+                current.remove(&peer.id);
+            }
+        }
         self.0.record_check(current, Instant::now());
         let mut faults: Vec<_> = self
             .0

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
+use weave_attach::{Attached, AttachedEndpoints};
 use weave_common::changes::copy_changes;
 use weave_common::lookup::short_id;
 use weave_common::types::{DnsName, SegmentId};
@@ -17,8 +18,6 @@ use weave_docker::mirror::{
 };
 use weave_gateway::OutsideAddresses;
 use weave_network::{Joined, JoinedEndpoints, Networks};
-
-use weave_attach::{Attached, AttachedEndpoints};
 
 /// How long the first update waits for the containers' aliases. Until that update, other hosts keep
 /// the names from the daemon's previous run, and Docker is asked about local ones.
@@ -56,6 +55,7 @@ pub(super) async fn watch(
         // changes first.
         let containers = docker.containers.borrow_and_update().clone();
         let changes = containers.changes_since(&known);
+        names.handle_unready(unready(&containers));
         known = containers;
 
         let ours = networks.specs().into_iter();
@@ -91,6 +91,13 @@ pub(super) async fn watch(
     }
 }
 
+/// Returns the IDs of the containers that should not get new clients.
+fn unready(containers: &Containers) -> BTreeSet<String> {
+    let all = containers.running();
+    let unready = all.filter(|container| !containers.state(container).is_ready());
+    unready.map(|container| container.id.clone()).collect()
+}
+
 /// A sans-IO state machine that computes container names incrementally.
 ///
 /// Only the containers that a change affects are computed again.
@@ -100,6 +107,7 @@ pub(super) struct Names {
     /// Whether the server runs. Only its clients have source addresses.
     has_server: bool,
     containers: BTreeMap<String, Arc<Container>>,
+    unready: BTreeSet<String>,
     /// Docker also lists the endpoint of a connect that has failed, whose address may by now belong
     /// to another container.
     joined: JoinedEndpoints,
@@ -119,6 +127,7 @@ impl Names {
             domain,
             has_server,
             containers: BTreeMap::new(),
+            unready: BTreeSet::new(),
             joined: JoinedEndpoints::new(),
             networks: BTreeSet::new(),
             attached: AttachedEndpoints::new(),
@@ -138,6 +147,12 @@ impl Names {
             };
             self.mark_changed(id);
         }
+    }
+
+    /// Replaces the IDs of the containers that are not ready.
+    fn handle_unready(&mut self, unready: BTreeSet<String>) {
+        self.changed.extend(&self.unready ^ &unready);
+        self.unready = unready;
     }
 
     /// Replaces the IDs of our networks.
@@ -242,6 +257,7 @@ impl Names {
         let own_names = self.own_names(id, container);
         let mut local = LocalContainer {
             name: container.name.clone(),
+            is_unready: self.unready.contains(id),
             ..LocalContainer::default()
         };
 

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use weave_common::warnings::Warnings;
 use weave_docker::engine::{Engine, Network};
 use weave_docker::mirror::Mirror;
-
 use weave_plugin::default_network::LEGACY_DRIVERS;
 
 /// The handles that the tasks need.

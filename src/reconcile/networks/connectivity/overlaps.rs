@@ -159,10 +159,8 @@ fn warning(problems: &[String]) -> Option<Warning> {
         return None;
     }
 
-    Some(Warning::new(
-        Code::NETWORK_OVERLAP,
-        format!("networks have overlapping subnets: {}", problems.join("; ")),
-        "recreate one of the networks with another subnet on all hosts, or stop the container and \
-         run `docker network disconnect NETWORK CONTAINER`",
-    ))
+    let message = format!("networks have overlapping subnets: {}", problems.join("; "));
+    let remedy = "recreate one of the networks with another subnet on all hosts, or stop the \
+                  container and run `docker network disconnect NETWORK CONTAINER`";
+    Some(Warning::new(Code::NETWORK_OVERLAP, message, remedy))
 }

@@ -14,10 +14,10 @@ use weave_common::store::{Discard, Document, Store};
 use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::{Container, EngineError, Network, found};
 use weave_ipam::pools::DEFAULT_NETWORK;
-
-use super::{Dependencies, arguments, is_own};
 use weave_labels::endpoint_config;
 use weave_plugin::default_network::{self, LEGACY_DRIVER};
+
+use super::{Dependencies, arguments, is_own};
 
 /// The remembered [`Drivers`]. Those of existing networks are learned again from Docker.
 const DOCUMENT: Document<Drivers, Discard> = Document::new("network-drivers");
@@ -274,14 +274,13 @@ fn warning(problems: &[(String, String)]) -> Option<Warning> {
 
     let names = arguments(problems.iter().map(|(name, _)| name));
     let details: BTreeSet<_> = problems.iter().map(|(_, text)| text.as_str()).collect();
-    Some(Warning::new(
-        Code::NETWORK_REMOVED,
-        format!("stopped containers cannot start because their network was removed: {names}"),
-        format!(
-            "{}; or recreate or remove the containers",
-            Vec::from_iter(details).join("; ")
-        ),
-    ))
+    let message =
+        format!("stopped containers cannot start because their network was removed: {names}");
+    let remedy = format!(
+        "{}; or recreate or remove the containers",
+        Vec::from_iter(details).join("; ")
+    );
+    Some(Warning::new(Code::NETWORK_REMOVED, message, remedy))
 }
 
 #[cfg(test)]

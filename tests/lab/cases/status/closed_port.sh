@@ -18,7 +18,7 @@ assert_exit 1 'outage: on host1' weave 2 status --check
 for number in 1 2; do wait_for 10 prints 1 value $number '{{len .warnings}}'; done
 has_metric 1 '^weave_warning\{code="forwarding-blocked".*outage="true"\} 1' || fail 'no metric for the warning'
 
-topic=$(value 2 '{{range .warnings}}{{.link}}{{end}}')
+topic=$(value 2 '{{range .warnings}}{{.code}}{{end}}')
 assert_contains "$(weave 2 help "$topic")" "Allow the gateways' range"
 assert_contains "$(on 2 curl -sf "http://127.0.0.1:6782/help/$topic")" "Allow the gateways' range"
 

@@ -1,0 +1,89 @@
+#!/usr/bin/env bash
+# Names, published ports, virtual IPs, the catalog and the status agree on which replicas can serve. Of two
+# replicas, that on host 3 goes through every state. Names exist on standalone hosts, and virtual IPs in a swarm.
+# Long: it builds two meshes.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/catalog.sh"
+. "$LIB/services.sh"
+
+SETTINGS=(WEAVE_PASSWORD=a-long-enough-password WEAVE_PUBLISH_PORTS=8080)
+NETWORK=(--subnet 10.80.0.0/16 -o "$CATALOG=site.")
+HEALTH=(--health-cmd 'test ! -e /tmp/sick' --health-interval 2s --health-retries 1 --health-timeout 5m)
+
+# Each of these prints how many replicas host 1 gives clients to.
+by_name() { d 1 exec client getent ahostsv4 site | awk '!seen[$1]++' | wc -l; }
+by_port() { on 1 python3 -S "$CLIENTS/client.py" count "$UNDERLAY.1" 8080 24 | wc -l; }
+by_virtual_ip() { answers 1 client "$(vip site)" 24; }
+by_catalog() { api 1 /containers/json | jq 'map(select(.Status | endswith("(healthy)"))) | length'; }
+by_status() { report 1 | jq '[.health.services[] | select(.name | endswith("site")).hosts[] | select(.reachable).ready] | add'; }
+
+all_give() { # COUNT
+  local way
+  for way in "${ways[@]}"; do wait_for 20 prints "$1" "by_$way"; done
+}
+
+replica() { d 3 ps -q -f label=site.listed; }
+drop_udp() { on 3 iptables "$1" INPUT -p udp --dport 6783 -j DROP; } # -I|-D
+state() { # NAME ENTER LEAVE
+  scenario "${ways[0]}: $1"
+  eval "$2"
+  all_give 1
+  eval "$3"
+  all_give 2
+}
+
+# Swarm replaces a task that is unhealthy or has stopped, so those states are tried without it.
+common_states() {
+  all_give 2
+  state paused 'd 3 pause "$(replica)"' 'd 3 unpause "$(replica)"'
+  state 'its host has a session, but no transport' 'drop_udp -I' 'drop_udp -D'
+  state "its host's daemon is stopped" 'lab plugin 3 disable -f' 'lab plugin 3 enable'
+}
+
+mesh_up 3 "${SETTINGS[@]}"
+for number in 1 2 3; do network $number web "${NETWORK[@]}" --ipam-driver "$PLUGIN"; done
+run 1 client web
+site() { # N NAME [ARGS...]
+  d "$1" run -d --name "$2" --network web --label site.listed=true --label works.weave.publish=8080:80 --stop-timeout 600 \
+    --label com.docker.compose.project=shop --label com.docker.compose.service=site "${HEALTH[@]}" "${@:3}" lab answer 600 >/dev/null
+}
+for number in 2 3; do site $number "site$number" --network-alias site; done
+
+ways=(name port catalog status)
+common_states
+state unhealthy 'd 3 exec site3 touch /tmp/sick' 'd 3 exec site3 rm /tmp/sick'
+state stopping 'd 3 kill -s TERM site3' 'd 3 restart -t 0 site3'
+state stopped 'd 3 stop -t 0 site3' 'd 3 start site3'
+state 'its host is cut off' 'lab cut 3' 'lab heal 3'
+
+scenario 'a job of docker compose run is no replica'
+site 3 job --label com.docker.compose.oneoff=True
+wait_for 20 prints healthy d 3 inspect -f '{{.State.Health.Status}}' job
+pause $STABLE_SECONDS
+all_give 2
+d 3 rm -f job >/dev/null
+
+scenario 'the last replica stays, however silent its host is'
+d 2 rm -f site2 >/dev/null
+all_give 1
+drop_udp -I
+wait_for 20 prints null by_status
+ways=(name catalog)
+all_give 1
+drop_udp -D
+
+lab down
+swarm_up 3 "${SETTINGS[@]}"
+network 1 web "${NETWORK[@]}" --attachable
+run 1 client web
+d 1 service create -d --no-resolve-image --name site --network web --mode global --constraint node.role==worker \
+  --container-label site.listed=true --container-label works.weave.publish=8080:80 \
+  --health-cmd true --health-interval 2s --health-retries 600 lab answer 0 >/dev/null
+wait_for 60 has_running_tasks site 2
+
+ways=(virtual_ip port catalog status)
+common_states
+scenario 'virtual_ip: its host is cut off'
+lab cut 3
+all_give 1
+lab down
