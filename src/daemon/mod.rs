@@ -267,7 +267,7 @@ async fn build(
         swarm_tasks: Arc::new(services.clone()),
         failed_waits: Arc::default(),
         failed_starts: start_failed_starts(context, files.clone(), tasks),
-        run_dir: context.paths.run(),
+        paths: context.paths.clone(),
     }));
     tasks.spawn(context.notify_when_ready());
 
@@ -493,7 +493,11 @@ fn start_gateways(
     let containers = context.docker.containers.clone();
     let find_container: weave_gateway::FindContainer = Box::new(move |ports| {
         for container in containers.borrow().running() {
-            if container.host_ports.iter().any(|port| ports.contains(port)) {
+            if container
+                .host_ports
+                .iter()
+                .any(|one| ports.contains(&one.host_port))
+            {
                 return Some(container.name.clone());
             }
         }

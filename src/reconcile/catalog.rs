@@ -10,6 +10,7 @@ use weave_catalog::{
     CATALOG, Entry, Health, Network, Prefixes, Publication, Withheld, select_labels,
 };
 use weave_common::labels::{COMPOSE_PROJECT, COMPOSE_SERVICE, ContainerLabels};
+use weave_common::lookup::short_id;
 use weave_common::nicknames::short_list;
 use weave_common::swarm::TaskState;
 use weave_common::types::{EndpointId, NetworkId};
@@ -207,9 +208,7 @@ async fn collect(
             {
                 continue;
             }
-            (Ok(Ok(labels)), Some(detail)) => {
-                entry(container, detail, &labels, &candidate.network.prefixes)
-            }
+            (Ok(Ok(labels)), Some(detail)) => entry(&candidate, detail, &labels),
             // A new daemon knows its containers from a list before it has inspected them.
             _ => {
                 let known = previous.get(network, &candidate.endpoint);
@@ -223,11 +222,11 @@ async fn collect(
 }
 
 fn entry(
-    container: &Container,
+    candidate: &Candidate<'_>,
     detail: &Detail,
     labels: &ContainerLabels,
-    prefixes: &Prefixes,
 ) -> Result<Entry, Withheld> {
+    let container = &candidate.container;
     let health = match container.state {
         TaskState::Starting => Health::Starting,
         TaskState::Ready | TaskState::Paused => Health::Healthy,
@@ -239,6 +238,10 @@ fn entry(
 
     // A swarm task has a project and a service too, but not in Compose's labels.
     let identity = Identity::new(&container.name, labels);
+    let group = match first_alias(candidate, detail) {
+        Some(alias) if identity.service.is_none() => alias.clone(),
+        _ => identity.to_string(),
+    };
     let verified = |key, value: Option<Arc<str>>| {
         let label = labels
             .any(key)
@@ -254,9 +257,19 @@ fn entry(
         health: detail.has_health_check.then_some(health),
         is_paused: detail.is_paused,
         ports: ports.filter_map(|port| port.parse().ok()).collect(),
-        labels: select_labels(prefixes, labels)?,
+        labels: select_labels(&candidate.network.prefixes, labels)?,
         compose: project.zip(verified(COMPOSE_SERVICE, identity.service)),
+        group,
     })
+}
+
+/// Returns the alphabetically first alias that the user has given a container on the network.
+fn first_alias<'a>(candidate: &Candidate<'_>, detail: &'a Detail) -> Option<&'a String> {
+    let endpoint = detail.endpoints.get(candidate.endpoint.as_str())?;
+
+    // Before version 26, Docker adds the short container ID as an alias.
+    let id = short_id(&candidate.container.id);
+    endpoint.aliases.iter().filter(|alias| *alias != id).min()
 }
 
 fn warning(withheld: &[(String, Withheld)]) -> Option<Warning> {

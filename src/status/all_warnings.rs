@@ -7,7 +7,7 @@ use weave_common::types::PeerId;
 use weave_common::warnings::{Code, Warning};
 
 use super::report::Report;
-use super::{missing_hosts, outages};
+use super::{merged_projects, missing_hosts, outages};
 
 /// The most warnings of other hosts that are listed, which fill about two screens.
 const MAX_REMOTE: usize = 32;
@@ -25,6 +25,7 @@ pub(super) fn list(report: &Report) -> Vec<Warning> {
     let mut warnings = missing_hosts::warnings(report, mesh, &names);
     warnings.extend(merge(report, mesh.id, &names));
     warnings.extend(outages::warnings(report));
+    warnings.extend(merged_projects::warnings(&report.health, &names));
 
     if warnings.iter().any(|w| w.is_outage && !w.is_symptom) {
         warnings.retain(|warning| !warning.is_symptom);
@@ -37,11 +38,16 @@ pub(super) fn list(report: &Report) -> Vec<Warning> {
 
 /// Returns those of [`list`] that this host has found by itself.
 pub(super) fn found_here(report: &Report) -> impl Iterator<Item = &Warning> {
-    let reported = BTreeSet::from_iter(report.health.warnings.iter().map(|(_, one)| one.key()));
+    let reported = report.health.warnings.iter();
+    let reported = BTreeSet::from_iter(reported.map(|(_, warning)| merge_key(warning)));
+    let own = BTreeSet::from_iter(report.own_warnings.iter().map(merge_key));
     report.warnings.iter().filter(move |warning| {
-        let mut own = report.own_warnings.iter();
-        !reported.contains(&warning.key()) || own.any(|own| own.key() == warning.key())
+        !reported.contains(&merge_key(warning)) || own.contains(&merge_key(warning))
     })
+}
+
+fn merge_key(warning: &Warning) -> ((&str, &str), bool) {
+    (warning.key(), warning.is_outage)
 }
 
 /// Merges the warnings of several hosts by code and subject, and names the hosts unless it is only
@@ -50,9 +56,7 @@ fn merge(report: &Report, own: PeerId, names: &Nicknames) -> Vec<Warning> {
     let mut merged = Vec::new();
     let mut positions = BTreeMap::new();
     for (peer, warning) in report.warnings_by_host() {
-        let position = *positions
-            .entry((warning.key(), warning.is_outage))
-            .or_insert(merged.len());
+        let position = *positions.entry(merge_key(warning)).or_insert(merged.len());
         if position == merged.len() {
             merged.push((warning, BTreeSet::new(), BTreeSet::new()));
         }

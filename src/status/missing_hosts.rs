@@ -74,7 +74,12 @@ fn lost_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
         "{remedy}; if it is gone for good, start its services on another host and run `weave \
          remove HOST`"
     );
-    Some(Warning::new(Code::HOST_UNREACHABLE, message, remedy).outage())
+    let subject = names.list(hosts.iter().map(|host| host.peer));
+    Some(
+        Warning::new(Code::HOST_UNREACHABLE, message, remedy)
+            .about(subject)
+            .outage(),
+    )
 }
 
 fn drained_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
@@ -82,7 +87,8 @@ fn drained_hosts(health: &HealthStatus, names: &Nicknames) -> Option<Warning> {
     let (message, remedy) = describe(&hosts, names)?;
     let message = format!("{message}; no service is affected");
     let remedy = format!("{remedy}; if it is gone for good, run `weave remove HOST`");
-    Some(Warning::new(Code::HOST_STOPPED, message, remedy))
+    let subject = names.list(hosts.iter().map(|host| host.peer));
+    Some(Warning::new(Code::HOST_STOPPED, message, remedy).about(subject))
 }
 
 /// Returns what has happened to the hosts and how to get them back, unless there are none.
@@ -122,7 +128,7 @@ fn shut_out_hosts(report: &Report, names: &Nicknames) -> Option<Warning> {
     );
     let remedy = "launch the hosts that have the wrong password with the one that `weave password` \
                   prints on the others, or run `weave remove HOST` if a host is gone for good";
-    Some(Warning::new(Code::HOST_SHUT_OUT, message, remedy))
+    Some(Warning::new(Code::HOST_SHUT_OUT, message, remedy).about(hosts))
 }
 
 /// Returns a warning if no connection is established and at least one attempt has failed.

@@ -6,6 +6,7 @@ mod cache;
 mod collector;
 mod egress;
 pub(crate) mod http;
+mod merged_projects;
 pub(crate) mod mesh_ports;
 mod metrics;
 mod missing_hosts;

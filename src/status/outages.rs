@@ -125,6 +125,7 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
         return None;
     }
 
+    let subject = short_list(losses.keys().map(|ends| ends.join(" and ")));
     let paths = short_list(losses.into_iter().map(|([one, other], loss)| match loss {
         Some(percent) => format!("{one} and {other} (about {percent} %)"),
         None => format!("{one} and {other}"),
@@ -143,12 +144,14 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
                 "check that both hosts are up and accept UDP port {port} on loopback, and \
                  {check_size}"
             ),
-        ),
+        )
+        .about(subject),
         PathFault::Lossy => Warning::new(
             Code::PATH_LOSSY,
             format!("packets are being lost between {paths}"),
             "look for a saturated or faulty link, with `mtr HOST` and `ip -s link` on both hosts",
-        ),
+        )
+        .about(subject),
         PathFault::Tcp => Warning::new(
             Code::PATH_SLOW,
             format!("UDP is blocked, so traffic takes a slower path over TCP between {paths}"),

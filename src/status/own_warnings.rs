@@ -78,7 +78,7 @@ fn missing_members(mesh: &MeshStatus) -> Option<Warning> {
     let remedy = "start them, or run `weave remove HOST` on a host that misses them";
     Some(
         Warning::new(Code::HOST_UNREACHABLE, message, remedy)
-            .about("since boot")
+            .about(hosts)
             .outage()
             .symptom(),
     )

@@ -471,6 +471,7 @@ pub(crate) mod examples {
             ready: 1,
             crashing: 0,
             fault: None,
+            origin: None,
         };
         ServiceHealth {
             name: name.into(),

@@ -27,6 +27,7 @@ fn catalog_records() {
         ports: ports.into(),
         labels: labels(&[("traefik.enable", "true")]),
         compose: Some(("shop".to_owned(), "api".to_owned())),
+        group: "shop/api".to_owned(),
     };
     for health in [Health::Starting, Health::Healthy, Health::Unhealthy] {
         entry.health = Some(health);

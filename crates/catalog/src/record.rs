@@ -56,6 +56,9 @@ pub struct Entry {
     pub labels: LabelMap,
     /// The Compose project and service, unless they are inherited from the image.
     pub compose: Option<(String, String)>,
+    /// What replicas have in common besides their labels: a service, a network alias or the name. A
+    /// proxy may route by the name, so equal labels alone do not make a replica.
+    pub group: String,
 }
 
 /// The result of a container's health check.
@@ -99,12 +102,9 @@ impl Entry {
         !self.is_paused && matches!(self.health, None | Some(Health::Healthy))
     }
 
-    /// Returns what replicas have in common: their labels, and their Compose or swarm service.
-    pub(crate) fn replica_key(&self) -> (LabelMap, Option<(String, String)>) {
-        // Swarm names a task `SERVICE.SLOT.TASK`.
-        let task = self.name.split_once('.');
-        let swarm = task.map(|(service, _)| (String::new(), service.to_owned()));
-        (self.labels.clone(), self.compose.clone().or(swarm))
+    /// Returns what replicas have in common.
+    pub(crate) fn replica_key(&self) -> (String, LabelMap) {
+        (self.group.clone(), self.labels.clone())
     }
 
     /// Returns Docker's word for the container's state.

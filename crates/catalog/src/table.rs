@@ -158,7 +158,12 @@ impl Table {
             if catalog.presence == Presence::Failed && !self.stopped.contains(&host) {
                 continue;
             }
-            presences.insert(host, catalog.presence);
+            // The containers of a stopped host may still serve, unlike those of a blocked one.
+            let presence = match catalog.presence {
+                Presence::Failed => Presence::Overdue,
+                other => other,
+            };
+            presences.insert(host, presence);
             if catalog.presence >= Presence::Missing && !catalog.presence.is_current() {
                 missing.insert(host);
             }

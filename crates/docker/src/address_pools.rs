@@ -25,8 +25,28 @@ const BUILTIN_POOLS: [(Ipv4Net, u8); 5] = [
 
 /// Returns whether the Engine could have chosen `subnet` by itself.
 pub fn could_choose(info: &Info, subnet: &IpNet) -> bool {
-    // Each pool is a range, and the prefix length of the subnets that it is divided into.
-    let mut pools = vec![(unique_local_range(&info.id), 64)];
+    let mut pools = pools(info);
+    pools.push((unique_local_range(&info.id), 64));
+
+    let version = parse_version(&info.server_version);
+    let chooses_any_size = version.is_some_and(|version| version >= UNSPECIFIED_SUBNET_SINCE);
+
+    pools.iter().any(|(range, size)| {
+        range.contains(subnet) && (chooses_any_size || subnet.prefix_len() == *size)
+    })
+}
+
+/// Iterates over the IPv4 subnets that the Engine chooses from, in its order.
+pub fn ipv4_subnets(info: &Info) -> impl Iterator<Item = IpNet> {
+    let pools = pools(info).into_iter();
+    let ipv4 = pools.filter(|(range, _)| range.addr().is_ipv4());
+    ipv4.filter_map(|(range, size)| range.subnets(size).ok())
+        .flatten()
+}
+
+/// Returns each range with the prefix length of the subnets that it is divided into.
+fn pools(info: &Info) -> Vec<(IpNet, u8)> {
+    let mut pools = Vec::new();
     for pool in &info.default_address_pools {
         if let Ok(range) = pool.base.parse::<IpNet>() {
             pools.push((range.trunc(), pool.size.max(range.prefix_len())));
@@ -35,13 +55,7 @@ pub fn could_choose(info: &Info, subnet: &IpNet) -> bool {
     if info.default_address_pools.is_empty() {
         pools.extend(BUILTIN_POOLS.map(|(range, size)| (IpNet::V4(range), size)));
     }
-
-    let version = parse_version(&info.server_version);
-    let chooses_any_size = version.is_some_and(|version| version >= UNSPECIFIED_SUBNET_SINCE);
-
-    pools.iter().any(|(range, size)| {
-        range.contains(subnet) && (chooses_any_size || subnet.prefix_len() == *size)
-    })
+    pools
 }
 
 /// Returns the IPv6 range that an Engine derives from its ID, which a cloned host shares (moby,

@@ -17,6 +17,7 @@ pub mod engine;
 pub mod json;
 
 pub mod mirror;
+pub mod ports;
 pub mod runtime;
 #[cfg(any(test, feature = "test-utils"))]
 pub mod testing;

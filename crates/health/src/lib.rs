@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use weave_common::types::PeerId;
 use weave_mesh::{Kind, Mesh};
 
-pub use self::placement::{MAX_SERVICES, Placement};
+pub use self::placement::{MAX_SERVICES, Origin, Placement};
 pub use self::service::{Fault, FaultKind, ServiceNetwork, SwarmFault, SwarmFaultKind};
 pub use self::status::FullNetwork;
 pub use self::status::{

@@ -36,6 +36,17 @@ pub struct Placement {
     pub networks: Vec<ServiceNetwork>,
     /// The containers' hostnames that have dots, which other hosts do not resolve.
     pub hostnames: BTreeSet<String>,
+    /// Where Compose has taken the service from.
+    pub origin: Option<Origin>,
+}
+
+/// Fingerprints that tell a service from its namesake in an unrelated project.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// Of the project's directory.
+    pub directory: u32,
+    /// Of the service's definition.
+    pub definition: u32,
 }
 
 impl Placement {
@@ -126,6 +137,10 @@ mod tests {
                 aliases: ["db".to_owned()].into(),
             }],
             hostnames: ["db.example".to_owned()].into(),
+            origin: Some(Origin {
+                directory: 7,
+                definition: 8,
+            }),
         };
         assert_format(
             "record/placement",

@@ -7,6 +7,7 @@ use weave_common::types::PeerId;
 use weave_common::warnings::Warning;
 use weave_network::PathFault;
 
+use super::placement::Origin;
 use super::service::{Fault, FaultKind, ServiceNetwork, SwarmFault};
 
 /// The services and faults of all hosts.
@@ -63,6 +64,9 @@ pub struct ServiceHost {
     pub crashing: u32,
     /// The first of their faults, if any has one.
     pub fault: Option<Fault>,
+    /// Where Compose has taken the service from.
+    #[serde(skip)]
+    pub origin: Option<Origin>,
 }
 
 /// A host that is unreachable.

@@ -361,6 +361,7 @@ fn service(name: &[u8], placements: Vec<(PeerId, Presence, Placement)>) -> Servi
                 containers: placement.containers,
                 ready: placement.ready,
                 crashing: placement.crashing,
+                origin: placement.origin,
                 fault: placement.fault.filter(|_| is_current),
             });
         }

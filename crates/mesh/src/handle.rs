@@ -155,6 +155,12 @@ impl Mesh {
         self.change(|shell| shell.state.handle_suspected(peers));
     }
 
+    /// Sets whether every transport to a peer has failed. Its replicas are then
+    /// [blocked](super::Presence::Blocked), also after a restart of this daemon.
+    pub fn set_blocked(&self, peer: PeerId, is_blocked: bool) {
+        self.change(|shell| shell.state.handle_blocked(peer, is_blocked));
+    }
+
     /// Sends a best-effort unicast message, relayed by other peers if necessary. The message is
     /// dropped if the peer is unreachable.
     ///

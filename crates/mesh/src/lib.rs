@@ -198,10 +198,13 @@ pub enum Presence {
     Missing,
     /// The records are current, but container traffic does not seem to reach the host from here. That
     /// may be wrong, so it must only steer new connections. Only the records of replicas have this
-    /// presence and the next.
+    /// presence and the next two.
     Suspected,
     /// The records are not current, and container traffic does not seem to reach the host either.
     Overdue,
+    /// The records are current, but every transport to the host has failed. Unlike the above, this is
+    /// certain.
+    Blocked,
     /// The host has been unreachable for [`FAILURE_TIMEOUT`], or its containers stopped responding
     /// before its daemon did. If it has returned with a new daemon, that has not published records
     /// of this kind yet.
@@ -212,7 +215,7 @@ impl Presence {
     /// Returns whether the host is reachable in the mesh, and its running daemon has published the
     /// records.
     pub fn is_current(self) -> bool {
-        matches!(self, Self::Reachable | Self::Suspected)
+        matches!(self, Self::Reachable | Self::Suspected | Self::Blocked)
     }
 }
 

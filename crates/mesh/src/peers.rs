@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use weave_common::types::PeerId;
 
 use super::action::Actions;
+use super::dial::KnownPeer;
 use super::gossip::records::PeerInfo;
 use super::session::membership::Proof;
 use super::{Kind, MeshEvent, Presence};
@@ -36,29 +37,37 @@ pub(super) struct Peers {
     silent: BTreeSet<PeerId>,
     /// The peers that container traffic does not seem to reach at the moment.
     suspected: BTreeSet<PeerId>,
+    /// The peers to which every transport has failed.
+    blocked: BTreeSet<PeerId>,
     forgotten_at: BTreeMap<PeerId, Instant>,
     /// The peers that were reported as excluded, and have not been reachable since.
     excluded: BTreeSet<PeerId>,
 }
 
 impl Peers {
-    /// Starts with the peers that had failed when the previous instance stopped.
-    pub(super) fn new(failed: BTreeSet<PeerId>) -> Self {
+    /// Starts with the peers that had failed or were blocked when the previous instance stopped.
+    pub(super) fn new(known: &[KnownPeer]) -> Self {
+        let failed = known.iter().filter(|peer| peer.has_failed);
+        let blocked = known.iter().filter(|peer| peer.is_blocked);
         Self {
-            failed,
+            failed: failed.map(|peer| peer.id).collect(),
+            blocked: blocked.map(|peer| peer.id).collect(),
             ..Self::default()
         }
     }
 
     /// Returns the presence of a peer's records of one kind.
     pub(super) fn presence(&self, peer: PeerId, kind: Kind, is_stale: bool) -> Presence {
+        let is_doubted = self.suspected.contains(&peer) || self.is_blocked(peer);
         if self.has_failed(peer) || (is_stale && self.failed_records.contains(&(peer, kind))) {
             Presence::Failed
-        } else if kind.describes_replicas() && self.suspected.contains(&peer) {
-            if self.is_reachable(peer) && !is_stale {
-                Presence::Suspected
-            } else {
+        } else if kind.describes_replicas() && is_doubted {
+            if !self.is_reachable(peer) || is_stale {
                 Presence::Overdue
+            } else if self.is_blocked(peer) {
+                Presence::Blocked
+            } else {
+                Presence::Suspected
             }
         } else if !self.is_reachable(peer) {
             Presence::Missing
@@ -79,6 +88,19 @@ impl Peers {
 
     pub(super) fn set_silent(&mut self, peers: BTreeSet<PeerId>) {
         self.silent = peers;
+    }
+
+    pub(super) fn is_blocked(&self, peer: PeerId) -> bool {
+        self.blocked.contains(&peer)
+    }
+
+    /// Sets whether a peer is blocked, and returns whether that is a change.
+    pub(super) fn set_blocked(&mut self, peer: PeerId, is_blocked: bool) -> bool {
+        if is_blocked {
+            self.blocked.insert(peer)
+        } else {
+            self.blocked.remove(&peer)
+        }
     }
 
     /// Replaces the suspected peers, and returns those for which that is a change.

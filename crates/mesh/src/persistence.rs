@@ -287,6 +287,7 @@ mod tests {
         let epoch = identity.epoch() + 5;
         let peers = vec![KnownPeer {
             has_failed: true,
+            is_blocked: true,
             nickname: Some("host1".to_owned()),
             id: PeerId::from_bytes([1; 16]),
             addresses: vec!["10.0.0.1:6783".parse().unwrap()],

@@ -1,6 +1,5 @@
 //! Dispatches plugin protocol calls, enforces their timeouts and formats their errors.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{Instrument, Span, info_span};
+use weave_common::paths::Paths;
 use weave_common::types::{EndpointId, NetworkId};
 use weave_config::Scope;
 use weave_dns::Interceptor;
@@ -72,8 +72,8 @@ pub struct Drivers {
     pub failed_waits: Arc<FailedWaits>,
     /// Restores the networks that Docker drops after a failed start.
     pub failed_starts: FailedStarts,
-    /// The host's `/run`, below which Docker mounts the containers' network namespaces.
-    pub run_dir: PathBuf,
+    /// The host's paths, which lead to Docker's configuration and the containers' network namespaces.
+    pub paths: Paths,
 }
 
 /// The request handler for one plugin socket. Clones share the same state.

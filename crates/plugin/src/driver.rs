@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use ipnet::IpNet;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 use tracing::warn;
@@ -23,6 +24,7 @@ use weave_network::{Attachment, EndpointSpec, NetworkError};
 use super::calls::Drivers;
 use super::egress::{Candidate, EgressCheck};
 use super::error::{CallError, in_field, invalid};
+use super::gwbridge::Binding;
 use super::network_spec::{self, string_options};
 use super::sharing::SharingResolver;
 use super::wire;
@@ -236,11 +238,9 @@ impl Drivers {
     ) -> Result<Vec<IpAddr>, CallError> {
         let (network, endpoint) = ids(request)?;
         let sandbox = Path::new(&request.sandbox_key);
-        let port_map = request
-            .options
-            .get(PORT_MAP_OPTION)
-            .and_then(Value::as_array);
-        let has_ports = port_map.is_some_and(|ports| !ports.is_empty());
+        let port_map = request.options.get(PORT_MAP_OPTION).unwrap_or(&Value::Null);
+        let bindings = Option::<Vec<Binding>>::deserialize(port_map)?.unwrap_or_default();
+        let has_ports = !bindings.is_empty();
 
         let mut wanted = joining.request?;
         if let Some(restriction) = &mut wanted.egress {
@@ -258,13 +258,18 @@ impl Drivers {
         self.policy.admit(&endpoint, joining.workload).await?;
 
         // Docker publishes ports only through `docker_gwbridge`, which a gateway would replace.
-        if has_ports || self.must_keep_route(sandbox).await {
-            return Ok(Vec::new());
+        let mut gateways = Vec::new();
+        if !has_ports && !self.must_keep_route(sandbox).await {
+            gateways = self
+                .gateways
+                .admit(&network, &endpoint, mtu, &wanted)
+                .await?;
         }
-        Ok(self
-            .gateways
-            .admit(&network, &endpoint, mtu, &wanted)
-            .await?)
+        if gateways.is_empty() {
+            let prepared = self.prepare_gwbridge(&network, sandbox, &bindings).await;
+            prepared.map_err(|error| CallError::OpenPorts(error.to_string()))?;
+        }
+        Ok(gateways)
     }
 
     /// Returns whether Docker would fail to move the default route in `sandbox` to another endpoint.

@@ -16,6 +16,7 @@ use weave_linux::interfaces::InterfaceAddress;
 use weave_network::{AddressUser, NetworkError};
 use weave_policy::AdmitError;
 
+use super::bridge_options::BridgeOption;
 use super::egress::Unenforceable;
 use super::handover::Rival;
 
@@ -63,6 +64,12 @@ pub enum CallError {
     /// An option is mistyped or misplaced.
     #[error(transparent)]
     UnknownKey(#[from] UnknownKey),
+    /// An option works only on Docker's bridge.
+    #[error(transparent)]
+    BridgeOption(#[from] BridgeOption),
+    /// The container's ports would be more open than on Docker's bridge. Holds the cause and the remedy.
+    #[error("{0}")]
+    OpenPorts(String),
     /// The network subsystem returned an error.
     #[error(transparent)]
     Network(#[from] NetworkError),

@@ -4,6 +4,7 @@
 //! `ipam_driver` translate them into calls to the network and IPAM subsystems. [`scope`] selects
 //! local or global (swarm) scope.
 
+pub mod bridge_options;
 pub mod calls;
 pub mod default_network;
 pub mod driver;
@@ -12,6 +13,7 @@ mod error;
 pub mod failed_starts;
 mod fixed_ip;
 pub mod fixed_owners;
+mod gwbridge;
 pub mod handover;
 mod ipam_driver;
 pub mod network_spec;

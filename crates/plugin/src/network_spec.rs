@@ -10,13 +10,14 @@ use weave_common::types::{self, NetworkId, ParseError};
 use weave_docker::engine;
 use weave_gateway::GATEWAY;
 use weave_ipam::pools::NAME_OPTION;
-use weave_labels::keys::{self, DNS_OPTION, MULTICAST_OPTION, PRUNE_OPTION, Place, UnknownKey};
+use weave_labels::keys::{self, DNS_OPTION, MULTICAST_OPTION, PRUNE_OPTION, Place};
 use weave_network::{
     AccessOptions, NetworkError, NetworkOptions, NetworkSpec, Pool, Sharing, VNI_OPTION,
 };
 use weave_policy::{ALLOW, AUDIT, Rules};
 
-use super::wire;
+use super::error::CallError;
+use super::{bridge_options, wire};
 
 /// The key under which the Engine puts the user's `--opt` values (libnetwork
 /// `netlabel.GenericData`).
@@ -24,7 +25,7 @@ const GENERIC: &str = "com.docker.network.generic";
 /// The option that `--internal` sets (libnetwork `netlabel.Internal`).
 const INTERNAL: &str = "com.docker.network.internal";
 /// The option that sets a network's MTU (libnetwork `netlabel.DriverMTU`).
-const MTU_OPTION: &str = "com.docker.network.driver.mtu";
+pub(super) const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 /// The option that sets the prefix of interface names in containers (libnetwork
 /// `netlabel.ContainerIfacePrefix`).
 const PREFIX_OPTION: &str = "com.docker.network.container_iface_prefix";
@@ -61,12 +62,15 @@ pub(super) fn from_request(request: &wire::NetworkRequest) -> Result<NetworkSpec
     Ok(NetworkSpec { id, pools, options })
 }
 
-/// Checks a `CreateNetwork` request for options that are meant for this driver, but unknown to it.
-pub(super) fn check_keys(request: &wire::NetworkRequest) -> Result<(), UnknownKey> {
-    match request.options.get(GENERIC) {
-        Some(Value::Object(generic)) => keys::check(Place::NetworkOption, generic.keys()),
-        _ => Ok(()),
+/// Checks a `CreateNetwork` request for options that would have no effect.
+pub(super) fn check_keys(request: &wire::NetworkRequest) -> Result<(), CallError> {
+    if let Some(Value::Object(generic)) = request.options.get(GENERIC) {
+        keys::check(Place::NetworkOption, generic.keys())?;
+        for (key, value) in generic {
+            bridge_options::check(key, &text(value))?;
+        }
     }
+    Ok(())
 }
 
 /// Builds a network's spec from its definition in Docker's API.

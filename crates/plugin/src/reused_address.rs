@@ -35,7 +35,7 @@ impl Drivers {
                 let joined = self.networks.joined().borrow().get(&old).cloned();
                 let is_replaced = joined.is_some_and(|old| old.network == new.network);
 
-                let run_dir = self.run_dir.clone();
+                let run_dir = self.paths.run();
                 if is_replaced && blocking(move || is_in_container(&run_dir, &port)).await {
                     let holder = user.description;
                     return Err(CallError::AddressReused { address, holder });

@@ -479,11 +479,12 @@ impl LoadBalancer {
 
             let certainty = match (found.host.task_presence, is_down(&backend.node)) {
                 // A suspicion must not end connections, as abandoning a task does.
-                (Presence::Reachable | Presence::Suspected, false) => Certainty::Confirmed,
-                // The host's daemon outlives its engine and keeps advertising stale tasks.
-                (Presence::Reachable | Presence::Suspected, true) | (Presence::Unconfirmed, _) => {
-                    Certainty::Remembered
+                (Presence::Reachable | Presence::Suspected | Presence::Blocked, false) => {
+                    Certainty::Confirmed
                 }
+                // The host's daemon outlives its engine and keeps advertising stale tasks.
+                (Presence::Reachable | Presence::Suspected | Presence::Blocked, true)
+                | (Presence::Unconfirmed, _) => Certainty::Remembered,
                 (Presence::Missing | Presence::Overdue | Presence::Failed, false) => {
                     Certainty::Unreachable
                 }
@@ -516,7 +517,7 @@ impl Task {
             peer: self.peer,
             host: String::new(),
             certainty: match self.presence {
-                Presence::Suspected => Certainty::Unreachable,
+                Presence::Suspected | Presence::Blocked => Certainty::Unreachable,
                 _ => self.certainty,
             },
             state: self.backend.state,

@@ -236,6 +236,7 @@ impl Shell {
             }
             MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => {
                 self.heartbeats.handle_removal(peer);
+                self.mesh.set_blocked(peer, false);
             }
             _ => {}
         }
@@ -344,6 +345,8 @@ impl Shell {
             "transport chosen"
         );
         self.heartbeats.handle_transport(peer, selected.transport);
+        self.mesh
+            .set_blocked(peer, choice.reason == Reason::Unreachable);
         self.networks.set_transport(peer, selected);
     }
 

@@ -5,10 +5,13 @@ use weave_common::swarm::TaskState;
 use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::parse_version;
 use weave_docker::mirror::Container;
+use weave_docker::ports::as_label;
 use weave_gateway::{GATEWAY, MIN_EGRESS_ENGINE, PUBLISH, PortStatus, Request};
 use weave_policy::{Allowlist, EGRESS};
 
 use super::snapshot::{Labelled, Snapshot};
+
+const HAS_PORTS: &str = "it also has ports that Docker publishes";
 
 pub(super) fn check(snapshot: &Snapshot) -> Vec<Warning> {
     let ineffective = snapshot.labelled.iter().filter_map(ineffective_label);
@@ -99,6 +102,11 @@ fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
         (Ok(own), _) if own.is_routed == Some(true) => obstacle(labelled, key)?,
         (Ok(_), _) => return None,
     };
+    let mut remedy = remedy.to_owned();
+    if reason == HAS_PORTS {
+        remedy += &format!(", as {}", as_label(&labelled.container.host_ports));
+    }
+
     let is_unpublished = key == PUBLISH && labels.own(PUBLISH).is_some();
     let message = format!("the label {key} has no effect on container {name}: {reason}");
     Some(
@@ -136,7 +144,7 @@ fn obstacle(labelled: &Labelled, key: &str) -> Option<(&'static str, &'static st
         )
     } else if !container.host_ports.is_empty() {
         let remedy = "move the ports of `-p` or `ports` into the label works.weave.publish";
-        ("it also has ports that Docker publishes", remedy)
+        (HAS_PORTS, remedy)
     } else {
         (
             "its labels were unknown when it started, or it has left the network of its gateway",

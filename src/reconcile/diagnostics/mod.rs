@@ -13,6 +13,7 @@ mod compatibility;
 mod cut_off;
 mod fixed_ip;
 mod gateway_labels;
+mod gwbridge;
 mod observer;
 mod probes;
 mod route_overlap;
@@ -48,9 +49,11 @@ type Check = fn(&Snapshot) -> Vec<Warning>;
 const CHECKS: &[(&str, Grace, Check)] = &[
     ("api version", AT_ONCE, compatibility::api_version),
     ("attachable networks", AT_ONCE, attachable::check),
+    ("bridge defaults", AT_ONCE, gwbridge::defaults),
     ("closed ports", SECOND_ROUND, gateway_labels::closed_ports),
     ("container interfaces", AT_ONCE, cut_off::interfaces),
     ("container keys", AT_ONCE, unknown_keys::of_containers),
+    ("docker ports", AT_ONCE, gwbridge::ports),
     ("fixed addresses", SECOND_ROUND, fixed_ip::check),
     ("gateway labels", SECOND_ROUND, gateway_labels::check),
     ("host", AT_ONCE, compatibility::listen_address),

@@ -9,10 +9,13 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 use weave_common::swarm::TaskState;
+use weave_common::task::blocking;
+use weave_docker::engine::dockerd;
 use weave_gateway::has_gateway_label;
 
 use super::probes::addresses;
 use super::probes::interfaces::InterfaceProbe;
+use super::probes::listeners::ListenerProbe;
 use super::probes::paths::PathProbe;
 use super::probes::sandboxes::SandboxProbe;
 use super::snapshot::{Labelled, Snapshot};
@@ -38,6 +41,7 @@ pub(super) struct Observer {
     snapshot: Snapshot,
     interfaces: InterfaceProbe,
     sandboxes: SandboxProbe,
+    listeners: ListenerProbe,
     paths: PathProbe,
     mesh_due: Instant,
     version_due: Instant,
@@ -57,6 +61,7 @@ impl Observer {
             snapshot,
             interfaces: InterfaceProbe::new(),
             sandboxes: SandboxProbe::new(),
+            listeners: ListenerProbe::default(),
             paths: PathProbe::new(),
             mesh_due: Instant::now(),
             version_due: Instant::now(),
@@ -144,6 +149,12 @@ impl Observer {
 
         if Instant::now() >= self.version_due {
             self.version_due = Instant::now() + SLOW_INTERVAL;
+
+            let paths = daemon.paths.clone();
+            let defaults = blocking(move || dockerd::bridge_defaults(&paths));
+            if let Some(defaults) = probe("Docker's configuration", defaults).await {
+                snapshot.bridge_defaults = defaults;
+            }
             if let Some(version) = probe("the Engine's version", daemon.engine.version()).await {
                 snapshot.engine = Some(version);
                 self.version_due = Instant::now() + VERSION_INTERVAL;
@@ -167,6 +178,9 @@ impl Observer {
             snapshot.without_interface = names;
         }
         snapshot.without_sandbox = sandboxes.flatten();
+
+        let with_ports = snapshot.with_ports_on_gwbridge().cloned().collect();
+        snapshot.listening_elsewhere = self.listeners.probe(with_ports).await;
 
         // A stale list would describe containers that are gone.
         snapshot.labelled = labelled(daemon);

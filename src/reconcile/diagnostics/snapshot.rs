@@ -7,6 +7,7 @@ use std::sync::Arc;
 use ipnet::{IpNet, Ipv4Net};
 use weave_common::labels::ContainerLabels;
 use weave_common::types::{EndpointId, PeerId};
+use weave_docker::engine::dockerd::BridgeDefaults;
 use weave_docker::engine::{Network, SwarmInfo, Version};
 use weave_docker::mirror::{Container, Containers};
 use weave_gateway::PortStatus;
@@ -33,6 +34,7 @@ pub(super) struct Snapshot {
     pub range: Ipv4Net,
 
     pub engine: Option<Version>,
+    pub bridge_defaults: BridgeDefaults,
     pub swarm: SwarmInfo,
     pub containers: Containers,
     pub networks: Vec<Network>,
@@ -48,6 +50,8 @@ pub(super) struct Snapshot {
     /// The names of the running containers whose interface is missing or down.
     pub without_interface: BTreeSet<String>,
     pub without_sandbox: Option<MissingSandboxes>,
+    /// The IDs of the containers that do not listen where Docker sends the clients of their ports.
+    pub listening_elsewhere: BTreeSet<String>,
 
     /// The running containers that have a label for the gateways.
     pub labelled: Vec<Labelled>,
@@ -80,5 +84,21 @@ impl Snapshot {
     pub(super) fn own_networks(&self) -> impl Iterator<Item = &Network> {
         let networks = self.networks.iter();
         networks.filter(|network| is_own(network, self.plugin.as_deref()))
+    }
+
+    /// Returns the containers on our networks whose ports Docker publishes on `docker_gwbridge`.
+    pub(super) fn with_ports_on_gwbridge(&self) -> impl Iterator<Item = &Arc<Container>> {
+        self.containers.running().filter(|container| {
+            if container.host_ports.is_empty() {
+                return false;
+            }
+
+            let is_joined = |network: &&Network| {
+                let mut attachments = container.attachments.iter();
+                !network.internal && attachments.any(|one| one.network_id == network.id)
+            };
+            let mut external = self.networks.iter().filter(is_joined).peekable();
+            external.peek().is_some() && external.all(|one| is_own(one, self.plugin.as_deref()))
+        })
     }
 }

@@ -6,7 +6,7 @@ use weave_common::warnings::{Code, Warning};
 use weave_gateway::PUBLISH;
 use weave_labels::keys::{self, Place, UnknownKey};
 use weave_network::VNI_OPTION;
-use weave_plugin::network_spec;
+use weave_plugin::{bridge_options, network_spec};
 
 use super::snapshot::Snapshot;
 
@@ -74,6 +74,12 @@ pub(super) fn unusable_networks(snapshot: &Snapshot) -> Vec<Warning> {
 
         let error = if let Err(error) = keys::check(Place::NetworkOption, network.options.keys()) {
             format!("unknown option {}", error.key)
+        } else if let Some(error) = network
+            .options
+            .iter()
+            .find_map(|(key, value)| bridge_options::check(key, value).err())
+        {
+            error.to_string()
         } else if let Err(error) = network_spec::parse_options(&network.options) {
             error.to_string()
         } else {

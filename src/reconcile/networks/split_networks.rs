@@ -1,4 +1,4 @@
-//! Publishes this host's local networks by name, and warns if the containers on one of them cannot
+//! Publishes this host's networks by name, and warns if the containers on one of them cannot
 //! reach those on another host's network of the same name.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use weave_common::tick;
-use weave_common::types::{NetworkId, PeerId};
+use weave_common::types::{NetworkId, PeerId, SegmentId};
 use weave_common::warnings::{Code, Warning, Warnings};
 use weave_docker::engine::{Engine, Network};
 use weave_docker::mirror::Mirror;
@@ -15,6 +15,7 @@ use weave_ipam::Ipam;
 use weave_mesh::{Kind, Mesh, MeshEvent};
 use weave_network::{NetworkRecord, Networks};
 use weave_plugin::default_network::is_automatic;
+use weave_plugin::network_spec;
 use weave_plugin::sharing::SharingResolver;
 
 /// The subject of the warning.
@@ -23,7 +24,10 @@ const SUBJECT: &str = "networks of the same name";
 /// Interval for looking at the services on networks that are separate from their namesakes.
 const SERVICES_INTERVAL: Duration = Duration::from_secs(4);
 
-/// This host's local networks with their records, by name.
+/// A label that Compose sets on its networks.
+const COMPOSE_NETWORK: &str = "com.docker.compose.network";
+
+/// This host's networks with their records, by name.
 type LocalNetworks = BTreeMap<String, (Network, NetworkRecord)>;
 
 /// Another host's network that has the name of a local one, but is not connected to it.
@@ -91,9 +95,13 @@ pub(super) async fn watch(deps: Dependencies, loaded: oneshot::Sender<()>) {
 
         if is_local_change && let Some(listed) = { docker.borrow_and_update().clone() } {
             local = local_networks(&deps, listed).await;
-            let records = local
-                .iter()
-                .map(|(name, (_, record))| (name, record.encode()));
+
+            // All nodes of a swarm have the same networks, and they compare them with those of the other
+            // hosts. Only Compose may create the same one in two swarms by mistake.
+            let published = local.iter().filter(|(_, (network, _))| {
+                network.scope != "swarm" || network.labels.contains_key(COMPOSE_NETWORK)
+            });
+            let records = published.map(|(name, (_, record))| (name, record.encode()));
             deps.mesh.set_records(Kind::NETWORK, &records.collect());
         }
         separate = separate_namesakes(&deps, &local);
@@ -112,12 +120,12 @@ impl Dependencies {
     }
 }
 
-/// Returns the local networks of our driver that the user has created.
+/// Returns the networks of our driver that the user has created.
 async fn local_networks(deps: &Dependencies, listed: Vec<Network>) -> LocalNetworks {
     let mut local = LocalNetworks::new();
 
     for network in listed {
-        if network.scope == "swarm" || is_automatic(&network) {
+        if is_automatic(&network) {
             continue;
         }
         if let Err(error) = deps.sharing().decide_if_shared(&network).await {
@@ -126,7 +134,12 @@ async fn local_networks(deps: &Dependencies, listed: Vec<Network>) -> LocalNetwo
 
         // Other drivers' networks have no spec.
         let id = network.id.parse::<NetworkId>().ok();
-        let Some(spec) = id.and_then(|id| deps.networks.spec(&id)) else {
+        let mut spec = id.and_then(|id| deps.networks.spec(&id));
+        if network.scope == "swarm" {
+            spec = network_spec::from_definition(&network).ok();
+            spec = spec.filter(|spec| spec.options.vni.is_some());
+        }
+        let Some(spec) = spec else {
             continue;
         };
         let mut subnets: Vec<_> = spec.pools.iter().map(|pool| pool.subnet).collect();
@@ -146,7 +159,7 @@ fn separate_namesakes(deps: &Dependencies, local: &LocalNetworks) -> Vec<Namesak
     let mut separate = Vec::new();
     for (name, (_, own)) in local {
         for (peer, record) in deps.networks.directory().named(name) {
-            if record.segment != own.segment || is_cut_off(own, &record) {
+            if record.segment != own.segment || is_cut_off(name, own, &record) {
                 let name = name.clone();
                 separate.push(Namesake { name, peer, record });
             }
@@ -164,7 +177,7 @@ fn warning(deps: &Dependencies, local: &LocalNetworks, separate: &[Namesake]) ->
         if splits_project(deps, namesake) {
             return Some(describe(deps, network, own, other, "").outage());
         }
-        if is_cut_off(own, other) {
+        if is_cut_off(&network.name, own, other) {
             cut_off
                 .entry(&network.name)
                 .or_insert((network, own, other));
@@ -204,6 +217,17 @@ fn describe(
     other: &NetworkRecord,
     more: &str,
 ) -> Warning {
+    if own.segment.is_swarm() || other.segment.is_swarm() {
+        let message = format!(
+            "network {} is separate from the network of the same name on host {}, because a swarm's \
+             network ends at that swarm{more}",
+            network.name, other.host
+        );
+        let remedy = "on swarm nodes, recreate it with the driver weavemesh, which makes it a local \
+                      network; or rename it if the two are unrelated";
+        return Warning::new(Code::NETWORK_SPLIT, message, remedy);
+    }
+
     if own.segment.is_host_only() || other.segment.is_host_only() {
         let message = format!(
             "network {} is separate from the network of the same name on host {}, because the \
@@ -224,11 +248,10 @@ fn describe(
         return Warning::new(Code::NETWORK_SPLIT, message, remedy);
     }
 
-    // Both hosts use the same words, so that the status merges their warnings.
     let mut both = [own, other];
     both.sort_by_key(|record| &record.host);
     let [one, other] = both;
-    let (difference, remedy) = if one.subnets == other.subnets {
+    let (difference, remedy) = if one.segment != other.segment {
         (
             format!(
                 "is on segment {} on {} and on {}",
@@ -255,9 +278,22 @@ fn describe(
     Warning::new(Code::NETWORK_SPLIT, message, remedy)
 }
 
+/// Returns whether two projects have each given a network with a `name` of its own the segment for
+/// their default network, by copying the guide's lines.
+fn has_project_segments(name: &str, own: &NetworkRecord, other: &NetworkRecord) -> bool {
+    let is_of_project = |record: &NetworkRecord| {
+        record.segment.as_str().ends_with("_default") && record.segment != SegmentId::of_name(name)
+    };
+    own.segment != other.segment && (is_of_project(own) || is_of_project(other))
+}
+
 /// Returns whether two networks of the same name cannot communicate, although the user did not
 /// separate them with different subnets or segment names.
-fn is_cut_off(own: &NetworkRecord, other: &NetworkRecord) -> bool {
+fn is_cut_off(name: &str, own: &NetworkRecord, other: &NetworkRecord) -> bool {
+    if own.segment.is_swarm() || other.segment.is_swarm() || has_project_segments(name, own, other)
+    {
+        return own.segment != other.segment;
+    }
     if own.segment.is_host_only() || other.segment.is_host_only() {
         return true;
     }

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sha2::{Digest, Sha256};
 use weave_common::lookup::short_id;
 use weave_docker::mirror::Container;
-use weave_health::{Fault, FaultKind, MAX_SERVICES, Placement, ServiceNetwork};
+use weave_health::{Fault, FaultKind, MAX_SERVICES, Origin, Placement, ServiceNetwork};
 use weave_policy::Identity;
 
 /// How many of those services may be single containers, of which a host can have thousands.
@@ -31,6 +32,7 @@ pub(super) fn services(
         let placement = services.entry(replica.identity.to_string()).or_default();
         placement.containers += 1;
         placement.ready += u32::from(replica.is_ready);
+        placement.origin = origin(&replica.container);
         for network in &replica.networks {
             network.clone().merge_into(&mut placement.networks);
         }
@@ -92,6 +94,17 @@ pub(super) fn aliases(
     let generated = identity.to_string().replace('/', "-") + "-";
     names.retain(|name| name.as_str() != short_id(&container.id) && !name.starts_with(&generated));
     names.into_iter().map(|name| name.to_lowercase()).collect()
+}
+
+fn origin(container: &Container) -> Option<Origin> {
+    let fingerprint = |label| {
+        let digest = Sha256::digest(container.labels.any(label)?);
+        Some(u32::from_be_bytes(*digest.first_chunk()?))
+    };
+    Some(Origin {
+        directory: fingerprint("com.docker.compose.project.working_dir")?,
+        definition: fingerprint("com.docker.compose.config-hash")?,
+    })
 }
 
 fn dotted_hostname(container: &Container) -> Option<String> {

@@ -69,6 +69,7 @@ codes! {
 
     // Networks and addresses.
     NETWORK_SPLIT = "network-split",
+    NETWORK_MERGED = "network-merged",
     NETWORK_OVERLAP = "network-overlap",
     NETWORK_REMOVED = "network-removed",
     NETWORK_INVALID = "network-invalid",
@@ -105,6 +106,8 @@ codes! {
     PORT_CLOSED = "port-closed",
     PORT_FULL = "port-full",
     PORT_DIVERTED = "port-diverted",
+    DOCKER_PORTS = "docker-ports",
+    BRIDGE_DEFAULTS = "bridge-defaults",
     GATEWAY_FAILED = "gateway-failed",
     GATEWAY_OVERLAP = "gateway-overlap",
     FORWARDING_BLOCKED = "forwarding-blocked",

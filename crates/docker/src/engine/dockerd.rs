@@ -1,5 +1,6 @@
 //! Reads the settings that the Engine API does not report from the dockerd process.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -55,6 +56,42 @@ pub fn host_gateway(paths: &Paths) -> io::Result<Vec<IpAddr>> {
         }
     }
     Ok(addresses)
+}
+
+/// The settings of dockerd that affect every bridge network that a user creates.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BridgeDefaults {
+    /// The driver's options from `default-network-opts`.
+    pub options: BTreeMap<String, String>,
+    /// Whether `userland-proxy` is off.
+    pub lacks_proxy: bool,
+}
+
+/// Returns the settings for bridge networks.
+///
+/// # Errors
+/// Fails like [`name_servers`].
+pub fn bridge_defaults(paths: &Paths) -> io::Result<BridgeDefaults> {
+    let daemon = Dockerd::with_config(paths)?;
+
+    let mut options = BTreeMap::new();
+    let configured = daemon.config["default-network-opts"]["bridge"].as_object();
+    for (key, value) in configured.into_iter().flatten() {
+        options.extend(value.as_str().map(|value| (key.clone(), value.to_owned())));
+    }
+    for (inline_value, next) in find_flags(&daemon.args, "default-network-opt") {
+        let option = inline_value
+            .or(next)
+            .and_then(|text| text.strip_prefix("bridge="));
+        if let Some((key, value)) = option.and_then(|text| text.split_once('=')) {
+            options.insert(key.to_owned(), value.to_owned());
+        }
+    }
+
+    Ok(BridgeDefaults {
+        options,
+        lacks_proxy: daemon.switch("userland-proxy") == Some(false),
+    })
 }
 
 /// Returns the value of `default-stop-timeout` in seconds, if it is set. The API does not report it.

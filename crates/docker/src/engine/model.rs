@@ -419,12 +419,22 @@ pub struct Container {
 pub struct ContainerPort {
     /// The port on the host; 0 unless the port is published.
     pub public_port: u16,
+    /// The address on the host.
+    #[serde(rename = "IP")]
+    pub ip: String,
+    /// The port in the container.
+    pub private_port: u16,
+    /// `tcp`, `udp` or `sctp`.
+    #[serde(rename = "Type")]
+    pub protocol: String,
 }
 
 /// The host's side of a published port.
 pub struct PortBinding {
     /// The port on the host.
     pub host_port: String,
+    /// The address on the host.
+    pub host_ip: String,
 }
 
 /// A volume or bind mount of a container.

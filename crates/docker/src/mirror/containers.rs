@@ -19,6 +19,7 @@ use weave_common::types::EndpointId;
 
 use super::signal;
 use crate::engine::{self, ContainerDetail, ContainerImage, EndpointSettings, Event, Timestamp};
+use crate::ports::PortMapping;
 
 /// Default for `--health-retries` (moby, `daemon/health.go`, `defaultProbeRetries`).
 const DEFAULT_HEALTH_RETRIES: u32 = 3;
@@ -48,8 +49,8 @@ pub struct Container {
     pub attachments: Vec<EndpointSettings>,
     /// The value of `--network`.
     pub network_mode: String,
-    /// The host's ports that Docker publishes for the container.
-    pub host_ports: BTreeSet<u16>,
+    /// The ports that Docker publishes for the container.
+    pub host_ports: BTreeSet<PortMapping>,
     /// Fields that lists omit; `None` until the container has been inspected.
     pub detail: Option<Detail>,
 }
@@ -140,7 +141,9 @@ impl Container {
         let health = ["starting", "unhealthy"]
             .into_iter()
             .find(|health| container.status.ends_with(&format!("{health})")));
-        let host_ports = container.ports.iter().map(|port| port.public_port);
+        let published = container.ports.iter().filter(|one| one.public_port != 0);
+        let host_ports = published
+            .map(|one| PortMapping::new(&one.protocol, &one.ip, one.public_port, one.private_port));
 
         Self {
             name: container.name().to_owned(),
@@ -148,7 +151,7 @@ impl Container {
             state: state(&container.state, health.unwrap_or_default()),
             attachments: attachments(container.network_settings),
             network_mode: container.host_config.network_mode,
-            host_ports: host_ports.filter(|port| *port != 0).collect(),
+            host_ports: host_ports.collect(),
             labels: container.labels,
             id: container.id,
             detail: None,
@@ -157,15 +160,15 @@ impl Container {
 
     /// Converts the result of an inspection.
     pub fn inspected(container: ContainerDetail) -> Self {
-        let bindings = container
-            .network_settings
-            .ports
-            .values()
-            .flatten()
-            .flatten();
-        let host_ports = bindings
-            .filter_map(|one| one.host_port.parse().ok())
-            .collect();
+        let mut host_ports = BTreeSet::new();
+        for (exposed, bindings) in &container.network_settings.ports {
+            let (port, protocol) = exposed.split_once('/').unwrap_or((exposed, "tcp"));
+            for one in bindings.iter().flatten() {
+                if let (Ok(host_port), Ok(port)) = (one.host_port.parse(), port.parse()) {
+                    host_ports.insert(PortMapping::new(protocol, &one.host_ip, host_port, port));
+                }
+            }
+        }
 
         Self {
             name: container.name.trim_start_matches('/').to_owned(),

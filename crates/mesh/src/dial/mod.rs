@@ -22,6 +22,9 @@ pub struct KnownPeer {
     /// Whether the peer has failed. A restart of this daemon must not give it another chance.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_failed: bool,
+    /// Whether every transport to the peer has failed. A new daemon needs seconds to find that out.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_blocked: bool,
     /// The nickname of a peer that the next instance should expect to return.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nickname: Option<String>,

@@ -151,8 +151,7 @@ impl MeshState {
             lapsed.insert(*peer, *cause, now);
         }
 
-        let failed = config.known.iter().filter(|known| known.has_failed);
-        let mut peers = Peers::new(failed.map(|known| known.id).collect());
+        let mut peers = Peers::new(&config.known);
         let absent = Absent::new(&config.known);
         for peer in absent.ids() {
             peers.start_expiry(peer, now);
@@ -1253,6 +1252,7 @@ impl MeshState {
                 id,
                 addresses: self.dialer.addresses(id),
                 has_failed: self.peers.has_failed(id),
+                is_blocked: self.peers.is_blocked(id),
                 nickname: self.stored_nickname(id),
             };
             let is_gone = self.is_leaving(id) || self.replica.position(id).is_forgotten();

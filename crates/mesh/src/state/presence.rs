@@ -34,10 +34,22 @@ impl MeshState {
     /// their replicas.
     pub fn handle_suspected(&mut self, peers: BTreeSet<PeerId>) {
         for peer in self.peers.set_suspected(peers) {
-            for event in self.record_events(peer) {
-                if matches!(&event, MeshEvent::Records { kind, .. } if kind.describes_replicas()) {
-                    self.actions.event(event);
-                }
+            self.deliver_replicas(peer);
+        }
+    }
+
+    /// Sets whether every transport to a peer has failed, which changes the presence of its replicas.
+    pub fn handle_blocked(&mut self, peer: PeerId, is_blocked: bool) {
+        if self.peers.set_blocked(peer, is_blocked) {
+            self.deliver_replicas(peer);
+            self.persist();
+        }
+    }
+
+    fn deliver_replicas(&mut self, peer: PeerId) {
+        for event in self.record_events(peer) {
+            if matches!(&event, MeshEvent::Records { kind, .. } if kind.describes_replicas()) {
+                self.actions.event(event);
             }
         }
     }

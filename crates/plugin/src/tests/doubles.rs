@@ -52,7 +52,7 @@ pub(crate) fn assemble(
         fixed_owners: FixedOwners::default(),
         swarm_tasks: Arc::new(NoTasks),
         failed_waits: Arc::default(),
-        run_dir: "/nonexistent".into(),
+        paths: weave_common::paths::Paths::below("/nonexistent"),
     }
 }
 

@@ -2,5 +2,6 @@
 
 pub(super) mod addresses;
 pub(super) mod interfaces;
+pub(super) mod listeners;
 pub(super) mod paths;
 pub(super) mod sandboxes;

@@ -38,7 +38,7 @@ restricted 1 app web none --label works.weave.audit=true
 wait_for 10 lists_policy inherited none
 is_closed mistyped
 assert_prohibited 1 app TCP:$UNDERLAY.1:6783
-wait_for 10 has_warning 1 policy-labels "the label $EGRESS opens nothing for container inherited: the image has the same value"
+wait_for 10 has_warning 1 label-ineffective "the label $EGRESS opens nothing for container inherited: the image has the same value"
 wait_for 10 has_warning 1 label-unknown "did you mean $EGRESS?"
 wait_for 10 has_warning 1 label-ineffective 'has no effect on container elsewhere: it is on no Weave Net network'
 d 1 rm -f inherited mistyped elsewhere >/dev/null

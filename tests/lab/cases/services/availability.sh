@@ -56,6 +56,18 @@ state stopping 'd 3 kill -s TERM site3' 'd 3 restart -t 0 site3'
 state stopped 'd 3 stop -t 0 site3' 'd 3 start site3'
 state 'its host is cut off' 'lab cut 3' 'lab heal 3'
 
+scenario "a host without a transport gets no clients from a new daemon, nor those of a host without a daemon"
+drop_udp -I
+wait_for 60 has_warning 1 path-down
+kill_and_replace_daemon 1
+for way in name catalog; do wait_for 20 eval "[[ \$(by_$way) != 0 ]]" && prints 1 "by_$way"; done
+lab plugin 2 disable -f
+pause 8
+[[ $(d 1 exec client getent ahostsv4 site | awk '{print $1}' | sort -u) == "$(address 2 site2 web)" ]]
+lab plugin 2 enable
+drop_udp -D
+all_give 2
+
 scenario 'a job of docker compose run is no replica'
 site 3 job --label com.docker.compose.oneoff=True
 wait_for 20 prints healthy d 3 inspect -f '{{.State.Health.Status}}' job
@@ -66,10 +78,14 @@ d 3 rm -f job >/dev/null
 scenario 'the last replica stays, however silent its host is'
 d 2 rm -f site2 >/dev/null
 all_give 1
+run 2 blog web --label site.listed=true
+run 3 wiki web --label site.listed=true
+wait_for 20 prints 3 eval 'api 1 /containers/json | jq length'
 drop_udp -I
 wait_for 20 prints null by_status
 ways=(name catalog)
 all_give 1
+prints 3 eval 'api 1 /containers/json | jq length'
 drop_udp -D
 
 lab down

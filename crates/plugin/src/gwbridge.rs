@@ -1,0 +1,346 @@
+//! Makes up for `docker_gwbridge`, which has none of a network's settings.
+//!
+//! A container without a gateway gets a second interface on that bridge, which carries its outbound
+//! traffic and the ports of `-p`. Other networks use the bridge too, so an existing one is never changed.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use serde::Deserialize;
+use serde_json::json;
+use thiserror::Error;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, info};
+use weave_common::subnet::overlap;
+use weave_common::task::blocking;
+use weave_common::types::NetworkId;
+use weave_docker::address_pools;
+use weave_docker::engine::dockerd::{self, BridgeDefaults};
+use weave_docker::engine::{EngineError, found};
+use weave_docker::ports::{PortMapping, as_label};
+use weave_gateway::PUBLISH;
+use weave_linux::interfaces::{self, GWBRIDGE};
+use weave_linux::ip_version::LINK_LOCAL;
+use weave_linux::netlink::Netlink;
+use weave_linux::netns::NetNs;
+use weave_network::NetworkSpec;
+
+use super::bridge_options::HOST_BINDING;
+use super::calls::Drivers;
+use super::network_spec::MTU_OPTION;
+
+/// Timeout for each step that needs Docker's API, which does not respond while dockerd starts.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The interval at which a starting container is checked for its second interface, and for how long.
+/// Docker adds that just before the container's first process starts.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A port of `-p`, as in the option of a `Join` request (libnetwork `types.PortBinding`).
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Binding {
+    /// The protocol's number in the IP header.
+    proto: u8,
+    port: u16,
+    /// Empty unless the user has given an address.
+    #[serde(rename = "HostIP")]
+    host_ip: String,
+    /// Zero if Docker is to choose one.
+    host_port: u16,
+}
+
+/// Why a container's ports would be more open than on a bridge network. Each has the value of the
+/// label that publishes them as the bridge would.
+#[derive(Debug, PartialEq, Eq, Error)]
+pub(super) enum OpenPorts {
+    #[error(
+        "IPv6 clients of the container's ports would appear as a local IPv4 address, which servers \
+         tend to trust, because {GWBRIDGE} has no IPv6; replace `ports` with the label \
+         {PUBLISH}={0}, or put 0.0.0.0: in front of each port"
+    )]
+    HiddenClients(String),
+    #[error(
+        "the container's ports would be open at all addresses, because {GWBRIDGE} ignores the \
+         default {HOST_BINDING} in daemon.json; put an address in front of each port, or replace \
+         `ports` with the label {PUBLISH}={0}"
+    )]
+    Unbound(String),
+}
+
+impl Drivers {
+    /// Prepares for the second interface of a container that is joining `network` without a gateway.
+    ///
+    /// # Errors
+    /// Fails if the container's ports would be more open than on a bridge network. A swarm network
+    /// behaves like Docker's overlay instead.
+    pub(super) async fn prepare_gwbridge(
+        &self,
+        network: &NetworkId,
+        sandbox: &Path,
+        bindings: &[Binding],
+    ) -> Result<(), OpenPorts> {
+        let Some(spec) = self
+            .networks
+            .spec(network)
+            .filter(|one| !one.options.internal)
+        else {
+            return Ok(());
+        };
+        let paths = self.paths.clone();
+        let read = move || (dockerd::bridge_defaults(&paths), bridge_subnets());
+        let (defaults, subnets) = blocking(read).await;
+        let defaults = defaults.unwrap_or_default();
+
+        let has_ipv6 = subnets.iter().any(|subnet| subnet.addr().is_ipv6());
+        if !spec.segment().is_swarm()
+            && let Err(error) = check_ports(&spec, bindings, &defaults, has_ipv6)
+            && self.is_confirmed(&error, sandbox, &defaults).await
+        {
+            return Err(error);
+        }
+
+        if subnets.is_empty()
+            && let Ok(Err(error)) = timeout(QUERY_TIMEOUT, self.create_gwbridge()).await
+        {
+            debug!(%error, "leaving the subnet of {GWBRIDGE} to Docker");
+        }
+
+        let default_mtu = defaults.options.get(MTU_OPTION);
+        let default_mtu = default_mtu.and_then(|text| text.parse().ok());
+        if let Some(mtu) = spec.options.mtu.or(default_mtu) {
+            let limit = limit_mtu(self.paths.run(), sandbox.to_owned(), mtu);
+            tokio::spawn(timeout(POLL_TIMEOUT, limit));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the container's ports will really take a `docker_gwbridge` that has the fault.
+    ///
+    /// While dockerd starts, it does not say. Those containers were accepted before, and must not stay
+    /// down for lack of an answer.
+    async fn is_confirmed(
+        &self,
+        fault: &OpenPorts,
+        sandbox: &Path,
+        defaults: &BridgeDefaults,
+    ) -> bool {
+        let Ok(container) = self.workloads.stored(None, sandbox).await else {
+            return false;
+        };
+        let engine = self.engine.clone().with_timeout(QUERY_TIMEOUT);
+        let Ok(networks) = engine.all_networks().await else {
+            return false;
+        };
+
+        for network in networks {
+            let id = network.id.parse().ok();
+            let is_ours = id.is_some_and(|id| self.networks.spec(&id).is_some());
+            let is_joined = container.networks.contains_key(&network.name)
+                || container.networks.values().any(|id| *id == network.id);
+            if is_joined && !is_ours && !network.internal && network.scope == "local" {
+                return false;
+            }
+
+            let is_bound = network.options.get(HOST_BINDING) == defaults.options.get(HOST_BINDING);
+            if network.name == GWBRIDGE && is_bound && matches!(fault, OpenPorts::Unbound(_)) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Creates the missing bridge if Docker might give it the subnet of one of our networks, which its
+    /// allocator does not know.
+    async fn create_gwbridge(&self) -> Result<(), EngineError> {
+        let specs = self.networks.specs();
+        let ours = Vec::from_iter(specs.iter().flat_map(NetworkSpec::subnets));
+        let is_taken =
+            |subnet: &IpNet, taken: &[IpNet]| taken.iter().any(|one| overlap(one, subnet));
+
+        let info = self.engine.info().await?;
+        if !address_pools::ipv4_subnets(&info).any(|subnet| is_taken(&subnet, &ours))
+            || found(self.engine.network(GWBRIDGE).await)?.is_some()
+        {
+            return Ok(());
+        }
+
+        let mut taken = ours;
+        taken.extend(blocking(host_routes).await.unwrap_or_default());
+        for network in self.engine.all_networks().await? {
+            taken.extend(network.subnets());
+        }
+        let Some(subnet) = address_pools::ipv4_subnets(&info).find(|one| !is_taken(one, &taken))
+        else {
+            return Ok(());
+        };
+
+        // These are Docker's own options (moby, `libnetwork/default_gateway_linux.go`).
+        info!(%subnet, "creating {GWBRIDGE} outside the subnets of our networks");
+        let definition = json!({
+            "Name": GWBRIDGE,
+            "Driver": "bridge",
+            "CheckDuplicate": true,
+            "EnableIPv6": false,
+            "IPAM": {"Config": [{"Subnet": subnet}]},
+            "Options": {
+                "com.docker.network.bridge.name": GWBRIDGE,
+                "com.docker.network.bridge.enable_icc": "false",
+                "com.docker.network.bridge.enable_ip_masquerade": "true",
+            },
+        });
+        self.engine.create_network(&definition).await
+    }
+}
+
+/// Compares what `bindings` open on `docker_gwbridge` with what they would on a bridge like `spec`.
+fn check_ports(
+    spec: &NetworkSpec,
+    bindings: &[Binding],
+    defaults: &BridgeDefaults,
+    bridge_has_ipv6: bool,
+) -> Result<(), OpenPorts> {
+    let default_address = defaults.options.get(HOST_BINDING);
+    let default_address = default_address.filter(|text| *text != "0.0.0.0");
+
+    let mut mappings = BTreeSet::new();
+    for binding in bindings {
+        let protocol = if binding.proto == 17 { "udp" } else { "tcp" };
+        let address = default_address.filter(|_| binding.host_ip.is_empty());
+        let address = address.unwrap_or(&binding.host_ip);
+        let host_port = if binding.host_port == 0 {
+            binding.port
+        } else {
+            binding.host_port
+        };
+        mappings.insert(PortMapping::new(protocol, address, host_port, binding.port));
+    }
+
+    if default_address.is_some() && bindings.iter().any(|one| one.host_ip.is_empty()) {
+        return Err(OpenPorts::Unbound(as_label(&mappings)));
+    }
+
+    // Docker's proxy relays IPv6 clients over IPv4. Without it, the port is closed to them.
+    let accepts_ipv6 = |binding: &Binding| match binding.host_ip.parse::<IpAddr>() {
+        Ok(address) => address.is_ipv6() && !address.is_loopback(),
+        Err(_) => true,
+    };
+    let is_dual_stack = spec.subnets().any(|subnet| subnet.addr().is_ipv6());
+    if is_dual_stack
+        && !bridge_has_ipv6
+        && !defaults.lacks_proxy
+        && bindings.iter().any(accepts_ipv6)
+    {
+        return Err(OpenPorts::HiddenClients(as_label(&mappings)));
+    }
+    Ok(())
+}
+
+/// Waits for the interface on `docker_gwbridge` in a container's sandbox, and lowers its MTU.
+async fn limit_mtu(run_dir: PathBuf, sandbox: PathBuf, mtu: u16) {
+    loop {
+        let (run_dir, sandbox) = (run_dir.clone(), sandbox.clone());
+        match blocking(move || try_limit_mtu(&run_dir, &sandbox, mtu)).await {
+            Ok(true) => return,
+            // Before Engine 28, the sandbox itself is mounted only later.
+            Ok(false) | Err(_) => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Returns whether the interface exists.
+fn try_limit_mtu(run_dir: &Path, sandbox: &Path, mtu: u16) -> io::Result<bool> {
+    let namespace = NetNs::open_sandbox(run_dir, sandbox)?;
+    let mut netlink = Netlink::open(&namespace).map_err(io::Error::other)?;
+
+    let subnets = bridge_subnets();
+    let routes = netlink.ipv4_routes().map_err(io::Error::other)?;
+    let Some(route) = routes.iter().find(|one| subnets.contains(&one.destination)) else {
+        return Ok(false);
+    };
+
+    let link = netlink
+        .link_by_index(route.interface)
+        .map_err(io::Error::other)?;
+    if link.is_some_and(|link| link.mtu > mtu.into()) {
+        debug!(
+            mtu,
+            "lowering the MTU of a container's interface on {GWBRIDGE}"
+        );
+        netlink
+            .set_mtu(&[route.interface], mtu)
+            .map_err(io::Error::other)?;
+    }
+    Ok(true)
+}
+
+/// Returns the subnets of `docker_gwbridge`, which has none if it does not exist.
+fn bridge_subnets() -> Vec<IpNet> {
+    let mut subnets = Vec::new();
+    for address in interfaces::addresses().unwrap_or_default() {
+        if address.interface == GWBRIDGE && !LINK_LOCAL.contains(&address.net.addr()) {
+            subnets.push(address.net.trunc());
+        }
+    }
+    subnets
+}
+
+/// Returns the destinations of the host's routes, except those of a VPN that stand for a default route.
+fn host_routes() -> io::Result<Vec<IpNet>> {
+    let mut netlink = Netlink::open(&NetNs::current()?).map_err(io::Error::other)?;
+    let routes = netlink.ipv4_routes().map_err(io::Error::other)?;
+    let destinations = routes.into_iter().map(|route| route.destination);
+    Ok(destinations.filter(|one| one.prefix_len() >= 8).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_network::Pool;
+
+    use super::*;
+
+    fn check(subnet: &str, host_ip: &str, defaults: &BridgeDefaults) -> Result<(), OpenPorts> {
+        let spec = NetworkSpec {
+            id: "n1".parse().unwrap(),
+            pools: vec![Pool {
+                subnet: subnet.parse().unwrap(),
+                gateway: None,
+            }],
+            options: Default::default(),
+        };
+        let binding = json!({"Proto": 6, "Port": 25, "HostIP": host_ip, "HostPort": 2525});
+        check_ports(
+            &spec,
+            &[Binding::deserialize(binding).unwrap()],
+            defaults,
+            false,
+        )
+    }
+
+    #[test]
+    fn ports_that_would_hide_ipv6_clients_are_refused() {
+        let defaults = BridgeDefaults::default();
+        let refusal = Err(OpenPorts::HiddenClients("2525:25".to_owned()));
+        assert_eq!(check("fd00::/64", "", &defaults), refusal);
+        assert_eq!(check("fd00::/64", "::", &defaults), refusal);
+        assert_eq!(check("fd00::/64", "0.0.0.0", &defaults), Ok(()));
+        assert_eq!(check("fd00::/64", "::1", &defaults), Ok(()));
+        assert_eq!(check("10.0.0.0/24", "", &defaults), Ok(()));
+    }
+
+    #[test]
+    fn ports_that_would_lose_their_default_address_are_refused() {
+        let defaults = BridgeDefaults {
+            options: [(HOST_BINDING.to_owned(), "127.0.0.1".to_owned())].into(),
+            lacks_proxy: false,
+        };
+        let refusal = Err(OpenPorts::Unbound("127.0.0.1:2525:25".to_owned()));
+        assert_eq!(check("10.0.0.0/24", "", &defaults), refusal);
+        assert_eq!(check("10.0.0.0/24", "0.0.0.0", &defaults), Ok(()));
+    }
+}

@@ -1,0 +1,65 @@
+//! Finds unrelated Compose projects that have become one, because their folders have the same name.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_common::nicknames::Nicknames;
+use weave_common::warnings::{Code, Warning};
+use weave_health::{HealthStatus, ServiceHealth};
+
+/// Returns a warning for each such project.
+///
+/// The copies of one project can differ too, as during a deployment. It therefore takes two hosts that
+/// define a common service differently, in different directories, and each have a service of their own.
+pub(super) fn warnings(health: &HealthStatus, names: &Nicknames) -> Vec<Warning> {
+    let mut projects = BTreeMap::<_, Vec<_>>::new();
+    for service in &health.services {
+        if let Some((project, _)) = service.name.split_once('/') {
+            projects.entry(project).or_default().push(service);
+        }
+    }
+
+    let mut warnings = Vec::new();
+    for (project, services) in projects {
+        let runs_on =
+            |service: &ServiceHealth, peer| service.hosts.iter().any(|host| host.peer == peer);
+        let has_own = |one, other| {
+            services
+                .iter()
+                .any(|s| runs_on(s, one) && !runs_on(s, other))
+        };
+
+        let merged = services
+            .iter()
+            .filter(|one| is_on_one_segment(one))
+            .find_map(|service| {
+                let (first, others) = service.hosts.split_first()?;
+                let origin = first.origin?;
+                let other = others.iter().find(|host| {
+                    let differs = host.origin.is_some_and(|theirs| {
+                        theirs.directory != origin.directory
+                            && theirs.definition != origin.definition
+                    });
+                    differs && has_own(first.peer, host.peer) && has_own(host.peer, first.peer)
+                })?;
+                Some((&service.name, [first.peer, other.peer]))
+            });
+
+        if let Some((service, hosts)) = merged {
+            let message = format!(
+                "the projects called {project} on {} seem to be unrelated, but share one network, so \
+                 clients of {service} reach both",
+                names.list(hosts)
+            );
+            let remedy = "give each Compose file a `name` of its own; if they are one project, keep it \
+                          in the same directory on all hosts";
+            warnings.push(Warning::new(Code::NETWORK_MERGED, message, remedy).about(project));
+        }
+    }
+    warnings
+}
+
+/// Returns whether each of a service's networks is the same on all of its hosts.
+fn is_on_one_segment(service: &ServiceHealth) -> bool {
+    let names = BTreeSet::from_iter(service.networks.iter().map(|network| &network.name));
+    names.len() == service.networks.len()
+}
