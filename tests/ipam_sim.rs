@@ -114,6 +114,8 @@ struct World {
     holders: Holders,
     /// The incarnations whose eviction any host has written to its disk.
     evicted: BTreeSet<Incarnation>,
+    /// The same, each with a host that has known of its eviction.
+    witnesses: BTreeSet<(Incarnation, usize)>,
     workload: Workload,
     faults_enabled: bool,
     takeover_after: Option<Duration>,
@@ -160,6 +162,7 @@ impl World {
             sequence: 0,
             holders: Holders::new(),
             evicted: BTreeSet::new(),
+            witnesses: BTreeSet::new(),
             workload: Workload::Subnets,
             faults_enabled: true,
             takeover_after: Some(TAKEOVER_AFTER),
@@ -391,6 +394,8 @@ impl World {
         for entry in peer.unsynced.drain(..) {
             peer.durable.apply(&entry);
             self.evicted.extend(&peer.durable.removed);
+            self.witnesses
+                .extend(peer.durable.removed.iter().map(|evicted| (*evicted, at)));
         }
     }
 
@@ -471,8 +476,13 @@ impl World {
             self.peers[at].containers.insert(container, address);
             return;
         }
+
+        // A takeover is undone if every host that knew of it has died, along with its containers.
+        let mut witnesses = self
+            .witnesses
+            .range((incarnation, 0)..=(incarnation, usize::MAX));
         assert!(
-            !lost.contains(&incarnation),
+            witnesses.all(|(_, host)| self.peers[*host].dead),
             "seed {}: host{at} allocated {address} after it was evicted",
             self.seed
         );
@@ -771,7 +781,10 @@ impl World {
             self.remove_dead(at);
             self.pump(at);
         }
-        self.run(Duration::from_secs(60));
+
+        // Takeovers run one at a time.
+        let dead = (self.peers.len() - live.len()) as u64;
+        self.run(Duration::from_secs((10 * dead).max(60)));
         let ring_info = |at: &usize| self.peers[*at].durable.ring_info.is_some();
         if !live.iter().all(ring_info) {
             assert!(

@@ -8,8 +8,8 @@ use weave_health::{HealthStatus, ServiceHealth};
 
 /// Returns a warning for each such project.
 ///
-/// The copies of one project can differ too, as during a deployment. It therefore takes two hosts that
-/// define a common service differently, in different directories, and each have a service of their own.
+/// It takes two hosts that have a common service in different directories, and that either define it
+/// differently, or each have a service of their own.
 pub(super) fn warnings(health: &HealthStatus, names: &Nicknames) -> Vec<Warning> {
     let mut projects = BTreeMap::<_, Vec<_>>::new();
     for service in &health.services {
@@ -35,11 +35,12 @@ pub(super) fn warnings(health: &HealthStatus, names: &Nicknames) -> Vec<Warning>
                 let (first, others) = service.hosts.split_first()?;
                 let origin = first.origin?;
                 let other = others.iter().find(|host| {
-                    let differs = host.origin.is_some_and(|theirs| {
+                    host.origin.is_some_and(|theirs| {
                         theirs.directory != origin.directory
-                            && theirs.definition != origin.definition
-                    });
-                    differs && has_own(first.peer, host.peer) && has_own(host.peer, first.peer)
+                            && (theirs.definition != origin.definition
+                                || (has_own(first.peer, host.peer)
+                                    && has_own(host.peer, first.peer)))
+                    })
                 })?;
                 Some((&service.name, [first.peer, other.peer]))
             });

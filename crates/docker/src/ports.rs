@@ -10,7 +10,7 @@ pub struct PortMapping {
     pub is_udp: bool,
     /// The host's address, or `None` for all of them.
     pub host_address: Option<IpAddr>,
-    /// The host's port.
+    /// The host's port, or zero if Docker is to choose one.
     pub host_port: u16,
     /// The container's port.
     pub port: u16,
@@ -31,12 +31,14 @@ impl PortMapping {
     /// Returns whether this mapping extends the range that ends with `previous`.
     fn follows(&self, previous: &Self) -> bool {
         (self.is_udp, self.host_address) == (previous.is_udp, previous.host_address)
+            && previous.host_port != 0
             && self.host_port.checked_sub(1) == Some(previous.host_port)
             && self.port.checked_sub(1) == Some(previous.port)
     }
 }
 
-/// Returns the value of the label `works.weave.publish` that opens the same ports.
+/// Returns the value of the label `works.weave.publish` that opens the same ports. The label has no
+/// random ports, so the user must replace `PORT` in their entries.
 pub fn as_label(mappings: &BTreeSet<PortMapping>) -> String {
     let mappings = Vec::from_iter(mappings);
 
@@ -54,7 +56,11 @@ pub fn as_label(mappings: &BTreeSet<PortMapping>) -> String {
             None => String::new(),
         };
         let protocol = if first.is_udp { "/udp" } else { "" };
-        let (published, target) = (range(|one| one.host_port), range(|one| one.port));
+        let published = match first.host_port {
+            0 => "PORT".to_owned(),
+            _ => range(|one| one.host_port),
+        };
+        let target = range(|one| one.port);
         entries.push(format!("{address}{published}:{target}{protocol}"));
     }
     entries.join(",")
@@ -69,13 +75,14 @@ mod tests {
         let mappings = [
             PortMapping::new("tcp", "0.0.0.0", 2525, 25),
             PortMapping::new("tcp", "::", 2525, 25),
+            PortMapping::new("tcp", "", 0, 80),
             PortMapping::new("tcp", "::1", 5432, 5432),
             PortMapping::new("udp", "", 5000, 6000),
             PortMapping::new("udp", "", 5001, 6001),
         ];
         assert_eq!(
             as_label(&mappings.into()),
-            "2525:25,[::1]:5432:5432,5000-5001:6000-6001/udp"
+            "PORT:80,2525:25,[::1]:5432:5432,5000-5001:6000-6001/udp"
         );
     }
 }

@@ -96,6 +96,7 @@ fn error(text: &str) -> String {
 }
 
 /// Hides values and the credentials in URLs. Docker's errors quote commands and mount options.
+/// Our own labels hold no secrets, and appear in remedies.
 fn redact(word: &str) -> String {
     let mut word = word.to_owned();
     if let Some((scheme, rest)) = word.split_once("://")
@@ -105,7 +106,9 @@ fn redact(word: &str) -> String {
     }
 
     match word.split_once('=') {
-        Some((key, value)) if !value.is_empty() => format!("{key}=***"),
+        Some((key, value)) if !value.is_empty() && !key.starts_with("works.weave.") => {
+            format!("{key}=***")
+        }
         _ => word,
     }
 }

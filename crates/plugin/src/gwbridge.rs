@@ -120,7 +120,7 @@ impl Drivers {
         Ok(())
     }
 
-    /// Returns whether the container's ports will really take a `docker_gwbridge` that has the fault.
+    /// Returns whether the container's ports will really take a bridge that has the fault.
     ///
     /// While dockerd starts, it does not say. Those containers were accepted before, and must not stay
     /// down for lack of an answer.
@@ -143,7 +143,11 @@ impl Drivers {
             let is_ours = id.is_some_and(|id| self.networks.spec(&id).is_some());
             let is_joined = container.networks.contains_key(&network.name)
                 || container.networks.values().any(|id| *id == network.id);
-            if is_joined && !is_ours && !network.internal && network.scope == "local" {
+            let is_bridge = !is_ours && !network.internal && network.scope == "local";
+            // A bridge without IPv6 hides IPv6 clients just as well.
+            let is_cure = matches!(fault, OpenPorts::Unbound(_))
+                || network.subnets().any(|subnet| subnet.addr().is_ipv6());
+            if is_joined && is_bridge && is_cure {
                 return false;
             }
 
@@ -213,12 +217,12 @@ fn check_ports(
         let protocol = if binding.proto == 17 { "udp" } else { "tcp" };
         let address = default_address.filter(|_| binding.host_ip.is_empty());
         let address = address.unwrap_or(&binding.host_ip);
-        let host_port = if binding.host_port == 0 {
-            binding.port
-        } else {
-            binding.host_port
-        };
-        mappings.insert(PortMapping::new(protocol, address, host_port, binding.port));
+        mappings.insert(PortMapping::new(
+            protocol,
+            address,
+            binding.host_port,
+            binding.port,
+        ));
     }
 
     if default_address.is_some() && bindings.iter().any(|one| one.host_ip.is_empty()) {

@@ -51,6 +51,8 @@ pub struct Container {
     pub network_mode: String,
     /// The ports that Docker publishes for the container.
     pub host_ports: BTreeSet<PortMapping>,
+    /// Whether one of them is open at all IPv6 addresses, as when `-p` names no address.
+    pub has_ipv6_wildcard: bool,
     /// Fields that lists omit; `None` until the container has been inspected.
     pub detail: Option<Detail>,
 }
@@ -152,6 +154,7 @@ impl Container {
             attachments: attachments(container.network_settings),
             network_mode: container.host_config.network_mode,
             host_ports: host_ports.collect(),
+            has_ipv6_wildcard: container.ports.iter().any(|one| one.ip == "::"),
             labels: container.labels,
             id: container.id,
             detail: None,
@@ -161,9 +164,11 @@ impl Container {
     /// Converts the result of an inspection.
     pub fn inspected(container: ContainerDetail) -> Self {
         let mut host_ports = BTreeSet::new();
+        let mut has_ipv6_wildcard = false;
         for (exposed, bindings) in &container.network_settings.ports {
             let (port, protocol) = exposed.split_once('/').unwrap_or((exposed, "tcp"));
             for one in bindings.iter().flatten() {
+                has_ipv6_wildcard |= one.host_ip == "::";
                 if let (Ok(host_port), Ok(port)) = (one.host_port.parse(), port.parse()) {
                     host_ports.insert(PortMapping::new(protocol, &one.host_ip, host_port, port));
                 }
@@ -178,6 +183,7 @@ impl Container {
             attachments: attachments(container.network_settings),
             network_mode: container.host_config.network_mode,
             host_ports,
+            has_ipv6_wildcard,
             labels: container.config.labels,
             id: container.id,
         }

@@ -777,9 +777,10 @@ impl Allocator {
         let latest = self.cx.peers.view().of(peer);
         let own_ring = self.state().ring_id();
         if latest.is_none_or(|latest| own_ring.is_some_and(|ring_id| ring_id != latest.ring_id)) {
-            // If its ring state has been lost, it must at least not hold up other takeovers.
-            let mut absent = self.state().electorates.current.absent.keys();
-            if absent.any(|one| one.peer == peer) {
+            // If its ring state has been lost, it must at least not hold up takeovers or keep a vote.
+            let electorate = &self.state().electorates.current;
+            let mut members = electorate.absent.keys().chain(&electorate.voters);
+            if members.any(|one| one.peer == peer) {
                 self.cx.peers.evict(peer);
             }
             self.reply(id, Ok(None));

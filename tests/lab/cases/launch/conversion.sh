@@ -23,6 +23,7 @@ services:
   app: {image: lab, stop_grace_period: 0s, ${app:-}}
 networks:
   default: {$driver, ipam: {$ipam_driver ${ipam:-}}, ${network:-}}
+  side: {driver: bridge}
 END
 }
 
@@ -62,7 +63,7 @@ row() { # NAME equal|refused|warned [WORDS...]
   case $2 in
     equal) compose up -d; wait_for 10 is_as_on_bridge; assert_no_warnings 1 ;;
     refused) assert_refused "$3" compose up -d ;;
-    warned) compose up -d; wait_for 10 has_warning 1 "${@:3}" ;;
+    warned) compose up -d; eval "${afterwards:-}"; wait_for 10 has_warning 1 "${@:3}" ;;
     *) fail "the row has no verdict" ;;
   esac
   compose down
@@ -77,6 +78,7 @@ configure_docker() { # JSON
 launch_up 1 --password correct-horse-battery
 outside_up
 outside socat TCP4-LISTEN:8081,fork,reuseaddr 'SYSTEM:echo $SOCAT_PEERADDR' </dev/null >/dev/null 2>&1 &
+WITH_BRIDGE="ports: ['8080:80'], networks: [default, side]"
 ROUTE_MTU='cat /sys/class/net/$(ip route | grep ^default | cut -d" " -f5)/mtu'
 
 # This row needs a host without docker_gwbridge.
@@ -100,6 +102,7 @@ web="ports: ['8080:80'], hostname: web1" listen=TCP4-LISTEN:80,bind=web1 row 'a 
   warned docker-ports works.weave.publish=8080:80
 
 network='enable_ipv6: true' row enable_ipv6 refused works.weave.publish=8080:80
+network='enable_ipv6: true' web=$WITH_BRIDGE row 'enable_ipv6 beside an IPv4 bridge' refused works.weave.publish=8080:80
 network='enable_ipv6: true' web="ports: ['0.0.0.0:8080:80']" row 'enable_ipv6 with IPv4 ports' equal
 
 also=$ROUTE_MTU option com.docker.network.driver.mtu 1400 equal
@@ -120,6 +123,10 @@ also=$ROUTE_MTU row 'a default MTU' equal
 configure_docker "{\"default-network-opts\": {\"bridge\": {\"$BRIDGE.host_binding_ipv4\": \"127.0.0.1\"}}}"
 row 'a default address for ports' refused works.weave.publish=127.0.0.1:8080:80
 web="ports: ['127.0.0.1:8080:80']" row 'a default address, and an explicit one' equal
+web=$WITH_BRIDGE afterwards='d 1 network disconnect shop_side shop-web-1' row 'a default address, after leaving a bridge' \
+  warned docker-ports works.weave.publish=127.0.0.1:8080:80
+configure_docker '{"default-network-opts": {"bridge": {"com.docker.network.container_iface_prefix": "net"}}}'
+row 'a default name for interfaces' warned bridge-defaults 'give the network that option'
 configure_docker "{\"default-network-opts\": {\"bridge\": {\"$BRIDGE.enable_icc\": \"false\"}}}"
 row 'a default against traffic between containers' warned bridge-defaults works.weave.allow=none
 configure_docker '{"userland-proxy": false}'
@@ -128,4 +135,7 @@ configure_docker '{"ip": "127.0.0.1", "icc": false, "mtu": 1400}'
 row 'settings for the default bridge only' equal
 
 configure_docker '{}'
+d 1 network rm docker_gwbridge >/dev/null
+d 1 network create -o $BRIDGE.name=docker_gwbridge docker_gwbridge >/dev/null
+row 'a docker_gwbridge that isolates nothing' warned bridge-defaults enable_icc=false
 launch_down

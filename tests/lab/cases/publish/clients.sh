@@ -75,6 +75,8 @@ assert_eq "$(interfaces 3 other)" 'eth0 eth1'
 backend 3 classic single -p 8080:80
 assert_eq "$(d 3 port classic 80 | sed -n 1p)" 0.0.0.0:8080
 assert_response "classic $CLIENT" outside "tcp $UNDERLAY.3 8080"
+wait_for 10 has_warning 3 docker-ports "$PUBLISH=8080:80"
+d 3 rm -f classic >/dev/null
 
 scenario 'replicas share a port, and a host prefers its own'
 for number in 2 3; do
