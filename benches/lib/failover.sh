@@ -40,19 +40,19 @@ start_clients() {
   local way container target enter
   wait_for 60 prints 2 listed_replicas
   rm -f "$WORK/stop"
-  clients=()
+  client_pids=()
   for way in "${!ways[@]}"; do
     read -r container target <<<"${ways[$way]}"
     enter=(inside 1 "$container")
     [[ $container != - ]] || enter=(on 1)
     "${enter[@]}" python3 -SI "$REPO/benches/lib/failover.py" "$WORK/stop" "$target" >"$WORK/last $way" &
-    clients+=($!)
+    client_pids+=($!)
   done
 }
 
 stop_clients() {
   touch "$WORK/stop"
-  wait "${clients[@]}"
+  wait "${client_pids[@]}"
 }
 
 # Prints for how long new connections fail after host 3 has gone silent.
@@ -65,7 +65,7 @@ cut_rounds() { # TITLE LIMIT-MS
     pause "3.$((RANDOM % 10))"
     lab cut 3
     cut=$(now_ms)
-    pause 8
+    pause 20
     [[ ! -v 'ways[catalog]' ]] || wait_for 40 prints 1 listed_replicas
     stop_clients
     for way in "${!ways[@]}"; do

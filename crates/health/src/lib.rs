@@ -1,7 +1,7 @@
 //! Shares each host's services and faults, so that every host can report outages.
 //!
 //! The diagnostics pass this host's [`Observations`] to [`Health`], which publishes them as
-//! [records](record). [`Health::status`] combines them with those of the other hosts. Nothing but
+//! records. [`Health::status`] combines them with those of the other hosts. Nothing but
 //! the status depends on those records.
 
 mod placement;

@@ -51,7 +51,7 @@ impl std::fmt::Display for RingId {
 /// example after both sides of a partition have evicted each other.
 ///
 /// The greatest epoch wins. A peer that did not consent to the takeover starts a new incarnation if it
-/// owned anything before, unless the epoch [spares](Self::spares) it.
+/// owned anything before, unless the epoch spares it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Epoch {
     /// Each takeover adds the square of the number of consenting peers. If two sides of a partition

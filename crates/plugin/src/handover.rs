@@ -1,4 +1,4 @@
-//! Decides whether a task waits for the container that has its [fixed address](super::fixed_ip).
+//! Decides whether a task waits for the container that has its fixed address.
 //!
 //! Every failed start uses up one of the service's restart attempts. But Docker connects no other
 //! container to the network on this host while a task waits (libnetwork, `Network.CreateEndpoint`),

@@ -140,7 +140,8 @@ impl SharingResolver<'_> {
     /// or `None` if the network has another driver.
     ///
     /// # Errors
-    /// As for [`Self::decide_before_use`].
+    /// Fails if Docker does not respond, or if the network would be confined to this host although
+    /// another host has one of the same name.
     pub async fn spec_for_use(self, network: &Network) -> Result<Option<NetworkSpec>, CallError> {
         // The driver has a swarm network only while a local container is on it.
         if network.options.contains_key(VNI_OPTION) {

@@ -1,6 +1,6 @@
 //! Decides which service owns a [fixed address](weave_labels::fixed_ip), even while no task has it.
 //!
-//! Only managers can list services, so each of them publishes the [claims] of all services. Every
+//! Only managers can list services, so each of them publishes the claims of all services. Every
 //! host consults those before it gives a task an address.
 
 mod claims;
