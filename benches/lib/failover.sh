@@ -16,7 +16,7 @@ standalone_replicas() { # SETTING...
   for number in 1 2 3; do network $number web "${NETWORK[@]}" --ipam-driver "$PLUGIN"; done
   run 1 client web
   for number in 2 3; do
-    d $number run -d --network web --network-alias site --label site.listed=true \
+    d $number run -d --name site --network web --label site.listed=true \
       --label works.weave.publish=8080:80 "${SERVER[@]}" >/dev/null
   done
   ways=([name]='client site:80' [catalog]="client $CATALOG_SOCKET" ['published port']="- $UNDERLAY.1:8080")
@@ -29,11 +29,11 @@ swarm_replicas() { # SETTING...
   d 1 network create -d overlay --attachable overlay >/dev/null
   network 1 web "${NETWORK[@]}" --attachable
   run 1 client web
-  run 1 plain overlay
+  run 1 baseline overlay
   d 1 "${create[@]}" --name site --network web --container-label site.listed=true "${SERVER[@]}" >/dev/null
   d 1 "${create[@]}" --name plain --network overlay --endpoint-mode dnsrr "${SERVER[@]}" >/dev/null
   wait_for 60 has_running_tasks plain 2
-  ways=(['virtual IP']="client $(vip site):80" ["name on Docker's overlay"]='plain plain:80')
+  ways=(['virtual IP']="client $(vip site):80" ["name on Docker's overlay"]='baseline plain:80')
 }
 
 start_clients() {
@@ -65,7 +65,7 @@ cut_rounds() { # TITLE LIMIT-MS
     pause "3.$((RANDOM % 10))"
     lab cut 3
     cut=$(now_ms)
-    pause 20
+    pause 8
     [[ ! -v 'ways[catalog]' ]] || wait_for 40 prints 1 listed_replicas
     stop_clients
     for way in "${!ways[@]}"; do
