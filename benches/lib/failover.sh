@@ -40,19 +40,19 @@ start_clients() {
   local way container target enter
   wait_for 60 prints 2 listed_replicas
   rm -f "$WORK/stop"
-  client_pids=()
+  attempt_pids=()
   for way in "${!ways[@]}"; do
     read -r container target <<<"${ways[$way]}"
     enter=(inside 1 "$container")
     [[ $container != - ]] || enter=(on 1)
     "${enter[@]}" python3 -SI "$REPO/benches/lib/failover.py" "$WORK/stop" "$target" >"$WORK/last $way" &
-    client_pids+=($!)
+    attempt_pids+=($!)
   done
 }
 
 stop_clients() {
   touch "$WORK/stop"
-  wait "${client_pids[@]}"
+  wait "${attempt_pids[@]}"
 }
 
 # Prints for how long new connections fail after host 3 has gone silent.
