@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_common::nicknames::Nicknames;
+use weave_common::types::PeerId;
 use weave_common::warnings::{Code, Warning};
 use weave_health::{HealthStatus, ServiceHealth};
 
@@ -20,32 +21,7 @@ pub(super) fn warnings(health: &HealthStatus, names: &Nicknames) -> Vec<Warning>
 
     let mut warnings = Vec::new();
     for (project, services) in projects {
-        let runs_on =
-            |service: &ServiceHealth, peer| service.hosts.iter().any(|host| host.peer == peer);
-        let has_own = |one, other| {
-            services
-                .iter()
-                .any(|s| runs_on(s, one) && !runs_on(s, other))
-        };
-
-        let merged = services
-            .iter()
-            .filter(|one| is_on_one_segment(one))
-            .find_map(|service| {
-                let (first, others) = service.hosts.split_first()?;
-                let origin = first.origin?;
-                let other = others.iter().find(|host| {
-                    host.origin.is_some_and(|theirs| {
-                        theirs.directory != origin.directory
-                            && (theirs.definition != origin.definition
-                                || (has_own(first.peer, host.peer)
-                                    && has_own(host.peer, first.peer)))
-                    })
-                })?;
-                Some((&service.name, [first.peer, other.peer]))
-            });
-
-        if let Some((service, hosts)) = merged {
+        if let Some((service, hosts)) = find_merged(&services) {
             let message = format!(
                 "the projects called {project} on {} seem to be unrelated, but share one network, so \
                  clients of {service} reach both",
@@ -57,6 +33,39 @@ pub(super) fn warnings(health: &HealthStatus, names: &Nicknames) -> Vec<Warning>
         }
     }
     warnings
+}
+
+/// Returns a service of one project, and two of its hosts that seem to run unrelated projects.
+fn find_merged<'a>(services: &[&'a ServiceHealth]) -> Option<(&'a str, [PeerId; 2])> {
+    let runs_on =
+        |service: &ServiceHealth, peer| service.hosts.iter().any(|host| host.peer == peer);
+    let has_own = |one, other| {
+        services
+            .iter()
+            .any(|s| runs_on(s, one) && !runs_on(s, other))
+    };
+
+    for service in services.iter().filter(|one| is_on_one_segment(one)) {
+        let Some((first, others)) = service.hosts.split_first() else {
+            continue;
+        };
+
+        for other in others {
+            let (Some(ours), Some(theirs)) = (first.origin, other.origin) else {
+                continue;
+            };
+            if ours.directory == theirs.directory {
+                continue;
+            }
+
+            if ours.definition != theirs.definition
+                || (has_own(first.peer, other.peer) && has_own(other.peer, first.peer))
+            {
+                return Some((&service.name, [first.peer, other.peer]));
+            }
+        }
+    }
+    None
 }
 
 /// Returns whether each of a service's networks is the same on all of its hosts.

@@ -39,7 +39,11 @@ pub(super) async fn reclaim(mesh: Mesh, ipam: Ipam, warnings: Warnings) {
 
         // A single attempt can lose against another host's.
         let is_failing = warning.is_some();
-        warnings.note("removed hosts", warning.filter(|_| was_failing));
+        if was_failing {
+            warnings.note("removed hosts", warning);
+        } else {
+            warnings.clear("removed hosts");
+        }
         was_failing = is_failing;
     }
 }
