@@ -8,7 +8,7 @@ use weave_common::swarm::TaskState;
 use weave_common::types::EndpointId;
 use weave_docker::mirror::{Containers, Mirror, Query};
 use weave_gateway::{PUBLISH, Running};
-use weave_mesh::Mesh;
+use weave_mesh::{Mesh, TargetStatus};
 use weave_network::Networks;
 use weave_services::Services;
 
@@ -64,6 +64,20 @@ fn publishers<'a>(locals: impl Iterator<Item = &'a Local>) -> BTreeMap<EndpointI
     running
 }
 
+/// Forwards the list of networks, so that the VNIs of deleted ones are released.
+pub(super) async fn sync_networks(docker: Mirror, networks: Networks) {
+    let mut known = docker.networks;
+    while known.changed().await.is_ok() {
+        let listed = known.borrow_and_update().as_ref().map(|all| {
+            let ids = all.iter().filter_map(|network| network.id.parse().ok());
+            ids.collect()
+        });
+        if let Some(listed) = listed {
+            networks.free_unlisted(&listed).await;
+        }
+    }
+}
+
 /// Forwards a manager's list of swarm services to the load balancer.
 pub(super) async fn sync_services(docker: Mirror, services: Services) {
     let mut known = docker.services;
@@ -90,7 +104,7 @@ pub(super) async fn sync_swarm(docker: Mirror, mesh: Mesh, services: Services) {
         }
         others.extend(swarm.others());
         let peers = others.iter().copied().map(PeerAddress::from);
-        mesh.set_targets("swarm", peers.collect());
+        mesh.set_targets(TargetStatus::SWARM, peers.collect());
 
         if let Some(nodes) = &swarm.nodes {
             mesh.set_swarm_nodes(nodes.iter().map(|node| node.id.clone()).collect());

@@ -226,6 +226,16 @@ impl Networks {
         warn_unsaved(self.save_definitions().await);
     }
 
+    /// Releases the VNIs of all networks but the `listed` ones. Docker tells only the leader when a
+    /// network is deleted, so a former one would keep its VNIs for ever.
+    ///
+    /// A network that is too new to be listed loses nothing, because swarm stores its VNI.
+    pub async fn free_unlisted(&self, listed: &BTreeSet<NetworkId>) {
+        if self.with_state(|state| state.handle_listed(listed)) {
+            warn_unsaved(self.save_definitions().await);
+        }
+    }
+
     /// Creates a network. Its devices are set up in the background.
     pub async fn create(&self, spec: NetworkSpec) -> Result<(), NetworkError> {
         let id = spec.id.clone();

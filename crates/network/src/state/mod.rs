@@ -369,6 +369,11 @@ impl NetworkState {
         self.vnis.free(id);
     }
 
+    /// Releases the VNIs of the swarm networks that are not `listed`. Returns whether there were any.
+    pub(super) fn handle_listed(&mut self, listed: &BTreeSet<NetworkId>) -> bool {
+        self.vnis.retain(|id| listed.contains(id))
+    }
+
     /// Adds or updates a network, and returns whether anything changed.
     ///
     /// # Errors

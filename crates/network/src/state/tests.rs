@@ -37,6 +37,10 @@ fn a_vni_is_allocated_once_and_options_come_back() {
         other.state.handle_allocate(&id, first.clone()).unwrap(),
         first
     );
+
+    // Only the new leader hears of the network's deletion.
+    assert!(!host.state.handle_listed(&[id].into()));
+    assert!(host.state.handle_listed(&[].into()));
 }
 
 #[test]

@@ -39,6 +39,13 @@ impl VniAllocator {
         self.0.remove(network);
     }
 
+    /// Releases the VNIs of all networks but those that `exists` accepts. Returns whether there were any.
+    pub(super) fn retain(&mut self, exists: impl Fn(&NetworkId) -> bool) -> bool {
+        let before = self.0.len();
+        self.0.retain(|network, _| exists(network));
+        self.0.len() < before
+    }
+
     fn find_free(&self, network: &NetworkId) -> Option<Vni> {
         let used: BTreeSet<_> = self.0.values().collect();
 
