@@ -42,7 +42,7 @@ pub(crate) async fn serve(path: PathBuf, control: Arc<impl Control>, warnings: W
     };
     warnings.clear(SUBJECT);
 
-    serve::serve(listener, routes(control)).await
+    serve::serve(listener, routes(control), None).await
 }
 
 fn routes<C: Control>(control: Arc<C>) -> Routes {

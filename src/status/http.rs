@@ -15,6 +15,7 @@ use warp::Filter;
 use warp::http::StatusCode;
 use warp::reject::{InvalidQuery, MethodNotAllowed, Reject, Rejection};
 use weave_common::task::run_blocking;
+use weave_common::throttle::Throttle;
 use weave_common::types::DnsName;
 use weave_common::warnings::{Code, Warning, Warnings};
 use weave_linux::tcp;
@@ -56,7 +57,8 @@ pub(crate) async fn serve(
     warnings.clear(SUBJECT);
 
     tracing::info!("status server listening on http://{address}/status");
-    serve::serve(listener.socket, routes(source, names)).await
+    let throttle = Throttle::new("the status server");
+    serve::serve(listener.socket, routes(source, names), Some(throttle)).await
 }
 
 fn routes(source: Arc<impl ReportSource>, names: Vec<DnsName>) -> Routes {

@@ -8,12 +8,14 @@ use warp::filters::BoxedFilter;
 use warp::http::{HeaderValue, StatusCode, header};
 use warp::reply::{Reply, Response};
 use weave_common::http_server::{self, Limits, Listener};
+use weave_common::throttle::Throttle;
 
 const LIMITS: Limits = Limits {
     connections: 64,
     connection_lifetime: Duration::from_secs(60),
     header_timeout: Duration::from_secs(5),
     max_header_size: 8192,
+    throttle: None,
 };
 
 /// Maximum size of a request body, in bytes. `weave remove` needs 35 for each of up to 8,192 peers.
@@ -94,7 +96,12 @@ impl Reply for HttpResponse {
     }
 }
 
-/// Serves connections until the future is dropped.
-pub(crate) async fn serve(listener: impl Listener, routes: Routes) -> ! {
-    http_server::serve(listener, routes, Some(LIMITS), &GracefulShutdown::new()).await
+/// Serves connections until the future is dropped. Untrusted clients need a `throttle`.
+pub(crate) async fn serve(
+    listener: impl Listener,
+    routes: Routes,
+    throttle: Option<Throttle>,
+) -> ! {
+    let limits = Limits { throttle, ..LIMITS };
+    http_server::serve(listener, routes, Some(limits), &GracefulShutdown::new()).await
 }

@@ -171,7 +171,10 @@ fn advice(kind: FaultKind, name: &str) -> (&'static str, String) {
             "a service has stopped with Docker",
             "start Docker".to_owned(),
         ),
-        FaultKind::CannotStart => ("a service cannot start", start),
+        FaultKind::CannotStart => (
+            "a service cannot start",
+            format!("see `docker inspect -f {{{{.State.Error}}}} {name}`, {start}"),
+        ),
         FaultKind::Exited => (
             "a service has failed, and has no restart policy",
             format!("{logs}, {start}"),

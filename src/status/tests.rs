@@ -255,7 +255,7 @@ fn report(peers: usize) -> Report {
         .map(|n| {
             let (transport, reason) = match (reachable(n), n % 4) {
                 (false, _) => (Transport::None, "it cannot be reached"),
-                (true, 0) => (Transport::Tunnel, "UDP 6784 is blocked"),
+                (true, 0) => (Transport::Tunnel, "no response on UDP 6784"),
                 (true, _) => (Transport::Vxlan, "no password is set and UDP 6784 is open"),
             };
             TransportStatus {

@@ -82,7 +82,10 @@ pub fn select_labels(prefixes: &Prefixes, labels: &ContainerLabels) -> Result<La
     let mut selected = LabelMap::new();
     for key in labels.keys().filter(|key| prefixes.matches(key)) {
         let Some(value) = labels.own(key) else {
-            let key = key.chars().take(MAX_QUOTED_KEY).collect();
+            // The warning reaches every host, so the image must not write a sentence into it.
+            let is_plain = |c: &char| c.is_ascii_alphanumeric() || "._-".contains(*c);
+            let key = key.chars().take_while(is_plain);
+            let key = key.take(MAX_QUOTED_KEY).collect();
             return Err(Withheld::Inherited(key));
         };
         selected.insert(key.clone(), value.to_owned());

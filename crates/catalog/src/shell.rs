@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 use weave_common::nicknames::Nicknames;
 use weave_common::store::{Discard, Document, Saved};
+use weave_common::tick;
 use weave_common::warnings::{Code, Warning, Warnings};
 use weave_mesh::{Kind, Mesh, MeshEvent, Presence, Records};
 use weave_network::record::EndpointRecord;
@@ -35,7 +36,7 @@ static PUBLICATION: Document<Publication, Discard> = Document::new("catalog-publ
 /// Minimum interval between two updates of the listings, each of which decodes all entries.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Delay before opening a socket again.
+/// Delay before opening a socket again, and between checks that it is still in place.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Time allowed for [`Catalog::drain`]. The rest of a shutdown may take six seconds, and Docker kills
@@ -162,6 +163,13 @@ impl Catalog {
         warnings.collect()
     }
 
+    /// Waits until a client has removed or replaced a socket.
+    async fn socket_replaced(&self) {
+        while self.sockets.lock().values().all(Socket::is_in_place) {
+            tick::sleep(RETRY_DELAY).await;
+        }
+    }
+
     fn listings(&self) -> Vec<Arc<Listing>> {
         let sockets = self.sockets.lock();
         let listings = sockets.values().map(|s| s.listing.borrow().clone());
@@ -227,6 +235,7 @@ impl Worker {
                 Some(event) = events.recv() => self.handle_mesh_event(&mut table, event),
                 Ok(()) = publications.changed() => {}
                 Ok(()) = self.deps.ports.changed() => {}
+                () = self.catalog.socket_replaced() => {}
                 () = sleep_until(deadline.unwrap_or_else(Instant::now).into()),
                     if deadline.is_some() => {}
             }
@@ -284,6 +293,7 @@ impl Worker {
         for (_, socket) in sockets.extract_if(.., |name, _| !networks.contains(name)) {
             socket.remove();
         }
+        sockets.retain(|_, socket| socket.is_in_place());
 
         let mut warning = None;
         for name in networks {

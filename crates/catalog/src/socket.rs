@@ -2,11 +2,12 @@
 //!
 //! Clients mount the network's directory, because a mount of the socket itself would go stale when
 //! that is replaced. The directory is therefore never removed. A client may be able to write to it,
-//! so no operation on a path inside it follows a symbolic link.
+//! so no operation on a path inside it follows a symbolic link, and a second link to the socket, out
+//! of the clients' reach, shows whether it has been replaced.
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use hyper_util::server::graceful::GracefulShutdown;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use weave_common::http_server::{self, Limits};
+use weave_common::throttle::Throttle;
 use weave_linux::fd_store;
 
 use crate::api::Api;
@@ -36,12 +38,15 @@ const LIMITS: Limits = Limits {
     // This also closes idle connections, which Go's client does itself after 30 or 90 seconds.
     header_timeout: Duration::from_secs(120),
     max_header_size: 16 << 10,
+    throttle: None,
 };
 
 /// A listening socket. Dropping it ends its connections, but leaves its file for the next daemon.
 #[derive(Debug)]
 pub(crate) struct Socket {
     pub path: PathBuf,
+    /// The second link to the socket.
+    original: PathBuf,
     pub api: Api,
     /// The listing to serve, or `None` to make requests wait.
     pub listing: watch::Sender<Option<Arc<Listing>>>,
@@ -60,13 +65,23 @@ impl Socket {
         let directory = root.join(network);
         fs::create_dir_all(&directory)?;
         let path = directory.join(FILE_NAME);
+        // No network's name starts with a dot.
+        let original = root.join(format!(".{network}.sock"));
+
+        if original.exists() && !is_same_file(&path, &original) {
+            tracing::warn!(
+                "restoring the socket of the catalog of network {network}, which another program \
+                 has replaced; mount its directory read-only"
+            );
+        }
 
         let kind = format!("catalog.{}", network.replace('-', "+"));
-        let has_file = fs::symlink_metadata(&path).is_ok_and(|file| file.file_type().is_socket());
         let (listener, stored) = match fd_store::take(&kind).pop() {
-            Some(inherited) if has_file => (inherited.socket.into(), inherited.entry),
+            Some(inherited) if is_same_file(&path, &original) => {
+                (inherited.socket.into(), inherited.entry)
+            }
             _ => {
-                let listener = bind(root, &path)?;
+                let listener = bind(root, &path, &original)?;
                 let stored = fd_store::add(&kind, &listener);
                 (listener, stored)
             }
@@ -77,13 +92,16 @@ impl Socket {
         let (listing, listings) = watch::channel(None);
         let api = Api::new(listings);
         let routes = api.routes();
+        let throttle = Some(Throttle::new(format!("the catalog of network {network}")));
+        let limits = Limits { throttle, ..LIMITS };
         let mut server = JoinSet::new();
         server.spawn(async move {
-            http_server::serve(listener, routes, Some(LIMITS), &GracefulShutdown::new()).await;
+            http_server::serve(listener, routes, Some(limits), &GracefulShutdown::new()).await;
         });
 
         Ok(Self {
             path,
+            original,
             api,
             listing,
             _server: server,
@@ -103,31 +121,49 @@ impl Socket {
         });
     }
 
-    /// Closes the socket of a network that no longer exists.
+    /// Returns whether clients still find this socket at its path.
+    pub(crate) fn is_in_place(&self) -> bool {
+        is_same_file(&self.path, &self.original)
+    }
+
+    /// Closes the socket, and deletes its files.
     pub(crate) fn remove(self) {
-        if let Err(error) = fs::remove_file(&self.path) {
-            tracing::debug!(%error, path = %self.path.display(), "failed to remove a socket");
+        for path in [&self.path, &self.original] {
+            if let Err(error) = fs::remove_file(path) {
+                tracing::debug!(%error, path = %path.display(), "failed to remove a socket");
+            }
         }
     }
 }
 
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    let identity = |path| fs::symlink_metadata(path).map(|file| (file.dev(), file.ino()));
+    matches!((identity(one), identity(other)), (Ok(one), Ok(other)) if one == other)
+}
+
 /// Creates a socket that only root can use, out of the clients' reach, and moves it to `path`.
-fn bind(root: &Path, path: &Path) -> io::Result<UnixListener> {
-    // No network's name starts with a dot. Either file normally does not exist.
+fn bind(root: &Path, path: &Path, original: &Path) -> io::Result<UnixListener> {
+    // These files normally do not exist.
     let staged = root.join(".new");
     let _ = fs::remove_file(&staged);
-    // Docker creates a directory when a container mounts a path that does not exist.
-    let _ = fs::remove_dir(path);
+    let _ = fs::remove_file(original);
+    // Docker creates a directory when a container mounts a path that does not exist. One that a client
+    // has filled is only renamed, because its contents are not ours to delete.
+    if fs::remove_dir(path).is_err_and(|error| error.kind() == io::ErrorKind::DirectoryNotEmpty) {
+        let aside = format!("replaced-{}", fs::symlink_metadata(path)?.ino());
+        fs::rename(path, path.with_file_name(aside))?;
+    }
 
     let listener = UnixListener::bind(&staged)?;
     fs::set_permissions(&staged, Permissions::from_mode(0o600))?;
+    fs::hard_link(&staged, original)?;
     fs::rename(&staged, path)?;
     Ok(listener)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::{MetadataExt, symlink};
+    use std::os::unix::fs::{FileTypeExt, symlink};
 
     use super::*;
 
@@ -156,5 +192,14 @@ mod tests {
         assert!(file.file_type().is_socket());
         assert_eq!(file.mode() & 0o777, 0o600);
         assert_eq!(fs::metadata(&victim).unwrap().mode(), mode);
+
+        assert!(socket.is_in_place());
+        fs::remove_file(&socket.path).unwrap();
+        let _foreign = UnixListener::bind(&socket.path).unwrap();
+        assert!(!socket.is_in_place());
+
+        fs::remove_file(&socket.path).unwrap();
+        fs::create_dir_all(socket.path.join("filled")).unwrap();
+        assert!(Socket::open(root.path(), "web").unwrap().is_in_place());
     }
 }

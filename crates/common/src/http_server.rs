@@ -18,16 +18,18 @@ use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::Semaphore;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{sleep, timeout};
 use warp::filters::BoxedFilter;
 use warp::reply::Reply;
+
+use crate::throttle::Throttle;
 
 /// Delay after a failed `accept`, for example when the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Limits on the resources that clients can consume.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Limits {
     /// Maximum number of concurrent connections. A further one replaces another. On a Unix socket,
     /// to which only root has access, it waits instead, if the others have a finite lifetime.
@@ -38,6 +40,8 @@ pub struct Limits {
     pub header_timeout: Duration,
     /// Maximum size of the request headers in bytes. hyper requires at least 8192.
     pub max_header_size: usize,
+    /// Limits the CPU time of all connections together, if the clients are untrusted.
+    pub throttle: Option<Throttle>,
 }
 
 /// A listening socket.
@@ -73,6 +77,8 @@ pub async fn serve<R: Reply + 'static>(
     limits: Option<Limits>,
     graceful: &GracefulShutdown,
 ) -> ! {
+    let limits = limits.as_ref();
+    let throttle = limits.and_then(|limits| limits.throttle.as_ref());
     let max_connections = limits.map_or(Semaphore::MAX_PERMITS, |limits| limits.connections);
     let max_lifetime = limits.map_or(Duration::MAX, |limits| limits.connection_lifetime);
 
@@ -86,7 +92,7 @@ pub async fn serve<R: Reply + 'static>(
     let slots = Arc::new(Semaphore::new(max_connections));
     let mut clients = Vec::new();
     loop {
-        let (stream, from) = match listener.accept().await {
+        let (stream, from) = match throttled(throttle, listener.accept()).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!("cannot accept a connection: {error}");
@@ -103,11 +109,23 @@ pub async fn serve<R: Reply + 'static>(
         let slot = slots.clone().acquire_owned().await.ok();
 
         let service = TowerToHyperService::new(warp::service(routes.clone()));
-        let service = service_fn(move |request| service.call(with_path(request)));
+        let is_throttled = throttle.is_some();
+        let service = service_fn(move |request| {
+            let response = service.call(with_path(request));
+            async move {
+                // hyper would otherwise serve many pipelined requests in one turn.
+                if is_throttled {
+                    yield_now().await;
+                }
+                response.await
+            }
+        });
         let connection = http.serve_connection(TokioIo::new(stream), service);
         let connection = graceful.watch(connection);
 
+        let throttle = throttle.cloned();
         let task = tokio::spawn(async move {
+            let connection = throttled(throttle.as_ref(), connection);
             if let Ok(Err(error)) = timeout(max_lifetime, connection).await {
                 tracing::debug!("HTTP connection failed: {error}");
             }
@@ -116,6 +134,13 @@ pub async fn serve<R: Reply + 'static>(
         if from.is_some() || max_lifetime == Duration::MAX {
             clients.push((from, task.abort_handle()));
         }
+    }
+}
+
+async fn throttled<F: Future>(throttle: Option<&Throttle>, work: F) -> F::Output {
+    match throttle {
+        Some(throttle) => throttle.run(work).await,
+        None => work.await,
     }
 }
 
@@ -181,6 +206,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = listener.local_addr().unwrap();
         let limits = Limits {
+            throttle: None,
             connections: 4,
             connection_lifetime: Duration::from_secs(3600),
             header_timeout: Duration::from_secs(3600),

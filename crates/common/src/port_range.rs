@@ -5,6 +5,13 @@ use std::str::FromStr;
 
 use super::types::{ParseError, as_text};
 
+/// Maximum number of entries in the label `works.weave.publish`. Each takes addresses on the uplink,
+/// and has its own rules.
+pub const MAX_PUBLISHED_ENTRIES: usize = 100;
+
+/// Maximum number of ports in that label. A host needs at least two sockets for each open port.
+pub const MAX_PUBLISHED_PORTS: usize = 1024;
+
 /// One or more consecutive ports. The text form is `FIRST[-LAST][/tcp|udp]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PortRange {

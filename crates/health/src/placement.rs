@@ -16,8 +16,8 @@ const MAX_ELEMENTS: usize = 8;
 /// The longest name, which is that of DNS.
 const MAX_NAME_CHARS: usize = 253;
 
-/// The longest error. Those of Docker's runtime have the cause after some 200 characters.
-const MAX_ERROR_CHARS: usize = 500;
+/// The longest description of a failure.
+const MAX_ERROR_CHARS: usize = 100;
 
 /// The containers of one service on one host. The record's key is the name of the service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,27 +90,8 @@ fn name(text: &str) -> String {
 }
 
 fn error(text: &str) -> String {
-    let words = text.split(|c: char| c == ' ' || c.is_control());
-    let words = Vec::from_iter(words.take(MAX_ERROR_CHARS + 1).map(redact));
-    words.join(" ").chars().take(MAX_ERROR_CHARS).collect()
-}
-
-/// Hides values and the credentials in URLs. Docker's errors quote commands and mount options.
-/// Our own labels hold no secrets, and appear in remedies.
-fn redact(word: &str) -> String {
-    let mut word = word.to_owned();
-    if let Some((scheme, rest)) = word.split_once("://")
-        && let Some((_, host)) = rest.rsplit_once('@')
-    {
-        word = format!("{scheme}://***@{host}");
-    }
-
-    match word.split_once('=') {
-        Some((key, value)) if !value.is_empty() && !key.starts_with("works.weave.") => {
-            format!("{key}=***")
-        }
-        _ => word,
-    }
+    let printable = text.chars().map(|c| if c.is_control() { ' ' } else { c });
+    printable.take(MAX_ERROR_CHARS).collect()
 }
 
 #[cfg(test)]
@@ -166,15 +147,5 @@ mod tests {
             .unwrap();
         assert_eq!(fault.container, "ab");
         assert_eq!(fault.cause, " ".repeat(MAX_ERROR_CHARS));
-    }
-
-    #[test]
-    fn credentials_in_an_error_stay_on_the_host() {
-        let shared = error("code = 2: run --password=a --db pg://b:c=@db/shop: not found");
-        assert_eq!(
-            shared,
-            "code = 2: run --password=*** --db pg://***@db/shop: not found"
-        );
-        assert_eq!(error(&shared), shared);
     }
 }

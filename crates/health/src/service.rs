@@ -14,7 +14,7 @@ pub struct Fault {
     pub kind: FaultKind,
     /// The container's name.
     pub container: String,
-    /// Docker's error, the exit code or the port, for people. May be empty.
+    /// The kind of Docker's error, the exit code or the port, for people. May be empty.
     pub cause: String,
 }
 
@@ -55,7 +55,7 @@ pub struct SwarmFault {
     pub running: u64,
     /// The number of tasks that should run.
     pub desired: u64,
-    /// Swarm's last error, or else the state of a task. May be empty.
+    /// The kind of swarm's last error, or else the state of a task. May be empty.
     pub error: String,
 }
 

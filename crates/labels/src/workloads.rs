@@ -27,6 +27,7 @@ use weave_policy::{EGRESS, ExtraHost, Identity, Workload};
 
 use super::container_files::{ContainerFiles, Mentions, StoredContainer};
 use super::images::Images;
+use super::keys::unknown;
 use super::unstarted_tasks::{UnstartedTask, UnstartedTasks};
 
 /// Timeout for identifying a starting container. It leaves half of a plugin call's time.
@@ -171,8 +172,11 @@ impl Workloads {
         let is_set = |(key, places): &(&str, &[Place])| {
             places.contains(&Place::ContainerLabel) && labels.has(key)
         };
-        if !KEYS.iter().any(is_set) && !Workload::depends_on_image(labels) {
-            // No label could grant anything, so the image makes no difference.
+        if !KEYS.iter().any(is_set)
+            && !Workload::depends_on_image(labels)
+            && unknown(Place::ContainerLabel, labels.keys()).is_empty()
+        {
+            // No label could grant anything or cause a warning, so the image makes no difference.
             return Ok(labels.assume_own());
         }
         self.resolve_all(labels, image).await

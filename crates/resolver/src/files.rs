@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 
-use nix::net::if_::if_nametoindex;
+use nix::net::if_::if_nameindex;
 
 /// The standard DNS port.
 pub const DNS_PORT: u16 = 53;
@@ -11,8 +11,14 @@ pub const DNS_PORT: u16 = 53;
 /// Maximum number of name servers to use (glibc's `MAXNS`).
 pub const MAX_SERVERS: usize = 3;
 
+/// Maximum number of `nameserver` lines to parse, because each can cost a system call.
+const MAX_SERVER_LINES: usize = 32;
+
 /// Upper limit of the `ndots` option (glibc's `RES_MAXNDOTS`).
 const MAX_NDOTS: usize = 15;
+
+/// Maximum number of search domains to use. Kubernetes has the same limit.
+const MAX_SEARCH_DOMAINS: usize = 32;
 
 /// Returns all addresses that a hosts file lists for `name`, ignoring case.
 pub(super) fn addresses_in(hosts: &str, name: &str) -> BTreeSet<IpAddr> {
@@ -32,15 +38,14 @@ pub(super) fn addresses_in(hosts: &str, name: &str) -> BTreeSet<IpAddr> {
 
 /// Returns the name servers listed in a `resolv.conf`, in order.
 pub fn name_servers(resolv_conf: &str) -> impl Iterator<Item = SocketAddr> {
-    resolv_conf.lines().filter_map(|line| {
+    let addresses = resolv_conf.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
-        if words.next() != Some("nameserver") {
-            return None;
-        }
+        words.next().filter(|first| *first == "nameserver")?;
+        words.next()
+    });
 
-        // Skip invalid addresses, as glibc does.
-        name_server(words.next()?)
-    })
+    // Skip invalid addresses, as glibc does.
+    addresses.take(MAX_SERVER_LINES).filter_map(name_server)
 }
 
 /// Parses a name server address. A link-local address can have a zone, which is an interface name
@@ -50,9 +55,12 @@ fn name_server(text: &str) -> Option<SocketAddr> {
         return Some(SocketAddr::new(text.parse().ok()?, DNS_PORT));
     };
 
-    let scope_id = match if_nametoindex(zone) {
-        Ok(index) => index,
-        Err(_) => zone.parse().ok()?,
+    // Looking up a name instead would let a container's file make the kernel load modules.
+    let interfaces = if_nameindex().ok()?;
+    let mut all = interfaces.iter();
+    let scope_id = match all.find(|one| one.name().to_bytes() == zone.as_bytes()) {
+        Some(interface) => interface.index(),
+        None => zone.parse().ok()?,
     };
     Some(SocketAddrV6::new(address.parse().ok()?, DNS_PORT, 0, scope_id).into())
 }
@@ -86,8 +94,8 @@ impl Configuration {
         for line in resolv_conf.lines() {
             let mut words = line.split_whitespace();
             match words.next() {
-                Some("search") => search = words.map(str::to_owned).collect(),
-                Some("domain") => search = words.take(1).map(str::to_owned).collect(),
+                Some("search") => search = domains(words, MAX_SEARCH_DOMAINS),
+                Some("domain") => search = domains(words, 1),
                 Some("options") => ndots = words.rev().find_map(ndots_option).unwrap_or(ndots),
                 _ => {}
             }
@@ -125,6 +133,13 @@ impl Configuration {
     }
 }
 
+/// Returns at most `limit` search domains, without those that are too long for a name (RFC 1035,
+/// section 2.3.4).
+fn domains<'a>(words: impl Iterator<Item = &'a str>, limit: usize) -> Vec<String> {
+    let valid = words.take(limit).filter(|domain| domain.len() <= 255);
+    valid.map(str::to_owned).collect()
+}
+
 /// Returns the value of an option of the form `ndots:N`.
 fn ndots_option(option: &str) -> Option<usize> {
     option.strip_prefix("ndots:")?.parse().ok()
@@ -133,6 +148,13 @@ fn ndots_option(option: &str) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_search_list_is_bounded() {
+        let text = format!("search {} {}", "a".repeat(256), "example ".repeat(100));
+        let search = Configuration::parse(&text, "").search;
+        assert_eq!(search, ["example"; MAX_SEARCH_DOMAINS - 1]);
+    }
 
     #[test]
     fn hosts_lookup_returns_all_addresses_and_ignores_case() {

@@ -15,8 +15,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use thiserror::Error;
+use tokio::time::Instant;
 use tracing::debug;
 use weave_common::paths::Paths;
 
@@ -29,6 +31,9 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// The host's static table of host names (hosts(5)).
 const HOSTS: &str = "/etc/hosts";
+
+/// How long after the start of a lookup another search domain is tried.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An error from resolving a host name.
 #[derive(Debug, Error)]
@@ -157,8 +162,12 @@ async fn look_up_in_dns(
 ) -> Result<BTreeSet<IpAddr>, ResolveError> {
     let mut error = ResolveError::Unknown(name.to_owned());
 
+    let deadline = Instant::now() + SEARCH_TIMEOUT;
     for full_name in configuration.full_names(name) {
-        let lookup = servers::look_up(&configuration.servers, &full_name, is_traced).await;
+        let lookup = match Instant::now() < deadline {
+            true => servers::look_up(&configuration.servers, &full_name, is_traced).await,
+            false => Lookup::NoResponse,
+        };
         debug!(name = full_name, outcome = ?lookup, "looked up a host name");
 
         match lookup {

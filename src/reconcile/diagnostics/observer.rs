@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use tracing::debug;
+use weave_common::labels::ContainerLabels;
 use weave_common::swarm::TaskState;
 use weave_common::task::blocking;
 use weave_docker::engine::dockerd;
@@ -183,6 +184,7 @@ impl Observer {
         snapshot.listening_elsewhere = self.listeners.probe(with_ports).await;
 
         // A stale list would describe containers that are gone.
+        snapshot.labels = resolved_labels(daemon);
         snapshot.labelled = labelled(daemon);
         snapshot.ports.clear();
         if !snapshot.labelled.is_empty() {
@@ -202,6 +204,13 @@ async fn probe<T, E: Display>(
         Err(_) => debug!("timed out checking {subject}"),
     }
     None
+}
+
+fn resolved_labels(daemon: &Subsystems) -> BTreeMap<String, ContainerLabels> {
+    let locals = daemon.locals.borrow().clone().unwrap_or_default();
+    let all = locals.values();
+    all.filter_map(|local| Some((local.container.name.clone(), local.labels.clone()?)))
+        .collect()
 }
 
 fn labelled(daemon: &Subsystems) -> Vec<Labelled> {

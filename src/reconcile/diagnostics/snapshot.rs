@@ -53,6 +53,8 @@ pub(super) struct Snapshot {
     /// The IDs of the containers that do not listen where Docker sends the clients of their ports.
     pub listening_elsewhere: BTreeSet<String>,
 
+    /// The labels of the running containers by name, once their origin has been looked up.
+    pub labels: BTreeMap<String, ContainerLabels>,
     /// The running containers that have a label for the gateways.
     pub labelled: Vec<Labelled>,
     /// The published ports. Empty unless a container is `labelled`.

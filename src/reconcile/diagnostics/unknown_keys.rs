@@ -6,7 +6,7 @@ use weave_common::warnings::{Code, Warning};
 use weave_gateway::PUBLISH;
 use weave_labels::keys::{self, Place, UnknownKey};
 use weave_network::VNI_OPTION;
-use weave_plugin::{bridge_options, network_spec};
+use weave_plugin::network_spec;
 
 use super::snapshot::Snapshot;
 
@@ -20,10 +20,14 @@ struct Findings(BTreeMap<UnknownKey, BTreeSet<String>>);
 /// Checks the labels and endpoint options of the running containers.
 pub(super) fn of_containers(snapshot: &Snapshot) -> Vec<Warning> {
     let mut findings = Findings::default();
-    for container in snapshot.containers.running() {
-        let labels = keys::unknown(Place::ContainerLabel, container.labels.keys());
-        findings.add(&container.name, labels);
 
+    // An image must not be able to raise a warning, let alone choose its text.
+    for (name, labels) in &snapshot.labels {
+        let own = labels.keys().filter(|key| labels.own(key).is_some());
+        findings.add(name, keys::unknown(Place::ContainerLabel, own));
+    }
+
+    for container in snapshot.containers.running() {
         if let Some(detail) = &container.detail {
             let options = keys::unknown(Place::EndpointOption, &detail.endpoint_options);
             findings.add(&container.name, options);
@@ -74,11 +78,7 @@ pub(super) fn unusable_networks(snapshot: &Snapshot) -> Vec<Warning> {
 
         let error = if let Err(error) = keys::check(Place::NetworkOption, network.options.keys()) {
             format!("unknown option {}", error.key)
-        } else if let Some(error) = network
-            .options
-            .iter()
-            .find_map(|(key, value)| bridge_options::check(key, value).err())
-        {
+        } else if let Err(error) = network_spec::check_effect(&network.options, network.internal) {
             error.to_string()
         } else if let Err(error) = network_spec::parse_options(&network.options) {
             error.to_string()
@@ -117,7 +117,7 @@ impl Findings {
 
 #[cfg(test)]
 mod tests {
-    use weave_docker::mirror::Containers;
+    use weave_common::labels::ContainerLabels;
 
     use super::*;
 
@@ -130,13 +130,20 @@ mod tests {
 
     #[test]
     fn containers_with_the_same_mistake_share_a_warning() {
-        let containers = Containers::of_list(
-            r#"[{"Id":"1","Names":["/a"],"Labels":{"works.weave.alow":"none"}},
-                {"Id":"2","Names":["/b"],"Labels":{"works.weave.alow":"x"}},
-                {"Id":"3","Names":["/c"],"Labels":{"works.weave.allow":"x"}}]"#,
-        );
+        let typo = [("works.weave.alow", "none")];
+        let labels = [
+            ("a", ContainerLabels::merged(&typo, &[])),
+            ("b", ContainerLabels::merged(&typo, &[])),
+            (
+                "correct",
+                ContainerLabels::merged(&[("works.weave.allow", "x")], &[]),
+            ),
+            ("inherits", ContainerLabels::merged(&[], &typo)),
+        ];
         let snapshot = Snapshot {
-            containers,
+            labels: labels
+                .map(|(name, labels)| (name.to_owned(), labels))
+                .into(),
             ..Snapshot::default()
         };
 

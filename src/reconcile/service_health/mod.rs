@@ -4,6 +4,7 @@
 //! replaces containers instead of restarting them, and may not create any, so the managers judge its
 //! services by their tasks ([`swarm`]). Both results go to [`health`](weave_health).
 
+mod causes;
 mod listeners;
 mod local;
 mod placement;

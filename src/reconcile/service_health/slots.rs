@@ -10,6 +10,8 @@ use weave_docker::crash_loop::FailedRuns;
 use weave_docker::engine::{Service, Task, Timestamp};
 use weave_health::{SwarmFault, SwarmFaultKind};
 
+use super::causes;
+
 /// How long a slot may lack a running task. Swarm's default restart delay is 5 seconds.
 const GRACE: Duration = Duration::from_secs(30);
 
@@ -281,7 +283,7 @@ fn has_failed(task: &Task) -> bool {
 fn last_error<'a>(tasks: impl Iterator<Item = &'a Task>) -> Option<String> {
     let failed = tasks.filter(|task| !task.status.err.is_empty());
     let last = failed.max_by_key(|task| task.created_at)?;
-    Some(last.status.err.clone())
+    Some(causes::summarise(&last.status.err))
 }
 
 #[cfg(test)]

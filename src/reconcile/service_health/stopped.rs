@@ -14,6 +14,7 @@ use weave_gateway::is_one_off;
 use weave_health::{Fault, FaultKind};
 use weave_policy::Identity;
 
+use super::causes;
 use crate::subsystems::Subsystems;
 
 /// The containers that are not running.
@@ -146,7 +147,7 @@ fn judge(container: &ContainerDetail, is_deliberate: bool) -> Option<(FaultKind,
         } else {
             FaultKind::CannotStart
         };
-        return Some((kind, state.error.clone()));
+        return Some((kind, causes::summarise(&state.error)));
     }
     if is_deliberate || state.exit_code == 0 {
         return None;

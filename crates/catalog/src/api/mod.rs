@@ -127,9 +127,8 @@ impl Api {
         let network = &listing.network;
         let value = match read {
             Read::Containers { filters, limit } => {
-                let (selected, network) =
-                    (views::select(&listing, &filters, limit), network.clone());
-                let summaries = selected.into_iter();
+                let summaries = views::select(&listing, &filters, limit).await.into_iter();
+                let network = network.clone();
                 return Ok(array(
                     summaries.map(move |one| views::summary(&one, &network)),
                 ));

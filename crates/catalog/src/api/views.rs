@@ -5,11 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use tokio::task::yield_now;
 
 use super::request::{ApiError, Filters};
 use crate::listing::{Listed, Listing};
 use crate::publication::Network;
 use crate::record::Health;
+
+/// The number of containers that are filtered in one turn. The costliest filter needs 4 ms for them.
+const FILTER_BATCH: usize = 16;
 
 /// The version that the socket offers. Traefik ignores an offer below 1.40.
 pub(super) const API_VERSION: &str = "1.44";
@@ -25,9 +29,17 @@ pub(super) fn version() -> Value {
 }
 
 /// Returns the containers that a list includes, newest first.
-pub(super) fn select(listing: &Listing, filters: &Filters, limit: usize) -> Vec<Arc<Listed>> {
-    let mut selected = Vec::from_iter(listing.containers.values().cloned());
-    selected.retain(|listed| filters.selects(&listed.entry, &listing.network));
+pub(super) async fn select(listing: &Listing, filters: &Filters, limit: usize) -> Vec<Arc<Listed>> {
+    let mut selected = Vec::new();
+    for (index, listed) in listing.containers.values().enumerate() {
+        if filters.selects(&listed.entry, &listing.network) {
+            selected.push(Arc::clone(listed));
+        }
+        // The client decides how much its filters cost.
+        if (index + 1).is_multiple_of(FILTER_BATCH) {
+            yield_now().await;
+        }
+    }
     selected.sort_by_key(|listed| Reverse(listed.entry.started));
     selected.truncate(limit);
     selected

@@ -17,6 +17,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, trace};
+use weave_common::throttle::Throttle;
 use weave_common::types::{DnsName, SegmentId};
 use weave_linux::transparent::Addresses;
 use weave_resolver::client::{Transport, read_message, write_message};
@@ -72,9 +73,11 @@ pub(super) struct Responder<'a> {
 impl Responder<'_> {
     /// Serves UDP and TCP. Returns only if the container's firewall drops the daemon's packets.
     pub(super) async fn run(self) {
+        // Pipelined queries cost the daemon far more than the container.
+        let throttle = Throttle::new("a container's DNS over TCP");
         tokio::select! {
             () = self.serve_datagrams() => {}
-            () = self.serve_connections() => {}
+            () = throttle.run(self.serve_connections()) => {}
         }
     }
 

@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
 use weave_common::quota::Quota;
+use weave_common::throttle::Throttle;
 use weave_linux::{arrival, tcp};
 use weave_resolver::client::{Transport, read_message, write_message};
 
@@ -90,8 +91,9 @@ impl Server {
 
 async fn serve_connections(listener: tcp::Listener, shared: Arc<Shared>) {
     let connections = Quota::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_CLIENT);
+    let throttle = Throttle::new("weaveDNS over TCP");
     loop {
-        let (stream, from) = match listener.socket.accept().await {
+        let (stream, from) = match throttle.run(listener.socket.accept()).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 // The process is out of file descriptors, or the client has already disconnected.
@@ -110,9 +112,10 @@ async fn serve_connections(listener: tcp::Listener, shared: Arc<Shared>) {
             continue;
         };
 
-        let shared = Arc::clone(&shared);
+        let (shared, throttle) = (Arc::clone(&shared), throttle.clone());
         tokio::spawn(async move {
-            if let Err(error) = serve_connection(stream, source, &shared).await {
+            let connection = serve_connection(stream, source, &shared);
+            if let Err(error) = throttle.run(connection).await {
                 tracing::trace!(%error, "a DNS connection ended");
             }
             drop(slot);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
+use weave_common::throttle::Throttle;
 use weave_common::warnings::{Code, Warning};
 use weave_linux::tcp::{self, Listener};
 
@@ -58,13 +59,17 @@ pub(crate) async fn run(
         None => rebind(host, port, on_bound).await,
     };
 
+    // Even a connection that is refused at once takes the mesh's lock.
+    let throttle = Throttle::new("the mesh's TCP port");
     loop {
-        match listener.socket.accept().await {
-            Ok((stream, remote)) => on_accepted(stream, canonical(remote)),
-            Err(error) => {
-                tracing::debug!(%error, "failed to accept a connection");
-                sleep(ACCEPT_DELAY).await;
-            }
+        let accept = async {
+            let (stream, remote) = listener.socket.accept().await?;
+            on_accepted(stream, canonical(remote));
+            io::Result::Ok(())
+        };
+        if let Err(error) = throttle.run(accept).await {
+            tracing::debug!(%error, "failed to accept a connection");
+            sleep(ACCEPT_DELAY).await;
         }
     }
 }

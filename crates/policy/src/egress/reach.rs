@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 
 /// The addresses of the host's own link and of the clouds' metadata services.
-const RESERVED: [IpNet; 13] = [
+const RESERVED: [IpNet; 16] = [
     // "This network", loopback, link-local, and everything from multicast up (RFC 6890).
     ipv4([0, 0, 0, 0], 8),
     ipv4([127, 0, 0, 0], 8),
@@ -24,6 +24,10 @@ const RESERVED: [IpNet; 13] = [
     ipv4([192, 0, 0, 0], 24),
     ipv6([0xfd00, 0x0ec2, 0], 32),
     ipv6([0xfd20, 0x00ce, 0], 32),
+    // Oracle Cloud, Akamai and Scaleway.
+    address6([0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe]),
+    address6([0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1]),
+    address6([0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42]),
 ];
 
 /// The other addresses that are not routed on the internet.
@@ -125,10 +129,28 @@ const fn ipv6([a, b, c]: [u16; 3], length: u8) -> IpNet {
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(a, b, c, 0, 0, 0, 0, 0)), length)
 }
 
+const fn address6(segments: [u16; 8]) -> IpNet {
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::from_segments(segments)), 128)
+}
+
 #[cfg(test)]
 mod tests {
     use super::Reach::{Host, Private, Public, Reserved};
     use super::*;
+
+    #[test]
+    fn the_metadata_services_that_the_example_shields_are_reserved() {
+        let example = include_str!("../../../../examples/cloud-init/user-data.yaml");
+        let shields = example
+            .lines()
+            .filter(|line| line.trim_start().starts_with("shield -"));
+        let addresses = Vec::from_iter(shields.flat_map(|line| line.split_whitespace().skip(2)));
+        assert!(!addresses.is_empty());
+        for address in addresses {
+            let reach = NonPublic::default().reach(address.parse().unwrap());
+            assert_eq!(reach, Reserved, "{address}");
+        }
+    }
 
     #[test]
     fn the_host_s_own_links_are_not_public() {

@@ -12,6 +12,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nix::sys::eventfd::{EfdFlags, EventFd};
@@ -20,7 +21,7 @@ use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use weave_linux::udp;
 
 /// Maximum number of unsent bytes in the kernel's TCP queue (`TCP_NOTSENT_LOWAT`).
@@ -36,6 +37,8 @@ const LENGTH_PREFIX: usize = 2;
 /// Time allowed for the tunnel to send its first datagram on a new connection. The tunnel only
 /// replies to peers that have valid keys, so this acts as an authentication timeout.
 const AUTH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between datagrams until then. Two bytes from anyone would otherwise cost a system call.
+const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The local UDP addresses that stand in for TCP connections. Clones share the same set.
 #[derive(Debug, Clone, Default)]
@@ -157,9 +160,14 @@ impl DatagramStream {
     pub async fn run(mut self, on_authenticated: impl FnOnce() -> bool) -> io::Result<()> {
         let (read, write) = self.stream.split();
         let socket = &self.socket;
+        let is_authenticated = AtomicBool::new(false);
+        let on_authenticated = || {
+            is_authenticated.store(true, Ordering::Relaxed);
+            on_authenticated()
+        };
         tokio::select! {
             ended = send(socket, &self.registration.backlog, write, on_authenticated) => ended,
-            ended = receive(socket, read) => ended,
+            ended = receive(socket, read, &is_authenticated) => ended,
         }
     }
 }
@@ -220,7 +228,11 @@ fn fill_batch(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<usize> {
 }
 
 /// Forwards datagrams from the remote host to the local tunnel.
-async fn receive(socket: &UdpSocket, mut read: ReadHalf<'_>) -> io::Result<()> {
+async fn receive(
+    socket: &UdpSocket,
+    mut read: ReadHalf<'_>,
+    is_authenticated: &AtomicBool,
+) -> io::Result<()> {
     let mut buffer = vec![0; READ_BUFFER_SIZE];
     let mut filled = 0;
     loop {
@@ -235,6 +247,10 @@ async fn receive(socket: &UdpSocket, mut read: ReadHalf<'_>) -> io::Result<()> {
             // Drop the datagram if the socket buffer is full, as any network would.
             let _ = socket.try_send(datagram);
             rest = after;
+
+            if !is_authenticated.load(Ordering::Relaxed) {
+                sleep(UNAUTHENTICATED_INTERVAL).await;
+            }
         }
 
         // Keep the start of an incomplete datagram for the next read.

@@ -42,7 +42,7 @@ outage 'a server that listens on loopback' 'does not listen.*shop/web \(on host1
   'up 1 web "$(command_of "exec httpd -f -p 127.0.0.1:8080")"' \
   'up 1 web'
 
-outage 'a network that was pruned during a stop' 'cannot start: shop/api \(on host2\).*network .* not found' \
+outage 'a network that was pruned during a stop' 'cannot start: shop/api \(on host2\).*network is missing' \
   'compose 2 stop; d 2 network prune -f; assert_refused "not found" d 2 start shop-api-1' \
   'up 2 api'
 
@@ -99,7 +99,7 @@ ordinary 'one-off jobs, which succeed or fail' \
 ordinary 'restarts by hand, and a snapshot' \
   'for _ in 1 2 3 4; do compose 2 restart api; done; d 2 commit shop-api-1'
 
-outage 'a mount that is gone at a restart' 'cannot start: shop/api \(on host2\).*/run/conf' \
+outage 'a mount that is gone at a restart' 'cannot start: shop/api \(on host2\).*a mount has failed' \
   'on 2 mkdir /run/conf; up 2 api "volumes: [{type: bind, source: /run/conf, target: /conf, bind: {create_host_path: false}}]"
    on 2 rmdir /run/conf; assert_refused /run/conf d 2 restart shop-api-1' \
   'up 2 api'

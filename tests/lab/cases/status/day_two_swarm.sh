@@ -22,7 +22,7 @@ outage 'no node meets the constraint' 'lacks tasks: app \(0 of 2 tasks\): no sui
   'update app --constraint-add node.hostname==host2; wait_for 30 is_updated; set_availability drain' \
   'set_availability active; update app --constraint-rm node.hostname==host2'
 
-outage 'a release with a missing image' 'lacks tasks: app \(0 of 2 tasks\): .*localhost:1/missing' \
+outage 'a release with a missing image' 'lacks tasks: app \(0 of 2 tasks\): its image is missing' \
   'update app --update-parallelism 0 --image localhost:1/missing' \
   'd 1 service rollback -d app'
 
@@ -30,12 +30,12 @@ watch=40 warning 'a failed release while the old tasks serve' 'update .* has fai
   'update app --update-order start-first --mount-add type=bind,src=/missing,dst=/conf' \
   'd 1 service rollback -d app'
 
-probe='fetches 1 client api' watch=20 outage 'tasks that fail after a while' 'keeps crashing: api .*non-zero exit \(3\)' \
+probe='fetches 1 client api' watch=20 outage 'tasks that fail after a while' 'keeps crashing: api .*exit code 3' \
   'deploy api "sleep 15; exit 3" --restart-delay 1s' \
   'update api --args idle; wait_for 10 is_all_well; d 1 service rm api'
 
 probe='fetches 1 client agent' outage 'swarm gives up a global service, through a restart of the daemon' \
-  'lacks tasks: agent \(0 of 2 tasks\).*non-zero exit' \
+  'lacks tasks: agent \(0 of 2 tasks\).*exit code' \
   'deploy agent false --mode global --restart-max-attempts 1 --restart-delay 1s
    wait_for 40 check_exits_with 1; kill_daemon 1; holds 15 check_exits_with 1' \
   'd 1 service rm agent'

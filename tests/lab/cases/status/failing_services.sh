@@ -15,7 +15,7 @@ d 1 run -d --name sidecar --network container:blog-db-1 --restart on-failure:1 l
 # The containers keep the network on both hosts, so that no task races with its removal.
 d 1 service create -d --no-resolve-image --name api --network web --restart-delay 1s lab false >/dev/null
 
-wait_for 30 has_warning 2 service-failing 'keeps crashing: api (0 of 1 tasks): task: non-zero exit (1)'
+wait_for 30 has_warning 2 service-failing 'keeps crashing: api (0 of 1 tasks): exit code 1'
 wait_for 30 has_warning 2 service-failing 'given up restarting a service: sidecar (on host1): exit code 1'
 wait_for 10 has_warning 2 service-name-shared 'several projects: db on network web (blog/db, wiki/db)'
 assert_refused 'keeps crashing' weave 2 status --check
