@@ -77,9 +77,8 @@ fn all_records(host: &Host, identity: &Identity, links: &[(PeerId, IpAddr, u64)]
         version: env!("CARGO_PKG_VERSION").to_owned(),
         addresses: vec![SocketAddr::new(host.address, PORT)],
         instance: identity.instance(),
-        data_path: Some(host.address),
         proof: None,
-        chosen: Vec::new(),
+        chosen: vec![host.address],
     };
     let mut records = vec![(PeerInfo::key(), info.encode())];
     for (peer, address, instance) in links {

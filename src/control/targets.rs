@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use weave_common::peer_address::PeerAddress;
 use weave_common::store::{Document, Report, Store, StoreError};
+use weave_mesh::TargetStatus;
 
 /// The overrides, which only the operator can repeat.
 pub(super) const DOCUMENT: Document<Targets, Report> = Document::new("peer-overrides");
@@ -22,7 +23,7 @@ impl Targets {
         let from_commands = self.added().cloned().collect();
         vec![
             ("settings".to_owned(), from_settings),
-            ("command".to_owned(), from_commands),
+            (TargetStatus::COMMAND.to_owned(), from_commands),
         ]
     }
 

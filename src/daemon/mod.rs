@@ -220,7 +220,7 @@ async fn build(
         durable: context.store.clone(),
         runtime: context.runtime_store.clone(),
     };
-    let transport = prepare_transport(context, &stores, &mesh).await;
+    let transport = prepare_transport(context, &stores).await;
     tasks.spawn(namespace_pin::keep_namespace_pinned(
         Arc::clone(&datapath),
         warnings.clone(),
@@ -327,19 +327,11 @@ async fn build(
 }
 
 /// Restores the filter for VXLAN senders, and returns the configuration of the transports.
-async fn prepare_transport(
-    context: &DaemonContext,
-    stores: &Stores,
-    mesh: &Mesh,
-) -> weave_transport::Config {
+async fn prepare_transport(context: &DaemonContext, stores: &Stores) -> weave_transport::Config {
     let settings = &context.settings;
 
-    // After a reboot, the filter allows the former peers before their VPN has started.
-    let confinement = vxlan_senders::confinement(&mesh.choices().borrow());
     let mut rules = VxlanRules::new(settings.port.vxlan());
-    if !confinement.confined.is_empty() {
-        rules.confine(confinement, &[].into()).await;
-    }
+    rules.resume().await;
 
     let mut encryption = encryption_settings(settings);
     let former_senders = vxlan_senders::restore_filter(

@@ -1,6 +1,6 @@
 //! The choice of addresses, among hosts that have a public interface and an unreliable VPN.
 
-use weave_mesh::addresses::{Choices, Egress, Host, Network, NetworkKind};
+use weave_mesh::addresses::{Host, Interface, Route};
 
 use super::*;
 
@@ -32,11 +32,15 @@ impl Vpn {
     pub(super) fn choose(&self, index: usize, state: &mut MeshState, now: Instant) {
         let lookup = |to: IpAddr| {
             let is_inside = matches!(to, IpAddr::V4(to) if to.octets()[0] == 100);
-            if is_inside && self.is_up[index] {
-                Some(vpn_address(index).ip())
+            let (interface, source) = if is_inside && self.is_up[index] {
+                ("wg0", vpn_address(index))
             } else {
-                Some(address(index).ip())
-            }
+                ("eth0", address(index))
+            };
+            Some(Route {
+                source: source.ip(),
+                interfaces: [interface.to_owned()].into(),
+            })
         };
         if state.choose_addresses(&lookup, now) {
             state.advertise_all(PORT, now);
@@ -45,22 +49,23 @@ impl Vpn {
 
     fn host(&self, index: usize) -> Host {
         let public = address(index).ip();
-        let mut networks = vec![Network {
-            interface: "eth0".to_owned(),
-            address: ipnet::IpNet::new(public, 16).unwrap(),
-            kind: NetworkKind::Default,
-        }];
-        if self.is_up[index] {
-            networks.push(Network {
-                interface: "wg0".to_owned(),
-                address: vpn_address(index).ip().into(),
-                kind: NetworkKind::Vpn,
-            });
-        }
-        Host {
-            networks,
+        let mut host = Host {
             default_sources: vec![public],
+            ..Host::default()
+        };
+        let mut add = |name: &str, address, is_vpn| {
+            let interface = Interface {
+                addresses: vec![address],
+                master: None,
+                is_vpn,
+            };
+            host.interfaces.insert(name.to_owned(), interface);
+        };
+        add("eth0", ipnet::IpNet::new(public, 16).unwrap(), false);
+        if self.is_up[index] {
+            add("wg0", vpn_address(index).ip().into(), true);
         }
+        host
     }
 }
 
@@ -117,12 +122,12 @@ impl Sim {
     }
 
     fn reboot_with(&mut self, index: usize, settings: &Settings) {
-        let stored = serde_json::to_string(self.nodes[index].state.choices()).unwrap();
+        let stored = serde_json::to_string(self.nodes[index].state.chosen_networks()).unwrap();
         self.nodes[index].cached.clear();
         self.restart(index, &Setup::default(), false);
 
-        let choices: Choices = serde_json::from_str(&stored).unwrap();
-        self.nodes[index].state.restore_choices(choices);
+        let chosen = serde_json::from_str(&stored).unwrap();
+        self.nodes[index].state.restore_networks(chosen);
         self.configure(index, settings);
     }
 
@@ -147,10 +152,9 @@ impl Sim {
                 .filter(|(id, _)| node.reachable.contains(id))
             {
                 let path = node.state.choices().paths.get(peer);
-                let is_confined = path.is_some_and(|path| {
+                let is_confined = path.is_none_or(|path| {
                     reported[&(index, *peer)] == Some(path.remote)
-                        && (path.egress == Egress::Nowhere
-                            || path.network().is_some_and(|own| own.interface == "wg0"))
+                        && path.interfaces.iter().eq(["wg0"])
                 });
                 assert!(is_confined, "seed {}: {index} has {path:?}", self.seed);
             }
@@ -238,8 +242,6 @@ fn hosts_without_targets_use_the_vpn_on_which_they_were_named() {
             sim.configure(index, settings);
         }
 
-        // A host announces its address on the VPN only after it has been contacted there.
-        sim.run_confined(1);
         (0..3).for_each(|index| sim.publish(index, 0, Some(seed)));
         sim.run_confined(4);
         sim.assert_all_on_the_vpn();

@@ -1,23 +1,23 @@
 //! Keeps VXLAN packets on the network that the operator chose.
 //!
 //! When a VPN stops, the default route takes over at once, and would carry plaintext to the public
-//! link. Only the kernel can prevent that in time, and while the daemon is not running. The table
-//! exists only if a choice applies to some peer.
+//! link. Only the kernel can prevent that in time, and while the daemon is not running.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::slice;
+use std::{io, slice};
 
+use weave_linux::conntrack;
 use weave_linux::ip_version::IpVersion;
 use weave_linux::nftables::packet::UDP;
 use weave_linux::nftables::{
     ChainKind, Element, Field, Hook, KeyType, NAT_PRIORITY_STEP, NftError, PRIORITY_FILTER,
-    PRIORITY_SOURCE_NAT, Rule,
+    PRIORITY_SOURCE_NAT, Rule, keys,
 };
 
 use super::tables::{self, Rules, UNDERLAY};
+use super::vxlan_filter::{FIRST_WORD, VXLAN_FLAGS};
 
-const CONFINED_SET: &str = "confined";
 const EXITS_SET: &str = "exits";
 const TRANSLATED_SET: &str = "translated";
 const FILTER_CHAIN: &str = "postrouting";
@@ -26,9 +26,7 @@ const SOURCE_CHAIN: &str = "source";
 /// Where VXLAN packets may leave this host, and with which source address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Confinement {
-    /// The destinations that may be reached only through their `exits`.
-    pub confined: BTreeSet<IpAddr>,
-    /// Pairs of a destination and the name of an interface.
+    /// The only pairs of a destination and the name of an interface that are allowed.
     pub exits: BTreeSet<(IpAddr, String)>,
     /// The address that the operator gave this host.
     pub source: Option<IpAddr>,
@@ -49,18 +47,29 @@ pub fn confine(port: u16, confinement: &Confinement) -> Result<(), NftError> {
     tables::set(rules)
 }
 
-/// Adds the rules for one version of IP, if it needs any.
-fn filter(rules: &mut Rules, version: IpVersion, port: u16, confinement: &Confinement) {
-    let elements = |addresses: &BTreeSet<IpAddr>| -> BTreeSet<Element> {
-        let addresses = addresses.iter().filter(|ip| version.has(**ip));
-        addresses.map(|ip| Element::address(*ip)).collect()
-    };
-    let confined = elements(&confinement.confined);
-    let translated = elements(&confinement.translated);
-    if confined.is_empty() && translated.is_empty() {
-        return;
-    }
+/// Makes the flows to the VXLAN port that already exist use the source address of `confinement`.
+///
+/// # Errors
+/// Fails if the kernel's table of connections cannot be read or changed.
+pub fn delete_stale_flows(port: u16, confinement: &Confinement) -> io::Result<()> {
+    conntrack::delete_if(|flow| {
+        let source = flow.reply_destination.ip();
+        let is_stale = match confinement.translated.contains(&flow.destination.ip()) {
+            true => Some(source) != confinement.source,
+            false => source != flow.source.ip(),
+        };
+        is_stale && flow.protocol == UDP && flow.destination.port() == port
+    })
+}
 
+/// Returns whether the table of a previous daemon is still in effect.
+pub fn is_installed() -> bool {
+    let mut families = IpVersion::BOTH.into_iter().map(IpVersion::family);
+    families.all(|family| keys(family, UNDERLAY, EXITS_SET).is_ok())
+}
+
+/// Adds the rules for one version of IP.
+fn filter(rules: &mut Rules, version: IpVersion, port: u16, confinement: &Confinement) {
     let mut exits = BTreeSet::new();
     for (to, interface) in confinement.exits.iter().filter(|(to, _)| version.has(*to)) {
         let mut exit = Element::address(*to);
@@ -72,30 +81,32 @@ fn filter(rules: &mut Rules, version: IpVersion, port: u16, confinement: &Confin
     let destination = slice::from_ref(&destination);
     let exit = [version.destination(), Field::OUTPUT_INTERFACE];
     rules.begin(version.family());
-    rules.add_set(CONFINED_SET, version.key_type(), confined);
     let exit_key = KeyType::concat([version.key_type(), KeyType::Interface]);
     rules.add_set(EXITS_SET, exit_key, exits);
 
-    // The interface is final only after routing, because a mark can reroute a packet.
+    // The interface is final only after routing, because a mark can reroute a packet. Forwarded
+    // packets count too: a host that loses its address would route the peers' packets for it outside.
     let hook = Hook::Postrouting;
     let to_port = Rule::new().destination_port(UDP, port);
     let stray = to_port
         .clone()
-        .in_set(destination, CONFINED_SET)
-        .not_in_set(&exit, EXITS_SET);
+        .not_in_set(&exit, EXITS_SET)
+        .equals(&FIRST_WORD, VXLAN_FLAGS);
     let batch = &mut rules.batch;
     batch.add_base_chain(FILTER_CHAIN, ChainKind::Filter, hook, PRIORITY_FILTER);
     batch.add_rule(FILTER_CHAIN, &stray.count_and_drop());
 
     // A VXLAN device has one source address for all destinations, so it cannot do this itself.
+    let translated = confinement.translated.iter().filter(|ip| version.has(**ip));
+    let translated: BTreeSet<_> = translated.map(|ip| Element::address(*ip)).collect();
     if let Some(source) = confinement.source.filter(|ip| version.has(*ip))
         && !translated.is_empty()
     {
         rules.add_set(TRANSLATED_SET, version.key_type(), translated);
-        let own = to_port.in_set(destination, TRANSLATED_SET).equals(
-            &Field::SOURCE_TYPE,
-            u32::from(libc::RTN_LOCAL).to_ne_bytes(),
-        );
+        let local = u32::from(libc::RTN_LOCAL).to_ne_bytes();
+        let own = to_port
+            .in_set(destination, TRANSLATED_SET)
+            .equals(&Field::SOURCE_TYPE, local);
 
         let priority = PRIORITY_SOURCE_NAT - NAT_PRIORITY_STEP;
         let batch = &mut rules.batch;
@@ -108,7 +119,7 @@ fn filter(rules: &mut Rules, version: IpVersion, port: u16, confinement: &Confin
 mod tests {
     use std::net::UdpSocket;
 
-    use weave_linux::testing::{in_namespace, nft, reload_ruleset, sh};
+    use weave_linux::testing::{in_namespace, reload_ruleset, sh};
 
     use super::*;
     use crate::tables::testing::serialise_tests;
@@ -129,15 +140,19 @@ mod tests {
                 ip addr add fd00::1/64 dev vpn0 nodad");
             let peers: [IpAddr; 2] = ["10.0.0.2", "fd00::2"].map(|ip| ip.parse().unwrap());
             let confinement = Confinement {
-                confined: peers.into(),
                 exits: peers.map(|peer| (peer, "vpn0".to_owned())).into(),
                 source: Some([10, 0, 0, 1].into()),
                 translated: peers.into(),
             };
+            assert!(!is_installed());
             confine(6784, &confinement).unwrap();
+            assert!(is_installed());
 
             let socket = UdpSocket::bind("[::]:0").unwrap();
-            let sends = |port| peers.map(|peer| socket.send_to(b"", (peer, port)).is_ok());
+            let send = |payload: &[u8], port| {
+                peers.map(|peer| socket.send_to(payload, (peer, port)).is_ok())
+            };
+            let sends = |port| send(&VXLAN_FLAGS, port);
             assert_eq!(sends(6784), [true; 2]);
             reload_ruleset();
             assert_eq!(sends(6784), [true; 2]);
@@ -145,9 +160,38 @@ mod tests {
             sh("ip route del 10.0.0.0/24; ip route del fd00::/64");
             assert_eq!(sends(6784), [false; 2]);
             assert_eq!(sends(6783), [true; 2]);
+            assert_eq!(send(b"other", 6784), [true; 2]);
 
+            // What is not listed is not allowed.
+            sh("ip route add 10.0.0.0/24 dev vpn0; ip route add fd00::/64 dev vpn0");
+            assert_eq!(sends(6784), [true; 2]);
             confine(6784, &Confinement::default()).unwrap();
-            assert_eq!(nft(&["list tables"]), "");
+            assert_eq!(sends(6784), [false; 2]);
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn an_existing_flow_follows_a_new_source() {
+        let _running = serialise_tests();
+        in_namespace(|| {
+            sh("ip link set lo up");
+            let receiver = UdpSocket::bind("127.0.0.9:6784").unwrap();
+            let peer = receiver.local_addr().unwrap();
+            let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+
+            for source in [[127, 0, 0, 2], [127, 0, 0, 3]].map(IpAddr::from) {
+                let confinement = Confinement {
+                    exits: [(peer.ip(), "lo".to_owned())].into(),
+                    source: Some(source),
+                    translated: [peer.ip()].into(),
+                };
+                confine(6784, &confinement).unwrap();
+                delete_stale_flows(6784, &confinement).unwrap();
+
+                socket.send_to(&VXLAN_FLAGS, peer).unwrap();
+                assert_eq!(receiver.recv_from(&mut [0; 8]).unwrap().1.ip(), source);
+            }
         });
     }
 }

@@ -44,11 +44,11 @@ const SOCKETS_CHAIN: &str = "from-sockets";
 
 /// First word of a VXLAN header, with the "valid VNI" flag set (RFC 7348, section 5). Our devices
 /// drop packets in which any other bit is set.
-const VXLAN_FLAGS: [u8; 4] = [8, 0, 0, 0];
+pub(super) const VXLAN_FLAGS: [u8; 4] = [8, 0, 0, 0];
 
 /// The fields after the UDP header (8 bytes), if the datagram is VXLAN: the flags, the VNI, and the
 /// first byte of the inner destination MAC address.
-const FIRST_WORD: Field = Field::transport(8, KeyType::Integer(4));
+pub(super) const FIRST_WORD: Field = Field::transport(8, KeyType::Integer(4));
 const VNI: Field = Field::transport(12, KeyType::Integer(3));
 const INNER_DESTINATION: Field = Field::transport(16, KeyType::Integer(1));
 

@@ -13,7 +13,6 @@ use std::{fs, io};
 use ipnet::IpNet;
 use netlink_packet_route::address::AddressAttribute;
 use nix::ifaddrs::{self, getifaddrs};
-use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
 use parking_lot::Mutex;
 
@@ -125,16 +124,6 @@ pub fn with_links<T>(read: impl FnOnce(&Links) -> T) -> io::Result<T> {
 /// # Errors
 /// Fails like [`names`].
 pub fn addresses() -> io::Result<Vec<InterfaceAddress>> {
-    let all = addresses_with_link_type()?.into_iter();
-    Ok(all.map(|(address, _)| address).collect())
-}
-
-/// Like [`addresses`], but also returns whether each interface is point-to-point, as those of
-/// WireGuard and TUN devices are.
-///
-/// # Errors
-/// Fails like [`names`].
-pub fn addresses_with_link_type() -> io::Result<Vec<(InterfaceAddress, bool)>> {
     with_cache(|cache| {
         let changes = cache.address_changes.take();
         let is_unchanged = changes.is_some_and(|all| all.iter().all(is_about_link_local));
@@ -161,7 +150,7 @@ struct Cache {
     namespace: u64,
     links: LinkCache,
     address_changes: Backlog,
-    addresses: Option<(Vec<(InterfaceAddress, bool)>, Instant)>,
+    addresses: Option<(Vec<InterfaceAddress>, Instant)>,
 }
 
 fn with_cache<T>(call: impl FnOnce(&mut Cache) -> io::Result<T>) -> io::Result<T> {
@@ -191,15 +180,11 @@ pub fn all_addresses() -> io::Result<(Vec<[u8; 6]>, Vec<IpAddr>)> {
     Ok((macs, addresses))
 }
 
-fn list_addresses() -> io::Result<Vec<(InterfaceAddress, bool)>> {
-    let mut addresses = Vec::new();
-    for entry in getifaddrs()? {
-        let is_point_to_point = entry.flags.contains(InterfaceFlags::IFF_POINTOPOINT);
-        if let Some(own) = parse(entry).filter(|own| !is_ipv6_link_local(own.net.addr())) {
-            addresses.push((own, is_point_to_point));
-        }
-    }
-    Ok(addresses)
+fn list_addresses() -> io::Result<Vec<InterfaceAddress>> {
+    let all = getifaddrs()?.filter_map(parse);
+    Ok(all
+        .filter(|own| !is_ipv6_link_local(own.net.addr()))
+        .collect())
 }
 
 fn is_about_link_local(notification: &Notification) -> bool {

@@ -1,6 +1,6 @@
 //! Route and path MTU lookups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -9,17 +9,27 @@ use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NetlinkMessage};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteType,
 };
 use nix::errno::Errno;
 use nix::sys::socket::SockProtocol;
 
 use super::link::Link;
-use super::netlink::{Message, Netlink, NetlinkError, Result};
+use super::netlink::{Message, Netlink, Result};
 use super::nfnetlink;
 
 /// Size of `struct rtmsg` (linux/rtnetlink.h), which precedes the attributes of a route.
 const ROUTE_HEADER_LEN: usize = 12;
+
+/// The errors of a lookup for an unreachable address. A `blackhole` route yields `EINVAL`, and a
+/// `prohibit` route `EACCES`.
+const NO_ROUTE: [Errno; 5] = [
+    Errno::ENETUNREACH,
+    Errno::EHOSTUNREACH,
+    Errno::EAFNOSUPPORT,
+    Errno::EINVAL,
+    Errno::EACCES,
+];
 
 /// A unicast route other than a default route.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +40,15 @@ pub struct IpRoute {
     pub interface: u32,
     /// The ID of the routing table.
     pub table: u32,
+}
+
+/// The route that packets to an address take.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SelectedRoute {
+    /// The source address of the packets.
+    pub source: IpAddr,
+    /// The indexes of the output interfaces. A multipath route has several.
+    pub interfaces: BTreeSet<u32>,
 }
 
 /// The result of a route lookup.
@@ -106,18 +125,67 @@ impl Netlink {
         &mut self,
         to: impl IntoIterator<Item = IpAddr>,
     ) -> Result<Vec<Result<Option<Egress>>>> {
-        let requests = to.into_iter().map(|to| (route_request(to), 0)).collect();
+        let request = |to| (Message::GetRoute(route_request(to)), 0);
+        let requests = to.into_iter().map(request).collect();
 
         let mut egresses = Vec::new();
         for response in self.batch(requests)? {
             egresses.push(match response {
                 Ok(messages) => Ok(messages.iter().find_map(parse_egress)),
-                Err(error) if no_route(&error) => Ok(None),
+                Err(error) if NO_ROUTE.iter().any(|errno| error.is(*errno)) => Ok(None),
                 Err(error) => Err(error),
             });
         }
         Ok(egresses)
     }
+}
+
+/// Returns the route to `to` in the calling thread's network namespace, if there is one.
+///
+/// # Errors
+/// Fails if the kernel cannot be queried, for example for lack of file descriptors.
+pub fn look_up(to: IpAddr) -> io::Result<Option<SelectedRoute>> {
+    let socket = nfnetlink::connect(SockProtocol::NetlinkRoute)?;
+    let mut source = None;
+    let mut interfaces = BTreeSet::new();
+
+    // An ordinary lookup selects the source and one next hop. Only the FIB's entry has all of those.
+    for flags in [RouteFlags::empty(), RouteFlags::FibMatch] {
+        let mut request = route_request(to);
+        request.header.flags = flags;
+        let request = NetlinkMessage::from(Message::GetRoute(request));
+        let bytes = nfnetlink::encode_request(request, NLM_F_ACK);
+
+        let result = nfnetlink::query(&socket, &bytes, |_, body| {
+            let attributes = body.get(ROUTE_HEADER_LEN..).unwrap_or_default();
+            let find = |kind| nfnetlink::find_attribute(attributes, kind);
+            if flags.is_empty() {
+                source = find(libc::RTA_PREFSRC).and_then(nfnetlink::address);
+                let index = find(libc::RTA_OIF).and_then(|bytes| bytes.first_chunk());
+                interfaces.extend(index.copied().map(u32::from_ne_bytes));
+            }
+            interfaces.extend(next_hops(find(libc::RTA_MULTIPATH).unwrap_or_default()));
+        });
+        if let Err(error) = result {
+            let errno = error.raw_os_error().map(Errno::from_raw);
+            let is_unreachable = errno.is_some_and(|errno| NO_ROUTE.contains(&errno));
+            return if is_unreachable { Ok(None) } else { Err(error) };
+        }
+    }
+
+    let source = source.filter(|_| !interfaces.is_empty());
+    Ok(source.map(|source| SelectedRoute { source, interfaces }))
+}
+
+/// Returns the interface of each `struct rtnexthop` (linux/rtnetlink.h) in `RTA_MULTIPATH`.
+fn next_hops(mut bytes: &[u8]) -> Vec<u32> {
+    let mut interfaces = Vec::new();
+    while let Some(header @ &[l0, l1, _, _, i0, i1, i2, i3]) = bytes.first_chunk() {
+        interfaces.push(u32::from_ne_bytes([i0, i1, i2, i3]));
+        let length = usize::from(u16::from_ne_bytes([l0, l1])).max(header.len());
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+    }
+    interfaces
 }
 
 /// Returns whether the calling thread's network namespace accepts packets for `address`, because an
@@ -185,7 +253,7 @@ fn parse_local_destination(body: &[u8]) -> Option<IpNet> {
 
 /// Looks up the type of the route to an address, without the thread that a [`Netlink`] needs.
 fn route_type(to: IpAddr) -> io::Result<Option<RouteType>> {
-    let request = NetlinkMessage::from(route_request(to));
+    let request = NetlinkMessage::from(Message::GetRoute(route_request(to)));
     let bytes = nfnetlink::encode_request(request, NLM_F_ACK);
 
     let socket = nfnetlink::connect(SockProtocol::NetlinkRoute)?;
@@ -196,7 +264,7 @@ fn route_type(to: IpAddr) -> io::Result<Option<RouteType>> {
     Ok(kind)
 }
 
-fn route_request(to: IpAddr) -> Message {
+fn route_request(to: IpAddr) -> RouteMessage {
     let (family, prefix_length) = match to {
         IpAddr::V4(_) => (AddressFamily::Inet, 32),
         IpAddr::V6(_) => (AddressFamily::Inet6, 128),
@@ -206,21 +274,7 @@ fn route_request(to: IpAddr) -> Message {
     message.header.address_family = family;
     message.header.destination_prefix_length = prefix_length;
     message.attributes = vec![RouteAttribute::Destination(to.into())];
-    Message::GetRoute(message)
-}
-
-/// Returns whether a lookup failed because the address is unreachable. A `blackhole` route yields
-/// `EINVAL`, and a `prohibit` route `EACCES`.
-fn no_route(error: &NetlinkError) -> bool {
-    [
-        Errno::ENETUNREACH,
-        Errno::EHOSTUNREACH,
-        Errno::EAFNOSUPPORT,
-        Errno::EINVAL,
-        Errno::EACCES,
-    ]
-    .iter()
-    .any(|reason| error.is(*reason))
+    message
 }
 
 fn parse_route(message: &Message) -> Option<IpRoute> {
@@ -301,6 +355,38 @@ fn parse_egress(message: &Message) -> Option<Egress> {
 mod tests {
     use super::*;
     use crate::testing::{in_namespace, sh};
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_lookup_finds_the_source_and_every_next_hop() {
+        in_namespace(|| {
+            sh(
+                "ip link add one index 11 up type veth peer name two index 12
+                ip link set two up
+                ip address add 10.1.0.1/24 dev one
+                ip address add 10.2.0.1/24 dev two
+                ip address add fd00:1::1/64 dev one nodad
+                ip route add 10.3.0.0/24 src 10.1.0.1 nexthop via 10.1.0.2 nexthop via 10.2.0.2
+                ip route add 10.4.0.0/24 via 10.2.0.2 src 10.1.0.1
+                ip route add blackhole 10.5.0.0/24
+                ip route add fd00:3::/64 nexthop via fe80::1 dev one nexthop via fe80::1 dev two",
+            );
+
+            for (to, source, interfaces) in [
+                ("10.2.0.7", "10.2.0.1", &[12][..]),
+                ("10.3.0.7", "10.1.0.1", &[11, 12]),
+                ("10.4.0.7", "10.1.0.1", &[12]),
+                ("fd00:3::7", "fd00:1::1", &[11, 12]),
+            ] {
+                let route = look_up(to.parse().unwrap()).unwrap().unwrap();
+                assert_eq!(route.source.to_string(), source, "{to}");
+                assert_eq!(Vec::from_iter(route.interfaces), interfaces, "{to}");
+            }
+            for to in ["10.5.0.7", "10.6.0.7", "fd00:6::7"] {
+                assert_eq!(look_up(to.parse().unwrap()).unwrap(), None, "{to}");
+            }
+        });
+    }
 
     #[test]
     #[ignore = "needs root"]

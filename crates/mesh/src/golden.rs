@@ -153,19 +153,10 @@ fn records() {
         version: "3.0.0".to_owned(),
         addresses: vec![address("192.0.2.1:6783")],
         instance: 300,
-        data_path: Some([192, 0, 2, 2].into()),
         proof: Some(proof),
-        chosen: Vec::new(),
+        chosen: vec![[192, 0, 2, 2].into()],
     };
     assert_format("record/peer", &peer, PeerInfo::encode, PeerInfo::decode);
-    let chosen = vec![[192, 0, 2, 2].into()];
-    let peer = PeerInfo { chosen, ..peer };
-    assert_format(
-        "record/peer-chosen",
-        &peer,
-        PeerInfo::encode,
-        PeerInfo::decode,
-    );
     let link = LinkInfo {
         address: address("192.0.2.1:6783"),
         dialled: true,

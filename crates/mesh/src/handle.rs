@@ -279,6 +279,15 @@ impl Mesh {
         self.lock().choices.subscribe()
     }
 
+    /// Lets the current routes replace the [chosen networks](crate::addresses) that are down, if
+    /// the hosts answer by them within the next 30 seconds.
+    pub fn choose_networks_again(&self) {
+        self.change(|shell| {
+            shell.state.choose_networks_again(Instant::now());
+            shell.check_host(Host::read());
+        });
+    }
+
     /// Returns the address to which a connection to a peer at `to` must be bound, if any.
     pub fn source_for(&self, to: IpAddr) -> Option<IpAddr> {
         self.lock().source_for(to)

@@ -540,6 +540,12 @@ pub struct TargetStatus {
 }
 
 impl TargetStatus {
+    /// Value of `source` for the swarm's nodes, which the operator has not listed.
+    pub const SWARM: &str = "swarm";
+
+    /// Value of `source` for the hosts of `weave connect`, which add to what the host has already.
+    pub const COMMAND: &str = "command";
+
     /// Value of `error` until the first lookup of the name completes.
     pub const RESOLVING: &str = "DNS lookup in progress";
 }

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use weave_common::store::{Discard, Document, Report, Store, StoreError};
 use weave_common::warnings::{Code, Warning, Warnings};
 
-use super::addresses::Choices;
+use super::addresses::ChosenNetworks;
 use super::dial::KnownPeer;
 use super::session::membership::{Proof, Removed};
 use super::trust::Trust;
@@ -17,8 +17,8 @@ use crate::session::identity::Identity;
 /// The known peers, through which a restarted host finds the mesh again.
 const PEERS: Document<Vec<KnownPeer>, Report> = Document::new("known-peers");
 
-/// The chosen networks. Without them, one that is down is known only from what the peers chose.
-const CHOICES: Document<Choices, Discard> = Document::new("chosen-networks");
+/// The chosen networks. Without them, they are chosen as at the first launch.
+const CHOSEN: Document<ChosenNetworks, Discard> = Document::new("chosen-networks");
 
 /// The swarm membership state. Without it, removed nodes are admitted again.
 const MEMBERSHIP: Document<StoredMembership, Report> = Document::new("swarm-membership");
@@ -33,7 +33,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct PersistentState {
     pub(super) peers: Vec<KnownPeer>,
-    pub(super) choices: Choices,
+    pub(super) chosen: ChosenNetworks,
     /// The start counter. The next instance must use a higher value.
     pub(super) epoch: u64,
     pub(super) membership: StoredMembership,
@@ -98,7 +98,7 @@ impl PersistentState {
 
         Self {
             peers,
-            choices: CHOICES.load(store),
+            chosen: CHOSEN.load(store),
             membership,
             trust: trust.ok(),
             ..Self::default()
@@ -113,7 +113,7 @@ impl PersistentState {
             return Identity::replace(store);
         }
         PEERS.save(store, &self.peers)?;
-        CHOICES.save(store, &self.choices)?;
+        CHOSEN.save(store, &self.chosen)?;
         identity.save(self.epoch, store)?;
         MEMBERSHIP.save(store, &self.membership)
     }

@@ -20,8 +20,7 @@ use weave_common::types::PeerId;
 use weave_common::warnings::{Code, Warning, Warnings};
 
 use super::action::Action;
-use super::addresses::host::source_towards;
-use super::addresses::{Choices, Host};
+use super::addresses::{Choices, Host, Route};
 use super::config::{MeshConfig, MeshStateConfig};
 use super::dial::KnownPeer;
 use super::events::Subscriber;
@@ -146,8 +145,8 @@ impl Shell {
         shell.state.handle_passwords(passwords, Instant::now());
         shell.renew_membership();
 
-        let stored = shell.persistent.borrow().choices.clone();
-        shell.state.restore_choices(stored);
+        let stored = shell.persistent.borrow().chosen.clone();
+        shell.state.restore_networks(stored);
         shell.check_host(Host::read());
 
         if let Some(cache) = &shell.config.cache {
@@ -234,7 +233,6 @@ impl Shell {
         self.persistent.send_if_modified(|persistent| {
             let before = persistent.clone();
             persistent.peers = peers;
-            persistent.choices.clone_from(self.state.choices());
             persistent.epoch = epoch;
             if let Some(trust) = &mut persistent.trust {
                 trust.lapsed = lapsed;
@@ -323,6 +321,8 @@ impl Shell {
 
     /// Notifies the subscribers that the cache of the previous instance has been loaded.
     pub(super) fn set_current(&mut self) {
+        // The subscribers rely on the paths to the cached peers.
+        self.choose_addresses();
         self.is_current = true;
         self.deliver(&MeshEvent::Current);
     }
@@ -663,19 +663,18 @@ impl Shell {
             Err(error) => tracing::warn!(%error, "failed to list this host's addresses; retrying"),
         }
         self.choose_addresses();
-
-        self.persistent
-            .send_if_modified(|stored| update(&mut stored.choices, self.state.choices()));
     }
 
     fn choose_addresses(&mut self) {
         let now = Instant::now();
-        if !self.state.choose_addresses(&source_towards, now) {
+        if !self.state.choose_addresses(&Route::look_up, now) {
             return;
         }
 
         self.choices
             .send_if_modified(|choices| update(choices, self.state.choices()));
+        self.persistent
+            .send_if_modified(|stored| update(&mut stored.chosen, self.state.chosen_networks()));
         if self.config.bind.is_none_or(|ip| ip.is_unspecified()) {
             self.state.advertise_all(self.credentials.details.port, now);
         }
@@ -761,7 +760,7 @@ fn derive_key(config: &MeshConfig, warnings: &Warnings) -> Option<PasswordKey> {
 }
 
 /// Makes `copy` equal to `current`, and returns whether it differed.
-fn update(copy: &mut Choices, current: &Choices) -> bool {
+fn update<T: Clone + PartialEq>(copy: &mut T, current: &T) -> bool {
     let differs = copy != current;
     if differs {
         copy.clone_from(current);
@@ -912,28 +911,6 @@ mod tests {
             &records,
             Presence::Missing
         )));
-    }
-
-    #[tokio::test]
-    async fn the_data_path_address_overrides_the_session_address() {
-        let one = Mesh::start(config(None), None);
-        let address = one.status().listening.unwrap();
-        let two = Mesh::start(config(Some(address)), None);
-        let mut events = two.subscribe();
-        let data: IpAddr = [192, 0, 2, 7].into();
-        for (data_path, seen) in [
-            (None, address.ip()),
-            (Some(data), data),
-            (None, address.ip()),
-        ] {
-            one.set_data_path(data_path);
-            let reachable = MeshEvent::Reachable {
-                peer: one.id(),
-                address: Some(seen),
-            };
-            let is_there = async { while events.recv().await != Some(reachable.clone()) {} };
-            timeout(Duration::from_secs(60), is_there).await.unwrap();
-        }
     }
 
     #[test]

@@ -49,6 +49,8 @@ pub(super) enum PlaintextPermission {
     RemoteTrustOnly,
     /// The network that the operator chose has no route to the peer.
     OffNetwork,
+    /// The peer has no address on a network that the operator chose for both hosts.
+    NoSharedNetwork,
 }
 
 impl PlaintextPermission {
@@ -61,6 +63,10 @@ impl PlaintextPermission {
             (true, false, true) => Self::RemoteTrustOnly,
             (true, false, false) => Self::Forbidden,
         }
+    }
+
+    const fn lacks_network(self) -> bool {
+        matches!(self, Self::OffNetwork | Self::NoSharedNetwork)
     }
 
     /// Returns whether frames may be sent unencrypted.
@@ -81,8 +87,10 @@ pub(super) struct Evidence {
     pub plaintext: PlaintextPermission,
     /// The peer's underlay address, if it has a directly reachable one.
     pub address: Option<IpAddr>,
-    /// Whether that address is on a private network or a VPN that the operator chose.
-    pub is_separate: bool,
+    /// Whether that address is on a chosen network, and has worked before.
+    pub has_worked: bool,
+    /// Whether the tunnel reaches the peer at an address that the peer does not have.
+    pub is_behind_nat: bool,
     /// Whether this host can send and probe VXLAN.
     pub has_vxlan: bool,
     /// Result of the VXLAN probes.
@@ -92,17 +100,17 @@ pub(super) struct Evidence {
 }
 
 impl Evidence {
-    /// Returns whether the tunnel reaches the peer at a NAT address rather than at its own.
-    fn is_behind_nat(&self) -> bool {
+    /// Returns whether the tunnel reaches the peer at another address than VXLAN would use.
+    fn is_elsewhere(&self) -> bool {
         match (self.tunnel, self.address) {
             (PathState::Direct(to), Some(own)) => to.ip() != own,
             _ => false,
         }
     }
 
-    /// Returns whether the tunnel reaches the peer outside the chosen network.
+    /// Returns whether the tunnel has had to leave the chosen network.
     fn takes_detour(&self) -> bool {
-        self.is_separate && self.is_behind_nat()
+        self.has_worked && self.is_elsewhere()
     }
 
     /// Returns whether the peer has been reachable for at least `duration`.
@@ -121,14 +129,16 @@ impl Evidence {
 pub(super) enum Reason {
     /// Encryption is not required, and VXLAN works.
     VxlanWorks,
+    /// Encryption is not required, and VXLAN has yet to be probed.
+    Unprobed,
     /// Both hosts trust the subnet, and VXLAN works.
     TrustedSubnet,
     /// A password is set.
     Encrypted(PlaintextPermission),
     /// This host cannot send VXLAN.
     NoVxlan,
-    /// VXLAN probes get no response.
-    VxlanBlocked,
+    /// VXLAN probes get no response. A firewall may drop them, or the peer's own rule.
+    VxlanSilent,
     /// Small VXLAN probes succeed, but full-size probes are lost.
     VxlanTooSmall,
     /// Packets are corrupted when their checksum is offloaded to the NIC.
@@ -175,6 +185,7 @@ impl Reason {
 
         match self {
             Self::VxlanWorks => format!("no password is set and UDP {vxlan_port} is open"),
+            Self::Unprobed => "no password is set; no probe response yet".to_owned(),
             Self::TrustedSubnet => "both hosts trust the subnet".to_owned(),
             Self::Encrypted(PlaintextPermission::LocalTrustOnly) => {
                 "a password is set and the other host does not trust the subnet".to_owned()
@@ -185,18 +196,23 @@ impl Reason {
             Self::Encrypted(PlaintextPermission::OffNetwork) => {
                 "the chosen network does not reach that host".to_owned()
             }
+            Self::Encrypted(PlaintextPermission::NoSharedNetwork) => {
+                "the two hosts share no chosen network".to_owned()
+            }
             Self::Detour(to) => {
                 format!("the chosen network does not reach that host; the tunnel uses {to}")
             }
             Self::Encrypted(_) => "a password is set".to_owned(),
             Self::NoVxlan => "this host cannot use VXLAN".to_owned(),
-            Self::VxlanBlocked => format!("UDP {vxlan_port} is blocked"),
+            Self::VxlanSilent => format!("no response on UDP {vxlan_port}"),
             Self::VxlanTooSmall => format!("large packets to UDP {vxlan_port} are dropped"),
             Self::VxlanCorrupted => {
                 let nic = nic.unwrap_or("the NIC");
                 format!("{nic} corrupts VXLAN packets (checksum offload)")
             }
-            Self::VxlanUnstable => format!("UDP {vxlan_port} is open again, but not yet stable"),
+            Self::VxlanUnstable => {
+                format!("UDP {vxlan_port} responds again, but is not yet stable")
+            }
             Self::NoAddress => "the other host has no known address".to_owned(),
             Self::ThroughNat => "the other host is behind a NAT".to_owned(),
             Self::Relayed(relay) => format!("traffic is relayed via {}", name(relay)),
@@ -218,6 +234,19 @@ pub(super) struct Choice {
 }
 
 impl Choice {
+    /// Returns the choice for a peer without probe results, if it must replace the `reported` one.
+    pub(super) fn unprobed(plaintext: PlaintextPermission, reported: Option<Self>) -> Option<Self> {
+        let has_lacked_network = reported.is_some_and(
+            |choice| matches!(choice.reason, Reason::Encrypted(before) if before.lacks_network()),
+        );
+        let choice = match plaintext {
+            PlaintextPermission::NoPassword => Self::vxlan(Reason::Unprobed),
+            other => Self::tunnel(Reason::Encrypted(other)),
+        };
+        let is_needed = plaintext.lacks_network() || has_lacked_network;
+        (is_needed && reported != Some(choice)).then_some(choice)
+    }
+
     const fn vxlan(reason: Reason) -> Self {
         Self {
             transport: Transport::Vxlan,
@@ -244,10 +273,10 @@ pub(super) struct Chooser {
 impl Chooser {
     /// Re-evaluates the choice, and returns it if the transport or the reason changed.
     pub(super) fn handle_evidence(&mut self, evidence: &Evidence, now: Instant) -> Option<Choice> {
-        // VXLAN cannot traverse a NAT, so there is no point in waiting for it to catch up there.
+        // VXLAN has only one address, so there is no point in waiting for it to catch up elsewhere.
         let tunnel_only = matches!(evidence.tunnel, PathState::Direct(_))
             && !evidence.vxlan_replies()
-            && !evidence.is_behind_nat();
+            && !evidence.is_elsewhere();
         if tunnel_only {
             self.tunnel_only_since.get_or_insert(now);
         } else {
@@ -265,6 +294,10 @@ impl Chooser {
 
         self.choice = choice;
         choice
+    }
+
+    pub(super) const fn has_choice(&self) -> bool {
+        self.choice.is_some()
     }
 
     /// Returns the next time at which the choice can change without new evidence.
@@ -293,8 +326,10 @@ impl Chooser {
 
     /// Chooses for a peer that requires encryption. Only the reason is in question.
     fn choose_encrypted(&self, evidence: &Evidence, now: Instant) -> Option<Choice> {
+        let is_unshared = evidence.plaintext == PlaintextPermission::NoSharedNetwork;
         let reason = match evidence.tunnel {
             PathState::Direct(to) if evidence.takes_detour() => Reason::Detour(to.ip()),
+            PathState::Direct(_) if evidence.is_behind_nat && is_unshared => Reason::ThroughNat,
             PathState::Direct(_) => Reason::Encrypted(evidence.plaintext),
             PathState::Relayed(via) => Reason::Relayed(via),
             PathState::OverTcp => Reason::OverTcp,
@@ -330,9 +365,7 @@ impl Chooser {
         // VXLAN has a fault, so use the tunnel if it works, and report the most telling reason.
         let reason = match evidence.tunnel {
             PathState::Direct(to) if evidence.takes_detour() => Reason::Detour(to.ip()),
-            PathState::Direct(_)
-                if objection == Reason::VxlanBlocked && evidence.is_behind_nat() =>
-            {
+            PathState::Direct(_) if objection == Reason::VxlanSilent && evidence.is_behind_nat => {
                 Reason::ThroughNat
             }
             PathState::Direct(_) => objection,
@@ -407,7 +440,7 @@ impl Chooser {
 
         let vxlan = &evidence.vxlan;
         let Some(alive_since) = vxlan.alive_since else {
-            return Some(Reason::VxlanBlocked);
+            return Some(Reason::VxlanSilent);
         };
         if !vxlan.full_size {
             return Some(Reason::VxlanTooSmall);
@@ -418,7 +451,9 @@ impl Chooser {
 
         // The hold-down applies only to switching back, not to the first choice.
         let healthy_for = now.saturating_duration_since(alive_since.max(intact_since));
-        if self.uses(Transport::Tunnel) && healthy_for < VXLAN_HOLD_DOWN {
+        let untried = Reason::Encrypted(PlaintextPermission::NoSharedNetwork);
+        let is_first = self.choice.is_some_and(|choice| choice.reason == untried);
+        if self.uses(Transport::Tunnel) && !is_first && healthy_for < VXLAN_HOLD_DOWN {
             return Some(Reason::VxlanUnstable);
         }
         None
@@ -453,7 +488,8 @@ mod tests {
             reached_since: Some(Instant::now() - FIRST_PROBE_TIMEOUT * 2),
             plaintext: PlaintextPermission::NoPassword,
             address: Some(address()),
-            is_separate: false,
+            has_worked: false,
+            is_behind_nat: false,
             has_vxlan: true,
             vxlan: ProbeResult {
                 alive_since: since,
@@ -477,7 +513,7 @@ mod tests {
         let blocked = chooser.handle_evidence(&evidence(None), start).unwrap();
         assert_eq!(
             (blocked.transport, blocked.reason),
-            (Transport::Tunnel, Reason::VxlanBlocked)
+            (Transport::Tunnel, Reason::VxlanSilent)
         );
         let back = evidence(Some(start));
         let unstable = chooser.handle_evidence(&back, start).unwrap();
@@ -612,7 +648,7 @@ mod tests {
             (
                 back + MAX_PROBE_SKEW,
                 Transport::Tunnel,
-                Reason::VxlanBlocked
+                Reason::VxlanSilent
             )
         );
     }

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use proptest::prelude::*;
 use weave_common::types::PeerId;
-use weave_mesh::addresses::{Choices, Egress, Network, NetworkKind, Path};
+use weave_mesh::addresses::{Choices, Path};
+use weave_mesh::gossip::records::PeerInfo;
 use weave_mesh::{Kind, MeshEvent, MeshStatus, PeerStatus, Presence};
 use weave_network::record::Record;
 use weave_network::{EncryptionSettings, SelectedTransport, SharedPeers, Transport};
@@ -33,7 +34,8 @@ struct Host {
     paths: BTreeMap<PeerId, PeerPaths>,
     probed: BTreeMap<PeerId, Target>,
     allowed: BTreeSet<IpAddr>,
-    confined: BTreeSet<IpAddr>,
+    choices: Choices,
+    exits: BTreeSet<(IpAddr, String)>,
     chosen: Vec<SelectedTransport>,
     connections: Vec<Action>,
     mapping: Option<SocketAddr>,
@@ -60,19 +62,47 @@ impl Host {
             paths: BTreeMap::new(),
             probed: BTreeMap::new(),
             allowed: BTreeSet::from([FORMER]),
-            confined: BTreeSet::new(),
+            choices: Choices::default(),
+            exits: BTreeSet::new(),
             chosen: Vec::new(),
             connections: Vec::new(),
             mapping: None,
             links: Vec::new(),
             silent: BTreeSet::new(),
         };
+        host.selector.handle_mesh_event(MeshEvent::Current, now);
         host.reach(PEER, ADDRESS);
         host.share();
         host
     }
 
+    /// Makes a peer reachable on the chosen network.
     fn reach(&mut self, peer: PeerId, address: IpAddr) {
+        let local = [10, 0, 0, 1].into();
+        let path = Path {
+            remote: address,
+            local,
+            interfaces: ["eth0".to_owned()].into(),
+            is_vpn: false,
+            route_source: Some(local),
+            has_worked: false,
+            detour: None,
+        };
+        self.choices.paths.insert(peer, path);
+        self.selector.handle_choices(self.choices.clone());
+
+        let info = PeerInfo {
+            nickname: String::new(),
+            version: String::new(),
+            addresses: vec![(address, 7000).into()],
+            instance: 1,
+            proof: None,
+            chosen: vec![address],
+        };
+        let records = [("", info.encode())].into_iter().collect();
+        let event = MeshEvent::records(peer, Kind::PEER, &records, Presence::Reachable);
+        self.selector.handle_mesh_event(event, self.now);
+
         let address = Some(address);
         let event = MeshEvent::Reachable { peer, address };
         self.selector.handle_mesh_event(event, self.now);
@@ -140,7 +170,7 @@ impl Host {
                     self.paths.remove(&peer);
                 }
                 Action::AllowSenders(senders) => self.allowed = senders,
-                Action::Confine(confinement) => self.confined = confinement.confined,
+                Action::Confine(confinement) => self.exits = confinement.exits,
                 Action::Probe(peers) => self.probed = peers,
                 Action::Connect(..) | Action::Disconnect(_) => self.connections.push(action),
                 Action::PublishMapping(mapping) => self.mapping = mapping,
@@ -214,21 +244,11 @@ fn warns(host: &Host, text: &str) -> bool {
 #[test]
 fn traffic_is_encrypted_while_the_chosen_network_is_down() {
     let choose = |host: &mut Host, detour: Option<IpAddr>| {
-        let vpn = Network {
-            interface: "wg0".to_owned(),
-            address: "10.0.0.1/32".parse().unwrap(),
-            kind: NetworkKind::Vpn,
-        };
-        let path = Path {
-            remote: ADDRESS,
-            is_chosen: true,
-            route_source: detour.is_none().then_some(vpn.ip()),
-            egress: Egress::Through(vpn),
-            detour,
-        };
-        let mut choices = Choices::default();
-        choices.paths.insert(PEER, path);
-        host.selector.handle_choices(choices);
+        let path = host.choices.paths.get_mut(&PEER).unwrap();
+        path.is_vpn = true;
+        path.route_source = detour.is_none().then_some(path.local);
+        path.detour = detour;
+        host.selector.handle_choices(host.choices.clone());
         host.wait(SECOND * 10);
     };
     let (chosen, public) = (
@@ -239,9 +259,17 @@ fn traffic_is_encrypted_while_the_chosen_network_is_down() {
     let mut host = Host::new(ME, false);
     host.find(true, true);
     assert!(warns(&host, "plaintext to the public address"));
-    choose(&mut host, None);
-    assert!(host.confined.contains(&ADDRESS) && !warns(&host, ""));
 
+    // A path that has never worked has not failed.
+    choose(&mut host, Some(public.ip()));
+    assert!(host.exits.is_empty() && !warns(&host, ""));
+
+    choose(&mut host, None);
+    host.path(PEER, direct(chosen));
+    assert_eq!(host.exits, [(ADDRESS, "eth0".to_owned())].into());
+    assert!(!warns(&host, ""));
+
+    host.path(PEER, PathState::Down);
     choose(&mut host, Some(public.ip()));
     assert_eq!(host.last().0, Transport::Tunnel);
     assert!(warns(&host, "traffic has stopped"));
@@ -259,6 +287,24 @@ fn traffic_is_encrypted_while_the_chosen_network_is_down() {
     host.wait(SECOND * 5);
     assert_eq!(host.last().0, Transport::Vxlan);
     assert!(!warns(&host, ""));
+}
+
+#[test]
+fn a_peer_without_a_shared_network_is_encrypted_without_a_warning() {
+    let mut host = Host::new(ME, false);
+    host.selector.handle_choices(Choices::default());
+    host.run_actions();
+    assert_eq!(host.last().0, Transport::Tunnel);
+    host.path(PEER, direct((ADDRESS, 7000).into()));
+    host.wait(SECOND * 10);
+    let reason = "the two hosts share no chosen network";
+    assert_eq!(host.last(), (Transport::Tunnel, reason));
+    assert!(host.exits.is_empty() && host.probed.is_empty() && !warns(&host, ""));
+
+    // The peer was only slow to publish its address, so VXLAN needs no hold-down.
+    host.reach(PEER, ADDRESS);
+    host.find(true, true);
+    assert_eq!(host.last().0, Transport::Vxlan);
 }
 
 #[test]

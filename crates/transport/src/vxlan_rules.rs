@@ -12,8 +12,10 @@ use weave_firewall::vxlan_filter;
 #[derive(Debug)]
 pub struct VxlanRules {
     port: u16,
-    /// The confinement that the kernel has rejected. Its addresses get no VXLAN meanwhile.
+    /// The confinement that the kernel has rejected. No address gets VXLAN meanwhile.
     rejected: Option<Confinement>,
+    /// The source address and its destinations that the existing flows use, if known.
+    translation: Option<(Option<IpAddr>, BTreeSet<IpAddr>)>,
 }
 
 impl VxlanRules {
@@ -22,18 +24,29 @@ impl VxlanRules {
         Self {
             port,
             rejected: None,
+            translation: None,
+        }
+    }
+
+    /// Blocks VXLAN until the peers' paths are known, unless the previous daemon's rules still
+    /// apply. After a reboot, the filter allows the former peers before their VPN has started.
+    pub async fn resume(&mut self) {
+        if !blocking(vxlan_egress::is_installed).await {
+            self.confine(Confinement::default(), &BTreeSet::new()).await;
         }
     }
 
     /// Replaces the confinement, given the `senders` that the filter should allow. If that fails,
     /// the firewall's reconciler warns.
-    pub async fn confine(&mut self, confinement: Confinement, senders: &BTreeSet<IpAddr>) {
+    pub(crate) async fn confine(&mut self, confinement: Confinement, senders: &BTreeSet<IpAddr>) {
         let was_rejected = self.rejected.take().is_some();
 
         let (port, wanted) = (self.port, confinement.clone());
         if let Err(error) = blocking(move || vxlan_egress::confine(port, &wanted)).await {
             debug!(%error, "blocking VXLAN, because it cannot be confined to the chosen network");
             self.rejected = Some(confinement);
+        } else {
+            self.update_flows(confinement).await;
         }
 
         if (was_rejected || self.rejected.is_some()) && !senders.is_empty() {
@@ -43,7 +56,10 @@ impl VxlanRules {
 
     /// Replaces the addresses that the filter allows.
     pub(crate) async fn allow(&self, senders: &BTreeSet<IpAddr>) {
-        let (port, allowed) = (self.port, senders - &self.blocked());
+        let (port, mut allowed) = (self.port, senders.clone());
+        if self.is_blocked() {
+            allowed.clear();
+        }
         if let Err(error) = blocking(move || vxlan_filter::allow(port, &allowed)).await {
             error!(%error, "failed to update the VXLAN filter; retrying every second");
         }
@@ -53,18 +69,29 @@ impl VxlanRules {
         self.port
     }
 
-    /// Returns the addresses that the filter must not allow.
-    pub(crate) fn blocked(&self) -> BTreeSet<IpAddr> {
-        match &self.rejected {
-            Some(rejected) => rejected.confined.clone(),
-            None => BTreeSet::new(),
-        }
+    /// Returns whether the filter must not allow any address.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.rejected.is_some()
     }
 
     /// Retries a confinement that the kernel has rejected.
     pub(crate) async fn retry(&mut self, senders: &BTreeSet<IpAddr>) {
         if let Some(confinement) = self.rejected.clone() {
             self.confine(confinement, senders).await;
+        }
+    }
+
+    /// Applies a new source address to the existing flows, which would keep theirs while in use.
+    async fn update_flows(&mut self, confinement: Confinement) {
+        let translation = Some((confinement.source, confinement.translated.clone()));
+        if self.translation == translation {
+            return;
+        }
+
+        let port = self.port;
+        match blocking(move || vxlan_egress::delete_stale_flows(port, &confinement)).await {
+            Ok(()) => self.translation = translation,
+            Err(error) => debug!(%error, "failed to delete the stale VXLAN flows"),
         }
     }
 }

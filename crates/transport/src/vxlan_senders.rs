@@ -5,9 +5,7 @@ use std::net::IpAddr;
 
 use weave_common::task::blocking;
 use weave_common::warnings::{Code, Warning, Warnings};
-use weave_firewall::vxlan_egress::Confinement;
 use weave_firewall::vxlan_filter;
-use weave_mesh::addresses::Choices;
 use weave_network::EncryptionSettings;
 
 use super::vxlan_rules::VxlanRules;
@@ -23,8 +21,8 @@ pub async fn restore_filter(
     warnings: &Warnings,
 ) -> BTreeSet<IpAddr> {
     let allowed = encryption.clone();
-    let (port, blocked) = (rules.port(), rules.blocked());
-    let is_allowed = move |sender| allowed.allows_vxlan_to(sender) && !blocked.contains(&sender);
+    let (port, is_blocked) = (rules.port(), rules.is_blocked());
+    let is_allowed = move |sender| allowed.allows_vxlan_to(sender) && !is_blocked;
     let filter = move || vxlan_filter::resume(port, known, is_allowed);
     let error = match blocking(filter).await {
         Ok(senders) => {
@@ -60,29 +58,4 @@ pub async fn restore_filter(
 
     encryption.trusted.clear();
     BTreeSet::new()
-}
-
-/// Returns the rules for VXLAN packets that follow from the chosen addresses.
-pub fn confinement(choices: &Choices) -> Confinement {
-    let mut confinement = Confinement {
-        source: choices.source,
-        ..Confinement::default()
-    };
-
-    for path in choices.paths.values() {
-        if path.is_confined() {
-            confinement.confined.insert(path.remote);
-        }
-        if let Some(network) = path.network() {
-            confinement
-                .exits
-                .insert((path.remote, network.interface.clone()));
-        }
-        if let (Some(wanted), Some(selected)) = (choices.source, path.route_source)
-            && wanted != selected
-        {
-            confinement.translated.insert(path.remote);
-        }
-    }
-    confinement
 }

@@ -763,6 +763,7 @@ impl<'a> Launcher<'a> {
             components.network = Some((self.engine, settings.default_subnet()));
         }
         components.wait(client).await?;
+        client.command(&Command::ChooseNetworks).await?;
 
         let has_new_password =
             self.before.version.is_some() && password_in_use(client).await != self.before.password;

@@ -74,12 +74,20 @@ impl PasswordFile {
         })
     }
 
-    /// Returns whether [`Self::write`] would change nothing.
+    /// Returns whether the file has the password already.
     pub(super) fn is_written(&self) -> bool {
         let Some(contents) = &self.contents else {
             return true;
         };
-        fs::read(&self.path).is_ok_and(|stored| stored == contents.reveal().as_bytes())
+        let Ok(stored) = fs::read_to_string(&self.path) else {
+            return false;
+        };
+        let stored = Secret::new(stored);
+
+        // `weave password` prints a password's key, which stands for the password.
+        let key =
+            |line: &Secret| password_key(&Secret::new(line.reveal().strip_suffix('\n')?)).ok();
+        stored == *contents || key(&stored).is_some_and(|stored| Some(stored) == key(contents))
     }
 
     /// Stores the password so that only root can read it.

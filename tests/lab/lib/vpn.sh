@@ -31,9 +31,10 @@ vpn_up() { # N
 vpn_down() { on "$1" ip link delete wg0; } # N
 
 # Starts to capture the UDP traffic of all public links, at the switch.
-capture_public_links() {
+# shellcheck disable=SC2120 # The argument is optional.
+capture_public_links() { # [BRIDGE]: the switch's, if it has others
   : >"$WORK/public.log"
-  ip netns exec "weave-lab-$LAB" timeout 1800 tcpdump --immediate-mode -Alni any -s 300 'udp and not port 41641' \
+  ip netns exec "weave-lab-$LAB" timeout 1800 tcpdump --immediate-mode -Alni "${1:-any}" -s 300 'udp and not port 41641' \
     >"$WORK/public" 2>"$WORK/public.log" &
   public_capture=$!
   trap 'kill $public_capture 2>/dev/null || true' EXIT

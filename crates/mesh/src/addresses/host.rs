@@ -1,179 +1,167 @@
-//! The networks that this host is attached to.
+//! This host's interfaces and routes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
-use weave_linux::interfaces::{self, OWN_VETH, UPLINK_BRIDGE};
+use tracing::debug;
+use weave_linux::interfaces::{self, UPLINK_BRIDGE};
+use weave_linux::route;
 
 /// Documentation addresses (RFC 5737, RFC 3849), which only a default route covers.
-pub(super) const ANYWHERE: [IpAddr; 2] = [
+const ANYWHERE: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
+/// Returns the route to an address, if there is one.
+pub type RouteLookup<'a> = &'a dyn Fn(IpAddr) -> Option<Route>;
+
+/// What `ip route get` shows for an address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Route {
+    /// The source address.
+    pub source: IpAddr,
+    /// The names of the output interfaces. A multipath route has several.
+    pub interfaces: BTreeSet<String>,
+}
+
 /// A snapshot of this host's addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Host {
-    /// One entry for each address of each interface.
-    pub networks: Vec<Network>,
+    /// The interfaces that can lead to other hosts, by name.
+    pub interfaces: BTreeMap<String, Interface>,
+    /// The addresses of the others: loopback and dummy interfaces, and the bridges of containers.
+    pub internal: BTreeSet<IpAddr>,
     /// The source addresses of the IPv4 and IPv6 default routes.
     pub default_sources: Vec<IpAddr>,
 }
 
-/// This host's attachment to an underlay network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Network {
-    /// The name of the interface. Unlike its index, that survives a restart of a VPN.
-    pub interface: String,
-    /// This host's address, with its prefix length.
-    pub address: IpNet,
-    /// How the interface differs from that of the default route.
-    pub kind: NetworkKind,
-}
-
-/// Kinds of network, from the least to the most likely to be relied on for secrecy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum NetworkKind {
-    /// The network of a default route, or one that is internal to the host.
-    Default,
-    /// Another interface, such as that of a cloud's private network.
-    Private,
-    /// A point-to-point interface, unless it has a default route from a public address.
-    Vpn,
+/// An interface that can lead to other hosts.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Interface {
+    /// Its addresses with their prefix lengths, primary ones first.
+    pub addresses: Vec<IpNet>,
+    /// The bridge or bond that it is a port of.
+    pub master: Option<String>,
+    /// Whether it is a WireGuard, TUN or TAP device.
+    pub is_vpn: bool,
 }
 
 impl Host {
     /// Queries the kernel. Blocks the thread while other programs change interfaces.
     pub(crate) fn read() -> io::Result<Self> {
-        let default_sources: Vec<_> = ANYWHERE.into_iter().filter_map(source_towards).collect();
-
-        let mut networks = Vec::new();
-        let mut default_interfaces = BTreeSet::new();
-        for (own, is_point_to_point) in interfaces::addresses_with_link_type()? {
-            // An IPv4 address is listed under its label, such as `eth0:1`.
-            let interface = own.interface.split(':').next().unwrap_or_default();
-            if default_sources.contains(&own.net.addr()) {
-                default_interfaces.insert(interface.to_owned());
-            }
-
-            // PPPoE and some virtual servers reach the internet over a point-to-point link.
-            let is_uplink = default_sources.contains(&own.net.addr()) && is_public(own.net.addr());
-            let kind = if is_point_to_point && !is_uplink {
-                NetworkKind::Vpn
-            } else {
-                NetworkKind::Default
-            };
-            networks.push(Network {
-                interface: interface.to_owned(),
-                address: own.net,
-                kind,
-            });
-        }
-
-        for network in &mut networks {
-            let is_default =
-                default_interfaces.is_empty() || default_interfaces.contains(&network.interface);
-            if !is_default && !network.is_internal() {
-                network.kind = network.kind.max(NetworkKind::Private);
-            }
-        }
-
-        Ok(Self {
-            networks,
-            default_sources,
-        })
-    }
-
-    pub(crate) fn has_separate_network(&self) -> bool {
-        self.networks.iter().any(Network::is_separate)
-    }
-
-    /// Returns the network on which this host has `address`.
-    pub(crate) fn network_with(&self, address: IpAddr) -> Option<&Network> {
-        self.networks.iter().find(|own| own.ip() == address)
-    }
-
-    pub(super) fn has_default_route(&self, network: &Network) -> bool {
-        self.default_sources.contains(&network.ip())
-    }
-
-    /// Returns whether `current` has only a wider route to `remote`, which belongs on `before`.
-    pub(super) fn is_fallback(&self, before: &Network, current: &Network, remote: IpAddr) -> bool {
-        let subnet = before.address;
-        if current.interface == before.interface || subnet.contains(&current.ip()) {
-            return false;
-        }
-        subnet.contains(&remote) || (before.is_separate() && self.has_default_route(current))
-    }
-}
-
-impl Network {
-    /// Returns this host's address.
-    pub fn ip(&self) -> IpAddr {
-        self.address.addr()
-    }
-
-    /// Returns whether this is a private network or a VPN.
-    pub fn is_separate(&self) -> bool {
-        self.kind != NetworkKind::Default
-    }
-
-    /// Returns whether packets to other hosts leave through another interface. Hosts that run a
-    /// routing protocol have their address on such a device.
-    pub(super) fn is_internal(&self) -> bool {
-        let name = self.interface.as_str();
-        let prefixes = ["dummy", OWN_VETH, UPLINK_BRIDGE];
-        name == "lo"
-            || interfaces::is_docker_bridge(name)
-            || prefixes.iter().any(|prefix| name.starts_with(prefix))
-    }
-
-    /// Returns the network to use, now that the kernel would use `current` in place of this one.
-    ///
-    /// A new address or a new name is followed. A route that merely takes over while a private
-    /// network is down is not.
-    pub(super) fn followed_by(&self, current: Option<&Self>) -> Self {
-        let Some(current) = current else {
-            return self.clone();
+        let default_routes = ANYWHERE.into_iter().filter_map(Route::look_up);
+        let mut host = Self {
+            default_sources: default_routes.map(|route| route.source).collect(),
+            ..Self::default()
         };
 
-        let is_same = current.interface == self.interface || current.ip() == self.ip();
-        if !is_same && self.is_separate() && current.kind <= self.kind {
-            return self.clone();
+        interfaces::with_links(|links| {
+            for link in links.values() {
+                let is_internal = link.name == "lo"
+                    || link.kind == "dummy"
+                    || link.name.starts_with("veth")
+                    || link.name.starts_with(UPLINK_BRIDGE)
+                    || interfaces::is_docker_bridge(&link.name);
+                if !is_internal {
+                    let master = link.master.and_then(|index| links.get(&index));
+                    let interface = Interface {
+                        addresses: Vec::new(),
+                        master: master.map(|master| master.name.clone()),
+                        is_vpn: matches!(link.kind.as_str(), "wireguard" | "tun"),
+                    };
+                    host.interfaces.insert(link.name.clone(), interface);
+                }
+            }
+        })?;
+
+        for own in interfaces::addresses()? {
+            // An IPv4 address is listed under its label, such as `eth0:1`.
+            let name = own.interface.split(':').next().unwrap_or_default();
+            if let Some(interface) = host.interfaces.get_mut(name) {
+                interface.addresses.push(own.net);
+            } else {
+                host.internal.insert(own.net.addr());
+            }
         }
-        Self {
-            kind: current.kind.max(self.kind),
-            ..current.clone()
+        Ok(host)
+    }
+
+    /// Returns whether any interface has `address`.
+    pub(crate) fn has(&self, address: IpAddr) -> bool {
+        self.internal.contains(&address) || self.interfaces.values().any(|one| one.has(address))
+    }
+
+    /// Returns whether a route could move from one interface to another.
+    pub(crate) fn has_several_uplinks(&self) -> bool {
+        let uplinks = self.interfaces.values().filter(|one| one.master.is_none());
+        uplinks.count() > 1
+    }
+
+    /// Returns whether one of the interfaces with these names has `address`.
+    pub(super) fn has_on(&self, names: &BTreeSet<String>, address: IpAddr) -> bool {
+        let mut named = names.iter().filter_map(|name| self.interfaces.get(name));
+        named.any(|interface| interface.has(address))
+    }
+
+    /// Adds the bridges and bonds that have taken over from any of these interfaces.
+    pub(super) fn with_masters(&self, names: &BTreeSet<String>) -> BTreeSet<String> {
+        let named = names.iter().filter_map(|name| self.interfaces.get(name));
+        let masters = named.filter_map(|interface| interface.master.clone());
+        masters.chain(names.iter().cloned()).collect()
+    }
+
+    /// Returns the interfaces of a route, and those that share the subnet of its source with them,
+    /// as a cable and Wi-Fi do. A VPN is a network of its own, whatever its subnet.
+    pub(super) fn interfaces_beside(&self, route: &Route) -> BTreeSet<String> {
+        let lans = || self.interfaces.iter().filter(|(_, one)| !one.is_vpn);
+
+        let mut subnets = BTreeSet::new();
+        for (_, interface) in lans().filter(|(name, _)| route.interfaces.contains(*name)) {
+            let own = interface.addresses.iter();
+            subnets.extend(
+                own.filter(|net| net.addr() == route.source)
+                    .map(IpNet::trunc),
+            );
         }
+
+        let mut names = route.interfaces.clone();
+        for (name, interface) in lans() {
+            let mut own = interface.addresses.iter();
+            if own.any(|net| subnets.contains(&net.trunc())) {
+                names.insert(name.clone());
+            }
+        }
+        names
     }
 }
 
-/// Returns whether `address` is outside the ranges for private use, including the shared address
-/// space (RFC 6598) that many VPNs use.
-pub fn is_public(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(ip) => {
-            let is_shared = matches!(ip.octets(), [100, 64..128, ..]);
-            !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || is_shared)
-        }
-        // Global unicast addresses are allocated from 2000::/3.
-        IpAddr::V6(ip) => matches!(ip.octets(), [0x20..0x40, ..]),
+impl Interface {
+    pub(super) fn has(&self, address: IpAddr) -> bool {
+        self.addresses.iter().any(|net| net.addr() == address)
     }
 }
 
-/// Returns the source address of packets to `destination`, if there is a route to it.
-pub(crate) fn source_towards(destination: IpAddr) -> Option<IpAddr> {
-    let unspecified: IpAddr = match destination {
-        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-
-    // Connecting a UDP socket performs a route lookup without sending anything.
-    let socket = UdpSocket::bind((unspecified, 0)).ok()?;
-    socket.connect((destination, 9)).ok()?;
-    Some(socket.local_addr().ok()?.ip())
+impl Route {
+    /// Asks the kernel. A failed query counts as no route, and is repeated at the next check.
+    pub(crate) fn look_up(to: IpAddr) -> Option<Self> {
+        let query = || {
+            let Some(route) = route::look_up(to)? else {
+                return Ok(None);
+            };
+            interfaces::with_links(|links| {
+                let names = route.interfaces.iter();
+                let names = names.map(|index| Some(links.get(index)?.name.clone()));
+                Some(Self {
+                    source: route.source,
+                    interfaces: names.collect::<Option<_>>()?,
+                })
+            })
+        };
+        query()
+            .inspect_err(|error| debug!(%to, %error, "failed to look up a route"))
+            .ok()?
+    }
 }

@@ -1,137 +1,124 @@
-//! Chooses the addresses between which this host and each peer communicate.
+//! Decides at which address, and by which interfaces, each peer may be sent plaintext.
 //!
-//! 1. An address that the operator chose wins: `--host`, the swarm's data path address, its
-//!    advertised address, or else the networks by which the targets are reached. Each host
-//!    publishes its choice, which binds both ends of a path. Hosts that were given no addresses
-//!    *inherit* the networks by which others chose to reach them.
-//! 2. Plaintext leaves only through the interface of that network. Sessions and the tunnel, which
-//!    are encrypted, can take a *detour* while it is down.
-//! 3. The chosen address stays the peer's address meanwhile, and is retried until it works.
-//! 4. If neither host has a choice, the peer's address is whichever was discovered.
+//! 1. A *chosen network* is the interface that has this host's explicit address, or else the one by
+//!    which a target first answered. A host that was given neither *inherits* the network on which
+//!    another first chose to reach it.
+//! 2. That is stored, and only the operator changes it. Everything else is derived from the current
+//!    routes.
+//! 3. Each host publishes its addresses on its chosen networks. A peer's address belongs to the
+//!    chosen network that is closest to it in the same range, such as 10.0.0.0/8.
+//! 4. Plaintext goes only there, and only while the route uses that network's interfaces. Sessions
+//!    and the tunnel, which are encrypted, can take a *detour* meanwhile.
 //!
-//! The routes of a VPN vanish with it, so the choices are remembered, even across reboots. The
-//! rule is sans-IO: the caller supplies the [`Host`], and a function that looks up routes.
+//! The rule is sans-IO: the caller supplies the [`Host`], and a function that looks up routes.
 
-pub(crate) mod host;
+mod host;
+mod range;
 #[cfg(test)]
 mod tests;
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use tracing::debug;
 use weave_common::types::PeerId;
 
-pub use self::host::{Host, Network, NetworkKind, is_public};
+pub use self::host::{Host, Interface, Route, RouteLookup};
+use self::range::distance;
+pub use self::range::is_public;
 use crate::TargetStatus;
 use crate::dial::view::is_same_network;
 use crate::gossip::records::{MAX_ADDRESSES, PeerInfo};
 
-/// How long after a start a source of targets may take to list them. The swarm's have to wait for
-/// the Engine.
+/// How long after a start a source of targets may take to list them.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the source address of the route to an address, if there is one.
-pub type RouteLookup<'a> = &'a dyn Fn(IpAddr) -> Option<IpAddr>;
+/// How long after the operator has asked for it a network can be chosen again. It covers two
+/// attempts to dial the address.
+const CHOOSE_AGAIN_PERIOD: Duration = Duration::from_secs(30);
 
-/// What follows from the operator's choices.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+/// What follows from the chosen networks and the current routes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Choices {
-    /// The path to each peer to which a choice applies.
+    /// The path to each peer that shares a chosen network with this host.
     pub paths: BTreeMap<PeerId, Path>,
     /// The address that the operator gave this host, if the host has it now.
-    #[serde(skip)]
     pub source: Option<IpAddr>,
-    /// The network on which that address was last seen.
-    explicit: Option<Network>,
-    /// The network by which each target is reached, by source and target.
-    targets: BTreeMap<String, BTreeMap<String, Network>>,
 }
 
-/// How this host communicates with one peer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// How this host communicates with one peer on a chosen network.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Path {
-    /// The peer's address.
+    /// The peer's address on the network.
     pub remote: IpAddr,
-    /// Whether traffic must return to `remote`. Otherwise that was only discovered.
-    pub is_chosen: bool,
-    /// Where plaintext to the peer may leave this host.
-    pub egress: Egress,
-    /// The source address of the current route, unless that leaves the chosen network.
+    /// This host's address on it.
+    pub local: IpAddr,
+    /// The only interfaces by which plaintext may leave.
+    pub interfaces: BTreeSet<String>,
+    /// Whether those encrypt it.
+    pub is_vpn: bool,
+    /// The source address of the route to `remote`, or `None` unless that uses only `interfaces`.
     pub route_source: Option<IpAddr>,
+    /// Whether `remote` has answered on the network before, or the network as a whole has failed.
+    pub has_worked: bool,
     /// The address at which the peer has a session, if that is not `remote`.
-    #[serde(skip)]
     pub detour: Option<IpAddr>,
 }
 
-/// Where plaintext to a peer may leave this host.
+/// The networks that the operator has chosen. They are stored, because the routes of a VPN vanish
+/// with it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChosenNetworks {
+    /// The address that the operator gave this host.
+    explicit: Option<IpAddr>,
+    networks: Vec<Network>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Network {
+    origin: Origin,
+    /// Unlike its index, the name of an interface survives a restart of a VPN.
+    interfaces: BTreeSet<String>,
+    /// The addresses that name the network, each with the latest source address of its route.
+    addresses: BTreeMap<IpAddr, IpAddr>,
+    /// Whether no route leads to the network at present.
+    #[serde(skip)]
+    is_down: bool,
+    /// Until when the current routes can replace the network, if it stays down.
+    #[serde(skip)]
+    replaceable_until: Option<Instant>,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Egress {
-    /// Through any interface.
-    Anywhere,
-    /// Only into this network.
-    Through(Network),
-    /// Nowhere, because the two hosts share no chosen network.
-    Nowhere,
+enum Origin {
+    Explicit,
+    Target { source: String, target: String },
+    Inherited,
+}
+
+/// A completed handshake, which shows that the route to `remote` leads to a peer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Answer {
+    pub(crate) local: IpAddr,
+    pub(crate) remote: IpAddr,
 }
 
 impl Choices {
     /// Returns the address to which connections to a chosen address `to` must be bound, if any.
     pub fn source_for(&self, to: IpAddr) -> Option<IpAddr> {
         let source = self.source.filter(|ip| ip.is_ipv4() == to.is_ipv4())?;
-        let leads_there = |path: &Path| path.remote == to && path.route_source.is_some();
+        let leads_there = |path: &Path| path.remote == to && !path.is_down();
         self.paths.values().any(leads_there).then_some(source)
     }
 }
 
 impl Path {
-    /// Returns the network to which plaintext is confined.
-    pub fn network(&self) -> Option<&Network> {
-        match &self.egress {
-            Egress::Through(network) => Some(network),
-            Egress::Anywhere | Egress::Nowhere => None,
-        }
-    }
-
-    /// Returns whether plaintext must not follow every route.
-    pub fn is_confined(&self) -> bool {
-        self.egress != Egress::Anywhere
-    }
-
-    /// Returns whether the peer belongs on a private network or a VPN.
-    pub fn is_separate(&self) -> bool {
-        self.egress == Egress::Nowhere || self.network().is_some_and(Network::is_separate)
-    }
-
-    /// Returns whether the peer belongs on such a network, but no route leads to it there.
+    /// Returns whether no route leads to the peer on the chosen network.
     pub fn is_down(&self) -> bool {
-        self.is_separate() && self.route_source.is_none()
-    }
-}
-
-/// What the rule can find out about the underlay.
-pub(crate) struct Underlay<'a> {
-    pub(crate) lookup: RouteLookup<'a>,
-    /// The local and the remote address of each session.
-    pub(crate) sessions: Vec<(IpAddr, IpAddr)>,
-}
-
-impl Underlay<'_> {
-    /// Returns whether `network` evidently leads to `remote`. A default route proves nothing,
-    /// because it also covers the addresses of a VPN that is down.
-    fn confirms(&self, network: &Network, remote: IpAddr) -> bool {
-        let is_witness = |&(from, to): &_| from == network.ip() && is_same_network(to, remote);
-        // The network may have got the default route since its kind was determined.
-        let is_default = |to: &IpAddr| (self.lookup)(*to) == Some(network.ip());
-
-        network.kind == NetworkKind::Vpn
-            || network.address.contains(&remote)
-            || (network.is_separate() && !host::ANYWHERE.iter().any(is_default))
-            || self.sessions.iter().any(is_witness)
+        self.route_source.is_none()
     }
 }
 
@@ -139,12 +126,11 @@ impl Underlay<'_> {
 #[derive(Debug)]
 pub(crate) struct AddressChooser {
     pub(crate) host: Host,
-    pub(crate) choices: Choices,
-    /// The networks that the operator chose for this host, or `None` if any will do. The list is
-    /// empty if the chosen address has never been seen.
-    own: Option<Vec<Network>>,
-    /// The addresses of the targets.
-    named: BTreeSet<IpAddr>,
+    pub(crate) chosen: ChosenNetworks,
+    /// The targets that the operator listed, except for this host itself.
+    listed: Vec<TargetStatus>,
+    /// The addresses of the swarm's nodes.
+    nodes: BTreeSet<IpAddr>,
     started: Instant,
 }
 
@@ -152,351 +138,400 @@ impl AddressChooser {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             host: Host::default(),
-            choices: Choices::default(),
-            own: None,
-            named: BTreeSet::new(),
+            chosen: ChosenNetworks::default(),
+            listed: Vec::new(),
+            nodes: BTreeSet::new(),
             started: now,
         }
     }
 
-    /// Determines this host's networks, from its `explicit` address or else from the targets.
-    /// Returns whether the paths to all peers must be chosen again.
-    pub(crate) fn choose_own(
+    /// Lets the current routes replace the networks that are down now, for a short while.
+    pub(crate) fn choose_again(&mut self, now: Instant) {
+        for network in &mut self.chosen.networks {
+            network.replaceable_until = Some(now + CHOOSE_AGAIN_PERIOD);
+        }
+    }
+
+    /// Returns whether [`update`](Self::update) may have work to do although nothing has changed.
+    pub(crate) fn is_unsettled(&self) -> bool {
+        self.chosen.networks.iter().any(|network| {
+            let is_of_target = matches!(network.origin, Origin::Target { .. });
+            network.is_down || (is_of_target && self.target_of(network).is_none())
+        })
+    }
+
+    /// Applies the operator's settings and the current routes to the chosen networks.
+    pub(crate) fn update(
         &mut self,
         explicit: Option<IpAddr>,
         targets: &[TargetStatus],
-        underlay: &Underlay<'_>,
+        lookup: RouteLookup<'_>,
+        now: Instant,
+    ) {
+        if self.chosen.explicit != explicit {
+            self.chosen.explicit = explicit;
+            self.chosen.networks.clear();
+        }
+        self.set_targets(targets, now);
+        self.choose_explicit(now);
+
+        let mut networks = self.chosen.networks.clone();
+        for network in &mut networks {
+            network.is_down = !self.refresh(network, lookup);
+            network.replaceable_until.take_if(|_| !network.is_down);
+        }
+        self.chosen.networks = networks;
+    }
+
+    /// Chooses the network by which a peer has answered, if the operator named that address.
+    /// `theirs` are the peer's own chosen addresses. Returns whether it did.
+    pub(crate) fn learn(
+        &mut self,
+        answer: Answer,
+        theirs: &[IpAddr],
+        lookup: RouteLookup<'_>,
         now: Instant,
     ) -> bool {
-        self.choices.source = explicit.filter(|ip| self.host.network_with(*ip).is_some());
-        self.choices
-            .explicit
-            .take_if(|network| Some(network.ip()) != explicit);
-        self.forget_former_targets(targets, now);
-
-        let own = match explicit {
-            Some(address) => self.explicit_networks(address),
-            None => self.target_networks(targets, underlay),
+        let Answer { local, remote } = answer;
+        let is_offered = match theirs {
+            [] => self.nodes.contains(&remote),
+            _ => theirs.contains(&remote),
         };
-        let addresses = targets.iter().flat_map(|target| &target.addresses);
-        let named = addresses.map(SocketAddr::ip).collect();
+        let Some((origin, route)) = self.candidate(remote, is_offered, lookup, now) else {
+            return false;
+        };
 
-        let has_changed = own != self.own || named != self.named;
-        self.own = own;
-        self.named = named;
-        has_changed
+        // A session outlives the route by which it was established.
+        let is_witness = local == route.source
+            || Some(local) == self.chosen.explicit
+            || self.host.internal.contains(&local)
+            || self.host.has_on(&route.interfaces, local);
+        if !is_witness {
+            return false;
+        }
+
+        let network = Network {
+            origin,
+            interfaces: self.host.interfaces_beside(&route),
+            addresses: BTreeMap::from([(remote, route.source)]),
+            is_down: false,
+            replaceable_until: None,
+        };
+        debug!(?network, "chose a network");
+        self.chosen.networks.retain(|old| {
+            let is_other_range = old.origin == Origin::Inherited && old.distance(remote).is_none();
+            old.origin != network.origin || (is_other_range && !old.is_replaceable(now))
+        });
+        self.chosen.networks.push(network);
+        true
+    }
+
+    /// Returns whether an answer from `remote`, a target or a peer's chosen address, would count.
+    pub(crate) fn awaits_answer(
+        &self,
+        remote: IpAddr,
+        lookup: RouteLookup<'_>,
+        now: Instant,
+    ) -> bool {
+        let Some((_, route)) = self.candidate(remote, true, lookup, now) else {
+            return false;
+        };
+        self.closest(remote)
+            .is_none_or(|(_, network)| !self.carries(network, &route))
     }
 
     /// Returns the value of [`PeerInfo::chosen`] for this host.
-    pub(crate) fn published(&self, explicit: Option<IpAddr>) -> Vec<IpAddr> {
-        match self.own.as_deref() {
-            Some([]) => Vec::from_iter(explicit),
-            Some(own) if own.iter().any(Network::is_separate) => {
-                own.iter().map(Network::ip).collect()
-            }
-            _ => Vec::new(),
+    pub(crate) fn published(&self) -> Vec<IpAddr> {
+        if let Some(explicit) = self.chosen.explicit {
+            return vec![explicit];
         }
+
+        let mut all = Vec::new();
+        for network in &self.chosen.networks {
+            for &source in network.addresses.values() {
+                all.push(source);
+
+                // The source of a packet can be on any of the interfaces.
+                for name in &network.interfaces {
+                    let own = self.host.interfaces.get(name).map(|own| &own.addresses);
+                    let mut own = own.into_iter().flatten().map(|net| net.addr());
+                    all.extend(own.find(|ip| distance(*ip, source).is_some()));
+                }
+            }
+        }
+        all.sort_by_key(|ip| is_public(*ip));
+        unique(all).take(MAX_ADDRESSES).collect()
     }
 
     /// Returns the addresses of a host that listens on all of them, in order of preference.
-    pub(crate) fn advertised(
-        &self,
-        explicit: Option<IpAddr>,
-        session_ips: BTreeSet<IpAddr>,
-    ) -> Vec<IpAddr> {
-        // A peer that has chosen a network needs this host's address there.
-        let mut in_use = session_ips;
-        in_use.extend(self.separate_addresses());
-
-        let mut all = Vec::from_iter(explicit);
-        all.extend(self.published(explicit));
-        all.extend(self.inherited());
+    pub(crate) fn advertised(&self, session_ips: BTreeSet<IpAddr>) -> Vec<IpAddr> {
+        let mut all = self.published();
         all.extend(&self.host.default_sources);
-        all.extend(in_use);
-
-        let mut seen = BTreeSet::new();
-        all.retain(|ip| !ip.is_loopback() && !ip.is_unspecified() && seen.insert(*ip));
-        all
+        all.extend(session_ips);
+        all.retain(|ip| !ip.is_loopback() && !ip.is_unspecified());
+        unique(all).collect()
     }
 
-    /// Returns this host's addresses on the networks that it inherits. They may repeat.
-    pub(crate) fn inherited(&self) -> impl Iterator<Item = IpAddr> {
-        let inherits =
-            self.own.is_none() && self.named.is_empty() && self.choices.targets.is_empty();
-        self.separate_addresses().take_while(move |_| inherits)
-    }
-
-    /// Returns the path to a peer, or `None` if no choice applies to it.
+    /// Returns the path to a peer, or `None` if it shares no chosen network with this host. `seen`
+    /// are the addresses at which it has been found.
     pub(crate) fn choose_path(
         &self,
-        peer: PeerId,
-        info: Option<&PeerInfo>,
-        discovered: Option<IpAddr>,
-        underlay: &Underlay<'_>,
+        info: &PeerInfo,
+        seen: &[IpAddr],
+        lookup: RouteLookup<'_>,
     ) -> Option<Path> {
-        let previous = self.choices.paths.get(&peer);
-        if info.is_none() && previous.is_some() {
-            return previous.cloned();
-        }
-
-        let advertised = info.iter().flat_map(|info| &info.addresses);
-        let advertised: Vec<_> = advertised.take(MAX_ADDRESSES).map(SocketAddr::ip).collect();
-        let mut theirs = info.map(|info| info.chosen.clone()).unwrap_or_default();
-        let peer_is_separate = !theirs.is_empty();
-        if let Some(explicit) = info.and_then(|info| info.data_path) {
-            theirs = vec![explicit];
-        }
-        if theirs.is_empty() && self.own.is_none() {
-            let named = self.named_path(&advertised, discovered, underlay);
-            return named
-                .or_else(|| self.lost_named_path(previous?, discovered, underlay))
-                .or_else(|| self.inherited_path(*advertised.first()?, previous, underlay));
-        }
-
-        // A peer without a choice may withdraw its address while the network is down.
-        let previous = previous.and_then(|path| Some((path.remote, path.network()?)));
-        let mut candidates = theirs.clone();
-        if theirs.is_empty() {
-            let remembered = previous.filter(|(_, network)| network.is_separate());
-            candidates.extend(discovered);
-            candidates.extend(advertised);
-            candidates.extend(remembered.map(|(remote, _)| remote));
-        }
-
-        let mut usable = Vec::new();
-        for &remote in &candidates {
-            let current = self
-                .network_towards(remote, underlay)
-                .filter(|network| self.allows(network))
-                .filter(|network| !peer_is_separate || underlay.confirms(network, remote));
-
-            if let Some((before, network)) = previous
-                && before == remote
-                && self.allows(network)
-            {
-                let current = current.filter(|now| !self.host.is_fallback(network, now, remote));
-                usable.push((remote, network.followed_by(current)));
-            } else if let Some(network) = current {
-                usable.push((remote, network.clone()));
-            }
-        }
-        let best = usable
-            .into_iter()
-            .min_by_key(|(remote, network)| (!self.named.contains(remote), Reverse(network.kind)));
-
-        let is_confined = peer_is_separate || self.own.is_some();
-        let (remote, egress) = match best {
-            Some((remote, network))
-                if is_confined
-                    || (network.is_separate() && !self.leads_to_internet(&network, remote)) =>
-            {
-                (remote, Egress::Through(network))
-            }
-            _ if is_confined => (*candidates.first()?, Egress::Nowhere),
-            _ => (*candidates.first()?, Egress::Anywhere),
+        // Clouds translate a host's public address, so that it does not know it.
+        let is_translated = |ip: &&IpAddr| {
+            is_public(**ip)
+                && !info.addresses.iter().any(|own| own.ip() == **ip)
+                && matches!(self.closest(**ip), Some((0, _)))
         };
+        let theirs = info.chosen.iter();
 
-        let mut path = self.path(remote, egress, underlay);
-        path.is_chosen = !theirs.is_empty() || path.network().is_some_and(Network::is_separate);
-        Some(path)
+        // An address that has answered beats one that is merely close, as in another site's range.
+        let (remote, distance, network) = theirs
+            .chain(seen.iter().filter(is_translated))
+            .filter(|ip| !self.host.has(**ip))
+            .filter_map(|&ip| self.closest(ip).map(|(far, network)| (ip, far, network)))
+            .min_by_key(|&(ip, distance, _)| (distance != 0, is_public(ip), distance))?;
+
+        let route = lookup(remote).filter(|route| self.carries(network, route));
+        let mut sources = network.addresses.values().copied();
+        let source = sources.find(|ip| ip.is_ipv4() == remote.is_ipv4());
+        let mut interfaces = network.interfaces.iter();
+        Some(Path {
+            remote,
+            local: self.chosen.explicit.or(source)?,
+            interfaces: self.host.with_masters(&network.interfaces),
+            is_vpn: interfaces.all(|name| self.host.interfaces.get(name).is_some_and(|i| i.is_vpn)),
+            has_worked: distance == 0 || (route.is_none() && network.is_down),
+            route_source: route.map(|route| route.source),
+            detour: None,
+        })
     }
 
-    /// Returns the path to a peer that is a target on the default network, if either host has
-    /// another network.
-    fn named_path(
-        &self,
-        advertised: &[IpAddr],
-        discovered: Option<IpAddr>,
-        underlay: &Underlay<'_>,
-    ) -> Option<Path> {
-        let has_alternative = self.host.has_separate_network();
-        if advertised.len() < 2 && !has_alternative {
-            return None;
-        }
-
-        let is_reached = |remote: &&IpAddr| {
-            self.network_towards(**remote, underlay)
-                .is_some_and(|network| underlay.confirms(network, **remote))
-        };
-        let named = advertised.iter().filter(|ip| self.named.contains(ip));
-        let remote = named
-            .filter(is_reached)
-            .min_by_key(|ip| Some(**ip) != discovered)?;
-
-        // The default network may be the private one, with a backup route through the other.
-        let egress = match self.network_towards(*remote, underlay) {
-            Some(network) if has_alternative && network.address.contains(remote) => {
-                Egress::Through(Network {
-                    kind: NetworkKind::Private,
-                    ..network.clone()
-                })
+    /// Sorts the targets, and drops the networks that the operator no longer names.
+    fn set_targets(&mut self, targets: &[TargetStatus], now: Instant) {
+        self.listed.clear();
+        self.nodes.clear();
+        for target in targets {
+            let mut addresses = target.addresses.iter().map(SocketAddr::ip);
+            if target.source == TargetStatus::SWARM {
+                self.nodes.extend(addresses);
+            } else if !addresses.any(|ip| ip.is_loopback() || self.host.has(ip)) {
+                // A name with both kinds of address chooses only the private network.
+                let mut target = target.clone();
+                if !target.addresses.iter().all(|at| is_public(at.ip())) {
+                    target.addresses.retain(|at| !is_public(at.ip()));
+                }
+                self.listed.push(target);
             }
-            _ => Egress::Anywhere,
-        };
-        Some(self.path(*remote, egress, underlay))
-    }
-
-    /// Keeps a named path whose network is down, unless the peer has a new address on that.
-    fn lost_named_path(
-        &self,
-        previous: &Path,
-        discovered: Option<IpAddr>,
-        underlay: &Underlay<'_>,
-    ) -> Option<Path> {
-        let network = previous.network()?;
-        let subnet = network.address;
-        let has_moved = discovered.is_some_and(|ip| ip != previous.remote && subnet.contains(&ip));
-        let awaits_targets = self.named.is_empty() && !self.choices.targets.is_empty();
-        if has_moved || !(awaits_targets || self.named.contains(&previous.remote)) {
-            return None;
         }
 
-        // The address may have moved to another interface, such as a new bridge.
-        let network = network.followed_by(self.host.network_with(network.ip()));
-        Some(self.path(previous.remote, Egress::Through(network), underlay))
+        let is_starting = now < self.started + SOURCE_TIMEOUT;
+        self.chosen.networks.retain(|network| {
+            let Origin::Target { source, target } = &network.origin else {
+                return true;
+            };
+            let mut listed = targets
+                .iter()
+                .filter(|one| one.source == *source)
+                .peekable();
+            (is_starting && listed.peek().is_none()) || listed.any(|one| one.target == *target)
+        });
+
+        let mut networks = self.chosen.networks.clone();
+        networks.retain(|network| {
+            let mut addresses = network.addresses.keys();
+            network.origin != Origin::Inherited
+                || addresses.all(|ip| self.may_inherit(*ip, &network.interfaces))
+        });
+        self.chosen.networks = networks;
     }
 
-    /// Returns the path to a peer that inherits the same network, and so advertises `remote` first.
-    fn inherited_path(
+    /// Chooses the interface that has the explicit address, unless that is an internal one.
+    fn choose_explicit(&mut self, now: Instant) {
+        let Some(source) = self.chosen.explicit else {
+            return;
+        };
+        let old = self.network_of(&Origin::Explicit);
+        let is_free =
+            self.chosen.networks.is_empty() || old.is_some_and(|old| old.is_replaceable(now));
+        if !is_free || self.host.internal.contains(&source) {
+            return;
+        }
+
+        let holders = self.host.interfaces.iter();
+        let holders = holders.filter(|(_, interface)| interface.has(source));
+        let interfaces: BTreeSet<_> = holders.map(|(name, _)| name.clone()).collect();
+        if !interfaces.is_empty() {
+            let network = Network {
+                origin: Origin::Explicit,
+                interfaces: self.host.interfaces_beside(&Route { source, interfaces }),
+                addresses: BTreeMap::from([(source, source)]),
+                is_down: false,
+                replaceable_until: None,
+            };
+            debug!(?network, "chose a network");
+            self.chosen.networks = vec![network];
+        }
+    }
+
+    /// Follows new addresses on a network's own interfaces. Returns whether a route leads to it.
+    fn refresh(&self, network: &mut Network, lookup: RouteLookup<'_>) -> bool {
+        let mut named: Vec<_> = network.addresses.keys().copied().collect();
+        if network.origin == Origin::Explicit {
+            let interfaces = self.host.with_masters(&network.interfaces);
+            return named.iter().all(|ip| self.host.has_on(&interfaces, *ip));
+        }
+        if let Some(target) = self.target_of(network).filter(|t| !t.addresses.is_empty()) {
+            named = target.addresses.iter().map(SocketAddr::ip).collect();
+        }
+
+        let mut routed = BTreeMap::new();
+        for &address in &named {
+            if let Some(route) = lookup(address).filter(|route| self.carries(network, route)) {
+                routed.insert(address, route.source);
+            }
+        }
+
+        // While a VPN is down, a name may resolve to a public address instead.
+        if routed.is_empty() {
+            return false;
+        }
+        network.addresses.retain(|ip, _| named.contains(ip));
+        network.addresses.extend(routed);
+        true
+    }
+
+    /// Returns the origin and the route of the network that an answer from `remote` would choose.
+    /// `is_offered` tells whether the peer or the swarm has chosen that address.
+    fn candidate(
         &self,
         remote: IpAddr,
-        previous: Option<&Path>,
-        underlay: &Underlay<'_>,
-    ) -> Option<Path> {
-        self.inherited().next()?;
-
-        let current = self.network_towards(remote, underlay).filter(|network| {
-            !self.leads_to_internet(network, remote)
-                && self.inherited().any(|ip| ip == network.ip())
-        });
-        let previous = previous.filter(|path| path.remote == remote && path.is_separate());
-        let network = current.or(previous.and_then(Path::network))?;
-        Some(self.path(remote, Egress::Through(network.clone()), underlay))
-    }
-
-    /// Returns this host's address for each path over a private network or a VPN.
-    fn separate_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let networks = self.choices.paths.values().filter_map(Path::network);
-        networks.filter(|own| own.is_separate()).map(Network::ip)
-    }
-
-    /// Returns whether `network` is a VPN that `remote` is not on, but that carries all traffic.
-    fn leads_to_internet(&self, network: &Network, remote: IpAddr) -> bool {
-        network.is_separate() && self.host.has_default_route(network) && is_public(remote)
-    }
-
-    fn path(&self, remote: IpAddr, egress: Egress, underlay: &Underlay<'_>) -> Path {
-        let route = self.network_towards(remote, underlay);
-        let route = route.filter(|route| match &egress {
-            Egress::Anywhere => true,
-            Egress::Through(network) => network.interface == route.interface,
-            Egress::Nowhere => false,
-        });
-
-        Path {
-            remote,
-            is_chosen: true,
-            egress,
-            route_source: route.map(Network::ip),
-            detour: None,
+        is_offered: bool,
+        lookup: RouteLookup<'_>,
+        now: Instant,
+    ) -> Option<(Origin, Route)> {
+        if self.awaits_explicit() || remote.is_loopback() || self.host.has(remote) {
+            return None;
         }
-    }
+        let closest = self.closest(remote).map(|(_, network)| network);
 
-    fn explicit_networks(&mut self, address: IpAddr) -> Option<Vec<Network>> {
-        let current = self.host.network_with(address);
-        self.choices.explicit = match &self.choices.explicit {
-            Some(before) => Some(before.followed_by(current)),
-            None => current.cloned(),
+        let has_remote = |one: &&TargetStatus| one.addresses.iter().any(|at| at.ip() == remote);
+        let Some(target) = self.listed.iter().find(has_remote) else {
+            let is_free = closest
+                .is_none_or(|old| old.origin == Origin::Inherited && old.is_replaceable(now));
+            let route = (is_offered && is_free).then(|| lookup(remote))??;
+            let may_inherit = self.may_inherit(remote, &route.interfaces)
+                && self.agrees_with_inherited(remote, &route, now);
+            return may_inherit.then_some((Origin::Inherited, route));
         };
 
-        match &self.choices.explicit {
-            Some(network) if network.is_internal() => None,
-            Some(network) => Some(vec![network.clone()]),
-            // Clouds translate a host's public address, so that no interface has it.
-            None if is_public(address) => None,
-            None => Some(Vec::new()),
-        }
-    }
-
-    /// Returns the networks by which the targets are reached, unless all are default ones.
-    fn target_networks(
-        &mut self,
-        targets: &[TargetStatus],
-        underlay: &Underlay<'_>,
-    ) -> Option<Vec<Network>> {
-        if !self.host.has_separate_network() && self.choices.targets.is_empty() {
+        let origin = Origin::Target {
+            source: target.source.clone(),
+            target: target.target.clone(),
+        };
+        if self
+            .network_of(&origin)
+            .is_some_and(|old| !old.is_replaceable(now))
+        {
             return None;
         }
 
-        for target in targets {
-            if let Some(current) = self.network_of_target(target, underlay).cloned() {
-                let source = self.choices.targets.entry(target.source.clone());
-                source
-                    .or_default()
-                    .entry(target.target.clone())
-                    .and_modify(|before| *before = before.followed_by(Some(&current)))
-                    .or_insert(current);
+        // The explicit address overrules the targets, and a route that merely stands in for a
+        // network that is down chooses nothing.
+        let route = lookup(remote)?;
+        let stood_in_for = closest.filter(|old| old.is_down && !old.is_replaceable(now));
+        let mut limits = self
+            .network_of(&Origin::Explicit)
+            .into_iter()
+            .chain(stood_in_for);
+        let is_allowed = limits.all(|limit| self.carries(limit, &route));
+        is_allowed.then_some((origin, route))
+    }
+
+    /// Returns whether a peer's choice of `address` may become this host's. If the operator has
+    /// chosen for this host too, it can only add a private range on the same interfaces.
+    fn may_inherit(&self, address: IpAddr, interfaces: &BTreeSet<String>) -> bool {
+        let mut has_choice = self
+            .listed
+            .iter()
+            .any(|one| one.source != TargetStatus::COMMAND);
+        let mut chosen = BTreeSet::new();
+        for network in &self.chosen.networks {
+            match &network.origin {
+                Origin::Inherited => continue,
+                Origin::Explicit => has_choice = true,
+                Origin::Target { source, .. } => has_choice |= source != TargetStatus::COMMAND,
             }
+            chosen.extend(self.host.with_masters(&network.interfaces));
         }
-
-        let mut networks = Vec::new();
-        for network in self.choices.targets.values().flat_map(BTreeMap::values) {
-            if !networks.contains(network) {
-                networks.push(network.clone());
-            }
-        }
-        networks.sort_by_key(|network| Reverse(network.kind));
-        networks.first()?.is_separate().then_some(networks)
+        !has_choice || (!is_public(address) && interfaces.is_subset(&chosen))
     }
 
-    fn network_of_target(
-        &self,
-        target: &TargetStatus,
-        underlay: &Underlay<'_>,
-    ) -> Option<&Network> {
-        let remembered = self.choices.targets.get(&target.source);
-        let before = remembered.and_then(|networks| networks.get(&target.target));
-
-        let mut networks = Vec::new();
-        for remote in target.addresses.iter().map(SocketAddr::ip) {
-            // A host's own name often resolves to its public address, whatever the others' do.
-            let is_own = remote.is_loopback() || self.host.network_with(remote).is_some();
-            if let Some(network) = self.network_towards(remote, underlay)
-                && underlay.confirms(network, remote)
-                && (network.is_separate() || !is_own)
-                && !self.leads_to_internet(network, remote)
-                && !before.is_some_and(|before| self.host.is_fallback(before, network, remote))
-            {
-                networks.push(network);
-            }
-        }
-        networks.into_iter().min_by_key(|own| Reverse(own.kind))
+    /// Returns whether a network may be inherited in addition to those that already are. The first
+    /// counts as the operator's choice, unless there is an explicit address.
+    fn agrees_with_inherited(&self, address: IpAddr, route: &Route, now: Instant) -> bool {
+        let mut networks = self.chosen.networks.iter();
+        let is_first = networks
+            .clone()
+            .all(|old| old.origin != Origin::Inherited || old.is_replaceable(now));
+        let is_beside = !is_public(address) && networks.any(|old| self.carries(old, route));
+        is_first || is_beside || self.chosen.explicit.is_some()
     }
 
-    fn forget_former_targets(&mut self, targets: &[TargetStatus], now: Instant) {
-        let is_starting = now < self.started + SOURCE_TIMEOUT;
-        self.choices.targets.retain(|source, networks| {
-            let listed = targets.iter().filter(|target| target.source == *source);
-            let listed: BTreeSet<_> = listed.map(|target| &target.target).collect();
-            if !is_starting || !listed.is_empty() {
-                networks.retain(|target, _| listed.contains(target));
-            }
-            !networks.is_empty()
-        });
+    /// Returns whether the explicit address is on a network that has never been up. A public one
+    /// that no interface has is a cloud's translation instead.
+    fn awaits_explicit(&self) -> bool {
+        let is_missing = |ip| !is_public(ip) && !self.host.has(ip);
+        self.chosen.networks.is_empty() && self.chosen.explicit.is_some_and(is_missing)
     }
 
-    fn network_towards(&self, remote: IpAddr, underlay: &Underlay<'_>) -> Option<&Network> {
-        self.host.network_with((underlay.lookup)(remote)?)
+    /// Returns the network that an address belongs to, and its [`distance`] from that.
+    fn closest(&self, address: IpAddr) -> Option<(u32, &Network)> {
+        let networks = self.chosen.networks.iter();
+        networks
+            .filter_map(|network| Some((network.distance(address)?, network)))
+            .min_by_key(|(distance, _)| *distance)
     }
 
-    /// Returns whether this host's own choice includes `network`.
-    fn allows(&self, network: &Network) -> bool {
-        let is_same = |own: &Network| own.interface == network.interface;
-        self.own.as_ref().is_none_or(|own| own.iter().any(is_same))
+    fn carries(&self, network: &Network, route: &Route) -> bool {
+        let interfaces = self.host.with_masters(&network.interfaces);
+        route.interfaces.is_subset(&interfaces)
+    }
+
+    fn network_of(&self, origin: &Origin) -> Option<&Network> {
+        let mut networks = self.chosen.networks.iter();
+        networks.find(|network| network.origin == *origin)
+    }
+
+    fn target_of(&self, network: &Network) -> Option<&TargetStatus> {
+        let Origin::Target { source, target } = &network.origin else {
+            return None;
+        };
+        let mut listed = self.listed.iter();
+        listed.find(|one| one.source == *source && one.target == *target)
     }
 }
 
-/// Returns the address of a peer without a session, if no choice applies. In order of preference:
+impl Network {
+    fn is_replaceable(&self, now: Instant) -> bool {
+        self.is_down && self.replaceable_until.is_some_and(|until| now < until)
+    }
+
+    fn distance(&self, address: IpAddr) -> Option<u32> {
+        let addresses = self.addresses.keys();
+        addresses.filter_map(|ip| distance(*ip, address)).min()
+    }
+}
+
+fn unique(addresses: Vec<IpAddr>) -> impl Iterator<Item = IpAddr> {
+    let mut seen = BTreeSet::new();
+    addresses.into_iter().filter(move |ip| seen.insert(*ip))
+}
+
+/// Returns the address of a peer without a session, if it has no path. In order of preference:
 ///
 /// 1. the `previous` address, if the peer still advertises it;
 /// 2. an advertised address in one of this host's subnets, given its addresses `own`;

@@ -554,6 +554,11 @@ impl Dialer {
         is_free && is_dialable(address)
     }
 
+    /// Returns the peer that last completed a handshake at `address`.
+    pub(crate) fn found_at(&self, address: SocketAddr) -> Option<PeerId> {
+        self.candidates.get(&address)?.found
+    }
+
     /// Records the start of an attempt.
     pub(crate) fn begin_attempt(&mut self, conn: ConnId, address: SocketAddr, now: Instant) {
         let candidate = self

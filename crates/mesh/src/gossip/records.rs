@@ -26,13 +26,9 @@ pub struct PeerInfo {
     pub addresses: Vec<SocketAddr>,
     /// The instance number, which changes with every start of the daemon.
     pub instance: u64,
-    /// The address that the operator gave the peer, if any.
-    pub data_path: Option<IpAddr>,
     /// The proof of the host's swarm membership.
     pub proof: Option<Proof>,
-    /// The peer's addresses on its chosen networks, if any of those is a private network or a VPN.
-    /// This is an optional trailing field.
-    #[serde(skip)]
+    /// The peer's addresses on its [chosen networks](crate::addresses), in order of preference.
     pub chosen: Vec<IpAddr>,
 }
 
@@ -44,19 +40,14 @@ impl PeerInfo {
 
     /// Encodes the record value.
     pub fn encode(&self) -> Bytes {
-        if self.chosen.is_empty() {
-            return codec::encode(FORMAT, self);
-        }
-        codec::encode(FORMAT, &(self, &self.chosen))
+        codec::encode(FORMAT, self)
     }
 
     /// Decodes a record value. Returns `None` if it is malformed or has an unknown format.
     pub fn decode(value: &[u8]) -> Option<Self> {
-        let Ok((info, mut chosen)) = codec::decode::<(Self, Vec<IpAddr>)>(FORMAT, value) else {
-            return codec::decode(FORMAT, value).ok();
-        };
-        chosen.truncate(MAX_ADDRESSES);
-        Some(Self { chosen, ..info })
+        let mut info: Self = codec::decode(FORMAT, value).ok()?;
+        info.chosen.truncate(MAX_ADDRESSES);
+        Some(info)
     }
 }
 

@@ -27,7 +27,7 @@ pub use self::rotation::RotateError;
 use super::absent::Absent;
 pub use super::action::Action;
 use super::action::Actions;
-use super::addresses::AddressChooser;
+use super::addresses::{AddressChooser, Answer, Choices};
 use super::cache::Cache;
 pub use super::config::MeshStateConfig;
 pub use super::dial::KnownPeer;
@@ -129,10 +129,13 @@ pub struct MeshState {
     problems: Problems,
 
     chooser: AddressChooser,
+    choices: Choices,
+    /// The handshakes that the chooser has yet to see. Their sessions may have been duplicates.
+    answers: BTreeMap<PeerId, Answer>,
     /// Whether this host's networks must be chosen again.
     is_choice_outdated: bool,
-    /// Whether the paths to all peers must be chosen again, and not only to the dirty ones.
-    are_paths_outdated: bool,
+    /// Whether to dial the addresses that would name a network if they answered.
+    are_trials_due: bool,
 
     started_at: Instant,
     persist_at: Option<Instant>,
@@ -179,8 +182,10 @@ impl MeshState {
             absent,
             problems: Problems::default(),
             chooser: AddressChooser::new(now),
+            choices: Choices::default(),
+            answers: BTreeMap::new(),
             is_choice_outdated: true,
-            are_paths_outdated: false,
+            are_trials_due: false,
             started_at: now,
             persist_at: None,
             housekeeping_at: now + HOUSEKEEPING_INTERVAL,
@@ -644,10 +649,9 @@ impl MeshState {
     /// Adds an admitted session, and starts to synchronise with its peer.
     fn add_link(&mut self, conn: ConnId, mut link: Link, now: Instant) {
         link.is_replacement = self.ends_detour(&link);
-        // The session may be the first sign of a route to a target.
-        self.is_choice_outdated = true;
 
         let peer = link.peer();
+        self.answers.insert(peer, paths::answer(&link));
         let was_reachable = self.router.topology().reaches(peer);
         self.offer_keyring(conn, link.session());
         self.broadcast.add_session(conn, &link, was_reachable);
@@ -908,9 +912,8 @@ impl MeshState {
             version: self.config.version.clone(),
             addresses: self.config.addresses.clone(),
             instance: self.config.instance,
-            data_path: self.config.data_path,
             proof: self.members.proof().cloned(),
-            chosen: self.chooser.published(self.config.data_path),
+            chosen: self.chooser.published(),
         };
         self.publish_own(PeerInfo::key(), Some(info.encode()), now);
     }
@@ -1156,7 +1159,7 @@ impl MeshState {
         self.members.roster.forget(peer);
         self.lapsed.forget(peer, now);
         self.router.forget(peer);
-        self.is_choice_outdated |= self.chooser.choices.paths.remove(&peer).is_some();
+        self.is_choice_outdated |= self.choices.paths.remove(&peer).is_some();
         if !self.sessions.is_neighbour(peer) {
             self.dialer.forget(peer);
         }

@@ -82,10 +82,14 @@ pub(super) struct Peer {
     nickname: String,
     /// The underlay address at which this host reaches the peer.
     pub(super) address: Option<IpAddr>,
-    /// All addresses that the peer advertises. Its packets may come from any of them.
+    /// All addresses at which the peer is known. Its packets may come from any of them.
     addresses: BTreeSet<IpAddr>,
-    /// The path that follows from the operator's choice of addresses, if any applies.
+    /// The addresses that the peer itself knows of.
+    advertised: Vec<IpAddr>,
+    /// The path on a chosen network, if the two hosts share one.
     chosen: Option<Path>,
+    /// The last chosen address at which the tunnel has reached the peer.
+    answered_at: Option<IpAddr>,
     /// The NAT mapping that the peer advertises.
     mapping: Option<SocketAddr>,
     /// When the peer became reachable in the mesh, or `None` if it is unreachable.
@@ -136,6 +140,8 @@ pub(super) struct PathSelector {
     /// The addresses at which other hosts reach this host.
     own_addresses: Vec<IpAddr>,
     choices: Choices,
+    /// Whether the mesh has loaded the peers that the previous daemon knew.
+    has_cached_peers: bool,
     /// The most recently requested confinement of VXLAN.
     confinement: Option<Confinement>,
     mapping: Option<SocketAddr>,
@@ -180,6 +186,7 @@ impl PathSelector {
             shared: SharedPeers::new(),
             own_addresses: Vec::new(),
             choices: Choices::default(),
+            has_cached_peers: false,
             confinement: None,
             mapping: None,
             probed: None,
@@ -219,10 +226,10 @@ impl PathSelector {
                 let info = records
                     .iter()
                     .find_map(|(_, value)| PeerInfo::decode(value));
-                if let (Some(peer), Some(info)) = (self.peers.get_mut(&owner), info) {
-                    peer.failures.handle_instance(info.instance);
-                }
-                return;
+                let Some(info) = info else { return };
+                let peer = self.ensure_peer(owner, now);
+                peer.failures.handle_instance(info.instance);
+                peer.advertised = info.addresses.iter().map(SocketAddr::ip).collect();
             }
             MeshEvent::Records {
                 owner,
@@ -242,7 +249,8 @@ impl PathSelector {
                     _ => {}
                 }
             }
-            MeshEvent::Message { .. } | MeshEvent::Current => return,
+            MeshEvent::Current => self.has_cached_peers = true,
+            MeshEvent::Message { .. } => return,
         }
         self.changed = true;
     }
@@ -460,6 +468,7 @@ impl PathSelector {
         self.update_senders(now);
         self.update_probes(now);
         self.update_choices(now);
+        self.update_unprobed();
         self.update_silent(now);
         bring_forward(&mut self.decide_at, self.query_at);
     }
@@ -473,7 +482,6 @@ impl PathSelector {
             .collect();
 
         let mut changes = Vec::new();
-        let mut lacks_nickname = false;
         for (id, evidence) in evidence {
             let peer = self
                 .peers
@@ -491,17 +499,28 @@ impl PathSelector {
                 && peer.reported != Some(choice)
             {
                 debug!(peer = %id.short(), ?choice, ?evidence, "choosing a transport");
-                peer.reported = Some(choice);
-                lacks_nickname |= peer.nickname.is_empty();
-                changes.push(Action::SetTransport(id, choice));
+                changes.push((id, choice));
             }
         }
+        self.report_choices(changes);
+    }
 
+    /// Queues the actions that put the choices for these known peers into effect.
+    fn report_choices(&mut self, changes: Vec<(PeerId, Choice)>) {
         // Fetch missing nicknames first, so that the log can show them.
-        if lacks_nickname {
+        if changes
+            .iter()
+            .any(|(id, _)| self.peers[id].nickname.is_empty())
+        {
             self.actions.push_back(Action::QueryTopology);
         }
-        self.actions.extend(changes);
+
+        for (id, choice) in changes {
+            self.peers
+                .entry(id)
+                .and_modify(|peer| peer.reported = Some(choice));
+            self.actions.push_back(Action::SetTransport(id, choice));
+        }
     }
 
     /// Returns the selection inputs for a peer, or `None` if it shares no segment with this host.
@@ -514,7 +533,8 @@ impl PathSelector {
             reached_since: reached_since.map(|since| since.max(probed_since)),
             plaintext: self.plaintext(peer),
             address: peer.address,
-            is_separate: peer.chosen.as_ref().is_some_and(Path::is_separate),
+            has_worked: peer.proven_path().is_some(),
+            is_behind_nat: peer.is_behind_nat(),
             has_vxlan: self.probe_retry_at.is_none(),
             vxlan: peer.vxlan,
             tunnel: peer.path,
@@ -523,25 +543,20 @@ impl PathSelector {
 
     /// Returns whether the settings of both hosts permit unencrypted traffic between them.
     fn plaintext(&self, peer: &Peer) -> PlaintextPermission {
-        if peer.is_off_network() {
-            return PlaintextPermission::OffNetwork;
-        }
-
         let encryption = &self.config.encryption;
         let we_trust = peer
             .address
             .is_some_and(|to| is_within(&encryption.trusted, to));
 
-        // Unless an address was chosen, the peer may know this host by any. A peer with the same
-        // settings is taken to agree that the network between the two is not trusted.
-        let is_trusted = |address: &IpAddr| is_within(&peer.trusted, *address);
-        let they_trust = match peer.chosen.as_ref().and_then(Path::network) {
-            Some(network) => is_trusted(&self.choices.source.unwrap_or(network.ip())),
-            None if !we_trust && peer.trusted == encryption.trusted => false,
-            None => self.own_addresses.iter().any(is_trusted),
-        };
-
-        PlaintextPermission::of(encryption.encrypt, we_trust, they_trust)
+        match &peer.chosen {
+            Some(path) if !path.is_down() => {
+                let they_trust = is_within(&peer.trusted, path.local);
+                PlaintextPermission::of(encryption.encrypt, we_trust, they_trust)
+            }
+            _ if encryption.encrypt && !we_trust => PlaintextPermission::Forbidden,
+            Some(_) => PlaintextPermission::OffNetwork,
+            None => PlaintextPermission::NoSharedNetwork,
+        }
     }
 
     /// Converts a choice to its public form. `nic` is the interface that leads to the peer.
@@ -568,6 +583,7 @@ impl Peer {
             nickname: String::new(),
             address: None,
             addresses: BTreeSet::new(),
+            advertised: Vec::new(),
             mapping: None,
             reached_since: None,
             generation: 0,
@@ -590,6 +606,7 @@ impl Peer {
             reported: None,
             down_since: None,
             chosen: None,
+            answered_at: None,
             failures: Failures::default(),
         }
     }

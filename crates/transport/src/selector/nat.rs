@@ -47,6 +47,14 @@ impl PathSelector {
 }
 
 impl Peer {
+    /// Returns whether the tunnel reaches the peer at an address that the peer does not have.
+    pub(super) fn is_behind_nat(&self) -> bool {
+        let PathState::Direct(to) = self.path else {
+            return false;
+        };
+        !self.advertised.contains(&to.ip()) && self.chosen_address() != Some(to.ip())
+    }
+
     /// Returns the address that the tunnel should currently use for the peer.
     pub(super) fn tunnel_address(&self, port: u16, now: Instant) -> Option<SocketAddr> {
         let own = self

@@ -60,6 +60,10 @@ impl PathSelector {
 
     /// Updates the VXLAN filter to allow every peer for which plaintext is permitted.
     pub(super) fn update_senders(&mut self, now: Instant) {
+        // An address must be confined before it is allowed.
+        if self.confinement.is_none() {
+            return;
+        }
         let mut senders = self.permitted_senders();
 
         // Just after our own restart, the mesh does not know all legitimate senders yet.

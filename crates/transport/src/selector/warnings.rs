@@ -4,30 +4,30 @@ use std::time::{Duration, Instant};
 
 use weave_common::nicknames::{Nicknames, short_list};
 use weave_common::warnings::{Code, Warning};
-use weave_mesh::addresses::{self, NetworkKind, Path};
+use weave_mesh::addresses::{self, Path};
 use weave_network::Transport;
 use weave_tunnel::PathState;
 
 use super::{PathSelector, Peer};
-use crate::choice::Reason;
+use crate::choice::{PlaintextPermission, Reason};
 
-/// How long a new peer may take to announce its address on the chosen network.
+/// How long the tunnel may take to find a new peer on the chosen network.
 const GRACE: Duration = Duration::from_secs(5);
 
-const OFF_NETWORK_REMEDY: &str = "check the VPN or the private network on both hosts, and that \
-                                  both were given addresses on it; traffic returns by itself";
+const OFF_NETWORK_REMEDY: &str = "check that network on both hosts, and traffic returns by itself; \
+                                  if it has moved to another interface, run `weave launch` again";
 
 impl PathSelector {
     /// Returns each subject with its current warning, if any.
     pub(crate) fn warnings(&self, now: Instant) -> [(&'static str, Option<Warning>); 4] {
-        let has_stopped = |peer: &Peer| peer.has_left(now) && peer.path == PathState::Down;
+        let has_stopped = |peer: &Peer| self.has_left(peer, now) && peer.path == PathState::Down;
         let stopped = self.list(has_stopped).map(|hosts| {
             let message =
                 format!("the chosen network does not reach {hosts}, so traffic has stopped");
             Warning::new(Code::PATH_DOWN, message, OFF_NETWORK_REMEDY).outage()
         });
 
-        let takes_detour = |peer: &Peer| peer.has_left(now) && peer.path != PathState::Down;
+        let takes_detour = |peer: &Peer| self.has_left(peer, now) && peer.path != PathState::Down;
         let detour = self.list(takes_detour).map(|hosts| {
             let message = format!(
                 "the chosen network does not reach {hosts}, so traffic is encrypted and takes \
@@ -65,16 +65,39 @@ impl PathSelector {
         ]
     }
 
+    /// Returns whether a peer's traffic can no longer use the chosen network.
+    fn has_left(&self, peer: &Peer, now: Instant) -> bool {
+        let is_settled = peer.shared_since.is_some_and(|since| now >= since + GRACE);
+        let Some(path) = peer.proven_path().filter(|_| is_settled) else {
+            return false;
+        };
+
+        // Another route to the same address makes no difference to traffic that is encrypted anyway.
+        let has_lost_vxlan = self.plaintext(peer) == PlaintextPermission::OffNetwork;
+        let reason = peer.reported.map(|choice| choice.reason);
+        match peer.path {
+            PathState::Direct(_) => has_lost_vxlan || matches!(reason, Some(Reason::Detour(_))),
+            PathState::Relayed(_) | PathState::OverTcp => path.is_down() || path.detour.is_some(),
+            PathState::Down => path.is_down(),
+        }
+    }
+
     /// Lists the matching peers that share a segment with this host, if there are any.
     fn list(&self, matches: impl Fn(&Peer) -> bool) -> Option<String> {
         let mut found = Vec::new();
         for (id, peer) in &self.peers {
-            let chosen = peer.chosen.as_ref().map(|path| path.remote);
-            if let Some(address) = chosen.or(peer.address)
+            if let Some(address) = peer.chosen_address().or(peer.address)
                 && peer.shared_since.is_some()
                 && matches(peer)
             {
-                found.push((*id, address));
+                let mut place = address.to_string();
+                if let Some(path) = peer.chosen.as_ref().filter(|path| path.is_down()) {
+                    place += &format!(
+                        " by {}",
+                        Vec::from_iter(path.interfaces.clone()).join(" or ")
+                    );
+                }
+                found.push((*id, place));
             }
         }
         if found.is_empty() {
@@ -84,34 +107,17 @@ impl PathSelector {
         let peers = self.peers.iter();
         let names = Nicknames::new(peers.map(|(id, peer)| (*id, peer.nickname.as_str())));
         let found = found.into_iter();
-        Some(short_list(found.map(|(id, address)| {
-            format!("{} at {address}", names.unique(id))
+        Some(short_list(found.map(|(id, place)| {
+            format!("{} at {place}", names.unique(id))
         })))
     }
 }
 
 impl Peer {
-    /// Returns whether the peer's traffic cannot use the private network that was chosen for it.
-    fn has_left(&self, now: Instant) -> bool {
-        let reason = self.reported.map(|choice| choice.reason);
-        let has_detour = |path: &Path| path.is_separate() && path.detour.is_some();
-        let takes_detour = match self.path {
-            PathState::Direct(_) => matches!(reason, Some(Reason::Detour(_))),
-            PathState::Relayed(_) | PathState::OverTcp => {
-                self.chosen.as_ref().is_some_and(has_detour)
-            }
-            PathState::Down => false,
-        };
-
-        let is_settled = self.shared_since.is_some_and(|since| now >= since + GRACE);
-        is_settled && (takes_detour || self.is_off_network())
-    }
-
     fn gets_public_plaintext(&self) -> bool {
-        let network = self.chosen.as_ref().and_then(Path::network);
+        let is_readable = |path: &Path| addresses::is_public(path.remote) && !path.is_vpn;
         self.reported
             .is_some_and(|choice| choice.transport == Transport::Vxlan)
-            && self.address.is_some_and(addresses::is_public)
-            && network.is_none_or(|network| network.kind != NetworkKind::Vpn)
+            && self.chosen.as_ref().is_some_and(is_readable)
     }
 }

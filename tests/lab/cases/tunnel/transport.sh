@@ -56,7 +56,7 @@ changes() { # SECONDS TRANSPORT REASON CMD...: after the command, on both hosts
   done
 }
 
-changes 8 tunnel 'UDP 6784 is blocked' block 1 6784
+changes 8 tunnel 'no response on UDP 6784' block 1 6784
 assert_eq "$(device_of 1 "$mac")" vt "port of c2 on host1"
 wait_for 5 uses_transport 1 3 vxlan
 changes 15 tunnel 'traffic is relayed via' block 1 6783
@@ -69,7 +69,7 @@ changes 15 vxlan 'no password is set and UDP 6784 is open' unblock 1
 assert_eq "$(device_of 1 "$mac")" vx "port of c2 on host1"
 
 # If only one direction is blocked, both hosts switch.
-changes 8 tunnel 'UDP 6784 is blocked' block_in 1 6784
+changes 8 tunnel 'no response on UDP 6784' block_in 1 6784
 assert_eq "$(device_of 1 "$mac")" vt "port of c2 on host1"
 reaches 2 c2 "$(address 1 c1 web)"
 changes 15 vxlan 'no password is set and UDP 6784 is open' unblock 1
