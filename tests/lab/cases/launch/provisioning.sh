@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The example playbook installs, upgrades and replaces hosts and changes their password, while no
-# request fails. The example for cloud-init is valid, joins a host, and hides the password from
+# The example playbook installs, upgrades and replaces hosts while no request fails, and gives no
+# removed host the password. The example for cloud-init is valid, joins a host, and hides the password from
 # containers.
 # Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
@@ -90,40 +90,35 @@ assert_empty play
 
 scenario 'mistakes stop the run before it changes anything'
 other_build "$files/weave"
-echo 'weave_password: oops' >"$files/wrong.yml"
-assert_play_refused 'is not the password of host1, host2, host3' -e "@$files/wrong.yml"
-assert_play_refused 'fewer than 12' -e "@$files/wrong.yml" -e weave_change_password=true --limit host1
+echo 'weave_password: not-the-right-one' >"$files/wrong.yml"
+assert_play_refused 'is not the password of host1' -e "@$files/wrong.yml" -e weave_join=host1
 assert_play_refused 'from 576 to 65535' -e '{"weave_flags": ["--mtu=1"]}' --limit host1
-assert_play_refused 'Choose another' -e weave_remove=host3 --limit host1
+assert_play_refused 'run `weave remove`' -e weave_remove=host3
 
 scenario 'upgrade'
 assert_eq "$(play)" "$(everywhere Install) $(everywhere Launch)" changes
 for number in 1 2 3; do runs_program $number "$files/weave" || fail "host$number does not run the new version"; done
 assert_unnoticed 'the upgrade'
 
-scenario 'change the password'
-set_vault the-second-password-of-the-mesh
-sed -i.complete '/host3:/,+1d' "$files/inventory.yml"
-assert_play_refused 'are not in the inventory' -e weave_change_password=true
-mv "$files/inventory.yml.complete" "$files/inventory.yml"
-assert_eq "$(play -e weave_change_password=true --check)" "$(everywhere Launch) Replace:host1" 'predicted changes'
+scenario 'the hosts store a password that the mesh has changed'
+weave 1 password --change --stdin --yes <<<the-second-password-of-the-mesh >/dev/null
+assert_eq "$(play --check)" "$(everywhere Launch)" 'predicted changes'
 assert_omits restarted sed -n '/^TASK .Launch/,$p' "$files/log"
-assert_eq "$(play -e weave_change_password=true)" "$(everywhere Launch) Replace:host1" changes
+assert_eq "$(play)" "$(everywhere Launch)" changes
+wait_for 10 status_omits 1 'could join removed hosts'
 assert_unnoticed 'the change of the password'
 
-scenario 'a removed host that is still in the inventory does not get the password'
+scenario 'a removed host that is still in the inventory does not get the password, whatever it reports'
 removed=$(value 3 '{{.mesh.id}}')
+weave 1 remove host3 --stdin --yes <<<the-third-password-of-the-mesh >/dev/null
 set_vault the-third-password-of-the-mesh
-assert_eq "$(play -e "weave_remove=${removed:0:10}")" 'Launch:host1 Launch:host2 Replace:host1' changes
-assert_omits ': .host3' sed -n '/^PLAY .Check/,/^PLAY RECAP/p' "$files/log"
-assert_empty play --check
-weave 3 stop
-assert_empty play --check
-assert_empty play -e '{"weave_remove": ["host3"]}'
+assert_eq "$(play --limit '!host3')" 'Launch:host1 Launch:host2' changes
+weave 3 reset --yes --force
+assert_play_refused 'add -e weave_join=host3'
+assert_play_refused 'add -e weave_join=host3' --limit host3
 
 scenario 'replace it with one of the same name and address'
-weave 3 reset --yes --force
-assert_eq "$(play)" "$(everywhere Launch)" changes
+assert_eq "$(play -e weave_join=host3)" Launch:host3 changes
 assert_ne "$(value 3 '{{.mesh.id}}')" "$removed" 'IDs of the removed host and its replacement'
 assert_unnoticed 'the replacement'
 
