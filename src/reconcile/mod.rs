@@ -44,6 +44,10 @@ pub(crate) fn start(daemon: &Arc<Subsystems>, tasks: &mut JoinSet<()>) {
         daemon.mesh.clone(),
         daemon.services.clone(),
     ));
+    tasks.spawn(sync::sync_networks(
+        daemon.docker.clone(),
+        daemon.networks.clone(),
+    ));
     tasks.spawn(sync::sync_services(
         daemon.docker.clone(),
         daemon.services.clone(),

@@ -73,3 +73,37 @@ fn is_on_one_segment(service: &ServiceHealth) -> bool {
     let names = BTreeSet::from_iter(service.networks.iter().map(|network| &network.name));
     names.len() == service.networks.len()
 }
+
+#[cfg(test)]
+mod tests {
+    use weave_health::Origin;
+
+    use super::*;
+    use crate::status::report::examples::service;
+
+    /// Returns a service, given the directory and the definition that each of its hosts has.
+    fn of_shop(name: &str, hosts: &[(u8, u32, u32)]) -> ServiceHealth {
+        let peers = Vec::from_iter(hosts.iter().map(|(peer, ..)| *peer));
+        let mut service = service(&format!("shop/{name}"), &peers);
+        for (host, &(_, directory, definition)) in service.hosts.iter_mut().zip(hosts) {
+            host.origin = Some(Origin {
+                directory,
+                definition,
+            });
+        }
+        service
+    }
+
+    #[test]
+    fn only_projects_that_differ_in_directory_and_contents_are_unrelated() {
+        let is_merged =
+            |services: &[ServiceHealth]| find_merged(&Vec::from_iter(services)).is_some();
+        let replicas = of_shop("redis", &[(1, 1, 1), (2, 2, 1)]);
+        let (here, there) = (of_shop("wiki", &[(1, 1, 3)]), of_shop("web", &[(2, 2, 4)]));
+
+        assert!(!is_merged(&[of_shop("redis", &[(1, 1, 1), (2, 1, 2)])]));
+        assert!(is_merged(&[of_shop("redis", &[(1, 1, 1), (2, 2, 2)])]));
+        assert!(!is_merged(&[replicas.clone(), here.clone()]));
+        assert!(is_merged(&[replicas, here, there]));
+    }
+}

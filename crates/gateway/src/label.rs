@@ -9,7 +9,9 @@ use ipnet::IpNet;
 use thiserror::Error;
 use weave_common::labels::ContainerLabels;
 pub use weave_common::labels::keys::{GATEWAY, PUBLISH};
-use weave_common::port_range::{PortRange, parse_numbers, split_protocol};
+use weave_common::port_range::{
+    MAX_PUBLISHED_ENTRIES, MAX_PUBLISHED_PORTS, PortRange, parse_numbers, split_protocol,
+};
 use weave_common::subnet::overlap;
 use weave_common::types::{ParseError, as_text, parse_bool};
 use weave_policy::{Allowlist, EGRESS, Identity, Protocol};
@@ -21,12 +23,6 @@ pub const GATEWAY_LABELS: [&str; 3] = [PUBLISH, GATEWAY, EGRESS];
 
 /// The label that is `True` on the containers of `docker compose run`.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
-
-/// Maximum number of entries in a label. Each takes addresses on the uplink, and has its own rules.
-const MAX_ENTRIES: usize = 100;
-
-/// Maximum number of ports in a label. A host needs at least two sockets for each open port.
-const MAX_PORTS: usize = 1024;
 
 const ENTRY_FORMAT: &str = "[ADDRESS|SUBNET:]PUBLISHED[:TARGET][/tcp|udp], with ports from 1 to \
                             65535 or ranges of equal length up to 1,024, and IPv6 addresses in \
@@ -226,11 +222,11 @@ fn parse_list(text: &str) -> Result<Vec<(PublishedPort, u16)>, ParseError> {
         if ports.iter().any(|(other, _)| other.overlaps(&port)) {
             return Err(ParseError::new("each port only once", entry));
         }
-        if ports.len() == MAX_ENTRIES {
+        if ports.len() == MAX_PUBLISHED_ENTRIES {
             return Err(ParseError::new("at most 100 entries", entry));
         }
         ports.push((port, target));
-        if ports.iter().flat_map(|(port, _)| port.numbers()).count() > MAX_PORTS {
+        if ports.iter().flat_map(|(port, _)| port.numbers()).count() > MAX_PUBLISHED_PORTS {
             return Err(ParseError::new("at most 1,024 ports in total", entry));
         }
     }
@@ -259,7 +255,8 @@ fn parse_entry(entry: &str) -> Option<(PublishedPort, u16)> {
         subnet,
     };
 
-    let is_valid = last - first == last_target - target && port.numbers().len() <= MAX_PORTS;
+    let is_valid =
+        last - first == last_target - target && port.numbers().len() <= MAX_PUBLISHED_PORTS;
     is_valid.then_some((port, target))
 }
 

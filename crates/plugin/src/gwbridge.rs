@@ -21,8 +21,7 @@ use weave_common::types::NetworkId;
 use weave_docker::address_pools;
 use weave_docker::engine::dockerd::{self, BridgeDefaults};
 use weave_docker::engine::{EngineError, found};
-use weave_docker::ports::{PortMapping, as_label};
-use weave_gateway::PUBLISH;
+use weave_docker::ports::{self, PortMapping};
 use weave_linux::interfaces::{self, GWBRIDGE};
 use weave_linux::ip_version::LINK_LOCAL;
 use weave_linux::netlink::Netlink;
@@ -45,7 +44,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Binding {
-    /// The protocol's number in the IP header.
+    /// The protocol's number in the IP header: 6 for TCP, 17 for UDP and 132 for SCTP.
     proto: u8,
     port: u16,
     /// Empty unless the user has given an address.
@@ -55,20 +54,19 @@ pub(super) struct Binding {
     host_port: u16,
 }
 
-/// Why a container's ports would be more open than on a bridge network. Each has the value of the
-/// label that publishes them as the bridge would.
+/// Why a container's ports would be more open than on a bridge network. Each has the remedy that
+/// publishes them as the bridge would.
 #[derive(Debug, PartialEq, Eq, Error)]
 pub(super) enum OpenPorts {
     #[error(
         "IPv6 clients of the container's ports would appear as a local IPv4 address, which servers \
-         tend to trust, because {GWBRIDGE} has no IPv6; replace `ports` with the label \
-         {PUBLISH}={0}, or put 0.0.0.0: in front of each port"
+         tend to trust, because {GWBRIDGE} has no IPv6; {0}, or put 0.0.0.0: in front of each \
+         port"
     )]
     HiddenClients(String),
     #[error(
         "the container's ports would be open at all addresses, because {GWBRIDGE} ignores the \
-         default {HOST_BINDING} in daemon.json; put an address in front of each port, or replace \
-         `ports` with the label {PUBLISH}={0}"
+         default {HOST_BINDING} in daemon.json; put an address in front of each port, or {0}"
     )]
     Unbound(String),
 }
@@ -98,11 +96,12 @@ impl Drivers {
         let defaults = defaults.unwrap_or_default();
 
         let has_ipv6 = subnets.iter().any(|subnet| subnet.addr().is_ipv6());
-        if !spec.segment().is_swarm()
-            && let Err(error) = check_ports(&spec, bindings, &defaults, has_ipv6)
-            && self.is_confirmed(&error, sandbox, &defaults).await
-        {
-            return Err(error);
+        if !spec.segment().is_swarm() {
+            for fault in faults(&spec, bindings, &defaults, has_ipv6) {
+                if self.is_confirmed(&fault, sandbox, &defaults).await {
+                    return Err(fault);
+                }
+            }
         }
 
         if subnets.is_empty()
@@ -151,8 +150,12 @@ impl Drivers {
                 return false;
             }
 
-            let is_bound = network.options.get(HOST_BINDING) == defaults.options.get(HOST_BINDING);
-            if network.name == GWBRIDGE && is_bound && matches!(fault, OpenPorts::Unbound(_)) {
+            // A network's own option overrides the default, and ours accept only 0.0.0.0.
+            let address = network.options.get(HOST_BINDING);
+            let is_bound =
+                network.name == GWBRIDGE && address == defaults.options.get(HOST_BINDING);
+            let is_overridden = is_ours && is_joined && address.is_some();
+            if (is_bound || is_overridden) && matches!(fault, OpenPorts::Unbound(_)) {
                 return false;
             }
         }
@@ -203,30 +206,35 @@ impl Drivers {
 }
 
 /// Compares what `bindings` open on `docker_gwbridge` with what they would on a bridge like `spec`.
-fn check_ports(
+fn faults(
     spec: &NetworkSpec,
     bindings: &[Binding],
     defaults: &BridgeDefaults,
     bridge_has_ipv6: bool,
-) -> Result<(), OpenPorts> {
-    let default_address = defaults.options.get(HOST_BINDING);
-    let default_address = default_address.filter(|text| *text != "0.0.0.0");
+) -> Vec<OpenPorts> {
+    let remedy = |default_address: &str| {
+        let mut mappings = BTreeSet::new();
+        for one in bindings {
+            let protocol = match one.proto {
+                17 => "udp",
+                132 => "sctp",
+                _ => "tcp",
+            };
+            let address = match one.host_ip.as_str() {
+                "" => default_address,
+                own => own,
+            };
+            mappings.insert(PortMapping::new(protocol, address, one.host_port, one.port));
+        }
+        ports::remedy(&mappings)
+    };
 
-    let mut mappings = BTreeSet::new();
-    for binding in bindings {
-        let protocol = if binding.proto == 17 { "udp" } else { "tcp" };
-        let address = default_address.filter(|_| binding.host_ip.is_empty());
-        let address = address.unwrap_or(&binding.host_ip);
-        mappings.insert(PortMapping::new(
-            protocol,
-            address,
-            binding.host_port,
-            binding.port,
-        ));
-    }
-
-    if default_address.is_some() && bindings.iter().any(|one| one.host_ip.is_empty()) {
-        return Err(OpenPorts::Unbound(as_label(&mappings)));
+    let mut faults = Vec::new();
+    if let Some(address) = defaults.options.get(HOST_BINDING)
+        && address != "0.0.0.0"
+        && bindings.iter().any(|one| one.host_ip.is_empty())
+    {
+        faults.push(OpenPorts::Unbound(remedy(address)));
     }
 
     // Docker's proxy relays IPv6 clients over IPv4. Without it, the port is closed to them.
@@ -240,9 +248,9 @@ fn check_ports(
         && !defaults.lacks_proxy
         && bindings.iter().any(accepts_ipv6)
     {
-        return Err(OpenPorts::HiddenClients(as_label(&mappings)));
+        faults.push(OpenPorts::HiddenClients(remedy("")));
     }
-    Ok(())
+    faults
 }
 
 /// Waits for the interface on `docker_gwbridge` in a container's sandbox, and lowers its MTU.
@@ -308,7 +316,7 @@ mod tests {
 
     use super::*;
 
-    fn check(subnet: &str, host_ip: &str, defaults: &BridgeDefaults) -> Result<(), OpenPorts> {
+    fn check(subnet: &str, host_ip: &str, defaults: &BridgeDefaults) -> Vec<OpenPorts> {
         let spec = NetworkSpec {
             id: "n1".parse().unwrap(),
             pools: vec![Pool {
@@ -318,7 +326,7 @@ mod tests {
             options: Default::default(),
         };
         let binding = json!({"Proto": 6, "Port": 25, "HostIP": host_ip, "HostPort": 2525});
-        check_ports(
+        faults(
             &spec,
             &[Binding::deserialize(binding).unwrap()],
             defaults,
@@ -326,15 +334,19 @@ mod tests {
         )
     }
 
+    fn label(value: &str) -> String {
+        format!("replace `ports` with the label works.weave.publish={value}")
+    }
+
     #[test]
     fn ports_that_would_hide_ipv6_clients_are_refused() {
         let defaults = BridgeDefaults::default();
-        let refusal = Err(OpenPorts::HiddenClients("2525:25".to_owned()));
-        assert_eq!(check("fd00::/64", "", &defaults), refusal);
-        assert_eq!(check("fd00::/64", "::", &defaults), refusal);
-        assert_eq!(check("fd00::/64", "0.0.0.0", &defaults), Ok(()));
-        assert_eq!(check("fd00::/64", "::1", &defaults), Ok(()));
-        assert_eq!(check("10.0.0.0/24", "", &defaults), Ok(()));
+        let refusal = |value| [OpenPorts::HiddenClients(label(value))];
+        assert_eq!(check("fd00::/64", "", &defaults), refusal("2525:25"));
+        assert_eq!(check("fd00::/64", "::", &defaults), refusal("[::]:2525:25"));
+        assert_eq!(check("fd00::/64", "0.0.0.0", &defaults), []);
+        assert_eq!(check("fd00::/64", "::1", &defaults), []);
+        assert_eq!(check("10.0.0.0/24", "", &defaults), []);
     }
 
     #[test]
@@ -343,8 +355,8 @@ mod tests {
             options: [(HOST_BINDING.to_owned(), "127.0.0.1".to_owned())].into(),
             lacks_proxy: false,
         };
-        let refusal = Err(OpenPorts::Unbound("127.0.0.1:2525:25".to_owned()));
+        let refusal = [OpenPorts::Unbound(label("127.0.0.1:2525:25"))];
         assert_eq!(check("10.0.0.0/24", "", &defaults), refusal);
-        assert_eq!(check("10.0.0.0/24", "0.0.0.0", &defaults), Ok(()));
+        assert_eq!(check("10.0.0.0/24", "0.0.0.0", &defaults), []);
     }
 }

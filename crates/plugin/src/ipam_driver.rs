@@ -14,7 +14,7 @@ use weave_linux::interfaces::{self, InterfaceAddress};
 
 use super::calls::{CALL_TIMEOUT, Drivers};
 use super::error::{CallError, invalid};
-use super::network_spec::string_options;
+use super::network_spec::{check_effect, string_options};
 use super::wire;
 
 /// The name of [`AddressSpace::Local`].
@@ -176,6 +176,7 @@ impl Drivers {
 /// about unknown options in the status instead. And the bridges of the other hosts are unknown.
 fn check_local_pool(subnet: Option<IpNet>, options: &wire::Options) -> Result<(), CallError> {
     keys::check(Place::IpamOption, options.keys())?;
+    check_effect(&string_options(options), false)?;
 
     if let Some(subnet) = subnet
         && let Some(bridge) = overlapping_bridge(

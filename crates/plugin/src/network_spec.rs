@@ -66,9 +66,33 @@ pub(super) fn from_request(request: &wire::NetworkRequest) -> Result<NetworkSpec
 pub(super) fn check_keys(request: &wire::NetworkRequest) -> Result<(), CallError> {
     if let Some(Value::Object(generic)) = request.options.get(GENERIC) {
         keys::check(Place::NetworkOption, generic.keys())?;
-        for (key, value) in generic {
-            bridge_options::check(key, &text(value))?;
-        }
+        let is_internal = request.options.get(INTERNAL).map(text);
+        check_effect(
+            &string_options(generic),
+            is_internal.as_deref() == Some("true"),
+        )?;
+    }
+    Ok(())
+}
+
+/// Checks that each of a network's known options can have its effect.
+///
+/// # Errors
+/// Fails for an option of Docker's bridge, and for a gateway on an internal network.
+pub fn check_effect(
+    options: &BTreeMap<String, String>,
+    is_internal: bool,
+) -> Result<(), CallError> {
+    for (key, value) in options {
+        bridge_options::check(key, value)?;
+    }
+
+    if let Some(value) = options.get(GATEWAY).filter(|_| is_internal)
+        && parse_bool(GATEWAY, value)?
+    {
+        let expected =
+            "false on an internal network, which only the label works.weave.egress opens";
+        return Err(invalid(GATEWAY, expected, value).into());
     }
     Ok(())
 }

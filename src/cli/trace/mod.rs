@@ -3,6 +3,7 @@
 mod conclusion;
 mod destination;
 mod firewall;
+mod gwbridge;
 mod probe;
 mod published;
 mod services;
@@ -39,6 +40,10 @@ use super::terminal;
 use crate::control::PolicyCommand;
 use crate::status::render::Section;
 use crate::status::{NetworkReport, Report, mesh_ports};
+
+/// Maximum number of a name's addresses to trace. The container controls its hosts file, and each
+/// address needs a socket.
+const MAX_ADDRESSES: usize = 64;
 
 /// The port at which mail is delivered to the targets of MX records.
 const SMTP: Traffic = Traffic::Port(Protocol::Tcp, 25);
@@ -219,7 +224,13 @@ impl<'a> Tracer<'a> {
 
         self.check_mail_servers(host).await?;
         match probe::in_namespace(&self.namespace, self.resolver.look_up(host))? {
-            Ok(addresses) => {
+            Ok(mut addresses) => {
+                if let Some(&first_excess) = addresses.iter().nth(MAX_ADDRESSES) {
+                    let count = addresses.len();
+                    let text = format!("{host} has {count} addresses; tracing {MAX_ADDRESSES}");
+                    print_step(StepOutcome::Warning, "name", &text)?;
+                    addresses.retain(|address| *address < first_excess);
+                }
                 self.describe_resolution(host, &addresses).await?;
                 self.note_shared_name(host, &addresses)?;
                 Ok(found(addresses.into_iter().map(|to| (to, None)).collect()))
@@ -866,6 +877,9 @@ impl<'a> Tracer<'a> {
             // Only traffic that leaves our networks passes the host's firewall.
             if outcome == StepOutcome::Failed && !is_prohibited && !self.is_on_link(*address) {
                 print_firewall(*address)?;
+                if let Some(text) = gwbridge::difference(&self.namespace, *address)? {
+                    print_step(StepOutcome::Warning, "route", &text)?;
+                }
             }
         }
         Ok(conclusion)

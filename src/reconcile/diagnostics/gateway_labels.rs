@@ -103,8 +103,10 @@ fn ineffective_label(labelled: &Labelled) -> Option<Warning> {
         (Ok(_), _) => return None,
     };
     let mut remedy = remedy.to_owned();
-    if reason == HAS_PORTS {
-        remedy += &format!(", as {}", as_label(&labelled.container.host_ports));
+    if reason == HAS_PORTS
+        && let Some(label) = as_label(&labelled.container.host_ports)
+    {
+        remedy += &format!(", as {label}");
     }
 
     let is_unpublished = key == PUBLISH && labels.own(PUBLISH).is_some();

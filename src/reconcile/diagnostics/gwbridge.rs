@@ -6,8 +6,8 @@ use weave_common::labels::COMPOSE_PROJECT;
 use weave_common::types::parse_bool;
 use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::Network;
-use weave_docker::ports::{PortMapping, as_label};
-use weave_gateway::{GATEWAY, PUBLISH};
+use weave_docker::ports::{self, PortMapping};
+use weave_gateway::GATEWAY;
 use weave_linux::interfaces::GWBRIDGE;
 use weave_plugin::bridge_options::{self, HOST_BINDING};
 use weave_policy::ALLOW;
@@ -46,11 +46,16 @@ pub(super) fn ports(snapshot: &Snapshot) -> Vec<Warning> {
             && !bridge_has_ipv6
             && !snapshot.bridge_defaults.lacks_proxy;
 
+        let is_overridden = joined
+            .iter()
+            .any(|one| one.options.contains_key(HOST_BINDING));
+        let default_address = default_address.filter(|_| !is_overridden);
+
         let mut mappings = container.host_ports.clone();
         let reason = if is_wide_open && let Some(address) = default_address {
-            let bind = |one: &PortMapping| PortMapping {
-                host_address: one.host_address.or(address.parse().ok()),
-                ..one.clone()
+            let bind = |one: &PortMapping| {
+                let own = one.host_address.filter(|own| !own.is_unspecified());
+                one.at(own.or(address.parse().ok()))
             };
             mappings = mappings.iter().map(bind).collect();
             format!("are open at all addresses, despite the default {address} in daemon.json")
@@ -68,8 +73,7 @@ pub(super) fn ports(snapshot: &Snapshot) -> Vec<Warning> {
 
         let name = &container.name;
         let message = format!("the ports that Docker publishes for container {name} {reason}");
-        let label = as_label(&mappings);
-        let remedy = format!("replace `ports` of {name} with the label {PUBLISH}={label}");
+        let remedy = ports::remedy(&mappings);
         problems.push(Warning::new(Code::DOCKER_PORTS, message, remedy).about(name));
     }
     problems

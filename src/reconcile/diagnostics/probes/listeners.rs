@@ -53,7 +53,11 @@ fn listens_elsewhere(container: &Container) -> io::Result<bool> {
     let listeners = tcp_listeners(&NetNs::open(format!("/proc/{}/ns/net", detail.pid))?)?;
     let ours = Vec::from_iter(container.attachments.iter().flat_map(|one| one.addresses()));
 
-    for mapping in container.host_ports.iter().filter(|one| !one.is_udp) {
+    for mapping in container
+        .host_ports
+        .iter()
+        .filter(|one| one.protocol == "tcp")
+    {
         let on_port = listeners.iter().filter(|one| one.port() == mapping.port);
         let addresses = on_port.map(|one| one.ip().to_canonical());
         let addresses = Vec::from_iter(addresses.filter(|one| !one.is_loopback()));

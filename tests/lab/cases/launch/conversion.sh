@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs Compose's network features and Docker's settings on a bridge, and then converted as the guide says. The host, a
 # client outside and the containers must reach the same things and see the same addresses. Otherwise the project must be
-# refused or warned of, and the row says with which words. The rows follow the Compose specification (05-services,
+# refused, warned of or explained by a trace, and the row says with which words. The rows follow the Compose specification (05-services,
 # 06-networks) and the documentation of the bridge driver.
 # Long: it starts two projects for each row.
 . "$(dirname "$0")/../../lib/hosts.sh"
@@ -52,7 +52,7 @@ observe() {
 }
 is_as_on_bridge() { observe | diff "$WORK/expected" -; }
 
-row() { # NAME equal|refused|warned [WORDS...]
+row() { # NAME equal|refused|warned|traced [WORDS...]
   scenario "$1: $2"
   write_project bridge
   compose up -d
@@ -64,6 +64,7 @@ row() { # NAME equal|refused|warned [WORDS...]
     equal) compose up -d; wait_for 10 is_as_on_bridge; assert_no_warnings 1 ;;
     refused) assert_refused "$3" compose up -d ;;
     warned) compose up -d; eval "${afterwards:-}"; wait_for 10 has_warning 1 "${@:3}" ;;
+    traced) compose up -d; eval "${afterwards:-}"; assert_exit 5 "$4" weave 1 trace shop-app-1 "$3" ;;
     *) fail "the row has no verdict" ;;
   esac
   compose down
@@ -104,6 +105,12 @@ web="ports: ['8080:80'], hostname: web1" listen=TCP4-LISTEN:80,bind=web1 row 'a 
 network='enable_ipv6: true' row enable_ipv6 refused works.weave.publish=8080:80
 network='enable_ipv6: true' web=$WITH_BRIDGE row 'enable_ipv6 beside an IPv4 bridge' refused works.weave.publish=8080:80
 network='enable_ipv6: true' web="ports: ['0.0.0.0:8080:80']" row 'enable_ipv6 with IPv4 ports' equal
+network='enable_ipv6: true' web="ports: ['80']" row 'enable_ipv6 with a random port' refused works.weave.publish=PORT:80
+network='enable_ipv6: true' web="ports: ['8080:80', '[::1]:8081:80']" row 'enable_ipv6 with a port that no label can open' \
+  refused 'a bridge network too'
+network='enable_ipv6: true' web="expose: ['80']" row 'outbound IPv6' traced "[$CLIENT6]:8081" 'which has no IPv6'
+afterwards="inside 1 shop-app-1 nft 'add table ip own; add chain ip own out { type filter hook output priority 0; }
+  add rule ip own out oifname != { eth0, lo } drop'" row 'a firewall rule for eth0' traced "$CLIENT:8081" 'rules for eth0'
 
 also=$ROUTE_MTU option com.docker.network.driver.mtu 1400 equal
 also='ls /sys/class/net | grep -c ^net0' option com.docker.network.container_iface_prefix net equal
@@ -117,20 +124,25 @@ option $BRIDGE.trusted_host_interfaces eth0 refused 'weave expose'
 option $BRIDGE.name shop0 refused 'network policy'
 option com.docker.network.host_ipv4 "$UNDERLAY.1" refused 'source address'
 option works.weave.gateway true warned docker-ports works.weave.publish=8080:80
+network="internal: true, driver_opts: {works.weave.gateway: 'true'}" row 'a gateway on an internal network' \
+  refused works.weave.egress
 
 configure_docker '{"default-network-opts": {"bridge": {"com.docker.network.driver.mtu": "1400"}}}'
 also=$ROUTE_MTU row 'a default MTU' equal
 configure_docker "{\"default-network-opts\": {\"bridge\": {\"$BRIDGE.host_binding_ipv4\": \"127.0.0.1\"}}}"
 row 'a default address for ports' refused works.weave.publish=127.0.0.1:8080:80
 web="ports: ['127.0.0.1:8080:80']" row 'a default address, and an explicit one' equal
+option $BRIDGE.host_binding_ipv4 0.0.0.0 equal
 web=$WITH_BRIDGE afterwards='d 1 network disconnect shop_side shop-web-1' row 'a default address, after leaving a bridge' \
   warned docker-ports works.weave.publish=127.0.0.1:8080:80
 configure_docker '{"default-network-opts": {"bridge": {"com.docker.network.container_iface_prefix": "net"}}}'
 row 'a default name for interfaces' warned bridge-defaults 'give the network that option'
 configure_docker "{\"default-network-opts\": {\"bridge\": {\"$BRIDGE.enable_icc\": \"false\"}}}"
 row 'a default against traffic between containers' warned bridge-defaults works.weave.allow=none
+configure_docker '{"default-network-opts": {"bridge": {"com.docker.network.enable_ipv6": "true"}}}'
+row 'IPv6 by default' warned bridge-defaults 'enable_ipv6: true'
 configure_docker '{"userland-proxy": false}'
-row 'no userland proxy' warned docker-ports works.weave.publish=8080:80
+row 'no userland proxy' warned docker-ports works.weave.publish=0.0.0.0:8080:80
 configure_docker '{"ip": "127.0.0.1", "icc": false, "mtu": 1400}'
 row 'settings for the default bridge only' equal
 
