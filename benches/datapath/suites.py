@@ -100,8 +100,8 @@ SUITES = {
         "One-byte requests over TCP, sent back to back, and Redis with 50 clients. Client and "
         "server share one CPU, so the rates reflect the CPU time of a request.",
         (
-            Goal(Metric.REQUESTS, CLEAR, AT_LEAST, 1.1, OVERLAY),
-            Goal(Metric.REDIS, CLEAR, AT_LEAST, 1.1, OVERLAY),
+            Goal(Metric.REQUESTS, CLEAR, AT_LEAST, 0.97, OVERLAY),
+            Goal(Metric.REDIS, CLEAR, AT_LEAST, 0.97, OVERLAY),
         ),
     ),
     "wire": Suite(

@@ -1,8 +1,6 @@
 # Helpers for the cases of the catalog. Source after hosts.sh.
 # shellcheck shell=bash
 . "$LIB/publish.sh"
-. "$LIB/readme.sh"
-document=$REPO/docs/guides/catalog.md
 
 CATALOG=works.weave.catalog
 SOCKET=/run/weave/catalog/web/docker.sock
@@ -27,35 +25,51 @@ traefik_image() { # N
   d "$1" rm base >/dev/null
 }
 
-# Runs a command of the guide. The current Compose does not support Engine 20.10.
-typed() { # N COMMAND
-  local compose=$TOOLS/conda/bin/docker-compose command=${2/traefik:v3.7/--mount $TRAEFIK_MOUNT traefik:v3.7}
+# Starts a site as a Compose project. The current Compose does not support Engine 20.10.
+compose_site() { # N SITE
+  local compose=$TOOLS/conda/bin/docker-compose
   [[ ${ENGINE:-} != 20.10 ]] || compose='docker-compose'
-  on "$1" bash -c "cd '$WORK'; PATH='$BUNDLE/rootfs':\$PATH; ${command/docker compose/$compose}"
+  # A container that outlives its stop timeout is listed again, and a busy machine is slow.
+  cat >"$WORK/compose.yaml" <<END
+services:
+  app:
+    image: nginx:alpine
+    restart: always
+    stop_grace_period: 10m
+    networks: [web]
+    labels:
+      - traefik.enable=true
+      - traefik.http.routers.$2.rule=Host(\`$2.example.com\`)
+      - traefik.http.services.$2.loadbalancer.server.port=80
+networks:
+  web:
+    external: true
+END
+  on "$1" "$compose" -f "$WORK/compose.yaml" -p "$2" up -d </dev/null
 }
-readme_hosts() { if [[ $1 == every-node ]]; then host_numbers; else echo "${1#host}"; fi; } # PROMPT
 
-# Follows the guide on three hosts: Traefik on host 1, `shop` on host 2 and `blog` on host 3.
-follow_guide() {
-  local prompt command
+# Sets up three hosts: Traefik on host 1, `shop` on host 2 and `blog` on host 3.
+proxy_and_sites_up() {
+  local number
   traefik_image 1
   site_image 2
   site_image 3
-  sed -n '/^```yaml/,/^```$/{/^```/!p}' "$document" >"$WORK/compose.yaml"
-  # A container that outlives its stop timeout is listed again, and a busy machine is slow.
-  sed -i '/restart: always/a\    stop_grace_period: 10m' "$WORK/compose.yaml"
+  for number in 1 2 3; do
+    network $number web --ipam-driver "$PLUGIN" --ipam-opt works.weave.network=web -o $CATALOG=traefik.
+  done
 
-  readme_follow 'Start Traefik'
-  while IFS=$'\t' read -r prompt command; do
-    [[ $prompt != host* ]] || typed "${prompt#host}" "$command" </dev/null
-  done < <(readme_commands 'Add sites')
+  d 1 run -d --name traefik --restart always --network web --label works.weave.publish=80 \
+    -v ${SOCKET%/*}:/catalog:ro --mount "$TRAEFIK_MOUNT" traefik:v3.7 --entrypoints.web.address=:80 \
+    --providers.docker.endpoint=unix:///catalog/docker.sock --providers.docker.exposedbydefault=false >/dev/null
+  compose_site 2 shop
+  compose_site 3 blog
   wait_for 30 is_served_by shop "$(app 2 shop)"
   wait_for 10 is_served_by blog "$(app 3 blog)"
 }
 
 app() { d "$1" ps -q -f "label=com.docker.compose.project=$2"; } # N PROJECT: its container
 
-# Starts a container for a site, with the labels of the guide.
+# Starts a container for a site.
 site() { # N NAME SITE [ARGS...]
   d "$1" run -d --name "$2" --hostname "$2" --network web --label traefik.enable=true \
     --label "traefik.http.routers.$3.rule=Host(\`$3.example.com\`)" \

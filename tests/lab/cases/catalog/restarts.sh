@@ -6,7 +6,7 @@
 . "$LIB/catalog.sh"
 
 WEAVE_PASSWORD=the-first-password launch_up 3
-follow_guide
+proxy_and_sites_up
 steady_start shop
 
 scenario 'an upgrade'

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Follows the catalog's guide with the real Traefik, and changes its containers under a steady client.
+# Runs the real Traefik on a catalog, and changes its containers under a steady client.
 # Long: it starts Traefik and Compose.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/catalog.sh"
 
 launch_up 3
-follow_guide
+proxy_and_sites_up
 wait_for_preferred_transports
 shop=$(app 2 shop)
 assert_contains "$(weave 1 status)" 'web (2)'
@@ -13,7 +13,7 @@ weave 1 status catalog | matches -E "^web +shop.app.1 +host2 +$(address 2 "$shop
 assert_report_matches_schema 1
 
 scenario 'replicas of the same name on two hosts share the requests'
-typed 3 'SITE=shop docker compose -p shop up -d'
+compose_site 3 shop
 replica=$(app 3 shop)
 wait_for 10 is_served_by shop "$shop" "$replica"
 has_no_warning 1 catalog-conflict 'the same name in the catalog' || fail 'replicas count as a collision'

@@ -1,0 +1,112 @@
+#!/usr/bin/env bash
+# Follows docs/guides/production.md with the real Traefik, Prometheus and PostgreSQL, under a steady
+# stream of requests. Only the death of a host may lose any.
+# Long: it builds images, and waits for an alert.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/production.sh"
+
+router() { ip netns exec "weave-lab-$LAB" "$@"; }
+requests=$WORK/requests
+
+visit() { # TIMEOUT N...: starts to request the site from these hosts
+  local hosts=("${@:2}")
+  rm -f "$WORK/stop"
+  router python3 -S "$CLIENTS/visitor.py" "$WORK/stop" shop.example.com "$1" "${hosts[@]/#/$UNDERLAY.}" >"$requests" &
+  visitor=$!
+  trap 'touch "$WORK/stop"' EXIT
+  wait_for 5 grep -q ok "$requests"
+}
+leave() { touch "$WORK/stop"; wait $visitor; }
+
+assert_nothing_lost() { # WHAT
+  pause $STABLE_SECONDS
+  leave
+  assert_empty awk '$2 != "ok" && ++lost <= 10' "$requests"
+  echo "figure: $1 lost none of $(wc -l <"$requests") requests"
+}
+
+# Succeeds if the latest responses are all of VERSION, and come from COUNT containers.
+is_served_by() { # VERSION COUNT
+  tail -n 30 "$requests" | awk -v version="$1" -v count="$2" '$4 != version {other++} !seen[$6]++ {found++}
+    END {exit other || found != count}'
+}
+
+query() { on 1 curl -sf --max-time 10 "http://127.0.0.1:9090/api/v1/$1"; } # PATH
+targets() {
+  query targets | jq -r '[.data.activeTargets[] | "\(.labels.job):\(.health)"] | group_by(.) | map("\(length) \(.[0])") | join(", ")'
+}
+alerts() { query alerts | jq -r '.data.alerts[] | "\(.labels.alertname) \(.labels.code)"'; }
+has_alert() { alerts | matches -F "$1"; } # TEXT
+assert_healthy() { # N...
+  local number
+  for number; do wait_for 30 status_shows "$number" 'No host reports a problem'; done
+}
+
+prefer_engine 28
+production_up
+readme_follow 'Connect the hosts' >/dev/null
+readme_follow 'Start the projects' >/dev/null
+readme_follow 'Check the result' >/dev/null
+assert_healthy 1 2 3
+wait_for 60 prints '2 edge/traefik:up, 2 shop/api:up, 3 weave:up' targets
+
+scenario 'the policy denies everything else'
+assert_exit 4 denied weave 1 trace edge/traefik monitoring/prometheus:9090
+assert_exit 4 denied weave 2 trace shop/api edge/traefik:8080
+assert_exit 4 denied weave 2 trace shop/api $UNDERLAY.254:443
+
+scenario 'an unhealthy version is not deployed'
+visit 60 1 2 3
+typed 2 "echo 'CMD sleep 600' >>shop/Dockerfile"
+assert_refused 'is unhealthy' readme_follow 'Deploy a new version'
+readme_follow 'Undo a failed deployment' >/dev/null
+typed 2 "sed -i '\$d' shop/Dockerfile"
+assert_nothing_lost 'a failed deployment'
+
+scenario 'a deployment with two replicas'
+visit 60 1 2 3
+readme_follow 'Deploy a new version' >/dev/null
+(readme_hosts() { echo 3; }; readme_follow 'Deploy a new version' >/dev/null)
+wait_for 10 is_served_by 2 2
+assert_nothing_lost 'a deployment with two replicas'
+
+scenario 'a host is added, and another is retired'
+visit 60 1 2
+readme_follow 'Add a host' >/dev/null
+wait_for 10 is_served_by 2 3
+readme_follow 'Retire a host' >/dev/null
+wait_for 10 is_served_by 2 2
+assert_nothing_lost 'adding and retiring a host'
+assert_healthy 1 2 4
+wait_for 60 prints '2 edge/traefik:up, 2 shop/api:up, 3 weave:up' targets
+
+scenario "a replica's host is cut off"
+visit 2 1 2
+router ip link set host4 nomaster
+wait_for 20 is_served_by 2 1
+wait_for 90 has_alert 'WeaveOutage host-unreachable'
+leave
+awk '$2 != "ok" {lost++; if (!first || $1 < first) first = $1; if ($1 > last) last = $1}
+  END {printf "figure: the loss of a host caused errors for %.1f s, in %d requests\n", last - first, lost}' "$requests"
+
+scenario 'a deployment with one replica'
+visit 60 1 2
+sed 's/shop:2/shop:3/; s/VERSION=2/VERSION=3/' "$document" >"$WORK/guide.md"
+document=$WORK/guide.md readme_follow 'Deploy a new version' >/dev/null
+wait_for 10 is_served_by 3 1
+assert_nothing_lost 'a deployment with one replica'
+
+scenario 'the database moves with its data'
+router ip link set host4 master br0
+assert_healthy 1 2 4
+visits=$(awk '$8 > most {most = $8} END {print most}' "$requests")
+readme_follow 'Move the database' >/dev/null
+visit 60 4
+leave
+assert_at_most "$visits" "$(awk '$2 == "ok" {print $8; exit}' "$requests")" 'visits before the move'
+
+for number in 1 2 4; do
+  clean_host $number
+  weave $number hide metrics
+done
+launch_down

@@ -1,0 +1,93 @@
+# Hosts for docs/guides/production.md. Source after hosts.sh.
+# shellcheck shell=bash
+. "$LIB/launch.sh"
+. "$LIB/readme.sh"
+document=$REPO/docs/guides/production.md
+
+# Unpacks Debian's PostgreSQL, Python and psycopg once, and prints the directory.
+debian_root() {
+  local root=${WEAVE_LAB_CACHE:-/var/cache/weave-lab}/production applet
+  if [[ ! -e $root/complete ]]; then
+    "$LIB/../host/unpack.sh" --dependencies bookworm "$root" postgresql-15 python3 python3-psycopg util-linux busybox-static >&2
+    # Only PostgreSQL's optional compiler needs the largest libraries.
+    rm -rf "${root:?}"/usr/share/{doc,i18n,locale,man,perl} "${root:?}"/usr/lib/*/{libLLVM,libz3,libperl,perl}* \
+      "${root:?}"/usr/lib/postgresql/*/lib/{bitcode,llvmjit*}
+    for applet in $("$root/bin/busybox" --list); do [[ -e $root/bin/$applet ]] || ln -s busybox "$root/bin/$applet"; done
+    install -d -m 1777 "$root/tmp" "$root/var/run/postgresql"
+    printf '%s\n' root:x:0:0::/: postgres:x:999:999::/:/bin/sh nobody:x:65534:65534::/: >"$root/etc/passwd"
+    printf '%s\n' root:x:0: postgres:x:999: nogroup:x:65534: >"$root/etc/group"
+    echo 'hosts: files dns' >"$root/etc/nsswitch.conf"
+    # psycopg is installed already.
+    install /dev/stdin "$root/usr/bin/pip" <<<'#!/bin/sh'
+
+    install /dev/stdin "$root/start-postgres" <<'END'
+#!/bin/sh -e
+chown postgres "$PGDATA"
+chmod 700 "$PGDATA"
+as_postgres='/usr/bin/setpriv --reuid postgres --regid postgres --clear-groups'
+if [ ! -e "$PGDATA/PG_VERSION" ]; then
+  echo "$POSTGRES_PASSWORD" >/tmp/password
+  $as_postgres initdb --pwfile /tmp/password --no-sync
+  echo 'host all all all scram-sha-256' >>"$PGDATA/pg_hba.conf"
+fi
+exec $as_postgres postgres -h '*' -c jit=off
+END
+    # psycopg finds libpq through the linker's cache.
+    chroot "$root" /sbin/ldconfig
+    touch "$root/complete"
+  fi
+  echo "$root"
+}
+
+# Gives host N the images of the project `shop`.
+shop_images() { # N
+  local path='ENV PATH=/usr/lib/postgresql/15/bin:/usr/bin:/bin'
+  tar -C "$(debian_root)" -c . | d "$1" import --change "$path" - python:3.13-slim >/dev/null
+  d "$1" create --name base python:3.13-slim true >/dev/null
+  d "$1" commit --change 'ENV PGDATA=/var/lib/postgresql/data' --change 'CMD ["/start-postgres"]' \
+    --change 'STOPSIGNAL SIGINT' base postgres:17 >/dev/null
+  d "$1" rm base >/dev/null
+}
+
+# Gives host N an image that runs a program of this machine.
+program_image() { # N IMAGE PROGRAM [CMD]
+  local program
+  program=$(command -v "$3") || fail "$3 is missing on this machine: run 'make test-deps'"
+  d "$1" create --name base lab >/dev/null
+  d "$1" cp "$program" base:/usr/bin/ >/dev/null
+  d "$1" commit --change "ENTRYPOINT [\"${3##*/}\"]" --change "CMD ${4:-[]}" base "$2" >/dev/null
+  d "$1" rm base >/dev/null
+}
+
+# Starts four hosts that have what the guide assumes, and the images in place of a registry.
+production_up() {
+  local number other
+  lab_up 4
+  for number in 1 2 3 4; do
+    for other in 1 2 3 4; do
+      [[ $other == "$number" ]] || on $number sh -c "echo $UNDERLAY.$other host$other >>/etc/hosts"
+    done
+    on $number cp -r "$REPO/examples" /run/
+    shop_images $number
+  done
+
+  for number in 1 2; do program_image $number traefik:v3.7 "$TOOLS/conda/bin/traefik"; done
+  program_image 1 prom/prometheus:v3 prometheus \
+    '["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"]'
+}
+
+# Runs a command of the guide. A host cannot enter another, so each side of an `ssh` runs from here.
+typed() { # N COMMAND
+  local command=${2//docker compose/$TOOLS/conda/bin/docker-compose}
+  local substitution='\$\(ssh host([0-9]) ([^)]*)\)' pipe='^(.*) \| ssh host([0-9]) (.*)$'
+  if [[ $command =~ $pipe ]]; then
+    local parts=("${BASH_REMATCH[@]}")
+    typed "$1" "${parts[1]}" | typed "${parts[2]}" "${parts[3]}"
+    return
+  fi
+  if [[ $command =~ $substitution ]]; then
+    command=${command/"${BASH_REMATCH[0]}"/$(typed "${BASH_REMATCH[1]}" "${BASH_REMATCH[2]}")}
+  fi
+  on "$1" bash -c "cd /run/examples/production; PATH='$BUNDLE/rootfs':\$PATH; $command"
+}
+readme_hosts() { if [[ $1 == every-node ]]; then echo 1 2 3; else echo "${1#host}"; fi; } # PROMPT
