@@ -12,7 +12,7 @@ PARALLEL := .ci/parallel.sh
 # The same, but one after another, and keeps the results in target/results/.
 RECORD := .ci/record.sh
 # What upgrade-test starts from: the latest release, or an earlier commit until there is one.
-PREVIOUS_RELEASE := 7ee2f80e
+PREVIOUS_RELEASE := 86aa5809
 # The Cargo profile of the tests, and of the plugin in the targets that share their build.
 TEST_PROFILE = $(or $(PROFILE),dev)
 # Tests that need root are marked as ignored, and so are those that only run by hand.
