@@ -23,6 +23,8 @@ assert_contains "$shown" 6783
 on 1 pkill -f TCP4-LISTEN
 lab plugin 2 install WEAVE_PEERS=$UNDERLAY.1
 wait_for 20 has_connections 1 1
+# None of host1's own peers has answered, so it has chosen no network for plaintext yet.
+weave 1 connect $UNDERLAY.2
 
 # The Docker API is unavailable.
 on 3 mv /run/docker.sock /run/moved.sock
