@@ -104,6 +104,12 @@ impl Entry {
 
     /// Returns what replicas have in common.
     pub(crate) fn replica_key(&self) -> (String, LabelMap) {
+        // Traefik balances among all containers that define the same service, whatever their names.
+        let defines_service =
+            |key: &String| key.starts_with("traefik.") && key.split('.').nth(2) == Some("services");
+        if self.labels.keys().any(defines_service) {
+            return (String::new(), self.labels.clone());
+        }
         (self.group.clone(), self.labels.clone())
     }
 

@@ -367,6 +367,22 @@ mod tests {
     }
 
     #[test]
+    fn equal_labels_make_replicas_only_if_they_define_a_service() {
+        let service = "traefik.http.services.wiki.loadbalancer.server.port";
+        for (label, expected) in [("traefik.enable", "c2 c3"), (service, "c3")] {
+            let mut fixture = Fixture::start(&[]);
+            for (number, presence) in [(2, Presence::Suspected), (3, Reachable)] {
+                let mut entry = entry(&format!("c{number}"), &[(label, "1")]);
+                entry.group.clone_from(&entry.name);
+                let host = Host::new("traefik.").with(entry, &format!("10.0.0.{number}"));
+                fixture.records(number, Kind::ENDPOINT, &host.endpoints(), presence);
+                fixture.records(number, Kind::CATALOG, &host.catalog(), presence);
+            }
+            assert_eq!(fixture.names().unwrap(), expected);
+        }
+    }
+
+    #[test]
     fn a_replica_that_serves_nothing_does_not_displace_a_stopped_one() {
         let mut fixture = Fixture::start(&[]);
         fixture.deliver_site(2, "shop", Failed);
