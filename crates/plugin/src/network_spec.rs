@@ -87,7 +87,8 @@ pub fn check_effect(
         bridge_options::check(key, value)?;
     }
 
-    if let Some(value) = options.get(GATEWAY).filter(|_| is_internal)
+    if is_internal
+        && let Some(value) = options.get(GATEWAY)
         && parse_bool(GATEWAY, value)?
     {
         let expected =

@@ -164,9 +164,10 @@ async fn look_up_in_dns(
 
     let deadline = Instant::now() + SEARCH_TIMEOUT;
     for full_name in configuration.full_names(name) {
-        let lookup = match Instant::now() < deadline {
-            true => servers::look_up(&configuration.servers, &full_name, is_traced).await,
-            false => Lookup::NoResponse,
+        let lookup = if Instant::now() < deadline {
+            servers::look_up(&configuration.servers, &full_name, is_traced).await
+        } else {
+            Lookup::NoResponse
         };
         debug!(name = full_name, outcome = ?lookup, "looked up a host name");
 

@@ -49,10 +49,12 @@ pub(super) fn ports(snapshot: &Snapshot) -> Vec<Warning> {
         let is_overridden = joined
             .iter()
             .any(|one| one.options.contains_key(HOST_BINDING));
-        let default_address = default_address.filter(|_| !is_overridden);
 
         let mut mappings = container.host_ports.clone();
-        let reason = if is_wide_open && let Some(address) = default_address {
+        let reason = if is_wide_open
+            && !is_overridden
+            && let Some(address) = default_address
+        {
             let bind = |one: &PortMapping| {
                 let own = one.host_address.filter(|own| !own.is_unspecified());
                 one.at(own.or(address.parse().ok()))

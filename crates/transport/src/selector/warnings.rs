@@ -68,7 +68,10 @@ impl PathSelector {
     /// Returns whether a peer's traffic can no longer use the chosen network.
     fn has_left(&self, peer: &Peer, now: Instant) -> bool {
         let is_settled = peer.shared_since.is_some_and(|since| now >= since + GRACE);
-        let Some(path) = peer.proven_path().filter(|_| is_settled) else {
+        if !is_settled {
+            return false;
+        }
+        let Some(path) = peer.proven_path() else {
             return false;
         };
 

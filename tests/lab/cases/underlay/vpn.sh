@@ -6,6 +6,7 @@
 . "$LIB/listing.sh"
 . "$LIB/readme.sh"
 . "$LIB/vpn.sh"
+. "$LIB/sites.sh"
 
 document=$REPO/docs/guides/vpn.md
 typed() { on "$1" bash -c "PATH='$BUNDLE/rootfs':\$PATH; $2"; } # N COMMAND
@@ -26,13 +27,7 @@ lab_up 2
 capture_public_links
 for number in 1 2; do vpn_up $number; done
 readme_follow 'Standalone hosts'
-for number in 1 2; do
-  wait_for 15 has_weave_network $number
-  run $number c$number weave
-done
-there=$(address 2 c2 weave)
-keep_sending_secrets 1 c1 "$there"
-keep_sending_secrets 2 c2 "$(address 1 c1 weave)"
+talkers_up
 assert_on_the_vpn
 wait_for 10 guide_shows $VPN.2
 assert_listing weave-underlay on 1
