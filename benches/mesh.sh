@@ -15,8 +15,7 @@ pids=() work=
 
 clean() {
   local i
-  ((${#pids[@]} == 0)) || kill "${pids[@]}" 2>/dev/null
-  wait 2>/dev/null
+  ((${#pids[@]} == 0)) || { kill -KILL "${pids[@]}"; wait; } 2>/dev/null
   pids=()
   [[ -n $work ]] || return
   for i in "$work"/[0-9]*; do
@@ -72,24 +71,35 @@ share() { # COUNT
       curl -sf --max-time 30 --unix-socket "$work/$i/run/docker/plugins/weavemesh.sock" \
         -d "{$network,$body}" "http://plugin/NetworkDriver.$call" >/dev/null || echo "host $i: $call failed" >&2
     done
+    # Each host sets up a path to all earlier ones. Were they all to do so at once, this machine would
+    # stall, and the probes that they then miss would keep it overloaded.
+    sleep "$((i * 8))e-3"
   done
 }
 
+daemons() { pgrep -P "$(IFS=,; echo "${pids[*]}")"; }
+
 spent() { # processor time of all daemons, in clock ticks
   local pid sum=0 each
-  for pid in "${pids[@]}"; do
+  for pid in $(daemons); do
     each=$(awk '{print $14 + $15}' "/proc/$pid/stat" 2>/dev/null)
     sum=$((sum + ${each:-0}))
   done
   echo "$sum"
 }
 
+sent() { # packets of all hosts
+  ip -n "$name" -s -j link show master switch | jq '[.[].stats64.rx.packets] | add'
+}
+
 measure() { # BINARY COUNT: one line of the table
-  local i begin now after cpu rss first last
+  local i begin now after cpu rss first last packets
   hosts "$2"
   begin=$EPOCHREALTIME
   for ((i = 1; i <= $2; i++)); do
-    ip netns exec "$name-$i" env -i WEAVE_HOST_ROOT="$work/$i" WEAVE_LEGACY_SOCKETS=weavemesh "$1" daemon --log-level error --no-dns \
+    # A daemon looks for dockerd every second. Among the processes of all hosts, that would be most of its cost.
+    ip netns exec "$name-$i" unshare --pid --mount-proc --kill-child \
+      env -i WEAVE_HOST_ROOT="$work/$i" WEAVE_LEGACY_SOCKETS=weavemesh "$1" daemon --log-level error --no-dns \
       --proxy=false --nickname "host$i" $( ((i == 1)) || echo 10.99.0.2) >/dev/null 2>"$work/$i/log" &
     pids+=($!)
   done
@@ -102,18 +112,18 @@ measure() { # BINARY COUNT: one line of the table
   # Peers are probed at five per second.
   [[ -z ${SHARED:-} ]] || { share "$2"; sleep $((10 + $2 / 5)); }
   sleep 5
-  first=$(spent)
+  first=$(spent) packets=$(sent)
   sleep "$IDLE"
-  last=$(spent)
-  rss=$(for i in "${pids[@]}"; do awk '/^VmRSS/ {print $2}' "/proc/$i/status"; done | sort -n |
+  last=$(spent) packets=$(($(sent) - packets))
+  rss=$(for i in $(daemons); do awk '/^VmRSS/ {print $2}' "/proc/$i/status"; done | sort -n |
     awk '{all[NR] = $1} END {printf "%.0f", all[int((NR + 1) / 2)] / 1024}')
-  printf '%-32s %7d %12s %11s %9s %8s\n' "$(tail -c 32 <<<"$1")" "$2" "$after s" \
+  printf '%-32s %7d %12s %11s %9s %10s %8s\n' "$(tail -c 32 <<<"$1")" "$2" "$after s" \
     "$(awk "BEGIN {printf \"%.1f\", $cpu / $ticks}") s" \
-    "$(awk "BEGIN {printf \"%.1f\", 100 * ($last - $first) / $ticks / $IDLE}") %" "$rss MB"
+    "$(awk "BEGIN {printf \"%.1f\", 100 * ($last - $first) / $ticks / $IDLE}") %" $((packets / IDLE)) "$rss MB"
   clean
 }
 
-printf '%-32s %7s %12s %11s %9s %8s\n' build daemons 'formed after' 'setup CPU' 'idle CPU' 'RSS each'
+printf '%-32s %7s %12s %11s %9s %10s %8s\n' build daemons 'formed after' 'setup CPU' 'idle CPU' packets/s 'RSS each'
 for count in "${counts[@]}"; do
   for build in "${builds[@]}"; do measure "$build" "$count"; done
 done
