@@ -118,7 +118,10 @@ fn filter(rules: &mut Rules, version: IpVersion, port: u16, confinement: &Confin
 #[cfg(test)]
 mod tests {
     use std::net::UdpSocket;
+    use std::time::Duration;
 
+    use weave_linux::netlink::Netlink;
+    use weave_linux::netns::NetNs;
     use weave_linux::testing::{in_namespace, reload_ruleset, sh};
 
     use super::*;
@@ -167,6 +170,49 @@ mod tests {
             assert_eq!(sends(6784), [true; 2]);
             confine(6784, &Confinement::default()).unwrap();
             assert_eq!(sends(6784), [false; 2]);
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn the_vxlan_of_a_peer_is_not_routed_outside() {
+        let _running = serialise_tests();
+        in_namespace(|| {
+            let mut netlink = Netlink::open(&NetNs::current().unwrap()).unwrap();
+            let mut neighbour = |link: &str, subnet: &str| {
+                let namespace = NetNs::anonymous().unwrap();
+                sh(&format!(
+                    "ip link add {link} up type veth peer name inside
+                    ip addr add {subnet}.1/24 dev {link}"
+                ));
+                netlink.move_link("inside", &namespace, "eth0").unwrap();
+                let script = format!(
+                    "ip addr add {subnet}.2/24 dev eth0
+                    ip link set eth0 up
+                    ip route add default via {subnet}.1"
+                );
+                namespace.run(|| sh(&script)).unwrap();
+                namespace
+            };
+            let (peer, outside) = (neighbour("vpn0", "10.0.0"), neighbour("eth0", "192.0.2"));
+            sh("echo 1 >/proc/sys/net/ipv4/ip_forward");
+            let confinement = Confinement {
+                exits: [([10, 0, 0, 2].into(), "vpn0".to_owned())].into(),
+                ..Confinement::default()
+            };
+            confine(6784, &confinement).unwrap();
+
+            let bind = || UdpSocket::bind("0.0.0.0:6784").unwrap();
+            let (sender, receiver) = (peer.run(bind).unwrap(), outside.run(bind).unwrap());
+            for payload in [VXLAN_FLAGS, *b"else"] {
+                sender.send_to(&payload, "192.0.2.2:6784").unwrap();
+            }
+
+            let mut first = [0; 4];
+            let timeout = Duration::from_secs(60);
+            receiver.set_read_timeout(Some(timeout)).unwrap();
+            receiver.recv(&mut first).unwrap();
+            assert_eq!(first, *b"else");
         });
     }
 
