@@ -161,7 +161,10 @@ fn faulty_paths(report: &Report, names: &Nicknames, fault: PathFault) -> Option<
         PathFault::Relayed => Warning::new(
             Code::PATH_SLOW,
             format!("traffic is relayed, and so depends on a third host, between {paths}"),
-            format!("{open_port}; if both are behind a NAT, forward that port to one of them"),
+            format!(
+                "{open_port}; if both are behind a NAT, forward that port to one of them; if they \
+                 are clients of a VPN, let its server route between them"
+            ),
         )
         .about("relayed"),
     })

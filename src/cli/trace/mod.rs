@@ -407,19 +407,14 @@ impl<'a> Tracer<'a> {
             .await
     }
 
-    /// Announces the probe for `address`, and prints the verdict of outbound policy on it. Returns
+    /// Announces the probe for `address`, and returns the verdict of outbound policy on it, or
     /// `None` if no such policy applies.
-    async fn check_egress(&self, address: IpAddr) -> Result<Option<Verdict>, CommandError> {
+    async fn announce_probe(&self, address: IpAddr) -> Result<Option<Explanation>, CommandError> {
         if !self.is_restricted || self.is_on_link(address) || address.is_loopback() {
             return Ok(None);
         }
-        let is_in_hosts_file = self.name.as_ref().is_some_and(|name| {
-            self.resolver
-                .in_hosts_file(name.as_str())
-                .contains(&address)
-        });
 
-        let name_in_dns = if is_in_hosts_file {
+        let name_in_dns = if self.is_in_hosts_file(address) {
             None
         } else {
             self.name.clone()
@@ -434,7 +429,21 @@ impl<'a> Tracer<'a> {
                 source_port: self.probe_port,
             },
         };
-        let Some(Explanation { decision, notes }) = self.client.policy(announce).await? else {
+        self.client.policy(announce).await
+    }
+
+    /// Returns whether the source's hosts file gives the destination's name this address.
+    fn is_in_hosts_file(&self, address: IpAddr) -> bool {
+        let Some(name) = &self.name else {
+            return false;
+        };
+        let addresses = self.resolver.in_hosts_file(name.as_str());
+        addresses.contains(&address)
+    }
+
+    /// Like [`announce_probe`](Self::announce_probe), but also prints the verdict.
+    async fn check_egress(&self, address: IpAddr) -> Result<Option<Verdict>, CommandError> {
+        let Some(Explanation { decision, notes }) = self.announce_probe(address).await? else {
             return Ok(None);
         };
 
@@ -442,7 +451,7 @@ impl<'a> Tracer<'a> {
         for note in notes {
             print_step(StepOutcome::Warning, "egress", &note)?;
         }
-        if is_in_hosts_file && decision.verdict == Verdict::Denied {
+        if self.is_in_hosts_file(address) && decision.verdict == Verdict::Denied {
             let text = "the address is from the source's /etc/hosts, where a name opens it only if \
                         the name is listed and comes from `--add-host` or `extra_hosts`";
             print_step(StepOutcome::Warning, "egress", text)?;
@@ -661,13 +670,17 @@ impl<'a> Tracer<'a> {
         let name = to.container.as_deref().unwrap_or(to.endpoint.short());
         let location = format!("{name} is on {}", self.networks(&[to]));
         let Some(from) = self.source_on(to) else {
-            let text = format!("{location}, but the source is not");
+            let text = format!("{location}, but the source is not; give them a network in common");
             print_step(StepOutcome::Failed, "network", &text)?;
             if self.is_on_link(address) {
                 return Ok(Forecast::Elsewhere);
             }
-            if self.check_egress(address).await? == Some(Verdict::Denied) {
-                return Ok(Forecast::Prohibited);
+
+            // The denial is not printed, because an outbound rule would not help.
+            if let Some(egress) = self.announce_probe(address).await?
+                && egress.decision.verdict == Verdict::Denied
+            {
+                return Ok(Forecast::Elsewhere);
             }
             return Ok(Forecast::Routed);
         };

@@ -27,6 +27,15 @@ assert_omits '^app ' own_flows
 assert_contains "$(weave 1 policy suggest)" "$EGRESS=none"
 assert_prohibited 1 app TCP:$API:7000
 
+scenario 'an outbound rule is not the remedy for a container on another network'
+network 1 other --subnet 10.41.0.0/16
+run 1 stranger other
+assert_exit 5 'give them a network in common' weave 1 trace app stranger:7000
+if explains egress app stranger:7000; then fail 'the trace blames outbound policy'; fi
+assert_omits '^app ' own_flows
+d 1 rm -f stranger >/dev/null
+d 1 network rm other >/dev/null
+
 scenario 'only an open address has a reverse name, and every denied lookup is listed'
 reverse() { ask 1 app 127.0.0.11 7.0.99.10.in-addr.arpa PTR; }
 wait_for 5 prints NXDOMAIN reverse
