@@ -30,7 +30,7 @@ use super::confinement::{Confinement, ConfinementError};
 use super::counters::CounterSet;
 use super::egress::Usage;
 use super::flows::FlowLog;
-use super::party::Decision;
+use super::party::{Decision, Guard};
 use super::record::{Body, MAX_FINDINGS_LEN, Message, decode};
 use super::requests::Requests;
 use super::rule::Traffic;
@@ -383,6 +383,11 @@ impl Enforcer {
             warnings
         })
         .await
+    }
+
+    /// Returns the rules of a local endpoint, or `None` if it accepts all connections.
+    pub fn guard(&self, endpoint: &EndpointId) -> Option<Guard> {
+        self.0.state.lock().guard(endpoint)
     }
 
     /// Decides on a connection between two addresses of a segment, which may be on any hosts.

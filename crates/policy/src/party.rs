@@ -118,11 +118,7 @@ impl Party {
 
     /// Returns the entries of the label and of the network's option.
     pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
-        let lists = self
-            .guard
-            .iter()
-            .flat_map(|guard| [&guard.label, &guard.option]);
-        lists.flatten().flat_map(|rules| &rules.0)
+        self.guard.iter().flat_map(Guard::entries)
     }
 
     /// Returns the subnets from which the rules allow `traffic`.
@@ -228,6 +224,19 @@ impl Party {
 }
 
 impl Guard {
+    /// Returns whether the rules deny `traffic` from every client that they cannot name, such as those
+    /// of a published port.
+    pub fn denies_all_addresses(&self, traffic: Traffic) -> bool {
+        let admits_an_address =
+            |entry: &Entry| entry.covers(traffic) && !matches!(entry.source, Source::Named(_));
+        self.mode == Mode::Enforce && !self.entries().any(admits_an_address)
+    }
+
+    fn entries(&self) -> impl Iterator<Item = &Entry> {
+        let lists = self.label.iter().chain(&self.option);
+        lists.flat_map(|rules| &rules.0)
+    }
+
     /// Combines a network's options with a container's labels. Returns `None` if neither asks for
     /// a policy.
     fn new(access: &AccessOptions, labels: &Labels) -> Option<Self> {
@@ -349,6 +358,23 @@ pub(super) mod tests {
             decide(&db, "blog/api", "5432").reason,
             "nothing in the label `api:5432` or the network option `edge/*` matches 5432/tcp from blog/api"
         );
+    }
+
+    #[test]
+    fn only_subnets_and_the_wildcard_admit_addresses() {
+        for (option, labels, is_denied) in [
+            (None, &[(ALLOW, "none")][..], true),
+            (Some("edge/*"), &[(ALLOW, "api:80")], true),
+            (None, &[(ALLOW, "*:81, *:80/udp")], true),
+            (Some("none"), &[(ALLOW, "*:80")], false),
+            (Some("203.0.113.0/24"), &[(ALLOW, "api")], false),
+            (None, &[(ALLOW, "none"), (AUDIT, "true")], false),
+        ] {
+            let server = Party::new(&port(1, option), &workload("web", labels));
+            let guard = server.guard.unwrap();
+            let traffic = "80".parse().unwrap();
+            assert_eq!(guard.denies_all_addresses(traffic), is_denied, "{guard:?}");
+        }
     }
 
     #[test]

@@ -1,13 +1,14 @@
 //! Warns about containers whose labels for the gateways do not have the intended effect.
 
 use weave_common::labels::ContainerLabels;
+use weave_common::port_range::PortRange;
 use weave_common::swarm::TaskState;
 use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::parse_version;
 use weave_docker::mirror::Container;
 use weave_docker::ports::as_label;
 use weave_gateway::{GATEWAY, MIN_EGRESS_ENGINE, PUBLISH, PortStatus, Request};
-use weave_policy::{Allowlist, EGRESS};
+use weave_policy::{ALLOW, Allowlist, EGRESS, Protocol, Traffic};
 
 use super::snapshot::{Labelled, Snapshot};
 
@@ -185,6 +186,43 @@ pub(super) fn closed_ports(snapshot: &Snapshot) -> Vec<Warning> {
                     problems.push(warning.local());
                 }
                 break;
+            }
+        }
+    }
+    problems
+}
+
+/// Finds the ports of local containers whose own policy denies every client.
+pub(super) fn denied_ports(snapshot: &Snapshot) -> Vec<Warning> {
+    let mut problems = Vec::new();
+    for status in &snapshot.ports {
+        for backend in &status.backends {
+            if Some(backend.peer) != snapshot.peer {
+                continue;
+            }
+            let (name, port) = (&backend.container, &status.port);
+            let mut all = snapshot.labelled.iter();
+            let labelled = all.find(|one| one.container.name == *name);
+            let Some(guard) = labelled.and_then(|one| one.guards.get(&status.segment)) else {
+                continue;
+            };
+
+            let targets = PortRange {
+                first: backend.target,
+                last: backend.target.saturating_add(port.last - port.first),
+                is_udp: port.protocol == Protocol::Udp,
+            };
+            let is_denied =
+                |target| guard.denies_all_addresses(Traffic::Port(port.protocol, target));
+            if (targets.first..=targets.last).all(is_denied) {
+                let message =
+                    format!("policy denies every client of port {port} of container {name}");
+                let remedy = format!(
+                    "add `*:{targets}` to its label {ALLOW}, or a subnet in place of `*`; these \
+                     clients match no name"
+                );
+                let warning = Warning::new(Code::PORT_CLOSED, message, remedy);
+                problems.push(warning.about(format!("{name} {port} policy")).outage());
             }
         }
     }

@@ -53,6 +53,7 @@ const CHECKS: &[(&str, Grace, Check)] = &[
     ("closed ports", SECOND_ROUND, gateway_labels::closed_ports),
     ("container interfaces", AT_ONCE, cut_off::interfaces),
     ("container keys", AT_ONCE, unknown_keys::of_containers),
+    ("denied ports", SECOND_ROUND, gateway_labels::denied_ports),
     ("docker ports", AT_ONCE, gwbridge::ports),
     ("fixed addresses", SECOND_ROUND, fixed_ip::check),
     ("gateway labels", SECOND_ROUND, gateway_labels::check),

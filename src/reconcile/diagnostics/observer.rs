@@ -242,11 +242,19 @@ fn labelled(daemon: &Subsystems) -> Vec<Labelled> {
             has_external_network |= is_internal == Some(false);
         }
 
+        let mut guards = BTreeMap::new();
+        for (endpoint, port) in &local.endpoints {
+            if let Some(guard) = daemon.policy.guard(endpoint) {
+                guards.insert(port.segment.clone(), guard);
+            }
+        }
+
         let allowlist = routed.keys().find_map(|id| allowlists.remove(id));
         labelled.push(Labelled {
             container: Arc::clone(container),
             labels: labels.clone(),
             allowlist,
+            guards,
             routed,
             has_external_network,
             has_own_network,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
 use weave_common::labels::ContainerLabels;
-use weave_common::types::{EndpointId, PeerId};
+use weave_common::types::{EndpointId, PeerId, SegmentId};
 use weave_docker::engine::dockerd::BridgeDefaults;
 use weave_docker::engine::{Network, SwarmInfo, Version};
 use weave_docker::mirror::{Container, Containers};
@@ -15,7 +15,7 @@ use weave_health::AddressUsage;
 use weave_linux::link::Link;
 use weave_linux::route::IpRoute;
 use weave_network::PathFault;
-use weave_policy::Allowlist;
+use weave_policy::{Allowlist, Guard};
 
 use super::probes::sandboxes::MissingSandboxes;
 use crate::reconcile::networks::connectivity::is_own;
@@ -79,6 +79,8 @@ pub(super) struct Labelled {
     pub has_own_network: bool,
     /// The outbound policy that its gateways enforce, if any.
     pub allowlist: Option<Allowlist>,
+    /// Its inbound policy on each segment where it has one.
+    pub guards: BTreeMap<SegmentId, Guard>,
 }
 
 impl Snapshot {

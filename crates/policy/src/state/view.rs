@@ -11,7 +11,7 @@ use weave_mesh::Presence;
 
 use super::{Local, PolicyState, Segment};
 use crate::parties::{Parties, Query};
-use crate::party::{Decision, Mode, Party, Verdict};
+use crate::party::{Decision, Guard, Mode, Party, Verdict};
 use crate::rule::{Source, Traffic};
 
 impl PolicyState {
@@ -38,6 +38,11 @@ impl PolicyState {
     pub(crate) fn is_protected(&self, endpoint: &EndpointId) -> bool {
         let local = self.local.get(&port_name(endpoint));
         local.is_some_and(Local::is_protected)
+    }
+
+    /// Returns the rules of a local endpoint, if it has any.
+    pub(crate) fn guard(&self, endpoint: &EndpointId) -> Option<Guard> {
+        self.local.get(&port_name(endpoint))?.party.guard.clone()
     }
 
     /// Returns the sandboxes of the containers that have a protected endpoint.
