@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use serde::{Deserialize, Serialize};
 use weave_common::changes::changed_keys;
 use weave_common::labels::ContainerLabels;
 use weave_common::swarm::TaskState;
@@ -309,6 +310,18 @@ fn inspected_state(container: &ContainerDetail) -> TaskState {
 /// Changed containers by ID; `None` for a container that has exited.
 pub type ContainerChanges = BTreeMap<String, Option<Arc<Container>>>;
 
+/// The containers that are stopping, by ID.
+pub(super) type Stops = BTreeMap<String, Stop>;
+
+/// What the next daemon needs to know about a container that has received its stop signal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Stop {
+    /// The IDs of its endpoints, which tell this run from a later one.
+    endpoints: BTreeSet<String>,
+    /// Its [survival timeout](Containers::survival_timeout).
+    pub timeout: Duration,
+}
+
 /// The running containers on this host. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Containers {
@@ -396,6 +409,38 @@ impl Containers {
             STOP_MARGIN
         };
         Duration::from_secs(own.or(default).unwrap_or(0).into()) + margin
+    }
+
+    /// Returns the containers that are stopping. `default_timeout` is the Engine's
+    /// `default-stop-timeout` in seconds.
+    pub(super) fn stops(&self, default_timeout: Option<u32>) -> Stops {
+        let mut stops = Stops::new();
+        for id in self.signals.keys() {
+            if let Some(container) = self.get(id).filter(|c| self.is_stopping(c)) {
+                let attachments = container.attachments.iter();
+                let stop = Stop {
+                    endpoints: attachments.map(|a| a.endpoint_id.clone()).collect(),
+                    timeout: self.survival_timeout(id, default_timeout),
+                };
+                stops.insert(id.clone(), stop);
+            }
+        }
+        stops
+    }
+
+    /// Continues with the stops that the previous daemon has seen, unless those runs have ended.
+    pub(super) fn resume_stops(&mut self, stops: &Stops) {
+        for (id, stop) in stops {
+            let Some(container) = self.running.get(id) else {
+                continue;
+            };
+            let mut attachments = container.attachments.iter();
+            if attachments.any(|a| stop.endpoints.contains(&a.endpoint_id)) {
+                // A custom stop signal would only count once the container has been inspected.
+                let signals = self.signals.entry(id.clone()).or_default();
+                self.changed |= signals.insert(Signal::SIGTERM as i32);
+            }
+        }
     }
 
     /// Forgets the signals that a container has survived. `docker kill` does not follow up on one.
@@ -661,15 +706,32 @@ pub(crate) mod tests {
         );
     }
 
+    /// Returns the container `a` with one endpoint.
+    fn on(endpoint: &str) -> Option<ContainerDetail> {
+        let networks = format!(r#"{{"Networks":{{"web":{{"EndpointID":"{endpoint}"}}}}}}"#);
+        let mut detail = detail("a", "{}")?;
+        detail.network_settings = serde_json::from_str(&networks).unwrap();
+        Some(detail)
+    }
+
+    #[test]
+    fn the_next_daemon_resumes_a_stop_of_the_same_run() {
+        for (signal, endpoint, is_stopping) in
+            [(15, "e1", true), (15, "e2", false), (1, "e1", false)]
+        {
+            let mut previous = started(&[]);
+            previous.handle_inspected("a", on("e1"));
+            previous.kill("a", signal);
+
+            let mut next = started(&[]);
+            next.handle_inspected("a", on(endpoint));
+            next.resume_stops(&previous.stops(None));
+            assert_eq!(next.stopping() == ["a"], is_stopping, "{signal} {endpoint}");
+        }
+    }
+
     #[test]
     fn a_missed_restart_clears_the_stopping_state() {
-        let on = |endpoint: &str| {
-            let networks = format!(r#"{{"Networks":{{"web":{{"EndpointID":"{endpoint}"}}}}}}"#);
-            let mut detail = detail("a", "{}");
-            let settings = detail.as_mut().map(|detail| &mut detail.network_settings);
-            *settings.unwrap() = serde_json::from_str(&networks).unwrap();
-            detail
-        };
         let mut containers = started(&[]);
         containers.handle_inspected("a", on("e1"));
         containers.kill("a", 15);

@@ -25,6 +25,7 @@ use weave_common::task::run_blocking;
 use weave_common::types::NetworkId;
 use weave_linux::interfaces::GWBRIDGE;
 
+use self::containers::Stops;
 pub use self::containers::{Container, ContainerChanges, Containers, Detail, EndpointDetail};
 use self::restarts::Crashes;
 pub use self::restarts::{Exit, Restarted, Restarts};
@@ -67,6 +68,9 @@ const CREATION_BACKLOG: usize = 256;
 
 /// The crashes so far, which Docker could not tell the next daemon.
 static CRASHES: Document<Crashes, Discard> = Document::new("crashes");
+
+/// The containers that are stopping, which Docker reports only in an event.
+static STOPS: Document<Stops, Discard> = Document::new("stopping-containers");
 
 /// A query that refreshes part of the cache.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -131,6 +135,7 @@ impl Mirror {
             queries: WorkQueue::default(),
             responses: JoinSet::new(),
             signalled: BTreeMap::new(),
+            stops: Saved::load(&STOPS, store),
             low_priority: watch::Sender::default(),
             containers: watch::Sender::default(),
             restarts: watch::Sender::new(Restarts::resume(crashes.content().clone())),
@@ -225,6 +230,7 @@ struct Synchroniser {
     responses: JoinSet<(Query, Result<QueryResult, EngineError>)>,
     /// When each container that has received a signal counts as having survived it.
     signalled: BTreeMap<String, Instant>,
+    stops: Saved<Stops>,
     low_priority: watch::Sender<BTreeSet<Query>>,
     containers: watch::Sender<Containers>,
     restarts: watch::Sender<Restarts>,
@@ -267,6 +273,7 @@ impl Synchroniser {
             low_priority_changes.mark_unchanged();
             self.send_due_queries();
             self.forget_survived_signals(Instant::now());
+            self.save_stops();
 
             let survivals = self.signalled.values().copied();
             let due = survivals.chain(self.queries.poll_timeout()).min();
@@ -407,11 +414,7 @@ impl Synchroniser {
     fn apply(&mut self, query: &Query, response: QueryResult, now: Instant) -> PollOutcome {
         match response {
             QueryResult::Containers(list) => {
-                let mut ids = self.restarts.borrow().to_inspect(&list);
-                ids.extend(self.update(|containers| containers.handle_list(list)));
-                for id in ids {
-                    self.queries.request(Query::Container(id), now);
-                }
+                self.apply_containers(list, now);
                 PollOutcome::Settled
             }
             QueryResult::Container(container) => {
@@ -452,6 +455,29 @@ impl Synchroniser {
         }
     }
 
+    fn apply_containers(&mut self, list: Vec<engine::Container>, now: Instant) {
+        let mut resumed = Stops::new();
+        if !self.containers.borrow().is_known() {
+            resumed.clone_from(self.stops.content());
+        }
+        for (id, stop) in &resumed {
+            let until = now + stop.timeout;
+            self.signalled.entry(id.clone()).or_insert(until);
+        }
+
+        let mut ids = self.restarts.borrow().to_inspect(&list);
+        // In one update, so that no receiver sees a stopping container as ready.
+        self.update(|containers| {
+            ids.extend(containers.handle_list(list));
+            containers.resume_stops(&resumed);
+        });
+        // Their stop timeouts are needed for the next save.
+        ids.extend(resumed.into_keys());
+        for id in ids {
+            self.queries.request(Query::Container(id), now);
+        }
+    }
+
     fn apply_swarm(&mut self, swarm: Swarm, now: Instant) -> PollOutcome {
         // Only managers can list services, so that query starts and stops with this node's role.
         if swarm.is_known_non_manager() {
@@ -480,6 +506,15 @@ impl Synchroniser {
         let restarts = self.restarts.borrow();
         if restarts.crashes().get(id) != self.crashes.content().get(id) {
             self.crashes.update(restarts.crashes().clone());
+        }
+    }
+
+    /// Saves the containers that are stopping, once those of the previous daemon have been resumed.
+    fn save_stops(&mut self) {
+        let containers = self.containers.borrow();
+        if containers.is_known() {
+            let stops = containers.stops(self.default_stop_timeout);
+            self.stops.update(stops);
         }
     }
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Long: waits for a stop signal to expire.
-# The status tells why a port has no ready container, and one that survives SIGTERM returns.
+# The status tells why a port serves nobody, and a container that survives SIGTERM returns.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/publish.sh"
 
@@ -13,10 +13,28 @@ serve stubborn 80 inside 1 stubborn
 wait_for 10 lists_port 1 '80/tcp stubborn 1/1 host1'
 d 1 kill -s TERM stubborn >/dev/null
 
+# The next daemon knows which containers are stopping, although Docker does not tell it.
+d 1 run -d --name draining --network web --label "$PUBLISH=84" --stop-signal QUIT --stop-timeout 3000 lab sleep 3000 >/dev/null
+wait_for 10 lists_port 1 '84/tcp draining 1/1 host1'
+d 1 kill -s QUIT draining >/dev/null
+wait_for 10 lists_port 1 '84/tcp draining 0/1 host1'
+kill_and_replace_daemon 1
+run 1 later web --label "$PUBLISH=85"
+wait_for 10 lists_port 1 '85/tcp later 1/1 host1'
+lists_port 1 '84/tcp draining 0/1 host1' || fail 'a stopping container is ready again after a restart of the daemon'
+d 1 rm -f draining later >/dev/null
+
 run 1 sick web --label "$PUBLISH=81" --health-cmd false --health-interval 1s --health-retries 1
 wait_for 15 has_warning 1 port-closed 'port 81/tcp of container sick has no ready container'
 d 1 rm -f sick >/dev/null
 wait_for 15 has_no_warning 1 port-closed 'container sick'
+
+run 1 private web --label "$PUBLISH=82:80" --label 'works.weave.allow=proxy:80, *:82'
+run 1 public web --label "$PUBLISH=83:80" --label 'works.weave.allow=proxy:80, *:80'
+wait_for 30 has_warning 1 port-closed 'policy denies every client of port 82/tcp of container private'
+has_no_warning 1 port-closed 'container public' || fail 'a port that admits everybody counts as closed'
+d 1 rm -f private public >/dev/null
+wait_for 15 has_no_warning 1 port-closed 'container private'
 
 has_survived() { lab log 1 | matches 'survived its stop signal'; }
 wait_for 40 has_survived
