@@ -3,7 +3,7 @@
 # own network namespace on one bridge, with the first daemon as its only configured peer.
 # usage: mesh.sh BINARY [OTHER-BINARY]   (two builds are measured alternately)
 # DAEMONS="10 50 100" sets the mesh sizes, and IDLE the seconds of idle measurement.
-# With SHARED=1, every daemon has a container on one shared network.
+# With SHARED=60, up to 60 daemons have a container on one network. Among 200, two cores cannot set up many more.
 set -uo pipefail
 read -ra counts <<<"${DAEMONS:-10 50 100 200}"
 IDLE=${IDLE:-30}
@@ -58,7 +58,7 @@ formed() { # COUNT
   done
 }
 
-# Attaches a container on each host to one network, as Docker does.
+# Attaches a container on each of the first COUNT hosts to one network, as Docker does.
 share() { # COUNT
   local i call network='"NetworkID":"shared"' endpoint='"EndpointID":"container"' body
   for ((i = 1; i <= $1; i++)); do
@@ -93,7 +93,7 @@ sent() { # packets of all hosts
 }
 
 measure() { # BINARY COUNT: one line of the table
-  local i begin now after cpu rss first last packets
+  local i begin now after cpu rss first last packets sharing=$((${SHARED:-0} < $2 ? ${SHARED:-0} : $2))
   hosts "$2"
   begin=$EPOCHREALTIME
   for ((i = 1; i <= $2; i++)); do
@@ -110,7 +110,7 @@ measure() { # BINARY COUNT: one line of the table
   done
   cpu=$(spent)
   # Peers are probed at five per second.
-  [[ -z ${SHARED:-} ]] || { share "$2"; sleep $((10 + $2 / 5)); }
+  ((sharing == 0)) || { share $sharing; sleep $((20 + sharing / 5)); }
   sleep 5
   first=$(spent) packets=$(sent)
   sleep "$IDLE"
