@@ -9,6 +9,7 @@ use std::ops::Bound;
 use std::time::{Duration, Instant};
 
 use weave_common::types::PeerId;
+use weave_tunnel::Usage;
 
 use super::selector::{PathSelector, Peer};
 
@@ -30,29 +31,35 @@ const WATCH_PERIOD: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct ActivePeers {
     /// Destinations of tunnel traffic.
-    pub tunnel: BTreeSet<PeerId>,
+    pub tunnel: Usage,
     /// Destinations of VXLAN traffic, or `None` if the kernel does not report them.
     pub vxlan: Option<BTreeSet<IpAddr>>,
 }
 
 impl ActivePeers {
+    /// Returns whether the path to a peer may be carrying traffic, on behalf of any host.
     fn contains(&self, id: PeerId, peer: &Peer) -> bool {
         // Without the kernel's report, any peer may be in use.
-        let Some(vxlan) = &self.vxlan else {
+        self.vxlan.is_none() || self.has_own_traffic(id, peer) || self.tunnel.relayed.contains(&id)
+    }
+
+    /// Returns whether this host's containers are known to have sent traffic to a peer.
+    fn has_own_traffic(&self, id: PeerId, peer: &Peer) -> bool {
+        if let (Some(vxlan), Some(address)) = (&self.vxlan, peer.address)
+            && vxlan.contains(&address)
+        {
             return true;
-        };
-        self.tunnel.contains(&id) || peer.address.is_some_and(|address| vxlan.contains(&address))
+        }
+        self.tunnel.own.contains(&id)
     }
 }
 
 impl PathSelector {
-    /// Iterates over the peers that need heartbeats: those that are known to get traffic, and those to
-    /// which no transport works.
+    /// Iterates over the peers that need heartbeats: those that get this host's own traffic, and
+    /// those to which no transport works.
     pub(super) fn needing_heartbeats(&self, used: &ActivePeers) -> impl Iterator<Item = PeerId> {
         self.peers.iter().filter_map(move |(id, peer)| {
-            let is_used =
-                used.tunnel.contains(id) || (used.vxlan.is_some() && used.contains(*id, peer));
-            (is_used || peer.is_down()).then_some(*id)
+            (used.has_own_traffic(*id, peer) || peer.is_down()).then_some(*id)
         })
     }
 
@@ -62,6 +69,9 @@ impl PathSelector {
         used: &ActivePeers,
         now: Instant,
     ) -> BTreeSet<PeerId> {
+        let idle_rounds = self.peers.len().div_ceil(IDLE_PROBES_PER_ROUND) as u32;
+        self.expire_relay_targets(&used.tunnel.relayed, PROBE_INTERVAL * idle_rounds, now);
+
         let mut probed = BTreeSet::new();
         let mut newly_silent = 0;
         for (id, peer) in &self.peers {

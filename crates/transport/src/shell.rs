@@ -25,7 +25,7 @@ use weave_mesh::{Kind, Mesh, MeshEvent, MeshEvents};
 use weave_network::record::Record;
 use weave_network::{EncryptionSettings, Networks, SharedPeers, Transport};
 use weave_tunnel::io::stream::DatagramStream;
-use weave_tunnel::{Output, StreamAddresses, TunnelConfig, TunnelError};
+use weave_tunnel::{Output, StreamAddresses, TunnelConfig, TunnelError, Usage};
 
 use super::choice::{Choice, Reason};
 use super::heartbeat::{Heartbeat, Heartbeats};
@@ -280,7 +280,7 @@ impl Shell {
             Output::Path(peer, path) => self.selector.handle_path(peer, path, now),
             Output::HeartbeatReply(peer, seq) => self.heartbeats.handle_reply(peer, seq, now),
             Output::ProbeMissed(peer) => self.heartbeats.monitor(peer, now),
-            Output::RelayRequested(peer) => self.selector.handle_relay_request(peer),
+            Output::RelayRequested(peer) => self.selector.handle_relay_request(peer, now),
             Output::ObservedAddress(peer, address) => {
                 self.selector.handle_observed_address(peer, address);
             }
@@ -367,8 +367,8 @@ impl Shell {
             None => Some(BTreeSet::new()),
         };
         let tunnel = match self.datapath.tunnel() {
-            Some(tunnel) => tunnel.take_used(),
-            None => BTreeSet::new(),
+            Some(tunnel) => tunnel.take_usage(),
+            None => Usage::default(),
         };
         let used = ActivePeers { tunnel, vxlan };
         for peer in self.selector.needing_heartbeats(&used) {

@@ -13,7 +13,7 @@ use weave_mesh::gossip::records::PeerInfo;
 use weave_mesh::{Kind, MeshEvent, MeshStatus, PeerStatus, Presence};
 use weave_network::record::Record;
 use weave_network::{EncryptionSettings, SelectedTransport, SharedPeers, Transport};
-use weave_tunnel::{PathState, PeerPaths};
+use weave_tunnel::{PathState, PeerPaths, Usage};
 
 use super::Config;
 use super::probe_schedule::ActivePeers;
@@ -481,13 +481,50 @@ fn active_peers_are_probed_every_second_and_idle_peers_round_robin() {
     let (by_vxlan, at) = mesh.others[7];
     let (by_tunnel, _) = mesh.others[200];
     let used = ActivePeers {
-        tunnel: BTreeSet::from([by_tunnel]),
+        tunnel: Usage {
+            own: BTreeSet::from([by_tunnel]),
+            ..Usage::default()
+        },
         vxlan: Some(BTreeSet::from([at])),
     };
     for probed in mesh.seconds(10, &used) {
         assert!(probed.contains(&by_vxlan) && probed.contains(&by_tunnel));
         assert!(probed.len() <= 7);
     }
+}
+
+fn relayed_to(peer: PeerId) -> ActivePeers {
+    let mut used = ActivePeers::default();
+    used.tunnel.relayed.insert(peer);
+    used
+}
+
+#[test]
+fn relaying_to_a_peer_causes_probes_but_no_heartbeats() {
+    let mut mesh = LargeMesh::new(100);
+    let (peer, _) = mesh.others[7];
+    let used = relayed_to(peer);
+    let probed = mesh.seconds(10, &used);
+    assert!(probed.iter().all(|round| round.contains(&peer)));
+    let mut monitored = mesh.host.selector.needing_heartbeats(&used);
+    assert!(monitored.all(|id| id != peer));
+}
+
+#[test]
+fn a_relay_keeps_its_path_to_a_peer_only_while_it_is_used() {
+    let mut mesh = LargeMesh::new(200);
+    let host = &mut mesh.host;
+    host.reach(OTHER, [192, 0, 2, 3].into());
+    host.selector.handle_relay_request(OTHER, host.now);
+
+    // In a mesh of this size, an idle path is probed every 41 seconds. One probe may be lost.
+    for _ in 0..3 {
+        mesh.seconds(82, &ActivePeers::default());
+        assert!(mesh.host.paths.contains_key(&OTHER));
+        mesh.seconds(1, &relayed_to(OTHER));
+    }
+    mesh.seconds(120, &ActivePeers::default());
+    assert!(!mesh.host.paths.contains_key(&OTHER));
 }
 
 #[test]
@@ -566,7 +603,7 @@ fn expired_deadline_is_handled_when_another_event_comes_first() {
     assert_eq!(host.allowed, BTreeSet::from([ADDRESS, FORMER]));
     // The ten-minute grace period expires while the machine is busy.
     host.now += SECOND * 2;
-    host.selector.handle_relay_request(OTHER);
+    host.selector.handle_relay_request(OTHER, host.now);
     host.run_actions();
     host.wait(SECOND);
     assert_eq!(host.allowed, BTreeSet::from([ADDRESS]));

@@ -158,7 +158,7 @@ pub enum Output {
     Message(PeerId, Bytes),
     /// The path to a peer changed.
     Path(PeerId, PathState),
-    /// A packet could not be relayed because there is no entry for this peer. May be reported
+    /// A packet could not be relayed because this peer has no paths. May be reported
     /// repeatedly.
     RelayRequested(PeerId),
     /// A peer reported the source address from which it receives this host's packets.
@@ -167,6 +167,15 @@ pub enum Output {
     HeartbeatReply(PeerId, u32),
     /// A probe on a peer's working path has timed out, which may be the start of a failure.
     ProbeMissed(PeerId),
+}
+
+/// The peers to which the tunnel has sent traffic.
+#[derive(Debug, Clone, Default)]
+pub struct Usage {
+    /// The destinations of this host's unicast frames.
+    pub own: BTreeSet<PeerId>,
+    /// The destinations of the packets that this host has relayed, which include probes.
+    pub relayed: BTreeSet<PeerId>,
 }
 
 /// Handle to the running tunnel. Dropping it stops the tunnel.
@@ -274,15 +283,18 @@ impl Tunnel {
         self.command(move |control, now| control.verify(&peers, now));
     }
 
-    /// Returns the peers that were sent unicast frames or relayed packets since the last call.
-    pub fn take_used(&self) -> BTreeSet<PeerId> {
-        let table = self.shared.table();
-        table
-            .peers
-            .iter()
-            .filter(|peer| peer.counters.take_used())
-            .map(|peer| peer.id)
-            .collect()
+    /// Returns the peers that were sent traffic since the last call.
+    pub fn take_usage(&self) -> Usage {
+        let mut usage = Usage::default();
+        for peer in self.shared.table().peers.iter() {
+            if peer.counters.used.take() {
+                usage.own.insert(peer.id);
+            }
+            if peer.counters.relayed_to.take() {
+                usage.relayed.insert(peer.id);
+            }
+        }
+        usage
     }
 
     /// Removes a peer and discards its keys.

@@ -141,21 +141,26 @@ pub(crate) struct PeerCounters {
     pub(crate) relayed: TrafficCounter,
     /// Packets and frames to or from the peer that were dropped.
     pub(crate) drops: Drops,
-    /// Whether the path has been used since the last call to `take_used`.
-    used: AtomicBool,
+    /// Set when this host sends a unicast frame to the peer.
+    pub(crate) used: Activity,
+    /// Set when this host relays a packet to the peer.
+    pub(crate) relayed_to: Activity,
 }
 
-impl PeerCounters {
-    /// Marks the path to this peer as used.
-    pub(crate) fn mark_used(&self) {
+/// Whether something has happened since the flag was last taken.
+#[derive(Debug, Default)]
+pub(crate) struct Activity(AtomicBool);
+
+impl Activity {
+    pub(crate) fn mark(&self) {
         // The flag is usually set already. Skipping the store keeps the cache line shared.
-        if !self.used.load(Ordering::Relaxed) {
-            self.used.store(true, Ordering::Relaxed);
+        if !self.0.load(Ordering::Relaxed) {
+            self.0.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Returns and clears the flag set by [`mark_used`](Self::mark_used).
-    pub(crate) fn take_used(&self) -> bool {
-        self.used.load(Ordering::Relaxed) && self.used.swap(false, Ordering::Relaxed)
+    /// Returns and clears the flag.
+    pub(crate) fn take(&self) -> bool {
+        self.0.load(Ordering::Relaxed) && self.0.swap(false, Ordering::Relaxed)
     }
 }

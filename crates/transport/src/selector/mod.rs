@@ -98,8 +98,8 @@ pub(super) struct Peer {
     generation: u64,
     /// When the peer started sharing a segment with this host.
     shared_since: Option<Instant>,
-    /// Whether this host relays packets to the peer on behalf of others.
-    is_relay_target: bool,
+    /// If this host relays packets to the peer on behalf of others, when it last had one to relay.
+    relayed_at: Option<Instant>,
     /// The peer's neighbours.
     links: Vec<PeerId>,
     /// The next hop on the mesh route to the peer.
@@ -315,9 +315,9 @@ impl PathSelector {
     }
 
     /// Records that another host wants to relay packets to `peer` through this host.
-    pub(super) fn handle_relay_request(&mut self, peer: PeerId) {
+    pub(super) fn handle_relay_request(&mut self, peer: PeerId, now: Instant) {
         if let Some(known) = self.peers.get_mut(&peer) {
-            known.is_relay_target = known.reached_since.is_some();
+            known.relayed_at = known.reached_since.is_some().then_some(now);
             self.changed = true;
         }
     }
@@ -418,7 +418,7 @@ impl PathSelector {
     fn handle_unreachable(&mut self, id: PeerId, now: Instant) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.reached_since = None;
-            peer.is_relay_target = false;
+            peer.relayed_at = None;
         }
         self.schedule_query(now);
     }
@@ -588,7 +588,7 @@ impl Peer {
             reached_since: None,
             generation: 0,
             shared_since: None,
-            is_relay_target: false,
+            relayed_at: None,
             links: Vec::new(),
             next_hop: None,
             trusted: Vec::new(),

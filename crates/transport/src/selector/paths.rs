@@ -35,7 +35,8 @@ impl PathSelector {
             }
 
             // Keys and probes cost something, so the tunnel has only the peers that it may send to.
-            let is_needed = shares_segment || peer.is_relay_target || relays_in_use.contains(&id);
+            let is_needed =
+                shares_segment || peer.relayed_at.is_some() || relays_in_use.contains(&id);
             if !is_needed {
                 if let Some(action) = peer.leave_tunnel(id, now) {
                     self.actions.push_back(action);
@@ -66,7 +67,7 @@ impl PathSelector {
         let mut relays = BTreeMap::new();
         for (&id, peer) in &self.peers {
             // A peer that only serves as a relay does not get a relay of its own.
-            let is_destination = self.shared.contains_key(&id) || peer.is_relay_target;
+            let is_destination = self.shared.contains_key(&id) || peer.relayed_at.is_some();
             if is_destination && let Some(relay) = self.choose_relay(id, peer, now) {
                 relays.insert(id, relay);
             }

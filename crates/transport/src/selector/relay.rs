@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use tracing::debug;
 use weave_common::types::PeerId;
 use weave_tunnel::PathState;
 
@@ -19,6 +20,9 @@ pub(super) const RELAY_TIMEOUT: Duration = Duration::from_secs(4);
 /// In a small mesh, having no session means that connecting failed. In a large mesh it is normal,
 /// but a reachable peer responds well within this time.
 const NON_NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a relay keeps its path to a peer without use, beyond two of the sender's idle probes.
+const RELAY_TARGET_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The relay that is being used or tried for a peer.
 #[derive(Debug, Clone, Copy)]
@@ -38,6 +42,33 @@ pub(super) fn direct_path_timeout(id: PeerId, peer: &Peer) -> Duration {
 }
 
 impl PathSelector {
+    /// Gives up the paths that this host has set up as a relay, once no host uses them. Both ends would
+    /// otherwise probe them forever.
+    ///
+    /// `relayed` are the destinations since the last call. A host that depends on this relay probes
+    /// its path at least every `idle_probe_period`.
+    pub(crate) fn expire_relay_targets(
+        &mut self,
+        relayed: &BTreeSet<PeerId>,
+        idle_probe_period: Duration,
+        now: Instant,
+    ) {
+        let timeout = RELAY_TARGET_TIMEOUT + idle_probe_period * 2;
+        for (id, peer) in &mut self.peers {
+            let Some(relayed_at) = peer.relayed_at else {
+                continue;
+            };
+
+            if relayed.contains(id) {
+                peer.relayed_at = Some(now);
+            } else if now.saturating_duration_since(relayed_at) >= timeout {
+                debug!(peer = %id.short(), "no host uses this one as a relay to the peer any more");
+                peer.relayed_at = None;
+                self.changed = true;
+            }
+        }
+    }
+
     /// Returns the relay to use for a peer, if it needs one.
     pub(super) fn choose_relay(&self, id: PeerId, peer: &Peer, now: Instant) -> Option<Relay> {
         match (peer.path, peer.relay) {

@@ -292,8 +292,8 @@ impl Control {
             Event::Roamed(id, from) => self.handle_roaming(id, from, now),
             Event::ProbeAcked(id, reply) => self.handle_probe_reply(id, reply, now),
             Event::RelayRequested(id) => {
-                // A known peer needs no help from the daemon: it only lacks keys or an address.
-                if !self.peers.contains_key(&id) {
+                // If the daemon has already set the peer's paths, it only lacks keys or a reply.
+                if self.peers.get(&id).is_none_or(|peer| peer.paths.is_none()) {
                     (self.output)(Output::RelayRequested(id));
                 }
             }
@@ -553,7 +553,10 @@ impl Control {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
-        if !peer.is_silent() {
+        // An unsolicited peer that reaches this host only through a relay cannot be probed. It stays
+        // until its keys expire.
+        let is_out_of_reach = peer.paths.is_none() && peer.probers.iter().all(Option::is_none);
+        if is_out_of_reach || !peer.is_silent() {
             peer.renew_at = None;
             return;
         }

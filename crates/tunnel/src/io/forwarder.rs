@@ -43,7 +43,7 @@ impl Forwarder<'_> {
         match next_hop {
             Some(Via::Tunnel(id)) => {
                 if let Some(peer) = self.peer(id) {
-                    peer.counters.mark_used();
+                    peer.counters.used.mark();
                     push(peer, queue, &frame, jobs);
                 }
             }

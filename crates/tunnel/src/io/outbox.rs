@@ -124,7 +124,7 @@ impl Outbox {
                 .add(DropReason::RelayFailed, failure.datagrams as u64);
         });
         counters.relayed.count(datagrams, buffer.len() as u64);
-        counters.mark_used();
+        counters.relayed_to.mark();
     }
 
     /// Sends everything that is queued.

@@ -39,13 +39,14 @@ idle_packets() { # packets in three idle seconds
 quiet=$(idle_packets)
 everybody
 assert_delivered_once 6
-# A looping frame would circulate thousands of times per second.
-nothing_goes_round() {
+is_quiet() {
   local now
   now=$(idle_packets)
   echo "idle: $now packets on the underlay in 3 s, $quiet before any traffic"
-  assert_at_most "$now" $((quiet * 2 + 200)) "packets on the idle underlay"
+  ((now <= quiet * 2 + 200))
 }
+# Heartbeats follow traffic for ten seconds. A looping frame would go on, thousands of times per second.
+nothing_goes_round() { wait_for 15 is_quiet; }
 nothing_goes_round
 
 # Cutting the link between hosts 1 and 6 leaves a chain of five hops.
