@@ -190,6 +190,10 @@ async fn shut_down(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
 
     daemon.mesh.stop().await;
     tasks.shutdown().await;
+
+    if daemon.engine.is_stopped().await {
+        daemon.catalog.discard_publication();
+    }
 }
 
 /// Constructs the subsystems, starting from the datapath. Docker's requests are served as soon as

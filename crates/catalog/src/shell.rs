@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 use weave_common::nicknames::Nicknames;
-use weave_common::store::{Discard, Document, Saved};
+use weave_common::store::{Discard, Document, Saved, Store};
 use weave_common::tick;
 use weave_common::warnings::{Code, Warning, Warnings};
 use weave_mesh::{Kind, Mesh, MeshEvent, Presence, Records};
@@ -65,6 +65,8 @@ pub struct Catalog {
     publication: watch::Sender<Option<Arc<Publication>>>,
     /// The sockets by the name of their network.
     sockets: Arc<Mutex<BTreeMap<String, Socket>>>,
+    /// Contains the [`PUBLICATION`].
+    store: Store,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -94,6 +96,7 @@ impl Catalog {
         let catalog = Self {
             publication: watch::Sender::new(previous.cloned().map(Arc::new)),
             sockets: Arc::default(),
+            store: deps.stores.runtime.clone(),
         };
 
         let worker = Worker {
@@ -137,6 +140,15 @@ impl Catalog {
             && !publication.networks.is_empty()
         {
             mesh.set_records(Kind::CATALOG, &publication.final_records());
+        }
+    }
+
+    /// Makes the next daemon wait for Docker instead of repeating this one's publication. Call this
+    /// after the task has ended, if Docker is shutting down: the publication then lacks the
+    /// containers that it has stopped and will start again.
+    pub fn discard_publication(&self) {
+        if let Err(error) = PUBLICATION.remove(&self.store) {
+            tracing::warn!(%error, "failed to discard the catalog's publication");
         }
     }
 

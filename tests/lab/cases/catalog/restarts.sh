@@ -88,8 +88,14 @@ scenario "so it is after that host's Docker restarts, and starts its own site ag
 site_image 1
 site 1 local local --restart always
 wait_for 20 is_served_by local local
-lab dockerd 1 restart
-assert_eq "$(first_list)" 3 'containers in the first list'
+lab dockerd 1 stop
+# The request arrives while Docker is still starting its containers.
+{ until api 1 /containers/json; do pause 0.05; done; } >"$WORK/first" &
+list=$!
+lab dockerd 1 start
+wait_for 30 test -s "$WORK/first"
+wait $list
+assert_eq "$(jq length "$WORK/first")" 3 'containers in the first list'
 d 1 rm -f local >/dev/null
 assert_both_sites
 
