@@ -51,15 +51,7 @@ impl Engine {
     ) -> Result<Events, EngineError> {
         // The Engine sends the response headers just before it subscribes to its own events (moby,
         // `getEvents`). Passing `since` makes it replay the events from that gap.
-        let since = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        let path = format!(
-            "/events?since={}.{:09}&filters={}",
-            since.as_secs(),
-            since.subsec_nanos(),
-            escape(&json!({"type": types, "event": actions}).to_string())
-        );
+        let path = events_path(types, actions, SystemTime::now());
         let response = self.open(Method::GET, &path, JSON, Bytes::new());
         let response = self.run_with_timeout(&path, response).await?;
 
@@ -81,6 +73,48 @@ impl Engine {
             shutdown: Arc::clone(&self.shutdown),
         })
     }
+
+    /// Returns the container events with these actions from the last `period`, oldest first. The
+    /// Engine keeps only its latest 256 events of all kinds (moby, `daemon/events/events.go`).
+    pub(crate) async fn past_events(
+        &self,
+        actions: &[&str],
+        period: Duration,
+    ) -> Result<Vec<Event>, EngineError> {
+        let now = SystemTime::now();
+        let path = events_path(&["container"], actions, now - period);
+        let path = format!("{path}&until={}", unix_time(now));
+
+        let read = async {
+            let response = self.open(Method::GET, &path, JSON, Bytes::new()).await?;
+            let mut events = Events {
+                body: response.into_body(),
+                unread: Bytes::new(),
+                line: Abridger::default(),
+                started: None,
+                idle: None,
+                // The end of this stream is not a shutdown.
+                shutdown: ShutdownState::default(),
+            };
+
+            let mut all = Vec::new();
+            while let Some(event) = events.next().await? {
+                all.push(event);
+            }
+            Ok(all)
+        };
+        self.run_with_timeout(&path, read).await
+    }
+}
+
+fn events_path(types: &[&str], actions: &[&str], since: SystemTime) -> String {
+    let filters = escape(&json!({"type": types, "event": actions}).to_string());
+    format!("/events?since={}&filters={filters}", unix_time(since))
+}
+
+fn unix_time(time: SystemTime) -> String {
+    let elapsed = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    format!("{}.{:09}", elapsed.as_secs(), elapsed.subsec_nanos())
 }
 
 impl Events {

@@ -635,6 +635,9 @@ pub(crate) struct Event {
     pub action: String,
     /// The object of the event, such as a container.
     pub actor: Actor,
+    /// When it happened, in nanoseconds since the Unix epoch.
+    #[serde(rename = "timeNano")]
+    pub time: u64,
 }
 
 /// The object of an [`Event`], such as a container.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ const DEFAULT_HEALTH_RETRIES: u32 = 3;
 /// How long a container that has received its stop signal may take to exit, beyond its
 /// configured timeout. Without one, Docker waits 10 seconds, and events do not report the timeout of
 /// `docker stop -t`.
-const STOP_MARGIN: Duration = Duration::from_secs(30);
+pub(super) const STOP_MARGIN: Duration = Duration::from_secs(30);
 
 /// The stop margin for a swarm task, whose grace period only the managers know.
 const TASK_STOP_MARGIN: Duration = Duration::from_secs(600);
@@ -200,6 +200,14 @@ impl Container {
         old.attachments.is_empty() || old.attachments.iter().any(is_kept)
     }
 
+    /// Returns whether `signal` is `SIGTERM`, `SIGKILL` or the container's custom stop signal.
+    fn is_stopped_by(&self, signal: i32) -> bool {
+        let custom = self.detail.as_ref().and_then(|d| d.stop_signal);
+        signal == Signal::SIGTERM as i32
+            || signal == Signal::SIGKILL as i32
+            || custom == Some(signal)
+    }
+
     /// Returns whether a list entry agrees with the cached state.
     fn is_as_listed(&self, listed: &Self) -> bool {
         self.name == listed.name
@@ -318,8 +326,15 @@ pub(super) type Stops = BTreeMap<String, Stop>;
 pub(super) struct Stop {
     /// The IDs of its endpoints, which tell this run from a later one.
     endpoints: BTreeSet<String>,
-    /// Its [survival timeout](Containers::survival_timeout).
-    pub timeout: Duration,
+    signalled_at: SystemTime,
+}
+
+/// The signals that a container has received since it started.
+#[derive(Debug, Clone)]
+struct Signals {
+    numbers: BTreeSet<i32>,
+    /// When its latest stop signal arrived, or its latest signal if none is known to be one.
+    at: SystemTime,
 }
 
 /// The running containers on this host. Cheap to clone.
@@ -329,8 +344,7 @@ pub struct Containers {
     is_known: bool,
     /// Shared with the copies of the cache until it changes.
     running: Arc<BTreeMap<String, Arc<Container>>>,
-    /// The signals that each container has received since it started.
-    signals: BTreeMap<String, BTreeSet<i32>>,
+    signals: BTreeMap<String, Signals>,
     /// Containers that have started (`true`) or exited (`false`) since the last list. The next list
     /// may not reflect these events yet.
     since_list: BTreeMap<String, bool>,
@@ -380,11 +394,7 @@ impl Containers {
         let Some(signals) = self.signals.get(&container.id) else {
             return false;
         };
-        let custom = container.detail.as_ref().and_then(|d| d.stop_signal);
-
-        signals.contains(&(Signal::SIGTERM as i32))
-            || signals.contains(&(Signal::SIGKILL as i32))
-            || custom.is_some_and(|signal| signals.contains(&signal))
+        signals.numbers.iter().any(|n| container.is_stopped_by(*n))
     }
 
     /// Returns the state of a running container, which is `Stopping` from its stop signal on.
@@ -395,32 +405,15 @@ impl Containers {
         container.state
     }
 
-    /// Returns how long after a signal a container that still runs counts as having survived it.
-    /// `default` is the Engine's `default-stop-timeout` in seconds.
-    pub(super) fn survival_timeout(&self, id: &str, default: Option<u32>) -> Duration {
-        let Some(container) = self.running.get(id) else {
-            return STOP_MARGIN;
-        };
-
-        let own = container.detail.as_ref().and_then(|d| d.stop_timeout);
-        let margin = if container.is_task() {
-            TASK_STOP_MARGIN
-        } else {
-            STOP_MARGIN
-        };
-        Duration::from_secs(own.or(default).unwrap_or(0).into()) + margin
-    }
-
-    /// Returns the containers that are stopping. `default_timeout` is the Engine's
-    /// `default-stop-timeout` in seconds.
-    pub(super) fn stops(&self, default_timeout: Option<u32>) -> Stops {
+    /// Returns the containers that are stopping.
+    pub(super) fn stops(&self) -> Stops {
         let mut stops = Stops::new();
-        for id in self.signals.keys() {
+        for (id, signals) in &self.signals {
             if let Some(container) = self.get(id).filter(|c| self.is_stopping(c)) {
                 let attachments = container.attachments.iter();
                 let stop = Stop {
                     endpoints: attachments.map(|a| a.endpoint_id.clone()).collect(),
-                    timeout: self.survival_timeout(id, default_timeout),
+                    signalled_at: signals.at,
                 };
                 stops.insert(id.clone(), stop);
             }
@@ -437,18 +430,75 @@ impl Containers {
             let mut attachments = container.attachments.iter();
             if attachments.any(|a| stop.endpoints.contains(&a.endpoint_id)) {
                 // A custom stop signal would only count once the container has been inspected.
-                let signals = self.signals.entry(id.clone()).or_default();
-                self.changed |= signals.insert(Signal::SIGTERM as i32);
+                self.record_signal(id, Signal::SIGTERM as i32, stop.signalled_at);
             }
         }
     }
 
-    /// Forgets the signals that a container has survived. `docker kill` does not follow up on one.
-    pub(super) fn handle_survived(&mut self, id: &str) {
-        if let Some(container) = self.running.get(id).filter(|c| self.is_stopping(c)) {
-            tracing::info!(container.name, "a container has survived its stop signal");
+    /// Takes the signals from the `kill`, `die` and `start` events that preceded the subscription.
+    pub(super) fn handle_past_events(&mut self, events: &[Event]) {
+        for event in events {
+            if event.action == "kill" {
+                self.handle_kill(&event.actor.id, event);
+            } else {
+                self.signals.remove(&event.actor.id);
+            }
         }
-        self.changed |= self.signals.remove(id).is_some();
+    }
+
+    /// Returns the containers that have received a signal, and whose stop signal and timeout are
+    /// unknown until they are inspected.
+    pub(super) fn signalled_without_detail(&self) -> impl Iterator<Item = &String> {
+        let ids = self.signals.keys();
+        ids.filter(|id| self.get(id).is_some_and(|known| known.detail.is_none()))
+    }
+
+    /// Forgets the signals that containers have survived, because `docker kill` does not follow up on
+    /// one. Returns the time until the next ones expire. `default_timeout` is the Engine's
+    /// `default-stop-timeout` in seconds.
+    pub(super) fn forget_survived_signals(
+        &mut self,
+        default_timeout: Option<u32>,
+        now: SystemTime,
+    ) -> Option<Duration> {
+        let mut survivors = Vec::new();
+        let mut remaining = Vec::new();
+        for (id, signals) in &self.signals {
+            let Some(timeout) = self.survival_timeout(id, default_timeout) else {
+                continue;
+            };
+            let age = now.duration_since(signals.at).unwrap_or_default();
+            if age < timeout {
+                remaining.push(timeout - age);
+            } else {
+                survivors.push(id.clone());
+            }
+        }
+
+        for id in survivors {
+            if let Some(container) = self.get(&id).filter(|c| self.is_stopping(c)) {
+                tracing::info!(container.name, "a container has survived its stop signal");
+            }
+            self.signals.remove(&id);
+            self.changed = true;
+        }
+        remaining.into_iter().min()
+    }
+
+    /// Returns how long after a signal a container that still runs counts as having survived it, or
+    /// `None` until that is known.
+    fn survival_timeout(&self, id: &str, default: Option<u32>) -> Option<Duration> {
+        let Some(container) = self.running.get(id) else {
+            return self.is_known.then_some(STOP_MARGIN);
+        };
+
+        let own = container.detail.as_ref()?.stop_timeout;
+        let margin = if container.is_task() {
+            TASK_STOP_MARGIN
+        } else {
+            STOP_MARGIN
+        };
+        Some(Duration::from_secs(own.or(default).unwrap_or(0).into()) + margin)
     }
 
     /// Handles a container event. Returns whether the container needs to be inspected.
@@ -478,17 +528,28 @@ impl Containers {
 
     /// Records the signal of a `kill` event. Returns whether the container needs to be inspected.
     fn handle_kill(&mut self, id: &str, event: &Event) -> bool {
-        let signals = self.signals.entry(id.to_owned()).or_default();
         if let Some(text) = event.actor.attributes.get("signal")
             && let Ok(signal) = text.parse::<i32>()
         {
-            signals.insert(signal);
+            self.record_signal(id, signal, UNIX_EPOCH + Duration::from_nanos(event.time));
+        }
+        self.get(id).is_some_and(|known| known.detail.is_none())
+    }
+
+    fn record_signal(&mut self, id: &str, signal: i32, at: SystemTime) {
+        // A periodic reload signal must not keep a survivor out of service.
+        let is_unrelated = self
+            .get(id)
+            .is_some_and(|known| self.is_stopping(known) && !known.is_stopped_by(signal));
+
+        let numbers = BTreeSet::new();
+        let entry = self.signals.entry(id.to_owned());
+        let signals = entry.or_insert(Signals { numbers, at });
+        signals.numbers.insert(signal);
+        if !is_unrelated {
+            signals.at = signals.at.max(at);
         }
         self.changed = true;
-
-        // This may be the custom stop signal, which is only known after an inspection.
-        let known = self.running.get(id);
-        known.is_some_and(|known| known.detail.is_none() && !self.is_stopping(known))
     }
 
     /// Handles the result of an inspection; `None` if the container does not exist.
@@ -666,7 +727,7 @@ pub(crate) mod tests {
     #[test]
     fn a_stale_list_does_not_undo_kill_and_die_events() {
         let mut containers = started(&["a", "b"]);
-        assert!(!containers.kill("a", 15));
+        containers.kill("a", 15);
         let changes = containers.published(|all| assert!(!all.handle_event("b", &event("die"))));
         assert_eq!(changes.unwrap()["b"], None);
         // Engine 20.10 sends the `die` event before it updates its list.
@@ -725,9 +786,48 @@ pub(crate) mod tests {
 
             let mut next = started(&[]);
             next.handle_inspected("a", on(endpoint));
-            next.resume_stops(&previous.stops(None));
+            next.resume_stops(&previous.stops());
             assert_eq!(next.stopping() == ["a"], is_stopping, "{signal} {endpoint}");
         }
+    }
+
+    /// Returns an event of `id` with a signal, some seconds after the epoch.
+    fn past(action: &str, id: &str, signal: i32, seconds: u64) -> Event {
+        let mut event = event(action);
+        event.time = seconds * 1_000_000_000;
+        event.actor.id = id.to_owned();
+        event.actor.attributes = [("signal".to_owned(), signal.to_string())].into();
+        event
+    }
+
+    #[test]
+    fn a_signal_from_before_the_subscription_counts_unless_its_run_has_ended() {
+        let mut containers = Containers::default();
+        containers.handle_past_events(&[
+            past("kill", "a", 15, 1),
+            past("kill", "b", 15, 2),
+            past("die", "b", 0, 3),
+        ]);
+        containers.handle_list(list(&["a", "b"]));
+        assert_eq!(containers.stopping(), ["a"]);
+        assert!(containers.signalled_without_detail().eq(["a"]));
+    }
+
+    #[test]
+    fn neither_a_reload_signal_nor_a_new_daemon_delays_a_survivor() {
+        let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
+        let mut previous = started(&[]);
+        previous.handle_inspected("a", on("e1"));
+        previous.handle_event("a", &past("kill", "a", 15, 100));
+        previous.handle_event("a", &past("kill", "a", 1, 120));
+
+        let mut next = started(&[]);
+        next.handle_inspected("a", on("e1"));
+        next.resume_stops(&previous.stops());
+        let remaining = next.forget_survived_signals(Some(10), at(139));
+        assert_eq!(remaining, Some(Duration::from_secs(1)));
+        assert_eq!(next.forget_survived_signals(Some(10), at(140)), None);
+        assert!(next.stopping().is_empty());
     }
 
     #[test]
@@ -866,7 +966,10 @@ pub(crate) mod tests {
         let timeout = |own: Option<u32>, default| {
             let config = serde_json::json!({"StopTimeout": own});
             let json = serde_json::json!({"Id": "a", "State": {"Running": true}, "Config": config});
-            Containers::of_inspected(&[json]).survival_timeout("a", default) - STOP_MARGIN
+            Containers::of_inspected(&[json])
+                .survival_timeout("a", default)
+                .unwrap()
+                - STOP_MARGIN
         };
         assert_eq!(timeout(None, None), Duration::ZERO);
         assert_eq!(timeout(None, Some(90)), Duration::from_secs(90));

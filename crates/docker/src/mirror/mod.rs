@@ -14,6 +14,7 @@ mod work_queue;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::SystemTime;
 
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
@@ -25,8 +26,8 @@ use weave_common::task::run_blocking;
 use weave_common::types::NetworkId;
 use weave_linux::interfaces::GWBRIDGE;
 
-use self::containers::Stops;
 pub use self::containers::{Container, ContainerChanges, Containers, Detail, EndpointDetail};
+use self::containers::{STOP_MARGIN, Stops};
 use self::restarts::Crashes;
 pub use self::restarts::{Exit, Restarted, Restarts};
 pub use self::services::{KnownServices, ServiceTemplate};
@@ -134,7 +135,6 @@ impl Mirror {
             creations: broadcast::Sender::new(CREATION_BACKLOG),
             queries: WorkQueue::default(),
             responses: JoinSet::new(),
-            signalled: BTreeMap::new(),
             stops: Saved::load(&STOPS, store),
             low_priority: watch::Sender::default(),
             containers: watch::Sender::default(),
@@ -228,8 +228,6 @@ struct Synchroniser {
     creations: broadcast::Sender<String>,
     queries: WorkQueue,
     responses: JoinSet<(Query, Result<QueryResult, EngineError>)>,
-    /// When each container that has received a signal counts as having survived it.
-    signalled: BTreeMap<String, Instant>,
     stops: Saved<Stops>,
     low_priority: watch::Sender<BTreeSet<Query>>,
     containers: watch::Sender<Containers>,
@@ -264,6 +262,9 @@ impl Synchroniser {
         let mut events = self.engine.events(&EVENT_TYPES, &actions).await?;
         self.is_connected.send_replace(true);
         self.read_stop_timeout();
+        if !self.containers.borrow().is_known() {
+            self.read_past_signals().await;
+        }
         for list in [Query::Containers, Query::Networks, Query::Swarm] {
             self.queries.request(list, Instant::now());
         }
@@ -272,11 +273,13 @@ impl Synchroniser {
         loop {
             low_priority_changes.mark_unchanged();
             self.send_due_queries();
-            self.forget_survived_signals(Instant::now());
+            let survival = self.forget_survived_signals();
             self.save_stops();
 
-            let survivals = self.signalled.values().copied();
-            let due = survivals.chain(self.queries.poll_timeout()).min();
+            let due = survival
+                .into_iter()
+                .chain(self.queries.poll_timeout())
+                .min();
             tokio::select! {
                 event = events.next() => match event? {
                     Some(event) => self.handle_event(&event, Instant::now()),
@@ -298,6 +301,15 @@ impl Synchroniser {
         }
     }
 
+    /// Catches up on the signals that containers have received while no daemon was running.
+    async fn read_past_signals(&self) {
+        let actions = ["kill", "die", "start"];
+        match self.engine.past_events(&actions, STOP_MARGIN).await {
+            Ok(events) => self.update(|containers| containers.handle_past_events(&events)),
+            Err(error) => tracing::debug!(%error, "failed to read Docker's past events"),
+        }
+    }
+
     /// Sends each query that is due from a task of its own, so that none can hold up the events.
     fn send_due_queries(&mut self) {
         while let Some(query) = self.next_query(Instant::now()) {
@@ -309,11 +321,11 @@ impl Synchroniser {
         }
     }
 
-    fn forget_survived_signals(&mut self, now: Instant) {
-        let survivors = self.signalled.extract_if(.., |_, until| *until <= now);
-        for (id, _) in survivors.collect::<Vec<_>>() {
-            self.update(|containers| containers.handle_survived(&id));
-        }
+    /// Returns when to call this again.
+    fn forget_survived_signals(&self) -> Option<Instant> {
+        let (default, now) = (self.default_stop_timeout, SystemTime::now());
+        let remaining = self.update(|all| all.forget_survived_signals(default, now))?;
+        Some(Instant::now() + remaining)
     }
 
     /// Returns the next query that is due, or a low-priority one if the Engine is not busy.
@@ -366,14 +378,6 @@ impl Synchroniser {
         }
         let needs_inspection = self.update(|containers| containers.handle_event(id, event))
             || self.restarts.borrow().follows(id);
-
-        if event.action == "kill" {
-            let default = self.default_stop_timeout;
-            let timeout = self.containers.borrow().survival_timeout(id, default);
-            self.signalled.insert(id.to_owned(), now + timeout);
-        } else if event.action == "die" {
-            self.signalled.remove(id);
-        }
 
         let query = Query::Container(id.to_owned());
         if needs_inspection {
@@ -456,23 +460,17 @@ impl Synchroniser {
     }
 
     fn apply_containers(&mut self, list: Vec<engine::Container>, now: Instant) {
-        let mut resumed = Stops::new();
-        if !self.containers.borrow().is_known() {
-            resumed.clone_from(self.stops.content());
-        }
-        for (id, stop) in &resumed {
-            let until = now + stop.timeout;
-            self.signalled.entry(id.clone()).or_insert(until);
-        }
-
         let mut ids = self.restarts.borrow().to_inspect(&list);
         // In one update, so that no receiver sees a stopping container as ready.
         self.update(|containers| {
+            let is_first = !containers.is_known();
             ids.extend(containers.handle_list(list));
-            containers.resume_stops(&resumed);
+            if is_first {
+                containers.resume_stops(self.stops.content());
+            }
+            ids.extend(containers.signalled_without_detail().cloned());
         });
-        // Their stop timeouts are needed for the next save.
-        ids.extend(resumed.into_keys());
+
         for id in ids {
             self.queries.request(Query::Container(id), now);
         }
@@ -513,8 +511,7 @@ impl Synchroniser {
     fn save_stops(&mut self) {
         let containers = self.containers.borrow();
         if containers.is_known() {
-            let stops = containers.stops(self.default_stop_timeout);
-            self.stops.update(stops);
+            self.stops.update(containers.stops());
         }
     }
 
@@ -577,6 +574,7 @@ mod tests {
                             "/_ping" => "OK",
                             "/info" => "{}",
                             "/networks" => "[]",
+                            past_events if past_events.contains("&until=") => "",
                             _ => return requested.send((path, stream)).ok(),
                         };
                         stream.write_all(response(body).as_bytes()).await.ok()
@@ -649,6 +647,7 @@ mod tests {
         send_event(&mut events, "start", "b").await;
         let inspect_b = engine.requested("/containers/b/json").await;
         send_event(&mut events, "kill", "a").await;
+        let _inspect_a = engine.requested("/containers/a/json").await;
         let stops = |containers: &Containers| {
             let mut running = containers.running();
             running.any(|container| containers.is_stopping(container))

@@ -182,6 +182,7 @@ mod tests {
                 kind: kind.to_owned(),
                 action: action.to_owned(),
                 actor,
+                time: 0,
             })
         };
         assert!(affects("node", "update", "a") && affects("network", "create", "ingress"));

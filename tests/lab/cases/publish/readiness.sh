@@ -19,9 +19,15 @@ wait_for 10 lists_port 1 '84/tcp draining 1/1 host1'
 d 1 kill -s QUIT draining >/dev/null
 wait_for 10 lists_port 1 '84/tcp draining 0/1 host1'
 kill_and_replace_daemon 1
-run 1 later web --label "$PUBLISH=85"
+d 1 run -d --name later --network web --label "$PUBLISH=85" --stop-timeout 3000 lab sleep 3000 >/dev/null
 wait_for 10 lists_port 1 '85/tcp later 1/1 host1'
 lists_port 1 '84/tcp draining 0/1 host1' || fail 'a stopping container is ready again after a restart of the daemon'
+
+# It also learns of a signal that arrived while no daemon was running.
+lab plugin 1 disable -f
+d 1 kill -s TERM later >/dev/null
+lab plugin 1 enable
+wait_for 10 lists_port 1 '85/tcp later 0/1 host1'
 d 1 rm -f draining later >/dev/null
 
 run 1 sick web --label "$PUBLISH=81" --health-cmd false --health-interval 1s --health-retries 1
