@@ -151,7 +151,7 @@ impl Name {
 
         match self {
             Self::Plain(name) if &**name == NONE => {
-                Some("`none` as the only entry, without a port")
+                Some("a source instead of `none`, which must be the only entry and have no port")
             }
             Self::Plain(name) if is_numeric(name) => Some(NUMBER),
             Self::Service(_, service) if is_protocol(service) => Some(PROTOCOL),

@@ -7,7 +7,7 @@ use weave_common::warnings::{Code, Warning};
 use weave_docker::engine::parse_version;
 use weave_docker::mirror::Container;
 use weave_docker::ports::as_label;
-use weave_gateway::{GATEWAY, MIN_EGRESS_ENGINE, PUBLISH, PortStatus, Request};
+use weave_gateway::{BackendStatus, GATEWAY, MIN_EGRESS_ENGINE, PUBLISH, PortStatus, Request};
 use weave_policy::{ALLOW, Allowlist, EGRESS, Protocol, Traffic};
 
 use super::snapshot::{Labelled, Snapshot};
@@ -192,41 +192,56 @@ pub(super) fn closed_ports(snapshot: &Snapshot) -> Vec<Warning> {
     problems
 }
 
-/// Finds the ports of local containers whose own policy denies every client.
+/// Finds the ready local containers whose own policy denies every client of a port that they publish.
 pub(super) fn denied_ports(snapshot: &Snapshot) -> Vec<Warning> {
     let mut problems = Vec::new();
     for status in &snapshot.ports {
-        for backend in &status.backends {
-            if Some(backend.peer) != snapshot.peer {
-                continue;
-            }
-            let (name, port) = (&backend.container, &status.port);
-            let mut all = snapshot.labelled.iter();
-            let labelled = all.find(|one| one.container.name == *name);
-            let Some(guard) = labelled.and_then(|one| one.guards.get(&status.segment)) else {
-                continue;
-            };
+        let ready = || status.backends.iter().filter(|backend| backend.ready);
+        let is_denying = |backend| denied_targets(snapshot, status, backend).is_some();
+        // The policy of a container on another host is unknown here.
+        let is_outage = ready().all(is_denying);
 
-            let targets = PortRange {
-                first: backend.target,
-                last: backend.target.saturating_add(port.last - port.first),
-                is_udp: port.protocol == Protocol::Udp,
+        for backend in ready() {
+            let Some(targets) = denied_targets(snapshot, status, backend) else {
+                continue;
             };
-            let is_denied =
-                |target| guard.denies_all_addresses(Traffic::Port(port.protocol, target));
-            if (targets.first..=targets.last).all(is_denied) {
-                let message =
-                    format!("policy denies every client of port {port} of container {name}");
-                let remedy = format!(
-                    "add `*:{targets}` to its label {ALLOW}, or a subnet in place of `*`; these \
-                     clients match no name"
-                );
-                let warning = Warning::new(Code::PORT_CLOSED, message, remedy);
-                problems.push(warning.about(format!("{name} {port} policy")).outage());
-            }
+            let (name, port) = (&backend.container, &status.port);
+            let message = format!("policy denies every client of port {port} of container {name}");
+            let remedy = format!(
+                "give {name} a label {ALLOW} that lists the clients' subnet, or `*:{targets}` for \
+                 everybody"
+            );
+            let warning = Warning::new(Code::PORT_CLOSED, message, remedy);
+            let subject = format!("{name} {port} policy");
+            problems.push(warning.about(subject).outage_if(is_outage));
         }
     }
     problems
+}
+
+/// Returns a local container's ports behind a published one, if its policy opens none to an address.
+fn denied_targets(
+    snapshot: &Snapshot,
+    status: &PortStatus,
+    backend: &BackendStatus,
+) -> Option<PortRange> {
+    if Some(backend.peer) != snapshot.peer {
+        return None;
+    }
+    let mut all = snapshot.labelled.iter();
+    let labelled = all.find(|one| one.container.name == backend.container)?;
+    let guard = labelled.guards.get(&status.segment)?;
+
+    let port = &status.port;
+    let targets = PortRange {
+        first: backend.target,
+        last: backend.target.saturating_add(port.last - port.first),
+        is_udp: port.protocol == Protocol::Udp,
+    };
+    let is_denied = |target| guard.denies_all_addresses(Traffic::Port(port.protocol, target));
+    (targets.first..=targets.last)
+        .all(is_denied)
+        .then_some(targets)
 }
 
 fn is_open_nowhere(status: &PortStatus) -> bool {

@@ -32,7 +32,7 @@ network 1 other --subnet 10.41.0.0/16
 run 1 stranger other
 assert_exit 5 'give them a network in common' weave 1 trace app stranger:7000
 if explains egress app stranger:7000; then fail 'the trace blames outbound policy'; fi
-assert_omits '^app ' own_flows
+assert_omits 'stranger|10\.41\.' own_flows
 d 1 rm -f stranger >/dev/null
 d 1 network rm other >/dev/null
 
