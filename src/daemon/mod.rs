@@ -190,10 +190,6 @@ async fn shut_down(daemon: &Subsystems, tasks: &mut JoinSet<()>) {
 
     daemon.mesh.stop().await;
     tasks.shutdown().await;
-
-    if daemon.engine.is_stopped().await {
-        daemon.catalog.discard_publication();
-    }
 }
 
 /// Constructs the subsystems, starting from the datapath. Docker's requests are served as soon as
@@ -452,6 +448,7 @@ fn start_catalog(
     let dependencies = weave_catalog::Dependencies {
         mesh: mesh.clone(),
         ports: networks.ports(),
+        docker_started: context.engine.started(),
         stores: Stores {
             durable: context.store.clone(),
             runtime: context.runtime_store.clone(),

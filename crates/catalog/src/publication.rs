@@ -109,10 +109,15 @@ impl Publication {
         }
     }
 
+    /// Returns whether it lists no container.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     /// Returns whether it lists containers, but none of them still has its port.
     pub(crate) fn has_lost_all(&self, ports: &EndpointPorts) -> bool {
         let is_listed = |id: &EndpointId| self.entries.keys().any(|key| key.ends_with(id.short()));
-        !self.entries.is_empty() && !ports.keys().any(is_listed)
+        !self.is_empty() && !ports.keys().any(is_listed)
     }
 
     /// Lists the container that has `endpoint` on `network`.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -50,6 +50,8 @@ pub struct Dependencies {
     pub mesh: Mesh,
     /// This host's endpoints.
     pub ports: watch::Receiver<EndpointPorts>,
+    /// When dockerd started, if that is known.
+    pub docker_started: Option<SystemTime>,
     /// The stores for the state files.
     pub stores: Stores,
     /// The directory that has a subdirectory for each network.
@@ -65,8 +67,6 @@ pub struct Catalog {
     publication: watch::Sender<Option<Arc<Publication>>>,
     /// The sockets by the name of their network.
     sockets: Arc<Mutex<BTreeMap<String, Socket>>>,
-    /// Contains the [`PUBLICATION`].
-    store: Store,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -87,6 +87,7 @@ impl Catalog {
     /// Opens the previous daemon's sockets, whose directories must exist before Docker restarts
     /// the containers that mount them, and spawns the task that serves them.
     pub fn start(deps: Dependencies, tasks: &mut JoinSet<()>) -> Self {
+        discard_if_emptied(&deps.stores.runtime, deps.docker_started);
         let saved = Saved::load(&PUBLICATION, &deps.stores.runtime);
 
         // If Docker has stopped the containers, it may be about to start them again.
@@ -96,7 +97,6 @@ impl Catalog {
         let catalog = Self {
             publication: watch::Sender::new(previous.cloned().map(Arc::new)),
             sockets: Arc::default(),
-            store: deps.stores.runtime.clone(),
         };
 
         let worker = Worker {
@@ -140,15 +140,6 @@ impl Catalog {
             && !publication.networks.is_empty()
         {
             mesh.set_records(Kind::CATALOG, &publication.final_records());
-        }
-    }
-
-    /// Makes the next daemon wait for Docker instead of repeating this one's publication. Call this
-    /// after the task has ended, if Docker is shutting down: the publication then lacks the
-    /// containers that it has stopped and will start again.
-    pub fn discard_publication(&self) {
-        if let Err(error) = PUBLICATION.remove(&self.store) {
-            tracing::warn!(%error, "failed to discard the catalog's publication");
         }
     }
 
@@ -334,6 +325,20 @@ impl Worker {
         let warning = has_namesakes
             .then(|| Warning::new(Code::CATALOG_FAILED, message, "remove one of the networks"));
         self.deps.warnings.note("catalog names", warning);
+    }
+}
+
+/// Discards a publication without containers from before dockerd started. Its shutdown may have stopped
+/// containers that it is about to start again.
+fn discard_if_emptied(store: &Store, docker_started: Option<SystemTime>) {
+    let file = store.path(PUBLICATION.name());
+    let saved_at = file.metadata().and_then(|file| file.modified());
+    if let (Ok(saved_at), Some(docker_started)) = (saved_at, docker_started)
+        && saved_at < docker_started
+        && PUBLICATION.load(store).is_empty()
+        && let Err(error) = PUBLICATION.remove(store)
+    {
+        tracing::warn!(%error, "failed to discard the previous publication of the catalog");
     }
 }
 
