@@ -429,6 +429,10 @@ impl Containers {
             };
             let mut attachments = container.attachments.iter();
             if attachments.any(|a| stop.endpoints.contains(&a.endpoint_id)) {
+                // The time of a reload signal among the past events does not count.
+                if !self.is_stopping(container) {
+                    self.signals.remove(id);
+                }
                 // A custom stop signal would only count once the container has been inspected.
                 self.record_signal(id, Signal::SIGTERM as i32, stop.signalled_at);
             }
@@ -822,6 +826,7 @@ pub(crate) mod tests {
         previous.handle_event("a", &past("kill", "a", 1, 120));
 
         let mut next = started(&[]);
+        next.handle_past_events(&[past("kill", "a", 1, 120)]);
         next.handle_inspected("a", on("e1"));
         next.resume_stops(&previous.stops());
         let remaining = next.forget_survived_signals(Some(10), at(139));
