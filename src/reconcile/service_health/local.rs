@@ -125,6 +125,10 @@ impl<'a> LocalServices<'a> {
         self.running = self.docker.containers.borrow().clone();
         let is_connected = *self.docker.is_connected.borrow();
         let mut replicas = if !is_connected || self.daemon.engine.is_stopped().await {
+            // The other hosts then keep what the previous daemon has reported.
+            if self.replicas.is_none() {
+                return Ok(false);
+            }
             self.listed_at = None;
             self.without_engine()
         } else {

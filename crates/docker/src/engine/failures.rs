@@ -12,6 +12,9 @@ const GRACE: Duration = Duration::from_secs(15);
 /// timeout and backoff.
 const EXPIRY: Duration = Duration::from_secs(90);
 
+/// Part of every response of a manager without a quorum (swarmkit, `manager/state/raft/raft.go`).
+const NO_LEADER: &str = "swarm does not have a leader";
+
 /// The queries whose latest attempts have failed, by path.
 #[derive(Debug, Default)]
 pub(super) struct Failures(BTreeMap<String, Failure>);
@@ -35,6 +38,10 @@ impl Failures {
             | Some(EngineError::Refused {
                 status: 404 | 503, ..
             }) => _ = self.0.remove(path),
+            // The loss of the quorum has a warning of its own, with another remedy.
+            Some(EngineError::Refused { message, .. }) if message.contains(NO_LEADER) => {
+                self.0.remove(path);
+            }
             Some(EngineError::Unreachable { .. }) => self.0.clear(),
             Some(error) => {
                 let earlier = self.0.get(path);
@@ -82,6 +89,23 @@ mod tests {
         assert_eq!(failures.lasting(now + EXPIRY), None);
 
         failures.record("/networks", None, now);
+        assert_eq!(failures.lasting(now), None);
+    }
+
+    #[test]
+    fn a_swarm_without_a_leader_is_not_a_fault_of_the_engine() {
+        let refused = EngineError::Refused {
+            call: "/nodes".to_owned(),
+            status: 500,
+            message: "rpc error: code = Unknown desc = The swarm does not have a leader."
+                .to_owned(),
+        };
+        let mut failures = Failures::default();
+        let mut now = Instant::now();
+        for _ in 0..3 {
+            now += GRACE;
+            failures.record("/nodes", Some(&refused), now);
+        }
         assert_eq!(failures.lasting(now), None);
     }
 }

@@ -79,7 +79,7 @@ outage 'one host has another mesh port' 'different ports.* 7000 .on host2' \
 
 # ---- links ------------------------------------------------------------------------------------------
 
-warning 'two hosts lose their route' 'relayed.* between host1 and host2' \
+warning 'two hosts lose their route' '^on host1: the chosen network does not reach host2 .*takes another path' \
   'on 1 ip route add blackhole $UNDERLAY.2/32' 'on 1 ip route del blackhole $UNDERLAY.2/32'
 
 warning 'a firewall closes UDP' 'UDP is blocked.*host2.*allow UDP port 6783' \
@@ -120,7 +120,8 @@ outage 'the plugin is left stopped' 'host2 .*was stopped there; services that ar
 outage 'Docker is left stopped' 'host2 .*was stopped there; services that are down: shop/api' \
   'lab dockerd 2 stop' 'lab dockerd 2 start'
 
-outage 'a host dies' 'host2 has been unreachable.*services that are down: shop/api' 'lab poweroff 2' 'lab poweron 2'
+outage 'a host dies' 'host2 has been unreachable.*services that are down: shop/api' \
+  'wait_for 10 has_row 3 "shop/api 1/1 host2 -"; lab poweroff 2' 'lab poweron 2'
 
 power_cut() {
   for number in 1 2 3; do lab poweroff $number; done

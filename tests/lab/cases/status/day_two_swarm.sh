@@ -26,7 +26,7 @@ outage 'a release with a missing image' 'lacks tasks: app \(0 of 2 tasks\): its 
   'update app --update-parallelism 0 --image localhost:1/missing' \
   'd 1 service rollback -d app'
 
-watch=40 warning 'a failed release while the old tasks serve' 'update .* has failed: app .*bind source path does not exist' \
+watch=40 warning 'a failed release while the old tasks serve' 'update .* has failed: app .*a mount has failed' \
   'update app --update-order start-first --mount-add type=bind,src=/missing,dst=/conf' \
   'd 1 service rollback -d app'
 
