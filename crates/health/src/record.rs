@@ -23,8 +23,9 @@ pub(super) struct Condition {
 /// The last record of a daemon that stops on request. It has the kind of a [`Condition`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stop {
-    /// Whether the host has been accepting connections to published ports.
-    pub has_open_ports: bool,
+    /// Whether the host may be needed even if it reports no service: it has been accepting
+    /// connections to published ports, or the daemon has stopped before it knew the services.
+    pub may_be_needed: bool,
 }
 
 impl Stop {
@@ -68,7 +69,7 @@ mod tests {
         assert_format("record/condition", &condition, encode, decode);
 
         let stop = Stop {
-            has_open_ports: true,
+            may_be_needed: true,
         };
         assert_format("record/stop", &stop, encode, decode);
     }

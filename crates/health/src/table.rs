@@ -140,7 +140,8 @@ impl Table {
     }
 
     pub(super) fn set_stopping(&mut self, has_open_ports: bool) {
-        self.own().stop = Some(Stop { has_open_ports });
+        let may_be_needed = has_open_ports || !self.knows_services;
+        self.own().stop = Some(Stop { may_be_needed });
     }
 
     pub(super) fn services_of(&self, peer: PeerId, project: &str) -> BTreeSet<String> {
@@ -294,7 +295,7 @@ impl Host {
                 return false;
             }
         }
-        self.stop.is_some_and(|stop| !stop.has_open_ports)
+        self.stop.is_some_and(|stop| !stop.may_be_needed)
     }
 
     fn set(&mut self, kind: Kind, records: Records, presence: Presence, now: Instant) {
@@ -470,6 +471,11 @@ mod tests {
         let is_drained = |pair: &mut Pair| pair.status(Presence::Failed).lost_hosts[0].drained;
         assert!(!is_drained(&mut pair));
 
+        // The daemon has stopped before it has examined the containers.
+        pair.other.set_stopping(false);
+        assert!(!is_drained(&mut pair));
+
+        pair.other.set_services(&BTreeMap::new());
         for has_open_ports in [true, false] {
             pair.other.set_stopping(has_open_ports);
             assert_eq!(is_drained(&mut pair), !has_open_ports);

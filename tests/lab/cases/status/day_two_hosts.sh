@@ -114,14 +114,17 @@ free_disk() {
 }
 warning 'a disk is full' '^on host2: the disk .* is full' fill_disk free_disk
 
+# A daemon reports its services a few seconds after it has started.
+is_api_reported() { has_row 3 'shop/api 1/1 host2 -'; }
+
 outage 'the plugin is left stopped' 'host2 .*was stopped there; services that are down: shop/api.*weave launch' \
-  'weave 2 stop' 'launch 2'
+  'wait_for 10 is_api_reported; weave 2 stop' 'launch 2'
 
 outage 'Docker is left stopped' 'host2 .*was stopped there; services that are down: shop/api' \
-  'lab dockerd 2 stop' 'lab dockerd 2 start'
+  'wait_for 10 is_api_reported; lab dockerd 2 stop' 'lab dockerd 2 start'
 
 outage 'a host dies' 'host2 has been unreachable.*services that are down: shop/api' \
-  'wait_for 10 has_row 3 "shop/api 1/1 host2 -"; lab poweroff 2' 'lab poweron 2'
+  'wait_for 10 is_api_reported; lab poweroff 2' 'lab poweron 2'
 
 power_cut() {
   for number in 1 2 3; do lab poweroff $number; done
