@@ -109,8 +109,8 @@ measure() { # BINARY COUNT: one line of the table
     sleep 0.3
   done
   cpu=$(spent)
-  # Peers are probed at five per second.
-  ((sharing == 0)) || { share $sharing; sleep $((20 + sharing / 5)); }
+  # A relay keeps an unused path for 30 s and two rounds of probes, at five peers per second.
+  ((sharing == 0)) || { share $sharing; sleep $((60 + 2 * $2 / 5)); }
   sleep 5
   first=$(spent) packets=$(sent)
   sleep "$IDLE"
