@@ -329,13 +329,8 @@ pub(super) struct Stop {
     signalled_at: SystemTime,
 }
 
-/// The signals that a container has received since it started.
-#[derive(Debug, Clone)]
-struct Signals {
-    numbers: BTreeSet<i32>,
-    /// When its latest stop signal arrived, or its latest signal if none is known to be one.
-    at: SystemTime,
-}
+/// When a container has last received each signal since it started, by signal number.
+type Signals = BTreeMap<i32, SystemTime>;
 
 /// The running containers on this host. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -391,10 +386,14 @@ impl Containers {
 
     /// Returns whether the container has received `SIGTERM`, `SIGKILL` or its custom stop signal.
     pub fn is_stopping(&self, container: &Container) -> bool {
-        let Some(signals) = self.signals.get(&container.id) else {
-            return false;
-        };
-        signals.numbers.iter().any(|n| container.is_stopped_by(*n))
+        self.stop_signal_time(container).is_some()
+    }
+
+    /// Returns when the container has last received a stop signal.
+    fn stop_signal_time(&self, container: &Container) -> Option<SystemTime> {
+        let signals = self.signals.get(&container.id)?.iter();
+        let stop_signals = signals.filter(|(signal, _)| container.is_stopped_by(**signal));
+        stop_signals.map(|(_, at)| *at).max()
     }
 
     /// Returns the state of a running container, which is `Stopping` from its stop signal on.
@@ -408,12 +407,14 @@ impl Containers {
     /// Returns the containers that are stopping.
     pub(super) fn stops(&self) -> Stops {
         let mut stops = Stops::new();
-        for (id, signals) in &self.signals {
-            if let Some(container) = self.get(id).filter(|c| self.is_stopping(c)) {
+        for id in self.signals.keys() {
+            if let Some(container) = self.get(id)
+                && let Some(signalled_at) = self.stop_signal_time(container)
+            {
                 let attachments = container.attachments.iter();
                 let stop = Stop {
                     endpoints: attachments.map(|a| a.endpoint_id.clone()).collect(),
-                    signalled_at: signals.at,
+                    signalled_at,
                 };
                 stops.insert(id.clone(), stop);
             }
@@ -429,10 +430,6 @@ impl Containers {
             };
             let mut attachments = container.attachments.iter();
             if attachments.any(|a| stop.endpoints.contains(&a.endpoint_id)) {
-                // The time of a reload signal among the past events does not count.
-                if !self.is_stopping(container) {
-                    self.signals.remove(id);
-                }
                 // A custom stop signal would only count once the container has been inspected.
                 self.record_signal(id, Signal::SIGTERM as i32, stop.signalled_at);
             }
@@ -471,7 +468,11 @@ impl Containers {
             let Some(timeout) = self.survival_timeout(id, default_timeout) else {
                 continue;
             };
-            let age = now.duration_since(signals.at).unwrap_or_default();
+
+            // A periodic reload signal must not keep a survivor out of service.
+            let stop = self.get(id).and_then(|known| self.stop_signal_time(known));
+            let at = stop.or(signals.values().copied().max()).unwrap_or(now);
+            let age = now.duration_since(at).unwrap_or_default();
             if age < timeout {
                 remaining.push(timeout - age);
             } else {
@@ -541,18 +542,9 @@ impl Containers {
     }
 
     fn record_signal(&mut self, id: &str, signal: i32, at: SystemTime) {
-        // A periodic reload signal must not keep a survivor out of service.
-        let is_unrelated = self
-            .get(id)
-            .is_some_and(|known| self.is_stopping(known) && !known.is_stopped_by(signal));
-
-        let numbers = BTreeSet::new();
-        let entry = self.signals.entry(id.to_owned());
-        let signals = entry.or_insert(Signals { numbers, at });
-        signals.numbers.insert(signal);
-        if !is_unrelated {
-            signals.at = signals.at.max(at);
-        }
+        let signals = self.signals.entry(id.to_owned()).or_default();
+        let latest = signals.entry(signal).or_insert(at);
+        *latest = at.max(*latest);
         self.changed = true;
     }
 
@@ -822,17 +814,22 @@ pub(crate) mod tests {
         let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
         let mut previous = started(&[]);
         previous.handle_inspected("a", on("e1"));
-        previous.handle_event("a", &past("kill", "a", 15, 100));
-        previous.handle_event("a", &past("kill", "a", 1, 120));
+        let events = [past("kill", "a", 15, 100), past("kill", "a", 1, 120)];
+        for event in &events {
+            previous.handle_event("a", event);
+        }
 
-        let mut next = started(&[]);
-        next.handle_past_events(&[past("kill", "a", 1, 120)]);
-        next.handle_inspected("a", on("e1"));
-        next.resume_stops(&previous.stops());
-        let remaining = next.forget_survived_signals(Some(10), at(139));
-        assert_eq!(remaining, Some(Duration::from_secs(1)));
-        assert_eq!(next.forget_survived_signals(Some(10), at(140)), None);
-        assert!(next.stopping().is_empty());
+        // Docker may no longer have the first event.
+        for past_events in [&events[..], &events[1..]] {
+            let mut next = started(&[]);
+            next.handle_past_events(past_events);
+            next.handle_inspected("a", on("e1"));
+            next.resume_stops(&previous.stops());
+            let remaining = next.forget_survived_signals(Some(10), at(139));
+            assert_eq!(remaining, Some(Duration::from_secs(1)));
+            assert_eq!(next.forget_survived_signals(Some(10), at(140)), None);
+            assert!(next.stopping().is_empty());
+        }
     }
 
     #[test]
