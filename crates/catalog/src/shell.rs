@@ -328,13 +328,13 @@ impl Worker {
     }
 }
 
-/// Discards a publication without containers from before dockerd started. Its shutdown may have stopped
-/// containers that it is about to start again.
+/// Discards a publication without containers, unless it is known to be newer than dockerd. A shutdown
+/// may have stopped containers that dockerd is about to start again.
 fn discard_if_emptied(store: &Store, docker_started: Option<SystemTime>) {
     let file = store.path(PUBLICATION.name());
     let saved_at = file.metadata().and_then(|file| file.modified());
-    if let (Ok(saved_at), Some(docker_started)) = (saved_at, docker_started)
-        && saved_at < docker_started
+    if let Ok(saved_at) = saved_at
+        && docker_started.is_none_or(|started| saved_at < started)
         && PUBLICATION.load(store).is_empty()
         && let Err(error) = PUBLICATION.remove(store)
     {
